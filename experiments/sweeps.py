@@ -26,13 +26,15 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent
 sys.path.insert(0, str(ROOT))
 
+from experiments import results  # noqa: E402
+
 MARKER = '<!-- tables -->'
 KEPT = (
   'eval_loss', 'merges', 'effective_h', 'islands_committed', 'goodput',
   'inner_steps_total', 'tokens_trained', 'tokens_merged', 'tokens_lost',
 )  # fmt: skip
 SMOKE_STEPS = 24
-Row = dict[str, Any]
+Row = results.Row
 
 
 def usual() -> Any:
@@ -116,7 +118,6 @@ def _take_core(cores: Any) -> None:
   core = cores.get()
   if hasattr(os, 'sched_setaffinity'):
     os.sched_setaffinity(0, {core})
-  share_compiled()
 
 
 def share_compiled() -> None:
@@ -125,6 +126,9 @@ def share_compiled() -> None:
   os.environ['JAX_COMPILATION_CACHE_DIR'] = str(ROOT / 'runs' / 'cache')
   os.environ['JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS'] = '0'
   os.environ['JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES'] = '-1'
+  # On CPU the scratch memory of a step is mapped anew each time once it exceeds
+  # 32 MiB. Huge pages spare the processes started from here most of its faults.
+  os.environ.setdefault('GLIBC_TUNABLES', 'glibc.malloc.hugetlb=1')
 
 
 def run_one(run: Run) -> Row:
@@ -170,22 +174,12 @@ def run_one(run: Run) -> Row:
   return line
 
 
-def read(folder: pathlib.Path) -> list[Row]:
-  """The lines of a study; a loss that was not finite is infinite."""
-  path = folder / 'results.jsonl'
-  if not path.exists():
-    return []
-  rows = [json.loads(x) for x in path.read_text('utf-8').splitlines()]
-  diverged = {'eval_loss': math.inf}
-  return [
-    row | diverged if row.get('eval_loss', 0.0) is None else row for row in rows
-  ]
-
-
-def _missing(study: Study, steps: int, seeds: Sequence[int]) -> list[Run]:
-  rows = read(study.folder)
-  there = {(row['arm'], row['seed'], row['steps']) for row in rows}
-  wanted = {run.key: run for run in study.runs(steps, seeds, rows)}
+def missing(study: Study, args: argparse.Namespace) -> list[Run]:
+  """The runs that the flags ask for and that have no line yet."""
+  done = results.read(study.folder, args.again)
+  there = {(row['arm'], row['seed'], row['steps']) for row in done}
+  runs = study.runs(args.steps, args.seeds, results.read(study.folder))
+  wanted = {run.key: run for run in runs if args.arms in run.arm.name}
   return [run for key, run in wanted.items() if key not in there]
 
 
@@ -199,14 +193,18 @@ def _minutes(study: Study, todo: Sequence[Run], jobs: int) -> str:
       if row.get('inner_steps_total') and 'took_s' in row
     ]
 
-  others = (read(x.parent) for x in HERE.glob('*/results.jsonl'))
-  seconds = took(read(study.folder)) or took(itertools.chain(*others))
+  others = (results.read(x.parent) for x in HERE.glob('*/results.jsonl'))
+  seconds = took(results.read(study.folder)) or took(itertools.chain(*others))
   inner = sum(run.arm.config.get('islands', 4) * run.steps for run in todo)
   return f'about {statistics.median(seconds) * inner / jobs / 60:.0f} minutes'
 
 
-def do(study: Study, steps: int, seeds: Sequence[int], jobs: int) -> None:
+def do(study: Study, args: argparse.Namespace) -> None:
   """Every run that is wanted and not there yet."""
+  if not missing(study, args):
+    print('every run has its line; --again repeats those of other commits')
+    return
+  jobs = args.jobs
   context = multiprocessing.get_context('spawn')
   cores = context.Queue()
   there = sorted(os.sched_getaffinity(0)) if hasattr(
@@ -217,7 +215,7 @@ def do(study: Study, steps: int, seeds: Sequence[int], jobs: int) -> None:
   with concurrent.futures.ProcessPoolExecutor(
     jobs, context, _take_core, (cores,)
   ) as pool:
-    while todo := _missing(study, steps, seeds):
+    while todo := missing(study, args):
       print(f'{len(todo)} runs, {_minutes(study, todo, jobs)}', flush=True)
       running = {pool.submit(run_one, run): run for run in todo}
       failed = [
@@ -238,8 +236,7 @@ def _keep(
     print(f'{name}: {error!r}', flush=True)
     return False
   line = done.result()
-  with (folder / 'results.jsonl').open('a', encoding='utf-8') as out:
-    out.write(json.dumps(line) + '\n')
+  results.keep(folder, line)
   print(f'{name}: {line["eval_loss"]} ({line["took_s"]:.0f} s)', flush=True)
   return True
 
@@ -382,7 +379,7 @@ def _draw(study: Study, rows: list[Row]) -> str:
 
 
 def write_tables(study: Study) -> None:
-  rows = read(study.folder)
+  rows = results.read(study.folder)
   put_tables(study.folder, study.tables(rows) + _draw(study, rows))
 
 
@@ -395,23 +392,32 @@ def put_tables(folder: pathlib.Path, text: str) -> None:
   )
 
 
-def main(study: Study, doc: str) -> None:
-  parser = argparse.ArgumentParser(description=doc.splitlines()[0])
-  parser.add_argument('--smoke', action='store_true', help='a few steps each')
-  parser.add_argument('--table', action='store_true', help='tables only')
-  parser.add_argument(
-    '--steps', type=int, default=study.steps, help='global steps'
-  )
-  parser.add_argument('--seeds', default='0,1,2')
+def parse(
+  study: Study, doc: str, words: Sequence[str] | None = None
+) -> argparse.Namespace:
+  """The flags of a study; a mistake in them ends with exit code 2."""
+  parser = results.parser(doc)
+  parser.add_argument('--steps', type=int, default=study.steps, help='global')
+  parser.add_argument('--arms', default='', help='only names that hold this')
   parser.add_argument('--jobs', type=int, default=os.cpu_count() or 1)
-  args = parser.parse_args()
+  args = parser.parse_args(words)
+  if min(args.steps, args.jobs) < 1:
+    parser.error('--steps and --jobs: expected at least 1')
+  runs = study.runs(args.steps, args.seeds, results.read(study.folder))
+  known = sorted({run.arm.name for run in runs})
+  if not any(args.arms in name for name in known):
+    parser.error(f'--arms: got {args.arms!r}, expected a part of {known}')
+  return args
+
+
+def main(study: Study, doc: str) -> None:
+  args = parse(study, doc)
+  share_compiled()
   if args.smoke:
-    share_compiled()
     for arm in study.smoke:
       print(json.dumps(run_one(Run(arm, 0, SMOKE_STEPS))), flush=True)
     return
   if not args.table:
-    seeds = [int(x) for x in args.seeds.split(',')]
-    do(study, args.steps, seeds, args.jobs)
+    do(study, args)
   write_tables(study)
-  print(study.tables(read(study.folder)))
+  print(study.tables(results.read(study.folder)))

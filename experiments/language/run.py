@@ -29,6 +29,7 @@ DECOUPLED, DATA_PARALLEL = 'four islands', 'data-parallel'
 SAME = {
   # The quickstart's, which is also the best of parity/ for both sides.
   'inner.lr': 1.2e-2,
+  'data.sequence': 64,  # as in the other studies
   'checkpoint.every_s': 0.0,
   'metrics.tensorboard': False,
 }

@@ -14,7 +14,6 @@ the other. Seed k holds out the k-th fifth of the digits, so that accuracies
 are pooled over images that no run of that seed has seen.
 """
 
-import argparse
 from collections.abc import Sequence
 import json
 import os
@@ -29,6 +28,7 @@ import time
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 from experiments import plots
+from experiments import results
 from experiments import sweeps
 
 HERE = pathlib.Path(__file__).parent
@@ -149,15 +149,15 @@ def run_one(
   return line
 
 
-def study(steps: int, seeds: Sequence[int]) -> None:
+def study(steps: int, seeds: Sequence[int], again: bool) -> None:
   """Every run that is not there yet."""
-  rows = sweeps.read(HERE)
+  rows = results.read(HERE, again)
   there = {(row['arm'], row['seed'], row['steps']) for row in rows}
   todo = [
     (arm, seed) for seed in seeds for arm in ARMS
     if (arm, seed, steps) not in there
   ]  # fmt: skip
-  took = [row['took_s'] / row['steps'] for row in rows]
+  took = [row['took_s'] / row['steps'] for row in results.read(HERE)]
   for left, (arm, seed) in zip(range(len(todo), 0, -1), todo, strict=True):
     minutes = 'no estimate before the first run'
     if took:
@@ -166,8 +166,7 @@ def study(steps: int, seeds: Sequence[int]) -> None:
     kills = KILLS if arm == KILLED else ()
     line = run_one(arm, seed, steps, kills)
     took.append(line['took_s'] / steps)
-    with (HERE / 'results.jsonl').open('a', encoding='utf-8') as out:
-      out.write(json.dumps(line) + '\n')
+    results.keep(HERE, line)
     print(
       f'{arm}, seed {seed}: {100 * line["eval_accuracy"]:.1f} % '
       f'({line["took_s"]:.0f} s)',
@@ -230,7 +229,7 @@ def judged(rows: list[dict], steps: int) -> str:
 
 def tables() -> str:
   """All tables, and the picture, from the raw lines."""
-  rows = sweeps.read(HERE)
+  rows = results.read(HERE)
   if not rows:
     return ''
   steps = statistics.mode(row['steps'] for row in rows)
@@ -268,11 +267,8 @@ def tables() -> str:
 
 
 def main() -> None:
-  parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-  parser.add_argument('--smoke', action='store_true')
-  parser.add_argument('--table', action='store_true', help='tables only')
+  parser = results.parser(__doc__)
   parser.add_argument('--steps', type=int, default=STEPS, help='global steps')
-  parser.add_argument('--seeds', default='0,1,2', help='of 0 to 4')
   args = parser.parse_args()
   sweeps.share_compiled()
   if args.smoke:
@@ -280,7 +276,7 @@ def main() -> None:
     print(json.dumps(line), flush=True)
     return
   if not args.table:
-    study(args.steps, [int(x) for x in args.seeds.split(',')])
+    study(args.steps, args.seeds, args.again)
   sweeps.put_tables(HERE, tables())
   print(tables())
 

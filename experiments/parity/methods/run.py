@@ -5,15 +5,13 @@ when all of them are tuned with the same effort?
 
   python experiments/parity/methods/run.py
   python experiments/parity/methods/run.py --steps=1500
-  python experiments/parity/methods/run.py --steps=5000 --seeds=0
+  python experiments/parity/methods/run.py --steps=5000
 
 In virtual time, on equal islands. With one seed and four islands each method
 tries three outer settings, then two more inner rates with the best of them;
 data-parallel training, which has no outer settings, tries five inner rates.
-The best goes on with all seeds and numbers of islands. At another length each
-method tries its outer settings again with that inner rate, and data-parallel
-training three inner rates, because the best after 600 steps need not be the
-best there.
+The best goes on with all seeds, numbers of islands and lengths. A few other
+settings are tried again in the longest runs, with one seed; they choose nothing.
 """
 
 from collections.abc import Sequence
@@ -38,6 +36,13 @@ OUTER = {
   'decoupled_diloco': ((1.0, 0.0), (0.7, 0.9), (0.7, 0.5)),
 }
 METHODS = (DATA_PARALLEL, *OUTER)
+# Does the best after 600 steps stay the best?
+LONG_STEPS = 5000
+TRIED_LONG = (
+  *((DATA_PARALLEL, rate, None) for rate in RATES[1:]),
+  ('diloco', RATES[0], (1.0, 0.0)),
+  ('decoupled_diloco', RATES[0], (0.7, 0.5)),
+)
 Outer = tuple[float, float] | None
 
 
@@ -65,12 +70,11 @@ def _best(
   rows: list[sweeps.Row],
   method: str,
   tried: Sequence[tuple[float, Outer]],
-  steps: int,
 ) -> tuple[float, Outer] | None:
   """The setting with the lowest loss; None: not all are done."""
   found = {}
   for setting in tried:
-    loss = sweeps.losses(rows, arm(method, *setting).name, steps)
+    loss = sweeps.losses(rows, arm(method, *setting).name, TUNED_STEPS)
     if 0 not in loss:
       return None
     found[setting] = loss[0]
@@ -78,35 +82,22 @@ def _best(
 
 
 def settings(
-  rows: list[sweeps.Row], method: str, steps: int
+  rows: list[sweeps.Row], method: str
 ) -> tuple[list[tuple[float, Outer]], tuple[float, Outer] | None]:
   """What is to be tried, and the best of it once all is done."""
-  if steps != TUNED_STEPS:
-    short = settings(rows, method, TUNED_STEPS)[1]
-    if short is None:
-      return [], None
-    tried = [(short[0], outer) for outer in OUTER.get(method, ())]
-    tried = tried or [(rate, None) for rate in RATES]
-    return tried, _best(rows, method, tried, steps)
   if method == DATA_PARALLEL:
     tried = [(rate, None) for rate in (3e-3, *RATES, 4.8e-2)]
-    return tried, _best(rows, method, tried, steps)
+    return tried, _best(rows, method, tried)
   tried = [(RATES[0], outer) for outer in OUTER[method]]
-  first = _best(rows, method, tried, steps)
+  first = _best(rows, method, tried)
   if first is None:
     return tried, None
   tried += [(rate, first[1]) for rate in RATES[1:]]
-  return tried, _best(rows, method, tried, steps)
+  return tried, _best(rows, method, tried)
 
 
-def _chosen(
-  rows: list[sweeps.Row], steps: int
-) -> dict[str, tuple[float, Outer] | None]:
-  """The best of each method; until all is tried, that of the short runs."""
-  return {
-    x: settings(rows, x, steps)[1] or settings(rows, x, TUNED_STEPS)[1]
-    for x in METHODS
-  }
+def _chosen(rows: list[sweeps.Row]) -> dict[str, tuple[float, Outer] | None]:
+  return {x: settings(rows, x)[1] for x in METHODS}
 
 
 def runs(
@@ -114,9 +105,8 @@ def runs(
 ) -> list[sweeps.Run]:
   wanted = []
   for method in METHODS:
-    for length in dict.fromkeys((TUNED_STEPS, steps)):
-      tried, best = settings(rows, method, length)
-      wanted += [sweeps.Run(arm(method, *x), 0, length) for x in tried]
+    tried, best = settings(rows, method)
+    wanted += [sweeps.Run(arm(method, *x), 0, TUNED_STEPS) for x in tried]
     if best is not None:
       counts = ISLANDS if steps == TUNED_STEPS else (TUNED_AT,)
       wanted += [
@@ -124,6 +114,8 @@ def runs(
         for islands in counts
         for seed in seeds
       ]
+  if steps == LONG_STEPS:
+    wanted += [sweeps.Run(arm(*x), 0, steps) for x in TRIED_LONG]
   return wanted
 
 
@@ -132,27 +124,25 @@ def curves(rows: list[sweeps.Row]) -> dict[str, dict[int, str]]:
     method: {
       islands: arm(method, *setting, islands).name for islands in ISLANDS
     }
-    for method, setting in _chosen(rows, TUNED_STEPS).items()
+    for method, setting in _chosen(rows).items()
     if setting is not None
   }
 
 
 def tables(rows: list[sweeps.Row]) -> str:
   lengths = sorted({row['steps'] for row in rows})
-  body, tuning = [], []
+  best = _chosen(rows)
+  tuning = sweeps.arms_table(
+    [
+      x
+      for x in rows
+      if x['seed'] == 0 and x['steps'] in (TUNED_STEPS, LONG_STEPS)
+    ],
+    [arm(x, *setting) for x in METHODS for setting in settings(rows, x)[0]],
+    arm(DATA_PARALLEL, *(best[DATA_PARALLEL] or (RATES[0], None))).name,
+  )
+  body = []
   for steps in lengths:
-    best = _chosen(rows, steps)
-    tuning.append(
-      sweeps.arms_table(
-        [x for x in rows if x['steps'] == steps and x['seed'] == 0],
-        [
-          arm(x, *setting)
-          for x in METHODS
-          for setting in settings(rows, x, steps)[0]
-        ],
-        arm(DATA_PARALLEL, *(best[DATA_PARALLEL] or (RATES[0], None))).name,
-      )
-    )
     for islands in ISLANDS:
       for method, setting in best.items():
         if setting is None or best[DATA_PARALLEL] is None:
@@ -179,7 +169,7 @@ def tables(rows: list[sweeps.Row]) -> str:
      "of the islands' mean", 'against data-parallel'),
     body,
   )  # fmt: skip
-  return '\n\n'.join((table, 'Tuning, one seed, four islands:', *tuning))
+  return '\n\n'.join((table, 'Tuning, one seed, four islands:', tuning))
 
 
 STUDY = sweeps.Study(
