@@ -6,6 +6,7 @@ rows, W columns, C channels.
 """
 
 import dataclasses
+import math
 
 from flax import nnx
 import jax
@@ -18,6 +19,8 @@ from diloco_jax.errors import UserError
 BLOCKS = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 # Of the running statistics, for each step.
 DECAY = 0.9
+# Rows and columns up to which a convolution is a matrix product.
+SMALL_MAP = 4
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,19 +38,54 @@ class ResNetOptions:
       raise UserError([problem])
 
 
-def _convolution(
-  inputs: int, outputs: int, size: int, stride: int, rngs: nnx.Rngs
-) -> nnx.Conv:
-  return nnx.Conv(
-    inputs,
-    outputs,
-    (size, size),
-    strides=stride,
-    padding=size // 2,
-    use_bias=False,
-    kernel_init=nnx.initializers.variance_scaling(2.0, 'fan_out', 'normal'),
-    rngs=rngs,
-  )
+def _taps(length: int, size: int, stride: int) -> range:
+  """Along one axis, the taps of a kernel that meet more than padding."""
+  edge, last = size // 2, (length - 1) // stride * stride
+  return range(max(0, edge - last), min(size, edge + length))
+
+
+def convolve(x_BxHxWxC: jax.Array, kernel: jax.Array, stride: int) -> jax.Array:
+  """A convolution with a kernel [S, S, C, outputs], S odd, padded by S // 2.
+
+  Small images leave the late stages maps of a few pixels, where most taps meet
+  only padding and XLA's convolution for CPUs is at its slowest. There it is one
+  matrix product, of patches with the taps that count.
+  """
+  size, _, _, outputs = kernel.shape
+  _, height, width, _ = x_BxHxWxC.shape
+  edges = [(size // 2, size // 2)] * 2
+  if max(height, width) > SMALL_MAP:
+    return jax.lax.conv_general_dilated(
+      x_BxHxWxC, kernel, (stride, stride), edges,
+      dimension_numbers=('NHWC', 'HWIO', 'NHWC'),
+    )  # fmt: skip
+  rows, columns = _taps(height, size, stride), _taps(width, size, stride)
+  padded = jnp.pad(x_BxHxWxC, [(0, 0), *edges, (0, 0)])
+  shifted = [
+    padded[:, i : i + height : stride, j : j + width : stride]
+    for i in rows
+    for j in columns
+  ]
+  used = kernel[rows.start : rows.stop, columns.start : columns.stop]
+  return jnp.concatenate(shifted, axis=-1) @ used.reshape(-1, outputs)
+
+
+class Convolution(nnx.Module):
+  """Without a bias; He's initialisation, by the fan-out."""
+
+  def __init__(
+    self, inputs: int, outputs: int, size: int, stride: int, rngs: nnx.Rngs
+  ):
+    shape = (size, size, inputs, outputs)
+    # Drawn flat: for four dimensions the generator takes long to compile.
+    drawn = jax.random.normal(rngs.params(), (math.prod(shape),), jnp.float32)
+    deviation = math.sqrt(2 / (size * size * outputs))
+    self.kernel = nnx.Param(deviation * drawn.reshape(shape))
+    self.stride = stride
+
+  def __call__(self, x_BxHxWxC: jax.Array) -> jax.Array:
+    kernel = self.kernel[...].astype(x_BxHxWxC.dtype)
+    return convolve(x_BxHxWxC, kernel, self.stride)
 
 
 def _norm(
@@ -64,13 +102,13 @@ class Block(nnx.Module):
   """relu(x + norm(conv(relu(norm(conv x))))), x projected where it must be."""
 
   def __init__(self, inputs: int, outputs: int, stride: int, rngs: nnx.Rngs):
-    self.first = _convolution(inputs, outputs, 3, stride, rngs)
+    self.first = Convolution(inputs, outputs, 3, stride, rngs)
     self.first_norm = _norm(outputs, rngs)
-    self.second = _convolution(outputs, outputs, 3, 1, rngs)
+    self.second = Convolution(outputs, outputs, 3, 1, rngs)
     self.second_norm = _norm(outputs, rngs, is_last=True)
     self.is_projected = inputs != outputs or stride != 1
     if self.is_projected:
-      self.skip = _convolution(inputs, outputs, 1, stride, rngs)
+      self.skip = Convolution(inputs, outputs, 1, stride, rngs)
       self.skip_norm = _norm(outputs, rngs)
 
   def __call__(self, x_BxHxWxC: jax.Array, train: bool) -> jax.Array:
@@ -87,7 +125,7 @@ class ResNet(nnx.Module):
 
   def __init__(self, options: ResNetOptions, rngs: nnx.Rngs):
     channels = options.width
-    self.stem = _convolution(3, channels, 7, 2, rngs)
+    self.stem = Convolution(3, channels, 7, 2, rngs)
     self.stem_norm = _norm(channels, rngs)
     blocks = []
     for stage, count in enumerate(BLOCKS[options.depth]):

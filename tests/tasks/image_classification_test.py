@@ -31,8 +31,8 @@ class ImageClassificationTest(parameterized.TestCase):
     )
     params, state = jax.eval_shape(task.init, jax.random.key(0))
     self.assertEqual(parameters(params), count)
-    norms = 2 * len([x for x in jax.tree.leaves(state) if x.ndim == 1]) // 2
-    self.assertLen(jax.tree.leaves(state), norms)
+    # A mean and a variance for each layer but the head, and three projections.
+    self.assertLen(jax.tree.leaves(state), 2 * (depth - 1 + 3))
 
   def test_unknown_depths_are_told(self):
     with self.assertRaisesRegex(errors.UserError, 'one of 10, 18, 34'):
