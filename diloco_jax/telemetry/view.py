@@ -203,7 +203,9 @@ class RunView:
     """Seconds until `steps` global steps at the present pace."""
     if len(self._global_steps) < 2:
       return None
-    (t0, first), (t1, last) = self._global_steps[0], self._global_steps[-1]
+    (_, first), (t1, last) = self._global_steps[0], self._global_steps[-1]
+    # While islands compile the step stands, which says nothing of the pace.
+    t0 = max(t for t, step in self._global_steps if step == first)
     if last <= first or t1 <= t0:
       return None
     return max(0, steps - last) * (t1 - t0) / (last - first)

@@ -49,6 +49,17 @@ class RunViewTest(absltest.TestCase):
     self.assertEqual(view.now_s, 13.5)
     self.assertFalse(view.poll())
 
+  def test_the_time_of_starting_is_not_in_the_pace(self):
+    path = self.workdir / 'metrics' / 'syncer.jsonl'
+    path.parent.mkdir(parents=True)
+    for first in (0, 500):
+      steps = [first] * 60 + [first + 2, first + 4]
+      rows = [{'t_s': t, 'global_step': x} for t, x in enumerate(steps)]
+      path.write_bytes(b''.join(map(lines.encode_line, rows)))
+      view = view_lib.RunView(self.workdir)
+      view.poll()
+      self.assertAlmostEqual(view.left_s(first + 24), 10.0)
+
   def test_a_folder_named_from_here(self):
     synthetic.write_run(self.workdir)
     with contextlib.chdir(self.workdir.parent):
