@@ -11,6 +11,8 @@ import pathlib
 import subprocess
 from typing import Any
 
+from diloco_jax.telemetry import lines
+
 Row = dict[str, Any]
 FILE = 'results.jsonl'
 KEY = ('arm', 'seed', 'steps')  # what tells one run from another
@@ -58,11 +60,8 @@ def keep(folder: pathlib.Path, line: Row, key: Sequence[str] = KEY) -> None:
     fcntl.flock(lock, fcntl.LOCK_EX)
     rows = [*_lines(folder), line | {'commit': commit()}]
     newest = {tuple(row[x] for x in key): row for row in rows}
-    partial = folder / f'{FILE}.partial'
-    partial.write_text(
-      ''.join(json.dumps(row) + '\n' for row in newest.values()), 'utf-8'
-    )
-    partial.replace(folder / FILE)
+    text = ''.join(json.dumps(row) + '\n' for row in newest.values())
+    lines.write_atomic(folder / FILE, text)
   finally:
     os.close(lock)
 

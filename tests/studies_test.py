@@ -7,10 +7,14 @@ import os
 import pathlib
 import subprocess
 import sys
+from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
+
+from experiments import results
+from experiments import sweeps
 
 ROOT = pathlib.Path(__file__).parents[1]
 STUDIES = sorted(
@@ -28,6 +32,44 @@ REAL = 'measured'  # made of the rows of experiments/chaos
 class StudiesTest(absltest.TestCase):
   def test_there_are_studies(self):
     self.assertGreaterEqual(len(STUDIES), 8)
+
+
+class RerunTest(parameterized.TestCase):
+  def setUp(self):
+    super().setUp()
+    self.study = sweeps.Study(
+      folder=pathlib.Path(self.create_tempdir().full_path),
+      runs=sweeps.all_seeds([sweeps.Arm('one'), sweeps.Arm('two')]),
+      tables=str, smoke=(), curves=dict,
+    )  # fmt: skip
+    with mock.patch.object(results, 'commit', lambda: 'older'):
+      self.keep('one', 2.0)
+      self.keep('two', 3.0)
+
+  def keep(self, arm, loss):
+    line = {'arm': arm, 'seed': 0, 'steps': 600, 'eval_loss': loss}
+    results.keep(self.study.folder, line)
+
+  def missing(self, *words):
+    args = sweeps.parse(self.study, 'doc', ['--seeds=0', *words])
+    return [run.key for run in sweeps.missing(self.study, args)]
+
+  def test_only_what_is_asked_for_and_has_no_line_is_run(self):
+    self.assertEmpty(self.missing())
+    self.assertEqual(self.missing('--steps=9', '--arms=tw'), [('two', 0, 9)])
+
+  def test_a_rerun_replaces_lines_one_by_one_and_resumes(self):
+    self.assertLen(self.missing('--again'), 2)
+    self.keep('one', 1.0)
+    self.assertEqual(self.missing('--again'), [('two', 0, 600)])
+    rows = results.read(self.study.folder)
+    self.assertEqual([x['eval_loss'] for x in rows], [1.0, 3.0])
+
+  @parameterized.parameters('--arms=three', '--seeds=a', '--jobs=0')
+  def test_a_mistake_ends_with_code_two(self, word):
+    with self.assertRaises(SystemExit) as raised:
+      self.missing(word)
+    self.assertEqual(raised.exception.code, 2)
 
 
 def smoke(path):

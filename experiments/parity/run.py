@@ -15,8 +15,7 @@ Every run is `python -m diloco_jax train` with the quickstart configuration
 and the flags of its arm; one line a run goes to results.jsonl.
 """
 
-import argparse
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 import json
 import pathlib
 import statistics
@@ -30,10 +29,8 @@ ROOT = HERE.parents[1]
 sys.path.insert(0, str(ROOT))
 
 from experiments import plots  # noqa: E402
-
-RESULTS = HERE / 'results.jsonl'
-README = HERE / 'README.md'
-TABLES = '<!-- tables -->'
+from experiments import results  # noqa: E402
+from experiments import sweeps  # noqa: E402
 
 DECOUPLED = 'decoupled'
 DATA_PARALLEL = 'data_parallel'
@@ -58,7 +55,6 @@ ARMS = {
 }  # fmt: skip
 SETTINGS = tuple(x for x in ARMS if x not in (DATA_PARALLEL, ALONE))
 RATES = (3e-3, 6e-3, 1.2e-2)
-SEEDS = (0, 1, 2)
 STEPS = (600, 1500)
 KEPT = (
   'eval_loss', 'eval_accuracy', 'merges', 'effective_h', 'islands_committed',
@@ -89,31 +85,22 @@ def run_one(arm: str, seed: int, steps: int, rate: float) -> dict:
   return line | {name: summary[name] for name in KEPT}
 
 
-def read() -> list[dict]:
-  if not RESULTS.exists():
-    return []
-  return [json.loads(x) for x in RESULTS.read_text().splitlines()]
-
-
 def find(rows: Iterable[dict], **wanted: object) -> list[dict]:
   return [row for row in rows if all(row[k] == v for k, v in wanted.items())]
 
 
-def ensure(arm: str, seed: int, steps: int, rate: float) -> dict:
-  """The line of a run, which is made if it is not there."""
-  there = find(read(), arm=arm, seed=seed, steps=steps, lr=rate)
-  if there:
-    return there[0]
+def ensure(arm: str, seed: int, steps: int, rate: float, again: bool) -> None:
+  """Do a run, unless it has its line."""
+  if find(results.read(HERE, again), arm=arm, seed=seed, steps=steps, lr=rate):
+    return
   began = time.monotonic()
   line = run_one(arm, seed, steps, rate)
-  with RESULTS.open('a') as stream:
-    stream.write(json.dumps(line) + '\n')
+  results.keep(HERE, line, (*results.KEY, 'lr'))
   print(
     f'{arm}, seed {seed}, {steps} steps, lr {rate:g}: '
     f'{line["eval_loss"]:.4f} ({time.monotonic() - began:.0f} s)',
     flush=True,
   )
-  return line
 
 
 def best_rate(rows: list[dict], arm: str) -> float:
@@ -121,28 +108,18 @@ def best_rate(rows: list[dict], arm: str) -> float:
   return min(tried, key=lambda row: row['eval_loss'])['lr']
 
 
-def study() -> None:
-  for arm in (DECOUPLED, DATA_PARALLEL):
+def study(seeds: Sequence[int], again: bool) -> None:
+  sides = (DECOUPLED, DATA_PARALLEL)
+  for arm in sides:
     for rate in RATES:
-      ensure(arm, 0, STEPS[0], rate)
-  rates = {arm: best_rate(read(), arm) for arm in (DECOUPLED, DATA_PARALLEL)}
+      ensure(arm, 0, STEPS[0], rate, again)
+  rates = {arm: best_rate(results.read(HERE), arm) for arm in sides}
   for arm in SETTINGS:
-    ensure(arm, 0, STEPS[0], rates[DECOUPLED])
+    ensure(arm, 0, STEPS[0], rates[DECOUPLED], again)
   for steps in STEPS:
-    for seed in SEEDS:
-      for arm in (DATA_PARALLEL, DECOUPLED):
-        ensure(arm, seed, steps, rates[arm])
-
-
-def table(header: tuple[str, ...], rows: Iterable[tuple]) -> str:
-  lines = ['| ' + ' | '.join(header) + ' |', '|' + '---|' * len(header)]
-  lines += ['| ' + ' | '.join(str(x) for x in row) + ' |' for row in rows]
-  return '\n'.join(lines)
-
-
-def spread(values: list[float]) -> str:
-  mean = statistics.mean(values)
-  return f'{mean:.4f} ({min(values):.4f} to {max(values):.4f})'
+    for seed in seeds:
+      for arm in sides:
+        ensure(arm, seed, steps, rates[arm], again)
 
 
 def at_equal_tokens(rows: list[dict], steps: int) -> dict[str, list[float]]:
@@ -178,8 +155,8 @@ def parity_rows(rows: list[dict]) -> Iterable[tuple]:
     yield (
       steps,
       len(one),
-      spread(one),
-      spread(four),
+      sweeps.spread(one),
+      sweeps.spread(four),
       (
         f'{statistics.mean(costs):+.1f} % ({min(costs):+.1f} to '
         f'{max(costs):+.1f})'
@@ -190,7 +167,7 @@ def parity_rows(rows: list[dict]) -> Iterable[tuple]:
 
 def tables() -> str:
   """All tables of the study, from the raw lines."""
-  rows = read()
+  rows = results.read(HERE)
   tried = [
     (arm, f'{row["lr"]:g}', f'{row["eval_loss"]:.4f}')
     for arm in (DATA_PARALLEL, DECOUPLED, 'momentum 0.5')
@@ -207,15 +184,15 @@ def tables() -> str:
   return '\n\n'.join(
     (
       'Held-out loss (nats a byte), mean and range:',
-      table(
+      sweeps.table(
         ('steps', 'seeds', 'data-parallel, batch 32', 'four islands, batch 8',
          'cost', 'tokens of the islands'),
         parity_rows(rows),
       ),
       'Inner learning rates tried, one seed, 600 steps:',
-      table(('arm', 'inner lr', 'loss'), tried),
+      sweeps.table(('arm', 'inner lr', 'loss'), tried),
       f'Settings of the exchange, one seed, 600 steps, inner lr {rate:g}:',
-      table(('setting', 'loss'), settings),
+      sweeps.table(('setting', 'loss'), settings),
       '![held-out loss of both, by steps](results.png)',
     )
   )  # fmt: skip
@@ -223,9 +200,9 @@ def tables() -> str:
 
 def write_tables() -> None:
   """Put the tables between the markers of README.md, and draw the picture."""
-  before, _, after = README.read_text().split(TABLES)
-  README.write_text(f'{before}{TABLES}\n\n{tables()}\n\n{TABLES}{after}')
-  losses = {steps: at_equal_tokens(read(), steps) for steps in STEPS}
+  sweeps.put_tables(HERE, tables())
+  rows = results.read(HERE)
+  losses = {steps: at_equal_tokens(rows, steps) for steps in STEPS}
   plots.draw(
     HERE / 'results.png',
     {
@@ -255,16 +232,14 @@ def smoke(steps: int) -> None:
 
 
 def main() -> None:
-  parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-  parser.add_argument('--smoke', action='store_true')
+  parser = results.parser(__doc__)
   parser.add_argument('--steps', type=int, default=600, help='of --smoke')
-  parser.add_argument('--table', action='store_true')
   args = parser.parse_args()
   if args.smoke:
     smoke(args.steps)
     return
   if not args.table:
-    study()
+    study(args.seeds, args.again)
   write_tables()
   print(tables())
 
