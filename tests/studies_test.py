@@ -42,7 +42,7 @@ class RerunTest(parameterized.TestCase):
       runs=sweeps.all_seeds([sweeps.Arm('one'), sweeps.Arm('two')]),
       tables=str, smoke=(), curves=dict,
     )  # fmt: skip
-    with mock.patch.object(results, 'commit', lambda: 'older'):
+    with mock.patch.object(results, 'commit', return_value='older'):
       self.keep('one', 2.0)
       self.keep('two', 3.0)
 

@@ -8,6 +8,7 @@ data-parallel training at equal tokens than the dense language model does?
 The models are those of quickstart.py, bert_tiny.py and moe_tiny.py.
 """
 
+import math
 import pathlib
 import sys
 
@@ -26,9 +27,12 @@ CONFIGS = {
 }
 STEPS = 1500
 DECOUPLED, DATA_PARALLEL = 'four islands', 'data-parallel'
+SIDES = (DATA_PARALLEL, DECOUPLED)
+# The best of parity/methods for both sides of the dense model. It is too high
+# for the masked one, of which each side takes the best of three.
+RATE = 1.2e-2
+RATES = {'masked': (3e-3, 6e-3, RATE)}
 SAME = {
-  # The quickstart's, which is also the best of parity/ for both sides.
-  'inner.lr': 1.2e-2,
   'data.sequence': 64,  # as in the other studies
   'checkpoint.every_s': 0.0,
   'metrics.tensorboard': False,
@@ -42,21 +46,40 @@ SMOKE = {
 }
 
 
-def arm(model: str, side: str, **more: object) -> sweeps.Arm:
+def arm(model: str, side: str, rate: float = RATE, **more) -> sweeps.Arm:
   preset = {'preset': 'data_parallel'} if side == DATA_PARALLEL else {}
   return sweeps.Arm(
-    f'{model}, {side}', {**SAME, **preset, **more}, start=CONFIGS[model]
+    f'{model}, {side}' + ('' if rate == RATE else f', lr {rate:g}'),
+    {**SAME, **preset, 'inner.lr': rate, **more},
+    start=CONFIGS[model],
   )
 
 
-ARMS = [arm(x, side) for x in CONFIGS for side in (DATA_PARALLEL, DECOUPLED)]
+def tried(model: str, side: str) -> list[sweeps.Arm]:
+  return [arm(model, side, rate) for rate in RATES.get(model, (RATE,))]
+
+
+def runs(steps, seeds, rows):
+  return [
+    run
+    for model in CONFIGS
+    for side in SIDES
+    for run in sweeps.narrowing(tried(model, side), (), 1)(steps, seeds, rows)
+  ]
+
+
+def best(rows: list[sweeps.Row], model: str, side: str, steps: int) -> str:
+  """The name of the arm with the lowest loss at seed 0."""
+  return min(
+    (x.name for x in tried(model, side)),
+    key=lambda name: sweeps.losses(rows, name, steps).get(0, math.inf),
+  )
 
 
 def gaps(rows: list[sweeps.Row], model: str, steps: int) -> list[float]:
   """By how many percent the islands' loss is higher, seed by seed."""
-  apart, together = (
-    sweeps.losses(rows, arm(model, side).name, steps)
-    for side in (DECOUPLED, DATA_PARALLEL)
+  together, apart = (
+    sweeps.losses(rows, best(rows, model, side, steps), steps) for side in SIDES
   )
   both = sorted(apart.keys() & together.keys())
   return [100 * (apart[x] / together[x] - 1) for x in both]
@@ -76,8 +99,8 @@ def tables(rows: list[sweeps.Row]) -> str:
         mean = sum(found) / len(found)
         holds = f'{"yes" if mean <= most else "no"}, at most {most:+.1f} %'
       losses = (
-        sweeps.losses(rows, arm(model, side).name, steps).values()
-        for side in (DATA_PARALLEL, DECOUPLED)
+        sweeps.losses(rows, best(rows, model, side, steps), steps).values()
+        for side in SIDES
       )
       body.append(
         (
@@ -89,21 +112,29 @@ def tables(rows: list[sweeps.Row]) -> str:
           holds,
         )
       )
-  return sweeps.table(
+  table = sweeps.table(
     ('steps', 'model', 'seeds', DATA_PARALLEL, DECOUPLED, 'gap',
      "within the dense model's gap and its range"),
     body,
   )  # fmt: skip
+  tuning = sweeps.arms_table(
+    [row for row in rows if row['seed'] == 0],
+    [x for side in SIDES for x in tried('masked', side)],
+    best(rows, 'masked', DATA_PARALLEL, STEPS),
+  )
+  return (
+    f'{table}\n\nRates at seed 0; {RATE:g} where none is named:\n\n{tuning}'
+  )
 
 
 STUDY = sweeps.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.all_seeds(ARMS),
+  runs=runs,
   tables=tables,
   smoke=tuple(arm(x, DECOUPLED, **SMOKE) for x in CONFIGS if x != DENSE),
   curves=lambda rows: {
-    side: {model: arm(model, side).name for model in CONFIGS}
-    for side in (DATA_PARALLEL, DECOUPLED)
+    side: {model: best(rows, model, side, STEPS) for model in CONFIGS}
+    for side in SIDES
   },
   steps=STEPS,
 )
