@@ -8,6 +8,7 @@ data-parallel training at equal tokens than the dense language model does?
 The models are those of quickstart.py, bert_tiny.py and moe_tiny.py.
 """
 
+import dataclasses
 import math
 import pathlib
 import sys
@@ -59,12 +60,28 @@ def tried(model: str, side: str) -> list[sweeps.Arm]:
   return [arm(model, side, rate) for rate in RATES.get(model, (RATE,))]
 
 
+def remedy(name: str, rate: float, config: dict) -> sweeps.Arm:
+  """Another exchange for the masked model; the comparison has none of them."""
+  plain = arm('masked', DECOUPLED, rate, **config)
+  return dataclasses.replace(plain, name=f'{plain.name}, with {name}')
+
+
+REMEDIES = (
+  remedy('H=4', 3e-3, {'sync.period': 4, 'sync.fragments': 2}),
+  remedy(
+    'the plain mean and momentum 0.5',
+    3e-3,
+    {'sync.merge': 'mean', 'outer.momentum': 0.5},
+  ),
+)
+
+
 def runs(steps, seeds, rows):
+  grids = [*(tried(x, side) for x in CONFIGS for side in SIDES), REMEDIES]
   return [
     run
-    for model in CONFIGS
-    for side in SIDES
-    for run in sweeps.narrowing(tried(model, side), (), 1)(steps, seeds, rows)
+    for grid in grids
+    for run in sweeps.narrowing(grid, (), 1)(steps, seeds, rows)
   ]
 
 
@@ -118,13 +135,11 @@ def tables(rows: list[sweeps.Row]) -> str:
     body,
   )  # fmt: skip
   tuning = sweeps.arms_table(
-    [row for row in rows if row['seed'] == 0],
-    [x for side in SIDES for x in tried('masked', side)],
+    rows,
+    [*(x for side in SIDES for x in tried('masked', side)), *REMEDIES],
     best(rows, 'masked', DATA_PARALLEL, STEPS),
   )
-  return (
-    f'{table}\n\nRates at seed 0; {RATE:g} where none is named:\n\n{tuning}'
-  )
+  return f'{table}\n\nThe masked model; lr {RATE:g} if not named:\n\n{tuning}'
 
 
 STUDY = sweeps.Study(
