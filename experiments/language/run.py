@@ -77,12 +77,11 @@ REMEDIES = (
 
 
 def runs(steps, seeds, rows):
-  grids = [*(tried(x, side) for x in CONFIGS for side in SIDES), REMEDIES]
-  return [
-    run
-    for grid in grids
-    for run in sweeps.narrowing(grid, (), 1)(steps, seeds, rows)
-  ]
+  wanted = [sweeps.Run(x, seeds[0], steps) for x in REMEDIES]
+  for model in CONFIGS:
+    for side in SIDES:
+      wanted += sweeps.narrowing(tried(model, side), (), 1)(steps, seeds, rows)
+  return wanted
 
 
 def best(rows: list[sweeps.Row], model: str, side: str, steps: int) -> str:

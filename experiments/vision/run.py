@@ -220,7 +220,7 @@ def judged(rows: list[dict], steps: int) -> str:
       ),
       (
         f'{arm}: at most {100 * APART:.1f} points below data-parallel',
-        f'{100 * apart:+.2f} points',
+        f'{abs(100 * apart):.2f} points {"below" if apart > 0 else "above"}',
         'yes' if apart <= APART else 'no',
       ),
     ]
@@ -249,13 +249,15 @@ def tables() -> str:
         sweeps.spread(points[arm], '.1f'),
         sweeps.spread([x['tokens_trained'] for x in found], '.0f'),
         sweeps.spread([x['goodput'] for x in found], '.2f'),
+        sweeps.spread([x['first_step_s'] for x in found], '.0f'),
         sweeps.spread(back, '.0f') if back else '',
       )
     )
   plots.draw(HERE / 'results.png', {'': points}, label='accuracy, %')
   header = (
     'run', 'seeds', 'held-out images', 'accuracy, pooled', 'by seed, %',
-    'images trained on', 'goodput', 'seconds until an island is back',
+    'images trained on', 'goodput', 'seconds to the first step',
+    'until an island is back',
   )  # fmt: skip
   return '\n\n'.join(
     (
