@@ -8,6 +8,7 @@ Nesterov and dynamic local updates, and do a quorum and grace win it back?
 Four islands whose speeds differ by up to a factor of two.
 """
 
+import math
 import pathlib
 import sys
 
@@ -35,12 +36,30 @@ ARMS = [
   arm('async, HeLoCo', 'async_diloco', rule='heloco'),
   arm('decoupled', 'decoupled_diloco', momentum=0.0),
 ]
+
+
+def tables(rows: list[sweeps.Row]) -> str:
+  """Also in perplexity, which is what others report."""
+  synchronous = {
+    (x['seed'], x['steps']): x['eval_loss']
+    for x in rows
+    if x['arm'] == 'diloco'
+  }
+  column = 'perplexity a byte, times that of diloco'
+  compared = []
+  for row in rows:
+    other = synchronous.get((row['seed'], row['steps']), math.nan)
+    compared.append(row | {column: math.exp(row['eval_loss'] - other)})
+  return sweeps.arms_table(
+    compared, ARMS, 'diloco',
+    column, 'effective_h', 'virtual_s', 'inner_steps_total',
+  )  # fmt: skip
+
+
 STUDY = sweeps.Study(
   folder=pathlib.Path(__file__).parent,
   runs=sweeps.narrowing(ARMS, ('diloco', ARMS[2].name, 'decoupled')),
-  tables=lambda rows: sweeps.arms_table(
-    rows, ARMS, 'diloco', 'effective_h', 'virtual_s', 'inner_steps_total'
-  ),
+  tables=tables,
   smoke=(ARMS[2],),
   curves=lambda rows: sweeps.names(ARMS),
 )

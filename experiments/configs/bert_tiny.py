@@ -3,7 +3,8 @@ r"""Masked language modelling on bytes, in the shape of BERT-tiny.
 Command:
   python -m diloco_jax train --config=experiments/configs/bert_tiny.py \
     --workdir=runs/bert_tiny
-Expected time: minutes. Hardware: two CPU cores. Result: not yet run.
+Expected time: minutes. Hardware: two CPU cores. Result: see
+experiments/language/README.md.
 """
 
 from ml_collections import ConfigDict
@@ -17,6 +18,7 @@ def get_config() -> ConfigDict:
   config.islands = 4
   config.steps = 1500
   config.model.heads = 2
+  config.inner.lr = 3e-3
   config.sync.fragments = 12
   config.sync.period = 24
   return config

@@ -3,7 +3,8 @@ r"""A small mixture of experts on bytes.
 Command:
   python -m diloco_jax train --config=experiments/configs/moe_tiny.py \
     --workdir=runs/moe_tiny
-Expected time: minutes. Hardware: two CPU cores. Result: not yet run.
+Expected time: minutes. Hardware: two CPU cores. Result: see
+experiments/language/README.md.
 """
 
 from ml_collections import ConfigDict
@@ -18,6 +19,7 @@ def get_config() -> ConfigDict:
   config.steps = 1500
   config.model.mlp_ratio = 1.0
   config.model.experts = 4
+  config.inner.lr = 1.2e-2
   config.sync.fragments = 12
   config.sync.period = 24
   return config
