@@ -114,6 +114,14 @@ def _pieces(size: int) -> tuple[tuple[int, int], ...]:
   return tuple((count, width) for count, width in pieces if count * width)
 
 
+def _largest(block: jax.Array) -> jax.Array:
+  """max|x| of each row; NaN where the row has one."""
+  # On CPUs the maximum of a large array passes over NaN. A sum of squares is
+  # NaN exactly where a value is, and costs less than a test of each.
+  spoilt = jnp.isnan(jnp.sum(block * block, axis=1))
+  return jnp.where(spoilt, jnp.nan, jnp.max(jnp.abs(block), axis=1))
+
+
 def _encode(
   x: jax.Array,
   bits: int,
@@ -129,7 +137,7 @@ def _encode(
     block = flat[begin : begin + count * width].reshape(count, width)
     begin += count * width
     # Without the barrier XLA looks for the largest anew for every value.
-    largest = lax.optimization_barrier(jnp.max(jnp.abs(block), axis=1))
+    largest = lax.optimization_barrier(_largest(block))
     scale = largest * (BELOW_ONE / top)
     # Below the normal numbers f32 may be flushed to zero: such a block is.
     scale = jnp.where(scale < jnp.finfo(jnp.float32).tiny, 0.0, scale)

@@ -113,6 +113,15 @@ class ErrorTest(parameterized.TestCase):
     self.assertFalse(np.isfinite(got[BLOCK:]).all())
     self.assertTrue(np.isfinite(got[:BLOCK]).all())
 
+  @parameterized.parameters(*BITS)
+  def test_in_a_large_tensor_too_wherever_it_stands(self, codec):
+    """Large reductions are other code than small ones, in XLA for CPUs."""
+    for bad in (np.nan, np.inf, -np.inf):
+      value = np.full((4 * BLOCK, BLOCK), 1e37, np.float32)
+      np.fill_diagonal(value, bad)
+      finite = np.isfinite(there_and_back(value, codec)).all(axis=1)
+      np.testing.assert_array_equal(finite, np.arange(len(value)) >= BLOCK)
+
 
 class BytesTest(parameterized.TestCase):
   @parameterized.product(codec=list(BITS), size=SIZES)
