@@ -145,10 +145,9 @@ def _encode(
     block = jnp.pad(block, ((0, 0), (0, -width % per_byte)))
     # The first value of a byte comes from the block's first part, the second
     # from its second: whole vectors are shifted and joined, not neighbours.
-    parts = block.reshape(count, per_byte, -1)
     codes = [
-      (quantized(parts[:, k] * inverse) & (2**bits - 1)) << (k * bits)
-      for k in range(per_byte)
+      (quantized(part * inverse) & (2**bits - 1)) << (k * bits)
+      for k, part in enumerate(jnp.split(block, per_byte, axis=1))
     ]
     packed.append(sum(codes[1:], codes[0]).astype(jnp.uint8).reshape(-1))
     scales.append(scale)
