@@ -1,6 +1,7 @@
 """The configuration of a run as JSON, and strictly back."""
 
 from collections.abc import Iterable, Mapping
+import dataclasses
 import json
 import math
 import pathlib
@@ -10,6 +11,7 @@ from typing import Any
 from diloco_jax import config_tasks
 from diloco_jax import errors
 from diloco_jax import run_config
+from diloco_jax.protocol.settings import Limits
 from diloco_jax.run_config import RunConfig
 
 FILE_NAME = 'config.json'
@@ -185,6 +187,9 @@ def load(folder: pathlib.Path) -> RunConfig:
   path = folder / FILE_NAME
   try:
     config = json.loads(path.read_text(encoding='utf-8'))['config']
+    # A run from before there was a limit has its default.
+    sync = config['sync']
+    sync['limits'] = {**dataclasses.asdict(Limits()), **sync['limits']}
   except (ValueError, KeyError, TypeError) as e:
     raise errors.UserError(
       [errors.Problem(str(path), '', 'JSON as written by a run', '')]

@@ -192,7 +192,13 @@ RUN_FIELDS = (
   'task',
 )
 # `run` fields that may change when a run is taken up again.
-CHANGEABLE_FIELDS = ('checkpoint', 'islands', 'metrics', 'steps')
+CHANGEABLE_FIELDS = (
+  'checkpoint',
+  'islands',
+  'metrics',
+  'steps',
+  'sync.limits.abandon_s',
+)
 
 
 def _covers(prefixes: Iterable[str], path: str) -> bool:

@@ -610,6 +610,14 @@ class WorkdirTest(absltest.TestCase):
     longer = config_lib.resolve(changed(steps=9999))
     config_workdir.check_workdir(longer, self.folder)
 
+  def test_so_does_one_from_before_there_was_a_limit(self):
+    config_json.save(self.run_config, self.folder)
+    file = self.folder / config_json.FILE_NAME
+    saved = json.loads(file.read_text())
+    del saved['config']['sync']['limits']['abandon_s']
+    file.write_text(json.dumps(saved))
+    self.assertEqual(config_json.load(self.folder), self.run_config)
+
   def test_islands_may_change_where_there_is_room(self):
     config_json.save(self.run_config, self.folder)
     self.run_config = config_lib.resolve(changed(islands=5))

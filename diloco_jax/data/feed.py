@@ -5,8 +5,9 @@ begins at the batch that is due: what comes out does not depend on who made it.
 No other island has to do with it.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 import contextlib
+import json
 import logging
 import multiprocessing
 from multiprocessing import reduction
@@ -18,6 +19,7 @@ from typing import Any
 from diloco_jax.data import worker
 from diloco_jax.data.worker import Batch
 from diloco_jax.data.worker import Made
+from diloco_jax.data.worker import Order
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -59,6 +61,10 @@ class Feed(Iterator[Any]):
     self.work_s += time.perf_counter() - began
     return batch
 
+  def turn_to(self, lane: int, position: int) -> None:
+    """Go on at another sample; only where `can_turn` says so."""
+    Order(0, position, lane).point(self._batches)
+
   def close(self) -> None:
     """End what was started."""
 
@@ -78,15 +84,19 @@ class WorkerFeed(Feed):
     assert workers > 0
     super().__init__(batches)
     self._stall_s = stall_s
-    self._begin = batches.position
-    self._number = 0  # of the next batch
+    self._due = Order(0, batches.position)  # the workers' threads read it
     self._failures = 0  # since the last batch that a worker made
     self._workers = [self._start(k, workers) for k in range(workers)]
 
   @property
   def position(self) -> int:
     """The next sample; batches that begin there go on with the same ones."""
-    return self._begin + self._number * self._batches.batch
+    return self._due.position
+
+  def turn_to(self, lane: int, position: int) -> None:
+    # What was ordered so far has lower numbers, and is passed over.
+    ordered = (AHEAD + 1) * len(self._workers)
+    self._due = Order(self._due.number + ordered, position, lane)
 
   def warm_up(self) -> None:
     """Wait until every worker has a batch, or has failed."""
@@ -98,20 +108,21 @@ class WorkerFeed(Feed):
       each.close()
 
   def _take(self) -> Batch:
-    place = self._number % len(self._workers)
+    due = self._due
+    place = due.number % len(self._workers)
     if not self.restarts and not self._workers[place].ready.is_set():
       # Training need not wait for the first processes to start.
-      self._batches.position = self.position
+      due.point(self._batches)
       batch = super()._take()
-      self._number += 1
+      self._due = due.later(1, self._batches.batch)
       return batch
     while True:
       made = self._next_of(place)
       if made.problems:
         raise UserError(made.problems)
-      if made.number < self._number:
-        continue  # made here in the meantime
-      assert made.number == self._number, (made.number, self._number)
+      if made.number < due.number:
+        continue  # made here in the meantime, or before a turn
+      assert made.number == due.number, (made.number, due.number)
       if not made.failure:
         break
       self._replace(place, made.failure)
@@ -119,7 +130,7 @@ class WorkerFeed(Feed):
     if made.batch is None:
       raise StopIteration
     self.work_s += made.made_s / len(self._workers)
-    self._number += 1
+    self._due = due.later(1, self._batches.batch)
     return made.batch
 
   def _next_of(self, place: int) -> Made:
@@ -148,14 +159,23 @@ class WorkerFeed(Feed):
     self._workers[place] = self._start(place, len(self._workers))
 
   def _start(self, place: int, workers: int) -> '_Worker':
-    """A worker that makes every `workers`-th batch, from the one that is due
-    when it is up.
-    """
+    """A worker that makes every `workers`-th batch that is still to come."""
 
-    def first() -> int:
-      return self._number + (place - self._number) % workers
+    def orders() -> Iterator[Order]:
+      number = place
+      while True:
+        due = self._due
+        ahead = max(number - due.number, (place - due.number) % workers)
+        yield due.later(ahead, self._batches.batch)
+        number = due.number + ahead + workers
 
-    return _Worker(self._batches, self._begin, workers, first)
+    return _Worker(self._batches, orders())
+
+
+def can_turn(batches: Any, lanes: int) -> bool:
+  """Whether batches can go on at any sample of any of a run's lanes."""
+  settable = hasattr(batches, 'lane') and hasattr(batches, 'position')
+  return settable and getattr(batches, 'lanes', None) == lanes
 
 
 def start(batches: Iterator[Any], workers: int, stall_s: float) -> Feed:
@@ -181,10 +201,8 @@ def start(batches: Iterator[Any], workers: int, stall_s: float) -> Feed:
 class _Worker:
   """One process, and the thread that starts it and listens to it."""
 
-  def __init__(
-    self, batches: Any, begin: int, stride: int, first: Callable[[], int]
-  ):
-    """See `worker.work`; `first` is asked when the process is up.
+  def __init__(self, batches: Any, orders: Iterator[Order]):
+    """See `worker.work`; an order is taken when the process is free for it.
 
     Raises UserError where the batches cannot be sent.
     """
@@ -195,7 +213,7 @@ class _Worker:
     threading.Thread(
       target=self._listen,
       # In a list, so that nothing here keeps them once they are sent.
-      args=([_packed(batches)], begin, stride, first),
+      args=([_packed(batches)], orders),
       name='data',
       daemon=True,
     ).start()
@@ -222,13 +240,11 @@ class _Worker:
     finally:
       self.ready.set()
 
-  def _run(
-    self, packed: list[Any], begin: int, stride: int, first: Callable[[], int]
-  ) -> _LostError:
+  def _run(self, packed: list[Any], orders: Iterator[Order]) -> _LostError:
     """Passes on what the process says, and returns how that ended."""
     ours, theirs = _PROCESSES.Pipe()
     process = _PROCESSES.Process(
-      target=worker.work, args=(theirs, begin, stride), daemon=True
+      target=worker.work, args=(theirs,), daemon=True
     )
     try:
       process.start()
@@ -243,8 +259,8 @@ class _Worker:
       # would never return.
       ours.send_bytes(packed.pop())
       ours.recv_bytes()
-      ours.send_bytes(str(first()).encode())
       while not self._closed:
+        ours.send_bytes(json.dumps(next(orders)).encode())
         self._made.put(worker.receive(ours))
         self.ready.set()
     process.join()

@@ -97,8 +97,8 @@ class Batches(Iterator[dict[str, np.ndarray]]):
   """Training batches of one lease, from anything with a length and items.
 
   `position` is the next sample of the lane: a lease that begins there, or
-  setting it, goes on with the same batches. Another process gets the source
-  as its class is pickled.
+  setting it, goes on with the same batches; `lane` may be set too. Another
+  process gets the source as its class is pickled.
   """
 
   def __init__(
@@ -126,7 +126,8 @@ class Batches(Iterator[dict[str, np.ndarray]]):
       expected = f'at least one for each of {lease.lanes} islands'
       raise UserError([Problem('data', f'{len(source)} samples', expected, '')])
     self.batch = batch
-    self._lease = lease
+    self.lane, self.lanes = lease.lane, lease.lanes
+    self._end = lease.end
     self._collate = collate
     self._made_of = (source, batch, lease, seed, collate)
     self._dataset = (
@@ -136,17 +137,16 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self.position = lease.begin  # next sample of the lane
 
   def __reduce__(self) -> Any:
-    state = {'position': self.position, '_form': self._form}
+    state = {'lane': self.lane, 'position': self.position, '_form': self._form}
     return Batches, self._made_of, state
 
   def __next__(self) -> dict[str, np.ndarray]:
-    lease = self._lease
     stop = self.position + self.batch
-    if 0 <= lease.end < stop:
+    if 0 <= self._end < stop:
       raise StopIteration
     rows = []
     for k in range(self.position, stop):
-      row = self._dataset[k * lease.lanes + lease.lane]
+      row = self._dataset[k * self.lanes + self.lane]
       self._check(k, row)
       rows.append(row)
     self.position = stop
@@ -158,7 +158,7 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     if self._form is None:
       self._form = form
     if form != self._form:
-      where = f'data, sample {k} of island {self._lease.lane}'
+      where = f'data, sample {k} of island {self.lane}'
       names = sorted(form.keys() | self._form.keys())
       differing = [x for x in names if form.get(x) != self._form.get(x)]
       raise UserError(

@@ -1,6 +1,5 @@
 """The other end of `feed`: a process that makes batches and sends them."""
 
-import itertools
 import json
 from multiprocessing import connection
 from multiprocessing import process
@@ -20,6 +19,24 @@ from diloco_jax.errors import UserError
 Batch = dict[str, np.ndarray]
 
 
+class Order(NamedTuple):
+  """Which batch is to be made."""
+
+  number: int  # in the feed
+  position: int
+  lane: int | None = None  # None: the one that the batches were made for
+
+  def later(self, count: int, batch: int) -> 'Order':
+    """So many batches of `batch` samples further on."""
+    return Order(self.number + count, self.position + count * batch, self.lane)
+
+  def point(self, batches: Any) -> None:
+    """Make it the next of these batches."""
+    batches.position = self.position
+    if self.lane is not None:
+      batches.lane = self.lane
+
+
 class Made(NamedTuple):
   """One message of a worker."""
 
@@ -30,28 +47,22 @@ class Made(NamedTuple):
   failure: str = ''  # any other exception, as text
 
 
-def work(link: connection.Connection, begin: int, stride: int) -> None:
-  """Send every `stride`-th batch until nobody listens.
+def work(link: connection.Connection) -> None:
+  """Make the batches that are ordered, until nobody listens.
 
-  It gets the island's batches, as `samples.Batches` for example, says that it
-  is up, and is told the number of the first one.
-
-  Args:
-    link: to the island.
-    begin: position of batch 0.
-    stride: how many workers there are.
+  It gets the island's batches, as `samples.Batches` for example, and says that
+  it is up.
   """
   _settle()
   try:
     batches = link.recv()
     link.send_bytes(b'up')
-    for number in itertools.count(int(link.recv_bytes()), stride):
+    while True:
+      order = Order(*json.loads(link.recv_bytes()))
       began = time.perf_counter()
-      batches.position = begin + number * batches.batch
-      made = _make(batches, number)
+      order.point(batches)
+      made = _make(batches, order.number)
       send(link, made._replace(made_s=time.perf_counter() - began))
-      if made.batch is None:
-        return
   except (EOFError, OSError):  # the island has no use for more
     return
 

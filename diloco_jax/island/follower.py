@@ -42,6 +42,7 @@ class Follower:
     """
     self.params = params
     self.start: m.Start | None = None
+    self.turns_to: m.SampleRange | None = None
     self.given: Any = None  # inner state to begin with; None: the trainer's
     self.should_stop = False
     self.stop_reason = ''  # of process 0's island
@@ -129,6 +130,8 @@ class Follower:
           self._begin(order)
           return
         case gang.GO_ON:
+          samples = order['samples']
+          self.turns_to = samples and m.SampleRange(*samples)
           return
         case gang.STOP:
           self._unfinished.settle(all_of_them=True)

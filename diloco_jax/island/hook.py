@@ -72,6 +72,7 @@ class Island:
     """`inner` and `params` are those of a checkpoint if `restored`."""
     self.params = params
     self.start: m.Start | None = None
+    self.turns_to: m.SampleRange | None = None  # samples, after this `step`
     self.exchange_s = 0.0  # of the last call of `step`
     self.finished_step = state.step  # newest that the device has finished
     self.finished_tokens = state.step_tokens
@@ -205,7 +206,7 @@ class Island:
     self._unfinished.settle()
     self._raise_if_failed()
     self._inner.value = extra
-    self.params = params
+    self.params, self.turns_to = params, None
     plan = self._boundary()
     if plan.wait or plan.stop:
       self._unfinished.settle(all_of_them=True)
@@ -317,7 +318,7 @@ class Island:
 
   @property
   def lease(self) -> m.SampleRange | None:
-    """The samples that this island may train on."""
+    """The samples that this island begins with."""
     return self.start.samples if self.start is not None else None
 
   @property
@@ -354,6 +355,7 @@ class Island:
       self.params = params
     if self._training:
       self._plan = plan
+      self.turns_to = plan.samples or self.turns_to
     if plan.adopt:
       self.adopted_at = time.monotonic()
     if plan.donate:

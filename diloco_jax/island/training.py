@@ -1,9 +1,11 @@
 """The framework's own training loop; it uses the public hook like any other."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 import time
 from typing import Any
 
+from diloco_jax.data.feed import Feed
+from diloco_jax.island import border
 from diloco_jax.island.hook import Island
 from diloco_jax.island.trainer import Trainer
 
@@ -52,7 +54,7 @@ class Rhythm:
 def train(
   island: Island,
   trainer: Trainer,
-  batches: Iterator[Any],
+  batches: Feed,
   *,
   tokens: Callable[[Any], int],
   rhythm: Rhythm,
@@ -68,9 +70,10 @@ def train(
     rhythm: of the steps.
     on_step: called after each step.
   """
+  endless = border.endless(batches)
 
   def take() -> tuple[int, Any]:
-    batch = next(batches)
+    batch = next(endless)
     return tokens(batch), trainer.place(batch)
 
   params = island.params
@@ -83,5 +86,8 @@ def train(
     params = island.step(params, tokens=count, loss=loss, extra=trainer.extra)
     if on_step is not None:
       on_step(island)
+    if island.turns_to is not None:
+      batches.turn_to(island.turns_to.lane, island.turns_to.begin)
+      following = take()
     rhythm.keep()
   return params

@@ -14,6 +14,7 @@ from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax import config_islands
 from diloco_jax import config_tasks
+from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -85,6 +86,12 @@ def layout(run: RunConfig, param_shapes: Any) -> Layout:
 def first_batch(task: Any, lanes: int = 1) -> Any:
   """A batch as training has them. Raises UserError where there is none."""
   return next(border.endless(task.batches('train', Lease(0, lanes, 0, -1))))
+
+
+def borrows(run: RunConfig, task: Any) -> bool:
+  """Whether an island can read the samples of those that are not there."""
+  batches = iter(task.batches('train', Lease(0, run.lanes, 0, -1)))
+  return feed.can_turn(batches, run.lanes)
 
 
 def check_data(run: RunConfig, task: Any) -> None:

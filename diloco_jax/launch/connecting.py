@@ -160,6 +160,7 @@ def make_island(
   journal: Any = None,
   seeds_state: bool = False,
   samples_per_step: int = 0,
+  borrows: bool = False,
   extra: Any = None,
   keeper: Keeper | None = None,
   restored: Restored | None = None,
@@ -178,6 +179,7 @@ def make_island(
     journal: the tape.
     seeds_state: it can give Θ(0).
     samples_per_step: its batch.
+    borrows: its loop reads where `Island.turns_to` says.
     extra: inner state, or its structure; None: the loop hands none over.
     keeper: of its checkpoints.
     restored: the checkpoint that it comes back with.
@@ -186,6 +188,7 @@ def make_island(
   own: dict[str, Any] = {
     'nonce': uuid.uuid4().hex,
     'samples_per_step': samples_per_step,
+    'borrows': borrows,
   }
   fragments = assembly.make_fragments(planned, shardings, peers)
   if restored is None:

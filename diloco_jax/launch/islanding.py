@@ -96,7 +96,7 @@ def run_island(
     parts.lap('compile_s')
     island, found = _made(
       run, trainer, params, index, workdir, endpoint, clock, run_id, recorder,
-      peers,
+      peers, assembly.borrows(run, task),
     )  # fmt: skip
     parts.lap('restore_s')
     island.warm_up(params, trainer.extra)
@@ -140,9 +140,8 @@ def _arriving(
 
 
 def _close(metrics: IslandMetrics | None, recorder: Recorder | None) -> None:
-  for written in (metrics, recorder):
-    if written is not None:
-      written.close()
+  for written in filter(None, (metrics, recorder)):
+    written.close()
 
 
 def _recorder(
@@ -165,6 +164,7 @@ def _made(
   run_id: str,
   recorder: Recorder | None,
   peers: gang.Peers,
+  borrows: bool,
 ) -> tuple[Island, Found | None]:
   """The island, new or from its checkpoint."""
   planned = assembly.layout(run, trainer.param_shapes)
@@ -183,6 +183,7 @@ def _made(
     clock=clock,
     journal=recorder,
     samples_per_step=trainer.batch_rows,
+    borrows=borrows,
     extra=trainer.extra,
     keeper=keeper,
     restored=restored,
@@ -291,7 +292,7 @@ def _after_step(
     if reason and not island.should_stop:
       island.leave(reason)
     if not island.should_stop:
-      peers.order(gang.GO_ON)
+      peers.order(gang.GO_ON, samples=island.turns_to)
 
   return after_step
 
@@ -380,9 +381,8 @@ def go_on(
   """Train from where the syncer lets this island begin, to the end."""
   trainer.index = island.start.global_step
   trainer.rewarm(island.start.rewarm_steps)
-  samples = island.start.samples
-  trainer.lane = samples.lane
-  lease = Lease(samples.lane, samples.lanes, samples.begin, samples.end)
+  lease = Lease(*island.start.samples)
+  trainer.lane = lease.lane
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
   batches = feed.start(
     iter(task.batches('train', lease)), run.data.workers, run.data.stall_s
@@ -391,7 +391,7 @@ def go_on(
     training.train(
       island,
       trainer,
-      border.endless(batches),
+      batches,
       tokens=lambda batch: border.batch_tokens(task, batch),
       rhythm=training.Rhythm(
         floor_s, floor_s * island.index / run.islands, run.launch.speed

@@ -15,6 +15,7 @@ from typing import Any
 from diloco_jax import algorithm as A
 from diloco_jax import config_islands
 from diloco_jax import config_shards
+from diloco_jax.data.feed import Feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.island import border
 from diloco_jax.island.trainer import Trainer
@@ -54,7 +55,8 @@ class _Trainer:
     self._shared = shared
     self._task = task
     self.extra = fresh
-    self._batches: Iterator[Any] = iter(())
+    self._feed = Feed(iter(()))
+    self._batches: Iterator[Any] = self._feed
     self._lane = 0
 
   def put(self, params: Any) -> Any:
@@ -66,10 +68,12 @@ class _Trainer:
     shared.index = start.global_step
     shared.rewarm(start.rewarm_steps)
     self.extra = shared.extra
-    samples = start.samples
-    self._lane = samples.lane
-    lease = Lease(samples.lane, samples.lanes, samples.begin, samples.end)
-    self._batches = border.endless(self._task.batches('train', lease))
+    self._lane = start.samples.lane
+    self._feed = Feed(iter(self._task.batches('train', Lease(*start.samples))))
+    self._batches = border.endless(self._feed)
+
+  def turn_to(self, samples: m.SampleRange) -> None:
+    self._feed.turn_to(samples.lane, samples.begin)
 
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
     del step
@@ -337,7 +341,8 @@ def run_in_virtual_time(
       lambda store: contents.evaluate(store.parameters(params_like)),
       evaluate_every,
     )
-    scenario = world_of(scenario_of(planned))
+    calm, borrows = scenario_of(planned), assembly.borrows(run, task)
+    scenario = world_of(dataclasses.replace(calm, borrows=borrows))
     assert scenario.settings == planned.settings
     world = World(scenario, (observer,), contents=contents)
     world.run_to_end()

@@ -402,6 +402,7 @@ class StepPlan:
   wait: bool = False  # ask again: nothing may be dispatched yet
   donate: bool = False  # copy the inner state. Ends in Donated
   save: int = 0  # write checkpoint number `save`. Ends in CheckpointSaved
+  samples: m.SampleRange | None = None  # the next step turns to these
 
 
 @frozen

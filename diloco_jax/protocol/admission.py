@@ -2,7 +2,9 @@
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import donors
+from diloco_jax.protocol import leases
 from diloco_jax.protocol import ledger
+from diloco_jax.protocol import lending
 from diloco_jax.protocol import membership
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import recovering
@@ -63,7 +65,7 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
   phase = turn.state.phase
   if phase in (s.DRAINING, s.EXPORTING, s.FINISHED) and hello.role == m.ISLAND:
     return 'finished', 'the run is at its end'
-  limit = _places(turn)
+  limit = settings.lanes
   count = settings.fragments
   if len(hello.versions) not in (0, count) or len(hello.digests) != len(
     hello.versions
@@ -92,7 +94,7 @@ def _index(turn: Turn, hello: m.Hello) -> int | None:
     return hello.island
   # Whoever lapsed or left may be about to come back to its place.
   for status in (None, s.LEFT, s.LAPSED):
-    for index in range(_places(turn)):
+    for index in range(turn.settings.lanes):
       known = turn.islands.get(index)
       if (known.status if known is not None else None) == status:
         return index
@@ -107,10 +109,6 @@ def _cut_off(turn: Turn) -> list[s.Island]:
     if x.status == s.ENTERING and not x.peer and not x.is_evaluator
   ]
   return sorted(gone, key=lambda x: (max(x.since, x.reported_at), x.id))
-
-
-def _places(turn: Turn) -> int:
-  return max(turn.settings.islands_max, turn.settings.islands)
 
 
 def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
@@ -129,8 +127,8 @@ def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
     index = gone[0].id
   if index is None:
     detail = (
-      f'all {_places(turn)} places in this run are taken; room for more is '
-      'made at its start: sync.islands_max'
+      f'all {turn.settings.lanes} places in this run are taken; room for more '
+      'is made at its start: sync.islands_max'
     )
     _refuse_hello(turn, peer, 'full', detail)
     return
@@ -161,9 +159,7 @@ def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
     tokens=hello.tokens,
     versions=hello.versions,
     admitted=False,
-    begin=ledger.next_begin(turn, old) if old is not None else 0,
     first_step=hello.step,
-    samples_per_step=hello.samples_per_step,
     from_anchors=ledger.leases_again(turn, old, hello),
     # The moments of a checkpoint that is too old are not used.
     has_inner_state=hello.has_inner_state
@@ -180,7 +176,7 @@ def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
   if index < 0:  # an evaluator's incarnation enters no books
     on_admitted(turn, index, incarnation)
   else:
-    _write_down(turn, new)
+    _write_down(turn, new, old, hello)
 
 
 def _entry(turn: Turn, hello: m.Hello) -> str:
@@ -198,23 +194,28 @@ def _entry(turn: Turn, hello: m.Hello) -> str:
   return m.PARAMETERS_ONLY
 
 
-def _write_down(turn: Turn, island: s.Island) -> None:
-  """An incarnation is durable before the island hears of it."""
-  turn.act(
-    a.WriteTape(
-      key=f'admitted:{island.id}:{island.incarnation}',
-      fields=(
-        ('island', island.id),
-        ('incarnation', island.incarnation),
-        ('nonce', island.nonce),
-        ('entry', island.entry),
-        ('begin', island.begin),
-        ('first_step', island.first_step),
-        ('samples_per_step', island.samples_per_step),
-        ('from_anchors', island.from_anchors),
-      ),
-    )
+def _write_down(
+  turn: Turn, island: s.Island, old: s.Island | None, hello: m.Hello
+) -> None:
+  """An incarnation and its samples are durable before it hears of them."""
+  spent_step = -1 if old is None else ledger.spent_step(turn, old)
+  known = leases.returned(turn.state.ledger, island.id, spent_step)
+  island = turn.island(island.id, begin=known.rest_of(island.id).begin)
+  line = ledger.enter(
+    turn,
+    leases.ADMITTED,
+    island,
+    nonce=island.nonce,
+    entry=island.entry,
+    begin=island.begin,
+    first_step=island.first_step,
+    samples_per_step=max(0, hello.samples_per_step),
+    from_anchors=island.from_anchors,
+    borrows=hello.borrows and 0 < hello.samples_per_step <= lending.BATCH_MAX,
+    spent_step=spent_step,
   )
+  key = f'{leases.ADMITTED}:{island.id}:{island.incarnation}'
+  turn.act(a.WriteTape(key=key, fields=line))
 
 
 def on_admitted(turn: Turn, index: int, incarnation: int) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import adoption
+from diloco_jax.protocol import borrowing
 from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sharing
@@ -89,6 +90,7 @@ def _hello(turn: Turn) -> None:
       seeds_state=state.seeds_state,
       global_step=state.saved_global_step,
       samples_per_step=state.samples_per_step,
+      borrows=state.borrows,
       given=state.given,
       keeps_inner_state=state.keeps_inner_state,
     )
@@ -202,7 +204,7 @@ def _on_start(turn: Turn, message: m.Start) -> None:
         for size, held in zip(turn.settings.sizes, turn.held, strict=True)
       )
     )
-    turn.act(a.Begin(start=message))
+    turn.act(a.Begin(start=borrowing.begin(turn, message)))
     adoption.on_training(turn)
     stepping.next_checkpoint(turn, first=True)
   turn.note(
@@ -265,7 +267,9 @@ def _on_message(turn: Turn, message: m.Message) -> None:
     case m.Broadcast():
       adoption.on_broadcast(turn, message)
     case m.Pull():
-      _on_pull(turn, message)
+      stepping.on_pull(turn, message)
+    case m.Offer():
+      borrowing.on_offer(turn, message)
     case m.Refused():
       stepping.on_refused(turn, message)
     case m.Lapsed():
@@ -308,51 +312,6 @@ def _is_for_us(turn: Turn, message: Any) -> bool:
     return False
   syncer = getattr(message, 'syncer_incarnation', state.syncer_incarnation)
   return bool(syncer >= state.syncer_incarnation)
-
-
-def _on_pull(turn: Turn, pull: m.Pull) -> None:
-  state = turn.state
-  p = pull.fragment
-  if not 0 <= p < len(turn.held) or state.phase != i.TRAINING:
-    return
-  held = turn.held[p]
-  if pull.drain:
-    turn.set(draining=True)
-  if pull.slot >= 0 and turn.settings.mode != FREE:
-    _answer_slot(turn, pull)
-    return
-  capture = held.capture
-  if capture is not None and capture.round is not None:
-    if pull.round < capture.round:
-      return
-    if pull.round == capture.round:
-      turn.send_capture(p)  # a repeated pull; sent again if it is encoded
-      return
-  if held.pull is None or held.pull.round < pull.round:
-    turn.fragment(p, pull=pull, pull_at=turn.now)
-
-
-def _answer_slot(turn: Turn, pull: m.Pull) -> None:
-  """Lock step: give the capture that was taken at the slot's own step."""
-  p = pull.fragment
-  capture = turn.held[p].capture
-  state = turn.state
-  given = capture is not None and capture.slot == pull.slot
-  if capture is not None and given and not capture.closed:
-    if capture.round is None or capture.round < pull.round:
-      turn.fragment(
-        p, capture=capture._replace(round=pull.round, pulled_at=turn.now)
-      )
-    turn.send_capture(p)
-  elif pull.slot < state.next_slot or stepping.at_end(turn):
-    # An earlier round's pull for this capture is over; nobody merges it.
-    if (
-      capture is not None
-      and capture.round is not None
-      and capture.round < pull.round
-    ):
-      adoption.drop_capture(turn, p)
-    turn.decline(pull)
 
 
 def _leave(turn: Turn, reason: str) -> None:

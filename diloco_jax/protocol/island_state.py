@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from diloco_jax.protocol import leases
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.record import Record
 from diloco_jax.protocol.settings import Settings
@@ -119,6 +120,9 @@ class IslandState(Record):
   merged: int = 0  # token_params known to be merged
   counts: Mapping[str, int] = {}  # of odd things, for the log
   samples_per_step: int = 0
+  borrows: bool = False  # see `messages.Hello`
+  account: leases.Account = leases.Account()
+  taken: m.Taken = m.NOT_TAKEN
   saved_global_step: int = 0  # of the checkpoint that this came from
   carried: int = 0  # token_params that the checkpoint held as pending
   donations: tuple[m.AskDonation, ...] = ()  # asked for since the last copy
@@ -172,6 +176,7 @@ def restored(
   *,
   nonce: str,
   samples_per_step: int = 0,
+  borrows: bool = False,
 ) -> IslandState:
   """The state of an island that comes back from its own checkpoint."""
   state = initial(
@@ -182,6 +187,7 @@ def restored(
     tokens=saved.tokens,
     has_inner_state=True,
     samples_per_step=samples_per_step,
+    borrows=borrows,
   )
   held = tuple(
     Held(anchor=version, digest=digest, step0=step0, tokens0=tokens0)
@@ -203,6 +209,7 @@ def initial(
   has_inner_state: bool = False,
   seeds_state: bool = False,
   samples_per_step: int = 0,
+  borrows: bool = False,
   keeps_inner_state: bool = True,
 ) -> IslandState:
   """The state before anything has happened."""
@@ -220,5 +227,6 @@ def initial(
     step=step,
     step_tokens=tokens,
     samples_per_step=samples_per_step,
+    borrows=borrows,
     keeps_inner_state=keeps_inner_state,
   )

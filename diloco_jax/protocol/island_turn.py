@@ -104,6 +104,8 @@ class Turn:
           healthy=state.healthy,
           has_inner_state=state.has_inner_state,
           carried_token_params=state.carried,
+          taken=state.taken,
+          reverted=state.is_quarantined,
         ),
       )
     )
@@ -166,6 +168,7 @@ class Turn:
         encode_s=capture.encode_s,
         fingerprint=self.settings.fingerprint,
         step=capture.due,
+        taken=state.taken,
         payload=capture.handle,
       )
     )

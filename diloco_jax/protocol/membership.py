@@ -5,6 +5,7 @@ import operator
 
 from diloco_jax.protocol import donors
 from diloco_jax.protocol import ledger
+from diloco_jax.protocol import lending
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import quarantine
 from diloco_jax.protocol import rounds
@@ -91,14 +92,15 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
       turn.set(first_ready_at=turn.now)
     start_ready(turn)
   island = turn.islands[island.id]
-  lost_start = island.status == s.LIVE and report.state == m.RESTORING
+  lost_start = report.state == m.RESTORING or report.reverted
   waited = turn.now - island.started_at >= turn.resend_after(island)
-  if lost_start and waited:
+  if island.status == s.LIVE and lost_start and waited:
     _send_start(turn, island.id)
   offer_newest(turn, island.id)
   if island.wild:
     quarantine.ask_to_revert(turn, island)
   waiting.answer(turn, island.id, report)
+  lending.attend(turn, turn.islands[island.id])
 
 
 def lease(turn: Turn, step_time_s: float = 0.0) -> float:
@@ -110,12 +112,12 @@ def lease(turn: Turn, step_time_s: float = 0.0) -> float:
 def _holds_all(turn: Turn, island: s.Island) -> bool:
   """Every fragment, and none without the work that its index gave to Θ.
 
-  Nor with work for which it was quarantined.
+  Nor with work for which it was quarantined, or on samples that others have.
 
   A restored checkpoint may hold steps as pending that a merge has taken in
   since; the version that this merge made must have replaced them.
   """
-  if not island.versions or island.wild:
+  if not island.versions or island.wild or not ledger.has_samples(turn, island):
     return False
   if ledger.owed(turn, island.id, island.incarnation):
     return False
@@ -261,12 +263,7 @@ def _send_start(turn: Turn, index: int) -> None:
       rewarm_steps=settings.rewarm_steps if needs_rewarm else 0,
       next_slot=slots.next_slot_for(turn, island),
       stop_step=-1 if settings.mode == FREE else settings.steps,
-      samples=m.SampleRange(
-        lane=index,
-        lanes=max(settings.islands_max, settings.islands),
-        begin=island.begin,
-        end=-1,
-      ),
+      samples=m.SampleRange(index, settings.lanes, island.begin, -1),
       seq=island.starts,
     ),
   )

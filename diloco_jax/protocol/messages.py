@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from diloco_jax.protocol.frozen import frozen
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 
 
 class Version(NamedTuple):
@@ -47,6 +47,20 @@ class SampleRange(NamedTuple):
   lanes: int
   begin: int
   end: int  # -1: open ended
+
+  @property
+  def is_open(self) -> bool:
+    return self.end < 0
+
+
+class Taken(NamedTuple):
+  """The newest offer of samples that an island has taken."""
+
+  number: int
+  step: int  # the one after it has read the first of them
+
+
+NOT_TAKEN = Taken(0, 0)
 
 
 # What an island says that it is doing. All but `training` are checked by the
@@ -112,6 +126,7 @@ class Hello:
   samples_per_step: int = 0  # its batch; 0: the data position is its own affair
   given: int = 0  # incarnation, by the coordinator of several shards
   keeps_inner_state: bool = True  # a peer's is of use to it
+  borrows: bool = False  # it can turn to any sample of any lane
 
 
 @frozen
@@ -181,6 +196,22 @@ class Report:
   healthy: bool = True  # false: own loss or parameters are not finite
   has_inner_state: bool = False  # restored, donated or trained
   carried_token_params: int = 0  # of trained: pending in a restored checkpoint
+  taken: Taken = NOT_TAKEN
+  reverted: bool = False  # it is back at its anchors, and waits for a start
+
+
+@frozen
+class Offer:
+  """Syncer -> island: read these samples next.
+
+  With an end they are a loan, after which it goes on where it was. Without,
+  it was given up and others have its samples: it goes back to its anchors.
+  """
+
+  island: int
+  incarnation: int
+  number: int  # grows with each new one; a repeat changes nothing
+  samples: SampleRange
 
 
 @frozen
@@ -211,6 +242,7 @@ class Contribution:
   encode_s: float  # the part of held_s that copying and encoding took
   fingerprint: str
   step: int = 0  # the island's cumulative step at the capture
+  taken: Taken = NOT_TAKEN
   payload: int = 0
 
 
@@ -359,6 +391,7 @@ class Anchors:
   tokens: int
   training: bool = True  # it has been told to start
   step_time_s: float = 0.0  # of its newest step; 0: it has made none
+  reverted: bool = False  # see `Report`
 
 
 @frozen
@@ -415,7 +448,7 @@ TO_SYNCER = (
 TO_ISLAND = (
   RunConfig, Refusal, Welcome, Start, Pull, Broadcast, Refused, Closed,
   Lapsed, Revert, Finished, Superseded, AskAnchors, AskAnchor, AskDonation,
-  Donation,
+  Donation, Offer,
 )  # fmt: skip
 # Messages that carry a tensor payload travel on the bulk channel.
 BULK = (Contribution, Broadcast, Seed, AnchorValue, Donation)
@@ -426,5 +459,5 @@ Message = (
   | Contribution | Declined | Broadcast | Refused | Closed | Lapsed | Revert
   | Leave | Ending | Finished
   | Superseded | Seed | AskAnchors | Anchors | AskAnchor | AnchorValue
-  | AskDonation | Donation
+  | AskDonation | Donation | Offer
 )  # fmt: skip

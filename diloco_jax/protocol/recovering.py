@@ -61,7 +61,6 @@ def remember(turn: Turn) -> None:
       lease_until=turn.now,
       begin=member.begin,
       first_step=member.first_step,
-      samples_per_step=member.samples_per_step,
       from_anchors=member.from_anchors,
       merged=memory.merged.get((index, member.incarnation), 0),
       opened_slot=memory.own_slots.get(index, -1),

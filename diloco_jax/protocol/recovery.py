@@ -8,6 +8,7 @@ in the run. Lines of other kinds are for people and are skipped.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from diloco_jax.protocol import leases
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
 
@@ -60,7 +61,6 @@ class Membership(NamedTuple):
   entry: str
   begin: int  # first sample of its lease, in its lane
   first_step: int
-  samples_per_step: int
   from_anchors: bool = False
   left: bool = False
 
@@ -102,6 +102,7 @@ class Exported(NamedTuple):
 class Memory(NamedTuple):
   """All that a new incarnation of the syncer needs of the older ones."""
 
+  ledger: leases.Ledger
   incarnation: int = 0  # the largest so far; never used again
   history: tuple[tuple[Made, ...], ...] = ()  # per fragment, oldest first
   members: Mapping[int, Membership] = {}
@@ -143,6 +144,7 @@ class _Reader:
   def __init__(self, settings: Settings):
     self.settings = settings
     self.fields: dict[str, Any] = {'incarnation': 0, 'merges': 0}
+    self.ledger = leases.untouched(settings.lanes)
     self.history: list[list[Made]] = []
     self.members: dict[int, Membership] = {}
     self.ended: dict[tuple[int, int], Ended] = {}
@@ -155,6 +157,7 @@ class _Reader:
   def memory(self) -> Memory:
     return Memory(
       **self.fields,
+      ledger=self._inherited(),
       history=tuple(tuple(x) for x in self.history),
       members=self.members,
       ended=tuple(self.ended.values()),
@@ -164,11 +167,19 @@ class _Reader:
       own_slots=self.own_slots,
     )
 
+  def _inherited(self) -> leases.Ledger:
+    """Who came before there was a Θ(0) is forgotten, and holds no samples."""
+    ledger = self.ledger
+    for island in () if self.history else ledger.accounts:
+      ledger = leases.returned(ledger, island, -1)
+    return ledger
+
   def incarnation(self, line: Mapping[str, Any]) -> None:
     number = int(line['incarnation'])
     if number <= self.fields['incarnation']:
       raise ValueError(f'incarnation {number} is not new')
     self.fields['incarnation'] = number
+    self.ledger = self._inherited()
 
   def seeded(self, line: Mapping[str, Any]) -> None:
     first = m.Version(int(line['incarnation']), 0)
@@ -184,15 +195,24 @@ class _Reader:
       raise ValueError(f'{len(versions)} fragments')
     self.floor = versions
 
+  def samples(self, line: Mapping[str, Any]) -> None:
+    self.ledger = leases.entered(self.ledger, line['kind'], line)
+
   def admitted(self, line: Mapping[str, Any]) -> None:
     island = int(line['island'])
+    if 'spent_step' not in line:  # of protocol 2, which lent nothing
+      old, spent_step = self.ledger.accounts.get(island), -1
+      if old is not None and old.batch and old.ranges:
+        spent = line['begin'] - old.ranges[0].begin
+        spent_step = old.step + spent // old.batch
+      line = {**line, 'spent_step': spent_step, 'borrows': False}
+    self.samples(line)
     self.members[island] = Membership(
       incarnation=int(line['incarnation']),
       nonce=str(line['nonce']),
       entry=str(line['entry']),
       begin=int(line['begin']),
       first_step=int(line['first_step']),
-      samples_per_step=int(line['samples_per_step']),
       from_anchors=bool(line.get('from_anchors')),
     )
 
@@ -339,7 +359,10 @@ _TAKERS = {
   'run_started': _Reader.incarnation,
   'seeded': _Reader.seeded,
   'snapshot': _Reader.snapshot,
-  'admitted': _Reader.admitted,
+  leases.ADMITTED: _Reader.admitted,
+  leases.OFFERED: _Reader.samples,
+  leases.TAKEN: _Reader.samples,
+  leases.RETURNED: _Reader.samples,
   'left': _Reader.left,
   'ended': _Reader.end,
   'slot_skipped': _Reader.skipped,

@@ -1,6 +1,7 @@
 """The end of a recovery: what was taken back is Θ, and the run goes on (rule 9)."""
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import ledger
 from diloco_jax.protocol import membership
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import recovery
@@ -85,9 +86,10 @@ def _take_in(
   lease_until = turn.now + turn.limits.restoring_s
   if answer.training:
     lease_until = membership.lease(turn, answer.step_time_s)
+  needs_start = answer.reverted or not ledger.has_samples(turn, island)
   turn.island(
     index,
-    status=s.LIVE if answer.training else s.ENTERING,
+    status=s.LIVE if answer.training and not needs_start else s.ENTERING,
     since=turn.now,
     state_since=turn.now,
     lease_until=lease_until,

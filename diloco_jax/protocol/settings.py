@@ -20,6 +20,7 @@ class Limits:
   """Every timeout, lease, limit and factor of the protocol, with defaults."""
 
   lease_s: float = 15.0  # membership lapses this long after the last progress
+  abandon_s: float = 120.0  # after a lapse: others read the island's samples
   compiling_s: float = 600.0  # longest declared compile
   restoring_s: float = 600.0
   saving_s: float = 120.0
@@ -90,6 +91,11 @@ class Settings:
   def fragments(self) -> int:
     """P."""
     return len(self.sizes)
+
+  @property
+  def lanes(self) -> int:
+    """Places for islands, each with a lane of the samples."""
+    return max(self.islands_max, self.islands)
 
   @property
   def stride(self) -> int:

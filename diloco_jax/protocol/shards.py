@@ -118,6 +118,7 @@ def split(state: i.IslandState) -> State:
       settings=part(state.settings, shard),
       held=state.held[shard::count],
       seeds_state=False,  # shards always have the task
+      borrows=state.borrows and not shard,
     )
     for shard in range(count)
   )
@@ -260,6 +261,7 @@ class _Turn:
       wait=waits,
       donate=any(x.donate for x in plans),
       save=max(x.save for x in plans),
+      samples=plans[0].samples,
     )
     # What follows a capture follows it here too.
     self.actions.insert(0, plan)

@@ -36,6 +36,7 @@ def on_ask_anchors(turn: Turn, message: m.AskAnchors) -> None:
       tokens=state.step_tokens,
       training=state.phase == i.TRAINING,
       step_time_s=state.newest_step_s,
+      reverted=state.is_quarantined,
     )
   )
 

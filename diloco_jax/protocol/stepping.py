@@ -2,6 +2,7 @@
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import adoption
+from diloco_jax.protocol import borrowing
 from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sharing
@@ -19,11 +20,16 @@ def on_boundary(turn: Turn, step: int, tokens: int) -> None:
     turn.act(a.StepPlan(step=step, wait=True))
     return
   if state.finished or _is_alone(turn):
-    turn.act(a.StepPlan(step=step, stop=True))
+    # Other shards may keep it stepping, and a loan ends all the same.
+    samples = borrowing.next_samples(turn)
+    turn.act(a.StepPlan(step=step, stop=True, samples=samples))
     return
   donate, save = sharing.take_donation(turn), _take_save(turn)
   adopt = tuple(adoption.due(turn))
-  if state.revert > state.reverted:
+  given_up = borrowing.was_given_up(state)
+  if given_up:
+    turn.set(revert=max(state.revert, state.starts))
+  if given_up or state.revert > state.reverted:
     adopt += tuple(adoption.revert(turn))
   capture: tuple[a.CaptureOrder, ...] = ()
   if turn.settings.mode != FREE and not (
@@ -43,6 +49,7 @@ def on_boundary(turn: Turn, step: int, tokens: int) -> None:
       wait=wait,
       donate=donate,
       save=save,
+      samples=borrowing.next_samples(turn),
     )
   )
   for order in capture:
@@ -144,6 +151,51 @@ def _waits_for(turn: Turn) -> int:
     and state.boundary >= x.capture.due + turn.settings.overlap
   ]
   return min(slots, default=-1)
+
+
+def on_pull(turn: Turn, pull: m.Pull) -> None:
+  state = turn.state
+  p = pull.fragment
+  if not 0 <= p < len(turn.held) or state.phase != i.TRAINING:
+    return
+  held = turn.held[p]
+  if pull.drain:
+    turn.set(draining=True)
+  if pull.slot >= 0 and turn.settings.mode != FREE:
+    _answer_slot(turn, pull)
+    return
+  capture = held.capture
+  if capture is not None and capture.round is not None:
+    if pull.round < capture.round:
+      return
+    if pull.round == capture.round:
+      turn.send_capture(p)  # a repeated pull; sent again if it is encoded
+      return
+  if held.pull is None or held.pull.round < pull.round:
+    turn.fragment(p, pull=pull, pull_at=turn.now)
+
+
+def _answer_slot(turn: Turn, pull: m.Pull) -> None:
+  """Lock step: give the capture that was taken at the slot's own step."""
+  p = pull.fragment
+  capture = turn.held[p].capture
+  state = turn.state
+  given = capture is not None and capture.slot == pull.slot
+  if capture is not None and given and not capture.closed:
+    if capture.round is None or capture.round < pull.round:
+      turn.fragment(
+        p, capture=capture._replace(round=pull.round, pulled_at=turn.now)
+      )
+    turn.send_capture(p)
+  elif pull.slot < state.next_slot or at_end(turn):
+    # An earlier round's pull for this capture is over; nobody merges it.
+    if (
+      capture is not None
+      and capture.round is not None
+      and capture.round < pull.round
+    ):
+      adoption.drop_capture(turn, p)
+    turn.decline(pull)
 
 
 def on_refused(turn: Turn, message: m.Refused) -> None:

@@ -8,6 +8,8 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import admission
 from diloco_jax.protocol import donors
 from diloco_jax.protocol import ending
+from diloco_jax.protocol import leases
+from diloco_jax.protocol import lending
 from diloco_jax.protocol import membership
 from diloco_jax.protocol import merging
 from diloco_jax.protocol import messages as m
@@ -113,9 +115,11 @@ def _on_message(turn: Turn, peer: str, message: m.Message) -> None:
     case _ if turn.state.phase == s.RECOVERING:
       recovering.on_message(turn, peer, message)
     case m.Report():
+      lending.on_taken(turn, message)
       membership.on_report(turn, peer, message)
       _ask_again(turn, message.island)
     case m.Contribution():
+      lending.on_taken(turn, message)
       rounds.on_contribution(turn, message)
     case m.Declined():
       rounds.on_declined(turn, message)
@@ -156,6 +160,7 @@ def _on_timer(turn: Turn, name: str) -> None:
 
 def _tick(turn: Turn) -> None:
   membership.tick(turn)
+  lending.tick(turn)
   _maybe_snapshot(turn)
   for round_id in list(turn.rounds):
     if turn.rounds[round_id].phase == s.COLLECTING:
@@ -256,7 +261,9 @@ def _on_tape_written(turn: Turn, key: str) -> None:
       rnd = turn.rounds.get(m.RoundId(int(first), int(rest[0])))
       assert rnd is not None, key
       merging.commit(turn, rnd)
-    case 'admitted':
+    case leases.OFFERED:
+      lending.say(turn, int(first), int(rest[0]), int(rest[1]))
+    case leases.ADMITTED:
       admission.on_admitted(turn, int(first), int(rest[0]))
     case 'seeded':
       _open(turn)

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import leases
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.record import Record
 from diloco_jax.protocol.recovery import Exported
@@ -105,7 +106,7 @@ class Island(Record):
   seeds_state: bool = False
   begin: int = 0  # first sample of its lease, in its lane
   first_step: int = 0  # its cumulative step when it was admitted
-  samples_per_step: int = 0
+  offered_at: float = -NEVER  # samples, last; NEVER: that is not durable yet
   from_anchors: bool = False  # see `messages.Welcome`
   carried: int = 0  # token_params of its predecessor that it brought along
   healthy: bool = True
@@ -212,6 +213,7 @@ class SyncerState(Record):
   incarnation: int
   config_json: str
   has_task: bool  # it makes Θ(0) itself
+  ledger: leases.Ledger
   now: float = 0.0
   phase: str = SEEDING
   recovering: Recovering | None = None
@@ -290,6 +292,7 @@ def initial(
     incarnation=incarnation,
     config_json=config_json,
     has_task=has_task,
+    ledger=memory.ledger if memory else leases.untouched(settings.lanes),
   )
   if memory is None:
     return state

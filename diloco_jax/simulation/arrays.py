@@ -34,6 +34,8 @@ class InnerTrainer(Protocol):
 
   def begin(self, start: m.Start) -> None: ...
 
+  def turn_to(self, samples: m.SampleRange) -> None: ...
+
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
     """Parameters after step number `step`, tokens of its batch, and its loss."""
 
@@ -126,6 +128,9 @@ class ArrayIsland:
       host = self._fragments.assembled(self._world.start())
       self.params = self.trainer.put(host)
     self.trainer.begin(start)
+
+  def turn_to(self, samples: m.SampleRange) -> None:
+    self.trainer.turn_to(samples)
 
   def step(self, step: int) -> tuple[int, float | None]:
     self.params, tokens, loss = self.trainer.step(self.params, step)

@@ -22,6 +22,9 @@ class IslandContents(Protocol):
   def begin(self, start: m.Start) -> None:
     """Training begins, or goes on after a lapse."""
 
+  def turn_to(self, samples: m.SampleRange) -> None:
+    """The next steps read these."""
+
   def step(self, step: int) -> tuple[int, float | None]:
     """Inner step number `step`: tokens of its batch, and its loss."""
 
@@ -91,6 +94,9 @@ class TimingIsland:
     self._staged: dict[tuple[int, m.Version], str] = {}
 
   def begin(self, start: m.Start) -> None:
+    pass
+
+  def turn_to(self, samples: m.SampleRange) -> None:
     pass
 
   def step(self, step: int) -> tuple[int, float | None]:

@@ -74,20 +74,16 @@ class IslandHost(Host):
     }
 
   def _first_state(self, saved: Saved | None) -> i.IslandState:
-    settings, nonce = self.world.settings, f'n{self.life}'
+    settings, scenario = self.world.settings, self.world.scenario
+    own: dict[str, Any] = {
+      'nonce': f'n{self.life}',
+      'samples_per_step': self.contents.batch,
+      'borrows': scenario.borrows,
+    }
     if saved is not None:
-      return i.restored(
-        settings,
-        saved.machine,
-        nonce=nonce,
-        samples_per_step=self.contents.batch,
-      )
+      return i.restored(settings, saved.machine, **own)
     return i.initial(
-      settings,
-      nonce=nonce,
-      island=self.index,
-      seeds_state=not self.world.scenario.has_task,
-      samples_per_step=self.contents.batch,
+      settings, island=self.index, seeds_state=not scenario.has_task, **own
     )
 
   # The connection.
@@ -188,6 +184,8 @@ class IslandHost(Host):
       self.wild = self.wild and order.version is not None
     for capture in action.capture:
       self.contents.capture(capture.fragment, capture.capture)
+    if action.samples is not None:
+      self.contents.turn_to(action.samples)
     if action.donate:
       self._donate(action.step)
     if action.save:

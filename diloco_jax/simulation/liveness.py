@@ -61,6 +61,7 @@ class EveryFragmentAdvances(Checker):
     self._moved_at = [0.0] * settings.fragments
     self._phase = s.SEEDING
     self._phase_at = 0.0
+    self._reverted_at: dict[int, float] = {}  # by life
 
   def heal(self, now: float) -> None:
     """From now on nothing goes wrong any more."""
@@ -77,6 +78,19 @@ class EveryFragmentAdvances(Checker):
     if at.new.phase != self._phase:
       self._phase, self._phase_at = at.new.phase, at.world.kernel.now
     self.check(at.world, at.new)
+
+  def island_notes_reverted(self, at: Moment, note: dict[str, Any]) -> None:
+    del note
+    self._reverted_at[at.life] = at.world.kernel.now
+
+  def island_sees_steps_finished(self, at: Moment, event: Any) -> None:
+    """The others may keep fragments going while one trains for nothing."""
+    del event
+    if self.healed_at is None or not at.new.is_quarantined:
+      return
+    since = max(self._reverted_at.get(at.life, 0.0), self.healed_at)
+    if self._phase == s.OPEN and at.world.kernel.now - since > self.bound_s:
+      self.fail(f'{at.who} waits for its next start since {since:.1f} s')
 
   def check(self, world: Any, state: s.SyncerState) -> None:
     """Also to be called where a run ends, or has nothing left to do."""

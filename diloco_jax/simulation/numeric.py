@@ -80,6 +80,9 @@ class ToyTrainer:
   def put(self, params: Any) -> Any:
     return jax.tree.map(np.array, params)
 
+  def turn_to(self, samples: m.SampleRange) -> None:
+    pass
+
   def begin(self, start: m.Start) -> None:
     pass
 

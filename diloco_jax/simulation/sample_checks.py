@@ -1,7 +1,16 @@
-"""Every sample has one owner at a time, and enters a fragment once."""
+"""Every sample has one owner at a time, enters a fragment once, is not lost.
 
+What a step has read is known from what its island's trainer was told, not from
+the ledger.
+"""
+
+import bisect
+from collections import defaultdict
+from collections.abc import Iterator
+import math
 from typing import Any
 
+from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation import round_book
@@ -10,39 +19,30 @@ from diloco_jax.simulation.checking import Moment
 from diloco_jax.simulation.round_book import RoundBook
 from diloco_jax.simulation.work_checks import WorkChecker
 
+Who = tuple[int, int]  # island, incarnation
+Piece = tuple[int, float, float]  # lane, begin, end
 
-class LeaseChecker(WorkChecker):
-  """A checker that knows what each incarnation was admitted with."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
-    self._leases: dict[tuple[int, int], dict[str, Any]] = {}
+class SamplesAreLeasedOnce(WorkChecker):
+  """What an island gives back begins right after what it has in Θ."""
 
-  def syncer_writes_admitted(self, at: Moment, new: dict[str, Any]) -> None:
+  def syncer_writes_admitted(self, at: Moment, line: dict[str, Any]) -> None:
     del at
-    self._leases[new['island'], new['incarnation']] = new
+    self._check(line['island'], line['incarnation'] - 1, line['spent_step'])
 
+  def syncer_notes_samples_returned(
+    self, at: Moment, line: dict[str, Any]
+  ) -> None:
+    del at
+    self._check(line['island'], line['incarnation'], line['spent_step'])
 
-class SamplesAreLeasedOnce(LeaseChecker):
-  """A lease begins right after what its predecessors have in Θ."""
-
-  def syncer_writes_admitted(self, at: Moment, new: dict[str, Any]) -> None:
-    super().syncer_writes_admitted(at, new)
-    island, incarnation = new['island'], new['incarnation']
-    begins = [0]
-    old = self._leases.get((island, incarnation - 1))
-    if old is not None:
-      newest = self._newest_step(island, incarnation - 1)
-      spent = [newest, *self._unsure_steps(island, incarnation - 1)]
-      begins = [
-        old['begin'] + max(0, x - old['first_step']) * old['samples_per_step']
-        for x in spent
-        if x >= newest
-      ]
-    if new['begin'] not in begins:
+  def _check(self, island: int, incarnation: int, spent_step: int) -> None:
+    newest = self._newest_step(island, incarnation)
+    unsure = self._unsure_steps(island, incarnation)
+    if spent_step < newest or spent_step not in (newest, *unsure):
       self.fail(
-        f'island {island}.{incarnation} is leased samples from {new["begin"]} '
-        f'on; its predecessor has spent those before {begins}'
+        f'island {island}.{incarnation} gives back the samples after step '
+        f'{spent_step}; its newest merged one is {newest}'
       )
 
   def _unsure_steps(self, island: int, incarnation: int) -> list[int]:
@@ -64,48 +64,117 @@ class SamplesAreLeasedOnce(LeaseChecker):
           newest = max(newest, member.contribution.step)
     return newest
 
-  def syncer_sends_start(self, at: Moment, start: m.Start) -> None:
-    del at
-    lease = self._leases[start.island, start.incarnation]
-    lanes = max(self.settings.islands_max, self.settings.islands)
-    want = m.SampleRange(start.island, lanes, lease['begin'], -1)
-    if start.samples != want:
-      self.fail(f'{start} starts elsewhere than its lease, {want}')
+
+class ReadingChecker(WorkChecker):
+  """A checker that knows which samples each step has read."""
+
+  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
+    super().__init__(settings, books, rounds)
+    # After which step it turned to which samples, and its batch.
+    self._turns: dict[Who, list[tuple[int, m.SampleRange, int]]]
+    self._turns = defaultdict(list)
+
+  def island_does_begin(self, at: Moment, action: a.Begin) -> None:
+    self._turn(at, action.start.samples)
+
+  def island_does_step_plan(self, at: Moment, plan: a.StepPlan) -> None:
+    if plan.samples is not None:
+      self._turn(at, plan.samples)
+
+  def _turn(self, at: Moment, samples: m.SampleRange) -> None:
+    turn = at.new.boundary, samples, at.new.samples_per_step
+    self._turns[at.new.island, at.new.incarnation].append(turn)
+
+  def read(self, who: Who, after: int, upto: int) -> Iterator[Piece]:
+    """The samples of the steps after one, up to another."""
+    for step, (lane, _, begin, _), batch in reversed(self._turns[who]):
+      if upto <= after or not batch:
+        return
+      if step < upto:
+        first = max(after, step) - step
+        yield lane, begin + first * batch, begin + (upto - step) * batch
+        upto = step
 
 
-class SamplesEnterOnce(LeaseChecker):
+class SamplesEnterOnce(ReadingChecker):
   """A sample enters a fragment at most once, whoever was trained on it."""
 
-  def _samples(self, life: int, after: int, upto: int) -> tuple[int, int]:
-    """Of the lane: begin <= sample < end."""
+  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
+    super().__init__(settings, books, rounds)
+    self._inside: dict[int, list[Piece]] = {}  # of each fragment, in order
+
+  def syncer_starts(self, at: Moment) -> None:
+    del at
+    self._inside = {}  # merges may be lost
+
+  def _pieces(self, life: int, after: int, upto: int) -> Iterator[Piece]:
     local = self.books.lives[life]
-    lease = self._leases[local.index, local.incarnation]
-    size, first = lease['samples_per_step'], lease['first_step']
-    begin = lease['begin']
-    return begin + (after - first) * size, begin + (upto - first) * size
+    return self.read((local.index, local.incarnation), after, upto)
 
   def syncer_writes_merge(self, at: Moment, line: dict[str, Any]) -> None:
     del at
     p = line['fragment']
+    if p not in self._inside:
+      self._inside[p] = sorted(
+        piece
+        for life, spans in self.theta.entered[p].items()
+        for after, upto, _ in spans
+        for piece in self._pieces(life, after, upto)
+      )
     for island, incarnation, number, *_ in line['inputs']:
       given = self.books.given.get((island, incarnation, p, number))
-      if given is None:
-        continue  # StepsEnterOnce says so
-      new = [self._samples(*x) for x in given.spans]
-      inside = [
-        self._samples(life, after, upto)
-        for life, spans in self.theta.entered[p].items()
-        if self.books.lives[life].index == island
-        for after, upto, _ in spans[-2:]
-      ]
-      last = 0
-      for begin, end in sorted((*inside, *new)):
-        if begin < last and end > begin:
-          self.fail(
-            f'{line["key"]} merges samples from {begin} on of lane {island} '
-            f'into fragment {p} a second time'
-          )
-        last = max(last, end)
+      for span in given.spans if given else ():  # else StepsEnterOnce says so
+        for piece in self._pieces(*span):
+          self._enter(line, self._inside[p], piece)
+
+  def _enter(
+    self, line: dict[str, Any], inside: list[Piece], piece: Piece
+  ) -> None:
+    lane, begin, end = piece
+    place = bisect.bisect(inside, piece)
+    for other, low, high in inside[max(0, place - 1) : place + 1]:
+      if other == lane and low < end and begin < high:
+        self.fail(
+          f'{line["key"]} merges samples from {max(low, begin)} on of lane '
+          f'{lane} into fragment {line["fragment"]} a second time'
+        )
+    inside.insert(place, piece)
 
 
-CHECKERS = (SamplesEnterOnce, SamplesAreLeasedOnce)
+class NoSampleIsForgotten(ReadingChecker):
+  """At the end each sample was spent by one step, or is in the ledger once."""
+
+  def syncer_writes_exported(self, at: Moment, line: dict[str, Any]) -> None:
+    del line
+    ranges = list(at.old.ledger.pool)
+    for account in at.old.ledger.accounts.values():
+      ranges += (*account.ranges, *filter(None, [account.offered]))
+    held = [(x.lane, x.begin, math.inf if x.is_open else x.end) for x in ranges]
+    reached: list[float] = [0] * self.settings.lanes
+    ends = [(lane, math.inf, math.inf) for lane in range(len(reached))]
+    for lane, begin, end in sorted((*self._spent(at), *held, *ends)):
+      if begin != reached[lane]:
+        self.fail(
+          f'samples of lane {lane} are accounted for up to {reached[lane]}, '
+          f'and then from {begin} on'
+        )
+      reached[lane] = end
+
+  def _spent(self, at: Moment) -> Iterator[Piece]:
+    """What the steps have read that the tape calls spent."""
+    counted: dict[int, tuple[Who, int]] = {}  # up to which step, by island
+    for line in at.world.tape.lines:
+      kind, island = line['kind'], line.get('island')
+      if 'spent_step' in line and island in counted:
+        who, step = counted[island]
+        yield from self.read(who, step, line['spent_step'])
+        counted[island] = who, max(step, line['spent_step'])
+      if kind == 'admitted':
+        counted[island] = (island, line['incarnation']), line['first_step']
+      elif kind == 'samples_returned':
+        counted.pop(island, None)
+      elif kind == 'samples_taken' and island not in counted:
+        counted[island] = (island, line['incarnation']), line['step']
+
+
+CHECKERS = (SamplesEnterOnce, SamplesAreLeasedOnce, NoSampleIsForgotten)

@@ -27,6 +27,7 @@ class Scenario:
   jitter: bool = False  # delays are uniform up to twice their mean
   clocks_differ_s: float = 0.0  # machines' clocks, at most, at their start
   has_task: bool = True  # the syncer makes Θ(0) itself
+  borrows: bool = False  # islands read the samples of those that are not there
 
   @property
   def healed_s(self) -> float:

@@ -19,6 +19,7 @@ def to_json(scenario: Scenario) -> str:
     'seed': scenario.seed,
     'jitter': scenario.jitter,
     'has_task': scenario.has_task,
+    'borrows': scenario.borrows,
     'clocks_differ_s': scenario.clocks_differ_s,
     'settings': _changed(scenario.settings, ('limits',)),
     'limits': _changed(scenario.settings.limits),
@@ -55,5 +56,6 @@ def from_json(text: str) -> Scenario:
     faults=tuple(Fault(*x) for x in plain['faults']),
     jitter=plain['jitter'],
     has_task=plain['has_task'],
+    borrows=plain.get('borrows', False),
     clocks_differ_s=plain['clocks_differ_s'],
   )

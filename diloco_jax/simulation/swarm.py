@@ -78,6 +78,7 @@ def draw(seed: int, length: int = 1) -> Scenario:
     seed=seed, settings=settings, compute=compute, network=network, disk=disk,
     faults=faults, jitter=rng.random() < 0.5,
     clocks_differ_s=rng.choice([0.0, 100.0]), has_task=has_task,
+    borrows=rng.random() < 0.7,
   )  # fmt: skip
 
 
@@ -132,7 +133,8 @@ def _settings(rng: random.Random, length: int) -> Settings:
     grace_steps_max=rng.choice([0.0, 1.0, 3.0]),
     staleness_max=rng.choice([-1, -1, 1, 3]),
     rewarm_steps=rng.choice([0, 5]),
-    limits=limits,
+    islands_max=islands + own.choice([0, 0, 1, 3]),
+    limits=dataclasses.replace(limits, abandon_s=own.choice([0.5, 5.0, 30.0])),
   )
 
 

@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from diloco_jax.telemetry import samples
+
 Row = Mapping[str, Any]
 
 GAP_STEPS = 10  # median steps without a step anywhere before it is downtime
@@ -240,41 +242,35 @@ def tokens_repeated(
 ) -> int | None:
   """Tokens of samples that were trained on more than once.
 
-  Whoever comes back begins at the sample after the newest merged one, so that
-  what was trained on and not merged comes again. None before the tape has the
-  books.
+  What an island had trained on and not merged when it went is read again, by
+  its successor or by others. None before the tape has the books.
 
   Args:
     tape: the syncer's.
     islands: metrics rows by island, for what was not reported.
   """
   totals = island_totals(tape)
-  leases = [x for x in tape if x['kind'] == 'admitted' and x['island'] >= 0]
-  if not _is_closed(tape) or not leases:
+  accounts = samples.accounts(tape)
+  if not _is_closed(tape) or not accounts:
     return None
   last = {
     (island, row.get('incarnation')): row
     for island, rows in islands.items()
     for row in rows
   }
-  repeated = 0.0
-  reached: dict[int, int] = {}  # island -> the sample after its last one
-  for lease in sorted(leases, key=lambda x: x['incarnation']):
-    island, begin = lease['island'], lease['begin']
-    key, first = (island, lease['incarnation']), lease['first_step']
+  read, all_samples, all_tokens = [], 0, 0
+  for key, account in accounts.items():
     # Both count from the first incarnation on.
-    step, tokens = first, 0
+    step, tokens = account.step, 0
     if key in totals:
-      step, tokens = totals[key]['steps'] + first, totals[key]['tokens']
+      step, tokens = totals[key]['steps'] + step, totals[key]['tokens']
     if key in last and last[key]['step'] > step:
       step, tokens = last[key]['step'], last[key]['tokens']
-    samples = (step - first) * lease['samples_per_step']
-    before = reached.get(island, 0)
-    again = min(samples, max(0, before - begin))
-    if again:
-      repeated += again / lease['samples_per_step'] * tokens / step
-    reached[island] = max(before, begin + samples)
-  return round(repeated)
+    read += account.cut(step)[0]
+    if tokens and account.batch:
+      all_samples += step * account.batch
+      all_tokens += tokens
+  return round(samples.repeats(read) * all_tokens / max(1, all_samples))
 
 
 def accounting_problems(tape: Sequence[Row]) -> tuple[str, ...]:

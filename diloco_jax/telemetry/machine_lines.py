@@ -85,6 +85,7 @@ def island_fields(
       'has_inner_state': state.has_inner_state,
       'seeds_state': state.seeds_state,
       'samples_per_step': state.samples_per_step,
+      'borrows': state.borrows,
       'keeps_inner_state': state.keeps_inner_state,
     },
   }
@@ -100,6 +101,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     records.checkpoint_from_plain(line['restored']),
     nonce=given['nonce'],
     samples_per_step=given['samples_per_step'],
+    borrows=given['borrows'],
   )
 
 

@@ -79,6 +79,7 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     f'{_who(x)} lapsed: no progress for {x.get("silent_s")} s'
   ),
   'readmitted': lambda x: f'{_who(x)} is back',
+  'samples_returned': lambda x: f'{_who(x)} is gone: others read its samples',
   'quarantined': lambda x: f'{_who(x)} quarantined after repeated refusals',
   'refused': lambda x: (
     f'{_who(x)}: contribution to fragment {x.get("fragment")} refused:'

@@ -5,16 +5,16 @@ r"""Whether any sample of a run under faults was merged twice.
 Of every contribution to the final Θ the tape of the syncer says which inner
 steps of which island are in it, and which samples those steps had. Merges that
 a syncer lost when it died are not in Θ and do not count. Prints a line for
-each run and exits with 1 if samples of an island are in a fragment twice.
+each run and exits with 1 if samples are in a fragment twice.
 """
 
-import collections
 from collections.abc import Iterator
-import itertools
 import json
 import pathlib
 import sys
 from typing import Any
+
+from diloco_jax.telemetry import samples
 
 Line = dict[str, Any]
 
@@ -41,39 +41,34 @@ def ancestry(lines: list[Line], fragment: int) -> Iterator[Line]:
 
 
 def check(path: pathlib.Path) -> tuple[int, int]:
-  """Counts the contributions of a tape, and those that repeat samples."""
+  """Counts the contributions of a tape, and the samples that they repeat."""
   lines = [
     json.loads(x)
     for x in path.read_text('utf-8').splitlines()
     if '"kind":"event"' not in x[:60]
   ]
-  leases = {
-    (x['island'], x['incarnation']): x for x in lines if x['kind'] == 'admitted'
-  }
-  spans = collections.defaultdict(list)
+  accounts = samples.accounts(lines)
+  count = twice = 0
   for fragment in {x['fragment'] for x in lines if x['kind'] == 'merge'}:
+    read = []
     for merge in ancestry(lines, fragment):
       for island, incarnation, _, steps, _, _, step in merge['inputs']:
-        lease = leases[island, incarnation]
-        end = step - lease['first_step']
-        spans[fragment, island].append(
-          tuple(
-            lease['begin'] + x * lease['samples_per_step']
-            for x in (end - steps, end)
-          )
-        )
-  twice = 0
-  for found in spans.values():
-    found.sort()
-    twice += sum(y[0] < x[1] for x, y in itertools.pairwise(found))
-  return sum(map(len, spans.values())), twice
+        count += 1
+        # Steps that a checkpoint has brought along are its predecessors'.
+        while steps > 0 and (island, incarnation) in accounts:
+          account = accounts[island, incarnation].after(step - steps)
+          read += account.cut(step)[0]
+          own = max(0, step - account.step)
+          incarnation, step, steps = incarnation - 1, step - own, steps - own
+    twice += samples.repeats(read)
+  return count, twice
 
 
 def main() -> int:
   bad = 0
   for folder in sys.argv[1:]:
     count, twice = check(pathlib.Path(folder) / 'tape' / 'syncer.jsonl')
-    print(f'{folder}: {count} contributions, {twice} with samples merged twice')
+    print(f'{folder}: {count} contributions, {twice} samples merged twice')
     bad += twice
   return 1 if bad else 0
 

@@ -12,9 +12,11 @@ from unittest import mock
 
 from diloco_jax.protocol import admission
 from diloco_jax.protocol import adoption
+from diloco_jax.protocol import borrowing
 from diloco_jax.protocol import guard
 from diloco_jax.protocol import island_state
 from diloco_jax.protocol import island_turn
+from diloco_jax.protocol import leases
 from diloco_jax.protocol import ledger
 from diloco_jax.protocol import membership
 from diloco_jax.protocol import merging
@@ -379,17 +381,32 @@ def a_dead_island_keeps_its_membership():
 @bug
 def a_dead_island_keeps_its_samples():
   """What it trained and did not give is not leased again."""
-
-  def wrong(turn, old):
-    return old.begin + (old.step - old.first_step) * old.samples_per_step
-
-  with replace(ledger, 'next_begin', wrong):
+  with replace(ledger, 'spent_step', lambda turn, old: old.step):
     yield
 
 
 @bug
 def lease_merged_samples_again():
-  with replace(ledger, 'next_begin', lambda turn, old: old.begin):
+  with replace(ledger, 'spent_step', lambda turn, old: -1):
+    yield
+
+
+@bug
+def keep_work_on_samples_that_others_got():
+  with replace(borrowing, 'was_given_up', lambda state: False):
+    yield
+
+
+@bug
+def take_back_an_island_without_samples():
+  with replace(ledger, 'has_samples', lambda turn, island: True):
+    yield
+
+
+@bug
+def a_loan_dies_with_its_borrower():
+  real = leases._pooled
+  with replace(leases, '_pooled', lambda xs: real(x for x in xs if x.is_open)):
     yield
 
 

@@ -112,6 +112,23 @@ class FeedTest(absltest.TestCase):
     self.assertNotIn(os.getpid(), made_by)
     self.assertGreater(fed.work_s, 0)
 
+  def test_the_same_workers_turn_to_other_samples(self):
+    fed = feed.start(batches(Source()), workers=2, stall_s=60.0)
+    self.addCleanup(fed.close)
+    # The first turn comes before a worker is up.
+    for lane, begin, count in (
+      (0, 40, 3),
+      (1, 7, 0),
+      (1, 0, 9),
+      (0, 52, 1),
+    ) * 5:
+      fed.turn_to(lane, begin)
+      want = samples.Batches(Source(), 4, Lease(lane, 2, begin, -1), seed=3)
+      self.assertEqual(take(fed, count), take(want, count))
+      fed.warm_up()
+    self.assertNotIn(os.getpid(), next(fed)['process'])
+    self.assertEqual(fed.restarts, 0)
+
   @pytest.mark.slow
   def test_what_fails_again_and_again_is_told(self):
     want = take(batches(Source()), 20)

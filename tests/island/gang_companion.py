@@ -43,6 +43,7 @@ START = m.Start(
   island=0, incarnation=1, global_step=0, rewarm_steps=0,
   next_slot=0, stop_step=-1, samples=m.SampleRange(0, 1, 0, -1),
 )  # fmt: skip
+TURNS = {2: m.SampleRange(0, 1, 80, 96)}  # after which step
 
 
 def batches():
@@ -77,9 +78,10 @@ def follow(link):
   follower.join()
   trainer.extra = follower.given
   params = follower.params
-  for batch in batches():
+  for step, batch in enumerate(batches(), 1):
     params, loss = trainer.step(params, batch)
     params = follower.step(params, tokens=0, loss=loss, extra=trainer.extra)
+    assert follower.turns_to == TURNS.get(step)
   assert follower.stop_reason == 'finished'
 
 
@@ -160,7 +162,7 @@ def lead(peers, out):
       losses.append(float(loss))
       params = exchange.after(step, params)
       if step < STEPS:
-        peers.order(gang.GO_ON)
+        peers.order(gang.GO_ON, samples=TURNS.get(step))
     peers.order(gang.STOP, reason='finished')
     exchange.keeper.close()
     restored = Keeper(

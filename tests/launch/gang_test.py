@@ -76,7 +76,8 @@ class GangTest(absltest.TestCase):
   def test_one_process_is_killed_and_its_island_comes_back_whole(self):
     """Two islands, the second of two processes with two devices each.
 
-    The syncer has two shards: followers know nothing of them.
+    The syncer has two shards: followers know nothing of them. A third place
+    stays empty.
     """
     flags = '--xla_force_host_platform_device_count=2'
     self.enter_context(mock.patch.dict(os.environ, XLA_FLAGS=flags))
@@ -84,7 +85,7 @@ class GangTest(absltest.TestCase):
       self, *train_test.FLAGS, '--config.islands=2', '--config.steps=100000',
       '--config.launch.unequal=1.mesh.processes=2,1.mesh.fsdp=4,1.data.batch=4',
       '--config.sync.quorum=2', '--config.checkpoint.every_s=1.0',
-      '--config.sync.shards=2',
+      '--config.sync.shards=2', '--config.sync.islands_max=3',
       '--config.sync.limits.checkpoint_age_periods=1e6',
     )  # fmt: skip
     wait_until(run, lambda: is_merged(run, 1) and has_checkpoint(run))
@@ -107,6 +108,8 @@ class GangTest(absltest.TestCase):
     (fault,) = run.summary()['faults']
     self.assertEqual((fault['kind'], fault['target']), ('death', 'island_1'))
     self.assertIsNotNone(fault['first_merge_s'])
+    self.assertIn(2, [x['lane'] for x in run.lines('samples_offered')])
+    self.assertNotEmpty(run.lines('samples_taken'))
     # The other island went on all the while.
     steps = train_test.rows(run.workdir / 'metrics' / 'island_0.jsonl')
     back = fault['t_s'] + fault['back_s']

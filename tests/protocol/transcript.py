@@ -137,7 +137,8 @@ def word(x):
     case m.CaptureId():
       return f'c{x.number}'
     case m.SampleRange():
-      return f'from {x.begin}'
+      loan = '' if x.is_open else f' to {x.end} of lane {x.lane}'
+      return f'from {x.begin}{loan}'
     case tuple():
       return '[' + ' '.join(word(y) for y in x) + ']'
     case None:
@@ -153,7 +154,7 @@ def fields(x, names, hide=()):
   parts = []
   for name in names:
     value = getattr(x, name)
-    if isinstance(value, m.SampleRange) and not value.begin:
+    if isinstance(value, m.SampleRange) and value[2:] == (0, -1):
       continue
     if (name, value) not in hide:
       parts.append(f'{name}={word(value)}')
@@ -178,6 +179,7 @@ SHOWN = {
   m.Closed: ('slot',),
   m.Lapsed: ('seq',),
   m.Revert: ('seq',),
+  m.Offer: ('number', 'samples'),
   m.Finished: ('reason', 'global_step', 'versions'),
   m.Superseded: (),
   m.Hello: ('step', 'versions'),
@@ -296,6 +298,7 @@ NOTES = {
   'finished': ('reason', 'global_step', 'merges'),
   'hello_refused': (),
   'started': ('again',),
+  'samples_taken': ('number', 'step'),
   'island_total': (
     'steps', 'trained_token_params', 'merged_token_params',
     'lost_token_params', 'pending_token_params',
@@ -305,7 +308,7 @@ SILENT = (
   'run_started', 'joined', 'refused', 'welcomed', 'ended', 'slot_skipped',
 )  # fmt: skip
 # Lines of the tape that are durable at once in transcripts.
-AT_ONCE = ('seeded', 'admitted')
+AT_ONCE = ('seeded', 'admitted', 'samples_offered')
 
 
 def note(action):

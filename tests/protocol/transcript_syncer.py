@@ -186,7 +186,7 @@ class SyncerPlayer(Player):
   def hello(
     self, island, nonce, *, protocol=m.PROTOCOL_VERSION, layout='layout',
     config='config', peer=None, inner='', role=m.ISLAND, step=0, versions='-',
-    batch=0,
+    batch=0, borrows='',
   ):  # fmt: skip
     self.receive(
       m.Hello(
@@ -204,6 +204,7 @@ class SyncerPlayer(Player):
           f'd{p}.{x.merges}' for p, x in enumerate(t.versions(versions))
         ),
         samples_per_step=int(batch),
+        borrows=bool(borrows),
       ),
       peer or f'c{island}',
     )
@@ -214,6 +215,7 @@ class SyncerPlayer(Player):
   def report(
     self, name, *, step=None, versions=None, state='training', slot=-1,
     captured=-1, step_s=1.0, seq=None, peer=None, inner='', healthy='yes',
+    taken='0@0',
   ):  # fmt: skip
     """What is not said is as in the last report."""
     island, incarnation = t.who(name)
@@ -239,6 +241,7 @@ class SyncerPlayer(Player):
         captured_slot=int(captured),
         has_inner_state=bool(inner) or int(last['step']) > 0,
         healthy=healthy == 'yes',
+        taken=m.Taken(*map(int, taken.split('@'))),
         trained_token_params=100
         * last['step']
         * sum(self.state.settings.sizes),

@@ -7,6 +7,7 @@ planted bugs are tried against a world that shares nothing with theirs.
 import dataclasses
 import json
 import random
+from typing import NamedTuple
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
@@ -114,13 +115,17 @@ class Process(chaos_island.Process):
       self.feed(a.CheckpointSaved(self.world.kernel.now, number, True))
 
 
+class Tape(NamedTuple):
+  lines: list
+
+
 class World(chaos_world.ChaosWorld):
   """A chaos world whose syncer has a tape and a disk, and is killed."""
 
   def __init__(self, plan, observer):
     self.observer = observer
     self.rng = random.Random(f'restarts/{plan.seed}')
-    self.tape, self.disk, self.saves, self.contents = [], None, {}, {}
+    self.tape, self.disk, self.saves, self.contents = Tape([]), None, {}, {}
     self.aside, self.writing, self.life, self.up = {}, {}, 0, True
     super().__init__(plan)
     for p in range(plan.settings.fragments):
@@ -157,7 +162,7 @@ class World(chaos_world.ChaosWorld):
     self.life += 1
     for key in list(self.writing):  # some are on the disk all the same
       if self.rng.random() < 0.5:
-        self.tape.append(self.writing[key])
+        self.tape.lines.append(self.writing[key])
     self.writing, self.handles, self.aside = {}, {}, {}
     self.timers._current = {}
     for conn in list(self.conns):
@@ -169,7 +174,7 @@ class World(chaos_world.ChaosWorld):
   def restart(self):
     self.up = True
     settings = self.settings
-    memory = recovery.read_tape(settings, self.tape)
+    memory = recovery.read_tape(settings, self.tape.lines)
     old = syncer_machine.initial(
       settings, incarnation=memory.incarnation + 1, memory=memory,
       snapshot=self.disk,
@@ -214,7 +219,7 @@ class World(chaos_world.ChaosWorld):
         pass
       case a.Note():
         super().perform(action)
-        self.tape.append(_line(action.kind, action.fields))
+        self.tape.lines.append(_line(action.kind, action.fields))
       case a.Inspect():
         sick = 'nonfinite' if self.chance('sick', self.plan.sick) else ''
         told = action.round, action.island, action.incarnation, sick, 1.0
@@ -235,7 +240,7 @@ class World(chaos_world.ChaosWorld):
         )
 
         def written(now):
-          self.tape.append(self.writing.pop(action.key))
+          self.tape.lines.append(self.writing.pop(action.key))
           return a.TapeWritten(now, action.key)
 
         self.later(self.draw('tape', 0.05), written)

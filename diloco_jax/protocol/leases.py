@@ -1,0 +1,150 @@
+"""Ranges of samples, and who holds them (rule 11).
+
+A sample is in one place at a time: in the pool, in the account of one island,
+or spent. The ledger changes by lines of the tape alone, through `entered`: a
+syncer that comes back reads them with the code that its predecessor ran.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from diloco_jax.protocol import messages as m
+
+Ranges = tuple[m.SampleRange, ...]
+
+# Lines of the tape.
+ADMITTED = 'admitted'  # an incarnation gets the rest of its lane
+OFFERED = 'samples_offered'  # a range leaves the pool
+TAKEN = 'samples_taken'  # the island has said from which step it reads that
+RETURNED = 'samples_returned'  # what it has not spent goes to the pool
+LINES = (ADMITTED, OFFERED, TAKEN, RETURNED)
+
+
+def cut(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
+  """The first `count` samples of ranges that are read in order; the rest."""
+  for place, x in enumerate(ranges):
+    if count <= 0:
+      return ranges[:place], ranges[place:]
+    middle = x.begin + count
+    if x.is_open or middle < x.end:
+      return (
+        (*ranges[:place], x._replace(end=middle)),
+        (x._replace(begin=middle), *ranges[place + 1 :]),
+      )
+    count -= x.end - x.begin
+  return ranges, ()
+
+
+class Account(NamedTuple):
+  """What the steps of one incarnation read, `batch` samples each."""
+
+  batch: int = 0
+  step: int = 0  # the one after it reads the first of the ranges
+  ranges: Ranges = ()  # the last is of its own lane, without end; (): returned
+  borrows: bool = False  # see `messages.Hello`
+  since: int = 0  # the step at which it got its own lane
+  offers: int = 0  # numbers given
+  offered: m.SampleRange | None = None  # not known to be taken
+
+  def cut(self, step: int) -> tuple[Ranges, Ranges]:
+    """What the steps up to this one read, and what the later ones do."""
+    return cut(self.ranges, (step - self.step) * self.batch)
+
+  def after(self, step: int) -> 'Account':
+    """Without what the steps up to this one have read."""
+    return self._replace(step=max(step, self.step), ranges=self.cut(step)[1])
+
+  def taken(self, step: int) -> 'Account':
+    """With what was offered as the next samples after this step.
+
+    A loan puts off what was to come; a range without end replaces it.
+    """
+    assert self.offered is not None
+    read, rest = self.cut(step)
+    return self._replace(
+      step=self.step if self.ranges else step,
+      since=step if self.offered.is_open else self.since,
+      ranges=(*read, self.offered, *(() if self.offered.is_open else rest)),
+      offered=None,
+    )
+
+
+class Ledger(NamedTuple):
+  """Every sample that is not spent."""
+
+  pool: Ranges = ()  # nobody's, the earliest first
+  accounts: Mapping[int, Account] = {}  # of each island's newest incarnation
+
+  def rest_of(self, lane: int) -> m.SampleRange:
+    """What follows everything that was leased of a lane without an island."""
+    return next(x for x in self.pool if x.lane == lane and x.is_open)
+
+
+def untouched(lanes: int) -> Ledger:
+  """The ledger before the first island."""
+  return Ledger(tuple(m.SampleRange(x, lanes, 0, -1) for x in range(lanes)))
+
+
+def returned(ledger: Ledger, island: int, spent_step: int) -> Ledger:
+  """With all in the pool that an island holds for the steps after this one."""
+  if island not in ledger.accounts:
+    return ledger
+  account = ledger.accounts[island].after(spent_step)
+  back = (*account.ranges, *filter(None, [account.offered]))
+  return Ledger(
+    _pooled((*ledger.pool, *back)),
+    {**ledger.accounts, island: account._replace(ranges=(), offered=None)},
+  )
+
+
+def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
+  """The ledger after a line of the tape, of one of LINES.
+
+  Raises:
+    KeyError, TypeError, ValueError: the line does not fit the ledger.
+  """
+  island = int(line['island'])
+  if kind in (ADMITTED, RETURNED):
+    ledger = returned(ledger, island, int(line['spent_step']))
+  pool = ledger.pool
+  if kind == ADMITTED:
+    pool, own = _drawn(pool, island, int(line['begin']), -1)
+    batch, step = int(line['samples_per_step']), int(line['first_step'])
+    account = Account(batch, step, (own,), bool(line['borrows']), since=step)
+  else:
+    account = ledger.accounts[island]
+  if kind == OFFERED:
+    pool, samples = _drawn(pool, line['lane'], line['begin'], int(line['end']))
+    account = account.after(int(line['spent_step']))._replace(
+      offers=int(line['number']), offered=samples
+    )
+  elif kind == TAKEN:
+    if account.offered is None or line['number'] != account.offers:
+      raise ValueError(f'offer {line["number"]} is not open')
+    account = account.taken(int(line['step']))
+  return Ledger(pool, {**ledger.accounts, island: account})
+
+
+def _drawn(
+  pool: Ranges, lane: int, begin: int, end: int
+) -> tuple[Ranges, m.SampleRange]:
+  """The pool without the first samples of one of its ranges, and those."""
+  for x in pool:
+    within = end == x.end or (begin < end and (x.is_open or end < x.end))
+    if (x.lane, x.begin) == (lane, begin) and within:
+      left = [y for y in pool if y != x]
+      if end != x.end:
+        left.append(x._replace(begin=end))
+      return _pooled(left), x._replace(end=end)
+  raise ValueError(f'samples {begin} to {end} of lane {lane} are not free')
+
+
+def _pooled(ranges: Iterable[m.SampleRange]) -> Ranges:
+  """Neighbours as one range, and the earliest first."""
+  joined: list[m.SampleRange] = []
+  for x in sorted(ranges):
+    if joined and (joined[-1].lane, joined[-1].end) == (x.lane, x.begin):
+      joined[-1] = joined[-1]._replace(end=x.end)
+    else:
+      joined.append(x)
+  return tuple(sorted(joined, key=lambda x: (x.begin, x.lane)))

@@ -1,0 +1,43 @@
+"""Which samples each step has read, by the syncer's tape."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from diloco_jax.protocol import leases
+from diloco_jax.protocol import messages as m
+
+Who = tuple[int, int]  # island, incarnation
+
+
+def accounts(tape: Iterable[Mapping[str, Any]]) -> dict[Who, leases.Account]:
+  """Of each incarnation from its first step on, in the order of admission.
+
+  `account.after(a).cut(b)[0]` are the samples of the steps after a, up to b.
+  """
+  found: dict[Who, leases.Account] = {}
+  for line in tape:
+    if line['kind'] not in leases.LINES:
+      continue
+    who = line['island'], line['incarnation']
+    # How many lanes there are tells no two samples apart.
+    if line['kind'] == leases.ADMITTED:
+      own = m.SampleRange(line['island'], 0, line['begin'], -1)
+      batch, step = line['samples_per_step'], line['first_step']
+      found[who] = leases.Account(batch, step, (own,))
+    elif line['kind'] == leases.OFFERED:
+      offered = m.SampleRange(line['lane'], 0, line['begin'], line['end'])
+      found[who] = found[who]._replace(offered=offered)
+    elif line['kind'] == leases.TAKEN:
+      found[who] = found[who].taken(line['step'])
+  return found
+
+
+def repeats(ranges: Iterable[m.SampleRange]) -> int:
+  """How many samples of these ranges, all with an end, are one too many."""
+  count = 0
+  reached: dict[int, int] = {}
+  for x in sorted(ranges):
+    before = reached.get(x.lane, x.begin)
+    count += max(0, min(before, x.end) - x.begin)
+    reached[x.lane] = max(before, x.end)
+  return count
