@@ -18,7 +18,10 @@ def get_config() -> ConfigDict:
   config.islands = 4
   config.steps = 1500
   config.model.heads = 2
-  config.inner.lr = 3e-3
-  config.sync.fragments = 12
-  config.sync.period = 24
+  config.inner.lr = 1.2e-2
+  config.inner.warmup_steps = 400
+  # This model loses more to a long period than the dense one does.
+  config.sync.merge = 'mean'
+  config.sync.fragments = 2
+  config.sync.period = 4
   return config

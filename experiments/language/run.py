@@ -20,19 +20,27 @@ from experiments.configs import bert_tiny
 from experiments.configs import moe_tiny
 from experiments.configs import quickstart
 
-DENSE = 'dense'
-CONFIGS = {
-  DENSE: quickstart.get_config,
-  'masked': bert_tiny.get_config,
-  'mixture of experts': moe_tiny.get_config,
-}
 STEPS = 1500
 DECOUPLED, DATA_PARALLEL = 'four islands', 'data-parallel'
 SIDES = (DATA_PARALLEL, DECOUPLED)
-# The best of parity/methods for both sides of the dense model. It is too high
-# for the masked one, of which each side takes the best of three.
+# The best of parity/methods for both sides of the dense model. It may be too
+# high for the masked one, which takes the best of three.
 RATE = 1.2e-2
-RATES = {'masked': (3e-3, 6e-3, RATE)}
+RATES = (3e-3, 6e-3, RATE)
+DENSE, MASKED, EXPERTS = 'dense', 'masked', 'mixture of experts'
+TUNED = 'masked, warm-up 400'
+CONFIGS = {
+  DENSE: quickstart.get_config,
+  MASKED: bert_tiny.get_config,
+  TUNED: bert_tiny.get_config,
+  EXPERTS: moe_tiny.get_config,
+}
+AS_DENSE = {
+  'inner.warmup_steps': 50,
+  'sync.merge': 'rda',
+  'sync.period': 24,
+  'sync.fragments': 12,
+}
 SAME = {
   'data.sequence': 64,  # as in the other studies
   'checkpoint.every_s': 0.0,
@@ -49,54 +57,89 @@ SMOKE = {
 
 def arm(model: str, side: str, rate: float = RATE, **more) -> sweeps.Arm:
   preset = {'preset': 'data_parallel'} if side == DATA_PARALLEL else {}
+  own = AS_DENSE if model == MASKED else {}
   return sweeps.Arm(
     f'{model}, {side}' + ('' if rate == RATE else f', lr {rate:g}'),
-    {**SAME, **preset, 'inner.lr': rate, **more},
+    {**SAME, **own, **preset, 'inner.lr': rate, **more},
     start=CONFIGS[model],
   )
 
 
+def varied(plain: sweeps.Arm, name: str, config: dict) -> sweeps.Arm:
+  return dataclasses.replace(
+    plain, name=f'{plain.name}, with {name}', config={**plain.config, **config}
+  )
+
+
 def tried(model: str, side: str) -> list[sweeps.Arm]:
-  return [arm(model, side, rate) for rate in RATES.get(model, (RATE,))]
+  rates = RATES if model in (MASKED, TUNED) else (RATE,)
+  return [arm(model, side, rate) for rate in rates]
 
 
-def remedy(name: str, rate: float, config: dict) -> sweeps.Arm:
-  """Another exchange for the masked model; the comparison has none of them."""
-  plain = arm('masked', DECOUPLED, rate, **config)
-  return dataclasses.replace(plain, name=f'{plain.name}, with {name}')
+def often(model: str, period: int) -> list[sweeps.Arm]:
+  """Islands that merge by the plain mean, with a shorter period."""
+  config = {
+    'sync.merge': 'mean',
+    'sync.period': period,
+    'sync.fragments': period // 2,
+  }
+  return [varied(arm(model, DECOUPLED), f'the mean and H={period}', config)]
 
 
+# Name -> the arms of each side, of which the best at seed 0 counts.
+PAIRS = {
+  **{
+    f'{model}, H=24': [tried(model, side) for side in SIDES]
+    for model in (DENSE, EXPERTS, MASKED)
+  },
+  **{
+    f'{model}, mean, H={h}': [tried(model, DATA_PARALLEL), often(model, h)]
+    for model, h in ((TUNED, 8), (TUNED, 4), (DENSE, 4))
+  },
+}
+_SLOW = arm(MASKED, DECOUPLED, 3e-3)
+# One seed each; the comparison has none of them.
 REMEDIES = (
-  remedy('H=4', 3e-3, {'sync.period': 4, 'sync.fragments': 2}),
-  remedy(
+  varied(_SLOW, 'H=4', {'sync.period': 4, 'sync.fragments': 2}),
+  varied(
+    _SLOW,
     'the plain mean and momentum 0.5',
-    3e-3,
     {'sync.merge': 'mean', 'outer.momentum': 0.5},
+  ),
+  varied(
+    arm(MASKED, DECOUPLED, 6e-3), 'warm-up 400', {'inner.warmup_steps': 400}
+  ),
+  *(
+    varied(arm(MASKED, side, 6e-3), 'batches of 32', {'data.batch': 32})
+    for side in SIDES
   ),
 )
 
 
 def runs(steps, seeds, rows):
   wanted = [sweeps.Run(x, seeds[0], steps) for x in REMEDIES]
-  for model in CONFIGS:
-    for side in SIDES:
-      wanted += sweeps.narrowing(tried(model, side), (), 1)(steps, seeds, rows)
+  for pair in PAIRS.values():
+    for arms in pair:
+      wanted += sweeps.narrowing(arms, (), 1)(steps, seeds, rows)
   return wanted
 
 
-def best(rows: list[sweeps.Row], model: str, side: str, steps: int) -> str:
+def best(rows: list[sweeps.Row], arms: list[sweeps.Arm], steps: int) -> str:
   """The name of the arm with the lowest loss at seed 0."""
   return min(
-    (x.name for x in tried(model, side)),
+    (x.name for x in arms),
     key=lambda name: sweeps.losses(rows, name, steps).get(0, math.inf),
   )
 
 
-def gaps(rows: list[sweeps.Row], model: str, steps: int) -> list[float]:
+def losses(rows: list[sweeps.Row], name: str, steps: int) -> list[dict]:
+  """Of each side of a pair, by seed."""
+  return [sweeps.losses(rows, best(rows, x, steps), steps) for x in PAIRS[name]]
+
+
+def gaps(rows: list[sweeps.Row], name: str, steps: int) -> list[float]:
   """By how many percent the islands' loss is higher, seed by seed."""
-  together, apart = (
-    sweeps.losses(rows, best(rows, model, side, steps), steps) for side in SIDES
-  )
+  together, apart = losses(rows, name, steps)
   both = sorted(apart.keys() & together.keys())
   return [100 * (apart[x] / together[x] - 1) for x in both]
 
@@ -104,39 +147,29 @@ def gaps(rows: list[sweeps.Row], model: str, steps: int) -> list[float]:
 def tables(rows: list[sweeps.Row]) -> str:
   body = []
   for steps in sorted({row['steps'] for row in rows}):
-    dense = gaps(rows, DENSE, steps)
-    for model in CONFIGS:
-      found = gaps(rows, model, steps)
+    dense = gaps(rows, f'{DENSE}, H=24', steps)
+    for name in PAIRS:
+      found = gaps(rows, name, steps)
       if not found:
         continue
       holds = ''
-      if model != DENSE and dense:
+      if not name.startswith(DENSE) and dense:
         most = sum(dense) / len(dense) + max(dense) - min(dense)
         mean = sum(found) / len(found)
         holds = f'{"yes" if mean <= most else "no"}, at most {most:+.1f} %'
-      losses = (
-        sweeps.losses(rows, best(rows, model, side, steps), steps).values()
-        for side in SIDES
-      )
-      body.append(
-        (
-          steps,
-          model,
-          len(found),
-          *(sweeps.spread(list(x)) for x in losses),
-          sweeps.spread(found, '+.1f') + ' %',
-          holds,
-        )
-      )
+      sides = (sweeps.spread([*x.values()]) for x in losses(rows, name, steps))
+      gap = sweeps.spread(found, '+.1f') + ' %'
+      body.append((steps, name, len(found), *sides, gap, holds))
   table = sweeps.table(
     ('steps', 'model', 'seeds', DATA_PARALLEL, DECOUPLED, 'gap',
-     "within the dense model's gap and its range"),
+     "within the dense model's gap at H=24 and its range"),
     body,
   )  # fmt: skip
+  together, apart = PAIRS[f'{MASKED}, H=24']
   tuning = sweeps.arms_table(
     rows,
-    [*(x for side in SIDES for x in tried('masked', side)), *REMEDIES],
-    best(rows, 'masked', DATA_PARALLEL, STEPS),
+    [*together, *tried(TUNED, DATA_PARALLEL), *apart, *REMEDIES],
+    best(rows, together, STEPS),
   )
   return f'{table}\n\nThe masked model; lr {RATE:g} if not named:\n\n{tuning}'
 
@@ -145,10 +178,10 @@ STUDY = sweeps.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=tables,
-  smoke=tuple(arm(x, DECOUPLED, **SMOKE) for x in CONFIGS if x != DENSE),
+  smoke=tuple(arm(x, DECOUPLED, **SMOKE) for x in (TUNED, EXPERTS)),
   curves=lambda rows: {
-    side: {model: best(rows, model, side, STEPS) for model in CONFIGS}
-    for side in SIDES
+    side: {name: best(rows, pair[k], STEPS) for name, pair in PAIRS.items()}
+    for k, side in enumerate(SIDES)
   },
   steps=STEPS,
 )
