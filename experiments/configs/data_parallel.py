@@ -3,7 +3,8 @@ r"""Data parallel: gradients averaged at every step, the usual reference.
 Command:
   python -m diloco_jax train --config=experiments/configs/data_parallel.py \
     --workdir=runs/data_parallel
-Expected time: several minutes. Hardware: two CPU cores. Result: not yet run.
+Expected time: several minutes. Hardware: two CPU cores. Result: of this
+preset, in experiments/parity/methods/README.md.
 
 One island takes the batches of all: islands * data.batch sequences a step, so
 that it sees as many tokens as the runs that it is compared with.

@@ -3,7 +3,8 @@ r"""DiLoCo: every island waits, all parameters are merged at once.
 Command:
   python -m diloco_jax train --config=experiments/configs/diloco.py \
     --workdir=runs/diloco
-Expected time: a few minutes. Hardware: two CPU cores. Result: not yet run.
+Expected time: a few minutes. Hardware: two CPU cores. Result: of this
+preset, in experiments/parity/methods/README.md.
 Paper: DiLoCo, arXiv 2311.08105 (H=500; 30 here, the run is short).
 """
 

@@ -3,7 +3,8 @@ r"""Streaming DiLoCo: one fragment at a time, overlapped with inner steps.
 Command:
   python -m diloco_jax train --config=experiments/configs/streaming_diloco.py \
     --workdir=runs/streaming_diloco
-Expected time: a few minutes. Hardware: two CPU cores. Result: not yet run.
+Expected time: a few minutes. Hardware: two CPU cores. Result: of this
+preset, in experiments/parity/methods/README.md.
 Paper: Streaming DiLoCo, arXiv 2501.18512. Its H and P grow with the model;
 these are the preset's.
 """
