@@ -202,8 +202,7 @@ def make_island(
   else:
     state = island_state.restored(planned.settings, restored.machine, **own)
     fragments.take_up(restored.anchors)
-    params = put(restored.params)
-    extra = restored.extra
+    params, extra = put(restored.params), restored.extra
   if journal is not None:
     saved = restored.machine if restored else None
     journal.begin(machine_lines.island_fields(state, saved))

@@ -9,58 +9,16 @@ tokens times parameters, summed over fragments: exact integers, from which a
 reader gets tokens by dividing by the number of parameters.
 """
 
-from typing import NamedTuple
-
 from diloco_jax.protocol.frozen import frozen
+from diloco_jax.protocol.ids import NO_VERSION as NO_VERSION
+from diloco_jax.protocol.ids import NOT_TAKEN as NOT_TAKEN
+from diloco_jax.protocol.ids import CaptureId as CaptureId
+from diloco_jax.protocol.ids import RoundId as RoundId
+from diloco_jax.protocol.ids import SampleRange as SampleRange
+from diloco_jax.protocol.ids import Taken as Taken
+from diloco_jax.protocol.ids import Version as Version
 
 PROTOCOL_VERSION = 3
-
-
-class Version(NamedTuple):
-  """The version of a fragment, ordered lexicographically."""
-
-  incarnation: int  # of the syncer that made it; never reused
-  merges: int  # of this fragment so far
-
-
-NO_VERSION = Version(0, 0)  # nothing yet: older than any
-
-
-class RoundId(NamedTuple):
-  """One attempt to merge one fragment."""
-
-  incarnation: int  # of the syncer
-  number: int
-
-
-class CaptureId(NamedTuple):
-  """A copy of one fragment of one island at a step boundary."""
-
-  incarnation: int  # of the island
-  number: int
-
-
-class SampleRange(NamedTuple):
-  """Samples begin <= i < end of a lane; lane m of `lanes` owns i % lanes == m."""
-
-  lane: int
-  lanes: int
-  begin: int
-  end: int  # -1: open ended
-
-  @property
-  def is_open(self) -> bool:
-    return self.end < 0
-
-
-class Taken(NamedTuple):
-  """The newest offer of samples that an island has taken."""
-
-  number: int
-  step: int  # the one after it has read the first of them
-
-
-NOT_TAKEN = Taken(0, 0)
 
 
 # What an island says that it is doing. All but `training` are checked by the
