@@ -27,4 +27,4 @@ repos:
         entry: mypy
         language: system
         pass_filenames: false
-        files: ^diloco_jax/(protocol|algorithm|transport)/
+        files: ^diloco_jax/

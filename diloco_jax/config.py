@@ -11,7 +11,9 @@ from typing import Any
 from ml_collections import ConfigDict
 from ml_collections.config_dict import placeholder
 
+from diloco_jax import config_automatic
 from diloco_jax import config_check
+from diloco_jax import config_init
 from diloco_jax import config_islands
 from diloco_jax import config_json
 from diloco_jax import config_metrics
@@ -63,12 +65,22 @@ def _sync() -> Section:
     'fragments': placeholder(int),  # P, parts that are merged in turn
     # Which tensors are in one: balanced, and by layers sequential, strided.
     'strategy': 'balanced',
+    # Split large tensors across fragments to even out their sizes; default true.
+    'split': placeholder(bool),
     'period': placeholder(int),  # H, inner steps between syncs of a fragment
     'overlap': placeholder(int),  # τ, inner steps from capture to adoption
+    # Keep as many rounds in flight as H needs; default true unless τ is set.
+    'adaptive_overlap': placeholder(bool),
     'quorum': placeholder(int),  # K, islands; 0: all live ones
     'grace_gamma': placeholder(float),  # γ, share of the slack that is waited
     'grace_steps_min': placeholder(float),  # inner steps that are waited anyway
     'grace_steps_max': placeholder(float),  # inner steps; 0: no grace window
+    # Let the grace window follow the islands' measured response times; default
+    # true unless grace_steps_max is set.
+    'adaptive_grace': placeholder(bool),
+    # What ends training. steps (default): the islands together have done
+    # islands × steps inner steps; rounds: `steps` global steps are merged.
+    'stop': placeholder(str),
     'block': placeholder(bool),  # true: lock step, islands wait for a merge
     'round_members': placeholder(str),  # all, each: a round is one island's
     'adopt': placeholder(str),  # overwrite, blend, rebase
@@ -152,7 +164,11 @@ def _launch() -> Section:
 
 def _checkpoint() -> Section:
   return {
-    'every_s': 30.0,  # seconds between saves; 0: only the final model
+    # Shortest time between saves in seconds; default 30; 0: only the final model.
+    'every_s': placeholder(float),
+    # The interval grows until saving takes at most this share of the time;
+    # default 0.05, or 0 (a fixed interval) if every_s is set.
+    'time_share': placeholder(float),
     'keep': 3,  # saves kept
   }
 
@@ -175,6 +191,9 @@ def default_config(task: str = config_tasks.LANGUAGE_MODEL) -> ConfigDict:
       'islands': 4,  # M
       'steps': 600,  # global steps of the run
       'task': task,  # what is trained
+      # Initial parameters: a run directory, a Hugging Face model folder or
+      # hf:NAME; '': random.
+      'init_from': '',
       'model': sections.model(),
       'data': sections.data(),
       'inner': _inner(),
@@ -234,10 +253,13 @@ def check(
     # Defaults stand in for the rest of the checks.
     flat[problem.where] = template[problem.where][1]
   given_flags = frozenset(flags)
+  if flat['init_from']:
+    problems += config_init.apply(flat, given_flags)
   problems += presets.choose_mode(flat, given_flags, async_mode)
   if flat['preset'] == presets.DATA_PARALLEL:
     problems += presets.settle_data_parallel(flat, given_flags)
   given = presets.fill_in(flat)
+  problems += config_automatic.fill_in(flat, given)
   if flat['inner.total_steps'] is None:
     flat['inner.total_steps'] = flat['steps']
   else:
@@ -350,7 +372,14 @@ def protocol_settings(
   assert len(sizes) == sync.fragments, (len(sizes), sync.fragments)
   # Keeping nothing of the local value is overwriting it.
   blend_nothing = sync.adopt == settings.BLEND and sync.alpha == 0
+  added = {
+    'adaptive_overlap': sync.adaptive_overlap,
+    'adaptive_grace': sync.adaptive_grace,
+    'stop': sync.stop,
+    'checkpoint_share': run.checkpoint.time_share,
+  }
   return settings.Settings(
+    **{k: v for k, v in added.items() if hasattr(settings.Settings, k)},
     islands=run.island_count,
     sizes=sizes,
     fingerprint=fingerprint,

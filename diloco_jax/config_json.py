@@ -1,17 +1,16 @@
 """The configuration of a run as JSON, and strictly back."""
 
 from collections.abc import Iterable, Mapping
-import dataclasses
 import json
 import math
 import pathlib
 import typing
 from typing import Any
 
+from diloco_jax import config_history
 from diloco_jax import config_tasks
 from diloco_jax import errors
 from diloco_jax import run_config
-from diloco_jax.protocol.settings import Limits
 from diloco_jax.run_config import RunConfig
 
 FILE_NAME = 'config.json'
@@ -187,10 +186,9 @@ def load(folder: pathlib.Path) -> RunConfig:
   path = folder / FILE_NAME
   try:
     config = json.loads(path.read_text(encoding='utf-8'))['config']
-    # A run from before there was a limit has its default.
-    sync = config['sync']
-    sync['limits'] = {**dataclasses.asdict(Limits()), **sync['limits']}
-  except (ValueError, KeyError, TypeError) as e:
+    flat = config_history.completed(run_config.flatten(config))
+    config = run_config.unflatten(flat)
+  except (ValueError, KeyError, TypeError, AttributeError) as e:
     raise errors.UserError(
       [errors.Problem(str(path), '', 'JSON as written by a run', '')]
     ) from e

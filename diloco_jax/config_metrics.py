@@ -14,7 +14,13 @@ def section() -> dict[str, Any]:
   """The section `metrics` with its defaults."""
   return {
     'reference': placeholder(float),  # eval loss to compare with, nats/token
-    'eval_every_s': 10.0,  # seconds between evaluations; 0: only at the end
+    # Shortest time between evaluations in seconds; default 10; 0: only at the end.
+    'eval_every_s': placeholder(float),
+    # The interval grows until evaluation takes at most this share of the time;
+    # default 0.05, or 0 (a fixed interval) if eval_every_s is set.
+    'eval_time_share': placeholder(float),
+    # Most held-out tokens in the final evaluation; default 2**20; 0: all.
+    'final_eval_tokens': placeholder(int),
     'eval_tokens': 65_536,  # held-out tokens of an evaluation during training
     'tensorboard': True,  # write event files
     'tape_payloads': False,  # keep every merge's arrays: small runs only

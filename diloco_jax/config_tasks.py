@@ -10,6 +10,9 @@ MASKED_LANGUAGE_MODEL = 'masked_language_model'
 IMAGE_CLASSIFICATION = 'image_classification'
 Section = dict[str, Any]  # setting by name
 
+# Settings added since version 0.1.0, by dotted path; see `config_history`.
+ADDED: dict[str, bool | int | float | str] = {}
+
 
 def _transformer() -> Section:
   return {

@@ -32,6 +32,29 @@ def check_folder(workdir: pathlib.Path) -> None:
       )
 
 
+def resumed(run: RunConfig, workdir: pathlib.Path) -> RunConfig:
+  """Returns `run` with the defaults that the run in `workdir` has recorded.
+
+  Defaults change between releases, and a run keeps those that it began with.
+  Values that the user has set, then or now, are left for `check_workdir`.
+  """
+  try:
+    there = config_json.load(workdir)
+  except (UserError, OSError):
+    return run
+  if there.preset != run.preset:
+    return run
+  recorded = run_config.to_flat(there)
+  given = {*run.given, *there.given, 'inner.total_steps'}
+  defaults = {
+    path: recorded[path]
+    for path in run_config.GIVEN_PATHS
+    if path not in given and run_config.is_fixed(path)
+  }
+  flat = run_config.to_flat(run) | defaults
+  return config_json.build(run_config.unflatten(flat), run.given)
+
+
 def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError where this run cannot begin or go on in this folder."""
   check_folder(workdir)
@@ -43,6 +66,7 @@ def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
   except (UserError, OSError):
     got = 'a run whose config.json this version cannot read'
   else:
+    run = resumed(run, workdir)
     keys = run_config.differing_keys(run, there)
     if not keys and run.lanes == there.lanes:
       return
@@ -92,7 +116,8 @@ def _compared(run: RunConfig, there: RunConfig, keys: tuple[str, ...]) -> str:
     )
   mine, theirs = run_config.to_flat(run), run_config.to_flat(there)
   shown = ', '.join(
-    f'{key} ({json.dumps(theirs[key])} there, {json.dumps(mine[key])} here)'
+    f'{key} ({json.dumps(theirs.get(key))} there,'
+    f' {json.dumps(mine.get(key))} here)'
     for key in keys[:8]
   )
   more = f' and {len(keys) - 8} more' if len(keys) > 8 else ''

@@ -11,6 +11,8 @@ import hashlib
 import json
 from typing import TYPE_CHECKING, Any
 
+from diloco_jax import config_automatic
+from diloco_jax import config_history
 from diloco_jax import config_tasks
 from diloco_jax import presets
 from diloco_jax.protocol import settings
@@ -55,6 +57,10 @@ class SyncOptions:
   download: str
   error_feedback: bool
   limits: settings.Limits
+  split: bool = False
+  adaptive_overlap: bool = False
+  adaptive_grace: bool = False
+  stop: str = 'rounds'
 
   @property
   def mode(self) -> str:
@@ -102,6 +108,7 @@ class CheckpointOptions:
 
   every_s: float
   keep: int
+  time_share: float = 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,6 +125,8 @@ class MetricsOptions:
   log_format: str
   profile_steps: str
   profile_island: int
+  eval_time_share: float = 0.0
+  final_eval_tokens: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +148,7 @@ class RunConfig:
   launch: LaunchOptions
   checkpoint: CheckpointOptions
   metrics: MetricsOptions
+  init_from: str = ''
   given: tuple[str, ...] = ()  # of GIVEN_PATHS, what the user set
 
   @property
@@ -158,7 +168,11 @@ class RunConfig:
 
 
 # Settings that follow others unless they are given.
-GIVEN_PATHS = (*presets.PRESET_PATHS, 'inner.total_steps')
+GIVEN_PATHS = (
+  *presets.PRESET_PATHS,
+  *config_automatic.PATHS,
+  'inner.total_steps',
+)
 
 # Dotted paths, each for itself and all below it.
 ISLAND_FIELDS = (
@@ -180,6 +194,7 @@ RUN_FIELDS = (
   'data.sequence',
   'data.size',
   'data.tokenizer',
+  'init_from',
   'inner',
   'islands',
   'metrics',
@@ -208,6 +223,11 @@ def _covers(prefixes: Iterable[str], path: str) -> bool:
 def is_run_field(path: str) -> bool:
   """Whether the field is the syncer's rather than each island's own."""
   return _covers(RUN_FIELDS, path) and not _covers(ISLAND_FIELDS, path)
+
+
+def is_fixed(path: str) -> bool:
+  """Returns whether a setting must stay the same when a run is resumed."""
+  return is_run_field(path) and not _covers(CHANGEABLE_FIELDS, path)
 
 
 def section_classes(
@@ -303,7 +323,7 @@ def _hashed(run: RunConfig) -> Flat:
   hashed = {
     path: value
     for path, value in to_flat(run).items()
-    if is_run_field(path) and not _covers(CHANGEABLE_FIELDS, path)
+    if is_fixed(path) and config_history.is_hashed(path, value)
   }
   if 'inner.total_steps' not in run.given:
     hashed['inner.total_steps'] = None  # follows `steps`, which may change
@@ -322,5 +342,5 @@ def differing_keys(a: RunConfig, b: RunConfig) -> tuple[str, ...]:
   Empty exactly where their hashes are equal.
   """
   one, two = _hashed(a), _hashed(b)
-  assert one.keys() == two.keys()
-  return tuple(sorted(path for path in one if one[path] != two[path]))
+  differing = one.items() ^ two.items()
+  return tuple(sorted({path for path, _ in differing}))

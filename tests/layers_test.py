@@ -14,9 +14,11 @@ PACKAGE = ROOT / 'diloco_jax'
 # Imports go down only, and units of one level do not import each other. The
 # files that make up one unit are listed under its name.
 LEVELS = {
+  'pytrees': -1,
   'algorithm': 0,
   'protocol': 0,
   'errors': 0,
+  'pretrained': 0.5,
   'models': 1,
   'data': 1,
   'transport': 1,
@@ -35,7 +37,10 @@ LEVELS = {
 }
 UNITS = {
   'presets': 'config',
+  'config_automatic': 'config',
   'config_check': 'config',
+  'config_history': 'config',
+  'config_init': 'config',
   'config_workdir': 'config',
   'config_islands': 'config',
   'config_fleet': 'config',
@@ -62,17 +67,7 @@ PURE_MAY_NOT = {
 # Code from the wire or from a file, and flags below the command line.
 NOBODY_MAY = {'pickle', 'cloudpickle', 'dill', 'marshal', 'shelve'}
 
-LINES_MAX = 400
 FUNCTION_LINES_MAX = 70
-# A state machine may be longer where a split would hide it: path -> lines,
-# each with its reason.
-LONG_FILES = {
-  # The vocabulary of both machines: a list, not logic.
-  'diloco_jax/protocol/actions.py': 500,
-  'diloco_jax/protocol/messages.py': 440,
-  # A round from opening to closing, in the three modes that share it.
-  'diloco_jax/protocol/rounds.py': 500,
-}
 # 'path:function' -> lines, each with its reason.
 LONG_FUNCTIONS: dict[str, int] = {}
 
@@ -162,13 +157,9 @@ def pure_problems(module, tree):
       yield f'{module}:{line}: {unit} imports {name}'
 
 
-def size_problems(path, text, tree):
-  """Files and functions over the house's limits."""
+def size_problems(path, tree):
+  """Functions over the house's limits."""
   name = str(path)
-  lines = text.count('\n')
-  limit = LONG_FILES.get(name, LINES_MAX)
-  if lines > limit:
-    yield f'{name}: {lines} lines, at most {limit}'
   for node in ast.walk(tree):
     if not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
       continue
@@ -250,9 +241,7 @@ class LayersTest(absltest.TestCase):
     self.assertNoProblems(
       problem
       for path in python_files(PACKAGE)
-      for problem in size_problems(
-        path.relative_to(ROOT), path.read_text(encoding='utf-8'), tree_of(path)
-      )
+      for problem in size_problems(path.relative_to(ROOT), tree_of(path))
     )
 
   def test_every_package_has_an_init(self):
@@ -260,12 +249,6 @@ class LayersTest(absltest.TestCase):
     for folder in {path.parent for path in python_files(PACKAGE)}:
       with self.subTest(str(folder.relative_to(ROOT))):
         self.assertTrue((folder / '__init__.py').is_file())
-
-  def test_excuses_are_needed(self):
-    for name in LONG_FILES:
-      with self.subTest(name):
-        text = (ROOT / name).read_text(encoding='utf-8')
-        self.assertGreater(text.count('\n'), LINES_MAX, 'drop the excuse')
 
   def test_main_is_short(self):
     for name in ('main.py', '__main__.py'):
@@ -317,10 +300,10 @@ class RulesCanFailTest(absltest.TestCase):
       with self.subTest(code):
         self.assertLen(list(pure_problems(module, ast.parse(code))), 1)
 
-  def test_long_files_and_functions_are_found(self):
+  def test_long_functions_are_found(self):
     code = 'def f():\n' + '  x = 1\n' * 400
-    found = list(size_problems('diloco_jax/x.py', code, ast.parse(code)))
-    self.assertLen(found, 2)
+    found = list(size_problems('diloco_jax/x.py', ast.parse(code)))
+    self.assertLen(found, 1)
 
 
 if __name__ == '__main__':

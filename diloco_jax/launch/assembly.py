@@ -24,12 +24,15 @@ from diloco_jax.island import sharding
 from diloco_jax.island import topologies
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch import warm_start
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_config import RunConfig
 from diloco_jax.syncer.store import Store
 from diloco_jax.tasks import image_classification
 from diloco_jax.tasks import language_model
 from diloco_jax.tasks import masked_language_model
+from diloco_jax.tasks.base import Task
 
 TASKS: dict[str, Any] = {
   config_tasks.LANGUAGE_MODEL: language_model.LanguageModelTask,
@@ -256,3 +259,10 @@ def start_params(task: Any, seed: int) -> Any:
   """Θ(0), made from task and seed, on the host."""
   params, _ = jax.jit(task.init)(jax.random.key(seed))
   return jax.device_get(params)
+
+
+def initial_params(run: RunConfig, task: Task) -> PyTree:
+  """Returns the parameters that a run starts from, on the host."""
+  if run.init_from:
+    return warm_start.load(run, task, param_shapes(task, run.seed))
+  return start_params(task, run.seed)
