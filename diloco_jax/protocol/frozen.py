@@ -11,6 +11,21 @@ from typing import Any, TypeVar
 
 T = TypeVar('T')
 
+ADDED = 'added'  # Key in the metadata of a field.
+
+
+def added(default: T) -> T:
+  """Declares a field that the first release's records do not have.
+
+  The field is left out of messages, tapes and replay digests while it has its
+  default, and a record without it is read as having the default.
+
+  Args:
+    default: The value that reproduces the behaviour without the field. It must
+      never change.
+  """
+  return dataclasses.field(default=default, metadata={ADDED: True})
+
 
 @typing.dataclass_transform(frozen_default=True)
 def frozen(cls: type[T]) -> type[T]:

@@ -18,6 +18,9 @@ from diloco_jax.protocol.ids import SampleRange as SampleRange
 from diloco_jax.protocol.ids import Taken as Taken
 from diloco_jax.protocol.ids import Version as Version
 
+# A field declared with `frozen.added` needs no new version if only a new setting
+# makes it differ from its default: that setting changes the configuration's
+# hash, and the syncer refuses an island whose hash differs from its own.
 PROTOCOL_VERSION = 3
 
 

@@ -4,6 +4,10 @@ Values from the network or from a file are checked against the annotations of
 the class that they claim to be: an unknown field, a missing field or a wrong
 type raises MalformedError. Nothing but the classes in `messages.MESSAGES` can
 be made.
+
+The one exception is a field declared with `frozen.added`: it is written only
+when it differs from its default, and may be missing. Records and digests from
+before the field existed therefore stay valid.
 """
 
 from collections.abc import Mapping
@@ -16,6 +20,7 @@ import typing
 from typing import Any
 
 from diloco_jax.protocol import actions
+from diloco_jax.protocol import frozen
 from diloco_jax.protocol import island_state
 from diloco_jax.protocol import messages
 from diloco_jax.protocol.settings import Settings
@@ -32,13 +37,17 @@ def _hints(cls: type) -> dict[str, Any]:
   return typing.get_type_hints(cls)
 
 
+@functools.cache
+def _added(cls: type) -> dict[str, object]:
+  """Returns the default of each field that a record may leave out."""
+  fields = dataclasses.fields(cls)
+  return {x.name: x.default for x in fields if frozen.ADDED in x.metadata}
+
+
 def to_plain(value: Any) -> Any:
   """Dataclasses become {'_': class name, ...}, tuples become lists."""
   if dataclasses.is_dataclass(value) and not isinstance(value, type):
-    plain = {'_': type(value).__name__}
-    for field in _hints(type(value)):
-      plain[field] = to_plain(getattr(value, field))
-    return plain
+    return {name: to_plain(x) for name, x in _shallow(value).items()}
   if isinstance(value, (tuple, list)):
     return [to_plain(item) for item in value]
   if value is None or isinstance(value, (bool, int, float, str)):
@@ -51,6 +60,9 @@ def _shallow(value: Any) -> dict[str, Any]:
   if not dataclasses.is_dataclass(value) or isinstance(value, type):
     raise TypeError(f'cannot record a {type(value).__name__}')
   fields = {name: getattr(value, name) for name in _hints(type(value))}
+  for name, default in _added(type(value)).items():
+    if fields[name] == default:
+      del fields[name]
   return {'_': type(value).__name__, **fields}
 
 
@@ -122,8 +134,7 @@ def _one_of(classes: Mapping[str, type], plain: Any, where: str) -> Any:
     raise MalformedError(f'unknown {where} {plain["_"][:40]!r}')
   fields = {name: value for name, value in plain.items() if name != '_'}
   hints = _hints(cls)
-  if fields.keys() != hints.keys():
-    wrong = sorted(fields.keys() ^ hints.keys())
+  if wrong := sorted((fields.keys() ^ hints.keys()) - _added(cls).keys()):
     raise MalformedError(f'{cls.__name__}: fields differ: {wrong[:8]}')
   return cls(
     **{

@@ -2,6 +2,8 @@
 
 import dataclasses
 
+from diloco_jax.protocol.frozen import added
+
 OVERWRITE = 'overwrite'
 BLEND = 'blend'
 REBASE = 'rebase'
@@ -11,6 +13,11 @@ FREE = 'free'  # rounds open by credits, nobody waits
 LOCK_STEP = 'lock_step'  # every island waits for every slot
 EACH = 'each'  # every round is one island's own
 MODES = (FREE, LOCK_STEP, EACH)
+
+# When a run in free mode stops training.
+STOP_ROUNDS = 'rounds'  # After steps / n rounds, however long they take.
+STOP_STEPS = 'steps'  # After steps x islands inner steps of all islands.
+STOPS = (STOP_ROUNDS, STOP_STEPS)
 
 LEASE_STEPS = 3  # that an island may at least take to finish one
 
@@ -86,6 +93,12 @@ class Settings:
   shards: int = 1  # syncers that share the fragments, see `shards`
   shard: int = 0  # the one that these settings are of; 0: the coordinator
   limits: Limits = Limits()
+  # Free mode: the rounds in flight and the grace window follow measured times.
+  adaptive_overlap: bool = added(False)
+  adaptive_grace: bool = added(False)
+  stop: str = added(STOP_ROUNDS)
+  # Share of the time for checkpoints and for snapshots; 0: fixed intervals.
+  checkpoint_share: float = added(0.0)
 
   @property
   def fragments(self) -> int:
@@ -116,3 +129,5 @@ class Settings:
       assert self.overlap < self.period
     assert not self.dylu_min or self.mode == EACH
     assert 0 <= self.shard < self.shards
+    assert self.stop in STOPS, self.stop
+    assert 0 <= self.checkpoint_share <= 1, self.checkpoint_share

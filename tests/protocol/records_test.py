@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import pathlib
 import types
 import typing
 
@@ -10,12 +11,19 @@ from absl.testing import parameterized
 import hypothesis
 from hypothesis import strategies as st
 
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import frozen
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import records
+from diloco_jax.protocol import settings
 
 # The same examples each time, and no data base of them on disk.
 SETTINGS = hypothesis.settings(
   derandomize=True, database=None, deadline=None, max_examples=100
+)
+# The field names of every record of the first release, in order.
+RELEASED = json.loads(
+  pathlib.Path(__file__).with_name('released_fields.json').read_text()
 )
 INTEGERS = st.integers(-(1 << 62), 1 << 62)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
@@ -99,6 +107,35 @@ class RoundTripTest(absltest.TestCase):
         records.to_plain(value)
 
 
+class AddedFieldsTest(absltest.TestCase):
+  OLD = settings.Settings(
+    islands=2, sizes=(3, 4), fingerprint='f', config_hash='c', period=4,
+    overlap=2, steps=8,
+  )  # fmt: skip
+
+  def test_released_fields_stay_and_later_ones_are_declared_as_added(self):
+    for name, released in RELEASED.items():
+      cls = next(getattr(x, name) for x in (m, a, settings) if hasattr(x, name))
+      fields = dataclasses.fields(cls)
+      required = [x.name for x in fields if frozen.ADDED not in x.metadata]
+      self.assertEqual(required, released.split(), name)
+      self.assertEqual([x.name for x in fields[: len(required)]], required)
+
+  def test_defaults_are_written_as_the_release_wrote_them(self):
+    plain = records.to_plain(self.OLD)
+    self.assertEqual(list(plain), ['_', *RELEASED['Settings'].split()])
+    self.assertEqual(json.loads(records.to_text(self.OLD)), plain)
+    self.assertEqual(records.settings_from_plain(plain), self.OLD)
+
+  def test_other_values_are_written_and_checked(self):
+    new = dataclasses.replace(self.OLD, stop='steps', checkpoint_share=0.05)
+    plain = records.to_plain(new)
+    self.assertEqual(records.settings_from_plain(plain), new)
+    self.assertNotEqual(records.to_text(new), records.to_text(self.OLD))
+    with self.assertRaises(records.MalformedError):
+      records.settings_from_plain({**plain, 'stop': 1})
+
+
 class HostileTest(parameterized.TestCase):
   def assertOnlyMalformed(self, plain):
     """A message, or MalformedError; nothing else comes out."""
@@ -133,7 +170,8 @@ class HostileTest(parameterized.TestCase):
   @hypothesis.given(MESSAGES, st.data())
   def test_a_field_more_or_less(self, message, data):
     plain = records.to_plain(message)
-    key = data.draw(st.sampled_from(sorted(plain)))
+    required = RELEASED[type(message).__name__].split()
+    key = data.draw(st.sampled_from(['_', *required]))
     missing = {k: v for k, v in plain.items() if k != key}
     with self.assertRaises(records.MalformedError):
       records.message_from_plain(missing)
