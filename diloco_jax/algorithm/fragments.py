@@ -1,6 +1,6 @@
-"""Fragments: disjoint subsets of the parameter tensors."""
+"""Fragments: disjoint subsets of the parameters."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 import dataclasses
 import functools
 import hashlib
@@ -10,11 +10,24 @@ import re
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diloco_jax.algorithm import slices as slices_lib
+from diloco_jax.algorithm.slices import Shape
+from diloco_jax.algorithm.slices import Slice
+from diloco_jax.pytrees import PyTree
 
 # Names that mark a tensor as an embedding, whose pseudo-gradients are merged
 # by the plain mean: those of different islands are not near-orthogonal.
 EMBEDDING_MARKS = ('embed', 'wte', 'wpe', 'lm_head')
 
+# Tensors are split until the largest fragment is at most this times the mean.
+IMBALANCE_MAX = 1.2
+# A smaller model is sent in milliseconds however uneven its fragments are, so
+# it is split only if its layers are stacked.
+SPLIT_MODEL_MIN = 1 << 20
+SLICE_MIN = 256  # Elements; the size of a quantization block.
 # Of L layers and P fragments, the fragment of the layer with a number; None:
 # layers are no unit.
 STRATEGIES: dict[str, Callable[[int, int, int], int] | None] = {
@@ -53,16 +66,21 @@ class Partition:
   """Which tensor belongs to which fragment.
 
   Attributes:
-    names: for each fragment, the sorted names of its tensors.
+    names: for each fragment, the sorted names of its tensors. A slice of a
+      larger tensor counts as a tensor with a name such as `embed[3::16,:]`.
     shapes: of every tensor, by name.
     dtypes: likewise, as strings.
     is_embedding: whether a tensor is merged by the plain mean, by name.
+    slices: The names that denote slices, and which elements each one has.
+    stacked: The names whose first axis counts layers.
   """
 
   names: tuple[tuple[str, ...], ...]
   shapes: Mapping[str, tuple[int, ...]]
   dtypes: Mapping[str, str]
   is_embedding: Mapping[str, bool]
+  slices: Mapping[str, Slice] = dataclasses.field(default_factory=dict)
+  stacked: frozenset[str] = frozenset()
 
   @functools.cached_property
   def sizes(self) -> tuple[int, ...]:
@@ -81,7 +99,7 @@ class Partition:
     layout = [
       [
         [name, list(self.shapes[name]), self.dtypes[name],
-         self.is_embedding[name]]
+         self.is_embedding[name], *['stacked'] * (name in self.stacked)]
         for name in names
       ]
       for names in self.names
@@ -96,10 +114,20 @@ class Partition:
     }
 
   def take(self, params: Any, fragment: int) -> dict[str, Any]:
-    """The tensors of one fragment by name, in sorted order."""
+    """The tensors of one fragment by name, in sorted order.
+
+    The leaves of `params` may be arrays, ShapeDtypeStructs or shardings.
+    """
     leaves, structure = jax.tree.flatten(params)
     places = _places(structure)
-    return {name: leaves[places[name]] for name in self.names[fragment]}
+    taken = {}
+    for name in self.names[fragment]:
+      if name in places:
+        taken[name] = leaves[places[name]]
+      else:
+        part = self.slices[name]
+        taken[name] = _read(part, leaves[places[part.tensor]])
+    return taken
 
   def put(self, params: Any, fragment: int, values: Mapping[str, Any]) -> Any:
     """The parameters with one fragment replaced; the inverse of `take`.
@@ -115,8 +143,75 @@ class Partition:
     leaves, structure = jax.tree.flatten(params)
     places = _places(structure)
     for name, value in values.items():
-      leaves[places[name]] = value
+      if name in places:
+        leaves[places[name]] = value
+      else:
+        part = self.slices[name]
+        place = places[part.tensor]
+        leaves[place] = _write(part, leaves[place], value)
     return jax.tree.unflatten(structure, leaves)
+
+  def join(
+    self, fragments: Iterable[Mapping[str, np.ndarray]]
+  ) -> dict[str, np.ndarray]:
+    """Returns host arrays by name, with slices joined into their tensors.
+
+    The slices of a tensor that is not complete keep their own names.
+    """
+    joined = {name: x for values in fragments for name, x in values.items()}
+    by_tensor: dict[str, list[str]] = {}
+    for name, part in self.slices.items():
+      by_tensor.setdefault(part.tensor, []).append(name)
+    for tensor, names in by_tensor.items():
+      if all(name in joined for name in names):
+        shape = self.slices[names[0]].tensor_shape
+        whole = joined[tensor] = np.empty(shape, joined[names[0]].dtype)
+        for name in names:
+          whole[self.slices[name].index] = joined.pop(name)
+    return joined
+
+  def assemble(
+    self, like: PyTree, fragments: Iterable[Mapping[str, np.ndarray]]
+  ) -> PyTree:
+    """Returns host fragments as one tree with the structure of `like`.
+
+    Only split tensors are copied, each of them once.
+    """
+    fragments = list(fragments)
+    names = leaf_names(like)
+    arrays = {name: x for values in fragments for name, x in values.items()}
+    if not arrays.keys() >= set(names):
+      arrays = self.join(fragments)
+    return jax.tree.unflatten(jax.tree.structure(like), map(arrays.get, names))
+
+
+_Leaf = np.ndarray | jax.Array | jax.ShapeDtypeStruct | jax.sharding.Sharding
+
+
+def _read(part: Slice, leaf: _Leaf) -> _Leaf:
+  if isinstance(leaf, np.ndarray):
+    return leaf[part.index]
+  if isinstance(leaf, jax.sharding.Sharding):
+    return part.sharding(leaf)
+  if isinstance(leaf, jax.ShapeDtypeStruct):
+    sharding = leaf.sharding and part.sharding(leaf.sharding)
+    return jax.ShapeDtypeStruct(part.shape, leaf.dtype, sharding=sharding)
+  return part.read(leaf)
+
+
+def _write(
+  part: Slice,
+  leaf: np.ndarray | jax.Array | jax.ShapeDtypeStruct,
+  value: np.ndarray | jax.Array,
+) -> np.ndarray | jax.Array:
+  if isinstance(leaf, jax.Array):
+    return part.write(leaf, jnp.asarray(value))
+  if isinstance(leaf, np.ndarray):
+    written = leaf.copy()
+  else:
+    written = np.zeros(leaf.shape, value.dtype)
+  written[part.index] = value
+  return written
 
 
 def _layer(name: str) -> tuple[str, int] | None:
@@ -144,7 +239,9 @@ def _places_of_layers(
   }
 
 
-def fragments_max(params: Any, strategy: str = 'balanced') -> int:
+def fragments_max(
+  params: Any, strategy: str = 'balanced', split: bool = False
+) -> int:
   """The largest number of fragments, none of which is empty.
 
   Raises:
@@ -152,7 +249,111 @@ def fragments_max(params: Any, strategy: str = 'balanced') -> int:
   """
   names = leaf_names(params)
   placed = _places_of_layers(names, 1, strategy)
-  return len(names) - len(placed) + len({_layer(name) for name in placed})
+  shapes = _shapes(params)
+  stacked = slices_lib.stacked_tensors(shapes) if split else frozenset()
+  units = len(names) - len(placed)
+  if split and _is_worth_splitting(shapes, stacked):
+    placed = {x: p for x, p in placed.items() if x not in stacked}
+    units = sum(
+      math.prod(
+        slices_lib.steps_for(shape, SLICE_MIN, stacked=x in stacked, rows=True)
+      )
+      for x, shape in shapes.items()
+      if x not in placed
+    )
+  return units + len({_layer(name) for name in placed})
+
+
+def _shapes(params: PyTree) -> dict[str, Shape]:
+  leaves = jax.tree.leaves(params)
+  return {
+    name: tuple(x.shape)
+    for name, x in zip(leaf_names(params), leaves, strict=True)
+  }
+
+
+def _is_worth_splitting(
+  shapes: Mapping[str, Shape], stacked: frozenset[str]
+) -> bool:
+  return (
+    bool(stacked) or sum(map(math.prod, shapes.values())) >= SPLIT_MODEL_MIN
+  )
+
+
+def _splits(
+  shapes: Mapping[str, Shape],
+  mean: float,
+  stacked: frozenset[str],
+  embeddings: frozenset[str],
+) -> Iterator[dict[str, Slice]]:
+  """Yields ways to split tensors, from the fewest cuts to the most.
+
+  Splitting embeddings, or stacks between layers, leaves every merge rule that
+  works tensor by tensor as it is. Other cuts come last, because RDA then takes
+  the norms of slices.
+  """
+  for any_rows in (False, True):
+    for share in (1, 2, 4, 8):
+      found = {}
+      for name, shape in shapes.items():
+        steps = slices_lib.steps_for(
+          shape,
+          max(SLICE_MIN, mean / share),
+          stacked=name in stacked,
+          rows=any_rows or name in embeddings,
+        )
+        if math.prod(steps) > 1:
+          found |= {x.name: x for x in slices_lib.split(name, shape, steps)}
+      yield found
+
+
+def _with_slices(
+  shapes: Mapping[str, Shape], slices: Mapping[str, Slice]
+) -> dict[str, Shape]:
+  """Returns the shapes with each split tensor replaced by its slices."""
+  split = {x.tensor for x in slices.values()}
+  whole = {name: x for name, x in shapes.items() if name not in split}
+  return whole | {name: x.shape for name, x in slices.items()}
+
+
+def _pack(
+  shapes: Mapping[str, Shape], placed: Mapping[str, int], count: int
+) -> tuple[list[list[str]], float]:
+  """Returns the names in each fragment, and largest size / mean size."""
+  sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+  totals = [0] * count
+  parts: list[list[str]] = [[] for _ in range(count)]
+  for name in sorted(sizes, key=lambda x: (x not in placed, -sizes[x], x)):
+    # Empty tensors must still not leave a fragment without any.
+    target = placed.get(name)
+    if target is None:
+      target = min(range(count), key=lambda p: (totals[p], len(parts[p]), p))
+    totals[target] += sizes[name]
+    parts[target].append(name)
+  if not all(parts):
+    return parts, math.inf
+  return parts, max(totals) * count / max(1, sum(totals))
+
+
+def _even_split(
+  shapes: Mapping[str, Shape],
+  placed: Mapping[str, int],
+  count: int,
+  stacked: frozenset[str],
+  embeddings: frozenset[str],
+) -> dict[str, Slice]:
+  """Returns the first split that is even enough, or else the most even one."""
+  free = {name: x for name, x in shapes.items() if name not in placed}
+  mean = sum(map(math.prod, shapes.values())) / count
+  best: dict[str, Slice] = {}
+  _, least = _pack(shapes, placed, count)
+  for slices in _splits(free, mean, stacked, embeddings):
+    if least <= IMBALANCE_MAX:
+      break
+    _, imbalance = _pack(_with_slices(shapes, slices), placed, count)
+    if imbalance < 0.98 * least:
+      best, least = slices, imbalance
+  return best
 
 
 def partition(
@@ -160,8 +361,9 @@ def partition(
   num_fragments: int,
   strategy: str = 'balanced',
   is_embedding: Callable[[str], bool] | None = None,
+  split: bool = False,
 ) -> Partition:
-  """Distribute whole tensors over fragments of nearly equal size.
+  """Distribute tensors over fragments of nearly equal size.
 
   Greedy bin packing: tensors by falling size, ties by name, each into the
   fragment with the smallest total so far, ties by index. The largest fragment
@@ -178,6 +380,8 @@ def partition(
     strategy: one of STRATEGIES.
     is_embedding: tells by a tensor's path whether it is an embedding; None:
       by EMBEDDING_MARKS.
+    split: Whether to split large tensors into slices where that evens out the
+      fragments, and to mark stacked layers; see `slices.stacked_tensors`.
 
   Raises:
     ValueError: P is not between 1 and `fragments_max`, or the strategy is
@@ -188,7 +392,7 @@ def partition(
   """
   names = leaf_names(params)
   leaves = jax.tree.leaves(params)
-  most = fragments_max(params, strategy)
+  most = fragments_max(params, strategy, split)
   if not 1 <= num_fragments <= most:
     raise ValueError(
       f'{num_fragments} fragments, expected 1 to {most}: the model has '
@@ -197,26 +401,23 @@ def partition(
   if len(set(names)) != len(names):
     raise ValueError('two tensors have the same path')
   marks = is_embedding or looks_like_embedding
-  sizes = {
-    name: math.prod(x.shape) for name, x in zip(names, leaves, strict=True)
-  }
-  totals = [0] * num_fragments
-  parts: list[list[str]] = [[] for _ in range(num_fragments)]
-  placed = _places_of_layers(names, num_fragments, strategy)
-  for name in sorted(names, key=lambda x: (x not in placed, -sizes[x], x)):
-    # Empty tensors must still not leave a fragment without any.
-    target = placed.get(name)
-    if target is None:
-      target = min(
-        range(num_fragments), key=lambda p: (totals[p], len(parts[p]), p)
-      )
-    totals[target] += sizes[name]
-    parts[target].append(name)
+  shapes = _shapes(params)
+  dtypes = {name: str(x.dtype) for name, x in zip(names, leaves, strict=True)}
+  embeddings = frozenset(filter(marks, names))
+  stacked = slices_lib.stacked_tensors(shapes) if split else frozenset()
+  in_layers = tuple(name for name in names if name not in stacked)
+  placed = _places_of_layers(in_layers, num_fragments, strategy)
+  slices: dict[str, Slice] = {}
+  if split and _is_worth_splitting(shapes, stacked):
+    slices = _even_split(shapes, placed, num_fragments, stacked, embeddings)
+  shapes = _with_slices(shapes, slices)
+  parts, _ = _pack(shapes, placed, num_fragments)
+  tensors = {x: slices[x].tensor if x in slices else x for x in shapes}
   return Partition(
     names=tuple(tuple(sorted(part)) for part in parts),
-    shapes={
-      name: tuple(x.shape) for name, x in zip(names, leaves, strict=True)
-    },
-    dtypes={name: str(x.dtype) for name, x in zip(names, leaves, strict=True)},
-    is_embedding={name: bool(marks(name)) for name in names},
+    shapes=shapes,
+    dtypes={name: dtypes[tensor] for name, tensor in tensors.items()},
+    is_embedding={name: x in embeddings for name, x in tensors.items()},
+    slices=slices,
+    stacked=frozenset(name for name, x in tensors.items() if x in stacked),
   )

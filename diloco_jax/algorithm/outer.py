@@ -82,6 +82,7 @@ def merge(
   tx: optax.GradientTransformation,
   is_embedding: Mapping[str, bool],
   rule: str = RDA,
+  stacked: Set[str] = frozenset(),
 ) -> tuple[Any, Any]:
   """One outer step of one fragment.
 
@@ -95,6 +96,8 @@ def merge(
     is_embedding: name -> whether the tensor is merged by the plain mean.
     rule: of the other tensors: 'mean'; 'rda', tensor by tensor; 'rda_whole',
       with one norm for all of them.
+    stacked: The names whose first axis counts layers. 'rda' takes their norms
+      layer by layer, as if each layer were a tensor of its own.
 
   Returns:
     The new fragment and state.
@@ -106,7 +109,12 @@ def merge(
     return [{x: delta[x] for x in theta if x in names} for delta in deltas]
 
   merged = pseudogradient.weighted_mean(part(averaged), weights)
-  rest = theta.keys() - averaged
+  by_layer = (theta.keys() - averaged) & stacked if rule == RDA else set()
+  for name in sorted(by_layer):
+    merged[name] = jax.vmap(
+      lambda layers: pseudogradient.radial_directional_mean(layers, weights)
+    )([delta[name] for delta in deltas])
+  rest = theta.keys() - averaged - by_layer
   if rest:
     merged |= pseudogradient.radial_directional_mean(
       part(rest), weights, whole=rule == RDA_WHOLE
@@ -120,6 +128,7 @@ def make_merge(
   tx: optax.GradientTransformation,
   is_embedding: Mapping[str, bool],
   rule: str = RDA,
+  stacked: Set[str] = frozenset(),
 ) -> Callable[..., tuple[Any, Any]]:
   """`merge` as one fused jit that takes (theta, outer_state, deltas, weights,
   scale).
@@ -127,6 +136,8 @@ def make_merge(
   Θ and the outer state are donated: the memory of the old ones is the new.
   """
   return jax.jit(
-    functools.partial(merge, tx=tx, is_embedding=dict(is_embedding), rule=rule),
+    functools.partial(
+      merge, tx=tx, is_embedding=dict(is_embedding), rule=rule, stacked=stacked
+    ),
     donate_argnums=(0, 1),
   )

@@ -170,10 +170,9 @@ class Fragments:
 
   def assembled(self, params_like: Any) -> Any:
     """All anchors in the structure of the parameters, on the host."""
-    for p, anchor in enumerate(self.anchors):
-      assert anchor is not None
-      params_like = self.partition.put(params_like, p, on_host(anchor))
-    return params_like
+    anchors = [on_host(x) for x in self.anchors if x is not None]
+    assert len(anchors) == len(self.anchors)
+    return self.partition.assemble(params_like, anchors)
 
   def warm_up(self, params: Any) -> None:
     """Compile what boundaries run, so that no step waits for a compiler."""

@@ -9,14 +9,17 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import Sharding
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm.slices import Slice
 from diloco_jax.island import parts
 from diloco_jax.island import sharding
 from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
+from diloco_jax.pytrees import PyTree
 
 Device = dict[str, jax.Array]
 
@@ -64,6 +67,44 @@ def _programs(
   """One compilation for all islands of a process that are sharded alike."""
   given = None if shardings is None else dict(shardings)
   return _Programs(alpha, given, offload)
+
+
+class _SlicePrograms:
+  """Reads and writes the slices that one fragment has of larger tensors."""
+
+  def __init__(
+    self, slices: Mapping[str, Slice], shardings: Mapping[str, Sharding] | None
+  ):
+    self.slices = slices
+    self.tensors = sorted({x.tensor for x in slices.values()})
+    of_slices = of_tensors = None
+    if shardings is not None:
+      of_tensors = {name: shardings[name] for name in self.tensors}
+      of_slices = {
+        name: x.sharding(shardings[x.tensor]) for name, x in slices.items()
+      }
+    self.read = jax.jit(self._read, out_shardings=of_slices)
+    self.write = jax.jit(
+      self._write, out_shardings=of_tensors, donate_argnums=0
+    )
+
+  def _read(self, tensors: Device) -> Device:
+    return {name: x.read(tensors[x.tensor]) for name, x in self.slices.items()}
+
+  def _write(self, tensors: Device, values: Device) -> Device:
+    tensors = dict(tensors)
+    for name, x in self.slices.items():
+      tensors[x.tensor] = x.write(tensors[x.tensor], values[name])
+    return tensors
+
+
+def _by_name(tree: PyTree) -> dict[str, PyTree]:
+  return dict(zip(A.leaf_names(tree), jax.tree.leaves(tree), strict=True))
+
+
+def _replaced(params: PyTree, tensors: Device) -> PyTree:
+  leaves = _by_name(params) | tensors
+  return jax.tree.unflatten(jax.tree.structure(params), leaves.values())
 
 
 def on_host(fragment: Mapping[str, Any]) -> dict[str, np.ndarray]:
@@ -116,6 +157,38 @@ class Boundary:
       _programs(alpha, None if x is None else tuple(sorted(x.items())), offload)
       for x in self.shardings
     ]
+    by_name = None if shardings is None else _by_name(shardings)
+    self._sliced = {
+      p: _SlicePrograms(slices, by_name)
+      for p, names in enumerate(partition.names)
+      if (
+        slices := {
+          x: partition.slices[x] for x in names if x in partition.slices
+        }
+      )
+    }
+
+  def _take(self, params: PyTree, fragment: int) -> Device:
+    """Returns a fragment: its whole tensors, and copies of its slices."""
+    sliced = self._sliced.get(fragment)
+    if sliced is None:
+      return self._partition.take(params, fragment)
+    leaves = _by_name(params)
+    leaves |= sliced.read({name: leaves[name] for name in sliced.tensors})
+    return {name: leaves[name] for name in self._partition.names[fragment]}
+
+  def _put(self, params: PyTree, fragment: int, values: Device) -> PyTree:
+    """Returns `params` with a fragment replaced; split tensors are donated."""
+    sliced = self._sliced.get(fragment)
+    if sliced is None:
+      return self._partition.put(params, fragment, values)
+    leaves = _by_name(params)
+    whole = {x: value for x, value in values.items() if x not in sliced.slices}
+    written = sliced.write(
+      {name: leaves[name] for name in sliced.tensors},
+      {name: values[name] for name in sliced.slices},
+    )
+    return _replaced(params, whole | written)
 
   def capture(self, params: Any, fragment: int) -> tuple[Device, Any]:
     """The fragment as it is, and the parameters to go on with.
@@ -123,9 +196,13 @@ class Boundary:
     What goes on is a copy. It depends on what is kept, and is what the next
     step donates: so the order in which the device runs them does not matter.
     """
-    local = self._partition.take(params, fragment)
+    local = self._take(params, fragment)
     copied = self._programs[fragment].copy(local)
-    return local, self._partition.put(params, fragment, copied)
+    if fragment not in self._sliced:
+      return local, self._partition.put(params, fragment, copied)
+    # A slice is a copy already, so its tensor stays as it is.
+    whole = copied.keys() - self._sliced[fragment].slices.keys()
+    return local, _replaced(params, {name: copied[name] for name in whole})
 
   def adopt(
     self, params: Any, fragment: int, mode: str, operand: Device
@@ -144,9 +221,8 @@ class Boundary:
       BLEND: programs.blend,
       REBASE: programs.shift,
     }
-    local = self._partition.take(params, fragment)
-    new = adopters[mode](local, operand)
-    return self._partition.put(params, fragment, new)
+    new = adopters[mode](self._take(params, fragment), operand)
+    return self._put(params, fragment, new)
 
   def place(self, fragment: int, values: Mapping[str, Any]) -> Device:
     """A fragment of the host where the parameters are."""
@@ -170,9 +246,17 @@ class Boundary:
   def warm_up(self, params: Any) -> None:
     """Compile it all, so that no step waits for a compiler."""
     for p, programs in enumerate(self._programs):
-      local = self._partition.take(params, p)
+      local = self._take(params, p)
       zeros = {name: np.zeros(x.shape, np.float32) for name, x in local.items()}
       operand = self.hold(p, zeros)
-      programs.overwrite(local, operand)
-      programs.blend(programs.copy(local), operand)
-      programs.shift(programs.copy(local), operand)
+      # Waiting keeps the temporaries of one fragment from meeting the next's.
+      jax.block_until_ready(programs.overwrite(local, operand))
+      jax.block_until_ready(programs.blend(programs.copy(local), operand))
+      jax.block_until_ready(programs.shift(programs.copy(local), operand))
+      if sliced := self._sliced.get(p):
+        # Running it would donate the parameters.
+        leaves = _by_name(params)
+        sliced.write.lower(
+          {name: leaves[name] for name in sliced.tensors},
+          {name: local[name] for name in sliced.slices},
+        ).compile()

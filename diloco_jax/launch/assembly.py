@@ -77,9 +77,11 @@ def layout(run: RunConfig, param_shapes: Any) -> Layout:
   Raises:
     UserError: the given number of fragments does not fit the model.
   """
-  most = A.fragments_max(param_shapes, run.sync.strategy)
+  most = A.fragments_max(param_shapes, run.sync.strategy, run.sync.split)
   run, messages = config_lib.resolve_layout(run, most)
-  partition = A.partition(param_shapes, run.sync.fragments, run.sync.strategy)
+  partition = A.partition(
+    param_shapes, run.sync.fragments, run.sync.strategy, split=run.sync.split
+  )
   settings = config_lib.protocol_settings(
     run, partition.sizes, partition.fingerprint
   )

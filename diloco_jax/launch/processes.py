@@ -194,7 +194,7 @@ class Processes:
     for log in self._logs.values():
       for line in log.poll():
         text = logs.plain(line.decode(errors='replace'))
-        if text.startswith(logs.PREFIX):
+        if text.startswith((logs.PREFIX, 'starting island 0: ')):
           self._tell(text.strip())
 
   def tell(self, child: Child, command: str) -> None:

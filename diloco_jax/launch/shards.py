@@ -76,9 +76,7 @@ def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:
   for shard in range(count):
     own = of(planned, shard).partition
     folder = model_folder(planned, workdir, shard)
-    values = parameters.load(folder, _by_name(own))
-    flat.update(values)
-    for p in range(len(own.sizes)):
-      params = own.put(params, p, own.take(values, p))
-  parameters.save(workdir / MODEL, params)
+    flat.update(parameters.load(folder, _by_name(own)))
+  flat = planned.partition.join([flat])
+  parameters.save(workdir / MODEL, planned.partition.assemble(params, [flat]))
   telemetry.write_digest(workdir, A.tree_digest(flat))

@@ -2,6 +2,10 @@
 
 Everything is kept in f32 on the syncer's default device. The store is used by
 one worker thread only.
+
+Broadcasts and snapshots are NumPy views of Θ, not copies. JAX does not reuse a
+donated buffer while a view of it exists, so a merge copies just the fragment
+that it changes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -52,7 +56,7 @@ class Broadcast(NamedTuple):
 def bucket(contributions: int, islands: int) -> int:
   """How many contributions the compiled merge takes.
 
-  Absent ones are zeros with weight 0, which add nothing; so there is one
+  Absent ones repeat the first with weight 0, which adds nothing; so there is one
   compilation for each fragment and not one for each number of islands. Above
   the configured number of islands the bucket doubles.
   """
@@ -94,11 +98,10 @@ class Store:
     self._islands = islands
     self._theta: list[Fragment] = []
     self._outer: list[Any] = []
-    self._zeros: list[Fragment] = []
     # What islands were sent last, by fragment; kept where steps are sent.
     self._told: dict[int, Host] = {}
     self._merges = merges or [
-      A.make_merge(tx, dict(partition.is_embedding), rule=rule)
+      A.make_merge(tx, dict(partition.is_embedding), rule, partition.stacked)
       for _ in partition.sizes
     ]
     self._look = jax.jit(_finite_and_norm)
@@ -116,7 +119,6 @@ class Store:
       for fragment in fragments
     ]
     self._outer = [self._tx.init(theta) for theta in self._theta]
-    self._zeros = [jax.tree.map(jnp.zeros_like, theta) for theta in self._theta]
 
   def zeros(self) -> list[dict[str, np.ndarray]]:
     """Fragments of that layout without a value, to be put back into."""
@@ -133,10 +135,11 @@ class Store:
     size = bucket(contributions, self._islands)
     for p, theta in enumerate(self._theta):
       copies = jax.tree.map(jnp.copy, (theta, self._outer[p]))
-      zeros = (self._zeros[p],) * size
       weights = jnp.zeros(size, jnp.float32)
-      self._merges[p](*copies, zeros, weights, jnp.float32(1.0))
-      self._look(self._zeros[p])
+      jax.block_until_ready(
+        self._merges[p](*copies, (theta,) * size, weights, jnp.float32(1.0))
+      )
+      self._look(theta)
 
   def decode(self, fragment: int, payload: Any, codec: str) -> Fragment:
     """A payload from the wire as f32 arrays on the device.
@@ -167,7 +170,7 @@ class Store:
     """One outer step of a fragment; Θ and its state are donated."""
     size = bucket(len(deltas), self._islands)
     missing = size - len(deltas)
-    padded = (*deltas, *(self._zeros[fragment],) * missing)
+    padded = (*deltas, *(deltas[0],) * missing)
     # Weights are tokens squared by steps: scaled, so that f32 is enough.
     top = max(weights) or 1.0
     scaled = [w / top for w in weights] + [0.0] * missing
@@ -195,10 +198,7 @@ class Store:
     if A.quantizes(self.download):
       return self._broadcast_step(fragment, base)
     encoded = A.encode(self._theta[fragment], self.download)
-    # The buffers of Θ are donated by the next merge while this may still be
-    # on its way to an island, so the broadcast owns its bytes.
-    buffers = tuple(np.array(x) for x in A.to_buffers(encoded))
-    whole = transport.Payload(self.download, buffers)
+    whole = transport.Payload(self.download, A.to_buffers(encoded))
     digest = digest_f32 = self.digest(fragment)
     if self.download != 'f32':
       digest = A.tree_digest(_on_host(A.decode(encoded)))
@@ -209,7 +209,7 @@ class Store:
     told = self._told.get(fragment)
     step = None
     if told is None:
-      told, base = {name: np.array(x) for name, x in theta.items()}, None
+      told, base = theta, None
     elif base is not None:
       difference = {name: x - told[name] for name, x in theta.items()}
       encoded = A.encode(difference, self.download)
@@ -231,10 +231,10 @@ class Store:
     return A.tree_digest(_on_host(A.decode(encoded)))
 
   def copies(self) -> list[Piece]:
-    """Every fragment, on the host."""
+    """Every fragment, on the host; later merges do not change it."""
     return [
       Piece(
-        *jax.tree.map(np.array, (theta, self._outer[p])),
+        *jax.tree.map(np.asarray, (theta, self._outer[p])),
         told=self._told.get(p, {}),
       )
       for p, theta in enumerate(self._theta)
@@ -242,10 +242,7 @@ class Store:
 
   def params_digest(self) -> str:
     """Of Θ as a whole, in f32."""
-    flat: dict[str, Any] = {}
-    for theta in self._theta:
-      flat.update(_on_host(theta))
-    return A.tree_digest(flat)
+    return A.tree_digest(self.partition.join(map(_on_host, self._theta)))
 
   def put_back(
     self,
@@ -279,9 +276,7 @@ class Store:
 
   def parameters(self, params_like: Any) -> Any:
     """Θ as a whole, in the structure of `params_like`."""
-    for p, theta in enumerate(self._theta):
-      params_like = self.partition.put(params_like, p, _on_host(theta))
-    return params_like
+    return self.partition.assemble(params_like, map(_on_host, self._theta))
 
 
 def _on_host(fragment: Mapping[str, Any]) -> dict[str, np.ndarray]:
