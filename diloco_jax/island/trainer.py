@@ -1,6 +1,7 @@
 """Inner training as one jitted step; knows nothing of DiLoCo."""
 
 from collections.abc import Iterable
+import functools
 import itertools
 from typing import Any
 
@@ -17,6 +18,7 @@ from diloco_jax.island import sharding
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.inner_optimizer import inner_optimizer
 from diloco_jax.island.inner_optimizer import schedule
+from diloco_jax.pytrees import PyTree
 
 # That a model's state follows before it is evaluated; statistics that decay
 # by 0.9 have forgotten all but half a percent of where they began.
@@ -31,6 +33,21 @@ def _shapes(batch: Any) -> Any:
     ),
     batch,
   )
+
+
+@functools.cache
+def _cpu_compiler_options() -> dict[str, str]:
+  """Returns the options that make XLA schedule a CPU program for memory.
+
+  By default it keeps every gradient and every update alive at once, which
+  doubles the temporary memory of a step.
+  """
+  options = {'xla_cpu_scheduler_type': 'CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED'}
+  try:
+    jax.jit(lambda: 0).lower().compile(options)
+  except (jax.errors.JaxRuntimeError, ValueError):
+    return {}  # This version of XLA does not have the option.
+  return options
 
 
 class Trainer:
@@ -105,10 +122,23 @@ class Trainer:
 
   # Setting up.
 
-  def init(self) -> Any:
-    """Parameters from the seed, in place on the mesh; fresh optimizer."""
+  def init(self, *, random: bool = True) -> Any:
+    """Parameters from the seed, in place on the mesh; fresh optimizer.
+
+    Args:
+      random: Whether the parameters are drawn. An island that is about to
+        receive its parameters can start from zeros, which compile much faster.
+        They are drawn anyway for a task's own optimizer, whose state may copy
+        them.
+    """
+    random = random or hasattr(self._task, 'inner_optimizer')
+
+    def initial(key: jax.Array) -> tuple[PyTree, PyTree]:
+      params, state = self._task.init(key)
+      return params if random else jax.tree.map(jnp.zeros_like, params), state
+
     make = jax.jit(
-      self._task.init,
+      initial,
       out_shardings=(self.param_shardings, self._state_shardings),
     )
     params, self._state = make(jax.random.key(self._seed))
@@ -248,11 +278,15 @@ class Trainer:
       self.param_shardings, self._opt_shardings, self._state_shardings,
     )  # fmt: skip
     whole = self._replicated
+    on_cpu = isinstance(self.mesh, jax.sharding.Mesh) and all(
+      x.platform == 'cpu' for x in self.mesh.devices.flat
+    )
     return jax.jit(
       self._step_fn,
       in_shardings=(carry, self._batch_sharding, whole, whole, whole),
       out_shardings=(carry, whole),
       donate_argnums=0,
+      compiler_options=_cpu_compiler_options() if on_cpu else None,
     )
 
   def _step_fn(
