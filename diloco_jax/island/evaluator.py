@@ -106,8 +106,11 @@ class Evaluator:
     return self._loop.stopped
 
   def close(self) -> None:
+    """Leaves the run and releases the parameters."""
     if not self._loop.stopped.is_set():
       self._loop.feed(a.StopRequested(self._clock.now(), 'closed'))
     self._thread.join(10.0)
     self._driver.close()
     self._endpoint.close()
+    with self._lock:
+      self._fragments.anchors = [None] * len(self._fragments.anchors)

@@ -1,0 +1,112 @@
+"""Chooses a fixed sample of a task's held-out set and reads it."""
+
+from collections.abc import Iterator
+import itertools
+from typing import NamedTuple
+
+from diloco_jax.island import border
+from diloco_jax.pytrees import PyTree
+from diloco_jax.tasks.base import Task
+from diloco_jax.tasks.text import TextTask
+
+# Text is evaluated in batches with at most this many logits on each device,
+# which is 128 MiB in f32, or in single rows if one row has more.
+LOGITS_MAX = 1 << 25
+# A held-out set in an unknown order is counted up to this many batches.
+COUNTED_BATCHES_MAX = 10_000
+
+
+def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
+  """Returns how many rows of a batch of text are evaluated at once.
+
+  The result divides `batch`, so that one compiled program serves all rows.
+
+  Args:
+    batch: Rows in a batch of the task.
+    sequence: Tokens predicted in a row.
+    vocab: Size of the vocabulary.
+    parts: Devices that a batch is split across. It divides `batch`.
+  """
+  each = batch // parts
+  most = max(1, min(each, LOGITS_MAX // (sequence * vocab)))
+  return parts * next(n for n in range(most, 0, -1) if each % n == 0)
+
+
+def _is_built_in_text(task: Task) -> bool:
+  """Returns whether the batches are those of `data.samples.held_out`.
+
+  Their rows are independent, and any prefix of them is a fair sample.
+  """
+  return getattr(task.batches, '__func__', None) is TextTask.batches
+
+
+def _all_batches(task: Task, parts: int) -> Iterator[PyTree]:
+  batches = task.batches('test', None)
+  if not (isinstance(task, TextTask) and _is_built_in_text(task)):
+    yield from batches
+    return
+  data = task.data
+  rows = text_rows(data.batch, data.sequence, task.model.vocab, parts)
+  for batch in batches:
+    for first in range(0, data.batch, rows):
+      piece = {name: x[first : first + rows] for name, x in batch.items()}
+      if task.batch_tokens(piece):  # the last batch ends in padding
+        yield piece
+
+
+class Sample(NamedTuple):
+  """The batches of a held-out set that an evaluation reads."""
+
+  task: Task
+  parts: int  # devices that a batch is split across
+  indices: frozenset[int] | None  # None: the whole set
+  tokens: int | None  # None: they were not counted
+
+  @property
+  def capped(self) -> bool:
+    """Whether a part of the held-out set is left out."""
+    return self.indices is not None
+
+  def batches(self) -> Iterator[PyTree]:
+    """Yields the batches, and reads no further than the last of them."""
+    batches = _all_batches(self.task, self.parts)
+    if self.indices is None:
+      return batches
+    wanted = self.indices
+    first = itertools.islice(batches, max(wanted) + 1)
+    return (batch for k, batch in enumerate(first) if k in wanted)
+
+
+def choose(task: Task, tokens_max: int, parts: int = 1) -> Sample:
+  """Returns a sample of whole batches that is the same on every call.
+
+  Args:
+    task: The task whose 'test' split is sampled.
+    tokens_max: The most tokens in the sample, which has at least one batch.
+      0 selects the whole set.
+    parts: Devices that a batch is split across.
+  """
+  if tokens_max <= 0:
+    return Sample(task, parts, None, None)
+  # Other tasks may sort their examples, so the sample is spread over the set.
+  spread = not _is_built_in_text(task)
+  sizes: list[int] = []
+  total = 0
+  for batch in _all_batches(task, parts):
+    sizes.append(border.batch_tokens(task, batch))
+    total += sizes[-1]
+    if total > tokens_max and len(sizes) >= (
+      COUNTED_BATCHES_MAX if spread else 2
+    ):
+      break
+  if total <= tokens_max or len(sizes) == 1:
+    return Sample(task, parts, None, total)
+
+  indices = list(range(len(sizes)))
+  if spread:
+    count = max(1, tokens_max * len(sizes) // total)
+    indices = [k * len(sizes) // count for k in range(count)]
+  tokens = sum(sizes[k] for k in indices)
+  while tokens > tokens_max and len(indices) > 1:
+    tokens -= sizes[indices.pop()]
+  return Sample(task, parts, frozenset(indices), tokens)
