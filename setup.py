@@ -24,10 +24,12 @@ setuptools.setup(
   python_requires='>=3.11',
   install_requires=[
     'absl-py>=2.1',
-    'flax>=0.12',
+    'flax>=0.12.1',  # 0.12.0 fails to import with jax 0.10
     'grain>=0.2.10',
     'grpcio>=1.66',
-    'jax>=0.10',
+    # Flax uses private parts of JAX but sets no upper bound on it. No Flax up
+    # to 0.12.12 imports with jax 0.12.2; see CONTRIBUTING.md to raise this.
+    'jax>=0.10,<0.12.2',
     'matplotlib>=3.8',
     'ml_collections>=1.0',
     'numpy>=2.0',
@@ -36,19 +38,23 @@ setuptools.setup(
     'pyyaml>=6',
     'rich>=13',
     'tensorboardX>=2.6',
+    'tensorstore>=0.1.74',
     'xxhash>=3.4',
   ],
   extras_require={
     'test': [
       'cryptography>=42',
+      'huggingface_hub>=1.0',  # as in `hf`
       'hypothesis>=6.100',
       'ipykernel',  # the notebooks are run as they are
       'mypy>=1.11',
       'nbclient',
       'nbformat',
+      'packaging',
       'pytest>=8',
       'pytest-xdist>=3.6',
       'ruff>=0.17,<0.18',  # a formatter: its output is part of the style
+      'safetensors>=0.6',  # as in `hf`
       'scikit-learn',  # as in `vision`
       'sentencepiece',  # as in `text`
       'tokenizers>=0.20,<1',
@@ -57,7 +63,14 @@ setuptools.setup(
     'tpu': ['jax[tpu]'],
     # 1.0 is another library under the same name: no training, other calls.
     'text': ['sentencepiece', 'tokenizers>=0.20,<1'],
-    'hf': ['datasets'],
+    'hf': [
+      'datasets',
+      'huggingface_hub>=1.0',
+      'safetensors>=0.6',
+      'tokenizers>=0.20,<1',
+    ],
+    # The slow tests compare exported models with these implementations.
+    'reference': ['torch==2.13.0', 'transformers>=5'],
     'tfds': ['tensorflow-datasets'],
     'cuda': ['jax[cuda13]'],
     'vision': ['scikit-learn'],
@@ -67,6 +80,9 @@ setuptools.setup(
     'Intended Audience :: Science/Research',
     'License :: OSI Approved :: Apache Software License',
     'Programming Language :: Python :: 3',
+    'Programming Language :: Python :: 3.11',
+    'Programming Language :: Python :: 3.12',
+    'Programming Language :: Python :: 3.13',
     'Topic :: Scientific/Engineering :: Artificial Intelligence',
   ],
 )

@@ -13,16 +13,12 @@ __all__ = ['connect', 'load', 'run']
 
 def __getattr__(name: str) -> Any:
   # Importing a part of the package, such as `protocol`, imports no jax.
-  if name == 'connect':
-    from diloco_jax.launch.connecting import connect
+  if name not in __all__:
+    raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
+  from diloco_jax.launch import dependencies
 
-    return connect
-  if name == 'load':
-    from diloco_jax.launch.loading import load
-
-    return load
-  if name == 'run':
+  with dependencies.explained():
     from diloco_jax.launch import run
-
-    return run
-  raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
+    from diloco_jax.launch.connecting import connect
+    from diloco_jax.launch.loading import load
+  return {'connect': connect, 'load': load, 'run': run}[name]

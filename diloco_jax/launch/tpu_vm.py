@@ -19,6 +19,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch.ray_manifest import check_settings
 
 WHEEL = f'diloco_jax-{__version__}-py3-none-any.whl'
+CONSTRAINTS = 'constraints.txt'  # all machines install the tested versions
 UV = '$HOME/.local/bin/uv'
 PYTHON = '$HOME/env/bin/python'
 UNIT = 'diloco_jax'  # of systemd
@@ -90,7 +91,7 @@ class Machines:
       '--boot-disk-size=200GB',
     )  # fmt: skip
     yield f'{find} > /dev/null 2>&1 || {create}'
-    yield self._vm(('scp',), f'dist/{WHEEL}', f'{name}:')
+    yield self._vm(('scp',), f'dist/{WHEEL}', CONSTRAINTS, f'{name}:')
     yield self._vm(('scp',), str(options.config), f'{name}:config.py')
     if options.copy:
       yield self._vm(('scp',), '--recurse', *options.copy, f'{name}:')
@@ -132,7 +133,9 @@ class Machines:
   def install(self, index: int) -> Iterator[str]:
     """Makes a slice ready for its island."""
     name = self._slice(index)
-    yield self._tpu('scp', f'dist/{WHEEL}', 'dist/token', f'{name}:')
+    yield self._tpu(
+      'scp', f'dist/{WHEEL}', CONSTRAINTS, 'dist/token', f'{name}:'
+    )
     if self._options.copy:
       yield self._tpu('scp', '--recurse', *self._options.copy, f'{name}:')
     yield self._tpu('ssh', name, f'--command={install("[text,tpu]")}')
@@ -175,7 +178,8 @@ def install(extra: str) -> str:
   return (
     'curl -LsSf https://astral.sh/uv/install.sh | sh && '
     f'{UV} venv --allow-existing --python=3.12 env && '
-    f'{UV} pip install --python={PYTHON} "./{WHEEL}{extra}"'
+    f'{UV} pip install --python={PYTHON} --constraint={CONSTRAINTS} '
+    f'"./{WHEEL}{extra}"'
   )
 
 

@@ -1,0 +1,107 @@
+"""Tests of the pinned versions and of the message for a broken JAX or Flax."""
+
+import importlib.metadata
+import os
+import pathlib
+import re
+import runpy
+import subprocess
+import sys
+from unittest import mock
+
+from absl.testing import absltest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from diloco_jax.launch import dependencies
+
+ROOT = pathlib.Path(__file__).parents[2]
+PINS = {
+  canonicalize_name(name): version
+  for name, version in re.findall(
+    r'^(\S+)==(\S+)$', (ROOT / 'constraints.txt').read_text('utf-8'), re.M
+  )
+}
+
+
+def declared():
+  """Returns the arguments of `setuptools.setup` in setup.py."""
+  setuptools = mock.Mock()
+  with mock.patch.dict(sys.modules, setuptools=setuptools):
+    runpy.run_path(str(ROOT / 'setup.py'))
+  return setuptools.setup.call_args.kwargs
+
+
+class PinsTest(absltest.TestCase):
+  def test_the_pins_satisfy_setup_py(self):
+    setup = declared()
+    texts = list(setup['install_requires'])
+    for extra in ('test', 'hf', 'ray', 'reference'):
+      texts += setup['extras_require'][extra]
+    for needed in map(Requirement, texts):
+      self.assertIn(PINS[canonicalize_name(needed.name)], needed.specifier)
+
+  def test_the_fix_installs_the_pinned_versions(self):
+    self.assertEqual(
+      dependencies.TESTED, {name: PINS[name] for name in dependencies.TESTED}
+    )
+
+  def test_the_notebooks_install_the_pinned_pair(self):
+    notebooks = list((ROOT / 'colabs').glob('*.ipynb'))
+    self.assertNotEmpty(notebooks)
+    for path in notebooks:
+      self.assertIn(
+        f'jax=={PINS["jax"]} flax=={PINS["flax"]}', path.read_text('utf-8')
+      )
+
+
+class BrokenImportTest(absltest.TestCase):
+  def python(self, *words):
+    """Runs Python with a JAX that fails on import."""
+    site = self.create_tempdir()
+    site.create_file('jax/__init__.py', 'raise ImportError("no _registry")')
+    site.create_file('jax-9.9.dist-info/METADATA', 'Name: jax\nVersion: 9.9')
+    return subprocess.run(
+      [sys.executable, *words],
+      cwd=ROOT,
+      env={**os.environ, 'PYTHONPATH': site.full_path},
+      capture_output=True,
+      text=True,
+      check=False,
+    )
+
+  def assert_explains(self, line):
+    self.assertRegex(line, r'jax 9\.9, .*no _registry.* -m pip install jax==')
+
+  def test_the_command_line_prints_one_line(self):
+    workdir = pathlib.Path(self.create_tempdir().full_path) / 'run'
+    done = self.python(
+      '-m', 'diloco_jax', 'train', '--config=experiments/configs/tiny.py',
+      f'--workdir={workdir}',
+    )  # fmt: skip
+    self.assertEqual(done.returncode, 2, done.stderr)
+    (line,) = done.stderr.splitlines()
+    self.assert_explains(line)
+    self.assertFalse(workdir.exists())
+
+  def test_the_library_raises_a_user_error(self):
+    for name in ('run', 'connect', 'load'):
+      done = self.python('-c', f'from diloco_jax import {name}')
+      line = done.stderr.splitlines()[-1]
+      self.assertStartsWith(line, 'diloco_jax.errors.UserError')
+      self.assert_explains(line)
+
+  def test_help_needs_no_jax(self):
+    self.assertEqual(self.python('-m', 'diloco_jax', '--help').returncode, 0)
+
+  def test_other_errors_pass_through(self):
+    with (
+      mock.patch.object(importlib.metadata, 'version', return_value='9.9'),
+      self.assertRaises(ModuleNotFoundError),
+      dependencies.explained(),
+    ):
+      importlib.import_module('no_such_module')
+
+
+if __name__ == '__main__':
+  absltest.main()
