@@ -11,6 +11,9 @@ Verbs:
   syncer     only the syncer of a run, which islands join, also from elsewhere
   island     one island: joins the run of a syncer (island --help)
   evaluator  measures the run of a syncer on held-out data (evaluator --help)
+  export     write a run's model in the Hugging Face format (export --help)
+  evaluate   loss and perplexity of a finished run's model (evaluate --help)
+  sample     continue a prompt with a finished run's model (sample --help)
   plan       what a run would need, before it is paid for (plan --help)
   report     summary.json and report.html again, from --workdir=DIR
   status     the status page of a run, in progress or over (status --help)
@@ -51,9 +54,12 @@ Flags:
     islands=4                 M
     steps=600                 global steps
     seed=0
+    init_from=                start from a run directory, a Hugging Face model
+                              folder or hf:NAME (docs/finetuning.md)
     data.path=                text file, folder or JSONL; empty: the standard
                               library's own source
-    data.tokenizer=           sentencepiece or tokenizers file; empty: bytes
+    data.tokenizer=           sentencepiece or tokenizers file, model folder or
+                              hf:NAME; empty: that of init_from, or bytes
     data.batch=8              sequences a step, per island
     data.workers=0            processes of an island that make batches ahead
     inner.lr=0.006            peak learning rate of the inner optimizer
@@ -243,6 +249,56 @@ Exit codes: 0 fine; 1 no setting does what --optimize wants; 2 a mistake (one
 line for each).
 """
 
+EXPORT_HELP = """\
+Write the final model of a language model run as a Hugging Face model folder:
+safetensors weights, config.json and the tokenizer. AutoModelForCausalLM and
+AutoTokenizer of transformers load it. It needs the extra `hf`.
+
+  python -m diloco_jax export --workdir=DIR --out=FOLDER [--dtype=float32]
+
+Flags:
+  --workdir=DIR        a run that has ended, or was stopped with Ctrl-C
+  --out=FOLDER         a new or empty folder; nothing is ever overwritten
+  --dtype=float32      or bfloat16 or float16, which round the weights
+
+Exit codes: 0 fine, 2 a mistake or a model that the format cannot express (one
+line for each).
+"""
+
+EVALUATE_HELP = """\
+Measure the final model of a run on held-out data, without a syncer. It prints
+the loss in nats, the accuracy, the number of tokens (or images) measured and,
+for a causal language model, the perplexity.
+
+  python -m diloco_jax evaluate --workdir=DIR [--data=PATH] [--tokens=N]
+
+Flags:
+  --workdir=DIR        a run that has ended, or was stopped with Ctrl-C
+  --data=PATH          other data, in any form that data.path takes; its
+                       held-out part is measured
+  --tokens=N           measure about N tokens; 0: all. The default is the run's
+                       metrics.final_eval_tokens
+
+Exit codes: 0 fine, 2 a mistake (one line for each).
+"""
+
+SAMPLE_HELP = """\
+Print a prompt and the text with which the final model of a language model run
+continues it. Generation ends early at the tokenizer's end-of-text token.
+
+  python -m diloco_jax sample --workdir=DIR --prompt=TEXT [--tokens=100] \\
+    [--temperature=0.7] [--seed=0]
+
+Flags:
+  --workdir=DIR        a run that has ended, or was stopped with Ctrl-C
+  --prompt=TEXT        the beginning of the text
+  --tokens=100         the most tokens to generate
+  --temperature=0.7    divides the logits; 0: always the most likely token
+  --seed=0             the same seed gives the same text
+
+Exit codes: 0 fine, 2 a mistake (one line for each).
+"""
+
 TEXTS = {
   'train': TRAIN_HELP,
   'syncer': TRAIN_HELP,
@@ -253,4 +309,7 @@ TEXTS = {
   'simulate': SIMULATE_HELP,
   'replay': REPLAY_HELP,
   'goodput': GOODPUT_HELP,
+  'export': EXPORT_HELP,
+  'evaluate': EVALUATE_HELP,
+  'sample': SAMPLE_HELP,
 }

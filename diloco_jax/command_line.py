@@ -34,9 +34,13 @@ CONFIG_VERBS = (*NEW_RUN_VERBS, PLAN)
 SIMULATE = 'simulate'
 REPLAY = 'replay'
 GOODPUT = 'goodput'
+EXPORT = 'export'
+EVALUATE = 'evaluate'
+SAMPLE = 'sample'
 # Their few flags are parsed by `plain_verbs`.
 PLAIN_VERBS = (
-  ISLAND, EVALUATOR, REPORT, STATUS, SIMULATE, REPLAY, GOODPUT,
+  ISLAND, EVALUATOR, REPORT, STATUS, SIMULATE, REPLAY, GOODPUT, EXPORT,
+  EVALUATE, SAMPLE,
 )  # fmt: skip
 VERBS = (*CONFIG_VERBS, *PLAIN_VERBS)
 

@@ -1,10 +1,181 @@
 """Settings that follow from the checkpoint named by `init_from`."""
 
+from collections.abc import Mapping
+import pathlib
+from typing import NamedTuple, cast
+
+from diloco_jax import config_history
+from diloco_jax import config_tasks
+from diloco_jax import run_config
 from diloco_jax.config_history import Value
+from diloco_jax.data import provenance
+from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.pretrained import architecture
+from diloco_jax.pretrained import files
+
+# These choose how a model is computed and never come from a checkpoint.
+NOT_INHERITED = ('remat', 'scan')
+# These only affect training, so they may differ from the checkpoint's.
+OVERRIDABLE = ('balance', 'capacity')
+# A larger vocabulary cannot have been meant for raw bytes.
+_BYTE_LEVEL_VOCAB_MAX = 1024
+_SOURCES = 'a run directory, a Hugging Face model folder or hf:NAME'
 
 
-def apply(flat: dict[str, Value], flags: frozenset[str]) -> list[Problem]:
-  """Takes the shape of the model from the checkpoint, in place."""
-  del flags
-  return [Problem('init_from', str(flat['init_from']), "''", '')]
+class _Origin(NamedTuple):
+  """What a checkpoint says about the model in it."""
+
+  source: str  # pinned
+  task: str
+  model: architecture.Settings
+  tokenizer: str
+
+
+def apply(
+  flat: dict[str, Value],
+  flags: frozenset[str],
+  workdir: pathlib.Path | None = None,
+) -> list[Problem]:
+  """Takes the model's shape and tokenizer from the checkpoint, in place.
+
+  It also pins `init_from` and a `data.tokenizer` on the Hub, so that every
+  process of the run reads the same files.
+
+  Args:
+    flat: Every setting by its dotted path.
+    flags: The paths that were set on the command line.
+    workdir: The run directory. If it holds a run from the same checkpoint, that
+      run's record is used and the checkpoint is not read again.
+
+  Returns:
+    A problem for each conflicting setting, or for an unusable checkpoint.
+  """
+  recorded: Mapping[str, object] = {}
+  if workdir is not None and is_run(workdir):
+    recorded = _stored_settings(workdir)
+  try:
+    if workdir is not None and recorded:
+      provenance.fall_back_on(workdir)
+    _pin_tokenizer(flat, str(recorded.get('data.tokenizer', '')))
+    source = str(flat['init_from'])
+    if not source:
+      return []
+    if files.refers_to(source, str(recorded.get('init_from', ''))):
+      origin = _recorded_origin(str(recorded['init_from']), recorded)
+    else:
+      origin = _read_origin(
+        source, needs_tokenizer=flat.get('data.tokenizer') == ''
+      )
+  except UserError as e:
+    return list(e.problems)
+  flat['init_from'] = origin.source
+  if flat.get('data.tokenizer') == '':
+    flat['data.tokenizer'] = origin.tokenizer
+  return _inherit(flat, flags, origin)
+
+
+def is_run(folder: pathlib.Path) -> bool:
+  """Returns whether a folder is a run directory.
+
+  A Hugging Face model folder has a `config.json` too, with other keys.
+  """
+  try:
+    stored = files.read_json(folder / files.CONFIG)
+  except UserError:
+    return False
+  return 'config_hash' in stored and isinstance(stored.get('config'), dict)
+
+
+def _stored_settings(folder: pathlib.Path) -> dict[str, object]:
+  tree = files.read_json(folder / files.CONFIG)['config']
+  assert isinstance(tree, dict)
+  return config_history.completed(run_config.flatten(tree))
+
+
+def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:
+  given = str(flat.get('data.tokenizer', ''))
+  if not given:
+    return
+  if files.refers_to(given, recorded):
+    flat['data.tokenizer'] = recorded
+  elif files.is_hub(given):
+    flat['data.tokenizer'] = ''  # A failure is then reported only once.
+    flat['data.tokenizer'] = files.pin(given, tokenizer.FOLDER_FILES)
+
+
+def _recorded_origin(source: str, stored: Mapping[str, object]) -> _Origin:
+  model = run_config.unflatten(stored).get('model', {})
+  tokenizer_path = str(stored.get('data.tokenizer', ''))
+  return _Origin(source, str(stored.get('task')), model, tokenizer_path)
+
+
+def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
+  where = f'init_from={given}'
+  source = files.pin(given)
+  folder = files.fetch(source, provenance.BASE_FILES)
+  if not (folder / files.CONFIG).exists():
+    got = f'no {files.CONFIG}' if folder.exists() else 'no such folder'
+    fix = '' if folder.exists() else f'for a model on the Hub, write hf:{given}'
+    if folder.is_file() or is_run(folder.parent):
+      fix = f'give the folder {folder.parent}'
+    raise UserError([Problem(where, got, _SOURCES, fix)])
+  if is_run(folder):
+    origin = _recorded_origin(source, _stored_settings(folder))
+    copy = provenance.tokenizer_copy(folder)
+    if copy is None or files.is_hub(origin.tokenizer):
+      return origin
+    return origin._replace(tokenizer=str(copy))
+  model = architecture.to_settings(
+    files.read_json(folder / files.CONFIG), given
+  )
+  origin = _Origin(source, config_tasks.LANGUAGE_MODEL, model, '')
+  if not needs_tokenizer:
+    return origin
+  if tokenizer.main_file(tokenizer.locate(source)) is not None:
+    return origin._replace(tokenizer=source)
+  if model['vocab'] > _BYTE_LEVEL_VOCAB_MAX:
+    got = 'a model without tokenizer.json or tokenizer.model'
+    fix = 'set data.tokenizer to the tokenizer that it was trained with'
+    raise UserError([Problem(where, got, 'one with its tokenizer', fix)])
+  return origin
+
+
+def _inherit(
+  flat: dict[str, Value], flags: frozenset[str], origin: _Origin
+) -> list[Problem]:
+  """Copies the model settings, and reports those that the user set otherwise."""
+  sections = config_tasks.SECTIONS.get(origin.task)
+  defaults = sections.model() if sections else {}
+  if {f'model.{name}' for name in defaults} != {
+    path for path in flat if path.startswith('model.')
+  }:
+    got = f'a model for the task {origin.task}'
+    fix = f'start from default_config({origin.task!r})'
+    where = f'init_from={origin.source}'
+    return [Problem(where, got, f'one for {flat["task"]}', fix)]
+  theirs = {**defaults, **origin.model}
+  accepted = {name: [value] for name, value in theirs.items()}
+  if 'kv_heads' in theirs:
+    # A setting agrees if it describes the same model in another way.
+    actual = architecture.explicit(theirs)
+    for name in ('kv_heads', 'head_size', 'mlp_size', 'embedding_scale'):
+      accepted[name].append(actual[name])
+    ratio = cast(float, flat['model.mlp_ratio'])
+    if int(actual['width'] * ratio) == actual['mlp_size']:
+      accepted['mlp_ratio'].append(ratio)
+    elif theirs['mlp_size']:
+      accepted['mlp_ratio'] = [actual['mlp_size'] / actual['width']]
+  problems = []
+  for name, default in defaults.items():
+    path = f'model.{name}'
+    is_set = path in flags or flat[path] != default
+    if name in NOT_INHERITED or (is_set and name in OVERRIDABLE):
+      continue
+    if is_set and flat[path] not in accepted[name]:
+      expected = f'{accepted[name][-1]}, as in {origin.source}'
+      fix = 'remove the setting; the model comes from init_from'
+      problems.append(Problem(path, str(flat[path]), expected, fix))
+    flat[path] = theirs[name]
+  return problems

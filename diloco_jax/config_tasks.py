@@ -11,7 +11,19 @@ IMAGE_CLASSIFICATION = 'image_classification'
 Section = dict[str, Any]  # setting by name
 
 # Settings added since version 0.1.0, by dotted path; see `config_history`.
-ADDED: dict[str, bool | int | float | str] = {}
+ADDED: dict[str, bool | int | float | str] = {
+  'model.kv_heads': 0,
+  'model.head_size': 0,
+  'model.mlp_size': 0,
+  'model.norm_eps': 1e-6,
+  'model.embedding_scale': 0.0,
+  'model.qkv_bias': False,
+  'model.output_bias': False,
+  'model.rope_factor': 1.0,
+  'model.rope_low_freq_factor': 1.0,
+  'model.rope_high_freq_factor': 4.0,
+  'model.rope_original_length': 8192,
+}
 
 
 def _transformer() -> Section:
@@ -20,10 +32,25 @@ def _transformer() -> Section:
     'width': 64,  # features of the residual stream
     'depth': 2,  # layers
     'heads': 4,  # attention heads; width / heads must be whole and even
+    'kv_heads': 0,  # key-value heads, a divisor of heads; 0: as many as heads
+    'head_size': 0,  # features of a head, even; 0: width / heads
     'mlp_ratio': 2.75,  # features of the gated MLP / width
+    'mlp_size': 0,  # features of the gated MLP; 0: width * mlp_ratio
+    'norm_eps': 1e-6,  # added to the mean square in RMSNorm
+    # Multiplies the input embeddings; 0: sqrt(width) if they are tied, else 1.
+    'embedding_scale': 0.0,
+    'qkv_bias': False,  # biases in the query, key and value projections
+    'output_bias': False,  # a bias in the attention's output projection
     'tie_embeddings': False,  # one matrix for input and output
     'qk_norm': False,  # normalise queries and keys, with a learned gain
     'rope_theta': 100.0,  # base of the rotary wavelengths, positions
+    # Llama 3 RoPE scaling divides the low frequencies by this factor; 1: off.
+    'rope_factor': 1.0,
+    # A frequency is low if it completes fewer than rope_low_freq_factor turns
+    # in rope_original_length positions, and is kept above rope_high_freq_factor.
+    'rope_low_freq_factor': 1.0,
+    'rope_high_freq_factor': 4.0,
+    'rope_original_length': 8192,
     'experts': 0,  # MLPs that a layer's tokens are dealt to; 0: one for all
     'experts_used': 2,  # by each token
     'capacity': 1.25,  # tokens that an expert takes / its even share
@@ -45,7 +72,9 @@ def _text() -> Section:
     # Text, JSONL or ArrayRecord file, a folder of them, hf:NAME or tfds:NAME;
     # '': the standard library's source.
     'path': '',
-    'tokenizer': '',  # file of sentencepiece or tokenizers; '': bytes
+    # A sentencepiece or tokenizers file, a Hugging Face model folder or hf:NAME;
+    # '': the tokenizer of init_from, or bytes.
+    'tokenizer': '',
     'sequence': 128,  # tokens predicted in one sequence
     'batch': 8,  # sequences a step, per island
     **_workers(),
@@ -115,7 +144,7 @@ def model_problems(flat: Mapping[str, Any]) -> list[Problem]:
   """Settings of a model against each other, by dotted path."""
   problems = []
   width, heads = flat['model.width'], flat.get('model.heads', 0)
-  if heads and width % (2 * heads):
+  if heads and not flat.get('model.head_size') and width % (2 * heads):
     problems.append(
       Problem(
         'model.width',
@@ -137,4 +166,38 @@ def model_problems(flat: Mapping[str, Any]) -> list[Problem]:
         '',
       )
     )
+  if 'model.kv_heads' in flat:
+    problems += _transformer_problems(flat)
   return problems
+
+
+def _transformer_problems(flat: Mapping[str, Any]) -> list[Problem]:
+  defaults = _transformer()
+  model = {name: flat[f'model.{name}'] for name in defaults}
+  wrong = {}  # what is expected instead, by setting
+  if model['kv_heads'] and model['heads'] % model['kv_heads']:
+    wrong['kv_heads'] = f'a divisor of model.heads = {model["heads"]}'
+  if model['head_size'] % 2:
+    wrong['head_size'] = 'an even number, because RoPE rotates pairs'
+  size, ratio = model['mlp_size'], model['mlp_ratio']
+  if ratio != defaults['mlp_ratio'] and size not in (
+    0,
+    int(model['width'] * ratio),
+  ):
+    wrong['mlp_ratio'] = f'its default, because model.mlp_size is {size}'
+  for name in ('norm_eps', 'rope_factor', 'rope_original_length'):
+    if model[name] <= 0:
+      wrong[name] = 'a number > 0'
+  low = model['rope_low_freq_factor']
+  if model['rope_high_freq_factor'] <= low:
+    wrong['rope_high_freq_factor'] = (
+      f'more than model.rope_low_freq_factor = {low}'
+    )
+  for name in ('low_freq_factor', 'high_freq_factor', 'original_length'):
+    key = f'rope_{name}'
+    if model['rope_factor'] == 1 and model[key] != defaults[key]:
+      wrong[key] = 'its default, because model.rope_factor=1 turns scaling off'
+  return [
+    Problem(f'model.{name}', str(model[name]), expected, '')
+    for name, expected in wrong.items()
+  ]

@@ -1,6 +1,7 @@
 """Verbs that are not for a new run."""
 
 from collections.abc import Callable, Container, Iterable, Sequence
+import math
 import os
 import pathlib
 
@@ -235,6 +236,78 @@ def _reproduce(workdir: pathlib.Path) -> Callable[[], int] | None:
   return lambda: reproducing.reproduce(workdir)
 
 
+def export(words: Sequence[str]) -> int:
+  """Writes the model of a run in the Hugging Face format."""
+  flags, _ = parse_flags(
+    words, ('workdir', 'out', 'dtype'), ('workdir', 'out'), settings=False
+  )
+  from diloco_jax.launch import exporting
+
+  out = _path(flags['out'])
+  exporting.export(_path(flags['workdir']), out, flags.get('dtype', 'float32'))
+  print(f'exported to {out}')  # noqa: T201
+  return 0
+
+
+def evaluate(words: Sequence[str]) -> int:
+  """Prints the held-out metrics of a run's model, one on each line."""
+  flags, _ = parse_flags(
+    words, ('workdir', 'data', 'tokens'), ('workdir',), settings=False
+  )
+  _check_numbers(flags, tokens=int)
+  from diloco_jax.launch import inference
+
+  measured = inference.evaluate(
+    _path(flags['workdir']),
+    data=flags.get('data'),
+    tokens=int(flags['tokens']) if 'tokens' in flags else None,
+  )
+  for name in ('loss', 'perplexity', 'accuracy'):
+    if name in measured:
+      print(f'{name}: {measured[name]:.4f}')  # noqa: T201
+  print(f'tokens: {int(measured["tokens"])}')  # noqa: T201
+  return 0
+
+
+def sample(words: Sequence[str]) -> int:
+  """Prints a prompt and the text with which a run's model continues it."""
+  names = ('workdir', 'prompt', 'tokens', 'temperature', 'seed')
+  flags, _ = parse_flags(words, names, names[:2], settings=False)
+  _check_numbers(flags, tokens=int, temperature=float, seed=int)
+  from diloco_jax.launch import inference
+
+  text = inference.sample(
+    _path(flags['workdir']),
+    flags['prompt'],
+    tokens=int(flags.get('tokens', 100)),
+    temperature=float(flags.get('temperature', 0.7)),
+    seed=int(flags.get('seed', 0)),
+  )
+  print(text)  # noqa: T201
+  return 0
+
+
+def _path(text: str) -> pathlib.Path:
+  """A shell does not expand the tilde in --NAME=~/PATH."""
+  return pathlib.Path(os.path.expanduser(text))
+
+
+def _check_numbers(flags: dict[str, str], **kinds: type[float]) -> None:
+  """Raises UserError for each of these flags that is not a number >= 0."""
+  problems = []
+  for name, kind in kinds.items():
+    try:
+      value = kind(flags.get(name, '0'))
+    except ValueError:
+      value = math.nan
+    if not 0 <= value < 2**31:
+      noun = 'an integer' if kind is int else 'a number'
+      expected = f'{noun} from 0 to {2**31 - 1}'
+      problems.append(Problem(f'--{name}', flags[name], expected, ''))
+  if problems:
+    raise UserError(problems)
+
+
 VERBS: dict[str, Callable[[Sequence[str]], int]] = {
   'island': island,
   'evaluator': evaluator,
@@ -243,4 +316,7 @@ VERBS: dict[str, Callable[[Sequence[str]], int]] = {
   'replay': replay,
   'simulate': simulate,
   'goodput': goodput,
+  'export': export,
+  'evaluate': evaluate,
+  'sample': sample,
 }

@@ -239,7 +239,7 @@ def load(path: str = '', tokenizer: str = '') -> Corpus:
 
   Args:
     path: see `samples.DataOptions`; '': the default.
-    tokenizer: its file; '': tokens are bytes.
+    tokenizer: see `tokenizer.load`; '': tokens are bytes.
 
   Raises:
     UserError: missing, empty, or not UTF-8 text; every such file at once, up

@@ -25,7 +25,7 @@ class DataOptions:
   """What is read, and how it is cut."""
 
   path: str = ''  # see `corpus.load`; '': the standard library's source
-  tokenizer: str = ''  # file of sentencepiece or tokenizers; '': bytes
+  tokenizer: str = ''  # see `tokenizer.load`; '': bytes
   sequence: int = 128  # tokens predicted in a window
   batch: int = 8  # windows a step on each island
   workers: int = 0  # processes that make batches ahead; 0: the island's own

@@ -1,6 +1,6 @@
 """Text as tokens and back: bytes, or what a tokenizer's file says."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 import functools
 import hashlib
 import pathlib
@@ -8,14 +8,30 @@ from typing import Any, Protocol
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.pretrained import files
 
 # What ends a document, in the files of well-known models.
 _ENDS = ('<|endoftext|>', '<|end_of_text|>', '</s>', '<eos>', '[SEP]')
-_KINDS = 'a sentencepiece .model or a .json of the library tokenizers'
+_KINDS = (
+  'a sentencepiece .model, a .json of the library tokenizers, a Hugging Face'
+  ' model folder or hf:NAME'
+)
+# In a model folder, the first of these that exists defines the tokenizer.
+_MAIN_FILES = ('tokenizer.json', 'tokenizer.model')
+_CONFIG_FILES = ('special_tokens_map.json', 'tokenizer_config.json')
+FOLDER_FILES = (
+  *_MAIN_FILES, *_CONFIG_FILES, 'added_tokens.json', 'chat_template.jinja',
+  'merges.txt', 'vocab.json',
+)  # fmt: skip
+# Copies that stand in for tokenizers whose paths no longer exist.
+_fallbacks: dict[str, pathlib.Path] = {}
 
 
 class Tokenizer(Protocol):
-  """Text to tokens 0 <= t < size, and back."""
+  """Text to tokens 0 <= t < size, and back.
+
+  An optional attribute `begin` lists the tokens that precede each document.
+  """
 
   size: int
   end: int | None  # follows each document; None: nothing does
@@ -43,13 +59,15 @@ class Bytes:
 
 
 class _SentencePiece:
-  def __init__(self, path: str):
+  def __init__(self, path: str, config: Mapping[str, object] | None = None):
     import sentencepiece
 
     self._model = sentencepiece.SentencePieceProcessor(model_file=path)
     self.size = self._model.vocab_size()
     end = self._model.eos_id()
     self.end = end if end >= 0 else None
+    if config is not None and config.get('add_bos_token', True):
+      self.begin = [x for x in [self._model.bos_id()] if x >= 0]
 
   def encode(self, texts: Sequence[str]) -> list[Sequence[int]]:
     return self._model.encode(list(texts))
@@ -59,7 +77,7 @@ class _SentencePiece:
 
 
 class _HuggingFace:
-  def __init__(self, path: str):
+  def __init__(self, path: str, config: Mapping[str, object] | None = None):
     import tokenizers
 
     self._model = tokenizers.Tokenizer.from_file(path)
@@ -68,6 +86,13 @@ class _HuggingFace:
     known = self._model.get_vocab(with_added_tokens=True)
     self.size = max(known.values(), default=-1) + 1
     self.end = next((known[name] for name in _ENDS if name in known), None)
+    if config is not None:
+      end = config.get('eos_token')
+      name = end.get('content') if isinstance(end, dict) else end
+      self.end = known.get(name, self.end)
+      # Llama models expect the token that their post-processor prepends.
+      probe = self._model.encode('a')
+      self.begin = probe.ids[: (*probe.special_tokens_mask, 0).index(0)]
 
   def encode(self, texts: Sequence[str]) -> list[Sequence[int]]:
     found = self._model.encode_batch(list(texts), add_special_tokens=False)
@@ -80,9 +105,32 @@ class _HuggingFace:
 _MODELS: dict[str, Any] = {'.model': _SentencePiece, '.json': _HuggingFace}
 
 
+def prefix(tokenizer: Tokenizer) -> list[int]:
+  """Returns the tokens that precede each document and each prompt."""
+  return list(getattr(tokenizer, 'begin', ()))
+
+
+def add_fallback(path: str, copy: pathlib.Path) -> None:
+  """Lets this process read `copy` whenever nothing exists at `path`."""
+  _fallbacks[path] = copy
+
+
+def locate(path: str) -> pathlib.Path:
+  """Returns the local file or folder of a tokenizer, downloading it if needed."""
+  if files.is_hub(path):
+    return files.fetch(path, FOLDER_FILES)
+  local = pathlib.Path(path).expanduser()
+  return local if local.exists() else _fallbacks.get(path, local)
+
+
+def main_file(folder: pathlib.Path) -> pathlib.Path | None:
+  """Returns the file that defines the tokenizer of a model folder, if any."""
+  return next((folder / x for x in _MAIN_FILES if (folder / x).is_file()), None)
+
+
 @functools.lru_cache(maxsize=4)
 def load(path: str = '') -> Tokenizer:
-  """The tokenizer in a file, or bytes.
+  """The tokenizer in a file, in a model folder or at hf:NAME; or bytes.
 
   Raises:
     UserError: no such file, no such kind, or its library is missing.
@@ -90,13 +138,23 @@ def load(path: str = '') -> Tokenizer:
   if not path:
     return Bytes()
   where = f'data.tokenizer={path}'
-  file = pathlib.Path(path).expanduser()
+  file, config = locate(path), None
+  if file.is_dir():
+    config = {}
+    for name in _CONFIG_FILES:
+      if (file / name).exists():
+        config |= files.read_json(file / name)
+    file = main_file(file)
+    if file is None:
+      expected = f'a model with {" or ".join(_MAIN_FILES)}'
+      fix = 'AutoTokenizer.save_pretrained writes one'
+      raise UserError([Problem(where, 'no tokenizer file', expected, fix)])
   if not file.is_file():
     raise UserError([Problem(where, 'no such file', _KINDS, '')])
   if file.suffix not in _MODELS:
     raise UserError([Problem(where, f'a {file.suffix} file', _KINDS, '')])
   try:
-    return _MODELS[file.suffix](str(file))
+    return _MODELS[file.suffix](str(file), config)
   except ImportError as e:
     fix = "pip install 'diloco_jax[text]'"
     raise UserError([Problem(where, str(e), 'its library', fix)]) from e
@@ -105,9 +163,17 @@ def load(path: str = '') -> Tokenizer:
 
 
 def digest(path: str) -> str:
-  """Hex SHA-256 of a tokenizer's file."""
-  data = pathlib.Path(path).expanduser().read_bytes()
-  return hashlib.sha256(data).hexdigest()
+  """Hex SHA-256 of the files that decide how a tokenizer encodes text."""
+  found = locate(path)
+  parts = [found]
+  if found.is_dir():
+    parts = [found / name for name in (*_MAIN_FILES, *_CONFIG_FILES)]
+  # A folder differs from its main file alone, which adds no begin token.
+  total = hashlib.sha256(b'folder' if found.is_dir() else b'')
+  for part in parts:
+    if part == found or part.exists():
+      total.update(part.read_bytes())
+  return total.hexdigest()
 
 
 def check_vocabulary(path: str, vocab: int) -> None:

@@ -9,6 +9,7 @@ import tempfile
 import numpy as np
 
 from diloco_jax.data.tokenizer import Tokenizer
+from diloco_jax.data.tokenizer import prefix
 
 DOCUMENTS = 1024  # tokenized at once
 
@@ -22,11 +23,14 @@ def folder() -> pathlib.Path:
 def encoded(documents: Sequence[bytes], tokenizer: Tokenizer) -> np.ndarray:
   """[tokens] of documents in UTF-8, each followed by what ends it."""
   kind = dtype(tokenizer.size)
+  begin = prefix(tokenizer)
   end = [] if tokenizer.end is None else [tokenizer.end]
   pieces = [np.zeros(0, kind)]
   for first in range(0, len(documents), DOCUMENTS):
     texts = [x.decode() for x in documents[first : first + DOCUMENTS]]
-    pieces.extend(np.array([*x, *end], kind) for x in tokenizer.encode(texts))
+    pieces.extend(
+      np.array([*begin, *x, *end], kind) for x in tokenizer.encode(texts)
+    )
   return np.concatenate(pieces)
 
 

@@ -13,6 +13,7 @@ from diloco_jax import config_json
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import meeting
+from diloco_jax.launch import warm_start
 from diloco_jax.run_config import RunConfig
 from diloco_jax.telemetry import folder as folder_lib
 from diloco_jax.telemetry import summary as summary_lib
@@ -48,6 +49,7 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
     )
   for name in ('tape', 'metrics'):
     (workdir / name).mkdir(parents=True, exist_ok=True)
+  warm_start.record(run, workdir)
   config_json.save(run, workdir)
   (workdir / meeting.START_FILE).write_text(
     json.dumps({'wall_s': time.time()}), encoding='utf-8'

@@ -1,13 +1,150 @@
 """Reads the initial parameters that `init_from` names."""
 
+import dataclasses
+import pathlib
+import sys
+
+import jax
+
+from diloco_jax import algorithm
+from diloco_jax import config_init
+from diloco_jax.data import provenance
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.pretrained import architecture
+from diloco_jax.pretrained import files
+from diloco_jax.pretrained import weights
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_config import RunConfig
+from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
+from diloco_jax.tasks.text import TextTask
+from diloco_jax.telemetry import logs
 
 
 def load(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
-  """Returns the parameters on the host, in the structure of `shapes`."""
-  del task, shapes
-  raise UserError([Problem('init_from', run.init_from, "''", '')])
+  """Returns the parameters on the host, in the structure of `shapes`.
+
+  Raises:
+    UserError: The checkpoint cannot be read or does not fit the task.
+  """
+  _say(f'loading the initial parameters from {run.init_from}')
+  if folder := _source_run(run):
+    return jax.device_get(read_run(folder, shapes))
+  checkpoint = _open(run, task, shapes)
+  leaves = [checkpoint.read(path) for path in algorithm.leaf_names(shapes)]
+  return jax.tree.unflatten(jax.tree.structure(shapes), leaves)
+
+
+def check(
+  run: RunConfig, task: Task, shapes: PyTree, workdir: pathlib.Path
+) -> None:
+  """Downloads and checks `init_from` before any process of a run starts.
+
+  A run that resumes does not need it any more.
+
+  Raises:
+    UserError: The checkpoint cannot be used, or the tokenizer has changed.
+  """
+  if config_init.is_run(workdir):
+    provenance.check_tokenizer(workdir, _tokenizer(run))
+  elif folder := _source_run(run):
+    read_run(folder, shapes)
+  elif run.init_from:
+    _open(run, task, shapes)
+    if not _tokenizer(run):
+      text = f'{run.init_from} has no tokenizer, so tokens are bytes'
+      logs.tell(logs.WARNING, text)
+
+
+def record(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Writes `DIR/provenance`; call it before the configuration is saved."""
+  base = None
+  if run.init_from and not config_init.is_run(workdir):
+    if folder := _source_run(run):
+      base = folder / provenance.FOLDER
+    else:
+      base = files.fetch(run.init_from, provenance.BASE_FILES)
+  provenance.record(
+    workdir, data_path=run.data.path, tokenizer_path=_tokenizer(run), base=base
+  )
+
+
+def read_run(folder: pathlib.Path, shapes: PyTree) -> PyTree:
+  """Returns the final parameters of a run directory.
+
+  Raises:
+    UserError: They are missing or damaged, or do not have these shapes.
+  """
+  try:
+    return parameters.load(folder / 'model', shapes)
+  except FileNotFoundError as e:
+    problem = Problem(
+      str(folder),
+      'no exported model',
+      'the folder of a run that is over',
+      'a run exports when it ends, also by Ctrl-C',
+    )
+    raise UserError([problem]) from e
+  except (OSError, ValueError) as e:
+    problem = Problem(
+      str(folder / 'model'),
+      str(e)[:300],
+      "intact parameters with the task's names and shapes",
+      'if the run trained a task of your own, pass that task to diloco_jax.load'
+      ' or diloco_jax.run',
+    )
+    raise UserError([problem]) from e
+
+
+def _say(text: str) -> None:
+  logs.tell('init_from', text, to=lambda line: sys.stderr.write(f'{line}\n'))
+
+
+def _tokenizer(run: RunConfig) -> str:
+  return getattr(run.data, 'tokenizer', '')
+
+
+def _source_run(run: RunConfig) -> pathlib.Path | None:
+  folder = pathlib.Path(run.init_from)
+  return folder if run.init_from and config_init.is_run(folder) else None
+
+
+def _open(run: RunConfig, task: Task, shapes: PyTree) -> weights.Checkpoint:
+  if (
+    not files.is_hub(run.init_from) and not pathlib.Path(run.init_from).exists()
+  ):
+    expected = 'the checkpoint that this run starts from'
+    problem = Problem(
+      f'init_from={run.init_from}', 'no such folder', expected, ''
+    )
+    raise UserError([problem])
+  if isinstance(task, TextTask):
+    _check_options(run, task)
+  paths = algorithm.leaf_names(shapes)
+  wanted = {
+    path: tuple(leaf.shape)
+    for path, leaf in zip(paths, jax.tree.leaves(shapes), strict=True)
+  }
+  return weights.Checkpoint(run.init_from, wanted, _say)
+
+
+def _check_options(run: RunConfig, task: TextTask) -> None:
+  """A task made by hand may have the right shapes and compute another function."""
+  mine, theirs = (
+    architecture.explicit(dataclasses.asdict(x))
+    for x in (task.model, run.model)
+  )
+  ignored = ('mlp_ratio', *config_init.NOT_INHERITED, *config_init.OVERRIDABLE)
+  problems = [
+    Problem(
+      f"the task's model.{name}",
+      str(mine[name]),
+      f'{theirs[name]}, as in {run.init_from}',
+      'make the task from config.resolve(config).model',
+    )
+    for name in mine
+    if mine[name] != theirs[name] and name not in ignored
+  ]
+  if problems:
+    raise UserError(problems)

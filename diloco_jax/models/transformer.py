@@ -1,11 +1,15 @@
 """A transformer: RMSNorm, rotary positions, gated MLPs, dense or of experts.
 
-Shapes in names: B batch, L positions, D width, H heads, K head width, V
-vocabulary.
+Its options cover the Llama, Qwen2 and Qwen3 architectures.
+
+Shapes in names: B batch, L positions, D width, H heads, G key-value heads, K
+head width, M cached positions, V vocabulary.
 """
 
 from collections.abc import Sequence
 import dataclasses
+import math
+from typing import NamedTuple
 
 from flax import nnx
 import jax
@@ -40,17 +44,90 @@ class ModelOptions:
   balance: float = 0.01  # of the load-balance loss, in the whole
   remat: bool = False  # recompute layers in the backward pass
   scan: bool = False  # compile one layer and run it `depth` times
+  kv_heads: int = 0  # G, for grouped-query attention; 0: H
+  head_size: int = 0  # K; 0: D / H
+  mlp_size: int = 0  # exact width of the gated MLP; 0: D * mlp_ratio
+  norm_eps: float = 1e-6  # added to the mean square in RMSNorm
+  embedding_scale: float = 0.0  # of the inputs; 0: sqrt(D) if tied, else 1
+  qkv_bias: bool = False  # in the query, key and value projections
+  output_bias: bool = False  # in the attention's output projection
+  rope_factor: float = 1.0  # Llama 3 RoPE scaling, see `scale_rates`; 1: off
+  rope_low_freq_factor: float = 1.0
+  rope_high_freq_factor: float = 4.0
+  rope_original_length: int = 8192
 
   @property
   def mlp_width(self) -> int:
-    return int(self.width * self.mlp_ratio)
+    return self.mlp_size or int(self.width * self.mlp_ratio)
+
+  @property
+  def head_width(self) -> int:
+    return self.head_size or self.width // self.heads
+
+  @property
+  def key_value_heads(self) -> int:
+    return self.kv_heads or self.heads
+
+  @property
+  def input_scale(self) -> float:
+    """The factor by which embeddings are multiplied on the way in."""
+    automatic = self.width**0.5 if self.tie_embeddings else 1.0
+    return self.embedding_scale or automatic
 
 
-def rotate(x_BxLxHxK: jax.Array, theta: float) -> jax.Array:
-  """Rotary positions: pairs (k, k + K/2) turn by L / theta^(2k/K)."""
+class LayerCache(NamedTuple):
+  """The keys and values that one layer has computed for earlier positions."""
+
+  keys_BxMxGxK: jax.Array  # noqa: N815
+  values_BxMxGxK: jax.Array  # noqa: N815
+
+
+def empty_cache(
+  options: ModelOptions, batch: int, length: int
+) -> list[LayerCache]:
+  """Returns a KV cache with room for `length` positions."""
+  shape = (batch, length, options.key_value_heads, options.head_width)
+  zeros = jnp.zeros(shape, jnp.float32)
+  return [LayerCache(zeros, zeros)] * options.depth
+
+
+def scale_rates(rates: jax.Array, options: ModelOptions) -> jax.Array:
+  """Applies Llama 3 scaling to rotary frequencies.
+
+  A frequency that completes fewer than `rope_low_freq_factor` turns within
+  `rope_original_length` positions is divided by `rope_factor`. One that
+  completes more than `rope_high_freq_factor` turns is kept. Those in between
+  are interpolated linearly.
+  """
+  low, high = options.rope_low_freq_factor, options.rope_high_freq_factor
+  turns = rates * options.rope_original_length / (2 * math.pi)
+  kept = jnp.clip((turns - low) / (high - low), 0, 1)
+  return rates * (kept + (1 - kept) / options.rope_factor)
+
+
+def rotate(
+  x_BxLxHxK: jax.Array,
+  theta: float,
+  *,
+  start: jax.Array | None = None,
+  scaling: ModelOptions | None = None,
+) -> jax.Array:
+  """Rotary positions: pairs (k, k + K/2) turn by L / theta^(2k/K).
+
+  Args:
+    x_BxLxHxK: Queries or keys.
+    theta: The base of the wavelengths.
+    start: The position of the first element, if it is not 0.
+    scaling: Options whose RoPE scaling is applied.
+  """
   length, half = x_BxLxHxK.shape[1], x_BxLxHxK.shape[-1] // 2
   rates = theta ** (-jnp.arange(half, dtype=jnp.float32) / half)
-  angles = jnp.outer(jnp.arange(length, dtype=jnp.float32), rates)
+  if scaling is not None and scaling.rope_factor != 1:
+    rates = scale_rates(rates, scaling)
+  positions = jnp.arange(length, dtype=jnp.float32)
+  if start is not None:
+    positions += start
+  angles = jnp.outer(positions, rates)
   cos, sin = jnp.cos(angles)[None, :, None], jnp.sin(angles)[None, :, None]
   first, second = jnp.split(x_BxLxHxK.astype(jnp.float32), 2, axis=-1)
   turned = jnp.concatenate(
@@ -59,10 +136,12 @@ def rotate(x_BxLxHxK: jax.Array, theta: float) -> jax.Array:
   return turned.astype(x_BxLxHxK.dtype)
 
 
-def rms_normalize(x: jax.Array, scale: jax.Array) -> jax.Array:
+def rms_normalize(
+  x: jax.Array, scale: jax.Array, eps: float = 1e-6
+) -> jax.Array:
   """x / rms(x) * scale over the last axis, in f32."""
   wide = x.astype(jnp.float32)
-  wide = wide * jax.lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + 1e-6)
+  wide = wide * jax.lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + eps)
   wide = wide * scale.reshape((1,) * (x.ndim - 1) + scale.shape)
   return wide.astype(x.dtype)
 
@@ -70,11 +149,12 @@ def rms_normalize(x: jax.Array, scale: jax.Array) -> jax.Array:
 class RMSNorm(nnx.Module):
   """Root-mean-square normalisation with a learned scale."""
 
-  def __init__(self, width: int):
+  def __init__(self, width: int, eps: float = 1e-6):
+    self.eps = eps
     self.scale = nnx.Param(jnp.ones((width,), jnp.float32))
 
   def __call__(self, x: jax.Array) -> jax.Array:
-    return rms_normalize(x, self.scale[...])
+    return rms_normalize(x, self.scale[...], self.eps)
 
 
 def _matrix(key: jax.Array, rows: int, columns: int, scale: float) -> nnx.Param:
@@ -82,6 +162,10 @@ def _matrix(key: jax.Array, rows: int, columns: int, scale: float) -> nnx.Param:
   return nnx.Param(
     deviation * jax.random.normal(key, (rows, columns), jnp.float32)
   )
+
+
+def _bias(size: int) -> nnx.Param:
+  return nnx.Param(jnp.zeros((size,), jnp.float32))
 
 
 class Attention(nnx.Module):
@@ -93,39 +177,80 @@ class Attention(nnx.Module):
     width = options.width
     self.options = options
     self.causal = causal
-    self.query = _matrix(rngs.params(), width, width, 1.0)
-    self.key = _matrix(rngs.params(), width, width, 1.0)
-    self.value = _matrix(rngs.params(), width, width, 1.0)
+    queries = options.heads * options.head_width
+    keys = options.key_value_heads * options.head_width
+    self.query = _matrix(rngs.params(), width, queries, 1.0)
+    self.key = _matrix(rngs.params(), width, keys, 1.0)
+    self.value = _matrix(rngs.params(), width, keys, 1.0)
     # Residual branches start smaller, the deeper the model.
     self.output = _matrix(
-      rngs.params(), width, width, (2 * options.depth) ** -0.5
+      rngs.params(), queries, width, (2 * options.depth) ** -0.5
     )
     if options.qk_norm:
       # Without gains no score could exceed sqrt(K).
-      self.query_norm = RMSNorm(width // options.heads)
-      self.key_norm = RMSNorm(width // options.heads)
+      self.query_norm = RMSNorm(options.head_width, options.norm_eps)
+      self.key_norm = RMSNorm(options.head_width, options.norm_eps)
+    if options.qkv_bias:
+      self.query_bias = _bias(queries)
+      self.key_bias = _bias(keys)
+      self.value_bias = _bias(keys)
+    if options.output_bias:
+      self.output_bias = _bias(width)
 
   def __call__(self, x_BxLxD: jax.Array) -> jax.Array:
-    options = self.options
-    batch, length, width = x_BxLxD.shape
-    dtype = x_BxLxD.dtype
-    heads = (batch, length, options.heads, width // options.heads)
-
-    def project(weight: nnx.Param) -> jax.Array:
-      return (x_BxLxD @ weight[...].astype(dtype)).reshape(heads)
-
-    q, k, v = project(self.query), project(self.key), project(self.value)
-    if options.qk_norm:
-      q, k = self.query_norm(q), self.key_norm(k)
-    q, k = rotate(q, options.rope_theta), rotate(k, options.rope_theta)
-    scores = jnp.einsum('blhk,bmhk->bhlm', q, k).astype(jnp.float32)
-    scores = scores * heads[-1] ** -0.5
+    length = x_BxLxD.shape[1]
+    q, k, v = self._heads(x_BxLxD, None)
+    past = None
     if self.causal:
       past = jnp.tril(jnp.ones((1, 1, length, length), bool))
-      scores = jnp.where(past, scores, -1e30)
-    att_BxHxLxL = jax.nn.softmax(scores, axis=-1).astype(dtype)
-    mixed = jnp.einsum('bhlm,bmhk->blhk', att_BxHxLxL, v)
-    return mixed.reshape(batch, length, width) @ self.output[...].astype(dtype)
+    return self._attend(q, k, v, past)
+
+  def decode(
+    self, x_BxLxD: jax.Array, cache: LayerCache, start: jax.Array
+  ) -> tuple[jax.Array, LayerCache]:
+    """Returns the output and the cache; see `Transformer.decode`."""
+    assert self.causal, 'only causal attention can be cached'
+    q, k, v = self._heads(x_BxLxD, start)
+    k = jax.lax.dynamic_update_slice_in_dim(cache.keys_BxMxGxK, k, start, 1)
+    v = jax.lax.dynamic_update_slice_in_dim(cache.values_BxMxGxK, v, start, 1)
+    positions_L = start + jnp.arange(q.shape[1])
+    past_LxM = jnp.arange(k.shape[1])[None] <= positions_L[:, None]
+    return self._attend(q, k, v, past_LxM[None, None]), LayerCache(k, v)
+
+  def _project(self, x: jax.Array, name: str) -> jax.Array:
+    y = x @ getattr(self, name)[...].astype(x.dtype)
+    bias = getattr(self, f'{name}_bias', None)
+    return y if bias is None else y + bias[...].astype(x.dtype)[None, None]
+
+  def _heads(
+    self, x_BxLxD: jax.Array, start: jax.Array | None
+  ) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Returns queries [B, L, H, K], and keys and values [B, L, G, K]."""
+    options = self.options
+    heads = (*x_BxLxD.shape[:2], -1, options.head_width)
+    q, k, v = (
+      self._project(x_BxLxD, name).reshape(heads)
+      for name in ('query', 'key', 'value')
+    )
+    if options.qk_norm:
+      q, k = self.query_norm(q), self.key_norm(k)
+    q = rotate(q, options.rope_theta, start=start, scaling=options)
+    k = rotate(k, options.rope_theta, start=start, scaling=options)
+    return q, k, v
+
+  def _attend(
+    self, q: jax.Array, k: jax.Array, v: jax.Array, visible: jax.Array | None
+  ) -> jax.Array:
+    batch, length, heads, size = q.shape
+    if (group := heads // k.shape[2]) > 1:
+      k, v = jnp.repeat(k, group, axis=2), jnp.repeat(v, group, axis=2)
+    scores = jnp.einsum('blhk,bmhk->bhlm', q, k).astype(jnp.float32)
+    scores = scores * size**-0.5
+    if visible is not None:
+      scores = jnp.where(visible, scores, -1e30)
+    att_BxHxLxM = jax.nn.softmax(scores, axis=-1).astype(q.dtype)
+    mixed = jnp.einsum('bhlm,bmhk->blhk', att_BxHxLxM, v)
+    return self._project(mixed.reshape(batch, length, heads * size), 'output')
 
 
 class MLP(nnx.Module):
@@ -150,9 +275,9 @@ class Layer(nnx.Module):
   """One pre-norm transformer layer."""
 
   def __init__(self, options: ModelOptions, rngs: nnx.Rngs, *, causal: bool):
-    self.attention_norm = RMSNorm(options.width)
+    self.attention_norm = RMSNorm(options.width, options.norm_eps)
     self.attention = Attention(options, rngs, causal=causal)
-    self.mlp_norm = RMSNorm(options.width)
+    self.mlp_norm = RMSNorm(options.width, options.norm_eps)
     if options.experts:
       self.experts = Experts(
         options.width,
@@ -170,6 +295,17 @@ class Layer(nnx.Module):
     """The new x, and the load-balance loss: 0 without experts."""
     x_BxLxD = placement.rows(x_BxLxD)
     x_BxLxD = x_BxLxD + self.attention(self.attention_norm(x_BxLxD))
+    return self._feed_forward(x_BxLxD)
+
+  def decode(
+    self, x_BxLxD: jax.Array, cache: LayerCache, start: jax.Array
+  ) -> tuple[jax.Array, LayerCache]:
+    """Returns the new x and the cache; see `Transformer.decode`."""
+    inner = self.attention_norm(x_BxLxD)
+    change, cache = self.attention.decode(inner, cache, start)
+    return self._feed_forward(x_BxLxD + change)[0], cache
+
+  def _feed_forward(self, x_BxLxD: jax.Array) -> tuple[jax.Array, jax.Array]:
     inner = self.mlp_norm(x_BxLxD)
     if hasattr(self, 'experts'):
       change, balance = self.experts(inner)
@@ -218,10 +354,13 @@ class Transformer(nnx.Module):
   ):
     """causal: no position sees a later one."""
     self.options = options
-    # A tied matrix is multiplied by sqrt(D) on the way in.
+    # A tied matrix is also the head, so it starts small. By default it is
+    # multiplied by sqrt(D) on the way in.
     deviation = EMBEDDING_SCALE
     if options.tie_embeddings:
       deviation *= options.width**-0.5
+    else:
+      deviation /= options.input_scale
     self.embed = nnx.Param(
       deviation
       * jax.random.normal(
@@ -231,7 +370,7 @@ class Transformer(nnx.Module):
     self.layers = nnx.List(
       [Layer(options, rngs, causal=causal) for _ in range(options.depth)]
     )
-    self.norm = RMSNorm(options.width)
+    self.norm = RMSNorm(options.width, options.norm_eps)
     if not options.tie_embeddings:
       self.lm_head = _matrix(
         rngs.params(), options.width, options.vocab, HEAD_SCALE
@@ -249,14 +388,44 @@ class Transformer(nnx.Module):
     """Logits, and the sum of the load-balance losses of all layers."""
     options = self.options
     embed = placement.without_fsdp(self.embed[...], 'tensor', None)
+    x_BxLxD = self._embedded(embed, tokens_BxL, dtype)
+    run = _scanned if options.scan else _unrolled
+    x_BxLxD, balance = run(self.layers, x_BxLxD, options.remat)
+    return self._logits(embed, x_BxLxD), balance
+
+  def decode(
+    self, tokens_BxL: jax.Array, cache: Sequence[LayerCache], start: jax.Array
+  ) -> tuple[jax.Array, list[LayerCache]]:
+    """Continues a sequence from its KV cache, in f32.
+
+    Args:
+      tokens_BxL: The tokens at positions `start` to `start + L - 1`, which must
+        lie within the cache.
+      cache: Holds the positions before `start`; see `empty_cache`. Entries at
+        later positions are ignored.
+      start: An integer scalar.
+
+    Returns:
+      The logits [B, L, V], and the cache with these positions in it.
+    """
+    embed = self.embed[...]
+    x_BxLxD = self._embedded(embed, tokens_BxL, jnp.float32)
+    updated = []
+    for layer, before in zip(self.layers, cache, strict=True):
+      x_BxLxD, after = layer.decode(x_BxLxD, before, start)
+      updated.append(after)
+    return self._logits(embed, x_BxLxD), updated
+
+  def _embedded(
+    self, embed: jax.Array, tokens_BxL: jax.Array, dtype: jnp.dtype
+  ) -> jax.Array:
     # Looked up in f32, so that its gradient is: a frequent token sums many.
     table = embed.astype(jnp.float32)
     x_BxLxD = placement.rows(table[tokens_BxL].astype(dtype))
-    if options.tie_embeddings:
-      x_BxLxD = x_BxLxD * options.width**0.5
-    run = _scanned if options.scan else _unrolled
-    x_BxLxD, balance = run(self.layers, x_BxLxD, options.remat)
+    scale = self.options.input_scale
+    return x_BxLxD if scale == 1 else x_BxLxD * scale
+
+  def _logits(self, embed: jax.Array, x_BxLxD: jax.Array) -> jax.Array:
     x_BxLxD = self.norm(x_BxLxD)
-    head = embed.T if options.tie_embeddings else self.lm_head[...]
-    logits = (x_BxLxD @ head.astype(dtype)).astype(jnp.float32)
-    return logits, balance
+    head = embed.T if self.options.tie_embeddings else self.lm_head[...]
+    return (x_BxLxD @ head.astype(x_BxLxD.dtype)).astype(jnp.float32)

@@ -1,7 +1,7 @@
 """Next-token prediction by a decoder-only transformer."""
 
 import functools
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +9,8 @@ import numpy as np
 import optax
 
 from diloco_jax.data import tokenizer
+from diloco_jax.models import transformer
+from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.text import TextTask
 
 SAMPLE_PROMPT = 'def '
@@ -61,38 +63,84 @@ class LanguageModelTask(TextTask):
       prompt: not empty.
       temperature: divides the logits; 0: always the likeliest token.
     """
+    return self.generate(params, prompt, count, key, temperature=temperature)
+
+  def generate(
+    self,
+    params: PyTree,
+    prompt: str,
+    count: int,
+    key: jax.Array,
+    *,
+    temperature: float = SAMPLE_TEMPERATURE,
+    context: int = 0,
+    stop_at_end: bool = False,
+  ) -> str:
+    """Returns the prompt and its continuation, decoded with a KV cache.
+
+    Args:
+      params: The parameters of the model.
+      prompt: Text of at least one token.
+      count: The number of tokens to generate.
+      key: The random key.
+      temperature: Divides the logits; 0 selects the most likely token.
+      context: The most tokens that the model sees; 0 means `data.sequence`.
+        Beyond it, each token needs a full pass over a sliding window.
+      stop_at_end: Whether the end-of-text token ends the text early.
+    """
     known = tokenizer.load(self.data.tokenizer)
-    (start,) = known.encode([prompt])
-    assert len(start), 'the model needs a token to begin with'
+    start = [*tokenizer.prefix(known), *known.encode([prompt])[0]]
+    assert start, 'the model needs a token to begin with'
     end = len(start) + count
-    buffer = np.zeros(-(-end // BUFFER_TOKENS) * BUFFER_TOKENS, np.int32)
-    buffer[: len(start)] = list(start)
-    written = _write(
-      self, params, buffer, len(start), end, key, np.float32(temperature)
+    buffer = np.zeros(_padded(end), np.int32)
+    buffer[: len(start)] = start
+    # Longer windows than those of training hold positions never seen.
+    window = min(context or self.data.sequence, len(buffer))
+    stop = known.end if stop_at_end and known.end is not None else -1
+    plan = _Plan(
+      window=window,
+      prefill=min(window, _padded(len(start))),
+      slides=end - 1 > window,
+      vocab=known.size,
     )
-    return known.decode(np.asarray(written[:end]).tolist())
+    written, length = _write(
+      self, plan, params, buffer, len(start), end, stop, key,
+      np.float32(temperature),
+    )  # fmt: skip
+    return known.decode(np.asarray(written)[: int(length)].tolist())
 
 
-@functools.partial(jax.jit, static_argnums=0)
+def _padded(tokens: int) -> int:
+  return -(-tokens // BUFFER_TOKENS) * BUFFER_TOKENS
+
+
+class _Plan(NamedTuple):
+  """The static sizes for which generation is compiled."""
+
+  window: int  # positions in the cache
+  prefill: int  # positions that enter the cache in one pass
+  slides: bool  # whether the text outgrows the window
+  vocab: int  # tokens of the tokenizer; the model may have more
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1))
 def _write(
   task: LanguageModelTask,
+  plan: _Plan,
   params: Any,
   text: jax.Array,
   start: jax.Array,
   end: jax.Array,
+  stop: jax.Array,
   key: jax.Array,
   temperature: jax.Array,
-) -> jax.Array:
-  """Fill text[start:end], a token at a time, from a window before each."""
-  # Longer windows than those of training hold positions never seen.
-  size = min(task.data.sequence, text.shape[0])
-  known = tokenizer.load(task.data.tokenizer).size  # the model may have more
+) -> tuple[jax.Array, jax.Array]:
+  """Fills text[start:end], or until `stop`; returns the text and its length."""
 
-  def step(position: jax.Array, text: jax.Array) -> jax.Array:
-    first = jnp.maximum(position - size, 0)
-    window = jax.lax.dynamic_slice(text, (first,), (size,))
-    # What is not yet written lies behind, where the model does not look.
-    logits = task.logits(params, window[None])[0, position - 1 - first, :known]
+  def append(
+    text: jax.Array, position: jax.Array, logits: jax.Array
+  ) -> jax.Array:
+    logits = logits[: plan.vocab]
     draw = jax.random.categorical(
       jax.random.fold_in(key, position),
       logits / jnp.where(temperature > 0, temperature, 1),
@@ -100,4 +148,35 @@ def _write(
     token = jnp.where(temperature > 0, draw, jnp.argmax(logits))
     return text.at[position].set(token.astype(text.dtype))
 
-  return jax.lax.fori_loop(start, end, step, text)
+  def unfinished(state: PyTree) -> jax.Array:
+    text, position, *_ = state
+    stopped = (position > start) & (text[position - 1] == stop)
+    return (position < end) & ~stopped
+
+  def cached_step(state: PyTree) -> PyTree:
+    text, position, cache = state
+    last = text[position - 1][None, None]
+    logits, cache = task.module(params).decode(last, cache, position - 1)
+    return append(text, position, logits[0, 0]), position + 1, cache
+
+  def sliding_step(state: PyTree) -> PyTree:
+    text, position = state
+    seen = jax.lax.dynamic_slice(
+      text, (position - plan.window,), (plan.window,)
+    )
+    logits = task.logits(params, seen[None])
+    return append(text, position, logits[0, -1]), position + 1
+
+  # The padding after the prompt is overwritten before anything attends to it.
+  cache = transformer.empty_cache(task.model, 1, plan.window)
+  _, cache = task.module(params).decode(
+    text[None, : plan.prefill], cache, jnp.int32(0)
+  )
+  text, position, _ = jax.lax.while_loop(
+    lambda state: unfinished(state) & (state[1] <= plan.window),
+    cached_step,
+    (text, start, cache),
+  )
+  if plan.slides:
+    return jax.lax.while_loop(unfinished, sliding_step, (text, position))
+  return text, position

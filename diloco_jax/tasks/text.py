@@ -79,6 +79,8 @@ class TextTask:
       r'lm_head$': ('fsdp', 'tensor'),
       r'attention/(query|key|value)$': ('fsdp', 'tensor'),
       r'attention/output$': ('tensor', 'fsdp'),
+      r'attention/(query|key|value)_bias$': ('tensor',),
+      r'attention/output_bias$': (None,),
       r'mlp/(gate|up)$': ('fsdp', 'tensor'),
       r'mlp/down$': ('tensor', 'fsdp'),
       r'experts/router$': ('fsdp', None),

@@ -1,0 +1,238 @@
+"""Translates between a Hugging Face `config.json` and the `model` settings.
+
+This module does not import JAX, because configurations are checked without it.
+"""
+
+from collections.abc import Mapping
+import math
+from typing import TypeAlias
+
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+
+# The settings of the `model` section, by name.
+Settings: TypeAlias = Mapping[str, bool | int | float]
+
+# The class in `transformers` of each supported `model_type`.
+CLASSES = {
+  'llama': 'LlamaForCausalLM',
+  'qwen2': 'Qwen2ForCausalLM',
+  'qwen3': 'Qwen3ForCausalLM',
+}
+# Options that the transformer lacks, with the values that turn them off.
+_UNSUPPORTED: dict[str, tuple[object, ...]] = {
+  'hidden_act': ('silu', 'swish'),
+  'mlp_bias': (False,),
+  'attention_dropout': (0,),
+  'partial_rotary_factor': (1,),
+  'rope_interleaved': (False,),
+  'quantization_config': (None,),
+  'quantization': (None,),
+}
+_SIZES = {
+  'vocab': 'vocab_size',
+  'width': 'hidden_size',
+  'depth': 'num_hidden_layers',
+  'heads': 'num_attention_heads',
+  'mlp_size': 'intermediate_size',
+}
+_LLAMA3_ROPE = {
+  'rope_factor': 'factor',
+  'rope_low_freq_factor': 'low_freq_factor',
+  'rope_high_freq_factor': 'high_freq_factor',
+}
+_ORIGINAL_LENGTH = 'original_max_position_embeddings'
+
+
+class _Reader:
+  """Reads typed values from a JSON object and collects the problems."""
+
+  def __init__(
+    self, values: Mapping[str, object], where: str, problems: list[Problem]
+  ):
+    self.values = {key: x for key, x in values.items() if x is not None}
+    self._where = where
+    self._problems = problems
+
+  def refuse(self, key: str, expected: str) -> None:
+    got = repr(self.values[key])[:120] if key in self.values else 'nothing'
+    self._problems.append(Problem(f'{self._where}{key}', got, expected, ''))
+
+  def count(self, key: str, default: int | None = None, least: int = 1) -> int:
+    value = self.values.get(key, default)
+    if isinstance(value, float) and value.is_integer():
+      value = int(value)
+    if type(value) is int and value >= least:
+      return value
+    self.refuse(key, f'an integer >= {least}')
+    return 1
+
+  def number(self, key: str, default: float | None = None) -> float:
+    value = self.values.get(key, default)
+    is_flag = isinstance(value, bool)
+    if isinstance(value, (int, float)) and not is_flag and 0 < value < math.inf:
+      return float(value)
+    self.refuse(key, 'a number > 0')
+    return 1.0
+
+  def flag(self, key: str) -> bool:
+    value = self.values.get(key, False)
+    if not isinstance(value, bool):
+      self.refuse(key, 'true or false')
+    return value is True
+
+  def section(self, key: str) -> '_Reader':
+    value = self.values.get(key, {})
+    if not isinstance(value, dict):
+      self.refuse(key, 'a JSON object')
+      value = {}
+    return _Reader(value, f'{self._where}{key}.', self._problems)
+
+  def refuse_unsupported(self) -> None:
+    for key, allowed in _UNSUPPORTED.items():
+      if self.values.get(key, allowed[0]) not in allowed:
+        self.refuse(key, f'{allowed[0]!r}; other values are not supported')
+
+
+def to_settings(config: Mapping[str, object], source: str) -> Settings:
+  """Returns the `model` settings that a Hugging Face configuration implies.
+
+  Args:
+    config: The content of `config.json`.
+    source: The name of the model in error messages.
+
+  Raises:
+    UserError: Names each unsupported architecture or option.
+  """
+  problems: list[Problem] = []
+  reader = _Reader(config, f'{source}: config.json: ', problems)
+  family = reader.values.get('model_type')
+  if not isinstance(family, str) or family not in CLASSES:
+    reader.refuse('model_type', f'a supported one: {", ".join(CLASSES)}')
+    raise UserError(problems)
+  if reader.values.get('architectures', []) not in ([], [CLASSES[family]]):
+    reader.refuse('architectures', CLASSES[family])
+  if 'AutoModelForCausalLM' in reader.section('auto_map').values:
+    reader.refuse('auto_map', 'a model without custom code')
+  reader.refuse_unsupported()
+
+  sizes = {name: reader.count(key) for name, key in _SIZES.items()}
+  if family != 'llama':
+    _refuse_sliding_window(reader, sizes['depth'])
+  head = 128 if family == 'qwen3' else max(1, sizes['width'] // sizes['heads'])
+  bias = family != 'qwen2' and reader.flag('attention_bias')
+  settings = {
+    **sizes,
+    'kv_heads': reader.count('num_key_value_heads', sizes['heads']),
+    'head_size': reader.count('head_dim', head),
+    'norm_eps': reader.number('rms_norm_eps', 1e-6),
+    'tie_embeddings': reader.flag('tie_word_embeddings'),
+    'embedding_scale': 1.0,
+    'qk_norm': family == 'qwen3',
+    'qkv_bias': family == 'qwen2' or bias,
+    'output_bias': bias,
+    'experts': 0,
+    **_rope_settings(reader),
+  }
+  if problems:
+    raise UserError(problems)
+  return settings
+
+
+def _refuse_sliding_window(reader: _Reader, depth: int) -> None:
+  """Qwen configurations name a window even when no layer uses it."""
+  expected = 'full attention in every layer; sliding windows are not supported'
+  kinds = reader.values.get('layer_types')
+  if kinds is not None:
+    if not isinstance(kinds, list) or any(x != 'full_attention' for x in kinds):
+      reader.refuse('layer_types', expected)
+  elif reader.flag('use_sliding_window'):
+    if reader.count('max_window_layers', 28, least=0) < depth:
+      reader.refuse('use_sliding_window', expected)
+
+
+def _rope_settings(reader: _Reader) -> Settings:
+  """Reads the spellings of both `transformers` 4 and 5."""
+  old = bool(reader.values.get('rope_scaling'))
+  rope = reader.section('rope_scaling' if old else 'rope_parameters')
+  rope.refuse_unsupported()
+  theta = rope.number('rope_theta', reader.number('rope_theta', 10_000.0))
+  settings: dict[str, float] = {'rope_theta': theta, 'rope_factor': 1.0}
+  key = 'rope_type' if 'rope_type' in rope.values else 'type'
+  kind = rope.values.get(key, 'default')
+  if kind == 'llama3':
+    scaling = {name: rope.number(x) for name, x in _LLAMA3_ROPE.items()}
+    scaling['rope_original_length'] = rope.count(_ORIGINAL_LENGTH)
+    if scaling['rope_factor'] != 1:
+      settings |= scaling
+  elif kind != 'default':
+    rope.refuse(key, 'a supported RoPE type: default, llama3')
+  for name, value in rope.values.items():
+    if isinstance(value, dict):
+      rope.refuse(name, 'the same RoPE parameters for every layer')
+  return settings
+
+
+def explicit(model: Settings) -> Settings:
+  """Returns the settings with the values that their zeros stand for."""
+  automatic = model['width'] ** 0.5 if model['tie_embeddings'] else 1.0
+  return {
+    **model,
+    'kv_heads': model['kv_heads'] or model['heads'],
+    'head_size': model['head_size'] or model['width'] // model['heads'],
+    'mlp_size': model['mlp_size'] or int(model['width'] * model['mlp_ratio']),
+    'embedding_scale': model['embedding_scale'] or automatic,
+  }
+
+
+def exportable(model: Settings) -> Settings:
+  """Returns an equivalent model that one of the supported families can express.
+
+  None of them scales embeddings, so the scale moves into an untied input
+  matrix. Biases that a family requires and the model lacks are zeros.
+
+  Raises:
+    UserError: The model has experts.
+  """
+  if model['experts']:
+    expected = 'a dense model; Llama, Qwen2 and Qwen3 have no experts'
+    fix = 'diloco_jax.load reads the parameters of any run'
+    raise UserError(
+      [Problem('model.experts', str(model['experts']), expected, fix)]
+    )
+  target = dict(explicit(model))
+  if target['embedding_scale'] != 1:
+    target |= {'embedding_scale': 1.0, 'tie_embeddings': False}
+  if model['output_bias'] or (model['qkv_bias'] and model['qk_norm']):
+    target |= {'qkv_bias': True, 'output_bias': True}
+  return target
+
+
+def to_config(model: Settings) -> dict[str, object]:
+  """Returns the `config.json` of a model that `exportable` has returned."""
+  family = 'llama'
+  if model['qk_norm']:
+    family = 'qwen3'
+  elif model['qkv_bias'] and not model['output_bias']:
+    family = 'qwen2'
+  scaling = None
+  if model['rope_factor'] != 1:
+    scaling = {
+      'rope_type': 'llama3',
+      _ORIGINAL_LENGTH: model['rope_original_length'],
+      **{key: model[name] for name, key in _LLAMA3_ROPE.items()},
+    }
+  return {
+    'architectures': [CLASSES[family]],
+    'model_type': family,
+    **{key: model[name] for name, key in _SIZES.items()},
+    'num_key_value_heads': model['kv_heads'],
+    'head_dim': model['head_size'],
+    'hidden_act': 'silu',
+    'rms_norm_eps': model['norm_eps'],
+    'tie_word_embeddings': model['tie_embeddings'],
+    **({} if family == 'qwen2' else {'attention_bias': model['output_bias']}),
+    # Both versions 4 and 5 of `transformers` read this spelling.
+    'rope_theta': model['rope_theta'],
+    'rope_scaling': scaling,
+  }
