@@ -75,7 +75,7 @@ class TpuVmTest(absltest.TestCase):
     tpu = [x.removeprefix('compute tpus tpu-vm ') for x in calls if 'tpus' in x]
     done = [x.split(' --')[0] for x in tpu if not x.startswith('list')]
     install = [
-      f'scp dist/{tpu_vm.WHEEL} dist/token diloco-%d:',
+      f'scp dist/{tpu_vm.WHEEL} constraints.txt dist/token diloco-%d:',
       'ssh diloco-%d',
     ]
     start = 'ssh diloco-%d'  # at every look
