@@ -9,11 +9,13 @@ import jax
 from diloco_jax.island import gang
 from diloco_jax.island import keeping
 from diloco_jax.island.boundary import Boundary
+from diloco_jax.island.shard_keeping import ShardKeeper
 from diloco_jax.island.unfinished import Mark
 from diloco_jax.island.unfinished import Unfinished
 from diloco_jax.island.unfinished import ahead_max
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import records
+from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 
 
@@ -29,6 +31,7 @@ class Follower:
     extra: Any,
     put: Callable[[Any], Any],
     on_lost: Callable[[int], None],
+    init: Callable[[], tuple[PyTree, PyTree]] | None = None,
   ):
     """Begins to answer process 0.
 
@@ -39,6 +42,8 @@ class Follower:
       extra: the inner state, as the trainer has it.
       put: places parameters of the host on the mesh.
       on_lost: told when process 0 is gone: this one may hang then.
+      init: makes the initial parameters and inner state when process 0 needs
+        them; `params` and `extra` may then be shapes with shardings.
     """
     self.params = params
     self.start: m.Start | None = None
@@ -54,12 +59,16 @@ class Follower:
     self._unfinished = Unfinished(ahead_max())
     self._step = self._tokens = 0
     self._on_lost = on_lost
+    self._init = init
+    self._shards = ShardKeeper(self._kept, self._copyable(params=True))
     threading.Thread(target=self._serve, name='peer', daemon=True).start()
 
   def _serve(self) -> None:
     try:
       while True:
-        gang.answer(self._link, self._kept, self._boundary.hold)
+        gang.answer(
+          self._link, self._kept, self._boundary.hold, self._shards.answer
+        )
     except (EOFError, OSError):
       pass  # process 0 is gone
     finally:
@@ -123,9 +132,17 @@ class Follower:
           )
           self._kept.put(number, local)
         case gang.COPY:
-          whole = {keeping.PARAMS: self.params, keeping.INNER: self._extra}
-          tree = whole if order['params'] else self._extra
-          self._kept.put(number, named.named(named.copy(tree)))
+          self._kept.put(
+            number, named.named(named.copy(self._copyable(order['params'])))
+          )
+        case gang.PREPARE:
+          named.compile_copy(self._copyable(order['params']))
+        case gang.CANCEL:
+          self._shards.cancel()
+        case gang.INIT:
+          self._initialize(order['params'])
+        case gang.RESUME:
+          self._resume(order['accepted'])
         case gang.BEGIN:
           self._begin(order)
           return
@@ -140,12 +157,31 @@ class Follower:
         case _:
           raise ValueError(f'not an order: {order!r}')
 
+  def _copyable(self, params: bool) -> PyTree:
+    if not params:
+      return self._extra
+    return {keeping.PARAMS: self.params, keeping.INNER: self._extra}
+
+  def _initialize(self, with_params: bool) -> None:
+    assert self._init is not None
+    self.given = self._extra = None
+    params, self._extra = self._init()
+    if with_params:
+      self.params = params
+
+  def _resume(self, accepted: bool) -> None:
+    state = self._shards.take_read()
+    if accepted:
+      self.params = state[keeping.PARAMS]
+      self.given = self._extra = state[keeping.INNER]
+
   def _begin(self, order: gang.Message) -> None:
     start = records.message_from_plain(order['start'])
     assert isinstance(start, m.Start)
     self.start = start
     if order['inner']:
       self.given = _like(self._extra, self._kept.pop(order['inner']))
+    self._extra = None  # Every step hands it over anew.
 
 
 def _like(tree: Any, values: Any) -> Any:

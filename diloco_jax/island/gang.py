@@ -36,6 +36,10 @@ PLACE = 'place'  # take parameters that were given
 ADOPT = 'adopt'  # put a given value of a fragment in place
 CAPTURE = 'capture'  # keep a fragment as it is
 COPY = 'copy'  # keep the inner state, and the parameters if asked
+PREPARE = 'prepare'  # compile that copy
+CANCEL = 'cancel'  # give up the checkpoint that is being written
+INIT = 'init'  # initialize the inner state, and the parameters if asked
+RESUME = 'resume'  # go on with the checkpoint that was read
 BEGIN = 'begin'  # training begins
 GO_ON = 'go_on'  # dispatch the next step
 STOP = 'stop'  # there is no next step
@@ -70,8 +74,16 @@ class Peers(Protocol):
     """Arrays of the devices on this host, whole; they keep them no longer."""
     ...
 
+  def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
+    """Like `take` for one array, but they keep it."""
+    ...
+
   def drop(self, number: int) -> None:
     """They keep it no longer."""
+    ...
+
+  def ask(self, what: str, number: int = 0, **how: object) -> list[Message]:
+    """Returns the answer of each to a request about checkpoints."""
     ...
 
 
@@ -97,8 +109,16 @@ class Alone:
     del number
     return {name: np.asarray(x) for name, x in arrays.items()}
 
+  def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
+    del number, name
+    return np.asarray(x)
+
   def drop(self, number: int) -> None:
     del number
+
+  def ask(self, what: str, number: int = 0, **how: object) -> list[Message]:
+    del what, number, how
+    return []
 
 
 ALONE = Alone()
@@ -133,7 +153,7 @@ def begin(peers: Peers, start: m.Start, inner: Any, like: Any) -> None:
   given = 0
   if inner is not None:
     shardings = {
-      name: x.sharding if isinstance(x, jax.Array) else None
+      name: x.sharding if named.is_placed(x) else None
       for name, x in named.named(like).items()
     }
     given = peers.give(named.named(inner), shardings)
@@ -229,15 +249,15 @@ class Leader:
     return number
 
   def take(self, number: int, arrays: Mapping[str, Any]) -> Host:
-    taken = {}
-    for name, x in arrays.items():
-      if not isinstance(x, jax.Array) or x.is_fully_replicated:
-        taken[name] = np.asarray(x)
-        continue
-      pieces = dict(parts.given_by(0, x))
-      if sum(piece.size for piece in pieces.values()) == x.size:
-        taken[name] = parts.assembled(x.shape, x.dtype, pieces.items())
-        continue
+    taken = {name: self.fetch(number, name, x) for name, x in arrays.items()}
+    self.drop(number)
+    return taken
+
+  def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
+    if not isinstance(x, jax.Array) or x.is_fully_replicated:
+      return np.asarray(x)
+    pieces = dict(parts.given_by(0, x))
+    if sum(piece.size for piece in pieces.values()) < x.size:
       # One after the other: what others want to send is not kept waiting.
       with self._lock:
         for link in self._links:
@@ -245,16 +265,16 @@ class Leader:
         for link in self._links:
           listed = receive(link.arrays)['parts']
           pieces |= receive_parts(link.arrays, listed, x.dtype)
-      taken[name] = parts.assembled(x.shape, x.dtype, pieces.items())
-    self.drop(number)
-    return taken
+    return parts.assembled(x.shape, x.dtype, pieces.items())
 
   def drop(self, number: int) -> None:
+    self.ask('drop', number)
+
+  def ask(self, what: str, number: int = 0, **how: object) -> list[Message]:
     with self._lock:
       for link in self._links:
-        send(link.arrays, {'do': 'drop', 'number': number})
-      for link in self._links:
-        receive(link.arrays)
+        send(link.arrays, {'do': what, 'number': number, **how})
+      return [receive(link.arrays) for link in self._links]
 
 
 def _pieces(
@@ -302,13 +322,19 @@ class Kept:
 Place = Callable[[int, Host], Mapping[str, Any]]
 
 
-def answer(link: Link, kept: Kept, place: Place) -> None:
+def answer(
+  link: Link,
+  kept: Kept,
+  place: Place,
+  checkpoints: Callable[[Message], Message] | None = None,
+) -> None:
   """Answer the next thing that process 0 asks about arrays.
 
   Args:
     link: to process 0.
     kept: what it asks about.
     place: puts the values of a fragment where they wait to be adopted.
+    checkpoints: answers the requests about checkpoints.
 
   Raises:
     EOFError, OSError: process 0 is gone.
@@ -329,6 +355,8 @@ def answer(link: Link, kept: Kept, place: Place) -> None:
     case 'drop':
       kept.pop(number)
       send(link.arrays, {})
+    case _ if checkpoints is not None:
+      send(link.arrays, checkpoints(request))
     case _:
       raise ValueError(f'not a request: {request!r}')
 

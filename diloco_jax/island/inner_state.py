@@ -7,6 +7,7 @@ state, random keys; as named arrays, see `storage.named`.
 from collections.abc import Callable, Mapping, Sequence
 import logging
 from typing import Any
+import weakref
 
 import jax
 import numpy as np
@@ -35,7 +36,7 @@ def to_payload(values: Mapping[str, Any]) -> tuple[str, transport.Payload]:
 def from_payload(
   wanted: Mapping[str, named.Spec], digest: str, payload: transport.Payload
 ) -> dict[str, np.ndarray]:
-  """The named arrays that a peer sent; copies.
+  """The named arrays that a peer sent, as views of the payload.
 
   Raises:
     ValueError: it is not what was announced, or does not fit.
@@ -48,7 +49,9 @@ def from_payload(
     shape, dtype = wanted[name]
     if buffer.nbytes != int(np.prod(shape, dtype=np.int64)) * dtype.itemsize:
       raise ValueError(f'inner state: {name} has {buffer.nbytes} bytes')
-    values[name] = buffer.copy().view(dtype).reshape(shape)
+    values[name] = np.require(buffer.view(dtype), requirements='A').reshape(
+      shape
+    )
   if A.tree_digest(values) != digest:
     raise ValueError('inner state: the digest is another')
   return values
@@ -72,23 +75,39 @@ class InnerState:
     """
     self.value = value
     self.is_donated = False  # the value is a peer's
-    self._like = value
+    self._like = named.abstract(value)
+    self._donated: Callable[[], object] = lambda: None  # the copy, if alive
+    self._may_cancel = False  # the last checkpoint that was started
+    self._skipped = False  # the last checkpoint
     self._keeper = keeper
     self._peers = peers
 
   def warm_up(self, params: Any, value: Any) -> None:
     """Compile the copies of such values, before a boundary needs them."""
     if value is not None:
-      self._peers.drop(self._peers.order(gang.COPY, params=False))
-      named.copy(value)
+      self._peers.order(gang.PREPARE, params=False)
+      named.compile_copy(value)
     if self._keeper is not None:
       self._keeper.warm_up(params, value)
 
   def copied(self) -> Callable[[], Host]:
-    """Copies it, since the next step donates it; gives it on the host."""
+    """Copies it, since the next step donates it; gives it on the host.
+
+    A newcomer is waiting, so a periodic checkpoint gives up its own copy.
+    """
+    if self._keeper is not None and self._may_cancel:
+      self._keeper.cancel()
     number = self._peers.order(gang.COPY, params=False)
-    copied = named.copy(self.value)
-    return lambda: self._peers.take(number, named.named(copied))
+    copied = [named.copy(self.value)]
+
+    def on_host() -> Host:
+      values = self._peers.take(number, named.named(copied.pop()))
+      if values:  # The payload is made of views, which keep these alive.
+        self._donated = weakref.ref(max(values.values(), key=np.size))
+      return values
+
+    self._donated = weakref.ref(on_host)
+    return on_host
 
   def save(
     self,
@@ -96,11 +115,20 @@ class InnerState:
     params: Any,
     anchors: Sequence[Host | None],
     then: Callable[[bool], None],
+    *,
+    is_periodic: bool = False,
   ) -> None:
-    """Start a checkpoint; `then` is told whether it is on disk."""
-    if self._keeper is None:
+    """Start a checkpoint; `then` is told whether it is on disk.
+
+    A periodic one is skipped while the copy for a newcomer is still in memory,
+    but never twice in a row.
+    """
+    skips = is_periodic and not self._skipped and self._donated() is not None
+    self._skipped = skips
+    if self._keeper is None or skips:
       then(False)
     else:
+      self._may_cancel = is_periodic
       self._keeper.save(machine, params, self.value, anchors, then)
 
   def take(self, digest: str, payload: transport.Payload) -> bool:
@@ -117,7 +145,7 @@ class InnerState:
     return True
 
   def forget_first(self) -> None:
-    """Training begins: its first value would only take room on the device."""
+    """Training begins: a peer's state is no longer taken."""
     self._like = None
 
   def place(self, like: Any) -> None:

@@ -1,27 +1,36 @@
 """An island's checkpoints: what is in them, and who writes them.
 
 The copy is enqueued at a step boundary; everything else happens on a thread
-of its own, so that no step waits for a disk.
+of its own, so that no step waits for a disk. Each host writes its own shards,
+and each array of the copy is freed as soon as it is written.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+import functools
 import logging
+import threading
 from typing import Any, NamedTuple
 
-import jax.numpy as jnp
+import jax
 import numpy as np
 
 from diloco_jax.island import gang
+from diloco_jax.island import shard_keeping
 from diloco_jax.island.boundary import on_host
 from diloco_jax.island.gang import Host
 from diloco_jax.protocol import island_state
 from diloco_jax.protocol import records
+from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime.loop import Worker
+from diloco_jax.storage import arrays
 from diloco_jax.storage import named
+from diloco_jax.storage.checkpoints import CancelledError
 from diloco_jax.storage.checkpoints import Checkpoints
-from diloco_jax.storage.checkpoints import Saved
+from diloco_jax.storage.checkpoints import Draft
+from diloco_jax.storage.checkpoints import Stored
+from diloco_jax.telemetry import logs
 
-PARAMS, INNER, ANCHORS = 'params', 'inner', 'anchors'
+PARAMS, INNER, ANCHORS = shard_keeping.PARAMS, shard_keeping.INNER, 'anchors'
 
 
 class Restored(NamedTuple):
@@ -29,9 +38,27 @@ class Restored(NamedTuple):
 
   number: int  # of the checkpoint
   machine: island_state.Checkpoint
-  params: Any  # on the host, in the structure of the parameters
+  params: Any  # in the structure of the parameters
   extra: Any  # likewise: the inner state
   anchors: list[Host]
+  on_devices: bool = False  # of every process; otherwise on this host
+
+
+class _Save:
+  """A checkpoint between its copy and its commit."""
+
+  def __init__(self, number: int, copied: PyTree, anchors: PyTree):
+    self.number = number  # of the order that made the copy
+    self.held: tuple[PyTree, PyTree] | None = (copied, anchors)
+    self.draft: Draft | None = None
+    self.is_cancelled = False
+    self.is_over = threading.Event()
+
+  def cancel(self) -> None:
+    self.is_cancelled = True
+    self.held = None
+    if self.draft is not None:
+      self.draft.cancel()
 
 
 class Keeper:
@@ -42,6 +69,20 @@ class Keeper:
     self._checkpoints = checkpoints
     self._peers = peers
     self._worker = Worker('checkpoint', _never)
+    self._last: _Save | None = None
+
+  @functools.cached_property
+  def is_sharded(self) -> bool:
+    """Whether every process can write and read its own shards."""
+    folder = self._checkpoints.folder
+    if shard_keeping.is_shared(self._peers, folder):
+      return True
+    logs.tell(
+      logs.WARNING,
+      f'not every host of this island sees {folder}, so its checkpoints pass '
+      'through the first host; a shared file system avoids that',
+    )
+    return False
 
   def save(
     self,
@@ -53,6 +94,9 @@ class Keeper:
   ) -> None:
     """Start a save of what is there at this boundary.
 
+    It waits for the previous save, so that there is never a second copy. Only
+    an island that is leaving starts one save before another is over.
+
     Args:
       machine: the machine's part.
       params: on the device; the next step may donate them.
@@ -60,83 +104,150 @@ class Keeper:
       anchors: of every fragment; never changed in place.
       then: told, on the writer's thread, whether it is on disk.
     """
+    if self._last is not None:
+      self._last.is_over.wait()
     number = self._peers.order(gang.COPY, params=True)
     copied = named.copy({PARAMS: params, INNER: extra})
-    self._worker.submit(
-      self._write, machine, number, copied, list(anchors), then
-    )
+    self._last = _Save(number, copied, list(anchors))
+    self._worker.submit(self._write, machine, self._last, then)
 
-  def restore(self, params_like: Any, extra_like: Any) -> Restored | None:
+  def cancel(self) -> None:
+    """Gives up the save in progress, if any, to free its copy at once."""
+    if self._last is not None and not self._last.is_over.is_set():
+      self._last.cancel()
+      self._peers.order(gang.CANCEL)
+
+  def restore(
+    self, params_like: Any, extra_like: Any, *, on_devices: bool = False
+  ) -> Restored | None:
     """The newest checkpoint that is whole, and fits: names, shapes, dtypes.
 
     Args:
       params_like: parameters, for their structure.
       extra_like: the inner state, likewise.
+      on_devices: each process reads its shards onto the devices that these
+        trees name, on any mesh. It is ignored unless `is_sharded`.
 
     Raises:
       UserError: it is another run's.
     """
-    return self._checkpoints.newest(
-      lambda saved: _restored(saved, params_like, extra_like)
-    )
+    like = {PARAMS: params_like, INNER: extra_like}
+    on_devices = on_devices and self.is_sharded
+    found = self._checkpoints.usable(lambda x: self._read(x, like, on_devices))
+    return next(found, None)
 
   def warm_up(self, params: Any, extra: Any) -> None:
     """Compile the copy, before a boundary needs it."""
-    self._peers.drop(self._peers.order(gang.COPY, params=True))
-    named.copy({PARAMS: params, INNER: extra})
+    self._peers.order(gang.PREPARE, params=True)
+    named.compile_copy({PARAMS: params, INNER: extra})
 
   def close(self) -> None:
     """What was begun is finished first."""
     self._worker.close(cancel=False)
     self._checkpoints.close()
 
+  def _read(self, stored: Stored, like: PyTree, on_devices: bool) -> Restored:
+    """Raises ValueError where it does not fit."""
+    machine = machine_of(stored)
+    anchors = [
+      {name: x.read() for name, x in anchor.items()}
+      for anchor in anchors_of(stored)
+    ]
+    if on_devices:
+      state = shard_keeping.read_everywhere(self._peers, stored, like)
+    else:
+      state = shard_keeping.read(stored, like, on_devices=False)
+    return Restored(
+      number=stored.number,
+      machine=machine,
+      params=state[PARAMS],
+      extra=state[INNER],
+      anchors=anchors,
+      on_devices=on_devices,
+    )
+
   def _write(
     self,
     machine: island_state.Checkpoint,
-    number: int,
-    copied: Any,
-    anchors: list[Any],
+    save: _Save,
     then: Callable[[bool], None],
   ) -> None:
-    groups: dict[str, dict[str, Any]] = {PARAMS: {}, INNER: {}, ANCHORS: {}}
-    whole = self._peers.take(number, named.named(copied))
-    for path, x in whole.items():
-      group, _, name = path.partition('/')
-      groups[group][name] = x
-    for p, anchor in enumerate(anchors):
-      for name, x in on_host(anchor).items():
-        groups[ANCHORS][f'{p}/{name}'] = x
-    floats = [
-      x
-      for x in (*groups[PARAMS].values(), *groups[INNER].values())
-      if jnp.issubdtype(x.dtype, jnp.inexact)
-    ]
-    if not all(bool(np.isfinite(x).all()) for x in floats):
-      logging.error('no checkpoint at step %d: not finite', machine.step)
-      then(False)
-      return
+    ok = False
     try:
-      self._checkpoints.save(groups, {'machine': records.to_plain(machine)})
+      draft = save.draft = self._draft(save)
+      self._checkpoints.commit(
+        draft,
+        {'machine': records.to_plain(machine)},
+        functools.partial(self._write_shards, save, draft),
+      )
+      ok = True
+    except CancelledError:
+      logging.info('the checkpoint at step %d was cancelled', machine.step)
+    except arrays.NotFiniteError:
+      logging.error('no checkpoint at step %d: not finite', machine.step)
     except Exception:  # whatever it was, training goes on; the last one stays
       logging.exception('the checkpoint at step %d failed', machine.step)
-      then(False)
-      return
-    then(True)
+    save.cancel()
+    try:
+      self._peers.drop(save.number)
+    finally:
+      save.is_over.set()
+      then(ok)
+
+  def _draft(self, save: _Save) -> Draft:
+    """Moves the arrays out of `save`, so that the draft alone holds them."""
+    held, save.held = save.held, None
+    if held is None:
+      raise CancelledError
+    copied, anchors = held
+    # Anchors come first: an adoption replaces them, and this keeps them alive.
+    groups: dict[str, dict[str, arrays.Source]] = {
+      ANCHORS: {
+        f'{p}/{name}': _deferred(x, lambda x: on_host({'': x})[''])
+        for p, anchor in enumerate(anchors)
+        for name, x in anchor.items()
+      },
+      PARAMS: {},
+      INNER: {},
+    }
+    for group in (PARAMS, INNER):
+      paths = named.named({group: copied[group]}).items()
+      for path, x in paths:
+        fetch = functools.partial(self._peers.fetch, save.number, path)
+        name = path.partition('/')[2]
+        groups[group][name] = x if self.is_sharded else _deferred(x, fetch)
+    return Draft(groups, finite=(PARAMS, INNER))
+
+  def _write_shards(
+    self, save: _Save, draft: Draft, folder: arrays.Folder
+  ) -> list[shard_keeping.Written]:
+    if save.is_cancelled:
+      raise CancelledError
+    if not self.is_sharded:
+      return draft.write(folder)
+    return shard_keeping.write(self._peers, save.number, draft, folder)
 
 
-def _restored(saved: Saved, params_like: Any, extra_like: Any) -> Restored:
-  """Raises ValueError where it does not fit."""
-  anchors: dict[int, Host] = {}
-  for name, x in saved.arrays[ANCHORS].items():
+def machine_of(stored: Stored) -> island_state.Checkpoint:
+  """Returns the protocol state of a checkpoint. Raises ValueError."""
+  return records.checkpoint_from_plain(stored.document['machine'])
+
+
+def anchors_of(stored: Stored) -> list[dict[str, arrays.StoredArray]]:
+  """Returns the anchor of each fragment, unread. Raises ValueError."""
+  anchors: dict[int, dict[str, arrays.StoredArray]] = {}
+  for name, x in stored.open(ANCHORS).items():
     fragment, _, path = name.partition('/')
     anchors.setdefault(int(fragment), {})[path] = x
-  return Restored(
-    number=saved.number,
-    machine=records.checkpoint_from_plain(saved.document['machine']),
-    params=named.restored(params_like, saved.arrays[PARAMS]),
-    extra=named.restored(extra_like, saved.arrays[INNER]),
-    anchors=[anchors[p] for p in sorted(anchors)],
-  )
+  return [anchors[p] for p in sorted(anchors)]
+
+
+def _deferred(
+  x: np.ndarray | jax.Array, fetch: Callable[[jax.Array], np.ndarray]
+) -> arrays.Source:
+  if not isinstance(x, jax.Array):
+    return x
+  return arrays.Deferred(x.shape, x.dtype, lambda: fetch(x))
 
 
 def _never(error: BaseException) -> None:

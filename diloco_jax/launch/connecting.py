@@ -165,6 +165,7 @@ def make_island(
   keeper: Keeper | None = None,
   restored: Restored | None = None,
   peers: gang.Peers = gang.ALONE,
+  inner: InnerState | None = None,
 ) -> Island:
   """An island that has not joined yet.
 
@@ -184,12 +185,10 @@ def make_island(
     keeper: of its checkpoints.
     restored: the checkpoint that it comes back with.
     peers: the other processes of the island.
+    inner: holds the inner state; None: one is made of `extra` and `keeper`.
   """
-  own: dict[str, Any] = {
-    'nonce': uuid.uuid4().hex,
-    'samples_per_step': samples_per_step,
-    'borrows': borrows,
-  }
+  own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': borrows}
+  own['samples_per_step'] = samples_per_step
   fragments = assembly.make_fragments(planned, shardings, peers)
   if restored is None:
     state = island_state.initial(
@@ -202,7 +201,8 @@ def make_island(
   else:
     state = island_state.restored(planned.settings, restored.machine, **own)
     fragments.take_up(restored.anchors)
-    params, extra = put(restored.params), restored.extra
+    params = restored.params if restored.on_devices else put(restored.params)
+    extra = restored.extra
   if journal is not None:
     saved = restored.machine if restored else None
     journal.begin(machine_lines.island_fields(state, saved))
@@ -215,7 +215,7 @@ def make_island(
     clock=clock,
     journal=journal,
     tape=journal,
-    inner=InnerState(extra, keeper, peers),
+    inner=inner or InnerState(extra, keeper, peers),
     restored=restored is not None,
   )
 

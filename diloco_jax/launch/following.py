@@ -33,9 +33,9 @@ def follow(
 
   def begin() -> tuple[Trainer, Follower]:
     trainer = assembly.make_trainer(run, task)
-    params = trainer.init()
     trainer.compile(assembly.first_batch(task))
     planned = assembly.layout(run, trainer.param_shapes)
+    params_like, extra_like = islanding.state_shapes(trainer)
     return trainer, Follower(
       link,
       Boundary(
@@ -44,8 +44,9 @@ def follow(
         trainer.param_shardings,
         run.mesh.offload,
       ),
-      params=params,
-      extra=trainer.extra,
+      params=params_like,
+      extra=extra_like,
+      init=lambda: (trainer.init(random=False), trainer.extra),
       put=trainer.put,
       on_lost=gathering.on_lost,
     )
@@ -54,6 +55,7 @@ def follow(
   follower.join()
   if follower.start is not None:
     if follower.given is not None:
-      trainer.extra = follower.given
+      trainer.exchange(islanding.state_shapes(trainer)[1])  # Frees the old one.
+      trainer.extra, follower.given = follower.given, None
     islanding.go_on(run, task, trainer, follower)
   return follower.stop_reason

@@ -1,11 +1,13 @@
 """The island's role: join, train to the end, leave."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import json
 import pathlib
 import time
 from typing import Any, NamedTuple
+
+import jax
 
 from diloco_jax import config_metrics
 from diloco_jax.data import feed
@@ -15,6 +17,8 @@ from diloco_jax.island import border
 from diloco_jax.island import gang
 from diloco_jax.island import training
 from diloco_jax.island.hook import Island
+from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.keeping import Keeper
 from diloco_jax.island.profiling import Profile
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
@@ -23,8 +27,10 @@ from diloco_jax.launch import saving
 from diloco_jax.launch.aside import aside
 from diloco_jax.launch.recording import Recorder
 from diloco_jax.protocol import messages as m
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import Clock
+from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.metrics import DataTimes
 from diloco_jax.telemetry.metrics import IslandMetrics
@@ -37,6 +43,7 @@ class Found(NamedTuple):
 
   number: int
   step: int
+  on_devices: bool = False  # Every process has read its own shards.
 
 
 class Outcome:
@@ -89,35 +96,75 @@ def run_island(
   parts = Stopwatch(launched)
   recorder = _recorder(workdir, index, clock)
 
-  def begin() -> tuple[Trainer, Island, Found | None]:
-    trainer = assembly.make_trainer(run, task, devices)
-    params = trainer.init()
-    trainer.compile(assembly.first_batch(task))
+  def begin() -> tuple[Trainer, Island, InnerState, Found | None]:
+    trainer = _compiled(run, task, index, devices)
     parts.lap('compile_s')
-    island, found = _made(
-      run, trainer, params, index, workdir, endpoint, clock, run_id, recorder,
-      peers, assembly.borrows(run, task),
+    island, inner, found = _made(
+      run, trainer, index, workdir, endpoint, clock, run_id, recorder, peers,
+      assembly.borrows(run, task),
     )  # fmt: skip
     parts.lap('restore_s')
-    island.warm_up(params, trainer.extra)
+    island.warm_up(island.params, _on_devices(trainer, inner, found))
     parts.lap('warm_up_s')
-    return trainer, island, found
+    return trainer, island, inner, found
 
-  trainer, island, found = aside(begin) if shares_core else begin()
+  trainer, island, inner, found = aside(begin) if shares_core else begin()
   if on_ready is not None:
     on_ready(trainer)
-  look = _arriving(endpoint, should_leave, on_step)
-  connecting.join(island, should_leave=look)
+  _tell_stage(run, index, 'joining the run')
+  connecting.join(island, None, _arriving(endpoint, should_leave, on_step))
   parts.lap('join_s')
   logs.name_island(island.index)
   parts.write(workdir, index, island, clock)
   metrics = _metrics(run, island, workdir, f'island_{index}', clock)
   with _profiled(run, island, workdir) as profile:
     after_step = _after_step(metrics, on_step, should_leave, peers, profile)
-    _train(run, task, trainer, island, found, after_step, peers)
+    if not island.should_stop:
+      _take_inner_state(trainer, island, inner, found, peers)
+      _train(run, task, trainer, island, found, after_step)
   peers.order(gang.STOP, reason=island.stop_reason)
   _close(metrics, recorder)
   return Outcome(island.stop_reason, island.finished_step, island.params)
+
+
+def _compiled(
+  run: RunConfig, task: Task, index: int, devices: Sequence[jax.Device] | None
+) -> Trainer:
+  trainer = assembly.make_trainer(run, task, devices)
+  _tell_stage(run, index, f'compiling for {_devices_text(trainer)}')
+  trainer.compile(assembly.first_batch(task))
+  return trainer
+
+
+def _on_devices(
+  trainer: Trainer, inner: InnerState, found: Found | None
+) -> PyTree:
+  """Returns the inner state that is on the devices before joining."""
+  return (
+    inner.value if found is not None and found.on_devices else trainer.extra
+  )
+
+
+def _tell_stage(run: RunConfig, index: int, stage: str) -> None:
+  """Says what start-up is doing; of islands in one process, only the first."""
+  if index <= 0 or run.launch.runtime != 'threads':
+    who = f'island {index}' if index >= 0 else 'island'
+    logs.tell('starting', f'starting {who}: {stage}', {'stage': stage})
+
+
+def _devices_text(trainer: Trainer) -> str:
+  devices: list[jax.Device] = list(trainer.mesh.devices.flat)
+  first, plural = devices[0], 's' if len(devices) > 1 else ''
+  kind = (
+    '' if first.device_kind == first.platform else f' ({first.device_kind})'
+  )
+  return f'{len(devices)} {first.platform.upper()} device{plural}{kind}'
+
+
+def state_shapes(trainer: Trainer) -> tuple[PyTree, PyTree]:
+  """Returns the parameters and the inner state as shapes with shardings."""
+  params, optimizer, state = trainer.carry
+  return params, {**trainer.extra, 'optimizer': optimizer, 'state': state}
 
 
 def _arriving(
@@ -156,7 +203,6 @@ def _recorder(
 def _made(
   run: RunConfig,
   trainer: Trainer,
-  params: Any,
   index: int,
   workdir: pathlib.Path | None,
   endpoint: transport.Endpoint,
@@ -165,14 +211,26 @@ def _made(
   recorder: Recorder | None,
   peers: gang.Peers,
   borrows: bool,
-) -> tuple[Island, Found | None]:
+) -> tuple[Island, InnerState, Found | None]:
   """The island, new or from its checkpoint."""
   planned = assembly.layout(run, trainer.param_shapes)
   keeper, restored = None, None
   if workdir is not None:
     keeper = saving.open_keeper(planned, workdir, index, run_id, peers)
-    if keeper is not None:
-      restored = keeper.restore(params, trainer.extra)
+    who = saving.island_name(index)
+    existing = saving.open_existing(planned, workdir, who, run_id)
+    if existing is not None and existing.numbers:
+      _tell_stage(run, index, 'restoring its checkpoint')
+      reader = keeper or Keeper(existing, peers)
+      restored = reader.restore(*state_shapes(trainer), on_devices=True)
+  if restored is not None and restored.on_devices:
+    params = restored.params  # The initial values are never made.
+  else:
+    peers.order(gang.INIT, params=True)
+    params = trainer.init(random=False)
+  inner = InnerState(
+    trainer.extra if restored is None else restored.extra, keeper, peers
+  )
   island = connecting.make_island(
     planned,
     endpoint,
@@ -184,13 +242,16 @@ def _made(
     journal=recorder,
     samples_per_step=trainer.batch_rows,
     borrows=borrows,
-    extra=trainer.extra,
-    keeper=keeper,
+    extra=inner.value,
+    inner=inner,
     restored=restored,
     peers=peers,
   )
   # Of the rest nothing is kept: it is as large as all that is trained.
-  return island, restored and Found(restored.number, restored.machine.step)
+  found = restored and Found(
+    restored.number, restored.machine.step, restored.on_devices
+  )
+  return island, inner, found
 
 
 class Stopwatch:
@@ -344,6 +405,34 @@ def _metrics(
   )
 
 
+def _take_inner_state(
+  trainer: Trainer,
+  island: Island,
+  inner: InnerState,
+  found: Found | None,
+  peers: gang.Peers,
+) -> None:
+  """Gives the trainer the inner state to go on with, and frees any other."""
+  assert island.start is not None
+  _, like = state_shapes(trainer)
+  is_placed = found is not None and found.on_devices
+  is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
+  if is_own and is_placed:
+    gang.begin(peers, island.start, None, like)
+    trainer.exchange(inner.value)
+  elif is_own or island.entry == m.PEER_STATE:
+    trainer.exchange(like)  # Frees the initial one first.
+    gang.begin(peers, island.start, inner.value, like)
+    trainer.extra = inner.value
+  else:
+    inner.value = None
+    if is_placed:  # The checkpoint was too old, and no peer had a state.
+      peers.order(gang.INIT, params=False)
+      trainer.init(random=False)
+    gang.begin(peers, island.start, None, like)
+  inner.value = trainer.extra
+
+
 def _train(
   run: RunConfig,
   task: Any,
@@ -351,17 +440,7 @@ def _train(
   island: Island,
   found: Found | None,
   after_step: Callable[[Island, feed.Feed], None],
-  peers: gang.Peers,
 ) -> None:
-  if island.should_stop:
-    return
-  assert island.start is not None
-  own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
-  inner = island.extra if own or island.entry == m.PEER_STATE else None
-  gang.begin(peers, island.start, inner, trainer.extra)
-  if inner is not None:
-    trainer.extra = inner
-  del inner  # likewise
   _say_how(island, found)
   try:
     go_on(run, task, trainer, island, after_step)

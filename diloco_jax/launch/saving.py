@@ -26,14 +26,13 @@ def island_name(index: int) -> str:
   return f'island_{index}'
 
 
+def _saves(planned: assembly.Layout) -> bool:
+  return planned.run.checkpoint.every_s > 0
+
+
 def _open(
   planned: assembly.Layout, workdir: pathlib.Path, who: str, run: str
-) -> Checkpoints | None:
-  """None: this run keeps no checkpoints."""
-  options = planned.run.checkpoint
-  if options.every_s <= 0:
-    return None
-
+) -> Checkpoints:
   def skip(number: int, reason: str) -> None:
     logs.tell(
       logs.WARNING, f'{who}: checkpoint {number} is passed over: {reason}'
@@ -47,7 +46,7 @@ def _open(
       'configuration': planned.settings.config_hash,
       'layout': planned.settings.fingerprint,
     },
-    keep=options.keep,
+    keep=planned.run.checkpoint.keep,
     on_skip=skip,
   )
 
@@ -58,10 +57,8 @@ def check(planned: assembly.Layout, workdir: pathlib.Path, run: str) -> None:
   Raises:
     UserError: the folder cannot be used, or holds another run's checkpoints.
   """
-  if planned.run.checkpoint.every_s <= 0:
-    return
-  folder = workdir / FOLDER
-  check_folder(folder)
+  if _saves(planned):
+    check_folder(workdir / FOLDER)
   for who in (island_name(k) for k in range(planned.run.lanes)):
     _check_owners(planned, workdir, who, run)
   for shard in range(planned.settings.shards):
@@ -72,22 +69,27 @@ def check(planned: assembly.Layout, workdir: pathlib.Path, run: str) -> None:
 def _check_owners(
   planned: assembly.Layout, workdir: pathlib.Path, who: str, run: str
 ) -> None:
-  if not (workdir / FOLDER / who).exists():
-    return
-  checkpoints = _open(planned, workdir, who, run)
-  assert checkpoints is not None
-  try:
+  checkpoints = open_existing(planned, workdir, who, run)
+  if checkpoints is not None:
     checkpoints.check_owners()
-  finally:
-    checkpoints.close()
+
+
+def open_existing(
+  planned: assembly.Layout, workdir: pathlib.Path, who: str, run: str
+) -> Checkpoints | None:
+  """Opens the checkpoints that are there, even if the run writes no more."""
+  if not (workdir / FOLDER / who).exists():
+    return None
+  return _open(planned, workdir, who, run)
 
 
 def open_snapshots(
   planned: assembly.Layout, workdir: pathlib.Path, run: str
 ) -> Snapshots | None:
   """The syncer's. Raises UserError: the folder cannot be used."""
-  checkpoints = _open(planned, workdir, SYNCER, run)
-  return None if checkpoints is None else Snapshots(checkpoints)
+  if not _saves(planned):
+    return None
+  return Snapshots(_open(planned, workdir, SYNCER, run))
 
 
 def open_keeper(
@@ -102,7 +104,6 @@ def open_keeper(
   Raises:
     UserError: the folder cannot be used, or is another run's.
   """
-  if index < 0:
+  if index < 0 or not _saves(planned):
     return None
-  checkpoints = _open(planned, workdir, island_name(index), run)
-  return None if checkpoints is None else Keeper(checkpoints, peers)
+  return Keeper(_open(planned, workdir, island_name(index), run), peers)

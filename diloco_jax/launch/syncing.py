@@ -7,31 +7,25 @@ import statistics
 from typing import Any
 
 from diloco_jax import config_json
-from diloco_jax.errors import Problem
-from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch import heartbeat
+from diloco_jax.launch import resuming
 from diloco_jax.launch import saving
 from diloco_jax.launch import shards
 from diloco_jax.launch.recording import Recorder
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import recovery
 from diloco_jax.protocol import syncer as machine
 from diloco_jax.protocol import syncer_state as s
-from diloco_jax.protocol.settings import Settings
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.loop import Loop
 from diloco_jax.storage import parameters
 from diloco_jax.storage import payloads
 from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.syncer.snapshots import Snapshot
-from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import machine_lines
 from diloco_jax.telemetry import shards as shards_lib
-from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.lines import MalformedLineError
 from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.transport import base as transport
 
@@ -74,6 +68,7 @@ class Syncer:
     """
     self._task = task
     self._model = shards.model_folder(planned, workdir, shard)
+    resume = resuming.Resume(planned, task, workdir, run_id, shard)
     planned = shards.of(planned, shard)
     workdir = shards_lib.folder(workdir, shard)
     self._planned = planned
@@ -86,8 +81,7 @@ class Syncer:
     )
     self._metrics = _metrics(workdir / 'metrics', tensorboard)
     self._store = assembly.make_store(planned)
-    snapshots = saving.open_snapshots(planned, workdir, run_id)
-    state, snapshot = _first_state(planned, workdir, snapshots)
+    state, snapshot = _first_state(planned, resume)
     self._remembers = state.incarnation > 1
     self._driver = SyncerDriver(
       store=self._store,
@@ -99,7 +93,7 @@ class Syncer:
       keep=_keeper(planned, workdir),
       incarnation=state.incarnation,
       start=self._start_fragments,
-      snapshots=snapshots,
+      snapshots=saving.open_snapshots(planned, workdir, run_id),
       snapshot=snapshot,
     )
     self._loop: Loop[s.SyncerState] = Loop(
@@ -168,18 +162,19 @@ class Syncer:
     return self._store.parameters(shapes)
 
   def _start_fragments(self) -> list[dict[str, Any]]:
-    params = assembly.start_params(self._task, self._planned.run.seed)
+    params = assembly.initial_params(self._planned.run, self._task)
     partition = self._planned.partition
     return [partition.take(params, p) for p in range(len(partition.sizes))]
 
   def _forget_model(self) -> None:
     """Of several shards: what one has exported before goes with no other's."""
     if self._planned.settings.shards > 1:
-      shards.forget(self._model)
+      resuming.supersede(self._model)
 
   def _export(self, store: Store, global_step: int) -> str:
     del global_step
     parameters.save(self._model, self.final_parameters())
+    resuming.forget_superseded(self._model)
     return store.params_digest()
 
   def _on_failure(self, error: BaseException) -> None:
@@ -221,13 +216,10 @@ def _metrics(folder: pathlib.Path, tensorboard: bool) -> MetricsWriter:
 
 
 def _first_state(
-  planned: assembly.Layout, workdir: pathlib.Path, snapshots: Snapshots | None
+  planned: assembly.Layout, resume: resuming.Resume
 ) -> tuple[s.SyncerState, Snapshot | None]:
   """The machine's first state, and the snapshot that it may take from."""
-  memory = _remembered(workdir, planned.settings)
-  snapshot = None
-  if snapshots is not None and memory is not None:
-    snapshot = snapshots.newest()
+  memory, snapshot = resume.past.memory, resume.snapshot()
   state = machine.initial(
     planned.settings,
     incarnation=memory.incarnation + 1 if memory else 1,
@@ -235,28 +227,7 @@ def _first_state(
     memory=memory,
     snapshot=snapshot.held if snapshot else None,
   )
-  return state, snapshot
-
-
-def _remembered(
-  workdir: pathlib.Path, settings: Settings
-) -> recovery.Memory | None:
-  """What the tape of earlier incarnations says; None: there were none."""
-  path = workdir / 'tape' / 'syncer.jsonl'
-  try:
-    lines = tape_lib.read_tape(path, events=False)
-    return recovery.read_tape(settings, lines) if lines else None
-  except (recovery.TapeError, MalformedLineError) as e:
-    raise UserError(
-      [
-        Problem(
-          str(path),
-          str(e),
-          'the tape of this run',
-          'restore it, or start in another folder',
-        )
-      ]
-    ) from e
+  return state, snapshot if state.phase == s.RECOVERING else None
 
 
 class Pace:

@@ -21,8 +21,11 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch import connecting
 from diloco_jax.launch import heartbeat
 from diloco_jax.launch import meeting
+from diloco_jax.launch import resuming
 from diloco_jax.launch import saving
+from diloco_jax.launch import warm_start
 from diloco_jax.run_config import RunConfig
+from diloco_jax.storage import parameters
 from diloco_jax.telemetry import folder as folder_lib
 from diloco_jax.telemetry import lines
 from diloco_jax.telemetry import logs
@@ -107,13 +110,15 @@ def prepare(
   Raises:
     UserError: the model, data, mesh or folder does not fit.
   """
+  run = config_workdir.resumed(run, workdir)
   task = task or assembly.make_task(run)
   shapes = assembly.param_shapes(task, run.seed)
   planned = assembly.layout(run, shapes)
   for message in planned.messages:
     print(message, file=sys.stderr)  # noqa: T201
   checks: list[Callable[[], Any]] = [
-    lambda: config_workdir.check_workdir(planned.run, workdir)
+    lambda: config_workdir.check_workdir(planned.run, workdir),
+    lambda: warm_start.check(run, task, shapes, workdir),
   ]
   if run.chaos:
     checks.append(lambda: real.load(run.chaos, run.island_count, run.seed))
@@ -132,13 +137,17 @@ def prepare(
     _wait_for_the_last(workdir)
     again = (workdir / config_json.FILE_NAME).exists()
     token = connecting.read_token(workdir / meeting.TOKEN_FILE) if again else ''
+    parameters.check_location(workdir)
     saving.check(planned, workdir, saving.run_id(token))
+    if again:
+      resuming.check(planned, task, workdir, saving.run_id(token), has_islands)
     for name in FOLDERS:
       (workdir / name).mkdir(exist_ok=True)
     if again:
       _take_up(workdir)
     else:
       _begin(workdir)
+    warm_start.record(planned.run, workdir)
     config_json.save(planned.run, workdir)
     undoing.pop_all()
   return Prepared(planned.run, task, lock, again)

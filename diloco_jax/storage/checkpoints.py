@@ -1,28 +1,35 @@
-"""Checkpoints of one participant: committed by Orbax, verified by digests.
+"""Checkpoints of one participant: committed by a rename, verified by digests.
 
-A checkpoint is arrays by group and name, and a manifest that says whose it is
-and what its arrays look like. Orbax commits it by a rename, so that a save
-which was cut short is never the newest one; it does not notice a flipped byte,
-therefore the manifest holds a digest of every group and of itself.
+A checkpoint is an Orbax checkpoint of arrays by group and name, and a manifest
+that says whose it is. The manifest holds a digest of itself and of every chunk,
+so that a host can verify the shards that it reads without reading the others.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 import contextlib
 import hashlib
 import json
 import os
 import pathlib
+import shutil
 from typing import Any, NamedTuple, TypeVar
 
+import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.storage import arrays as arrays_lib
+from diloco_jax.storage import folders
+from diloco_jax.storage.arrays import Digests
+from diloco_jax.storage.arrays import StoredArray
 
 Arrays = Mapping[str, Mapping[str, Any]]  # group -> name -> array
 T = TypeVar('T')
-_ARRAYS, _MANIFEST = 'arrays', 'manifest'
+FORMAT = 2  # Format 1 has no number in its manifest, and one digest per group.
+_ARRAYS, _MANIFEST = 'arrays', pathlib.Path('manifest', 'metadata')
+_UNFINISHED = '.orbax-checkpoint-tmp'
 
 
 class Saved(NamedTuple):
@@ -33,8 +40,138 @@ class Saved(NamedTuple):
   document: dict[str, Any]  # as it was given to `save`
 
 
-class _UnusableError(Exception):
-  """A checkpoint that is torn or altered: it is passed over."""
+class Stored:
+  """A checkpoint on disk, whose arrays are read and verified on demand."""
+
+  def __init__(self, path: pathlib.Path):
+    """Reads the manifest. Raises ValueError if it is missing or altered."""
+    try:
+      manifest = json.loads((path / _MANIFEST).read_text(encoding='utf-8'))
+    except (OSError, ValueError) as e:
+      raise ValueError(f'its manifest cannot be read: {_in_short(e)}') from e
+    digest = manifest.pop('digest', '') if isinstance(manifest, dict) else ''
+    if not digest or _digest(manifest) != digest:
+      raise ValueError('its manifest was altered')
+    if manifest.get('format', 1) > FORMAT:
+      raise UserError(
+        [
+          Problem(
+            str(path),
+            f'a checkpoint in format {manifest["format"]}',
+            f'format {FORMAT} or older',
+            'upgrade diloco_jax',
+          )
+        ]
+      )
+    self.path = path
+    self.number: int = manifest['number']
+    self.owner: dict[str, str] = manifest['owner']
+    self.document: dict[str, Any] = manifest['document']
+    self._manifest = manifest
+    self._is_first_format = 'format' not in manifest
+    self._folder = arrays_lib.Folder(
+      path / _ARRAYS, packed=self._is_first_format
+    )
+
+  @property
+  def groups(self) -> list[str]:
+    return list(self._manifest['dtypes' if self._is_first_format else 'arrays'])
+
+  def open(self, group: str) -> dict[str, StoredArray]:
+    """Returns the arrays of a group by name. Raises ValueError."""
+    if group not in self.groups:
+      raise ValueError(f'it has no {group!r}')
+    if self._is_first_format:
+      members = {
+        name: self._folder.open(f'{group}.{name}')
+        for name in self._manifest['dtypes'][group]
+      }
+      if A.tree_digest(_Reading(members)) != self._manifest['digests'][group]:
+        raise ValueError(f'the values of {group!r} were altered')
+      return members
+    members = {}
+    for name, entry in self._manifest['arrays'][group].items():
+      x = members[name] = self._folder.open(entry['key'], entry['digests'])
+      if [list(x.shape), x.dtype.name] != [entry['shape'], entry['dtype']]:
+        raise ValueError(f'the shape or dtype of {x.key!r} was altered')
+    return members
+
+  def read(self) -> Saved:
+    """Reads all arrays to the host. Raises ValueError."""
+    arrays = {group: dict(_Reading(self.open(group))) for group in self.groups}
+    return Saved(self.number, arrays, self.document)
+
+
+class _Reading(Mapping[str, np.ndarray]):
+  """Stored arrays as NumPy arrays, read one at a time."""
+
+  def __init__(self, members: Mapping[str, StoredArray]):
+    self._members = members
+
+  def __getitem__(self, name: str) -> np.ndarray:
+    return self._members[name].read()
+
+  def __iter__(self) -> Iterator[str]:
+    return iter(self._members)
+
+  def __len__(self) -> int:
+    return len(self._members)
+
+
+class Draft:
+  """The arrays of a checkpoint that is about to be written.
+
+  It drops each array once that is written.
+
+  Attributes:
+    entries: What the manifest says of each array, by group and name.
+    sources: The arrays that are still to be written, by key.
+    finite: The keys of the arrays that must be finite.
+  """
+
+  def __init__(self, arrays: Arrays, finite: Collection[str] = ()):
+    """Takes arrays by group and name, and the groups that must be finite."""
+    self.entries: dict[str, dict[str, dict[str, Any]]] = {}
+    self.sources: dict[str, arrays_lib.Source] = {}
+    self.finite: list[str] = []
+    self._chunks: dict[str, int] = {}
+    for group, members in arrays.items():
+      self.entries[group] = {}
+      for name, value in members.items():
+        is_source = isinstance(value, jax.Array | arrays_lib.Deferred)
+        x = value if is_source else np.asarray(value)
+        key = arrays_lib.safe_key(len(self.sources), f'{group}/{name}')
+        self.sources[key] = x
+        self._chunks[key] = arrays_lib.count_chunks(x)
+        self.entries[group][name] = {
+          'key': key,
+          'shape': list(x.shape),
+          'dtype': x.dtype.name,
+        }
+        if group in finite:
+          self.finite.append(key)
+
+  def cancel(self) -> None:
+    """Drops the arrays that are not written yet; any thread may call it."""
+    self.sources.clear()
+
+  def write(self, folder: arrays_lib.Folder) -> list[dict[str, Digests]]:
+    """Writes the shards of this process, where it is the only one."""
+    return [folder.write(self.sources, self.finite)]
+
+  def complete(self, written: Sequence[Mapping[str, Digests]]) -> None:
+    """Enters the digests of all hosts. Raises CancelledError if any lack."""
+    for members in self.entries.values():
+      for entry in members.values():
+        entry['digests'] = {}
+        for of_host in written:
+          entry['digests'] |= of_host.get(entry['key'], {})
+        if len(entry['digests']) != self._chunks[entry['key']]:
+          raise CancelledError(f'{entry["key"]} was not written')
+
+
+class CancelledError(Exception):
+  """A checkpoint was given up before all its arrays were written."""
 
 
 class Checkpoints:
@@ -63,31 +200,22 @@ class Checkpoints:
     Raises:
       UserError: the folder is a file or cannot be written to.
     """
-    import orbax.checkpoint as ocp
-
-    self._folder = folder.absolute()
+    self.folder = folder.absolute()
     self._owner = dict(owner)
+    self._keep = keep
     self._on_skip = on_skip
-    check_folder(self._folder)
-    self._manager = ocp.CheckpointManager(
-      self._folder,
-      item_names=(_ARRAYS, _MANIFEST),
-      options=ocp.CheckpointManagerOptions(
-        max_to_keep=keep,
-        cleanup_tmp_directories=True,
-        # The caller's thread is in the background already.
-        enable_async_checkpointing=False,
-        # Of an island of several processes, the first one writes alone.
-        multiprocessing_options=ocp.options.MultiprocessingOptions(
-          primary_host=0, active_processes={0}
-        ),
-      ),
-    )
+    check_folder(self.folder)
+    for path in self.folder.iterdir():
+      if _UNFINISHED in path.name:
+        shutil.rmtree(path, ignore_errors=True)
 
   @property
   def numbers(self) -> list[int]:
     """Of the committed checkpoints, oldest first."""
-    return sorted(self._manager.all_steps())
+    if not self.folder.is_dir():
+      return []
+    names = [x.name for x in self.folder.iterdir() if x.is_dir()]
+    return sorted(int(x) for x in names if x.isascii() and x.isdigit())
 
   def save(self, arrays: Arrays, document: Mapping[str, Any]) -> int:
     """Write one more and remove those that are too many; returns its number.
@@ -95,34 +223,53 @@ class Checkpoints:
     Raises:
       Exception: it is not there (disk full, ...); the earlier ones are.
     """
-    import orbax.checkpoint as ocp
+    draft = Draft(arrays)
+    return self.commit(draft, document, draft.write)
 
+  def commit(
+    self,
+    draft: Draft,
+    document: Mapping[str, Any],
+    write: Callable[[arrays_lib.Folder], Sequence[Mapping[str, Digests]]],
+  ) -> int:
+    """Like `save`, for arrays that several hosts may write together.
+
+    Args:
+      draft: The arrays.
+      document: JSON values that are stored with them.
+      write: Has every host write its shards, and returns their digests.
+    """
     number = max(self.numbers, default=0) + 1
-    on_host = {
-      group: {name: np.asarray(x) for name, x in members.items()}
-      for group, members in arrays.items()
-    }
-    manifest = {
-      'owner': self._owner,
-      'number': number,
-      'document': dict(document),
-      'dtypes': {
-        group: {name: x.dtype.name for name, x in members.items()}
-        for group, members in on_host.items()
-      },
-      'digests': {
-        group: A.tree_digest(members) for group, members in on_host.items()
-      },
-    }
-    args = ocp.args.Composite(
-      arrays=ocp.args.StandardSave(_nonempty(on_host)),
-      manifest=ocp.args.JsonSave({**manifest, 'digest': _digest(manifest)}),
-    )
+    unfinished = self.folder / f'{number}{_UNFINISHED}'
     try:
-      self._manager.save(number, args=args)
+      shutil.rmtree(unfinished, ignore_errors=True)
+      (unfinished / _ARRAYS).mkdir(parents=True)
+      folder = arrays_lib.Folder(unfinished / _ARRAYS, packed=False)
+      folder.create(dict(draft.sources))
+      draft.complete(write(folder))
+      keys = [x['key'] for y in draft.entries.values() for x in y.values()]
+      folder.describe(dict.fromkeys(keys, 0))
+      folders.sync(folder.path)
+      manifest = {
+        'format': FORMAT,
+        'owner': self._owner,
+        'number': number,
+        'document': dict(document),
+        'arrays': draft.entries,
+      }
+      path = unfinished / _MANIFEST
+      path.parent.mkdir()
+      text = json.dumps({**manifest, 'digest': _digest(manifest)})
+      path.write_text(text, encoding='utf-8')
+      folders.sync(path.parent)
+      folders.replace(unfinished, self.folder / str(number))
     except Exception as e:
-      self._on_skip(number, f'it could not be written: {_in_short(e)}')
+      shutil.rmtree(unfinished, ignore_errors=True)
+      if not isinstance(e, CancelledError | arrays_lib.NotFiniteError):
+        self._on_skip(number, f'it could not be written: {_in_short(e)}')
       raise
+    for old in self.numbers[: -self._keep]:
+      shutil.rmtree(self.folder / str(old), ignore_errors=True)
     return number
 
   def newest(
@@ -136,58 +283,45 @@ class Checkpoints:
     Raises:
       UserError: a checkpoint is of another run, island or layout.
     """
+    return next(self.usable(lambda stored: read(stored.read())), None)
+
+  def usable(self, read: Callable[[Stored], T]) -> Iterator[T]:
+    """Yields `read` of each checkpoint, newest first.
+
+    A checkpoint for which `read` raises ValueError is reported and skipped.
+
+    Raises:
+      UserError: A checkpoint belongs to another run, island or layout.
+    """
     for number in reversed(self.numbers):
       try:
-        return read(self._read(number))
-      except (_UnusableError, ValueError) as e:
+        yield read(self._stored(number))
+      except ValueError as e:
         self._on_skip(number, str(e))
-    return None
 
   def check_owners(self) -> None:
     """Raises UserError where one is of another run, island or layout."""
+    self.manifests()
+
+  def manifests(self) -> list[Stored]:
+    """Returns the checkpoints whose manifest is intact; it reports nothing.
+
+    Raises:
+      UserError: A checkpoint belongs to another run, island or layout.
+    """
+    found = []
     for number in self.numbers:
-      with contextlib.suppress(_UnusableError):
-        self._manifest(number)
+      with contextlib.suppress(ValueError):
+        found.append(self._stored(number))
+    return found
 
   def close(self) -> None:
-    self._manager.close()
+    """Nothing stays open between calls."""
 
-  def _manifest(self, number: int) -> dict[str, Any]:
-    manifest = self._restored(number, _MANIFEST)
-    digest = manifest.pop('digest', '') if isinstance(manifest, dict) else ''
-    if not digest or _digest(manifest) != digest:
-      raise _UnusableError('its manifest was altered')
-    self._check_owner(manifest['owner'], number)
-    return dict(manifest)
-
-  def _read(self, number: int) -> Saved:
-    manifest = self._manifest(number)
-    found = self._restored(number, _ARRAYS)
-    arrays = {}
-    for group, dtypes in manifest['dtypes'].items():
-      members = {
-        name: np.asarray(x) for name, x in found.get(group, {}).items()
-      }
-      if {name: x.dtype.name for name, x in members.items()} != dtypes:
-        raise _UnusableError(f'arrays or dtypes of {group!r} differ')
-      if A.tree_digest(members) != manifest['digests'][group]:
-        raise _UnusableError(f'the values of {group!r} were altered')
-      arrays[group] = members
-    return Saved(number, arrays, manifest['document'])
-
-  def _restored(self, number: int, item: str) -> Any:
-    import orbax.checkpoint as ocp
-
-    how = {
-      _ARRAYS: ocp.args.StandardRestore,
-      _MANIFEST: ocp.args.JsonRestore,
-    }
-    try:
-      return self._manager.restore(
-        number, args=ocp.args.Composite(**{item: how[item]()})
-      )[item]
-    except Exception as e:  # files that are cut or altered fail in many ways
-      raise _UnusableError(_in_short(e)) from e
+  def _stored(self, number: int) -> Stored:
+    stored = Stored(self.folder / str(number))
+    self._check_owner(stored.owner, number)
+    return stored
 
   def _check_owner(self, owner: Mapping[str, str], number: int) -> None:
     for key, mine in self._owner.items():
@@ -195,7 +329,7 @@ class Checkpoints:
         raise UserError(
           [
             Problem(
-              f'{self._folder}/{number}',
+              f'{self.folder}/{number}',
               f'a checkpoint of {key} {owner.get(key)!r}',
               f'{key} {mine!r}',
               'name another folder, or move the checkpoint away',
@@ -207,11 +341,6 @@ class Checkpoints:
 def _in_short(error: Exception) -> str:
   first = str(error).partition('\n')[0]
   return f'{type(error).__name__}: {first[:200]}'
-
-
-def _nonempty(arrays: Arrays) -> Arrays:
-  """Orbax keeps no group without members."""
-  return {group: members for group, members in arrays.items() if members}
 
 
 def _digest(manifest: Mapping[str, Any]) -> str:

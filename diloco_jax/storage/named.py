@@ -12,6 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax.pytrees import PyTree
+from diloco_jax.storage.arrays import StoredArray
+
 Named = dict[str, Any]
 
 
@@ -25,18 +28,45 @@ class Spec(NamedTuple):
 def _plain(leaf: Any) -> Any:
   """A leaf as an array of numbers: random keys are shown as their data."""
   if isinstance(leaf, jax.Array):
-    is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-    return jax.random.key_data(leaf) if is_key else leaf
+    return jax.random.key_data(leaf) if _is_key(leaf) else leaf
+  if isinstance(leaf, jax.ShapeDtypeStruct):
+    return leaf
   return np.asarray(leaf)
 
 
+def _is_key(leaf: object) -> bool:
+  return isinstance(leaf, jax.Array) and jnp.issubdtype(
+    leaf.dtype, jax.dtypes.prng_key
+  )
+
+
+def is_placed(leaf: object) -> bool:
+  """Whether a leaf is, or stands for, an array of numbers on devices."""
+  return getattr(leaf, 'sharding', None) is not None and not _is_key(leaf)
+
+
+def abstract(tree: PyTree) -> PyTree:
+  """Returns a stand-in for `tree` that keeps no device array alive."""
+  return jax.tree.map(
+    lambda x: (
+      jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)
+      if is_placed(x)
+      else x
+    ),
+    tree,
+  )
+
+
 def leaves_by_name(tree: Any) -> Named:
-  """Leaves by path, whatever they are."""
+  """Leaves by path, whatever they are. Paths that read alike get a suffix."""
   leaves, _ = jax.tree_util.tree_flatten_with_path(tree)
-  return {
-    jax.tree_util.keystr(path, simple=True, separator='/'): leaf
-    for path, leaf in leaves
-  }
+  by_name: Named = {}
+  for path, leaf in leaves:
+    name = jax.tree_util.keystr(path, simple=True, separator='/')
+    while name in by_name:
+      name += '~'
+    by_name[name] = leaf
+  return by_name
 
 
 def named(tree: Any) -> Named:
@@ -52,12 +82,15 @@ def specs(tree: Any) -> dict[str, Spec]:
   }
 
 
-def restored(like: Any, values: Mapping[str, Any]) -> Any:
+def restored(
+  like: Any, values: Mapping[str, Any], *, on_devices: bool = False
+) -> Any:
   """The tree that these arrays are, on the host.
 
   Args:
     like: a tree of that structure.
-    values: name -> array, as `named` gave it.
+    values: name -> array, as `named` gave it, or stored on disk.
+    on_devices: read stored arrays onto the devices of the leaves of `like`.
 
   Raises:
     ValueError: names, shapes or dtypes are not those of `like`.
@@ -70,20 +103,27 @@ def restored(like: Any, values: Mapping[str, Any]) -> Any:
     got = Spec(tuple(values[name].shape), np.dtype(values[name].dtype))
     if got != spec:
       raise ValueError(f'{name} is {got}, expected {spec}')
+
+  def leaf(old: PyTree, new: PyTree) -> PyTree:
+    if not isinstance(new, StoredArray):
+      return as_leaf(old, np.asarray(new))
+    if on_devices and is_placed(old):
+      return new.place(old.sharding)
+    return as_leaf(old, new.read())
+
   leaves, treedef = jax.tree_util.tree_flatten(like)
-  plain = [np.asarray(values[name]) for name in wanted]
-  return jax.tree_util.tree_unflatten(
-    treedef, [_as(old, new) for old, new in zip(leaves, plain, strict=True)]
+  return treedef.unflatten(
+    leaf(old, values[name]) for old, name in zip(leaves, wanted, strict=True)
   )
 
 
-def _as(old: Any, new: np.ndarray) -> Any:
+def as_leaf(old: Any, new: np.ndarray) -> Any:
   """A value in the kind of leaf that was there."""
-  if isinstance(old, jax.Array):
-    if jnp.issubdtype(old.dtype, jax.dtypes.prng_key):
-      return jax.random.wrap_key_data(new, impl=jax.random.key_impl(old))
-    return new
-  return new if isinstance(old, np.ndarray) else new.item()
+  if _is_key(old):
+    return jax.random.wrap_key_data(new, impl=jax.random.key_impl(old))
+  if isinstance(old, np.generic):
+    return new[()]
+  return new if hasattr(old, 'shape') else new.item()
 
 
 @jax.jit
@@ -102,3 +142,9 @@ def copy(tree: Any) -> Any:
     next(fresh) if isinstance(x, jax.Array) else copy_lib.copy(x)
     for x in leaves
   )
+
+
+def compile_copy(tree: PyTree) -> None:
+  """Compiles `copy` for such a tree without allocating a copy."""
+  leaves = [x for x in jax.tree.leaves(tree) if isinstance(x, jax.Array)]
+  _copied.lower(leaves).compile()

@@ -115,10 +115,10 @@ def moved(devices, folder):
   ):
     trainer = make_trainer(mesh, some)
     keeper = make_keeper(folder)
-    restored = keeper.restore(trainer.init(), trainer.extra)
+    restored = keeper.restore(trainer.init(), trainer.extra, on_devices=True)
     keeper.close()
-    trainer.extra = restored.extra
-    params = trainer.put(restored.params)
+    trainer.exchange(restored.extra)
+    params = restored.params
     losses[name] = []
     for batch in batches()[3:]:
       params, loss = trainer.step(params, batch)

@@ -8,6 +8,7 @@ tensor axes. `gang_test.py` starts it and compares.
 import pathlib
 import sys
 import tempfile
+from unittest import mock
 
 import jax
 import numpy as np
@@ -15,6 +16,7 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.data.samples import DataOptions
 from diloco_jax.island import gang
+from diloco_jax.island import shard_keeping
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.boundary import Boundary
 from diloco_jax.island.follower import Follower
@@ -140,6 +142,54 @@ class Exchange:
     return params
 
 
+def check_checkpoints(trainer, params, peers, folder):
+  """Each process writes and reads its own shards, if all see the folder."""
+  everything = {'params': params, 'inner': trainer.extra}
+  number = peers.order(gang.COPY, params=True)
+  wanted = peers.take(number, named.named(everything))
+  machine = Checkpoint(0, 0, 0, (), (), (), (), island=0, incarnation=1)
+
+  def assert_holds(restored):
+    state = {'params': restored.params, 'inner': restored.extra}
+    number = peers.order(gang.COPY, params=True)
+    for name, x in peers.take(number, named.named(state)).items():
+      np.testing.assert_array_equal(x, wanted[name], name)
+
+  def saved(name, count):
+    skipped, told = [], []
+    checkpoints = Checkpoints(
+      folder / name, owner={}, keep=2, on_skip=lambda n, _: skipped.append(n)
+    )
+    keeper = Keeper(checkpoints, peers)
+    for _ in range(count):
+      keeper.save(machine, params, trainer.extra, [], told.append)
+    keeper.close()
+    assert told == [True] * count, told
+    return keeper, checkpoints, skipped
+
+  with mock.patch.object(type(peers), 'fetch', side_effect=AssertionError):
+    keeper, checkpoints, skipped = saved('sharded', 2)
+  # A chunk that only the last device, and so only the last process, reads.
+  last = jax.devices()[-1]
+  name, x = max(
+    named.named(params).items(),
+    key=lambda item: item[1].size / item[1].addressable_data(0).size,
+  )
+  stored = checkpoints.manifests()[-1].open('params')[name]
+  region = x.sharding.devices_indices_map(x.shape)[last]
+  stored.store[region].write(np.float32(7)).result()
+  restored = keeper.restore(params, trainer.extra, on_devices=True)
+  assert (restored.number, skipped, restored.on_devices) == (1, [2], True)
+  assert named.leaves_by_name(restored.params)[name].sharding == x.sharding
+  assert_holds(restored)
+
+  with mock.patch.object(shard_keeping, 'is_shared', return_value=False):
+    keeper, _, _ = saved('gathered', 1)
+  restored = keeper.restore(params, trainer.extra, on_devices=True)
+  assert not restored.on_devices
+  assert_holds(restored)
+
+
 def lead(peers, out):
   trainer = make_trainer()
   params = trainer.init()
@@ -147,6 +197,7 @@ def lead(peers, out):
     exchange = Exchange(trainer, peers, pathlib.Path(folder))
     exchange.fragments.warm_up(params)
     exchange.inner.warm_up(params, trainer.extra)
+    check_checkpoints(trainer, params, peers, pathlib.Path(folder))
     # As an island that comes back with a state of the host.
     put = gang.putter(peers, trainer.put, trainer.param_shardings)
     params = put(drawn(params, -0.3, 0.3))
