@@ -157,7 +157,7 @@ class StoredArray:
 
   @property
   def chunk(self) -> Shape:
-    return tuple(self.store.chunk_layout.read_chunk.shape or ())
+    return tuple(x or 1 for x in self.store.chunk_layout.read_chunk.shape or ())
 
   def read(self, region: Region | None = None) -> Host:
     """Returns a region, by default the whole array, in a new buffer."""
@@ -225,7 +225,7 @@ class Folder:
   def describe(self, tree: PyTree) -> None:
     """Has Orbax record the structure of `tree`; its leaves are ignored."""
     # Importing Orbax takes a second, which only those who save should pay.
-    from etils import epath
+    from etils import epath  # type: ignore[import-untyped, unused-ignore]
     import orbax.checkpoint as ocp
 
     class StructureOnly(ocp.type_handlers.NumpyHandler):  # type: ignore[misc, unused-ignore]
