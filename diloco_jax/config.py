@@ -6,6 +6,7 @@ a typed placeholder, so that a setting is always told from a default.
 
 from collections.abc import Iterable
 import dataclasses
+import pathlib
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -227,7 +228,10 @@ def _template(task: str) -> dict[str, tuple[type, Any]]:
 
 
 def check(
-  config: Any, flags: Iterable[str] = (), async_mode: bool | None = None
+  config: Any,
+  flags: Iterable[str] = (),
+  async_mode: bool | None = None,
+  workdir: pathlib.Path | None = None,
 ) -> tuple[Flat, tuple[str, ...]]:
   """Every setting, and the paths of the preset settings that were given.
 
@@ -253,8 +257,7 @@ def check(
     # Defaults stand in for the rest of the checks.
     flat[problem.where] = template[problem.where][1]
   given_flags = frozenset(flags)
-  if flat['init_from']:
-    problems += config_init.apply(flat, given_flags)
+  problems += config_init.apply(flat, given_flags, workdir)
   problems += presets.choose_mode(flat, given_flags, async_mode)
   if flat['preset'] == presets.DATA_PARALLEL:
     problems += presets.settle_data_parallel(flat, given_flags)
@@ -287,6 +290,7 @@ def resolve(
   *,
   flags: Iterable[str] = (),
   async_mode: bool | None = None,
+  workdir: pathlib.Path | None = None,
 ) -> RunConfig:
   """The frozen configuration of a run.
 
@@ -295,12 +299,14 @@ def resolve(
     flags: dotted paths that were set on the command line.
     async_mode: False is short for the preset diloco: settings that a file
       makes for its own preset do not count then, flags do. None: not given.
+    workdir: The run directory. A run that is resumed there keeps the checkpoint
+      and tokenizer revisions that it has recorded.
 
   Raises:
     UserError: every problem that can be found without devices and without
       the model; `resolve_layout` and the mesh find the others.
   """
-  flat, given = check(config, flags, async_mode)
+  flat, given = check(config, flags, async_mode, workdir)
   run = config_json.build(run_config.unflatten(flat), given)
   config_islands.check(run)
   return run
@@ -372,14 +378,7 @@ def protocol_settings(
   assert len(sizes) == sync.fragments, (len(sizes), sync.fragments)
   # Keeping nothing of the local value is overwriting it.
   blend_nothing = sync.adopt == settings.BLEND and sync.alpha == 0
-  added = {
-    'adaptive_overlap': sync.adaptive_overlap,
-    'adaptive_grace': sync.adaptive_grace,
-    'stop': sync.stop,
-    'checkpoint_share': run.checkpoint.time_share,
-  }
   return settings.Settings(
-    **{k: v for k, v in added.items() if hasattr(settings.Settings, k)},
     islands=run.island_count,
     sizes=sizes,
     fingerprint=fingerprint,
@@ -400,6 +399,10 @@ def protocol_settings(
     rewarm_steps=run.inner.rewarm,
     islands_max=sync.islands_max,
     shards=sync.shards,
+    adaptive_overlap=sync.adaptive_overlap,
+    adaptive_grace=sync.adaptive_grace,
+    stop=sync.stop,
+    checkpoint_share=run.checkpoint.time_share,
     limits=dataclasses.replace(
       sync.limits,
       checkpoint_every_s=run.checkpoint.every_s,

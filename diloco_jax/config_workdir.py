@@ -12,7 +12,7 @@ from diloco_jax.run_config import RunConfig
 # What a run writes: without a run of its own, somebody else's.
 NAMES = (
   'tape', 'metrics', 'checkpoints', 'model', 'shards', 'processes.json',
-  'summary.json', 'report.html',
+  'summary.json', 'report.html', 'provenance',
 )  # fmt: skip
 
 

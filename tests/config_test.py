@@ -548,10 +548,12 @@ class ConfigFilesTest(parameterized.TestCase):
   def test_file(self, name):
     path = ROOT / 'experiments' / 'configs' / name
     module = self.load(path)
-    run = config_lib.resolve(module.get_config())
+    configs = module.get_config(), module.get_config()
+    for config in configs:
+      config.init_from = ''  # A slow test covers the download.
+    first, second = map(config_lib.resolve, configs)
     self.assertEqual(
-      run_config.config_hash(run),
-      run_config.config_hash(config_lib.resolve(module.get_config())),
+      run_config.config_hash(first), run_config.config_hash(second)
     )
     self.assertIn(f'--config=experiments/configs/{name}', module.__doc__)
     for words in ('Command:', 'Expected time:', 'Hardware:', 'Result:'):

@@ -191,8 +191,8 @@ class Fragments:
       delta = {
         name: there[name] - x.astype(jnp.float32) for name, x in local.items()
       }
-      finite = [jnp.isfinite(x).all() for x in delta.values()]
-      healthy = bool(jnp.stack(finite).all())  # read once
+      # It is read after the encoding, since each read may wait for a step.
+      healthy = jnp.stack([jnp.isfinite(x).all() for x in delta.values()]).all()
     else:
       base = on_host(anchor)
       delta = {
@@ -211,7 +211,7 @@ class Fragments:
     # Δ_c is what the syncer will decode, not what was meant.
     sent = self._sent[capture] = jax.tree.map(np.asarray, encoded)
     payload = transport.Payload(self.upload, A.to_buffers(sent))
-    return payload, healthy
+    return payload, bool(healthy)
 
   def anchor(self, fragment: int) -> transport.Payload:
     """The value that was last received, for a syncer that came back."""
@@ -237,6 +237,10 @@ class Fragments:
     payload: transport.Payload,
   ) -> bool:
     """Decode, verify and move a received value; False: it is not as told."""
+    sent = None
+    if mode == REBASE and capture is not None:
+      # Both decodings are dispatched before either waits for the device.
+      sent = A.decode(self._sent[capture])
     theta = self._received(fragment, payload)
     if theta is None or A.tree_digest(theta) != digest:
       return False
@@ -245,10 +249,7 @@ class Fragments:
     if mode == REBASE:
       anchor = self.anchors[fragment]
       assert anchor is not None
-      sent = None
-      if capture is not None:
-        sent = on_host(A.decode(self._sent[capture]))
-      operand = A.rebase_shift(theta, on_host(anchor), sent)
+      operand = A.rebase_shift(theta, on_host(anchor), sent and on_host(sent))
     on_device, ticket = self._spread(fragment, operand)
     staged = Staged(
       version=version,

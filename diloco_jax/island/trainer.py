@@ -1,7 +1,6 @@
 """Inner training as one jitted step; knows nothing of DiLoCo."""
 
 from collections.abc import Iterable
-import functools
 import itertools
 from typing import Any
 
@@ -19,6 +18,8 @@ from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.inner_optimizer import inner_optimizer
 from diloco_jax.island.inner_optimizer import schedule
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import allocator
+from diloco_jax.runtime import xla
 
 # That a model's state follows before it is evaluated; statistics that decay
 # by 0.9 have forgotten all but half a percent of where they began.
@@ -33,21 +34,6 @@ def _shapes(batch: Any) -> Any:
     ),
     batch,
   )
-
-
-@functools.cache
-def _cpu_compiler_options() -> dict[str, str]:
-  """Returns the options that make XLA schedule a CPU program for memory.
-
-  By default it keeps every gradient and every update alive at once, which
-  doubles the temporary memory of a step.
-  """
-  options = {'xla_cpu_scheduler_type': 'CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED'}
-  try:
-    jax.jit(lambda: 0).lower().compile(options)
-  except (jax.errors.JaxRuntimeError, ValueError):
-    return {}  # This version of XLA does not have the option.
-  return options
 
 
 class Trainer:
@@ -84,6 +70,7 @@ class Trainer:
     rules = getattr(task, 'sharding_rules', dict)()
     key = jax.random.key(seed)
     self.param_shapes, self._state_shapes = border.init_shapes(task, key)
+    allocator.configure(sum(x.size for x in jax.tree.leaves(self.param_shapes)))
     self.param_shardings = sharding.fit(
       self.param_shapes, self.mesh, rules, batch_size, inner.accumulate
     )
@@ -234,6 +221,7 @@ class Trainer:
     border.check_batch(batch, parts * self._inner.accumulate)
     self._first_batch = _shapes(batch)
     self._step = self.trace(self._first_batch).lower().compile()
+    allocator.release()
     return self._step
 
   def trace(self, batch: Any) -> jax.stages.Traced:
@@ -286,7 +274,7 @@ class Trainer:
       in_shardings=(carry, self._batch_sharding, whole, whole, whole),
       out_shardings=(carry, whole),
       donate_argnums=0,
-      compiler_options=_cpu_compiler_options() if on_cpu else None,
+      compiler_options=xla.cpu_compiler_options() if on_cpu else None,
     )
 
   def _step_fn(

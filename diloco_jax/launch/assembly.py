@@ -28,6 +28,8 @@ from diloco_jax.launch import warm_start
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_config import RunConfig
+from diloco_jax.runtime import allocator
+from diloco_jax.runtime import xla
 from diloco_jax.syncer.store import Store
 from diloco_jax.tasks import image_classification
 from diloco_jax.tasks import language_model
@@ -223,6 +225,7 @@ def _too_few(devices: int, processes: int) -> Problem:
 def make_store(planned: Layout) -> Store:
   """The syncer's Θ and outer optimizer."""
   run = planned.run
+  allocator.configure(sum(planned.partition.sizes))
   return Store(
     planned.partition,
     A.from_options(run.outer, run.island_count),
@@ -241,6 +244,7 @@ def make_fragments(
   Raises:
     UserError: its devices do not have the memory that is asked for.
   """
+  allocator.configure(sum(planned.partition.sizes))
   sync = planned.run.sync
   offload = planned.run.mesh.offload and shardings is not None
   if offload:
@@ -259,7 +263,9 @@ def make_fragments(
 
 def start_params(task: Any, seed: int) -> Any:
   """Θ(0), made from task and seed, on the host."""
-  params, _ = jax.jit(task.init)(jax.random.key(seed))
+  on_cpu = jax.default_backend() == 'cpu'
+  options = xla.cpu_compiler_options() if on_cpu else None
+  params, _ = jax.jit(task.init, compiler_options=options)(jax.random.key(seed))
   return jax.device_get(params)
 
 

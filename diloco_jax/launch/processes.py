@@ -37,6 +37,13 @@ STOP_TIMEOUT_S = 60.0  # from a polite stop to the next harder one
 LEAVE_S = STOP_TIMEOUT_S + LAST_SAVE_S  # islands have to leave
 
 
+# Log lines of other processes that the launcher prints.
+_SHOWN = (
+  logs.PREFIX,
+  'starting island 0: ',
+  'final evaluation: ',
+  'periodic evaluation: ',
+)
 _EXITS = {
   EXIT_UNHEALTHY: 'its loss or its parameters are not finite',
   EXIT_SUPERSEDED: 'another process has taken its place',
@@ -194,7 +201,7 @@ class Processes:
     for log in self._logs.values():
       for line in log.poll():
         text = logs.plain(line.decode(errors='replace'))
-        if text.startswith((logs.PREFIX, 'starting island 0: ')):
+        if text.startswith(_SHOWN):
           self._tell(text.strip())
 
   def tell(self, child: Child, command: str) -> None:

@@ -22,6 +22,7 @@ from typing import Any
 from diloco_jax import config_islands
 from diloco_jax import config_json
 from diloco_jax import errors
+from diloco_jax.data import provenance
 from diloco_jax.launch import heartbeat
 from diloco_jax.launch import meeting
 from diloco_jax.launch.aside import aside
@@ -186,6 +187,7 @@ def _evaluator(args: argparse.Namespace) -> int:
       run.launch.transport,
     ),
     clock=RealClock(meeting.started_wall_s(args.workdir)),
+    exported=True,
   )
   evaluation.begin()
   while True:
@@ -364,6 +366,7 @@ def main() -> int:
     os.sched_setaffinity(0, {args.core})
   try:
     with ending_at_once():
+      provenance.fall_back_on(args.workdir)
       roles = {'syncer': _syncer, 'island': _island, 'evaluator': _evaluator}
       return roles[args.role](args)
   except Exception as e:

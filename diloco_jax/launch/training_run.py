@@ -150,6 +150,7 @@ class TrainingRun:
         address, token, self._run.launch.transport
       ),
       clock=self._clock,
+      exported=True,
     )
     self._evaluation.begin()
     self._table.start(processes_lib.EVALUATOR, 0, None, os.getpid())

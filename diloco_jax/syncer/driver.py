@@ -14,6 +14,7 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.runtime import allocator
 from diloco_jax.runtime import placing
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.loop import Worker
@@ -165,6 +166,7 @@ class SyncerDriver:
     def work() -> None:
       self._store.seed(make())
       self._store.warm_up(warm)
+      allocator.release()
       self._post_seeded()
 
     self._worker.submit(work)
@@ -286,6 +288,7 @@ class SyncerDriver:
       self._versions[p] = m.Version(self._incarnation, order.version.merges)
     self._snapshot = None
     self._store.warm_up(1)
+    allocator.release()
     if self._keep is not None:
       copies = self._store.copies()
       theta, outer = payloads.of_restart(self._incarnation)
@@ -296,7 +299,7 @@ class SyncerDriver:
   # Snapshots and the end.
 
   def _save_snapshot(self, action: a.SaveSnapshot) -> None:
-    """Copies now, between two merges; the disk is another thread's."""
+    """Takes views now, between two merges; the disk is another thread's."""
     # A merge may be done whose line is not durable yet: it is in there too.
     versions = tuple(
       self._versions.get(p, told) for p, told in enumerate(action.versions)
