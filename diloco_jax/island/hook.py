@@ -10,7 +10,9 @@ while not island.should_stop:
 
 `step` never waits for another island, for the syncer or for the network
 (except in lock-step presets, which are made of waiting). It may wait for this
-island's own device, so that a step counts only when it is finished.
+island's own device, so that a step counts only when it is finished. Once the
+islands together have done the run's budget of steps, the last call of `step`
+waits for the final merges, and `should_stop` is true when it returns.
 """
 
 from collections.abc import Callable
@@ -74,11 +76,13 @@ class Island:
     self.start: m.Start | None = None
     self.turns_to: m.SampleRange | None = None  # samples, after this `step`
     self.exchange_s = 0.0  # of the last call of `step`
+    self.drain_s = 0.0  # Of the last `step`: waiting for the final merges.
     self.finished_step = state.step  # newest that the device has finished
     self.finished_tokens = state.step_tokens
     self.step_time_s = 0.0
     self.loss: float | None = None
     self.adopted_at = time.monotonic()
+    self._settings = state.settings
     self._put = put
     self._inner = inner or InnerState(None, None)
     self._restored = restored
@@ -211,27 +215,42 @@ class Island:
     if plan.wait or plan.stop:
       self._unfinished.settle(all_of_them=True)
     self._tell()
-    while plan.wait and not self._loop.stopped.is_set():
-      if self._should_leave():
-        break
-      with self._changed:
-        if self._plan is plan:
-          self._changed.wait(WAIT_S)
-      plan = self._boundary()
+    drains = plan.wait and self._settings.stops_by_steps
+    told = time.monotonic()
+    plan = self._wait(plan)
     self._raise_if_failed()
     # What follows the last step keeps no step waiting.
-    self.exchange_s = time.monotonic() - began - self._unfinished.waited_s
+    self.exchange_s = (told if drains else time.monotonic()) - began
+    self.exchange_s -= self._unfinished.waited_s
     # A parameter may be no number while the loss still is one.
     self._unhealthy |= not self._loop.state.healthy
     if self._unhealthy:
       self.leave(i.UNHEALTHY)
     elif plan.stop or self._loop.stopped.is_set():
       self.leave('finished' if self._loop.state.finished else 'alone')
+    self.drain_s = time.monotonic() - told if drains else 0.0
+    if drains:  # The run goes on if another island has died meanwhile.
+      self._unfinished.reset_clock()
     return self.params
 
-  def _boundary(self) -> a.StepPlan:
+  def _wait(self, plan: a.StepPlan, *, last: bool = False) -> a.StepPlan:
+    """Repeats a boundary, adopting and capturing, while its plan says wait."""
+    began = time.monotonic()
+    while plan.wait and not self._loop.stopped.is_set():
+      idle_s = time.monotonic() - max(began, self.adopted_at)
+      gives_up = last and idle_s > self._settings.limits.drain_timeout_s
+      if gives_up or self._should_leave():
+        break
+      with self._changed:
+        if self._plan is plan:
+          self._changed.wait(WAIT_S)
+      plan = self._boundary(last=last)
+    return plan
+
+  def _boundary(self, *, last: bool = False) -> a.StepPlan:
     self._plan = None
-    self._loop.feed(a.Boundary(self._clock.now(), self._step, self._tokens))
+    now = self._clock.now()
+    self._loop.feed(a.Boundary(now, self._step, self._tokens, last))
     # There is none where the machine has stopped.
     return self._plan or a.StepPlan(step=self._step, stop=True)
 
@@ -279,15 +298,42 @@ class Island:
       logging.error('the last checkpoint took longer than %g s', LAST_SAVE_S)
 
   def close(self) -> None:
-    """End the threads and the connection; what was sent still goes out."""
+    """Ends the threads and the connection; what was sent still goes out.
+
+    If the loop ends before `should_stop`, this first waits until the island's
+    steps are merged. It does not wait for a syncer that is unreachable, or that
+    merges nothing for `sync.limits.drain_timeout_s`.
+    """
     self._stop = True
-    if not self._loop.stopped.is_set():
-      self._loop.feed(a.StopRequested(self._clock.now(), 'closed'))
-    if self._thread.is_alive():
-      self._thread.join(10.0)
-    self._driver.close()
-    self._inner.close()
-    self._endpoint.close()
+    try:
+      self._hand_over()
+    finally:
+      if not self._loop.stopped.is_set():
+        reason = 'finished' if self._loop.state.finished else 'closed'
+        self._loop.feed(a.StopRequested(self._clock.now(), reason))
+      if self._thread.is_alive():
+        self._thread.join(10.0)
+      self._driver.close()
+      self._inner.close()
+      self._endpoint.close()
+
+  def _hand_over(self) -> None:
+    """Answers pulls until the steps of a loop that has ended are merged."""
+    stepped = self._is_checked and not self._loop.stopped.is_set()
+    if not stepped or not self._settings.stops_by_steps:
+      return
+    leaves = jax.tree.leaves(self.params)
+    if any(isinstance(x, jax.Array) and x.is_deleted() for x in leaves):
+      logging.warning('unmerged steps are lost: the parameters were donated')
+      return
+    self._unfinished.settle(all_of_them=True)
+    self._tell()
+    if self._unhealthy:
+      return
+    # Adoption donates the parameters, and the caller may still use its own.
+    self.params = jax.tree.map(jnp.copy, self.params)
+    if self._wait(self._boundary(last=True), last=True).wait:
+      logging.warning('the island closes before all of its steps are merged')
 
   # What a loop may ask.
 

@@ -24,6 +24,7 @@ from diloco_jax.launch import evaluating
 from diloco_jax.launch import islanding
 from diloco_jax.launch import meeting
 from diloco_jax.launch import shards
+from diloco_jax.launch import warm_start
 from diloco_jax.launch.restarts import Restarts
 from diloco_jax.launch.results import RunResult
 from diloco_jax.launch.results import collect
@@ -280,6 +281,7 @@ class ThreadRun:
       endpoint=self._endpoint(),
       clock=self._clock,
       beside=True,
+      exported=True,
     )
 
 
@@ -304,6 +306,7 @@ def run_in_threads(
     folder = workdir or pathlib.Path(temporary)
     shapes = assembly.param_shapes(task, run.seed)
     run = assembly.layout(run, shapes).run
+    warm_start.check(run, task, shapes, folder)
     make_folder(run, folder)
     threads = ThreadRun(run, task, folder, evaluate=evaluate)
     threads.train(during)

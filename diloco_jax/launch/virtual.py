@@ -20,6 +20,8 @@ from diloco_jax.data.samples import Lease
 from diloco_jax.island import border
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
+from diloco_jax.launch import evaluating
+from diloco_jax.launch import warm_start
 from diloco_jax.launch.results import RunResult
 from diloco_jax.launch.results import collect
 from diloco_jax.launch.results import make_folder
@@ -96,7 +98,7 @@ class _Contents(arrays.Contents):
     # Islands with the same settings share one compiled step.
     self._trainers: dict[RunConfig, Trainer] = {}
     self._shared = self._trainer_of(run)
-    start = assembly.start_params(task, run.seed)
+    start = assembly.initial_params(run, task)
     super().__init__(
       planned.partition,
       alpha=run.sync.alpha,
@@ -132,7 +134,8 @@ class _Contents(arrays.Contents):
 
   def evaluate(self, params: Any) -> dict[str, float]:
     placed = self._shared.put(params)
-    return self._shared.evaluate(placed, self._task.batches('test', None))
+    tokens_max = self._run.metrics.final_eval_tokens
+    return evaluating.measure(self._shared, self._task, placed, tokens_max)
 
 
 class _Folder(Observer):
@@ -271,6 +274,7 @@ class _Folder(Observer):
       eval_accuracy=found.get('accuracy'),
       tokens=int(found['tokens']),
       final=final,
+      capped=found['capped'],
     )
 
   def close(self, state: s.SyncerState) -> None:
@@ -333,9 +337,10 @@ def run_in_virtual_time(
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   with tempfile.TemporaryDirectory() as temporary:
     folder = workdir or pathlib.Path(temporary)
+    params_like = assembly.param_shapes(task, run.seed)
+    warm_start.check(run, task, params_like, folder)
     make_folder(planned.run, folder)
     contents = _Contents(planned, task)
-    params_like = assembly.param_shapes(task, run.seed)
     observer = _Folder(
       folder,
       lambda store: contents.evaluate(store.parameters(params_like)),

@@ -7,6 +7,7 @@ in seconds of the runtime's clock: no machine reads a clock itself.
 from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.frozen import added
 from diloco_jax.protocol.frozen import frozen
 
 # Events of both machines.
@@ -159,6 +160,7 @@ class Boundary:
   now: float
   step: int
   tokens: int  # cumulative
+  last: bool = added(False)  # The training loop has ended.
 
 
 @frozen

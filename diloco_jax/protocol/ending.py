@@ -1,7 +1,9 @@
 """How a run ends: drain, export, goodbye (rule 8)."""
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import budget
 from diloco_jax.protocol import membership
+from diloco_jax.protocol import pacing
 from diloco_jax.protocol import slots
 from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.settings import FREE
@@ -14,12 +16,12 @@ def maybe_drain(turn: Turn) -> None:
   if state.phase != s.OPEN or not state.started:
     return
   if settings.mode == FREE and (state is turn.before or settings.shard):
-    return  # only what is merged ends a free run, and the coordinator tells
-  budget = -1 if settings.shard else settings.token_budget
+    return  # nothing has been counted, or it is for the coordinator to tell
+  tokens = -1 if settings.shard else settings.token_budget
   reason = ''
   if state.global_step >= settings.steps:
     reason = 'steps'
-  elif 0 <= budget <= state.tokens_merged:
+  elif 0 <= tokens <= state.tokens_merged:
     reason = 'token_budget'
   elif settings.mode != FREE:
     live = turn.live()
@@ -39,11 +41,49 @@ def _drain(turn: Turn, reason: str) -> None:
   turn.set(
     phase=s.DRAINING,
     end_reason=reason,
-    ends_at=turn.now + turn.limits.drain_timeout_s,
+    ends_at=turn.now + _drain_timeout_s(turn),
     to_drain=tuple(range(turn.settings.fragments)),
     retries=(),
   )
   turn.note('draining', reason=reason, global_step=turn.state.global_step)
+  if turn.settings.stops_by_steps:
+    for island in turn.live():
+      budget.tell(turn, island)
+
+
+def _drain_timeout_s(turn: Turn) -> float:
+  if turn.settings.stops_by_steps:
+    return max(turn.limits.drain_timeout_s, pacing.timeout_s(turn))
+  return turn.limits.drain_timeout_s
+
+
+def on_committed(turn: Turn, drained: s.Round) -> None:
+  """Gives the drain more time after a merge that nobody was late for.
+
+  The final merges of a large model then take as long as they need, while an
+  island that never answers delays the end only once.
+  """
+  if turn.state.phase != s.DRAINING or not turn.settings.stops_by_steps:
+    return
+  if drained.reason != s.ALL_IN:
+    return
+  ends_at = max(turn.state.ends_at, turn.now + _drain_timeout_s(turn))
+  turn.set(ends_at=ends_at)
+  for rnd in list(turn.rounds.values()):
+    if rnd.drain:
+      turn.round(rnd.id, timeout_at=ends_at)
+
+
+def _is_short_of_steps(turn: Turn) -> bool:
+  """Returns whether steps were lost in the drain that others can make up.
+
+  Other shards may have finished already, so a sharded run does not reopen.
+  """
+  state, settings = turn.state, turn.settings
+  if not settings.stops_by_steps or settings.shards > 1:
+    return False
+  short = state.end_reason == 'steps' and state.steps_made < settings.budget
+  return short and any(x.peer and not x.closing for x in turn.live())
 
 
 def interrupt(turn: Turn, reason: str) -> None:
@@ -76,6 +116,12 @@ def maybe_export(turn: Turn) -> None:
   if state.phase != s.DRAINING or turn.rounds:
     return
   if state.to_drain and turn.live():
+    return
+  if _is_short_of_steps(turn):
+    turn.set(phase=s.OPEN, end_reason='', ends_at=s.NEVER)
+    turn.note('reopened', steps_left=turn.settings.budget - state.steps_made)
+    for island in turn.live():
+      budget.tell(turn, island)
     return
   turn.set(phase=s.EXPORTING, to_drain=())
   turn.act(a.Export(global_step=state.global_step))

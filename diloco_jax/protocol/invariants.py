@@ -82,8 +82,8 @@ def _check_fragment(p: int, before: s.Fragment, after: s.Fragment) -> None:
 def _check_rounds(old: s.SyncerState, new: s.SyncerState) -> None:
   settings = new.settings
   if settings.mode != EACH:
-    if len(new.rounds) > max(1, settings.overlap):
-      _broken(f'{len(new.rounds)} rounds in flight, at most {settings.overlap}')
+    if len(new.rounds) > (most := settings.rounds_max):
+      _broken(f'{len(new.rounds)} rounds in flight, at most {most}')
     fragments = [x.fragment for x in new.rounds.values()]
     if len(set(fragments)) != len(fragments):
       _broken('two rounds of one fragment in flight')

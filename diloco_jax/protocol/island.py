@@ -28,7 +28,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
   turn = Turn(state, event.now)
   match event:
     case a.Boundary():
-      stepping.on_boundary(turn, event.step, event.tokens)
+      stepping.on_boundary(turn, event.step, event.tokens, event.last)
     case a.StepsFinished():
       _on_steps_finished(turn, event)
     case a.Received():
@@ -268,6 +268,8 @@ def _on_message(turn: Turn, message: m.Message) -> None:
       adoption.on_broadcast(turn, message)
     case m.Pull():
       stepping.on_pull(turn, message)
+    case m.Drain():
+      turn.set(draining=message.draining)
     case m.Offer():
       borrowing.on_offer(turn, message)
     case m.Refused():

@@ -106,6 +106,7 @@ class IslandState(Record):
   waiting_slot: int = -1  # lock step: what the last boundary waited for
   stop_step: int = -1
   draining: bool = False  # the syncer asks for the last time
+  closing: bool = False  # The loop has ended; it leaves once all is merged.
   global_step: int = 0  # the newest heard of
   finished: bool = False
   final: tuple[m.Version, ...] = ()  # evaluator: leave when these are held
@@ -130,6 +131,7 @@ class IslandState(Record):
   save_due: bool = False
   saves: int = 0  # numbers given
   saving: bool = False
+  saving_since: float = 0.0
   entry: str = ''  # how it got its state, one of m.ENTRIES; '' before that
   keeps_inner_state: bool = True  # the training loop hands it over each step
   given: int = 0  # incarnation that the coordinator of several shards gave it

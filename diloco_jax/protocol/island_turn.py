@@ -82,6 +82,7 @@ class Turn:
     total = sum(self.settings.sizes)
     trained = (state.step_tokens - state.tokens_before) * total
     trained += state.carried
+    by_steps = self.settings.stops_by_steps
     self.set(seq=state.seq + 1, reported_at=self.now, step_time_s=0.0)
     self.act(
       a.Send(
@@ -106,6 +107,9 @@ class Turn:
           carried_token_params=state.carried,
           taken=state.taken,
           reverted=state.is_quarantined,
+          ahead=state.boundary - state.step if by_steps else 0,
+          draining=by_steps and state.draining,
+          closing=state.closing,
         ),
       )
     )

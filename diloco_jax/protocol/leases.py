@@ -45,6 +45,7 @@ class Account(NamedTuple):
   since: int = 0  # the step at which it got its own lane
   offers: int = 0  # numbers given
   offered: m.SampleRange | None = None  # not known to be taken
+  incarnation: int = 0
 
   def cut(self, step: int) -> tuple[Ranges, Ranges]:
     """What the steps up to this one read, and what the later ones do."""
@@ -69,11 +70,21 @@ class Account(NamedTuple):
     )
 
 
+class Stint(NamedTuple):
+  """The inner steps of a closed account, up to its newest merged one."""
+
+  island: int
+  incarnation: int
+  since: int
+  until: int
+
+
 class Ledger(NamedTuple):
   """Every sample that is not spent."""
 
   pool: Ranges = ()  # nobody's, the earliest first
   accounts: Mapping[int, Account] = {}  # of each island's newest incarnation
+  stints: tuple[Stint, ...] = ()
 
   def rest_of(self, lane: int) -> m.SampleRange:
     """What follows everything that was leased of a lane without an island."""
@@ -91,10 +102,29 @@ def returned(ledger: Ledger, island: int, spent_step: int) -> Ledger:
     return ledger
   account = ledger.accounts[island].after(spent_step)
   back = (*account.ranges, *filter(None, [account.offered]))
+  stints = ledger.stints
+  if account.ranges and spent_step > account.since:
+    stints += (Stint(island, account.incarnation, account.since, spent_step),)
   return Ledger(
     _pooled((*ledger.pool, *back)),
     {**ledger.accounts, island: account._replace(ranges=(), offered=None)},
+    stints,
   )
+
+
+def rolled_back(ledger: Ledger, kept: Mapping[tuple[int, int], int]) -> Ledger:
+  """Returns the ledger without the steps of merges that a restart has lost.
+
+  Args:
+    ledger: The ledger before the restart.
+    kept: The newest step that is still merged, for each (island, incarnation)
+      that has lost a merge.
+  """
+  stints = (
+    x._replace(until=min(x.until, kept.get((x.island, x.incarnation), x.until)))
+    for x in ledger.stints
+  )
+  return ledger._replace(stints=tuple(x for x in stints if x.until > x.since))
 
 
 def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
@@ -111,6 +141,7 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     pool, own = _drawn(pool, island, int(line['begin']), -1)
     batch, step = int(line['samples_per_step']), int(line['first_step'])
     account = Account(batch, step, (own,), bool(line['borrows']), since=step)
+    account = account._replace(incarnation=int(line['incarnation']))
   else:
     account = ledger.accounts[island]
   if kind == OFFERED:
@@ -122,7 +153,7 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     if account.offered is None or line['number'] != account.offers:
       raise ValueError(f'offer {line["number"]} is not open')
     account = account.taken(int(line['step']))
-  return Ledger(pool, {**ledger.accounts, island: account})
+  return Ledger(pool, {**ledger.accounts, island: account}, ledger.stints)
 
 
 def _drawn(

@@ -3,6 +3,7 @@
 import itertools
 import operator
 
+from diloco_jax.protocol import budget
 from diloco_jax.protocol import donors
 from diloco_jax.protocol import ledger
 from diloco_jax.protocol import lending
@@ -101,6 +102,8 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
     quarantine.ask_to_revert(turn, island)
   waiting.answer(turn, island.id, report)
   lending.attend(turn, turn.islands[island.id])
+  if turn.settings.stops_by_steps and turn.state.started:
+    budget.tell(turn, island)
 
 
 def lease(turn: Turn, step_time_s: float = 0.0) -> float:
@@ -184,6 +187,10 @@ def _record(
     healthy=report.healthy,
     has_inner_state=report.has_inner_state,
     loss=report.loss,
+    stepped_at=turn.now if rise > 0 else island.stepped_at,
+    ahead=max(0, report.ahead),
+    draining=report.draining,
+    closing=report.closing,
   )
 
 
@@ -193,6 +200,11 @@ def _state_is_valid(
   """Whether a declared state renews the lease: the syncer can check it."""
   limits = turn.limits
   if report.state == m.WAITING:
+    if turn.settings.stops_by_steps:
+      # While the run is open it is closing, or waits for another shard.
+      patient = turn.now - since <= limits.drain_timeout_s
+      ending = turn.state.phase != s.OPEN
+      return patient or ending or budget.is_closing(turn, island)
     if report.slot < 0:  # at the end of its steps, waiting to be drained
       return turn.settings.mode != FREE
     return slots.slot_is_due(turn, island, report.slot)

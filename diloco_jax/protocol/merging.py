@@ -2,6 +2,7 @@
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import pacing
 from diloco_jax.protocol import schedule
 from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.recovery import Inclusion
@@ -156,6 +157,7 @@ def commit(turn: Turn, rnd: s.Round) -> None:
   )
   turn.end_round(rnd.id)
   _count_merge(turn, rnd, merged)
+  pacing.on_committed(turn, rnd)
   for key in sorted(turn.islands):
     island = turn.islands[key]
     if island.status in (s.LAPSED, s.LEFT):

@@ -9,6 +9,7 @@ tokens times parameters, summed over fragments: exact integers, from which a
 reader gets tokens by dividing by the number of parameters.
 """
 
+from diloco_jax.protocol.frozen import added
 from diloco_jax.protocol.frozen import frozen
 from diloco_jax.protocol.ids import NO_VERSION as NO_VERSION
 from diloco_jax.protocol.ids import NOT_TAKEN as NOT_TAKEN
@@ -159,6 +160,10 @@ class Report:
   carried_token_params: int = 0  # of trained: pending in a restored checkpoint
   taken: Taken = NOT_TAKEN
   reverted: bool = False  # it is back at its anchors, and waits for a start
+  # These are set only in runs that stop by steps.
+  ahead: int = added(0)  # Steps that are dispatched and not finished.
+  draining: bool = added(False)  # It was told to stop stepping.
+  closing: bool = added(False)  # Its loop has ended; it leaves once merged.
 
 
 @frozen
@@ -300,6 +305,19 @@ class Ending:
 
 
 @frozen
+class Drain:
+  """Syncer -> island: stop stepping and answer pulls, or step again.
+
+  Sent only in runs that stop by steps, and repeated until a report agrees.
+  """
+
+  island: int
+  incarnation: int
+  syncer_incarnation: int
+  draining: bool
+
+
+@frozen
 class Finished:
   """Syncer -> island: the run is over. `versions` are the final ones."""
 
@@ -409,7 +427,7 @@ TO_SYNCER = (
 TO_ISLAND = (
   RunConfig, Refusal, Welcome, Start, Pull, Broadcast, Refused, Closed,
   Lapsed, Revert, Finished, Superseded, AskAnchors, AskAnchor, AskDonation,
-  Donation, Offer,
+  Donation, Offer, Drain,
 )  # fmt: skip
 # Messages that carry a tensor payload travel on the bulk channel.
 BULK = (Contribution, Broadcast, Seed, AnchorValue, Donation)
@@ -420,5 +438,5 @@ Message = (
   | Contribution | Declined | Broadcast | Refused | Closed | Lapsed | Revert
   | Leave | Ending | Finished
   | Superseded | Seed | AskAnchors | Anchors | AskAnchor | AnchorValue
-  | AskDonation | Donation | Offer
+  | AskDonation | Donation | Offer | Drain
 )  # fmt: skip

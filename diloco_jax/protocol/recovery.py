@@ -295,10 +295,12 @@ class _Reader:
 
   def recovered(self, line: Mapping[str, Any]) -> None:
     """A restart took back these versions; what came after them is lost."""
+    before, parents = self.memory(), [m.Version(*x) for x in line['parents']]
+    self.ledger = leases.rolled_back(self.ledger, steps_kept(before, parents))
     memory = taken_back(
-      self.memory(),
+      before,
       int(line['incarnation']),
-      [m.Version(*x) for x in line['parents']],
+      parents,
       [str(x) for x in line['digests']],
     )
     self.history = [list(x) for x in memory.history]
@@ -345,6 +347,27 @@ def taken_back(
   return memory._replace(
     history=tuple(history), merged=merged, slots=frozenset(slots), merges=merges
   )
+
+
+def steps_kept(
+  memory: Memory, parents: Sequence[m.Version]
+) -> dict[tuple[int, int], int]:
+  """Returns the newest step that stays merged if these versions are restored.
+
+  The keys are the (island, incarnation) pairs that lose a merge. The step is -1
+  for a pair that loses all of them.
+  """
+  steps: dict[tuple[int, int], int] = {}
+  kept: list[Made] = []
+  for made, parent in zip(memory.history, parents, strict=True):
+    lost = after(made, parent)
+    kept += made[: len(made) - len(lost)]
+    steps |= {(y.island, y.incarnation): -1 for x in lost for y in x.shares}
+  for x in kept:
+    for island, own in x.included.items():
+      if own.step > steps.get((island, own.incarnation), own.step):
+        steps[island, own.incarnation] = own.step
+  return steps
 
 
 def after(made: Sequence[Made], version: m.Version) -> list[Made]:

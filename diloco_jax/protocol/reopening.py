@@ -1,6 +1,7 @@
 """The end of a recovery: what was taken back is Θ, and the run goes on (rule 9)."""
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import leases
 from diloco_jax.protocol import ledger
 from diloco_jax.protocol import membership
 from diloco_jax.protocol import messages as m
@@ -39,12 +40,11 @@ def reopen(turn: Turn) -> None:
   state = get(turn)
   assert state.restored is not None
   incarnation = turn.state.incarnation
+  parents = [x.version for x in state.orders]
   memory = recovery.taken_back(
-    state.memory,
-    incarnation,
-    [x.version for x in state.orders],
-    state.restored.digests,
+    state.memory, incarnation, parents, state.restored.digests
   )
+  kept = recovery.steps_kept(state.memory, parents)
   turn.fragments = tuple(
     s.Fragment(
       version=made[-1].version,
@@ -58,6 +58,7 @@ def reopen(turn: Turn) -> None:
   turn.set(
     phase=s.OPEN,
     recovering=None,
+    ledger=leases.rolled_back(turn.state.ledger, kept),
     merges=memory.merges,
     merged_token_params=sum(memory.merged.values()),
     slots_done=len(memory.slots),

@@ -1,9 +1,11 @@
 """Opening, filling, closing and merging rounds (rules 1 to 5)."""
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import budget
 from diloco_jax.protocol import guard
 from diloco_jax.protocol import merging
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import pacing
 from diloco_jax.protocol import schedule
 from diloco_jax.protocol import slots
 from diloco_jax.protocol import syncer_state as s
@@ -50,8 +52,7 @@ def open_due(turn: Turn) -> None:
     for island in turn.live():
       _open_own(turn, island)
     return
-  in_flight_max = max(1, turn.settings.overlap)
-  while len(turn.rounds) < in_flight_max:
+  while len(turn.rounds) < turn.settings.rounds_max:
     state = turn.state
     retry = bool(state.retries)
     slot = min(state.retries) if retry else state.next_slot
@@ -60,7 +61,15 @@ def open_due(turn: Turn) -> None:
     if fragment in [x.fragment for x in turn.rounds.values()]:
       return
     members = turn.live()
-    if not members or not _may_open(turn, members, slot, paid):
+    if not members:
+      return
+    if _may_open(turn, members, slot, paid):
+      in_flight_max = pacing.rounds_max(turn)
+    elif turn.settings.stops_by_steps and budget.is_work_left_behind(turn):
+      in_flight_max, paid = pacing.final_rounds_max(turn), True
+    else:
+      return
+    if len(turn.rounds) >= in_flight_max:
       return
     if retry:
       turn.set(
@@ -71,10 +80,7 @@ def open_due(turn: Turn) -> None:
       turn.set(next_slot=slot + 1)
     if turn.settings.mode == FREE and not paid:
       for island in members:
-        turn.island(
-          island.id,
-          credits=schedule.charge(island.credits, turn.settings.stride),
-        )
+        turn.island(island.id, credits=pacing.charged(turn, island))
     _open(turn, fragment, slot, [x.id for x in turn.live()])
 
 
@@ -88,12 +94,10 @@ def _may_open(
       done or slots.at_its_end(turn, x)
       for done, x in zip(captured, members, strict=True)
     )
-  now, active_steps = turn.now, turn.limits.active_steps
   stride = settings.stride
   active = holders = 0
   for x in members:
-    step_s = x.step_time_s
-    if step_s > 0 and now - x.reported_at <= active_steps * step_s:
+    if pacing.is_active(turn, x):
       active += 1
       holders += x.credits >= stride
   if paid or not active:  # it was charged when it was opened first
@@ -115,7 +119,7 @@ def _open_own(turn: Turn, island: s.Island) -> None:
 
 def _open_drain(turn: Turn) -> None:
   """The last round of each fragment; as many at once as while training."""
-  in_flight_max = max(1, turn.settings.overlap)
+  in_flight_max = pacing.final_rounds_max(turn)
   while turn.state.to_drain and len(turn.rounds) < in_flight_max:
     busy = {x.fragment for x in turn.rounds.values()}
     waiting = turn.state.to_drain
@@ -137,7 +141,7 @@ def _open(
   owner: int = -1,
   drain: bool = False,
 ) -> None:
-  state, limits = turn.state, turn.limits
+  state = turn.state
   everyone = turn.settings.mode != FREE or drain or turn.settings.quorum == 0
   if drain:
     timeout_at = state.ends_at
@@ -146,10 +150,7 @@ def _open(
   else:
     # Where nothing comes in time, the links may need longer.
     longer = 2 ** min(state.empties, LONGER_MAX)
-    timeout_at = turn.now + longer * max(
-      limits.quorum_timeout_floor_s,
-      limits.quorum_timeout_steps * turn.slowest_step_s(),
-    )
+    timeout_at = turn.now + longer * pacing.timeout_s(turn)
   round_id = m.RoundId(state.incarnation, state.next_round)
   turn.set(next_round=state.next_round + 1)
   rnd = s.Round(
@@ -167,8 +168,10 @@ def _open(
     ),
     owner=owner,
     drain=drain,
+    behind=len(turn.rounds),
   )
   turn.open_round(rnd)
+  pacing.on_opened(turn, rnd)
   turn.note(
     'round_opened',
     round=round_id,
@@ -233,6 +236,7 @@ def on_contribution(turn: Turn, c: m.Contribution) -> None:
     turn.refuse('incarnation')
     turn.release(c.payload)
     return
+  pacing.on_answer(turn, c)
   rnd = turn.rounds.get(c.round)
   member = None
   if rnd is not None:
@@ -411,22 +415,16 @@ def evaluate(turn: Turn, round_id: m.RoundId) -> None:
 
 
 def _start_grace(turn: Turn, rnd: s.Round) -> s.Round:
-  settings = turn.settings
-  step_s = turn.slowest_step_s()
-  window = schedule.grace_s(
-    gamma=settings.grace_gamma,
-    overlap_steps=settings.overlap * settings.stride,
-    step_s=step_s,
-    quorum_s=turn.now - rnd.opened_at,
-    sync_s=turn.state.estimates.sync_s,
-    least_s=settings.grace_steps_min * step_s,
-    cap_s=settings.grace_steps_max * step_s,
-  )
+  window = pacing.grace_s(turn, rnd)
+  timeout_at = rnd.timeout_at
+  if turn.settings.adaptive_grace:
+    timeout_at = max(timeout_at, turn.now + window)
   return turn.round(
     rnd.id,
     quorum_at=turn.now,
     grace_s=window,
     grace_until=turn.now + window,
+    timeout_at=timeout_at,
   )
 
 

@@ -77,6 +77,17 @@ def round_period_steps(
   return max(float(period), fragments * round_steps / max(1, overlap))
 
 
+def interval_s(least_s: float, took_s: float, share: float) -> float:
+  """Returns the interval at which a task takes `share` of the time.
+
+  Args:
+    least_s: The shortest interval.
+    took_s: How long the task took last time.
+    share: A fraction of the time; 0 keeps the interval at `least_s`.
+  """
+  return max(least_s, took_s / share) if share else least_s
+
+
 def moving(old: float | None, new: float, decay: float) -> float:
   """Exponential moving average; the first value stands as it is."""
   return new if old is None else (1 - decay) * old + decay * new

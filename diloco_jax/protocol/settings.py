@@ -116,6 +116,26 @@ class Settings:
     return self.period // len(self.sizes)
 
   @property
+  def stops_by_steps(self) -> bool:
+    """Whether the islands' inner steps together end the run."""
+    return self.stop == STOP_STEPS and self.mode == FREE
+
+  @property
+  def budget(self) -> int:
+    """Inner steps of all islands together."""
+    return self.steps * self.islands
+
+  @property
+  def is_adaptive(self) -> bool:
+    """Whether any time of a round follows measurements."""
+    return self.adaptive_overlap or self.adaptive_grace
+
+  @property
+  def rounds_max(self) -> int:
+    """The most rounds that are ever in flight; in mode `each`, per island."""
+    return self.fragments if self.adaptive_overlap else max(1, self.overlap)
+
+  @property
   def first_stride(self) -> int:
     """Inner steps from a start to the first round: shards take turns."""
     return self.stride * (self.shard + 1) // self.shards
@@ -130,4 +150,5 @@ class Settings:
     assert not self.dylu_min or self.mode == EACH
     assert 0 <= self.shard < self.shards
     assert self.stop in STOPS, self.stop
+    assert self.mode == FREE or not self.is_adaptive
     assert 0 <= self.checkpoint_share <= 1, self.checkpoint_share

@@ -251,7 +251,9 @@ class _Turn:
         self.plans.append(a.StepPlan(step=event.step, stop=True))
     plans, self.plans = self.plans, []
     stop = all(x.stop for x in plans)
-    waits = not stop and any(x.wait for x in plans)
+    # A step after one shard's final merges would be lost to its fragments.
+    by_steps = self.parts[0].settings.stops_by_steps
+    waits = not stop and any(x.wait or (x.stop and by_steps) for x in plans)
     self.fields['waits'] = waits
     plan = a.StepPlan(
       step=event.step,

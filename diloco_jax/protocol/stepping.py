@@ -5,6 +5,7 @@ from diloco_jax.protocol import adoption
 from diloco_jax.protocol import borrowing
 from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import schedule
 from diloco_jax.protocol import sharing
 from diloco_jax.protocol.island_turn import Turn
 from diloco_jax.protocol.settings import FREE
@@ -12,14 +13,14 @@ from diloco_jax.protocol.settings import FREE
 GOLDEN = 0.618  # its multiples, modulo 1, keep apart from each other
 
 
-def on_boundary(turn: Turn, step: int, tokens: int) -> None:
+def on_boundary(turn: Turn, step: int, tokens: int, last: bool) -> None:
   state = turn.state
   assert step >= state.boundary and tokens >= state.tokens
-  turn.set(boundary=step, tokens=tokens)
+  turn.set(boundary=step, tokens=tokens, closing=last)
   if state.phase != i.TRAINING:
     turn.act(a.StepPlan(step=step, wait=True))
     return
-  if state.finished or _is_alone(turn):
+  if state.finished or _is_alone(turn) or (last and _may_close(turn)):
     # Other shards may keep it stepping, and a loan ends all the same.
     samples = borrowing.next_samples(turn)
     turn.act(a.StepPlan(step=step, stop=True, samples=samples))
@@ -41,6 +42,8 @@ def on_boundary(turn: Turn, step: int, tokens: int) -> None:
   if turn.settings.mode != FREE:
     slot = _waits_for(turn)
     wait = slot >= 0 or at_end(turn)
+  elif turn.settings.stops_by_steps:
+    wait = state.draining or last
   turn.act(
     a.StepPlan(
       step=step,
@@ -56,6 +59,18 @@ def on_boundary(turn: Turn, step: int, tokens: int) -> None:
     turn.act(a.Encode(fragment=order.fragment, capture=order.capture))
   if turn.settings.mode != FREE:
     _declare(turn, wait, slot, bool(adopt or capture))
+  elif wait:
+    _declare(turn, wait, slot, bool(adopt) or last != state.closing)
+  elif state.state == m.WAITING and step > state.boundary:
+    turn.set(state=m.TRAINING)
+
+
+def _may_close(turn: Turn) -> bool:
+  """Returns whether an island whose loop has ended has nothing to wait for."""
+  state = turn.state
+  if not turn.settings.stops_by_steps or not state.peer or state.is_quarantined:
+    return True
+  return all(x.step0 == state.boundary for x in turn.held)
 
 
 def _is_alone(turn: Turn) -> bool:
@@ -66,6 +81,7 @@ def _is_alone(turn: Turn) -> bool:
   state = turn.state
   away_s = 0.0 if state.peer else turn.now - state.lost_at
   made = state.boundary >= turn.settings.steps
+  made |= turn.settings.stops_by_steps and state.state == m.WAITING
   return made and away_s > turn.limits.alone_s
 
 
@@ -228,6 +244,8 @@ def next_checkpoint(turn: Turn, first: bool = False) -> None:
   """Islands that start together do not all write at the same moment."""
   wait = turn.limits.checkpoint_every_s
   if wait > 0:
+    took_s = 0.0 if first else turn.now - turn.state.saving_since
+    wait = schedule.interval_s(wait, took_s, turn.settings.checkpoint_share)
     if first:
       wait *= 1.0 - turn.state.island * GOLDEN % 1.0
     turn.act(a.SetTimer('checkpoint', turn.now + wait))
@@ -238,7 +256,9 @@ def _take_save(turn: Turn) -> int:
   state = turn.state
   if not state.save_due or state.saving:
     return 0
-  turn.set(save_due=False, saving=True, saves=state.saves + 1)
+  turn.set(
+    save_due=False, saving=True, saving_since=turn.now, saves=state.saves + 1
+  )
   return state.saves + 1
 
 

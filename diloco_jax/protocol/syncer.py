@@ -6,6 +6,7 @@ rule, and how a run starts and ends (rule 8).
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import admission
+from diloco_jax.protocol import budget
 from diloco_jax.protocol import donors
 from diloco_jax.protocol import ending
 from diloco_jax.protocol import leases
@@ -13,6 +14,7 @@ from diloco_jax.protocol import lending
 from diloco_jax.protocol import membership
 from diloco_jax.protocol import merging
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import pacing
 from diloco_jax.protocol import quarantine
 from diloco_jax.protocol import recovering
 from diloco_jax.protocol import reopening
@@ -66,6 +68,8 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     recovering.proceed(turn)
     return turn.close()
   quarantine.begin(turn)
+  if turn.state.phase in (s.OPEN, s.DRAINING):
+    budget.count(turn)
   ending.maybe_drain(turn)
   rounds.open_due(turn)
   if turn.state.phase != s.OPEN:
@@ -94,8 +98,10 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
   )
   if state.phase == s.RECOVERING:
     recovering.begin(turn)
+    budget.count(turn)
   elif state.recovering is not None:
     recovering.remember(turn)
+    budget.count(turn)
     turn.set(recovering=None, returned=True)
     ending.say_goodbye(turn)
   turn.act(a.SetTimer('tick', turn.now + turn.limits.tick_s))
@@ -183,10 +189,11 @@ def _warn_of_pace(turn: Turn) -> None:
   if round_s is None or state.merges < 2 * settings.fragments:
     return
   round_steps = round_s / step_s
+  in_flight = pacing.rounds_max(turn)
   reached = schedule.round_period_steps(
     period=settings.period,
     fragments=settings.fragments,
-    overlap=settings.overlap,
+    overlap=in_flight,
     round_steps=round_steps,
   )
   if reached <= 1.1 * settings.period:
@@ -198,8 +205,8 @@ def _warn_of_pace(turn: Turn) -> None:
     round_steps=round(round_steps, 2),
     period=settings.period,
     reached=round(reached, 1),
-    overlap_that_would_do=overlap,
-    stride_that_would_do=-int(-round_steps // max(1, settings.overlap)),
+    overlap_that_would_do=None if settings.adaptive_overlap else overlap,
+    stride_that_would_do=-int(-round_steps // in_flight),
   )
 
 
@@ -261,6 +268,7 @@ def _on_tape_written(turn: Turn, key: str) -> None:
       rnd = turn.rounds.get(m.RoundId(int(first), int(rest[0])))
       assert rnd is not None, key
       merging.commit(turn, rnd)
+      ending.on_committed(turn, rnd)
     case leases.OFFERED:
       lending.say(turn, int(first), int(rest[0]), int(rest[1]))
     case leases.ADMITTED:
@@ -295,6 +303,8 @@ def _maybe_snapshot(turn: Turn) -> None:
   every = limits.snapshot_every_s
   if state.phase != s.OPEN or state.snapshot_saving or every <= 0:
     return
+  share = turn.settings.checkpoint_share
+  every = schedule.interval_s(every, state.snapshot_s, share)
   due = turn.now - state.snapshot_at >= every
   if not due or state.merges <= state.snapshot_merges:
     return
@@ -311,7 +321,7 @@ def _maybe_snapshot(turn: Turn) -> None:
 
 def _on_snapshot_saved(turn: Turn, event: a.SnapshotSaved) -> None:
   """Recovery need not look further back than to a snapshot that is there."""
-  turn.set(snapshot_saving=False)
+  turn.set(snapshot_saving=False, snapshot_s=turn.now - turn.state.snapshot_at)
   if event.ok:
     turn.note('snapshot', number=event.number, versions=event.versions)
   else:

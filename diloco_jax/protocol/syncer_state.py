@@ -113,6 +113,11 @@ class Island(Record):
   has_inner_state: bool = False
   donors: tuple[int, ...] = ()  # asked for their inner state, in order
   donor_asked_at: float = 0.0
+  stepped_at: float = -NEVER  # When it last reported a new step.
+  answer_s: float = 0.0  # From the opening of a round to its contribution.
+  ahead: int = 0  # This and the next two are as in `messages.Report`.
+  draining: bool = False
+  closing: bool = False
 
   @property
   def is_evaluator(self) -> bool:
@@ -142,6 +147,7 @@ class Round(Record):
   members: tuple[Member, ...]  # by island id
   owner: int = -1  # `each`: the island whose round it is
   drain: bool = False
+  behind: int = 0  # Rounds that were in flight when it opened.
   phase: str = COLLECTING
   quorum_at: float = -1.0
   grace_s: float = 0.0
@@ -169,6 +175,8 @@ class Estimates(Record):
   transfer_s: float | None = None
   merge_s: float | None = None
   round_s: float | None = None
+  unqueued_s: float | None = None  # A round that waited behind no others.
+  merged_at: tuple[float, ...] = ()  # The times of the latest merges.
 
   @property
   def sync_s(self) -> float | None:
@@ -221,6 +229,7 @@ class SyncerState(Record):
   snapshot_at: float = -NEVER  # when the newest was begun
   snapshot_merges: int = -1  # merges that it holds
   snapshot_saving: bool = False
+  snapshot_s: float = 0.0  # How long the last snapshot took.
   started: bool = False  # the first islands were told to train
   first_ready_at: float = -1.0
   fragments: tuple[Fragment, ...] = ()
@@ -250,14 +259,19 @@ class SyncerState(Record):
   params_digest: str = ''
   returned: bool = False  # it came back when all was done
   empties: int = 0  # rounds in a row that nothing came for in time
+  steps_made: int = 0  # Inner steps that count towards the budget.
+  opened_at: Mapping[m.RoundId, float] = {}  # Of recent rounds.
 
   @property
   def global_step(self) -> int:
     """Rounds merged x n, skipped slots included, the drain excluded.
 
-    Of several shards each counts to its newest slot.
+    Of several shards each counts to its newest slot. In a run that stops by
+    steps it is the part of the budget that is done, per configured island.
     """
     settings = self.settings
+    if settings.stops_by_steps:
+      return min(settings.steps, self.steps_made // settings.islands)
     if settings.mode == 'each':
       return int(self.steps_done)
     ahead = settings.stride - settings.first_stride

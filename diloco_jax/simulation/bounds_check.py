@@ -22,7 +22,7 @@ class Bounds(WorkChecker):
 
   def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
     super().__init__(settings, books, rounds)
-    overlap = max(1, settings.overlap)
+    overlap = settings.rounds_max
     islands = settings.lanes
     self._rounds_max = overlap
     self._here_max = 3 * settings.fragments + 8 + islands * (overlap + 1)

@@ -6,6 +6,7 @@ Each says in its docstring what it holds. They keep books of their own
 
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation import bounds_check
+from diloco_jax.simulation import budget_checks
 from diloco_jax.simulation import round_checks
 from diloco_jax.simulation import sample_checks
 from diloco_jax.simulation import version_checks
@@ -24,7 +25,7 @@ EARLY: tuple[type[WorkChecker], ...] = (
 )  # fmt: skip
 CHECKERS: tuple[type[WorkChecker], ...] = (
   *work_checks.CHECKERS, *sample_checks.CHECKERS, *round_checks.CHECKERS,
-  *version_checks.CHECKERS,
+  *version_checks.CHECKERS, *budget_checks.CHECKERS,
 )  # fmt: skip
 
 

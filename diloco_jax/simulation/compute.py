@@ -15,6 +15,10 @@ class ComputeSettings:
   encode_s: float = 0.005
   stage_s: float = 0.0
   merge_s: float = 0.005
+  # Steps that may be unfinished when the next one is dispatched. The device
+  # runs them in order, so a capture is ready only when its step is.
+  ahead: int = 0
+  one_worker: bool = False  # An island encodes and stages one at a time.
 
   def speed(self, index: int) -> float:
     return self.speeds[index] if index < len(self.speeds) else 1.0

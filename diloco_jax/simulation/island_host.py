@@ -1,5 +1,7 @@
 """An island's process in virtual time."""
 
+import collections
+from collections.abc import Callable
 import dataclasses
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -59,6 +61,15 @@ class IslandHost(Host):
     self._plan: a.StepPlan | None = None
     self._told = self.step
     self._since = 0.0
+    # With dispatch-ahead: (step, tokens, loss) of the device's queue, and the
+    # work that waits for one of these steps.
+    self._queue: collections.deque[tuple[int, int, float | None]] = (
+      collections.deque()
+    )
+    self._after_step: dict[int, list[Callable[[], None]]] = {}
+    self._blocked = False  # The host waits for the device.
+    self._worker_free_at = 0.0
+    self._closing = False
     self.perform |= {
       a.Send: self._send,
       a.StepPlan: self._on_plan,
@@ -175,8 +186,11 @@ class IslandHost(Host):
       if self._plan is not None:
         self._follow(self._plan)
       elif self._waiting and type(event) is not a.Boundary:
-        self.feed(a.Boundary(self.now(), self.step, self.tokens))
+        self._boundary()
     return actions
+
+  def _boundary(self) -> None:
+    self.feed(a.Boundary(self.now(), self.step, self.tokens, self._closing))
 
   def _on_plan(self, action: a.StepPlan) -> None:
     for order in action.adopt:
@@ -197,7 +211,8 @@ class IslandHost(Host):
     self._waiting = step_plan.wait and self.begun
     if step_plan.stop:
       self.begun = False
-      self.leave('finished')
+      closed = self._closing and not self.state.finished
+      self.leave('closed' if closed else 'finished')
     elif self.begun and not step_plan.wait and self.state.phase == i.TRAINING:
       self._dispatch()
 
@@ -211,9 +226,53 @@ class IslandHost(Host):
     self.after(phase, self._dispatch)
 
   def _dispatch(self) -> None:
-    if self.begun:
-      self._since = self.kernel.now
-      self.after(self.times.next_s(self.kernel.now), self._step_done)
+    if not self.begun:
+      return
+    if self.world.scenario.compute.ahead:
+      self.after(0.0, self._enqueue)
+    else:
+      self._run_step(self._step_done)
+
+  def _run_step(self, done: Callable[[], None]) -> None:
+    self._since = self.kernel.now
+    self.after(self.times.next_s(self.kernel.now), done)
+
+  def _make_step(self) -> float | None:
+    """Applies the next step to the arrays and returns its loss."""
+    self.step += 1
+    tokens, loss = self.contents.step(self.step)
+    self.tokens += tokens
+    steps = self.step - (self.restored.step if self.restored else 0)
+    self._closing = steps == self.world.scenario.loop_steps
+    return loss
+
+  def _enqueue(self) -> None:
+    """Dispatches a step; its boundary follows once few enough are left."""
+    if not self.begun:
+      return
+    loss = self._make_step()
+    self._queue.append((self.step, self.tokens, loss))
+    if len(self._queue) == 1:
+      self._run_step(self._dequeue)
+    self._blocked = len(self._queue) > self.world.scenario.compute.ahead
+    if not self._blocked:
+      self._boundary()
+
+  def _dequeue(self) -> None:
+    """The device has finished its oldest step."""
+    if stalled := self.times.stalled_for(self.kernel.now):
+      self.after(stalled, self._dequeue)
+      return
+    step, tokens, loss = self._queue.popleft()
+    took = self.kernel.now - self._since
+    if self._queue:
+      self._run_step(self._dequeue)
+    for work in self._after_step.pop(step, ()):
+      work()
+    if self._blocked:
+      self._blocked = False
+      self._boundary()
+    self._finished(step, tokens, took, loss)
 
   def _step_done(self) -> None:
     if not self.begun:
@@ -222,17 +281,15 @@ class IslandHost(Host):
     if stalled:
       self.after(stalled, self._step_done)
       return
-    self.step += 1
-    tokens, loss = self.contents.step(self.step)
-    self.tokens += tokens
+    loss = self._make_step()
     took = self.kernel.now - self._since
     finished = (self.step, self.tokens, took, loss)
     lag_s = self.world.scenario.compute.lag_s
     if lag_s:
       self.after(lag_s, self._finished, *finished)
-      self.feed(a.Boundary(self.now(), self.step, self.tokens))
+      self._boundary()
       return
-    self.feed(a.Boundary(self.now(), self.step, self.tokens))
+    self._boundary()
     self._finished(*finished)
 
   def _finished(
@@ -244,7 +301,8 @@ class IslandHost(Host):
 
   def leave(self, reason: str) -> None:
     """Close the books on what is trained, and go politely."""
-    self._finished(self.step, self.tokens, 0.0, None)
+    # A step whose boundary the machine has not seen is not in its books.
+    self._finished(self.state.boundary, self.state.tokens, 0.0, None)
     if self.alive:
       self.feed(a.StopRequested(self.now(), reason))
 
@@ -278,7 +336,17 @@ class IslandHost(Host):
           )
         )  # fmt: skip
 
-    self.after(took, encoded)
+    if self._queue:
+      waiting = self._after_step.setdefault(self.step, [])
+      waiting.append(lambda: self._work(took, encoded))
+    else:
+      self._work(took, encoded)
+
+  def _work(self, took: float, done: Callable[[], None]) -> None:
+    if self.world.scenario.compute.one_worker:
+      took += max(0.0, self._worker_free_at - self.kernel.now)
+      self._worker_free_at = self.kernel.now + took
+    self.after(took, done)
 
   def _stage(self, action: a.Stage) -> None:
     value = self.values[action.handle]
@@ -292,7 +360,7 @@ class IslandHost(Host):
         )
       )  # fmt: skip
 
-    self.after(self.world.delay(self.world.scenario.compute.stage_s), staged)
+    self._work(self.world.delay(self.world.scenario.compute.stage_s), staged)
 
   def _give_seeds(self, action: a.GiveSeeds) -> None:
     del action

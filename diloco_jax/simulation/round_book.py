@@ -41,6 +41,7 @@ class Round:
   closed: str = ''  # the reason
   quorum_at: float | None = None
   ends_at: float | None = None  # of the longest grace window
+  graced_until: float = 0.0  # The same, even if the quorum has not lasted.
   step_s: float = 0.0  # the slowest live island's, when it was opened
   merge: a.Merge | None = None
 
@@ -208,11 +209,18 @@ class RoundBook:
         rnd.quorum_at = rnd.ends_at = None
       elif rnd.quorum_at is None:
         rnd.quorum_at = at.now
-        window = self.settings.grace_steps_max * slowest_step_s(
-          self.settings, at.new
-        )
-        rnd.ends_at = at.now + window
+        rnd.ends_at = at.now + longest_grace_s(self.settings, at.new)
+        rnd.graced_until = max(rnd.graced_until, rnd.ends_at)
     self._touched = []
+
+
+def longest_grace_s(settings: Settings, state: s.SyncerState) -> float:
+  """Returns the fixed cap, or for an adaptive window its share of a period."""
+  steps = settings.grace_steps_max
+  if settings.adaptive_grace:
+    slack = max(settings.period, settings.overlap * settings.stride)
+    steps = max(settings.grace_steps_min, settings.grace_gamma * slack)
+  return steps * slowest_step_s(settings, state)
 
 
 def quorum_of(rnd: Round) -> int:

@@ -1,5 +1,6 @@
 """Rounds open, ask, wait and close by the rules."""
 
+import math
 from typing import Any
 
 from diloco_jax.protocol import actions as a
@@ -76,13 +77,19 @@ def timeout_s(settings: Settings, rnd: round_book.Round) -> float:
 
 
 class WaitingEnds(WorkChecker):
-  """A grace window lasts at most a step, a round at most its timeout."""
+  """A grace window lasts at most its cap, a round at most its timeout."""
 
   def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
     super().__init__(settings, books, rounds)
     self._ticked_at = 0.0
     self._empties = 0  # in a row, for which nothing came in time
     self._patience: dict[m.RoundId, tuple[round_book.Round, int]] = {}
+    self._opened_at: dict[m.RoundId, float] = {}
+    self._answer_s = 0.0  # The longest so far, with adaptive settings.
+
+  def syncer_gets_contribution(self, at: Moment, c: m.Contribution) -> None:
+    took_s = at.now - self._opened_at.get(c.round, at.now)
+    self._answer_s = max(self._answer_s, took_s)
 
   def syncer_starts(self, at: Moment) -> None:
     self._ticked_at = at.now
@@ -90,12 +97,16 @@ class WaitingEnds(WorkChecker):
 
   def syncer_notes_round_opened(self, at: Moment, note: dict[str, Any]) -> None:
     """The patience doubles after each round without a word, three times."""
-    del at
     rnd = self.rounds.rounds[note['round']]
+    if self.settings.is_adaptive:
+      self._opened_at[rnd.id] = at.now
     self._patience[rnd.id] = rnd, 2 ** min(self._empties, 3)
 
   def _ends_at(self, round_id: m.RoundId) -> float:
     rnd, times = self._patience[round_id]
+    if self.settings.is_adaptive:  # An upper bound: the syncer's times decay.
+      longest_s = 8 * (timeout_s(self.settings, rnd) + 4 * self._answer_s)
+      return max(rnd.opened_at + longest_s, rnd.graced_until)
     return rnd.opened_at + times * timeout_s(self.settings, rnd)
 
   def syncer_notes_round_closed(self, at: Moment, note: dict[str, Any]) -> None:
@@ -149,21 +160,26 @@ class OpeningChargesAll(WorkChecker):
       x for x in at.new.islands.values() if x.id >= 0 and x.status == s.LIVE
     ]
     purse = {x.id: self._before(at, x) for x in live}
+    adaptive = self.settings.adaptive_overlap
     active = [
       x.id
       for x in live
       if x.step_time_s > 0
-      and at.now - x.reported_at
+      and at.now - (x.stepped_at if adaptive else x.reported_at)
       <= self.settings.limits.active_steps * x.step_time_s
     ]
     n = self.settings.stride
+    most = n + math.ceil(self.settings.limits.active_steps) if adaptive else n
+    least = {k: 0 if adaptive and k not in active else -2 * n for k in purse}
     for slot in opened:
       quorum = self.settings.quorum or len(active)
       need = min(len(active), max(quorum, len(active) // 2 + 1))
       holders = sum(purse[x] >= n for x in active)
       if holders < need or not active:
+        if any(x.closing for x in live):  # Its last steps are merged for free.
+          continue
         self.fail(f'slot {slot} opens for {holders} holders of {need} needed')
-      purse = {k: max(-2 * n, min(n, v - n)) for k, v in purse.items()}
+      purse = {k: max(least[k], min(most, v - n)) for k, v in purse.items()}
     for x in live:
       if x.credits != purse[x.id]:
         self.fail(

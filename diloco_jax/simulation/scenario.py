@@ -28,6 +28,7 @@ class Scenario:
   clocks_differ_s: float = 0.0  # machines' clocks, at most, at their start
   has_task: bool = True  # the syncer makes Θ(0) itself
   borrows: bool = False  # islands read the samples of those that are not there
+  loop_steps: int = 0  # An island closes after so many steps; 0: never.
 
   @property
   def healed_s(self) -> float:
@@ -44,6 +45,7 @@ class Scenario:
     exchange_s = (
       10 * transfer_s
       + 2 * (compute.encode_s + 2 * compute.stage_s + compute.merge_s)
+      + compute.ahead * compute.slowest_s
       + 4 * (disk.tape_s + disk.snapshot_s)
       + net.keepalive_s + net.notice_s + net.retry_s
     )  # fmt: skip
@@ -55,4 +57,6 @@ class Scenario:
   def deadline_s(self) -> float:
     """By then the run has finished, or is stuck."""
     steps_s = self.settings.steps * self.compute.slowest_s
+    if self.settings.stops_by_steps:  # One island may have to make them all.
+      steps_s *= self.settings.islands
     return self.healed_s + 12 * steps_s + 4 * self.bound_s

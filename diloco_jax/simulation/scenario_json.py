@@ -20,6 +20,7 @@ def to_json(scenario: Scenario) -> str:
     'jitter': scenario.jitter,
     'has_task': scenario.has_task,
     'borrows': scenario.borrows,
+    'loop_steps': scenario.loop_steps,
     'clocks_differ_s': scenario.clocks_differ_s,
     'settings': _changed(scenario.settings, ('limits',)),
     'limits': _changed(scenario.settings.limits),
@@ -57,5 +58,6 @@ def from_json(text: str) -> Scenario:
     jitter=plain['jitter'],
     has_task=plain['has_task'],
     borrows=plain.get('borrows', False),
+    loop_steps=plain.get('loop_steps', 0),
     clocks_differ_s=plain['clocks_differ_s'],
   )

@@ -74,12 +74,32 @@ def draw(seed: int, length: int = 1) -> Scenario:
   faults: tuple[plan.Fault, ...] = ()
   if rng.random() >= FAULT_FREE:
     faults = _faults(rng, settings, compute, network, has_task, length)
-  return Scenario(
+  scenario = Scenario(
     seed=seed, settings=settings, compute=compute, network=network, disk=disk,
     faults=faults, jitter=rng.random() < 0.5,
     clocks_differ_s=rng.choice([0.0, 100.0]), has_task=has_task,
     borrows=rng.random() < 0.7,
   )  # fmt: skip
+  return _with_adaptive_settings(scenario)
+
+
+def _with_adaptive_settings(scenario: Scenario) -> Scenario:
+  """Turns on adaptive settings and dispatch-ahead for half of the seeds."""
+  rng = random.Random(f'adaptive/{scenario.seed}')
+  if rng.random() < 0.5:
+    return scenario
+  free = scenario.settings.mode == settings_lib.FREE
+  settings = dataclasses.replace(
+    scenario.settings,
+    adaptive_overlap=rng.random() < 0.75 and free,
+    adaptive_grace=rng.random() < 0.75 and free,
+    stop=rng.choice([settings_lib.STOP_STEPS] * 3 + [settings_lib.STOP_ROUNDS]),
+    checkpoint_share=rng.choice([0.0, 0.05, 0.5]),
+  )
+  compute = dataclasses.replace(
+    scenario.compute, ahead=rng.choice([0, 2]), one_worker=rng.random() < 0.3
+  )
+  return dataclasses.replace(scenario, settings=settings, compute=compute)
 
 
 def _settings(rng: random.Random, length: int) -> Settings:

@@ -191,7 +191,10 @@ class World:
 
   def on_stopped(self, host: IslandHost) -> None:
     """A process that stopped for no good reason is started again."""
-    if host is not self.islands[host.index] or host.stopped == 'finished':
+    if host is not self.islands[host.index] or host.stopped in (
+      'finished',
+      'closed',
+    ):
       return
     if host.index in self.striker.away:
       return

@@ -109,26 +109,37 @@ def effective_h(tape: Iterable[Row], each: bool = False) -> float | None:
   """
   before: dict[int, dict[int, int]] = {}
   rises: dict[int, dict[int, list[int]]] = {}
+  # A dead island is listed until its lease lapses, with a step that stands
+  # still. These are the fragments of each island's spans since it contributed.
+  unconfirmed: dict[int, list[int]] = {}
   for line in tape:
+    if line['kind'] in ('admitted', 'lapsed'):
+      for steps in before.values():
+        steps.pop(line['island'], None)
+      for fragment in unconfirmed.pop(line['island'], ()):
+        rises[line['island']][fragment].pop()
     if line['kind'] != 'merge' or line.get('drain'):
       continue
     fragment = line['fragment']
     steps = dict(line['steps'])
+    own = {contribution[0] for contribution in line['inputs']}
     if each:
-      own = {contribution[0] for contribution in line['inputs']}
       steps = {key: step for key, step in steps.items() if key in own}
     last = before.get(fragment, {})
     for island, step in steps.items():
       if island in last and step >= last[island]:
         of_island = rises.setdefault(island, {})
         of_island.setdefault(fragment, []).append(step - last[island])
+        unconfirmed.setdefault(island, []).append(fragment)
+    for island in own:
+      unconfirmed.pop(island, None)
     before[fragment] = {**last, **steps} if each else steps
-  if not rises:
-    return None
-  return statistics.median(
-    statistics.fmean(statistics.fmean(spans) for spans in of_island.values())
+  means = [
+    statistics.fmean(statistics.fmean(x) for x in of_island.values() if x)
     for of_island in rises.values()
-  )
+    if any(of_island.values())
+  ]
+  return statistics.median(means) if means else None
 
 
 # Tokens.

@@ -206,6 +206,7 @@ class IslandMetrics:
     state: str = 'training',
     anchors_age_s: float | None = None,
     data: DataTimes = DataTimes(),  # noqa: B008
+    ago_s: float = 0.0,
   ) -> None:
     """What stands after one `island.step`.
 
@@ -219,8 +220,9 @@ class IslandMetrics:
       state: what the island says that it is doing.
       anchors_age_s: since a fragment was adopted last.
       data: what batches have cost.
+      ago_s: Seconds since the step finished, spent on the run's final merges.
     """
-    now = self._clock()
+    now = self._clock() - ago_s
     with self._changed:
       fold = self._fold
       rise = step - (self._step if fold is None else fold.step)

@@ -30,7 +30,6 @@ def get_config() -> ConfigDict:
   # P=24, as the preset has it, may miss its period on two busy cores.
   config.sync.fragments = 12
   config.sync.period = 24
-  config.sync.overlap = 2
   config.sync.adopt = 'rebase'
   config.outer.lr = 1.0
   return config

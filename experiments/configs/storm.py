@@ -24,7 +24,6 @@ def get_config() -> ConfigDict:
   config.data.sequence = 64
   config.sync.fragments = 12
   config.sync.period = 24
-  config.sync.overlap = 2
   config.inner.warmup_steps = 100
   config.launch.step_floor_ms = 250.0
   config.checkpoint.every_s = 20.0

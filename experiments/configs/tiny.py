@@ -24,7 +24,7 @@ def get_config() -> ConfigDict:
   config.inner.warmup_steps = 1
   config.sync.fragments = 2
   config.sync.period = 2
-  config.sync.overlap = 1
+  config.sync.overlap = 1  # Presets that wait need it below the period.
   config.launch.runtime = 'threads'
   config.metrics.eval_tokens = 64
   config.metrics.tensorboard = False

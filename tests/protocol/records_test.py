@@ -170,7 +170,8 @@ class HostileTest(parameterized.TestCase):
   @hypothesis.given(MESSAGES, st.data())
   def test_a_field_more_or_less(self, message, data):
     plain = records.to_plain(message)
-    required = RELEASED[type(message).__name__].split()
+    fields = dataclasses.fields(message)
+    required = [x.name for x in fields if frozen.ADDED not in x.metadata]
     key = data.draw(st.sampled_from(['_', *required]))
     missing = {k: v for k, v in plain.items() if k != key}
     with self.assertRaises(records.MalformedError):

@@ -1,0 +1,78 @@
+"""Checkers for runs that stop when the islands have done the budget."""
+
+from collections.abc import Mapping
+
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.settings import Settings
+from diloco_jax.simulation.books import Books
+from diloco_jax.simulation.books import Local
+from diloco_jax.simulation.checking import Moment
+from diloco_jax.simulation.round_book import RoundBook
+from diloco_jax.simulation.work_checks import WorkChecker
+
+
+class BudgetIsKept(WorkChecker):
+  """Training ends when the budget is done, and lost steps do not count."""
+
+  def syncer_notes_draining(
+    self, at: Moment, note: Mapping[str, object]
+  ) -> None:
+    if not self.settings.stops_by_steps or note['reason'] != 'steps':
+      return
+    steps = sum(self._steps_of(at.new, x) for x in self.books.lives)
+    if steps < self.settings.budget:
+      self.fail(f'the run drains after {steps} of {self.settings.budget} steps')
+
+  def _steps_of(self, state: s.SyncerState, life: Local) -> int:
+    """Returns the most steps of one process that the syncer may count."""
+    key = life.index, life.incarnation
+    known = state.islands.get(life.index)
+    if known and (known.incarnation, known.status) == (key[1], s.LIVE):
+      return life.step - life.first
+    newest = [life.first]
+    for entered in self.theta.entered:
+      newest += [upto for _, upto, _ in entered.get(life.number, ())[-1:]]
+    for rnd in self.rounds.rounds.values():  # Closed rounds will be merged.
+      member = rnd.members.get(life.index)
+      c = member.contribution if member and rnd.closed else None
+      if c is not None and c.incarnation == life.incarnation:
+        newest.append(c.step)
+    return max(newest) - life.first
+
+  def syncer_sees_tape_written(self, at: Moment, event: a.TapeWritten) -> None:
+    """No fragment may hold the whole budget while training goes on."""
+    if not self.settings.stops_by_steps or not event.key.startswith('merge:'):
+      return
+    steps = max(
+      sum(upto - after for spans in x.values() for after, upto, _ in spans)
+      for x in self.theta.entered
+    )
+    if at.new.phase == s.OPEN and steps >= self.settings.budget:
+      self.fail(f'{steps} steps are merged and training goes on')
+
+
+class DrainNeedsNoSteps(WorkChecker):
+  """An island that was told of the drain dispatches no further step."""
+
+  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
+    super().__init__(settings, books, rounds)
+    self._told: set[int] = set()  # By life.
+
+  def island_gets_drain(self, at: Moment, message: m.Drain) -> None:
+    if message.syncer_incarnation < at.old.syncer_incarnation:
+      return
+    if message.incarnation != at.old.incarnation:
+      return
+    if message.draining:
+      self._told.add(at.life)
+    else:
+      self._told.discard(at.life)
+
+  def island_does_step_plan(self, at: Moment, plan: a.StepPlan) -> None:
+    if at.life in self._told and not (plan.wait or plan.stop):
+      self.fail(f'{at.who} goes on after step {plan.step} during the drain')
+
+
+CHECKERS = (BudgetIsKept, DrainNeedsNoSteps)
