@@ -60,6 +60,15 @@ def fill_in(flat: dict[str, Value], given: dict[str, Value]) -> list[Problem]:
     for path in ('sync.adaptive_overlap', 'sync.adaptive_grace')
     if waits and flat[path]
   ]
+  if flat['sync.adaptive_grace'] and 'sync.grace_steps_max' in given:
+    problems.append(
+      Problem(
+        'sync.grace_steps_max',
+        str(flat['sync.grace_steps_max']),
+        'no value with sync.adaptive_grace=true, which sets its own limit',
+        'drop one of the two settings',
+      )
+    )
   problems += [
     Problem(
       path,

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from diloco_jax.island import topologies
+from diloco_jax.launch import footprint
 from diloco_jax.launch import planning
 from diloco_jax.launch.planning import LINKS_BITS_PER_S
 from diloco_jax.launch.planning import UTILISATION
@@ -54,7 +55,7 @@ def _exchange(plan: Plan) -> Iterator[str]:
   )
   for link in LINKS_BITS_PER_S:
     overlap = plan.overlap_for(link)
-    wanted = 'too slow' if overlap is None else f'sync.overlap={overlap}'
+    wanted = 'too slow' if overlap is None else f'overlap {overlap}'
     yield f'  {count(link, "bit/s"):>10}: {wanted}'
 
 
@@ -77,16 +78,27 @@ def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   yield ''
   yield from _table("an island's host", plan.host)
   yield from _table('the syncer', plan.syncer)
+  yield from _table('the evaluator', plan.evaluator)
+  yield ''
+  yield from _peaks(plan, compiled)
   yield ''
   yield from _exchange(plan)
+
+
+def _peaks(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
+  peaks = footprint.peaks(plan, compiled.temporary_bytes if compiled else None)
+  yield 'peak resident memory of one process, GiB'
+  for role, size in peaks._asdict().items():
+    each = size / plan.parameters
+    yield f'  {gib(size):>10}  {role}, {each:.3g} bytes per parameter'
 
 
 def _compiled(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   if compiled is None:
     yield f'  {gib(plan.activations):>10}  activations, about'
     yield (
-      "  not compiled: pip install 'diloco_jax[tpu]' for the compiler's word"
-      ' on what a step needs'
+      "  not compiled: install the extra [tpu] for the compiler's figure"
+      ' of what a step needs'
     )
   elif not compiled.too_large:
     yield f'  {gib(compiled.temporary_bytes):>10}  only while a step runs'

@@ -13,10 +13,13 @@ from diloco_jax.island import sharding
 from diloco_jax.island import topologies
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
+from diloco_jax.launch import held_out
 from diloco_jax.launch import operations
 from diloco_jax.launch import tpu_compiler
 from diloco_jax.launch.tpu_compiler import Compiled
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_config import RunConfig
+from diloco_jax.tasks.base import Task
 
 Parts = dict[str, int]  # bytes by what they are for
 
@@ -50,6 +53,11 @@ class Plan:
   round_bytes: int  # of the largest fragment, there and back
   step_flops: int  # on all chips of an island
   step_s: float | None  # estimated; None: of unknown chips
+  evaluator: Parts = dataclasses.field(default_factory=dict)
+  tensors: int = 0  # in the parameters
+  shards: int = 1  # processes that share `syncer`
+  local_chips: int = 1  # of one process of an island
+  on_cpu: bool = False  # The chips' memory is the host's.
 
   @property
   def stride(self) -> int:
@@ -84,7 +92,7 @@ class Island(NamedTuple):
   trainer: Trainer
   batch: Any  # shapes
   tokens: int  # in it
-  step: jax.stages.Traced  # as it would be compiled
+  step: jax.stages.Traced | None  # as it would be compiled
 
 
 def make_island(run: RunConfig, devices: Any) -> Island:
@@ -99,10 +107,35 @@ def make_island(run: RunConfig, devices: Any) -> Island:
   """
   task = assembly.make_task(run)
   trainer = assembly.make_trainer(run, task, devices)
+  shapes, tokens = _batch(task)
+  return Island(trainer, shapes, tokens, trainer.trace(shapes))
+
+
+def _batch(task: Task) -> tuple[PyTree, int]:
+  """Returns the shapes of a training batch, and the tokens in it."""
   first = assembly.first_batch(task)
   shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), first)
-  tokens = border.batch_tokens(task, first)
-  return Island(trainer, shapes, tokens, trainer.trace(shapes))
+  return shapes, border.batch_tokens(task, first)
+
+
+def local_plan(run: RunConfig, task: Task, accelerators: int) -> Plan:
+  """Returns the plan of an island on this machine, without tracing its step.
+
+  Args:
+    run: The configuration of that island.
+    task: The task of the run.
+    accelerators: The island's devices, or 0 if it uses those of this process.
+  """
+  devices = accelerators or run.mesh.processes * jax.local_device_count()
+  if run.launch.runtime == 'threads':
+    devices = len(assembly.device_parts(run.island_count)[0])
+  run = dataclasses.replace(
+    run, mesh=dataclasses.replace(run.mesh, topology='')
+  )
+  task = assembly.own_task(run, task)
+  trainer = assembly.make_trainer(run, task, devices)
+  plan = make_plan(run, Island(trainer, *_batch(task), None))
+  return dataclasses.replace(plan, on_cpu=plan.on_cpu and not accelerators)
 
 
 def make_plan(run: RunConfig, island: Island) -> Plan:
@@ -111,7 +144,9 @@ def make_plan(run: RunConfig, island: Island) -> Plan:
   planned = assembly.layout(run, trainer.param_shapes)
   run, partition = planned.run, planned.partition
   chips = math.prod(trainer.mesh.shape.values())
-  step_flops = operations.flops(island.step.jaxpr.jaxpr)
+  step_flops = operations.flops(island.step.jaxpr.jaxpr) if island.step else 0
+  local_chips = max(1, chips // run.mesh.processes)
+  on_cpu = not run.mesh.topology and jax.default_backend() == 'cpu'
   step_s = None
   if run.mesh.topology:
     chip = topologies.find(run.mesh.topology).chip
@@ -129,8 +164,8 @@ def make_plan(run: RunConfig, island: Island) -> Plan:
     chips=chips,
     chip=_chip_parts(run, trainer, partition),
     activations=_bytes(_kept(run, island)) // chips,
-    host=_host_parts(run, trainer, partition, max(up)),
-    syncer=_syncer_parts(run, partition, sum(down)),
+    host=_host_parts(run, trainer, partition, max(up), on_cpu=on_cpu),
+    syncer=_syncer_parts(run, trainer, partition, max(up), sum(down)),
     fragments=partition.sizes,
     period=run.sync.period,
     overlap=run.sync.overlap,
@@ -139,6 +174,11 @@ def make_plan(run: RunConfig, island: Island) -> Plan:
     round_bytes=max(x + y for x, y in zip(up, down, strict=True)),
     step_flops=step_flops,
     step_s=step_s,
+    evaluator=_evaluator_parts(run, island),
+    tensors=len(jax.tree.leaves(trainer.param_shapes)),
+    shards=run.sync.shards,
+    local_chips=local_chips,
+    on_cpu=on_cpu,
   )
 
 
@@ -190,6 +230,11 @@ def _kept(run: RunConfig, island: Island) -> Any:
   return jax.eval_shape(backward, params, state, batch)
 
 
+def _rounds(run: RunConfig) -> int:
+  """Returns the number of rounds that are expected to be in flight at once."""
+  return min(max(1, run.sync.overlap), run.sync.fragments)
+
+
 def _chip_parts(
   run: RunConfig, trainer: Trainer, partition: A.Partition
 ) -> Parts:
@@ -200,7 +245,7 @@ def _chip_parts(
   )
   # A capture until it is encoded, and a received value until it is adopted or,
   # where that waits on the host, only while it is.
-  rounds = max(1, run.sync.overlap)
+  rounds = _rounds(run)
   adopted = 1 if run.mesh.offload else rounds
   parts = {
     'parameters': params,
@@ -214,9 +259,14 @@ def _chip_parts(
 
 
 def _host_parts(
-  run: RunConfig, trainer: Trainer, partition: A.Partition, upload: int
+  run: RunConfig,
+  trainer: Trainer,
+  partition: A.Partition,
+  upload: int,
+  *,
+  on_cpu: bool,
 ) -> Parts:
-  rounds = max(1, run.sync.overlap)
+  rounds = _rounds(run)
   parts = {
     'anchors': 4 * sum(partition.sizes),  # in f32
     'contributions': (rounds + 1) * upload,
@@ -232,30 +282,61 @@ def _host_parts(
     if run.mesh.processes == 1:
       parts['anchors'] = sum(pinned)
     parts['waiting to be adopted'] = rounds * max(pinned)
-  if run.checkpoint.every_s:
-    parts['copy for a checkpoint'] = _bytes(trainer.carry)
+  # On CPU this is a view of a copy that takes the place of a checkpoint's.
+  if not (on_cpu and run.checkpoint.every_s):
+    parts['optimizer state for a newcomer'] = _donation(run, trainer)
+  return parts
+
+
+def _donation(run: RunConfig, trainer: Trainer) -> int:
+  """Returns the bytes that a rejoining island is sent besides parameters."""
+  limits = run.sync.limits
+  size = sum(x.size for x in jax.tree.leaves(trainer.param_shapes))
+  if (
+    run.lanes == 1 or not limits.donors_max or size > limits.donation_params_max
+  ):
+    return 0
+  return _bytes(trainer.carry[1:])
+
+
+def _evaluator_parts(run: RunConfig, island: Island) -> Parts:
+  size = sum(x.size for x in jax.tree.leaves(island.trainer.param_shapes))
+  parts = {'parameters': 4 * size, 'copy that is evaluated': 4 * size}
+  if run.metrics.eval_every_s:
+    parts['exported parameters'] = 4 * size
+  if vocab := getattr(run.model, 'vocab', 0):
+    rows = held_out.text_rows(run.island_batch, run.data.sequence, vocab)
+    parts['logits'] = 2 * 4 * rows * run.data.sequence * vocab
   return parts
 
 
 def _syncer_parts(
-  run: RunConfig, partition: A.Partition, download: int
+  run: RunConfig,
+  trainer: Trainer,
+  partition: A.Partition,
+  upload: int,
+  download: int,
 ) -> Parts:
   every = [partition.specs(p) for p in range(len(partition.sizes))]
   tx = A.from_options(run.outer, run.island_count)
   outer = _bytes([jax.eval_shape(tx.init, specs) for specs in every])
-  rounds = max(1, run.sync.overlap)
+  rounds = _rounds(run)
   if A.quantizes(run.sync.download):
     download += _bytes(every)  # whole, for those that missed a version
-  parts = {
+  elif run.sync.download == 'f32':
+    download = 0  # They are views of the parameters.
+  # Quantized contributions are decoded only for their merge.
+  decoded = max(map(_bytes, every))
+  contributions = rounds * decoded
+  if A.quantizes(run.sync.upload):
+    contributions = rounds * upload + decoded
+  return {
     'parameters': _bytes(every),
     'outer optimizer': outer,
-    'zeros for absent islands': _bytes(every),
     'newest broadcasts': download,
-    'contributions': rounds * run.island_count * max(map(_bytes, every)),
+    'contributions': run.island_count * contributions,
+    'optimizer state for a newcomer': _donation(run, trainer),
   }
-  if run.checkpoint.every_s:
-    parts['copy for a snapshot'] = _bytes(every) + outer
-  return parts
 
 
 def _elements(tree: Any) -> int:

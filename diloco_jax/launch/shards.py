@@ -2,7 +2,6 @@
 
 import dataclasses
 import pathlib
-import shutil
 from typing import Any
 
 from diloco_jax import algorithm as A
@@ -51,14 +50,6 @@ def model_folder(
   folder = workdir / telemetry.FOLDER
   folder.mkdir(parents=True, exist_ok=True)
   return folder / f'{MODEL}_{shard}'
-
-
-def forget(model: pathlib.Path) -> None:
-  """Remove what a shard has exported, and what was put together of it."""
-  workdir = model.parents[1]  # see `model_folder`
-  for folder in (model, workdir / MODEL):
-    shutil.rmtree(folder, ignore_errors=True)
-  telemetry.digest_path(workdir).unlink(missing_ok=True)
 
 
 def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:

@@ -18,6 +18,7 @@ from diloco_jax.launch import accelerators
 from diloco_jax.launch import books
 from diloco_jax.launch import connecting
 from diloco_jax.launch import evaluating
+from diloco_jax.launch import footprint
 from diloco_jax.launch import hosts as hosts_lib
 from diloco_jax.launch import injection
 from diloco_jax.launch import meeting
@@ -304,6 +305,8 @@ def _train(
       print(done)  # noqa: T201
       return books.EXIT_CODES[books.OK]
     logs.tell('resumed', f'taking up the run in {workdir}')
+  if too_large := footprint.warning(run, task, hosts):
+    logs.tell(logs.WARNING, too_large)
   if not jax.config.jax_compilation_cache_dir:  # as the environment has it
     jax.config.update('jax_compilation_cache_dir', str(workdir / 'cache'))
   with status_lib.serving(run, workdir):

@@ -218,10 +218,11 @@ class SyncerDriver:
       reason = 'shape' if payload.kind == self._store.upload else 'dtype'
     else:
       finite, norm = self._store.look(delta)
-      if finite:
-        self._handles.replace(action.handle, delta)
-      else:
+      if not finite:
         reason, norm = 'nonfinite', 0.0
+      elif not A.quantizes(payload.kind):
+        # A quantized one waits for its merge encoded, at a fraction of the size.
+        self._handles.replace(action.handle, delta)
     self.post(
       a.Inspected(
         now=self._clock.now(),
@@ -234,9 +235,14 @@ class SyncerDriver:
     )
 
   def _merge(self, action: a.Merge, deltas: list[Any]) -> None:
+    began = time.monotonic()
+    if A.quantizes(self._store.upload):
+      deltas = [
+        self._store.decode(action.fragment, x, self._store.upload)
+        for x in deltas
+      ]
     if self._keep is not None:
       self._keep(payloads.of_merge(*action.round), deltas)
-    began = time.monotonic()
     weights = [x.weight for x in action.inputs]
     self._store.merge(action.fragment, deltas, weights, action.scale)
     self._versions[action.fragment] = action.version

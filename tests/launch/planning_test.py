@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+from unittest import mock
 
 from absl.testing import absltest
 import jax
@@ -11,6 +12,9 @@ from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax import launch
 from diloco_jax.island import topologies
+from diloco_jax.launch import assembly
+from diloco_jax.launch import footprint
+from diloco_jax.launch import hosts
 from diloco_jax.launch import operations
 from diloco_jax.launch import plan_report
 from diloco_jax.launch import planning
@@ -138,6 +142,40 @@ class ReportTest(absltest.TestCase):
     self.assertFalse(self.verdict(None, model__vocab=2**29))
 
 
+class FootprintTest(absltest.TestCase):
+  def peaks(self, accelerators=0, **paths):
+    run = resolve(**paths)
+    plan = planning.local_plan(run, assembly.make_task(run), accelerators)
+    return plan.parameters, footprint.peaks(plan, temporary_bytes=0)
+
+  def test_each_role_counts_its_copies_of_the_model(self):
+    size, plain = self.peaks(
+      checkpoint__every_s=0.0, sync__limits__donors_max=0
+    )
+    _, saving = self.peaks(sync__limits__donors_max=0)
+    _, donating = self.peaks()
+    # Parameters and both Adam moments; then the moments alone.
+    self.assertAlmostEqual((saving.island - plain.island) / size, 12, places=2)
+    self.assertAlmostEqual((donating.syncer - plain.syncer) / size, 8, places=2)
+    self.assertEqual(saving.syncer, plain.syncer)
+
+  def test_what_is_on_an_accelerator_is_not_resident(self):
+    size, on_cpu = self.peaks()
+    _, on_gpu = self.peaks(accelerators=1)
+    self.assertGreater(on_cpu.island - on_gpu.island, 12 * size)
+
+  def test_a_run_that_does_not_fit_gets_a_warning(self):
+    def warning(**paths):
+      run = resolve(**paths)
+      with mock.patch.object(footprint, 'available_bytes', lambda: 16 << 30):
+        return footprint.warning(run, assembly.make_task(run), hosts.ThisHost())
+
+    self.assertEqual(warning(), '')
+    self.assertIn('16.0 GiB are available', warning(model__width=4096))
+    self.assertIn('GiB of memory', warning(data__sequence=4096))
+    self.assertEqual(warning(model__width=4096, launch__runtime='ray'), '')
+
+
 class CommandTest(absltest.TestCase):
   def text(self, **paths):
     with contextlib.redirect_stdout(io.StringIO()) as out:
@@ -148,6 +186,7 @@ class CommandTest(absltest.TestCase):
     code, text = self.text(model__depth=1, sync__fragments=1)
     self.assertEqual(code, 0)
     self.assertIn('of this machine', text)
+    self.assertRegex(text, r'evaluator, [\d.e+]+ bytes per parameter')
     self.assertIn('only while a step runs', text)
 
   @absltest.skipUnless(tpu_compiler.is_installed(), 'needs the extra tpu')
