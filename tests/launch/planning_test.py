@@ -167,7 +167,9 @@ class FootprintTest(absltest.TestCase):
   def test_a_run_that_does_not_fit_gets_a_warning(self):
     def warning(**paths):
       run = resolve(**paths)
-      with mock.patch.object(footprint, 'available_bytes', lambda: 16 << 30):
+      with mock.patch.object(
+        footprint, 'available_bytes', return_value=16 << 30
+      ):
         return footprint.warning(run, assembly.make_task(run), hosts.ThisHost())
 
     self.assertEqual(warning(), '')
