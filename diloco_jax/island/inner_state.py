@@ -137,6 +137,9 @@ class InnerState:
       return False
     try:
       values = from_payload(named.specs(self._like), digest, payload)
+      for name, like in named.leaves_by_name(self._like).items():
+        if not named.is_placed(like):  # A view would keep the payload alive.
+          values[name] = values[name].copy()
       self.value = named.restored(self._like, values)
     except ValueError as error:
       logging.warning('a donated inner state is refused: %s', error)

@@ -15,6 +15,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch import meeting
 from diloco_jax.launch import warm_start
 from diloco_jax.run_config import RunConfig
+from diloco_jax.storage import parameters
 from diloco_jax.telemetry import folder as folder_lib
 from diloco_jax.telemetry import summary as summary_lib
 from diloco_jax.telemetry.tape import read_tape
@@ -34,9 +35,9 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
   """The files that a run needs before it starts.
 
   Raises:
-    UserError: another run has been there.
+    UserError: another run has been there, or it cannot hold a model.
   """
-  if (workdir / folder_lib.TAPE).exists():
+  if (workdir / folder_lib.TAPE).exists() or any(workdir.glob('model/*')):
     raise UserError(
       [
         Problem(
@@ -49,6 +50,7 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
     )
   for name in ('tape', 'metrics'):
     (workdir / name).mkdir(parents=True, exist_ok=True)
+  parameters.check_location(workdir)
   warm_start.record(run, workdir)
   config_json.save(run, workdir)
   (workdir / meeting.START_FILE).write_text(

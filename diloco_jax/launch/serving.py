@@ -146,7 +146,7 @@ def _serve_shards(
   is_whole = True
   try:
     shards.gather(run, task, workdir)
-  except FileNotFoundError as error:
+  except (OSError, ValueError) as error:
     is_whole = False
     _tell(f'there is no whole model: {error}')
   failed = supervisor.has_lost_a_syncer or not (is_whole or stop)

@@ -26,6 +26,15 @@ class InnerStateTest(parameterized.TestCase):
     np.testing.assert_array_equal(inner.value['mu'], 2.0 * np.arange(5.0))
     self.assertEqual(inner.value['count'], 3)
 
+  def test_only_what_stays_on_the_host_is_copied(self):
+    state = {'mu': jnp.arange(5.0), 'key': np.arange(2)}
+    digest, payload = inner_state.to_payload(named.named(state))
+    inner = inner_state.InnerState(state, None)
+    self.assertTrue(inner.take(digest, payload))
+    key, mu = payload.buffers
+    self.assertTrue(np.shares_memory(inner.value['mu'], mu))
+    self.assertFalse(np.shares_memory(inner.value['key'], key))
+
   @parameterized.parameters('kind', 'count', 'size', 'bit', 'digest')
   def test_refused_and_nothing_changed(self, how):
     inner = inner_state.InnerState(value(), None)

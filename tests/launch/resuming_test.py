@@ -1,5 +1,6 @@
 """A resume takes the newest state on disk, or refuses and changes nothing."""
 
+import contextlib
 import functools
 import pathlib
 import shutil
@@ -11,7 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+import diloco_jax
 from diloco_jax import config as config_lib
+from diloco_jax import config_json
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch import connecting
@@ -25,6 +28,7 @@ from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
 
 STEPS = 16
+RELEASED = pathlib.Path(__file__).parents[1] / 'compatibility' / 'v0_1_0'
 
 
 class LineTask:
@@ -56,6 +60,7 @@ def make_run(steps, download='f32', shards=1, every_s=1000.0):
   config.inner.lr, config.inner.warmup_steps = 0.1, 1
   config.inner.total_steps = 4 * STEPS
   config.checkpoint.every_s = every_s
+  config.sync.limits.checkpoint_age_periods = 2.0
   config.launch.runtime, config.launch.step_floor_ms = 'threads', 10.0
   return config_lib.resolve(config)
 
@@ -179,6 +184,18 @@ class ResumingTest(parameterized.TestCase):
     spoil(self.folder / 'model')
     self.assertOffersTheModel(trained(2), from_model=False)
 
+  def test_the_model_of_the_first_release_is_recognized(self):
+    self.copy(RELEASED / 'run')
+    self.enter_context(contextlib.chdir(RELEASED))  # data.path is relative.
+    shutil.rmtree(self.folder / 'checkpoints')
+    run = config_json.load(self.folder)
+    task = assembly.make_task(run)
+    planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
+    resume = resuming.Resume(planned, task, self.folder, run_id(self.folder))
+    resume.check(has_islands=True)
+    newest = [(x[-1].version, x[-1].digest) for x in resume.past.memory.history]
+    self.assertEqual(list(resume.snapshot().held), newest)
+
   def test_island_checkpoints_are_enough(self):
     self.copy(trained(1))
     for name in ('checkpoints/syncer', 'model'):
@@ -186,6 +203,15 @@ class ResumingTest(parameterized.TestCase):
     train(self.folder, make_run(2 * STEPS))
     (recovered,) = lines(self.folder, 'recovered')
     self.assertGreater(min(merges for _, merges in recovered['parents']), 0)
+
+  def test_an_outdated_island_checkpoint_gives_way_to_a_new_optimizer(self):
+    self.copy(trained(2))
+    self.replace('checkpoints/island_0', trained(1))
+    train(self.folder, make_run(3 * STEPS))
+    self.assertEqual(
+      lines(self.folder, 'joined')[-1]['entry'], 'parameters_only'
+    )
+    self.assertLen(lines(self.folder, 'exported'), 3)
 
   @parameterized.product(tape=['missing', 'cut'], left=['model', 'checkpoints'])
   def test_a_tape_that_ends_too_early_is_refused(self, tape, left):
@@ -207,6 +233,15 @@ class ResumingTest(parameterized.TestCase):
     shutil.rmtree(self.folder / 'model')
     spoil(self.folder / 'checkpoints')
     self.assertRefused('without a usable snapshot')
+
+  @parameterized.parameters('threads', 'virtual')
+  def test_run_refuses_to_overwrite_or_misplace_a_model(self, runtime):
+    self.copy(trained(1))
+    shutil.rmtree(self.folder / 'tape')
+    with self.assertRaisesRegex(UserError, 'the folder of another run'):
+      diloco_jax.run(TASK, make_run(STEPS), runtime, self.folder)
+    with self.assertRaisesRegex(UserError, 'cannot hold arrays'):
+      diloco_jax.run(TASK, make_run(STEPS), runtime, self.folder / 'a\\b')
 
 
 if __name__ == '__main__':
