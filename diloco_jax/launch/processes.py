@@ -41,6 +41,7 @@ LEAVE_S = STOP_TIMEOUT_S + LAST_SAVE_S  # islands have to leave
 _SHOWN = (
   logs.PREFIX,
   'starting island 0: ',
+  'loading the initial parameters',
   'final evaluation: ',
   'periodic evaluation: ',
 )
