@@ -102,7 +102,7 @@ def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:
     flat['data.tokenizer'] = recorded
   elif files.is_hub(given):
     flat['data.tokenizer'] = ''  # A failure is then reported only once.
-    flat['data.tokenizer'] = files.pin(given, tokenizer.FOLDER_FILES)
+    flat['data.tokenizer'] = files.pin(given)
 
 
 def _recorded_origin(source: str, stored: Mapping[str, object]) -> _Origin:

@@ -33,20 +33,16 @@ def needs_extra(where: str) -> Iterator[None]:
     raise UserError([Problem(where, str(e), 'the extra hf', fix)]) from e
 
 
-def pin(source: str, probe: Sequence[str] = (CONFIG,)) -> str:
+def pin(source: str) -> str:
   """Returns a name for the source that means the same to every process.
 
   That is an absolute path, or the name of a repository with a commit hash.
-
-  Args:
-    source: A path or a repository.
-    probe: Small files that are fetched to learn the commit.
   """
   if not is_hub(source):
     return os.path.abspath(os.path.expanduser(source))
   name, revision = _parse(source)
   if not re.fullmatch('[0-9a-f]{40}', revision):
-    revision = fetch(source, probe).name
+    revision = fetch(source, ()).name
   return f'{HUB_PREFIX}{name}@{revision}'
 
 
@@ -95,8 +91,9 @@ def fetch(
       disable_progress_bars()
       stack.callback(enable_progress_bars)
     try:
+      # With CONFIG something always matches, so the client does not warn.
       folder = huggingface_hub.snapshot_download(
-        name, revision=revision, allow_patterns=list(names)
+        name, revision=revision, allow_patterns=[CONFIG, *names]
       )
     except Exception as e:  # The client passes on its HTTP library's errors.
       problem = Problem(
