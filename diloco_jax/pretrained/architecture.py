@@ -209,12 +209,19 @@ def exportable(model: Settings) -> Settings:
 
 
 def to_config(model: Settings) -> dict[str, object]:
-  """Returns the `config.json` of a model that `exportable` has returned."""
+  """Returns the `config.json` of a model that `exportable` has returned.
+
+  Raises:
+    UserError: `transformers` would refuse the configuration.
+  """
   family = 'llama'
   if model['qk_norm']:
     family = 'qwen3'
   elif model['qkv_bias'] and not model['output_bias']:
     family = 'qwen2'
+  if family == 'llama' and model['width'] % model['heads']:
+    expected = f'a divisor of model.width = {model["width"]}, as Llama requires'
+    raise UserError([Problem('model.heads', str(model['heads']), expected, '')])
   scaling = None
   if model['rope_factor'] != 1:
     scaling = {
