@@ -288,12 +288,13 @@ def _config_problems(
   config: ConfigDict | None,
   overrides: tuple[str, ...],
   async_mode: bool | None,
+  workdir: pathlib.Path | None = None,
 ) -> list[Problem]:
   if config is None:
     fix = 'for example --config=experiments/configs/quickstart.py'
     return [Problem('--config', 'nothing', 'a Python file', fix)]
   try:
-    config_lib.check(config, overrides, async_mode)
+    config_lib.check(config, overrides, async_mode, workdir)
   except errors.UserError as e:
     return list(e.problems)
   return []
@@ -305,7 +306,8 @@ def _run_problems(
   async_mode: bool | None,
   workdir: str | None,
 ) -> list[Problem]:
-  problems = _config_problems(config, overrides, async_mode)
+  folder = pathlib.Path(workdir) if workdir else None
+  problems = _config_problems(config, overrides, async_mode, folder)
   if not workdir:
     fix = 'for example --workdir=runs/first'
     problems.append(Problem('--workdir', 'nothing', 'a new folder', fix))
@@ -336,8 +338,11 @@ def new_run(
     raise errors.UserError(problems)
   assert config is not None
   assert workdir is not None
-  run = config_lib.resolve(config, flags=overrides, async_mode=async_mode)
-  config_workdir.check_workdir(run, pathlib.Path(workdir))
+  folder = pathlib.Path(workdir)
+  run = config_lib.resolve(
+    config, flags=overrides, async_mode=async_mode, workdir=folder
+  )
+  config_workdir.check_workdir(run, folder)
   told = presets.warn_of_mixture(run.preset, overrides, run.given)
   if told:
     print(told, file=sys.stderr)  # noqa: T201

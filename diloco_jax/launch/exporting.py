@@ -40,8 +40,9 @@ def export(
   run = loading.configuration(workdir)
   task = loading.language_model(run, 'export')
   model = dataclasses.asdict(task.model)
-  target = architecture.exportable(model)
   base = provenance.base_config(workdir)
+  from_qwen2 = base.get('model_type') == 'qwen2'
+  target = architecture.exportable(model, from_qwen2=from_qwen2)
   config = architecture.to_config(target) | {
     'max_position_embeddings': loading.context_length(workdir, task),
     'torch_dtype': dtype,

@@ -185,11 +185,16 @@ def explicit(model: Settings) -> Settings:
   }
 
 
-def exportable(model: Settings) -> Settings:
+def exportable(model: Settings, *, from_qwen2: bool) -> Settings:
   """Returns an equivalent model that one of the supported families can express.
 
   None of them scales embeddings, so the scale moves into an untied input
   matrix. Biases that a family requires and the model lacks are zeros.
+
+  Args:
+    model: The settings of the trained model.
+    from_qwen2: Whether it descends from a Qwen2 checkpoint. No other model
+      becomes Qwen2, because `AutoTokenizer` would impose Qwen2's tokenization.
 
   Raises:
     UserError: The model has experts.
@@ -203,7 +208,7 @@ def exportable(model: Settings) -> Settings:
   target = dict(explicit(model))
   if target['embedding_scale'] != 1:
     target |= {'embedding_scale': 1.0, 'tie_embeddings': False}
-  if model['output_bias'] or (model['qkv_bias'] and model['qk_norm']):
+  if model['output_bias'] or (model['qkv_bias'] and not from_qwen2):
     target |= {'qkv_bias': True, 'output_bias': True}
   return target
 

@@ -216,6 +216,7 @@ def test_what_cannot_be_exported_is_named(command, tmp_path, settings, named):
   assert named in command('export', *words, code=2)
 
 
+@pytest.mark.slow
 def test_an_image_model_has_no_perplexity(command, tmp_path):
   tiny_models.untrained_run(
     tmp_path / 'run', task='image_classification', model__depth=10,

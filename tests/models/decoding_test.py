@@ -35,7 +35,7 @@ def test_cached_logits_equal_uncached_ones(options):
   shapes, _ = jax.eval_shape(task.init, jax.random.key(0))
   rng = np.random.default_rng(0)
   params = jax.tree.map(
-    lambda x: rng.normal(0, 0.5, x.shape).astype(x.dtype), shapes
+    lambda x: jax.device_put(rng.normal(0, 0.5, x.shape)), shapes
   )
   decode = jax.jit(lambda *x: task.module(params).decode(*x))
   # The prompt has five tokens, and is padded with others.

@@ -146,7 +146,7 @@ def test_missing_and_damaged_files_are_named(tmp_path, source):
   (source / 'config.json').write_text('{"model_type": ')
   with pytest.raises(UserError, match=r'config\.json.*JSON'):
     resolved(source)
-  with pytest.raises(UserError, match='no such folder.*hf:some/name'):
+  with pytest.raises(UserError, match=r'no such folder.*hf:some/name'):
     resolved('some/name')
 
 
@@ -161,7 +161,7 @@ def test_conflicting_settings_are_refused(source):
     with pytest.raises(UserError, match=name.replace('__', '.')):
       resolved(source, **setting)
   # A flag counts even where it repeats the default.
-  with pytest.raises(UserError, match='model.width: got 64; expected 24'):
+  with pytest.raises(UserError, match=r'model.width: got 64; expected 24'):
     resolved(source, flags=['model.width'])
   with pytest.raises(UserError, match='task language_model'):
     resolved(source, task='image_classification')
@@ -194,7 +194,7 @@ def test_documents_lie_between_the_special_tokens(tmp_path, source):
 def test_a_large_vocabulary_needs_a_tokenizer(tmp_path, source):
   bare = tiny_models.write(tmp_path / 'bare', vocab_size=32_000)
   (bare / 'tokenizer.json').unlink()
-  with pytest.raises(UserError, match='set data.tokenizer'):
+  with pytest.raises(UserError, match=r'set data.tokenizer'):
     resolved(bare)
   assert resolved(bare, data__tokenizer=str(source)).data.tokenizer == str(
     source
@@ -229,7 +229,7 @@ def test_a_hub_model_is_pinned(tmp_path, source):
     assert (run.init_from, run.data.tokenizer) == (pinned, pinned)
 
     download.side_effect = ConnectionError('no route')
-    with pytest.raises(UserError, match='hf:org/other.*no route'):
+    with pytest.raises(UserError, match=r'hf:org/other.*no route'):
       resolved('hf:org/other')
     exporting.export(tmp_path / 'run', tmp_path / 'out')
   config = json.loads((tmp_path / 'out' / 'config.json').read_text())

@@ -155,11 +155,15 @@ def imported(source, **settings):
 
 def untrained_run(workdir, source='', **settings):
   """Writes the directory of a run that has ended where it began."""
-  run, task, params = imported(source, **settings)
-  if not source:  # Biases and norm scales start at constants.
+  if source:
+    run, task, params = imported(source, **settings)
+  else:
+    run = config_lib.resolve(config(**settings))
+    task = assembly.make_task(run)
     rng = np.random.default_rng(0)
     params = jax.tree.map(
-      lambda x: x + rng.normal(0, 0.1, x.shape).astype(x.dtype), params
+      lambda x: rng.normal(x.ndim == 1, 0.2, x.shape).astype(x.dtype),
+      assembly.param_shapes(task, 0),
     )
   workdir.mkdir()
   warm_start.record(run, workdir)
