@@ -24,6 +24,7 @@ setuptools.setup(
   python_requires='>=3.11',
   install_requires=[
     'absl-py>=2.1',
+    'etils[epath]>=1.9',
     'flax>=0.12.1',  # 0.12.0 fails to import with jax 0.10
     'grain>=0.2.10',
     'grpcio>=1.66',
@@ -35,6 +36,7 @@ setuptools.setup(
     'numpy>=2.0',
     'optax>=0.2.5',
     'orbax-checkpoint>=0.11.30',
+    'psutil>=5.9',
     'pyyaml>=6',
     'rich>=13',
     'tensorboardX>=2.6',

@@ -89,7 +89,9 @@ class StoredRunTest(absltest.TestCase):
   def test_it_reports_the_same_totals(self):
     self.assertEqual(launch.report(self.workdir), 0)
     summary = self.summary()
-    for key, stored in SUMMARY.items():
+    # Version 0.1.0 reported 7.25: it also counted the intervals that the killed
+    # island did not train through.
+    for key, stored in (SUMMARY | {'effective_h': 8.5}).items():
       if isinstance(stored, float):  # sum() rounds differently from Python 3.12
         self.assertAlmostEqual(summary[key], stored, msg=key)
       else:
