@@ -409,15 +409,19 @@ class Island:
     if plan.save:
       number = plan.save
       self._save(
-        lambda ok: self._feed(a.CheckpointSaved(self._clock.now(), number, ok))
+        lambda ok: self._feed(a.CheckpointSaved(self._clock.now(), number, ok)),
+        is_periodic=True,
       )
 
-  def _save(self, then: Callable[[bool], None]) -> None:
+  def _save(
+    self, then: Callable[[bool], None], *, is_periodic: bool = False
+  ) -> None:
     self._inner.save(
       machine.checkpoint(self._loop.state),
       self.params,
       self._fragments.anchors,
       then,
+      is_periodic=is_periodic,
     )
 
   def _on_begin(self, start: m.Start) -> None:

@@ -42,6 +42,16 @@ def tell(turn: Turn, island: s.Island) -> None:
     )
 
 
+def on_report(turn: Turn, index: int) -> None:
+  """Corrects an island once its report has been counted."""
+  island = turn.islands.get(index)
+  if island is None or not turn.settings.stops_by_steps:
+    return
+  drain_began = turn.before.phase == s.OPEN and turn.state.phase != s.OPEN
+  if turn.state.started and not drain_began:  # Otherwise it was just told.
+    tell(turn, island)
+
+
 def is_closing(turn: Turn, island: s.Island) -> bool:
   """Returns whether an island's loop has ended and its merges are awaited."""
   rounds_s = turn.settings.fragments * (turn.state.estimates.round_s or 0.0)

@@ -197,6 +197,7 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     stop_step=message.stop_step,
   )
   if not again:
+    turn.expect_budget(message.global_step)
     # What a checkpoint held as pending, and no newer value has replaced.
     turn.set(
       carried=sum(

@@ -106,6 +106,7 @@ class IslandState(Record):
   waiting_slot: int = -1  # lock step: what the last boundary waited for
   stop_step: int = -1
   draining: bool = False  # the syncer asks for the last time
+  budget_step: int = -1  # By this step it has done the budget even alone.
   closing: bool = False  # The loop has ended; it leaves once all is merged.
   global_step: int = 0  # the newest heard of
   finished: bool = False

@@ -114,6 +114,13 @@ class Turn:
       )
     )
 
+  def expect_budget(self, global_step: int) -> None:
+    """Notes by which step this island alone would do the rest of the budget."""
+    settings = self.settings
+    if settings.stops_by_steps and settings.shards == 1:
+      left = max(1, (settings.steps - global_step) * settings.islands)
+      self.set(budget_step=self.state.boundary + left)
+
   def decline(self, pull: m.Pull) -> None:
     """There is nothing to give for this pull."""
     state = self.state

@@ -102,8 +102,6 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
     quarantine.ask_to_revert(turn, island)
   waiting.answer(turn, island.id, report)
   lending.attend(turn, turn.islands[island.id])
-  if turn.settings.stops_by_steps and turn.state.started:
-    budget.tell(turn, island)
 
 
 def lease(turn: Turn, step_time_s: float = 0.0) -> float:

@@ -252,8 +252,8 @@ class _Turn:
     plans, self.plans = self.plans, []
     stop = all(x.stop for x in plans)
     # A step after one shard's final merges would be lost to its fragments.
-    by_steps = self.parts[0].settings.stops_by_steps
-    waits = not stop and any(x.wait or (x.stop and by_steps) for x in plans)
+    ending = any(x.finished and x.settings.stops_by_steps for x in self.parts)
+    waits = not stop and (ending or any(x.wait for x in plans))
     self.fields['waits'] = waits
     plan = a.StepPlan(
       step=event.step,

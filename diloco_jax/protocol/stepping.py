@@ -43,7 +43,9 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool) -> None:
     slot = _waits_for(turn)
     wait = slot >= 0 or at_end(turn)
   elif turn.settings.stops_by_steps:
-    wait = state.draining or last
+    if state.boundary < step == state.budget_step:
+      turn.set(draining=True)  # The syncer may be away, or may overrule this.
+    wait = turn.state.draining or last
   turn.act(
     a.StepPlan(
       step=step,

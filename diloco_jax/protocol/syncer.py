@@ -71,6 +71,8 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
   if turn.state.phase in (s.OPEN, s.DRAINING):
     budget.count(turn)
   ending.maybe_drain(turn)
+  if isinstance(event, a.Received) and isinstance(event.message, m.Report):
+    budget.on_report(turn, event.message.island)
   rounds.open_due(turn)
   if turn.state.phase != s.OPEN:
     ending.maybe_export(turn)

@@ -212,6 +212,21 @@ class ShardsTest(absltest.TestCase):
     ]
     self.assertTrue(plan.stop)
 
+  def test_no_step_is_made_from_the_drain_until_every_shard_has_finished(self):
+    island = Island(dataclasses.replace(SETTINGS, stop='steps'))
+    island.join()
+    island.hear(1, start())
+    self.assertFalse(island.feed(a.Boundary(1.0, 1, 1))[0].wait)
+    island.hear(0, m.Drain(3, 5, 1, True))
+    self.assertTrue(island.feed(a.Boundary(1.0, 2, 2))[0].wait)
+    island.feed(a.StepsFinished(1.0, 2, 2, 1.0))
+    self.assertEqual([x for x, _ in island.sent(m.Ending)], [PEERS[1]])
+    finished = m.Finished('steps', 100, (m.Version(1, 0),) * 2)
+    island.hear(0, finished)
+    self.assertTrue(island.feed(a.Boundary(1.0, 2, 2))[0].wait)
+    island.hear(1, finished)
+    self.assertTrue(island.feed(a.Boundary(1.0, 2, 2))[0].stop)
+
   def test_the_others_end_for_the_reason_of_the_coordinator(self):
     """A run that was interrupted goes on when it is taken up, in all shards."""
     island = Island()

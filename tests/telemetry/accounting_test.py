@@ -85,6 +85,18 @@ class EffectivePeriodTest(absltest.TestCase):
     ]
     self.assertAlmostEqual(accounting.effective_h(tape), 10.0)
 
+  def test_a_dead_or_restarted_island_does_not_shorten_the_period(self):
+    def by(island, steps):
+      return {**merge(0, steps), 'inputs': [[island]]}
+
+    tape = [
+      by(1, [[0, 10], [1, 10]]),
+      by(0, [[0, 20], [1, 12]]),  # Island 1 died at step 12.
+      {'kind': 'admitted', 'island': 1},
+      by(1, [[0, 30], [1, 14]]),  # Restored from a checkpoint.
+    ]
+    self.assertAlmostEqual(accounting.effective_h(tape), 10.0)
+
   def test_where_rounds_are_ones_own_only_ones_own_count(self):
     tape = [
       merge(0, [[0, 0], [1, 0]], inputs=[0]),
