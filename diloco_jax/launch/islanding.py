@@ -342,6 +342,7 @@ def _after_step(
         exchange_s=island.exchange_s,
         step_time_s=island.step_time_s,
         state=island.state,
+        ago_s=island.drain_s,
         anchors_age_s=island.anchors_age_s,
         data=DataTimes(batches.wait_s, batches.work_s, batches.restarts),
       )
