@@ -37,6 +37,17 @@ SMOKE_STEPS = 24
 Row = results.Row
 
 
+# The committed results were measured before these settings had other defaults.
+MEASURED_WITH = {
+  'sync.split': False,
+  'sync.adaptive_overlap': False,
+  'sync.adaptive_grace': False,
+  'sync.stop': 'rounds',
+  'checkpoint.time_share': 0.0,
+  'metrics.final_eval_tokens': 0,
+}
+
+
 def usual() -> Any:
   """The configuration of most studies."""
   from experiments.configs import study
@@ -140,7 +151,7 @@ def run_one(run: Run) -> Row:
   config = run.arm.start()
   config.seed = run.seed
   config.steps = run.steps
-  config.update_from_flattened_dict(dict(run.arm.config))
+  config.update_from_flattened_dict({**MEASURED_WITH, **run.arm.config})
   resolved = config_lib.resolve(config)
 
   def world_of(calm: Any) -> Any:

@@ -9,6 +9,7 @@ from diloco_jax.protocol.record import Record
 from diloco_jax.protocol.recovery import Exported
 from diloco_jax.protocol.recovery import Inclusion
 from diloco_jax.protocol.recovery import Memory
+from diloco_jax.protocol.settings import STOP_STEPS
 from diloco_jax.protocol.settings import Settings
 
 # Phases of a run.
@@ -272,6 +273,9 @@ class SyncerState(Record):
     settings = self.settings
     if settings.stops_by_steps:
       return min(settings.steps, self.steps_made // settings.islands)
+    if settings.stop == STOP_STEPS and self.end_reason == 'steps':
+      if self.phase in (EXPORTING, FINISHED):  # The drain has merged the rest.
+        return settings.steps
     if settings.mode == 'each':
       return int(self.steps_done)
     ahead = settings.stride - settings.first_stride

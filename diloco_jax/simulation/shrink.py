@@ -88,6 +88,9 @@ def _calmer(scenario: Scenario) -> Iterator[Scenario]:
       scenario, compute=dataclasses.replace(compute, lag_s=0.0)
     ),
     dataclasses.replace(
+      scenario, compute=dataclasses.replace(compute, ahead=0, one_worker=False)
+    ),
+    dataclasses.replace(
       scenario, network=dataclasses.replace(network, latency_cv=0.0)
     ),
     dataclasses.replace(

@@ -19,7 +19,7 @@ class Metric(NamedTuple):
 
 
 OF_RUN = (
-  Metric('global_step', 'gauge', 'global_step', 'Rounds merged times H/P.'),
+  Metric('global_step', 'gauge', 'global_step', 'Global steps done.'),
 )
 OF_FIGURES = (
   Metric('merges_total', 'counter', 'merges', 'Merges.'),

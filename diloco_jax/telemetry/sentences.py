@@ -99,6 +99,9 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     )
   ),
   'draining': lambda x: 'last round of every fragment',
+  'reopened': lambda x: (
+    f'training continues: {x.get("steps_left")} steps were lost with an island'
+  ),
   'finished': lambda x: (
     f'finished: {x.get("reason")}, global step {x.get("global_step")},'
     f' {x.get("merges")} merges'

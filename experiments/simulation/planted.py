@@ -13,6 +13,7 @@ from unittest import mock
 from diloco_jax.protocol import admission
 from diloco_jax.protocol import adoption
 from diloco_jax.protocol import borrowing
+from diloco_jax.protocol import budget
 from diloco_jax.protocol import guard
 from diloco_jax.protocol import island_state
 from diloco_jax.protocol import island_turn
@@ -25,6 +26,7 @@ from diloco_jax.protocol import recovering
 from diloco_jax.protocol import recovery
 from diloco_jax.protocol import rounds
 from diloco_jax.protocol import schedule
+from diloco_jax.protocol import stepping
 from diloco_jax.protocol import syncer
 from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol import turn as turn_lib
@@ -445,6 +447,46 @@ def keep_what_a_quarantine_was_for():
     return []
 
   with replace(adoption, 'revert', wrong):
+    yield
+
+
+# The budget.
+
+
+@bug
+def count_the_steps_that_died_with_an_island():
+  """Nobody makes up what a dead island had trained and not given."""
+  real = budget.count
+
+  def wrong(turn):
+    with replace(ledger, 'spent_step', lambda turn, island: island.step):
+      real(turn)
+
+  with replace(budget, 'count', wrong):
+    yield
+
+
+@bug
+def forget_the_steps_of_earlier_incarnations():
+  real = leases.returned
+
+  def wrong(*args):
+    return real(*args)._replace(stints=())
+
+  with replace(leases, 'returned', wrong):
+    yield
+
+
+@bug
+def step_through_the_drain():
+  real = stepping.on_boundary
+
+  def wrong(turn, *args):
+    if turn.settings.stops_by_steps:
+      turn.set(draining=False)
+    real(turn, *args)
+
+  with replace(stepping, 'on_boundary', wrong):
     yield
 
 

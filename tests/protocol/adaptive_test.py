@@ -219,6 +219,12 @@ class BudgetTest(parameterized.TestCase):
     self.assertGreater(run.lines('recovered')[0]['merges_lost'], 10)
     self.assertBetween(run.steps, 60 + 96, 60 + 100)
 
+  def test_lock_step_counts_a_short_last_period(self):
+    changes = {**FIXED, 'stop': 'steps', 'mode': 'lock_step', 'overlap': 0}
+    run = Run(scenario(1, steps=40, **changes)).finish()
+    self.assertEqual(run.steps, 80)
+    self.assertEqual(run.lines('finished')[0]['global_step'], 40)
+
   def test_the_token_budget_still_ends_a_run(self):
     whole = Run(scenario()).finish().world.syncer.state.tokens_merged
     run = Run(scenario(token_budget=whole // 4)).finish()
