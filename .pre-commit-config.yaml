@@ -1,3 +1,5 @@
+# The stored run must stay as it was written.
+exclude: ^tests/compatibility/v0_1_0/run/
 repos:
   - repo: https://github.com/pre-commit/pre-commit-hooks
     rev: v5.0.0

@@ -46,6 +46,13 @@ class PinsTest(absltest.TestCase):
       dependencies.TESTED, {name: PINS[name] for name in dependencies.TESTED}
     )
 
+  def test_the_readme_installs_the_pinned_versions(self):
+    readme = (ROOT / 'README.md').read_text('utf-8')
+    commands = re.findall(r'^python3 -m venv .*$', readme, re.M)
+    self.assertNotEmpty(commands)
+    for command in commands:
+      self.assertIn('--constraint constraints.txt', command)
+
   def test_the_notebooks_install_the_pinned_pair(self):
     notebooks = list((ROOT / 'colabs').glob('*.ipynb'))
     self.assertNotEmpty(notebooks)
