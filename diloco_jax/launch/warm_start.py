@@ -1,5 +1,6 @@
 """Reads the initial parameters that `init_from` names."""
 
+import contextlib
 import dataclasses
 import pathlib
 import sys
@@ -20,6 +21,8 @@ from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.lines import MalformedLineError
 
 
 def load(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
@@ -77,7 +80,7 @@ def read_run(folder: pathlib.Path, shapes: PyTree) -> PyTree:
     UserError: They are missing or damaged, or do not have these shapes.
   """
   try:
-    return parameters.load(folder / 'model', shapes)
+    params = parameters.load(folder / 'model', shapes)
   except FileNotFoundError as e:
     problem = Problem(
       str(folder),
@@ -95,6 +98,25 @@ def read_run(folder: pathlib.Path, shapes: PyTree) -> PyTree:
       ' or diloco_jax.run',
     )
     raise UserError([problem]) from e
+  _warn_if_outdated(folder)
+  return params
+
+
+def _warn_if_outdated(folder: pathlib.Path) -> None:
+  """A run that was resumed and then killed has only its earlier export."""
+  exported = merged = None
+  with contextlib.suppress(OSError, MalformedLineError):
+    for line in tape.iterate_tape(folder / 'tape' / 'syncer.jsonl', False):
+      if line['kind'] == 'exported':
+        exported, merged = line['global_step'], None
+      elif line['kind'] == 'merge':
+        merged = line['global_step']
+  if exported is not None and merged is not None:
+    logs.tell(
+      logs.WARNING,
+      f'{folder / "model"} is from step {exported}, but the run has reached step'
+      f' {merged} since; it writes a newer model when it ends or is stopped',
+    )
 
 
 def _say(text: str) -> None:

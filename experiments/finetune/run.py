@@ -29,7 +29,7 @@ CONFIG = ROOT / 'experiments' / 'configs' / 'smollm2_135m.py'
 RUNS = ('islands', 'data_parallel')
 VICTIM = 1
 SUMMARY_KEYS = (
-  'status', 'wall_s', 'tokens_trained', 'tokens_lost', 'merges', 'effective_h',
+  'status', 'wall_s', 'tokens_trained', 'tokens_merged', 'tokens_lost', 'merges', 'effective_h',
   'eval_loss', 'faults',
 )  # fmt: skip
 

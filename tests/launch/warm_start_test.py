@@ -125,6 +125,16 @@ def test_export_overwrites_nothing(tuned, command, tmp_path):
   assert before == {x: x.stat().st_mtime_ns for x in out.iterdir()}
 
 
+def test_a_model_older_than_its_run_gives_a_warning(tuned, tmp_path, capsys):
+  run = shutil.copytree(tuned.folder / 'run', tmp_path / 'run')
+  diloco_jax.load(run)
+  assert 'warning' not in capsys.readouterr().err
+  with (run / 'tape' / 'syncer.jsonl').open('a') as tape:
+    tape.write('{"t_s":99,"kind":"merge","global_step":77}\n')
+  diloco_jax.load(run)
+  assert 'has reached step 77' in capsys.readouterr().err
+
+
 def test_a_failed_export_leaves_nothing(tuned, command, tmp_path):
   run = shutil.copytree(tuned.folder / 'run', tmp_path / 'run')
   shutil.rmtree(run / 'model')
