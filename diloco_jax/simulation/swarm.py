@@ -2,7 +2,9 @@
 
 from collections.abc import Callable
 import dataclasses
+import math
 import random
+import statistics
 import traceback
 from typing import Any, NamedTuple
 
@@ -96,6 +98,10 @@ def _with_adaptive_settings(scenario: Scenario) -> Scenario:
     stop=rng.choice([settings_lib.STOP_STEPS] * 3 + [settings_lib.STOP_ROUNDS]),
     checkpoint_share=rng.choice([0.0, 0.05, 0.5]),
   )
+  if settings.stops_by_steps:  # It lasts as long as one that counts rounds.
+    speed = max(1.0, statistics.fmean(scenario.compute.speeds))
+    steps = math.ceil(1.25 * speed * settings.steps)
+    settings = dataclasses.replace(settings, steps=steps)
   compute = dataclasses.replace(
     scenario.compute, ahead=rng.choice([0, 2]), one_worker=rng.random() < 0.3
   )

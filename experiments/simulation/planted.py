@@ -456,11 +456,11 @@ def keep_what_a_quarantine_was_for():
 @bug
 def count_the_steps_that_died_with_an_island():
   """Nobody makes up what a dead island had trained and not given."""
-  real = budget.count
 
   def wrong(turn):
-    with replace(ledger, 'spent_step', lambda turn, island: island.step):
-      real(turn)
+    lives = (*turn.state.past, *turn.islands.values())
+    steps = sum(max(0, x.step - x.first_step) for x in lives)
+    turn.set(steps_made=max(steps, turn.state.steps_made))
 
   with replace(budget, 'count', wrong):
     yield

@@ -21,6 +21,7 @@ class MeshesTest(absltest.TestCase):
         workdir, '--config.launch.runtime=threads', '--config.islands=2',
         '--config.mesh.data=1', '--config.mesh.fsdp=2',
         '--config.sync.upload=int4', '--config.steps=60',
+        '--config.sync.stop=rounds',  # The merges do not depend on the speed.
       ),
       cwd=train_test.ROOT, capture_output=True, text=True, check=False,
       env={

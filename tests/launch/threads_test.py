@@ -247,7 +247,8 @@ class RunTest(absltest.TestCase):
   def test_the_summary_accounts_for_every_token(self):
     summary = self.result.summary
     self.assertEqual(summary['status'], 'ok')
-    self.assertGreaterEqual(summary['merges'], 30)
+    self.assertGreaterEqual(summary['inner_steps_total'], 2 * 60)
+    self.assertEqual(summary['tokens_pending'], 0)
     self.assertAlmostEqual(
       summary['tokens_trained'],
       summary['tokens_merged']
@@ -256,6 +257,11 @@ class RunTest(absltest.TestCase):
       delta=1,
     )
     self.assertEqual(summary['tokens_lost'], 0)  # rebase loses none
+
+  def test_a_run_that_stops_by_rounds_makes_all_of_them(self):
+    config = make_config(sync__stop='rounds')
+    result = diloco_jax.run(LineTask(), config, runtime='threads')
+    self.assertGreaterEqual(result.summary['merges'], 30)
 
   def test_every_round_closed_with_a_reason(self):
     closed = [x for x in self.result.tape if x['kind'] == 'round_closed']

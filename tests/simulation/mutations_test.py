@@ -46,6 +46,8 @@ FAST = {
   'lease_merged_samples_again': 'SamplesAreLeasedOnce',
   'a_newcomer_seeds_state': 'NewcomersSeedNothing',
   'take_back_too_old_a_version': 'MergedWorkComesBack',
+  'forget_the_steps_of_earlier_incarnations': 'BudgetIsKept',
+  'step_through_the_drain': 'DrainNeedsNoSteps',
 }
 
 
