@@ -223,7 +223,7 @@ class TrainingRun:
     """DIR/model, of what several shards have exported; whether all have."""
     try:
       shards.gather(self._run, self._task, self._workdir)
-    except FileNotFoundError as error:
+    except (OSError, ValueError) as error:
       self._progress.note(f'there is no whole model: {error}')
       return False
     return True

@@ -18,9 +18,7 @@ class Metric(NamedTuple):
   says: str
 
 
-OF_RUN = (
-  Metric('global_step', 'gauge', 'global_step', 'Global steps done.'),
-)
+OF_RUN = (Metric('global_step', 'gauge', 'global_step', 'Global steps done.'),)
 OF_FIGURES = (
   Metric('merges_total', 'counter', 'merges', 'Merges.'),
   Metric('inner_steps_total', 'counter', 'inner_steps_total',
