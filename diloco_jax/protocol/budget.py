@@ -24,7 +24,7 @@ def count(turn: Turn) -> None:
       continue
     island = turn.islands[index]
     if island.status == s.LIVE and island.peer:
-      newest = island.step + island.ahead
+      newest = max(island.step, island.dispatched)
     else:
       newest = ledger.spent_step(turn, island)
     steps += max(0, newest - account.since)

@@ -186,7 +186,7 @@ def _record(
     has_inner_state=report.has_inner_state,
     loss=report.loss,
     stepped_at=turn.now if rise > 0 else island.stepped_at,
-    ahead=max(0, report.ahead),
+    dispatched=max(island.dispatched, report.step + report.ahead),
     draining=report.draining,
     closing=report.closing,
   )

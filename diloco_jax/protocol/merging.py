@@ -183,7 +183,11 @@ def _with_declined(
 def _credit_merged(turn: Turn, c: m.Contribution, token_params: int) -> None:
   island = turn.islands.get(c.island)
   if island is not None and island.incarnation == c.incarnation:
-    turn.island(c.island, merged=island.merged + token_params)
+    merged, newest = (
+      island.merged + token_params,
+      max(island.dispatched, c.step),
+    )
+    turn.island(c.island, merged=merged, dispatched=newest)
     return
   past = tuple(
     x._replace(merged=x.merged + token_params)

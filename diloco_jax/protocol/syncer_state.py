@@ -116,8 +116,8 @@ class Island(Record):
   donor_asked_at: float = 0.0
   stepped_at: float = -NEVER  # When it last reported a new step.
   answer_s: float = 0.0  # From the opening of a round to its contribution.
-  ahead: int = 0  # This and the next two are as in `messages.Report`.
-  draining: bool = False
+  dispatched: int = 0  # Its newest step known from a report or a merge.
+  draining: bool = False  # This and `closing` are as in `messages.Report`.
   closing: bool = False
 
   @property
