@@ -5,6 +5,7 @@ from diloco_jax.algorithm.adopt import adopt_overwrite
 from diloco_jax.algorithm.adopt import adopt_rebase
 from diloco_jax.algorithm.adopt import rebase_shift
 from diloco_jax.algorithm.compress import Encoded
+from diloco_jax.algorithm.compress import compile_codec
 from diloco_jax.algorithm.compress import decode
 from diloco_jax.algorithm.compress import encode
 from diloco_jax.algorithm.compress import encoded_spec
@@ -33,6 +34,7 @@ __all__ = [
   'adopt_blend',
   'adopt_overwrite',
   'adopt_rebase',
+  'compile_codec',
   'decode',
   'encode',
   'encoded_spec',

@@ -1,6 +1,6 @@
 """Codecs: how a fragment looks on the wire."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 import dataclasses
 import functools
 import math
@@ -29,7 +29,7 @@ class Codec(NamedTuple):
 def _cast(dtype: Any) -> Codec:
   """A codec that only changes the dtype."""
   return Codec(
-    encode=lambda x: (x.astype(dtype),),
+    encode=lambda x: (x if x.dtype == dtype else x.astype(dtype),),
     decode=lambda arrays, shape: (
       arrays[0].astype(jnp.float32, copy=False).reshape(shape)
     ),
@@ -93,7 +93,7 @@ def quantizes(codec: str) -> bool:
 
 
 def encode(tree: Mapping[str, Any], codec: str) -> Encoded:
-  """Encode a fragment.
+  """Encode a fragment; f32 is not copied.
 
   Args:
     tree: name -> float array of any rank.
@@ -135,6 +135,16 @@ def stepped(
   decoded = decode(step)
   # NumPy adds, since a compiler could fuse the product with the sum.
   return {name: x + np.asarray(decoded[name]) for name, x in value.items()}
+
+
+def compile_codec(shapes: Iterable[tuple[int, ...]], codec: str) -> None:
+  """Compiles a codec for host tensors of these shapes, ahead of their use."""
+  if not quantizes(codec):
+    return
+  for shape in sorted(set(shapes)):
+    encoded = encode({'': np.zeros(shape, np.float32)}, codec)
+    jax.block_until_ready(decode(encoded))
+    jax.block_until_ready(decode(jax.tree.map(np.asarray, encoded)))
 
 
 def encoded_spec(specs: Specs, codec: str) -> tuple[Spec, ...]:

@@ -60,6 +60,15 @@ def _is_whole(values: Device) -> bool:
   return all(x.sharding.is_fully_replicated for x in values.values())
 
 
+@jax.jit
+def _difference(
+  anchor: jax.Array, local: jax.Array
+) -> tuple[jax.Array, jax.Array]:
+  """Returns anchor - local in f32, and whether it is finite."""
+  delta = anchor - local.astype(jnp.float32)
+  return delta, jnp.isfinite(delta).all()
+
+
 class Fragments:
   """The arrays behind an island's machine.
 
@@ -178,6 +187,23 @@ class Fragments:
     """Compile what boundaries run, so that no step waits for a compiler."""
     self._peers.order(gang.WARM_UP)
     self._boundary.warm_up(params)
+    for codec in {self.upload, self.download}:
+      A.compile_codec(self.partition.shapes.values(), codec)
+    seen = set()
+    for p, shardings in enumerate(self._boundary.shardings):
+      for name, spec in self.partition.specs(p).items():
+        if spec.shape in seen or not shardings or not A.quantizes(self.upload):
+          continue
+        seen.add(spec.shape)
+        x = self._boundary.place(p, {name: np.zeros(spec.shape, np.float32)})
+        if self._encodes_on_device(x):
+          delta, _ = _difference(x[name], x[name])
+          jax.block_until_ready(A.encode({name: delta}, self.upload))
+
+  def _encodes_on_device(self, local: Device) -> bool:
+    return (
+      A.quantizes(self.upload) and self._peers.is_alone and _is_whole(local)
+    )
 
   # On the worker.
 
@@ -185,21 +211,19 @@ class Fragments:
     """Δ = anchor - capture, encoded; and whether it is finite."""
     fragment, anchor, local, ticket = self._captured.pop(capture)
     delta: dict[str, Any]
-    if A.quantizes(self.upload) and self._peers.is_alone and _is_whole(local):
+    if self._encodes_on_device(local):
       # Where the capture is, so that few bits and not many leave the device.
       there = self._boundary.place(fragment, anchor)
-      delta = {
-        name: there[name] - x.astype(jnp.float32) for name, x in local.items()
-      }
-      # It is read after the encoding, since each read may wait for a step.
-      healthy = jnp.stack([jnp.isfinite(x).all() for x in delta.values()]).all()
+      pairs = {name: _difference(there[name], x) for name, x in local.items()}
+      delta = {name: x for name, (x, _) in pairs.items()}
+      finite = [x for _, x in pairs.values()]
     else:
       base = on_host(anchor)
       delta = {
         name: base[name] - np.asarray(x, dtype=np.float32)
         for name, x in self._peers.take(ticket, local).items()
       }
-      healthy = all(bool(np.isfinite(x).all()) for x in delta.values())
+      finite = [np.isfinite(x).all() for x in delta.values()]
     for name, x in self._lost.get(fragment, {}).items():
       delta[name] = delta[name] + x
     encoded = A.encode(delta, self.upload)
@@ -211,7 +235,8 @@ class Fragments:
     # Δ_c is what the syncer will decode, not what was meant.
     sent = self._sent[capture] = jax.tree.map(np.asarray, encoded)
     payload = transport.Payload(self.upload, A.to_buffers(sent))
-    return payload, bool(healthy)
+    # Read last, because each read from the device may wait for a step.
+    return payload, all(map(bool, finite))
 
   def anchor(self, fragment: int) -> transport.Payload:
     """The value that was last received, for a syncer that came back."""

@@ -140,6 +140,9 @@ class Store:
         self._merges[p](*copies, (theta,) * size, weights, jnp.float32(1.0))
       )
       self._look(theta)
+    shapes = [x.shape for theta in self._theta for x in theta.values()]
+    for codec in {self.upload, self.download}:
+      A.compile_codec(shapes, codec)
 
   def decode(self, fragment: int, payload: Any, codec: str) -> Fragment:
     """A payload from the wire as f32 arrays on the device.

@@ -1,0 +1,39 @@
+"""The syncer's broadcasts and snapshots share memory with its parameters."""
+
+from absl.testing import absltest
+from absl.testing import parameterized
+import numpy as np
+
+from diloco_jax import algorithm as A
+from diloco_jax.syncer.store import Store
+
+
+class StoreTest(parameterized.TestCase):
+  @parameterized.parameters('f32', 'int4')
+  def test_views_are_not_copies_and_survive_a_merge(self, download):
+    start = {'w': np.arange(4096, dtype=np.float32)}
+    store = Store(
+      A.partition(start, 1),
+      A.outer_optimizer(1.0, 0.5),
+      rule='rda',
+      islands=3,
+      upload='f32',
+      download=download,
+    )
+    store.seed([start])
+    (sent,) = store.broadcast(0).whole.buffers
+    (saved,) = store.copies()
+    self.assertTrue(np.shares_memory(sent, saved.theta['w']))
+
+    # Two of three islands contribute; Nesterov's first step is 1.5 times Δ.
+    deltas = [{'w': np.full(4096, x, np.float32)} for x in (1.0, 3.0)]
+    store.merge(0, deltas, [1.0, 1.0])
+    np.testing.assert_allclose(
+      store.parameters(start)['w'], start['w'] - 3.0, atol=1e-3
+    )
+    np.testing.assert_array_equal(sent.view(np.float32), start['w'])
+    np.testing.assert_array_equal(saved.theta['w'], start['w'])
+
+
+if __name__ == '__main__':
+  absltest.main()
