@@ -52,7 +52,8 @@ def train(workdir: pathlib.Path, flags: list[str], kill_at: int) -> dict:
         role, pid = row['role'], row['pid']
         peaks[role] = max(peaks.get(role, 0), peak_resident_bytes(pid))
         if (role, row['index']) == ('island', 1) and not killed:
-          steps = folder.read_rows(workdir / 'metrics' / 'island_1.jsonl')
+          metrics = workdir / 'metrics' / 'island_1.jsonl'
+          steps = folder.read_rows(metrics) if metrics.exists() else []
           if killed := bool(steps) and steps[-1]['step'] >= kill_at:
             os.kill(pid, signal.SIGKILL)
   if launcher.returncode:
