@@ -7,8 +7,9 @@ pseudo-gradient is computed off the step's path. Of an unresolved capture only
 what was sent is kept.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 import dataclasses
+import functools
 import threading
 from typing import Any, NamedTuple
 
@@ -25,6 +26,7 @@ from diloco_jax.island.gang import Host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
+from diloco_jax.runtime import placing
 from diloco_jax.transport import base as transport
 
 Anchor = Host | Device
@@ -60,20 +62,34 @@ def _is_whole(values: Device) -> bool:
   return all(x.sharding.is_fully_replicated for x in values.values())
 
 
-@jax.jit
-def _difference(
-  anchor: jax.Array, local: jax.Array
-) -> tuple[jax.Array, jax.Array]:
-  """Returns anchor - local in f32, and whether it is finite."""
-  delta = anchor - local.astype(jnp.float32)
-  return delta, jnp.isfinite(delta).all()
+# One program for a whole fragment, not one for each tensor: a device queues only
+# a few dozen programs, and a dispatch beyond that waits for the running step.
+_encode = jax.jit(A.encode, static_argnames='codec')
+_decode = jax.jit(A.decode)
+
+
+@functools.partial(jax.jit, static_argnames=('codec', 'keeps_delta'))
+def _encode_difference(
+  anchor: Device, local: Device, lost: Host, codec: str, keeps_delta: bool
+) -> tuple[A.Encoded, jax.Array, Device]:
+  """Returns Δ encoded, whether it is finite, and Δ itself if it is kept."""
+  delta = {
+    name: anchor[name] - x.astype(jnp.float32) for name, x in local.items()
+  }
+  finite = jnp.stack([jnp.isfinite(x).all() for x in delta.values()]).all()
+  delta |= {name: delta[name] + x for name, x in lost.items()}
+  return A.encode(delta, codec), finite, delta if keeps_delta else {}
+
+
+def _decoded(encoded: A.Encoded) -> Device:
+  return (_decode if A.quantizes(encoded.codec) else A.decode)(encoded)
 
 
 class Fragments:
   """The arrays behind an island's machine.
 
   Thread-safety: `capture` and `adopt` run on the training thread; `delta` and
-  `stage` on the driver's worker. The machine orders them: an anchor is
+  `stage` on the driver's workers. The machine orders them: an anchor is
   replaced only by an adoption, and a version prepared against another anchor
   is prepared again.
   """
@@ -187,18 +203,28 @@ class Fragments:
     """Compile what boundaries run, so that no step waits for a compiler."""
     self._peers.order(gang.WARM_UP)
     self._boundary.warm_up(params)
-    for codec in {self.upload, self.download}:
-      A.compile_codec(self.partition.shapes.values(), codec)
-    seen = set()
-    for p, shardings in enumerate(self._boundary.shardings):
-      for name, spec in self.partition.specs(p).items():
-        if spec.shape in seen or not shardings or not A.quantizes(self.upload):
-          continue
-        seen.add(spec.shape)
-        x = self._boundary.place(p, {name: np.zeros(spec.shape, np.float32)})
-        if self._encodes_on_device(x):
-          delta, _ = _difference(x[name], x[name])
-          jax.block_until_ready(A.encode({name: delta}, self.upload))
+    if A.quantizes(self.upload) or A.quantizes(self.download):
+      like = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding),
+        params,
+      )
+      with placing.on_host():  # As on the threads that use the codecs.
+        for p in range(len(self.partition.sizes)):
+          self._compile_codecs(p, self.partition.take(like, p))
+
+  def _compile_codecs(
+    self, fragment: int, like: Mapping[str, jax.ShapeDtypeStruct]
+  ) -> None:
+    specs = self.partition.specs(fragment)
+    for codec in filter(A.quantizes, {self.upload, self.download}):
+      _decode.lower(_encode.eval_shape(specs, codec=codec)).compile()
+    if self._encodes_on_device(like):
+      anchor = {name: x.update(dtype=np.float32) for name, x in like.items()}
+      _encode_difference.lower(
+        anchor, like, {}, codec=self.upload, keeps_delta=self._feeds_back
+      ).compile()
+    elif A.quantizes(self.upload):
+      _encode.lower(specs, codec=self.upload).compile()
 
   def _encodes_on_device(self, local: Device) -> bool:
     return (
@@ -209,34 +235,50 @@ class Fragments:
 
   def delta(self, capture: m.CaptureId) -> tuple[transport.Payload, bool]:
     """Δ = anchor - capture, encoded; and whether it is finite."""
+    return self.start_delta(capture)()
+
+  def start_delta(
+    self, capture: m.CaptureId
+  ) -> Callable[[], tuple[transport.Payload, bool]]:
+    """Dispatches the device's part of `delta`; the result does the rest."""
     fragment, anchor, local, ticket = self._captured.pop(capture)
-    delta: dict[str, Any]
+    lost = self._lost.get(fragment, {})
     if self._encodes_on_device(local):
       # Where the capture is, so that few bits and not many leave the device.
-      there = self._boundary.place(fragment, anchor)
-      pairs = {name: _difference(there[name], x) for name, x in local.items()}
-      delta = {name: x for name, (x, _) in pairs.items()}
-      finite = [x for _, x in pairs.values()]
-    else:
+      encoded, finite, kept = _encode_difference(
+        self._boundary.place(fragment, anchor),
+        local,
+        lost,
+        codec=self.upload,
+        keeps_delta=self._feeds_back,
+      )
+      return lambda: (self._payload(capture, encoded, kept), bool(finite))
+
+    def finish() -> tuple[transport.Payload, bool]:
       base = on_host(anchor)
       delta = {
         name: base[name] - np.asarray(x, dtype=np.float32)
         for name, x in self._peers.take(ticket, local).items()
       }
-      finite = [np.isfinite(x).all() for x in delta.values()]
-    for name, x in self._lost.get(fragment, {}).items():
-      delta[name] = delta[name] + x
-    encoded = A.encode(delta, self.upload)
-    if self._feeds_back:
-      decoded = A.decode(encoded)
-      self._loses[capture] = {
-        name: np.asarray(x - decoded[name]) for name, x in delta.items()
-      }
+      healthy = all(bool(np.isfinite(x).all()) for x in delta.values())
+      delta |= {name: delta[name] + x for name, x in lost.items()}
+      encode = _encode if A.quantizes(self.upload) else A.encode
+      encoded = encode(delta, codec=self.upload)
+      return self._payload(capture, encoded, delta), healthy
+
+    return finish
+
+  def _payload(
+    self, capture: m.CaptureId, encoded: A.Encoded, delta: Anchor
+  ) -> transport.Payload:
     # Δ_c is what the syncer will decode, not what was meant.
     sent = self._sent[capture] = jax.tree.map(np.asarray, encoded)
-    payload = transport.Payload(self.upload, A.to_buffers(sent))
-    # Read last, because each read from the device may wait for a step.
-    return payload, all(map(bool, finite))
+    if self._feeds_back:
+      decoded = on_host(_decoded(sent))
+      self._loses[capture] = {
+        name: x - decoded[name] for name, x in on_host(delta).items()
+      }
+    return transport.Payload(self.upload, A.to_buffers(sent))
 
   def anchor(self, fragment: int) -> transport.Payload:
     """The value that was last received, for a syncer that came back."""
@@ -262,13 +304,41 @@ class Fragments:
     payload: transport.Payload,
   ) -> bool:
     """Decode, verify and move a received value; False: it is not as told."""
+    return self.start_stage(fragment, version, digest, mode, capture, payload)()
+
+  def start_stage(
+    self,
+    fragment: int,
+    version: m.Version,
+    digest: str,
+    mode: str,
+    capture: m.CaptureId | None,
+    payload: transport.Payload,
+  ) -> Callable[[], bool]:
+    """Dispatches the device's part of `stage`; the result does the rest."""
+    decoded = self._received(fragment, payload)
     sent = None
-    if mode == REBASE and capture is not None:
-      # Both decodings are dispatched before either waits for the device.
-      sent = A.decode(self._sent[capture])
-    theta = self._received(fragment, payload)
-    if theta is None or A.tree_digest(theta) != digest:
-      return False
+    if decoded is not None and mode == REBASE and capture is not None:
+      sent = _decoded(self._sent[capture])
+
+    def finish() -> bool:
+      theta = decoded and self._value(fragment, decoded, payload.kind)
+      if theta is None or A.tree_digest(theta) != digest:
+        return False
+      self._stage(fragment, version, mode, capture, theta, sent)
+      return True
+
+    return finish
+
+  def _stage(
+    self,
+    fragment: int,
+    version: m.Version,
+    mode: str,
+    capture: m.CaptureId | None,
+    theta: Host,
+    sent: Device | None,
+  ) -> None:
     kept = self._kept(fragment, theta)
     operand: Anchor = kept
     if mode == REBASE:
@@ -291,28 +361,32 @@ class Fragments:
       self._staged[fragment] = staged
     if before is not None:
       self._peers.drop(before.ticket)
-    return True
 
-  def _received(self, fragment: int, payload: transport.Payload) -> Host | None:
-    """The value that a broadcast makes; None: it is not what it should be."""
-    steps = A.quantizes(self.download)
-    whole = 'f32' if steps else self.download
-    anchor = self.anchors[fragment]
-    is_step = steps and payload.kind == self.download and anchor is not None
-    if payload.kind != whole and not is_step:
+  def _received(
+    self, fragment: int, payload: transport.Payload
+  ) -> Device | None:
+    """What a broadcast holds, decoded; None: it is not what it should be."""
+    whole = 'f32' if A.quantizes(self.download) else self.download
+    if payload.kind not in (whole, self.download):
       return None
     specs = self.partition.specs(fragment)
     try:
       encoded = A.from_buffers(specs, payload.kind, payload.buffers)
     except ValueError:
       return None
-    if is_step:
-      assert anchor is not None
-      return A.stepped(on_host(anchor), encoded)
-    # Copied, because the transport takes its receive buffers back.
+    return _decoded(encoded)
+
+  def _value(self, fragment: int, decoded: Device, codec: str) -> Host | None:
+    """The value that a broadcast makes; None: it is a step from nothing."""
+    if not A.quantizes(codec):
+      # Copied, because the transport takes its receive buffers back.
+      return {name: np.array(x, np.float32) for name, x in decoded.items()}
+    anchor = self.anchors[fragment]
+    if anchor is None:
+      return None
+    # NumPy adds, as in `A.stepped`, so that the bits are the syncer's.
     return {
-      name: np.array(x, dtype=np.float32)
-      for name, x in A.decode(encoded).items()
+      name: x + np.asarray(decoded[name]) for name, x in on_host(anchor).items()
     }
 
   def forget(self, capture: m.CaptureId) -> None:

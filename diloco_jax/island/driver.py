@@ -1,8 +1,10 @@
 """Performs an island's actions: arrays and connections.
 
-Encoding and staging run on one worker thread; each ends in an event that is
-fed back to the machine. What happens at a step boundary (the StepPlan) is
-done by the training thread, in `hook`.
+Encoding and staging run on two threads in turn, and each ends in an event that
+is fed back to the machine. The first thread only dispatches programs, and the
+second waits for their results. A device runs programs in order, so a single
+thread would lose a training step for every fragment. What happens at a step
+boundary (the StepPlan) is done by the training thread, in `hook`.
 """
 
 from collections.abc import Callable
@@ -63,7 +65,9 @@ class IslandDriver:
     self._on_donation = on_donation
     self._handles = Handles()
     self._worker = Worker('exchange', on_failure)
+    self._dispatcher = Worker('dispatch', on_failure)
     placing.keep_on_host(self._worker)
+    placing.keep_on_host(self._dispatcher)
     self.feed: Callable[[a.Event], None] = lambda event: None
 
   def poll(self, timeout_s: float) -> list[a.Event]:
@@ -98,13 +102,13 @@ class IslandDriver:
           action.peer, message, payload, priority=action.priority
         )
       case a.Encode():
-        self._worker.submit(self._encode, action)
+        self._dispatcher.submit(self._start_encode, action)
       case a.Stage():
-        self._worker.submit(
-          self._stage, action, self._handles.get(action.handle)
+        self._dispatcher.submit(
+          self._start_stage, action, self._handles.get(action.handle)
         )
       case a.DropCapture():
-        self._worker.submit(self._fragments.forget, action.capture)
+        self._submit(self._fragments.forget, action.capture)
       case a.Release():
         self._handles.release(action.handle)
       case a.Note():
@@ -112,11 +116,11 @@ class IslandDriver:
       case a.Begin():
         self._on_begin(action.start)
       case a.GiveSeeds():
-        self._worker.submit(self._give_seeds)
+        self._submit(self._give_seeds)
       case a.GiveAnchor():
-        self._worker.submit(self._give_anchor, action)
+        self._submit(self._give_anchor, action)
       case a.TakeDonation():
-        self._worker.submit(
+        self._submit(
           self._take_donation, action, self._handles.get(action.handle)
         )
       case a.Stop():
@@ -126,14 +130,28 @@ class IslandDriver:
     return ()
 
   def close(self) -> None:
+    self._dispatcher.close()
     self._worker.close()
 
-  def _encode(self, action: a.Encode) -> None:
+  def _submit(self, work: Callable[..., None], *args: object) -> None:
+    """Queues work for the second thread, behind all that came before it."""
+    self._dispatcher.submit(self._worker.submit, work, *args)
+
+  def _start_encode(self, action: a.Encode) -> None:
     began = time.monotonic()
     try:
-      payload, healthy = self._fragments.delta(action.capture)
+      finish = self._fragments.start_delta(action.capture)
     except KeyError:
       return  # dropped before its turn came
+    self._worker.submit(self._encode, action, finish, began)
+
+  def _encode(
+    self,
+    action: a.Encode,
+    finish: Callable[[], tuple[transport.Payload, bool]],
+    began: float,
+  ) -> None:
+    payload, healthy = finish()
     self.feed(
       a.Encoded(
         now=self._clock.now(),
@@ -145,8 +163,8 @@ class IslandDriver:
       )
     )
 
-  def _stage(self, action: a.Stage, payload: transport.Payload) -> None:
-    ok = self._fragments.stage(
+  def _start_stage(self, action: a.Stage, payload: transport.Payload) -> None:
+    finish = self._fragments.start_stage(
       action.fragment,
       action.version,
       action.digest,
@@ -154,6 +172,10 @@ class IslandDriver:
       action.capture,
       payload,
     )
+    self._worker.submit(self._stage, action, finish)
+
+  def _stage(self, action: a.Stage, finish: Callable[[], bool]) -> None:
+    ok = finish()
     self.feed(
       a.Staged(
         now=self._clock.now(),
@@ -178,7 +200,7 @@ class IslandDriver:
 
   def give_inner_state(self, step: int, copied: Callable[[], Host]) -> None:
     """Encode a copy of the inner state, made at the boundary after `step`."""
-    self._worker.submit(self._give_inner_state, step, copied)
+    self._submit(self._give_inner_state, step, copied)
 
   def _give_inner_state(self, step: int, copied: Callable[[], Host]) -> None:
     digest, payload = inner_state.to_payload(copied())

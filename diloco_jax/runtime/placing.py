@@ -7,9 +7,14 @@ import jax
 from diloco_jax.runtime.loop import Worker
 
 
+def on_host() -> contextlib.AbstractContextManager[object]:
+  """Returns a context that computes on the host if there is an accelerator."""
+  if jax.default_backend() != 'cpu':
+    with contextlib.suppress(RuntimeError):  # it may be switched off
+      return jax.default_device(jax.devices('cpu')[0])
+  return contextlib.nullcontext()
+
+
 def keep_on_host(worker: Worker) -> None:
   """Have a worker compute on the host: accelerators have steps to do first."""
-  if jax.default_backend() == 'cpu':
-    return
-  with contextlib.suppress(RuntimeError):  # it may be switched off
-    worker.stay_within(jax.default_device(jax.devices('cpu')[0]))
+  worker.stay_within(on_host())

@@ -105,6 +105,22 @@ def distance(one, two):
   return max(float(np.max(np.abs(one[k] - two[k]))) for k in SHAPES)
 
 
+class WarmUpTest(absltest.TestCase):
+  def test_a_round_compiles_nothing_on_the_island(self):
+    pair = Pair(upload='int4', download='int8')
+    pair.params = jax.device_put(pair.params, jax.devices()[0])
+    jax.clear_caches()
+    pair.fragments.warm_up(pair.params)
+    pair.store.warm_up(1)
+    with self.assertLogs('jax', 'WARNING') as logs, jax.log_compiles():
+      capture, delta = pair.contribute()
+      self.assertTrue(pair.adopt(REBASE, capture, pair.merge(delta)))
+      jax.jit(lambda: 0, inline=False)()  # This one must be seen.
+    compiled = [x for x in logs.output if 'Finished XLA compilation' in x]
+    self.assertNotEmpty(compiled)
+    self.assertEmpty([x for x in compiled if 'code' in x])
+
+
 class UploadTest(parameterized.TestCase):
   @parameterized.parameters(*LOSSY)
   def test_rebase_keeps_what_the_codec_loses(self, codec):
