@@ -7,8 +7,12 @@ from any training loop, `diloco_jax.load` gives the model of a run folder,
 
 from typing import Any
 
+from diloco_jax import moved
+
 __version__ = '0.1.0'
 __all__ = ['connect', 'load', 'run']
+
+moved.install()
 
 
 def __getattr__(name: str) -> Any:

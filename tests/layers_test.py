@@ -14,6 +14,7 @@ PACKAGE = ROOT / 'diloco_jax'
 # Imports go down only, and units of one level do not import each other. The
 # files that make up one unit are listed under its name.
 LEVELS = {
+  'moved': -1,
   'pytrees': -1,
   'algorithm': 0,
   'protocol': 0,
@@ -191,8 +192,10 @@ class LayersTest(absltest.TestCase):
   def test_the_facade_imports_nothing_when_imported(self):
     tree = tree_of(PACKAGE / '__init__.py')
     top = ast.Module([n for n in tree.body if is_import(n)], [])
-    for name, _ in imports_of(top):
-      self.assertIn(name.split('.')[0], sys.stdlib_module_names)
+    table = tree_of(PACKAGE / 'moved.py')
+    for name, _ in (*imports_of(top), *imports_of(table)):
+      if name != 'diloco_jax.moved':
+        self.assertIn(name.split('.')[0], sys.stdlib_module_names)
 
   def test_flags_are_read_in_main_only(self):
     self.assertNoProblems(

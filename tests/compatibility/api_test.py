@@ -10,6 +10,7 @@ import sys
 from absl.testing import absltest
 
 from diloco_jax import command_line
+from diloco_jax import moved
 
 RELEASED = pathlib.Path(__file__).parent / 'v0_1_0' / 'api.json'
 
@@ -137,7 +138,8 @@ class ApiTest(absltest.TestCase):
   def test_released_modules_import(self):
     for package, names in IMPORTED.items():
       for name in names.split():
-        self.assertEndsWith(module(package, name).__name__, name)
+        old = '.'.join(filter(None, [package, name]))
+        self.assertIs(module(old), module(moved.MOVED.get(old, old)))
 
   def test_released_subcommands_exist(self):
     self.assertContainsSubset(SUBCOMMANDS, command_line.VERBS)

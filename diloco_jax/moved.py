@@ -1,0 +1,40 @@
+"""Keeps the import paths of earlier releases working.
+
+Importing an old path gives the very module that is now at the new one.
+"""
+
+from collections.abc import Sequence
+import importlib
+import importlib.abc
+import importlib.machinery
+import sys
+import types
+
+_PREFIX = 'diloco_jax.'
+
+# Old path -> new path, both below the package.
+MOVED: dict[str, str] = {
+  # Version 0.1.0.
+}
+
+
+class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+  def find_spec(
+    self,
+    fullname: str,
+    path: Sequence[str] | None,
+    target: types.ModuleType | None = None,
+  ) -> importlib.machinery.ModuleSpec | None:
+    if fullname.startswith(_PREFIX) and fullname[len(_PREFIX) :] in MOVED:
+      return importlib.machinery.ModuleSpec(fullname, self)
+    return None
+
+  def exec_module(self, module: types.ModuleType) -> None:
+    # The import system returns whatever is in `sys.modules` afterwards.
+    new = MOVED[module.__name__.removeprefix(_PREFIX)]
+    sys.modules[module.__name__] = importlib.import_module(_PREFIX + new)
+
+
+def install() -> None:
+  """Makes the old paths importable."""
+  sys.meta_path.insert(0, _Finder())
