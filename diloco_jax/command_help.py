@@ -242,7 +242,7 @@ Flags:
     horizon_days=3               simulated, for each of seeds=3
     search.goodput=0.85          wanted
     search.gbit_s=10             each way of each island's link, at most
-Every setting, with its unit: diloco_jax/config_fleet.py and the classes that
+Every setting, with its unit: diloco_jax/config/fleet.py and the classes that
 it names.
 
 Exit codes: 0 fine; 1 no setting does what --optimize wants; 2 a mistake (one

@@ -15,12 +15,12 @@ from ml_collections import ConfigDict
 
 from diloco_jax import command_help
 from diloco_jax import config as config_lib
-from diloco_jax import config_check
-from diloco_jax import config_workdir
 from diloco_jax import errors
-from diloco_jax import presets
+from diloco_jax.config import presets
+from diloco_jax.config import resume
+from diloco_jax.config import validation
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
-from diloco_jax.run_config import RunConfig
 
 TRAIN = 'train'
 SYNCER = 'syncer'
@@ -259,7 +259,7 @@ def _override_problems(
   if inside:
     fix = f'for example --config.{inside[0]}=VALUE'
     return [Problem(f'--{word.name}', 'a section', 'a setting in it', fix)]
-  return [config_check.unknown_key(f'--{word.name}', path, types)]
+  return [validation.unknown_key(f'--{word.name}', path, types)]
 
 
 def _flag_problems(
@@ -279,7 +279,7 @@ def _flag_problems(
     fix = f'did you mean --{close[0]}?'
   else:
     keys = config_lib.leaf_types(config_lib.default_config())
-    key = config_check.nearest(word.name, keys)
+    key = validation.nearest(word.name, keys)
     fix = f'did you mean --config.{key}?' if key else 'see --help'
   return [Problem(f'--{word.name}', 'an unknown flag', '', fix)]
 
@@ -313,7 +313,7 @@ def _run_problems(
     problems.append(Problem('--workdir', 'nothing', 'a new folder', fix))
   try:
     if workdir:
-      config_workdir.check_folder(pathlib.Path(workdir))
+      resume.check_folder(pathlib.Path(workdir))
   except errors.UserError as e:
     problems.extend(e.problems)
   return problems
@@ -342,7 +342,7 @@ def new_run(
   run = config_lib.resolve(
     config, flags=overrides, async_mode=async_mode, workdir=folder
   )
-  config_workdir.check_workdir(run, folder)
+  resume.check_workdir(run, folder)
   told = presets.warn_of_mixture(run.preset, overrides, run.given)
   if told:
     print(told, file=sys.stderr)  # noqa: T201

@@ -15,6 +15,16 @@ _PREFIX = 'diloco_jax.'
 # Old path -> new path, both below the package.
 MOVED: dict[str, str] = {
   # Version 0.1.0.
+  'config_check': 'config.validation',
+  'config_fleet': 'config.fleet',
+  'config_islands': 'config.overrides',
+  'config_json': 'config.serialization',
+  'config_metrics': 'config.metrics',
+  'config_shards': 'config.shards',
+  'config_tasks': 'config.tasks',
+  'config_workdir': 'config.resume',
+  'presets': 'config.presets',
+  'run_config': 'config.schema',
 }
 
 

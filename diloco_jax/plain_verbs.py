@@ -7,7 +7,7 @@ import pathlib
 
 from diloco_jax import command_line
 from diloco_jax import config as config_lib
-from diloco_jax import config_check
+from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -17,7 +17,7 @@ def parse_flags(
   known: Container[str],
   required: Sequence[str],
   keys: Iterable[str] | None = None,
-  home: str = config_check.HOME,
+  home: str = validation.HOME,
   *,
   settings: bool = True,
 ) -> tuple[dict[str, str], list[tuple[str, str]]]:
@@ -52,7 +52,7 @@ def parse_flags(
       given.append((path, word.value))
     elif path != word.name:
       problems.append(
-        config_check.unknown_key(f'--{word.name}', path, keys, home)
+        validation.unknown_key(f'--{word.name}', path, keys, home)
       )
     elif word.name in known:
       found[word.name] = word.value
@@ -194,7 +194,7 @@ def simulate(words: Sequence[str]) -> int:
 
 def goodput(words: Sequence[str]) -> int:
   """What a fleet would do. Raises UserError with a line for every mistake."""
-  from diloco_jax import config_fleet
+  from diloco_jax.config import fleet
   from diloco_jax.simulation.fleet import command
 
   optimize = '--optimize' in words
@@ -202,15 +202,15 @@ def goodput(words: Sequence[str]) -> int:
     [word for word in words if word != '--optimize'],
     ('config', 'workdir'),
     (),
-    config_fleet.template(),
-    config_fleet.HOME,
+    fleet.template(),
+    fleet.HOME,
   )
-  config = config_fleet.default_config()
+  config = fleet.default_config()
   if 'config' in flags:
     config, problems = command_line.load(flags['config'])
     if problems:
       raise UserError(problems)
-  request = config_fleet.resolve(config, given)
+  request = fleet.resolve(config, given)
   workdir = pathlib.Path(flags.get('workdir', 'runs/goodput'))
   if workdir.exists() and not workdir.is_dir():
     raise UserError([Problem('--workdir', 'a file', 'a folder', '')])

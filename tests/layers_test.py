@@ -37,19 +37,6 @@ LEVELS = {
   'main': 6,
 }
 UNITS = {
-  'presets': 'config',
-  'config_automatic': 'config',
-  'config_check': 'config',
-  'config_history': 'config',
-  'config_init': 'config',
-  'config_workdir': 'config',
-  'config_islands': 'config',
-  'config_fleet': 'config',
-  'config_shards': 'config',
-  'config_json': 'config',
-  'config_metrics': 'config',
-  'config_tasks': 'config',
-  'run_config': 'config',
   'command_help': 'main',
   'command_line': 'main',
   'plain_verbs': 'main',
@@ -272,7 +259,7 @@ class RulesCanFailTest(absltest.TestCase):
       ('diloco_jax.island.hook', 'from diloco_jax.tasks import base'),
       ('diloco_jax.protocol.syncer', 'from diloco_jax import errors'),
       ('diloco_jax.syncer.driver', 'def f():\n  import diloco_jax.launch'),
-      ('diloco_jax.presets', 'from diloco_jax.command_line import x'),
+      ('diloco_jax.config.presets', 'from diloco_jax.command_line import x'),
       ('diloco_jax.data.x', 'from . import corpus'),
       ('diloco_jax.nowhere', ''),
     ]
@@ -283,7 +270,7 @@ class RulesCanFailTest(absltest.TestCase):
   def test_downward_imports_are_fine(self):
     good = [
       ('diloco_jax.tasks.lm', 'from diloco_jax.models import transformer'),
-      ('diloco_jax.config', 'from diloco_jax import presets, errors'),
+      ('diloco_jax.config', 'from diloco_jax import tasks, errors'),
       ('diloco_jax.main', 'from diloco_jax import launch, command_line'),
       ('diloco_jax.island.a', 'from diloco_jax.island import b'),
     ]

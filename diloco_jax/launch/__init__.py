@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 import pathlib
 from typing import Any
 
-from diloco_jax.run_config import RunConfig
+from diloco_jax.config.schema import RunConfig
 
 
 def train(run: RunConfig, workdir: pathlib.Path) -> int:

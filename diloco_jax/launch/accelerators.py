@@ -10,12 +10,12 @@ import os
 import pathlib
 import re
 
-from diloco_jax import config_islands
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import hosts
 from diloco_jax.launch.processes import ISLAND
-from diloco_jax.run_config import RunConfig
 
 DEV = pathlib.Path('/dev')
 CUDA_PLUGINS = ('jax_cuda13_plugin', 'jax_cuda12_plugin')
@@ -79,7 +79,7 @@ class GpuHost(hosts.ThisHost):
     if order.role != ISLAND:
       return {'JAX_PLATFORMS': 'cpu'}
     islands = self._run.island_count
-    own = config_islands.of_island(self._run, order.index)
+    own = overrides.of_island(self._run, order.index)
     mine = _part(self._gpus, order.index, islands)
     mine = _part(mine, order.rank, own.mesh.processes)
     told = {'CUDA_VISIBLE_DEVICES': ','.join(mine)}

@@ -12,8 +12,9 @@ from jax.sharding import AbstractMesh
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax import config_islands
-from diloco_jax import config_tasks
+from diloco_jax.config import overrides
+from diloco_jax.config import tasks
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
@@ -27,7 +28,6 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import warm_start
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime import allocator
 from diloco_jax.runtime import xla
 from diloco_jax.syncer.store import Store
@@ -37,13 +37,9 @@ from diloco_jax.tasks import masked_language_model
 from diloco_jax.tasks.base import Task
 
 TASKS: dict[str, Any] = {
-  config_tasks.LANGUAGE_MODEL: language_model.LanguageModelTask,
-  config_tasks.MASKED_LANGUAGE_MODEL: (
-    masked_language_model.MaskedLanguageModelTask
-  ),
-  config_tasks.IMAGE_CLASSIFICATION: (
-    image_classification.ImageClassificationTask
-  ),
+  tasks.LANGUAGE_MODEL: language_model.LanguageModelTask,
+  tasks.MASKED_LANGUAGE_MODEL: (masked_language_model.MaskedLanguageModelTask),
+  tasks.IMAGE_CLASSIFICATION: (image_classification.ImageClassificationTask),
 }
 
 
@@ -115,7 +111,7 @@ def check_data(run: RunConfig, task: Any) -> None:
   first_batch(task, run.lanes)
   seen = {run.data}
   for index in range(run.island_count):
-    own = config_islands.of_island(run, index)
+    own = overrides.of_island(run, index)
     if own.data not in seen:
       seen.add(own.data)
       first_batch(make_task(own), run.lanes)
@@ -189,7 +185,7 @@ def check_gangs(run: RunConfig, task: Any, devices_each: int = 0) -> None:
   Raises:
     UserError: mesh, batch or dimensions do not fit.
   """
-  islands = [config_islands.of_island(run, k) for k in range(run.island_count)]
+  islands = [overrides.of_island(run, k) for k in range(run.island_count)]
   gangs = {
     (x.mesh, x.island_batch, x.inner.accumulate, x.launch.ray_gpus): x
     for x in islands

@@ -5,8 +5,8 @@ import pathlib
 from typing import Any
 
 from diloco_jax.chaos import real
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import verdict
-from diloco_jax.run_config import RunConfig
 from diloco_jax.telemetry import folder
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import report

@@ -8,8 +8,11 @@ import time
 from typing import Any
 import uuid
 
-from diloco_jax import config_json
-from diloco_jax import config_shards
+from diloco_jax.config import serialization
+from diloco_jax.config import shards
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.config.schema import config_hash
+from diloco_jax.config.schema import differing_keys
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import border
@@ -23,9 +26,6 @@ from diloco_jax.island.keeping import Restored
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import island_state
 from diloco_jax.protocol import messages as m
-from diloco_jax.run_config import RunConfig
-from diloco_jax.run_config import config_hash
-from diloco_jax.run_config import differing_keys
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import machine_lines
@@ -114,7 +114,7 @@ def ask_config(
         )
       elif isinstance(item, transport.Delivery):
         run = _answer(item.message, given)
-        config_shards.check_addresses(address, run.sync.shards)
+        shards.check_addresses(address, run.sync.shards)
         return run
   raise UserError(
     [
@@ -134,8 +134,8 @@ def _answer(
   if isinstance(message, m.Refusal):
     raise refused(message.reason, message.detail)
   assert isinstance(message, m.RunConfig), message
-  run = config_json.from_json(message.config_json)
-  problems = config_json.check_given(run, given)
+  run = serialization.from_json(message.config_json)
+  problems = serialization.check_given(run, given)
   if problems:
     raise UserError(list(problems))
   return run

@@ -11,6 +11,7 @@ from typing import Any
 
 import jax
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import border
 from diloco_jax.island import sharding
 from diloco_jax.island.evaluator import Evaluator
@@ -21,7 +22,6 @@ from diloco_jax.launch import connecting
 from diloco_jax.launch import held_out
 from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import folder

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import gang
 from diloco_jax.island.boundary import Boundary
 from diloco_jax.island.follower import Follower
@@ -10,7 +11,6 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch import gathering
 from diloco_jax.launch import islanding
 from diloco_jax.launch.aside import aside
-from diloco_jax.run_config import RunConfig
 
 
 def follow(

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import psutil
 
-from diloco_jax import config_islands
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import hosts as hosts_lib
 from diloco_jax.launch import planning
-from diloco_jax.run_config import RunConfig
 from diloco_jax.tasks.base import Task
 
 MIB = 1 << 20
@@ -71,7 +71,7 @@ def warning(run: RunConfig, task: Task, hosts: hosts_lib.Hosts) -> str:
   if run.launch.runtime == 'ray':
     return ''  # The processes run on other machines.
   islands = collections.Counter(
-    config_islands.of_island(run, k) for k in range(run.island_count)
+    overrides.of_island(run, k) for k in range(run.island_count)
   )
   needed = 0
   for own, count in islands.items():

@@ -7,7 +7,7 @@ import sys
 
 import jax
 
-from diloco_jax import config_tasks
+from diloco_jax.config import tasks
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -46,7 +46,7 @@ def evaluate(
   if tokens is None:
     tokens = run.metrics.final_eval_tokens
   measured = evaluating.measure(trainer, task, params, tokens, _say)
-  if run.task == config_tasks.LANGUAGE_MODEL:
+  if run.task == tasks.LANGUAGE_MODEL:
     loss = measured['loss']
     measured['perplexity'] = math.inf if loss > 700 else math.exp(loss)
   return measured

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from diloco_jax import config_metrics
+from diloco_jax.config import metrics as metrics_lib
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import UserError
@@ -28,7 +29,6 @@ from diloco_jax.launch.aside import aside
 from diloco_jax.launch.recording import Recorder
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -307,7 +307,7 @@ def _profiled(
   run: RunConfig, island: Island, workdir: pathlib.Path | None
 ) -> Iterator[Profile | None]:
   """The profile that this island is to make; None for most."""
-  steps = config_metrics.steps_of(run.metrics.profile_steps)
+  steps = metrics_lib.steps_of(run.metrics.profile_steps)
   if steps is None or island.index != run.metrics.profile_island:
     yield None
     return

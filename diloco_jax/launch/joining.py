@@ -9,7 +9,8 @@ import tempfile
 import time
 from typing import Any
 
-from diloco_jax import config_islands
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import gang
@@ -24,7 +25,6 @@ from diloco_jax.launch import role
 from diloco_jax.launch import saving
 from diloco_jax.launch.restarts import Restarts
 from diloco_jax.protocol import island_state
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.processes import EXIT_PEER_LOST
@@ -35,7 +35,7 @@ from diloco_jax.transport.base import TransportOptions
 LOOK_EVERY_S = 0.5
 
 
-def _transport_options(given: config_islands.Given) -> TransportOptions:
+def _transport_options(given: overrides.Given) -> TransportOptions:
   """What is needed before the configuration of the run is known."""
   prefix = 'launch.transport.'
   fields = {f.name: f for f in dataclasses.fields(TransportOptions)}
@@ -44,7 +44,7 @@ def _transport_options(given: config_islands.Given) -> TransportOptions:
     name = path.removeprefix(prefix)
     if path.startswith(prefix) and name in fields:
       wanted = type(fields[name].default)
-      value = json.loads(config_islands.as_json(text))
+      value = json.loads(overrides.as_json(text))
       if wanted is float and isinstance(value, int):
         value = float(value)
       if not isinstance(value, wanted):
@@ -58,13 +58,13 @@ def _transport_options(given: config_islands.Given) -> TransportOptions:
 def _configured(
   endpoint: Endpoint,
   address: str,
-  given: config_islands.Given,
+  given: overrides.Given,
   change: Callable[[RunConfig], RunConfig] = lambda run: run,
 ) -> RunConfig:
   """The run's configuration, changed, with this process's own fields."""
-  as_json = tuple((path, config_islands.as_json(text)) for path, text in given)
+  as_json = tuple((path, overrides.as_json(text)) for path, text in given)
   run = connecting.ask_config(endpoint, address=address, given=as_json)
-  return config_islands.with_own_fields(change(run), given)
+  return overrides.with_own_fields(change(run), given)
 
 
 def join(
@@ -73,7 +73,7 @@ def join(
   *,
   index: int = -1,
   workdir: pathlib.Path | None = None,
-  given: config_islands.Given = (),
+  given: overrides.Given = (),
   task: Any = None,
   rank: int = 0,
   coordinator: str = '',
@@ -158,7 +158,7 @@ def evaluate(
   token_file: pathlib.Path,
   *,
   workdir: pathlib.Path | None = None,
-  given: config_islands.Given = (),
+  given: overrides.Given = (),
 ) -> int:
   """Follow the run at an address and measure it, to its end.
 

@@ -6,13 +6,13 @@ from typing import Any, NamedTuple
 
 import jax
 
-from diloco_jax import config_json
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch import warm_start
-from diloco_jax.run_config import RunConfig
 from diloco_jax.tasks.language_model import LanguageModelTask
 
 
@@ -47,7 +47,7 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
     UserError: The folder holds no run.
   """
   folder = pathlib.Path(workdir).absolute()
-  if not (folder / config_json.FILE_NAME).is_file():
+  if not (folder / serialization.FILE_NAME).is_file():
     problem = Problem(
       str(workdir),
       'no exported model',
@@ -55,7 +55,7 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
       'a run exports when it ends, also by Ctrl-C',
     )
     raise UserError([problem])
-  run = config_json.load(folder)
+  run = serialization.load(folder)
   paths = {'path': provenance.data_path(folder, run.data.path)}
   if copy := provenance.tokenizer_copy(folder):
     paths['tokenizer'] = str(copy)

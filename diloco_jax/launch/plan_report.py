@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import topologies
 from diloco_jax.launch import footprint
 from diloco_jax.launch import planning
@@ -10,7 +11,6 @@ from diloco_jax.launch.planning import UTILISATION
 from diloco_jax.launch.planning import Parts
 from diloco_jax.launch.planning import Plan
 from diloco_jax.launch.tpu_compiler import Compiled
-from diloco_jax.run_config import RunConfig
 
 _PREFIXES = ((1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k'))
 

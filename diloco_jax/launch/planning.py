@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import border
 from diloco_jax.island import sharding
 from diloco_jax.island import topologies
@@ -18,7 +19,6 @@ from diloco_jax.launch import operations
 from diloco_jax.launch import tpu_compiler
 from diloco_jax.launch.tpu_compiler import Compiled
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_config import RunConfig
 from diloco_jax.tasks.base import Task
 
 Parts = dict[str, int]  # bytes by what they are for

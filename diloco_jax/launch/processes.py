@@ -10,10 +10,10 @@ import signal
 import time
 from typing import Any, NamedTuple
 
-from diloco_jax import config_islands
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.hook import LAST_SAVE_S
 from diloco_jax.launch import hosts as hosts_lib
-from diloco_jax.run_config import RunConfig
 from diloco_jax.telemetry import lines
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.processes import EXIT_AT_ONCE
@@ -108,7 +108,7 @@ class Processes:
     """All processes of a syncer or an island; returns the first."""
     count = 1
     if role == ISLAND:
-      count = config_islands.of_island(self._run, index).mesh.processes
+      count = overrides.of_island(self._run, index).mesh.processes
     if count == 1:
       return self._start(role, index)
     coordinator = self.hosts.coordinator(index)

@@ -10,7 +10,8 @@ import time
 import types
 from typing import Any
 
-from diloco_jax import config_islands
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
@@ -21,7 +22,6 @@ from diloco_jax.launch.processes import EVALUATOR
 from diloco_jax.launch.processes import ISLAND
 from diloco_jax.launch.processes import SYNCER
 from diloco_jax.launch.ray_cluster import Need
-from diloco_jax.run_config import RunConfig
 
 EMPTY: Mapping[str, float] = types.MappingProxyType({})
 IMAGE = 'every node needs this package and the run folder, under these paths'
@@ -36,7 +36,7 @@ def check(run: RunConfig) -> None:
   """Raises UserError where Ray cannot do what a configuration wants."""
   problems = []
   for index in range(run.lanes):
-    mesh = config_islands.of_island(run, index).mesh
+    mesh = overrides.of_island(run, index).mesh
     if not mesh.topology:
       continue
     machines = topologies.find(mesh.topology).hosts
@@ -75,7 +75,7 @@ def needs(
   found = {(SYNCER, shard): beside for shard in range(run.sync.shards)}
   found[EVALUATOR, 0] = beside
   for index in range(run.lanes):
-    own = config_islands.of_island(run, index)
+    own = overrides.of_island(run, index)
     gpus = own.launch.ray_gpus
     if gpus < 0:
       gpus = float('GPU' in resources and not own.mesh.topology)

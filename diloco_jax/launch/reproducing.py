@@ -2,7 +2,7 @@
 
 import pathlib
 
-from diloco_jax import config_json
+from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.simulation.replay import DifferenceError
 from diloco_jax.storage import payloads
@@ -16,7 +16,7 @@ def reproduce(workdir: pathlib.Path) -> int:
     DifferenceError: a merge gives other bits than it gave in the run.
     OSError, ValueError: what was kept is not whole.
   """
-  run = config_json.load(workdir)
+  run = serialization.load(workdir)
   task = assembly.make_task(run)
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   store = assembly.make_store(planned)

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from diloco_jax.run_config import RestartOptions
+from diloco_jax.config.schema import RestartOptions
 
 
 class Planned(NamedTuple):

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diloco_jax import config_json
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import meeting
 from diloco_jax.launch import warm_start
-from diloco_jax.run_config import RunConfig
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import folder as folder_lib
 from diloco_jax.telemetry import summary as summary_lib
@@ -52,7 +52,7 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
     (workdir / name).mkdir(parents=True, exist_ok=True)
   parameters.check_location(workdir)
   warm_start.record(run, workdir)
-  config_json.save(run, workdir)
+  serialization.save(run, workdir)
   (workdir / meeting.START_FILE).write_text(
     json.dumps({'wall_s': time.time()}), encoding='utf-8'
   )

@@ -19,9 +19,9 @@ import time
 import traceback
 from typing import Any
 
-from diloco_jax import config_islands
-from diloco_jax import config_json
 from diloco_jax import errors
+from diloco_jax.config import overrides
+from diloco_jax.config import serialization
 from diloco_jax.data import provenance
 from diloco_jax.launch import heartbeat
 from diloco_jax.launch import meeting
@@ -142,7 +142,7 @@ def _syncer(args: argparse.Namespace) -> int:
   give_way()
   from diloco_jax.launch import assembly
 
-  run = config_json.load(args.workdir)
+  run = serialization.load(args.workdir)
   shard = max(0, args.index)
   choose_log(run, 'syncer', shard)
   endpoint = meeting.listen(run, args.workdir, shard, args.host)
@@ -175,7 +175,7 @@ def _evaluator(args: argparse.Namespace) -> int:
   from diloco_jax.runtime.clock import RealClock
   from diloco_jax.storage import parameters
 
-  run = evaluating.as_measured(config_json.load(args.workdir))
+  run = evaluating.as_measured(serialization.load(args.workdir))
   choose_log(run, 'evaluator', 0)
   evaluation = evaluating.Evaluation(
     run,
@@ -226,7 +226,7 @@ def _island(args: argparse.Namespace) -> int:
   from diloco_jax.launch import supervision
   from diloco_jax.runtime.clock import RealClock
 
-  run = config_islands.of_island(config_json.load(args.workdir), args.index)
+  run = overrides.of_island(serialization.load(args.workdir), args.index)
   choose_log(run, 'island', args.index)
   address = args.address or meeting.addresses(run, args.workdir)
   token = connecting.read_token(args.workdir / meeting.TOKEN_FILE)

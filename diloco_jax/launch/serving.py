@@ -9,6 +9,7 @@ import pathlib
 import time
 from typing import Any
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import books
@@ -23,7 +24,6 @@ from diloco_jax.launch.processes import STOP_TIMEOUT_S
 from diloco_jax.launch.processes import SYNCER
 from diloco_jax.launch.processes import Processes
 from diloco_jax.launch.supervision import Supervisor
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.processes import ProcessTable

@@ -6,12 +6,12 @@ import pathlib
 import time
 from typing import Any
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import connecting
 from diloco_jax.launch import meeting
 from diloco_jax.protocol import syncer_state
-from diloco_jax.run_config import RunConfig
 from diloco_jax.status.board import Board
 from diloco_jax.status.server import StatusServer
 from diloco_jax.status.server import is_loopback

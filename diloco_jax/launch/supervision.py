@@ -11,6 +11,7 @@ import json
 import pathlib
 import time
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import heartbeat
@@ -27,7 +28,6 @@ from diloco_jax.launch.processes import syncer_name
 from diloco_jax.launch.processes import wait_for
 from diloco_jax.launch.restarts import Restarts
 from diloco_jax.protocol.settings import LEASE_STEPS
-from diloco_jax.run_config import RunConfig
 from diloco_jax.telemetry.processes import EXIT_REPLACED
 from diloco_jax.telemetry.processes import EXIT_STOPPED
 from diloco_jax.telemetry.processes import EXIT_SUPERSEDED

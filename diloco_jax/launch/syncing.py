@@ -6,7 +6,7 @@ import pathlib
 import statistics
 from typing import Any
 
-from diloco_jax import config_json
+from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.launch import heartbeat
 from diloco_jax.launch import resuming
@@ -223,7 +223,7 @@ def _first_state(
   state = machine.initial(
     planned.settings,
     incarnation=memory.incarnation + 1 if memory else 1,
-    config_json=config_json.to_json(planned.run),
+    config_json=serialization.to_json(planned.run),
     memory=memory,
     snapshot=snapshot.held if snapshot else None,
   )

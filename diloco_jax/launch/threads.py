@@ -18,7 +18,8 @@ from typing import Any
 
 import jax
 
-from diloco_jax import config_islands
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import assembly
 from diloco_jax.launch import evaluating
 from diloco_jax.launch import islanding
@@ -31,7 +32,6 @@ from diloco_jax.launch.results import collect
 from diloco_jax.launch.results import make_folder
 from diloco_jax.launch.syncing import Syncer
 from diloco_jax.protocol import island_state
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
@@ -256,7 +256,7 @@ class ThreadRun:
 
   def _live(self, index: int, devices: Any, restarts: Restarts) -> None:
     """One life of an island, from compiling to leaving."""
-    run = config_islands.of_island(self._run, index)
+    run = overrides.of_island(self._run, index)
     with contextlib.ExitStack() as compiling:
       compiling.enter_context(self._compiling)
       self.outcomes[index] = islanding.run_island(

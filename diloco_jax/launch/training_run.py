@@ -12,6 +12,7 @@ from typing import Any
 import jax
 
 from diloco_jax.chaos import real
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import accelerators
@@ -33,7 +34,6 @@ from diloco_jax.launch import workdir as workdir_lib
 from diloco_jax.launch.aside import aside
 from diloco_jax.launch.supervision import Supervisor
 from diloco_jax.protocol import recovery
-from diloco_jax.run_config import RunConfig
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs

@@ -13,8 +13,9 @@ import tempfile
 from typing import Any
 
 from diloco_jax import algorithm as A
-from diloco_jax import config_islands
-from diloco_jax import config_shards
+from diloco_jax.config import overrides
+from diloco_jax.config import shards
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.island import border
@@ -29,7 +30,6 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.island_state import Checkpoint
-from diloco_jax.run_config import RunConfig
 from diloco_jax.simulation import arrays
 from diloco_jax.simulation.checking import Observer
 from diloco_jax.simulation.compute import ComputeSettings
@@ -126,7 +126,7 @@ class _Contents(arrays.Contents):
 
   def trainer(self, index: int, life: int) -> _Trainer:
     del life
-    run = config_islands.of_island(self._run, index)
+    run = overrides.of_island(self._run, index)
     shared = self._trainer_of(run)
     shared.init()
     task = assembly.own_task(run, self._task)
@@ -299,7 +299,7 @@ def scenario_of(planned: assembly.Layout) -> Scenario:
     compute=ComputeSettings(
       step_s=step_s,
       speeds=tuple(
-        config_islands.of_island(run, index).launch.speed
+        overrides.of_island(run, index).launch.speed
         for index in range(run.island_count)
       ),
       encode_s=0.01 * step_s,
@@ -333,7 +333,7 @@ def run_in_virtual_time(
     UserError: the run has several shards.
     RuntimeError: the run has not finished by the scenario's deadline.
   """
-  config_shards.refuse(run.sync.shards, 'virtual time')
+  shards.refuse(run.sync.shards, 'virtual time')
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   with tempfile.TemporaryDirectory() as temporary:
     folder = workdir or pathlib.Path(temporary)

@@ -8,7 +8,8 @@ import sys
 import jax
 
 from diloco_jax import algorithm
-from diloco_jax import config_init
+from diloco_jax.config import pretrained as pretrained_config
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -16,7 +17,6 @@ from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
 from diloco_jax.pretrained import weights
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_config import RunConfig
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
@@ -49,7 +49,7 @@ def check(
   Raises:
     UserError: The checkpoint cannot be used, or the tokenizer has changed.
   """
-  if config_init.is_run(workdir):
+  if pretrained_config.is_run(workdir):
     provenance.check_tokenizer(workdir, _tokenizer(run))
   elif folder := _source_run(run):
     read_run(folder, shapes)
@@ -63,7 +63,7 @@ def check(
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
   """Writes `DIR/provenance`; call it before the configuration is saved."""
   base = None
-  if run.init_from and not config_init.is_run(workdir):
+  if run.init_from and not pretrained_config.is_run(workdir):
     if folder := _source_run(run):
       base = folder / provenance.FOLDER
     else:
@@ -129,7 +129,7 @@ def _tokenizer(run: RunConfig) -> str:
 
 def _source_run(run: RunConfig) -> pathlib.Path | None:
   folder = pathlib.Path(run.init_from)
-  return folder if run.init_from and config_init.is_run(folder) else None
+  return folder if run.init_from and pretrained_config.is_run(folder) else None
 
 
 def _open(run: RunConfig, task: Task, shapes: PyTree) -> weights.Checkpoint:
@@ -157,7 +157,11 @@ def _check_options(run: RunConfig, task: TextTask) -> None:
     architecture.explicit(dataclasses.asdict(x))
     for x in (task.model, run.model)
   )
-  ignored = ('mlp_ratio', *config_init.NOT_INHERITED, *config_init.OVERRIDABLE)
+  ignored = (
+    'mlp_ratio',
+    *pretrained_config.NOT_INHERITED,
+    *pretrained_config.OVERRIDABLE,
+  )
   problems = [
     Problem(
       f"the task's model.{name}",

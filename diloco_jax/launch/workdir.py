@@ -11,9 +11,10 @@ import sys
 import time
 from typing import Any
 
-from diloco_jax import config_json
-from diloco_jax import config_workdir
 from diloco_jax.chaos import real
+from diloco_jax.config import resume
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
@@ -24,7 +25,6 @@ from diloco_jax.launch import meeting
 from diloco_jax.launch import resuming
 from diloco_jax.launch import saving
 from diloco_jax.launch import warm_start
-from diloco_jax.run_config import RunConfig
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import folder as folder_lib
 from diloco_jax.telemetry import lines
@@ -110,14 +110,14 @@ def prepare(
   Raises:
     UserError: the model, data, mesh or folder does not fit.
   """
-  run = config_workdir.resumed(run, workdir)
+  run = resume.resumed(run, workdir)
   task = task or assembly.make_task(run)
   shapes = assembly.param_shapes(task, run.seed)
   planned = assembly.layout(run, shapes)
   for message in planned.messages:
     print(message, file=sys.stderr)  # noqa: T201
   checks: list[Callable[[], Any]] = [
-    lambda: config_workdir.check_workdir(planned.run, workdir),
+    lambda: resume.check_workdir(planned.run, workdir),
     lambda: warm_start.check(run, task, shapes, workdir),
   ]
   if run.chaos:
@@ -135,7 +135,7 @@ def prepare(
     lock = Lock(workdir)
     undoing.callback(lock.release)
     _wait_for_the_last(workdir)
-    again = (workdir / config_json.FILE_NAME).exists()
+    again = (workdir / serialization.FILE_NAME).exists()
     token = connecting.read_token(workdir / meeting.TOKEN_FILE) if again else ''
     parameters.check_location(workdir)
     saving.check(planned, workdir, saving.run_id(token))
@@ -148,7 +148,7 @@ def prepare(
     else:
       _begin(workdir)
     warm_start.record(planned.run, workdir)
-    config_json.save(planned.run, workdir)
+    serialization.save(planned.run, workdir)
     undoing.pop_all()
   return Prepared(planned.run, task, lock, again)
 

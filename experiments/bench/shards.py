@@ -39,7 +39,7 @@ import numpy as np  # noqa: E402
 
 from diloco_jax import algorithm as A  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
-from diloco_jax import config_json  # noqa: E402
+from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch import assembly  # noqa: E402
 from diloco_jax.launch import meeting  # noqa: E402
 from diloco_jax.launch import results  # noqa: E402
@@ -93,7 +93,7 @@ def make_run(islands: int, fragments: int, shards: int) -> Any:
 
 def serve(workdir: pathlib.Path, shard: int, mebibytes: int) -> None:
   """One shard, until it is killed."""
-  run = config_json.load(workdir)
+  run = serialization.load(workdir)
   task = Tensors(run.sync.fragments, mebibytes)
   endpoint = meeting.listen(run, workdir, shard)
   role.run_syncer(run, task, workdir, endpoint, shard=shard)

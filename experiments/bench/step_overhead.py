@@ -83,7 +83,7 @@ def measure(
   """Ratios of one model size."""
   import jax
 
-  from diloco_jax import config_json
+  from diloco_jax.config import serialization
   from diloco_jax.data.samples import Lease
   from diloco_jax.launch import assembly
   from diloco_jax.launch import connecting
@@ -97,7 +97,7 @@ def measure(
         if syncer.poll() is not None:
           sys.exit('the syncer did not start')
         time.sleep(0.1)
-      run = config_json.load(workdir)
+      run = serialization.load(workdir)
       task = assembly.make_task(run)
       trainer = assembly.make_trainer(run, task)
       params = trainer.init()

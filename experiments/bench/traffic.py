@@ -29,8 +29,8 @@ import numpy as np  # noqa: E402
 
 from diloco_jax import algorithm as A  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
-from diloco_jax import config_json  # noqa: E402
 from diloco_jax.algorithm.fragments import STRATEGIES  # noqa: E402
+from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch import assembly  # noqa: E402
 from diloco_jax.telemetry.tape import read_tape  # noqa: E402
 
@@ -66,7 +66,7 @@ def real(codec: str) -> dict:
       ],
       cwd=ROOT, check=True, stdout=subprocess.DEVNULL,
     )  # fmt: skip
-    run = config_json.load(workdir)
+    run = serialization.load(workdir)
     summary = json.loads((workdir / 'summary.json').read_text('utf-8'))
     tape = read_tape(workdir / 'tape' / 'syncer.jsonl', events=True)
   shapes = assembly.param_shapes(assembly.make_task(run), 0)

@@ -9,12 +9,12 @@ CSV files and pictures in runs/goodput.
 
 from ml_collections import ConfigDict
 
-from diloco_jax import config_fleet
+from diloco_jax.config import fleet
 
 
 def get_config() -> ConfigDict:
   """Eight islands, links of 10 Gbit/s, each chip interrupted once a year."""
-  config = config_fleet.default_config()
+  config = fleet.default_config()
   config.fleet.chips = 1_200_000
   config.fleet.islands = 8
   config.link.gbit_s = 10.0

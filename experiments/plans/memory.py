@@ -26,10 +26,10 @@ import numpy as np  # noqa: E402
 
 import diloco_jax  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
+from diloco_jax.config.schema import RunConfig  # noqa: E402
 from diloco_jax.data.samples import Lease  # noqa: E402
 from diloco_jax.launch import assembly  # noqa: E402
 from diloco_jax.launch import planning  # noqa: E402
-from diloco_jax.run_config import RunConfig  # noqa: E402
 
 
 def get_run() -> RunConfig:

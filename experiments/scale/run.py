@@ -20,7 +20,7 @@ import time
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1]))
 
-from diloco_jax import config_json  # noqa: E402
+from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch import footprint  # noqa: E402
 from diloco_jax.launch import planning  # noqa: E402
 from diloco_jax.telemetry import folder  # noqa: E402
@@ -92,7 +92,7 @@ def main() -> None:
     parser.error(f'{args.workdir} exists; name a new directory')
   peaks = train(args.workdir, [f'--config={args.config}', *flags], args.kill_at)
 
-  run = config_json.load(args.workdir)
+  run = serialization.load(args.workdir)
   summary = json.loads((args.workdir / 'summary.json').read_text())
   plan, step = planning.compiled_plan(run)
   predicted = footprint.peaks(plan, step.temporary_bytes)._asdict()

@@ -15,9 +15,9 @@ import pytest
 
 import diloco_jax
 from diloco_jax import algorithm as A
-from diloco_jax import config_json
 from diloco_jax import launch
-from diloco_jax import run_config
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import records
 from diloco_jax.telemetry import tape
@@ -70,8 +70,8 @@ class StoredRunTest(absltest.TestCase):
     return json.loads((self.workdir / 'summary.json').read_text('utf-8'))
 
   def test_the_configuration_keeps_its_hash_and_layout(self):
-    run = config_json.load(self.workdir)
-    self.assertEqual(run_config.config_hash(run), CONFIG['config_hash'])
+    run = serialization.load(self.workdir)
+    self.assertEqual(schema.config_hash(run), CONFIG['config_hash'])
     shapes = assembly.param_shapes(assembly.make_task(run), run.seed)
     settings = assembly.layout(run, shapes).settings
     stored = of_kind(decisions(self.workdir), 'machine')[0]['settings']
@@ -81,7 +81,7 @@ class StoredRunTest(absltest.TestCase):
   def test_it_loads_with_the_same_parameters_and_loss(self):
     task, params = diloco_jax.load(self.workdir)
     self.assertEqual(digest(params), SUMMARY['params_digest'])
-    trainer = assembly.make_trainer(config_json.load(self.workdir), task)
+    trainer = assembly.make_trainer(serialization.load(self.workdir), task)
     measured = trainer.evaluate(trainer.put(params), task.batches('test', None))
     # Another CPU may round differently.
     self.assertAlmostEqual(measured['loss'], SUMMARY['eval_loss'], places=4)
@@ -143,8 +143,8 @@ class StoredRunTest(absltest.TestCase):
       for x in (before, added)
     )
     self.assertEqual(new, dataclasses.replace(old, steps=32))
-    run = config_json.load(self.workdir)
-    self.assertEqual(run_config.config_hash(run), CONFIG['config_hash'])
+    run = serialization.load(self.workdir)
+    self.assertEqual(schema.config_hash(run), CONFIG['config_hash'])
 
     summary = self.summary()
     self.assertEqual(summary['status'], 'ok')

@@ -8,7 +8,7 @@ from unittest import mock
 from absl.testing import absltest
 
 from diloco_jax import config as config_lib
-from diloco_jax import config_json
+from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch import connecting
@@ -160,7 +160,7 @@ class JoiningTest(absltest.TestCase):
     self.addCleanup(endpoint.close)
     run = connecting.ask_config(endpoint, address=self.address)
     self.assertEqual(
-      config_json.to_json(run), config_json.to_json(self.run_config)
+      serialization.to_json(run), serialization.to_json(self.run_config)
     )
 
   def test_nobody_at_the_address(self):

@@ -14,7 +14,7 @@ import numpy as np
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax import config_json
+from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch import connecting
@@ -188,7 +188,7 @@ class ResumingTest(parameterized.TestCase):
     self.copy(RELEASED / 'run')
     self.enter_context(contextlib.chdir(RELEASED))  # data.path is relative.
     shutil.rmtree(self.folder / 'checkpoints')
-    run = config_json.load(self.folder)
+    run = serialization.load(self.folder)
     task = assembly.make_task(run)
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
     resume = resuming.Resume(planned, task, self.folder, run_id(self.folder))

@@ -13,8 +13,8 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax import config_workdir
 from diloco_jax import main
+from diloco_jax.config import resume
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
@@ -149,7 +149,7 @@ def test_a_resume_needs_no_source_and_refuses_another_tokenizer(tuned):
       tiny_models.config('source', **SETTINGS), workdir=workdir
     )
   assert run == tuned.run
-  config_workdir.check_workdir(run, workdir)
+  resume.check_workdir(run, workdir)
   warm_start.check(run, None, None, workdir)
   changed = shutil.copytree(tuned.folder / 'moved', tuned.folder / 'source')
   try:

@@ -9,7 +9,7 @@ import safetensors.numpy
 import tokenizers
 
 from diloco_jax import config as config_lib
-from diloco_jax import config_json
+from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.launch import warm_start
 from diloco_jax.storage import parameters
@@ -167,6 +167,6 @@ def untrained_run(workdir, source='', **settings):
     )
   workdir.mkdir()
   warm_start.record(run, workdir)
-  config_json.save(run, workdir)
+  serialization.save(run, workdir)
   parameters.save(workdir / 'model', params)
   return task, params

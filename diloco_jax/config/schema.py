@@ -11,10 +11,10 @@ import hashlib
 import json
 from typing import TYPE_CHECKING, Any
 
-from diloco_jax import config_automatic
-from diloco_jax import config_history
-from diloco_jax import config_tasks
-from diloco_jax import presets
+from diloco_jax.config import automatic
+from diloco_jax.config import history
+from diloco_jax.config import presets
+from diloco_jax.config import tasks
 from diloco_jax.protocol import settings
 
 if TYPE_CHECKING:
@@ -170,7 +170,7 @@ class RunConfig:
 # Settings that follow others unless they are given.
 GIVEN_PATHS = (
   *presets.PRESET_PATHS,
-  *config_automatic.PATHS,
+  *automatic.PATHS,
   'inner.total_steps',
 )
 
@@ -231,7 +231,7 @@ def is_fixed(path: str) -> bool:
 
 
 def section_classes(
-  task: str = config_tasks.LANGUAGE_MODEL,
+  task: str = tasks.LANGUAGE_MODEL,
 ) -> dict[str, type]:
   """The dataclass behind every section, by dotted path.
 
@@ -249,13 +249,13 @@ def section_classes(
   from diloco_jax.transport import base as transport_base
 
   model, data = {
-    config_tasks.LANGUAGE_MODEL: (
+    tasks.LANGUAGE_MODEL: (
       transformer.ModelOptions, samples.DataOptions,
     ),
-    config_tasks.MASKED_LANGUAGE_MODEL: (
+    tasks.MASKED_LANGUAGE_MODEL: (
       transformer.ModelOptions, masked_language_model.MaskedDataOptions,
     ),
-    config_tasks.IMAGE_CLASSIFICATION: (
+    tasks.IMAGE_CLASSIFICATION: (
       resnet.ResNetOptions, images.ImageOptions,
     ),
   }[task]  # fmt: skip
@@ -323,7 +323,7 @@ def _hashed(run: RunConfig) -> Flat:
   hashed = {
     path: value
     for path, value in to_flat(run).items()
-    if is_fixed(path) and config_history.is_hashed(path, value)
+    if is_fixed(path) and history.is_hashed(path, value)
   }
   if 'inner.total_steps' not in run.given:
     hashed['inner.total_steps'] = None  # follows `steps`, which may change

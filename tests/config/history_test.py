@@ -7,15 +7,15 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
-from diloco_jax import config_history
-from diloco_jax import config_json
-from diloco_jax import config_tasks
-from diloco_jax import config_workdir
-from diloco_jax import run_config
+from diloco_jax.config import history
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config import tasks
 from diloco_jax.errors import UserError
 
 
-def resolve(settings=(), task=config_tasks.LANGUAGE_MODEL):
+def resolve(settings=(), task=tasks.LANGUAGE_MODEL):
   config = config_lib.default_config(task)
   config.update_from_flattened_dict(dict(settings))
   return config_lib.resolve(config)
@@ -23,40 +23,38 @@ def resolve(settings=(), task=config_tasks.LANGUAGE_MODEL):
 
 class HistoryTest(parameterized.TestCase):
   def stored_without_added_keys(self, run):
-    flat = run_config.flatten(run_config.to_tree(run))
-    old = {k: x for k, x in flat.items() if k not in config_history.ADDED}
+    flat = schema.flatten(schema.to_tree(run))
+    old = {k: x for k, x in flat.items() if k not in history.ADDED}
     folder = pathlib.Path(self.create_tempdir().full_path)
-    text = json.dumps({'config': run_config.unflatten(old)})
-    (folder / config_json.FILE_NAME).write_text(text)
+    text = json.dumps({'config': schema.unflatten(old)})
+    (folder / serialization.FILE_NAME).write_text(text)
     return folder
 
-  @parameterized.parameters(*config_tasks.SECTIONS)
+  @parameterized.parameters(*tasks.SECTIONS)
   def test_missing_keys_get_the_old_behavior_and_keep_it_on_resume(self, task):
     new = resolve(task=task)
     folder = self.stored_without_added_keys(new)
-    old = config_json.load(folder)
-    for path, value in run_config.to_flat(old).items():
-      self.assertEqual(value, config_history.ADDED.get(path, value), path)
-    self.assertIn('sync.split', run_config.differing_keys(old, new))
-    resumed = config_workdir.resumed(new, folder)
-    self.assertEqual(
-      run_config.config_hash(resumed), run_config.config_hash(old)
-    )
-    config_workdir.check_workdir(new, folder)
+    old = serialization.load(folder)
+    for path, value in schema.to_flat(old).items():
+      self.assertEqual(value, history.ADDED.get(path, value), path)
+    self.assertIn('sync.split', schema.differing_keys(old, new))
+    resumed = resume.resumed(new, folder)
+    self.assertEqual(schema.config_hash(resumed), schema.config_hash(old))
+    resume.check_workdir(new, folder)
 
   def test_a_value_that_the_user_sets_is_not_replaced_on_resume(self):
     folder = self.stored_without_added_keys(resolve())
     with self.assertRaisesRegex(UserError, r'sync.split \(false there, true'):
-      config_workdir.check_workdir(resolve({'sync.split': True}), folder)
+      resume.check_workdir(resolve({'sync.split': True}), folder)
 
   def test_a_key_of_the_first_release_is_still_required(self):
     folder = self.stored_without_added_keys(resolve())
-    path = folder / config_json.FILE_NAME
+    path = folder / serialization.FILE_NAME
     stored = json.loads(path.read_text())
     del stored['config']['sync']['merge']
     path.write_text(json.dumps(stored))
     with self.assertRaisesRegex(UserError, 'sync.merge'):
-      config_json.load(folder)
+      serialization.load(folder)
 
 
 class AutomaticTest(parameterized.TestCase):
@@ -68,8 +66,8 @@ class AutomaticTest(parameterized.TestCase):
     ('metrics.eval_every_s', 10.0, 'metrics.eval_time_share'),
   )
   def test_fixing_a_value_turns_its_adaptation_off(self, path, value, switch):
-    self.assertTrue(run_config.to_flat(resolve())[switch])
-    self.assertFalse(run_config.to_flat(resolve({path: value}))[switch])
+    self.assertTrue(schema.to_flat(resolve())[switch])
+    self.assertFalse(schema.to_flat(resolve({path: value}))[switch])
 
   @parameterized.parameters(
     ({'sync.block': True, 'sync.adaptive_grace': True},),

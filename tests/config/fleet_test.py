@@ -10,13 +10,13 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import command_help
-from diloco_jax import config_fleet
 from diloco_jax import errors
 from diloco_jax import plain_verbs
+from diloco_jax.config import fleet
 from diloco_jax.simulation.fleet import command
 from diloco_jax.simulation.fleet import settings
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 CONFIG = ROOT / 'experiments' / 'fleet' / 'config.py'
 QUICKSTART = ROOT / 'experiments' / 'configs' / 'quickstart.py'
 # A fleet that takes no time.
@@ -69,25 +69,25 @@ class MistakesTest(parameterized.TestCase):
 
 class ResolveTest(absltest.TestCase):
   def test_what_is_left_is_as_in_the_paper(self):
-    config = config_fleet.default_config()
+    config = fleet.default_config()
     for name, paper in settings.PAPERS.items():
       config.method.name = name
-      self.assertEqual(config_fleet.resolve(config).method, paper)
+      self.assertEqual(fleet.resolve(config).method, paper)
 
   def test_fragments_follow_the_period(self):
     given = [('method.period', '36')]
-    request = config_fleet.resolve(config_fleet.default_config(), given)
+    request = fleet.resolve(fleet.default_config(), given)
     self.assertEqual(request.method.fragments, 12)
 
   def test_the_help_names_settings_and_their_defaults(self):
-    known = config_fleet.template()
+    known = fleet.template()
     found = 0
     for line in command_help.GOODPUT_HELP.splitlines():
       name, equals, rest = line.strip().partition('=')
       if equals and name in known:
         kind, default = known[name]
         text = rest.split()[0]
-        self.assertEqual(config_fleet.parse(text, kind, default), default)
+        self.assertEqual(fleet.parse(text, kind, default), default)
         found += 1
     self.assertGreater(found, 8)
 
@@ -95,7 +95,7 @@ class ResolveTest(absltest.TestCase):
     spec = importlib.util.spec_from_file_location('fleet_config', CONFIG)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    request = config_fleet.resolve(module.get_config())
+    request = fleet.resolve(module.get_config())
     self.assertEqual(request.fleet.chips, 1_200_000)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import dataclasses
 import itertools
 
-from diloco_jax import config_tasks
+from diloco_jax.config import tasks
 from diloco_jax.protocol.settings import Limits
 
 Value = bool | int | float | str | None
@@ -31,7 +31,7 @@ ADDED: dict[str, Value] = {
   'metrics.eval_time_share': 0.0,
   'metrics.final_eval_tokens': 0,
   **dict(itertools.islice(_LIMITS.items(), 39, None)),
-  **config_tasks.ADDED,
+  **tasks.ADDED,
 }
 
 
@@ -39,8 +39,8 @@ def completed(stored: Mapping[str, object]) -> dict[str, object]:
   """Returns stored settings, by dotted path, with the later ones filled in."""
   task = stored.get('task')
   known: set[str] = set()
-  if isinstance(task, str) and task in config_tasks.SECTIONS:
-    sections = config_tasks.SECTIONS[task]
+  if isinstance(task, str) and task in tasks.SECTIONS:
+    sections = tasks.SECTIONS[task]
     known |= {f'model.{name}' for name in sections.model()}
     known |= {f'data.{name}' for name in sections.data()}
   added = {

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from diloco_jax import presets
+from diloco_jax.config import presets
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 

@@ -12,21 +12,21 @@ from typing import Any
 from ml_collections import ConfigDict
 from ml_collections.config_dict import placeholder
 
-from diloco_jax import config_automatic
-from diloco_jax import config_check
-from diloco_jax import config_init
-from diloco_jax import config_islands
-from diloco_jax import config_json
-from diloco_jax import config_metrics
-from diloco_jax import config_shards
-from diloco_jax import config_tasks
-from diloco_jax import presets
-from diloco_jax import run_config
+from diloco_jax.config import automatic
+from diloco_jax.config import metrics
+from diloco_jax.config import overrides
+from diloco_jax.config import presets
+from diloco_jax.config import pretrained as pretrained_config
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config import shards
+from diloco_jax.config import tasks
+from diloco_jax.config import validation
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import settings
-from diloco_jax.run_config import RunConfig
 
 Flat = dict[str, Any]  # setting by dotted path
 Section = dict[str, Any]  # setting by name
@@ -174,7 +174,7 @@ def _checkpoint() -> Section:
   }
 
 
-def default_config(task: str = config_tasks.LANGUAGE_MODEL) -> ConfigDict:
+def default_config(task: str = tasks.LANGUAGE_MODEL) -> ConfigDict:
   """All settings with their defaults: every file starts from here.
 
   Not locked, so that `check` names all unknown keys of a file at once; the
@@ -184,7 +184,7 @@ def default_config(task: str = config_tasks.LANGUAGE_MODEL) -> ConfigDict:
     task: what is trained, a key of `config_tasks.SECTIONS`; the sections
       `model` and `data` are its own.
   """
-  sections = config_tasks.SECTIONS[task]
+  sections = tasks.SECTIONS[task]
   return ConfigDict(
     {
       'seed': 0,  # every random stream of the run comes from it
@@ -204,7 +204,7 @@ def default_config(task: str = config_tasks.LANGUAGE_MODEL) -> ConfigDict:
       'launch': _launch(),
       'checkpoint': _checkpoint(),
       'chaos': '',  # path of a plan of faults; '': none
-      'metrics': config_metrics.section(),
+      'metrics': metrics.section(),
     }
   ).unlock()
 
@@ -213,7 +213,7 @@ def leaf_types(config: ConfigDict, prefix: str = '') -> dict[str, type]:
   """The type of every setting by its dotted path."""
   types: dict[str, type] = {}
   for name in config:
-    path = run_config.join(prefix, name)
+    path = schema.join(prefix, name)
     if config.get_type(name) is ConfigDict:
       types.update(leaf_types(config[name], path))
     else:
@@ -223,7 +223,7 @@ def leaf_types(config: ConfigDict, prefix: str = '') -> dict[str, type]:
 
 def _template(task: str) -> dict[str, tuple[type, Any]]:
   config = default_config(task)
-  flat = run_config.flatten(config.to_dict())
+  flat = schema.flatten(config.to_dict())
   return {path: (kind, flat[path]) for path, kind in leaf_types(config).items()}
 
 
@@ -245,36 +245,34 @@ def check(
     )
     raise UserError([problem])
   tree = config.to_dict()
-  task, mismatch = config_tasks.made_for(tree)
+  task, mismatch = tasks.made_for(tree)
   template = _template(task)
-  flat, problems = config_check.fit_structure(
-    run_config.flatten(tree), template
-  )
+  flat, problems = validation.fit_structure(schema.flatten(tree), template)
   problems += mismatch
-  wrong = config_check.check_values(flat)
+  wrong = validation.check_values(flat)
   problems += wrong
   for problem in wrong:
     # Defaults stand in for the rest of the checks.
     flat[problem.where] = template[problem.where][1]
   given_flags = frozenset(flags)
-  problems += config_init.apply(flat, given_flags, workdir)
+  problems += pretrained_config.apply(flat, given_flags, workdir)
   problems += presets.choose_mode(flat, given_flags, async_mode)
   if flat['preset'] == presets.DATA_PARALLEL:
     problems += presets.settle_data_parallel(flat, given_flags)
   given = presets.fill_in(flat)
-  problems += config_automatic.fill_in(flat, given)
+  problems += automatic.fill_in(flat, given)
   if flat['inner.total_steps'] is None:
     flat['inner.total_steps'] = flat['steps']
   else:
     given['inner.total_steps'] = flat['inner.total_steps']
-  problems += config_check.check_sync(flat, given)
-  problems += config_check.check_options(flat, given)
-  problems += config_shards.check(flat)
-  problems += config_check.check_limits(flat)
-  problems += config_metrics.check(flat)
+  problems += validation.check_sync(flat, given)
+  problems += validation.check_options(flat, given)
+  problems += shards.check(flat)
+  problems += validation.check_limits(flat)
+  problems += metrics.check(flat)
   whole = flat['preset'] == presets.DATA_PARALLEL
   batch = flat['data.batch'] * (flat['islands'] if whole else 1)
-  problems += config_islands.check_island(flat, batch)
+  problems += overrides.check_island(flat, batch)
   if flat.get('data.tokenizer'):
     try:
       tokenizer.check_vocabulary(flat['data.tokenizer'], flat['model.vocab'])
@@ -307,8 +305,8 @@ def resolve(
       the model; `resolve_layout` and the mesh find the others.
   """
   flat, given = check(config, flags, async_mode, workdir)
-  run = config_json.build(run_config.unflatten(flat), given)
-  config_islands.check(run)
+  run = serialization.build(schema.unflatten(flat), given)
+  overrides.check(run)
   return run
 
 
@@ -332,9 +330,9 @@ def resolve_layout(
   """
   assert fragments_max >= 1
   wanted, period = run.sync.fragments, run.sync.period
-  possible = config_check.divisors(period, fragments_max)
+  possible = validation.divisors(period, fragments_max)
   if wanted in possible:
-    config_shards.check_fragments(run.sync.shards, wanted)
+    shards.check_fragments(run.sync.shards, wanted)
     return run, ()
   if 'sync.fragments' in run.given:
     raise UserError(
@@ -348,7 +346,7 @@ def resolve_layout(
       ]
     )
   fragments = max(p for p in possible if p <= wanted)
-  config_shards.check_fragments(run.sync.shards, fragments)
+  shards.check_fragments(run.sync.shards, fragments)
   sync = dataclasses.replace(run.sync, fragments=fragments)
   message = (
     f'sync.fragments lowered from {wanted} to {fragments}: the largest divisor'
@@ -382,7 +380,7 @@ def protocol_settings(
     islands=run.island_count,
     sizes=sizes,
     fingerprint=fingerprint,
-    config_hash=run_config.config_hash(run),
+    config_hash=schema.config_hash(run),
     period=sync.period,
     overlap=sync.overlap,
     steps=run.steps,

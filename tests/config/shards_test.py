@@ -4,8 +4,8 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
-from diloco_jax import config_shards
 from diloco_jax import errors
+from diloco_jax.config import shards
 
 
 def problems_of(**changes):
@@ -42,9 +42,9 @@ class ShardsTest(parameterized.TestCase):
       config_lib.resolve_layout(run, 12)
 
   def test_an_island_is_told_of_all(self):
-    config_shards.check_addresses('a:1,b:2', 2)
+    shards.check_addresses('a:1,b:2', 2)
     with self.assertRaisesRegex(errors.UserError, 'expected 2, one for each'):
-      config_shards.check_addresses('a:1', 2)
+      shards.check_addresses('a:1', 2)
 
 
 if __name__ == '__main__':

@@ -4,10 +4,10 @@ from collections.abc import Mapping
 import pathlib
 from typing import NamedTuple, cast
 
-from diloco_jax import config_history
-from diloco_jax import config_tasks
-from diloco_jax import run_config
-from diloco_jax.config_history import Value
+from diloco_jax.config import history
+from diloco_jax.config import schema
+from diloco_jax.config import tasks
+from diloco_jax.config.history import Value
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
@@ -91,7 +91,7 @@ def is_run(folder: pathlib.Path) -> bool:
 def _stored_settings(folder: pathlib.Path) -> dict[str, object]:
   tree = files.read_json(folder / files.CONFIG)['config']
   assert isinstance(tree, dict)
-  return config_history.completed(run_config.flatten(tree))
+  return history.completed(schema.flatten(tree))
 
 
 def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:
@@ -106,7 +106,7 @@ def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:
 
 
 def _recorded_origin(source: str, stored: Mapping[str, object]) -> _Origin:
-  model = run_config.unflatten(stored).get('model', {})
+  model = schema.unflatten(stored).get('model', {})
   tokenizer_path = str(stored.get('data.tokenizer', ''))
   return _Origin(source, str(stored.get('task')), model, tokenizer_path)
 
@@ -130,7 +130,7 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
   model = architecture.to_settings(
     files.read_json(folder / files.CONFIG), given
   )
-  origin = _Origin(source, config_tasks.LANGUAGE_MODEL, model, '')
+  origin = _Origin(source, tasks.LANGUAGE_MODEL, model, '')
   if not needs_tokenizer:
     return origin
   if tokenizer.main_file(tokenizer.locate(source)) is not None:
@@ -146,7 +146,7 @@ def _inherit(
   flat: dict[str, Value], flags: frozenset[str], origin: _Origin
 ) -> list[Problem]:
   """Copies the model settings, and reports those that the user set otherwise."""
-  sections = config_tasks.SECTIONS.get(origin.task)
+  sections = tasks.SECTIONS.get(origin.task)
   defaults = sections.model() if sections else {}
   if {f'model.{name}' for name in defaults} != {
     path for path in flat if path.startswith('model.')

@@ -5,21 +5,21 @@ import difflib
 import math
 from typing import Any, NamedTuple
 
-from diloco_jax import config_tasks
-from diloco_jax import presets
+from diloco_jax.config import presets
+from diloco_jax.config import tasks
 from diloco_jax.errors import Problem
 from diloco_jax.island import topologies
 from diloco_jax.protocol import settings
 
 Flat = dict[str, Any]  # setting by dotted path
 
-HOME = 'diloco_jax/config.py'
+HOME = 'diloco_jax/config/builder.py'
 CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2')
 
 # Tests hold these against the code that implements each choice.
 CHOICES: dict[str, tuple[str, ...]] = {
   'preset': tuple(sorted(presets.PRESETS)),
-  'task': tuple(config_tasks.SECTIONS),
+  'task': tuple(tasks.SECTIONS),
   'inner.optimizer': ('adamw',),
   'outer.rule': ('nesterov', 'sgd', 'delayed_nesterov', 'heloco', 'adam'),
   'sync.strategy': ('balanced', 'sequential', 'strided'),

@@ -8,12 +8,12 @@ from typing import Any
 from ml_collections import ConfigDict
 from ml_collections.config_dict import placeholder
 
-from diloco_jax import config as config_lib
-from diloco_jax import config_check
-from diloco_jax import run_config
-from diloco_jax.config_check import COUNT
-from diloco_jax.config_check import POSITIVE
-from diloco_jax.config_check import Range
+from diloco_jax.config import builder
+from diloco_jax.config import schema
+from diloco_jax.config import validation
+from diloco_jax.config.validation import COUNT
+from diloco_jax.config.validation import POSITIVE
+from diloco_jax.config.validation import Range
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.simulation.fleet import planning
@@ -21,7 +21,7 @@ from diloco_jax.simulation.fleet import scavenging
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet.command import Request
 
-HOME = 'diloco_jax/config_fleet.py'
+HOME = 'diloco_jax/config/fleet.py'
 Flat = dict[str, Any]  # setting by dotted path
 
 
@@ -94,8 +94,8 @@ def parse(text: str, kind: type, default: Any) -> Any:
 def template() -> dict[str, tuple[type, Any]]:
   """(type, default) of every setting."""
   config = default_config()
-  flat = run_config.flatten(config.to_dict())
-  types = config_lib.leaf_types(config)
+  flat = schema.flatten(config.to_dict())
+  types = builder.leaf_types(config)
   return {path: (types[path], value) for path, value in flat.items()}
 
 
@@ -105,14 +105,14 @@ def _structure(
   """Every setting with a fitting type; defaults stand in for the others."""
   known = template()
   flat = {path: default for path, (_, default) in known.items()}
-  values = run_config.flatten(config.to_dict())
+  values = schema.flatten(config.to_dict())
   unknown = [x for x in values if x not in known]
   if 'preset' in unknown:
     fix = f'start from default_config() of {HOME}'
     got = 'a configuration of `train`'
     return flat, [Problem('--config', got, 'one of a fleet', fix)]
   problems = [
-    config_check.unknown_key(path, path, known, HOME) for path in unknown
+    validation.unknown_key(path, path, known, HOME) for path in unknown
   ]
   for path, (kind, default) in known.items():
     value = values.get(path, default)
@@ -165,7 +165,7 @@ def _relation_problems(request: Request) -> Iterator[Problem]:
       'lower method.quorum or raise fleet.islands',
     )  # fmt: skip
   if method.period % method.fragments:
-    possible = config_check.divisors(method.period, method.period)
+    possible = validation.divisors(method.period, method.period)
     yield Problem(
       'method.fragments', f'{method.fragments}',
       f'a divisor of method.period = {method.period}: '
@@ -221,7 +221,7 @@ def resolve(config: Any, given: Sequence[tuple[str, str]] = ()) -> Request:
   problems += _value_problems(flat)
   if problems:
     raise UserError(problems)
-  tree = run_config.unflatten(flat)
+  tree = schema.unflatten(flat)
   problems += _unused(tree['method'])
   request = Request(
     settings.Fleet(**tree['fleet']),

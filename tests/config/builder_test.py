@@ -11,20 +11,20 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
-from diloco_jax import config_check
-from diloco_jax import config_json
-from diloco_jax import config_tasks
-from diloco_jax import config_workdir
 from diloco_jax import errors
-from diloco_jax import presets
-from diloco_jax import run_config
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import fragments
 from diloco_jax.algorithm import outer
+from diloco_jax.config import presets
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config import tasks
+from diloco_jax.config import validation
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import settings
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
 def changed(**paths):
@@ -48,10 +48,10 @@ def problems_of(config, **kwargs):
 class DeclarationTest(parameterized.TestCase):
   """The declared keys against the options beside the code."""
 
-  @parameterized.parameters(*config_tasks.SECTIONS)
+  @parameterized.parameters(*tasks.SECTIONS)
   def test_sections_have_the_fields_of_their_options(self, task):
     tree = config_lib.default_config(task).to_dict()
-    for path, cls in run_config.section_classes(task).items():
+    for path, cls in schema.section_classes(task).items():
       section = tree
       for name in path.split('.') if path else ():
         section = section[name]
@@ -59,43 +59,43 @@ class DeclarationTest(parameterized.TestCase):
       with self.subTest(path):
         self.assertEqual(set(section), fields)
 
-  @parameterized.parameters(*config_tasks.SECTIONS)
+  @parameterized.parameters(*tasks.SECTIONS)
   def test_defaults_are_those_of_the_options(self, task):
     """An options class used without a configuration must do the same."""
     config = config_lib.default_config(task)
-    for path, cls in run_config.section_classes(task).items():
+    for path, cls in schema.section_classes(task).items():
       for field in dataclasses.fields(cls):
-        key = run_config.join(path, field.name)
+        key = schema.join(path, field.name)
         if field.default is dataclasses.MISSING or key == 'given':
           continue
         value = config
         for name in key.split('.'):
           value = value[name]
-        if value is None and key in run_config.GIVEN_PATHS:
+        if value is None and key in schema.GIVEN_PATHS:
           continue
         with self.subTest(key):
           self.assertEqual(value, field.default)
 
   def test_every_field_is_either_of_the_run_or_of_the_island(self):
     flat = {}
-    for task in config_tasks.SECTIONS:
+    for task in tasks.SECTIONS:
       run = config_lib.resolve(config_lib.default_config(task))
-      flat |= run_config.to_flat(run)
-    prefixes = (*run_config.RUN_FIELDS, *run_config.ISLAND_FIELDS)
+      flat |= schema.to_flat(run)
+    prefixes = (*schema.RUN_FIELDS, *schema.ISLAND_FIELDS)
     for path in flat:
       with self.subTest(path):
         self.assertTrue(
           any(path == p or path.startswith(f'{p}.') for p in prefixes)
         )
-    for prefix in (*prefixes, *run_config.CHANGEABLE_FIELDS):
+    for prefix in (*prefixes, *schema.CHANGEABLE_FIELDS):
       with self.subTest(prefix):
         self.assertTrue(
           any(path == prefix or path.startswith(f'{prefix}.') for path in flat)
         )
-    self.assertFalse(run_config.is_run_field('data.batch'))
-    self.assertFalse(run_config.is_run_field('mesh.fsdp'))
-    self.assertTrue(run_config.is_run_field('data.sequence'))
-    self.assertTrue(run_config.is_run_field('inner.lr'))
+    self.assertFalse(schema.is_run_field('data.batch'))
+    self.assertFalse(schema.is_run_field('mesh.fsdp'))
+    self.assertTrue(schema.is_run_field('data.sequence'))
+    self.assertTrue(schema.is_run_field('inner.lr'))
 
   def test_choices_are_those_of_the_code(self):
     for path, known in (
@@ -107,7 +107,7 @@ class DeclarationTest(parameterized.TestCase):
       ('task', assembly.TASKS),
     ):
       with self.subTest(path):
-        self.assertCountEqual(config_check.CHOICES[path], known)
+        self.assertCountEqual(validation.CHOICES[path], known)
 
   def test_checking_imports_no_jax(self):
     code = (
@@ -122,7 +122,7 @@ class TaskTest(absltest.TestCase):
     config = config_lib.default_config('image_classification')
     run = config_lib.resolve(config)
     self.assertEqual((run.model.depth, run.data.size), (18, 32))
-    again = config_json.from_json(config_json.to_json(run))
+    again = serialization.from_json(serialization.to_json(run))
     self.assertEqual(again, run)
 
   def test_another_task_needs_another_configuration(self):
@@ -202,10 +202,10 @@ class PresetTest(parameterized.TestCase):
       config.sync.round_members = 'each'
     config.update_from_flattened_dict({path: values[path]})
     run = config_lib.resolve(config)
-    self.assertEqual(run_config.to_flat(run)[path], values[path])
+    self.assertEqual(schema.to_flat(run)[path], values[path])
     self.assertIn(path, run.given)
     # Saying what the preset says is still saying it.
-    same = run_config.to_flat(config_lib.resolve(config_lib.default_config()))
+    same = schema.to_flat(config_lib.resolve(config_lib.default_config()))
     config = config_lib.default_config()
     if path != 'sync.alpha':
       config.update_from_flattened_dict({path: same[path]})
@@ -372,16 +372,16 @@ class MistakeTest(parameterized.TestCase):
       ('zzz', ''),
     ):
       with self.subTest(path):
-        self.assertEqual(config_check.nearest(path, known), wanted)
+        self.assertEqual(validation.nearest(path, known), wanted)
 
   def test_options_own_checks_become_problems(self):
     """What an options class refuses is the user's mistake, not a crash."""
-    tree = run_config.to_tree(config_lib.resolve(config_lib.default_config()))
+    tree = schema.to_tree(config_lib.resolve(config_lib.default_config()))
     tree.pop('given')
     tree['sync']['limits']['lease_s'] = 'long'
     tree['extra'] = 1
     with self.assertRaises(errors.UserError) as caught:
-      config_json.build(tree)
+      serialization.build(tree)
     self.assertEqual(
       {problem.where for problem in caught.exception.problems},
       {'sync.limits.lease_s', 'extra'},
@@ -422,7 +422,7 @@ class LayoutTest(parameterized.TestCase):
     got = config_lib.protocol_settings(run, (10, 12), 'abc')
     self.assertEqual((got.islands, got.fragments, got.stride), (3, 2, 12))
     self.assertEqual((got.fingerprint, got.rewarm_steps), ('abc', 7))
-    self.assertEqual(got.config_hash, run_config.config_hash(run))
+    self.assertEqual(got.config_hash, schema.config_hash(run))
     self.assertEqual(got.mode, settings.FREE)
     with self.assertRaises(AssertionError):
       config_lib.protocol_settings(run, (10, 12, 14), 'abc')
@@ -443,12 +443,12 @@ class JsonTest(absltest.TestCase):
     )
 
   def test_round_trip(self):
-    text = config_json.to_json(self.run_config)
-    self.assertEqual(config_json.from_json(text), self.run_config)
-    self.assertEqual(config_json.to_json(self.run_config), text)
+    text = serialization.to_json(self.run_config)
+    self.assertEqual(serialization.from_json(text), self.run_config)
+    self.assertEqual(serialization.to_json(self.run_config), text)
 
   def test_strict(self):
-    tree = json.loads(config_json.to_json(self.run_config))
+    tree = json.loads(serialization.to_json(self.run_config))
     bad = {
       'unknown': lambda t: t.update(nonsense=1),
       'missing': lambda t: t['sync'].pop('period'),
@@ -463,10 +463,10 @@ class JsonTest(absltest.TestCase):
       spoilt = json.loads(json.dumps(tree))
       spoil(spoilt)
       with self.subTest(name), self.assertRaises(errors.UserError):
-        config_json.from_json(json.dumps(spoilt))
+        serialization.from_json(json.dumps(spoilt))
     for text in ('', '[]', '3', '{', '[' * 100_000):
       with self.subTest(text[:5]), self.assertRaises(errors.UserError):
-        config_json.from_json(text)
+        serialization.from_json(text)
 
   def test_hash_and_differing_keys_agree(self):
     plain = config_lib.default_config()
@@ -490,9 +490,9 @@ class JsonTest(absltest.TestCase):
       config.update_from_flattened_dict({path: value})
       other = config_lib.resolve(config)
       with self.subTest(path):
-        keys = run_config.differing_keys(base, other)
+        keys = schema.differing_keys(base, other)
         self.assertEqual(keys, (path,) if differs else ())
-        same = run_config.config_hash(base) == run_config.config_hash(other)
+        same = schema.config_hash(base) == schema.config_hash(other)
         self.assertEqual(same, not differs)
 
   def test_the_schedule_follows_steps_unless_given(self):
@@ -501,18 +501,16 @@ class JsonTest(absltest.TestCase):
     self.assertEqual(run.given, ())
     given = config_lib.resolve(changed(steps=700, inner__total_steps=900))
     self.assertEqual(given.inner.total_steps, 900)
-    self.assertEqual(
-      run_config.differing_keys(run, given), ('inner.total_steps',)
-    )
+    self.assertEqual(schema.differing_keys(run, given), ('inner.total_steps',))
 
   def test_saying_what_the_preset_says_is_no_other_configuration(self):
     said = config_lib.resolve(changed(sync__period=24))
     left = config_lib.resolve(config_lib.default_config())
     self.assertNotEqual(said, left)
-    self.assertEqual(run_config.config_hash(said), run_config.config_hash(left))
+    self.assertEqual(schema.config_hash(said), schema.config_hash(left))
 
   def test_what_an_island_set_on_its_own(self):
-    found = config_json.check_given(
+    found = serialization.check_given(
       self.run_config,
       (
         ('sync.period', '24'),
@@ -552,9 +550,7 @@ class ConfigFilesTest(parameterized.TestCase):
     for config in configs:
       config.init_from = ''  # A slow test covers the download.
     first, second = map(config_lib.resolve, configs)
-    self.assertEqual(
-      run_config.config_hash(first), run_config.config_hash(second)
-    )
+    self.assertEqual(schema.config_hash(first), schema.config_hash(second))
     self.assertIn(f'--config=experiments/configs/{name}', module.__doc__)
     for words in ('Command:', 'Expected time:', 'Hardware:', 'Result:'):
       self.assertIn(words, module.__doc__)
@@ -591,13 +587,13 @@ class WorkdirTest(absltest.TestCase):
 
   def message(self, folder):
     with self.assertRaises(errors.UserError) as caught:
-      config_workdir.check_workdir(self.run_config, folder)
+      resume.check_workdir(self.run_config, folder)
     (problem,) = caught.exception.problems
     return str(problem)
 
   def test_new_and_empty_folders_are_fine(self):
-    config_workdir.check_workdir(self.run_config, self.folder)
-    config_workdir.check_workdir(self.run_config, self.folder / 'a' / 'b')
+    resume.check_workdir(self.run_config, self.folder)
+    resume.check_workdir(self.run_config, self.folder / 'a' / 'b')
 
   def test_files_are_not(self):
     file = self.folder / 'file'
@@ -606,31 +602,31 @@ class WorkdirTest(absltest.TestCase):
     self.assertIn('is a file', self.message(file / 'below'))
 
   def test_a_run_of_the_same_configuration_goes_on(self):
-    config_json.save(self.run_config, self.folder)
-    self.assertEqual(config_json.load(self.folder), self.run_config)
-    config_workdir.check_workdir(self.run_config, self.folder)
+    serialization.save(self.run_config, self.folder)
+    self.assertEqual(serialization.load(self.folder), self.run_config)
+    resume.check_workdir(self.run_config, self.folder)
     longer = config_lib.resolve(changed(steps=9999))
-    config_workdir.check_workdir(longer, self.folder)
+    resume.check_workdir(longer, self.folder)
 
   def test_so_does_one_from_before_there_was_a_limit(self):
-    config_json.save(self.run_config, self.folder)
-    file = self.folder / config_json.FILE_NAME
+    serialization.save(self.run_config, self.folder)
+    file = self.folder / serialization.FILE_NAME
     saved = json.loads(file.read_text())
     del saved['config']['sync']['limits']['abandon_s']
     file.write_text(json.dumps(saved))
-    self.assertEqual(config_json.load(self.folder), self.run_config)
+    self.assertEqual(serialization.load(self.folder), self.run_config)
 
   def test_islands_may_change_where_there_is_room(self):
-    config_json.save(self.run_config, self.folder)
+    serialization.save(self.run_config, self.folder)
     self.run_config = config_lib.resolve(changed(islands=5))
     self.assertIn('dealt to 4 islands, not 5', self.message(self.folder))
     roomy = dict(sync__islands_max=8)
-    config_json.save(config_lib.resolve(changed(**roomy)), self.folder)
+    serialization.save(config_lib.resolve(changed(**roomy)), self.folder)
     more = config_lib.resolve(changed(islands=6, **roomy))
-    config_workdir.check_workdir(more, self.folder)
+    resume.check_workdir(more, self.folder)
 
   def test_a_run_of_another_configuration(self):
-    config_json.save(self.run_config, self.folder)
+    serialization.save(self.run_config, self.folder)
     self.run_config = config_lib.resolve(changed(inner__lr=0.5, steps=9))
     message = self.message(self.folder)
     self.assertIn('inner.lr (0.006 there, 0.5 here)', message)
@@ -646,7 +642,7 @@ class WorkdirTest(absltest.TestCase):
       with self.subTest(name):
         # Empty folders are what a start without room leaves.
         (self.folder / name).mkdir()
-        config_workdir.check_workdir(self.run_config, self.folder)
+        resume.check_workdir(self.run_config, self.folder)
         (self.folder / name / '1').write_text('mine')
         self.assertIn(f'got {name} without a run', self.message(self.folder))
         (self.folder / name / '1').unlink()
@@ -655,11 +651,9 @@ class WorkdirTest(absltest.TestCase):
     self.assertIn('got checkpoints', self.message(self.folder))
 
   def test_the_file_has_the_hash(self):
-    config_json.save(self.run_config, self.folder)
+    serialization.save(self.run_config, self.folder)
     saved = json.loads((self.folder / 'config.json').read_text())
-    self.assertEqual(
-      saved['config_hash'], run_config.config_hash(self.run_config)
-    )
+    self.assertEqual(saved['config_hash'], schema.config_hash(self.run_config))
     self.assertEqual([p.name for p in self.folder.iterdir()], ['config.json'])
 
 

@@ -1,6 +1,6 @@
 """Defaults that adapt to the run unless the user has fixed a value."""
 
-from diloco_jax.config_history import Value
+from diloco_jax.config.history import Value
 from diloco_jax.errors import Problem
 
 TIME_SHARE = 0.05

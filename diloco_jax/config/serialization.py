@@ -7,18 +7,18 @@ import pathlib
 import typing
 from typing import Any
 
-from diloco_jax import config_history
-from diloco_jax import config_tasks
 from diloco_jax import errors
-from diloco_jax import run_config
-from diloco_jax.run_config import RunConfig
+from diloco_jax.config import history
+from diloco_jax.config import schema
+from diloco_jax.config import tasks
+from diloco_jax.config.schema import RunConfig
 
 FILE_NAME = 'config.json'
 
 
 def to_json(run: RunConfig) -> str:
   """One line of JSON, the same for equal configurations."""
-  return json.dumps(run_config.to_tree(run), sort_keys=True, allow_nan=False)
+  return json.dumps(schema.to_tree(run), sort_keys=True, allow_nan=False)
 
 
 def _scalar(hint: Any, value: Any) -> Any:
@@ -38,7 +38,7 @@ def _scalar(hint: Any, value: Any) -> Any:
 
 def _leaf_hints(cls: type) -> dict[str, Any]:
   # The sections of these two are annotated by name, see section_classes.
-  if cls in (RunConfig, run_config.LaunchOptions):
+  if cls in (RunConfig, schema.LaunchOptions):
     return dict(cls.__annotations__)
   return typing.get_type_hints(cls)
 
@@ -47,7 +47,7 @@ class _Builder:
   """Makes the frozen tree, and collects what does not fit on the way."""
 
   def __init__(self, task: str, given: tuple[str, ...]) -> None:
-    self.classes = run_config.section_classes(task)
+    self.classes = schema.section_classes(task)
     self.given = given
     self.problems: list[errors.Problem] = []
 
@@ -66,11 +66,11 @@ class _Builder:
     for name in sorted(values.keys() ^ hints.keys()):
       state = 'an unknown key' if name in values else 'nothing'
       self.problem(
-        run_config.join(path, name), state, 'every known key and no other'
+        schema.join(path, name), state, 'every known key and no other'
       )
     fields = {}
     for name in sorted(values.keys() & hints.keys()):
-      inner = run_config.join(path, name)
+      inner = schema.join(path, name)
       if inner in self.classes:
         fields[name] = self.section(inner, values[name])
         continue
@@ -98,7 +98,7 @@ def build(tree: Mapping[str, Any], given: tuple[str, ...] = ()) -> RunConfig:
     UserError: keys missing or unknown, types that do not fit, and what the
       options' own checks say.
   """
-  task, problems = config_tasks.made_for(tree)
+  task, problems = tasks.made_for(tree)
   if problems:
     raise errors.UserError(problems)
   builder = _Builder(task, given)
@@ -116,9 +116,7 @@ def from_json(text: str) -> RunConfig:
     if not isinstance(tree, dict):
       raise ValueError('not an object')
     given = tree.pop('given')
-    if not isinstance(given, list) or not set(given) <= set(
-      run_config.GIVEN_PATHS
-    ):
+    if not isinstance(given, list) or not set(given) <= set(schema.GIVEN_PATHS):
       raise ValueError('given: not a list of settings')
   except (ValueError, KeyError, TypeError, RecursionError) as e:
     raise errors.UserError(
@@ -137,7 +135,7 @@ def check_given(
     given: (dotted path, JSON value) pairs. `island` fields are the island's
       own business and pass.
   """
-  flat = run_config.to_flat(run)
+  flat = schema.to_flat(run)
   problems = []
   for path, text in given:
     if path not in flat:
@@ -145,7 +143,7 @@ def check_given(
         errors.Problem(f'--config.{path}', text, 'a key of this run', 'drop it')
       )
       continue
-    if not run_config.is_run_field(path):
+    if not schema.is_run_field(path):
       continue
     try:
       same = json.loads(text) == flat[path]
@@ -168,8 +166,8 @@ def save(run: RunConfig, folder: pathlib.Path) -> None:
   """Writes config.json, the resolved configuration and its hash, at once."""
   text = json.dumps(
     {
-      'config_hash': run_config.config_hash(run),
-      'config': run_config.to_tree(run),
+      'config_hash': schema.config_hash(run),
+      'config': schema.to_tree(run),
     },
     indent=2,
     sort_keys=True,
@@ -186,8 +184,8 @@ def load(folder: pathlib.Path) -> RunConfig:
   path = folder / FILE_NAME
   try:
     config = json.loads(path.read_text(encoding='utf-8'))['config']
-    flat = config_history.completed(run_config.flatten(config))
-    config = run_config.unflatten(flat)
+    flat = history.completed(schema.flatten(config))
+    config = schema.unflatten(flat)
   except (ValueError, KeyError, TypeError, AttributeError) as e:
     raise errors.UserError(
       [errors.Problem(str(path), '', 'JSON as written by a run', '')]

@@ -4,13 +4,13 @@ from collections.abc import Sequence
 import json
 import re
 
-from diloco_jax import config_check
-from diloco_jax import config_json
-from diloco_jax import config_tasks
-from diloco_jax import run_config
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config import tasks
+from diloco_jax.config import validation
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.run_config import RunConfig
 
 Given = Sequence[tuple[str, str]]  # (dotted path, value as written)
 WHERE = 'launch.unequal'
@@ -33,11 +33,11 @@ def with_own_fields(run: RunConfig, given: Given) -> RunConfig:
   Raises:
     UserError: a value does not have the type of its field.
   """
-  flat = run_config.to_flat(run)
+  flat = schema.to_flat(run)
   for path, text in given:
-    if path in flat and not run_config.is_run_field(path):
+    if path in flat and not schema.is_run_field(path):
       flat[path] = json.loads(as_json(text))
-  return config_json.build(run_config.unflatten(flat), run.given)
+  return serialization.build(schema.unflatten(flat), run.given)
 
 
 def of_island(run: RunConfig, index: int) -> RunConfig:
@@ -66,7 +66,7 @@ def check(run: RunConfig) -> None:
   except ValueError as e:
     problem = Problem(WHERE, str(e), 'ISLAND.SETTING=VALUE', fix)
     raise UserError([problem]) from e
-  flat = run_config.to_flat(run)
+  flat = schema.to_flat(run)
   problems = []
   for index, path, _ in items:
     if index >= run.island_count:
@@ -74,7 +74,7 @@ def check(run: RunConfig) -> None:
       problems.append(Problem(WHERE, str(index), expected, fix))
     if path not in flat or path == WHERE:
       problems.append(Problem(WHERE, path, 'a setting', fix))
-    elif run_config.is_run_field(path):
+    elif schema.is_run_field(path):
       expected = 'a setting that islands may have for themselves'
       problems.append(
         Problem(WHERE, path, expected, 'data.batch, mesh, launch.speed, ...')
@@ -90,15 +90,15 @@ def check(run: RunConfig) -> None:
     problems.append(Problem('mesh.processes', str(processes), expected, fix))
   for index in sorted({item[0] for item in items}):
     own = of_island(run, index)
-    flat = run_config.to_flat(own)
-    found = config_check.check_values(flat)
+    flat = schema.to_flat(own)
+    found = validation.check_values(flat)
     found += check_island(flat, own.island_batch)
     problems += [x._replace(where=f'{WHERE}, {index}.{x.where}') for x in found]
   if problems:
     raise UserError(problems)
 
 
-def check_island(flat: config_check.Flat, batch: int) -> list[Problem]:
+def check_island(flat: validation.Flat, batch: int) -> list[Problem]:
   """Settings of one island against each other; devices come later.
 
   Args:
@@ -136,4 +136,4 @@ def check_island(flat: config_check.Flat, batch: int) -> list[Problem]:
         '',
       )
     )
-  return problems + config_tasks.model_problems(flat)
+  return problems + tasks.model_problems(flat)

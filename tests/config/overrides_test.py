@@ -4,8 +4,8 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
-from diloco_jax import config_islands
 from diloco_jax import errors
+from diloco_jax.config import overrides
 
 
 def resolved(unequal):
@@ -17,7 +17,7 @@ def resolved(unequal):
 class UnequalTest(parameterized.TestCase):
   def test_an_island_has_its_own(self):
     run = resolved('2.data.batch=4, 3.launch.speed=0.8\n3.model.remat=true')
-    own = [config_islands.of_island(run, index) for index in range(4)]
+    own = [overrides.of_island(run, index) for index in range(4)]
     self.assertIs(own[0], run)
     self.assertEqual([x.data.batch for x in own], [8, 8, 4, 8])
     self.assertEqual([x.launch.speed for x in own], [1, 1, 1, 0.8])

@@ -3,11 +3,11 @@
 import json
 import pathlib
 
-from diloco_jax import config_json
-from diloco_jax import run_config
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.run_config import RunConfig
 
 # What a run writes: without a run of its own, somebody else's.
 NAMES = (
@@ -39,35 +39,35 @@ def resumed(run: RunConfig, workdir: pathlib.Path) -> RunConfig:
   Values that the user has set, then or now, are left for `check_workdir`.
   """
   try:
-    there = config_json.load(workdir)
+    there = serialization.load(workdir)
   except (UserError, OSError):
     return run
   if there.preset != run.preset:
     return run
-  recorded = run_config.to_flat(there)
+  recorded = schema.to_flat(there)
   given = {*run.given, *there.given, 'inner.total_steps'}
   defaults = {
     path: recorded[path]
-    for path in run_config.GIVEN_PATHS
-    if path not in given and run_config.is_fixed(path)
+    for path in schema.GIVEN_PATHS
+    if path not in given and schema.is_fixed(path)
   }
-  flat = run_config.to_flat(run) | defaults
-  return config_json.build(run_config.unflatten(flat), run.given)
+  flat = schema.to_flat(run) | defaults
+  return serialization.build(schema.unflatten(flat), run.given)
 
 
 def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError where this run cannot begin or go on in this folder."""
   check_folder(workdir)
-  if not (workdir / config_json.FILE_NAME).exists():
+  if not (workdir / serialization.FILE_NAME).exists():
     _check_is_free(workdir)
     return
   try:
-    there = config_json.load(workdir)
+    there = serialization.load(workdir)
   except (UserError, OSError):
     got = 'a run whose config.json this version cannot read'
   else:
     run = resumed(run, workdir)
-    keys = run_config.differing_keys(run, there)
+    keys = schema.differing_keys(run, there)
     if not keys and run.lanes == there.lanes:
       return
     got = _compared(run, there, keys)
@@ -94,7 +94,7 @@ def _check_is_free(workdir: pathlib.Path) -> None:
       [
         Problem(
           f'--workdir={workdir}',
-          f'{", ".join(taken)} without a run ({config_json.FILE_NAME})',
+          f'{", ".join(taken)} without a run ({serialization.FILE_NAME})',
           'an empty folder, or a run, which then goes on',
           'name another folder, or move them away',
         )
@@ -114,7 +114,7 @@ def _compared(run: RunConfig, there: RunConfig, keys: tuple[str, ...]) -> str:
       f'a run whose samples are dealt to {there.lanes} islands, not '
       f'{run.lanes} (room for more is made at its start: sync.islands_max)'
     )
-  mine, theirs = run_config.to_flat(run), run_config.to_flat(there)
+  mine, theirs = schema.to_flat(run), schema.to_flat(there)
   shown = ', '.join(
     f'{key} ({json.dumps(theirs.get(key))} there,'
     f' {json.dumps(mine.get(key))} here)'
