@@ -25,6 +25,9 @@ MOVED: dict[str, str] = {
   'config_workdir': 'config.resume',
   'presets': 'config.presets',
   'run_config': 'config.schema',
+  'command_help': 'cli.usage',
+  'command_line': 'cli.parser',
+  'plain_verbs': 'cli.commands',
 }
 
 

@@ -37,9 +37,7 @@ LEVELS = {
   'main': 6,
 }
 UNITS = {
-  'command_help': 'main',
-  'command_line': 'main',
-  'plain_verbs': 'main',
+  'cli': 'main',
   '__main__': 'main',
 }
 # The facade names things of every level, and imports them when asked for.
@@ -259,7 +257,7 @@ class RulesCanFailTest(absltest.TestCase):
       ('diloco_jax.island.hook', 'from diloco_jax.tasks import base'),
       ('diloco_jax.protocol.syncer', 'from diloco_jax import errors'),
       ('diloco_jax.syncer.driver', 'def f():\n  import diloco_jax.launch'),
-      ('diloco_jax.config.presets', 'from diloco_jax.command_line import x'),
+      ('diloco_jax.config.presets', 'from diloco_jax.cli.parser import x'),
       ('diloco_jax.data.x', 'from . import corpus'),
       ('diloco_jax.nowhere', ''),
     ]
@@ -271,7 +269,7 @@ class RulesCanFailTest(absltest.TestCase):
     good = [
       ('diloco_jax.tasks.lm', 'from diloco_jax.models import transformer'),
       ('diloco_jax.config', 'from diloco_jax import tasks, errors'),
-      ('diloco_jax.main', 'from diloco_jax import launch, command_line'),
+      ('diloco_jax.main', 'from diloco_jax import launch, cli'),
       ('diloco_jax.island.a', 'from diloco_jax.island import b'),
     ]
     for module, code in good:

@@ -9,8 +9,8 @@ import sys
 
 from absl.testing import absltest
 
-from diloco_jax import command_line
 from diloco_jax import moved
+from diloco_jax.cli import parser
 
 RELEASED = pathlib.Path(__file__).parent / 'v0_1_0' / 'api.json'
 
@@ -142,7 +142,7 @@ class ApiTest(absltest.TestCase):
         self.assertIs(module(old), module(moved.MOVED.get(old, old)))
 
   def test_released_subcommands_exist(self):
-    self.assertContainsSubset(SUBCOMMANDS, command_line.VERBS)
+    self.assertContainsSubset(SUBCOMMANDS, parser.VERBS)
 
   def test_breaking_signatures_are_detected(self):
     old = 'a b= * c='

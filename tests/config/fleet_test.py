@@ -9,9 +9,9 @@ import pathlib
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax import command_help
 from diloco_jax import errors
-from diloco_jax import plain_verbs
+from diloco_jax.cli import commands
+from diloco_jax.cli import usage
 from diloco_jax.config import fleet
 from diloco_jax.simulation.fleet import command
 from diloco_jax.simulation.fleet import settings
@@ -46,14 +46,14 @@ class MistakesTest(parameterized.TestCase):
   )
   def test_a_mistake_is_one_line(self, word, wanted):
     with self.assertRaises(errors.UserError) as caught:
-      plain_verbs.goodput([word])
+      commands.goodput([word])
     self.assertLen(caught.exception.problems, 1)
     self.assertIn(wanted, str(caught.exception))
 
   def test_what_a_method_does_not_have(self):
     for name, count in (('data_parallel', 2), ('diloco', 1)):
       with self.assertRaises(errors.UserError) as caught:
-        plain_verbs.goodput(
+        commands.goodput(
           [
             f'--config.method.name={name}', '--config.method.quorum=2',
             '--config.method.period=10',
@@ -64,7 +64,7 @@ class MistakesTest(parameterized.TestCase):
   def test_nothing_to_choose(self):
     words = ['--config.method.name=data_parallel', '--optimize']
     with self.assertRaises(errors.UserError):
-      plain_verbs.goodput(words)
+      commands.goodput(words)
 
 
 class ResolveTest(absltest.TestCase):
@@ -82,7 +82,7 @@ class ResolveTest(absltest.TestCase):
   def test_the_help_names_settings_and_their_defaults(self):
     known = fleet.template()
     found = 0
-    for line in command_help.GOODPUT_HELP.splitlines():
+    for line in usage.GOODPUT_HELP.splitlines():
       name, equals, rest = line.strip().partition('=')
       if equals and name in known:
         kind, default = known[name]
@@ -104,7 +104,7 @@ class VerbTest(absltest.TestCase):
     out = io.StringIO()
     folder = pathlib.Path(self.create_tempdir().full_path)
     with contextlib.redirect_stdout(out):
-      code = plain_verbs.goodput([*SMALL, f'--workdir={folder}', *words])
+      code = commands.goodput([*SMALL, f'--workdir={folder}', *words])
     return code, out.getvalue(), folder
 
   def test_all_methods(self):

@@ -13,7 +13,7 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax import plain_verbs
+from diloco_jax.cli import commands
 from diloco_jax.launch import assembly
 from diloco_jax.launch import threads
 from diloco_jax.simulation import replay
@@ -137,7 +137,7 @@ class ReplayTest(parameterized.TestCase):
     threads.run_in_threads(assembly.make_task(run), run, folder, evaluate=False)
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
-      self.assertEqual(plain_verbs.replay([f'--workdir={folder}']), 0)
+      self.assertEqual(commands.replay([f'--workdir={folder}']), 0)
     self.assertRegex(out.getvalue(), r'[1-9]\d* merges done again')
     kept = next((folder / payloads.FOLDER).glob('merge_1_1*.npz'))
     arrays = dict(np.load(kept))
@@ -147,7 +147,7 @@ class ReplayTest(parameterized.TestCase):
     np.savez(kept, **arrays)
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
-      self.assertEqual(plain_verbs.replay([f'--workdir={folder}']), 1)
+      self.assertEqual(commands.replay([f'--workdir={folder}']), 1)
     self.assertIn('syncer.jsonl:', out.getvalue())
 
   def test_a_folder_without_tapes_is_a_mistake(self):

@@ -5,8 +5,8 @@ import math
 import os
 import pathlib
 
-from diloco_jax import command_line
 from diloco_jax import config as config_lib
+from diloco_jax.cli import parser
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -42,7 +42,7 @@ def parse_flags(
   problems = []
   if keys is None:
     keys = config_lib.leaf_types(config_lib.default_config())
-  for word in command_line.split_words(words, ()):
+  for word in parser.split_words(words, ()):
     path = word.name.removeprefix('config.')
     if word.value is None or not word.value:
       problems.append(Problem(word.text, 'no value', '--NAME=VALUE', ''))
@@ -207,7 +207,7 @@ def goodput(words: Sequence[str]) -> int:
   )
   config = fleet.default_config()
   if 'config' in flags:
-    config, problems = command_line.load(flags['config'])
+    config, problems = parser.load(flags['config'])
     if problems:
       raise UserError(problems)
   request = fleet.resolve(config, given)

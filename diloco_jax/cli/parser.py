@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, NoReturn
 from absl import flags
 from ml_collections import ConfigDict
 
-from diloco_jax import command_help
 from diloco_jax import config as config_lib
 from diloco_jax import errors
+from diloco_jax.cli import usage
 from diloco_jax.config import presets
 from diloco_jax.config import resume
 from diloco_jax.config import validation
@@ -57,7 +57,7 @@ PARSERS: dict[type, flags.ArgumentParser] = {
 
 
 def _show_help(argv: Sequence[str]) -> NoReturn:
-  sys.stdout.write(command_help.TEXTS.get(argv[1], command_help.HELP))
+  sys.stdout.write(usage.TEXTS.get(argv[1], usage.HELP))
   sys.exit(0)
 
 

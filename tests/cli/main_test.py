@@ -14,13 +14,13 @@ from absl.testing import parameterized
 from ml_collections import config_flags
 
 import diloco_jax
-from diloco_jax import command_help
-from diloco_jax import command_line
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax import main
+from diloco_jax.cli import parser
+from diloco_jax.cli import usage
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 QUICKSTART = str(ROOT / 'experiments' / 'configs' / 'quickstart.py')
 
 # The first three lines of a configuration file.
@@ -46,7 +46,7 @@ def parsed(*words):
   """(configuration, overrides, flags) of `train WORDS`."""
   argv = ['diloco_jax', 'train', *words]
   values = flags_like_main(argv)
-  command_line.parse(argv, values)
+  parser.parse(argv, values)
   overrides = values['config'].override_values if values.config else {}
   return values.config, tuple(overrides), values
 
@@ -118,7 +118,7 @@ class VerbTest(parameterized.TestCase):
   )
   def test_other_verbs(self, words, *wanted):
     with self.assertRaises(errors.UserError) as caught:
-      command_line.parse(['diloco_jax', *words], flags_like_main([]))
+      parser.parse(['diloco_jax', *words], flags_like_main([]))
     self.assertLen(caught.exception.problems, 1)
     for word in wanted:
       self.assertIn(word, str(caught.exception))
@@ -131,19 +131,19 @@ class VerbTest(parameterized.TestCase):
       contextlib.redirect_stdout(io.StringIO()) as out,
       self.assertRaises(SystemExit) as caught,
     ):
-      command_line.parse(['diloco_jax', *words], flags_like_main([]))
+      parser.parse(['diloco_jax', *words], flags_like_main([]))
     self.assertEqual(caught.exception.code, 0)
     self.assertIn('--config=FILE', out.getvalue())
 
   def test_help_names_defaults_that_are_true(self):
     flat = config_lib.check(config_lib.default_config())[0]
-    for line in command_help.TRAIN_HELP.splitlines():
+    for line in usage.TRAIN_HELP.splitlines():
       word = line.split()[0] if line.startswith('    ') else ''
       path, equals, value = word.partition('=')
       if equals and path in flat:
         self.assertEqual(str(flat[path]), value)
     for path in ('sync.period', 'sync.fragments', 'sync.overlap', 'sync.adopt'):
-      self.assertIn(path, command_help.TRAIN_HELP)
+      self.assertIn(path, usage.TRAIN_HELP)
       self.assertIn(path, flat)
 
 
@@ -214,7 +214,7 @@ class FlagTest(parameterized.TestCase):
   def test_missing_flags(self):
     config, overrides, values = parsed()
     with self.assertRaises(errors.UserError) as caught:
-      command_line.new_run(config, overrides, values.async_mode, values.workdir)
+      parser.new_run(config, overrides, values.async_mode, values.workdir)
     self.assertEqual(
       [problem.where for problem in caught.exception.problems],
       ['--config', '--workdir'],
@@ -226,7 +226,7 @@ class FlagTest(parameterized.TestCase):
       f'--config={QUICKSTART}', '--config.steps=0', '--config.sync.quorum=9'
     )
     with self.assertRaises(errors.UserError) as caught:
-      command_line.new_run(config, overrides, None, file)
+      parser.new_run(config, overrides, None, file)
     self.assertEqual(
       [problem.where for problem in caught.exception.problems],
       ['steps', 'sync.quorum', f'--workdir={file}'],
@@ -269,7 +269,7 @@ class FlagTest(parameterized.TestCase):
     )
     config, overrides, _ = parsed(f'--config={file}')
     with self.assertRaises(errors.UserError) as caught:
-      command_line.new_run(config, overrides, None, 'nowhere')
+      parser.new_run(config, overrides, None, 'nowhere')
     self.assertEqual(
       [p.fix for p in caught.exception.problems],
       ['did you mean preset?', 'did you mean sync.period?'],
