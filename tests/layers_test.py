@@ -219,8 +219,8 @@ class LayersTest(absltest.TestCase):
 
   def test_parts_without_arrays_import_no_jax(self):
     code = (
-      'import sys, diloco_jax, diloco_jax.errors, diloco_jax.protocol.syncer,'
-      ' diloco_jax.protocol.island, diloco_jax.main;'
+      'import sys, diloco_jax, diloco_jax.errors, diloco_jax.protocol.syncer.machine,'
+      ' diloco_jax.protocol.island.machine, diloco_jax.main;'
       ' assert "jax" not in sys.modules'
     )
     subprocess.run([sys.executable, '-c', code], check=True, cwd=ROOT)
@@ -255,7 +255,7 @@ class RulesCanFailTest(absltest.TestCase):
       ('diloco_jax.algorithm.merge', 'import diloco_jax.island.hook'),
       ('diloco_jax.island.hook', 'from diloco_jax import config'),
       ('diloco_jax.island.hook', 'from diloco_jax.tasks import base'),
-      ('diloco_jax.protocol.syncer', 'from diloco_jax import errors'),
+      ('diloco_jax.protocol.syncer.machine', 'from diloco_jax import errors'),
       ('diloco_jax.syncer.driver', 'def f():\n  import diloco_jax.launch'),
       ('diloco_jax.config.presets', 'from diloco_jax.cli.parser import x'),
       ('diloco_jax.data.x', 'from . import corpus'),

@@ -7,9 +7,9 @@ from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import NoJournal
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import shards as machine
+from diloco_jax.protocol import shard_router as machine
+from diloco_jax.protocol.island import state as i
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.loop import Loop
 from diloco_jax.transport import base as transport

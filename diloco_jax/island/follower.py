@@ -14,7 +14,7 @@ from diloco_jax.island.unfinished import Mark
 from diloco_jax.island.unfinished import Unfinished
 from diloco_jax.island.unfinished import ahead_max
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 
@@ -176,7 +176,7 @@ class Follower:
       self.given = self._extra = state[keeping.INNER]
 
   def _begin(self, order: gang.Message) -> None:
-    start = records.message_from_plain(order['start'])
+    start = serialization.message_from_plain(order['start'])
     assert isinstance(start, m.Start)
     self.start = start
     if order['inner']:

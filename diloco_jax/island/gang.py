@@ -23,7 +23,7 @@ import numpy as np
 
 from diloco_jax.island import parts
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
 from diloco_jax.storage import named
 
 Host = dict[str, np.ndarray]
@@ -157,7 +157,7 @@ def begin(peers: Peers, start: m.Start, inner: Any, like: Any) -> None:
       for name, x in named.named(like).items()
     }
     given = peers.give(named.named(inner), shardings)
-  peers.order(BEGIN, start=records.to_plain(start), inner=given)
+  peers.order(BEGIN, start=serialization.to_plain(start), inner=given)
 
 
 class Link(NamedTuple):

@@ -37,9 +37,9 @@ from diloco_jax.island.unfinished import Unfinished
 from diloco_jax.island.unfinished import ahead_max
 from diloco_jax.island.unfinished import first_part
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import shards as machine
+from diloco_jax.protocol import shard_router as machine
+from diloco_jax.protocol.island import state as i
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.runtime.loop import Loop

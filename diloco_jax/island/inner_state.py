@@ -17,7 +17,7 @@ from diloco_jax.island import gang
 from diloco_jax.island import sharding
 from diloco_jax.island.gang import Host
 from diloco_jax.island.keeping import Keeper
-from diloco_jax.protocol import island_state
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
 

@@ -18,8 +18,8 @@ from diloco_jax.island import gang
 from diloco_jax.island import shard_keeping
 from diloco_jax.island.boundary import on_host
 from diloco_jax.island.gang import Host
-from diloco_jax.protocol import island_state
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime.loop import Worker
 from diloco_jax.storage import arrays
@@ -177,7 +177,7 @@ class Keeper:
       draft = save.draft = self._draft(save)
       self._checkpoints.commit(
         draft,
-        {'machine': records.to_plain(machine)},
+        {'machine': serialization.to_plain(machine)},
         functools.partial(self._write_shards, save, draft),
       )
       ok = True
@@ -230,7 +230,7 @@ class Keeper:
 
 def machine_of(stored: Stored) -> island_state.Checkpoint:
   """Returns the protocol state of a checkpoint. Raises ValueError."""
-  return records.checkpoint_from_plain(stored.document['machine'])
+  return serialization.checkpoint_from_plain(stored.document['machine'])
 
 
 def anchors_of(stored: Stored) -> list[dict[str, arrays.StoredArray]]:

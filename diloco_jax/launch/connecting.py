@@ -24,8 +24,8 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.keeping import Keeper
 from diloco_jax.island.keeping import Restored
 from diloco_jax.launch import assembly
-from diloco_jax.protocol import island_state
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import machine_lines

@@ -24,7 +24,7 @@ from diloco_jax.launch import meeting
 from diloco_jax.launch import role
 from diloco_jax.launch import saving
 from diloco_jax.launch.restarts import Restarts
-from diloco_jax.protocol import island_state
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.processes import EXIT_PEER_LOST

@@ -24,8 +24,8 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch import saving
 from diloco_jax.launch import shards
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import recovery
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import folders
 from diloco_jax.storage import parameters
@@ -51,7 +51,7 @@ class Past(NamedTuple):
   """What the tape of one syncer says about its earlier incarnations."""
 
   path: pathlib.Path
-  memory: recovery.Memory | None  # None: there were none
+  memory: tape_reader.Memory | None  # None: there were none
   # For each fragment, the versions that have a value with a given digest.
   versions: Sequence[Mapping[str, set[m.Version]]]
   saved: frozenset[int]  # fragments that were once on disk after a merge
@@ -70,8 +70,8 @@ def read_past(folder: pathlib.Path, settings: Settings) -> Past:
   path = folder / 'tape' / 'syncer.jsonl'
   try:
     lines = tape_lib.read_tape(path, events=False) if path.exists() else []
-    memory = recovery.read_tape(settings, lines) if lines else None
-  except (recovery.TapeError, MalformedLineError) as e:
+    memory = tape_reader.read_tape(settings, lines) if lines else None
+  except (tape_reader.TapeError, MalformedLineError) as e:
     fix = 'restore it, or start in another folder'
     raise _refusal(path, str(e), 'the tape of this run', fix) from e
   versions: list[dict[str, set[m.Version]]] = [{} for _ in settings.sizes]
@@ -205,7 +205,7 @@ class Resume:
         best[p] = best[p]._replace(read=read)
     return best
 
-  def _made(self, fragment: int, version: m.Version) -> recovery.Made | None:
+  def _made(self, fragment: int, version: m.Version) -> tape_reader.Made | None:
     history = self._history[fragment] if self._history else ()
     return next((x for x in history if x.version == version), None)
 

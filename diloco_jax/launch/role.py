@@ -27,7 +27,7 @@ from diloco_jax.launch import heartbeat
 from diloco_jax.launch import meeting
 from diloco_jax.launch.aside import aside
 from diloco_jax.launch.aside import give_way
-from diloco_jax.protocol import island_state
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.telemetry import lines
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import processes

@@ -7,7 +7,7 @@ from typing import Any
 from diloco_jax import algorithm as A
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import assembly
-from diloco_jax.protocol import shards as protocol
+from diloco_jax.protocol import shard_router as protocol
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import shards as telemetry
 

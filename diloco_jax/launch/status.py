@@ -11,7 +11,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import connecting
 from diloco_jax.launch import meeting
-from diloco_jax.protocol import syncer_state
+from diloco_jax.protocol.syncer import state as syncer_state
 from diloco_jax.status.board import Board
 from diloco_jax.status.server import StatusServer
 from diloco_jax.status.server import is_loopback

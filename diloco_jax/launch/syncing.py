@@ -15,8 +15,8 @@ from diloco_jax.launch import shards
 from diloco_jax.launch.recording import Recorder
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import syncer as machine
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.syncer import machine
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.loop import Loop
 from diloco_jax.storage import parameters

@@ -31,7 +31,7 @@ from diloco_jax.launch.results import RunResult
 from diloco_jax.launch.results import collect
 from diloco_jax.launch.results import make_folder
 from diloco_jax.launch.syncing import Syncer
-from diloco_jax.protocol import island_state
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs

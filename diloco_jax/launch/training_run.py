@@ -33,7 +33,7 @@ from diloco_jax.launch import threads
 from diloco_jax.launch import workdir as workdir_lib
 from diloco_jax.launch.aside import aside
 from diloco_jax.launch.supervision import Supervisor
-from diloco_jax.protocol import recovery
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
@@ -200,7 +200,7 @@ class TrainingRun:
     while self._view.poll():
       pass
     ended = self._view.finished
-    if ended is not None and ended['reason'] not in recovery.DONE:
+    if ended is not None and ended['reason'] not in tape_reader.DONE:
       self._progress.note(f'the syncer was stopped: {ended["reason"]}')
       return books.INTERRUPTED
     return books.OK if is_whole else books.FAILED

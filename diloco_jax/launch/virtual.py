@@ -28,8 +28,8 @@ from diloco_jax.launch.results import collect
 from diloco_jax.launch.results import make_folder
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import syncer_state as s
-from diloco_jax.protocol.island_state import Checkpoint
+from diloco_jax.protocol.island.state import Checkpoint
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation import arrays
 from diloco_jax.simulation.checking import Observer
 from diloco_jax.simulation.compute import ComputeSettings

@@ -7,8 +7,8 @@ in seconds of the runtime's clock: no machine reads a clock itself.
 from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.frozen import added
-from diloco_jax.protocol.frozen import frozen
+from diloco_jax.protocol.immutable import added
+from diloco_jax.protocol.immutable import frozen
 
 # Events of both machines.
 

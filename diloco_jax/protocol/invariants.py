@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 import itertools
 import operator
 
-from diloco_jax.protocol import island_state as i
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.syncer import state as s
 
 _BEING_MERGED = (s.MERGING, s.TAPING)
 

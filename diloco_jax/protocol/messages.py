@@ -1,4 +1,4 @@
-"""What islands and the syncer say to each other.
+"""The messages between islands and the syncer, and the identifiers in them.
 
 Every message is frozen and holds ids, versions, counts and payload *handles*;
 never arrays. A handle is a number that only the local driver understands: it
@@ -9,15 +9,58 @@ tokens times parameters, summed over fragments: exact integers, from which a
 reader gets tokens by dividing by the number of parameters.
 """
 
-from diloco_jax.protocol.frozen import added
-from diloco_jax.protocol.frozen import frozen
-from diloco_jax.protocol.ids import NO_VERSION as NO_VERSION
-from diloco_jax.protocol.ids import NOT_TAKEN as NOT_TAKEN
-from diloco_jax.protocol.ids import CaptureId as CaptureId
-from diloco_jax.protocol.ids import RoundId as RoundId
-from diloco_jax.protocol.ids import SampleRange as SampleRange
-from diloco_jax.protocol.ids import Taken as Taken
-from diloco_jax.protocol.ids import Version as Version
+from typing import NamedTuple
+
+from diloco_jax.protocol.immutable import added
+from diloco_jax.protocol.immutable import frozen
+
+
+class Version(NamedTuple):
+  """The version of a fragment, ordered lexicographically."""
+
+  incarnation: int  # of the syncer that made it; never reused
+  merges: int  # of this fragment so far
+
+
+NO_VERSION = Version(0, 0)  # nothing yet: older than any
+
+
+class RoundId(NamedTuple):
+  """One attempt to merge one fragment."""
+
+  incarnation: int  # of the syncer
+  number: int
+
+
+class CaptureId(NamedTuple):
+  """A copy of one fragment of one island at a step boundary."""
+
+  incarnation: int  # of the island
+  number: int
+
+
+class SampleRange(NamedTuple):
+  """Samples begin <= i < end of a lane; lane m of `lanes` owns i % lanes == m."""
+
+  lane: int
+  lanes: int
+  begin: int
+  end: int  # -1: open ended
+
+  @property
+  def is_open(self) -> bool:
+    return self.end < 0
+
+
+class Taken(NamedTuple):
+  """The newest offer of samples that an island has taken."""
+
+  number: int
+  step: int  # the one after it has read the first of them
+
+
+NOT_TAKEN = Taken(0, 0)
+
 
 # A field declared with `frozen.added` needs no new version if only a new setting
 # makes it differ from its default: that setting changes the configuration's

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from diloco_jax.protocol.frozen import added
+from diloco_jax.protocol.immutable import added
 
 OVERWRITE = 'overwrite'
 BLEND = 'blend'

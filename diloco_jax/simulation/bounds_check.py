@@ -4,11 +4,11 @@ from collections import defaultdict
 from typing import Any
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.books import Books
 from diloco_jax.simulation.checking import Moment
 from diloco_jax.simulation.round_book import RoundBook

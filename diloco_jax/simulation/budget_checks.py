@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.books import Books
 from diloco_jax.simulation.books import Local
 from diloco_jax.simulation.checking import Moment

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.checking import Moment
 from diloco_jax.simulation.round_book import RoundBook
 

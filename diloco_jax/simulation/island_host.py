@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import island as machine
-from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import machine
+from diloco_jax.protocol.island import state as i
 from diloco_jax.simulation import network
 from diloco_jax.simulation.compute import StepTimes
 from diloco_jax.simulation.contents import IslandContents

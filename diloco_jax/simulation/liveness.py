@@ -4,8 +4,8 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.checking import LIVENESS
 from diloco_jax.simulation.checking import Checker
 from diloco_jax.simulation.checking import Moment

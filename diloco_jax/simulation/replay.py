@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
-from diloco_jax.protocol import shards as island_machine
-from diloco_jax.protocol import syncer as syncer_machine
+from diloco_jax.protocol import serialization
+from diloco_jax.protocol import shard_router as island_machine
+from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.telemetry import lines
 from diloco_jax.telemetry import machine_lines
 from diloco_jax.telemetry import tape as tape_lib
@@ -96,8 +96,8 @@ class _Machine:
     """One event line. Raises DifferenceError."""
     self._nothing_missing(number, line)
     try:
-      event = records.event_from_plain(line['event'])
-    except (KeyError, records.MalformedError) as e:
+      event = serialization.event_from_plain(line['event'])
+    except (KeyError, serialization.MalformedError) as e:
       raise DifferenceError(self.path, number, str(e), 'an event') from e
     old = self.state
     try:

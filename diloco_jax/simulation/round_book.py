@@ -5,9 +5,9 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.checking import Moment
 
 WAITED_FOR = 'waited for'  # not asked yet, asked, or looked at

@@ -5,7 +5,7 @@ import json
 import random
 from typing import Any
 
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
 from diloco_jax.simulation.compute import noisy
 
 
@@ -64,7 +64,7 @@ class TapeFile:
     """The lines as they come back from a file."""
     result: list[dict[str, Any]] = []
     for line in self.lines:
-      result.append(json.loads(records.to_json(line)))
+      result.append(json.loads(serialization.to_json(line)))
     return result
 
 

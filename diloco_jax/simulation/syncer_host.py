@@ -6,9 +6,9 @@ from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import recovery
-from diloco_jax.protocol import syncer as machine
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.syncer import machine
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.simulation import network
 from diloco_jax.simulation.contents import SyncerContents
 from diloco_jax.simulation.contents import Theta
@@ -59,7 +59,7 @@ class SyncerHost(Host):
     memory, snapshot = None, world.snapshot
     incarnation = 1
     if self.life:
-      memory = recovery.read_tape(world.settings, lines)
+      memory = tape_reader.read_tape(world.settings, lines)
       incarnation = memory.incarnation + 1
     old = machine.initial(
       world.settings,

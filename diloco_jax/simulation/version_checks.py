@@ -4,9 +4,9 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation import spans as sp
 from diloco_jax.simulation.books import Books
 from diloco_jax.simulation.checking import Moment

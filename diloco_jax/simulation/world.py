@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation import contents as contents_lib
 from diloco_jax.simulation.checking import Observer
 from diloco_jax.simulation.host import Clock

@@ -7,7 +7,7 @@ made of the whole folder at the end.
 import math
 from typing import Any
 
-from diloco_jax.protocol import recovery
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry import accounting
 from diloco_jax.telemetry import faults
 from diloco_jax.telemetry import shards
@@ -149,7 +149,7 @@ class Figures:
     if self._finished is None:
       return 'running'
     reason = self._finished['reason']
-    if reason in recovery.DONE:
+    if reason in tape_reader.DONE:
       return 'ok'
     return 'failed' if faults.is_bad_leave(reason) else 'interrupted'
 

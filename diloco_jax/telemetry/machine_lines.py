@@ -10,12 +10,12 @@ from typing import Any
 import xxhash
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import island_state
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
-from diloco_jax.protocol import recovery
-from diloco_jax.protocol import syncer_state
+from diloco_jax.protocol import serialization
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as syncer_state
+from diloco_jax.protocol.syncer import tape_reader
 
 MACHINE = 'machine'  # a machine begins
 CLOSED = 'closed'  # its process has ended the tape itself
@@ -35,7 +35,7 @@ def syncer_fields(
   snapshot = state.recovering.snapshot if state.recovering else ()
   return {
     'role': SYNCER,
-    'settings': records.to_plain(state.settings),
+    'settings': serialization.to_plain(state.settings),
     'remembers': remembers,
     'snapshot': [[*version, digest] for version, digest in snapshot],
     'given': {
@@ -57,7 +57,7 @@ def begun_syncer(
   settings = settings_of(line)
   memory = None
   if line['remembers']:
-    memory = recovery.read_tape(settings, before)
+    memory = tape_reader.read_tape(settings, before)
   snapshot = tuple(
     (m.Version(incarnation, merges), digest)
     for incarnation, merges, digest in line['snapshot']
@@ -74,8 +74,8 @@ def island_fields(
   """How an island begins, new or restored from a checkpoint."""
   return {
     'role': ISLAND,
-    'settings': records.to_plain(state.settings),
-    'restored': None if restored is None else records.to_plain(restored),
+    'settings': serialization.to_plain(state.settings),
+    'restored': None if restored is None else serialization.to_plain(restored),
     'given': {
       'nonce': state.nonce,
       'role': state.role,
@@ -98,7 +98,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     return island_state.initial(settings, **given)
   return island_state.restored(
     settings,
-    records.checkpoint_from_plain(line['restored']),
+    serialization.checkpoint_from_plain(line['restored']),
     nonce=given['nonce'],
     samples_per_step=given['samples_per_step'],
     borrows=given['borrows'],
@@ -107,12 +107,12 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
 
 def settings_of(line: Mapping[str, Any]) -> Settings:
   """Raises MalformedError."""
-  return records.settings_from_plain(line['settings'])
+  return serialization.settings_from_plain(line['settings'])
 
 
 def chained(before: str, event: a.Event, actions: Actions) -> str:
   """Digest of an event, of all that was decided on it, and of all before."""
-  text = records.to_text([event, actions])
+  text = serialization.to_text([event, actions])
   return xxhash.xxh64_hexdigest(before.encode() + text.encode())
 
 
@@ -120,7 +120,7 @@ def event_fields(
   event: a.Event, actions: Actions, digest: str
 ) -> dict[str, Any]:
   return {
-    'event': records.to_plain(event),
+    'event': serialization.to_plain(event),
     'actions': [type(x).__name__ for x in actions],
     'digest': digest,
   }

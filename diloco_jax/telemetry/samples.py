@@ -3,31 +3,33 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from diloco_jax.protocol import leases
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import sample_ranges
 
 Who = tuple[int, int]  # island, incarnation
 
 
-def accounts(tape: Iterable[Mapping[str, Any]]) -> dict[Who, leases.Account]:
+def accounts(
+  tape: Iterable[Mapping[str, Any]],
+) -> dict[Who, sample_ranges.Account]:
   """Of each incarnation from its first step on, in the order of admission.
 
   `account.after(a).cut(b)[0]` are the samples of the steps after a, up to b.
   """
-  found: dict[Who, leases.Account] = {}
+  found: dict[Who, sample_ranges.Account] = {}
   for line in tape:
-    if line['kind'] not in leases.LINES:
+    if line['kind'] not in sample_ranges.LINES:
       continue
     who = line['island'], line['incarnation']
     # How many lanes there are tells no two samples apart.
-    if line['kind'] == leases.ADMITTED:
+    if line['kind'] == sample_ranges.ADMITTED:
       own = m.SampleRange(line['island'], 0, line['begin'], -1)
       batch, step = line['samples_per_step'], line['first_step']
-      found[who] = leases.Account(batch, step, (own,))
-    elif line['kind'] == leases.OFFERED:
+      found[who] = sample_ranges.Account(batch, step, (own,))
+    elif line['kind'] == sample_ranges.OFFERED:
       offered = m.SampleRange(line['lane'], 0, line['begin'], line['end'])
       found[who] = found[who]._replace(offered=offered)
-    elif line['kind'] == leases.TAKEN:
+    elif line['kind'] == sample_ranges.TAKEN:
       found[who] = found[who].taken(line['step'])
   return found
 

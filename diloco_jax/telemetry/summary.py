@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from diloco_jax.protocol import recovery
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry import accounting
 from diloco_jax.telemetry import faults
 from diloco_jax.telemetry import folder
@@ -99,7 +99,7 @@ def _status(run: folder.RunFolder) -> str | None:
   finished = run.kind('finished')
   if finished:
     reason = finished[-1]['reason']
-    if reason in recovery.DONE:
+    if reason in tape_reader.DONE:
       return OK
     return FAILED if faults.is_bad_leave(reason) else INTERRUPTED
   syncers = [row for row in run.processes if row['role'] == 'syncer']

@@ -22,7 +22,7 @@ import numpy as np
 import xxhash
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
 from diloco_jax.transport.base import BUFFERS_MAX
 from diloco_jax.transport.base import KIND_MAX
 from diloco_jax.transport.base import Delivery
@@ -57,7 +57,7 @@ def _frame(kind: int, number: int, *parts: Any) -> bytes:
 
 
 def _json(value: Any) -> bytes:
-  text = records.to_json(value).encode()
+  text = serialization.to_json(value).encode()
   if len(text) > CONTROL_BYTES_MAX:
     raise ValueError(f'{len(text)} bytes of JSON, at most {CONTROL_BYTES_MAX}')
   return text
@@ -263,8 +263,8 @@ class Parser:
 
   def _message(self, plain: Any) -> m.Message:
     try:
-      message = records.message_from_plain(plain)
-    except (records.MalformedError, OverflowError) as e:
+      message = serialization.message_from_plain(plain)
+    except (serialization.MalformedError, OverflowError) as e:
       raise FrameError(str(e)) from e
     if not isinstance(message, self._allowed):
       raise FrameError(f'{type(message).__name__} goes the other way')

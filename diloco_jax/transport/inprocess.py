@@ -10,7 +10,7 @@ import threading
 import numpy as np
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
 from diloco_jax.transport import base
 
 HEADER_BYTES = 24  # counted for a message, as on the wire
@@ -85,7 +85,7 @@ class _Endpoint:
     if not isinstance(message, self._sends):
       raise ValueError(f'{type(message).__name__} goes the other way')
     base.check_payload(message, payload)
-    message = records.message_from_plain(records.to_plain(message))
+    message = serialization.message_from_plain(serialization.to_plain(message))
     if payload is not None:
       if payload.nbytes > self._options.payload_bytes_max:
         return False

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 import threading
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import shards
+from diloco_jax.protocol import shard_router
 from diloco_jax.transport import base
 
 
@@ -35,7 +35,7 @@ class Several:
       thread.start()
 
   def _pass_on(self, shard: int) -> None:
-    peer = shards.peer_of(base.SYNCER, shard)
+    peer = shard_router.peer_of(base.SYNCER, shard)
     while not self._closing.is_set():
       for item in self._endpoints[shard].receive(None):
         item = item._replace(peer=peer)
@@ -53,7 +53,7 @@ class Several:
     priority: int = 0,
   ) -> bool:
     """See base.Endpoint."""
-    endpoint = self._endpoints[shards.shard_of(peer)]
+    endpoint = self._endpoints[shard_router.shard_of(peer)]
     return endpoint.send(base.SYNCER, message, payload, priority)
 
   def receive(self, timeout_s: float | None) -> list[base.Incoming]:
@@ -68,7 +68,7 @@ class Several:
     return '; '.join(x.trouble for x in self._endpoints if x.trouble)
 
   def disconnect(self, peer: str) -> None:
-    self._endpoints[shards.shard_of(peer)].disconnect(base.SYNCER)
+    self._endpoints[shard_router.shard_of(peer)].disconnect(base.SYNCER)
 
   def traffic(self) -> base.Traffic:
     each = [x.traffic() for x in self._endpoints]

@@ -10,26 +10,25 @@ import contextlib
 import dataclasses
 from unittest import mock
 
-from diloco_jax.protocol import admission
-from diloco_jax.protocol import adoption
-from diloco_jax.protocol import borrowing
-from diloco_jax.protocol import budget
-from diloco_jax.protocol import guard
-from diloco_jax.protocol import island_state
-from diloco_jax.protocol import island_turn
-from diloco_jax.protocol import leases
-from diloco_jax.protocol import ledger
-from diloco_jax.protocol import membership
-from diloco_jax.protocol import merging
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import recovering
-from diloco_jax.protocol import recovery
-from diloco_jax.protocol import rounds
-from diloco_jax.protocol import schedule
-from diloco_jax.protocol import stepping
-from diloco_jax.protocol import syncer
-from diloco_jax.protocol import syncer_state as s
-from diloco_jax.protocol import turn as turn_lib
+from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.island import adoption
+from diloco_jax.protocol.island import state as island_state
+from diloco_jax.protocol.island import step
+from diloco_jax.protocol.island import turn as island_turn
+from diloco_jax.protocol.syncer import admission
+from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import guard
+from diloco_jax.protocol.syncer import machine as syncer
+from diloco_jax.protocol.syncer import membership
+from diloco_jax.protocol.syncer import merging
+from diloco_jax.protocol.syncer import recovery
+from diloco_jax.protocol.syncer import rounds
+from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer import schedule
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.protocol.syncer import turn as turn_lib
 
 Planted = Callable[[], contextlib.AbstractContextManager[None]]
 BUGS: dict[str, Planted] = {}
@@ -383,32 +382,34 @@ def a_dead_island_keeps_its_membership():
 @bug
 def a_dead_island_keeps_its_samples():
   """What it trained and did not give is not leased again."""
-  with replace(ledger, 'spent_step', lambda turn, old: old.step):
+  with replace(samples, 'spent_step', lambda turn, old: old.step):
     yield
 
 
 @bug
 def lease_merged_samples_again():
-  with replace(ledger, 'spent_step', lambda turn, old: -1):
+  with replace(samples, 'spent_step', lambda turn, old: -1):
     yield
 
 
 @bug
 def keep_work_on_samples_that_others_got():
-  with replace(borrowing, 'was_given_up', lambda state: False):
+  with replace(step, 'was_given_up', lambda state: False):
     yield
 
 
 @bug
 def take_back_an_island_without_samples():
-  with replace(ledger, 'has_samples', lambda turn, island: True):
+  with replace(samples, 'has_samples', lambda turn, island: True):
     yield
 
 
 @bug
 def a_loan_dies_with_its_borrower():
-  real = leases._pooled
-  with replace(leases, '_pooled', lambda xs: real(x for x in xs if x.is_open)):
+  real = sample_ranges._pooled
+  with replace(
+    sample_ranges, '_pooled', lambda xs: real(x for x in xs if x.is_open)
+  ):
     yield
 
 
@@ -468,25 +469,25 @@ def count_the_steps_that_died_with_an_island():
 
 @bug
 def forget_the_steps_of_earlier_incarnations():
-  real = leases.returned
+  real = sample_ranges.returned
 
   def wrong(*args):
     return real(*args)._replace(stints=())
 
-  with replace(leases, 'returned', wrong):
+  with replace(sample_ranges, 'returned', wrong):
     yield
 
 
 @bug
 def step_through_the_drain():
-  real = stepping.on_boundary
+  real = step.on_boundary
 
   def wrong(turn, *args):
     if turn.settings.stops_by_steps:
       turn.set(draining=False)
     real(turn, *args)
 
-  with replace(stepping, 'on_boundary', wrong):
+  with replace(step, 'on_boundary', wrong):
     yield
 
 
@@ -494,16 +495,16 @@ def step_through_the_drain():
 
 
 def _choices(wrong):
-  return replace(recovering, '_choice', wrong)
+  return replace(recovery, '_choice', wrong)
 
 
 @bug
 def trust_an_unconfirmed_anchor():
   """The newest anchor of anybody is taken back, on the tape or not."""
-  real = recovering._choice
+  real = recovery._choice
 
   def wrong(turn, fragment):
-    answers = recovering.get(turn).answers
+    answers = recovery.get(turn).answers
     held = [
       (x.versions[fragment], x.digests[fragment], island)
       for island, x in sorted(answers.items())
@@ -512,8 +513,8 @@ def trust_an_unconfirmed_anchor():
     if not held:
       return real(turn, fragment)
     version, digest, island = max(held)
-    made = recovery.Made(version, digest)
-    return recovering._Choice(made, recovering.a.ANCHOR, (island,))
+    made = tape_reader.Made(version, digest)
+    return recovery._Choice(made, recovery.a.ANCHOR, (island,))
 
   with _choices(wrong):
     yield
@@ -522,18 +523,18 @@ def trust_an_unconfirmed_anchor():
 @bug
 def take_back_too_old_a_version():
   """The oldest version that somebody holds is taken back."""
-  real = recovering._choice
+  real = recovery._choice
 
   def wrong(turn, fragment):
-    state = recovering.get(turn)
+    state = recovery.get(turn)
     history = state.memory.history
     for made in history[fragment]:
       short = list(history)
       short[fragment] = (made,)
       memory = state.memory._replace(history=tuple(short))
-      recovering.put(turn, memory=memory)
+      recovery.put(turn, memory=memory)
       choice = real(turn, fragment)
-      recovering.put(turn, memory=state.memory)
+      recovery.put(turn, memory=state.memory)
       if choice is not None:
         return choice
     return None
@@ -546,7 +547,7 @@ def take_back_too_old_a_version():
 def recover_without_waiting():
   """The first answer decides; others may hold newer versions."""
   with replace(
-    recovering, '_complete', lambda turn: bool(recovering.get(turn).answers)
+    recovery, '_complete', lambda turn: bool(recovery.get(turn).answers)
   ):
     yield
 
@@ -554,27 +555,27 @@ def recover_without_waiting():
 @bug
 def keep_the_count_of_what_was_lost():
   """Merges that a restart lost still count as merged."""
-  real = recovery.taken_back
+  real = tape_reader.taken_back
 
   def wrong(memory, *args):
     return real(memory, *args)._replace(
       merged=memory.merged, merges=memory.merges
     )
 
-  with replace(recovery, 'taken_back', wrong):
+  with replace(tape_reader, 'taken_back', wrong):
     yield
 
 
 @bug
 def reuse_the_syncers_incarnation():
   """A restarted syncer speaks as its predecessor. It is the tape's to know."""
-  real = recovery.read_tape
+  real = tape_reader.read_tape
 
   def wrong(settings, lines):
     memory = real(settings, lines)
     return memory._replace(incarnation=max(0, memory.incarnation - 1))
 
-  with replace(recovery, 'read_tape', wrong):
+  with replace(tape_reader, 'read_tape', wrong):
     yield
 
 

@@ -19,7 +19,7 @@ from diloco_jax import launch
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization as serialization_lib
 from diloco_jax.telemetry import tape
 
 STORED = pathlib.Path(__file__).parent / 'v0_1_0'
@@ -139,7 +139,9 @@ class StoredRunTest(absltest.TestCase):
 
     # The layout and the protocol's behavior are those of the release.
     old, new = (
-      records.settings_from_plain(of_kind(x, 'machine')[0]['settings'])
+      serialization_lib.settings_from_plain(
+        of_kind(x, 'machine')[0]['settings']
+      )
       for x in (before, added)
     )
     self.assertEqual(new, dataclasses.replace(old, steps=32))

@@ -25,7 +25,7 @@ from diloco_jax.island.keeping import Keeper
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.models.transformer import ModelOptions
-from diloco_jax.protocol.island_state import Checkpoint
+from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.tasks.language_model import LanguageModelTask
 

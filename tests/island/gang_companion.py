@@ -29,7 +29,7 @@ from diloco_jax.launch import gathering
 from diloco_jax.launch import role
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.island_state import Checkpoint
+from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.storage import named

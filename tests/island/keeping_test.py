@@ -13,8 +13,8 @@ import orbax.checkpoint as ocp
 
 from diloco_jax.island import inner_state
 from diloco_jax.island import keeping
-from diloco_jax.protocol import island_state
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.storage import arrays
 from diloco_jax.storage.checkpoints import Checkpoints

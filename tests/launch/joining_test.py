@@ -17,8 +17,8 @@ from diloco_jax.launch import joining
 from diloco_jax.launch import meeting
 from diloco_jax.launch import results
 from diloco_jax.launch.syncing import Syncer
-from diloco_jax.protocol import island_state
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc

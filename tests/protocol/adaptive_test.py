@@ -10,11 +10,11 @@ from absl.testing import parameterized
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import recovery
-from diloco_jax.protocol import syncer
-from diloco_jax.protocol import syncer_state as s
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import machine as syncer
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checkers import Checkers
 from diloco_jax.simulation.checking import Observer
@@ -155,7 +155,7 @@ class BudgetTest(parameterized.TestCase):
   def assertBudgetIsMerged(self, run, over=0):
     """Checks the steps up to each incarnation's newest surviving merge."""
     settings = run.world.settings
-    memory = recovery.read_tape(settings, run.world.tape.lines)
+    memory = tape_reader.read_tape(settings, run.world.tape.lines)
     # This is what a syncer knows that starts from the tape alone.
     state, _ = syncer.begin(
       syncer.initial(settings, incarnation=99, memory=memory), 0.0

@@ -1,7 +1,7 @@
 """What must hold once a run under faults has ended."""
 
-from diloco_jax.protocol import island_state as i
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.island import state as i
+from diloco_jax.protocol.syncer import state as s
 from tests.protocol.chaos_ledger import tokens_of
 
 

@@ -4,9 +4,9 @@ import dataclasses
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import island as island_machine
-from diloco_jax.protocol import island_state as i
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import machine as island_machine
+from diloco_jax.protocol.island import state as i
 from tests.protocol import chaos_ledger
 
 SYNCER = 'syncer'

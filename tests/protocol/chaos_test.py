@@ -9,10 +9,10 @@ from unittest import mock
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.protocol import adoption
-from diloco_jax.protocol import rounds
-from diloco_jax.protocol import syncer_state as s
-from diloco_jax.protocol import turn
+from diloco_jax.protocol.island import adoption
+from diloco_jax.protocol.syncer import rounds
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import turn
 from tests.protocol import chaos_checks
 from tests.protocol import chaos_ledger
 from tests.protocol import chaos_plan

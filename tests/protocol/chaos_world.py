@@ -10,8 +10,8 @@ import hashlib
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import syncer as syncer_machine
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol.syncer import machine as syncer_machine
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.kernel import Kernel
 from tests.protocol import chaos_ledger
 from tests.protocol.chaos_island import SYNCER

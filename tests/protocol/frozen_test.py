@@ -5,7 +5,7 @@ import pickle
 
 from absl.testing import absltest
 
-from diloco_jax.protocol.frozen import frozen
+from diloco_jax.protocol.immutable import frozen
 
 
 @frozen

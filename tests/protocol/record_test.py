@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from absl.testing import absltest
 
-from diloco_jax.protocol.record import Record
+from diloco_jax.protocol.immutable import Record
 
 
 class Fast(Record):

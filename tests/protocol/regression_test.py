@@ -5,11 +5,11 @@ import json
 from absl.testing import absltest
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol import island as island_machine
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
-from diloco_jax.protocol import syncer as syncer_machine
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol import serialization
+from diloco_jax.protocol.island import machine as island_machine
+from diloco_jax.protocol.syncer import machine as syncer_machine
+from diloco_jax.protocol.syncer import state as s
 from tests.protocol import transcript
 from tests.protocol.transcript_island import IslandPlayer
 from tests.protocol.transcript_syncer import SyncerPlayer
@@ -372,9 +372,11 @@ class HostileTest(absltest.TestCase):
       island=0, incarnation=1, seq=1, step=1, tokens=1, step_time_s=1.0,
       versions=(),
     )  # fmt: skip
-    text = json.dumps({**records.to_plain(report), 'step_time_s': 10**400})
-    with self.assertRaises(records.MalformedError):
-      records.message_from_plain(json.loads(text))
+    text = json.dumps(
+      {**serialization.to_plain(report), 'step_time_s': 10**400}
+    )
+    with self.assertRaises(serialization.MalformedError):
+      serialization.message_from_plain(json.loads(text))
 
   def test_restarts_do_not_pile_up(self):
     # Rule 13: a process that restarts for ever fills no memory.

@@ -2,8 +2,8 @@
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import island as island_machine
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import machine as island_machine
 from tests.protocol import transcript as t
 from tests.protocol.transcript_player import Player
 

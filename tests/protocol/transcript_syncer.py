@@ -5,8 +5,8 @@ import json
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import recovery
-from diloco_jax.protocol import syncer as syncer_machine
+from diloco_jax.protocol.syncer import machine as syncer_machine
+from diloco_jax.protocol.syncer import tape_reader
 from tests.protocol import transcript as t
 from tests.protocol.transcript_player import Player
 
@@ -73,7 +73,7 @@ class SyncerPlayer(Player):
     settings = self.state.settings
     count = len(self.tape) + int(lines)
     self.tape = self.tape[:count]
-    memory = recovery.read_tape(settings, self.tape)
+    memory = tape_reader.read_tape(settings, self.tape)
     held = ()
     if snapshot:
       held = tuple(

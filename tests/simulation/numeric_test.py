@@ -9,8 +9,8 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax.chaos import plan
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.protocol import guard
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import guard
 from diloco_jax.simulation import numeric
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.scenario import Scenario

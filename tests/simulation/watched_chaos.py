@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol import island as island_machine
-from diloco_jax.protocol import island_state
-from diloco_jax.protocol import records
-from diloco_jax.protocol import recovery
-from diloco_jax.protocol import syncer as syncer_machine
-from diloco_jax.protocol import syncer_state as s
+from diloco_jax.protocol import serialization
+from diloco_jax.protocol.island import machine as island_machine
+from diloco_jax.protocol.island import state as island_state
+from diloco_jax.protocol.syncer import machine as syncer_machine
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.simulation import liveness
 from diloco_jax.simulation.checkers import Checkers
 from tests.protocol import chaos_island
@@ -174,7 +174,7 @@ class World(chaos_world.ChaosWorld):
   def restart(self):
     self.up = True
     settings = self.settings
-    memory = recovery.read_tape(settings, self.tape.lines)
+    memory = tape_reader.read_tape(settings, self.tape.lines)
     old = syncer_machine.initial(
       settings, incarnation=memory.incarnation + 1, memory=memory,
       snapshot=self.disk,
@@ -280,7 +280,7 @@ class World(chaos_world.ChaosWorld):
 
 
 def _line(kind, fields):
-  return json.loads(records.to_json({'kind': kind, **dict(fields)}))
+  return json.loads(serialization.to_json({'kind': kind, **dict(fields)}))
 
 
 def draw(seed, mode=None, adopt=None):

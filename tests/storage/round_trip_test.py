@@ -19,7 +19,7 @@ import orbax.checkpoint as ocp
 from diloco_jax.errors import UserError
 from diloco_jax.island.keeping import Keeper
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.island_state import Checkpoint
+from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.storage import arrays
 from diloco_jax.storage import folders
 from diloco_jax.storage import named

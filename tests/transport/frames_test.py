@@ -12,7 +12,7 @@ import numpy as np
 import xxhash
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import records
+from diloco_jax.protocol import serialization
 from diloco_jax.transport import base
 from diloco_jax.transport import frames
 from tests.transport import ends
@@ -39,14 +39,14 @@ def frame(
 
 
 def head(lengths, message=None, kind='f32'):
-  message = records.to_plain(message or ends.contribution())
+  message = serialization.to_plain(message or ends.contribution())
   return json.dumps(
     {'message': message, 'kind': kind, 'lengths': lengths}
   ).encode()
 
 
 def plain(**changes):
-  fields = records.to_plain(ends.report())
+  fields = serialization.to_plain(ends.report())
   fields.update(changes)
   return json.dumps(fields).encode()
 
@@ -55,7 +55,7 @@ class FramesTest(parameterized.TestCase):
   def test_control_is_what_the_format_says(self):
     made = frames.control_frame(ends.report(5))
     body = made[frames.HEADER.size :]
-    self.assertEqual(json.loads(body), records.to_plain(ends.report(5)))
+    self.assertEqual(json.loads(body), serialization.to_plain(ends.report(5)))
     self.assertEqual(made, frame(1, body))
 
   def test_bulk_is_what_the_format_says(self):
@@ -109,7 +109,7 @@ class FramesTest(parameterized.TestCase):
     ('type', frame(1, plain(step='1')), 'Report.step'),
     ('other_way', frame(1, b'{"_":"Closed","island":0,"incarnation":1,'
                            b'"slot":0}'), 'goes the other way'),
-    ('no_payload', frame(1, json.dumps(records.to_plain(
+    ('no_payload', frame(1, json.dumps(serialization.to_plain(
         ends.contribution())).encode()), 'without its payload'),
     ('no_head', frame(2, b'{}'), 'not a head'),
     ('no_bulk', frame(2, head([1], ends.report())), 'with a payload'),
@@ -231,7 +231,7 @@ class FramesTest(parameterized.TestCase):
 
   @FUZZ
   @hypothesis.given(
-    st.sampled_from(sorted(records.to_plain(ends.report()))), _json_values
+    st.sampled_from(sorted(serialization.to_plain(ends.report()))), _json_values
   )
   def test_fuzz_fields(self, field, value):
     made = self.feed(parser(), frame(1, plain(**{field: value})))

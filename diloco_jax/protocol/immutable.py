@@ -1,0 +1,105 @@
+"""Immutable records that are cheap to create, read and replace.
+
+Every event creates several messages and actions, so `frozen` fills their slots
+directly. The states have dozens of fields of which an event changes a few, so a
+`Record` keeps them in its instance dictionary.
+"""
+
+import dataclasses
+import typing
+from typing import Any, Self, TypeVar
+
+_new = object.__new__
+
+
+@typing.dataclass_transform(frozen_default=True)
+class Record:
+  """Base of the states: fields are declared as in a `NamedTuple`."""
+
+  _names: dict[str, None]
+  _defaults: dict[str, Any]
+
+  def __init_subclass__(cls) -> None:
+    cls._names = dict.fromkeys(cls.__annotations__)
+    cls._defaults = {x: vars(cls)[x] for x in cls._names if x in vars(cls)}
+    for name in cls._defaults:
+      delattr(cls, name)
+
+  def __init__(self, *args: Any, **fields: Any) -> None:
+    given = {**dict(zip(self._names, args, strict=False)), **fields}
+    values = self._defaults | given
+    if (
+      len(given) != len(args) + len(fields)
+      or values.keys() != self._names.keys()
+    ):
+      raise TypeError(f'{type(self).__name__}: {args} {fields}')
+    self.__dict__.update({name: values[name] for name in self._names})
+
+  def _replace(self, **fields: Any) -> Self:
+    """The same record with some fields changed."""
+    return replaced(self, fields)
+
+  def __setattr__(self, name: str, value: Any) -> None:
+    raise AttributeError(f'{type(self).__name__} is frozen: {name}')
+
+  def __eq__(self, other: object) -> bool:
+    return type(self) is type(other) and self.__dict__ == other.__dict__
+
+  __hash__ = None  # type: ignore[assignment]
+
+  def __repr__(self) -> str:
+    fields = ', '.join(f'{k}={v!r}' for k, v in self.__dict__.items())
+    return f'{type(self).__name__}({fields})'
+
+
+T = typing.TypeVar('T', bound=Record)
+
+
+def replaced(record: T, fields: dict[str, Any]) -> T:
+  """`_replace` for fields that are in a dict already."""
+  changed = _new(type(record))
+  known = record.__dict__
+  values = changed.__dict__
+  values.update(known)
+  values.update(fields)
+  assert len(values) == len(known), f'{type(record).__name__}: {fields.keys()}'
+  return changed
+
+
+C = TypeVar('C')
+
+ADDED = 'added'  # Key in the metadata of a field.
+
+
+def added(default: C) -> C:
+  """Declares a field that the first release's records do not have.
+
+  The field is left out of messages, tapes and replay digests while it has its
+  default, and a record without it is read as having the default.
+
+  Args:
+    default: The value that reproduces the behaviour without the field. It must
+      never change.
+  """
+  return dataclasses.field(default=default, metadata={ADDED: True})
+
+
+@typing.dataclass_transform(frozen_default=True)
+def frozen(cls: type[C]) -> type[C]:
+  """The same as `dataclasses.dataclass(frozen=True, slots=True)`."""
+  made = dataclasses.dataclass(frozen=True, slots=True)(cls)
+  names: dict[str, Any] = {}
+  arguments, lines = ['self'], []
+  for field in dataclasses.fields(made):  # type: ignore[arg-type]
+    assert field.default_factory is dataclasses.MISSING, 'a plain default'
+    name = field.name
+    names[f'set_{name}'] = getattr(made, name).__set__
+    names[f'default_{name}'] = field.default
+    has_default = field.default is not dataclasses.MISSING
+    arguments.append(f'{name}=default_{name}' if has_default else name)
+    lines.append(f'  set_{name}(self, {name})')
+  head = f'def __init__({", ".join(arguments)}):'
+  source = '\n'.join([head, *(lines or ['  pass'])])
+  exec(source, names)  # noqa: S102, as `dataclasses` does it
+  made.__init__ = names['__init__']  # type: ignore[method-assign]
+  return made

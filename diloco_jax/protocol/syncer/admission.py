@@ -1,0 +1,280 @@
+"""Who may join, and as whom (rules 7, 12 and 14)."""
+
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.syncer import membership
+from diloco_jax.protocol.syncer import recovery
+from diloco_jax.protocol.syncer import rounds
+from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import state_transfer
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+def on_ask_config(turn: Turn, peer: str, message: m.AskConfig) -> None:
+  if message.protocol_version != m.PROTOCOL_VERSION:
+    _refuse_hello(turn, peer, *_version_problem(message.protocol_version))
+    return
+  state = turn.state
+  turn.send(
+    peer,
+    m.RunConfig(
+      config_json=state.config_json, config_hash=turn.settings.config_hash
+    ),
+  )
+
+
+def _version_problem(got: int) -> tuple[str, str]:
+  return (
+    'protocol_version',
+    f'protocol version {got}, the syncer speaks {m.PROTOCOL_VERSION}',
+  )
+
+
+def _refuse_hello(turn: Turn, peer: str, reason: str, detail: str) -> None:
+  turn.refuse(reason)
+  turn.note('hello_refused', peer=peer, reason=reason, detail=detail)
+  turn.send(peer, m.Refusal(reason=reason, detail=detail))
+
+
+def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
+  """Why this hello cannot be admitted, or None."""
+  settings = turn.settings
+  if hello.protocol_version != m.PROTOCOL_VERSION:
+    return _version_problem(hello.protocol_version)
+  if hello.role not in m.ROLES:
+    return 'role', f'role {hello.role[:40]!r}, expected one of {m.ROLES}'
+  if hello.config_hash != settings.config_hash:
+    return (
+      'config_hash',
+      (
+        f'configuration {hello.config_hash[:16]!r}, the run has '
+        f'{settings.config_hash[:16]!r}'
+      ),
+    )
+  if hello.fingerprint != settings.fingerprint:
+    return (
+      'layout',
+      (
+        f'layout fingerprint {hello.fingerprint[:16]!r}, the run has '
+        f'{settings.fingerprint[:16]!r}: model, dtypes or fragments differ'
+      ),
+    )
+  phase = turn.state.phase
+  if phase in (s.DRAINING, s.EXPORTING, s.FINISHED) and hello.role == m.ISLAND:
+    return 'finished', 'the run is at its end'
+  limit = settings.lanes
+  count = settings.fragments
+  if len(hello.versions) not in (0, count) or len(hello.digests) != len(
+    hello.versions
+  ):
+    return (
+      'versions',
+      (
+        f'{len(hello.versions)} versions and {len(hello.digests)} digests of '
+        f'{count} fragments'
+      ),
+    )
+  if hello.role == m.ISLAND and hello.island >= limit:
+    return 'index', f'island index {hello.island}, expected below {limit}'
+  return None
+
+
+def _index(turn: Turn, hello: m.Hello) -> int | None:
+  """The index that a newcomer gets; None when there is no room."""
+  if hello.role == m.EVALUATOR:
+    for index in range(-1, -1 - turn.limits.evaluators_max, -1):
+      known = turn.islands.get(index)
+      if known is None or not known.peer:
+        return index
+    return None
+  if hello.island >= 0:
+    return hello.island
+  # Whoever lapsed or left may be about to come back to its place.
+  for status in (None, s.LEFT, s.LAPSED):
+    for index in range(turn.settings.lanes):
+      known = turn.islands.get(index)
+      if (known.status if known is not None else None) == status:
+        return index
+  return None
+
+
+def _cut_off(turn: Turn) -> list[s.Island]:
+  """Who has lost its connection while it joined, the longest silent first."""
+  gone = [
+    x
+    for x in turn.islands.values()
+    if x.status == s.ENTERING and not x.peer and not x.is_evaluator
+  ]
+  return sorted(gone, key=lambda x: (max(x.since, x.reported_at), x.id))
+
+
+def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
+  if _is_known(turn, peer, hello.nonce):
+    return
+  problem = _problem(turn, hello)
+  if problem is not None:
+    _refuse_hello(turn, peer, *problem)
+    return
+  index = _index(turn, hello)
+  gone = _cut_off(turn) if index is None and hello.role == m.ISLAND else []
+  if gone:
+    silent_s = turn.now - max(gone[0].since, gone[0].reported_at)
+    if silent_s <= turn.limits.lease_s:
+      return  # it may come back; else the newcomer's next hello has its place
+    index = gone[0].id
+  if index is None:
+    detail = (
+      f'all {turn.settings.lanes} places in this run are taken; room for more '
+      'is made at its start: sync.islands_max'
+    )
+    _refuse_hello(turn, peer, 'full', detail)
+    return
+  incarnations = dict(turn.state.incarnations)
+  incarnation = hello.given or incarnations.get(index, 0) + 1
+  if incarnation <= incarnations.get(index, 0):
+    turn.refuse('incarnation')  # the coordinator tells it that it is over
+    return
+  incarnations[index] = incarnation
+  turn.set(incarnations=incarnations)
+  old = turn.islands.get(index)
+  entry = _entry(turn, hello)
+  if old is not None:
+    _end_incarnation(turn, old)
+    if old.peer and old.peer != peer:
+      turn.send(old.peer, m.Superseded(island=index, incarnation=incarnation))
+  new = s.Island(
+    id=index,
+    incarnation=incarnation,
+    nonce=hello.nonce,
+    peer=peer,
+    status=s.ENTERING,
+    entry=entry,
+    since=turn.now,
+    lease_until=turn.now + turn.limits.restoring_s,
+    state_since=turn.now,
+    step=hello.step,
+    tokens=hello.tokens,
+    versions=hello.versions,
+    admitted=False,
+    first_step=hello.step,
+    from_anchors=samples.leases_again(turn, old, hello),
+    # The moments of a checkpoint that is too old are not used.
+    has_inner_state=hello.has_inner_state
+    and entry in (m.FRESH, m.OWN_CHECKPOINT),
+    seeds_state=hello.seeds_state,
+  )
+  turn.put_island(new)
+  # The old incarnation's work leaves the open rounds before the new one is
+  # told anything, so that no round can hold two incarnations of one island.
+  if old is not None:
+    rounds.drop_from_open(turn, index, old.incarnation, 'restarted')
+    if turn.state.phase == s.RECOVERING:
+      recovery.forget(turn, index)
+  if index < 0:  # an evaluator's incarnation enters no books
+    on_admitted(turn, index, incarnation)
+  else:
+    _write_down(turn, new, old, hello)
+
+
+def _entry(turn: Turn, hello: m.Hello) -> str:
+  """How a newcomer gets its state (rule 10)."""
+  state, limits = turn.state, turn.limits
+  if state.global_step == 0:
+    return m.FRESH
+  age = state.global_step - hello.global_step
+  young = age <= limits.checkpoint_age_periods * turn.settings.period
+  if hello.has_inner_state and young:
+    return m.OWN_CHECKPOINT
+  takes = hello.role == m.ISLAND and hello.keeps_inner_state
+  if takes and limits.donors_max > 0 and state_transfer.candidates(turn):
+    return m.PEER_STATE
+  return m.PARAMETERS_ONLY
+
+
+def _write_down(
+  turn: Turn, island: s.Island, old: s.Island | None, hello: m.Hello
+) -> None:
+  """An incarnation and its samples are durable before it hears of them."""
+  spent_step = -1 if old is None else samples.spent_step(turn, old)
+  known = sample_ranges.returned(turn.state.ledger, island.id, spent_step)
+  island = turn.island(island.id, begin=known.rest_of(island.id).begin)
+  line = samples.enter(
+    turn,
+    sample_ranges.ADMITTED,
+    island,
+    nonce=island.nonce,
+    entry=island.entry,
+    begin=island.begin,
+    first_step=island.first_step,
+    samples_per_step=max(0, hello.samples_per_step),
+    from_anchors=island.from_anchors,
+    borrows=hello.borrows and 0 < hello.samples_per_step <= samples.BATCH_MAX,
+    spent_step=spent_step,
+  )
+  key = f'{sample_ranges.ADMITTED}:{island.id}:{island.incarnation}'
+  turn.act(a.WriteTape(key=key, fields=line))
+
+
+def on_admitted(turn: Turn, index: int, incarnation: int) -> None:
+  """Now it may be told who it is."""
+  if turn.islands[index].incarnation != incarnation:
+    return
+  island = turn.island(index, admitted=True)
+  state = turn.state
+  if state.phase == s.RECOVERING:
+    # Nobody hears of a syncer's incarnation that is not durable: the next
+    # syncer might have the same. The island says hello again.
+    if not island.is_evaluator and recovery.get(turn).durable:
+      membership.welcome(turn, index)
+      recovery.ask(turn, index)
+  elif state.phase != s.SEEDING:
+    membership.welcome(turn, index)
+  elif island.seeds_state and not state.has_task:
+    seeder = (
+      turn.islands.get(state.seeder) if state.seeder is not None else None
+    )
+    if seeder is None or seeder.status != s.ENTERING or seeder.id == index:
+      turn.set(seeder=index)
+      membership.welcome(turn, index, seed_wanted=True)
+
+
+def _is_known(turn: Turn, peer: str, nonce: str) -> bool:
+  """Whether this process has said hello before; then answer it again."""
+  for known in turn.islands.values():
+    if known.nonce != nonce:
+      continue
+    if known.status == s.LEFT:
+      return True
+    if known.status == s.LAPSED:  # it took too long to come in
+      turn.island(
+        known.id,
+        status=s.ENTERING,
+        since=turn.now,
+        lease_until=turn.now + turn.limits.restoring_s,
+      )
+    turn.island(known.id, peer=peer, sent={})
+    if known.admitted:  # else the welcome follows when it is
+      on_admitted(turn, known.id, known.incarnation)
+    return True
+  for old in turn.state.past:
+    if old.nonce and old.nonce == nonce:
+      newest = turn.state.incarnations[old.id]
+      turn.send(peer, m.Superseded(island=old.id, incarnation=newest))
+      return True
+  return False
+
+
+def _end_incarnation(turn: Turn, old: s.Island) -> None:
+  """Keep the books of the latest ended incarnations open; close the oldest."""
+  turn.note(
+    'ended',
+    island=old.id,
+    incarnation=old.incarnation,
+    **membership.books(old),
+  )
+  past = (*turn.state.past, old._replace(status=s.LEFT))
+  for island in past[: -turn.limits.past_max]:
+    membership.note_total(turn, island)
+  turn.set(past=past[-turn.limits.past_max :])

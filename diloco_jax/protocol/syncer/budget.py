@@ -1,0 +1,73 @@
+"""The budget of inner steps that ends a run in free mode (rule 8).
+
+The budget is `steps` times the configured number of islands, whichever islands
+make the steps. A connected live island counts every step that it has
+dispatched. Any other island counts only up to its newest merged step, so the
+steps that were lost with it are made again. The ledger holds the steps of
+earlier incarnations, which lets a restarted syncer find the same count.
+"""
+
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+def count(turn: Turn) -> None:
+  """Updates the number of inner steps that count towards the budget."""
+  if not turn.settings.stops_by_steps:
+    return
+  known = turn.state.ledger
+  steps = sum(x.until - x.since for x in known.stints)
+  for index, account in known.accounts.items():
+    if not account.ranges:  # Its steps are in a stint.
+      continue
+    island = turn.islands[index]
+    if island.status == s.LIVE and island.peer:
+      newest = max(island.step, island.dispatched)
+    else:
+      newest = samples.spent_step(turn, island)
+    steps += max(0, newest - account.since)
+  if steps != turn.state.steps_made:
+    turn.set(steps_made=steps)
+
+
+def tell(turn: Turn, island: s.Island) -> None:
+  """Tells an island whether to stop stepping, unless it reports knowing it."""
+  draining = turn.state.phase != s.OPEN
+  if island.draining != draining and not island.is_evaluator:
+    turn.send(
+      island.peer,
+      m.Drain(island.id, island.incarnation, turn.state.incarnation, draining),
+    )
+
+
+def on_report(turn: Turn, index: int) -> None:
+  """Corrects an island once its report has been counted."""
+  island = turn.islands.get(index)
+  if island is None or not turn.settings.stops_by_steps:
+    return
+  drain_began = turn.before.phase == s.OPEN and turn.state.phase != s.OPEN
+  if turn.state.started and not drain_began:  # Otherwise it was just told.
+    tell(turn, island)
+
+
+def is_closing(turn: Turn, island: s.Island) -> bool:
+  """Returns whether an island's loop has ended and its merges are awaited."""
+  rounds_s = turn.settings.fragments * (turn.state.estimates.round_s or 0.0)
+  patience_s = turn.limits.drain_timeout_s + rounds_s
+  return island.closing and turn.now - island.state_since <= patience_s
+
+
+def is_work_left_behind(turn: Turn) -> bool:
+  """Returns whether a closing island has steps that a fragment still lacks."""
+  for island in turn.live():
+    if not island.closing or not island.peer or not is_closing(turn, island):
+      continue
+    for piece in turn.fragments:
+      own = piece.included.get(island.id)
+      if own is None or own.incarnation != island.incarnation:
+        return True
+      if own.step < island.step:
+        return True
+  return False

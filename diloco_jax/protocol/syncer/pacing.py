@@ -1,0 +1,155 @@
+"""Rounds in flight, grace windows and timeouts from measured times (rule 1).
+
+With `adaptive_overlap` a round opens as soon as it is due, so there are only as
+many rounds in flight as their duration requires. The limit matters where a link
+or a worker is saturated: more rounds would then only queue, hold memory and
+make the merges staler.
+"""
+
+import itertools
+import math
+import statistics
+
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import schedule
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.turn import Turn
+
+HEADROOM = 2.0  # Measured times may grow by this factor without any effect.
+MERGES_KEPT = 8  # The throughput is measured over this many merges.
+
+
+def step_s(turn: Turn) -> float:
+  """Returns the step time of the island that sets the pace, or 0."""
+  times = [x.step_time_s for x in turn.live() if x.step_time_s > 0]
+  return statistics.median_high(times) if times else 0.0
+
+
+def is_active(turn: Turn, island: s.Island) -> bool:
+  """Returns whether rounds wait for the credits of this island."""
+  # An island that is stalled still reports, but finishes no steps.
+  adaptive = turn.settings.adaptive_overlap
+  seen_at = island.stepped_at if adaptive else island.reported_at
+  patience_s = turn.limits.active_steps * island.step_time_s
+  return island.step_time_s > 0 and turn.now - seen_at <= patience_s
+
+
+def charged(turn: Turn, island: s.Island) -> int:
+  """Returns the credits of an island after a round has opened."""
+  stride = turn.settings.stride
+  if not turn.settings.adaptive_overlap:
+    return schedule.charge(island.credits, stride)
+  # Steps made while a silent island held up the round are kept, and an island
+  # that was away returns without a debt that would hold up the others.
+  most = stride + math.ceil(turn.limits.active_steps)
+  least = -2 * stride if is_active(turn, island) else 0
+  return max(least, min(most, island.credits - stride))
+
+
+def rounds_max(turn: Turn) -> int:
+  """Returns how many rounds may be in flight while islands train."""
+  settings, estimates = turn.settings, turn.state.estimates
+  if not settings.adaptive_overlap:
+    return max(1, settings.overlap)
+  step = step_s(turn)
+  round_s = max(
+    HEADROOM * (estimates.unqueued_s or 0.0),
+    turn.limits.quorum_timeout_steps * step,
+  )
+  round_s += max((x.grace_s for x in turn.rounds.values()), default=0.0)
+  gaps = [b - a for a, b in itertools.pairwise(estimates.merged_at)]
+  gap_s = statistics.median_low(gaps) if gaps else 0.0
+  return _rounds(turn, round_s, max(settings.stride * step, gap_s))
+
+
+def final_rounds_max(turn: Turn) -> int:
+  """Returns how many rounds may be in flight when all of them are due."""
+  settings = turn.settings
+  if not settings.adaptive_overlap:
+    return max(1, settings.overlap)
+  round_s = turn.state.estimates.unqueued_s or 0.0
+  return min(
+    rounds_max(turn), _rounds(turn, round_s, settings.stride * step_s(turn))
+  )
+
+
+def _rounds(turn: Turn, round_s: float, gap_s: float) -> int:
+  """Returns the rounds in flight if one opens every gap_s (Little's law)."""
+  needed = math.ceil(round_s / gap_s) if gap_s > 0 else 1
+  return min(turn.settings.fragments, max(1, turn.settings.overlap, needed))
+
+
+def grace_s(turn: Turn, rnd: s.Round) -> float:
+  """Returns how long a round that has its quorum waits for the others."""
+  settings = turn.settings
+  slowest_s = step = turn.slowest_step_s()
+  quorum_s = turn.now - rnd.opened_at
+  sync_s = turn.state.estimates.sync_s
+  least_s = settings.grace_steps_min * slowest_s
+  cap_s = settings.grace_steps_max * slowest_s
+  overlap = settings.overlap
+  if settings.adaptive_grace:
+    step, sync_s, cap_s = step_s(turn), sync_s or 0.0, least_s
+    if any(turn.islands[x.island].peer for x in rnd.undecided):
+      cap_s += HEADROOM * max(quorum_s, _answer_s(turn))
+      cap_s += turn.limits.active_steps * step
+    if settings.adaptive_overlap:
+      overlap = settings.fragments
+  return schedule.grace_s(
+    gamma=settings.grace_gamma,
+    overlap_steps=overlap * settings.stride,
+    step_s=step,
+    quorum_s=quorum_s,
+    sync_s=sync_s,
+    least_s=least_s,
+    cap_s=cap_s,
+  )
+
+
+def timeout_s(turn: Turn) -> float:
+  """Returns how long a round waits for its quorum."""
+  limits = turn.limits
+  return 2 * HEADROOM * _answer_s(turn) + max(
+    limits.quorum_timeout_floor_s,
+    limits.quorum_timeout_steps * turn.slowest_step_s(),
+  )
+
+
+def _answer_s(turn: Turn) -> float:
+  """Returns the slowest live island's answer time, discounting an outlier."""
+  times = [x.answer_s for x in turn.live() if x.answer_s > 0]
+  return schedule.slowest_step_s(times, turn.limits.winsor_factor)
+
+
+def on_answer(turn: Turn, c: m.Contribution) -> None:
+  """Measures the time since the round opened, even if the round has closed."""
+  if not turn.settings.is_adaptive:
+    return
+  opened_at = turn.state.opened_at.get(c.round)
+  if opened_at is None:
+    return
+  took_s, old_s = turn.now - opened_at, turn.islands[c.island].answer_s
+  # The estimate rises at once and falls slowly.
+  mean_s = schedule.moving(old_s, took_s, turn.limits.estimate_decay)
+  turn.island(c.island, answer_s=max(took_s, mean_s))
+
+
+def on_opened(turn: Turn, rnd: s.Round) -> None:
+  """Remembers when the rounds of the last two periods opened."""
+  if turn.settings.is_adaptive:
+    recent = list(turn.state.opened_at.items())[-2 * turn.settings.fragments :]
+    turn.set(opened_at={**dict(recent), rnd.id: rnd.opened_at})
+
+
+def on_committed(turn: Turn, rnd: s.Round) -> None:
+  """Measures the throughput, and the time of a round that did not queue."""
+  if not turn.settings.adaptive_overlap:
+    return
+  old, took_s = turn.state.estimates, turn.now - rnd.opened_at
+  if rnd.behind < max(1, turn.settings.overlap) or old.unqueued_s is None:
+    decay = turn.limits.estimate_decay
+    unqueued_s = schedule.moving(old.unqueued_s, took_s, decay)
+  else:
+    unqueued_s = min(old.unqueued_s, took_s)
+  merged_at = (*old.merged_at, turn.now)[-MERGES_KEPT:]
+  turn.set(estimates=old._replace(unqueued_s=unqueued_s, merged_at=merged_at))

@@ -1,0 +1,51 @@
+"""Repeat offenders: asked for nothing, and healed (rule 5).
+
+What an island was refused for is in its parameters, and a rebase would keep it
+there. So it goes back to its anchors, which are Θ, before it is asked again.
+"""
+
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import rounds
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+def begin(turn: Turn) -> None:
+  """Put whoever was refused too often in a row in quarantine."""
+  if turn.islands is turn.before.islands:
+    return  # nobody has offended
+  offences_max = turn.limits.offences_max
+  for island in turn.live():
+    if island.offences < offences_max:
+      continue
+    island = turn.island(
+      island.id, status=s.QUARANTINED, since=turn.now, wild=True
+    )
+    turn.note(
+      'quarantined',
+      island=island.id,
+      incarnation=island.incarnation,
+      offences=island.offences,
+    )
+    rounds.drop_from_open(turn, island.id, island.incarnation, 'quarantined')
+    ask_to_revert(turn, island)
+
+
+def ask_to_revert(turn: Turn, island: s.Island) -> None:
+  """Repeated with every report, until it is answered."""
+  told = island.id, island.incarnation, island.starts
+  turn.send(island.peer, m.Revert(*told))
+
+
+def on_reverted(turn: Turn, message: m.Revert) -> None:
+  island = turn.islands.get(message.island)
+  if island is None or not island.wild:
+    return
+  if (message.incarnation, message.seq) == (island.incarnation, island.starts):
+    turn.island(island.id, wild=False, offences=0)
+
+
+def is_served(turn: Turn, island: s.Island) -> bool:
+  """Whether a quarantine has lasted long enough."""
+  long_enough = turn.now - island.since > turn.limits.quarantine_s
+  return island.status == s.QUARANTINED and long_enough

@@ -1,0 +1,185 @@
+"""How a run ends: drain, export, goodbye (rule 8)."""
+
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import membership
+from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import slots
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+def maybe_drain(turn: Turn) -> None:
+  """At the last global step or the token budget: ask everyone once more."""
+  state, settings = turn.state, turn.settings
+  if state.phase != s.OPEN or not state.started:
+    return
+  if settings.mode == FREE and (state is turn.before or settings.shard):
+    return  # nothing has been counted, or it is for the coordinator to tell
+  tokens = -1 if settings.shard else settings.token_budget
+  reason = ''
+  if state.global_step >= settings.steps:
+    reason = 'steps'
+  elif 0 <= tokens <= state.tokens_merged:
+    reason = 'token_budget'
+  elif settings.mode != FREE:
+    live = turn.live()
+    if live and all(slots.at_its_end(turn, x) for x in live):
+      reason = 'steps'
+  if reason:
+    _drain(turn, reason)
+
+
+def on_told(turn: Turn, reason: str) -> None:
+  """Another shard has begun to end the run: one ends, all end as it did."""
+  if turn.state.phase == s.OPEN and turn.settings.shards > 1:
+    _drain(turn, reason)
+
+
+def _drain(turn: Turn, reason: str) -> None:
+  turn.set(
+    phase=s.DRAINING,
+    end_reason=reason,
+    ends_at=turn.now + _drain_timeout_s(turn),
+    to_drain=tuple(range(turn.settings.fragments)),
+    retries=(),
+  )
+  turn.note('draining', reason=reason, global_step=turn.state.global_step)
+  if turn.settings.stops_by_steps:
+    for island in turn.live():
+      budget.tell(turn, island)
+
+
+def _drain_timeout_s(turn: Turn) -> float:
+  if turn.settings.stops_by_steps:
+    return max(turn.limits.drain_timeout_s, pacing.timeout_s(turn))
+  return turn.limits.drain_timeout_s
+
+
+def on_committed(turn: Turn, drained: s.Round) -> None:
+  """Gives the drain more time after a merge that nobody was late for.
+
+  The final merges of a large model then take as long as they need, while an
+  island that never answers delays the end only once.
+  """
+  if turn.state.phase != s.DRAINING or not turn.settings.stops_by_steps:
+    return
+  if drained.reason != s.ALL_IN:
+    return
+  ends_at = max(turn.state.ends_at, turn.now + _drain_timeout_s(turn))
+  turn.set(ends_at=ends_at)
+  for rnd in list(turn.rounds.values()):
+    if rnd.drain:
+      turn.round(rnd.id, timeout_at=ends_at)
+
+
+def _is_short_of_steps(turn: Turn) -> bool:
+  """Returns whether steps were lost in the drain that others can make up.
+
+  Other shards may have finished already, so a sharded run does not reopen.
+  """
+  state, settings = turn.state, turn.settings
+  if not settings.stops_by_steps or settings.shards > 1:
+    return False
+  short = state.end_reason == 'steps' and state.steps_made < settings.budget
+  return short and any(x.peer and not x.closing for x in turn.live())
+
+
+def interrupt(turn: Turn, reason: str) -> None:
+  """Ctrl-C: open rounds are void, Θ is exported as it stands."""
+  state = turn.state
+  if state.phase in (s.EXPORTING, s.FINISHED):
+    return
+  if state.phase in (s.SEEDING, s.RECOVERING):
+    turn.set(phase=s.FINISHED, end_reason=reason)
+    turn.note('finished', reason=reason, global_step=0, merges=0,
+              params_digest='')  # fmt: skip
+    turn.act(a.Stop(reason=reason))
+    return
+  for rnd in list(turn.rounds.values()):
+    if rnd.phase == s.COLLECTING:
+      for member in rnd.members:
+        if member.contribution is not None:
+          turn.release(member.contribution.payload)
+      turn.end_round(rnd.id)
+  turn.set(
+    phase=s.DRAINING,
+    end_reason=reason,
+    ends_at=turn.now + turn.limits.drain_timeout_s,
+    to_drain=(),
+  )
+
+
+def maybe_export(turn: Turn) -> None:
+  state = turn.state
+  if state.phase != s.DRAINING or turn.rounds:
+    return
+  if state.to_drain and turn.live():
+    return
+  if _is_short_of_steps(turn):
+    turn.set(phase=s.OPEN, end_reason='', ends_at=s.NEVER)
+    turn.note('reopened', steps_left=turn.settings.budget - state.steps_made)
+    for island in turn.live():
+      budget.tell(turn, island)
+    return
+  turn.set(phase=s.EXPORTING, to_drain=())
+  turn.act(a.Export(global_step=state.global_step))
+
+
+def on_exported(turn: Turn, digest: str) -> None:
+  """A syncer that comes back from here on finds the run at its end."""
+  state = turn.state
+  assert state.phase == s.EXPORTING
+  turn.set(exported=digest)
+  turn.act(
+    a.WriteTape(
+      key=f'exported:{state.incarnation}',
+      fields=(
+        ('params_digest', digest),
+        ('reason', state.end_reason),
+        ('global_step', state.global_step),
+        ('steps', turn.settings.steps),
+      ),
+    )
+  )
+
+
+def say_goodbye(turn: Turn) -> None:
+  """Θ is on disk and the tape says so: islands may hear of it."""
+  turn.set(
+    params_digest=turn.state.exported,
+    ends_at=turn.now + turn.limits.leave_s,
+  )
+  for key in sorted(turn.islands):
+    island = turn.islands[key]
+    if island.status != s.LEFT:
+      membership.say_finished(turn, island.peer)
+
+
+def maybe_stop(turn: Turn) -> None:
+  """Finished once everyone has left, or has had time to."""
+  state = turn.state
+  if state.phase != s.EXPORTING or not state.params_digest:
+    return
+  # A syncer that came back at the end has not heard of anybody yet.
+  gone = (s.LEFT,) if state.returned else (s.LEFT, s.LAPSED)
+  here = [
+    x
+    for x in turn.islands.values()
+    if x.status not in gone and (x.peer or not x.is_evaluator)
+  ]
+  if here and turn.now < state.ends_at:
+    return
+  for island in (*state.past, *(turn.islands[k] for k in sorted(turn.islands))):
+    if not island.is_evaluator:
+      membership.note_total(turn, island)
+  turn.set(phase=s.FINISHED)
+  turn.note(
+    'finished',
+    reason=state.end_reason,
+    global_step=state.global_step,
+    merges=state.merges,
+    params_digest=state.params_digest,
+  )
+  turn.act(a.Stop(reason=state.end_reason))
