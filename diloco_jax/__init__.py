@@ -23,6 +23,6 @@ def __getattr__(name: str) -> Any:
 
   with dependencies.explained():
     from diloco_jax.launch import run
-    from diloco_jax.launch.connecting import connect
-    from diloco_jax.launch.loading import load
+    from diloco_jax.launch.client import connect
+    from diloco_jax.launch.rundir.loading import load
   return {'connect': connect, 'load': load, 'run': run}[name]

@@ -13,10 +13,10 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax.launch import assembly
-from diloco_jax.launch import meeting
-from diloco_jax.launch import results
 from diloco_jax.launch import threads
-from diloco_jax.launch.syncing import Syncer
+from diloco_jax.launch.roles.syncer import Syncer
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import results
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc
 
@@ -73,7 +73,7 @@ class SameResultTest(absltest.TestCase):
     planned = assembly.layout(run, assembly.param_shapes(self.task, run.seed))
     results.make_folder(planned.run, folder)
     endpoint = grpc.serve('127.0.0.1:0', TOKEN)
-    clock = RealClock(meeting.started_wall_s(folder))
+    clock = RealClock(discovery.started_wall_s(folder))
     syncer = Syncer(
       planned, self.task, workdir=folder, endpoint=endpoint, clock=clock
     )

@@ -231,9 +231,9 @@ def _reproduce(workdir: pathlib.Path) -> Callable[[], int] | None:
   """Where a run has kept its arrays: does its merges again."""
   if not (workdir / 'tape' / 'payloads').is_dir():
     return None
-  from diloco_jax.launch import reproducing
+  from diloco_jax.launch.commands import replay as replay_lib
 
-  return lambda: reproducing.reproduce(workdir)
+  return lambda: replay_lib.reproduce(workdir)
 
 
 def export(words: Sequence[str]) -> int:
@@ -241,10 +241,10 @@ def export(words: Sequence[str]) -> int:
   flags, _ = parse_flags(
     words, ('workdir', 'out', 'dtype'), ('workdir', 'out'), settings=False
   )
-  from diloco_jax.launch import exporting
+  from diloco_jax.launch.commands import export as export_lib
 
   out = _path(flags['out'])
-  exporting.export(_path(flags['workdir']), out, flags.get('dtype', 'float32'))
+  export_lib.export(_path(flags['workdir']), out, flags.get('dtype', 'float32'))
   print(f'exported to {out}')  # noqa: T201
   return 0
 
@@ -255,7 +255,7 @@ def evaluate(words: Sequence[str]) -> int:
     words, ('workdir', 'data', 'tokens'), ('workdir',), settings=False
   )
   _check_numbers(flags, tokens=int)
-  from diloco_jax.launch import inference
+  from diloco_jax.launch.commands import inference
 
   measured = inference.evaluate(
     _path(flags['workdir']),
@@ -274,7 +274,7 @@ def sample(words: Sequence[str]) -> int:
   names = ('workdir', 'prompt', 'tokens', 'temperature', 'seed')
   flags, _ = parse_flags(words, names, names[:2], settings=False)
   _check_numbers(flags, tokens=int, temperature=float, seed=int)
-  from diloco_jax.launch import inference
+  from diloco_jax.launch.commands import inference
 
   text = inference.sample(
     _path(flags['workdir']),

@@ -9,9 +9,9 @@ from diloco_jax.config.schema import RunConfig
 
 def train(run: RunConfig, workdir: pathlib.Path) -> int:
   """`train` from the command line; returns the exit code."""
-  from diloco_jax.launch import training_run
+  from diloco_jax.launch.commands import train as train_lib
 
-  return training_run.train(run, workdir.absolute())
+  return train_lib.train(run, workdir.absolute())
 
 
 def serve(run: RunConfig, workdir: pathlib.Path, task: Any = None) -> int:
@@ -22,9 +22,9 @@ def serve(run: RunConfig, workdir: pathlib.Path, task: Any = None) -> int:
     workdir: the run folder.
     task: of which `init` alone is asked; None: the one that `run` names.
   """
-  from diloco_jax.launch import serving
+  from diloco_jax.launch.commands import serve as serve_lib
 
-  return serving.serve(run, workdir.absolute(), task)
+  return serve_lib.serve(run, workdir.absolute(), task)
 
 
 def join(
@@ -42,9 +42,9 @@ def join(
 
   For the arguments see `joining.join`.
   """
-  from diloco_jax.launch import joining
+  from diloco_jax.launch.commands import join as join_lib
 
-  return joining.join(
+  return join_lib.join(
     address,
     token_file,
     index=index,
@@ -64,28 +64,28 @@ def evaluate(
   given: Sequence[tuple[str, str]],
 ) -> int:
   """`evaluator` from the command line; returns the exit code."""
-  from diloco_jax.launch import joining
+  from diloco_jax.launch.commands import join as join_lib
 
-  return joining.evaluate(address, token_file, workdir=workdir, given=given)
+  return join_lib.evaluate(address, token_file, workdir=workdir, given=given)
 
 
 def plan(run: RunConfig) -> int:
   """`plan` from the command line; returns the exit code."""
-  from diloco_jax.launch import plan_report
+  from diloco_jax.launch.planner import report as report_lib
 
-  return plan_report.main(run)
+  return report_lib.main(run)
 
 
 def report(workdir: pathlib.Path) -> int:
   """`report` from the command line; returns the exit code."""
-  from diloco_jax.launch import books
+  from diloco_jax.launch.commands import report as commands_report
 
-  return books.close_books(workdir.absolute())
+  return commands_report.close_books(workdir.absolute())
 
 
 def show(workdir: pathlib.Path, host: str, port: int) -> int:
   """`status` from the command line; returns when it is interrupted."""
-  from diloco_jax.launch import status
+  from diloco_jax.launch.commands import status
 
   return status.serve_folder(workdir, host, port)
 

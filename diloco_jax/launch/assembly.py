@@ -25,7 +25,7 @@ from diloco_jax.island import sharding
 from diloco_jax.island import topologies
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch import warm_start
+from diloco_jax.launch.rundir import warm_start
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import allocator

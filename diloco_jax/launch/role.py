@@ -23,10 +23,10 @@ from diloco_jax import errors
 from diloco_jax.config import overrides
 from diloco_jax.config import serialization
 from diloco_jax.data import provenance
-from diloco_jax.launch import heartbeat
-from diloco_jax.launch import meeting
-from diloco_jax.launch.aside import aside
-from diloco_jax.launch.aside import give_way
+from diloco_jax.launch.priority import aside
+from diloco_jax.launch.priority import give_way
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.telemetry import lines
 from diloco_jax.telemetry import logs
@@ -107,9 +107,9 @@ def run_syncer(
 ) -> str:
   """A syncer in this process, to its end; returns why it ended."""
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import connecting
-  from diloco_jax.launch import saving
-  from diloco_jax.launch.syncing import Syncer
+  from diloco_jax.launch import client
+  from diloco_jax.launch.roles.syncer import Syncer
+  from diloco_jax.launch.rundir import checkpoints
   from diloco_jax.runtime.clock import RealClock
 
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
@@ -118,17 +118,19 @@ def run_syncer(
     task,
     workdir=workdir,
     endpoint=endpoint,
-    clock=RealClock(meeting.started_wall_s(workdir)),
+    clock=RealClock(discovery.started_wall_s(workdir)),
     alive=heartbeat.path(workdir, 'syncer', shard),
     tensorboard=run.metrics.tensorboard,
-    run_id=saving.run_id(connecting.read_token(workdir / meeting.TOKEN_FILE)),
+    run_id=checkpoints.run_id(
+      client.read_token(workdir / discovery.TOKEN_FILE)
+    ),
     on_line=logs.decide,
     shard=shard,
   )
   on_signals(syncer.stop)
   if on_made is not None:
     on_made(syncer)
-  lines.write_atomic(meeting.address_path(workdir, shard), endpoint.address)
+  lines.write_atomic(discovery.address_path(workdir, shard), endpoint.address)
   return syncer.run()
 
 
@@ -145,7 +147,7 @@ def _syncer(args: argparse.Namespace) -> int:
   run = serialization.load(args.workdir)
   shard = max(0, args.index)
   choose_log(run, 'syncer', shard)
-  endpoint = meeting.listen(run, args.workdir, shard, args.host)
+  endpoint = discovery.listen(run, args.workdir, shard, args.host)
 
   def on_made(syncer: Any) -> None:
     if not args.tied:
@@ -170,23 +172,23 @@ def _evaluator(args: argparse.Namespace) -> int:
   alive = heartbeat.Heartbeat(heartbeat.path(args.workdir, args.role, 0))
   give_way()
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import connecting
-  from diloco_jax.launch import evaluating
+  from diloco_jax.launch import client
+  from diloco_jax.launch.roles import evaluator as evaluator_role
   from diloco_jax.runtime.clock import RealClock
   from diloco_jax.storage import parameters
 
-  run = evaluating.as_measured(serialization.load(args.workdir))
+  run = evaluator_role.as_measured(serialization.load(args.workdir))
   choose_log(run, 'evaluator', 0)
-  evaluation = evaluating.Evaluation(
+  evaluation = evaluator_role.Evaluation(
     run,
     assembly.make_task(run),
     workdir=args.workdir,
-    endpoint=connecting.open_endpoint(
-      meeting.addresses(run, args.workdir),
-      connecting.read_token(args.workdir / meeting.TOKEN_FILE),
+    endpoint=client.open_endpoint(
+      discovery.addresses(run, args.workdir),
+      client.read_token(args.workdir / discovery.TOKEN_FILE),
       run.launch.transport,
     ),
-    clock=RealClock(meeting.started_wall_s(args.workdir)),
+    clock=RealClock(discovery.started_wall_s(args.workdir)),
     exported=True,
   )
   evaluation.begin()
@@ -208,7 +210,7 @@ _EXITS = {
 
 def _load() -> None:
   """Import what takes long to import."""
-  from diloco_jax.launch import islanding  # noqa: F401
+  from diloco_jax.launch.roles import island as island_role  # noqa: F401
 
 
 def _island(args: argparse.Namespace) -> int:
@@ -218,28 +220,29 @@ def _island(args: argparse.Namespace) -> int:
   from diloco_jax.chaos import spoiling
   from diloco_jax.island import gang
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import connecting
-  from diloco_jax.launch import following
-  from diloco_jax.launch import gathering
-  from diloco_jax.launch import islanding
-  from diloco_jax.launch import saving
-  from diloco_jax.launch import supervision
+  from diloco_jax.launch import client
+  from diloco_jax.launch.cluster import supervisor
+  from diloco_jax.launch.roles import island as island_role
+  from diloco_jax.launch.roles import multihost
+  from diloco_jax.launch.rundir import checkpoints
   from diloco_jax.runtime.clock import RealClock
 
   run = overrides.of_island(serialization.load(args.workdir), args.index)
   choose_log(run, 'island', args.index)
-  address = args.address or meeting.addresses(run, args.workdir)
-  token = connecting.read_token(args.workdir / meeting.TOKEN_FILE)
-  seat = gathering.Seat(args.rank, run.mesh.processes, args.coordinator)
-  peers = gathering.gather(seat, token)
+  address = args.address or discovery.addresses(run, args.workdir)
+  token = client.read_token(args.workdir / discovery.TOKEN_FILE)
+  seat = multihost.Seat(args.rank, run.mesh.processes, args.coordinator)
+  peers = multihost.gather(seat, token)
   if isinstance(peers, gang.Link):
     on_signals(lambda reason: None)  # process 0 gets them too
-    reason = following.follow(run, assembly.make_task(run), peers, shares_core)
+    reason = island_role.follow(
+      run, assembly.make_task(run), peers, shares_core
+    )
     unhealthy = reason == island_state.UNHEALTHY
     return processes.EXIT_PEER_LOST if unhealthy else 0
   leave: list[str] = []
   endpoint = spoiling.SpoilingEndpoint(
-    connecting.open_endpoint(address, token, run.launch.transport)
+    client.open_endpoint(address, token, run.launch.transport)
   )
 
   def obey(line: str) -> None:
@@ -254,23 +257,23 @@ def _island(args: argparse.Namespace) -> int:
   alive = heartbeat.Heartbeat(
     heartbeat.path(args.workdir, args.role, args.index)
   )
-  outcome = islanding.run_island(
+  outcome = island_role.run_island(
     run,
     assembly.make_task(run),
     index=args.index,
     workdir=args.workdir,
     endpoint=endpoint,
-    clock=RealClock(meeting.started_wall_s(args.workdir)),
+    clock=RealClock(discovery.started_wall_s(args.workdir)),
     on_ready=lambda trainer: ready.touch(),
     should_leave=lambda: leave[0] if leave else '',
     on_step=alive.show,
     launched=args.launched,
-    run_id=saving.run_id(token),
+    run_id=checkpoints.run_id(token),
     shares_core=shares_core,
     peers=peers,
   )
   lines.write_atomic(
-    supervision.outcome_path(args.workdir, args.index),
+    supervisor.outcome_path(args.workdir, args.index),
     json.dumps({'reason': outcome.reason, 'steps': outcome.steps}),
   )
   logs.tell(

@@ -21,16 +21,16 @@ import jax
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import assembly
-from diloco_jax.launch import evaluating
-from diloco_jax.launch import islanding
-from diloco_jax.launch import meeting
 from diloco_jax.launch import shards
-from diloco_jax.launch import warm_start
-from diloco_jax.launch.restarts import Restarts
-from diloco_jax.launch.results import RunResult
-from diloco_jax.launch.results import collect
-from diloco_jax.launch.results import make_folder
-from diloco_jax.launch.syncing import Syncer
+from diloco_jax.launch.cluster.backoff import Restarts
+from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.roles import island as island_role
+from diloco_jax.launch.roles.syncer import Syncer
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.rundir.results import RunResult
+from diloco_jax.launch.rundir.results import collect
+from diloco_jax.launch.rundir.results import make_folder
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
@@ -67,7 +67,7 @@ class ThreadRun:
     self._task = task
     self._workdir = workdir
     self._evaluate = evaluate
-    self._clock = RealClock(meeting.started_wall_s(workdir))
+    self._clock = RealClock(discovery.started_wall_s(workdir))
     self._hubs = [
       inprocess.Hub(token=secrets.token_urlsafe(16))
       for _ in range(run.sync.shards)
@@ -99,7 +99,7 @@ class ThreadRun:
       syncer.keep_on_host()
     self._parts = assembly.device_parts(run.island_count)
     self._threads: list[threading.Thread] = []
-    self.outcomes: dict[int, islanding.Outcome] = {}
+    self.outcomes: dict[int, island_role.Outcome] = {}
 
   # What a run can be told from another thread.
 
@@ -259,7 +259,7 @@ class ThreadRun:
     run = overrides.of_island(self._run, index)
     with contextlib.ExitStack() as compiling:
       compiling.enter_context(self._compiling)
-      self.outcomes[index] = islanding.run_island(
+      self.outcomes[index] = island_role.run_island(
         run,
         assembly.own_task(run, self._task),
         index=index,
@@ -273,8 +273,8 @@ class ThreadRun:
         run_id=self._run_id,
       )
 
-  def _evaluation(self) -> evaluating.Evaluation:
-    return evaluating.Evaluation(
+  def _evaluation(self) -> evaluator_role.Evaluation:
+    return evaluator_role.Evaluation(
       self._run,
       self._task,
       workdir=self._workdir,

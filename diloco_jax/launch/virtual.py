@@ -21,11 +21,11 @@ from diloco_jax.data.samples import Lease
 from diloco_jax.island import border
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import evaluating
-from diloco_jax.launch import warm_start
-from diloco_jax.launch.results import RunResult
-from diloco_jax.launch.results import collect
-from diloco_jax.launch.results import make_folder
+from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.rundir.results import RunResult
+from diloco_jax.launch.rundir.results import collect
+from diloco_jax.launch.rundir.results import make_folder
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
@@ -135,7 +135,7 @@ class _Contents(arrays.Contents):
   def evaluate(self, params: Any) -> dict[str, float]:
     placed = self._shared.put(params)
     tokens_max = self._run.metrics.final_eval_tokens
-    return evaluating.measure(self._shared, self._task, placed, tokens_max)
+    return evaluator_role.measure(self._shared, self._task, placed, tokens_max)
 
 
 class _Folder(Observer):

@@ -31,9 +31,9 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
 
   from diloco_jax.island import gang
   from diloco_jax.island import parts
-  from diloco_jax.launch import gathering
+  from diloco_jax.launch.roles import multihost
 
-  peers = gathering.gather(gathering.Seat(rank, 2, coordinator), 'bench')
+  peers = multihost.gather(multihost.Seat(rank, 2, coordinator), 'bench')
   mesh = jax.make_mesh((2 * DEVICES,), ('fsdp',))
   split = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec('fsdp'))
   everywhere = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec())

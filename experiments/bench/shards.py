@@ -41,10 +41,10 @@ from diloco_jax import algorithm as A  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
 from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch import assembly  # noqa: E402
-from diloco_jax.launch import meeting  # noqa: E402
-from diloco_jax.launch import results  # noqa: E402
 from diloco_jax.launch import role  # noqa: E402
 from diloco_jax.launch import shards as shards_lib  # noqa: E402
+from diloco_jax.launch.rundir import discovery  # noqa: E402
+from diloco_jax.launch.rundir import results  # noqa: E402
 from diloco_jax.protocol import messages as m  # noqa: E402
 from diloco_jax.transport import base as transport  # noqa: E402
 from diloco_jax.transport import grpc  # noqa: E402
@@ -95,7 +95,7 @@ def serve(workdir: pathlib.Path, shard: int, mebibytes: int) -> None:
   """One shard, until it is killed."""
   run = serialization.load(workdir)
   task = Tensors(run.sync.fragments, mebibytes)
-  endpoint = meeting.listen(run, workdir, shard)
+  endpoint = discovery.listen(run, workdir, shard)
   role.run_syncer(run, task, workdir, endpoint, shard=shard)
 
 
@@ -230,7 +230,7 @@ def measure(
   with contextlib.ExitStack() as ending:
     workdir = pathlib.Path(ending.enter_context(tempfile.TemporaryDirectory()))
     results.make_folder(planned.run, workdir)
-    (workdir / meeting.TOKEN_FILE).write_text(TOKEN, encoding='utf-8')
+    (workdir / discovery.TOKEN_FILE).write_text(TOKEN, encoding='utf-8')
     (workdir / 'run').mkdir()
     processes = []
     for shard in range(count):
@@ -252,7 +252,7 @@ def measure(
       processes.append(process)
     islands = []
     for shard in range(count):
-      address = meeting.address_path(workdir, shard)
+      address = discovery.address_path(workdir, shard)
       wait_for(address.exists, 'address')
       one = Islands(shards_lib.of(planned, shard), address.read_text('utf-8'))
       ending.callback(one.close)

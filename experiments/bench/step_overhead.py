@@ -86,7 +86,7 @@ def measure(
   from diloco_jax.config import serialization
   from diloco_jax.data.samples import Lease
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import connecting
+  from diloco_jax.launch import client
 
   with tempfile.TemporaryDirectory() as folder:
     workdir = pathlib.Path(folder) / 'run'
@@ -107,11 +107,11 @@ def measure(
       params, _ = trainer.step(params, next(batches))
       if placement == ANY:
         unpin()
-      island = connecting.make_island(
+      island = client.make_island(
         assembly.layout(run, trainer.param_shapes),
-        connecting.open_endpoint(
+        client.open_endpoint(
           address.read_text(),
-          connecting.read_token(workdir / 'token'),
+          client.read_token(workdir / 'token'),
           run.launch.transport,
         ),
         params,

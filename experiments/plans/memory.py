@@ -29,7 +29,7 @@ from diloco_jax import config as config_lib  # noqa: E402
 from diloco_jax.config.schema import RunConfig  # noqa: E402
 from diloco_jax.data.samples import Lease  # noqa: E402
 from diloco_jax.launch import assembly  # noqa: E402
-from diloco_jax.launch import planning  # noqa: E402
+from diloco_jax.launch.planner import estimate  # noqa: E402
 
 
 def get_run() -> RunConfig:
@@ -106,7 +106,7 @@ def main() -> None:
   parser.add_argument('--out', type=pathlib.Path)
   args = parser.parse_args()
   run = get_run()
-  plan = planning.make_plan(run, planning.make_island(run, None))
+  plan = estimate.make_plan(run, estimate.make_island(run, None))
   seen = measure(run)
   parts = {'chip': plan.chip, 'host': plan.host, 'syncer': plan.syncer}
   planned = sum(sum(part.values()) for part in parts.values())

@@ -34,15 +34,15 @@ def plan(name: str) -> dict:
   import jax
 
   from diloco_jax import config as config_lib
-  from diloco_jax.launch import plan_report
-  from diloco_jax.launch import planning
+  from diloco_jax.launch.planner import estimate
+  from diloco_jax.launch.planner import report
 
   path = ROOT / 'experiments' / 'configs' / f'{name}.py'
   spec = importlib.util.spec_from_file_location(name, path)
   module = importlib.util.module_from_spec(spec)
   spec.loader.exec_module(module)
   run = config_lib.resolve(module.get_config())
-  found, compiled = planning.compiled_plan(run)
+  found, compiled = estimate.compiled_plan(run)
   if compiled is None:
     raise SystemExit("no TPU compiler: pip install 'diloco_jax[tpu]'")
   return {
@@ -50,11 +50,11 @@ def plan(name: str) -> dict:
     'jax': jax.__version__,
     'plan': dataclasses.asdict(found),
     'compiled': compiled._asdict(),
-    'used': plan_report.needed(found, compiled),
-    'fits': plan_report.fits(found, compiled),
+    'used': report.needed(found, compiled),
+    'fits': report.fits(found, compiled),
     'link_bits_per_s': found.link_bits_per_s,
     'overlaps': {
-      f'{link:g}': found.overlap_for(link) for link in planning.LINKS_BITS_PER_S
+      f'{link:g}': found.overlap_for(link) for link in estimate.LINKS_BITS_PER_S
     },
   }
 

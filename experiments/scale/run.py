@@ -21,8 +21,8 @@ HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1]))
 
 from diloco_jax.config import serialization  # noqa: E402
-from diloco_jax.launch import footprint  # noqa: E402
-from diloco_jax.launch import planning  # noqa: E402
+from diloco_jax.launch.planner import estimate  # noqa: E402
+from diloco_jax.launch.planner import footprint  # noqa: E402
 from diloco_jax.telemetry import folder  # noqa: E402
 from diloco_jax.telemetry import processes  # noqa: E402
 from diloco_jax.telemetry import tape  # noqa: E402
@@ -94,7 +94,7 @@ def main() -> None:
 
   run = serialization.load(args.workdir)
   summary = json.loads((args.workdir / 'summary.json').read_text())
-  plan, step = planning.compiled_plan(run)
+  plan, step = estimate.compiled_plan(run)
   predicted = footprint.peaks(plan, step.temporary_bytes)._asdict()
   asked = plan.step_tokens * plan.islands * plan.steps
   row = {

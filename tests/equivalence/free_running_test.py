@@ -7,8 +7,8 @@ from absl.testing import absltest
 import numpy as np
 
 from diloco_jax.launch import assembly
-from diloco_jax.launch import results
 from diloco_jax.launch import threads
+from diloco_jax.launch.rundir import results
 from diloco_jax.telemetry import summary as summary_lib
 from diloco_jax.telemetry import tape as tape_lib
 from tests.equivalence import oracles

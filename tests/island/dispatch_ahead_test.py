@@ -13,10 +13,10 @@ import numpy as np
 from diloco_jax.island import hook
 from diloco_jax.island import unfinished
 from diloco_jax.launch import assembly
-from diloco_jax.launch import connecting
-from diloco_jax.launch import meeting
-from diloco_jax.launch import results
-from diloco_jax.launch.syncing import Syncer
+from diloco_jax.launch import client
+from diloco_jax.launch.roles.syncer import Syncer
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import results
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import accounting
 from diloco_jax.telemetry import tape as tape_lib
@@ -104,7 +104,7 @@ class DispatchAheadTest(absltest.TestCase):
     self.folder = pathlib.Path(self.create_tempdir().full_path)
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
     results.make_folder(planned.run, self.folder)
-    clock = RealClock(meeting.started_wall_s(self.folder))
+    clock = RealClock(discovery.started_wall_s(self.folder))
     hub = inprocess.Hub(token='token')
     self.syncer = Syncer(
       planned, task, workdir=self.folder, endpoint=hub.server(), clock=clock
@@ -116,13 +116,13 @@ class DispatchAheadTest(absltest.TestCase):
     self.first = assembly.start_params(task, run.seed)
     params = jax.tree.map(jnp.asarray, self.first)
     self.enter_context(mock.patch.object(hook, 'ahead_max', return_value=AHEAD))
-    island = connecting.make_island(
+    island = client.make_island(
       planned, hub.connect(hub.token), params, put=jax.device_put,
       shardings=jax.tree.map(lambda x: x.sharding, params), index=0,
       clock=clock,
     )  # fmt: skip
     island.warm_up(params)
-    connecting.join(island, DEADLINE_S)
+    client.join(island, DEADLINE_S)
     device = Device(island, self.syncer)
     self.enter_context(mock.patch.object(hook, 'Mark', device.mark))
     return island

@@ -25,8 +25,8 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.keeping import Keeper
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch import gathering
 from diloco_jax.launch import role
+from diloco_jax.launch.roles import multihost
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
@@ -75,7 +75,7 @@ def follow(link):
     params=params,
     extra=trainer.extra,
     put=trainer.put,
-    on_lost=gathering.on_lost,
+    on_lost=multihost.on_lost,
   )
   follower.join()
   trainer.extra = follower.given
@@ -235,8 +235,8 @@ def main():
   if not IS_GANG:
     lead(gang.Alone(), sys.argv[1])
     return
-  seat = gathering.Seat(int(sys.argv[2]), 2, sys.argv[3])
-  peers = gathering.gather(seat, 'token')
+  seat = multihost.Seat(int(sys.argv[2]), 2, sys.argv[3])
+  peers = multihost.gather(seat, 'token')
   assert len(jax.devices()) == 4
   if isinstance(peers, gang.Link):
     follow(peers)

@@ -8,7 +8,7 @@ import subprocess
 from absl.testing import absltest
 import pytest
 
-from tests.launch import train_test
+from tests.launch.commands import train_test
 
 
 @pytest.mark.slow

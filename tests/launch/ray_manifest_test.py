@@ -9,8 +9,8 @@ from absl.testing import parameterized
 import yaml
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch import ray_hosts
 from diloco_jax.launch import ray_manifest
+from diloco_jax.launch.cluster import ray_hosts
 
 DOCS = pathlib.Path(__file__).parents[2] / 'docs' / 'ray.md'
 IMAGE = '--image=REGION-docker.pkg.dev/PROJECT/REPOSITORY/diloco_jax:1'

@@ -12,7 +12,7 @@ import diloco_jax
 from diloco_jax import algorithm as A
 from diloco_jax.status import board
 from diloco_jax.storage import named
-from tests.launch import train_test
+from tests.launch.commands import train_test
 
 PLAN = """
 from diloco_jax.chaos import plan, real

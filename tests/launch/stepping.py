@@ -9,11 +9,11 @@ import jax
 from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
 from diloco_jax.launch import assembly
-from diloco_jax.launch import connecting
-from diloco_jax.launch import meeting
-from diloco_jax.launch import results
-from diloco_jax.launch import saving
-from diloco_jax.launch.syncing import Syncer
+from diloco_jax.launch import client
+from diloco_jax.launch.roles.syncer import Syncer
+from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import results
 from diloco_jax.protocol import messages as m
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import tape as tape_lib
@@ -46,11 +46,11 @@ class Process:
     self.trainer = assembly.make_trainer(world.run_config, world.task)
     params = self.trainer.init()
     planned = world.planned
-    keeper = saving.open_keeper(planned, world.folder, index, 'run')
+    keeper = checkpoints.open_keeper(planned, world.folder, index, 'run')
     self.restored = None
     if from_checkpoint:
       self.restored = keeper.restore(params, self.trainer.extra)
-    self.island = connecting.make_island(
+    self.island = client.make_island(
       planned,
       self.endpoint,
       params,
@@ -70,7 +70,7 @@ class Process:
     self.extras = {}  # step -> inner state at that boundary
 
   def join(self):
-    connecting.join(self.island, DEADLINE_S)
+    client.join(self.island, DEADLINE_S)
     if self.island.entry in (m.OWN_CHECKPOINT, m.PEER_STATE):
       self.taken = jax.device_get(self.island.extra)
       self.trainer.extra = self.island.extra
@@ -122,7 +122,7 @@ class SteppedRun(absltest.TestCase):
     self.planned = assembly.layout(run, shapes)
     self.run_config = self.planned.run
     results.make_folder(self.run_config, self.folder)
-    self.clock = RealClock(meeting.started_wall_s(self.folder))
+    self.clock = RealClock(discovery.started_wall_s(self.folder))
     self.hub = inprocess.Hub(token='token')
     self.syncer = Syncer(
       self.planned, self.task, workdir=self.folder,

@@ -16,7 +16,7 @@ from diloco_jax.data import corpus
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import exporting
+from diloco_jax.launch.commands import export
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import weights
 from diloco_jax.tasks.language_model import LanguageModelTask
@@ -58,9 +58,7 @@ def test_import_then_export(tmp_path, monkeypatch, name):
 
   monkeypatch.setattr(weights, 'SHARD_BYTES', 20_000)
   out = tmp_path / 'out'
-  exporting.export(
-    tmp_path / 'run', out, np.dtype(tiny_models.DTYPES[name]).name
-  )
+  export.export(tmp_path / 'run', out, np.dtype(tiny_models.DTYPES[name]).name)
   before, after = tiny_models.read(source), tiny_models.read(out)
   assert before.keys() == after.keys()
   for key in before:
@@ -231,7 +229,7 @@ def test_a_hub_model_is_pinned(tmp_path, source):
     download.side_effect = ConnectionError('no route')
     with pytest.raises(UserError, match=r'hf:org/other.*no route'):
       resolved('hf:org/other')
-    exporting.export(tmp_path / 'run', tmp_path / 'out')
+    export.export(tmp_path / 'run', tmp_path / 'out')
   config = json.loads((tmp_path / 'out' / 'config.json').read_text())
   assert config['max_position_embeddings'] == 64
 

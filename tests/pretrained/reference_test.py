@@ -9,7 +9,7 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.data import tokenizer
-from diloco_jax.launch import exporting
+from diloco_jax.launch.commands import export
 from diloco_jax.pretrained import files
 from tests.data import tokenizer_test
 from tests.pretrained import tiny_models
@@ -58,7 +58,7 @@ def test_random_checkpoints(tmp_path, name):
   source = tiny_models.write(tmp_path / 'source', name)
   task, params = tiny_models.untrained_run(tmp_path / 'run', source)
   assert_same_logits(task, params, source)
-  exporting.export(tmp_path / 'run', tmp_path / 'out')
+  export.export(tmp_path / 'run', tmp_path / 'out')
   assert_same_logits(task, params, tmp_path / 'out')
   assert_same_tokens(task, tmp_path / 'out')
   # The shards and the spelling of config.json that `transformers` writes.
@@ -92,7 +92,7 @@ def test_models_trained_from_scratch(tmp_path, settings):
   elif kind:
     settings['data__tokenizer'] = tokenizer_test.pieces(tmp_path)
   task, params = tiny_models.untrained_run(tmp_path / 'run', **settings)
-  exporting.export(tmp_path / 'run', tmp_path / 'out')
+  export.export(tmp_path / 'run', tmp_path / 'out')
   assert_same_logits(task, params, tmp_path / 'out')
   assert_same_tokens(task, tmp_path / 'out')
 
@@ -110,7 +110,7 @@ def test_smollm2(tmp_path):
   (ids,) = tokenizer.load(task.data.tokenizer).encode([text])
   assert_same_logits(task, params, original, np.array([ids[:256]]))
 
-  exporting.export(tmp_path / 'run', tmp_path / 'out', 'bfloat16')
+  export.export(tmp_path / 'run', tmp_path / 'out', 'bfloat16')
   assert_same_tokens(task, tmp_path / 'out')
   before, after = tiny_models.read(original), tiny_models.read(tmp_path / 'out')
   assert before.keys() == after.keys()

@@ -1,0 +1,1 @@
+"""Starts and supervises processes on this host or on Ray."""

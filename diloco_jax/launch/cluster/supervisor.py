@@ -1,0 +1,368 @@
+"""Starts the processes of a run, and starts again what ends too early.
+
+A process that is alive but gets nothing done is ended and replaced. Each
+place (the syncer, island k) has its own back-off, which grows with deaths in
+a row and is forgotten after good behaviour.
+"""
+
+from collections.abc import Callable
+import dataclasses
+import json
+import pathlib
+import time
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch.cluster.backoff import Restarts
+from diloco_jax.launch.cluster.processes import EVALUATOR
+from diloco_jax.launch.cluster.processes import ISLAND
+from diloco_jax.launch.cluster.processes import POLL_S
+from diloco_jax.launch.cluster.processes import STOP_TIMEOUT_S
+from diloco_jax.launch.cluster.processes import SYNCER
+from diloco_jax.launch.cluster.processes import Child
+from diloco_jax.launch.cluster.processes import Processes
+from diloco_jax.launch.cluster.processes import last_lines
+from diloco_jax.launch.cluster.processes import syncer_name
+from diloco_jax.launch.cluster.processes import wait_for
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import heartbeat
+from diloco_jax.protocol.settings import LEASE_STEPS
+from diloco_jax.telemetry.processes import EXIT_REPLACED
+from diloco_jax.telemetry.processes import EXIT_STOPPED
+from diloco_jax.telemetry.processes import EXIT_SUPERSEDED
+from diloco_jax.telemetry.view import RunView
+
+FINISHED = 'finished'  # why an island leaves when the run is over
+EVALUATION_TIMEOUT_S = 1800.0  # of the last one, by a process of its own
+
+
+def outcome_path(workdir: pathlib.Path, index: int) -> pathlib.Path:
+  """Where an island says why it ended by itself."""
+  return workdir / 'run' / f'island_{index}.outcome'
+
+
+def _written_at(path: pathlib.Path) -> int:
+  """When a file was written, in ns; 0: it is not there."""
+  return path.stat().st_mtime_ns if path.exists() else 0
+
+
+@dataclasses.dataclass
+class Place:
+  """The syncer's place, or island k's: one process after the other.
+
+  What is due waits until the hosts have room for it.
+  """
+
+  role: str
+  index: int
+  restarts: Restarts
+  child: Child | None = None
+  alive: heartbeat.Watch | None = None  # of the child
+  started_s: float = 0.0  # 0: never
+  known: int = 0  # incarnation that was there before this process
+  due_s: float | None = None  # to be started
+  given_up: bool = False
+  done: bool = False  # a syncer that has ended the run
+
+  @property
+  def name(self) -> str:
+    if self.role == SYNCER:
+      return syncer_name(self.index)
+    return f'island {self.index}' if self.role == ISLAND else self.role
+
+
+def _is_of(child: Child, place: Place) -> bool:
+  """Whether a process is the one there, or of the same island."""
+  if place.child is None:
+    return False
+  return (child.role, child.index) == (place.role, place.index)
+
+
+class Supervisor:
+  """Owns the places of a run.
+
+  Islands beyond those of the configuration have a place where `launch.runtime`
+  is ray: capacity that is there is taken. An evaluator has one where islands
+  have other devices than this process, which then measures nothing itself.
+  """
+
+  def __init__(
+    self,
+    run: RunConfig,
+    workdir: pathlib.Path,
+    processes: Processes,
+    view: RunView,
+    tell: Callable[[str], None],
+    *,
+    only_syncers: bool = False,
+  ):
+    self._options = run.launch.restart
+    self._workdir = workdir
+    self._processes = processes
+    self._view = view
+    self._tell = tell
+    self.syncers = [self._place(SYNCER, k) for k in range(run.sync.shards)]
+    self.syncer = self.syncers[0]  # of several, the coordinator
+    by_ray = run.launch.runtime == 'ray'
+    count = run.lanes if by_ray else run.island_count
+    if only_syncers:
+      count = 0
+    self.islands = [self._place(ISLAND, k) for k in range(count)]
+    apart = not processes.hosts.shares_devices and not only_syncers
+    self.evaluators = [self._place(EVALUATOR, 0)] if apart else []
+
+  def _place(self, role: str, index: int) -> Place:
+    return Place(role, index, Restarts(self._options))
+
+  @property
+  def places(self) -> list[Place]:
+    return [*self.syncers, *self.islands, *self.evaluators]
+
+  @property
+  def over(self) -> bool:
+    """Every syncer has ended the run."""
+    return all(x.done for x in self.syncers)
+
+  @property
+  def has_lost_a_syncer(self) -> bool:
+    """One of them has died too often."""
+    return any(x.given_up for x in self.syncers)
+
+  def start(self, place: Place) -> Child:
+    """Start a process in this place."""
+    place.due_s = None
+    place.known = (
+      self._view.syncer_incarnation
+      if place.role == SYNCER  # of the coordinator; nobody asks for the others'
+      else self._view.incarnations.get(place.index, 0)
+    )
+    place.started_s = time.monotonic()
+    place.restarts.started()
+    path = heartbeat.path(self._workdir, place.role, place.index)
+    path.unlink(missing_ok=True)
+    place.alive = heartbeat.Watch(path)
+    if place.role == ISLAND:
+      outcome_path(self._workdir, place.index).unlink(missing_ok=True)
+    place.child = self._processes.start(place.role, place.index)
+    return place.child
+
+  def start_first(self, place: Place) -> Child:
+    """One without whom there is no run. Raises UserError: there is no room."""
+    self._processes.hosts.wait_for_room(place.role, place.index, self._tell)
+    return self.start(place)
+
+  def start_syncers(self) -> None:
+    """Start all of them; returns when they can be joined.
+
+    Raises:
+      UserError: there is no room, or one cannot use what it is given.
+      RuntimeError: one did not start; its log is told.
+    """
+    paths = [
+      discovery.address_path(self._workdir, x.index) for x in self.syncers
+    ]
+    # Of a run that is taken up: the syncer tries to have its old address again.
+    before = [_written_at(x) for x in paths]
+    for place in self.syncers:
+      self.start_first(place)
+    for place, path, old in zip(self.syncers, paths, before, strict=True):
+      assert place.child is not None
+      if not wait_for(
+        lambda path=path, old=old: _written_at(path) != old,
+        place.child,
+        self._processes,
+        self._options.start_timeout_s,
+      ):
+        raise self._failed(place.child)
+
+  def _failed(self, child: Child) -> UserError | RuntimeError:
+    """What a child that did not come up has to say."""
+    told = last_lines(child.log)
+    code = self._processes.ended.get(child)
+    if code == UserError.EXIT_CODE:
+      return UserError([Problem(x, '', '', '') for x in told.splitlines()])
+    return RuntimeError(f'{child.name} did not start:\n{told}')
+
+  def start_others(self) -> None:
+    """Whoever was never started is, as soon as there is room."""
+    for place in self.places:
+      if not place.started_s:
+        place.due_s = time.monotonic()
+    self._start_due()
+
+  def attend(self) -> None:
+    """Look at everyone once: who ended, who is due, who is hung."""
+    for child in self._processes.take_ended():
+      self._on_ended(child)
+    if self.over:
+      return
+    self._start_due()
+    for place in self.places:
+      if place.child is not None and place.due_s is None:
+        if self._works(place):
+          place.restarts.works(time.monotonic())
+        self._replace_if_hung(place)
+
+  def _start_due(self) -> None:
+    now = time.monotonic()
+    for place in self.places:
+      if place.due_s is None or now < place.due_s:
+        continue
+      if not self._processes.hosts.has_room(place.role, place.index):
+        continue
+      again = place.started_s > 0
+      child = self.start(place)
+      if again:
+        self._tell(f'{place.name} is started again (pid {child.process.pid})')
+
+  @property
+  def has_islands(self) -> bool:
+    """Whether an island runs or will."""
+    return any(x.child is not None or x.due_s is not None for x in self.islands)
+
+  def dismiss_newcomers(self) -> None:
+    """The run is over: who has not joined yet finds nobody to tell it so."""
+    self._view.poll()
+    for place in self.islands:
+      if place.child is not None and not self._has_joined(place):
+        self._processes.kill(place.child, EXIT_STOPPED)
+        self._processes.end_together(place.child)
+        place.child = None
+
+  def finish_evaluation(self) -> None:
+    """Have the evaluator measure what was exported; waits for its end."""
+    if not self._processes.running(EVALUATOR):
+      self._tell('no evaluator is there: the final figures are missing')
+    told = False
+    deadline = time.monotonic() + EVALUATION_TIMEOUT_S
+    while self._processes.running(EVALUATOR):
+      # Before its first sign of life a signal would end it.
+      path = heartbeat.path(self._workdir, EVALUATOR, 0)
+      if not told and path.exists():
+        told = True
+        self._processes.running(EVALUATOR)[0].process.terminate()
+      if time.monotonic() > deadline:
+        self._tell('the evaluation takes too long: it is left out')
+        return
+      self._processes.poll()
+      time.sleep(POLL_S)
+
+  def stop_syncers(self) -> None:
+    """Politely; waits as long as they show that they write what is left."""
+    there = [x for x in self.syncers if x.child in self._running()]
+    for place in there:
+      assert place.child is not None
+      place.child.process.terminate()
+    asked_s = time.monotonic()
+    while there:
+      self._processes.poll()
+      there = [x for x in there if x.child in self._running()]
+      ages = [x.alive.age_s() or 0.0 for x in there if x.alive is not None]
+      waited_s = time.monotonic() - asked_s
+      if min(waited_s, max(ages, default=0.0)) > STOP_TIMEOUT_S:
+        return
+      time.sleep(POLL_S)
+
+  def _running(self) -> list[Child]:
+    return self._processes.running(SYNCER)
+
+  def _works(self, place: Place) -> bool:
+    """Whether the process there has come further than its start."""
+    if place.role == ISLAND:
+      return self._has_joined(place)
+    return place.alive is not None and place.alive.age_s() is not None
+
+  def _has_joined(self, place: Place) -> bool:
+    return self._view.incarnations.get(place.index, 0) > place.known
+
+  # What became of a process.
+
+  def _on_ended(self, child: Child) -> None:
+    place = next((x for x in self.places if _is_of(child, x)), None)
+    code = self._processes.ended[child]
+    if place is None or (child.rank and code == 0):
+      return
+    place.child = None
+    if place.role == SYNCER and code == 0:
+      place.done = True
+      return
+    if place.role == ISLAND and code == 0 and self._reason(place) == FINISHED:
+      return
+    if place.role == EVALUATOR and code == 0:
+      return  # it was asked for the last figures
+    self._processes.end_together(child)
+    if code in (UserError.EXIT_CODE, EXIT_SUPERSEDED):
+      # Nothing changes by trying again.
+      self._give_up(place)
+      self._tell(f'{place.name} is not started again:\n{last_lines(child.log)}')
+      return
+    planned = place.restarts.died(time.monotonic())
+    place.due_s = planned.at_s
+    if planned.at_s is None:
+      self._give_up(place)
+      self._tell(
+        f'{place.name} is given up after {planned.deaths} deaths in a row:\n'
+        f'{last_lines(child.log)}'
+      )
+      return
+    wait = planned.at_s - time.monotonic()
+    reason = self._reason(place)
+    why = f' ({reason})' if code >= 0 and reason else ''
+    self._tell(
+      f'{place.name}{why} is started again in {wait:.1f} s, death '
+      f'{planned.deaths} in a row'
+    )
+
+  def _give_up(self, place: Place) -> None:
+    place.given_up = True
+    self._processes.hosts.give_back(place.role, place.index)
+
+  def _reason(self, place: Place) -> str:
+    """Why an island says that it ended; '' if it could not say."""
+    try:
+      text = outcome_path(self._workdir, place.index).read_text('utf-8')
+      return str(json.loads(text)['reason'])
+    except (OSError, ValueError, KeyError, TypeError):
+      return ''
+
+  # Alive, and nothing done.
+
+  def _replace_if_hung(self, place: Place) -> None:
+    what = self._hung(place)
+    if not what or place.child is None:
+      return
+    pid = place.child.process.pid
+    self._tell(f'{place.name} (pid {pid}) {what}; it is replaced')
+    # SIGKILL: a stopped process takes no other signal.
+    self._processes.kill(place.child, EXIT_REPLACED)
+    self._on_ended(place.child)
+
+  def _longest_steps_s(self) -> float:
+    """How long islands take for some steps; the very first may take long."""
+    rows = self._view.islands.values()
+    longest = max((x.get('step_time_s') or 0.0 for x in rows), default=0.0)
+    return LEASE_STEPS * longest or self._options.start_timeout_s
+
+  def _hung(self, place: Place) -> str:
+    """What is wrong with a process that is there; '' for nothing."""
+    options = self._options
+    up_s = time.monotonic() - place.started_s
+    age_s = place.alive.age_s() if place.alive is not None else None
+    if age_s is None:
+      if up_s > options.start_timeout_s:
+        return f'has not come up in {up_s:.0f} s'
+      return ''
+    silent = age_s > options.freeze_s and up_s > options.freeze_s
+    if place.role == EVALUATOR:  # nobody waits for it, and it starts slowly
+      silent = age_s > options.start_timeout_s
+    if place.role != ISLAND:
+      return f'shows no sign of life for {age_s:.0f} s' if silent else ''
+    if not self._has_joined(place):  # nobody waits for its steps
+      # Whatever has come of the parameters is a sign of life too.
+      late = age_s > options.start_timeout_s
+      return f'has not joined in {up_s:.0f} s' if late else ''
+    lapsed = self._view.standing.get(place.index) == 'lapsed'
+    if lapsed and silent and age_s > self._longest_steps_s():
+      return f'has lost its lease and finished no step for {age_s:.0f} s'
+    return ''

@@ -1,0 +1,87 @@
+"""The `evaluate` and `sample` verbs, which use the model of a finished run."""
+
+import dataclasses
+import math
+import pathlib
+import sys
+
+import jax
+
+from diloco_jax.config import tasks
+from diloco_jax.data import tokenizer
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch import assembly
+from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.rundir import loading
+
+
+def evaluate(
+  workdir: pathlib.Path, *, data: str | None = None, tokens: int | None = None
+) -> dict[str, float]:
+  """Measures a run's final model on held-out data.
+
+  Args:
+    workdir: The run directory.
+    data: Replaces the run's `data.path`; its held-out part is measured.
+    tokens: The most tokens to measure; 0 means all, and None means the run's
+      `metrics.final_eval_tokens`.
+
+  Returns:
+    The loss, the accuracy and the number of tokens. For a causal language
+    model, also the perplexity.
+
+  Raises:
+    UserError: The run or its data cannot be read.
+  """
+  run = evaluator_role.as_measured(loading.configuration(workdir))
+  if data is not None:
+    run = dataclasses.replace(
+      run, data=dataclasses.replace(run.data, path=data)
+    )
+  # One process measures; data_parallel would multiply its batch by `islands`.
+  run = dataclasses.replace(run, islands=1)
+  task, params = loading.load(workdir, assembly.make_task(run))
+  trainer = assembly.make_measurer(run, task, beside=True)
+  if tokens is None:
+    tokens = run.metrics.final_eval_tokens
+  measured = evaluator_role.measure(trainer, task, params, tokens, _say)
+  if run.task == tasks.LANGUAGE_MODEL:
+    loss = measured['loss']
+    measured['perplexity'] = math.inf if loss > 700 else math.exp(loss)
+  return measured
+
+
+def sample(
+  workdir: pathlib.Path,
+  prompt: str,
+  *,
+  tokens: int,
+  temperature: float,
+  seed: int,
+) -> str:
+  """Returns the prompt and the continuation that a run's final model writes.
+
+  Raises:
+    UserError: The run holds no causal language model, or the prompt no token.
+  """
+  task = loading.language_model(loading.configuration(workdir), 'sample')
+  known = tokenizer.load(task.data.tokenizer)
+  # Bytes of the command line that are not UTF-8 arrive as surrogates.
+  is_text = prompt.encode(errors='replace').decode() == prompt
+  if not is_text or not [*tokenizer.prefix(known), *known.encode([prompt])[0]]:
+    expected = 'UTF-8 text of at least one token'
+    raise UserError([Problem('--prompt', ascii(prompt), expected, '')])
+  return task.generate(
+    loading.load(workdir, task).params,
+    prompt,
+    tokens,
+    jax.random.key(seed),
+    temperature=temperature,
+    context=loading.context_length(workdir, task),
+    stop_at_end=True,
+  )
+
+
+def _say(text: str) -> None:
+  sys.stderr.write(f'{text}\n')

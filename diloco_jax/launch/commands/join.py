@@ -1,0 +1,195 @@
+"""`island` and `evaluator`: one participant of a run that is elsewhere."""
+
+from collections.abc import Callable
+import contextlib
+import dataclasses
+import json
+import pathlib
+import tempfile
+import time
+from typing import Any
+
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.island import gang
+from diloco_jax.launch import assembly
+from diloco_jax.launch import client
+from diloco_jax.launch import role
+from diloco_jax.launch.cluster.backoff import Restarts
+from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.roles import island as island_role
+from diloco_jax.launch.roles import multihost
+from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.protocol.island import state as island_state
+from diloco_jax.runtime.clock import RealClock
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.processes import EXIT_PEER_LOST
+from diloco_jax.telemetry.processes import EXIT_UNHEALTHY
+from diloco_jax.transport.base import Endpoint
+from diloco_jax.transport.base import TransportOptions
+
+LOOK_EVERY_S = 0.5
+
+
+def _transport_options(given: overrides.Given) -> TransportOptions:
+  """What is needed before the configuration of the run is known."""
+  prefix = 'launch.transport.'
+  fields = {f.name: f for f in dataclasses.fields(TransportOptions)}
+  changed: dict[str, Any] = {}
+  for path, text in given:
+    name = path.removeprefix(prefix)
+    if path.startswith(prefix) and name in fields:
+      wanted = type(fields[name].default)
+      value = json.loads(overrides.as_json(text))
+      if wanted is float and isinstance(value, int):
+        value = float(value)
+      if not isinstance(value, wanted):
+        raise UserError(
+          [Problem(f'--config.{path}', text, wanted.__name__, '')]
+        )
+      changed[name] = value
+  return TransportOptions(**changed)
+
+
+def _configured(
+  endpoint: Endpoint,
+  address: str,
+  given: overrides.Given,
+  change: Callable[[RunConfig], RunConfig] = lambda run: run,
+) -> RunConfig:
+  """The run's configuration, changed, with this process's own fields."""
+  as_json = tuple((path, overrides.as_json(text)) for path, text in given)
+  run = client.ask_config(endpoint, address=address, given=as_json)
+  return overrides.with_own_fields(change(run), given)
+
+
+def join(
+  address: str,
+  token_file: pathlib.Path,
+  *,
+  index: int = -1,
+  workdir: pathlib.Path | None = None,
+  given: overrides.Given = (),
+  task: Any = None,
+  rank: int = 0,
+  coordinator: str = '',
+) -> int:
+  """Train as one island of the run at an address, to its end.
+
+  An island whose loss or parameters are not finite comes back afresh; one of
+  several processes ends, and whoever started them starts them again.
+
+  Args:
+    address: HOST:PORT of the syncer.
+    token_file: with the run's token.
+    index: wanted island index; -1: any free one.
+    workdir: for this island's tape and metrics; None: none are written.
+    given: settings of the command line. A `run` field must be as the run has
+      it; an `island` field counts for this island.
+    task: what is trained; None: what the run's configuration names.
+    rank: of this process among the `mesh.processes` of the island.
+    coordinator: HOST:PORT of the first of them; '': the platform knows.
+
+  Raises:
+    UserError: the address, the token, a setting or the layout does not fit.
+  """
+  token = client.read_token(token_file)
+  leave: list[str] = []
+  restarts = None
+  while True:
+    with (
+      role.ending_at_once(),
+      contextlib.closing(
+        client.open_endpoint(address, token, _transport_options(given))
+      ) as endpoint,
+    ):
+      run = _configured(endpoint, address, given)
+      role.choose_log(run, 'island', index)
+      seat = multihost.Seat(rank, run.mesh.processes, coordinator)
+      peers = multihost.gather(seat, token)
+      if isinstance(peers, gang.Link):
+        endpoint.close()
+        return _follow(run, task, peers)
+      restarts = restarts or Restarts(run.launch.restart)
+      restarts.started()
+      role.on_signals(leave.append)
+      outcome = island_role.run_island(
+        run,
+        task or assembly.make_task(run),
+        index=index,
+        workdir=workdir,
+        endpoint=endpoint,
+        clock=RealClock(),
+        should_leave=lambda: leave[0] if leave else '',
+        on_step=lambda mine=restarts: mine.works(time.monotonic()),
+        run_id=checkpoints.run_id(token),
+        peers=peers,
+      )
+    logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
+    if outcome.reason != island_state.UNHEALTHY:
+      return 0
+    del outcome  # its parameters would take room on the device
+    again_s = restarts.died(time.monotonic()).at_s
+    if again_s is None or leave or not peers.is_alone:
+      return EXIT_UNHEALTHY
+    time.sleep(max(0.0, again_s - time.monotonic()))
+
+
+def _follow(run: RunConfig, task: Any, link: gang.Link) -> int:
+  """All but the first process of an island."""
+  role.on_signals(lambda reason: None)  # the first one gets them too
+  reason = island_role.follow(run, task or assembly.make_task(run), link)
+  return EXIT_PEER_LOST if reason == island_state.UNHEALTHY else 0
+
+
+def _clock(folder: pathlib.Path) -> RealClock:
+  """Of the run whose folder that is; else one that begins now."""
+  if (folder / discovery.START_FILE).exists():
+    return RealClock(discovery.started_wall_s(folder))
+  return RealClock()
+
+
+def evaluate(
+  address: str,
+  token_file: pathlib.Path,
+  *,
+  workdir: pathlib.Path | None = None,
+  given: overrides.Given = (),
+) -> int:
+  """Follow the run at an address and measure it, to its end.
+
+  Args:
+    address: HOST:PORT of the syncer.
+    token_file: with the run's token.
+    workdir: for metrics/evaluator.jsonl; None: a temporary one.
+    given: as for `join`.
+
+  Raises:
+    UserError: the address, the token, a setting or the layout does not fit.
+  """
+  token = client.read_token(token_file)
+  endpoint = client.open_endpoint(address, token, _transport_options(given))
+  with contextlib.ExitStack() as cleaning:
+    cleaning.callback(endpoint.close)
+    run = _configured(endpoint, address, given, evaluator_role.as_measured)
+    folder = workdir or pathlib.Path(
+      cleaning.enter_context(tempfile.TemporaryDirectory())
+    )
+    evaluation = evaluator_role.Evaluation(
+      run,
+      assembly.make_task(run),
+      workdir=folder,
+      endpoint=endpoint,
+      clock=_clock(folder),
+      on_row=lambda row: print(json.dumps(row), flush=True),  # noqa: T201
+    )
+    stop: list[str] = []
+    role.on_signals(stop.append)
+    evaluation.begin()
+    while not stop and not evaluation.is_over:
+      time.sleep(LOOK_EVERY_S)
+    evaluation.finish()
+  return 0

@@ -1,0 +1,153 @@
+"""`syncer`: a syncer on its own, in one or several shards.
+
+Islands join it from anywhere. One is this process; several are processes that
+this one starts, and starts again when they die.
+"""
+
+import contextlib
+import pathlib
+import time
+from typing import Any
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch import role
+from diloco_jax.launch import shards
+from diloco_jax.launch.cluster import hosts
+from diloco_jax.launch.cluster.processes import POLL_S
+from diloco_jax.launch.cluster.processes import STOP_TIMEOUT_S
+from diloco_jax.launch.cluster.processes import SYNCER
+from diloco_jax.launch.cluster.processes import Processes
+from diloco_jax.launch.cluster.supervisor import Supervisor
+from diloco_jax.launch.commands import report
+from diloco_jax.launch.commands import status
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import prepare
+from diloco_jax.runtime.clock import RealClock
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.processes import ProcessTable
+from diloco_jax.telemetry.view import RunView
+
+
+def serve(run: RunConfig, workdir: pathlib.Path, task: Any = None) -> int:
+  """To the end of the run; returns the exit code.
+
+  Args:
+    run: the configuration.
+    workdir: the run folder.
+    task: of which `init` alone is asked; None: the one that `run` names.
+
+  Raises:
+    UserError: the configuration, the folder or the port cannot be used.
+  """
+  if task is not None and run.sync.shards > 1:
+    raise UserError(
+      [
+        Problem(
+          'sync.shards',
+          str(run.sync.shards),
+          '1 with a task that is an object',
+          'name it in the configuration: other processes must find it',
+        )
+      ]
+    )
+  prepared = prepare.prepare(run, workdir, task, has_islands=False)
+  run, task = prepared.run, prepared.task
+  if prepared.again:
+    done = report.is_done(run, workdir)
+    if done:
+      print(done)  # noqa: T201
+      return 0
+  role.choose_log(run, 'syncer', 0)
+  status_told = None
+  if run.sync.shards > 1:
+    status_told = _serve_shards(run, workdir, task)
+  else:
+    _serve_alone(run, workdir, task)
+  return report.close_books(workdir, status_told)
+
+
+def _invite(workdir: pathlib.Path, address: str) -> None:
+  logs.tell(
+    'listening',
+    f'syncer at {address}; islands join it by\n'
+    f'  python -m diloco_jax island --syncer={address} '
+    f'--token_file={workdir / discovery.TOKEN_FILE}',
+    {'address': address},
+  )
+
+
+def _serve_alone(run: RunConfig, workdir: pathlib.Path, task: Any) -> None:
+  """In this process."""
+  endpoint = discovery.listen(run, workdir)
+  _invite(workdir, endpoint.address)
+  with contextlib.ExitStack() as page:
+    role.run_syncer(
+      run,
+      task,
+      workdir,
+      endpoint,
+      on_made=lambda syncer: page.enter_context(
+        status.serving(run, workdir, status.newest_rows(lambda: syncer.state))
+      ),
+    )
+
+
+class _Tied(hosts.ThisHost):
+  """Processes that die with this one, as a single syncer would.
+
+  Islands then train on, and the same command takes the run up.
+  """
+
+  def start(self, order: hosts.Order) -> hosts.Started:
+    return super().start(order._replace(words=(*order.words, '--tied')))
+
+
+def _tell(text: str) -> None:
+  logs.tell('launcher', text)
+
+
+def _serve_shards(
+  run: RunConfig, workdir: pathlib.Path, task: Any
+) -> str | None:
+  """A process for each; started again if it dies before the run is over.
+
+  Returns:
+    The run's status, where the folder does not tell.
+  """
+  clock = RealClock(discovery.started_wall_s(workdir))
+  processes = Processes(
+    run,
+    workdir,
+    ProcessTable(workdir / 'processes.json', clock.now),
+    _tell,
+    _Tied(),
+  )
+  view = RunView(workdir, shards=run.sync.shards)
+  while view.poll():  # what a run that is taken up has behind it
+    pass
+  supervisor = Supervisor(
+    run, workdir, processes, view, _tell, only_syncers=True
+  )
+  stop: list[str] = []
+  role.on_signals(stop.append)
+  try:
+    supervisor.start_syncers()
+    _invite(workdir, ','.join(x() for x in discovery.addresses(run, workdir)))
+    with status.serving(run, workdir):
+      while not (supervisor.over or stop or supervisor.has_lost_a_syncer):
+        view.poll()
+        supervisor.attend()
+        time.sleep(POLL_S)
+  finally:
+    supervisor.stop_syncers()
+    processes.stop(processes.running(SYNCER), STOP_TIMEOUT_S)
+  is_whole = True
+  try:
+    shards.gather(run, task, workdir)
+  except (OSError, ValueError) as error:
+    is_whole = False
+    _tell(f'there is no whole model: {error}')
+  failed = supervisor.has_lost_a_syncer or not (is_whole or stop)
+  return report.FAILED if failed else None

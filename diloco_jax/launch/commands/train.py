@@ -1,0 +1,347 @@
+"""`train`: one run, from an empty folder to a summary."""
+
+import contextlib
+import os
+import pathlib
+import shutil
+import signal
+import sys
+import time
+from typing import Any
+
+import jax
+
+from diloco_jax.chaos import real
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch import client
+from diloco_jax.launch import fault_injection
+from diloco_jax.launch import role
+from diloco_jax.launch import shards
+from diloco_jax.launch import threads
+from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.cluster import hosts as hosts_lib
+from diloco_jax.launch.cluster import processes
+from diloco_jax.launch.cluster import ray_hosts
+from diloco_jax.launch.cluster.supervisor import Supervisor
+from diloco_jax.launch.commands import report
+from diloco_jax.launch.commands import status as status_lib
+from diloco_jax.launch.planner import footprint
+from diloco_jax.launch.priority import aside
+from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import prepare
+from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.runtime.clock import RealClock
+from diloco_jax.storage import parameters
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.processes import EXIT_OK
+from diloco_jax.telemetry.processes import ProcessTable
+from diloco_jax.telemetry.progress import Progress
+from diloco_jax.telemetry.progress import RunInfo
+from diloco_jax.telemetry.view import RunView
+
+# How long a syncer may be without islands that run or will; at its end it waits
+# for the evaluator.
+ALONE_S = 40.0
+ROOM_BYTES = 1 << 16  # with less than that, a disk is full
+
+
+class TrainingRun:
+  """A run whose islands are processes."""
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Any,
+    workdir: pathlib.Path,
+    hosts: hosts_lib.Hosts,
+  ):
+    self._run = run
+    self._task = task
+    self._workdir = workdir
+    self._clock = RealClock(discovery.started_wall_s(workdir))
+    self._table = ProcessTable(workdir / 'processes.json', self._clock.now)
+    self._view = RunView(workdir, shards=run.sync.shards)
+    self._progress = Progress(
+      self._view,
+      RunInfo(
+        islands=run.island_count,
+        steps=run.steps,
+        period=run.sync.period,
+        preset=run.preset,
+        step_floor_s=run.launch.step_floor_ms / 1000,
+      ),
+      sys.stderr,
+    )
+    self._processes = processes.Processes(
+      run, workdir, self._table, self._progress.note, hosts
+    )
+    while self._view.poll():  # what a run that is taken up has behind it
+      pass
+    self._view.take_decisions()
+    self._supervisor = Supervisor(
+      run, workdir, self._processes, self._view, self._progress.note
+    )
+    self._has_room = True
+    self._evaluation: evaluator_role.Evaluation | None = None
+    self._evaluates_here = False  # written down
+    self._plan = real.RunPlan(())
+    self._injector: fault_injection.Injector | None = None
+    if run.chaos:
+      self._plan = real.load(run.chaos, run.island_count, run.seed)
+      self._injector = fault_injection.Injector(
+        self._plan.faults,
+        workdir,
+        self._processes,
+        self._clock.now,
+        run.sync.shards,
+      )
+      self._processes.addresses = self._injector.addresses
+      self._processes.crashes = dict(self._plan.crashes)
+
+  def train(self) -> str:
+    """Until the run is over; returns its status."""
+    self._progress.start()
+    status = report.FAILED
+    try:
+      status = self._run_to_end()
+    except KeyboardInterrupt:
+      self._progress.note('stopping; a second signal ends at once')
+      status = self._interrupt()
+    finally:
+      self._end_chaos()
+      if self._evaluates_here:
+        self._table.end(os.getpid(), EXIT_OK)
+      left = [
+        x for kind in processes.ROLES for x in self._processes.running(kind)
+      ]
+      if left:
+        self._processes.stop(left, 10.0)
+      self._progress.stop()
+    return status
+
+  def _run_to_end(self) -> str:
+    supervisor = self._supervisor
+    supervisor.start_syncers()
+    first = supervisor.start_first(supervisor.islands[0])
+    if not supervisor.evaluators:
+      aside(self._begin_evaluation)
+    # One island compiles, the others find its work in the cache.
+    ready = self._workdir / 'run' / 'island_0.ready'
+    deadline = time.monotonic() + processes.READY_TIMEOUT_S
+    while not ready.exists() and supervisor.islands[0].child is first:
+      self._look()
+      if time.monotonic() > deadline:
+        break
+      time.sleep(processes.POLL_S / 4)
+    supervisor.start_others()
+    return self._watch()
+
+  def _begin_evaluation(self) -> None:
+    address = discovery.addresses(self._run, self._workdir)
+    token = client.read_token(self._workdir / discovery.TOKEN_FILE)
+    self._evaluation = evaluator_role.Evaluation(
+      self._run,
+      self._task,
+      workdir=self._workdir,
+      endpoint=client.open_endpoint(address, token, self._run.launch.transport),
+      clock=self._clock,
+      exported=True,
+    )
+    self._evaluation.begin()
+    self._table.start(processes.EVALUATOR, 0, None, os.getpid())
+    self._evaluates_here = True
+
+  def _look(self) -> None:
+    self._supervisor.attend()
+    self._look_for_room()
+    if self._injector is not None and self._view.standing:
+      self._injector.begin()  # the first island has joined
+    self._name_incarnations()
+    self._progress.poll()
+
+  def _look_for_room(self) -> None:
+    has_room = shutil.disk_usage(self._workdir).free >= ROOM_BYTES
+    if self._has_room and not has_room:
+      self._progress.note(
+        f'{logs.PREFIX}the disk of {self._workdir} is full: islands '
+        'train on, merges wait for room'
+      )
+    self._has_room = has_room
+
+  def _watch(self) -> str:
+    """Until the syncer has ended the run, or nobody is left to go on."""
+    supervisor = self._supervisor
+    alone_since = time.monotonic()
+    while not supervisor.over:
+      self._look()
+      if supervisor.has_lost_a_syncer:
+        return report.FAILED
+      if supervisor.syncer.done:  # nobody new finds the other shards
+        supervisor.dismiss_newcomers()
+      if supervisor.has_islands:
+        alone_since = time.monotonic()
+      elif time.monotonic() - alone_since > ALONE_S:
+        self._progress.note('no island is left; stopping')
+        self._supervisor.stop_syncers()
+        self._gather()
+        return report.FAILED
+      time.sleep(processes.POLL_S)
+    self._end_chaos()
+    self._wait_for_islands()
+    is_whole = self._gather()
+    if is_whole:
+      self._evaluate_finally()
+    while self._view.poll():
+      pass
+    ended = self._view.finished
+    if ended is not None and ended['reason'] not in tape_reader.DONE:
+      self._progress.note(f'the syncer was stopped: {ended["reason"]}')
+      return report.INTERRUPTED
+    return report.OK if is_whole else report.FAILED
+
+  def _end_chaos(self) -> None:
+    if self._injector is not None:
+      self._injector.close()
+      self._injector = None
+
+  def _wait_for_islands(self) -> None:
+    self._supervisor.dismiss_newcomers()
+    deadline = time.monotonic() + processes.LEAVE_S
+    while self._processes.running(processes.ISLAND):
+      if time.monotonic() > deadline:
+        return
+      self._processes.poll()
+      time.sleep(processes.POLL_S)
+
+  def _gather(self) -> bool:
+    """DIR/model, of what several shards have exported; whether all have."""
+    try:
+      shards.gather(self._run, self._task, self._workdir)
+    except (OSError, ValueError) as error:
+      self._progress.note(f'there is no whole model: {error}')
+      return False
+    return True
+
+  def _evaluate_finally(self) -> None:
+    if self._evaluation is None and not self._supervisor.evaluators:
+      return
+    self._progress.note('measuring the final parameters on the held-out set')
+    if self._evaluation is None:
+      self._supervisor.finish_evaluation()
+      self._view.poll()
+      row = self._view.evaluation
+    else:
+      evaluation, self._evaluation = self._evaluation, None
+      try:
+        row = evaluation.finish(
+          parameters.load(self._workdir / 'model', evaluation.param_shapes)
+        )
+      except (RuntimeError, OSError, ValueError) as error:
+        # The model is trained and saved; only its figure is missing.
+        self._progress.note(f'the evaluation failed: {error!r}')
+        return
+    if row is not None and row.get('sample'):
+      self._progress.note(f'sample: {row["sample"]!r}')
+
+  def _interrupt(self) -> str:
+    """Ctrl-C: the syncer exports Θ and tells the islands to go."""
+    try:
+      self._supervisor.stop_syncers()
+      self._wait_for_islands()
+      self._gather()
+    except KeyboardInterrupt:
+      self._progress.note('ending at once')
+    return report.INTERRUPTED
+
+  def _name_incarnations(self) -> None:
+    """Take over from the tape which incarnation a process is."""
+    coordinator = self._supervisor.syncer
+    for child in self._processes.running(processes.SYNCER):
+      newest = self._view.syncer_incarnation
+      if child is coordinator.child and newest > coordinator.known:
+        self._table.set_incarnation(child.process.pid, newest, child.host)
+    for child in self._processes.running(processes.ISLAND):
+      place = self._supervisor.islands[child.index]
+      incarnation = self._view.incarnations.get(place.index, 0)
+      if place.child is not None and incarnation > place.known:
+        self._table.set_incarnation(child.process.pid, incarnation, child.host)
+
+
+def train(run: RunConfig, workdir: pathlib.Path) -> int:
+  """Runs `train`; returns the exit code. For the main thread."""
+  with contextlib.closing(_hosts(run)) as hosts:
+    # The notice of a preemption ends a run in order, as Ctrl-C does.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    return _train(run, workdir, hosts)
+
+
+def _hosts(run: RunConfig) -> hosts_lib.Hosts:
+  if run.launch.runtime == 'threads':
+    return hosts_lib.ThisHost()
+  by_ray = run.launch.runtime == 'ray'
+  gpus = () if by_ray else accelerators.gpus()
+  if not by_ray and not gpus:
+    accelerators.check_tpus()
+    return hosts_lib.ThisHost()
+  jax.config.update('jax_platforms', 'cpu')  # devices are for islands
+  return ray_hosts.connect(run) if by_ray else accelerators.GpuHost(gpus, run)
+
+
+def _train(
+  run: RunConfig, workdir: pathlib.Path, hosts: hosts_lib.Hosts
+) -> int:
+  prepared = prepare.prepare(run, workdir, devices_each=hosts.devices_each)
+  run, task = prepared.run, prepared.task
+  role.choose_log(run, 'launcher', 0)
+  if prepared.again:
+    done = report.is_done(run, workdir)
+    if done:
+      print(done)  # noqa: T201
+      return report.EXIT_CODES[report.OK]
+    logs.tell('resumed', f'taking up the run in {workdir}')
+  if too_large := footprint.warning(run, task, hosts):
+    logs.tell(logs.WARNING, too_large)
+  if not jax.config.jax_compilation_cache_dir:  # as the environment has it
+    jax.config.update('jax_compilation_cache_dir', str(workdir / 'cache'))
+  with status_lib.serving(run, workdir):
+    if run.launch.runtime == 'threads':
+      status = _train_in_threads(run, task, workdir)
+    else:
+      status = TrainingRun(run, task, workdir, hosts).train()
+    plan = None
+    if run.chaos:
+      plan = real.load(run.chaos, run.island_count, run.seed)
+    try:
+      return report.close_books(workdir, status, plan, run.island_count)
+    except OSError as e:
+      raise UserError(
+        [
+          Problem(
+            f'the summary of {workdir}',
+            e.strerror or str(e),
+            'room for it',
+            f'make room, then: python -m diloco_jax report --workdir={workdir}',
+          )
+        ]
+      ) from e
+    finally:
+      prepared.lock.release()
+
+
+def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:
+  token = client.read_token(workdir / discovery.TOKEN_FILE)
+  with threads.short_switches():
+    try:
+      threads.ThreadRun(
+        run, task, workdir, run_id=checkpoints.run_id(token)
+      ).train()
+    except KeyboardInterrupt:
+      return report.INTERRUPTED
+    except threads.DesertedError as error:
+      logs.tell(logs.FAILED, str(error))
+      return report.FAILED
+  return report.OK

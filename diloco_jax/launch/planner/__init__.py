@@ -1,0 +1,1 @@
+"""Estimates what a run needs before it starts."""

@@ -1,0 +1,394 @@
+"""Estimates the memory, operations and traffic of a run from shapes alone."""
+
+import dataclasses
+import math
+from typing import Any, NamedTuple
+
+import jax
+from jax.extend import core
+import numpy as np
+
+from diloco_jax import algorithm as A
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import border
+from diloco_jax.island import sharding
+from diloco_jax.island import topologies
+from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch import assembly
+from diloco_jax.launch.planner import tpu_compiler
+from diloco_jax.launch.planner.tpu_compiler import Compiled
+from diloco_jax.launch.roles import held_out
+from diloco_jax.pytrees import PyTree
+from diloco_jax.tasks.base import Task
+
+
+def flops(jaxpr: core.Jaxpr) -> int:
+  """Of all matrix products and convolutions, two for each multiplication.
+
+  The body of a scan counts as often as it runs, which the compiler's own cost
+  analysis leaves out; everything element by element is not counted. Of the
+  branches of a condition the dearest counts, of a `while` one round.
+  """
+  return sum(_equation(equation) for equation in jaxpr.eqns)
+
+
+def _equation(equation: Any) -> int:
+  name, params = equation.primitive.name, equation.params
+  if name == 'dot_general':
+    (summed, _), _ = params['dimension_numbers']
+    lhs = equation.invars[0].aval.shape
+    return 2 * _size(equation.outvars[0]) * math.prod(lhs[i] for i in summed)
+  if name == 'conv_general_dilated':
+    kernel = equation.invars[1].aval.shape
+    outputs = kernel[params['dimension_numbers'].rhs_spec[0]]
+    # Zeros between the inputs, as in the gradient of a stride, cost nothing.
+    holes = math.prod(params['lhs_dilation'])
+    every = 2 * _size(equation.outvars[0]) * math.prod(kernel) // outputs
+    return every // holes
+  if name == 'cond':
+    return max(flops(branch.jaxpr) for branch in params['branches'])
+  times = params['length'] if name == 'scan' else 1
+  return times * sum(flops(inner) for inner in _inner(params))
+
+
+def _inner(params: dict[str, Any]) -> list[Any]:
+  """The programs that an equation calls."""
+  return [
+    getattr(value, 'jaxpr', value)
+    for value in params.values()
+    if isinstance(value, (core.Jaxpr, core.ClosedJaxpr))
+  ]
+
+
+def _size(variable: Any) -> int:
+  return math.prod(variable.aval.shape)
+
+
+Parts = dict[str, int]  # bytes by what they are for
+
+# Of a chip's peak, as well-tuned training of large models reaches; the step
+# time of a plan is an estimate by this factor.
+UTILISATION = 0.4
+# Inner steps that a request waits for the next step boundary, on average.
+BOUNDARY_STEPS = 0.5
+LINKS_BITS_PER_S = (1e8, 1e9, 1e10, 1e11)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+  """A run in figures; bytes, seconds, and counts."""
+
+  parameters: int
+  islands: int
+  steps: int  # global steps of the run
+  step_tokens: int  # on one island
+  topology: str  # of one island; '': this machine
+  chips: int
+  chip: Parts  # held by each chip, besides what a step needs while it runs
+  activations: int  # bytes a chip, about: what the backward pass needs
+  host: Parts  # held by an island's host
+  syncer: Parts
+  fragments: tuple[int, ...]  # parameters in each
+  period: int  # H
+  overlap: int  # τ
+  upload: int  # bytes of all fragments, from an island
+  download: int  # likewise, to it
+  round_bytes: int  # of the largest fragment, there and back
+  step_flops: int  # on all chips of an island
+  step_s: float | None  # estimated; None: of unknown chips
+  evaluator: Parts = dataclasses.field(default_factory=dict)
+  tensors: int = 0  # in the parameters
+  shards: int = 1  # processes that share `syncer`
+  local_chips: int = 1  # of one process of an island
+  on_cpu: bool = False  # The chips' memory is the host's.
+
+  @property
+  def stride(self) -> int:
+    """n, inner steps between two rounds."""
+    return self.period // len(self.fragments)
+
+  @property
+  def link_bits_per_s(self) -> float:
+    """What an island's link must carry, so that no merge is late.
+
+    The mean of either direction, and enough that the largest fragment is there
+    and back within the overlap.
+    """
+    assert self.step_s is not None
+    mean = max(self.upload, self.download) / (self.period * self.step_s)
+    spare = max(1, self.overlap) * self.stride - BOUNDARY_STEPS
+    return 8 * max(mean, self.round_bytes / (spare * self.step_s))
+
+  def overlap_for(self, bits_per_s: float) -> int | None:
+    """The τ that a link asks for; None: it cannot carry the mean traffic."""
+    assert self.step_s is not None
+    mean = max(self.upload, self.download) / (self.period * self.step_s)
+    if 8 * mean > bits_per_s:
+      return None
+    steps = BOUNDARY_STEPS + 8 * self.round_bytes / bits_per_s / self.step_s
+    return math.ceil(steps / self.stride)
+
+
+class Island(NamedTuple):
+  """The inner training that is planned."""
+
+  trainer: Trainer
+  batch: Any  # shapes
+  tokens: int  # in it
+  step: jax.stages.Traced | None  # as it would be compiled
+
+
+def make_island(run: RunConfig, devices: Any) -> Island:
+  """An island's trainer and batch, as they would be.
+
+  Args:
+    run: the configuration.
+    devices: of the mesh, see `sharding.make_mesh`.
+
+  Raises:
+    UserError: mesh, batch or dimensions do not fit.
+  """
+  task = assembly.make_task(run)
+  trainer = assembly.make_trainer(run, task, devices)
+  shapes, tokens = _batch(task)
+  return Island(trainer, shapes, tokens, trainer.trace(shapes))
+
+
+def _batch(task: Task) -> tuple[PyTree, int]:
+  """Returns the shapes of a training batch, and the tokens in it."""
+  first = assembly.first_batch(task)
+  shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), first)
+  return shapes, border.batch_tokens(task, first)
+
+
+def local_plan(run: RunConfig, task: Task, accelerators: int) -> Plan:
+  """Returns the plan of an island on this machine, without tracing its step.
+
+  Args:
+    run: The configuration of that island.
+    task: The task of the run.
+    accelerators: The island's devices, or 0 if it uses those of this process.
+  """
+  devices = accelerators or run.mesh.processes * jax.local_device_count()
+  if run.launch.runtime == 'threads':
+    devices = len(assembly.device_parts(run.island_count)[0])
+  run = dataclasses.replace(
+    run, mesh=dataclasses.replace(run.mesh, topology='')
+  )
+  task = assembly.own_task(run, task)
+  trainer = assembly.make_trainer(run, task, devices)
+  plan = make_plan(run, Island(trainer, *_batch(task), None))
+  return dataclasses.replace(plan, on_cpu=plan.on_cpu and not accelerators)
+
+
+def make_plan(run: RunConfig, island: Island) -> Plan:
+  """The figures of a run. Raises UserError: the fragments do not fit."""
+  trainer = island.trainer
+  planned = assembly.layout(run, trainer.param_shapes)
+  run, partition = planned.run, planned.partition
+  chips = math.prod(trainer.mesh.shape.values())
+  step_flops = flops(island.step.jaxpr.jaxpr) if island.step else 0
+  local_chips = max(1, chips // run.mesh.processes)
+  on_cpu = not run.mesh.topology and jax.default_backend() == 'cpu'
+  step_s = None
+  if run.mesh.topology:
+    chip = topologies.find(run.mesh.topology).chip
+    step_s = step_flops / (chips * chip.flops_per_s * UTILISATION)
+  up, down = (
+    [_wire_bytes(partition, p, codec) for p in range(run.sync.fragments)]
+    for codec in (run.sync.upload, run.sync.download)
+  )
+  return Plan(
+    parameters=sum(partition.sizes),
+    islands=run.island_count,
+    steps=run.steps,
+    step_tokens=island.tokens,
+    topology=run.mesh.topology,
+    chips=chips,
+    chip=_chip_parts(run, trainer, partition),
+    activations=_bytes(_kept(run, island)) // chips,
+    host=_host_parts(run, trainer, partition, max(up), on_cpu=on_cpu),
+    syncer=_syncer_parts(run, trainer, partition, max(up), sum(down)),
+    fragments=partition.sizes,
+    period=run.sync.period,
+    overlap=run.sync.overlap,
+    upload=sum(up),
+    download=sum(down),
+    round_bytes=max(x + y for x, y in zip(up, down, strict=True)),
+    step_flops=step_flops,
+    step_s=step_s,
+    evaluator=_evaluator_parts(run, island),
+    tensors=len(jax.tree.leaves(trainer.param_shapes)),
+    shards=run.sync.shards,
+    local_chips=local_chips,
+    on_cpu=on_cpu,
+  )
+
+
+def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
+  """The plan of a run, and its step compiled where the compiler is there.
+
+  Raises:
+    UserError: mesh, batch, dimensions or fragments do not fit.
+  """
+  devices, can_compile = None, True
+  if run.mesh.topology:
+    can_compile = tpu_compiler.is_installed()
+    devices = (
+      tpu_compiler.devices(run.mesh.topology)
+      if can_compile
+      else topologies.find(run.mesh.topology).chips
+    )
+  island = make_island(run, devices)
+  plan = make_plan(run, island)
+  if not can_compile:
+    return plan, None
+  return plan, tpu_compiler.compile_step(island.step)
+
+
+def _wire_bytes(partition: A.Partition, fragment: int, codec: str) -> int:
+  return sum(
+    math.prod(shape) * np.dtype(dtype).itemsize
+    for shape, dtype in A.encoded_spec(partition.specs(fragment), codec)
+  )
+
+
+def _kept(run: RunConfig, island: Island) -> Any:
+  """Shapes of what is kept for the backward pass, of one part of a batch."""
+  parts = run.inner.accumulate
+  batch = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(
+      (x.shape[0] // parts, *x.shape[1:]), x.dtype
+    ),
+    island.batch,
+  )
+  params, _, state = island.trainer.carry
+
+  def backward(params: Any, state: Any, batch: Any) -> Any:
+    def loss(params: Any) -> jax.Array:
+      return island.trainer.loss(params, state, batch, jax.random.key(0))[0]
+
+    return jax.vjp(loss, params)[1]
+
+  return jax.eval_shape(backward, params, state, batch)
+
+
+def _rounds(run: RunConfig) -> int:
+  """Returns the number of rounds that are expected to be in flight at once."""
+  return min(max(1, run.sync.overlap), run.sync.fragments)
+
+
+def _chip_parts(
+  run: RunConfig, trainer: Trainer, partition: A.Partition
+) -> Parts:
+  params, optimizer, state = map(sharding.device_bytes, trainer.carry)
+  largest = max(
+    sharding.device_bytes(partition.take(trainer.carry[0], p))
+    for p in range(len(partition.sizes))
+  )
+  # A capture until it is encoded, and a received value until it is adopted or,
+  # where that waits on the host, only while it is.
+  rounds = _rounds(run)
+  adopted = 1 if run.mesh.offload else rounds
+  parts = {
+    'parameters': params,
+    'optimizer': optimizer,
+    'model state': state,
+    'exchange': (rounds + adopted) * largest,
+  }
+  if run.checkpoint.every_s:
+    parts['copy for a checkpoint'] = params + optimizer + state
+  return parts
+
+
+def _host_parts(
+  run: RunConfig,
+  trainer: Trainer,
+  partition: A.Partition,
+  upload: int,
+  *,
+  on_cpu: bool,
+) -> Parts:
+  rounds = _rounds(run)
+  parts = {
+    'anchors': 4 * sum(partition.sizes),  # in f32
+    'contributions': (rounds + 1) * upload,
+    'received fragments': rounds * 4 * max(partition.sizes),
+  }
+  if run.mesh.offload:
+    # Each chip has its own part there: what is whole on all is there as often.
+    chips = math.prod(trainer.mesh.shape.values()) // run.mesh.processes
+    pinned = [
+      4 * chips * _elements(partition.take(trainer.carry[0], p))
+      for p in range(len(partition.sizes))
+    ]
+    if run.mesh.processes == 1:
+      parts['anchors'] = sum(pinned)
+    parts['waiting to be adopted'] = rounds * max(pinned)
+  # On CPU this is a view of a copy that takes the place of a checkpoint's.
+  if not (on_cpu and run.checkpoint.every_s):
+    parts['optimizer state for a newcomer'] = _donation(run, trainer)
+  return parts
+
+
+def _donation(run: RunConfig, trainer: Trainer) -> int:
+  """Returns the bytes that a rejoining island is sent besides parameters."""
+  limits = run.sync.limits
+  size = sum(x.size for x in jax.tree.leaves(trainer.param_shapes))
+  if (
+    run.lanes == 1 or not limits.donors_max or size > limits.donation_params_max
+  ):
+    return 0
+  return _bytes(trainer.carry[1:])
+
+
+def _evaluator_parts(run: RunConfig, island: Island) -> Parts:
+  size = sum(x.size for x in jax.tree.leaves(island.trainer.param_shapes))
+  parts = {'parameters': 4 * size, 'copy that is evaluated': 4 * size}
+  if run.metrics.eval_every_s:
+    parts['exported parameters'] = 4 * size
+  if vocab := getattr(run.model, 'vocab', 0):
+    rows = held_out.text_rows(run.island_batch, run.data.sequence, vocab)
+    parts['logits'] = 2 * 4 * rows * run.data.sequence * vocab
+  return parts
+
+
+def _syncer_parts(
+  run: RunConfig,
+  trainer: Trainer,
+  partition: A.Partition,
+  upload: int,
+  download: int,
+) -> Parts:
+  every = [partition.specs(p) for p in range(len(partition.sizes))]
+  tx = A.from_options(run.outer, run.island_count)
+  outer = _bytes([jax.eval_shape(tx.init, specs) for specs in every])
+  rounds = _rounds(run)
+  if A.quantizes(run.sync.download):
+    download += _bytes(every)  # whole, for those that missed a version
+  elif run.sync.download == 'f32':
+    download = 0  # They are views of the parameters.
+  # Quantized contributions are decoded only for their merge.
+  decoded = max(map(_bytes, every))
+  contributions = rounds * decoded
+  if A.quantizes(run.sync.upload):
+    contributions = rounds * upload + decoded
+  return {
+    'parameters': _bytes(every),
+    'outer optimizer': outer,
+    'newest broadcasts': download,
+    'contributions': run.island_count * contributions,
+    'optimizer state for a newcomer': _donation(run, trainer),
+  }
+
+
+def _elements(tree: Any) -> int:
+  """On one chip, of shapes with shardings."""
+  return sum(
+    math.prod(x.sharding.shard_shape(x.shape)) for x in jax.tree.leaves(tree)
+  )
+
+
+def _bytes(tree: Any) -> int:
+  """Of arrays or shapes, whole."""
+  return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))

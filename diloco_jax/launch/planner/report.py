@@ -1,0 +1,153 @@
+"""A plan as people read it."""
+
+from collections.abc import Iterator
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import topologies
+from diloco_jax.launch.planner import estimate
+from diloco_jax.launch.planner import footprint
+from diloco_jax.launch.planner.estimate import LINKS_BITS_PER_S
+from diloco_jax.launch.planner.estimate import UTILISATION
+from diloco_jax.launch.planner.estimate import Parts
+from diloco_jax.launch.planner.estimate import Plan
+from diloco_jax.launch.planner.tpu_compiler import Compiled
+
+_PREFIXES = ((1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k'))
+
+
+def count(number: float, unit: str = '') -> str:
+  """Three digits, a prefix and the unit: 1.23 GB."""
+  for size, prefix in _PREFIXES:
+    if number >= size:
+      return f'{number / size:.3g} {prefix}{unit}'
+  return f'{number:.3g} {unit}'.rstrip()
+
+
+def gib(size: float) -> str:
+  """Bytes in GiB."""
+  return f'{size / 2**30:.3f}'
+
+
+def _table(title: str, parts: Parts) -> Iterator[str]:
+  yield f'{title}, GiB'
+  for name, size in {**parts, 'together': sum(parts.values())}.items():
+    yield f'  {gib(size):>10}  {name}'
+
+
+def _exchange(plan: Plan) -> Iterator[str]:
+  up, down = plan.upload / plan.period, plan.download / plan.period
+  yield (
+    f'exchange: every {plan.period} steps all of {len(plan.fragments)} fragments'
+    f' ({count(min(plan.fragments))} to {count(max(plan.fragments))} parameters),'
+    f' {count(up, "B")} up and {count(down, "B")} down a step on each island'
+  )
+  if plan.step_s is None:
+    return
+  yield (
+    f'  a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the'
+    f" chips' peak: {count(8 * up / plan.step_s, 'bit/s')} up,"
+    f' {count(8 * down / plan.step_s, "bit/s")} down;'
+    f' {plan.islands} times that at the syncer'
+  )
+  yield (
+    f'  overlap {plan.overlap} needs a link of'
+    f' {count(plan.link_bits_per_s, "bit/s")} for each island'
+  )
+  for link in LINKS_BITS_PER_S:
+    overlap = plan.overlap_for(link)
+    wanted = 'too slow' if overlap is None else f'overlap {overlap}'
+    yield f'  {count(link, "bit/s"):>10}: {wanted}'
+
+
+def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
+  """The whole plan, line by line."""
+  where = plan.topology or 'this machine'
+  tokens = plan.step_tokens * plan.islands * plan.steps
+  yield (
+    f'{count(plan.parameters)} parameters; {plan.islands} islands, each'
+    f' {plan.chips} chips of {where}'
+  )
+  yield (
+    f'{count(plan.step_tokens)} tokens a step on each island,'
+    f' {count(tokens)} in {plan.steps} steps of all;'
+    f' {count(plan.step_flops, "FLOP")} a step'
+  )
+  yield ''
+  yield from _table('each chip, besides what a step needs', plan.chip)
+  yield from _compiled(plan, compiled)
+  yield ''
+  yield from _table("an island's host", plan.host)
+  yield from _table('the syncer', plan.syncer)
+  yield from _table('the evaluator', plan.evaluator)
+  yield ''
+  yield from _peaks(plan, compiled)
+  yield ''
+  yield from _exchange(plan)
+
+
+def _peaks(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
+  peaks = footprint.peaks(plan, compiled.temporary_bytes if compiled else None)
+  yield 'peak resident memory of one process, GiB'
+  for role, size in peaks._asdict().items():
+    each = size / plan.parameters
+    yield f'  {gib(size):>10}  {role}, {each:.3g} bytes per parameter'
+
+
+def _compiled(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
+  if compiled is None:
+    yield f'  {gib(plan.activations):>10}  activations, about'
+    yield (
+      "  not compiled: install the extra [tpu] for the compiler's figure"
+      ' of what a step needs'
+    )
+  elif not compiled.too_large:
+    yield f'  {gib(compiled.temporary_bytes):>10}  only while a step runs'
+    yield (
+      "  by the compiler's cost analysis, which counts loops once:"
+      f' {count(compiled.flops, "FLOP")},'
+      f' {count(compiled.accessed_bytes, "B")} moved'
+    )
+  yield _verdict(plan, compiled)
+
+
+def _verdict(plan: Plan, compiled: Compiled | None) -> str:
+  if compiled is not None and compiled.too_large:
+    return f'  DOES NOT FIT: {compiled.too_large}'
+  bound = 'at least' if compiled is None else 'at most'
+  used = f'  {gib(needed(plan, compiled)):>10}  {bound}, in all'
+  if not plan.topology:
+    return used
+  limit = topologies.find(plan.topology).chip.memory_bytes
+  if not fits(plan, compiled):
+    return f'{used}: DOES NOT FIT into {gib(limit)}'
+  return (
+    f'{used}: {"may fit" if compiled is None else "fits"} into {gib(limit)}'
+  )
+
+
+def needed(plan: Plan, compiled: Compiled | None) -> int:
+  """Bytes of one chip: a step, and what is there beside it.
+
+  Without a compiled step only what stays on the chip.
+  """
+  if compiled is None:
+    return sum(plan.chip.values())
+  beside = plan.chip['exchange'] + plan.chip.get('copy for a checkpoint', 0)
+  return compiled.bytes + beside
+
+
+def fits(plan: Plan, compiled: Compiled | None) -> bool:
+  """False where the memory of a chip does not do."""
+  if not plan.topology:
+    return True
+  if compiled is not None and compiled.too_large:
+    return False
+  limit = topologies.find(plan.topology).chip.memory_bytes
+  return needed(plan, compiled) <= limit
+
+
+def main(run: RunConfig) -> int:
+  """Plans a run, compiles its step, prints; 0: it fits, 1: it does not."""
+  plan, compiled = estimate.compiled_plan(run)
+  print('\n'.join(lines(plan, compiled)))  # noqa: T201
+  return 0 if fits(plan, compiled) else 1

@@ -1,0 +1,1 @@
+"""The processes of a run: islands, the syncer and the evaluator."""

@@ -1,0 +1,359 @@
+"""The evaluator's role: held-out loss of Θ while others train."""
+
+from collections.abc import Callable, Iterator
+import dataclasses
+import math
+import pathlib
+import sys
+import threading
+import time
+from typing import Any
+
+import jax
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import border
+from diloco_jax.island import sharding
+from diloco_jax.island.evaluator import Evaluator
+from diloco_jax.island.sharding import MeshOptions
+from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch import assembly
+from diloco_jax.launch import client
+from diloco_jax.launch.roles import held_out
+from diloco_jax.protocol.messages import Version
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime.clock import Clock
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import folder
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.sentences import duration_text
+from diloco_jax.transport import base as transport
+
+SAMPLE_BYTES = 160
+SAMPLE_TOKENS = 40  # about as much text, with a tokenizer
+ROWS = 8  # measured at a time, in a process that does only that
+LOOK_EVERY_S = 0.5
+PROGRESS_EVERY_S = 10.0
+
+
+def as_measured(run: RunConfig) -> RunConfig:
+  """A run's configuration as one small process can measure it.
+
+  Mesh and batch are those of islands: what they take at once may be more than
+  this host has room for.
+  """
+  parts = run.inner.accumulate
+  rows = parts * math.ceil(ROWS / parts)
+  return dataclasses.replace(
+    run,
+    mesh=MeshOptions(),
+    data=dataclasses.replace(run.data, batch=min(run.data.batch, rows)),
+  )
+
+
+class _Meter:
+  """Counts the tokens that are evaluated and estimates the time for all."""
+
+  def __init__(self, sample: held_out.Sample, now: Callable[[], float]):
+    self._sample = sample
+    self._now = now
+    self._first = (0.0, 0)  # time and tokens after the first batch
+    self.tokens = 0
+
+  def batches(self, between: Callable[[], None]) -> Iterator[PyTree]:
+    """Yields the sample, and calls `between` before each batch but the first."""
+    for k, batch in enumerate(self._sample.batches()):
+      if k == 1:
+        self._first = (self._now(), self.tokens)
+      if k >= 1:
+        between()
+      yield batch
+      self.tokens += border.batch_tokens(self._sample.task, batch)
+
+  def seconds_for(self, tokens: int) -> float:
+    """Returns the time at the rate so far, or 0 while that is unknown.
+
+    The first batch is left out, because it includes compilation.
+    """
+    since, before = self._first
+    if not 0 < before < self.tokens:
+      return 0.0
+    return (self._now() - since) * tokens / (self.tokens - before)
+
+
+def _choose(trainer: Trainer, task: Task, tokens_max: int) -> held_out.Sample:
+  return held_out.choose(task, tokens_max, sharding.batch_parts(trainer.mesh))
+
+
+def measure(
+  trainer: Trainer,
+  task: Task,
+  params: PyTree,
+  tokens_max: int,
+  progress: Callable[[str], None] | None = None,
+) -> dict[str, float]:
+  """Evaluates parameters on a fixed sample of the held-out set.
+
+  Args:
+    trainer: The trainer of `task`, from `assembly.make_measurer`.
+    task: The task whose 'test' split is read.
+    params: Parameters on the trainer's mesh.
+    tokens_max: The most tokens to evaluate, rounded down to whole batches but
+      at least one batch. 0 evaluates the whole set.
+    progress: Receives a line of text every `PROGRESS_EVERY_S` seconds.
+
+  Returns:
+    The mean 'loss' and the means of the task's metrics, the number of 'tokens',
+    and 'capped', which is true if a part of the set was left out.
+  """
+  sample = _choose(trainer, task, tokens_max)
+  meter = _Meter(sample, time.monotonic)
+  reported_at = time.monotonic()
+
+  def report() -> None:
+    nonlocal reported_at
+    if progress is None or time.monotonic() - reported_at < PROGRESS_EVERY_S:
+      return
+    reported_at = time.monotonic()
+    if sample.tokens is None:
+      progress(f'{meter.tokens:,} held-out tokens')
+      return
+    left_s = meter.seconds_for(sample.tokens - meter.tokens)
+    left = f', {duration_text(left_s)} left' if left_s else ''
+    progress(f'{meter.tokens:,} of {sample.tokens:,} held-out tokens{left}')
+
+  measured = trainer.evaluate(params, meter.batches(report))
+  return {**measured, 'capped': sample.capped}
+
+
+def _say(text: str) -> None:
+  # The `evaluator` subcommand prints its rows on stdout.
+  logs.tell('evaluation', text, to=lambda x: print(x, file=sys.stderr))  # noqa: T201
+
+
+class _AbandonedError(Exception):
+  """A periodic evaluation is stopped between two batches."""
+
+
+class Evaluation:
+  """Evaluates Θ periodically on a thread of its own, and once at the end."""
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Any,
+    *,
+    workdir: pathlib.Path,
+    endpoint: transport.Endpoint,
+    clock: Clock,
+    on_row: Callable[[dict[str, Any]], None] | None = None,
+    beside: bool = False,
+    exported: bool = False,
+  ):
+    """Compiles nothing yet.
+
+    Args:
+      run: The configuration.
+      task: The task that is evaluated.
+      workdir: The directory that receives `metrics/evaluator.jsonl`.
+      endpoint: The connection to the syncer.
+      clock: The clock of the run.
+      on_row: Receives each row of metrics.
+      beside: See `assembly.make_measurer`.
+      exported: Whether `workdir` is the syncer's and `finish` will get the
+        exported parameters. If so, and periodic evaluation is off, the model is
+        neither received nor held during the run.
+    """
+    self._run = run
+    self._task = task
+    self._workdir = workdir
+    self._clock = clock
+    self._on_row = on_row
+    self._trainer = assembly.make_measurer(run, task, beside=beside)
+    self._evaluator: Evaluator | None = None
+    if exported and run.metrics.eval_every_s <= 0:
+      endpoint.close()
+    else:
+      planned = assembly.layout(run, self._trainer.param_shapes)
+      self._evaluator = client.make_evaluator(
+        planned, endpoint, self._trainer.param_shapes, clock
+      )
+    self._metrics = MetricsWriter(
+      workdir / 'metrics' / 'evaluator.jsonl',
+      workdir / 'metrics' / 'tensorboard' / 'evaluator'
+      if run.metrics.tensorboard
+      else None,
+    )
+    self._closing = threading.Event()
+    self._failure: BaseException | None = None
+    self._sample: held_out.Sample | None = None
+    self._evaluated: tuple[Version, ...] = ()  # by the last periodic evaluation
+    self._begun_at = 0.0
+    self._thread = threading.Thread(
+      target=self._follow, name='evaluation', daemon=True
+    )
+
+  @property
+  def param_shapes(self) -> Any:
+    return self._trainer.param_shapes
+
+  @property
+  def is_over(self) -> bool:
+    """The run has ended and its final parameters are here, or it failed."""
+    if self._evaluator is None:
+      return self._exported_step() is not None
+    ended = self._evaluator.finished.is_set()
+    return ended or self._evaluator.failure is not None
+
+  def begin(self) -> None:
+    self._begun_at = self._clock.now()
+    if self._evaluator is not None:
+      self._evaluator.begin()
+      self._thread.start()
+
+  def finish(self, params: Any = None) -> dict[str, Any] | None:
+    """Stops following the run and does the final evaluation.
+
+    Args:
+      params: the exported Θ; None: what this evaluator holds.
+
+    Returns:
+      The last row, or None where there is no Θ.
+    """
+    if self._evaluator is None:
+      step = self._exported_step() or 0
+    else:
+      self._closing.set()
+      self._thread.join()
+      if params is None:
+        params = getattr(self._evaluator.snapshot(), 'params', None)
+      step = self._evaluator.global_step
+      self._evaluator.close()
+    row = None
+    if params is not None:
+      params = self._trainer.put(params)
+      row = self._evaluate_finally(params, step)
+    self._metrics.close()
+    if self._failure is not None:
+      raise RuntimeError('evaluation failed') from self._failure
+    return row
+
+  def _exported_step(self) -> int | None:
+    """Returns the global step of the newest export in the syncer's tape."""
+    step = None
+    for line in tape.iterate_tape(self._workdir / folder.TAPE, events=False):
+      if line['kind'] == 'exported':
+        step = line['global_step']
+    return step
+
+  def _follow(self) -> None:
+    evaluator = self._evaluator
+    assert evaluator is not None
+    every = self._run.metrics.eval_every_s
+    due = self._begun_at + every
+    while not self._closing.wait(LOOK_EVERY_S):
+      if evaluator.failure is not None:
+        self._failure = evaluator.failure
+        return
+      if evaluator.finished.is_set():
+        return
+      if every <= 0 or self._clock.now() < due:
+        continue
+      try:
+        pause_s = self._evaluate_periodically(evaluator)
+      except Exception as error:
+        self._failure = error
+        return
+      due = self._clock.now() + pause_s
+
+  def _pause_s(self, cost_s: float) -> float:
+    """Returns the time between evaluations that take `cost_s` each."""
+    metrics = self._run.metrics
+    share = metrics.eval_time_share
+    return max(metrics.eval_every_s, cost_s * (1 / share - 1) if share else 0)
+
+  def _evaluate_periodically(self, evaluator: Evaluator) -> float:
+    """Evaluates Θ if it has changed, and returns how long to pause.
+
+    The first evaluation finds out what one costs. If that is more than the run
+    can afford yet, it stops early, and the pause comes first.
+    """
+    snapshot = evaluator.snapshot()
+    if snapshot is None or snapshot.versions == self._evaluated:
+      return 0.0
+    metrics, began = self._run.metrics, self._clock.now()
+    step, versions = snapshot.global_step, snapshot.versions
+    params = self._trainer.put(snapshot.params)
+    del snapshot  # It would keep the anchors that newer versions replace.
+    is_first = self._sample is None
+    if self._sample is None:
+      self._sample = _choose(self._trainer, self._task, metrics.eval_tokens)
+    tokens = self._sample.tokens or 0
+    meter = _Meter(self._sample, self._clock.now)
+    affordable_s = math.inf
+    if is_first and metrics.eval_time_share:
+      earned_s = metrics.eval_time_share * (began - self._begun_at)
+      affordable_s = metrics.eval_every_s + earned_s
+
+    def check() -> None:
+      if self._closing.is_set() or meter.seconds_for(tokens) > affordable_s:
+        raise _AbandonedError
+
+    try:
+      measured = self._trainer.evaluate(params, meter.batches(check))
+    except _AbandonedError:
+      cost_s = meter.seconds_for(tokens)
+      if not self._closing.is_set():
+        _say(
+          f'periodic evaluation: {tokens:,} held-out tokens take about '
+          f'{duration_text(cost_s)}, so the first result is due in '
+          f'{duration_text(self._pause_s(cost_s) + cost_s)}; lower '
+          'metrics.eval_tokens for more frequent results'
+        )
+      return self._pause_s(cost_s)
+    self._evaluated = versions
+    self._record(step, measured, final=False, capped=self._sample.capped)
+    if is_first:  # Compiling and counting do not recur.
+      return self._pause_s(meter.seconds_for(tokens))
+    return self._pause_s(self._clock.now() - began)
+
+  def _evaluate_finally(self, params: PyTree, step: int) -> dict[str, Any]:
+    measured = measure(
+      self._trainer,
+      self._task,
+      params,
+      self._run.metrics.final_eval_tokens,
+      lambda text: _say(f'final evaluation: {text}'),
+    )
+    if measured['capped']:
+      _say(
+        f'final evaluation: a sample of {measured["tokens"]:,} held-out tokens;'
+        ' metrics.final_eval_tokens=0 evaluates all of them'
+      )
+    more = {}
+    sample = getattr(self._task, 'sample', None)
+    if sample is not None:
+      has_tokenizer = getattr(self._run.data, 'tokenizer', '')
+      count = SAMPLE_TOKENS if has_tokenizer else SAMPLE_BYTES
+      more['sample'] = sample(params, count, jax.random.key(0))
+    return self._record(
+      step, measured, final=True, capped=measured['capped'], **more
+    )
+
+  def _record(
+    self, global_step: int, measured: dict[str, float], **more: object
+  ) -> dict[str, Any]:
+    row: dict[str, Any] = {
+      't_s': round(self._clock.now(), 3),
+      'global_step': global_step,
+      'eval_loss': measured['loss'],
+      'eval_accuracy': measured.get('accuracy'),
+      'tokens': int(measured['tokens']),
+      **more,
+    }
+    self._metrics.row(**row)
+    if self._on_row is not None:
+      self._on_row(row)
+    return row

@@ -1,0 +1,248 @@
+"""The syncer's role: from a configuration to the end of the run."""
+
+from collections import deque
+from collections.abc import Callable
+import pathlib
+import statistics
+from typing import Any
+
+from diloco_jax.config import serialization
+from diloco_jax.launch import assembly
+from diloco_jax.launch import shards
+from diloco_jax.launch.roles.recorder import Recorder
+from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import heartbeat
+from diloco_jax.launch.rundir import resume as resume_lib
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import invariants
+from diloco_jax.protocol.syncer import machine
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtime.clock import Clock
+from diloco_jax.runtime.loop import Loop
+from diloco_jax.storage import parameters
+from diloco_jax.storage import payloads
+from diloco_jax.syncer.driver import SyncerDriver
+from diloco_jax.syncer.snapshots import Snapshot
+from diloco_jax.syncer.store import Store
+from diloco_jax.telemetry import machine_lines
+from diloco_jax.telemetry import shards as shards_lib
+from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.transport import base as transport
+
+ROW_EVERY_S = 1.0
+
+
+class Syncer:
+  """A syncer that runs on the calling thread."""
+
+  def __init__(
+    self,
+    planned: assembly.Layout,
+    task: Any,
+    *,
+    workdir: pathlib.Path,
+    endpoint: transport.Endpoint,
+    clock: Clock,
+    alive: pathlib.Path | None = None,
+    tensorboard: bool = False,
+    run_id: str = '',
+    on_line: Callable[[dict[str, Any]], None] | None = None,
+    shard: int = 0,
+  ):
+    """Reads what earlier incarnations have left in the run folder.
+
+    Args:
+      planned: layout and settings of the run.
+      task: what is trained.
+      workdir: of the run.
+      endpoint: to islands and evaluators.
+      clock: of the run.
+      alive: file that shows from `run` on that the loop goes round.
+      tensorboard: write event files.
+      run_id: tells this run's snapshots from those of others.
+      on_line: told of every decision on the tape, by the tape's thread.
+      shard: whose fragments are this syncer's, of `sync.shards`.
+
+    Raises:
+      UserError: a snapshot of another run, or a tape that no syncer wrote.
+    """
+    self._task = task
+    self._model = shards.model_folder(planned, workdir, shard)
+    resume = resume_lib.Resume(planned, task, workdir, run_id, shard)
+    planned = shards.of(planned, shard)
+    workdir = shards_lib.folder(workdir, shard)
+    self._planned = planned
+    self._endpoint = endpoint
+    self._clock = clock
+    self._alive = alive
+    self._pace = Pace(planned.settings.fragments)
+    self._recorder = Recorder(
+      workdir / 'tape' / 'syncer.jsonl', clock, self._on_failure, on_line
+    )
+    self._metrics = _metrics(workdir / 'metrics', tensorboard)
+    self._store = assembly.make_store(planned)
+    state, snapshot = _first_state(planned, resume)
+    self._remembers = state.incarnation > 1
+    self._driver = SyncerDriver(
+      store=self._store,
+      endpoint=endpoint,
+      journal=self._recorder,
+      clock=clock,
+      export=self._export,
+      on_failure=self._on_failure,
+      keep=_keeper(planned, workdir),
+      incarnation=state.incarnation,
+      start=self._start_fragments,
+      snapshots=checkpoints.open_snapshots(planned, workdir, run_id),
+      snapshot=snapshot,
+    )
+    self._loop: Loop[s.SyncerState] = Loop(
+      state=state,
+      react=machine.react,
+      check=invariants.check_syncer,
+      driver=self._driver,
+      clock=clock,
+      tape=self._recorder,
+    )
+    self._driver.post = self._loop.post
+
+  def keep_on_host(self) -> None:
+    """Leave this process's accelerators to islands; before `run`."""
+    self._driver.keep_on_host()
+
+  def stop(self, reason: str) -> None:
+    """End the run early, from any thread: Θ is exported as it stands."""
+    self._loop.post(a.StopRequested(self._clock.now(), reason))
+
+  def run(self) -> str:
+    """Until the run is over; returns why it ended.
+
+    Raises:
+      RuntimeError: the syncer failed; the cause is chained.
+    """
+    fields = machine_lines.syncer_fields(
+      self._loop.state, remembers=self._remembers
+    )
+    now = self._recorder.begin(fields)
+    self._loop.begin(machine.begin, now)
+    alive = None
+    if self._alive is not None:
+      alive = heartbeat.Heartbeat(self._alive)
+    if self._loop.state.phase in (s.SEEDING, s.RECOVERING):
+      self._forget_model()
+    if self._loop.state.phase == s.SEEDING:
+      self._driver.seed(self._planned.settings.islands)
+    row_at = self._clock.now()
+    while not self._loop.stopped.is_set():
+      self._loop.once()
+      if alive is not None:
+        alive.show()
+      if self._clock.now() >= row_at:
+        self._row()
+        row_at = self._clock.now() + ROW_EVERY_S
+    self._row()
+    with heartbeat.kept(alive):  # the last snapshot is being written
+      self._driver.close()
+      self._recorder.close()
+      self._metrics.close()
+      self._endpoint.close()
+    if self._loop.failure is not None:
+      raise RuntimeError('the syncer failed') from self._loop.failure
+    return self._loop.stop_reason
+
+  @property
+  def state(self) -> s.SyncerState:
+    return self._loop.state
+
+  def final_parameters(self) -> Any:
+    """Θ in f32, after `run` has returned; of a shard, its tensors by name."""
+    shapes = shards.shapes(self._planned, self._task)
+    if not self._store.has_values:  # it came back when all was done
+      return parameters.load(self._model, shapes)
+    return self._store.parameters(shapes)
+
+  def _start_fragments(self) -> list[dict[str, Any]]:
+    params = assembly.initial_params(self._planned.run, self._task)
+    partition = self._planned.partition
+    return [partition.take(params, p) for p in range(len(partition.sizes))]
+
+  def _forget_model(self) -> None:
+    """Of several shards: what one has exported before goes with no other's."""
+    if self._planned.settings.shards > 1:
+      resume_lib.supersede(self._model)
+
+  def _export(self, store: Store, global_step: int) -> str:
+    del global_step
+    parameters.save(self._model, self.final_parameters())
+    resume_lib.forget_superseded(self._model)
+    return store.params_digest()
+
+  def _on_failure(self, error: BaseException) -> None:
+    self._loop.fail(error)
+
+  def _row(self) -> None:
+    state = self._loop.state
+    live = [
+      x for k, x in state.islands.items() if k >= 0 and x.status == s.LIVE
+    ]
+    traffic = self._endpoint.traffic()
+    self._metrics.row(
+      t_s=round(self._clock.now(), 3),
+      global_step=state.global_step,
+      merges=state.merges,
+      live=len(live),
+      participating=sum(x.participating for x in live),
+      bytes_up=traffic.bytes_in,
+      bytes_down=traffic.bytes_out,
+      bulk_up=traffic.bulk_in,
+      bulk_down=traffic.bulk_out,
+      period_steps=self._pace.update(state.merges, [x.step for x in live]),
+      tokens=sum(
+        x.tokens for x in (*state.past, *state.islands.values()) if x.id >= 0
+      ),
+    )
+
+
+def _keeper(planned: assembly.Layout, workdir: pathlib.Path) -> Any:
+  """Of every merge's arrays; None: they are not kept."""
+  if not planned.run.metrics.tape_payloads:
+    return None
+  return payloads.keeper(workdir)
+
+
+def _metrics(folder: pathlib.Path, tensorboard: bool) -> MetricsWriter:
+  events = folder / 'tensorboard' / 'syncer' if tensorboard else None
+  return MetricsWriter(folder / 'syncer.jsonl', events)
+
+
+def _first_state(
+  planned: assembly.Layout, resume: resume_lib.Resume
+) -> tuple[s.SyncerState, Snapshot | None]:
+  """The machine's first state, and the snapshot that it may take from."""
+  memory, snapshot = resume.past.memory, resume.snapshot()
+  state = machine.initial(
+    planned.settings,
+    incarnation=memory.incarnation + 1 if memory else 1,
+    config_json=serialization.to_json(planned.run),
+    memory=memory,
+    snapshot=snapshot.held if snapshot else None,
+  )
+  return state, snapshot if state.phase == s.RECOVERING else None
+
+
+class Pace:
+  """The period reached lately: inner steps of the median island a period."""
+
+  def __init__(self, fragments: int):
+    self._fragments = fragments
+    self._seen: deque[tuple[int, float]] = deque(maxlen=32)
+
+  def update(self, merges: int, steps: list[int]) -> float | None:
+    if not steps:
+      return None
+    self._seen.append((merges, statistics.median(steps)))
+    first = self._seen[0]
+    if merges - first[0] < self._fragments:
+      return None
+    done = self._seen[-1][1] - first[1]
+    return round(done * self._fragments / (merges - first[0]), 2)

@@ -1,0 +1,1 @@
+"""Prepares, resumes and reads run directories."""

@@ -1,0 +1,237 @@
+"""A run folder before anything runs in it: new, taken up again, or refused."""
+
+from collections.abc import Callable
+import contextlib
+import fcntl
+import json
+import os
+import pathlib
+import secrets
+import sys
+import time
+from typing import Any
+
+from diloco_jax.chaos import real
+from diloco_jax.config import resume
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.errors import check_all
+from diloco_jax.launch import assembly
+from diloco_jax.launch import client
+from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import heartbeat
+from diloco_jax.launch.rundir import resume as resume_lib
+from diloco_jax.launch.rundir import warm_start
+from diloco_jax.storage import parameters
+from diloco_jax.telemetry import folder as folder_lib
+from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import tape as tape_lib
+
+LOCK_FILE = 'run/lock'
+EXIT_LOST = 'lost'  # of a process whose launcher died before it
+LOOK_EVERY_S = 0.2  # for processes that are ending
+FOLDERS = ('tape', 'metrics', 'run', 'logs')
+
+
+class Lock:
+  """Held by whoever runs in a folder; the system drops it with the process."""
+
+  def __init__(self, workdir: pathlib.Path):
+    """Takes it.
+
+    Raises:
+      UserError: somebody else has it.
+    """
+    path = workdir / LOCK_FILE
+    path.parent.mkdir(parents=True, exist_ok=True)
+    self._file = path.open('a+', encoding='utf-8')
+    try:
+      fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+      self._file.seek(0)
+      owner = self._file.read().strip() or 'unknown'
+      self._file.close()
+      raise UserError(
+        [
+          Problem(
+            f'--workdir={workdir}',
+            f'a run that is going on, process {owner}',
+            'a folder in which nothing runs',
+            'wait for it, end it by that pid, or name another folder',
+          )
+        ]
+      ) from None
+    except OSError as e:
+      text = f'nothing keeps a second run out of {workdir}: {e.strerror or e}'
+      logs.tell(logs.WARNING, text)
+    try:
+      self._file.truncate(0)
+      os.write(self._file.fileno(), str(os.getpid()).encode())
+    except OSError:  # no room
+      self._file.close()
+      raise
+
+  def release(self) -> None:
+    self._file.close()
+
+
+class Prepared:
+  """A folder that is ready for a run."""
+
+  def __init__(self, run: RunConfig, task: Any, lock: Lock, again: bool):
+    self.run = run  # with its fragments settled
+    self.task = task
+    self.lock = lock
+    self.again = again  # the folder held this run before
+
+
+def prepare(
+  run: RunConfig,
+  workdir: pathlib.Path,
+  task: Any = None,
+  *,
+  has_islands: bool = True,
+  devices_each: int = 0,
+) -> Prepared:
+  """Check everything that can be checked, then make or take up the folder.
+
+  Args:
+    run: the configuration.
+    workdir: the folder.
+    task: what is trained; None: what the configuration names.
+    has_islands: false where all come from elsewhere, with their own devices.
+    devices_each: see `hosts.Hosts`.
+
+  Raises:
+    UserError: the model, data, mesh or folder does not fit.
+  """
+  run = resume.resumed(run, workdir)
+  task = task or assembly.make_task(run)
+  shapes = assembly.param_shapes(task, run.seed)
+  planned = assembly.layout(run, shapes)
+  for message in planned.messages:
+    print(message, file=sys.stderr)  # noqa: T201
+  checks: list[Callable[[], Any]] = [
+    lambda: resume.check_workdir(planned.run, workdir),
+    lambda: warm_start.check(run, task, shapes, workdir),
+  ]
+  if run.chaos:
+    checks.append(lambda: real.load(run.chaos, run.island_count, run.seed))
+  if run.launch.runtime not in ('ray', 'threads'):
+    checks.append(lambda: discovery.check_ports(run))
+  if has_islands:
+    checks.append(lambda: assembly.check_gangs(run, task, devices_each))
+    if run.launch.runtime != 'ray':  # else islands may have other files
+      checks.append(lambda: assembly.check_data(run, task))
+      if not devices_each:  # raises where mesh or batch do not fit
+        checks.append(lambda: assembly.check_mesh(run, task))
+  check_all(checks)
+  with _told(workdir), contextlib.ExitStack() as undoing:
+    lock = Lock(workdir)
+    undoing.callback(lock.release)
+    _wait_for_the_last(workdir)
+    again = (workdir / serialization.FILE_NAME).exists()
+    token = client.read_token(workdir / discovery.TOKEN_FILE) if again else ''
+    parameters.check_location(workdir)
+    checkpoints.check(planned, workdir, checkpoints.run_id(token))
+    if again:
+      resume_lib.check(
+        planned, task, workdir, checkpoints.run_id(token), has_islands
+      )
+    for name in FOLDERS:
+      (workdir / name).mkdir(exist_ok=True)
+    if again:
+      _take_up(workdir)
+    else:
+      _begin(workdir)
+    warm_start.record(planned.run, workdir)
+    serialization.save(planned.run, workdir)
+    undoing.pop_all()
+  return Prepared(planned.run, task, lock, again)
+
+
+def _wait_for_the_last(workdir: pathlib.Path) -> None:
+  """Until what a launcher that is gone had started has ended too.
+
+  Raises:
+    UserError: it does not end.
+  """
+  present = heartbeat.Presence(workdir)
+  deadline = time.monotonic() + heartbeat.WRITING_S
+  told = False
+  while present.is_anyone():
+    if not told:
+      logs.tell('waiting', f'processes of the last run in {workdir} are ending')
+      told = True
+    if time.monotonic() > deadline:
+      raise UserError(
+        [
+          Problem(
+            f'--workdir={workdir}',
+            'processes of the last run there do not end',
+            'a folder in which nothing runs',
+            f'see {workdir / folder_lib.PROCESSES}, and end them by their pids',
+          )
+        ]
+      )
+    time.sleep(LOOK_EVERY_S)
+
+
+@contextlib.contextmanager
+def _told(workdir: pathlib.Path) -> Any:
+  """What the disk refuses, as a mistake that the user can mend."""
+  try:
+    yield
+  except OSError as e:
+    where = f' ({e.filename})' if e.filename else ''
+    raise UserError(
+      [
+        Problem(
+          f'--workdir={workdir}',
+          f'{e.strerror or e}{where}',
+          'a folder that can be written to, with room',
+          'mend its permissions, make room, or name another folder',
+        )
+      ]
+    ) from e
+
+
+def _begin(workdir: pathlib.Path) -> None:
+  token = workdir / discovery.TOKEN_FILE
+  token.touch(mode=0o600)
+  token.chmod(0o600)
+  token.write_text(secrets.token_urlsafe(32), encoding='utf-8')
+  _set_start(workdir, time.time())
+
+
+def _set_start(workdir: pathlib.Path, wall_s: float) -> None:
+  lines.write_atomic(
+    workdir / discovery.START_FILE, json.dumps({'wall_s': wall_s})
+  )
+
+
+def _take_up(workdir: pathlib.Path) -> None:
+  """The run's time goes on where it stopped; nobody of before is there."""
+  newest = 0.0
+  rows = []
+  if (workdir / folder_lib.PROCESSES).exists():
+    rows = processes.read_processes(workdir / folder_lib.PROCESSES)
+  times = [row.get(key) for row in rows for key in ('started_s', 'ended_s')]
+  newest = max([newest, *(x for x in times if isinstance(x, float))])
+  with contextlib.suppress(FileNotFoundError):
+    for line in tape_lib.iterate_tape(workdir / folder_lib.TAPE, events=False):
+      newest = max(newest, line['t_s'])
+  _set_start(workdir, time.time() - newest - 1.0)
+  for row in rows:
+    if row['ended_s'] is None:
+      row['ended_s'], row['exit'] = round(newest, 3), EXIT_LOST
+  if rows:
+    text = json.dumps(rows, indent=1) + '\n'
+    lines.write_atomic(workdir / folder_lib.PROCESSES, text)
+  for path in (workdir / 'run').glob('*.ready'):
+    path.unlink()

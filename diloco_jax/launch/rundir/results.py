@@ -1,0 +1,91 @@
+"""What a run in this process leaves behind, and the folder it leaves it in."""
+
+from collections.abc import Iterable, Sequence
+import json
+import pathlib
+import time
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.rundir import warm_start
+from diloco_jax.storage import parameters
+from diloco_jax.telemetry import folder as folder_lib
+from diloco_jax.telemetry import summary as summary_lib
+from diloco_jax.telemetry.tape import read_tape
+
+
+class RunResult(NamedTuple):
+  """What a run in this process leaves behind."""
+
+  summary: dict[str, Any]  # as in summary.json
+  params: Any  # final Θ, NumPy f32
+  islands_mean: Any  # of the islands' own parameters at their end; None: none
+  history: dict[str, list[dict[str, Any]]]  # metrics rows by participant
+  tape: list[dict[str, Any]]  # the syncer's decisions
+
+
+def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
+  """The files that a run needs before it starts.
+
+  Raises:
+    UserError: another run has been there, or it cannot hold a model.
+  """
+  if (workdir / folder_lib.TAPE).exists() or any(workdir.glob('model/*')):
+    raise UserError(
+      [
+        Problem(
+          f'workdir={workdir}',
+          'the folder of another run',
+          'a new one, or an empty one',
+          'name another; `python -m diloco_jax train` takes a run up again',
+        )
+      ]
+    )
+  for name in ('tape', 'metrics'):
+    (workdir / name).mkdir(parents=True, exist_ok=True)
+  parameters.check_location(workdir)
+  warm_start.record(run, workdir)
+  serialization.save(run, workdir)
+  (workdir / discovery.START_FILE).write_text(
+    json.dumps({'wall_s': time.time()}), encoding='utf-8'
+  )
+
+
+def collect(
+  folder: pathlib.Path, params: Any, islands: Iterable[Any]
+) -> RunResult:
+  """The result of a finished run, its summary.json among it.
+
+  Args:
+    folder: of the run.
+    params: Θ.
+    islands: parameters of each island at its end.
+  """
+  own = [jax.device_get(x) for x in islands if x is not None]
+  summary = summary_lib.summarize(folder, 'ok')
+  summary_lib.write_summary(folder, summary)
+  return RunResult(
+    summary=summary,
+    params=params,
+    islands_mean=_mean(own) if own else None,
+    history=_history(folder),
+    tape=read_tape(folder / 'tape' / 'syncer.jsonl', events=False),
+  )
+
+
+def _mean(trees: Sequence[Any]) -> Any:
+  return jax.tree.map(lambda *x: np.mean(np.stack(x), 0), *trees)
+
+
+def _history(folder: pathlib.Path) -> dict[str, list[dict[str, Any]]]:
+  return {
+    path.stem: folder_lib.read_rows(path)
+    for path in sorted((folder / 'metrics').glob('*.jsonl'))
+  }

@@ -1,0 +1,58 @@
+"""What is said of a process that ended: its true cause."""
+
+import pathlib
+import subprocess
+import sys
+
+from absl.testing import absltest
+from absl.testing import parameterized
+
+from diloco_jax.launch.cluster import processes
+
+ROOT = pathlib.Path(__file__).parents[3]
+# A role that fails as one whose exchange fails: the cause is chained.
+FAILING = """
+import sys
+from diloco_jax.launch import role
+def fail(args):
+  try:
+    raise MemoryError('no 3 GB left\\non this device')
+  except MemoryError as e:
+    raise RuntimeError('the exchange failed') from e
+role._island = fail
+sys.argv = ['role', 'island', '--workdir=.']
+sys.exit(role.main())
+"""
+
+
+class CauseTest(parameterized.TestCase):
+  def setUp(self):
+    super().setUp()
+    self.log = pathlib.Path(self.create_tempfile(content='x\nlast\n').full_path)
+
+  @parameterized.parameters(
+    (-9, 3, 4, 'SIGKILL, out of memory'),
+    (-9, 3, 3, 'SIGKILL, by somebody'),
+    (-9, None, None, 'SIGKILL, by somebody or out of memory'),
+    (-11, 3, 3, 'SIGSEGV'),
+    (143, 3, 3, 'a second SIGTERM'),
+    (3, 3, 3, 'not finite'),
+    (1, 3, 3, 'exit code 1, last'),
+  )
+  def test_told_apart(self, code, before, after, expected):
+    told = processes.cause(code, self.log, before, after)
+    self.assertIn(expected, told)
+
+  def test_an_exception_is_told_by_what_went_wrong_first(self):
+    with self.log.open('a') as out:
+      done = subprocess.run(
+        [sys.executable, '-c', FAILING], cwd=ROOT, stderr=out, check=False
+      )
+    self.assertEqual(
+      processes.cause(done.returncode, self.log, 0, 0),
+      'exit code 1, MemoryError: no 3 GB left',
+    )
+
+
+if __name__ == '__main__':
+  absltest.main()

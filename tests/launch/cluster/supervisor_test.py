@@ -1,0 +1,95 @@
+"""What the launcher does with a process that is alive and gets nothing done."""
+
+import os
+import pathlib
+import signal
+import time
+import types
+from unittest import mock
+
+from absl.testing import absltest
+from absl.testing import parameterized
+
+from diloco_jax import config as config_lib
+from diloco_jax.launch.cluster import supervisor as supervisor_lib
+from diloco_jax.launch.cluster.processes import Child
+from diloco_jax.launch.rundir import heartbeat
+
+
+class Processes:
+  """Those of a run, without any."""
+
+  hosts = types.SimpleNamespace(shares_devices=True)
+
+  def __init__(self):
+    self.ended = {}
+
+  def take_ended(self):
+    return []
+
+  def start(self, role, index):
+    return Child(role, index, mock.Mock(pid=1), pathlib.Path('/no/log'))
+
+  def kill(self, child, exit_):
+    del exit_
+    self.ended[child] = -signal.SIGKILL
+
+  def end_together(self, child):
+    pass
+
+
+class SupervisionTest(parameterized.TestCase):
+  @parameterized.parameters(
+    # Up for so long, silent for so long, has joined, its standing, how long a
+    # step takes: replaced?
+    (700.0, 650.0, False, '', 0.1, True),  # it hangs in its start
+    (500.0, 450.0, False, '', 0.1, False),  # which may take long
+    (700.0, 60.0, False, '', 0.1, False),  # and longer, while something comes
+    (700.0, 60.0, True, 'lapsed', 0.1, True),
+    (700.0, 60.0, True, 'lapsed', 30.0, False),  # it is amid a step
+    (700.0, 60.0, True, 'lapsed', 0.0, False),  # as the first one of all
+    (700.0, 60.0, True, 'live', 0.1, False),  # it has said what it does
+    (700.0, 1.0, True, 'lapsed', 0.1, False),
+  )
+  def test_who_is_replaced(
+    self, up_s, silent_s, joined, standing, step_s, expected
+  ):
+    workdir = pathlib.Path(self.create_tempdir().full_path)
+    (workdir / 'run').mkdir()
+    config = config_lib.default_config()
+    config.islands = 1
+    view = types.SimpleNamespace(
+      incarnations={},
+      standing={0: standing},
+      syncer_incarnation=1,
+      islands={0: {'step_time_s': step_s}} if step_s else {},
+    )
+    told = []
+    supervisor = supervisor_lib.Supervisor(
+      config_lib.resolve(config), workdir, Processes(), view, told.append
+    )
+    (place,) = supervisor.islands
+    supervisor.start(place)
+    if joined:
+      view.incarnations[0] = 1
+    heartbeat.path(workdir, 'island', 0).touch()
+    self.assertLess(place.alive.age_s(), 1.0)
+    now = time.monotonic() + silent_s
+    place.started_s = now - up_s
+    with mock.patch.object(time, 'monotonic', return_value=now):
+      supervisor.attend()
+    self.assertEqual(any('it is replaced' in x for x in told), expected, told)
+    self.assertEqual(place.due_s is not None, expected)
+
+  def test_a_clock_that_was_set_is_no_silence(self):
+    path = pathlib.Path(self.create_tempdir().full_path) / 'alive'
+    watch = heartbeat.Watch(path)
+    self.assertIsNone(watch.age_s())
+    path.touch()
+    for shift_s in (-3600.0, 3600.0):
+      os.utime(path, (time.time() + shift_s,) * 2)
+      self.assertLess(watch.age_s(), 1.0)
+
+
+if __name__ == '__main__':
+  absltest.main()
