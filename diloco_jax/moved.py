@@ -93,6 +93,14 @@ MOVED: dict[str, str] = {
   'launch.training_run': 'launch.commands.train',
   'launch.verdict': 'launch.fault_injection',
   'launch.workdir': 'launch.rundir.prepare',
+  'island.border': 'island.validation',
+  'island.boundary': 'island.device_ops',
+  'island.follower': 'island.multihost.follower',
+  'island.gang': 'island.multihost.group',
+  'island.keeping': 'island.checkpoints',
+  'island.parts': 'island.multihost.local_shards',
+  'island.training': 'island.train_loop',
+  'island.unfinished': 'island.inflight',
 }
 
 

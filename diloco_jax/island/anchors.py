@@ -18,11 +18,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import gang
-from diloco_jax.island.boundary import Boundary
-from diloco_jax.island.boundary import Device
-from diloco_jax.island.boundary import on_host
-from diloco_jax.island.gang import Host
+from diloco_jax.island.device_ops import Boundary
+from diloco_jax.island.device_ops import Device
+from diloco_jax.island.device_ops import on_host
+from diloco_jax.island.multihost import group
+from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
@@ -104,7 +104,7 @@ class Fragments:
     error_feedback: bool = False,
     shardings: Any = None,
     offload: bool = False,
-    peers: gang.Peers = gang.ALONE,
+    peers: group.Peers = group.ALONE,
   ):
     """Holds nothing yet.
 
@@ -149,7 +149,7 @@ class Fragments:
     """Keep a fragment as it is; returns the parameters to go on with."""
     anchor = self.anchors[fragment]
     assert anchor is not None
-    ticket = self._peers.order(gang.CAPTURE, fragment=fragment)
+    ticket = self._peers.order(group.CAPTURE, fragment=fragment)
     local, params = self._boundary.capture(params, fragment)
     self._captured[capture] = Captured(fragment, anchor, local, ticket)
     return params
@@ -182,7 +182,7 @@ class Fragments:
   def _put_in_place(
     self, params: Any, fragment: int, mode: str, operand: Device, ticket: int
   ) -> Any:
-    self._peers.order(gang.ADOPT, fragment=fragment, mode=mode, operand=ticket)
+    self._peers.order(group.ADOPT, fragment=fragment, mode=mode, operand=ticket)
     return self._boundary.adopt(params, fragment, mode, operand)
 
   def _spread(
@@ -201,7 +201,7 @@ class Fragments:
 
   def warm_up(self, params: Any) -> None:
     """Compile what boundaries run, so that no step waits for a compiler."""
-    self._peers.order(gang.WARM_UP)
+    self._peers.order(group.WARM_UP)
     self._boundary.warm_up(params)
     if A.quantizes(self.upload) or A.quantizes(self.download):
       like = jax.tree.map(

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from diloco_jax.island import inner_state
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.island.gang import Host
+from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.runtime import placing

@@ -26,16 +26,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diloco_jax.island import border
+from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import Journal
 from diloco_jax.island.driver import NoJournal
+from diloco_jax.island.inflight import Mark
+from diloco_jax.island.inflight import Unfinished
+from diloco_jax.island.inflight import ahead_max
+from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.unfinished import Mark
-from diloco_jax.island.unfinished import Unfinished
-from diloco_jax.island.unfinished import ahead_max
-from diloco_jax.island.unfinished import first_part
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
@@ -197,7 +197,7 @@ class Island:
     if isinstance(loss, (float, np.floating, np.ndarray)):
       loss = jnp.asarray(loss)
     if not self._is_checked:
-      border.check_step(params, loss, tokens, self.params)
+      validation.check_step(params, loss, tokens, self.params)
       self._is_checked = True
     self._step += 1
     self._tokens += int(tokens)

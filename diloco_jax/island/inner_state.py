@@ -13,10 +13,10 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import gang
 from diloco_jax.island import sharding
-from diloco_jax.island.gang import Host
-from diloco_jax.island.keeping import Keeper
+from diloco_jax.island.checkpoints import Keeper
+from diloco_jax.island.multihost import group
+from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
@@ -64,7 +64,7 @@ class InnerState:
     self,
     value: Any,
     keeper: Keeper | None,
-    peers: gang.Peers = gang.ALONE,
+    peers: group.Peers = group.ALONE,
   ):
     """Takes the structure from the first value.
 
@@ -85,7 +85,7 @@ class InnerState:
   def warm_up(self, params: Any, value: Any) -> None:
     """Compile the copies of such values, before a boundary needs them."""
     if value is not None:
-      self._peers.order(gang.PREPARE, params=False)
+      self._peers.order(group.PREPARE, params=False)
       named.compile_copy(value)
     if self._keeper is not None:
       self._keeper.warm_up(params, value)
@@ -97,7 +97,7 @@ class InnerState:
     """
     if self._keeper is not None and self._may_cancel:
       self._keeper.cancel()
-    number = self._peers.order(gang.COPY, params=False)
+    number = self._peers.order(group.COPY, params=False)
     copied = [named.copy(self.value)]
 
     def on_host() -> Host:

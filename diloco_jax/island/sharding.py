@@ -19,7 +19,7 @@ import numpy as np
 from diloco_jax import algorithm
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import parts
+from diloco_jax.island.multihost import local_shards
 
 AXES = ('data', 'fsdp', 'tensor', 'expert')
 BATCH_AXES = ('data', 'fsdp', 'expert')
@@ -310,7 +310,10 @@ def place_batch(batch: Any, sharding: Sharding) -> Any:
   if sharding.is_fully_addressable:
     return jax.device_put(batch, sharding)
   return jax.tree.map(
-    lambda x: x if isinstance(x, jax.Array) else parts.place(x, sharding), batch
+    lambda x: (
+      x if isinstance(x, jax.Array) else local_shards.place(x, sharding)
+    ),
+    batch,
   )
 
 

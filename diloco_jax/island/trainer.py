@@ -12,8 +12,8 @@ import numpy as np
 import optax
 
 from diloco_jax.data.samples import Lease
-from diloco_jax.island import border
 from diloco_jax.island import sharding
+from diloco_jax.island import validation
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.inner_optimizer import inner_optimizer
 from diloco_jax.island.inner_optimizer import schedule
@@ -69,7 +69,7 @@ class Trainer:
     self._rate = schedule(inner) if own is None else lambda index: 1.0
     rules = getattr(task, 'sharding_rules', dict)()
     key = jax.random.key(seed)
-    self.param_shapes, self._state_shapes = border.init_shapes(task, key)
+    self.param_shapes, self._state_shapes = validation.init_shapes(task, key)
     allocator.configure(sum(x.size for x in jax.tree.leaves(self.param_shapes)))
     self.param_shardings = sharding.fit(
       self.param_shapes, self.mesh, rules, batch_size, inner.accumulate
@@ -218,7 +218,7 @@ class Trainer:
       UserError: the batch does not divide, or the task's loss does not fit.
     """
     parts = sharding.batch_parts(self.mesh)
-    border.check_batch(batch, parts * self._inner.accumulate)
+    validation.check_batch(batch, parts * self._inner.accumulate)
     self._first_batch = _shapes(batch)
     self._step = self.trace(self._first_batch).lower().compile()
     allocator.release()
@@ -233,7 +233,7 @@ class Trainer:
   @property
   def batch_rows(self) -> int:
     """Samples in each batch that the step is compiled for."""
-    return border.rows(self._first_batch)
+    return validation.rows(self._first_batch)
 
   @property
   def carry(self) -> tuple[Any, Any, Any]:
@@ -258,7 +258,7 @@ class Trainer:
       UserError: it is not like the one that the step is compiled for.
     """
     if self._first_batch is not None:
-      border.check_alike(_shapes(batch), self._first_batch, self.index)
+      validation.check_alike(_shapes(batch), self._first_batch, self.index)
     return sharding.place_batch(batch, self._batch_sharding)
 
   def _jit_step(self) -> Any:
@@ -317,7 +317,7 @@ class Trainer:
     else:
       params = sharding.gather_fsdp(params, self.param_shardings)
       made = self._task.loss(params, state, batch, key, train)
-    return border.checked_loss(made, state)
+    return validation.checked_loss(made, state)
 
   def _gradients(
     self, params: Any, state: Any, batch: Any, key: jax.Array
@@ -382,7 +382,7 @@ class Trainer:
     sums: dict[str, float] = {}
     total = 0
     for batch in batches:
-      tokens = border.batch_tokens(self._task, batch)
+      tokens = validation.batch_tokens(self._task, batch)
       placed = sharding.place_batch(batch, self._batch_sharding)
       measured = self._measure(params, state, placed)
       for name, value in measured.items():

@@ -19,11 +19,11 @@ from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import border
-from diloco_jax.island import gang
 from diloco_jax.island import sharding
 from diloco_jax.island import topologies
+from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.multihost import group
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.protocol.settings import Settings
@@ -88,7 +88,7 @@ def layout(run: RunConfig, param_shapes: Any) -> Layout:
 
 def first_batch(task: Any, lanes: int = 1) -> Any:
   """A batch as training has them. Raises UserError where there is none."""
-  return next(border.endless(task.batches('train', Lease(0, lanes, 0, -1))))
+  return next(validation.endless(task.batches('train', Lease(0, lanes, 0, -1))))
 
 
 def borrows(run: RunConfig, task: Any) -> bool:
@@ -123,7 +123,7 @@ def param_shapes(task: Any, seed: int) -> Any:
   Raises:
     UserError: they cannot be trained and merged.
   """
-  params, _ = border.init_shapes(task, jax.random.key(seed))
+  params, _ = validation.init_shapes(task, jax.random.key(seed))
   return params
 
 
@@ -233,7 +233,7 @@ def make_store(planned: Layout) -> Store:
 
 
 def make_fragments(
-  planned: Layout, shardings: Any = None, peers: gang.Peers = gang.ALONE
+  planned: Layout, shardings: Any = None, peers: group.Peers = group.ALONE
 ) -> Fragments:
   """An island's anchors, or an evaluator's, which has no shardings.
 

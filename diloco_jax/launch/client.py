@@ -15,14 +15,14 @@ from diloco_jax.config.schema import config_hash
 from diloco_jax.config.schema import differing_keys
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import border
-from diloco_jax.island import gang
+from diloco_jax.island import validation
+from diloco_jax.island.checkpoints import Keeper
+from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.hook import Island
 from diloco_jax.island.hook import JoinError
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.keeping import Keeper
-from diloco_jax.island.keeping import Restored
+from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
@@ -164,7 +164,7 @@ def make_island(
   extra: Any = None,
   keeper: Keeper | None = None,
   restored: Restored | None = None,
-  peers: gang.Peers = gang.ALONE,
+  peers: group.Peers = group.ALONE,
   inner: InnerState | None = None,
 ) -> Island:
   """An island that has not joined yet.
@@ -271,7 +271,7 @@ def connect(
   """
   import jax
 
-  border.check_params(params, 'connect, params')
+  validation.check_params(params, 'connect, params')
   params = jax.tree.map(jax.numpy.asarray, params)
   options = config.launch.transport if config else transport.TransportOptions()
   endpoint = open_endpoint(address, token, options)

@@ -218,7 +218,7 @@ def _island(args: argparse.Namespace) -> int:
   if shares_core:
     aside(_load)
   from diloco_jax.chaos import spoiling
-  from diloco_jax.island import gang
+  from diloco_jax.island.multihost import group
   from diloco_jax.launch import assembly
   from diloco_jax.launch import client
   from diloco_jax.launch.cluster import supervisor
@@ -233,7 +233,7 @@ def _island(args: argparse.Namespace) -> int:
   token = client.read_token(args.workdir / discovery.TOKEN_FILE)
   seat = multihost.Seat(args.rank, run.mesh.processes, args.coordinator)
   peers = multihost.gather(seat, token)
-  if isinstance(peers, gang.Link):
+  if isinstance(peers, group.Link):
     on_signals(lambda reason: None)  # process 0 gets them too
     reason = island_role.follow(
       run, assembly.make_task(run), peers, shares_core

@@ -18,7 +18,7 @@ from diloco_jax.config import shards
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
 from diloco_jax.data.samples import Lease
-from diloco_jax.island import border
+from diloco_jax.island import validation
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.roles import evaluator as evaluator_role
@@ -72,7 +72,7 @@ class _Trainer:
     self.extra = shared.extra
     self._lane = start.samples.lane
     self._feed = Feed(iter(self._task.batches('train', Lease(*start.samples))))
-    self._batches = border.endless(self._feed)
+    self._batches = validation.endless(self._feed)
 
   def turn_to(self, samples: m.SampleRange) -> None:
     self._feed.turn_to(samples.lane, samples.begin)
@@ -84,7 +84,7 @@ class _Trainer:
     self._shared.lane = self._lane
     params, loss = self._shared.step(params, batch)
     self.extra = self._shared.extra
-    tokens = border.batch_tokens(self._task, batch)
+    tokens = validation.batch_tokens(self._task, batch)
     return params, tokens, float(loss)
 
 

@@ -1,7 +1,7 @@
 """How a fragment gets onto an island of two processes, and back to the first.
 
 By parts: each process reads and writes its own devices, and what it has goes
-between hosts (`diloco_jax.island.gang`). By collectives: the first process
+between hosts (`diloco_jax.island.multihost.group`). By collectives: the first process
 broadcasts the whole fragment to all devices, which keep their parts; on the way
 back every device gathers all of it. The ways take turns. Two processes with two
 forced CPU devices each, so it says nothing of the links between accelerators.
@@ -29,8 +29,8 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
   from jax.experimental import multihost_utils
   import numpy as np
 
-  from diloco_jax.island import gang
-  from diloco_jax.island import parts
+  from diloco_jax.island.multihost import group
+  from diloco_jax.island.multihost import local_shards
   from diloco_jax.launch.roles import multihost
 
   peers = multihost.gather(multihost.Seat(rank, 2, coordinator), 'bench')
@@ -40,7 +40,7 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
   cut = jax.jit(lambda x: x, in_shardings=everywhere, out_shardings=split)
   gather = jax.jit(lambda x: x, in_shardings=split, out_shardings=everywhere)
   values = np.arange(mib << 18, dtype=np.float32)
-  kept = gang.Kept()
+  kept = group.Kept()
   taken: dict[str, list[float]] = {}
 
   def timed(name, work):
@@ -51,19 +51,19 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
     return result
 
   def put(x):
-    return parts.place(x, split).block_until_ready()
+    return local_shards.place(x, split).block_until_ready()
 
   def there_by_parts():
     if rank == 0:
       return peers.give({'x': values}, {'x': split}, 0), put(values)
-    gang.answer(peers, kept, lambda _, given: {'x': put(given['x'])})
+    group.answer(peers, kept, lambda _, given: {'x': put(given['x'])})
     return None
 
   def back_by_parts(given):
     if rank == 0:
       return peers.take(given[0], {'x': given[1]})['x']
     for _ in ('take', 'drop'):
-      gang.answer(peers, kept, lambda _, given: given)
+      group.answer(peers, kept, lambda _, given: given)
     return None
 
   def there_by_collectives():
@@ -78,7 +78,7 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
     assert rank or (np.array_equal(back, values) and whole[-1] == values[-1])
   if rank == 0:
     print(json.dumps({name: times[1:] for name, times in taken.items()}))
-    peers.order(gang.STOP)
+    peers.order(group.STOP)
 
 
 def main() -> None:

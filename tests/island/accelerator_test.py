@@ -17,7 +17,7 @@ from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.island.boundary import on_host
+from diloco_jax.island.device_ops import on_host
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import REBASE

@@ -20,8 +20,8 @@ import jax
 import numpy as np
 
 from diloco_jax.data.samples import DataOptions
+from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.inner_optimizer import InnerOptions
-from diloco_jax.island.keeping import Keeper
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.models.transformer import ModelOptions

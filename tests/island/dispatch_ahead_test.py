@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax.island import hook
-from diloco_jax.island import unfinished
+from diloco_jax.island import inflight
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch.roles.syncer import Syncer
@@ -53,7 +53,7 @@ class Device:
       is_ready=lambda: self._finished >= step,
       block_until_ready=lambda: self._finish(step),
     )
-    return unfinished.Mark(step, tokens, pending, False)
+    return inflight.Mark(step, tokens, pending, False)
 
   def capture(self, params, fragment, capture):
     self._captured_at[capture] = self._island._step

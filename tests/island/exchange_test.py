@@ -11,7 +11,7 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.island.boundary import on_host
+from diloco_jax.island.device_ops import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import OVERWRITE

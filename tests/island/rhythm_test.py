@@ -4,7 +4,7 @@ from unittest import mock
 
 from absl.testing import absltest
 
-from diloco_jax.island import training
+from diloco_jax.island import train_loop
 
 
 class Clock:
@@ -36,8 +36,8 @@ class RhythmTest(absltest.TestCase):
   def begins(self, now, floor_s, phase_s, steps_s, speed=1.0):
     """When each step begins, and the one after the last."""
     clock = Clock(now)
-    with mock.patch.object(training, 'time', clock):
-      rhythm = training.Rhythm(floor_s, phase_s, speed)
+    with mock.patch.object(train_loop, 'time', clock):
+      rhythm = train_loop.Rhythm(floor_s, phase_s, speed)
       found = [clock.now]
       for step_s in steps_s:
         rhythm.finish(Loss(clock, step_s))

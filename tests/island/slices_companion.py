@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import boundary
+from diloco_jax.island import device_ops
 from diloco_jax.island import sharding
 
 SHAPES = {'embed': (512, 16), 'layers': {'w': (6, 16, 64), 'scale': (6, 16)}}
@@ -37,12 +37,12 @@ def main():
   )
   part = A.partition(host, FRAGMENTS, split=True)
   params = sharding.put(host, host, shardings)
-  edge = boundary.Boundary(part, 0.5, shardings)
+  edge = device_ops.Boundary(part, 0.5, shardings)
   edge.warm_up(params)
 
   collectives = []
   for p, sliced in edge._sliced.items():
-    leaves = boundary._by_name(params)
+    leaves = device_ops._by_name(params)
     tensors = {name: leaves[name] for name in sliced.tensors}
     values = sliced.read(tensors)
     for text in (
@@ -62,7 +62,7 @@ def main():
     captured.append(local)
     ones = {x: np.ones(s.shape, np.float32) for x, s in part.specs(p).items()}
     params = edge.adopt(params, p, 'rebase', edge.hold(p, ones))
-  before = part.assemble(host, map(boundary.on_host, captured))
+  before = part.assemble(host, map(device_ops.on_host, captured))
   result = {
     'split': sorted({x.tensor for x in part.slices.values()}),
     'collectives': collectives,

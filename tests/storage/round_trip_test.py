@@ -17,7 +17,7 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 from diloco_jax.errors import UserError
-from diloco_jax.island.keeping import Keeper
+from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.storage import arrays

@@ -13,7 +13,7 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import gang
+from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch import role
@@ -110,7 +110,7 @@ def join(
       role.choose_log(run, 'island', index)
       seat = multihost.Seat(rank, run.mesh.processes, coordinator)
       peers = multihost.gather(seat, token)
-      if isinstance(peers, gang.Link):
+      if isinstance(peers, group.Link):
         endpoint.close()
         return _follow(run, task, peers)
       restarts = restarts or Restarts(run.launch.restart)
@@ -138,7 +138,7 @@ def join(
     time.sleep(max(0.0, again_s - time.monotonic()))
 
 
-def _follow(run: RunConfig, task: Any, link: gang.Link) -> int:
+def _follow(run: RunConfig, task: Any, link: group.Link) -> int:
   """All but the first process of an island."""
   role.on_signals(lambda reason: None)  # the first one gets them too
   reason = island_role.follow(run, task or assembly.make_task(run), link)

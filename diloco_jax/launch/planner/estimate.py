@@ -10,9 +10,9 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.island import border
 from diloco_jax.island import sharding
 from diloco_jax.island import topologies
+from diloco_jax.island import validation
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.planner import tpu_compiler
@@ -158,7 +158,7 @@ def _batch(task: Task) -> tuple[PyTree, int]:
   """Returns the shapes of a training batch, and the tokens in it."""
   first = assembly.first_batch(task)
   shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), first)
-  return shapes, border.batch_tokens(task, first)
+  return shapes, validation.batch_tokens(task, first)
 
 
 def local_plan(run: RunConfig, task: Task, accelerators: int) -> Plan:

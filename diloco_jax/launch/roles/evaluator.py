@@ -12,8 +12,8 @@ from typing import Any
 import jax
 
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.island import border
 from diloco_jax.island import sharding
+from diloco_jax.island import validation
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
@@ -70,7 +70,7 @@ class _Meter:
       if k >= 1:
         between()
       yield batch
-      self.tokens += border.batch_tokens(self._sample.task, batch)
+      self.tokens += validation.batch_tokens(self._sample.task, batch)
 
   def seconds_for(self, tokens: int) -> float:
     """Returns the time at the rate so far, or 0 while that is unknown.

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 import itertools
 from typing import NamedTuple
 
-from diloco_jax.island import border
+from diloco_jax.island import validation
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
@@ -93,7 +93,7 @@ def choose(task: Task, tokens_max: int, parts: int = 1) -> Sample:
   sizes: list[int] = []
   total = 0
   for batch in _all_batches(task, parts):
-    sizes.append(border.batch_tokens(task, batch))
+    sizes.append(validation.batch_tokens(task, batch))
     total += sizes[-1]
     if total > tokens_max and len(sizes) >= (
       COUNTED_BATCHES_MAX if spread else 2

@@ -14,14 +14,14 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import UserError
-from diloco_jax.island import border
-from diloco_jax.island import gang
-from diloco_jax.island import training
-from diloco_jax.island.boundary import Boundary
-from diloco_jax.island.follower import Follower
+from diloco_jax.island import train_loop
+from diloco_jax.island import validation
+from diloco_jax.island.checkpoints import Keeper
+from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.keeping import Keeper
+from diloco_jax.island.multihost import group
+from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.profiling import Profile
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
@@ -73,7 +73,7 @@ def run_island(
   run_id: str = '',
   launched: float | None = None,
   shares_core: bool = False,
-  peers: gang.Peers = gang.ALONE,
+  peers: group.Peers = group.ALONE,
 ) -> Outcome:
   """One island from compiling to leaving.
 
@@ -125,7 +125,7 @@ def run_island(
     if not island.should_stop:
       _take_inner_state(trainer, island, inner, found, peers)
       _train(run, task, trainer, island, found, after_step)
-  peers.order(gang.STOP, reason=island.stop_reason)
+  peers.order(group.STOP, reason=island.stop_reason)
   _close(metrics, recorder)
   return Outcome(island.stop_reason, island.finished_step, island.params)
 
@@ -212,7 +212,7 @@ def _made(
   clock: Clock,
   run_id: str,
   recorder: Recorder | None,
-  peers: gang.Peers,
+  peers: group.Peers,
   borrows: bool,
 ) -> tuple[Island, InnerState, Found | None]:
   """The island, new or from its checkpoint."""
@@ -229,7 +229,7 @@ def _made(
   if restored is not None and restored.on_devices:
     params = restored.params  # The initial values are never made.
   else:
-    peers.order(gang.INIT, params=True)
+    peers.order(group.INIT, params=True)
     params = trainer.init(random=False)
   inner = InnerState(
     trainer.extra if restored is None else restored.extra, keeper, peers
@@ -238,7 +238,7 @@ def _made(
     planned,
     endpoint,
     params,
-    put=gang.putter(peers, trainer.put, trainer.param_shardings),
+    put=group.putter(peers, trainer.put, trainer.param_shardings),
     shardings=trainer.param_shardings,
     index=index,
     clock=clock,
@@ -331,7 +331,7 @@ def _after_step(
   metrics: IslandMetrics | None,
   on_step: Callable[[], None] | None,
   should_leave: Callable[[], str] | None,
-  peers: gang.Peers,
+  peers: group.Peers,
   profile: Profile | None,
 ) -> Callable[[Island, feed.Feed], None]:
   """What is done after each step, besides training."""
@@ -357,7 +357,7 @@ def _after_step(
     if reason and not island.should_stop:
       island.leave(reason)
     if not island.should_stop:
-      peers.order(gang.GO_ON, samples=island.turns_to)
+      peers.order(group.GO_ON, samples=island.turns_to)
 
   return after_step
 
@@ -414,7 +414,7 @@ def _take_inner_state(
   island: Island,
   inner: InnerState,
   found: Found | None,
-  peers: gang.Peers,
+  peers: group.Peers,
 ) -> None:
   """Gives the trainer the inner state to go on with, and frees any other."""
   assert island.start is not None
@@ -422,18 +422,18 @@ def _take_inner_state(
   is_placed = found is not None and found.on_devices
   is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
   if is_own and is_placed:
-    gang.begin(peers, island.start, None, like)
+    group.begin(peers, island.start, None, like)
     trainer.exchange(inner.value)
   elif is_own or island.entry == m.PEER_STATE:
     trainer.exchange(like)  # Frees the initial one first.
-    gang.begin(peers, island.start, inner.value, like)
+    group.begin(peers, island.start, inner.value, like)
     trainer.extra = inner.value
   else:
     inner.value = None
     if is_placed:  # The checkpoint was too old, and no peer had a state.
-      peers.order(gang.INIT, params=False)
+      peers.order(group.INIT, params=False)
       trainer.init(random=False)
-    gang.begin(peers, island.start, None, like)
+    group.begin(peers, island.start, None, like)
   inner.value = trainer.extra
 
 
@@ -471,12 +471,12 @@ def go_on(
     iter(task.batches('train', lease)), run.data.workers, run.data.stall_s
   )
   with contextlib.closing(batches):
-    training.train(
+    train_loop.train(
       island,
       trainer,
       batches,
-      tokens=lambda batch: border.batch_tokens(task, batch),
-      rhythm=training.Rhythm(
+      tokens=lambda batch: validation.batch_tokens(task, batch),
+      rhythm=train_loop.Rhythm(
         floor_s, floor_s * island.index / run.islands, run.launch.speed
       ),
       on_step=after_step and (lambda island: after_step(island, batches)),
@@ -484,7 +484,7 @@ def go_on(
 
 
 def follow(
-  run: RunConfig, task: Any, link: gang.Link, shares_core: bool = False
+  run: RunConfig, task: Any, link: group.Link, shares_core: bool = False
 ) -> str:
   """Train as process 0 does, to the end of its island.
 

@@ -22,7 +22,7 @@ import numpy as np
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import gang
+from diloco_jax.island.multihost import group
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.processes import EXIT_PEER_LOST
 
@@ -43,7 +43,7 @@ class Seat(NamedTuple):
   coordinator: str  # HOST:PORT of process 0; '': the platform tells all
 
 
-def gather(seat: Seat, token: str) -> gang.Peers | gang.Link:
+def gather(seat: Seat, token: str) -> group.Peers | group.Link:
   """Meet the other processes; before anything else is done with JAX.
 
   Args:
@@ -54,7 +54,7 @@ def gather(seat: Seat, token: str) -> gang.Peers | gang.Link:
     The others, for process 0; its link to process 0, for any other one.
   """
   if seat.processes == 1:
-    return gang.ALONE
+    return group.ALONE
   host, _, port = seat.coordinator.rpartition(':')
   if host:
     host = host if seat.rank else _as_others_know(host)
@@ -75,7 +75,7 @@ def gather(seat: Seat, token: str) -> gang.Peers | gang.Link:
     others = jax.process_count() - 1
     with socket.create_server((host, 0), backlog=2 * others) as server:
       _tell_all(f'{host}:{server.getsockname()[1]}')
-      return gang.Leader(accept_links(server, key, others), on_lost)
+      return group.Leader(accept_links(server, key, others), on_lost)
   host, _, port = _tell_all('').rpartition(':')
   return link_to((host, int(port)), key, jax.process_index())
 
@@ -129,13 +129,13 @@ def _tell_all(text: str) -> str:
 
 def accept_links(
   server: socket.socket, key: bytes, others: int
-) -> list[gang.Link]:
+) -> list[group.Link]:
   """Links to processes 1 to `others`; who does not know the key is sent away.
 
   Each connection has a thread until it has said who it is, so that one that
   says nothing holds up nobody.
   """
-  heard: queue.SimpleQueue[tuple[gang.Message, connection.Connection]] = (
+  heard: queue.SimpleQueue[tuple[group.Message, connection.Connection]] = (
     queue.SimpleQueue()
   )
   found: dict[tuple[int, str], connection.Connection] = {}
@@ -151,7 +151,7 @@ def accept_links(
       hello, other = heard.get()
       found[hello['process'], hello['use']] = other
   return [
-    gang.Link(k, found[k, ORDERS], found[k, ARRAYS])
+    group.Link(k, found[k, ORDERS], found[k, ARRAYS])
     for k in range(1, others + 1)
   ]
 
@@ -165,7 +165,7 @@ def _hear(caller: socket.socket, key: bytes, heard: queue.SimpleQueue) -> None:
     # As a `connection.Listener` does, which hears one caller after the other.
     connection.deliver_challenge(other, key)
     connection.answer_challenge(other, key)
-    hello = gang.receive(other)
+    hello = group.receive(other)
     with socket.socket(fileno=os.dup(other.fileno())) as same:
       _limit(same, 0)
   except (connection.AuthenticationError, EOFError, OSError):
@@ -180,14 +180,14 @@ def _limit(caller: socket.socket, seconds: int) -> None:
   caller.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
 
 
-def link_to(address: tuple[str, int], key: bytes, process: int) -> gang.Link:
+def link_to(address: tuple[str, int], key: bytes, process: int) -> group.Link:
   """The link of another process to process 0."""
   ends = []
   for use in (ORDERS, ARRAYS):
     end = connection.Client(address, authkey=key)
-    gang.send(end, {'process': process, 'use': use})
+    group.send(end, {'process': process, 'use': use})
     ends.append(end)
-  return gang.Link(process, *ends)
+  return group.Link(process, *ends)
 
 
 def on_lost(process: int) -> None:

@@ -3,8 +3,8 @@
 import hashlib
 import pathlib
 
-from diloco_jax.island import gang
-from diloco_jax.island.keeping import Keeper
+from diloco_jax.island.checkpoints import Keeper
+from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.launch import shards
 from diloco_jax.storage.checkpoints import Checkpoints
@@ -97,7 +97,7 @@ def open_keeper(
   workdir: pathlib.Path,
   index: int,
   run: str,
-  peers: gang.Peers = gang.ALONE,
+  peers: group.Peers = group.ALONE,
 ) -> Keeper | None:
   """An island's; None where it is not known yet which one it is.
 

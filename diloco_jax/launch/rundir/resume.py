@@ -19,7 +19,7 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import keeping
+from diloco_jax.island import checkpoints as island_checkpoints
 from diloco_jax.launch import assembly
 from diloco_jax.launch import shards
 from diloco_jax.launch.rundir import checkpoints as checkpoints_lib
@@ -314,7 +314,7 @@ class Resume:
     self, stored: Stored, best: Mapping[int, _Offer]
   ) -> dict[int, _Offer]:
     """Returns the anchors that are newer, verified. Raises ValueError."""
-    machine = keeping.machine_of(stored)
+    machine = island_checkpoints.machine_of(stored)
     newer = {}
     for p in range(len(self._history)):
       whole = p * self._whole.settings.shards + self._shard
@@ -322,7 +322,7 @@ class Resume:
       is_newer = p not in best or version.merges > best[p].version.merges
       if is_newer and self._confirms(p, version, digest):
         newer[p] = whole, version, digest
-    anchors = keeping.anchors_of(stored) if newer else []
+    anchors = island_checkpoints.anchors_of(stored) if newer else []
     offers = {}
     for p, (whole, version, digest) in newer.items():
       for x in anchors[whole].values():
@@ -344,7 +344,9 @@ class Resume:
     count = self._whole.settings.shards
     for checkpoints in self._island_checkpoints(range(self._whole.run.lanes)):
       for stored in checkpoints.manifests():
-        found.append(keeping.machine_of(stored).versions[self._shard :: count])
+        found.append(
+          island_checkpoints.machine_of(stored).versions[self._shard :: count]
+        )
     # A snapshot may hold one merge whose line was not yet on the disk.
     if any(x.merges > recorded[p] + 1 for y in found for p, x in enumerate(y)):
       raise _refusal(

@@ -7,7 +7,7 @@ from unittest import mock
 
 from absl.testing import absltest
 
-from diloco_jax.island import gang
+from diloco_jax.island.multihost import group
 from diloco_jax.launch.roles import multihost
 
 KEY = b'of the island'
@@ -48,10 +48,10 @@ class GatheringTest(absltest.TestCase):
     links = leader.result(TIMEOUT_S)
     self.assertEqual([link.process for link in links], [1, 2])
     for link, other in zip(links, reversed(theirs), strict=True):
-      gang.send(link.orders, {'do': link.process})
-      self.assertEqual(gang.receive(other.orders), {'do': other.process})
-      gang.send(other.arrays, {'of': other.process})
-      self.assertEqual(gang.receive(link.arrays), {'of': link.process})
+      group.send(link.orders, {'do': link.process})
+      self.assertEqual(group.receive(other.orders), {'do': other.process})
+      group.send(other.arrays, {'of': other.process})
+      self.assertEqual(group.receive(link.arrays), {'of': link.process})
     for end in (x for link in (*links, *theirs) for x in link[1:]):
       end.close()
     pool.shutdown()

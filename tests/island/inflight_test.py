@@ -6,7 +6,7 @@ import time
 
 from absl.testing import absltest
 
-from diloco_jax.island import unfinished
+from diloco_jax.island import inflight
 
 TURNS = """
 import os, threading
@@ -57,26 +57,26 @@ class Scalar:
 
 class UnfinishedTest(absltest.TestCase):
   def test_as_many_steps_are_in_flight_as_may_be(self):
-    steps = unfinished.Unfinished(ahead_max=2)
+    steps = inflight.Unfinished(ahead_max=2)
     scalars = [Scalar() for _ in range(4)]
     for number in (0, 1):
-      steps.add(unfinished.Mark(number, 0, scalars[number], True))
+      steps.add(inflight.Mark(number, 0, scalars[number], True))
       steps.settle()
       self.assertIsNone(steps.take())  # nobody waits
-    steps.add(unfinished.Mark(2, 0, scalars[2], True))
+    steps.add(inflight.Mark(2, 0, scalars[2], True))
     steps.settle()
     self.assertEqual(steps.take().step, 0)
     self.assertEqual([x.waited for x in scalars[:3]], [True, False, False])
     scalars[1].ready = scalars[2].ready = True
     steps.settle()
     self.assertEqual(steps.take().step, 2)  # what is done is told
-    steps.add(unfinished.Mark(3, 0, scalars[3], True))
+    steps.add(inflight.Mark(3, 0, scalars[3], True))
     steps.settle(all_of_them=True)
     self.assertEqual(steps.take().step, 3)
     self.assertTrue(scalars[3].waited)
 
   def test_the_first_step_after_a_checkpoint_takes_as_long_as_others(self):
-    steps = unfinished.Unfinished(ahead_max=0, step=5000)
+    steps = inflight.Unfinished(ahead_max=0, step=5000)
     began = time.monotonic()
     while time.monotonic() - began < 0.02:
       pass

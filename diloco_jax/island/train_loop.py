@@ -5,7 +5,7 @@ import time
 from typing import Any
 
 from diloco_jax.data.feed import Feed
-from diloco_jax.island import border
+from diloco_jax.island import validation
 from diloco_jax.island.hook import Island
 from diloco_jax.island.trainer import Trainer
 
@@ -70,7 +70,7 @@ def train(
     rhythm: of the steps.
     on_step: called after each step.
   """
-  endless = border.endless(batches)
+  endless = validation.endless(batches)
 
   def take() -> tuple[int, Any]:
     batch = next(endless)

@@ -20,7 +20,7 @@ from absl.testing import absltest
 import numpy as np
 
 COMPANION = pathlib.Path(__file__).with_name('gang_companion.py')
-ROOT = pathlib.Path(__file__).parents[2]
+ROOT = pathlib.Path(__file__).parents[3]
 
 
 def start(devices, *args):

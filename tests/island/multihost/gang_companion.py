@@ -15,14 +15,14 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.data.samples import DataOptions
-from diloco_jax.island import gang
-from diloco_jax.island import shard_keeping
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.island.boundary import Boundary
-from diloco_jax.island.follower import Follower
+from diloco_jax.island.checkpoints import Keeper
+from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.keeping import Keeper
+from diloco_jax.island.multihost import checkpoints as sharded_checkpoints
+from diloco_jax.island.multihost import group
+from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import role
@@ -145,13 +145,13 @@ class Exchange:
 def check_checkpoints(trainer, params, peers, folder):
   """Each process writes and reads its own shards, if all see the folder."""
   everything = {'params': params, 'inner': trainer.extra}
-  number = peers.order(gang.COPY, params=True)
+  number = peers.order(group.COPY, params=True)
   wanted = peers.take(number, named.named(everything))
   machine = Checkpoint(0, 0, 0, (), (), (), (), island=0, incarnation=1)
 
   def assert_holds(restored):
     state = {'params': restored.params, 'inner': restored.extra}
-    number = peers.order(gang.COPY, params=True)
+    number = peers.order(group.COPY, params=True)
     for name, x in peers.take(number, named.named(state)).items():
       np.testing.assert_array_equal(x, wanted[name], name)
 
@@ -183,7 +183,7 @@ def check_checkpoints(trainer, params, peers, folder):
   assert named.leaves_by_name(restored.params)[name].sharding == x.sharding
   assert_holds(restored)
 
-  with mock.patch.object(shard_keeping, 'is_shared', return_value=False):
+  with mock.patch.object(sharded_checkpoints, 'is_shared', return_value=False):
     keeper, _, _ = saved('gathered', 1)
   restored = keeper.restore(params, trainer.extra, on_devices=True)
   assert not restored.on_devices
@@ -199,13 +199,13 @@ def lead(peers, out):
     exchange.inner.warm_up(params, trainer.extra)
     check_checkpoints(trainer, params, peers, pathlib.Path(folder))
     # As an island that comes back with a state of the host.
-    put = gang.putter(peers, trainer.put, trainer.param_shardings)
+    put = group.putter(peers, trainer.put, trainer.param_shardings)
     params = put(drawn(params, -0.3, 0.3))
     inner = {
       **trainer.extra,
       'optimizer': drawn(trainer.extra['optimizer'], 0, 0.01),
     }
-    gang.begin(peers, START, inner, trainer.extra)
+    group.begin(peers, START, inner, trainer.extra)
     trainer.extra = inner
     losses = []
     for step, batch in enumerate(batches(), 1):
@@ -213,8 +213,8 @@ def lead(peers, out):
       losses.append(float(loss))
       params = exchange.after(step, params)
       if step < STEPS:
-        peers.order(gang.GO_ON, samples=TURNS.get(step))
-    peers.order(gang.STOP, reason='finished')
+        peers.order(group.GO_ON, samples=TURNS.get(step))
+    peers.order(group.STOP, reason='finished')
     exchange.keeper.close()
     restored = Keeper(
       Checkpoints(pathlib.Path(folder), owner={}, keep=1, on_skip=print)
@@ -233,12 +233,12 @@ def drawn(tree, low, high):
 
 def main():
   if not IS_GANG:
-    lead(gang.Alone(), sys.argv[1])
+    lead(group.Alone(), sys.argv[1])
     return
   seat = multihost.Seat(int(sys.argv[2]), 2, sys.argv[3])
   peers = multihost.gather(seat, 'token')
   assert len(jax.devices()) == 4
-  if isinstance(peers, gang.Link):
+  if isinstance(peers, group.Link):
     follow(peers)
   else:
     lead(peers, sys.argv[1])

@@ -13,7 +13,7 @@ import time
 
 import jax
 
-from diloco_jax.island import gang
+from diloco_jax.island.multihost import group as group_lib
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
@@ -27,7 +27,7 @@ _SEES, _WRITE, _POLL, _READ = 'sees', 'write', 'poll', 'read'
 Written = dict[str, arrays.Digests]
 
 
-def is_shared(peers: gang.Peers, folder: pathlib.Path) -> bool:
+def is_shared(peers: group_lib.Peers, folder: pathlib.Path) -> bool:
   """Returns whether every process sees this directory under the same path."""
   if peers.is_alone:
     return True
@@ -36,7 +36,7 @@ def is_shared(peers: gang.Peers, folder: pathlib.Path) -> bool:
 
 
 def write(
-  peers: gang.Peers, number: int, draft: Draft, folder: arrays.Folder
+  peers: group_lib.Peers, number: int, draft: Draft, folder: arrays.Folder
 ) -> list[Written]:
   """Has every process write its shards of the copy with this order number.
 
@@ -72,7 +72,9 @@ def read(stored: Stored, like: PyTree, *, on_devices: bool) -> PyTree:
   }
 
 
-def read_everywhere(peers: gang.Peers, stored: Stored, like: PyTree) -> PyTree:
+def read_everywhere(
+  peers: group_lib.Peers, stored: Stored, like: PyTree
+) -> PyTree:
   """Has every process read its shards; all go on with them, or none does.
 
   Raises:
@@ -81,7 +83,7 @@ def read_everywhere(peers: gang.Peers, stored: Stored, like: PyTree) -> PyTree:
   state = read(stored, like, on_devices=True)
   answers = peers.ask(_READ, path=str(stored.path.resolve()))
   errors = [x['error'] for x in answers if 'error' in x]
-  peers.order(gang.RESUME, accepted=not errors)
+  peers.order(group_lib.RESUME, accepted=not errors)
   if errors:
     raise ValueError(errors[0])
   return state
@@ -90,7 +92,7 @@ def read_everywhere(peers: gang.Peers, stored: Stored, like: PyTree) -> PyTree:
 class ShardKeeper:
   """Answers these requests in every process but the first."""
 
-  def __init__(self, kept: gang.Kept, like: PyTree):
+  def __init__(self, kept: group_lib.Kept, like: PyTree):
     """Takes the copies that process 0 ordered, and the shapes of the state."""
     self._kept = kept
     self._like = named.abstract(like)
@@ -107,7 +109,7 @@ class ShardKeeper:
     """Hands over the state that a RESUME order is about."""
     return self._read.pop(0)
 
-  def answer(self, request: gang.Message) -> gang.Message:
+  def answer(self, request: group_lib.Message) -> group_lib.Message:
     """Returns the answer to a request; an empty one to a poll means not yet."""
     what = request['do']
     if what == _SEES:
@@ -135,7 +137,7 @@ class ShardKeeper:
       folder.write, self._sources, list(self._sources)
     )
 
-  def _outcome(self) -> gang.Message:
+  def _outcome(self) -> group_lib.Message:
     assert self._writing is not None
     if not self._writing.done():
       return {}
@@ -145,7 +147,7 @@ class ShardKeeper:
     finite = not isinstance(error, arrays.NotFiniteError)
     return {'error': str(error), 'finite': finite}
 
-  def _restore(self, path: pathlib.Path) -> gang.Message:
+  def _restore(self, path: pathlib.Path) -> group_lib.Message:
     try:
       self._read.append(read(Stored(path), self._like, on_devices=True))
     except ValueError as error:

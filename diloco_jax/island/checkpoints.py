@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diloco_jax.island import gang
-from diloco_jax.island import shard_keeping
-from diloco_jax.island.boundary import on_host
-from diloco_jax.island.gang import Host
+from diloco_jax.island.device_ops import on_host
+from diloco_jax.island.multihost import checkpoints as sharded_checkpoints
+from diloco_jax.island.multihost import group as group_lib
+from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
@@ -30,7 +30,11 @@ from diloco_jax.storage.checkpoints import Draft
 from diloco_jax.storage.checkpoints import Stored
 from diloco_jax.telemetry import logs
 
-PARAMS, INNER, ANCHORS = shard_keeping.PARAMS, shard_keeping.INNER, 'anchors'
+PARAMS, INNER, ANCHORS = (
+  sharded_checkpoints.PARAMS,
+  sharded_checkpoints.INNER,
+  'anchors',
+)
 
 
 class Restored(NamedTuple):
@@ -64,7 +68,9 @@ class _Save:
 class Keeper:
   """Saves and restores one island."""
 
-  def __init__(self, checkpoints: Checkpoints, peers: gang.Peers = gang.ALONE):
+  def __init__(
+    self, checkpoints: Checkpoints, peers: group_lib.Peers = group_lib.ALONE
+  ):
     """`peers` are the other processes of the island."""
     self._checkpoints = checkpoints
     self._peers = peers
@@ -75,7 +81,7 @@ class Keeper:
   def is_sharded(self) -> bool:
     """Whether every process can write and read its own shards."""
     folder = self._checkpoints.folder
-    if shard_keeping.is_shared(self._peers, folder):
+    if sharded_checkpoints.is_shared(self._peers, folder):
       return True
     logs.tell(
       logs.WARNING,
@@ -106,7 +112,7 @@ class Keeper:
     """
     if self._last is not None:
       self._last.is_over.wait()
-    number = self._peers.order(gang.COPY, params=True)
+    number = self._peers.order(group_lib.COPY, params=True)
     copied = named.copy({PARAMS: params, INNER: extra})
     self._last = _Save(number, copied, list(anchors))
     self._worker.submit(self._write, machine, self._last, then)
@@ -115,7 +121,7 @@ class Keeper:
     """Gives up the save in progress, if any, to free its copy at once."""
     if self._last is not None and not self._last.is_over.is_set():
       self._last.cancel()
-      self._peers.order(gang.CANCEL)
+      self._peers.order(group_lib.CANCEL)
 
   def restore(
     self, params_like: Any, extra_like: Any, *, on_devices: bool = False
@@ -138,7 +144,7 @@ class Keeper:
 
   def warm_up(self, params: Any, extra: Any) -> None:
     """Compile the copy, before a boundary needs it."""
-    self._peers.order(gang.PREPARE, params=True)
+    self._peers.order(group_lib.PREPARE, params=True)
     named.compile_copy({PARAMS: params, INNER: extra})
 
   def close(self) -> None:
@@ -154,9 +160,9 @@ class Keeper:
       for anchor in anchors_of(stored)
     ]
     if on_devices:
-      state = shard_keeping.read_everywhere(self._peers, stored, like)
+      state = sharded_checkpoints.read_everywhere(self._peers, stored, like)
     else:
-      state = shard_keeping.read(stored, like, on_devices=False)
+      state = sharded_checkpoints.read(stored, like, on_devices=False)
     return Restored(
       number=stored.number,
       machine=machine,
@@ -220,12 +226,12 @@ class Keeper:
 
   def _write_shards(
     self, save: _Save, draft: Draft, folder: arrays.Folder
-  ) -> list[shard_keeping.Written]:
+  ) -> list[sharded_checkpoints.Written]:
     if save.is_cancelled:
       raise CancelledError
     if not self.is_sharded:
       return draft.write(folder)
-    return shard_keeping.write(self._peers, save.number, draft, folder)
+    return sharded_checkpoints.write(self._peers, save.number, draft, folder)
 
 
 def machine_of(stored: Stored) -> island_state.Checkpoint:

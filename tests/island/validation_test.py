@@ -12,7 +12,7 @@ import numpy as np
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
-from diloco_jax.island import border
+from diloco_jax.island import validation
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
@@ -174,11 +174,11 @@ class StepTest(absltest.TestCase):
 
   def test_each_is_named(self):
     like = {'w': jnp.ones((2, 3)), 'b': jnp.ones(3)}
-    border.check_step(like, jnp.float32(1), 8, like)
-    border.check_step(like, None, np.int64(8), like)
+    validation.check_step(like, jnp.float32(1), 8, like)
+    validation.check_step(like, None, np.int64(8), like)
     wrong = {'w': like['w'].astype(jnp.bfloat16), 'opt': {'b': like['b']}}
     with self.assertRaises(UserError) as caught:
-      border.check_step(wrong, jnp.ones(8), jnp.ones(()), like)
+      validation.check_step(wrong, jnp.ones(8), jnp.ones(()), like)
     wheres = [problem.where for problem in caught.exception.problems]
     self.assertEqual(
       wheres,

@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
 
+from diloco_jax.island import checkpoints
 from diloco_jax.island import inner_state
-from diloco_jax.island import keeping
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import Settings
@@ -31,7 +31,7 @@ class KeeperTest(absltest.TestCase):
     machine = island_state.checkpoint(state._replace(held=held))
     for dtype in (jnp.float32, jnp.bfloat16):
       folder = pathlib.Path(self.create_tempdir().full_path)
-      keeper = keeping.Keeper(
+      keeper = checkpoints.Keeper(
         Checkpoints(folder, owner={}, keep=1, on_skip=self.fail)
       )
       done, told = threading.Event(), []
@@ -69,7 +69,7 @@ class CopiesTest(absltest.TestCase):
     )
     self.params = [jnp.full(SHAPE, k, jnp.float32) for k in range(3)]
     self.inner = inner_state.InnerState(
-      [x + 1 for x in self.params], keeping.Keeper(self.checkpoints)
+      [x + 1 for x in self.params], checkpoints.Keeper(self.checkpoints)
     )
     self.addCleanup(delattr, self, 'params')
     self.addCleanup(delattr, self, 'inner')

@@ -14,8 +14,8 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm.slices import Slice
-from diloco_jax.island import parts
 from diloco_jax.island import sharding
+from diloco_jax.island.multihost import local_shards
 from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
@@ -229,7 +229,9 @@ class Boundary:
     shardings = self.shardings[fragment]
     if shardings is None:
       return {name: jnp.asarray(x) for name, x in values.items()}
-    return {name: parts.place(x, shardings[name]) for name, x in values.items()}
+    return {
+      name: local_shards.place(x, shardings[name]) for name, x in values.items()
+    }
 
   def hold(self, fragment: int, values: Mapping[str, Any]) -> Device:
     """A fragment of the host where it waits to be adopted."""
@@ -237,7 +239,7 @@ class Boundary:
       return self.place(fragment, values)
     shardings = self.shardings[fragment]
     return {
-      name: parts.place(
+      name: local_shards.place(
         x, shardings[name].with_memory_kind(sharding.HOST_MEMORY)
       )
       for name, x in values.items()

@@ -6,13 +6,13 @@ from typing import Any
 
 import jax
 
-from diloco_jax.island import gang
-from diloco_jax.island import keeping
-from diloco_jax.island.boundary import Boundary
-from diloco_jax.island.shard_keeping import ShardKeeper
-from diloco_jax.island.unfinished import Mark
-from diloco_jax.island.unfinished import Unfinished
-from diloco_jax.island.unfinished import ahead_max
+from diloco_jax.island import checkpoints
+from diloco_jax.island.device_ops import Boundary
+from diloco_jax.island.inflight import Mark
+from diloco_jax.island.inflight import Unfinished
+from diloco_jax.island.inflight import ahead_max
+from diloco_jax.island.multihost import group
+from diloco_jax.island.multihost.checkpoints import ShardKeeper
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
 from diloco_jax.pytrees import PyTree
@@ -24,7 +24,7 @@ class Follower:
 
   def __init__(
     self,
-    link: gang.Link,
+    link: group.Link,
     boundary: Boundary,
     *,
     params: Any,
@@ -55,7 +55,7 @@ class Follower:
     self._put = put
     self._boundary = boundary
     self._link = link
-    self._kept = gang.Kept()
+    self._kept = group.Kept()
     self._unfinished = Unfinished(ahead_max())
     self._step = self._tokens = 0
     self._on_lost = on_lost
@@ -66,7 +66,7 @@ class Follower:
   def _serve(self) -> None:
     try:
       while True:
-        gang.answer(
+        group.answer(
           self._link, self._kept, self._boundary.hold, self._shards.answer
         )
     except (EOFError, OSError):
@@ -110,47 +110,47 @@ class Follower:
   def _obey(self) -> None:
     """Carry out orders up to the one that ends this boundary."""
     while True:
-      order = gang.receive(self._link.orders)
+      order = group.receive(self._link.orders)
       number = order['number']
       match order['do']:
-        case gang.WARM_UP:
+        case group.WARM_UP:
           self._boundary.warm_up(self.params)
-        case gang.PLACE:
+        case group.PLACE:
           self.params = self._put(
             _like(self.params, self._kept.pop(order['given']))
           )
-        case gang.ADOPT:
+        case group.ADOPT:
           self.params = self._boundary.adopt(
             self.params,
             order['fragment'],
             order['mode'],
             self._kept.pop(order['operand']),
           )
-        case gang.CAPTURE:
+        case group.CAPTURE:
           local, self.params = self._boundary.capture(
             self.params, order['fragment']
           )
           self._kept.put(number, local)
-        case gang.COPY:
+        case group.COPY:
           self._kept.put(
             number, named.named(named.copy(self._copyable(order['params'])))
           )
-        case gang.PREPARE:
+        case group.PREPARE:
           named.compile_copy(self._copyable(order['params']))
-        case gang.CANCEL:
+        case group.CANCEL:
           self._shards.cancel()
-        case gang.INIT:
+        case group.INIT:
           self._initialize(order['params'])
-        case gang.RESUME:
+        case group.RESUME:
           self._resume(order['accepted'])
-        case gang.BEGIN:
+        case group.BEGIN:
           self._begin(order)
           return
-        case gang.GO_ON:
+        case group.GO_ON:
           samples = order['samples']
           self.turns_to = samples and m.SampleRange(*samples)
           return
-        case gang.STOP:
+        case group.STOP:
           self._unfinished.settle(all_of_them=True)
           self.should_stop, self.stop_reason = True, order['reason']
           return
@@ -160,7 +160,7 @@ class Follower:
   def _copyable(self, params: bool) -> PyTree:
     if not params:
       return self._extra
-    return {keeping.PARAMS: self.params, keeping.INNER: self._extra}
+    return {checkpoints.PARAMS: self.params, checkpoints.INNER: self._extra}
 
   def _initialize(self, with_params: bool) -> None:
     assert self._init is not None
@@ -172,10 +172,10 @@ class Follower:
   def _resume(self, accepted: bool) -> None:
     state = self._shards.take_read()
     if accepted:
-      self.params = state[keeping.PARAMS]
-      self.given = self._extra = state[keeping.INNER]
+      self.params = state[checkpoints.PARAMS]
+      self.given = self._extra = state[checkpoints.INNER]
 
-  def _begin(self, order: gang.Message) -> None:
+  def _begin(self, order: group.Message) -> None:
     start = serialization.message_from_plain(order['start'])
     assert isinstance(start, m.Start)
     self.start = start

@@ -21,7 +21,7 @@ import jax
 from jax.sharding import Sharding
 import numpy as np
 
-from diloco_jax.island import parts
+from diloco_jax.island.multihost import local_shards
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
 from diloco_jax.storage import named
@@ -185,7 +185,7 @@ def receive(source: connection.Connection) -> Message:
 
 def receive_parts(
   source: connection.Connection, listed: Iterable[Any], dtype: np.dtype
-) -> dict[parts.Part, np.ndarray]:
+) -> dict[local_shards.Part, np.ndarray]:
   """The arrays that a line has announced."""
   found = {}
   for item in listed:
@@ -256,7 +256,7 @@ class Leader:
   def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
     if not isinstance(x, jax.Array) or x.is_fully_replicated:
       return np.asarray(x)
-    pieces = dict(parts.given_by(0, x))
+    pieces = dict(local_shards.given_by(0, x))
     if sum(piece.size for piece in pieces.values()) < x.size:
       # One after the other: what others want to send is not kept waiting.
       with self._lock:
@@ -265,7 +265,7 @@ class Leader:
         for link in self._links:
           listed = receive(link.arrays)['parts']
           pieces |= receive_parts(link.arrays, listed, x.dtype)
-    return parts.assembled(x.shape, x.dtype, pieces.items())
+    return local_shards.assembled(x.shape, x.dtype, pieces.items())
 
   def drop(self, number: int) -> None:
     self.ask('drop', number)
@@ -287,9 +287,9 @@ def _pieces(
     if sharding is None:  # every process has it whole
       held = [tuple((0, size) for size in x.shape)]
     else:
-      held = parts.held_by(process, sharding, x.shape)
+      held = local_shards.held_by(process, sharding, x.shape)
     listed.append([name, x.shape, x.dtype.name, held])
-    pieces += [x[parts.slices(part)] for part in held]
+    pieces += [x[local_shards.slices(part)] for part in held]
   return listed, pieces
 
 
@@ -350,7 +350,7 @@ def answer(
       send(link.arrays, {})
     case 'take':
       x = kept.get(number)[request['name']]
-      pieces = dict(parts.given_by(link.process, x))
+      pieces = dict(local_shards.given_by(link.process, x))
       send(link.arrays, {'parts': list(pieces)}, pieces.values())
     case 'drop':
       kept.pop(number)
@@ -366,5 +366,5 @@ def _given(link: Link, listed: Iterable[Any]) -> dict[str, Any]:
   for name, shape, dtype_name, held in listed:
     dtype = np.dtype(dtype_name)
     found = receive_parts(link.arrays, held, dtype)
-    arrays[name] = parts.Parts(tuple(shape), dtype, found).smallest
+    arrays[name] = local_shards.Parts(tuple(shape), dtype, found).smallest
   return arrays

@@ -1,0 +1,1 @@
+"""Islands that span several processes or hosts."""
