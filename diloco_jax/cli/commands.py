@@ -154,7 +154,7 @@ def status(words: Sequence[str]) -> int:
 def simulate(words: Sequence[str]) -> int:
   """The protocol under faults, in virtual time."""
   from diloco_jax.simulation import command
-  from diloco_jax.simulation import scenario_json
+  from diloco_jax.simulation import scenario as scenario_lib
 
   names = ('seeds', 'mode', 'jobs', 'scenario')
   flags, _ = parse_flags(words, names, (), settings=False)
@@ -180,7 +180,7 @@ def simulate(words: Sequence[str]) -> int:
   if 'scenario' in flags:
     try:
       text = pathlib.Path(flags['scenario']).read_text(encoding='utf-8')
-      scenario = scenario_json.from_json(text)
+      scenario = scenario_lib.from_json(text)
     except (OSError, ValueError, KeyError, TypeError, AssertionError) as e:
       where = f'--scenario={flags["scenario"]}'
       expected = 'a line that simulate has printed'
@@ -220,11 +220,11 @@ def goodput(words: Sequence[str]) -> int:
 
 def replay(words: Sequence[str]) -> int:
   """Every tape of a run through its machine, and against the others."""
-  from diloco_jax.simulation import replaying
+  from diloco_jax.simulation import replay as simulation_replay
 
   flags, _ = parse_flags(words, ('workdir',), ('workdir',), settings=False)
   workdir = pathlib.Path(flags['workdir'])
-  return replaying.main(workdir, _reproduce(workdir))
+  return simulation_replay.main(workdir, _reproduce(workdir))
 
 
 def _reproduce(workdir: pathlib.Path) -> Callable[[], int] | None:

@@ -16,8 +16,8 @@ from diloco_jax.config.validation import POSITIVE
 from diloco_jax.config.validation import Range
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.simulation.fleet import planning
 from diloco_jax.simulation.fleet import scavenging
+from diloco_jax.simulation.fleet import search as search_lib
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet.command import Request
 
@@ -42,7 +42,7 @@ def default_config() -> ConfigDict:
       },
       'link': dataclasses.asdict(settings.Link()),
       'extra': dataclasses.asdict(scavenging.Extra()),
-      'search': dataclasses.asdict(planning.Search()),  # of --optimize
+      'search': dataclasses.asdict(search_lib.Search()),  # of --optimize
       'horizon_days': 3.0,  # of each run
       'seeds': 3,  # runs, each with another seed
     }
@@ -229,7 +229,7 @@ def resolve(config: Any, given: Sequence[tuple[str, str]] = ()) -> Request:
     _method(tree['method']),
     settings.Link(**tree['link']),
     scavenging.Extra(**tree['extra']),
-    planning.Search(**tree['search']),
+    search_lib.Search(**tree['search']),
     tree['horizon_days'],
     tree['seeds'],
   )

@@ -30,12 +30,12 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation import arrays
-from diloco_jax.simulation.checking import Observer
-from diloco_jax.simulation.compute import ComputeSettings
-from diloco_jax.simulation.network import NetworkSettings
+from diloco_jax.simulation.engine import array_backend
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.world import World
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import machine_lines
@@ -88,7 +88,7 @@ class _Trainer:
     return params, tokens, float(loss)
 
 
-class _Contents(arrays.Contents):
+class _Contents(array_backend.Contents):
   """The arrays of a run."""
 
   def __init__(self, planned: assembly.Layout, task: Any):

@@ -1,21 +1,83 @@
-"""What `python -m diloco_jax simulate` does."""
+"""The `simulate` command, and the trace that it prints."""
 
+from collections import deque
 from collections.abc import Callable, Iterator
 import concurrent.futures
+import hashlib
 import multiprocessing
 import sys
 import time
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
-from diloco_jax.simulation import scenario_json
+from diloco_jax.protocol import actions as a
+from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.coverage import PHASES
-from diloco_jax.simulation.coverage import Tally
-from diloco_jax.simulation.kernel import collecting_rarely
+from diloco_jax.simulation.checks.coverage import PHASES
+from diloco_jax.simulation.checks.coverage import Tally
+from diloco_jax.simulation.engine.kernel import collecting_rarely
+from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.simulation.shrink import shrink
-from diloco_jax.simulation.trace import Trace
+
+LINES = 40
+
+
+def _told(thing: Any) -> str:
+  """An event or action without what every one of them has."""
+  if isinstance(thing, a.Received):
+    return f'<- {thing.message}'
+  if isinstance(thing, a.Send):
+    return f'-> {thing.message}'
+  return f'{thing}'
+
+
+class Trace(Observer):
+  """An observer. Two runs with one digest are the same, event for event."""
+
+  def __init__(self, lines: int = LINES):
+    self._hash = hashlib.sha256()
+    self._last: deque[str] = deque(maxlen=lines)
+
+  def on_react(
+    self,
+    world: Any,
+    who: str,
+    life: int,
+    old: Any,
+    event: Any,
+    new: Any,
+    actions: tuple[a.Action, ...],
+  ) -> None:
+    del old, new
+    at = f'{world.kernel.now:.6f}'
+    text = f'{at} {who}.{life} {event!r} {actions!r}\n'
+    self._hash.update(text.encode())
+    told = [_told(x) for x in actions if not isinstance(x, a.SetTimer)]
+    if told or not isinstance(event, a.TimerFired):
+      self._last.append(
+        '\n      '.join([f'{at:>12} {who}.{life}: {_told(event)}', *told])
+      )
+
+  def _say(self, world: Any, who: str, what: str) -> None:
+    text = f'{world.kernel.now:.6f} {who} {what}\n'
+    self._hash.update(text.encode())
+    self._last.append(f'{world.kernel.now:12.6f} {who} {what}')
+
+  def on_crash(self, world: Any, who: str) -> None:
+    self._say(world, who, 'dies')
+
+  def on_start(self, world: Any, who: str) -> None:
+    self._say(world, who, 'starts')
+
+  @property
+  def digest(self) -> str:
+    return self._hash.hexdigest()
+
+  @property
+  def text(self) -> str:
+    return '\n'.join(self._last)
+
 
 TIMING, NUMERIC = 'timing', 'numeric'
 MODES = (TIMING, NUMERIC)
@@ -200,7 +262,7 @@ def explain(failure: swarm.Failure, mode: str) -> str:
       trace.text,
       again.trace,
       f'{again.checker}: {again.sentence}',
-      f'It is {scenario_json.to_json(small)}',
+      f'It is {scenario_lib.to_json(small)}',
       'and runs again with simulate --scenario=FILE, that line in the file.',
     ]
   return '\n'.join([*told, _one_line(failure, mode)])

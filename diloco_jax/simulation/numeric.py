@@ -16,13 +16,13 @@ from diloco_jax import algorithm as A
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
-from diloco_jax.simulation import arrays
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.checking import CORRECTNESS
-from diloco_jax.simulation.checking import CheckFailure
-from diloco_jax.simulation.checking import Observer
-from diloco_jax.simulation.coverage import Tally
+from diloco_jax.simulation.checks.coverage import Tally
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.engine import array_backend
+from diloco_jax.simulation.observer import CORRECTNESS
+from diloco_jax.simulation.observer import CheckFailure
+from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.transport import base as transport
 
@@ -140,7 +140,7 @@ def _merges(fragments: int, rule: str) -> tuple[Any, tuple[Any, ...]]:
   return tx, (made,) * fragments
 
 
-class ToyContents(arrays.Contents):
+class ToyContents(array_backend.Contents):
   """Arrays of the toy model for a whole world."""
 
   def __init__(self, scenario: Scenario):

@@ -1,17 +1,15 @@
-"""Feeds the tapes of a run through the machines that wrote them.
-
-A tape follows from its own events: each is fed to the machine again, and what
-the machine decides must be what stands there, to the byte. Then the tapes are
-compared with each other: what was received is what was sent.
-"""
+"""Replays a run's decisions and merges from its event logs."""
 
 from collections import deque
 from collections.abc import Callable, Iterator
 import json
 import os
 import pathlib
+import time
 from typing import Any, NamedTuple
 
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
@@ -20,6 +18,8 @@ from diloco_jax.protocol import shard_router as island_machine
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.telemetry import lines
 from diloco_jax.telemetry import machine_lines
+from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
 
 SHOWN = 200  # characters of a line in a difference
@@ -296,3 +296,73 @@ def replay(workdir: pathlib.Path, may_end: set[str]) -> list[Told]:
   if syncers:
     compare(syncers[0], [x for x in told if x is not syncers[0]])
   return told
+
+
+DIFFERENT = 1
+
+
+def killed(workdir: pathlib.Path) -> set[str]:
+  """Tapes whose writers ended before their machines did."""
+  path = workdir / 'processes.json'
+  if not path.exists():
+    return set()
+  names = set()
+  for row in processes.read_processes(path):
+    if processes.is_bad_exit(row.get('exit')) or row.get('exit') is None:
+      role = row.get('role')
+      names.add(role if role == 'syncer' else f'{role}_{row.get("index")}')
+  return names
+
+
+def main(
+  workdir: pathlib.Path, reproduce: Callable[[], int] | None = None
+) -> int:
+  """Prints a line for each tape; returns the exit code.
+
+  Args:
+    workdir: of the run.
+    reproduce: does the run's merges again, and returns their number.
+
+  Raises:
+    UserError: there is nothing to replay.
+  """
+  if not list(tapes(workdir)):
+    raise UserError(
+      [
+        Problem(
+          f'--workdir={workdir}', 'no tapes', 'the folder of a run',
+          'tapes are DIR/tape/*.jsonl',
+        )
+      ]
+    )  # fmt: skip
+  if (workdir / shards.FOLDER).exists():
+    raise UserError(
+      [
+        Problem(
+          f'--workdir={workdir}', 'a run whose syncer is in several shards',
+          'a run with one syncer', 'only those with sync.shards=1 are replayed',
+        )
+      ]
+    )  # fmt: skip
+  began = time.monotonic()
+  try:
+    told = replay(workdir, killed(workdir))
+    merges = reproduce() if reproduce is not None else None
+  except (DifferenceError, ValueError, OSError) as e:
+    print(f'DIFFERENT {e}')  # noqa: T201
+    return DIFFERENT
+  for one in told:
+    end = '' if one.ended else ', ends where its process was killed'
+    print(  # noqa: T201
+      f'{one.path.name}: {one.events} events and {one.decisions} decisions, '
+      f'the same{end}'
+    )
+  heard = sum(len(x.heard) for x in told)
+  got = sum(len(x.got) for x in told)
+  print(  # noqa: T201
+    f'{got} contributions are those sent, {heard} broadcasts those merged, '
+    f'{time.monotonic() - began:.1f} s'
+  )
+  if merges is not None:
+    print(f'{merges} merges done again, the same bits each')  # noqa: T201
+  return 0

@@ -13,16 +13,16 @@ from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.invariants import InvariantError
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation import checking
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.checkers import Checkers
-from diloco_jax.simulation.compute import ComputeSettings
-from diloco_jax.simulation.coverage import Tally
-from diloco_jax.simulation.liveness import EveryFragmentAdvances
-from diloco_jax.simulation.network import NetworkSettings
+from diloco_jax.simulation import observer
+from diloco_jax.simulation.checks.coverage import Tally
+from diloco_jax.simulation.checks.liveness import EveryFragmentAdvances
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.checks.suite import Checkers
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.disk import DiskSettings
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.storage import DiskSettings
-from diloco_jax.simulation.world import World
 
 FAULT_FREE = 0.03  # share of the seeds
 EVENTS_MIN = 3000  # of a run, so that there is something to check
@@ -263,14 +263,14 @@ def run(
     if not world.finished:
       alive.check(world, world.syncer.state)
       alive.fail(f'the run has not finished by {scenario.deadline_s:.0f} s')
-  except checking.CheckFailure as e:
+  except observer.CheckFailure as e:
     failure = Failure(scenario.seed, e.code, e.checker, e.sentence)
   except InvariantError as e:
-    failure = Failure(scenario.seed, checking.CORRECTNESS, 'invariants', str(e))
+    failure = Failure(scenario.seed, observer.CORRECTNESS, 'invariants', str(e))
   except Exception as e:  # whatever it is, a seed has found it
     where = traceback.format_exc()
     failure = Failure(
-      scenario.seed, checking.CRASH, type(e).__name__, str(e), where
+      scenario.seed, observer.CRASH, type(e).__name__, str(e), where
     )
   if failure is not None:
     failure = failure._replace(scenario=scenario)

@@ -22,7 +22,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 from diloco_jax.chaos import plan
 from diloco_jax.simulation import elastic
-from diloco_jax.simulation.compute import ComputeSettings
+from diloco_jax.simulation.engine.compute import ComputeSettings
 from experiments import sweeps
 
 PERIODS = (8, 24, 96)

@@ -21,7 +21,7 @@ sys.path[:0] = [str(HERE.parents[1]), str(HERE)]
 import planted  # noqa: E402
 import tables  # noqa: E402
 
-from diloco_jax.simulation import checking  # noqa: E402
+from diloco_jax.simulation import observer  # noqa: E402
 from diloco_jax.simulation import swarm  # noqa: E402
 
 
@@ -53,7 +53,7 @@ def hunt(name: str, seeds: range) -> dict[str, Any]:
 
 
 def _told_by(found: swarm.Failure) -> str:
-  crash = found.code == checking.CRASH
+  crash = found.code == observer.CRASH
   return f'crash ({found.checker})' if crash else found.checker
 
 

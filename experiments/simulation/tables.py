@@ -6,7 +6,7 @@ import pathlib
 from typing import Any
 
 from diloco_jax.chaos import plan
-from diloco_jax.simulation.coverage import PHASES
+from diloco_jax.simulation.checks.coverage import PHASES
 
 
 def read(path: pathlib.Path) -> list[dict[str, Any]]:

@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.simulation import arrays
+from diloco_jax.simulation.engine import array_backend
 from diloco_jax.syncer.store import Store
 
 
@@ -32,7 +32,7 @@ def against_theta() -> Iterator[None]:
       return super().delta(capture)
 
   with (
-    mock.patch.object(arrays, 'Store', NewestStore),
-    mock.patch.object(arrays, 'Fragments', MisledFragments),
+    mock.patch.object(array_backend, 'Store', NewestStore),
+    mock.patch.object(array_backend, 'Fragments', MisledFragments),
   ):
     yield

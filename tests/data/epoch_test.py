@@ -13,9 +13,9 @@ from diloco_jax.data import samples
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.checking import Observer
-from diloco_jax.simulation.contents import TimingIsland
-from diloco_jax.simulation.network import NetworkSettings
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.engine.symbolic_backend import TimingIsland
+from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
 
 SIZE = 2003  # samples; no multiple of islands or batch

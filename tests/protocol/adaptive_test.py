@@ -16,13 +16,13 @@ from diloco_jax.protocol.syncer import machine as syncer
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.checkers import Checkers
-from diloco_jax.simulation.checking import Observer
-from diloco_jax.simulation.compute import ComputeSettings
-from diloco_jax.simulation.network import NetworkSettings
+from diloco_jax.simulation.checks.suite import Checkers
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.disk import DiskSettings
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.storage import DiskSettings
-from diloco_jax.simulation.world import World
 from diloco_jax.telemetry import accounting
 
 FIXED = {'adaptive_overlap': False, 'adaptive_grace': False, 'stop': 'rounds'}

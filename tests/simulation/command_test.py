@@ -11,8 +11,8 @@ from diloco_jax import errors
 from diloco_jax.chaos import plan
 from diloco_jax.cli import commands
 from diloco_jax.simulation import command
-from diloco_jax.simulation import coverage
 from diloco_jax.simulation import swarm
+from diloco_jax.simulation.checks import coverage
 
 
 class FlagsTest(parameterized.TestCase):

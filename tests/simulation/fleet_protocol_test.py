@@ -12,12 +12,12 @@ import numpy as np
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import settings as protocol_settings
-from diloco_jax.simulation.compute import ComputeSettings
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.fleet import model
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.world import World
 
 HORIZON_S, STEP_S = 3600.0, 5.0
 LATENCY_S = 0.05  # of each message, one way

@@ -8,8 +8,8 @@ import numpy as np
 
 from diloco_jax.simulation.fleet import lock_step
 from diloco_jax.simulation.fleet import model
-from diloco_jax.simulation.fleet import planning
 from diloco_jax.simulation.fleet import scavenging
+from diloco_jax.simulation.fleet import search as search_lib
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from diloco_jax.simulation.fleet import utilisation
@@ -196,11 +196,11 @@ class PlanningTest(absltest.TestCase):
   def choose(self, **search):
     fleet = settings.Fleet(chips=1_200_000)
     wanted = settings_of(**search)
-    found = planning.choices(
+    found = search_lib.choices(
       fleet, JOB, settings.PAPERS[settings.DECOUPLED], settings.ANY_LINK,
       wanted, horizon_s=DAY_S / 4,
     )  # fmt: skip
-    return planning.best(found, wanted)
+    return search_lib.best(found, wanted)
 
   def test_it_does_what_is_asked(self):
     easy = self.choose(goodput=0.5, gbit_s=0.0)
@@ -216,7 +216,7 @@ class PlanningTest(absltest.TestCase):
 
 
 def settings_of(**search):
-  return planning.Search(**search)
+  return search_lib.Search(**search)
 
 
 if __name__ == '__main__':

@@ -10,11 +10,11 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax.protocol import invariants
-from diloco_jax.simulation import checkers
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.checking import CheckFailure
-from diloco_jax.simulation.checking import Watch
-from diloco_jax.simulation.round_book import RoundBook
+from diloco_jax.simulation.checks import suite
+from diloco_jax.simulation.checks.round_history import RoundBook
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.observer import CheckFailure
+from diloco_jax.simulation.observer import Watch
 from tests.simulation import watched_chaos
 
 STUDY = pathlib.Path(__file__).parents[2] / 'experiments' / 'simulation'
@@ -86,14 +86,14 @@ ALONE = (
 class AloneTest(parameterized.TestCase):
   @parameterized.parameters(*ALONE)
   def test_caught(self, checker, bug):
-    cls = next(x for x in checkers.EARLY + checkers.CHECKERS
+    cls = next(x for x in suite.EARLY + suite.CHECKERS
                if x.__name__ == checker)  # fmt: skip
 
     def watch(settings):
       books = Books(settings)
       rounds = RoundBook(settings)
       one = cls(settings, books, rounds)
-      early = cls in checkers.EARLY
+      early = cls in suite.EARLY
       return Watch([one, books, rounds] if early else [books, rounds, one])
 
     def finds(seed):

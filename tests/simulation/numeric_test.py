@@ -13,8 +13,8 @@ from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.simulation import numeric
 from diloco_jax.simulation import swarm
+from diloco_jax.simulation.command import Trace
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.trace import Trace
 
 SEEDS = 10
 # Islands are sent steps of four bits, and the syncer goes back to a snapshot:

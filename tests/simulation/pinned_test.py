@@ -9,7 +9,7 @@ import pathlib
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.simulation import scenario_json
+from diloco_jax.simulation import scenario
 from diloco_jax.simulation import swarm
 from tests.simulation import watched_chaos
 
@@ -34,7 +34,7 @@ class PinnedTest(parameterized.TestCase):
   @parameterized.parameters(*sorted(x.name for x in FOLDER.glob('*.json')))
   def test_scenario(self, name):
     text = (FOLDER / name).read_text(encoding='utf-8')
-    outcome = swarm.run(scenario_json.from_json(text))
+    outcome = swarm.run(scenario.from_json(text))
     self.assertIsNone(outcome.failure)
     self.assertGreater(outcome.events, 0)
 

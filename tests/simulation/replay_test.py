@@ -17,7 +17,6 @@ from diloco_jax.cli import commands
 from diloco_jax.launch import assembly
 from diloco_jax.launch import threads
 from diloco_jax.simulation import replay
-from diloco_jax.simulation import replaying
 from diloco_jax.storage import payloads
 from tests.equivalence import toy
 
@@ -50,8 +49,8 @@ class ReplayTest(parameterized.TestCase):
   def difference(self):
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
-      code = replaying.main(self.folder)
-    self.assertEqual(code, replaying.DIFFERENT, out.getvalue())
+      code = replay.main(self.folder)
+    self.assertEqual(code, replay.DIFFERENT, out.getvalue())
     return out.getvalue()
 
   def test_a_run_is_the_same(self):
@@ -152,7 +151,7 @@ class ReplayTest(parameterized.TestCase):
 
   def test_a_folder_without_tapes_is_a_mistake(self):
     with self.assertRaises(errors.UserError):
-      replaying.main(pathlib.Path(self.create_tempdir().full_path))
+      replay.main(pathlib.Path(self.create_tempdir().full_path))
 
 
 if __name__ == '__main__':

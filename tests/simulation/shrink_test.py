@@ -8,7 +8,7 @@ import sys
 from absl.testing import absltest
 
 from diloco_jax.simulation import command
-from diloco_jax.simulation import scenario_json
+from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.shrink import shrink
 
@@ -53,7 +53,7 @@ class ShrinkTest(absltest.TestCase):
     self.assertEqual(code, failure.code)
     self.assertIn(f'--seeds={seed}:{seed + 1} --mode=timing', out.getvalue())
     lines = [x for x in out.getvalue().splitlines() if x.startswith('It is {')]
-    scenario = scenario_json.from_json(lines[0].removeprefix('It is '))
+    scenario = scenario_lib.from_json(lines[0].removeprefix('It is '))
     out = io.StringIO()
     with BUG(), contextlib.redirect_stdout(out):
       self.assertEqual(command.rerun(scenario), failure.code)

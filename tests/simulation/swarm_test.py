@@ -10,10 +10,10 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.simulation import command
-from diloco_jax.simulation import coverage
-from diloco_jax.simulation import scenario_json
+from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.trace import Trace
+from diloco_jax.simulation.checks import coverage
+from diloco_jax.simulation.command import Trace
 
 SEEDS = 200
 SLOW_SEEDS = 1000
@@ -72,7 +72,7 @@ class SwarmTest(absltest.TestCase):
   def test_a_scenario_survives_json(self):
     for seed in range(50):
       scenario = swarm.draw(seed)
-      again = scenario_json.from_json(scenario_json.to_json(scenario))
+      again = scenario_lib.from_json(scenario_lib.to_json(scenario))
       self.assertEqual(again, scenario)
 
 

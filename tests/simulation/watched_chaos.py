@@ -17,8 +17,8 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.simulation import liveness
-from diloco_jax.simulation.checkers import Checkers
+from diloco_jax.simulation.checks import liveness
+from diloco_jax.simulation.checks.suite import Checkers
 from tests.protocol import chaos_island
 from tests.protocol import chaos_plan
 from tests.protocol import chaos_world

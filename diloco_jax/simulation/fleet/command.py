@@ -11,10 +11,10 @@ import numpy as np
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.simulation.fleet import figures
 from diloco_jax.simulation.fleet import model
-from diloco_jax.simulation.fleet import planning
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import scavenging
+from diloco_jax.simulation.fleet import search as search_lib
 from diloco_jax.simulation.fleet.settings import DECOUPLED
 from diloco_jax.simulation.fleet.settings import ELASTIC
 from diloco_jax.simulation.fleet.settings import METHODS
@@ -47,7 +47,7 @@ class Request:
   method: Method
   link: Link
   extra: scavenging.Extra
-  search: planning.Search
+  search: search_lib.Search
   horizon_days: float  # of each run
   seeds: int  # runs, each with another seed
 
@@ -163,10 +163,10 @@ def _draw(request: Request, rows: Sequence[Row], workdir: pathlib.Path) -> None:
       name += f', {row["islands"]} islands'
     points = curves.setdefault(name, {})
     points.setdefault(row['chips'], []).append(row['goodput'])
-  figures.goodput(workdir / 'goodput.png', curves)
-  figures.bandwidth(workdir / 'bandwidth.png', request.job)
+  plots.goodput(workdir / 'goodput.png', curves)
+  plots.bandwidth(workdir / 'bandwidth.png', request.job)
   shown = dict.fromkeys((*TOGETHER, request.method.name))
-  figures.islands(
+  plots.islands(
     workdir / 'islands.png',
     {
       name: request.run(
@@ -221,7 +221,7 @@ def compare(request: Request, workdir: pathlib.Path) -> int:
   return 0
 
 
-def _choice_row(choice: planning.Choice, search: planning.Search) -> Row:
+def _choice_row(choice: search_lib.Choice, search: search_lib.Search) -> Row:
   method, outcome = choice.method, choice.outcome
   return {
     'islands': choice.islands, 'H': method.period, 'P': method.fragments,
@@ -232,7 +232,7 @@ def _choice_row(choice: planning.Choice, search: planning.Search) -> Row:
   }  # fmt: skip
 
 
-def _why_not(choice: planning.Choice, search: planning.Search) -> str:
+def _why_not(choice: search_lib.Choice, search: search_lib.Search) -> str:
   if not choice.keeps_period:
     return f'no, H becomes {choice.outcome.period:.0f}'
   return '' if choice.reaches(search) else 'no, goodput'
@@ -249,20 +249,20 @@ def optimize(request: Request, workdir: pathlib.Path) -> int:
     raise UserError([Problem('method.name', request.method.name, expected, '')])
   workdir.mkdir(parents=True, exist_ok=True)
   search = request.search
-  found = planning.choices(
+  found = search_lib.choices(
     request.fleet, request.job, request.method, request.link, search,
     horizon_s=request.horizon_s,
   )  # fmt: skip
   rows = [_choice_row(x, search) for x in found]
   write(workdir / 'choices.csv', rows)
-  shown = planning.least_overlap(found)
+  shown = search_lib.least_overlap(found)
   rows = [_choice_row(x, search) for x in shown]
   print(table(list(rows[0]), [tuple(row.values()) for row in rows]))  # noqa: T201
-  figures.choices(workdir / 'choices.png', found, search.goodput)
+  plots.choices(workdir / 'choices.png', found, search.goodput)
   print(f'{workdir}/: choices.csv with every overlap, choices.png')  # noqa: T201
   limit = f' and {search.gbit_s:g} Gbit/s' if search.gbit_s else ''
   wanted = f'goodput {search.goodput:g}{limit}'
-  best = planning.best(found, search)
+  best = search_lib.best(found, search)
   if best is None:
     print(f'{wanted}: no setting does it')  # noqa: T201
     return NOT_REACHED

@@ -15,8 +15,8 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from diloco_jax.simulation.fleet import figures
 from diloco_jax.simulation.fleet import model
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from diloco_jax.simulation.fleet import utilisation
@@ -250,7 +250,7 @@ def draw(path: pathlib.Path, found: list[studies.Row]) -> None:
     name: next(runs(BIG, name, float(STEPS)))[1].timelines
     for name in (settings.DATA_PARALLEL, settings.ELASTIC, settings.DECOUPLED)
   }
-  figures.islands(path, there, 3600.0)
+  plots.islands(path, there, 3600.0)
 
 
 STUDY = studies.Study(pathlib.Path(__file__).parent, rows, tables, draw)

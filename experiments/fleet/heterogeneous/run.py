@@ -16,8 +16,8 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from diloco_jax.simulation.fleet import figures
 from diloco_jax.simulation.fleet import model
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from experiments import sweeps
 from experiments.fleet import studies
@@ -67,7 +67,7 @@ def tables(found: list[studies.Row]) -> str:
 
 def draw(path: pathlib.Path, found: list[studies.Row]) -> None:
   """A bar for each arm; crosses are published."""
-  with figures.picture(path, 2.2) as axes:
+  with plots.picture(path, 2.2) as axes:
     for name, (_, published) in ARMS.items():
       got = [100 * row['goodput'] for row in found if row['arm'] == name]
       axes.barh(name, np.mean(got), color='C0')

@@ -21,8 +21,8 @@ import numpy as np
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
 from diloco_jax.chaos import plan
-from diloco_jax.simulation.fleet import figures
 from diloco_jax.simulation.fleet import model
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from experiments import sweeps
@@ -154,7 +154,7 @@ def tables(found: list[studies.Row]) -> str:
 
 def draw(path: pathlib.Path, found: list[studies.Row]) -> None:
   """Predicted against measured goodput."""
-  with figures.picture(path) as axes:
+  with plots.picture(path) as axes:
     for kind in KINDS:
       there = [x for x in found if x['run'] == kind]
       axes.plot(

@@ -17,7 +17,7 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from diloco_jax.simulation.fleet import figures
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import scavenging
 from diloco_jax.simulation.fleet import settings
 from experiments import sweeps
@@ -101,7 +101,7 @@ def tables(found: list[studies.Row]) -> str:
 
 
 def draw(path: pathlib.Path, found: list[studies.Row]) -> None:
-  with figures.picture(path) as axes:
+  with plots.picture(path) as axes:
     for name, published in PUBLISHED.items():
       ours = [np.mean(times(found, name, x)) for x in SHARES]
       extras: Sequence[float] = [100 * x for x in SHARES]

@@ -17,8 +17,8 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from diloco_jax.simulation.fleet import figures
 from diloco_jax.simulation.fleet import model
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from experiments import sweeps
@@ -180,7 +180,7 @@ def tables(found: list[studies.Row]) -> str:
 
 def draw(path: pathlib.Path, found: list[studies.Row]) -> None:
   """Ours as lines, the published cells as crosses."""
-  with figures.picture(path, 4.2) as axes:
+  with plots.picture(path, 4.2) as axes:
     for (name, islands), published in PUBLISHED.items():
       ours = [
         np.mean(of_cell(found, name, islands, chips, 'goodput'))

@@ -17,7 +17,7 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from diloco_jax.simulation.fleet import figures
+from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import utilisation
 from experiments import sweeps
@@ -120,7 +120,7 @@ def draw(path: pathlib.Path, found: list[studies.Row]) -> None:
   del found
   job = MODELS['10B']
   gbit_s = np.logspace(-1, 3, 60)
-  with figures.picture(path) as axes:
+  with plots.picture(path) as axes:
     for size, name in PUBLISHED:
       if size != '10B':
         continue

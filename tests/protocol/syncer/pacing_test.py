@@ -8,10 +8,10 @@ from absl.testing import parameterized
 
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import schedule
-from diloco_jax.simulation.compute import ComputeSettings
-from diloco_jax.simulation.network import NetworkSettings
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.world import World
 
 PERIOD = 24
 

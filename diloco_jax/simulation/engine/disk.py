@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 from diloco_jax.protocol import serialization
-from diloco_jax.simulation.compute import noisy
+from diloco_jax.simulation.engine.compute import noisy
 
 
 @dataclasses.dataclass(frozen=True)

@@ -3,12 +3,12 @@
 from typing import TYPE_CHECKING
 
 from diloco_jax.chaos import plan
-from diloco_jax.simulation import network
+from diloco_jax.simulation.engine import network
 
 if TYPE_CHECKING:
-  from diloco_jax.simulation.host import Host
-  from diloco_jax.simulation.island_host import IslandHost
-  from diloco_jax.simulation.world import World
+  from diloco_jax.simulation.engine.host import Host
+  from diloco_jax.simulation.engine.island_host import IslandHost
+  from diloco_jax.simulation.engine.world import World
 
 _EMPTY, _NEVER = 'empty', 'never'
 

@@ -11,14 +11,14 @@ from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import machine
 from diloco_jax.protocol.island import state as i
-from diloco_jax.simulation import network
-from diloco_jax.simulation.compute import StepTimes
-from diloco_jax.simulation.contents import IslandContents
-from diloco_jax.simulation.host import Clock
-from diloco_jax.simulation.host import Host
+from diloco_jax.simulation.engine import network
+from diloco_jax.simulation.engine.compute import StepTimes
+from diloco_jax.simulation.engine.host import Clock
+from diloco_jax.simulation.engine.host import Host
+from diloco_jax.simulation.engine.symbolic_backend import IslandContents
 
 if TYPE_CHECKING:
-  from diloco_jax.simulation.world import World
+  from diloco_jax.simulation.engine.world import World
 
 SYNCER = 'syncer'
 GOES_OUT_S = 8.0  # what a process has sent still goes out after it stopped

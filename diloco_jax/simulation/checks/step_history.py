@@ -1,9 +1,4 @@
-"""Which inner steps are where, told apart from the machines that it watches.
-
-An island's local value of a fragment is told as the spans of steps in local -
-anchor, a capture as the spans that it copied, Θ as what each merge added to
-it. The machines' own counters are not read; they are compared with these.
-"""
+"""Tracks what became of every inner step, independently of the protocol."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -13,8 +8,41 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation import spans as sp
-from diloco_jax.simulation.checking import Moment
+from diloco_jax.simulation.observer import Moment
+
+Span = tuple[int, int, int]
+Spans = tuple[Span, ...]
+
+
+def count(spans: Spans) -> int:
+  total = 0
+  for _, after, upto in spans:
+    total += upto - after
+  return total
+
+
+def covers(spans: Spans, other: Spans) -> bool:
+  """Whether all steps of `other` are in `spans`."""
+  if set(spans) >= set(other):
+    return True
+  return count(without(spans, other)) == count(spans) - count(other)
+
+
+def without(spans: Spans, gone: Spans) -> Spans:
+  """What is left; `gone` may hold steps that are not there."""
+  for life, after, upto in gone:
+    left = []
+    for span in spans:
+      if span[0] != life or upto <= span[1] or after >= span[2]:
+        left.append(span)
+        continue
+      if span[1] < after:
+        left.append((life, span[1], after))
+      if upto < span[2]:
+        left.append((life, upto, span[2]))
+    spans = tuple(left)
+  return spans
+
 
 # Checkpoints of an island, over all its lives: a process that was cut off may
 # come back long after others have taken its place.
@@ -27,7 +55,7 @@ class Given(NamedTuple):
   island: int
   incarnation: int
   number: int
-  spans: sp.Spans
+  spans: Spans
   base: m.Version
   tokens: int
   step: int
@@ -61,7 +89,7 @@ class Local:
     self.first = step
     self.step = step
     self.tokens = [tokens]  # cumulative, from `first` on
-    self.spans: list[sp.Spans] = [()] * fragments  # but for the newest steps
+    self.spans: list[Spans] = [()] * fragments  # but for the newest steps
     self.since = [step] * fragments  # own steps after this are pending too
     self.anchor: list[m.Version | None] = [None] * fragments
     self.digest = [''] * fragments  # of the anchors; '' of a checkpoint's
@@ -70,7 +98,7 @@ class Local:
     self.saving: tuple[Any, ...] | None = None
     self.lost_versions = False  # a version that it held or made was taken back
 
-  def pending(self, fragment: int) -> sp.Spans:
+  def pending(self, fragment: int) -> Spans:
     """The steps in local - anchor."""
     since = self.since[fragment]
     if since == self.step:
@@ -149,8 +177,8 @@ class Theta:
     return lives
 
   def inside(
-    self, fragment: int, spans: sp.Spans, version: m.Version | None = None
-  ) -> sp.Span | None:
+    self, fragment: int, spans: Spans, version: m.Version | None = None
+  ) -> Span | None:
     """A part of these spans that is in Θ (at a version), or None."""
     entered = self.entered[fragment]
     until = len(self.chain[fragment])
@@ -266,7 +294,7 @@ class Books:
       inside = self.given[
         local.index, stage.capture.incarnation, p, stage.capture.number
       ]
-      left = sp.without(local.pending(p), inside.spans)
+      left = without(local.pending(p), inside.spans)
       local.since[p] = local.step
       if left and left[-1][0] == local.number and left[-1][2] == local.step:
         local.since[p] = left[-1][1]
@@ -304,7 +332,7 @@ class Books:
     if mine is not None and mine.number == action.capture.number:
       del kept[action.fragment]
 
-  def tokens(self, spans: sp.Spans) -> int:
+  def tokens(self, spans: Spans) -> int:
     total = 0
     for life, after, upto in spans:
       local = self.lives[life]

@@ -15,7 +15,7 @@ from diloco_jax import algorithm as A
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.simulation.contents import Theta
+from diloco_jax.simulation.engine.symbolic_backend import Theta
 from diloco_jax.storage import named
 from diloco_jax.syncer.store import Store
 from diloco_jax.transport import base as transport

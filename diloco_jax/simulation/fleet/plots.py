@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from diloco_jax.simulation.fleet import utilisation
-from diloco_jax.simulation.fleet.planning import Choice
+from diloco_jax.simulation.fleet.search import Choice
 from diloco_jax.simulation.fleet.settings import BITS
 from diloco_jax.simulation.fleet.settings import DECOUPLED
 from diloco_jax.simulation.fleet.settings import ELASTIC

@@ -8,11 +8,11 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation import round_book
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.checking import Moment
-from diloco_jax.simulation.round_book import RoundBook
-from diloco_jax.simulation.work_checks import WorkChecker
+from diloco_jax.simulation.checks import round_history
+from diloco_jax.simulation.checks.round_history import RoundBook
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.checks.work import WorkChecker
+from diloco_jax.simulation.observer import Moment
 
 SLACK_S = 1e-5  # notes are rounded
 
@@ -25,8 +25,8 @@ class ReasonIsTrue(WorkChecker):
     if rnd is None or rnd.closed:
       self.fail(f'{note["round"]} closes and is not open')
       return
-    inside = rnd.having(round_book.IN)
-    waiting = rnd.having(round_book.WAITED_FOR)
+    inside = rnd.having(round_history.IN)
+    waiting = rnd.having(round_history.WAITED_FOR)
     told = (note['contributed'], sorted(x for x, _ in note['left_out']))
     there = (len(inside), sorted(rnd.members.keys() - set(inside)))
     if told != there:
@@ -38,7 +38,7 @@ class ReasonIsTrue(WorkChecker):
   def _wrong(
     self,
     at: Moment,
-    rnd: round_book.Round,
+    rnd: round_history.Round,
     note: dict[str, Any],
     inside: int,
     waiting: int,
@@ -54,14 +54,14 @@ class ReasonIsTrue(WorkChecker):
       return f'{waiting} are waited for' if waiting else ''
     if reason == s.QUORUM_TIMEOUT:
       return '' if timed_out else 'its time is not over'
-    if inside < round_book.quorum_of(rnd):
+    if inside < round_history.quorum_of(rnd):
       return f'{inside} are no quorum of {rnd.quorum}'
     since = now if rnd.quorum_at is None else rnd.quorum_at
     if now < since + note['grace_s'] - SLACK_S:
       return f'{since + note["grace_s"] - now} s of the window are left'
     return ''
 
-  def _timed_out(self, at: Moment, rnd: round_book.Round) -> bool:
+  def _timed_out(self, at: Moment, rnd: round_history.Round) -> bool:
     if rnd.drain:
       return at.now >= at.old.ends_at
     if self.settings.mode != FREE:
@@ -69,7 +69,7 @@ class ReasonIsTrue(WorkChecker):
     return at.now >= rnd.opened_at + timeout_s(self.settings, rnd) - SLACK_S
 
 
-def timeout_s(settings: Settings, rnd: round_book.Round) -> float:
+def timeout_s(settings: Settings, rnd: round_history.Round) -> float:
   return max(
     settings.limits.quorum_timeout_floor_s,
     settings.limits.quorum_timeout_steps * rnd.step_s,
@@ -83,7 +83,7 @@ class WaitingEnds(WorkChecker):
     super().__init__(settings, books, rounds)
     self._ticked_at = 0.0
     self._empties = 0  # in a row, for which nothing came in time
-    self._patience: dict[m.RoundId, tuple[round_book.Round, int]] = {}
+    self._patience: dict[m.RoundId, tuple[round_history.Round, int]] = {}
     self._opened_at: dict[m.RoundId, float] = {}
     self._answer_s = 0.0  # The longest so far, with adaptive settings.
 

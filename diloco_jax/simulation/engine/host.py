@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.simulation.kernel import Kernel
+from diloco_jax.simulation.engine.kernel import Kernel
 
 if TYPE_CHECKING:
-  from diloco_jax.simulation.world import World
+  from diloco_jax.simulation.engine.world import World
 
 React = Callable[[Any, a.Event], tuple[Any, tuple[a.Action, ...]]]
 ALIVE = -1  # no crash is due

@@ -8,13 +8,13 @@ from absl.testing import parameterized
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation import network
-from diloco_jax.simulation.compute import ComputeSettings
-from diloco_jax.simulation.kernel import Kernel
+from diloco_jax.simulation.engine import network
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.disk import Checkpoints
+from diloco_jax.simulation.engine.disk import TapeFile
+from diloco_jax.simulation.engine.kernel import Kernel
+from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.storage import Checkpoints
-from diloco_jax.simulation.storage import TapeFile
-from diloco_jax.simulation.world import World
 
 
 class ManyIslandsTest(parameterized.TestCase):

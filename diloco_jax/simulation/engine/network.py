@@ -11,8 +11,8 @@ from typing import Any
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
-from diloco_jax.simulation.compute import noisy
-from diloco_jax.simulation.kernel import Kernel
+from diloco_jax.simulation.engine.compute import noisy
+from diloco_jax.simulation.engine.kernel import Kernel
 
 UP, DOWN = 'up', 'down'
 BULK = frozenset(m.BULK)

@@ -9,14 +9,14 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.simulation import network
-from diloco_jax.simulation.contents import SyncerContents
-from diloco_jax.simulation.contents import Theta
-from diloco_jax.simulation.host import Clock
-from diloco_jax.simulation.host import Host
+from diloco_jax.simulation.engine import network
+from diloco_jax.simulation.engine.host import Clock
+from diloco_jax.simulation.engine.host import Host
+from diloco_jax.simulation.engine.symbolic_backend import SyncerContents
+from diloco_jax.simulation.engine.symbolic_backend import Theta
 
 if TYPE_CHECKING:
-  from diloco_jax.simulation.world import World
+  from diloco_jax.simulation.engine.world import World
 
 
 class Snapshot(NamedTuple):

@@ -4,15 +4,15 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.simulation import checkers
-from diloco_jax.simulation import checking
-from diloco_jax.simulation import coverage
-from diloco_jax.simulation import liveness
-from diloco_jax.simulation import spans
-from diloco_jax.simulation.books import Given
-from diloco_jax.simulation.books import Made
-from diloco_jax.simulation.books import Theta
-from diloco_jax.simulation.round_book import RoundBook
+from diloco_jax.simulation import observer
+from diloco_jax.simulation.checks import coverage
+from diloco_jax.simulation.checks import liveness
+from diloco_jax.simulation.checks import step_history
+from diloco_jax.simulation.checks import suite
+from diloco_jax.simulation.checks.round_history import RoundBook
+from diloco_jax.simulation.checks.step_history import Given
+from diloco_jax.simulation.checks.step_history import Made
+from diloco_jax.simulation.checks.step_history import Theta
 from tests.protocol import chaos_plan
 from tests.simulation import watched_chaos
 
@@ -20,17 +20,19 @@ from tests.simulation import watched_chaos
 class SpansTest(absltest.TestCase):
   def test_without_leaves_what_is_left_and_right(self):
     self.assertEqual(
-      spans.without(((0, 0, 9), (1, 0, 3)), ((0, 2, 5),)),
+      step_history.without(((0, 0, 9), (1, 0, 3)), ((0, 2, 5),)),
       ((0, 0, 2), (0, 5, 9), (1, 0, 3)),
     )
-    self.assertEqual(spans.without(((0, 2, 5),), ((0, 0, 9),)), ())
-    self.assertEqual(spans.without(((0, 2, 5),), ((1, 0, 9),)), ((0, 2, 5),))
+    self.assertEqual(step_history.without(((0, 2, 5),), ((0, 0, 9),)), ())
+    self.assertEqual(
+      step_history.without(((0, 2, 5),), ((1, 0, 9),)), ((0, 2, 5),)
+    )
 
   def test_covers_every_step_or_not(self):
-    self.assertTrue(spans.covers(((0, 0, 5), (1, 0, 2)), ((0, 0, 5),)))
-    self.assertTrue(spans.covers(((0, 0, 5), (0, 5, 9)), ((0, 3, 7),)))
-    self.assertFalse(spans.covers(((0, 0, 5),), ((0, 3, 6),)))
-    self.assertFalse(spans.covers(((0, 0, 5),), ((1, 0, 5),)))
+    self.assertTrue(step_history.covers(((0, 0, 5), (1, 0, 2)), ((0, 0, 5),)))
+    self.assertTrue(step_history.covers(((0, 0, 5), (0, 5, 9)), ((0, 3, 7),)))
+    self.assertFalse(step_history.covers(((0, 0, 5),), ((0, 3, 6),)))
+    self.assertFalse(step_history.covers(((0, 0, 5),), ((1, 0, 5),)))
 
 
 class ThetaTest(absltest.TestCase):
@@ -69,10 +71,10 @@ class WatchTest(absltest.TestCase):
         pass
 
     with self.assertRaises(KeyError):
-      checking.Watch([Wrong()])
+      observer.Watch([Wrong()])
 
   def test_every_checker_says_what_it_holds(self):
-    table = checkers.table()
+    table = suite.table()
     self.assertGreaterEqual(len(table), 16)
     for name, sentence in table.items():
       self.assertTrue(sentence.endswith('.'), name)
@@ -88,7 +90,7 @@ class CheckersTest(parameterized.TestCase):
 
 class CoverageTest(absltest.TestCase):
   def test_faults_are_told_by_what_goes_on(self):
-    class Watched(checking.Watch):
+    class Watched(observer.Watch):
       def __init__(self, settings, tally):
         rounds = RoundBook(settings)
         self._coverage = coverage.Coverage(rounds, tally)
@@ -128,9 +130,9 @@ class LivenessTest(absltest.TestCase):
     watched_chaos.run_seed(0, self.watch(bound), 'free')
 
   def test_a_bound_that_is_not_met_is_told(self):
-    with self.assertRaises(checking.CheckFailure) as caught:
+    with self.assertRaises(observer.CheckFailure) as caught:
       watched_chaos.run_seed(0, self.watch(1.0), 'free')
-    self.assertEqual(caught.exception.code, checking.LIVENESS)
+    self.assertEqual(caught.exception.code, observer.LIVENESS)
     self.assertIn('is not merged from', caught.exception.sentence)
 
 

@@ -13,11 +13,11 @@ from typing import Any
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation import round_book
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.checking import Moment
-from diloco_jax.simulation.round_book import RoundBook
-from diloco_jax.simulation.work_checks import WorkChecker
+from diloco_jax.simulation.checks import round_history
+from diloco_jax.simulation.checks.round_history import RoundBook
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.checks.work import WorkChecker
+from diloco_jax.simulation.observer import Moment
 
 Who = tuple[int, int]  # island, incarnation
 Piece = tuple[int, float, float]  # lane, begin, end
@@ -58,7 +58,9 @@ class SamplesAreLeasedOnce(WorkChecker):
     newest = self.theta.newest_step(island, incarnation)
     for rnd in self.rounds.rounds.values():
       member = rnd.members.get(island)
-      if rnd.closed and member is not None and member.status == round_book.IN:
+      if (
+        rnd.closed and member is not None and member.status == round_history.IN
+      ):
         assert member.contribution is not None
         if member.incarnation == incarnation:
           newest = max(newest, member.contribution.step)

@@ -6,10 +6,10 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation.checking import LIVENESS
-from diloco_jax.simulation.checking import Checker
-from diloco_jax.simulation.checking import Moment
-from diloco_jax.simulation.checking import Watch
+from diloco_jax.simulation.observer import LIVENESS
+from diloco_jax.simulation.observer import Checker
+from diloco_jax.simulation.observer import Moment
+from diloco_jax.simulation.observer import Watch
 
 PERIODS = 4  # of the slowest island; a debt of credits costs up to three
 

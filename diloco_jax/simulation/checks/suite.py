@@ -5,27 +5,27 @@ Each says in its docstring what it holds. They keep books of their own
 """
 
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation import bounds_check
-from diloco_jax.simulation import budget_checks
-from diloco_jax.simulation import round_checks
-from diloco_jax.simulation import sample_checks
-from diloco_jax.simulation import version_checks
-from diloco_jax.simulation import work_checks
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.checking import Checker
-from diloco_jax.simulation.checking import Watch
-from diloco_jax.simulation.coverage import Coverage
-from diloco_jax.simulation.coverage import Tally
-from diloco_jax.simulation.round_book import RoundBook
-from diloco_jax.simulation.work_checks import WorkChecker
+from diloco_jax.simulation.checks import bounds
+from diloco_jax.simulation.checks import budget
+from diloco_jax.simulation.checks import rounds
+from diloco_jax.simulation.checks import samples
+from diloco_jax.simulation.checks import versions
+from diloco_jax.simulation.checks import work
+from diloco_jax.simulation.checks.coverage import Coverage
+from diloco_jax.simulation.checks.coverage import Tally
+from diloco_jax.simulation.checks.round_history import RoundBook
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.checks.work import WorkChecker
+from diloco_jax.simulation.observer import Checker
+from diloco_jax.simulation.observer import Watch
 
 # These look at an action before the books know of it.
 EARLY: tuple[type[WorkChecker], ...] = (
-  *round_checks.EARLY, *version_checks.EARLY, bounds_check.Bounds,
+  *rounds.EARLY, *versions.EARLY, bounds.Bounds,
 )  # fmt: skip
 CHECKERS: tuple[type[WorkChecker], ...] = (
-  *work_checks.CHECKERS, *sample_checks.CHECKERS, *round_checks.CHECKERS,
-  *version_checks.CHECKERS, *budget_checks.CHECKERS,
+  *work.CHECKERS, *samples.CHECKERS, *rounds.CHECKERS,
+  *versions.CHECKERS, *budget.CHECKERS,
 )  # fmt: skip
 
 

@@ -9,21 +9,21 @@ from typing import Any, Protocol
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation import contents as contents_lib
-from diloco_jax.simulation.checking import Observer
-from diloco_jax.simulation.host import Clock
-from diloco_jax.simulation.host import Host
-from diloco_jax.simulation.island_host import IslandHost
-from diloco_jax.simulation.kernel import Kernel
-from diloco_jax.simulation.kernel import collecting_rarely
-from diloco_jax.simulation.network import Network
+from diloco_jax.simulation.engine import symbolic_backend
+from diloco_jax.simulation.engine.disk import Checkpoints
+from diloco_jax.simulation.engine.disk import Disk
+from diloco_jax.simulation.engine.disk import TapeFile
+from diloco_jax.simulation.engine.fault_injection import Striker
+from diloco_jax.simulation.engine.host import Clock
+from diloco_jax.simulation.engine.host import Host
+from diloco_jax.simulation.engine.island_host import IslandHost
+from diloco_jax.simulation.engine.kernel import Kernel
+from diloco_jax.simulation.engine.kernel import collecting_rarely
+from diloco_jax.simulation.engine.network import Network
+from diloco_jax.simulation.engine.syncer_host import Snapshot
+from diloco_jax.simulation.engine.syncer_host import SyncerHost
+from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.simulation.storage import Checkpoints
-from diloco_jax.simulation.storage import Disk
-from diloco_jax.simulation.storage import TapeFile
-from diloco_jax.simulation.striking import Striker
-from diloco_jax.simulation.syncer_host import Snapshot
-from diloco_jax.simulation.syncer_host import SyncerHost
 
 SLICE_S = 5.0
 CALLBACKS_MAX = 2_000_000  # of one run: a storm of messages ends here
@@ -35,9 +35,9 @@ class Contents(Protocol):
 
   def island(
     self, index: int, saved: Any | None
-  ) -> contents_lib.IslandContents: ...
+  ) -> symbolic_backend.IslandContents: ...
 
-  def syncer(self, saved: Any | None) -> contents_lib.SyncerContents: ...
+  def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents: ...
 
 
 class Timing:
@@ -48,12 +48,12 @@ class Timing:
 
   def island(
     self, index: int, saved: Any | None
-  ) -> contents_lib.IslandContents:
+  ) -> symbolic_backend.IslandContents:
     del index
-    return contents_lib.TimingIsland(self._fragments, saved)
+    return symbolic_backend.TimingIsland(self._fragments, saved)
 
-  def syncer(self, saved: Any | None) -> contents_lib.SyncerContents:
-    return contents_lib.TimingSyncer(self._fragments, saved)
+  def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents:
+    return symbolic_backend.TimingSyncer(self._fragments, saved)
 
 
 class World:

@@ -8,14 +8,14 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation import round_book
-from diloco_jax.simulation import spans as sp
-from diloco_jax.simulation.books import Books
-from diloco_jax.simulation.books import Given
-from diloco_jax.simulation.books import Local
-from diloco_jax.simulation.checking import Checker
-from diloco_jax.simulation.checking import Moment
-from diloco_jax.simulation.round_book import RoundBook
+from diloco_jax.simulation.checks import round_history
+from diloco_jax.simulation.checks import step_history as sp
+from diloco_jax.simulation.checks.round_history import RoundBook
+from diloco_jax.simulation.checks.step_history import Books
+from diloco_jax.simulation.checks.step_history import Given
+from diloco_jax.simulation.checks.step_history import Local
+from diloco_jax.simulation.observer import Checker
+from diloco_jax.simulation.observer import Moment
 
 
 class WorkChecker(Checker):
@@ -114,7 +114,7 @@ class MergesAreWhatWasGiven(WorkChecker):
     islands = [x.island for x in merge.inputs]
     if islands != sorted(set(islands)):
       self.fail(f'{merge.round} is summed in the order {islands}')
-    given = sorted(rnd.having(round_book.IN))
+    given = sorted(rnd.having(round_history.IN))
     if sorted(islands) != given:
       self.fail(f'{merge.round} merges {islands}; {given} contributed')
     fresh = 0.0

@@ -1,0 +1,1 @@
+"""Checks a simulated run against independent bookkeeping."""
