@@ -129,6 +129,19 @@ MOVED: dict[str, str] = {
   'simulation.version_checks': 'simulation.checks.versions',
   'simulation.work_checks': 'simulation.checks.work',
   'simulation.world': 'simulation.engine.world',
+  'telemetry.accounting': 'telemetry.analysis.accounting',
+  'telemetry.faults': 'telemetry.analysis.faults',
+  'telemetry.folder': 'telemetry.analysis.reader',
+  'telemetry.lines': 'telemetry.jsonl',
+  'telemetry.machine_lines': 'telemetry.tape_records',
+  'telemetry.page': 'telemetry.display.page',
+  'telemetry.processes': 'telemetry.process_table',
+  'telemetry.progress': 'telemetry.display.progress',
+  'telemetry.report': 'telemetry.display.report',
+  'telemetry.sentences': 'telemetry.logs',
+  'telemetry.summary': 'telemetry.analysis.summary',
+  'telemetry.svg': 'telemetry.display.svg',
+  'telemetry.view': 'telemetry.analysis.live_reader',
 }
 
 

@@ -28,7 +28,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.clock import RealClock
-from diloco_jax.telemetry import machine_lines
+from diloco_jax.telemetry import tape_records
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc
 from diloco_jax.transport.several import Several
@@ -205,7 +205,7 @@ def make_island(
     extra = restored.extra
   if journal is not None:
     saved = restored.machine if restored else None
-    journal.begin(machine_lines.island_fields(state, saved))
+    journal.begin(tape_records.island_fields(state, saved))
   return Island(
     state=state,
     fragments=fragments,

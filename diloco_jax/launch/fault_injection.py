@@ -20,8 +20,8 @@ from diloco_jax.launch.cluster.processes import SYNCER
 from diloco_jax.launch.cluster.processes import Child
 from diloco_jax.launch.cluster.processes import Processes
 from diloco_jax.launch.rundir import discovery
-from diloco_jax.telemetry import faults
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.tape import TapeWriter
 
 TAPE = 'tape/chaos.jsonl'
@@ -232,7 +232,7 @@ def injected(workdir: pathlib.Path) -> list[dict[str, Any]]:
   path = workdir / TAPE
   if not path.exists():
     return []
-  return [line for _, line in lines.read_lines(path)]
+  return [line for _, line in jsonl.read_lines(path)]
 
 
 def goodput_bound(summary: dict[str, Any], islands: int) -> float:

@@ -28,9 +28,9 @@ from diloco_jax.launch.priority import give_way
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.protocol.island import state as island_state
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import process_table
 
 LOST_FIRST_S = 2.0  # more than `gathering.LAST_WORDS_S`
 # A launcher passes on what its whole group may have got already, as from Slurm:
@@ -91,7 +91,7 @@ def on_signals(stop: Callable[[str], None]) -> None:
       asked.append(now)
       stop('terminated')
     elif now - asked[0] > SAME_SIGNAL_S:
-      os._exit(processes.EXIT_AT_ONCE)  # the second signal means now
+      os._exit(process_table.EXIT_AT_ONCE)  # the second signal means now
 
   signal.signal(signal.SIGTERM, on_term)
   signal.signal(signal.SIGINT, on_term)
@@ -130,7 +130,7 @@ def run_syncer(
   on_signals(syncer.stop)
   if on_made is not None:
     on_made(syncer)
-  lines.write_atomic(discovery.address_path(workdir, shard), endpoint.address)
+  jsonl.write_atomic(discovery.address_path(workdir, shard), endpoint.address)
   return syncer.run()
 
 
@@ -203,8 +203,8 @@ def _evaluator(args: argparse.Namespace) -> int:
 
 
 _EXITS = {
-  island_state.UNHEALTHY: processes.EXIT_UNHEALTHY,
-  'superseded': processes.EXIT_SUPERSEDED,
+  island_state.UNHEALTHY: process_table.EXIT_UNHEALTHY,
+  'superseded': process_table.EXIT_SUPERSEDED,
 }
 
 
@@ -239,7 +239,7 @@ def _island(args: argparse.Namespace) -> int:
       run, assembly.make_task(run), peers, shares_core
     )
     unhealthy = reason == island_state.UNHEALTHY
-    return processes.EXIT_PEER_LOST if unhealthy else 0
+    return process_table.EXIT_PEER_LOST if unhealthy else 0
   leave: list[str] = []
   endpoint = spoiling.SpoilingEndpoint(
     client.open_endpoint(address, token, run.launch.transport)
@@ -272,7 +272,7 @@ def _island(args: argparse.Namespace) -> int:
     shares_core=shares_core,
     peers=peers,
   )
-  lines.write_atomic(
+  jsonl.write_atomic(
     supervisor.outcome_path(args.workdir, args.index),
     json.dumps({'reason': outcome.reason, 'steps': outcome.steps}),
   )

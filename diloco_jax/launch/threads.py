@@ -35,8 +35,8 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.processes import EXIT_OK
-from diloco_jax.telemetry.processes import ProcessTable
+from diloco_jax.telemetry.process_table import EXIT_OK
+from diloco_jax.telemetry.process_table import ProcessTable
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import inprocess
 from diloco_jax.transport.several import Several

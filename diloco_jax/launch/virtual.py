@@ -38,8 +38,8 @@ from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
-from diloco_jax.telemetry import machine_lines
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry import tape_records
 from diloco_jax.telemetry.metrics import IslandMetrics
 from diloco_jax.telemetry.metrics import MetricsWriter
 
@@ -173,7 +173,7 @@ class _Folder(Observer):
     """A process was started: its machine begins anew, on the same tape."""
     name = who.replace('/', '_')
     self._digests.pop(name, None)
-    if name != machine_lines.SYNCER:
+    if name != tape_records.SYNCER:
       newest = world.islands[int(who.partition('/')[2])]
       self._restored[name] = newest.restored
     if name in self._islands:
@@ -195,16 +195,16 @@ class _Folder(Observer):
     if name not in self._digests:
       self._begin(name, old, new)
     if event is not None:
-      digest = machine_lines.chained(self._digests[name], event, actions)
+      digest = tape_records.chained(self._digests[name], event, actions)
       self._digests[name] = digest
-      fields = machine_lines.event_fields(event, actions, digest)
+      fields = tape_records.event_fields(event, actions, digest)
       self._tapes[name].append(tape_lib.EVENT, fields, event.now)
       if isinstance(event, a.StepsFinished):
         self._step(name, event, old, new)
     now = self._told_at[name] = new.now if event is None else event.now
-    for kind, fields in machine_lines.decisions(actions):
+    for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields, now)
-    if name == machine_lines.SYNCER:
+    if name == tape_records.SYNCER:
       if self._now >= self._row_at:
         self._row(new)
       every = self._evaluate_every
@@ -217,14 +217,14 @@ class _Folder(Observer):
       self._tapes[name] = tape_lib.TapeWriter(path)
     writer = self._tapes[name]
     self._digests[name] = ''
-    if name == machine_lines.SYNCER:
-      fields = machine_lines.syncer_fields(
+    if name == tape_records.SYNCER:
+      fields = tape_records.syncer_fields(
         old, remembers=old.recovering is not None
       )
     else:
-      fields = machine_lines.island_fields(old, self._restored[name])
+      fields = tape_records.island_fields(old, self._restored[name])
     fields = {'now': new.now, **fields}
-    writer.append(machine_lines.MACHINE, fields, new.now)
+    writer.append(tape_records.MACHINE, fields, new.now)
 
   def _step(
     self, name: str, event: a.StepsFinished, old: Any, new: Any
@@ -285,7 +285,7 @@ class _Folder(Observer):
       metrics.close()
     for name, writer in self._tapes.items():
       fields = {'digest': self._digests[name]}
-      writer.append(machine_lines.CLOSED, fields, self._told_at[name])
+      writer.append(tape_records.CLOSED, fields, self._told_at[name])
       writer.close()
 
 

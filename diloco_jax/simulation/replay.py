@@ -16,11 +16,11 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol import shard_router as island_machine
 from diloco_jax.protocol.syncer import machine as syncer_machine
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import machine_lines
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry import tape_records
 
 SHOWN = 200  # characters of a line in a difference
 # What tells one contribution from another, and what it says of its content.
@@ -75,19 +75,19 @@ class _Machine:
     self.closed = False
     self.state: Any
     self._react: Callable[[Any, a.Event], Any]
-    if line['role'] == machine_lines.SYNCER:
+    if line['role'] == tape_records.SYNCER:
       self._react = syncer_machine.react
       self._check: Callable[[Any, Any], None] = invariants.check_syncer
-      first = machine_lines.begun_syncer(line, before)
+      first = tape_records.begun_syncer(line, before)
       self.state, actions = syncer_machine.begin(first, self.now)
       self._expect(actions)
     else:
       self._react = island_machine.react
       self._check = island_machine.check
-      self.state = island_machine.split(machine_lines.begun_island(line))
+      self.state = island_machine.split(tape_records.begun_island(line))
 
   def _expect(self, actions: tuple[a.Action, ...]) -> None:
-    for kind, fields in machine_lines.decisions(actions):
+    for kind, fields in tape_records.decisions(actions):
       self.expected.append(_line(self.now, kind, fields))
 
   def feed(
@@ -107,8 +107,8 @@ class _Machine:
       want = f'an event that fits what stands before it ({e!r})'
       raise DifferenceError(self.path, number, _compared(line), want) from e
     self.now = event.now
-    self.digest = machine_lines.chained(self.digest, event, actions)
-    fields = machine_lines.event_fields(event, actions, self.digest)
+    self.digest = tape_records.chained(self.digest, event, actions)
+    fields = tape_records.event_fields(event, actions, self.digest)
     want = _line(self.now, tape_lib.EVENT, fields)
     if json.loads(want) != line:
       raise DifferenceError(
@@ -134,14 +134,14 @@ class _Machine:
     """The process has closed its tape. Raises DifferenceError."""
     self._nothing_missing(number, line)
     fields = {'digest': self.digest}
-    want = json.loads(_line(self.now, machine_lines.CLOSED, fields))
+    want = json.loads(_line(self.now, tape_records.CLOSED, fields))
     if want != line or self.closed:
       raise DifferenceError(self.path, number, line, want)
     self.closed = True
 
 
 def _line(now: float, kind: str, fields: dict[str, Any]) -> bytes:
-  return lines.encode_line({'t_s': round(now, 6), 'kind': kind, **fields})
+  return jsonl.encode_line({'t_s': round(now, 6), 'kind': kind, **fields})
 
 
 def _compared(line: dict[str, Any]) -> dict[str, Any]:
@@ -168,14 +168,14 @@ def replay_tape(path: pathlib.Path) -> Told:
   events = decisions = number = 0
   machine: _Machine | None = None
   before: list[dict[str, Any]] = []  # decisions of all machines so far
-  for number, line in lines.read_lines(path):
+  for number, line in jsonl.read_lines(path):
     kind = tape_lib.check_line(line, path, number)['kind']
-    if kind == machine_lines.MACHINE:
+    if kind == tape_records.MACHINE:
       _keep_cut(told, machine)
       machine = _begin(path, number, line, before)
     elif machine is None:
       raise DifferenceError(path, number, line, 'the line of a machine')
-    elif kind == machine_lines.CLOSED:
+    elif kind == tape_records.CLOSED:
       machine.close(number, line)
     elif kind == tape_lib.EVENT:
       events += 1
@@ -292,7 +292,7 @@ def replay(workdir: pathlib.Path, may_end: set[str]) -> list[Told]:
   for one in told:
     if not one.ended and one.path.stem not in may_end:
       raise DifferenceError(one.path, one.lines + 1, 'the end', 'more lines')
-  syncers = [x for x in told if x.path.stem == machine_lines.SYNCER]
+  syncers = [x for x in told if x.path.stem == tape_records.SYNCER]
   if syncers:
     compare(syncers[0], [x for x in told if x is not syncers[0]])
   return told
@@ -307,8 +307,8 @@ def killed(workdir: pathlib.Path) -> set[str]:
   if not path.exists():
     return set()
   names = set()
-  for row in processes.read_processes(path):
-    if processes.is_bad_exit(row.get('exit')) or row.get('exit') is None:
+  for row in process_table.read_processes(path):
+    if process_table.is_bad_exit(row.get('exit')) or row.get('exit') is None:
       role = row.get('role')
       names.add(role if role == 'syncer' else f'{role}_{row.get("index")}')
   return names

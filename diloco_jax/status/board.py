@@ -14,10 +14,10 @@ from diloco_jax.status.curves import Curve
 from diloco_jax.status.evidence import LEASE_S
 from diloco_jax.status.evidence import Evidence
 from diloco_jax.status.figures import Figures
-from diloco_jax.telemetry import folder
 from diloco_jax.telemetry import shards
-from diloco_jax.telemetry import summary
-from diloco_jax.telemetry.view import RunView
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.analysis.live_reader import RunView
 
 Row = dict[str, Any]
 
@@ -147,14 +147,14 @@ class Board:
 
   def _on_line(self, source: str, line: Row) -> None:
     t_s = line['t_s']
-    if source == folder.TAPE:
+    if source == reader.TAPE:
       self._on_tape(line)
-    elif source == folder.SYNCER_METRICS:
+    elif source == reader.SYNCER_METRICS:
       view = self._view
       assert view is not None
       self._add('traffic', t_s, view.bytes_up, view.bytes_down, last=True)
       self._add('counts', t_s, line.get('live'), line.get('participating'))
-    elif source == folder.EVALUATOR_METRICS:
+    elif source == reader.EVALUATOR_METRICS:
       self._figures.on_evaluation(line)
       self._add('held_out', t_s, line.get('eval_loss'))
     else:
@@ -279,7 +279,7 @@ def _settled(workdir: pathlib.Path) -> str:
   """
   path = workdir / summary.FILE_NAME
   try:
-    if path.stat().st_mtime < (workdir / folder.TAPE).stat().st_mtime:
+    if path.stat().st_mtime < (workdir / reader.TAPE).stat().st_mtime:
       return ''
     return str(json.loads(path.read_text(encoding='utf-8'))['status'])
   except (OSError, ValueError, KeyError, TypeError):
@@ -289,7 +289,7 @@ def _settled(workdir: pathlib.Path) -> str:
 def _read_config(workdir: pathlib.Path) -> Row:
   """The settings of a run; {} where there is no file that can be read."""
   try:
-    text = (workdir / folder.CONFIG).read_text(encoding='utf-8')
+    text = (workdir / reader.CONFIG).read_text(encoding='utf-8')
     config = json.loads(text)['config']
   except (OSError, ValueError, KeyError, TypeError):
     return {}

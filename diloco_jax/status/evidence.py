@@ -6,11 +6,11 @@ import pathlib
 import time
 from typing import Any
 
-from diloco_jax.telemetry import accounting
-from diloco_jax.telemetry import faults
-from diloco_jax.telemetry import folder
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import process_table
+from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.analysis import reader
 
 Row = dict[str, Any]
 
@@ -96,21 +96,21 @@ class Evidence:
     self._due = began + took / COST_SHARE
 
   def _read_processes(self) -> None:
-    path = self._workdir / folder.PROCESSES
+    path = self._workdir / reader.PROCESSES
     try:
       changed_at = path.stat().st_mtime_ns
       if changed_at != self._table_at:
-        self.processes = processes.read_processes(path)
+        self.processes = process_table.read_processes(path)
         self._table_at = changed_at
         self._changed = True
-    except (OSError, lines.MalformedLineError):
+    except (OSError, jsonl.MalformedLineError):
       return  # not there yet, or not whole
 
-  def _folder(self) -> folder.RunFolder:
+  def _folder(self) -> reader.RunFolder:
     tapes = [list(self._tapes[shard]) for shard in sorted(self._tapes)]
     first, *others = tapes or [[]]
     merges = [x for tape in others for x in tape if x['kind'] == 'merge']
-    return folder.RunFolder(
+    return reader.RunFolder(
       workdir=self._workdir,
       config={},
       config_hash='',

@@ -8,9 +8,9 @@ import math
 from typing import Any
 
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.telemetry import accounting
-from diloco_jax.telemetry import faults
 from diloco_jax.telemetry import shards
+from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import faults
 
 Row = dict[str, Any]
 

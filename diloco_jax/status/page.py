@@ -8,8 +8,8 @@ import base64
 import hashlib
 
 from diloco_jax.status import script
-from diloco_jax.telemetry import page as report_page
-from diloco_jax.telemetry import svg
+from diloco_jax.telemetry.display import page as report_page
+from diloco_jax.telemetry.display import svg
 
 STYLE = (
   report_page.STYLE

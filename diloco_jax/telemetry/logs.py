@@ -1,8 +1,4 @@
-"""What a process says of itself: lines for people, or an object a line.
-
-`begin_json` is called once, where a process knows its role; from then on what
-it tells, and what any library logs, is JSON. Without it people read sentences.
-"""
+"""Writes log lines as text or JSON, and describes the syncer's decisions."""
 
 from collections.abc import Callable, Mapping
 import datetime
@@ -11,9 +7,114 @@ import logging
 import sys
 from typing import Any, TextIO
 
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import machine_lines
-from diloco_jax.telemetry import sentences
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import tape_records
+
+Row = Mapping[str, Any]
+
+
+# Numbers for people.
+
+
+def count_text(value: float | None) -> str:
+  """1234567 -> '1.23M'."""
+  if value is None:
+    return '-'
+  for limit, letter in ((1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k')):
+    if abs(value) >= limit:
+      return f'{value / limit:.3g}{letter}'
+  return f'{value:.3g}'
+
+
+def bytes_text(value: float | None) -> str:
+  return '-' if value is None else f'{count_text(value)}B'
+
+
+def duration_text(seconds: float | None) -> str:
+  """3725 -> '1h02m'; 65 -> '1m05s'."""
+  if seconds is None:
+    return '-'
+  whole = round(seconds)
+  if whole >= 3600:
+    return f'{whole // 3600}h{whole % 3600 // 60:02d}m'
+  if whole >= 60:
+    return f'{whole // 60}m{whole % 60:02d}s'
+  return f'{whole}s'
+
+
+def number_text(value: float | None, form: str) -> str:
+  return '-' if value is None else format(value, form)
+
+
+# Decisions as sentences.
+
+
+def _pace_warning(line: Row) -> str:
+  told = (
+    f'warning: fragments are merged every {line.get("reached")} steps,'
+    f' configured {line.get("period")}: rounds take'
+    f' {line.get("round_steps")} steps'
+  )
+  overlap = line.get('overlap_that_would_do')
+  stride = line.get('stride_that_would_do')
+  if overlap is not None:
+    told += f'; sync.overlap={overlap} would do'
+  if stride is not None:
+    told += f', or {stride} steps between rounds'
+  return told
+
+
+def _who(line: Row) -> str:
+  island = line.get('island')
+  if isinstance(island, int) and island < 0:
+    return 'evaluator'
+  return f'island {island}'
+
+
+SENTENCES: dict[str, Callable[[Row], str]] = {
+  'run_started': lambda x: (
+    f'syncer started (incarnation {x.get("incarnation")})'
+  ),
+  'started_without': lambda x: (
+    f'warning: started without {x.get("missing")} of the islands'
+  ),
+  'joined': lambda x: (
+    f'{_who(x)} joined (incarnation {x.get("incarnation")}, {x.get("entry")})'
+  ),
+  'left': lambda x: f'{_who(x)} left: {x.get("reason")}',
+  'lapsed': lambda x: (
+    f'{_who(x)} lapsed: no progress for {x.get("silent_s")} s'
+  ),
+  'readmitted': lambda x: f'{_who(x)} is back',
+  'samples_returned': lambda x: f'{_who(x)} is gone: others read its samples',
+  'quarantined': lambda x: f'{_who(x)} quarantined after repeated refusals',
+  'refused': lambda x: (
+    f'{_who(x)}: contribution to fragment {x.get("fragment")} refused:'
+    f' {x.get("reason")}'
+  ),
+  'hello_refused': lambda x: (
+    f'a newcomer was refused: {x.get("detail") or x.get("reason")}'
+  ),
+  'pace_warning': _pace_warning,
+  'eval': lambda x: (
+    f'eval at step {x.get("global_step")}:'
+    f' loss {number_text(x.get("eval_loss"), ".4f")}'
+    + (
+      f', accuracy {x["eval_accuracy"]:.4f}'
+      if x.get('eval_accuracy') is not None
+      else ''
+    )
+  ),
+  'draining': lambda x: 'last round of every fragment',
+  'reopened': lambda x: (
+    f'training continues: {x.get("steps_left")} steps were lost with an island'
+  ),
+  'finished': lambda x: (
+    f'finished: {x.get("reason")}, global step {x.get("global_step")},'
+    f' {x.get("merges")} merges'
+  ),
+}
+
 
 NAME = 'diloco_jax'
 LOG = 'log'  # the event of a line that only has a text
@@ -21,7 +122,7 @@ WARNING = 'warning'
 FAILED = 'failed'
 PREFIX = 'warning: '  # of such a line for people
 # Where a machine began and ended: for replay.
-SILENT = (machine_lines.MACHINE, machine_lines.CLOSED)
+SILENT = (tape_records.MACHINE, tape_records.CLOSED)
 
 
 class _JsonHandler(logging.StreamHandler):
@@ -45,7 +146,7 @@ class _JsonHandler(logging.StreamHandler):
     if record.exc_info:
       trace = logging.Formatter().formatException(record.exc_info)
       line['fields'] = {**line['fields'], 'trace': trace}
-    return lines.encode_line(line).decode().rstrip('\n')
+    return jsonl.encode_line(line).decode().rstrip('\n')
 
 
 def begin_json(role: str, index: int, stream: TextIO | None = None) -> None:
@@ -110,12 +211,12 @@ def decide(line: Mapping[str, Any]) -> None:
   if kind in SILENT:
     return
   text = ''
-  if kind in sentences.SENTENCES:
-    text = sentences.SENTENCES[kind](line)
+  if kind in SENTENCES:
+    text = SENTENCES[kind](line)
   if is_json():
     tell(kind, text, {key: x for key, x in line.items() if key != 'kind'})
   elif text:
-    tell(kind, f'[{sentences.duration_text(line["t_s"]):>6}] {text}')
+    tell(kind, f'[{duration_text(line["t_s"]):>6}] {text}')
 
 
 def plain(line: str) -> str:

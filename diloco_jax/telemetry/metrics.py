@@ -15,7 +15,7 @@ import threading
 import time
 from typing import Any, NamedTuple
 
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 
 STEPS_MAX = 10  # steps in a row
 # Of a row. Steps of a quarter of a second and more have rows of their own.
@@ -81,7 +81,7 @@ class MetricsWriter:
     tensorboard_dir: str | os.PathLike | None = None,
   ) -> None:
     self._path = path_jsonl
-    self._file = lines.LineFile(path_jsonl)
+    self._file = jsonl.LineFile(path_jsonl)
     self._tensorboard = (
       _TensorBoard(tensorboard_dir) if tensorboard_dir else None
     )
@@ -93,9 +93,9 @@ class MetricsWriter:
     Fields are JSON values or NumPy scalars; NaN and infinity become null.
     """
     assert 't_s' in fields, sorted(fields)
-    fields = lines.finite(fields)
+    fields = jsonl.finite(fields)
     try:
-      self._file.append(lines.encode_line(fields))
+      self._file.append(jsonl.encode_line(fields))
     except OSError as e:
       self.rows_lost += 1
       if self.rows_lost == 1:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 import os
 from typing import Any
 
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 
 EVENT = 'event'  # a machine's input and output, for replay only
 _EVENT_MARK = b'"kind":"event"'
@@ -23,7 +23,7 @@ class TapeWriter:
   """Appends to a tape; what is appended survives a kill of the process."""
 
   def __init__(self, path: str | os.PathLike) -> None:
-    self._file = lines.LineFile(path)
+    self._file = jsonl.LineFile(path)
 
   def append(
     self,
@@ -46,7 +46,7 @@ class TapeWriter:
     """
     assert 't_s' not in fields and 'kind' not in fields, sorted(fields)
     line = {'t_s': round(float(t_s), 6), 'kind': kind, **fields}
-    self._file.append(lines.encode_line(line), durable)
+    self._file.append(jsonl.encode_line(line), durable)
 
   def close(self) -> None:
     self._file.close()
@@ -58,9 +58,9 @@ def check_line(
   """The line, if it has a time and a kind. Raises MalformedLineError."""
   t_s = line.get('t_s')
   if isinstance(t_s, bool) or not isinstance(t_s, (int, float)):
-    raise lines.MalformedLineError(path, number, 't_s is not a number')
+    raise jsonl.MalformedLineError(path, number, 't_s is not a number')
   if not isinstance(line.get('kind'), str):
-    raise lines.MalformedLineError(path, number, 'kind is not a string')
+    raise jsonl.MalformedLineError(path, number, 'kind is not a string')
   return line
 
 
@@ -78,7 +78,7 @@ def iterate_tape(
     FileNotFoundError: there is no such tape.
   """
   keep = None if events else lambda raw: not is_event(raw)
-  for number, line in lines.read_lines(path, keep):
+  for number, line in jsonl.read_lines(path, keep):
     if events or line.get('kind') != EVENT:
       yield check_line(line, path, number)
 

@@ -23,9 +23,9 @@ sys.path.insert(0, str(HERE.parents[1]))
 from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch.planner import estimate  # noqa: E402
 from diloco_jax.launch.planner import footprint  # noqa: E402
-from diloco_jax.telemetry import folder  # noqa: E402
-from diloco_jax.telemetry import processes  # noqa: E402
+from diloco_jax.telemetry import process_table  # noqa: E402
 from diloco_jax.telemetry import tape  # noqa: E402
+from diloco_jax.telemetry.analysis import reader  # noqa: E402
 from experiments import results  # noqa: E402
 
 
@@ -45,15 +45,15 @@ def train(workdir: pathlib.Path, flags: list[str], kill_at: int) -> dict:
   with subprocess.Popen([*command, f'--workdir={workdir}', *flags]) as launcher:
     while launcher.poll() is None:
       time.sleep(0.25)
-      table = workdir / folder.PROCESSES
-      for row in processes.read_processes(table) if table.exists() else ():
+      table = workdir / reader.PROCESSES
+      for row in process_table.read_processes(table) if table.exists() else ():
         if row['ended_s'] is not None:
           continue
         role, pid = row['role'], row['pid']
         peaks[role] = max(peaks.get(role, 0), peak_resident_bytes(pid))
         if (role, row['index']) == ('island', 1) and not killed:
           metrics = workdir / 'metrics' / 'island_1.jsonl'
-          steps = folder.read_rows(metrics) if metrics.exists() else []
+          steps = reader.read_rows(metrics) if metrics.exists() else []
           if killed := bool(steps) and steps[-1]['step'] >= kill_at:
             os.kill(pid, signal.SIGKILL)
   if launcher.returncode:
@@ -63,7 +63,7 @@ def train(workdir: pathlib.Path, flags: list[str], kill_at: int) -> dict:
 
 def contributions_while_all_live(workdir: pathlib.Path, faults: list) -> float:
   """Returns the mean size of the merges that no outage overlaps."""
-  lines = tape.read_tape(workdir / folder.TAPE, events=False)
+  lines = tape.read_tape(workdir / reader.TAPE, events=False)
   opened = {
     tuple(x['round']): x['t_s'] for x in lines if x['kind'] == 'round_opened'
   }

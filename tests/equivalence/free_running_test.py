@@ -9,8 +9,8 @@ import numpy as np
 from diloco_jax.launch import assembly
 from diloco_jax.launch import threads
 from diloco_jax.launch.rundir import results
-from diloco_jax.telemetry import summary as summary_lib
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.analysis import summary
 from tests.equivalence import oracles
 from tests.equivalence import toy
 
@@ -41,7 +41,7 @@ class RebaseTest(absltest.TestCase):
     whole.train()
     self.theta = toy.flat(whole.syncer.final_parameters())
     self.outcome = whole.outcomes[0]
-    self.summary = summary_lib.summarize(folder, 'ok')
+    self.summary = summary.summarize(folder, 'ok')
     self.tape = tape_lib.read_tape(
       folder / 'tape' / 'syncer.jsonl', events=False
     )

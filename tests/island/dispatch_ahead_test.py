@@ -18,8 +18,8 @@ from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import results
 from diloco_jax.runtime.clock import RealClock
-from diloco_jax.telemetry import accounting
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.transport import inprocess
 from tests.equivalence import toy
 

@@ -23,7 +23,7 @@ from diloco_jax.simulation.engine.network import NetworkSettings
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.telemetry import accounting
+from diloco_jax.telemetry.analysis import accounting
 
 FIXED = {'adaptive_overlap': False, 'adaptive_grace': False, 'stop': 'rounds'}
 # A large model on a busy host: a round takes three to eight steps.

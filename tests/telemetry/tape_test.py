@@ -9,7 +9,7 @@ import sys
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import tape
 
 # Appends until it is killed; says when the first durable line is there.
@@ -71,7 +71,7 @@ class TapeTest(parameterized.TestCase):
   def test_lines_without_time_or_kind_are_refused(self, line, detail):
     self.path.write_text(f'{{"t_s":0,"kind":"joined"}}\n{line}\n')
     with self.assertRaisesRegex(
-      lines.MalformedLineError, rf'tape\.jsonl:2: {detail}'
+      jsonl.MalformedLineError, rf'tape\.jsonl:2: {detail}'
     ):
       tape.read_tape(self.path)
 

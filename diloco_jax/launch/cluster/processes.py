@@ -14,17 +14,17 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.hook import LAST_SAVE_S
 from diloco_jax.launch.cluster import hosts as hosts_lib
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.processes import EXIT_AT_ONCE
-from diloco_jax.telemetry.processes import EXIT_HOST_LOST
-from diloco_jax.telemetry.processes import EXIT_PEER_LOST
-from diloco_jax.telemetry.processes import EXIT_REPLACED
-from diloco_jax.telemetry.processes import EXIT_STOPPED
-from diloco_jax.telemetry.processes import EXIT_SUPERSEDED
-from diloco_jax.telemetry.processes import EXIT_UNHEALTHY
-from diloco_jax.telemetry.processes import ProcessTable
-from diloco_jax.telemetry.processes import exit_text
+from diloco_jax.telemetry.process_table import EXIT_AT_ONCE
+from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
+from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
+from diloco_jax.telemetry.process_table import EXIT_REPLACED
+from diloco_jax.telemetry.process_table import EXIT_STOPPED
+from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
+from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
+from diloco_jax.telemetry.process_table import ProcessTable
+from diloco_jax.telemetry.process_table import exit_text
 
 SYNCER = 'syncer'
 ISLAND = 'island'
@@ -99,7 +99,7 @@ class Processes:
     self.ended: dict[Child, int] = {}  # -> return code
     self._fresh: list[Child] = []  # ended, and not taken yet
     self._starved = starved()  # when it was last looked at
-    self._logs: dict[str, lines.LineTail] = {}
+    self._logs: dict[str, jsonl.LineTail] = {}
     self.addresses: dict[int, str] = {}  # island -> what it connects to
     self.crashes: dict[str, str] = {}  # syncer, island_K -> where they die
     self._stopping = False
@@ -136,7 +136,7 @@ class Processes:
     if kind == ISLAND and index in self.addresses:
       words.append(f'--address={self.addresses[index]}')
     if log.name not in self._logs:
-      self._logs[log.name] = lines.LineTail(log)
+      self._logs[log.name] = jsonl.LineTail(log)
       while self._logs[log.name].poll():  # of a run that is taken up
         pass
     process, host = self.hosts.start(

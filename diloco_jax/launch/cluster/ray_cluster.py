@@ -21,7 +21,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_actor
-from diloco_jax.telemetry.processes import EXIT_HOST_LOST
+from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
 
 WHERE = 'launch.ray_address'
 ANSWER_S = 30.0  # for an actor that is there

@@ -28,10 +28,10 @@ from diloco_jax.launch.cluster.processes import wait_for
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.protocol.settings import LEASE_STEPS
-from diloco_jax.telemetry.processes import EXIT_REPLACED
-from diloco_jax.telemetry.processes import EXIT_STOPPED
-from diloco_jax.telemetry.processes import EXIT_SUPERSEDED
-from diloco_jax.telemetry.view import RunView
+from diloco_jax.telemetry.analysis.live_reader import RunView
+from diloco_jax.telemetry.process_table import EXIT_REPLACED
+from diloco_jax.telemetry.process_table import EXIT_STOPPED
+from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
 
 FINISHED = 'finished'  # why an island leaves when the run is over
 EVALUATION_TIMEOUT_S = 1800.0  # of the last one, by a process of its own

@@ -26,8 +26,8 @@ from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.processes import EXIT_PEER_LOST
-from diloco_jax.telemetry.processes import EXIT_UNHEALTHY
+from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
+from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
 from diloco_jax.transport.base import Endpoint
 from diloco_jax.transport.base import TransportOptions
 

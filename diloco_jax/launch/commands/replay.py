@@ -6,7 +6,7 @@ from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.simulation.replay import DifferenceError
 from diloco_jax.storage import payloads
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 
 
 def reproduce(workdir: pathlib.Path) -> int:
@@ -23,7 +23,7 @@ def reproduce(workdir: pathlib.Path) -> int:
   store.seed(payloads.load(workdir, payloads.START))
   path = workdir / 'tape' / 'syncer.jsonl'
   merges = 0
-  for number, line in lines.read_lines(path):
+  for number, line in jsonl.read_lines(path):
     if line['kind'] == 'merge':
       merges += 1
       digest = _merged(workdir, store, line)

@@ -7,11 +7,11 @@ from typing import Any
 from diloco_jax.chaos import real
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import fault_injection
-from diloco_jax.telemetry import folder
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import report
-from diloco_jax.telemetry import summary as summary_lib
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.display import report
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -29,7 +29,7 @@ def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
     return ''
   ended = [
     line
-    for line in tape_lib.iterate_tape(workdir / folder.TAPE, events=False)
+    for line in tape_lib.iterate_tape(workdir / reader.TAPE, events=False)
     if line['kind'] == 'exported'
   ]
   if not ended or run.steps > ended[-1]['steps']:
@@ -76,7 +76,7 @@ def _last_summary(workdir: pathlib.Path) -> dict[str, Any]:
   """That of the run as it ended last; {} where it has gone on since."""
   path = workdir / 'summary.json'
   try:
-    if path.stat().st_mtime_ns < (workdir / folder.TAPE).stat().st_mtime_ns:
+    if path.stat().st_mtime_ns < (workdir / reader.TAPE).stat().st_mtime_ns:
       return {}
     return dict(json.loads(path.read_text('utf-8')))
   except (OSError, ValueError):

@@ -26,8 +26,8 @@ from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.processes import ProcessTable
-from diloco_jax.telemetry.view import RunView
+from diloco_jax.telemetry.analysis.live_reader import RunView
+from diloco_jax.telemetry.process_table import ProcessTable
 
 
 def serve(run: RunConfig, workdir: pathlib.Path, task: Any = None) -> int:

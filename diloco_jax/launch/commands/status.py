@@ -15,7 +15,7 @@ from diloco_jax.protocol.syncer import state as syncer_state
 from diloco_jax.status.board import Board
 from diloco_jax.status.server import StatusServer
 from diloco_jax.status.server import is_loopback
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 
 ADDRESS_FILE = 'status.address'  # of the page, while it is served
@@ -94,7 +94,7 @@ def serving(
   try:
     logs.tell('status_page', address_text(server, metrics.status_address))
     with contextlib.suppress(OSError):  # a full disk ends no run
-      lines.write_atomic(address_file, server.url)
+      jsonl.write_atomic(address_file, server.url)
     yield
   finally:
     server.close()

@@ -37,11 +37,11 @@ from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.processes import EXIT_OK
-from diloco_jax.telemetry.processes import ProcessTable
-from diloco_jax.telemetry.progress import Progress
-from diloco_jax.telemetry.progress import RunInfo
-from diloco_jax.telemetry.view import RunView
+from diloco_jax.telemetry.analysis.live_reader import RunView
+from diloco_jax.telemetry.display.progress import Progress
+from diloco_jax.telemetry.display.progress import RunInfo
+from diloco_jax.telemetry.process_table import EXIT_OK
+from diloco_jax.telemetry.process_table import ProcessTable
 
 # How long a syncer may be without islands that run or will; at its end it waits
 # for the evaluator.

@@ -24,11 +24,11 @@ from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.tasks.base import Task
-from diloco_jax.telemetry import folder
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.telemetry.metrics import MetricsWriter
-from diloco_jax.telemetry.sentences import duration_text
 from diloco_jax.transport import base as transport
 
 SAMPLE_BYTES = 160
@@ -243,7 +243,7 @@ class Evaluation:
   def _exported_step(self) -> int | None:
     """Returns the global step of the newest export in the syncer's tape."""
     step = None
-    for line in tape.iterate_tape(self._workdir / folder.TAPE, events=False):
+    for line in tape.iterate_tape(self._workdir / reader.TAPE, events=False):
       if line['kind'] == 'exported':
         step = line['global_step']
     return step

@@ -24,7 +24,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.processes import EXIT_PEER_LOST
+from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
 
 ORDERS, ARRAYS = 'orders', 'arrays'  # what a connection is for
 ELSEWHERE = '192.0.2.1'  # of no host, see RFC 5737: behind the usual route

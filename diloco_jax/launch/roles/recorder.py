@@ -16,8 +16,8 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.runtime.clock import Clock
-from diloco_jax.telemetry import machine_lines
 from diloco_jax.telemetry import tape
+from diloco_jax.telemetry import tape_records
 
 # Lines waiting to be written. Beyond, a syncer waits for the disk, and the tape
 # of an island ends.
@@ -70,7 +70,7 @@ class Recorder:
     """A machine begins; returns when, by the run's clock."""
     self._now = self._clock.now()
     line = {'now': self._now, **fields}
-    self._put((self._now, machine_lines.MACHINE, line, None))
+    self._put((self._now, tape_records.MACHINE, line, None))
     return self._now
 
   def append(self, kind: str, fields: dict[str, Any]) -> None:
@@ -103,7 +103,7 @@ class Recorder:
       logging.error('the tape ends: the disk does not take it')
 
   def close(self) -> None:
-    self._put((self._now, machine_lines.CLOSED, {}, None))
+    self._put((self._now, tape_records.CLOSED, {}, None))
     try:
       self._queue.put(None, timeout=CLOSE_S)
     except queue.Full:  # for lack of room: what is left is given up
@@ -161,9 +161,9 @@ class Recorder:
     for t_s, kind, fields, then in items:
       if kind == tape.EVENT:
         event, actions = fields
-        digest = machine_lines.chained(digest, event, actions)
-        fields = machine_lines.event_fields(event, actions, digest)
-      elif kind == machine_lines.CLOSED:
+        digest = tape_records.chained(digest, event, actions)
+        fields = tape_records.event_fields(event, actions, digest)
+      elif kind == tape_records.CLOSED:
         fields = {'digest': digest}
       self._append(kind, fields, t_s, durable=then is not None)
       if then is not None:

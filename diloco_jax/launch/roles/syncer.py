@@ -24,8 +24,8 @@ from diloco_jax.storage import payloads
 from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.store import Store
-from diloco_jax.telemetry import machine_lines
 from diloco_jax.telemetry import shards as shards_lib
+from diloco_jax.telemetry import tape_records
 from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.transport import base as transport
 
@@ -120,7 +120,7 @@ class Syncer:
     Raises:
       RuntimeError: the syncer failed; the cause is chained.
     """
-    fields = machine_lines.syncer_fields(
+    fields = tape_records.syncer_fields(
       self._loop.state, remembers=self._remembers
     )
     now = self._recorder.begin(fields)

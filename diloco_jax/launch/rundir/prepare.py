@@ -26,11 +26,11 @@ from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.storage import parameters
-from diloco_jax.telemetry import folder as folder_lib
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.analysis import reader
 
 LOCK_FILE = 'run/lock'
 EXIT_LOST = 'lost'  # of a process whose launcher died before it
@@ -175,7 +175,7 @@ def _wait_for_the_last(workdir: pathlib.Path) -> None:
             f'--workdir={workdir}',
             'processes of the last run there do not end',
             'a folder in which nothing runs',
-            f'see {workdir / folder_lib.PROCESSES}, and end them by their pids',
+            f'see {workdir / reader.PROCESSES}, and end them by their pids',
           )
         ]
       )
@@ -210,7 +210,7 @@ def _begin(workdir: pathlib.Path) -> None:
 
 
 def _set_start(workdir: pathlib.Path, wall_s: float) -> None:
-  lines.write_atomic(
+  jsonl.write_atomic(
     workdir / discovery.START_FILE, json.dumps({'wall_s': wall_s})
   )
 
@@ -219,12 +219,12 @@ def _take_up(workdir: pathlib.Path) -> None:
   """The run's time goes on where it stopped; nobody of before is there."""
   newest = 0.0
   rows = []
-  if (workdir / folder_lib.PROCESSES).exists():
-    rows = processes.read_processes(workdir / folder_lib.PROCESSES)
+  if (workdir / reader.PROCESSES).exists():
+    rows = process_table.read_processes(workdir / reader.PROCESSES)
   times = [row.get(key) for row in rows for key in ('started_s', 'ended_s')]
   newest = max([newest, *(x for x in times if isinstance(x, float))])
   with contextlib.suppress(FileNotFoundError):
-    for line in tape_lib.iterate_tape(workdir / folder_lib.TAPE, events=False):
+    for line in tape_lib.iterate_tape(workdir / reader.TAPE, events=False):
       newest = max(newest, line['t_s'])
   _set_start(workdir, time.time() - newest - 1.0)
   for row in rows:
@@ -232,6 +232,6 @@ def _take_up(workdir: pathlib.Path) -> None:
       row['ended_s'], row['exit'] = round(newest, 3), EXIT_LOST
   if rows:
     text = json.dumps(rows, indent=1) + '\n'
-    lines.write_atomic(workdir / folder_lib.PROCESSES, text)
+    jsonl.write_atomic(workdir / reader.PROCESSES, text)
   for path in (workdir / 'run').glob('*.ready'):
     path.unlink()

@@ -16,8 +16,8 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.storage import parameters
-from diloco_jax.telemetry import folder as folder_lib
-from diloco_jax.telemetry import summary as summary_lib
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.tape import read_tape
 
 
@@ -37,7 +37,7 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
   Raises:
     UserError: another run has been there, or it cannot hold a model.
   """
-  if (workdir / folder_lib.TAPE).exists() or any(workdir.glob('model/*')):
+  if (workdir / reader.TAPE).exists() or any(workdir.glob('model/*')):
     raise UserError(
       [
         Problem(
@@ -86,6 +86,6 @@ def _mean(trees: Sequence[Any]) -> Any:
 
 def _history(folder: pathlib.Path) -> dict[str, list[dict[str, Any]]]:
   return {
-    path.stem: folder_lib.read_rows(path)
+    path.stem: reader.read_rows(path)
     for path in sorted((folder / 'metrics').glob('*.jsonl'))
   }

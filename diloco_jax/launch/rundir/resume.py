@@ -38,7 +38,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import shards as shards_lib
 from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.lines import MalformedLineError
+from diloco_jax.telemetry.jsonl import MalformedLineError
 
 _NOTHING = m.Version(0, -1), ''  # matches no version on any tape
 _START_ANEW = 'or start a new run in another folder'

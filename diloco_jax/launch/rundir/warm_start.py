@@ -22,7 +22,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape
-from diloco_jax.telemetry.lines import MalformedLineError
+from diloco_jax.telemetry.jsonl import MalformedLineError
 
 
 def load(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:

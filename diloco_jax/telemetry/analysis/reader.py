@@ -9,8 +9,8 @@ import re
 from typing import Any
 
 from diloco_jax import errors
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
 
@@ -87,7 +87,7 @@ class _Reader:
         rows.append(row)  # those before an error count
     except FileNotFoundError:
       self.missing.append(name)
-    except (lines.MalformedLineError, OSError) as e:
+    except (jsonl.MalformedLineError, OSError) as e:
       if self.strict:
         raise
       self.problems.append(str(e))
@@ -98,18 +98,18 @@ def _read_config(path: pathlib.Path) -> list[Row]:
   try:
     document = json.loads(path.read_text(encoding='utf-8'))
   except ValueError as e:
-    raise lines.MalformedLineError(path, 1, f'not JSON: {e}') from e
+    raise jsonl.MalformedLineError(path, 1, f'not JSON: {e}') from e
   if not isinstance(document, dict):
-    raise lines.MalformedLineError(path, 1, 'not a JSON object')
+    raise jsonl.MalformedLineError(path, 1, 'not a JSON object')
   return [document]
 
 
 def iterate_rows(path: pathlib.Path) -> Iterator[Row]:
   """Metrics rows; a torn last line is left out."""
-  for number, row in lines.read_lines(path):
+  for number, row in jsonl.read_lines(path):
     t_s = row.get('t_s')
     if isinstance(t_s, bool) or not isinstance(t_s, (int, float)):
-      raise lines.MalformedLineError(path, number, 't_s is not a number')
+      raise jsonl.MalformedLineError(path, number, 't_s is not a number')
     yield row
 
 
@@ -172,7 +172,7 @@ def load(workdir: str | os.PathLike, strict: bool = True) -> RunFolder:
     islands=islands,
     syncer=rows[0],
     evaluator=reader.read(EVALUATOR_METRICS, iterate_rows),
-    processes=reader.read(PROCESSES, processes.read_processes),
+    processes=reader.read(PROCESSES, process_table.read_processes),
     missing=(
       *reader.missing,
       *(() if islands else (f'{METRICS}/island_K.jsonl',)),

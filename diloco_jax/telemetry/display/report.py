@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from diloco_jax.telemetry import accounting
-from diloco_jax.telemetry import folder
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import page
-from diloco_jax.telemetry import summary as summary_lib
-from diloco_jax.telemetry import svg
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.display import page
+from diloco_jax.telemetry.display import svg
 
 FILE_NAME = 'report.html'
 ROUNDS_MAX = 200  # rounds listed one by one
@@ -27,7 +27,7 @@ ROUNDS_MAX = 200  # rounds listed one by one
 # Sections.
 
 
-def _notices(run: folder.RunFolder) -> str:
+def _notices(run: reader.RunFolder) -> str:
   items = [f'{name} is missing' for name in run.missing]
   items += [f'not readable: {problem}' for problem in run.problems]
   items += [
@@ -42,7 +42,7 @@ def _notices(run: folder.RunFolder) -> str:
   return f'<div class="notice" role="note"><ul>{shown}</ul></div>'
 
 
-def _curves(run: folder.RunFolder, x: str, y: str) -> list[svg.Series]:
+def _curves(run: reader.RunFolder, x: str, y: str) -> list[svg.Series]:
   """One line an island, of two fields of its rows."""
   curves = []
   for island, rows in run.islands.items():
@@ -59,7 +59,7 @@ def _curves(run: folder.RunFolder, x: str, y: str) -> list[svg.Series]:
   return curves
 
 
-def _held_out(run: folder.RunFolder, x: str) -> list[svg.Series]:
+def _held_out(run: reader.RunFolder, x: str) -> list[svg.Series]:
   rows = [row for row in run.evaluator if row.get(x) is not None]
   if not rows:
     return []
@@ -73,7 +73,7 @@ def _held_out(run: folder.RunFolder, x: str) -> list[svg.Series]:
   ]
 
 
-def _loss(run: folder.RunFolder, marks: Sequence[svg.Mark]) -> str:
+def _loss(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
   return page.section(
     'Loss',
     page.charts(
@@ -94,7 +94,7 @@ def _loss(run: folder.RunFolder, marks: Sequence[svg.Mark]) -> str:
   )
 
 
-def _rounds(run: folder.RunFolder) -> str:
+def _rounds(run: reader.RunFolder) -> str:
   closed = run.kind('round_closed')
   reasons = Counter(line['reason'] for line in closed)
   left_out = Counter(
@@ -159,7 +159,7 @@ def _rounds(run: folder.RunFolder) -> str:
   )
 
 
-def _contributions(run: folder.RunFolder) -> str:
+def _contributions(run: reader.RunFolder) -> str:
   """Who is in which merge, as a grid."""
   merges = run.kind('merge')
   inside = [{x[0] for x in line['inputs']} for line in merges]
@@ -180,7 +180,7 @@ def _contributions(run: folder.RunFolder) -> str:
 
 
 def _round_table(
-  run: folder.RunFolder, closed: Sequence[Mapping[str, Any]]
+  run: reader.RunFolder, closed: Sequence[Mapping[str, Any]]
 ) -> str:
   inputs = {tuple(line['round']): line['inputs'] for line in run.kind('merge')}
   rows = []
@@ -205,7 +205,7 @@ def _round_table(
   )  # fmt: skip
 
 
-def _traffic(run: folder.RunFolder, marks: Sequence[svg.Mark]) -> str:
+def _traffic(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
   curves = []
   for name, label in (('bytes_up', 'up'), ('bytes_down', 'down')):
     counter = accounting.Counter()
@@ -230,7 +230,7 @@ def _traffic(run: folder.RunFolder, marks: Sequence[svg.Mark]) -> str:
   )
 
 
-def _throughput(run: folder.RunFolder, marks: Sequence[svg.Mark]) -> str:
+def _throughput(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
   rows = []
   for island, of_island in run.islands.items():
     times = accounting.step_times_s(of_island)
@@ -277,7 +277,7 @@ def _throughput(run: folder.RunFolder, marks: Sequence[svg.Mark]) -> str:
   )  # fmt: skip
 
 
-def _faults(run: folder.RunFolder, faults: Sequence[Mapping[str, Any]]) -> str:
+def _faults(run: reader.RunFolder, faults: Sequence[Mapping[str, Any]]) -> str:
   return page.section(
     'Faults',
     page.table(
@@ -312,7 +312,7 @@ def _settings(tree: Any, prefix: str = '') -> list[tuple[str, Any]]:
   return found
 
 
-def render(run: folder.RunFolder) -> str:
+def render(run: reader.RunFolder) -> str:
   """The page of a folder that has been read."""
   summary = summary_lib.summary_of(run)
   marks = [
@@ -351,5 +351,5 @@ def write_report(workdir: str | os.PathLike) -> pathlib.Path:
     UserError: it is not the folder of a run.
   """
   path = pathlib.Path(workdir) / FILE_NAME
-  lines.write_atomic(path, render(folder.load(workdir, strict=False)))
+  jsonl.write_atomic(path, render(reader.load(workdir, strict=False)))
   return path

@@ -4,9 +4,9 @@ import itertools
 import math
 from typing import Any, NamedTuple
 
-from diloco_jax.telemetry import accounting
-from diloco_jax.telemetry import folder
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import process_table
+from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import reader
 
 DEATH = 'death'  # the process is gone
 FREEZE = 'freeze'  # silent and without a step, then back
@@ -42,7 +42,7 @@ def is_bad_leave(reason: Any) -> bool:
   return str(reason).startswith(BAD_LEAVES)
 
 
-def find(run: folder.RunFolder) -> list[Fault]:
+def find(run: reader.RunFolder) -> list[Fault]:
   """Every fault that the tape and the process table tell of, by time."""
   finished = run.kind('finished')
   end_s = finished[-1]['t_s'] if finished else math.inf
@@ -62,8 +62,8 @@ def find(run: folder.RunFolder) -> list[Fault]:
 
 
 def _died(
-  run: folder.RunFolder, role: str, index: int | None, end_s: float
-) -> list[folder.Row]:
+  run: reader.RunFolder, role: str, index: int | None, end_s: float
+) -> list[reader.Row]:
   """Rows of processes of this role that ended badly before the run's end."""
   return [
     row
@@ -72,7 +72,7 @@ def _died(
     and index in (None, row['index'])
     and row['ended_s'] is not None
     and row['ended_s'] < end_s
-    and processes.is_bad_exit(row['exit'])
+    and process_table.is_bad_exit(row['exit'])
   ]
 
 
@@ -100,7 +100,7 @@ def _fault(
 
 
 def _island_faults(
-  run: folder.RunFolder, island: int, end_s: float
+  run: reader.RunFolder, island: int, end_s: float
 ) -> list[Fault]:
   lines = [line for line in run.tape if line.get('island') == island]
   left = {
@@ -132,7 +132,7 @@ def _island_faults(
   return [_fault(x, f'island_{island}', back, merges) for x in seen]
 
 
-def _is_told_by(died: list[folder.Row], line: folder.Row) -> bool:
+def _is_told_by(died: list[reader.Row], line: reader.Row) -> bool:
   """Whether a process that ended is what the syncer noticed."""
   begun_s = line['t_s'] - line.get('silent_s', 0.0)
   for row in died:
@@ -146,7 +146,7 @@ def _is_told_by(died: list[folder.Row], line: folder.Row) -> bool:
 
 
 def _lapse(
-  run: folder.RunFolder, line: folder.Row, lines: list[folder.Row]
+  run: reader.RunFolder, line: reader.Row, lines: list[reader.Row]
 ) -> _Seen:
   """What a lapsed lease was: its steps tell a cut, its return a freeze."""
   island, incarnation = line['island'], line['incarnation']
@@ -181,9 +181,9 @@ def _lapse(
 
 
 def _superseded(
-  run: folder.RunFolder,
+  run: reader.RunFolder,
   island: int,
-  lines: list[folder.Row],
+  lines: list[reader.Row],
   seen: list[_Seen],
 ) -> list[_Seen]:
   """Restarts that nothing else tells of: a new incarnation within the lease."""
@@ -215,7 +215,7 @@ def _superseded(
 
 
 def _syncer_faults(
-  run: folder.RunFolder, shard: int, end_s: float
+  run: reader.RunFolder, shard: int, end_s: float
 ) -> list[Fault]:
   index = shard if run.shard_tapes else None
   seen = [
@@ -237,7 +237,7 @@ def _syncer_faults(
   return [_fault(x, target, starts, merges) for x in seen]
 
 
-def _evaluator_faults(run: folder.RunFolder, end_s: float) -> list[Fault]:
+def _evaluator_faults(run: reader.RunFolder, end_s: float) -> list[Fault]:
   starts = [x['started_s'] for x in run.processes if x['role'] == 'evaluator']
   return [
     _fault(

@@ -8,7 +8,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
 
-from diloco_jax.telemetry import svg
+from diloco_jax.telemetry.display import svg
 
 
 def paths(chart):

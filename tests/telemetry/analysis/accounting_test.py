@@ -4,7 +4,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
 
-from diloco_jax.telemetry import accounting
+from diloco_jax.telemetry.analysis import accounting
 from tests.telemetry import synthetic_run as synthetic
 
 

@@ -9,7 +9,7 @@ import signal
 import threading
 from typing import Any
 
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 
 # Exits that are no fault of their own: by itself with 0, as the launcher
 # asked, or because another incarnation has taken the place. Why it was taken
@@ -133,7 +133,7 @@ class ProcessTable:
     text = json.dumps(self._rows, indent=1) + '\n'
     self._is_saved = False
     with contextlib.suppress(OSError):
-      lines.write_atomic(self._path, text)
+      jsonl.write_atomic(self._path, text)
       self._is_saved = True
 
 
@@ -143,7 +143,7 @@ def read_processes(path: str | os.PathLike) -> list[dict[str, Any]]:
   try:
     rows = json.loads(text)
   except ValueError as e:
-    raise lines.MalformedLineError(path, 1, f'not JSON: {e}') from e
+    raise jsonl.MalformedLineError(path, 1, f'not JSON: {e}') from e
   if not isinstance(rows, list) or not all(isinstance(x, dict) for x in rows):
-    raise lines.MalformedLineError(path, 1, 'not a list of processes')
+    raise jsonl.MalformedLineError(path, 1, 'not a list of processes')
   return rows

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.telemetry import accounting
-from diloco_jax.telemetry import faults
-from diloco_jax.telemetry import folder
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.analysis import reader
 
 FILE_NAME = 'summary.json'
 OK = 'ok'
@@ -40,7 +40,7 @@ def summarize(
       differ.
     MalformedLineError: with file and line.
   """
-  run = folder.load(workdir, strict)
+  run = reader.load(workdir, strict)
   problems = [
     x for tape in run.tapes for x in accounting.accounting_problems(tape)
   ]
@@ -50,7 +50,7 @@ def summarize(
 
 
 def summary_of(
-  run: folder.RunFolder, status: str | None = None
+  run: reader.RunFolder, status: str | None = None
 ) -> dict[str, Any]:
   """The same of a folder that has been read, without checks."""
   counts = accounting.participation(run.tape)
@@ -85,7 +85,7 @@ def summary_of(
   }
 
 
-def _traffic(run: folder.RunFolder, name: str) -> int | float | None:
+def _traffic(run: reader.RunFolder, name: str) -> int | float | None:
   """Bytes of all syncers."""
   totals = [
     accounting.counter_total(row.get(name) for row in rows)
@@ -95,7 +95,7 @@ def _traffic(run: folder.RunFolder, name: str) -> int | float | None:
   return sum(known) if known else None
 
 
-def _status(run: folder.RunFolder) -> str | None:
+def _status(run: reader.RunFolder) -> str | None:
   finished = run.kind('finished')
   if finished:
     reason = finished[-1]['reason']
@@ -108,18 +108,18 @@ def _status(run: folder.RunFolder) -> str | None:
   return None
 
 
-def _is_each(run: folder.RunFolder) -> bool:
+def _is_each(run: reader.RunFolder) -> bool:
   return any(line['mode'] == 'each' for line in run.kind('run_started'))
 
 
-def _last_evaluation(run: folder.RunFolder) -> folder.Row:
+def _last_evaluation(run: reader.RunFolder) -> reader.Row:
   """The final evaluation, or the last one there is."""
   rows = [row for row in run.evaluator if row.get('eval_loss') is not None]
   final = [row for row in rows if row.get('final')]
   return (final or rows or [{}])[-1]
 
 
-def inner_steps(run: folder.RunFolder) -> int | None:
+def inner_steps(run: reader.RunFolder) -> int | None:
   """Inner steps of all islands, those done again after a restart included.
 
   Metrics rows count every step; an incarnation without rows counts by what
@@ -137,7 +137,7 @@ def inner_steps(run: folder.RunFolder) -> int | None:
   return sum(steps.values()) if steps else None
 
 
-def _work(run: folder.RunFolder) -> dict[str, Any]:
+def _work(run: reader.RunFolder) -> dict[str, Any]:
   parameters = sum(accounting.sizes_of(run.tape))
   books = accounting.token_params(run.tape)
   trained: Any = None
@@ -172,7 +172,7 @@ def _work(run: folder.RunFolder) -> dict[str, Any]:
   }
 
 
-def _time(run: folder.RunFolder) -> dict[str, Any]:
+def _time(run: reader.RunFolder) -> dict[str, Any]:
   """Training time and what it was used for; None without metrics rows."""
   median_s = accounting.median_step_s(run.rows)
   finished_s = np.sort(
@@ -207,7 +207,7 @@ def _time(run: folder.RunFolder) -> dict[str, Any]:
   }
 
 
-def _wall_s(run: folder.RunFolder) -> float | None:
+def _wall_s(run: reader.RunFolder) -> float | None:
   """From the run's start to the last thing known of it."""
   times = [x['t_s'] for x in (*run.tape, *run.rows, *run.syncer)]
   times += [x['t_s'] for x in run.evaluator]
@@ -215,7 +215,7 @@ def _wall_s(run: folder.RunFolder) -> float | None:
   return max(times) if times else None
 
 
-def _count(run: folder.RunFolder, kind: str) -> dict[str, int]:
+def _count(run: reader.RunFolder, kind: str) -> dict[str, int]:
   """How many lines of this kind there are, by reason, sorted."""
   counts: dict[str, int] = {}
   for line in run.kind(kind):
@@ -228,6 +228,6 @@ def write_summary(
 ) -> pathlib.Path:
   """Writes summary.json atomically."""
   path = pathlib.Path(workdir) / FILE_NAME
-  text = json.dumps(lines.finite(summary), indent=2, allow_nan=False)
-  lines.write_atomic(path, text + '\n')
+  text = json.dumps(jsonl.finite(summary), indent=2, allow_nan=False)
+  jsonl.write_atomic(path, text + '\n')
   return path

@@ -4,8 +4,8 @@ import pathlib
 
 from absl.testing import absltest
 
-from diloco_jax.telemetry import faults
-from diloco_jax.telemetry import folder
+from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.analysis import reader
 from tests.telemetry import synthetic_run as synthetic
 
 line = synthetic.line
@@ -33,7 +33,7 @@ def merge(t_s, *islands):
 
 
 def run(tape, processes=(), rows=None):
-  return folder.RunFolder(
+  return reader.RunFolder(
     workdir=pathlib.Path('.'), config={}, config_hash='', tape=tape,
     islands=rows or {}, syncer=[], evaluator=[], processes=list(processes),
     missing=(), problems=(),

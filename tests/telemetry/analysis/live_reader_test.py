@@ -6,8 +6,8 @@ from unittest import mock
 
 from absl.testing import absltest
 
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import view as view_lib
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import live_reader
 from tests.telemetry import synthetic_run as synthetic
 
 
@@ -17,7 +17,7 @@ class RunViewTest(absltest.TestCase):
     self.workdir = pathlib.Path(self.create_tempdir().full_path) / 'run'
 
   def test_before_there_is_anything(self):
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     self.assertFalse(view.poll())
     self.assertEqual(view.islands, {})
     self.assertIsNone(view.global_step)
@@ -28,7 +28,7 @@ class RunViewTest(absltest.TestCase):
 
   def test_the_newest_of_a_whole_run(self):
     synthetic.write_run(self.workdir)
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     self.assertTrue(view.poll())
     self.assertEqual(sorted(view.islands), [0, 1])
     self.assertEqual(view.islands[0]['step'], 12)
@@ -55,21 +55,21 @@ class RunViewTest(absltest.TestCase):
     for first in (0, 500):
       steps = [first] * 60 + [first + 2, first + 4]
       rows = [{'t_s': t, 'global_step': x} for t, x in enumerate(steps)]
-      path.write_bytes(b''.join(map(lines.encode_line, rows)))
-      view = view_lib.RunView(self.workdir)
+      path.write_bytes(b''.join(map(jsonl.encode_line, rows)))
+      view = live_reader.RunView(self.workdir)
       view.poll()
       self.assertAlmostEqual(view.left_s(first + 24), 10.0)
 
   def test_a_folder_named_from_here(self):
     synthetic.write_run(self.workdir)
     with contextlib.chdir(self.workdir.parent):
-      view = view_lib.RunView('run')
+      view = live_reader.RunView('run')
       view.poll()
     self.assertEqual(sorted(view.islands), [0, 1])
 
   def test_only_new_bytes_are_read(self):
     synthetic.write_run(self.workdir)
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     view.poll()
     view.take_decisions()
     path = self.workdir / 'metrics' / 'island_0.jsonl'
@@ -77,7 +77,7 @@ class RunViewTest(absltest.TestCase):
     with open(path, 'r+b') as file:  # what was read is not looked at again
       file.write(b'#' * (size - 1))
     with open(path, 'ab') as file:
-      file.write(lines.encode_line(synthetic.row(13.0, 1, 13, 1, 3.25)))
+      file.write(jsonl.encode_line(synthetic.row(13.0, 1, 13, 1, 3.25)))
       file.write(b'{"t_s": 14.0, "st')
     self.assertTrue(view.poll())
     self.assertEqual(view.islands[0]['loss'], 3.25)
@@ -91,7 +91,7 @@ class RunViewTest(absltest.TestCase):
 
   def test_islands_may_come_later(self):
     synthetic.write_run(self.workdir, without=['metrics/island_1.jsonl'])
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     view.poll()
     self.assertEqual(sorted(view.islands), [0])
     synthetic.write_lines(
@@ -105,15 +105,15 @@ class RunViewTest(absltest.TestCase):
     for name in ('tape/syncer', 'metrics/syncer', 'metrics/island_0'):
       with open(self.workdir / f'{name}.jsonl', 'ab') as file:
         file.write(b'nonsense\n{"no": "time"}\n')
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     view.poll()
     self.assertEqual(view.bad_lines, 6)
     self.assertEqual(view.steps_done, 19)
 
   def test_a_long_file_is_read_in_pieces(self):
     synthetic.write_run(self.workdir)
-    with mock.patch.object(lines, 'POLL_BYTES_MAX', 700):
-      view = view_lib.RunView(self.workdir)
+    with mock.patch.object(jsonl, 'POLL_BYTES_MAX', 700):
+      view = live_reader.RunView(self.workdir)
       polls = 0
       while view.poll():
         polls += 1
@@ -127,7 +127,7 @@ class RunViewTest(absltest.TestCase):
     tape.insert(2, synthetic.line(0.2, 'joined', island=-1, incarnation=1,
                                   entry='fresh'))  # fmt: skip
     synthetic.write_run(self.workdir, tape_lines=tape)
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     view.poll()
     self.assertNotIn(-1, view.standing)
     kinds = [line['kind'] for line in view.take_decisions()]
@@ -144,7 +144,7 @@ class RunViewTest(absltest.TestCase):
     synthetic.write_run(
       self.workdir, islands={0: [*synthetic.ISLANDS[0], state]}
     )
-    view = view_lib.RunView(self.workdir)
+    view = live_reader.RunView(self.workdir)
     view.poll()
     self.assertEqual(view.islands[0]['state'], 'saving')
     self.assertEqual(view.islands[0]['loss'], 3.5)

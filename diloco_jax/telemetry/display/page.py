@@ -5,7 +5,7 @@ import html
 import json
 from typing import Any
 
-from diloco_jax.telemetry import svg
+from diloco_jax.telemetry.display import svg
 
 STYLE = """
 :root{color-scheme:light dark;--page:#fff;--ink:#1b1f24;--soft:#57606a;

@@ -12,12 +12,12 @@ from rich import table
 from rich import text
 
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import view as view_lib
-from diloco_jax.telemetry.sentences import SENTENCES
-from diloco_jax.telemetry.sentences import bytes_text
-from diloco_jax.telemetry.sentences import count_text
-from diloco_jax.telemetry.sentences import duration_text
-from diloco_jax.telemetry.sentences import number_text
+from diloco_jax.telemetry.analysis import live_reader
+from diloco_jax.telemetry.logs import SENTENCES
+from diloco_jax.telemetry.logs import bytes_text
+from diloco_jax.telemetry.logs import count_text
+from diloco_jax.telemetry.logs import duration_text
+from diloco_jax.telemetry.logs import number_text
 
 LINE_EVERY_S = 10.0  # status lines in a log
 LINES_MAX = 20  # decisions told by one poll
@@ -70,7 +70,7 @@ class Progress:
 
   def __init__(
     self,
-    view: view_lib.RunView,
+    view: live_reader.RunView,
     run_info: RunInfo,
     stream: TextIO,
     *,

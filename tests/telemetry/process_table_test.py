@@ -8,8 +8,8 @@ import signal
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import processes
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import process_table
 
 
 class ProcessTableTest(parameterized.TestCase):
@@ -17,7 +17,7 @@ class ProcessTableTest(parameterized.TestCase):
     super().setUp()
     self.path = pathlib.Path(self.create_tempdir().full_path) / 'processes.json'
     self.now_s = 0.0
-    self.table = processes.ProcessTable(self.path, lambda: self.now_s)
+    self.table = process_table.ProcessTable(self.path, lambda: self.now_s)
 
   def read(self):
     return json.loads(self.path.read_text())
@@ -64,15 +64,15 @@ class ProcessTableTest(parameterized.TestCase):
 
   def test_a_later_launcher_goes_on(self):
     self.table.start('syncer', 0, 1, 10)
-    again = processes.ProcessTable(self.path, lambda: 7.0)
+    again = process_table.ProcessTable(self.path, lambda: 7.0)
     again.start('syncer', 0, 2, 11)
     self.assertEqual([row['pid'] for row in self.read()], [10, 11])
 
   @parameterized.parameters('{', '{}', '[1]')
   def test_what_is_no_table_is_refused(self, text):
     self.path.write_text(text)
-    with self.assertRaises(lines.MalformedLineError):
-      processes.read_processes(self.path)
+    with self.assertRaises(jsonl.MalformedLineError):
+      process_table.read_processes(self.path)
 
   @parameterized.parameters(
     (0, '0', False),
@@ -81,12 +81,12 @@ class ProcessTableTest(parameterized.TestCase):
     (-99, 'signal 99', True),
   )
   def test_exits(self, code, text, bad):
-    self.assertEqual(processes.exit_text(code), text)
-    self.assertEqual(processes.is_bad_exit(text), bad)
+    self.assertEqual(process_table.exit_text(code), text)
+    self.assertEqual(process_table.is_bad_exit(text), bad)
 
   def test_exits_that_are_no_fault(self):
-    self.assertFalse(processes.is_bad_exit(None))
-    self.assertFalse(processes.is_bad_exit(processes.EXIT_STOPPED))
+    self.assertFalse(process_table.is_bad_exit(None))
+    self.assertFalse(process_table.is_bad_exit(process_table.EXIT_STOPPED))
 
 
 if __name__ == '__main__':

@@ -10,7 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
 
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 
 
 class LinesTestCase(parameterized.TestCase):
@@ -20,7 +20,7 @@ class LinesTestCase(parameterized.TestCase):
     self.path = self.folder / 'sub' / 'a.jsonl'
 
   def read(self):
-    return [fields for _, fields in lines.read_lines(self.path)]
+    return [fields for _, fields in jsonl.read_lines(self.path)]
 
   def write(self, data):
     self.path.parent.mkdir(exist_ok=True)
@@ -29,7 +29,7 @@ class LinesTestCase(parameterized.TestCase):
 
 class EncodeTest(LinesTestCase):
   def test_one_line_of_json(self):
-    raw = lines.encode_line({'a': 'x\ny', 'b': (1, np.float32(0.5)), 'c': None})
+    raw = jsonl.encode_line({'a': 'x\ny', 'b': (1, np.float32(0.5)), 'c': None})
     self.assertEqual(raw.count(b'\n'), 1)
     self.assertEqual(json.loads(raw), {'a': 'x\ny', 'b': [1, 0.5], 'c': None})
 
@@ -37,18 +37,18 @@ class EncodeTest(LinesTestCase):
     math.nan, math.inf, -math.inf, np.float32(math.nan), np.float64(math.inf)
   )
   def test_what_json_does_not_have_becomes_null(self, value):
-    raw = lines.encode_line({'a': value, 'b': [{'c': value}], 'd': 1.5})
+    raw = jsonl.encode_line({'a': value, 'b': [{'c': value}], 'd': 1.5})
     self.assertEqual(json.loads(raw), {'a': None, 'b': [{'c': None}], 'd': 1.5})
 
   def test_other_values_are_refused(self):
     for value in (object(), {1, 2}, np.zeros(3)):
       with self.subTest(str(value)), self.assertRaises(TypeError):
-        lines.encode_line({'a': value})
+        jsonl.encode_line({'a': value})
 
 
 class LineFileTest(LinesTestCase):
   def test_a_line_is_there_when_append_returns(self):
-    file = lines.LineFile(self.path)
+    file = jsonl.LineFile(self.path)
     for k in range(3):
       file.append(b'{"k":%d}\n' % k, durable=k == 1)
       self.assertEqual(self.read(), [{'k': j} for j in range(k + 1)])
@@ -66,14 +66,14 @@ class LineFileTest(LinesTestCase):
   )
   def test_the_next_writer_removes_a_torn_line(self, left, kept):
     self.write(left)
-    file = lines.LineFile(self.path)
+    file = jsonl.LineFile(self.path)
     self.assertEqual(self.path.read_bytes(), kept)
     file.append(b'{"k":2}\n')
     file.close()
     self.assertEqual(self.path.read_bytes(), kept + b'{"k":2}\n')
 
   def test_a_full_disk_leaves_whole_lines(self):
-    file = lines.LineFile(self.path)
+    file = jsonl.LineFile(self.path)
     file.append(b'{"k":0}\n')
     long = b'{"k":"%s"}\n' % (b'x' * 100_000)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -107,20 +107,20 @@ class ReadTest(LinesTestCase):
   )
   def test_anything_else_is_told_with_file_and_line(self, data, line, detail):
     self.write(data)
-    with self.assertRaisesRegex(lines.MalformedLineError, detail) as caught:
+    with self.assertRaisesRegex(jsonl.MalformedLineError, detail) as caught:
       self.read()
     self.assertEqual(caught.exception.line, line)
     self.assertIn(f'a.jsonl:{line}: ', str(caught.exception))
 
   def test_lines_not_kept_are_not_read(self):
     self.write(b'{"k":0}\nnonsense\n{"k":2}\n')
-    found = lines.read_lines(self.path, lambda raw: raw.startswith(b'{'))
+    found = jsonl.read_lines(self.path, lambda raw: raw.startswith(b'{'))
     self.assertEqual(list(found), [(1, {'k': 0}), (3, {'k': 2})])
 
 
 class LineTailTest(LinesTestCase):
   def test_each_line_once_and_torn_ones_when_whole(self):
-    tail = lines.LineTail(self.path)
+    tail = jsonl.LineTail(self.path)
     self.assertEqual(tail.poll(), [])  # no file yet
     self.write(b'1\n2\n3')
     self.assertEqual(tail.poll(), [b'1\n', b'2\n'])
@@ -130,10 +130,10 @@ class LineTailTest(LinesTestCase):
     self.assertEqual(tail.poll(), [b'33\n', b'4\n'])
 
   def test_a_torn_line_that_the_next_writer_removes_was_not_counted(self):
-    tail = lines.LineTail(self.path)
+    tail = jsonl.LineTail(self.path)
     self.write(b'1\nto')
     self.assertEqual(tail.poll(), [b'1\n'])
-    file = lines.LineFile(self.path)
+    file = jsonl.LineFile(self.path)
     file.append(b'2\n')
     file.close()
     self.assertEqual(tail.poll(), [b'2\n'])
@@ -142,14 +142,14 @@ class LineTailTest(LinesTestCase):
 class WriteAtomicTest(LinesTestCase):
   def test_replaces_and_leaves_nothing_beside(self):
     for text in ('one', 'two µ'):
-      lines.write_atomic(self.path, text)
+      jsonl.write_atomic(self.path, text)
       self.assertEqual(self.path.read_text(encoding='utf-8'), text)
     self.assertEqual(os.listdir(self.path.parent), ['a.jsonl'])
 
   def test_a_failure_keeps_the_old(self):
-    lines.write_atomic(self.path, 'old')
+    jsonl.write_atomic(self.path, 'old')
     with self.assertRaises(UnicodeEncodeError):
-      lines.write_atomic(self.path, 'new \ud800')
+      jsonl.write_atomic(self.path, 'new \ud800')
     self.assertEqual(self.path.read_text(), 'old')
     self.assertEqual(os.listdir(self.path.parent), ['a.jsonl'])
 

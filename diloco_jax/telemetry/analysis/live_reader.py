@@ -8,11 +8,11 @@ import pathlib
 import statistics
 from typing import Any
 
-from diloco_jax.telemetry import accounting
-from diloco_jax.telemetry import folder
-from diloco_jax.telemetry import lines
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import shards as shards_lib
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import reader
 
 Row = dict[str, Any]
 
@@ -95,16 +95,16 @@ class RunView:
     self._up = [accounting.Counter() for _ in range(shards)]
     self._down = [accounting.Counter() for _ in range(shards)]
     below = [shards_lib.folder(pathlib.Path(), x) for x in range(shards)]
-    self._tapes = [self._tail(f'{x / folder.TAPE}') for x in below]
-    self._syncers = [self._tail(f'{x / folder.SYNCER_METRICS}') for x in below]
-    self._evaluator = self._tail(folder.EVALUATOR_METRICS)
-    self._islands: dict[int, lines.LineTail] = {}
+    self._tapes = [self._tail(f'{x / reader.TAPE}') for x in below]
+    self._syncers = [self._tail(f'{x / reader.SYNCER_METRICS}') for x in below]
+    self._evaluator = self._tail(reader.EVALUATOR_METRICS)
+    self._islands: dict[int, jsonl.LineTail] = {}
 
   def poll(self) -> bool:
     """Reads what is new; whether there was anything, or is more."""
-    for island, path in folder.island_files(self.workdir).items():
+    for island, path in reader.island_files(self.workdir).items():
       if island not in self._islands:
-        self._islands[island] = self._tail(f'{folder.METRICS}/{path.name}')
+        self._islands[island] = self._tail(f'{reader.METRICS}/{path.name}')
     found = False
     for shard, line in self._new_of(self._tapes):
       found = True
@@ -116,7 +116,7 @@ class RunView:
         line = {**line, 'shard': shard}
       else:
         self._on_tape(line)
-      self._pass_on(folder.TAPE, line)
+      self._pass_on(reader.TAPE, line)
     for island, tail in sorted(self._islands.items()):
       for _, row in self._new_of([tail]):
         found = True
@@ -127,13 +127,13 @@ class RunView:
       self._count_bytes(shard, row)
       if not shard:
         self._on_syncer(row)
-        self._pass_on(folder.SYNCER_METRICS, row)
+        self._pass_on(reader.SYNCER_METRICS, row)
     for _, row in self._new_of([self._evaluator]):
       found = True
       if row.get('eval_loss') is not None:
         self.evaluation = row
         self._decisions.append({**row, 'kind': 'eval'})
-        self._pass_on(folder.EVALUATOR_METRICS, row)
+        self._pass_on(reader.EVALUATOR_METRICS, row)
     tails = (
       *self._tapes, *self._syncers, self._evaluator, *self._islands.values()
     )  # fmt: skip
@@ -141,7 +141,7 @@ class RunView:
     return found or self.is_behind
 
   def _new_of(
-    self, tails: Sequence[lines.LineTail]
+    self, tails: Sequence[jsonl.LineTail]
   ) -> Iterator[tuple[int, Row]]:
     """(which file, line) for what is new in files of several shards.
 
@@ -159,8 +159,8 @@ class RunView:
     for _, place, row in heapq.merge(*each, key=lambda x: x[:2]):
       yield place, row
 
-  def _tail(self, name: str) -> lines.LineTail:
-    return lines.LineTail(self.workdir / name, self._piece_bytes)
+  def _tail(self, name: str) -> jsonl.LineTail:
+    return jsonl.LineTail(self.workdir / name, self._piece_bytes)
 
   def _pass_on(self, source: str, line: Row) -> None:
     if self._on_line is not None:
@@ -212,10 +212,10 @@ class RunView:
 
   # One line each.
 
-  def _decoded(self, raw: bytes, tail: lines.LineTail) -> Row | None:
+  def _decoded(self, raw: bytes, tail: jsonl.LineTail) -> Row | None:
     try:
-      row = lines.decode_line(raw, tail.path, 0)
-    except lines.MalformedLineError:
+      row = jsonl.decode_line(raw, tail.path, 0)
+    except jsonl.MalformedLineError:
       row = {}
     t_s = row.get('t_s')
     if isinstance(t_s, bool) or not isinstance(t_s, (int, float)):

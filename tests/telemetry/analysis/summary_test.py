@@ -7,8 +7,8 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import errors
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import summary
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import summary
 from tests.telemetry import synthetic_run as synthetic
 
 
@@ -180,7 +180,7 @@ class SummaryTest(parameterized.TestCase):
     path = self.workdir / 'metrics' / 'island_0.jsonl'
     path.write_text('{"t_s": 1.0}\nnonsense\n')
     with self.assertRaisesRegex(
-      lines.MalformedLineError, r'island_0\.jsonl:2: not JSON'
+      jsonl.MalformedLineError, r'island_0\.jsonl:2: not JSON'
     ):
       summary.summarize(self.workdir)
 

@@ -10,7 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import errors
-from diloco_jax.telemetry import report
+from diloco_jax.telemetry.display import report
 from tests.telemetry import synthetic_run as synthetic
 
 VOID = {'meta', 'path', 'line', 'rect', 'br'}

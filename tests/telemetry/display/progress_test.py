@@ -9,18 +9,16 @@ from absl.testing import absltest
 from absl.testing import parameterized
 from rich import console as console_lib
 
-from diloco_jax.telemetry import lines
-from diloco_jax.telemetry import progress as progress_lib
-from diloco_jax.telemetry import view as view_lib
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import live_reader
+from diloco_jax.telemetry.display import progress
 from tests.telemetry import synthetic_run as synthetic
 
 PACE_SENTENCE = (
   'warning: fragments are merged every 66.1 steps, configured 24: rounds take'
   ' 5.5 steps; sync.overlap=6 would do, or 3 steps between rounds'
 )
-INFO = progress_lib.RunInfo(
-  islands=2, steps=8, period=4, preset='decoupled_diloco'
-)
+INFO = progress.RunInfo(islands=2, steps=8, period=4, preset='decoupled_diloco')
 
 
 class ProgressTestCase(parameterized.TestCase):
@@ -31,8 +29,8 @@ class ProgressTestCase(parameterized.TestCase):
     self.stream = io.StringIO()
 
   def progress(self, info=INFO, console=None):
-    return progress_lib.Progress(
-      view_lib.RunView(self.workdir),
+    return progress.Progress(
+      live_reader.RunView(self.workdir),
       info,
       self.stream,
       clock=lambda: self.now_s,
@@ -44,7 +42,7 @@ class ProgressTestCase(parameterized.TestCase):
     path.parent.mkdir(parents=True, exist_ok=True)
     with open(path, 'ab') as file:
       for row in rows:
-        file.write(lines.encode_line(row))
+        file.write(jsonl.encode_line(row))
 
   def told(self):
     return self.stream.getvalue().splitlines()
@@ -95,7 +93,7 @@ class LogTest(ProgressTestCase):
       {'t_s': 359_999.0, 'global_step': 9_999_999},
     )
     shown = self.progress(
-      progress_lib.RunInfo(islands=1024, steps=99_999_999, period=500)
+      progress.RunInfo(islands=1024, steps=99_999_999, period=500)
     )
     shown.poll()
     self.assertLessEqual(len(shown.status_line()), 80)
@@ -134,7 +132,7 @@ class LogTest(ProgressTestCase):
       ),
     )
     shown.poll()
-    self.assertLen(self.told(), progress_lib.LINES_MAX + 1)
+    self.assertLen(self.told(), progress.LINES_MAX + 1)
     self.assertEqual(self.told()[-1], '... and more, of 500 in a short time')
 
   @parameterized.parameters(
@@ -163,8 +161,8 @@ class LogTest(ProgressTestCase):
     self.assertEqual(self.told(), [f'[    1s] {sentence}'])
 
   def test_every_decision_has_a_sentence_even_with_fields_missing(self):
-    self.assertContainsSubset(view_lib.TOLD, progress_lib.SENTENCES)
-    for kind, sentence in progress_lib.SENTENCES.items():
+    self.assertContainsSubset(live_reader.TOLD, progress.SENTENCES)
+    for kind, sentence in progress.SENTENCES.items():
       with self.subTest(kind):
         self.assertNotEmpty(sentence({'t_s': 0.0, 'kind': kind}))
 
@@ -277,14 +275,14 @@ class NumbersTest(parameterized.TestCase):
     (2e9, '2G'), (-5e3, '-5k'),
   )  # fmt: skip
   def test_counts(self, value, text):
-    self.assertEqual(progress_lib.count_text(value), text)
+    self.assertEqual(progress.count_text(value), text)
 
   @parameterized.parameters(
     (None, '-'), (0.4, '0s'), (59.6, '1m00s'), (65, '1m05s'),
     (3725, '1h02m'), (90_000, '25h00m'),
   )  # fmt: skip
   def test_durations(self, value, text):
-    self.assertEqual(progress_lib.duration_text(value), text)
+    self.assertEqual(progress.duration_text(value), text)
 
 
 if __name__ == '__main__':
