@@ -142,6 +142,11 @@ MOVED: dict[str, str] = {
   'telemetry.summary': 'telemetry.analysis.summary',
   'telemetry.svg': 'telemetry.display.svg',
   'telemetry.view': 'telemetry.analysis.live_reader',
+  'status.board': 'status.dashboard',
+  'status.curves': 'status.dashboard',
+  'status.evidence': 'status.fault_history',
+  'status.exposition': 'status.prometheus',
+  'status.figures': 'status.totals',
 }
 
 

@@ -20,9 +20,9 @@ import time
 from typing import Any, NamedTuple
 import urllib.parse
 
-from diloco_jax.status import exposition
 from diloco_jax.status import page
-from diloco_jax.status.board import Board
+from diloco_jax.status import prometheus
+from diloco_jax.status.dashboard import Board
 
 HEAD_BYTES_MAX = 8192  # request line and headers
 DEADLINE_S = 5.0  # for a whole request, and again for its answer
@@ -68,7 +68,7 @@ def _status(board: Board, query: dict[str, str]) -> Answer:
 
 def _metrics(board: Board, query: dict[str, str]) -> Answer:
   del query
-  return Answer(exposition.MIME, exposition.text(board.latest()).encode())
+  return Answer(prometheus.MIME, prometheus.text(board.latest()).encode())
 
 
 PATHS: dict[str, Callable[[Board, dict[str, str]], Answer]] = {

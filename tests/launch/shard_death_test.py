@@ -10,7 +10,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import algorithm as A
-from diloco_jax.status import board
+from diloco_jax.status import dashboard
 from diloco_jax.storage import named
 from tests.launch.commands import train_test
 
@@ -56,7 +56,7 @@ class ShardDeathTest(absltest.TestCase):
     (fault,) = summary['faults']
     self.assertEqual((fault['kind'], fault['target']), ('death', 'syncer_1'))
     self.assertIsNotNone(fault['first_merge_s'])  # it has merged again
-    (seen,) = board.Board(run.workdir).read()['faults']
+    (seen,) = dashboard.Board(run.workdir).read()['faults']
     self.assertEqual((seen['target'], seen['t_s']), ('syncer_1', fault['t_s']))
     died_s = fault['t_s']
     back_s = died_s + fault['back_s']

@@ -11,7 +11,7 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax.status import board
+from diloco_jax.status import dashboard
 
 FRAGMENTS = 4
 
@@ -87,7 +87,7 @@ class LockStepTest(absltest.TestCase):
     result = diloco_jax.run(
       CurveTask(), config, runtime='threads', workdir=folder
     )
-    told = board.Board(folder).read()
+    told = dashboard.Board(folder).read()
     figures = told['figures']
     for name in (
       'status', 'merges', 'bytes_up', 'bytes_down', 'tokens_trained',

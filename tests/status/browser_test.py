@@ -10,7 +10,7 @@ import sys
 from absl.testing import absltest
 import pytest
 
-from diloco_jax.status import board
+from diloco_jax.status import dashboard
 from diloco_jax.status import server
 from experiments.status import browser
 
@@ -35,7 +35,7 @@ class BrowserTest(absltest.TestCase):
       cwd=ROOT, env={**os.environ}, check=True, capture_output=True,
     )  # fmt: skip
     summary = json.loads((workdir / 'summary.json').read_text())
-    serving = server.StatusServer(board.Board(workdir))
+    serving = server.StatusServer(dashboard.Board(workdir))
     self.addCleanup(serving.close)
     page = browser.document(serving.url)
     shown = dict(FIGURE.findall(page))

@@ -11,7 +11,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
-from diloco_jax.status import board as board_lib
+from diloco_jax.status import dashboard
 from diloco_jax.status import server as server_lib
 from tests.status import hostile
 from tests.telemetry import synthetic_run as synthetic
@@ -29,7 +29,7 @@ class ServerTestCase(parameterized.TestCase):
 
   def serve(self, token=''):
     server = server_lib.StatusServer(
-      board_lib.Board(self.workdir), host=LOOPBACK, token=token
+      dashboard.Board(self.workdir), host=LOOPBACK, token=token
     )
     self.addCleanup(server.close)
     self.port = int(server.url.rsplit(':', 1)[1].strip('/'))
@@ -130,7 +130,7 @@ class ServerTest(ServerTestCase):
     self.serve()
     with self.assertRaises(OSError):
       server_lib.StatusServer(
-        board_lib.Board(self.workdir), host=LOOPBACK, port=self.port
+        dashboard.Board(self.workdir), host=LOOPBACK, port=self.port
       )
 
   def test_after_the_end_nobody_listens(self):

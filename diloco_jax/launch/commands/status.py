@@ -12,7 +12,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch import client
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol.syncer import state as syncer_state
-from diloco_jax.status.board import Board
+from diloco_jax.status.dashboard import Board
 from diloco_jax.status.server import StatusServer
 from diloco_jax.status.server import is_loopback
 from diloco_jax.telemetry import jsonl

@@ -8,9 +8,8 @@ from unittest import mock
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.status import board as board_lib
-from diloco_jax.status import curves
-from diloco_jax.status import exposition
+from diloco_jax.status import dashboard
+from diloco_jax.status import prometheus
 from tests.telemetry import synthetic_run as synthetic
 
 
@@ -19,7 +18,7 @@ class BoardTest(parameterized.TestCase):
     super().setUp()
     self.workdir = pathlib.Path(self.create_tempdir().full_path) / 'run'
     # Readers that come soon get what was read before; tests do not wait.
-    self.enter_context(mock.patch.object(board_lib, 'FRESH_S', 0.0))
+    self.enter_context(mock.patch.object(dashboard, 'FRESH_S', 0.0))
 
   def append(self, name, *rows):
     with open(self.workdir / name, 'a', encoding='utf-8') as file:
@@ -27,7 +26,7 @@ class BoardTest(parameterized.TestCase):
 
   def test_figures_are_those_of_the_summary(self):
     synthetic.write_run(self.workdir)
-    figures = board_lib.Board(self.workdir).read()['figures']
+    figures = dashboard.Board(self.workdir).read()['figures']
     self.assertEqual(figures.pop('faults'), len(synthetic.SUMMARY['faults']))
     compared = figures.keys() & synthetic.SUMMARY.keys()
     self.assertGreaterEqual(len(compared), 17)
@@ -45,7 +44,7 @@ class BoardTest(parameterized.TestCase):
       self.workdir, tape_lines=[], islands={0: [], 1: []}, syncer=[],
       evaluator=[],
     )  # fmt: skip
-    board = board_lib.Board(self.workdir)
+    board = dashboard.Board(self.workdir)
     for line in synthetic.tape():
       self.append('tape/syncer.jsonl', line)
       board.read()
@@ -56,13 +55,13 @@ class BoardTest(parameterized.TestCase):
     self.append('metrics/syncer.jsonl', *synthetic.SYNCER)
     self.append('metrics/evaluator.jsonl', *synthetic.EVALUATOR)
     told = board.read()
-    whole = board_lib.Board(self.workdir).read()
+    whole = dashboard.Board(self.workdir).read()
     self.assertEqual(told['figures'], whole['figures'])
     self.assertEqual(told['islands'], whole['islands'])
 
   def test_a_cursor_gets_what_is_new_and_nothing_twice(self):
     synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:8])
-    board = board_lib.Board(self.workdir)
+    board = dashboard.Board(self.workdir)
     first = board.read()
     self.assertTrue(first['whole'])
     self.assertEqual(first['config'], synthetic.CONFIG['config'])
@@ -83,11 +82,11 @@ class BoardTest(parameterized.TestCase):
   @parameterized.parameters('', 'x', '7', 'other.3', '.', '9' * 10_000)
   def test_a_cursor_of_another_run_gets_everything(self, cursor):
     synthetic.write_run(self.workdir)
-    self.assertTrue(board_lib.Board(self.workdir).read(cursor)['whole'])
+    self.assertTrue(dashboard.Board(self.workdir).read(cursor)['whole'])
 
   def test_islands_with_their_last_reason(self):
     synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:10])
-    zero, one = board_lib.Board(self.workdir).read()['islands']
+    zero, one = dashboard.Board(self.workdir).read()['islands']
     self.assertEqual((zero['state'], zero['up']), ('training', 1))
     self.assertEqual((one['state'], one['up']), ('lapsed', 0))
     self.assertEqual(one['reason'], 'lapsed: no progress for 3.0 s')
@@ -100,13 +99,13 @@ class BoardTest(parameterized.TestCase):
       self.workdir, tape_lines=synthetic.tape()[:3], islands={}
     )
     row = {'t_s': 3.0, 'step': 7, 'loss': 4.5, 'state': 'training'}
-    board = board_lib.Board(self.workdir, lambda: {1: row})
+    board = dashboard.Board(self.workdir, lambda: {1: row})
     _, one = board.read()['islands']
     self.assertEqual((one['step'], one['loss']), (7, 4.5))
 
   def test_the_summary_has_the_last_word_until_the_run_goes_on(self):
     synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:3])
-    board = board_lib.Board(self.workdir)
+    board = dashboard.Board(self.workdir)
     self.assertEqual(board.read()['figures']['status'], 'running')
     summary = self.workdir / 'summary.json'
     summary.write_text('{"status": "failed"}')
@@ -118,17 +117,17 @@ class BoardTest(parameterized.TestCase):
     self.assertEqual(board.read()['figures']['status'], 'running')
 
   def test_nothing_is_there_yet(self):
-    told = board_lib.Board(self.workdir).read()
+    told = dashboard.Board(self.workdir).read()
     self.assertEqual(told['figures']['status'], 'running')
     self.assertEqual(told['islands'], [])
-    self.assertIn('diloco_merges_total 0\n', exposition.text(told))
+    self.assertIn('diloco_merges_total 0\n', prometheus.text(told))
 
   def test_exposition(self):
     evil = 'a"b\\c\nd'
     tape = synthetic.tape()
     tape[6]['reason'] = evil
     synthetic.write_run(self.workdir, tape_lines=tape)
-    told = exposition.text(board_lib.Board(self.workdir).latest())
+    told = prometheus.text(dashboard.Board(self.workdir).latest())
     self.assertIn('# TYPE diloco_merges_total counter\n', told)
     self.assertIn('\ndiloco_island_step{island="1"} 7\n', told)
     self.assertIn('{reason="a\\"b\\\\c\\nd"} 1\n', told)
@@ -138,12 +137,12 @@ class BoardTest(parameterized.TestCase):
 
 class CurveTest(absltest.TestCase):
   def test_it_stays_short_and_keeps_its_mean(self):
-    curve = curves.Curve()
+    curve = dashboard.Curve()
     for k in range(100_000):
       curve.add(float(k), float(k), number=k)
     curve.close_slot(100_000)
     points = curve.since(-1)
-    self.assertBetween(len(points), 100, curves.POINTS_MAX)
+    self.assertBetween(len(points), 100, dashboard.POINTS_MAX)
     times = [t_s for t_s, _ in points]
     self.assertEqual(times, sorted(times))
     self.assertEqual(times[-1], 99_999.0)

@@ -1,7 +1,8 @@
-"""What the status page says of a run: read as it grows, told since a cursor."""
+"""The data behind the status page: islands, rounds and curves."""
 
 from collections import deque
 from collections.abc import Callable, Mapping
+import itertools
 import json
 import pathlib
 import secrets
@@ -10,14 +11,85 @@ import threading
 import time
 from typing import Any
 
-from diloco_jax.status.curves import Curve
-from diloco_jax.status.evidence import LEASE_S
-from diloco_jax.status.evidence import Evidence
-from diloco_jax.status.figures import Figures
+from diloco_jax.status.fault_history import LEASE_S
+from diloco_jax.status.fault_history import Evidence
+from diloco_jax.status.totals import Figures
 from diloco_jax.telemetry import shards
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.analysis.live_reader import RunView
+
+POINTS_MAX = 400  # kept; then two become one
+Values = tuple[float | None, ...]
+
+
+class Curve:
+  """Values over time, one point for each slot of time.
+
+  When there are too many points, neighbours are put together and slots become
+  twice as long. Points are numbered, so that a reader can ask for new ones.
+  """
+
+  def __init__(self, *, keeps_last: bool = False) -> None:
+    """`keeps_last`: a slot has its last values, for totals; else the means."""
+    self._keeps_last = keeps_last
+    self._slot_s = 1.0
+    self._until_s = -1.0  # end of the open slot
+    self._open: list[tuple[float, Values]] = []
+    self._points: list[tuple[int, float, Values]] = []
+
+  def add(self, t_s: float, *values: float | None, number: int) -> None:
+    """One more reading.
+
+    Args:
+      t_s: seconds since the run's start.
+      values: as many as before; None where unknown.
+      number: of the point that this reading may complete; it only grows.
+    """
+    if self._open and t_s >= self._until_s:
+      self.close_slot(number)
+    if not self._open:
+      self._until_s = t_s + self._slot_s
+    self._open.append((t_s, values))
+
+  def close_slot(self, number: int) -> None:
+    """Make a point of what is there: nothing more may come."""
+    if not self._open:
+      return
+    times, values = zip(*self._open, strict=True)
+    self._points.append((number, times[-1], self._folded(values)))
+    self._open = []
+    if len(self._points) > POINTS_MAX:
+      self._halve()
+
+  def since(self, number: int) -> list[list[Any]]:
+    """[t_s, *values] of every point with a larger number."""
+    first = len(self._points)
+    while first and self._points[first - 1][0] > number:
+      first -= 1
+    return [[round(t_s, 2), *values] for _, t_s, values in self._points[first:]]
+
+  def _folded(self, readings: tuple[Values, ...]) -> Values:
+    if self._keeps_last:
+      return readings[-1]
+    columns = zip(*readings, strict=True)
+    return tuple(_mean([x for x in column if x is not None])
+                 for column in columns)  # fmt: skip
+
+  def _halve(self) -> None:
+    self._slot_s *= 2
+    halves = itertools.zip_longest(self._points[::2], self._points[1::2])
+    self._points = [
+      one if two is None else (*two[:2], self._folded((one[2], two[2])))
+      for one, two in halves
+    ]
+
+
+def _mean(values: list[float]) -> float | None:
+  if not values:
+    return None
+  return float(f'{sum(values) / len(values):.6g}')  # no more is drawn
+
 
 Row = dict[str, Any]
 
