@@ -44,7 +44,7 @@ def pytest_xdist_auto_num_workers(config):
   """
   default = (
     config.args_source is config.ArgsSource.TESTPATHS
-    and config.option.markexpr == 'not slow'
+    and config.option.markexpr == 'not slow and not extended'
   )
   return min(os.cpu_count() or 1, WORKERS_MAX) if default else 0
 

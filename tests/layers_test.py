@@ -17,7 +17,7 @@ LEVELS = {
   'moved': -1,
   'pytrees': -1,
   'algorithm': 0,
-  'protocol': 0,
+  'protocol': -0.5,
   'errors': 0,
   'pretrained': 0.5,
   'models': 1,

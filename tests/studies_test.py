@@ -79,12 +79,19 @@ def smoke(path):
   )  # fmt: skip
 
 
-@pytest.mark.slow
 class SmokeTest(absltest.TestCase):
-  def test_smoke(self):
+  @pytest.mark.slow
+  def test_one_study(self):
+    self.assertRuns(['experiments/period/run.py'])
+
+  @pytest.mark.extended
+  def test_every_study(self):
+    self.assertRuns(STUDIES)
+
+  def assertRuns(self, paths):
     """Each uses little more than one core, so there is one for each."""
     with concurrent.futures.ThreadPoolExecutor(os.cpu_count()) as pool:
-      for path, done in zip(STUDIES, pool.map(smoke, STUDIES), strict=True):
+      for path, done in zip(paths, pool.map(smoke, paths), strict=True):
         with self.subTest(path):
           self.assertEqual(done.returncode, 0, done.stderr[-2000:])
           for line in done.stdout.splitlines():
@@ -115,7 +122,7 @@ class FleetTest(parameterized.TestCase):
     self.assertComesOutAgain(REAL)
 
   @parameterized.parameters(*(x for x in FLEETS if x != REAL))
-  @pytest.mark.slow
+  @pytest.mark.extended
   def test_the_committed_lines_come_out_again(self, name):
     self.assertComesOutAgain(name)
 

@@ -9,23 +9,14 @@ import jax
 from jax import lax
 import jax.numpy as jnp
 
+from diloco_jax.protocol.weights import token_weight as token_weight
+
 # A mean direction shorter than this is no direction: the islands cancel.
 DIRECTION_MIN = 1e-6
 # Below this sum of squares, the squares that f32 flushes to zero could matter.
 SQUARES_MIN = 1e-20
 # A norm that is smaller, or larger than the inverse, has no inverse in f32.
 NORM_MIN = 1e-37
-
-
-def token_weight(tokens: float, steps: float) -> float:
-  """Weight of one contribution: quantity times quality.
-
-  w = tokens^2 / steps = tokens x (tokens / steps), where tokens -> c_tokens
-  and steps -> c_steps since the fragment's anchor; 0 where steps is 0.
-
-  Reference: Decoupled DiLoCo (arXiv 2604.21428), section 3.2.
-  """
-  return tokens * tokens / steps if steps > 0 else 0.0
 
 
 def _normalized(weights: Sequence[float] | jax.Array) -> jax.Array:

@@ -44,7 +44,7 @@ def plan(name: str) -> dict:
   run = config_lib.resolve(module.get_config())
   found, compiled = estimate.compiled_plan(run)
   if compiled is None:
-    raise SystemExit("no TPU compiler: pip install 'diloco_jax[tpu]'")
+    raise SystemExit('no TPU compiler: install the extra [tpu]')
   return {
     'config': name,
     'jax': jax.__version__,
@@ -123,21 +123,6 @@ def exchange(rows: list[dict]) -> str:
   )  # fmt: skip
 
 
-def against_a_run() -> str:
-  """One island and the syncer in one process, see memory.py."""
-  row = json.loads((HERE / 'memory.jsonl').read_text(encoding='utf-8'))
-  return table(
-    ('parameters, 10⁶', 'planned, MiB', 'in use, median of steps', 'largest',
-     'planned ÷ median', 'aim'),
-    [(
-      f'{row["parameters"] / 1e6:.1f}',
-      *(f'{row[x] / 2**20:.0f}' for x in ('planned', 'median', 'largest')),
-      row['ratio'],
-      '0.85 to 1.15',
-    )],
-  )  # fmt: skip
-
-
 def write_tables() -> None:
   """Put the tables between the markers of README.md."""
   lines = RESULTS.read_text(encoding='utf-8').splitlines()
@@ -151,7 +136,6 @@ def write_tables() -> None:
     (
       '## Memory of a chip, GiB', memory(rows), *filter(None, [rest]),
       '## Exchange', exchange(rows),
-      '## Memory against a real run (`memory.py`)', against_a_run(),
     )
   )  # fmt: skip
   page.write_text(

@@ -19,12 +19,15 @@ import crash_points  # noqa: E402
 
 # Only where the syncer has no task.
 WITHOUT_TASK = ('GiveSeeds', 'TakeSeeds')
-CHOSEN = (
-  f'syncer/{BEFORE}:Merge:1', f'syncer/{AFTER}:Merge:1',
-  f'syncer/{BEFORE}:WriteTape:9', f'syncer/{AFTER}:SaveSnapshot:1',
-  f'syncer/{BEFORE}:Restore:1', f'syncer/{AFTER}:TakeAnchor:1',
+IN_CI = (
+  f'syncer/{AFTER}:Merge:1', f'syncer/{BEFORE}:Restore:1',
+  f'island_1/{AFTER}:TakeDonation:1',
+)  # fmt: skip
+EXTENDED = (
+  f'syncer/{BEFORE}:Merge:1', f'syncer/{BEFORE}:WriteTape:9',
+  f'syncer/{AFTER}:SaveSnapshot:1', f'syncer/{AFTER}:TakeAnchor:1',
   f'island_1/{BEFORE}:Encode:9', f'island_1/{BEFORE}:Begin:1',
-  f'island_1/{AFTER}:TakeDonation:1', f'island_1/{BEFORE}:GiveAnchor:1',
+  f'island_1/{BEFORE}:GiveAnchor:1',
 )  # fmt: skip
 
 
@@ -49,14 +52,15 @@ class CrashPointsTest(parameterized.TestCase):
     self.assertEqual(bad, [])
 
 
-@pytest.mark.slow
-class SlowCrashPointsTest(parameterized.TestCase):
-  @parameterized.parameters(*CHOSEN)
-  def test_point(self, name):
-    (case,) = [x for x in crash_points.cases() if x.name == name]
-    folder = pathlib.Path(self.create_tempdir().full_path)
-    row = crash_points.run(folder / 'run', case)
-    self.assertTrue(crash_points.is_good(row, case), row)
+@pytest.mark.parametrize(
+  'name',
+  [pytest.param(x, marks=pytest.mark.slow) for x in IN_CI]
+  + [pytest.param(x, marks=pytest.mark.extended) for x in EXTENDED],
+)
+def test_a_run_survives_a_crash_at(name, tmp_path):
+  (case,) = [x for x in crash_points.cases() if x.name == name]
+  row = crash_points.run(tmp_path / 'run', case)
+  assert crash_points.is_good(row, case), row
 
 
 if __name__ == '__main__':

@@ -64,7 +64,7 @@ class MutationsTest(parameterized.TestCase):
     self.assertIsNone(mutations.failure(1))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 class AllMutationsTest(parameterized.TestCase):
   @parameterized.parameters(*planted.BUGS)
   def test_caught(self, bug):

@@ -145,7 +145,7 @@ class QuarantineTest(absltest.TestCase):
     self.assertEqual(failure.checker, 'ValuesAreTrue')
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 class SlowNumericTest(absltest.TestCase):
   def test_fifty_seeds_pass(self):
     for seed in range(SEEDS, SEEDS + SLOW_SEEDS):

@@ -76,7 +76,7 @@ class SwarmTest(absltest.TestCase):
       self.assertEqual(again, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 class SlowSwarmTest(absltest.TestCase):
   def test_a_thousand_seeds_pass(self):
     tally = coverage.Tally()

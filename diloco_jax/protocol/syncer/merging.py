@@ -7,6 +7,7 @@ from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.tape_reader import Inclusion
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.weights import token_weight
 
 # Declined versions remembered for the staleness of one island.
 DECLINES_KEPT = 16
@@ -57,7 +58,7 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
   Reference: Asynchronous Local-SGD (arXiv 2401.09135), polynomial weighting.
   """
   given = _given(rnd)
-  weights = [c.c_tokens * c.c_tokens / c.c_steps for c in given]
+  weights = [token_weight(c.c_tokens, c.c_steps) for c in given]
   power = turn.settings.staleness_power
   if not power:
     return weights, 1.0
