@@ -1,0 +1,129 @@
+"""The layout of a run directory. No other module spells its paths."""
+
+import os
+import pathlib
+import re
+
+SYNCER = 'syncer'
+EVALUATOR = 'evaluator'
+
+
+def island_name(index: int) -> str:
+  """Returns the name under which an island stores its files."""
+  return f'island_{index}'
+
+
+class _Entry:
+  """A fixed path below the root of a `RunDir`."""
+
+  def __init__(self, name: str) -> None:
+    self._name = name
+
+  def __get__(self, run_dir: 'RunDir', owner: object = None) -> pathlib.Path:
+    return run_dir.root / self._name
+
+
+class RunDir:
+  """The paths of one run. Asking for a path creates nothing.
+
+  `RunDir()` gives them relative to the run directory, for use in messages.
+  """
+
+  config = _Entry('config.json')
+  provenance = _Entry('provenance')
+  started = _Entry('started.json')
+  token = _Entry('token')
+  syncer_address = _Entry('syncer.address')
+  status_address = _Entry('status.address')
+  processes = _Entry('processes.json')
+  summary = _Entry('summary.json')
+  report = _Entry('report.html')
+  model = _Entry('model')
+  checkpoints = _Entry('checkpoints')
+  cache = _Entry('cache')  # JAX's compilation cache.
+  logs = _Entry('logs')
+  tapes = _Entry('tape')
+  syncer_tape = _Entry('tape/syncer.jsonl')
+  chaos_tape = _Entry('tape/chaos.jsonl')
+  payloads = _Entry('tape/payloads')
+  metrics = _Entry('metrics')
+  syncer_metrics = _Entry('metrics/syncer.jsonl')
+  evaluator_metrics = _Entry('metrics/evaluator.jsonl')
+  shards = _Entry('shards')
+  gathered = _Entry('shards/gathered.json')  # The digest of all shards' model.
+  runtime = _Entry('run')  # Locks, heartbeats and markers of live processes.
+  lock = _Entry('run/lock')
+  presence = _Entry('run/present.lock')
+
+  def __init__(self, root: str | os.PathLike[str] = '') -> None:
+    self.root = pathlib.Path(root)
+
+  def shard(self, shard: int) -> 'RunDir':
+    """Returns the directory of a syncer shard; shard 0 uses the run's own."""
+    return RunDir(self.shards / str(shard)) if shard else self
+
+  def shard_model(self, shard: int) -> pathlib.Path:
+    return self.shards / f'model_{shard}'
+
+  # `who` is SYNCER, EVALUATOR or an `island_name`.
+
+  def tape_of(self, who: str) -> pathlib.Path:
+    return self.tapes / f'{who}.jsonl'
+
+  def metrics_of(self, who: str) -> pathlib.Path:
+    return self.metrics / f'{who}.jsonl'
+
+  def tensorboard_of(self, who: str) -> pathlib.Path:
+    return self.metrics / 'tensorboard' / who
+
+  def checkpoints_of(self, who: str) -> pathlib.Path:
+    return self.checkpoints / who
+
+  def log(self, process: str) -> pathlib.Path:
+    return self.logs / f'{process}.log'
+
+  def heartbeat(self, role: str, index: int) -> pathlib.Path:
+    return self.runtime / f'{role}_{index}.alive'
+
+  def starts(self, island: int) -> pathlib.Path:
+    """Returns the file with the start-up times of each incarnation."""
+    return self.metrics / 'starts' / f'{island_name(island)}.jsonl'
+
+  def profile(self, island: int) -> pathlib.Path:
+    return self.root / 'profiles' / island_name(island)
+
+  def ready(self, island: int) -> pathlib.Path:
+    """Returns the marker that an island leaves when it has compiled."""
+    return self.runtime / f'{island_name(island)}.ready'
+
+  def outcome(self, island: int) -> pathlib.Path:
+    """Returns the file in which an island records why it ended."""
+    return self.runtime / f'{island_name(island)}.outcome'
+
+  def outputs(self) -> tuple[pathlib.Path, ...]:
+    """Returns the files and folders that a new run would overwrite."""
+    return (
+      self.tapes, self.metrics, self.checkpoints, self.model, self.shards,
+      self.processes, self.summary, self.report, self.provenance,
+    )  # fmt: skip
+
+  # These list the files that exist.
+
+  def ready_markers(self) -> list[pathlib.Path]:
+    return sorted(self.runtime.glob('*.ready'))
+
+  def island_tapes(self) -> list[pathlib.Path]:
+    return sorted(self.tapes.glob('island_*.jsonl'))
+
+  def metrics_files(self) -> dict[str, pathlib.Path]:
+    """Returns the metrics file of each participant, by its name."""
+    return {x.stem: x for x in sorted(self.metrics.glob('*.jsonl'))}
+
+  def island_metrics(self) -> dict[int, pathlib.Path]:
+    """Returns the metrics file of each island, in order of index."""
+    found = {
+      int(match[1]): path
+      for name, path in self.metrics_files().items()
+      if (match := re.fullmatch(r'island_(\d+)', name))
+    }
+    return dict(sorted(found.items()))
