@@ -26,6 +26,7 @@ from diloco_jax.launch.planner import footprint  # noqa: E402
 from diloco_jax.telemetry import process_table  # noqa: E402
 from diloco_jax.telemetry import tape  # noqa: E402
 from diloco_jax.telemetry.analysis import reader  # noqa: E402
+from diloco_jax.telemetry.run_dir import RunDir  # noqa: E402
 from experiments import results  # noqa: E402
 
 
@@ -45,7 +46,7 @@ def train(workdir: pathlib.Path, flags: list[str], kill_at: int) -> dict:
   with subprocess.Popen([*command, f'--workdir={workdir}', *flags]) as launcher:
     while launcher.poll() is None:
       time.sleep(0.25)
-      table = workdir / reader.PROCESSES
+      table = RunDir(workdir).processes
       for row in process_table.read_processes(table) if table.exists() else ():
         if row['ended_s'] is not None:
           continue
@@ -63,7 +64,7 @@ def train(workdir: pathlib.Path, flags: list[str], kill_at: int) -> dict:
 
 def contributions_while_all_live(workdir: pathlib.Path, faults: list) -> float:
   """Returns the mean size of the merges that no outage overlaps."""
-  lines = tape.read_tape(workdir / reader.TAPE, events=False)
+  lines = tape.read_tape(RunDir(workdir).syncer_tape, events=False)
   opened = {
     tuple(x['round']): x['t_s'] for x in lines if x['kind'] == 'round_opened'
   }

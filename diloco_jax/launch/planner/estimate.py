@@ -349,7 +349,9 @@ def _evaluator_parts(run: RunConfig, island: Island) -> Parts:
     parts['exported parameters'] = 4 * size
   if vocab := getattr(run.model, 'vocab', 0):
     rows = held_out.text_rows(run.island_batch, run.data.sequence, vocab)
-    parts['logits'] = 2 * 4 * rows * run.data.sequence * vocab
+    # The parameters on the host are freed before any logits are computed.
+    logits = 2 * 4 * rows * run.data.sequence * vocab
+    parts['logits, beyond that'] = max(0, logits - 4 * size)
   return parts
 
 
