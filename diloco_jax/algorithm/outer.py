@@ -10,24 +10,13 @@ import optax
 
 from diloco_jax.algorithm import outer_rules
 from diloco_jax.algorithm import pseudogradient
+from diloco_jax.options.outer import OuterOptions as OuterOptions
 
 MEAN = 'mean'
 RDA = 'rda'
 RDA_WHOLE = 'rda_whole'
 MERGE_RULES = (MEAN, RDA, RDA_WHOLE)
 ADAM_B2 = 0.99  # decay of the second moment, where the outer rule is Adam
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class OuterOptions:
-  """How the syncer steps Θ."""
-
-  rule: str = 'nesterov'  # one of RULES
-  lr: float = 1.0
-  momentum: float = 0.5
-  buffer: int = 0  # merges between two changes of a delayed momentum
-  share: float = 0.0  # of the momentum that each of these merges applies
-  restart_every: int = 0  # merges until the momentum is forgotten; 0: never
 
 
 def outer_optimizer(

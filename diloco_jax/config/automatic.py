@@ -1,54 +1,41 @@
 """Defaults that adapt to the run unless the user has fixed a value."""
 
-from diloco_jax.config.history import Value
+from diloco_jax.config import presets
+from diloco_jax.config import schema
 from diloco_jax.errors import Problem
-
-TIME_SHARE = 0.05
-
-# These are placeholders in a ConfigDict, so that a default can be told from a
-# value that the user has set.
-PATHS = (
-  'sync.split',
-  'sync.adaptive_overlap',
-  'sync.adaptive_grace',
-  'sync.stop',
-  'checkpoint.every_s',
-  'checkpoint.time_share',
-  'metrics.eval_every_s',
-  'metrics.eval_time_share',
-  'metrics.final_eval_tokens',
-)
+from diloco_jax.options import Value
 
 
-def fill_in(flat: dict[str, Value], given: dict[str, Value]) -> list[Problem]:
+def fill_in(
+  flat: dict[str, Value], given: dict[str, Value], task: str
+) -> list[Problem]:
   """Fills in the automatic settings in place, after the preset's.
 
   Args:
     flat: Every setting by its dotted path.
     given: The preset settings that the user has set. The automatic settings
       that the user has set are added to it.
+    task: The task whose settings `flat` holds.
 
   Returns:
     A problem for each setting that cannot take effect.
   """
-  given.update({path: flat[path] for path in PATHS if flat[path] is not None})
+  paths = (set(schema.GIVEN_PATHS) & set(flat)) - set(presets.PRESET_PATHS)
+  given.update({path: flat[path] for path in paths if flat[path] is not None})
   waits = bool(flat['sync.block']) or flat['sync.round_members'] == 'each'
 
   def share(interval: str) -> float:
-    return 0.0 if interval in given else TIME_SHARE
+    return 0.0 if interval in given else schema.TIME_SHARE
 
-  defaults: dict[str, Value] = {
-    'sync.split': True,
+  defaults = {path: x.fallback for path, x in schema.declarations(task).items()}
+  defaults |= {
+    'inner.total_steps': flat['steps'],
     'sync.adaptive_overlap': not waits and 'sync.overlap' not in given,
     'sync.adaptive_grace': not waits and 'sync.grace_steps_max' not in given,
-    'sync.stop': 'steps',
-    'checkpoint.every_s': 30.0,
     'checkpoint.time_share': share('checkpoint.every_s'),
-    'metrics.eval_every_s': 10.0,
     'metrics.eval_time_share': share('metrics.eval_every_s'),
-    'metrics.final_eval_tokens': 1 << 20,
   }
-  flat.update({path: given.get(path, defaults[path]) for path in PATHS})
+  flat.update({path: given.get(path, defaults[path]) for path in paths})
 
   problems = [
     Problem(

@@ -11,11 +11,11 @@ from ml_collections.config_dict import placeholder
 from diloco_jax.config import builder
 from diloco_jax.config import schema
 from diloco_jax.config import validation
-from diloco_jax.config.validation import COUNT
-from diloco_jax.config.validation import POSITIVE
-from diloco_jax.config.validation import Range
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.options import COUNT
+from diloco_jax.options import POSITIVE
+from diloco_jax.options import Range
 from diloco_jax.simulation.fleet import scavenging
 from diloco_jax.simulation.fleet import search as search_lib
 from diloco_jax.simulation.fleet import settings
@@ -106,22 +106,11 @@ def _structure(
   known = template()
   flat = {path: default for path, (_, default) in known.items()}
   values = schema.flatten(config.to_dict())
-  unknown = [x for x in values if x not in known]
-  if 'preset' in unknown:
+  if 'preset' in values:
     fix = f'start from default_config() of {HOME}'
     got = 'a configuration of `train`'
     return flat, [Problem('--config', got, 'one of a fleet', fix)]
-  problems = [
-    validation.unknown_key(path, path, known, HOME) for path in unknown
-  ]
-  for path, (kind, default) in known.items():
-    value = values.get(path, default)
-    if kind is float and type(value) is int:
-      value = float(value)
-    if type(value) is kind or value is default:
-      flat[path] = value
-    else:
-      problems.append(Problem(path, repr(value), kind.__name__, ''))
+  flat, problems = validation.fit_structure(flat | values, known, HOME)
   for path, text in given:
     kind, default = known[path]
     try:

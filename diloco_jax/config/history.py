@@ -6,51 +6,26 @@ configuration hash, so stored hashes stay valid.
 """
 
 from collections.abc import Mapping
-import dataclasses
-import itertools
 
+from diloco_jax.config import schema
 from diloco_jax.config import tasks
-from diloco_jax.protocol.settings import Limits
+from diloco_jax.options import Value
 
-Value = bool | int | float | str | None
 
-_LIMITS: dict[str, Value] = {
-  f'sync.limits.{name}': value
-  for name, value in dataclasses.asdict(Limits()).items()
-}
-
-# Settings added since version 0.1.0, with the values that reproduce it. The
-# `model` and `data` sections depend on the task, so theirs are listed there.
-ADDED: dict[str, Value] = {
-  'init_from': '',
-  'sync.split': False,
-  'sync.adaptive_overlap': False,
-  'sync.adaptive_grace': False,
-  'sync.stop': 'rounds',
-  'checkpoint.time_share': 0.0,
-  'metrics.eval_time_share': 0.0,
-  'metrics.final_eval_tokens': 0,
-  **dict(itertools.islice(_LIMITS.items(), 39, None)),
-  **tasks.ADDED,
-}
+def added(task: str) -> dict[str, Value]:
+  """Returns the settings added since 0.1.0, with values that reproduce it."""
+  declared = schema.declarations(task).items()
+  return {path: x.released for path, x in declared if x.released is not None}
 
 
 def completed(stored: Mapping[str, object]) -> dict[str, object]:
   """Returns stored settings, by dotted path, with the later ones filled in."""
-  task = stored.get('task')
-  known: set[str] = set()
-  if isinstance(task, str) and task in tasks.SECTIONS:
-    sections = tasks.SECTIONS[task]
-    known |= {f'model.{name}' for name in sections.model()}
-    known |= {f'data.{name}' for name in sections.data()}
-  added = {
-    path: value
-    for path, value in ADDED.items()
-    if path in known or not path.startswith(('model.', 'data.'))
+  task = str(stored.get('task'))
+  if task not in tasks.SECTIONS:
+    task = tasks.LANGUAGE_MODEL
+  limits = {
+    path: x.default
+    for path, x in schema.declarations(task).items()
+    if path.startswith('sync.limits.')
   }
-  return {**_LIMITS, **added, **stored}
-
-
-def is_hashed(path: str, value: object) -> bool:
-  """Returns whether a setting at this value enters the configuration hash."""
-  return path not in ADDED or value != ADDED[path]
+  return {**limits, **added(task), **stored}

@@ -91,7 +91,7 @@ def check(run: RunConfig) -> None:
   for index in sorted({item[0] for item in items}):
     own = of_island(run, index)
     flat = schema.to_flat(own)
-    found = validation.check_values(flat)
+    found = validation.check_values(flat, own.task)
     found += check_island(flat, own.island_batch)
     problems += [x._replace(where=f'{WHERE}, {index}.{x.where}') for x in found]
   if problems:

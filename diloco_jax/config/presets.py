@@ -232,7 +232,8 @@ def warn_of_mixture(
     return ''
   return (
     f'preset {name}, with settings that the file makes for itself: '
-    f'{", ".join(kept)}; experiments/configs/ has a file for each method'
+    f'{", ".join(kept)}; each method has a built-in config, such as'
+    ' --config=diloco'
   )
 
 

@@ -1,17 +1,18 @@
 """Settings that follow from the checkpoint named by `init_from`."""
 
 from collections.abc import Mapping
+import dataclasses
 import pathlib
 from typing import NamedTuple, cast
 
 from diloco_jax.config import history
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
-from diloco_jax.config.history import Value
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.options import Value
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
 
@@ -147,7 +148,7 @@ def _inherit(
 ) -> list[Problem]:
   """Copies the model settings, and reports those that the user set otherwise."""
   sections = tasks.SECTIONS.get(origin.task)
-  defaults = sections.model() if sections else {}
+  defaults = dataclasses.asdict(sections.model()) if sections else {}
   if {f'model.{name}' for name in defaults} != {
     path for path in flat if path.startswith('model.')
   }:

@@ -8,12 +8,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-
-# What a run writes: without a run of its own, somebody else's.
-NAMES = (
-  'tape', 'metrics', 'checkpoints', 'model', 'shards', 'processes.json',
-  'summary.json', 'report.html', 'provenance',
-)  # fmt: skip
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 def check_folder(workdir: pathlib.Path) -> None:
@@ -47,9 +42,11 @@ def resumed(run: RunConfig, workdir: pathlib.Path) -> RunConfig:
   recorded = schema.to_flat(there)
   given = {*run.given, *there.given, 'inner.total_steps'}
   defaults = {
-    path: recorded[path]
-    for path in schema.GIVEN_PATHS
-    if path not in given and schema.is_fixed(path)
+    path: value
+    for path, value in recorded.items()
+    if path in schema.GIVEN_PATHS
+    and path not in given
+    and schema.is_fixed(path)
   }
   flat = schema.to_flat(run) | defaults
   return serialization.build(schema.unflatten(flat), run.given)
@@ -58,7 +55,7 @@ def resumed(run: RunConfig, workdir: pathlib.Path) -> RunConfig:
 def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError where this run cannot begin or go on in this folder."""
   check_folder(workdir)
-  if not (workdir / serialization.FILE_NAME).exists():
+  if not RunDir(workdir).config.exists():
     _check_is_free(workdir)
     return
   try:
@@ -88,7 +85,7 @@ def _check_is_free(workdir: pathlib.Path) -> None:
 
   Empty folders are what a start that failed leaves behind.
   """
-  taken = [name for name in NAMES if _holds_files(workdir / name)]
+  taken = [x.name for x in RunDir(workdir).outputs() if _holds_files(x)]
   if taken:
     raise UserError(
       [

@@ -1,66 +1,182 @@
-"""The frozen configuration of a run: its tree, its fields, its hash.
+"""The frozen configuration of a run: its tree, its settings and its hash.
 
-A field is either `run` (the syncer's: an island gets it on joining) or
-`island` (local to each island: mesh, batch, paths, speed, launch). The hash
-covers the `run` fields that may not change when a run is taken up again.
+The hash covers the settings that may not change when a run is resumed.
 """
 
-from collections.abc import Iterable, Mapping
+# `setting` returns a dataclass field, so its calls are no shared defaults.
+# ruff: noqa: RUF009
+
+from collections.abc import Mapping
 import dataclasses
+import functools
 import hashlib
 import json
-from typing import TYPE_CHECKING, Any
+import math
+import typing
+from typing import Any
 
-from diloco_jax.config import automatic
-from diloco_jax.config import history
+from diloco_jax.config import metrics as metrics_lib
 from diloco_jax.config import presets
 from diloco_jax.config import tasks
+from diloco_jax.data.options import DataOptions
+from diloco_jax.data.options import ImageOptions
+from diloco_jax.island.options import InnerOptions
+from diloco_jax.island.options import MeshOptions
+from diloco_jax.models.options import ModelOptions
+from diloco_jax.models.options import ResNetOptions
+from diloco_jax.options import CHANGEABLE
+from diloco_jax.options import COUNT
+from diloco_jax.options import ISLAND
+from diloco_jax.options import OFF_OR_COUNT
+from diloco_jax.options import POSITIVE
+from diloco_jax.options import POSITIVE_SHARE
+from diloco_jax.options import PRESET
+from diloco_jax.options import REQUIRED
+from diloco_jax.options import RUN
+from diloco_jax.options import SHARE
+from diloco_jax.options import Range
+from diloco_jax.options import Setting
+from diloco_jax.options import setting
+from diloco_jax.options.outer import OuterOptions
 from diloco_jax.protocol import settings
-
-if TYPE_CHECKING:
-  from diloco_jax.algorithm import outer as outer_lib
-  from diloco_jax.data import images
-  from diloco_jax.data import samples
-  from diloco_jax.island import inner_optimizer
-  from diloco_jax.island import sharding
-  from diloco_jax.models import resnet
-  from diloco_jax.models import transformer
-  from diloco_jax.transport import base as transport_base
+from diloco_jax.transport.options import TransportOptions
 
 Flat = dict[str, Any]  # setting by dotted path
+
+CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2')
+TIME_SHARE = 0.05  # The default for both checkpoints and evaluations.
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SyncOptions:
-  """How islands and syncer exchange fragments; see `config.default_config`."""
+  """How islands and the syncer exchange fragments."""
 
-  fragments: int  # P
-  period: int  # H
-  overlap: int  # τ
-  strategy: str
-  quorum: int  # K; 0: all live islands
-  grace_gamma: float
-  grace_steps_min: float
-  grace_steps_max: float
-  islands_max: int
-  shards: int
-  staleness_max: int
-  staleness_power: float
-  dylu_min: int
-  token_budget: int
-  block: bool
-  round_members: str
-  adopt: str
-  alpha: float
-  merge: str
-  upload: str
-  download: str
-  error_feedback: bool
-  limits: settings.Limits
-  split: bool = False
-  adaptive_overlap: bool = False
-  adaptive_grace: bool = False
-  stop: str = 'rounds'
+  fragments: int = setting(
+    REQUIRED,
+    'Number of fragments, P; a divisor of period.',
+    COUNT,
+    derived=PRESET,
+  )
+  period: int = setting(
+    REQUIRED,
+    'Inner steps between syncs of a fragment, H.',
+    COUNT,
+    derived=PRESET,
+  )
+  overlap: int = setting(
+    REQUIRED,
+    'Inner steps from sending a fragment to adopting its merge, τ.',
+    derived=PRESET,
+  )
+  strategy: str = setting(
+    'balanced',
+    'How tensors are assigned to fragments: by size or by layer.',
+    ('balanced', 'sequential', 'strided'),
+  )
+  quorum: int = setting(
+    REQUIRED,
+    'Islands needed for a merge, K; 0 means all live ones.',
+    derived=PRESET,
+  )
+  grace_gamma: float = setting(
+    REQUIRED,
+    'Fraction of the slack that a round waits after its quorum, γ.',
+    derived=PRESET,
+  )
+  grace_steps_min: float = setting(
+    REQUIRED, 'Shortest grace window in inner steps.', derived=PRESET
+  )
+  grace_steps_max: float = setting(
+    REQUIRED,
+    'Longest grace window in inner steps; 0 disables it.',
+    derived=PRESET,
+  )
+  islands_max: int = setting(
+    0, 'Most islands that may ever join; 0 means `islands`.'
+  )
+  shards: int = setting(1, 'Syncer shards; a divisor of fragments.', COUNT)
+  staleness_max: int = setting(
+    -1,
+    'Reject updates more than this many versions old; -1 accepts all.',
+    OFF_OR_COUNT,
+  )
+  staleness_power: float = setting(
+    REQUIRED,
+    'An update is scaled by (1 + its age in versions) ** -power.',
+    derived=PRESET,
+  )
+  dylu_min: int = setting(
+    REQUIRED,
+    'With round_members=each, slow islands sync after fewer inner steps, but '
+    'at least this many; 0 disables this.',
+    derived=PRESET,
+  )
+  token_budget: int = setting(
+    -1, 'Merged tokens that end the run; -1 means no limit.', OFF_OR_COUNT
+  )
+  block: bool = setting(
+    REQUIRED, 'Make islands wait for each merge.', derived=PRESET
+  )
+  round_members: str = setting(
+    REQUIRED,
+    'Whether a round merges all islands or each one separately.',
+    ('all', 'each'),
+    derived=PRESET,
+  )
+  adopt: str = setting(
+    REQUIRED,
+    'How an island applies a merged fragment.',
+    settings.ADOPTIONS,
+    derived=PRESET,
+  )
+  alpha: float = setting(
+    REQUIRED,
+    'Fraction of the local value that adopt=blend keeps.',
+    SHARE,
+    derived=PRESET,
+  )
+  merge: str = setting(
+    REQUIRED,
+    'Mean, or radial-directional averaging per tensor or per whole fragment.',
+    ('mean', 'rda', 'rda_whole'),
+    derived=PRESET,
+  )
+  upload: str = setting('f32', "Codec of the islands' updates.", CODECS)
+  download: str = setting(
+    'f32', 'Codec of broadcasts; below 16 bits they carry differences.', CODECS
+  )
+  error_feedback: bool = setting(
+    False, 'Add the quantization error to the next update.'
+  )
+  limits: settings.Limits = setting(
+    REQUIRED, 'Timeouts and limits of the protocol.'
+  )
+  split: bool = setting(
+    False,
+    'Split large tensors across fragments.',
+    fallback=True,
+    released=False,
+  )
+  adaptive_overlap: bool = setting(
+    False,
+    'Keep as many rounds in flight as the period needs.',
+    derived='true unless overlap is set or islands wait for merges',
+    released=False,
+  )
+  adaptive_grace: bool = setting(
+    False,
+    'Fit the grace window to measured response times.',
+    derived='true unless grace_steps_max is set or islands wait for merges',
+    released=False,
+  )
+  stop: str = setting(
+    'rounds',
+    'End after islands * steps inner steps in total (steps), or when `steps` '
+    'global steps are merged (rounds).',
+    ('steps', 'rounds'),
+    fallback='steps',
+    released='rounds',
+  )
 
   @property
   def mode(self) -> str:
@@ -72,83 +188,180 @@ class SyncOptions:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RestartOptions:
-  """How the launcher brings back what dies."""
+  """How the launcher restarts processes."""
 
-  enabled: bool = True
-  backoff_first_s: float = 0.5  # before the first restart; doubles
-  backoff_max_s: float = 60.0
-  forgive_s: float = 60.0  # up for so long: the next death is a first one
-  tries_max: int = 8  # deaths in a row before it is given up; 0: never
-  start_timeout_s: float = 600.0  # to join; a start that takes longer is hung
-  freeze_s: float = 20.0  # without any progress: hung
+  enabled: bool = setting(True, 'Restart processes that crash.')
+  backoff_first_s: float = setting(
+    0.5, 'Seconds before the first restart; doubles each time.'
+  )
+  backoff_max_s: float = setting(60.0, 'Most seconds before a restart.')
+  forgive_s: float = setting(
+    60.0, 'Seconds of uptime that reset the crash count.'
+  )
+  tries_max: int = setting(
+    8, 'Consecutive crashes before restarts stop; 0 means no limit.'
+  )
+  start_timeout_s: float = setting(
+    600.0, 'Most seconds that a process may take to join.'
+  )
+  freeze_s: float = setting(
+    20.0, 'Seconds without progress before a process is replaced.'
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LaunchOptions:
-  """Who runs where."""
+  """Where the islands and the syncer run."""
 
-  runtime: str
-  step_floor_ms: float
-  speed: float
-  unequal: str
-  address: str
-  port: int
-  pin_cores: bool
-  ray_address: str
-  ray_cpus: float
-  ray_gpus: float
-  ray_wait_s: float
-  transport: 'transport_base.TransportOptions'
-  restart: RestartOptions
+  runtime: str = setting(
+    'processes', 'What islands run in.', ('processes', 'threads', 'ray')
+  )
+  step_floor_ms: float = setting(0.0, 'Shortest inner step in milliseconds.')
+  speed: float = setting(
+    1.0, 'Emulates a slower device; 0.5 doubles the step time.', POSITIVE_SHARE
+  )
+  unequal: str = setting(
+    '', 'Overrides for single islands, as in 2.data.batch=4,3.launch.speed=0.8.'
+  )
+  address: str = setting('127.0.0.1', 'Address that the syncer listens on.')
+  port: int = setting(
+    0, 'Port of the syncer; 0 picks a free one.', Range(0, 65535)
+  )
+  pin_cores: bool = setting(True, 'Pin island processes to CPU cores in turn.')
+  ray_address: str = setting(
+    '', 'HOST:PORT of a Ray cluster, or auto. If empty, a local one is started.'
+  )
+  ray_cpus: float = setting(1.0, 'Ray CPUs per island process.', POSITIVE)
+  ray_gpus: float = setting(
+    -1.0,
+    'Ray GPUs per island process; -1 means one if there are any.',
+    OFF_OR_COUNT,
+  )
+  ray_wait_s: float = setting(
+    300.0, 'Seconds to wait for Ray to place the syncer and one island.'
+  )
+  transport: TransportOptions = setting(REQUIRED, 'Connections to the syncer.')
+  restart: RestartOptions = setting(REQUIRED, 'Restarts after a crash.')
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointOptions:
-  """When islands and syncer save."""
+  """When the islands and the syncer save checkpoints."""
 
-  every_s: float
-  keep: int
-  time_share: float = 0.0
+  every_s: float = setting(
+    REQUIRED,
+    'Fewest seconds between checkpoints; 0 saves only the final model.',
+    fallback=30.0,
+  )
+  keep: int = setting(3, 'Number of checkpoints to keep.', COUNT)
+  time_share: float = setting(
+    0.0,
+    'The interval grows until saving takes at most this fraction of the time;'
+    ' 0 keeps it fixed.',
+    SHARE,
+    derived=f'{TIME_SHARE}, or 0 if every_s is set',
+    released=0.0,
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsOptions:
-  """What is measured, and how often."""
+  """Evaluation, logging and profiling."""
 
-  reference: float | None
-  eval_every_s: float
-  eval_tokens: int
-  tensorboard: bool
-  tape_payloads: bool
-  status_port: int
-  status_address: str
-  log_format: str
-  profile_steps: str
-  profile_island: int
-  eval_time_share: float = 0.0
-  final_eval_tokens: int = 0
+  reference: float | None = setting(
+    None,
+    'Evaluation loss to compare with, in nats per token.',
+    Range(-math.inf),
+  )
+  eval_every_s: float = setting(
+    REQUIRED,
+    'Fewest seconds between evaluations; 0 evaluates only at the end.',
+    fallback=10.0,
+  )
+  eval_tokens: int = setting(
+    65_536, 'Held-out tokens per evaluation during training.', COUNT
+  )
+  tensorboard: bool = setting(True, 'Write TensorBoard event files.')
+  tape_payloads: bool = setting(
+    False, 'Store the arrays of every merge; for small runs only.'
+  )
+  status_port: int = setting(
+    0,
+    'Port of the status page; 0 picks a free one and -1 disables the page.',
+    Range(-1, 65535),
+  )
+  status_address: str = setting(
+    '127.0.0.1',
+    "Address of the status page. Beyond loopback it requires the run's token.",
+  )
+  log_format: str = setting(
+    metrics_lib.TEXT,
+    'Log as text, or as one JSON object per line.',
+    metrics_lib.LOG_FORMATS,
+  )
+  profile_steps: str = setting('', 'A:B profiles inner steps A to B-1.')
+  profile_island: int = setting(0, 'Index of the profiled island.')
+  eval_time_share: float = setting(
+    0.0,
+    'The interval grows until evaluation takes at most this fraction of the '
+    'time; 0 keeps it fixed.',
+    SHARE,
+    derived=f'{TIME_SHARE}, or 0 if eval_every_s is set',
+    released=0.0,
+  )
+  final_eval_tokens: int = setting(
+    0,
+    'Most held-out tokens in the final evaluation; 0 means all.',
+    fallback=1 << 20,
+    released=0,
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
   """Everything about a run, checked. Made by `config.resolve` only."""
 
-  seed: int
-  preset: str
-  islands: int  # M
-  steps: int  # global steps
-  task: str
-  chaos: str
-  model: 'transformer.ModelOptions | resnet.ResNetOptions'
-  data: 'samples.DataOptions | images.ImageOptions'
-  inner: 'inner_optimizer.InnerOptions'
-  outer: 'outer_lib.OuterOptions'
-  sync: SyncOptions
-  mesh: 'sharding.MeshOptions'
-  launch: LaunchOptions
-  checkpoint: CheckpointOptions
-  metrics: MetricsOptions
-  init_from: str = ''
+  seed: int = setting(0, 'Seed of every random stream.', Range(0, 2**32 - 1))
+  preset: str = setting(
+    presets.DECOUPLED_DILOCO,
+    'The training method, which sets defaults in sync and outer.',
+    sorted(presets.PRESETS),
+  )
+  islands: int = setting(4, 'Number of islands, M.', COUNT, scope=CHANGEABLE)
+  steps: int = setting(
+    600, 'Length of the run in steps.', COUNT, scope=CHANGEABLE
+  )
+  task: str = setting(
+    tasks.LANGUAGE_MODEL,
+    'What is trained; choose it with default_config(task).',
+    tasks.SECTIONS.keys(),
+  )
+  chaos: str = setting('', 'Path of a fault plan to inject.', scope=ISLAND)
+  model: ModelOptions | ResNetOptions = setting(REQUIRED, 'The model.')
+  data: DataOptions | ImageOptions = setting(REQUIRED, 'The dataset.')
+  inner: InnerOptions = setting(REQUIRED, 'The optimizer of each island.')
+  outer: OuterOptions = setting(REQUIRED, 'The optimizer of the global model.')
+  sync: SyncOptions = setting(REQUIRED, 'The exchange of fragments.')
+  mesh: MeshOptions = setting(
+    REQUIRED,
+    'Devices of an island along each axis; -1 takes the remaining ones.',
+    scope=ISLAND,
+  )
+  launch: LaunchOptions = setting(
+    REQUIRED, 'Where the run executes.', scope=ISLAND
+  )
+  checkpoint: CheckpointOptions = setting(
+    REQUIRED, 'Checkpoints.', scope=CHANGEABLE
+  )
+  metrics: MetricsOptions = setting(
+    REQUIRED, 'Evaluation, logging and profiling.', scope=CHANGEABLE
+  )
+  init_from: str = setting(
+    '',
+    'Initial parameters: a run directory, a Hugging Face model folder or '
+    'hf:NAME. If empty, they are random.',
+    released='',
+  )
   given: tuple[str, ...] = ()  # of GIVEN_PATHS, what the user set
 
   @property
@@ -167,118 +380,73 @@ class RunConfig:
     return self.data.batch * (self.islands // self.island_count)
 
 
+def join(prefix: str, name: str) -> str:
+  """A dotted path below another; '' is the top."""
+  return f'{prefix}.{name}' if prefix else name
+
+
+@functools.cache
+def _declared(own: tasks.Sections) -> dict[str, Setting]:
+  found = {}
+
+  def visit(prefix: str, cls: type, scope: str) -> None:
+    hints = typing.get_type_hints(cls)
+    if not prefix:
+      hints |= own._asdict()
+      del hints['given']
+    fields = {field.name: field for field in dataclasses.fields(cls)}
+    for name, hint in hints.items():
+      path, declared = join(prefix, name), fields[name].metadata['setting']
+      kind = (typing.get_args(hint) or (hint,))[0]
+      found[path] = declared._replace(kind=kind, scope=declared.scope or scope)
+      if dataclasses.is_dataclass(hint):
+        visit(path, kind, found[path].scope)
+
+  visit('', RunConfig, RUN)
+  return found
+
+
+def sections(task: str) -> dict[str, Setting]:
+  """Returns the declarations of a task's sections by dotted path."""
+  found = _declared(tasks.SECTIONS[task]).items()
+  return {path: x for path, x in found if dataclasses.is_dataclass(x.kind)}
+
+
+def declarations(task: str) -> dict[str, Setting]:
+  """Returns the declarations of a task's settings by dotted path."""
+  found = _declared(tasks.SECTIONS[task]).items()
+  return {path: x for path, x in found if not dataclasses.is_dataclass(x.kind)}
+
+
+def section_classes(task: str = tasks.LANGUAGE_MODEL) -> dict[str, type]:
+  """The dataclass behind every section, by dotted path."""
+  return {'': RunConfig} | {path: x.kind for path, x in sections(task).items()}
+
+
 # Settings that follow others unless they are given.
-GIVEN_PATHS = (
-  *presets.PRESET_PATHS,
-  *automatic.PATHS,
-  'inner.total_steps',
-)
-
-# Dotted paths, each for itself and all below it.
-ISLAND_FIELDS = (
-  'chaos',  # whoever starts processes injects the faults
-  'data.batch',
-  'data.path',
-  'data.stall_s',
-  'data.workers',
-  'inner.accumulate',
-  'launch',
-  'mesh',
-  'model.remat',
-  'model.scan',
-)
-RUN_FIELDS = (
-  'checkpoint',
-  'data.chosen',
-  'data.fold',
-  'data.sequence',
-  'data.size',
-  'data.tokenizer',
-  'init_from',
-  'inner',
-  'islands',
-  'metrics',
-  'model',
-  'outer',
-  'preset',
-  'seed',
-  'steps',
-  'sync',
-  'task',
-)
-# `run` fields that may change when a run is taken up again.
-CHANGEABLE_FIELDS = (
-  'checkpoint',
-  'islands',
-  'metrics',
-  'steps',
-  'sync.limits.abandon_s',
+GIVEN_PATHS = tuple(
+  {
+    path: None
+    for task in tasks.SECTIONS
+    for path, x in declarations(task).items()
+    if x.derived or x.fallback is not None
+  }
 )
 
 
-def _covers(prefixes: Iterable[str], path: str) -> bool:
-  return any(path == p or path.startswith(f'{p}.') for p in prefixes)
+def _scopes(path: str) -> set[str]:
+  every = map(_declared, tasks.SECTIONS.values())
+  return {found[path].scope for found in every if path in found}
 
 
 def is_run_field(path: str) -> bool:
   """Whether the field is the syncer's rather than each island's own."""
-  return _covers(RUN_FIELDS, path) and not _covers(ISLAND_FIELDS, path)
+  return bool(_scopes(path) - {ISLAND})
 
 
 def is_fixed(path: str) -> bool:
   """Returns whether a setting must stay the same when a run is resumed."""
-  return is_run_field(path) and not _covers(CHANGEABLE_FIELDS, path)
-
-
-def section_classes(
-  task: str = tasks.LANGUAGE_MODEL,
-) -> dict[str, type]:
-  """The dataclass behind every section, by dotted path.
-
-  Imported when asked for: mistakes in a configuration are found and told
-  without the seconds that importing jax takes.
-  """
-  from diloco_jax.algorithm import outer as outer_lib
-  from diloco_jax.data import images
-  from diloco_jax.data import samples
-  from diloco_jax.island import inner_optimizer
-  from diloco_jax.island import sharding
-  from diloco_jax.models import resnet
-  from diloco_jax.models import transformer
-  from diloco_jax.tasks import masked_language_model
-  from diloco_jax.transport import base as transport_base
-
-  model, data = {
-    tasks.LANGUAGE_MODEL: (
-      transformer.ModelOptions, samples.DataOptions,
-    ),
-    tasks.MASKED_LANGUAGE_MODEL: (
-      transformer.ModelOptions, masked_language_model.MaskedDataOptions,
-    ),
-    tasks.IMAGE_CLASSIFICATION: (
-      resnet.ResNetOptions, images.ImageOptions,
-    ),
-  }[task]  # fmt: skip
-  return {
-    '': RunConfig,
-    'model': model,
-    'data': data,
-    'inner': inner_optimizer.InnerOptions,
-    'outer': outer_lib.OuterOptions,
-    'sync': SyncOptions,
-    'sync.limits': settings.Limits,
-    'mesh': sharding.MeshOptions,
-    'launch': LaunchOptions,
-    'launch.transport': transport_base.TransportOptions,
-    'launch.restart': RestartOptions,
-    'checkpoint': CheckpointOptions,
-    'metrics': MetricsOptions,
-  }
-
-
-def join(prefix: str, name: str) -> str:
-  """A dotted path below another; '' is the top."""
-  return f'{prefix}.{name}' if prefix else name
+  return RUN in _scopes(path)
 
 
 def flatten(tree: Mapping[str, Any], prefix: str = '') -> Flat:
@@ -320,10 +488,12 @@ def to_flat(run: RunConfig) -> Flat:
 
 
 def _hashed(run: RunConfig) -> Flat:
+  declared = _declared(tasks.Sections(type(run.model), type(run.data)))
   hashed = {
     path: value
     for path, value in to_flat(run).items()
-    if is_fixed(path) and history.is_hashed(path, value)
+    if declared[path].scope == RUN
+    and (value is None or value != declared[path].released)
   }
   if 'inner.total_steps' not in run.given:
     hashed['inner.total_steps'] = None  # follows `steps`, which may change

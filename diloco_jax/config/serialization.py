@@ -12,8 +12,9 @@ from diloco_jax.config import history
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.telemetry.run_dir import RunDir
 
-FILE_NAME = 'config.json'
+FILE_NAME = RunDir().config.name
 
 
 def to_json(run: RunConfig) -> str:
@@ -36,13 +37,6 @@ def _scalar(hint: Any, value: Any) -> Any:
   return value
 
 
-def _leaf_hints(cls: type) -> dict[str, Any]:
-  # The sections of these two are annotated by name, see section_classes.
-  if cls in (RunConfig, schema.LaunchOptions):
-    return dict(cls.__annotations__)
-  return typing.get_type_hints(cls)
-
-
 class _Builder:
   """Makes the frozen tree, and collects what does not fit on the way."""
 
@@ -58,7 +52,7 @@ class _Builder:
     """The dataclass of a section; None where something did not fit."""
     before = len(self.problems)
     cls = self.classes[path]
-    hints = _leaf_hints(cls)
+    hints = typing.get_type_hints(cls)
     hints.pop('given', None)
     if not isinstance(values, Mapping):
       self.problem(path, repr(values), 'a section of settings')
@@ -173,7 +167,7 @@ def save(run: RunConfig, folder: pathlib.Path) -> None:
     sort_keys=True,
     allow_nan=False,
   )
-  path = folder / FILE_NAME
+  path = RunDir(folder).config
   partial = path.with_name(f'{FILE_NAME}.partial')
   partial.write_text(f'{text}\n', encoding='utf-8')
   partial.replace(path)
@@ -181,7 +175,7 @@ def save(run: RunConfig, folder: pathlib.Path) -> None:
 
 def load(folder: pathlib.Path) -> RunConfig:
   """The configuration that `save` wrote; raises UserError, OSError."""
-  path = folder / FILE_NAME
+  path = RunDir(folder).config
   try:
     config = json.loads(path.read_text(encoding='utf-8'))['config']
     flat = history.completed(schema.flatten(config))

@@ -3,129 +3,19 @@
 from collections.abc import Iterable, Mapping
 import difflib
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
-from diloco_jax.config import presets
+from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.errors import Problem
-from diloco_jax.island import topologies
+from diloco_jax.options import Range
+from diloco_jax.options import Setting
 from diloco_jax.protocol import settings
 
 Flat = dict[str, Any]  # setting by dotted path
 
-HOME = 'diloco_jax/config/builder.py'
-CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2')
+HOME = 'docs/configuration.md'
 
-# Tests hold these against the code that implements each choice.
-CHOICES: dict[str, tuple[str, ...]] = {
-  'preset': tuple(sorted(presets.PRESETS)),
-  'task': tuple(tasks.SECTIONS),
-  'inner.optimizer': ('adamw',),
-  'outer.rule': ('nesterov', 'sgd', 'delayed_nesterov', 'heloco', 'adam'),
-  'sync.strategy': ('balanced', 'sequential', 'strided'),
-  'sync.round_members': ('all', 'each'),
-  'sync.stop': ('steps', 'rounds'),
-  'sync.adopt': settings.ADOPTIONS,
-  'sync.merge': ('mean', 'rda', 'rda_whole'),
-  'sync.upload': CODECS,
-  'sync.download': CODECS,
-  'launch.runtime': ('processes', 'threads', 'ray'),
-  'mesh.topology': ('', *topologies.NAMES),
-}
-
-
-class Range(NamedTuple):
-  """What a number may be."""
-
-  low: float = 0
-  high: float = math.inf
-  above_low: bool = False
-  below_high: bool = False
-
-  def holds(self, value: float) -> bool:
-    """Whether the value is finite and inside."""
-    return (
-      math.isfinite(value)
-      and (value > self.low if self.above_low else value >= self.low)
-      and (value < self.high if self.below_high else value <= self.high)
-    )
-
-  def __str__(self) -> str:
-    low = f'{">" if self.above_low else ">="} {self.low:g}'
-    if self.high == math.inf:
-      return f'a number {low}'
-    return (
-      f'a number {low} and {"<" if self.below_high else "<="} {self.high:g}'
-    )
-
-
-POSITIVE = Range(0, above_low=True)
-COUNT = Range(1)
-FRACTION = Range(0, 1, below_high=True)
-OFF_OR_COUNT = Range(-1)  # -1: off
-
-# Every other number must be >= 0.
-RANGES: dict[str, Range] = {
-  'seed': Range(0, 2**32 - 1),
-  'islands': COUNT,
-  'steps': COUNT,
-  'model.vocab': Range(256),  # a token is a byte
-  'model.width': COUNT,
-  'model.depth': COUNT,
-  'model.heads': COUNT,
-  'model.mlp_ratio': POSITIVE,
-  'model.rope_theta': POSITIVE,
-  'model.capacity': POSITIVE,
-  'model.experts_used': COUNT,
-  'model.classes': Range(2),
-  'data.sequence': COUNT,
-  'data.chosen': Range(0, 1, above_low=True),
-  'data.size': COUNT,
-  'data.fold': Range(0, 4),
-  'data.batch': COUNT,
-  'data.stall_s': POSITIVE,
-  'inner.lr': POSITIVE,
-  'inner.total_steps': COUNT,
-  'inner.min_lr_ratio': Range(0, 1),
-  'inner.beta1': FRACTION,
-  'inner.beta2': FRACTION,
-  'inner.accumulate': COUNT,
-  'outer.lr': POSITIVE,
-  'outer.momentum': FRACTION,
-  'sync.fragments': COUNT,
-  'sync.period': COUNT,
-  'sync.shards': COUNT,
-  'sync.alpha': Range(0, 1),
-  'sync.staleness_max': OFF_OR_COUNT,
-  'sync.token_budget': OFF_OR_COUNT,
-  'mesh.data': OFF_OR_COUNT,
-  'mesh.fsdp': OFF_OR_COUNT,
-  'mesh.tensor': OFF_OR_COUNT,
-  'mesh.expert': OFF_OR_COUNT,
-  'mesh.processes': COUNT,
-  'checkpoint.keep': COUNT,
-  'checkpoint.time_share': Range(0, 1),
-  'metrics.eval_time_share': Range(0, 1),
-  'metrics.eval_tokens': COUNT,
-  'metrics.reference': Range(-math.inf),
-  'metrics.status_port': Range(-1, 65535),
-  'launch.port': Range(0, 65535),
-  'launch.ray_cpus': POSITIVE,
-  'launch.ray_gpus': OFF_OR_COUNT,
-  'launch.speed': Range(0, 1, above_low=True),
-  'sync.limits.lease_s': POSITIVE,
-  'sync.limits.report_every_s': POSITIVE,
-  'sync.limits.tick_s': POSITIVE,
-  'sync.limits.alone_s': POSITIVE,
-  'sync.limits.hello_retry_s': POSITIVE,
-  'sync.limits.estimate_decay': Range(0, 1, above_low=True),
-  'sync.limits.winsor_factor': COUNT,
-  'sync.limits.norm_factor_max': Range(1, above_low=True),
-  'sync.limits.norm_window': COUNT,
-  'sync.limits.norm_window_min': COUNT,
-  'sync.limits.offences_max': COUNT,
-  'sync.limits.islands_max': COUNT,
-}
 
 # (path, its only value, the setting that it follows)
 FOLLOW = (
@@ -157,7 +47,7 @@ def unknown_key(
   return Problem(
     where,
     'an unknown key',
-    f'one of those in default_config() of {home}',
+    f'one of the settings in {home}',
     f'did you mean {guess}?' if guess else f'see {home}',
   )
 
@@ -170,16 +60,17 @@ def divisors(number: int, most: int) -> tuple[int, ...]:
 
 
 def fit_structure(
-  values: Flat, template: Mapping[str, tuple[type, Any]]
+  values: Flat, template: Mapping[str, tuple[type, Any]], home: str = HOME
 ) -> tuple[Flat, list[Problem]]:
   """The settings with a fitting type; defaults stand in for the others.
 
   Args:
     values: as the user has them.
     template: (type, default) of every setting.
+    home: where the settings are listed.
   """
   problems = [
-    unknown_key(path, path, template)
+    unknown_key(path, path, template, home)
     for path in sorted(values.keys() - template.keys())
   ]
   fitting: Flat = {}
@@ -209,20 +100,21 @@ def fit_structure(
   return fitting, problems
 
 
-def check_values(flat: Flat) -> list[Problem]:
+def check_values(flat: Flat, task: str = tasks.LANGUAGE_MODEL) -> list[Problem]:
   """Choices and ranges, each setting for itself. None passes: not set."""
   problems = []
+  declared = schema.declarations(task)
   for path, value in sorted(flat.items()):
-    if value is None:
+    allowed, fix = declared[path].allowed, ''
+    if isinstance(allowed, Range):
+      if type(value) not in (int, float) or allowed.holds(value):
+        continue
+    elif value is None or value in allowed:
       continue
-    if path in CHOICES and value not in CHOICES[path]:
-      guess = difflib.get_close_matches(value, CHOICES[path], n=1)
-      fix = f'did you mean {guess[0]}?' if guess else ''
-      problems.append(Problem(path, value or "''", _listed(CHOICES[path]), fix))
-    elif type(value) in (int, float):
-      allowed = RANGES.get(path, Range())
-      if not allowed.holds(value):
-        problems.append(Problem(path, str(value), str(allowed), ''))
+    elif guess := difflib.get_close_matches(str(value), map(str, allowed), 1):
+      fix = f'did you mean {guess[0]}?'
+    got = str(value) or "''"
+    problems.append(Problem(path, got, describe(declared[path]), fix))
   for path, only, leader in FOLLOW:
     if flat.get(path) != only:
       problems.append(
@@ -231,8 +123,11 @@ def check_values(flat: Flat) -> list[Problem]:
   return problems
 
 
-def _listed(names: Iterable[str]) -> str:
-  return f'one of {", ".join(filter(None, names))}'
+def describe(declared: Setting) -> str:
+  """Returns the values that a setting allows; '' if its type says it all."""
+  if not isinstance(declared.allowed, Range):
+    return f'one of {", ".join(str(x) for x in declared.allowed if x != "")}'
+  return str(declared.allowed) if declared.kind in (int, float) else ''
 
 
 def check_sync(flat: Flat, given: Mapping[str, Any]) -> list[Problem]:

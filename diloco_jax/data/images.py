@@ -4,7 +4,6 @@ Shapes in names: N images, B images in a batch, S rows and columns.
 """
 
 from collections.abc import Iterator
-import dataclasses
 import functools
 import gzip
 import pathlib
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diloco_jax.data import samples
+from diloco_jax.data.options import ImageOptions as ImageOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -22,18 +22,6 @@ _FILES = (
   "a folder with CIFAR-10's binary files (data_batch_1.bin ..., "
   "test_batch.bin) or MNIST's (train-images-idx3-ubyte ..., also .gz)"
 )
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ImageOptions:
-  """Which images, and how many at once."""
-
-  path: str = ''  # folder of CIFAR-10 or MNIST; '': scikit-learn's digits
-  size: int = 32  # rows and columns that images are enlarged to
-  fold: int = 0  # the fifth that is held out, where nothing else is
-  batch: int = 32  # images a step on each island
-  workers: int = 0  # processes that make batches ahead; 0: the island's own
-  stall_s: float = 10.0  # a worker that gives nothing for so long is replaced
 
 
 class Images(NamedTuple):

@@ -8,7 +8,6 @@ i % lanes == m, so islands never train on the same sample in one epoch.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-import dataclasses
 import math
 import mmap
 from typing import Any, NamedTuple
@@ -16,20 +15,9 @@ from typing import Any, NamedTuple
 from grain import python as grain
 import numpy as np
 
+from diloco_jax.data.options import DataOptions as DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class DataOptions:
-  """What is read, and how it is cut."""
-
-  path: str = ''  # see `corpus.load`; '': the standard library's source
-  tokenizer: str = ''  # see `tokenizer.load`; '': bytes
-  sequence: int = 128  # tokens predicted in a window
-  batch: int = 8  # windows a step on each island
-  workers: int = 0  # processes that make batches ahead; 0: the island's own
-  stall_s: float = 10.0  # a worker that gives nothing for so long is replaced
 
 
 class Lease(NamedTuple):

@@ -1,29 +1,12 @@
 """The inner optimizer and its learning rate, by settings."""
 
-import dataclasses
 import math
 from typing import Any
 
 import jax
 import optax
 
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class InnerOptions:
-  """The inner optimizer and its schedule."""
-
-  optimizer: str = 'adamw'
-  lr: float = 6e-3  # peak
-  warmup_steps: int = 50
-  total_steps: int = 600  # of the cosine; the rate stays at its end after
-  min_lr_ratio: float = 0.1  # end of the cosine, in lr
-  weight_decay: float = 0.1  # matrices only, no embeddings
-  beta1: float = 0.9
-  beta2: float = 0.95
-  clip: float = 1.0  # global norm of the gradient; 0: not clipped
-  accumulate: int = 1  # parts of a batch, one after the other
-  bf16: bool = False  # multiply in bf16; parameters stay f32
-  rewarm: int = 0  # steps of a ramp for a newcomer without moments
+from diloco_jax.island.options import InnerOptions as InnerOptions
 
 
 def schedule(options: InnerOptions) -> optax.Schedule:

@@ -1,7 +1,6 @@
 """Meshes, and from parameter names to mesh axes."""
 
 from collections.abc import Iterable, Mapping, Sequence
-import dataclasses
 import math
 import re
 from typing import Any
@@ -20,33 +19,13 @@ from diloco_jax import algorithm
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import local_shards
+from diloco_jax.island.options import MeshOptions as MeshOptions
 
 AXES = ('data', 'fsdp', 'tensor', 'expert')
 BATCH_AXES = ('data', 'fsdp', 'expert')
 HOST_MEMORY = 'pinned_host'  # JAX's word for what devices read by themselves
 
 Rules = Mapping[str, tuple[str | None, ...]]
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class MeshOptions:
-  """Devices of one island along each axis; -1: all the others.
-
-  `processes` is how many make the island, each with as many devices. With
-  `offload`, what the exchange keeps for an adoption is in HOST_MEMORY.
-  """
-
-  data: int = -1  # the batch is split
-  fsdp: int = 1  # the batch and the parameters are split
-  tensor: int = 1  # matrices are split
-  expert: int = 1  # the batch and the experts of a mixture are split
-  topology: str = ''  # TPU slice of an island, of topologies.NAMES
-  processes: int = 1
-  offload: bool = False
-
-  @property
-  def sizes(self) -> tuple[int, ...]:
-    return (self.data, self.fsdp, self.tensor, self.expert)
 
 
 def axis_sizes(options: MeshOptions, devices: int) -> tuple[int, ...]:

@@ -5,37 +5,19 @@ stride 2, a 3x3 pool with stride 2, four stages. Shapes in names: B batch, H
 rows, W columns, C channels.
 """
 
-import dataclasses
 import math
 
 from flax import nnx
 import jax
 import jax.numpy as jnp
 
-from diloco_jax.errors import Problem
-from diloco_jax.errors import UserError
+from diloco_jax.models.options import BLOCKS as BLOCKS
+from diloco_jax.models.options import ResNetOptions as ResNetOptions
 
-# Layers with weights -> basic blocks of each stage.
-BLOCKS = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 # Of the running statistics, for each step.
 DECAY = 0.9
 # Rows and columns up to which a convolution is a matrix product.
 SMALL_MAP = 4
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ResNetOptions:
-  """The shape of the network; the default is ResNet-18."""
-
-  depth: int = 18  # layers with weights: 10, 18 or 34
-  width: int = 64  # channels of the first stage; each stage doubles them
-  classes: int = 10
-
-  def __post_init__(self) -> None:
-    if self.depth not in BLOCKS:
-      known = ', '.join(map(str, BLOCKS))
-      problem = Problem('model.depth', str(self.depth), f'one of {known}', '')
-      raise UserError([problem])
 
 
 def _taps(length: int, size: int, stride: int) -> range:

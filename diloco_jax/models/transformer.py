@@ -7,7 +7,6 @@ head width, M cached positions, V vocabulary.
 """
 
 from collections.abc import Sequence
-import dataclasses
 import math
 from typing import NamedTuple
 
@@ -17,6 +16,7 @@ import jax.numpy as jnp
 
 from diloco_jax.models import placement
 from diloco_jax.models.experts import Experts
+from diloco_jax.models.options import ModelOptions as ModelOptions
 
 # Deviation of what enters the first layer. Much less, and the first layers'
 # outputs would drown the tokens.
@@ -24,55 +24,6 @@ EMBEDDING_SCALE = 0.5
 # Of the head, in 1 / sqrt(D): the first logits are small, the first loss near
 # that of the uniform distribution.
 HEAD_SCALE = 0.1
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ModelOptions:
-  """The shape of the model; the default has about 0.12 M parameters."""
-
-  vocab: int = 256  # bytes
-  width: int = 64  # D
-  depth: int = 2  # layers
-  heads: int = 4  # H
-  mlp_ratio: float = 2.75  # width of the gated MLP, in D
-  tie_embeddings: bool = False  # one matrix for input and output
-  qk_norm: bool = False  # normalise queries and keys, with a learned gain
-  rope_theta: float = 100.0  # base of the rotary wavelengths
-  experts: int = 0  # MLPs that a layer's tokens are dealt to; 0: one for all
-  experts_used: int = 2  # by each token
-  capacity: float = 1.25  # tokens that an expert takes / its even share
-  balance: float = 0.01  # of the load-balance loss, in the whole
-  remat: bool = False  # recompute layers in the backward pass
-  scan: bool = False  # compile one layer and run it `depth` times
-  kv_heads: int = 0  # G, for grouped-query attention; 0: H
-  head_size: int = 0  # K; 0: D / H
-  mlp_size: int = 0  # exact width of the gated MLP; 0: D * mlp_ratio
-  norm_eps: float = 1e-6  # added to the mean square in RMSNorm
-  embedding_scale: float = 0.0  # of the inputs; 0: sqrt(D) if tied, else 1
-  qkv_bias: bool = False  # in the query, key and value projections
-  output_bias: bool = False  # in the attention's output projection
-  rope_factor: float = 1.0  # Llama 3 RoPE scaling, see `scale_rates`; 1: off
-  rope_low_freq_factor: float = 1.0
-  rope_high_freq_factor: float = 4.0
-  rope_original_length: int = 8192
-
-  @property
-  def mlp_width(self) -> int:
-    return self.mlp_size or int(self.width * self.mlp_ratio)
-
-  @property
-  def head_width(self) -> int:
-    return self.head_size or self.width // self.heads
-
-  @property
-  def key_value_heads(self) -> int:
-    return self.kv_heads or self.heads
-
-  @property
-  def input_scale(self) -> float:
-    """The factor by which embeddings are multiplied on the way in."""
-    automatic = self.width**0.5 if self.tie_embeddings else 1.0
-    return self.embedding_scale or automatic
 
 
 class LayerCache(NamedTuple):

@@ -2,6 +2,12 @@
 
 import dataclasses
 
+from diloco_jax.options import CHANGEABLE
+from diloco_jax.options import COUNT
+from diloco_jax.options import POSITIVE
+from diloco_jax.options import POSITIVE_SHARE
+from diloco_jax.options import Range
+from diloco_jax.options import setting
 from diloco_jax.protocol.immutable import added
 
 OVERWRITE = 'overwrite'
@@ -24,47 +30,112 @@ LEASE_STEPS = 3  # that an island may at least take to finish one
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
-  """Every timeout, lease, limit and factor of the protocol, with defaults."""
+  """Every timeout, lease, limit and factor of the protocol."""
 
-  lease_s: float = 15.0  # membership lapses this long after the last progress
-  abandon_s: float = 120.0  # after a lapse: others read the island's samples
-  compiling_s: float = 600.0  # longest declared compile
-  restoring_s: float = 600.0
-  saving_s: float = 120.0
-  evaluating_s: float = 300.0
-  report_every_s: float = 1.0  # an island that does not step reports this often
-  start_timeout_s: float = 300.0  # first start waits for all islands this long
-  resend_floor_s: float = 2.0  # pulls and broadcasts are repeated after
-  resend_steps: float = 8.0  # ... max(floor, this many mean step times)
-  quorum_timeout_floor_s: float = 10.0
-  quorum_timeout_steps: float = 10.0  # x in max(floor, x * slowest step time)
-  drain_timeout_s: float = 60.0  # at the end of a run
-  leave_s: float = 20.0  # islands have to leave after `finished`
-  alone_s: float = 600.0  # without a syncer, when all steps are made
-  hello_retry_s: float = 2.0
-  tick_s: float = 0.5  # leases and resends are looked at this often
-  standstill_s: float = 5.0  # without a tick: the syncer itself was away
-  active_steps: float = 3.0  # an island reported within so many of its steps
-  winsor_factor: float = 2.0  # a step time counts at most this times the median
-  estimate_decay: float = 0.5  # weight of the newest in moving averages
-  norm_window: int = 16  # norms remembered per fragment
-  norm_window_min: int = 8  # ... before an outlier is refused
-  norm_factor_max: float = 20.0  # a norm is an outlier beyond factor * median
-  offences_max: int = 3  # consecutive refusals before quarantine
-  quarantine_s: float = 60.0
-  islands_max: int = 1024
-  evaluators_max: int = 64
-  snapshot_every_s: float = 0.0  # of the syncer; 0: none
-  checkpoint_every_s: float = 0.0  # of an island; 0: none
-  checkpoint_age_periods: float = 20.0  # an older one is not worth restoring
-  momentum_merges_max: int = 2  # a snapshot's b is taken this far behind
-  history_max: int = 64  # versions of a fragment that recovery considers
-  recovery_leases_max: float = 3.0  # that a recovery waits for newcomers
-  answer_s: float = 5.0  # an anchor's value that was asked for
-  donation_s: float = 30.0  # an inner state that was asked for
-  donation_params_max: int = 2 * 10**9  # of a model; larger: none
-  donors_max: int = 3  # tried for one newcomer; 0: nobody is asked
-  past_max: int = 256  # ended incarnations whose books are kept open
+  lease_s: float = setting(
+    15.0,
+    'Seconds without progress before a membership lease expires.',
+    POSITIVE,
+  )
+  abandon_s: float = setting(
+    120.0,
+    "Seconds after a lease expires until the island's data is reassigned.",
+    scope=CHANGEABLE,
+  )
+  compiling_s: float = setting(600.0, 'Most seconds for compiling.')
+  restoring_s: float = setting(600.0, 'Most seconds for restoring.')
+  saving_s: float = setting(120.0, 'Most seconds for saving.')
+  evaluating_s: float = setting(300.0, 'Most seconds for evaluating.')
+  report_every_s: float = setting(
+    1.0, 'Seconds between heartbeats of an idle island.', POSITIVE
+  )
+  start_timeout_s: float = setting(
+    300.0, 'Seconds that the first start waits for all islands.'
+  )
+  resend_floor_s: float = setting(
+    2.0, 'Fewest seconds before a pull or broadcast is resent.'
+  )
+  resend_steps: float = setting(
+    8.0, 'Mean step times before a pull or broadcast is resent.'
+  )
+  quorum_timeout_floor_s: float = setting(
+    10.0, 'Fewest seconds that a round waits for its quorum.'
+  )
+  quorum_timeout_steps: float = setting(
+    10.0, 'Step times of the slowest island that a round waits for its quorum.'
+  )
+  drain_timeout_s: float = setting(
+    60.0, 'Most seconds for draining rounds at the end.'
+  )
+  leave_s: float = setting(20.0, 'Seconds for islands to leave a finished run.')
+  alone_s: float = setting(
+    600.0,
+    'Seconds that an island waits for a lost syncer after its last step.',
+    POSITIVE,
+  )
+  hello_retry_s: float = setting(
+    2.0, 'Seconds between attempts to join.', POSITIVE
+  )
+  tick_s: float = setting(
+    0.5, 'Seconds between checks of leases and resends.', POSITIVE
+  )
+  standstill_s: float = setting(
+    5.0, 'Seconds without a tick that count as a stall of the syncer.'
+  )
+  active_steps: float = setting(
+    3.0, 'An island is active if it reported within this many steps.'
+  )
+  winsor_factor: float = setting(
+    2.0, 'Cap on a step time, as a multiple of the median.', COUNT
+  )
+  estimate_decay: float = setting(
+    0.5, 'Weight of the newest value in moving averages.', POSITIVE_SHARE
+  )
+  norm_window: int = setting(16, 'Update norms remembered per fragment.', COUNT)
+  norm_window_min: int = setting(
+    8, 'Norms needed before outliers are rejected.', COUNT
+  )
+  norm_factor_max: float = setting(
+    20.0,
+    'An update is an outlier above this multiple of the median norm.',
+    Range(1, above_low=True),
+  )
+  offences_max: int = setting(
+    3, 'Consecutive rejections before quarantine.', COUNT
+  )
+  quarantine_s: float = setting(60.0, 'Seconds of quarantine.')
+  islands_max: int = setting(1024, 'Most islands in a run.', COUNT)
+  evaluators_max: int = setting(64, 'Most evaluators in a run.')
+  snapshot_every_s: float = setting(
+    0.0, 'Internal; set checkpoint.every_s instead.'
+  )
+  checkpoint_every_s: float = setting(
+    0.0, 'Internal; set checkpoint.every_s instead.'
+  )
+  checkpoint_age_periods: float = setting(
+    20.0,
+    "Age in sync periods beyond which an island's checkpoint is not restored.",
+  )
+  momentum_merges_max: int = setting(
+    2, 'Most merges by which restored outer momentum may lag.'
+  )
+  history_max: int = setting(
+    64, 'Versions per fragment that recovery considers.'
+  )
+  recovery_leases_max: float = setting(
+    3.0, 'Most lease durations that recovery waits for islands.'
+  )
+  answer_s: float = setting(5.0, 'Seconds to wait for a requested anchor.')
+  donation_s: float = setting(
+    30.0, 'Seconds to wait for a peer state transfer.'
+  )
+  donation_params_max: int = setting(
+    2 * 10**9, 'Most model parameters for which peer state is transferred.'
+  )
+  donors_max: int = setting(
+    3, 'Peers asked for their state; 0 disables the transfer.'
+  )
+  past_max: int = setting(256, 'Ended incarnations whose accounting is kept.')
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

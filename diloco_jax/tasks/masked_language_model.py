@@ -1,26 +1,18 @@
 """Prediction of hidden bytes from both sides, as BERT is trained."""
 
-import dataclasses
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from diloco_jax.data import samples
+from diloco_jax.data.options import MaskedDataOptions as MaskedDataOptions
 from diloco_jax.models import transformer
 from diloco_jax.tasks.text import TextTask
 
 # Of the chosen tokens, what is shown in their place; the rest as they are.
 MASKED = 0.8
 RANDOM = 0.1
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class MaskedDataOptions(samples.DataOptions):
-  """Text of which a share is to be predicted."""
-
-  chosen: float = 0.15  # share of tokens
 
 
 class MaskedLanguageModelTask(TextTask):

@@ -7,7 +7,6 @@ bulk. Order is kept among control messages, and among bulk of one priority.
 
 from collections import deque
 from collections.abc import Callable
-import dataclasses
 import threading
 import time
 from typing import NamedTuple, Protocol
@@ -15,6 +14,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.transport.options import TransportOptions as TransportOptions
 
 SYNCER = 'syncer'  # the only peer of a client
 KIND_MAX = 32  # characters in the name of a codec
@@ -104,36 +104,6 @@ class Traffic(NamedTuple):
   # Of these, messages with a payload.
   bulk_in: int = 0
   bulk_out: int = 0
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class TransportOptions:
-  """Bounds and times of a transport."""
-
-  chunk_bytes: int = 1 << 20  # of a payload in one frame, up to 16 MiB
-  message_bytes_max: int = 1 << 34  # a larger payload is refused
-  # Of one peer, queued for it or not yet received from it.
-  inflight_bytes_max: int = 1 << 34
-  queue_max: int = 4096  # messages
-  connect_timeout_s: float = 10.0
-  deadline_s: float = 60.0  # a stream that does not move is given up
-  backoff_first_s: float = 0.1  # before connecting again; doubles
-  backoff_max_s: float = 5.0
-  keepalive_s: float = 10.0  # a silent peer is asked for a sign of life
-  tls_cert: str = ''  # PEM files; with any of them, nothing goes without TLS
-  tls_key: str = ''
-  tls_ca: str = ''
-  mutual_tls: bool = False  # the server wants to see certificates too
-
-  @property
-  def payload_bytes_max(self) -> int:
-    """The largest payload within both bounds."""
-    return min(self.message_bytes_max, self.inflight_bytes_max)
-
-  def __post_init__(self) -> None:
-    for name, value in dataclasses.asdict(self).items():
-      if type(value) in (int, float) and not value > 0:
-        raise ValueError(f'{name}={value}, expected more than 0')
 
 
 class Endpoint(Protocol):

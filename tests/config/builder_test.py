@@ -46,58 +46,8 @@ def problems_of(config, **kwargs):
 
 
 class DeclarationTest(parameterized.TestCase):
-  """The declared keys against the options beside the code."""
-
-  @parameterized.parameters(*tasks.SECTIONS)
-  def test_sections_have_the_fields_of_their_options(self, task):
-    tree = config_lib.default_config(task).to_dict()
-    for path, cls in schema.section_classes(task).items():
-      section = tree
-      for name in path.split('.') if path else ():
-        section = section[name]
-      fields = {f.name for f in dataclasses.fields(cls)} - {'given'}
-      with self.subTest(path):
-        self.assertEqual(set(section), fields)
-
-  @parameterized.parameters(*tasks.SECTIONS)
-  def test_defaults_are_those_of_the_options(self, task):
-    """An options class used without a configuration must do the same."""
-    config = config_lib.default_config(task)
-    for path, cls in schema.section_classes(task).items():
-      for field in dataclasses.fields(cls):
-        key = schema.join(path, field.name)
-        if field.default is dataclasses.MISSING or key == 'given':
-          continue
-        value = config
-        for name in key.split('.'):
-          value = value[name]
-        if value is None and key in schema.GIVEN_PATHS:
-          continue
-        with self.subTest(key):
-          self.assertEqual(value, field.default)
-
-  def test_every_field_is_either_of_the_run_or_of_the_island(self):
-    flat = {}
-    for task in tasks.SECTIONS:
-      run = config_lib.resolve(config_lib.default_config(task))
-      flat |= schema.to_flat(run)
-    prefixes = (*schema.RUN_FIELDS, *schema.ISLAND_FIELDS)
-    for path in flat:
-      with self.subTest(path):
-        self.assertTrue(
-          any(path == p or path.startswith(f'{p}.') for p in prefixes)
-        )
-    for prefix in (*prefixes, *schema.CHANGEABLE_FIELDS):
-      with self.subTest(prefix):
-        self.assertTrue(
-          any(path == prefix or path.startswith(f'{prefix}.') for path in flat)
-        )
-    self.assertFalse(schema.is_run_field('data.batch'))
-    self.assertFalse(schema.is_run_field('mesh.fsdp'))
-    self.assertTrue(schema.is_run_field('data.sequence'))
-    self.assertTrue(schema.is_run_field('inner.lr'))
-
-  def test_choices_are_those_of_the_code(self):
+  def test_every_choice_is_implemented(self):
+    declared = schema.declarations(tasks.LANGUAGE_MODEL)
     for path, known in (
       ('sync.upload', compress.CODECS),
       ('sync.download', compress.CODECS),
@@ -107,12 +57,14 @@ class DeclarationTest(parameterized.TestCase):
       ('task', assembly.TASKS),
     ):
       with self.subTest(path):
-        self.assertCountEqual(validation.CHOICES[path], known)
+        self.assertCountEqual(declared[path].allowed, known)
 
   def test_checking_imports_no_jax(self):
     code = (
       'import sys; from diloco_jax import config as c, command_line;'
-      'c.check(c.default_config()); assert "jax" not in sys.modules'
+      'from diloco_jax.config import reference; reference.help_text();'
+      'c.resolve(c.default_config()); '
+      'assert not {"jax", "numpy"} & sys.modules.keys()'
     )
     subprocess.run([sys.executable, '-c', code], check=True, cwd=ROOT)
 
@@ -551,9 +503,6 @@ class ConfigFilesTest(parameterized.TestCase):
       config.init_from = ''  # A slow test covers the download.
     first, second = map(config_lib.resolve, configs)
     self.assertEqual(schema.config_hash(first), schema.config_hash(second))
-    self.assertIn(f'--config=experiments/configs/{name}', module.__doc__)
-    for words in ('Command:', 'Expected time:', 'Hardware:', 'Result:'):
-      self.assertIn(words, module.__doc__)
 
   def test_files_named_after_a_preset_are_that_preset(self):
     stems = {path.stem for path in self.FILES}

@@ -1,0 +1,71 @@
+"""Settings of an island's inner optimizer and device mesh."""
+
+import dataclasses
+
+from diloco_jax.island import topologies
+from diloco_jax.options import COUNT
+from diloco_jax.options import FRACTION
+from diloco_jax.options import ISLAND
+from diloco_jax.options import OFF_OR_COUNT
+from diloco_jax.options import POSITIVE
+from diloco_jax.options import SHARE
+from diloco_jax.options import setting
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class InnerOptions:
+  """The inner optimizer and its learning rate schedule."""
+
+  optimizer: str = setting('adamw', 'The inner optimizer.', ('adamw',))
+  lr: float = setting(6e-3, 'Peak learning rate.', POSITIVE)
+  warmup_steps: int = setting(50, 'Inner steps of linear warm-up.')
+  total_steps: int = setting(
+    600, 'Inner steps until the cosine decay ends.', COUNT, derived='steps'
+  )
+  min_lr_ratio: float = setting(
+    0.1, 'Final learning rate as a fraction of the peak.', SHARE
+  )
+  weight_decay: float = setting(
+    0.1, 'Weight decay of matrices other than embeddings.'
+  )
+  beta1: float = setting(0.9, 'Decay of the first moment.', FRACTION)
+  beta2: float = setting(0.95, 'Decay of the second moment.', FRACTION)
+  clip: float = setting(
+    1.0, 'Maximum global gradient norm; 0 disables clipping.'
+  )
+  accumulate: int = setting(
+    1, 'Microbatches per inner step.', COUNT, scope=ISLAND
+  )
+  bf16: bool = setting(
+    False, 'Multiply in bfloat16; parameters stay in float32.'
+  )
+  rewarm: int = setting(
+    0, 'Warm-up steps of an island that joins without optimizer state.'
+  )
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class MeshOptions:
+  """Devices of one island along each axis; -1 takes the remaining ones."""
+
+  data: int = setting(-1, 'Devices that split the batch.', OFF_OR_COUNT)
+  fsdp: int = setting(
+    1, 'Devices that split the batch and the parameters.', OFF_OR_COUNT
+  )
+  tensor: int = setting(1, 'Devices that split matrices.', OFF_OR_COUNT)
+  expert: int = setting(
+    1, 'Devices that split the batch and the experts.', OFF_OR_COUNT
+  )
+  topology: str = setting(
+    '', 'TPU slice of an island, for `plan` and Ray.', ('', *topologies.NAMES)
+  )
+  processes: int = setting(
+    1, 'Processes per island, each with equally many devices.', COUNT
+  )
+  offload: bool = setting(
+    False, 'Keep anchors and pending updates in pinned host memory.'
+  )
+
+  @property
+  def sizes(self) -> tuple[int, ...]:
+    return (self.data, self.fsdp, self.tensor, self.expert)

@@ -1,0 +1,125 @@
+"""Settings of the built-in models."""
+
+import dataclasses
+
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.options import COUNT
+from diloco_jax.options import ISLAND
+from diloco_jax.options import POSITIVE
+from diloco_jax.options import Range
+from diloco_jax.options import setting
+
+# Layers with weights -> basic blocks of each stage.
+BLOCKS = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ModelOptions:
+  """The transformer; the default has about 0.12M parameters."""
+
+  vocab: int = setting(256, 'Vocabulary size in tokens.', Range(256))
+  width: int = setting(64, 'Features of the residual stream.', COUNT)
+  depth: int = setting(2, 'Number of layers.', COUNT)
+  heads: int = setting(4, 'Number of attention heads.', COUNT)
+  mlp_ratio: float = setting(
+    2.75, 'Features of the gated MLP as a multiple of width.', POSITIVE
+  )
+  tie_embeddings: bool = setting(
+    False, 'Share the input and output embeddings.'
+  )
+  qk_norm: bool = setting(
+    False, 'Normalize queries and keys, with a learned gain.'
+  )
+  rope_theta: float = setting(100.0, 'Base of the RoPE wavelengths.', POSITIVE)
+  experts: int = setting(0, 'Experts per layer; 0 means a dense MLP.')
+  experts_used: int = setting(2, 'Experts per token.', COUNT)
+  capacity: float = setting(
+    1.25,
+    'Tokens that an expert accepts, as a multiple of its even share.',
+    POSITIVE,
+  )
+  balance: float = setting(0.01, "Weight of each layer's load-balancing loss.")
+  remat: bool = setting(
+    False, 'Recompute layers in the backward pass.', scope=ISLAND
+  )
+  scan: bool = setting(
+    False, 'Compile one layer and scan over the depth.', scope=ISLAND
+  )
+  kv_heads: int = setting(
+    0, 'Key-value heads, a divisor of heads; 0 means heads.', released=0
+  )
+  head_size: int = setting(
+    0, 'Features per head, even; 0 means width / heads.', released=0
+  )
+  mlp_size: int = setting(
+    0, 'Features of the gated MLP; 0 means width * mlp_ratio.', released=0
+  )
+  norm_eps: float = setting(
+    1e-6, 'Epsilon of RMSNorm.', POSITIVE, released=1e-6
+  )
+  embedding_scale: float = setting(
+    0.0,
+    'Scale of the input embeddings; 0 means sqrt(width) if tied, else 1.',
+    released=0.0,
+  )
+  qkv_bias: bool = setting(
+    False, 'Add biases to queries, keys and values.', released=False
+  )
+  output_bias: bool = setting(
+    False, 'Add a bias to the attention output.', released=False
+  )
+  rope_factor: float = setting(
+    1.0, 'Llama 3 RoPE scaling factor; 1 disables it.', POSITIVE, released=1.0
+  )
+  rope_low_freq_factor: float = setting(
+    1.0,
+    'Frequencies with fewer turns in rope_original_length are fully scaled.',
+    released=1.0,
+  )
+  rope_high_freq_factor: float = setting(
+    4.0,
+    'Frequencies with more turns in rope_original_length are not scaled.',
+    released=4.0,
+  )
+  rope_original_length: int = setting(
+    8192,
+    'Context length in tokens before RoPE scaling.',
+    POSITIVE,
+    released=8192,
+  )
+
+  @property
+  def mlp_width(self) -> int:
+    return self.mlp_size or int(self.width * self.mlp_ratio)
+
+  @property
+  def head_width(self) -> int:
+    return self.head_size or self.width // self.heads
+
+  @property
+  def key_value_heads(self) -> int:
+    return self.kv_heads or self.heads
+
+  @property
+  def input_scale(self) -> float:
+    """The factor by which embeddings are multiplied on the way in."""
+    automatic = self.width**0.5 if self.tie_embeddings else 1.0
+    return self.embedding_scale or automatic
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ResNetOptions:
+  """The ResNet; the default is ResNet-18."""
+
+  depth: int = setting(18, 'Number of layers with weights.', tuple(BLOCKS))
+  width: int = setting(
+    64, 'Channels of the first stage; each stage doubles them.', COUNT
+  )
+  classes: int = setting(10, 'Number of classes.', Range(2))
+
+  def __post_init__(self) -> None:
+    if self.depth not in BLOCKS:
+      known = ', '.join(map(str, BLOCKS))
+      problem = Problem('model.depth', str(self.depth), f'one of {known}', '')
+      raise UserError([problem])

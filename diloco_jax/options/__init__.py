@@ -1,0 +1,102 @@
+"""Declares a setting as one field of an options dataclass.
+
+The default configuration, its validation, the rules for resuming, `--help` and
+docs/configuration.md are derived from these fields. Modules that declare
+settings import neither JAX nor NumPy, so that errors are reported and CPU cores
+are pinned before these start their threads.
+"""
+
+from collections.abc import Collection
+import dataclasses
+import math
+from typing import Any, NamedTuple, TypeVar
+
+Value = bool | int | float | str | None
+T = TypeVar('T')
+
+# The scope of a setting.
+RUN = 'run'  # Shared by all islands, and fixed for the life of the run.
+CHANGEABLE = 'changeable'  # Shared by all islands; may change on resume.
+ISLAND = 'island'  # May differ between islands and change on resume.
+
+REQUIRED: Any = dataclasses.MISSING  # The constructor has no default.
+PRESET = 'set by the preset'
+
+
+class Range(NamedTuple):
+  """The interval that a number must lie in."""
+
+  low: float = 0
+  high: float = math.inf
+  above_low: bool = False
+  below_high: bool = False
+
+  def holds(self, value: float) -> bool:
+    """Returns whether the value is finite and inside the interval."""
+    return (
+      math.isfinite(value)
+      and (value > self.low if self.above_low else value >= self.low)
+      and (value < self.high if self.below_high else value <= self.high)
+    )
+
+  def __str__(self) -> str:
+    low = f'a number {">" if self.above_low else ">="} {self.low:g}'
+    if self.high == math.inf:
+      return low if self.low > -math.inf else 'a finite number'
+    return f'{low} and {"<" if self.below_high else "<="} {self.high:.10g}'
+
+
+NON_NEGATIVE = Range()
+POSITIVE = Range(0, above_low=True)
+COUNT = Range(1)
+OFF_OR_COUNT = Range(-1)
+FRACTION = Range(0, 1, below_high=True)
+SHARE = Range(0, 1)
+POSITIVE_SHARE = Range(0, 1, above_low=True)
+
+
+class Setting(NamedTuple):
+  """The declaration of a setting; see `setting`."""
+
+  default: Value  # In a ConfigDict, where None is a placeholder.
+  help: str
+  allowed: Range | Collection[str | int]
+  scope: str
+  derived: str
+  fallback: Value
+  released: Value
+  kind: type = object  # Filled in from the annotation of the field.
+
+
+def setting(
+  default: T,
+  text: str,
+  allowed: Range | Collection[str | int] = NON_NEGATIVE,
+  *,
+  scope: str = '',
+  derived: str = '',
+  fallback: Value = None,
+  released: Value = None,
+) -> T:
+  """Returns a dataclass field that declares a setting or a section.
+
+  Args:
+    default: The default of the constructor and of the configuration.
+    text: The help text, with the unit.
+    allowed: The range of a number, or the choices.
+    scope: RUN, CHANGEABLE or ISLAND. The default is the scope of the section.
+    derived: Says how the value is computed if the user does not set it. The
+      configuration then holds a placeholder instead of `default`.
+    fallback: Like `derived`, for a constant. A resumed run keeps its recorded
+      value of both kinds unless the user has set one.
+    released: For a setting added after version 0.1.0, the value that reproduces
+      that version. Stored runs that lack the setting get this value, and it
+      does not enter the configuration hash.
+  """
+  plain = not derived and fallback is None
+  value = default if plain and isinstance(default, Value) else None
+  declared = Setting(value, text, allowed, scope, derived, fallback, released)
+  metadata: dict[str, object] = {'setting': declared}
+  if released is not None and released == default:
+    metadata['added'] = True  # As `protocol.immutable.added` does for limits.
+  return dataclasses.field(default=default, metadata=metadata)
