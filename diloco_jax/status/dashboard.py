@@ -301,14 +301,10 @@ class Board:
 
   def _figures_now(self) -> Row:
     assert self._view is not None
-    islands = self._setting('islands') or 1
-    # The only preset whose islands share one process and one step.
-    if self._setting('preset') == 'data_parallel':
-      islands = 1
-    floor_s = (self._setting('launch.step_floor_ms') or 0.0) / 1000
-    figures = self._figures.values(islands, floor_s)
+    figures = self._figures.values()
     return {
       **figures,
+      **self._view.goodput.totals()._asdict(),
       'status': _settled(self._workdir) or figures['status'],
       'bytes_up': self._view.bytes_up,
       'bytes_down': self._view.bytes_down,

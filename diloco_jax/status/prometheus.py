@@ -34,7 +34,7 @@ OF_FIGURES = (
   Metric('faults_total', 'counter', 'faults',
          'Deaths, freezes and cuts that were noticed.'),
   Metric('goodput_ratio', 'gauge', 'goodput',
-         'Inner steps done, as a share of what islands could have done.'),
+         "Fraction of the islands' time that went into training steps."),
   Metric('eval_loss', 'gauge', 'eval_loss', 'Held-out loss, nats a token.'),
 )  # fmt: skip
 OF_ISLAND = (

@@ -4,7 +4,6 @@ They mean what the entries of summary.json of the same names mean, which are
 made of the whole folder at the end.
 """
 
-import math
 from typing import Any
 
 from diloco_jax.protocol.syncer import tape_reader
@@ -14,31 +13,7 @@ from diloco_jax.telemetry.analysis import faults
 
 Row = dict[str, Any]
 
-BIN = 2e-4  # step times are told apart to so much of their size
 BOOKS = ('run_started', 'island_total', 'lapsed', 'readmitted')
-
-
-class Median:
-  """Of any number of positive values, each counted in a narrow bin."""
-
-  def __init__(self) -> None:
-    self._counts: dict[int, int] = {}
-    self._total = 0
-
-  def add(self, value: float, times: int) -> None:
-    key = round(math.log(value) / BIN)
-    self._counts[key] = self._counts.get(key, 0) + times
-    self._total += times
-
-  @property
-  def value(self) -> float | None:
-    """None before there is a value."""
-    seen = 0
-    for key in sorted(self._counts):
-      seen += self._counts[key]
-      if 2 * seen >= self._total:
-        return math.exp(key * BIN)
-    return None
 
 
 class Mean:
@@ -71,9 +46,6 @@ class Figures:
     self._books: dict[int, list[Row]] = {}  # of each shard
     self._steps: dict[tuple[int, Any], int] = {}
     self._tokens: dict[int, int] = {}
-    self._step_s = Median()
-    self._first_s = math.inf  # when the first step of all was finished
-    self._last_s = 0.0
     self._evaluation: Row = {}
     self._finished: Row | None = None
 
@@ -109,11 +81,6 @@ class Figures:
       return
     key = (island, row.get('incarnation'))
     self._steps[key] = self._steps.get(key, 0) + steps
-    step_s = row.get('step_time_s') or 0.0
-    if step_s:
-      self._step_s.add(step_s, steps)
-    self._first_s = min(self._first_s, row['t_s'] - (steps - 1) * step_s)
-    self._last_s = max(self._last_s, row['t_s'])
 
   def on_evaluation(self, row: Row) -> None:
     """A measurement of Θ; the final one stays."""
@@ -122,18 +89,12 @@ class Figures:
     if row.get('final') or not self._evaluation.get('final'):
       self._evaluation = row
 
-  def values(self, islands: int, floor_s: float) -> dict[str, Any]:
-    """By name; None where unknown.
-
-    Args:
-      islands: that goodput counts with.
-      floor_s: that a step takes at least; 0: none.
-    """
+  def values(self) -> dict[str, Any]:
+    """By name; None where unknown."""
     return {
       'status': self.status,
       'merges': self.merges,
       **self._work(),
-      **self._time(islands, floor_s),
       'eval_loss': self._evaluation.get('eval_loss'),
       'eval_accuracy': self._evaluation.get('eval_accuracy'),
       'islands_live': self._live.value,
@@ -178,19 +139,6 @@ class Figures:
       'tokens_merged': accounting.per_parameter(merged, parameters),
       'tokens_lost': lost,
       'tokens_pending': pending,
-    }
-
-  def _time(self, islands: int, floor_s: float) -> dict[str, float | None]:
-    step_s = self._step_s.value
-    if step_s is None:
-      return {'step_s': None, 'train_s': None, 'goodput': None}
-    train_s = self._last_s - self._first_s + step_s
-    return {
-      'step_s': step_s,
-      'train_s': train_s,
-      'goodput': accounting.goodput(
-        sum(self._steps.values()), islands, train_s, floor_s or step_s
-      ),
     }
 
 

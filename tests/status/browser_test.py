@@ -17,8 +17,6 @@ from experiments.status import browser
 ROOT = pathlib.Path(__file__).parents[2]
 FIGURE = re.compile(r'<span data-figure="(\w+)">([^<]*)</span>')
 SIX_DIGITS = 1e-5  # what the page shows of numbers that are not whole
-# Step times are counted in bins of 2e-4 of their size, and these use a median.
-BINS = {'goodput': 1e-3, 'train_s': 1e-3}
 
 
 @pytest.mark.slow
@@ -51,7 +49,7 @@ class BrowserTest(absltest.TestCase):
           parts = ', '.join(f'{key}: {x}' for key, x in value.items())
           self.assertEqual(text, parts or 'none')
         elif isinstance(value, float):
-          delta = BINS.get(name, SIX_DIGITS) * abs(value)
+          delta = SIX_DIGITS * abs(value)
           self.assertAlmostEqual(float(text), value, delta=delta)
         else:
           self.assertEqual(text, str(value))

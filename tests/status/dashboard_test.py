@@ -32,11 +32,7 @@ class BoardTest(parameterized.TestCase):
     self.assertGreaterEqual(len(compared), 17)
     for name in compared:
       with self.subTest(name):
-        # Step times are counted in narrow bins; the rest is exact.
-        if name in ('goodput', 'train_s'):
-          self.assertAlmostEqual(figures[name], synthetic.SUMMARY[name], 3)
-        else:
-          self.assertEqual(figures[name], synthetic.SUMMARY[name])
+        self.assertEqual(figures[name], synthetic.SUMMARY[name])
 
   def test_they_are_the_same_however_the_run_was_read(self):
     """Line by line, and in an order that differs from that of time."""

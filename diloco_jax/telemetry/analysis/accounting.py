@@ -59,39 +59,10 @@ def finish_times_s(rows: Sequence[Row]) -> np.ndarray:
   return np.concatenate(times)
 
 
-def train_s(finished_s: np.ndarray, step_s: float) -> float:
-  """Seconds from the beginning of the first step that finished to the end of
-  the last; the first is taken to last a median step, so that compiling is
-  not in it.
-
-  Args:
-    finished_s: when steps finished, of all islands, ascending.
-    step_s: median step time.
-  """
-  return float(finished_s[-1] - finished_s[0]) + step_s
-
-
 def downtime_s(finished_s: np.ndarray, step_s: float) -> float:
   """Seconds beyond 10 median steps in gaps in which no island finished one."""
   beyond = np.diff(finished_s) - GAP_STEPS * step_s
   return float(beyond[beyond > 0].sum())
-
-
-def goodput(
-  steps: int, islands: int, train_s: float, step_s: float
-) -> float | None:
-  """Inner steps done, as a share of what the islands could have done.
-
-  goodput = steps / (islands * train_s / step_s)
-
-  Args:
-    steps: inner steps done by all islands.
-    islands: that the run was configured with.
-    train_s: seconds of training.
-    step_s: median step time, or the configured floor.
-  """
-  possible = islands * train_s / step_s if step_s > 0 else 0.0
-  return steps / possible if possible > 0 else None
 
 
 def effective_h(tape: Iterable[Row], each: bool = False) -> float | None:

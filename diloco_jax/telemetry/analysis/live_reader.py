@@ -5,19 +5,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import heapq
 import os
 import pathlib
-import statistics
 from typing import Any
 
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import shards as shards_lib
 from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
 
 Row = dict[str, Any]
 
 DECISIONS_MAX = 1000  # kept until taken; the oldest go first
-RECENT = 240  # rows that rates and medians are taken over
+RECENT = 240  # rows that rates are taken over
 
 # What the tape says about the standing of an island.
 STANDINGS = {
@@ -48,6 +48,7 @@ class RunView:
     merges: merges on the tape.
     refused: contributions refused.
     steps_done: inner steps of all islands.
+    goodput: The accumulator of goodput and training time.
     bad_lines: whole lines that could not be read; they are skipped, since
       looking at a run must not end it.
     now_s: the newest time in any file.
@@ -85,13 +86,11 @@ class RunView:
     self.merges = 0
     self.refused = 0
     self.steps_done = 0
+    self.goodput = goodput.Goodput()
     self.bad_lines = 0
     self.now_s = 0.0
     self._decisions: deque[Row] = deque(maxlen=DECISIONS_MAX)
-    self._step_times: deque[float] = deque(maxlen=RECENT)
     self._global_steps: deque[tuple[float, int]] = deque(maxlen=RECENT)
-    self._first_step_s: float | None = None
-    self._last_step_s = 0.0
     self._up = [accounting.Counter() for _ in range(shards)]
     self._down = [accounting.Counter() for _ in range(shards)]
     below = [shards_lib.folder(pathlib.Path(), x) for x in range(shards)]
@@ -189,16 +188,6 @@ class RunView:
     known = [step for step in steps if step is not None]
     return max(known) if known else None
 
-  def goodput(self, islands: int, floor_s: float = 0.0) -> float | None:
-    """So far; see `accounting.goodput`."""
-    if self._first_step_s is None or not self._step_times:
-      return None
-    median_s = statistics.median(self._step_times)
-    train_s = self._last_step_s - self._first_step_s + median_s
-    return accounting.goodput(
-      self.steps_done, islands, train_s, floor_s or median_s
-    )
-
   def left_s(self, steps: int) -> float | None:
     """Seconds until `steps` global steps at the present pace."""
     if len(self._global_steps) < 2:
@@ -225,6 +214,7 @@ class RunView:
     return row
 
   def _on_tape(self, line: Row) -> None:
+    self.goodput.on_tape(line)
     kind = line['kind']
     if kind in STANDINGS and isinstance(line.get('island'), int):
       if line['island'] >= 0:  # evaluators have negative indices
@@ -249,17 +239,8 @@ class RunView:
       # A row about a state knows no loss: show the last one.
       row = {**row, 'loss': before.get('loss')}
     self.islands[island] = row
-    steps = accounting.steps_of(row)
-    if not steps:
-      return
-    self.steps_done += steps
-    step_s = row.get('step_time_s') or 0.0
-    if step_s:
-      self._step_times.append(step_s)
-    begun_s = row['t_s'] - (steps - 1) * step_s
-    if self._first_step_s is None or begun_s < self._first_step_s:
-      self._first_step_s = begun_s
-    self._last_step_s = max(self._last_step_s, row['t_s'])
+    self.steps_done += accounting.steps_of(row)
+    self.goodput.on_row(island, row)
 
   def _count_bytes(self, shard: int, row: Row) -> None:
     self._up[shard].add(row.get('bytes_up'))

@@ -11,6 +11,7 @@ from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
 
 FILE_NAME = 'summary.json'
@@ -174,6 +175,13 @@ def _work(run: reader.RunFolder) -> dict[str, Any]:
 
 def _time(run: reader.RunFolder) -> dict[str, Any]:
   """Training time and what it was used for; None without metrics rows."""
+  accumulator = goodput.Goodput()
+  for line in run.tape:
+    accumulator.on_tape(line)
+  for island, rows in run.islands.items():
+    for row in rows:
+      accumulator.on_row(island, row)
+  totals = accumulator.totals()
   median_s = accounting.median_step_s(run.rows)
   finished_s = np.sort(
     np.concatenate(
@@ -183,26 +191,15 @@ def _time(run: reader.RunFolder) -> dict[str, Any]:
       ]
     )
   )
-  if median_s is None or not finished_s.size:
+  if median_s is None or totals.train_s is None:
     return dict.fromkeys(
       ('train_s', 'tokens_per_s', 'goodput', 'global_downtime_s')
     )
-  train_s = accounting.train_s(finished_s, median_s)
   tokens = _work(run)['tokens_trained']
-  islands = run.setting('islands')
-  # The only preset whose islands share one process and one step.
-  if run.setting('preset') == 'data_parallel':
-    islands = 1
-  floor_s = (run.setting('launch.step_floor_ms') or 0.0) / 1000
-  goodput = None
-  if islands:
-    goodput = accounting.goodput(
-      inner_steps(run) or 0, islands, train_s, floor_s or median_s
-    )
   return {
-    'train_s': train_s,
-    'tokens_per_s': None if tokens is None else tokens / train_s,
-    'goodput': goodput,
+    'train_s': totals.train_s,
+    'tokens_per_s': None if tokens is None else tokens / totals.train_s,
+    'goodput': totals.goodput,
     'global_downtime_s': accounting.downtime_s(finished_s, median_s),
   }
 

@@ -31,7 +31,7 @@ STATE_WIDTH = 24
 class RunInfo:
   """What the table compares the run with."""
 
-  islands: int  # that goodput counts with
+  islands: int
   steps: int  # global steps
   period: int  # H
   preset: str = ''
@@ -198,7 +198,7 @@ class Progress:
     return ' '.join(parts)[:WIDTH]
 
   def _goodput(self) -> float | None:
-    return self._view.goodput(self._info.islands, self._info.step_floor_s)
+    return self._view.goodput.totals().goodput
 
   def _tokens_per_s(self) -> float | None:
     view = self._view

@@ -40,16 +40,6 @@ class TimeTest(parameterized.TestCase):
       accounting.downtime_s(np.array(times), 1.0), expected
     )
 
-  def test_a_run_without_faults_has_a_goodput_of_one(self):
-    # Two islands, each 50 steps of 0.2 s, as fast as can be.
-    times = np.sort(np.tile(np.arange(1, 51) * 0.2, 2))
-    train_s = accounting.train_s(times, 0.2)
-    self.assertAlmostEqual(train_s, 10.0)
-    self.assertAlmostEqual(accounting.goodput(100, 2, train_s, 0.2), 1.0)
-    self.assertAlmostEqual(accounting.goodput(50, 2, train_s, 0.2), 0.5)
-    self.assertIsNone(accounting.goodput(1, 2, 0.0, 0.2))
-    self.assertIsNone(accounting.goodput(1, 2, 1.0, 0.0))
-
 
 def merge(fragment, steps, inputs=(), drain=False):
   return {

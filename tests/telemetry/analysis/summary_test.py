@@ -134,13 +134,6 @@ class SummaryTest(parameterized.TestCase):
     ):
       summary.summarize(self.workdir)
 
-  def test_the_floor_is_the_step_of_goodput(self):
-    config = json.loads(json.dumps(synthetic.CONFIG))
-    config['config']['launch']['step_floor_ms'] = 500.0
-    synthetic.write_run(self.workdir, config=config)
-    made = summary.summarize(self.workdir)
-    self.assertAlmostEqual(made['goodput'], 19 / (2 * 12 / 0.5))
-
   def test_data_parallel_is_one_island_without_a_syncer(self):
     config = json.loads(json.dumps(synthetic.CONFIG))
     config['config']['preset'] = 'data_parallel'
