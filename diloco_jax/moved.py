@@ -147,6 +147,7 @@ MOVED: dict[str, str] = {
   'status.evidence': 'status.fault_history',
   'status.exposition': 'status.prometheus',
   'status.figures': 'status.totals',
+  'status.script': 'status.page',
 }
 
 

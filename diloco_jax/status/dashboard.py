@@ -11,12 +11,15 @@ import threading
 import time
 from typing import Any
 
+from diloco_jax.protocol import messages
 from diloco_jax.status.fault_history import LEASE_S
 from diloco_jax.status.fault_history import Evidence
 from diloco_jax.status.totals import Figures
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import shards
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.analysis.live_reader import STANDINGS
 from diloco_jax.telemetry.analysis.live_reader import RunView
 
 POINTS_MAX = 400  # kept; then two become one
@@ -100,15 +103,8 @@ FRESH_S = 0.4  # readers that come sooner get what was read for another one
 SYNCER = 'syncer'
 TENSORBOARD = 'metrics/tensorboard'
 
-# Reasons that concern one island, as people read them.
-REASONS: dict[str, Callable[[Row], str]] = {
-  'joined': lambda x: f'joined ({x.get("entry")})',
-  'readmitted': lambda x: 'is back',
-  'lapsed': lambda x: f'lapsed: no progress for {x.get("silent_s")} s',
-  'left': lambda x: f'left: {x.get("reason")}',
-  'quarantined': lambda x: 'quarantined after repeated refusals',
-  'refused': lambda x: f'refused: {x.get("reason")}',
-}
+# Events that the page shows beside the island that they concern.
+REASONS = (*STANDINGS, 'refused')
 
 
 class Board:
@@ -242,13 +238,17 @@ class Board:
     kind, t_s, shard = line['kind'], line['t_s'], line.get('shard', 0)
     if shard and kind not in shards.OF_FRAGMENTS:
       return  # who is in the run, the first one tells
-    if kind in REASONS:
-      self._blame(line['island'], t_s, REASONS[kind](line))
+    if kind in REASONS and not logs.is_routine(line):
+      event = logs.SENTENCES[kind](line).removeprefix(
+        f'island {line["island"]}'
+      )
+      self._blame(line['island'], t_s, event.lstrip(': '))
     elif kind == 'merge':
       self._add('committed', t_s, len(line['inputs']))
     elif kind == 'round_closed':
       for island, why in line['left_out']:
-        self._blame(island, t_s, f'left out of a round: {why}')
+        if why not in messages.UNJUDGED:
+          self._blame(island, t_s, f'excluded from a round: {why}')
       row = {
         key: line.get(key)
         for key in ('t_s', 'round', 'fragment', 'reason', 'contributed',

@@ -32,18 +32,18 @@ OF_FIGURES = (
   Metric('sent_bytes_total', 'counter', 'bytes_down',
          'Bytes from the syncer to islands.'),
   Metric('faults_total', 'counter', 'faults',
-         'Deaths, freezes and cuts that were noticed.'),
+         'Detected crashes, stalls and network partitions.'),
   Metric('goodput_ratio', 'gauge', 'goodput',
          "Fraction of the islands' time that went into training steps."),
-  Metric('eval_loss', 'gauge', 'eval_loss', 'Held-out loss, nats a token.'),
+  Metric('eval_loss', 'gauge', 'eval_loss', 'Held-out loss, nats per token.'),
 )  # fmt: skip
 OF_ISLAND = (
   Metric('island_up', 'gauge', 'up', '1 while the island holds a lease.'),
   Metric('island_step', 'gauge', 'step', 'Inner steps of the island.'),
-  Metric('island_loss', 'gauge', 'loss', 'Training loss, nats a token.'),
+  Metric('island_loss', 'gauge', 'loss', 'Training loss, nats per token.'),
   Metric('island_tokens_per_second', 'gauge', 'tokens_per_s', 'Throughput.'),
   Metric('island_anchor_age_seconds', 'gauge', 'anchors_age_s',
-         'Since a fragment was last adopted.'),
+         'Time since a fragment was last adopted.'),
 )  # fmt: skip
 OF_REASON = (
   Metric('refusals_total', 'counter', 'refusals',

@@ -7,6 +7,7 @@ import logging
 import sys
 from typing import Any, TextIO
 
+from diloco_jax.protocol import messages
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import tape_records
 
@@ -51,17 +52,18 @@ def number_text(value: float | None, form: str) -> str:
 
 def _pace_warning(line: Row) -> str:
   told = (
-    f'warning: fragments are merged every {line.get("reached")} steps,'
-    f' configured {line.get("period")}: rounds take'
+    f'warning: fragments are merged every {line.get("reached")} steps'
+    f' instead of every {line.get("period")}, because a round takes'
     f' {line.get("round_steps")} steps'
   )
   overlap = line.get('overlap_that_would_do')
   stride = line.get('stride_that_would_do')
+  remedies = []
   if overlap is not None:
-    told += f'; sync.overlap={overlap} would do'
+    remedies.append(f'sync.overlap={overlap}')
   if stride is not None:
-    told += f', or {stride} steps between rounds'
-  return told
+    remedies.append(f'{stride} steps between rounds')
+  return f'{told}; try {", or ".join(remedies)}' if remedies else told
 
 
 def _who(line: Row) -> str:
@@ -71,6 +73,21 @@ def _who(line: Row) -> str:
   return f'island {island}'
 
 
+def is_routine(line: Row) -> bool:
+  """Returns whether this is a contribution that merely missed its round."""
+  return line['kind'] == 'refused' and line.get('reason') in messages.UNJUDGED
+
+
+_ENTRIES: dict[object, str] = {
+  messages.OWN_CHECKPOINT: ', from its checkpoint',
+  messages.PEER_STATE: ", from a peer's state",
+  messages.PARAMETERS_ONLY: ', from the global parameters',
+}
+_ENDINGS: dict[object, str] = {
+  'steps': 'step budget reached',
+  'token_budget': 'token budget reached',
+}
+
 SENTENCES: dict[str, Callable[[Row], str]] = {
   'run_started': lambda x: (
     f'syncer started (incarnation {x.get("incarnation")})'
@@ -79,21 +96,22 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     f'warning: started without {x.get("missing")} of the islands'
   ),
   'joined': lambda x: (
-    f'{_who(x)} joined (incarnation {x.get("incarnation")}, {x.get("entry")})'
+    f'{_who(x)} joined (incarnation {x.get("incarnation")}'
+    f'{_ENTRIES.get(x.get("entry"), "")})'
   ),
   'left': lambda x: f'{_who(x)} left: {x.get("reason")}',
   'lapsed': lambda x: (
     f'{_who(x)} lapsed: no progress for {x.get("silent_s")} s'
   ),
-  'readmitted': lambda x: f'{_who(x)} is back',
-  'samples_returned': lambda x: f'{_who(x)} is gone: others read its samples',
-  'quarantined': lambda x: f'{_who(x)} quarantined after repeated refusals',
+  'readmitted': lambda x: f'{_who(x)} rejoined',
+  'samples_returned': lambda x: f'{_who(x)} is absent: its data is reassigned',
+  'quarantined': lambda x: f'{_who(x)} quarantined after repeated rejections',
   'refused': lambda x: (
-    f'{_who(x)}: contribution to fragment {x.get("fragment")} refused:'
+    f'{_who(x)}: contribution to fragment {x.get("fragment")} rejected:'
     f' {x.get("reason")}'
   ),
   'hello_refused': lambda x: (
-    f'a newcomer was refused: {x.get("detail") or x.get("reason")}'
+    f'a request to join was rejected: {x.get("detail") or x.get("reason")}'
   ),
   'pace_warning': _pace_warning,
   'eval': lambda x: (
@@ -105,13 +123,13 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
       else ''
     )
   ),
-  'draining': lambda x: 'last round of every fragment',
+  'draining': lambda x: 'merging every fragment one last time',
   'reopened': lambda x: (
     f'training continues: {x.get("steps_left")} steps were lost with an island'
   ),
   'finished': lambda x: (
-    f'finished: {x.get("reason")}, global step {x.get("global_step")},'
-    f' {x.get("merges")} merges'
+    f'finished: {_ENDINGS.get(x.get("reason"), x.get("reason"))},'
+    f' global step {x.get("global_step")}, {x.get("merges")} merges'
   ),
 }
 
@@ -211,7 +229,7 @@ def decide(line: Mapping[str, Any]) -> None:
   if kind in SILENT:
     return
   text = ''
-  if kind in SENTENCES:
+  if kind in SENTENCES and not is_routine(line):
     text = SENTENCES[kind](line)
   if is_json():
     tell(kind, text, {key: x for key, x in line.items() if key != 'kind'})

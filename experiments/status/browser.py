@@ -59,5 +59,6 @@ def picture(
     flags.append('--blink-settings=preferredColorScheme=0')
   _load(url, *flags)
   with Image.open(path) as image:
-    few = image.convert('RGB').quantize(256)
+    # The default method merges the colours of thin lines.
+    few = image.convert('RGB').quantize(256, Image.Quantize.MAXCOVERAGE)
   few.save(path, optimize=True)

@@ -1,11 +1,14 @@
 """The pictures of docs/status_page.md: two runs, looked at by a browser.
 
   python experiments/status/pictures.py [quickstart] [storm]
+  python experiments/status/pictures.py --workdir=DIR [--output=FILE]
 
 Needs Chromium on the path and Pillow, which matplotlib brings. Takes about
-eight minutes on two CPU cores. Writes docs/status_*.png.
+eight minutes on two CPU cores. Writes docs/status_*.png. With --workdir it
+trains nothing and takes one screenshot of that run, finished or in progress.
 """
 
+import argparse
 from collections.abc import Callable
 import contextlib
 import json
@@ -20,6 +23,8 @@ import urllib.request
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
+from diloco_jax.status import dashboard  # noqa: E402
+from diloco_jax.status import server  # noqa: E402
 from experiments.status import browser  # noqa: E402
 
 DOCS = ROOT / 'docs'
@@ -76,6 +81,17 @@ def many_faults(told: dict) -> bool:
   return len(told['faults']) >= 4 and len(merged) >= 2
 
 
+def existing(workdir: pathlib.Path, output: pathlib.Path) -> None:
+  """Takes a screenshot of the status page of a run directory."""
+  board = dashboard.Board(workdir, name=workdir.resolve().name)
+  while (latest := board.latest())['behind']:
+    pass
+  if not latest['islands']:
+    sys.exit(f'{workdir} does not contain a run')
+  with contextlib.closing(server.StatusServer(board)) as page:
+    browser.picture(page.url, output.resolve(), 1100, 900)
+
+
 def quickstart(folder: pathlib.Path) -> None:
   """A healthy run, and the same when it is over."""
   with train(folder, 'quickstart', '--config.steps=500') as run:
@@ -84,9 +100,7 @@ def quickstart(folder: pathlib.Path) -> None:
     browser.picture(url, DOCS / 'status_healthy.png', 1100, 1000)
     browser.picture(url, DOCS / 'status_phone.png', 500, 1000, dark=True)
     run.wait(TIMEOUT_S)
-  with running(folder, 'status', '--workdir=runs/quickstart') as page:
-    url = page.stdout.readline().split()[-1]
-    browser.picture(url, DOCS / 'status_finished.png', 1100, 1000)
+  existing(workdir, DOCS / 'status_finished.png')
 
 
 def storm(folder: pathlib.Path) -> None:
@@ -100,8 +114,18 @@ def storm(folder: pathlib.Path) -> None:
 
 def main() -> None:
   scenes = {'quickstart': quickstart, 'storm': storm}
+  parser = argparse.ArgumentParser(description=__doc__)
+  parser.add_argument('scenes', nargs='*', help=', '.join(scenes))
+  parser.add_argument('--workdir', type=pathlib.Path)
+  parser.add_argument(
+    '--output', type=pathlib.Path, default=DOCS / 'status_healthy.png'
+  )
+  args = parser.parse_args()
+  if args.workdir:
+    existing(args.workdir, args.output)
+    return
   with tempfile.TemporaryDirectory() as folder:
-    for name in sys.argv[1:] or scenes:
+    for name in args.scenes or scenes:
       scenes[name](pathlib.Path(folder))
 
 

@@ -90,6 +90,14 @@ class BoardTest(parameterized.TestCase):
     # Written at 12 s, when they were 0.5 s old; the run is at 13.5 s.
     self.assertEqual(zero['anchors_age_s'], 2.0)
 
+  def test_a_late_contribution_is_counted_but_is_no_event(self):
+    tape = synthetic.tape()[:8]
+    tape[6]['reason'] = 'late'
+    synthetic.write_run(self.workdir, tape_lines=tape)
+    told = dashboard.Board(self.workdir).read()
+    self.assertEqual(told['islands'][1]['reason'], 'joined (incarnation 1)')
+    self.assertEqual(told['figures']['refusals'], {'late': 1})
+
   def test_islands_whose_metrics_are_elsewhere(self):
     synthetic.write_run(
       self.workdir, tape_lines=synthetic.tape()[:3], islands={}

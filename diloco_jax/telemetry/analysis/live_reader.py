@@ -8,6 +8,7 @@ import pathlib
 from typing import Any
 
 from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import shards as shards_lib
 from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry.analysis import accounting
@@ -47,6 +48,7 @@ class RunView:
     finished: the tape's `finished` line, at the end of a run.
     merges: merges on the tape.
     refused: contributions refused.
+    late: How many of those merely missed their round.
     steps_done: inner steps of all islands.
     goodput: The accumulator of goodput and training time.
     bad_lines: whole lines that could not be read; they are skipped, since
@@ -85,6 +87,7 @@ class RunView:
     self.finished: Row | None = None
     self.merges = 0
     self.refused = 0
+    self.late = 0
     self.steps_done = 0
     self.goodput = goodput.Goodput()
     self.bad_lines = 0
@@ -109,9 +112,10 @@ class RunView:
       found = True
       if not isinstance(line.get('kind'), str):
         continue
+      self.merges += line['kind'] == 'merge'
+      self.refused += line['kind'] == 'refused'
+      self.late += logs.is_routine(line)
       if shard:
-        self.merges += line['kind'] == 'merge'
-        self.refused += line['kind'] == 'refused'
         line = {**line, 'shard': shard}
       else:
         self._on_tape(line)
@@ -224,13 +228,9 @@ class RunView:
           self.incarnations[line['island']] = line['incarnation']
     elif kind == 'run_started':
       self.syncer_incarnation = line['incarnation']
-    elif kind == 'merge':
-      self.merges += 1
-    elif kind == 'refused':
-      self.refused += 1
     elif kind == 'finished':
       self.finished = line
-    if kind in TOLD:
+    if kind in TOLD and not logs.is_routine(line):
       self._decisions.append(line)
 
   def _on_island(self, island: int, row: Row) -> None:

@@ -54,7 +54,7 @@ class _Limiter:
       return None
     times.append(now)
     held = self._held.pop(key, 0)
-    return f' ({held} more alike)' if held else ''
+    return f' ({held} similar messages suppressed)' if held else ''
 
   @property
   def held(self) -> int:
@@ -136,8 +136,13 @@ class Progress:
       self._live = None
     else:
       self._write_status()
+    if self._view.late:
+      self._write(
+        f'contributions that missed their round: {self._view.late}'
+        ' (routine when islands do not wait for each other)'
+      )
     if self._limiter.held:
-      self._write(f'{self._limiter.held} lines like those above not shown')
+      self._write(f'repeated messages suppressed: {self._limiter.held}')
     if self._view.bad_lines:
       self._write(f'warning: {self._view.bad_lines} lines could not be read')
 
@@ -162,7 +167,7 @@ class Progress:
       if behind is None:
         continue
       if told == LINES_MAX:
-        self._write(f'... and more, of {len(decisions)} in a short time')
+        self._write(f'... showing {told} of {len(decisions)} events')
         return
       told += 1
       sentence = SENTENCES[kind](line)
@@ -186,16 +191,19 @@ class Progress:
     ]
     loss = sum(losses) / len(losses) if losses else None
     standing = list(view.standing.values())
+    rate, goodput = self._tokens_per_s(), self._goodput()
+    left_s = view.left_s(info.steps)
     parts = (
       f'[{duration_text(view.now_s):>6}]',
       f'step {view.global_step or 0}/{info.steps}',
-      f'loss {number_text(loss, ".3f")}',
-      f'{count_text(self._tokens_per_s())} tok/s',
+      '' if loss is None else f'loss {loss:.3f}',
+      '' if rate is None else f'{count_text(rate)} tok/s',
       f'live {standing.count("live")}/{info.islands}',
-      f'goodput {number_text(self._goodput(), ".2f")}',
-      f'left {duration_text(view.left_s(info.steps))}',
+      '' if goodput is None else f'goodput {goodput:.2f}',
+      '' if left_s is None else f'ETA {duration_text(left_s)}',
+      '' if view.islands or view.global_step else '(starting)',
     )
-    return ' '.join(parts)[:WIDTH]
+    return ' '.join(filter(None, parts))[:WIDTH]
 
   def _goodput(self) -> float | None:
     return self._view.goodput.totals().goodput
@@ -221,32 +229,32 @@ class Progress:
     grid.add_row(self._islands_table())
     return grid
 
-  def _run_lines(self) -> tuple[str, str]:
+  def _run_lines(self) -> tuple[str, str, str]:
     view, info = self._view, self._info
     syncer = view.syncer or {}
     reached = number_text(syncer.get('period_steps'), '.1f')
     first = (
       f'{info.preset or "run"}: step {view.global_step or 0}/{info.steps}'
-      f' | merges {view.merges} | period {reached} of {info.period}'
-      f' | left {duration_text(view.left_s(info.steps))}'
+      f' | merges {view.merges} | period {reached} (target {info.period})'
+      f' | ETA {duration_text(view.left_s(info.steps))}'
     )
-    second = (
-      f'goodput {number_text(self._goodput(), ".3f")}'
-      f' | up {bytes_text(view.bytes_up)} | down {bytes_text(view.bytes_down)}'
-      f' | refused {view.refused}'
-    )
+    second = f'goodput {number_text(self._goodput(), ".3f")}'
     if view.evaluation is not None:
-      second += f' | eval {view.evaluation["eval_loss"]:.4f}'
-    return first, second
+      second += f' | eval loss {view.evaluation["eval_loss"]:.4f}'
+    third = (
+      f'up {bytes_text(view.bytes_up)} | down {bytes_text(view.bytes_down)}'
+      f' | contributions: {view.late} late, {view.refused - view.late} rejected'
+    )
+    return first, second, third
 
   def _islands_table(self) -> table.Table:
     view = self._view
     islands = sorted(view.islands.keys() | view.standing.keys())
-    # Two lines about the run, a header, two rules and a line for the prompt.
+    # Three lines about the run, a header, a margin and a line for the prompt.
     room = max(1, self._console.height - 7)
     shown = islands if len(islands) <= room else islands[: room - 1]
     made = table.Table(box=None, padding=(0, 1), pad_edge=False)
-    for name in ('island', 'step', 'loss', 'tok/s', 'anchors'):
+    for name in ('island', 'step', 'loss', 'tok/s', 'anchor age'):
       made.add_column(name, justify='right', no_wrap=True)
     made.add_column(
       'state', no_wrap=True, overflow='ellipsis', max_width=STATE_WIDTH
@@ -255,13 +263,14 @@ class Progress:
       row = view.islands.get(island, {})
       standing = view.standing.get(island, 'joining')
       state = row.get('state', '') if standing == 'live' else standing
+      is_faulty = standing in ('lapsed', 'quarantined')
       made.add_row(
         str(island),
         number_text(row.get('step'), 'd'),
         number_text(row.get('loss'), '.4f'),
         count_text(row.get('tokens_per_s')),
         duration_text(row.get('anchors_age_s')),
-        text.Text(state, style='' if standing == 'live' else 'bold red'),
+        text.Text(state, style='bold red' if is_faulty else ''),
       )
     if len(shown) < len(islands):
       made.add_row('...', '', '', '', '', f'{len(islands) - len(shown)} more')

@@ -15,6 +15,7 @@ import numpy as np
 
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import faults as faults_lib
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import page
@@ -22,6 +23,11 @@ from diloco_jax.telemetry.display import svg
 
 FILE_NAME = 'report.html'
 ROUNDS_MAX = 200  # rounds listed one by one
+FAULT_NAMES = {
+  faults_lib.DEATH: 'crash',
+  faults_lib.FREEZE: 'stall',
+  faults_lib.CUT: 'network partition',
+}
 
 
 # Sections.
@@ -31,7 +37,7 @@ def _notices(run: reader.RunFolder) -> str:
   items = [f'{name} is missing' for name in run.missing]
   items += [f'not readable: {problem}' for problem in run.problems]
   items += [
-    f'the books do not add up: {problem}'
+    f'token accounting is inconsistent: {problem}'
     for problem in accounting.accounting_problems(run.tape)
   ]
   if not run.kind('finished'):
@@ -65,7 +71,7 @@ def _held_out(run: reader.RunFolder, x: str) -> list[svg.Series]:
     return []
   return [
     svg.Series(
-      'held out',
+      'held-out',
       [row[x] for row in rows],
       [row.get('eval_loss') for row in rows],
       strong=True,
@@ -80,18 +86,28 @@ def _loss(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
       svg.line_chart(
         'Loss by step',
         _curves(run, 'step', 'loss') + _held_out(run, 'global_step'),
-        'step (inner; global for held out)',
+        'inner step (global step for held-out loss)',
         'loss',
       ),
       svg.line_chart(
         'Loss by time',
         _curves(run, 't_s', 'loss') + _held_out(run, 't_s'),
-        'time, s',
+        'time (s)',
         'loss',
         marks,
       ),
     ),
   )
+
+
+def _sample(run: reader.RunFolder) -> str:
+  """Returns the newest text sample, which only language models generate."""
+  samples = [row['sample'] for row in run.evaluator if row.get('sample')]
+  if not samples:
+    return ''
+  # Browsers drop one newline after <pre>, which must not be the sample's.
+  text = html.escape(str(samples[-1]))
+  return page.section('Text sample', f'<pre>\n{text}</pre>')
 
 
 def _rounds(run: reader.RunFolder) -> str:
@@ -105,7 +121,7 @@ def _rounds(run: reader.RunFolder) -> str:
     _contributions(run),
     page.charts(
       svg.line_chart(
-        'Islands that live, take part, and are in each merge',
+        'Live, participating and merged islands',
         [
           svg.Series(
             'in the merge',
@@ -121,12 +137,12 @@ def _rounds(run: reader.RunFolder) -> str:
             for name in ('participating', 'live')
           ),
         ],
-        'time, s',
+        'time (s)',
         'islands',
         from_zero=True,
       ),
       svg.line_chart(
-        'How long rounds took',
+        'Round duration',
         [
           svg.Series(
             'round',
@@ -139,7 +155,7 @@ def _rounds(run: reader.RunFolder) -> str:
             [line.get('grace_s') for line in closed],
           ),
         ],
-        'time, s',
+        'time (s)',
         'seconds',
         from_zero=True,
       ),
@@ -148,8 +164,8 @@ def _rounds(run: reader.RunFolder) -> str:
       'Why rounds closed', ('reason', 'rounds'), sorted(reasons.items())
     ),
     page.headed(
-      'Who was left out, and why',
-      ('island', 'why', 'rounds'),
+      'Islands excluded from rounds',
+      ('island', 'reason', 'rounds'),
       [(*key, count) for key, count in sorted(left_out.items())],
     ),
     page.folded(
@@ -174,9 +190,9 @@ def _contributions(run: reader.RunFolder) -> str:
     'Which merges each island contributed to',
     [f'island {island}' for island in islands],
     happened,
-    'merges, in order; the darker, the more often it contributed',
+    'merges in order (darker: more contributions)',
   )
-  return f'<h3>Who contributed</h3>{grid}' if grid else ''
+  return f'<h3>Contributions</h3>{grid}' if grid else ''
 
 
 def _round_table(
@@ -199,8 +215,8 @@ def _round_table(
       )
     )
   return page.table(
-    ('t, s', 'round', 'fragment', 'closed', 'contributed', 'left out',
-     'took, s', 'grace, s'),
+    ('time (s)', 'round', 'fragment', 'close reason', 'contributed', 'excluded',
+     'duration (s)', 'grace (s)'),
     rows,
   )  # fmt: skip
 
@@ -220,7 +236,7 @@ def _traffic(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
       svg.line_chart(
         'Bytes to and from the syncer',
         curves,
-        'time, s',
+        'time (s)',
         'bytes',
         marks,
         fold='max',
@@ -254,7 +270,7 @@ def _throughput(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
       svg.line_chart(
         'Tokens per second',
         _curves(run, 't_s', 'tokens_per_s'),
-        'time, s',
+        'time (s)',
         'tokens/s',
         marks,
         from_zero=True,
@@ -262,16 +278,16 @@ def _throughput(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
       svg.line_chart(
         'Time in the exchange',
         _curves(run, 't_s', 'exchange_s'),
-        'time, s',
-        'seconds, longest of a row',
+        'time (s)',
+        'seconds (maximum)',
         marks,
         fold='max',
         from_zero=True,
       ),
     ),
     page.table(
-      ('island', 'steps', 'median step, ms', 'exchange p99, ms',
-       'exchange max, ms'),
+      ('island', 'steps', 'median step (ms)', 'exchange p99 (ms)',
+       'exchange max (ms)'),
       rows,
     ),
   )  # fmt: skip
@@ -281,17 +297,18 @@ def _faults(run: reader.RunFolder, faults: Sequence[Mapping[str, Any]]) -> str:
   return page.section(
     'Faults',
     page.table(
-      ('t, s', 'kind', 'target', 'back after, s', 'first merge after, s'),
+      ('time (s)', 'fault', 'target', 'rejoined after (s)', 'first merge after (s)'),
       [
-        (x['t_s'], x['kind'], x['target'], x['back_s'], x['first_merge_s'])
+        (x['t_s'], FAULT_NAMES[x['kind']], x['target'], x['back_s'],
+         x['first_merge_s'])
         for x in faults
       ],
     )
-    or '<p>None was noticed.</p>',
+    or '<p>No faults were detected.</p>',
     page.folded(
       'Processes',
       page.table(
-        ('role', 'index', 'incarnation', 'started, s', 'ended, s', 'exit'),
+        ('role', 'index', 'incarnation', 'started (s)', 'ended (s)', 'exit'),
         [
           (x.get('role'), x.get('index'), x.get('incarnation'),
            x.get('started_s'), x.get('ended_s'), x.get('exit'))
@@ -316,7 +333,7 @@ def render(run: reader.RunFolder) -> str:
   """The page of a folder that has been read."""
   summary = summary_lib.summary_of(run)
   marks = [
-    svg.Mark(x['t_s'], f'{x["kind"]} of {x["target"]}')
+    svg.Mark(x['t_s'], f'{x["target"]}: {FAULT_NAMES[x["kind"]]}')
     for x in summary['faults']
   ]
   flat = {key: value for key, value in summary.items() if key != 'faults'}
@@ -326,9 +343,10 @@ def render(run: reader.RunFolder) -> str:
   sections = (
     _notices(run),
     page.section(
-      'Summary', page.table(('figure', 'value'), list(flat.items()))
+      'Summary', page.table(('metric', 'value'), list(flat.items()))
     ),
     _loss(run, marks),
+    _sample(run),
     _rounds(run),
     _faults(run, summary['faults']),
     _throughput(run, marks),
@@ -338,7 +356,7 @@ def render(run: reader.RunFolder) -> str:
       f'<p>Hash {html.escape(run.config_hash[:16])}</p>'
       if run.config_hash
       else '',
-      page.folded('Every setting', page.table(('setting', 'value'), settings)),
+      page.folded('All settings', page.table(('setting', 'value'), settings)),
     ),
   )
   return page.document(title, sections)

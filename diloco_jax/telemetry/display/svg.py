@@ -18,18 +18,6 @@ COLOURS = 8  # classes c0..c7 of the page's style
 DASHES = ('', '6 3', '2 3', '8 3 2 3')
 CELLS_MAX = 100  # columns of a grid
 
-STYLE = """
-svg{width:100%;height:auto;display:block}
-svg text{fill:var(--soft);font:10px system-ui,sans-serif}
-svg .axis{stroke:var(--line);fill:none}
-svg .series{fill:none;stroke-width:1.4;stroke-linejoin:round}
-svg .mark{stroke:var(--bad);stroke-dasharray:3 3;stroke-width:1}
-svg .cell{fill:var(--c0)}
-.key{display:inline-block;width:1.6em;height:.7em;margin:0 .35em 0 0}
-.key line{stroke-width:3}
-.legend span{white-space:nowrap;margin-right:1em}
-"""
-
 
 class Series(NamedTuple):
   """One line: equal numbers of x and y; None or NaN in y is a gap."""

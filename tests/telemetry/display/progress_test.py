@@ -15,8 +15,8 @@ from diloco_jax.telemetry.display import progress
 from tests.telemetry import synthetic_run as synthetic
 
 PACE_SENTENCE = (
-  'warning: fragments are merged every 66.1 steps, configured 24: rounds take'
-  ' 5.5 steps; sync.overlap=6 would do, or 3 steps between rounds'
+  'warning: fragments are merged every 66.1 steps instead of every 24, because'
+  ' a round takes 5.5 steps; try sync.overlap=6, or 3 steps between rounds'
 )
 INFO = progress.RunInfo(islands=2, steps=8, period=4, preset='decoupled_diloco')
 
@@ -56,8 +56,8 @@ class LogTest(ProgressTestCase):
     shown.poll()
     first = [
       '[    0s] syncer started (incarnation 1)',
-      '[    0s] island 0 joined (incarnation 1, fresh)',
-      '[    0s] island 1 joined (incarnation 1, fresh)',
+      '[    0s] island 0 joined (incarnation 1)',
+      '[    0s] island 1 joined (incarnation 1)',
       '[    6s] eval at step 4: loss 3.0000, accuracy 0.3000',
       '[   14s] eval at step 8: loss 2.5000, accuracy 0.4000',
     ]
@@ -68,7 +68,7 @@ class LogTest(ProgressTestCase):
     self.now_s = 10.0
     shown.poll()
     status = (
-      '[   14s] step 8/8 loss 3.500 200 tok/s live 2/2 goodput 0.79 left 0s'
+      '[   14s] step 8/8 loss 3.500 200 tok/s live 2/2 goodput 0.79 ETA 0s'
     )
     self.assertEqual(self.told(), [*first, status])
     shown.note('stopping')
@@ -77,7 +77,8 @@ class LogTest(ProgressTestCase):
     self.assertEqual(self.told()[6], 'stopping')
     self.assertIn('[   13s] island 0 left: finished', self.told())
     self.assertIn(
-      '[   13s] finished: steps, global step 8, 6 merges', self.told()
+      '[   13s] finished: step budget reached, global step 8, 6 merges',
+      self.told(),
     )
     self.assertNotIn('\x1b', self.stream.getvalue())
 
@@ -113,14 +114,25 @@ class LogTest(ProgressTestCase):
     for self.now_s in range(8):
       self.append('tape/syncer.jsonl', refused)
       shown.poll()
-    line = '[    5s] island 1: contribution to fragment 1 refused: norm'
+    line = '[    5s] island 1: contribution to fragment 1 rejected: norm'
     self.assertEqual(self.told(), [line] * 3)
     self.now_s = 70.0
     self.append('tape/syncer.jsonl', refused, refused, refused, refused)
     shown.poll()
-    self.assertIn(f'{line} (5 more alike)', self.told())
+    self.assertIn(f'{line} (5 similar messages suppressed)', self.told())
     shown.stop()
-    self.assertEqual(self.told()[-1], '1 lines like those above not shown')
+    self.assertEqual(self.told()[-1], 'repeated messages suppressed: 1')
+
+  def test_late_contributions_are_counted_instead_of_printed(self):
+    late = {**synthetic.tape()[6], 'reason': 'late'}
+    self.append('tape/syncer.jsonl', late, late)
+    shown = self.progress()
+    shown.poll()
+    self.assertEmpty(self.told())
+    shown.stop()
+    status, count = self.told()
+    self.assertEqual(status, '[    5s] step 0/8 live 0/2 (starting)')
+    self.assertStartsWith(count, 'contributions that missed their round: 2 ')
 
   def test_a_burst_is_cut_short(self):
     shown = self.progress()
@@ -133,7 +145,7 @@ class LogTest(ProgressTestCase):
     )
     shown.poll()
     self.assertLen(self.told(), progress.LINES_MAX + 1)
-    self.assertEqual(self.told()[-1], '... and more, of 500 in a short time')
+    self.assertEqual(self.told()[-1], '... showing 20 of 500 events')
 
   @parameterized.parameters(
     (
@@ -150,10 +162,10 @@ class LogTest(ProgressTestCase):
     ('started_without', {'missing': 2},
      'warning: started without 2 of the islands'),
     ('hello_refused', {'reason': 'full', 'detail': 'every place is taken'},
-     'a newcomer was refused: every place is taken'),
+     'a request to join was rejected: every place is taken'),
     ('quarantined', {'island': 1, 'offences': 3},
-     'island 1 quarantined after repeated refusals'),
-    ('readmitted', {'island': 1, 'incarnation': 1}, 'island 1 is back'),
+     'island 1 quarantined after repeated rejections'),
+    ('readmitted', {'island': 1, 'incarnation': 1}, 'island 1 rejoined'),
   )  # fmt: skip
   def test_sentences(self, kind, fields, sentence):
     self.append('tape/syncer.jsonl', synthetic.line(1.0, kind, **fields))
@@ -199,9 +211,10 @@ class TerminalTest(ProgressTestCase):
     self.assertEqual(
       told[:-2],
       [
-        'decoupled_diloco: step 8/8 | merges 6 | period 4.2 of 4 | left 0s',
-        'goodput 0.792 | up 350B | down 25B | refused 3 | eval 2.5000',
-        'island  step    loss  tok/s  anchors  state',
+        'decoupled_diloco: step 8/8 | merges 6 | period 4.2 (target 4) | ETA 0s',
+        'goodput 0.792 | eval loss 2.5000',
+        'up 350B | down 25B | contributions: 0 late, 3 rejected',
+        'island  step    loss  tok/s  anchor age  state',
       ],
     )
     self.assertEqual(
@@ -247,18 +260,18 @@ class TerminalTest(ProgressTestCase):
     self.assertEqual(told[-2].split()[0], '11')
 
   def test_no_colour_where_it_is_not_wanted(self):
-    synthetic.write_run(self.workdir)
+    synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:10])
     with mock.patch.dict(os.environ, {'NO_COLOR': '1'}):
       self.run_once()
     self.assertIn('lapsed', self.stream.getvalue())
     self.assertNotIn('\x1b[1;31m', self.stream.getvalue())
 
   def test_colour_otherwise(self):
-    synthetic.write_run(self.workdir)
+    synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:10])
     with mock.patch.dict(os.environ):
       os.environ.pop('NO_COLOR', None)
       self.run_once()
-    self.assertIn('\x1b[1;31mleft', self.stream.getvalue())
+    self.assertIn('\x1b[1;31mlapsed', self.stream.getvalue())
 
   def test_a_stream_that_is_no_terminal_gets_no_table(self):
     with mock.patch.dict(os.environ, {'FORCE_COLOR': '1'}):

@@ -2,7 +2,9 @@
 
 import html
 from html import parser
+import itertools
 import json
+import math
 import pathlib
 import re
 
@@ -10,7 +12,9 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import errors
+from diloco_jax.telemetry.display import page as page_lib
 from diloco_jax.telemetry.display import report
+from diloco_jax.telemetry.display import svg
 from tests.telemetry import synthetic_run as synthetic
 
 VOID = {'meta', 'path', 'line', 'rect', 'br'}
@@ -71,8 +75,8 @@ class ReportTest(parameterized.TestCase):
       [x for x in page.charts if x],
       ['Loss by step', 'Loss by time',
        'Which merges each island contributed to',
-       'Islands that live, take part, and are in each merge',
-       'How long rounds took',
+       'Live, participating and merged islands',
+       'Round duration',
        'Tokens per second', 'Time in the exchange',
        'Bytes to and from the syncer'],
     )  # fmt: skip
@@ -97,7 +101,7 @@ class ReportTest(parameterized.TestCase):
     # Who was left out and why; the fault; a round in detail.
     text = ' '.join(cells)
     self.assertIn('0 no_steps 1 1 lapsed 1 1 late 1', text)
-    self.assertIn('5.2 death island_1 3.8 7.3', text)
+    self.assertIn('5.2 crash island_1 3.8 7.3', text)
     self.assertIn('6.4 1.2 1 grace_over 0 1: late 0.5 0.25', text)
     self.assertIn('SIGKILL', cells)
     self.assertNotIn('class="notice"', self.text)
@@ -117,6 +121,14 @@ class ReportTest(parameterized.TestCase):
     defined = set(re.findall(r'--([a-z0-9]+):', self.text))
     self.assertContainsSubset(used, defined)
 
+  def test_islands_have_distinct_colours_in_both_themes(self):
+    found = re.findall(r'--c\d:#(\w{6})', page_lib.STYLE)
+    self.assertLen(found, 2 * svg.COLOURS)
+    for theme in (found[: svg.COLOURS], found[svg.COLOURS :]):
+      for a, b in itertools.combinations(theme, 2):
+        distance = math.dist(bytes.fromhex(a), bytes.fromhex(b))
+        self.assertGreater(distance, 75, (a, b))
+
   def test_what_a_run_wrote_is_escaped(self):
     evil = '<script>alert("1")</script>&'
     config = json.loads(json.dumps(synthetic.CONFIG))
@@ -127,10 +139,13 @@ class ReportTest(parameterized.TestCase):
     tape[7]['reason'] = evil
     tape[-1]['params_digest'] = evil
     processes = [synthetic.process(evil, 0, 1, 0.0, 1.0, evil)]
+    evaluator = [{**synthetic.EVALUATOR[-1], 'sample': f'$title\n{evil}'}]
     synthetic.write_run(
-      self.workdir, tape_lines=tape, config=config, processes=processes
-    )
+      self.workdir, tape_lines=tape, config=config, processes=processes,
+      evaluator=evaluator,
+    )  # fmt: skip
     page = self.page()
+    self.assertEqual(page.texts['pre'], [f'\n$title\n{evil}'])
     self.assertNotIn('<script', self.text)
     self.assertNotIn('<i>', self.text)
     self.assertIn(html.escape(evil), self.text)
@@ -193,7 +208,7 @@ class ReportTest(parameterized.TestCase):
     tape[-3]['lost_token_params'] += 1
     synthetic.write_run(self.workdir, tape_lines=tape)
     self.assertRegex(
-      self.page().texts['li'][0], 'the books do not add up: island 0'
+      self.page().texts['li'][0], 'token accounting is inconsistent: island 0'
     )
 
   def test_what_is_no_run_is_the_users_mistake(self):

@@ -1,11 +1,11 @@
-"""What the page's script is: it asks once a second, and draws what is new."""
-
-SCRIPT = r"""'use strict';
+'use strict';
 // What is known so far: curves by name, and the newest rounds.
 const known = {cursor: '', curves: {}, rounds: [], config: null};
 const POINTS_MAX = 2000, ROUNDS_MAX = 50, COLOURS = 8;
 const EVERY_MS = 1000, BEHIND_MS = 250, FAILED_MS = 3000;
 const SVG = 'http://www.w3.org/2000/svg';
+const DASHES = ['none', '6 3', '2 3', '8 3 2 3'];  // After COLOURS lines.
+const FAULTS = {death: 'crash', freeze: 'stall', cut: 'network partition'};
 const at = id => document.getElementById(id);
 
 function element(name, attributes, ...children) {
@@ -90,11 +90,14 @@ function chart(title, lines, unit, marks = [], fromZero = true) {
   for (const y of ticks(y0, y1)) text(short(y, unit), L - 5, +Y(y) + 3, 'end');
   for (const mark of marks) if (mark.t_s >= x0 && mark.t_s <= x1)
     made.append(drawn('line', {class: 'mark', x1: X(mark.t_s), x2: X(mark.t_s),
-      y1: T, y2: H - B}, drawn('title', {}, `${mark.kind} of ${mark.target}`)));
+      y1: T, y2: H - B}, drawn('title', {},
+        `${mark.target}: ${FAULTS[mark.kind]}`)));
   const keys = element('p', {class: 'legend'});
   lines.forEach((line, k) => {
     const colour = line.strong ? 'var(--ink)' : `var(--c${k % COLOURS})`;
-    const style = `stroke:${colour};stroke-width:${line.strong ? 2.2 : 1.4}`;
+    const dash = DASHES[Math.floor(k / COLOURS) % DASHES.length];
+    const style = `stroke:${colour};` +
+      (line.strong ? 'stroke-width:2.2' : `stroke-dasharray:${dash}`);
     let d = '', pen = 'M';
     for (const [x, y] of line.points) {
       if (y === null) { pen = 'M'; continue; }
@@ -128,23 +131,23 @@ function draw({run, figures, islands, faults, behind}) {
   document.title = `${run.global_step ?? 0}/${run.steps} · ${run.name}`;
   at('name').textContent = run.name;
   at('state').className = figures.status === 'failed' ? 'bad' : '';
-  at('state').textContent = behind ? 'reading what was before …' :
-    `${figures.status}, after ${duration(run.now_s)}`;
+  at('state').textContent = behind ? 'Loading the history …' :
+    `${figures.status}, ${duration(run.now_s)} elapsed`;
   at('done').value = (run.global_step ?? 0) / (run.steps || 1);
   const up = islands.filter(x => x.up), sum = key => up.some(x => x[key] !== null)
     ? up.reduce((total, x) => total + (x[key] || 0), 0) : null;
   const tiles = {
     'global step': `${run.global_step ?? 0} / ${run.steps ?? '–'}`,
-    'left': figures.status === 'running' ? duration(run.left_s) : '–',
-    'islands live': `${up.length} / ${run.islands ?? '–'}`,
+    'time remaining': figures.status === 'running' ? duration(run.left_s) : '–',
+    'live islands': `${up.length} / ${run.islands ?? '–'}`,
     'held-out loss': fixed(figures.eval_loss, 4),
-    'tokens a second': short(sum('tokens_per_s')),
+    'tokens/s': short(sum('tokens_per_s')),
     'goodput': fixed(figures.goodput, 3),
     'merges': figures.merges,
     'faults': figures.faults,
-    'sent up': short(figures.bytes_up, 'B'),
-    'sent down': short(figures.bytes_down, 'B'),
-    'period': `${run.period_reached ?? '–'} of ${run.period ?? '–'}`,
+    'sent to syncer': short(figures.bytes_up, 'B'),
+    'sent to islands': short(figures.bytes_down, 'B'),
+    [`period (target ${run.period ?? '–'})`]: run.period_reached ?? '–',
   };
   at('tiles').replaceChildren(...Object.entries(tiles).map(([name, value]) =>
     element('div', {class: 'tile'}, element('b', {}, String(value)),
@@ -156,9 +159,9 @@ function draw({run, figures, islands, faults, behind}) {
     ['step', x => x.step ?? '–', 'n'],
     ['loss', x => fixed(x.loss, 4), 'n'],
     ['tokens/s', x => short(x.tokens_per_s), 'n'],
-    ['anchors', x => duration(x.anchors_age_s), 'n'],
-    ['start', x => x.incarnation ?? '–', 'n'],
-    ['last reason', x => x.reason &&
+    ['anchor age', x => duration(x.anchors_age_s), 'n'],
+    ['incarnation', x => x.incarnation ?? '–', 'n'],
+    ['last event', x => x.reason &&
       `${x.reason}, at ${duration(x.reason_s)}`, 'wide-cell'],
   ], 'cards'));
   const losses = Object.keys(known.curves).filter(x => x.startsWith('loss/'))
@@ -166,27 +169,27 @@ function draw({run, figures, islands, faults, behind}) {
   at('charts').replaceChildren(
     chart('Loss', [...losses.map(x =>
       ({name: `island ${x.slice(5)}`, points: points(x)})),
-      {name: 'held out', points: points('held_out'), strong: true}],
+      {name: 'held-out', points: points('held_out'), strong: true}],
       '', faults, false),
     chart('Islands', [{name: 'live', points: points('counts', 1)},
       {name: 'participating', points: points('counts', 2)},
-      {name: 'committed a merge', points: points('committed')}], '', faults),
-    chart('Traffic of the syncer, in all', [{name: 'up', points: points('traffic', 1)},
+      {name: 'in each merge', points: points('committed')}], '', faults),
+    chart('Cumulative syncer traffic', [{name: 'up', points: points('traffic', 1)},
       {name: 'down', points: points('traffic', 2)}], 'B', faults));
-  at('faults').replaceChildren(!faults.length ? 'None was noticed.' :
+  at('faults').replaceChildren(!faults.length ? 'No faults were detected.' :
     table([...faults].reverse(), [
-      ['at', x => duration(x.t_s), 'n'], ['kind', x => x.kind],
-      ['of', x => x.target.replace('_', ' ')],
-      ['back after', x => x.back_s === null ? 'not yet' : duration(x.back_s), 'n'],
-      ['in a merge after', x => x.first_merge_s === null ? 'not yet' :
+      ['time', x => duration(x.t_s), 'n'], ['fault', x => FAULTS[x.kind]],
+      ['target', x => x.target.replace('_', ' ')],
+      ['rejoined after', x => x.back_s === null ? 'not yet' : duration(x.back_s), 'n'],
+      ['first merge after', x => x.first_merge_s === null ? 'not yet' :
         duration(x.first_merge_s), 'n']], 'cards'));
-  at('rounds').replaceChildren(!known.rounds.length ? 'None has closed.' :
+  at('rounds').replaceChildren(!known.rounds.length ? 'No round has closed yet.' :
     table(known.rounds.slice(-12).reverse(), [
-      ['at', x => duration(x.t_s), 'n'], ['round', x => x.round.join('.'), 'n'],
-      ['fragment', x => x.fragment, 'n'], ['closed', x => x.reason],
+      ['time', x => duration(x.t_s), 'n'], ['round', x => x.round.join('.'), 'n'],
+      ['fragment', x => x.fragment, 'n'], ['close reason', x => x.reason],
       ['contributed', x => `${x.contributed} of ${x.members}`, 'n'],
-      ['left out', x => x.left_out.map(y => `${y[0]}: ${y[1]}`).join(', ') ||
-        'nobody', 'wide-cell']], 'cards'));
+      ['excluded', x => x.left_out.map(y => `${y[0]}: ${y[1]}`).join(', ') ||
+        'none', 'wide-cell']], 'cards'));
   at('figures').replaceChildren(element('div', {class: 'pairs'},
     ...Object.entries(figures).map(([name, value]) => element('div', {},
       element('span', {class: 'small'}, name + ' '),
@@ -200,10 +203,10 @@ function flat(tree, path = '') {
 }
 function drawOnce({run}) {
   const more = [];
-  if (run.tensorboard) more.push(element('p', {}, 'Curves of this run, and ' +
-    'with a folder above it of many: ', element('code', {}, run.tensorboard)));
-  more.push(element('p', {}, 'The same as data: /status.json; for Prometheus: ' +
-    '/metrics.'));
+  if (run.tensorboard) more.push(element('p', {}, 'View this run in ' +
+    'TensorBoard: ', element('code', {}, run.tensorboard)));
+  more.push(element('p', {}, 'This data is also served as JSON at ' +
+    '/status.json and for Prometheus at /metrics.'));
   at('more').replaceChildren(...more);
   at('config').replaceChildren(table(flat(known.config || {}),
     [['setting', x => x[0]], ['value', x => JSON.stringify(x[1])]]));
@@ -223,8 +226,8 @@ async function look() {
     if (answer.behind) wait = BEHIND_MS;
   } catch (error) {
     at('state').className = 'bad';
-    at('state').textContent = 'no answer: the run may be over, see ' +
-      'report.html in its folder (' + error.message.trim() + ')';
+    at('state').textContent = 'No response. If the run has ended, see ' +
+      'report.html in its directory (' + error.message.trim() + ')';
     wait = FAILED_MS;
   }
   setTimeout(lookIfVisible, wait);
@@ -235,4 +238,3 @@ function lookIfVisible() {
   else document.addEventListener('visibilitychange', lookIfVisible, {once: true});
 }
 lookIfVisible();
-"""
