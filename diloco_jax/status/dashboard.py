@@ -16,11 +16,11 @@ from diloco_jax.status.fault_history import LEASE_S
 from diloco_jax.status.fault_history import Evidence
 from diloco_jax.status.totals import Figures
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import run_dir
 from diloco_jax.telemetry import shards
-from diloco_jax.telemetry.analysis import reader
-from diloco_jax.telemetry.analysis import summary
-from diloco_jax.telemetry.analysis.live_reader import STANDINGS
+from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.analysis.live_reader import RunView
+from diloco_jax.telemetry.run_dir import RunDir
 
 POINTS_MAX = 400  # kept; then two become one
 Values = tuple[float | None, ...]
@@ -100,11 +100,9 @@ ROUNDS_MAX = 50  # told one by one
 FAULTS_MAX = 50
 PIECE_BYTES = 1 << 19  # of each file, at most, for one answer
 FRESH_S = 0.4  # readers that come sooner get what was read for another one
-SYNCER = 'syncer'
-TENSORBOARD = 'metrics/tensorboard'
 
 # Events that the page shows beside the island that they concern.
-REASONS = (*STANDINGS, 'refused')
+REASONS = (*live_reader.STANDINGS, 'refused')
 
 
 class Board:
@@ -215,14 +213,14 @@ class Board:
 
   def _on_line(self, source: str, line: Row) -> None:
     t_s = line['t_s']
-    if source == reader.TAPE:
+    if source == live_reader.TAPE:
       self._on_tape(line)
-    elif source == reader.SYNCER_METRICS:
+    elif source == run_dir.SYNCER:
       view = self._view
       assert view is not None
       self._add('traffic', t_s, view.bytes_up, view.bytes_down, last=True)
       self._add('counts', t_s, line.get('live'), line.get('participating'))
-    elif source == reader.EVALUATOR_METRICS:
+    elif source == run_dir.EVALUATOR:
       self._figures.on_evaluation(line)
       self._add('held_out', t_s, line.get('eval_loss'))
     else:
@@ -283,7 +281,7 @@ class Board:
     steps = self._setting('steps')
     events = None
     if self._setting('metrics.tensorboard'):
-      path = shlex.quote(f'{self._name}/{TENSORBOARD}')
+      path = shlex.quote(str(RunDir(self._name).tensorboard_of('')))
       events = f'tensorboard --logdir={path}'
     return {
       'name': self._name,
@@ -345,9 +343,9 @@ def _settled(workdir: pathlib.Path) -> str:
 
   Of a run that nobody has ended in order, the tape does not tell.
   """
-  path = workdir / summary.FILE_NAME
+  path = RunDir(workdir).summary
   try:
-    if path.stat().st_mtime < (workdir / reader.TAPE).stat().st_mtime:
+    if path.stat().st_mtime < RunDir(workdir).syncer_tape.stat().st_mtime:
       return ''
     return str(json.loads(path.read_text(encoding='utf-8'))['status'])
   except (OSError, ValueError, KeyError, TypeError):
@@ -357,7 +355,7 @@ def _settled(workdir: pathlib.Path) -> str:
 def _read_config(workdir: pathlib.Path) -> Row:
   """The settings of a run; {} where there is no file that can be read."""
   try:
-    text = (workdir / reader.CONFIG).read_text(encoding='utf-8')
+    text = RunDir(workdir).config.read_text(encoding='utf-8')
     config = json.loads(text)['config']
   except (OSError, ValueError, KeyError, TypeError):
     return {}

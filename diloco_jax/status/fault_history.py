@@ -11,6 +11,7 @@ from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.run_dir import RunDir
 
 Row = dict[str, Any]
 
@@ -96,7 +97,7 @@ class Evidence:
     self._due = began + took / COST_SHARE
 
   def _read_processes(self) -> None:
-    path = self._workdir / reader.PROCESSES
+    path = RunDir(self._workdir).processes
     try:
       changed_at = path.stat().st_mtime_ns
       if changed_at != self._table_at:

@@ -12,10 +12,11 @@ import operator
 import pathlib
 from typing import Any
 
+from diloco_jax.telemetry.run_dir import RunDir
+
 Row = dict[str, Any]
 
 FOLDER = 'shards'
-GATHERED = 'gathered.json'  # what is known of the parameters as a whole
 OF_FRAGMENTS = ('merge', 'round_closed', 'refused')
 BOOKS = ('island_total',)
 
@@ -97,20 +98,16 @@ def _totals(tapes: Sequence[Sequence[Row]]) -> list[Row]:
   return [totals[key] for key in sorted(totals)]
 
 
-def digest_path(workdir: pathlib.Path) -> pathlib.Path:
-  return workdir / FOLDER / GATHERED
-
-
 def write_digest(workdir: pathlib.Path, digest: str) -> None:
   """Of the parameters that all shards have given."""
   text = json.dumps({'params_digest': digest})
-  digest_path(workdir).write_text(text, encoding='utf-8')
+  RunDir(workdir).gathered.write_text(text, encoding='utf-8')
 
 
 def read_digest(workdir: pathlib.Path) -> str:
   """'' where the parameters were not put together."""
   try:
-    text = digest_path(workdir).read_text(encoding='utf-8')
+    text = RunDir(workdir).gathered.read_text(encoding='utf-8')
     return str(json.loads(text)['params_digest'])
   except (OSError, ValueError, KeyError, TypeError):
     return ''

@@ -25,6 +25,7 @@ sys.path.insert(0, str(ROOT))
 
 from diloco_jax.status import dashboard  # noqa: E402
 from diloco_jax.status import server  # noqa: E402
+from diloco_jax.telemetry.run_dir import RunDir  # noqa: E402
 from experiments.status import browser  # noqa: E402
 
 DOCS = ROOT / 'docs'
@@ -64,7 +65,7 @@ def train(folder: pathlib.Path, name: str, *flags: str):
 
 def wait(process, workdir: pathlib.Path, until: Callable[[dict], bool]) -> str:
   """The page's address, once what it tells is as wanted."""
-  address = workdir / 'status.address'
+  address = RunDir(workdir).status_address
   deadline = time.monotonic() + TIMEOUT_S
   while time.monotonic() < deadline and process.poll() is None:
     if address.exists():

@@ -9,14 +9,14 @@ from typing import Any
 
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import shards as shards_lib
+from diloco_jax.telemetry import run_dir
 from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import goodput
-from diloco_jax.telemetry.analysis import reader
 
 Row = dict[str, Any]
 
+TAPE = 'tape'  # The source of event log records, for `on_line`.
 DECISIONS_MAX = 1000  # kept until taken; the oldest go first
 RECENT = 240  # rows that rates are taken over
 
@@ -70,7 +70,8 @@ class RunView:
       workdir: the run folder.
       on_line: told of every line but the events of the tape, after the view
         knows it, and of where it stands: an island's index for its rows, else
-        the file's name. Lines of another shard than the first have `shard`.
+        `TAPE`, `run_dir.SYNCER` or `run_dir.EVALUATOR`. Lines of another shard
+        than the first have `shard`.
       piece_bytes: read by one poll of one file; None: as `LineTail` does.
       shards: of the syncer.
     """
@@ -96,17 +97,18 @@ class RunView:
     self._global_steps: deque[tuple[float, int]] = deque(maxlen=RECENT)
     self._up = [accounting.Counter() for _ in range(shards)]
     self._down = [accounting.Counter() for _ in range(shards)]
-    below = [shards_lib.folder(pathlib.Path(), x) for x in range(shards)]
-    self._tapes = [self._tail(f'{x / reader.TAPE}') for x in below]
-    self._syncers = [self._tail(f'{x / reader.SYNCER_METRICS}') for x in below]
-    self._evaluator = self._tail(reader.EVALUATOR_METRICS)
+    self._paths = run_dir.RunDir(workdir)
+    below = [self._paths.shard(x) for x in range(shards)]
+    self._tapes = [self._tail(x.syncer_tape) for x in below]
+    self._syncers = [self._tail(x.syncer_metrics) for x in below]
+    self._evaluator = self._tail(self._paths.evaluator_metrics)
     self._islands: dict[int, jsonl.LineTail] = {}
 
   def poll(self) -> bool:
     """Reads what is new; whether there was anything, or is more."""
-    for island, path in reader.island_files(self.workdir).items():
+    for island, path in self._paths.island_metrics().items():
       if island not in self._islands:
-        self._islands[island] = self._tail(f'{reader.METRICS}/{path.name}')
+        self._islands[island] = self._tail(path)
     found = False
     for shard, line in self._new_of(self._tapes):
       found = True
@@ -119,7 +121,7 @@ class RunView:
         line = {**line, 'shard': shard}
       else:
         self._on_tape(line)
-      self._pass_on(reader.TAPE, line)
+      self._pass_on(TAPE, line)
     for island, tail in sorted(self._islands.items()):
       for _, row in self._new_of([tail]):
         found = True
@@ -130,13 +132,13 @@ class RunView:
       self._count_bytes(shard, row)
       if not shard:
         self._on_syncer(row)
-        self._pass_on(reader.SYNCER_METRICS, row)
+        self._pass_on(run_dir.SYNCER, row)
     for _, row in self._new_of([self._evaluator]):
       found = True
       if row.get('eval_loss') is not None:
         self.evaluation = row
         self._decisions.append({**row, 'kind': 'eval'})
-        self._pass_on(reader.EVALUATOR_METRICS, row)
+        self._pass_on(run_dir.EVALUATOR, row)
     tails = (
       *self._tapes, *self._syncers, self._evaluator, *self._islands.values()
     )  # fmt: skip
@@ -162,8 +164,8 @@ class RunView:
     for _, place, row in heapq.merge(*each, key=lambda x: x[:2]):
       yield place, row
 
-  def _tail(self, name: str) -> jsonl.LineTail:
-    return jsonl.LineTail(self.workdir / name, self._piece_bytes)
+  def _tail(self, path: pathlib.Path) -> jsonl.LineTail:
+    return jsonl.LineTail(path, self._piece_bytes)
 
   def _pass_on(self, source: str, line: Row) -> None:
     if self._on_line is not None:

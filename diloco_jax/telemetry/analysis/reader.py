@@ -5,7 +5,6 @@ import dataclasses
 import json
 import os
 import pathlib
-import re
 from typing import Any
 
 from diloco_jax import errors
@@ -13,16 +12,12 @@ from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.run_dir import RunDir
 
 Row = dict[str, Any]
 
-CONFIG = 'config.json'
 TAPE = 'tape/syncer.jsonl'
-METRICS = 'metrics'
-SYNCER_METRICS = 'metrics/syncer.jsonl'
-EVALUATOR_METRICS = 'metrics/evaluator.jsonl'
 PROCESSES = 'processes.json'
-ISLAND_FILE = re.compile(r'island_(\d+)\.jsonl')
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,15 +73,15 @@ class _Reader:
     self.problems: list[str] = []
 
   def read(
-    self, name: str, reader: Callable[[pathlib.Path], Iterable[Row]]
+    self, path: pathlib.Path, reader: Callable[[pathlib.Path], Iterable[Row]]
   ) -> list[Row]:
     """The rows of a file, up to the first that is malformed."""
     rows: list[Row] = []
     try:
-      for row in reader(self.workdir / name):
+      for row in reader(path):
         rows.append(row)  # those before an error count
     except FileNotFoundError:
-      self.missing.append(name)
+      self.missing.append(str(path.relative_to(self.workdir)))
     except (jsonl.MalformedLineError, OSError) as e:
       if self.strict:
         raise
@@ -118,22 +113,8 @@ def read_rows(path: pathlib.Path) -> list[Row]:
   return list(iterate_rows(path))
 
 
-def _read_tape(reader: _Reader, name: str) -> list[Row]:
-  return reader.read(
-    name, lambda path: tape_lib.iterate_tape(path, events=False)
-  )
-
-
-def island_files(workdir: pathlib.Path) -> dict[int, pathlib.Path]:
-  """The metrics file of every island that has one, by index."""
-  folder = workdir / METRICS
-  names = sorted(os.listdir(folder)) if folder.is_dir() else []
-  found = {}
-  for name in names:
-    match = ISLAND_FILE.fullmatch(name)
-    if match:
-      found[int(match[1])] = folder / name
-  return dict(sorted(found.items()))
+def _read_tape(path: pathlib.Path) -> Iterable[Row]:
+  return tape_lib.iterate_tape(path, events=False)
 
 
 def load(workdir: str | os.PathLike, strict: bool = True) -> RunFolder:
@@ -148,19 +129,20 @@ def load(workdir: str | os.PathLike, strict: bool = True) -> RunFolder:
     MalformedLineError: with file and line.
   """
   workdir = pathlib.Path(workdir)
+  paths = RunDir(workdir)
   reader = _Reader(workdir, strict)
-  document = (reader.read(CONFIG, _read_config) or [{}])[0]
-  tape = _read_tape(reader, TAPE)
+  document = (reader.read(paths.config, _read_config) or [{}])[0]
+  tape = reader.read(paths.syncer_tape, _read_tape)
   config = document.get('config') or {}
   others = range(1, (config.get('sync') or {}).get('shards') or 1)
-  tapes, rows = [tape], [reader.read(SYNCER_METRICS, iterate_rows)]
+  tapes, rows = [tape], [reader.read(paths.syncer_metrics, iterate_rows)]
   for shard in others:
-    below = shards.folder(pathlib.Path(), shard)
-    tapes.append(_read_tape(reader, str(below / TAPE)))
-    rows.append(reader.read(str(below / SYNCER_METRICS), iterate_rows))
+    below = paths.shard(shard)
+    tapes.append(reader.read(below.syncer_tape, _read_tape))
+    rows.append(reader.read(below.syncer_metrics, iterate_rows))
   islands = {
-    index: reader.read(f'{METRICS}/{path.name}', iterate_rows)
-    for index, path in island_files(workdir).items()
+    index: reader.read(path, iterate_rows)
+    for index, path in paths.island_metrics().items()
   }
   run = RunFolder(
     workdir=workdir,
@@ -171,17 +153,18 @@ def load(workdir: str | os.PathLike, strict: bool = True) -> RunFolder:
     else tape,
     islands=islands,
     syncer=rows[0],
-    evaluator=reader.read(EVALUATOR_METRICS, iterate_rows),
-    processes=reader.read(PROCESSES, process_table.read_processes),
+    evaluator=reader.read(paths.evaluator_metrics, iterate_rows),
+    processes=reader.read(paths.processes, process_table.read_processes),
     missing=(
       *reader.missing,
-      *(() if islands else (f'{METRICS}/island_K.jsonl',)),
+      *(() if islands else (str(RunDir().metrics_of('island_K')),)),
     ),
     problems=tuple(reader.problems),
     shard_tapes=tuple(tapes) if others else (),
     shard_rows=tuple(rows) if others else (),
   )
-  if CONFIG in run.missing and TAPE in run.missing and not islands:
+  required = {str(RunDir().config), str(RunDir().syncer_tape)}
+  if required.issubset(run.missing) and not islands:
     raise errors.UserError(
       [
         errors.Problem(

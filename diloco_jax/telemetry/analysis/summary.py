@@ -13,8 +13,8 @@ from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.run_dir import RunDir
 
-FILE_NAME = 'summary.json'
 OK = 'ok'
 INTERRUPTED = 'interrupted'
 FAILED = 'failed'
@@ -224,7 +224,7 @@ def write_summary(
   workdir: str | os.PathLike, summary: dict[str, Any]
 ) -> pathlib.Path:
   """Writes summary.json atomically."""
-  path = pathlib.Path(workdir) / FILE_NAME
+  path = RunDir(workdir).summary
   text = json.dumps(jsonl.finite(summary), indent=2, allow_nan=False)
   jsonl.write_atomic(path, text + '\n')
   return path

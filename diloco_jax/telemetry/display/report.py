@@ -20,8 +20,8 @@ from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
+from diloco_jax.telemetry.run_dir import RunDir
 
-FILE_NAME = 'report.html'
 ROUNDS_MAX = 200  # rounds listed one by one
 FAULT_NAMES = {
   faults_lib.DEATH: 'crash',
@@ -368,6 +368,6 @@ def write_report(workdir: str | os.PathLike) -> pathlib.Path:
   Raises:
     UserError: it is not the folder of a run.
   """
-  path = pathlib.Path(workdir) / FILE_NAME
+  path = RunDir(workdir).report
   jsonl.write_atomic(path, render(reader.load(workdir, strict=False)))
   return path
