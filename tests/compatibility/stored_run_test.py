@@ -91,7 +91,13 @@ class StoredRunTest(absltest.TestCase):
     summary = self.summary()
     # Version 0.1.0 reported 7.25: it also counted the intervals that the killed
     # island did not train through.
-    for key, stored in (SUMMARY | {'effective_h': 8.5}).items():
+    corrected = {'effective_h': 8.5}
+    # It also used one median step time for all islands: goodput was 0.8981.
+    corrected |= {
+      'goodput': 0.89097942, 'train_s': 30.61890303,
+      'tokens_per_s': 114.96166262,
+    }  # fmt: skip
+    for key, stored in (SUMMARY | corrected).items():
       if isinstance(stored, float):  # sum() rounds differently from Python 3.12
         self.assertAlmostEqual(summary[key], stored, msg=key)
       else:

@@ -169,8 +169,9 @@ SUMMARY = {
   'tokens_repeated': None,
   'tokens_overlap_discarded': 30,
   'merges': 6,
-  # Island 0: fragment 0 rose by 5, fragment 1 by 4; island 1: by 2.
-  'effective_h': 3.25,
+  # Island 0: fragment 0 rose by 5, fragment 1 by 4. Island 1's only interval
+  # spans its restart and does not count.
+  'effective_h': 4.5,
   'eval_loss': 2.5,
   'eval_loss_reference': 2.25,
   'eval_accuracy': 0.4,
