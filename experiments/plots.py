@@ -11,7 +11,7 @@ def draw(
   path: pathlib.Path,
   curves: Curves,
   xlabel: str = '',
-  label: str = 'held-out loss, nats a byte',
+  label: str = 'held-out loss, nats per byte',
 ) -> None:
   """Write a PNG.
 

@@ -22,7 +22,7 @@ ORDER = (
 
 def line_of(text: str, name: str) -> str:
   found = re.search(rf'^\*\*{name}\.\*\* (.+)$', text, re.MULTILINE)
-  return found[1] if found else 'not run at size yet'
+  return found[1] if found else 'Not run at full size yet.'
 
 
 def main() -> None:

@@ -46,6 +46,16 @@ MEASURED_WITH = {
   'checkpoint.time_share': 0.0,
   'metrics.final_eval_tokens': 0,
 }
+MEASURED_WITH_FLAGS = tuple(
+  f'--config.{path}={value}' for path, value in MEASURED_WITH.items()
+)
+# Column headers of result keys; any other key is its own header.
+HEADERS = {
+  'effective_h': 'effective H',
+  'inner_steps_total': 'total inner steps',
+  'islands_committed': 'islands per merge',
+  'virtual_s': 'virtual time, s',
+}
 
 
 def usual() -> Any:
@@ -120,7 +130,7 @@ class Study:
     [list[Row]], Mapping[str, Mapping[Any, str | Sequence[float]]]
   ]
   xlabel: str = ''
-  label: str = 'held-out loss, nats a byte'
+  label: str = 'held-out loss, nats per byte'
   steps: int = 600
 
 
@@ -322,8 +332,8 @@ def arms_table(
         )
       )
   return table(
-    ('steps', 'arm', 'seeds', 'held-out loss, nats a byte',
-     f'against {reference}', *(x.replace('_', ' ') for x in more)),
+    ('steps', 'arm', 'seeds', 'held-out loss, nats per byte',
+     f'loss vs. {reference}', *(HEADERS.get(x, x) for x in more)),
     body,
   )  # fmt: skip
 
@@ -334,12 +344,12 @@ def table(header: Sequence[str], body: Iterable[Sequence[Any]]) -> str:
   return '\n'.join(lines)
 
 
-def spread(values: Sequence[float], form: str = '.4f') -> str:
+def spread(values: Sequence[float], form: str = '.4f', unit: str = '') -> str:
   """Mean and range; one value alone."""
   if len(values) == 1:
-    return f'{values[0]:{form}}'
+    return f'{values[0]:{form}}{unit}'
   mean, low, high = statistics.mean(values), min(values), max(values)
-  return f'{mean:{form}} ({low:{form}} to {high:{form}})'
+  return f'{mean:{form}}{unit} ({low:{form}} to {high:{form}})'
 
 
 def losses(rows: Iterable[Row], arm: str, steps: int) -> dict[int, float]:
@@ -357,7 +367,7 @@ def against(rows: list[Row], arm: str, other: str, steps: int) -> str:
   both = sorted(one.keys() & two.keys())
   if not both or arm == other:
     return ''
-  return spread([100 * (one[x] / two[x] - 1) for x in both], '+.1f') + ' %'
+  return spread([100 * (one[x] / two[x] - 1) for x in both], '+.1f', '%')
 
 
 def names(arms: Iterable[Arm]) -> dict[str, dict[str, str]]:

@@ -45,7 +45,7 @@ def tables(rows: list[sweeps.Row]) -> str:
     for x in rows
     if x['arm'] == 'diloco'
   }
-  column = 'perplexity a byte, times that of diloco'
+  column = 'per-byte perplexity relative to diloco'
   compared = []
   for row in rows:
     other = synchronous.get((row['seed'], row['steps']), math.nan)

@@ -43,9 +43,9 @@ def all_pairs(found: list[dict]) -> str:
   ratios = [ratio for row in alike for ratio in row['ratios']]
   low, high = overhead.bootstrap(ratios)
   return (
-    f'At 1 M parameters on any core, all {len(ratios)} pairs of {len(alike)} '
-    f'runs together: {statistics.median(ratios):.4f}, 95 % interval '
-    f'{low:.4f} to {high:.4f}.'
+    f'Pooled over all {len(ratios)} pairs of {len(alike)} runs at 1M '
+    'parameters on any core, the median step time ratio is '
+    f'{statistics.median(ratios):.4f} (95% interval {low:.4f} to {high:.4f}).'
   )
 
 
@@ -54,8 +54,9 @@ def step_overhead() -> str:
   # Rows of before there was a choice were all taken on one core.
   last = {(row['size'], row.get('exchange_on', 'one')): row for row in found}
   newest = table(
-    ('parameters', 'exchange on', 'inner step, ms', 'with / without exchange, median',
-     '95 % interval', 'in `island.step`, p99, ms', 'aim'),
+    ('parameters', 'sync threads run on', 'inner step, ms',
+     'median step time with / without sync', '95% interval',
+     'p99 time in `island.step`, ms', 'target'),
     [
       (
         row['parameters'],
@@ -82,7 +83,9 @@ def transport() -> str:
     body.append(
       (
         row['mib'],
-        {'ours': 'gRPC, checksum', 'ours_tls': 'the same, TLS'}[row['way']],
+        {'ours': 'gRPC, checksum', 'ours_tls': 'gRPC, checksum, TLS'}[
+          row['way']
+        ],
         f'{row["gib_s"]:.2f}',
         f'{row["cpu_s_gib"]:.2f}',
         (
@@ -93,15 +96,16 @@ def transport() -> str:
       )
     )
   return table(
-    ('MiB', 'way', 'GiB/s', 'CPU-s per GiB', 'of raw TCP (range)', 'aim'),
+    ('payload, MiB', 'transport', 'GiB/s', 'CPU seconds per GiB',
+     'throughput relative to raw TCP (range)', 'target'),
     body,
-  )
+  )  # fmt: skip
 
 
 def merge() -> str:
   last = {row['layout']: row for row in rows('merge')}
   return table(
-    ('tensors', 'of copy bandwidth, median', 'range', 'aim'),
+    ('tensor sizes', 'median bandwidth relative to a copy', 'range', 'target'),
     [
       (
         row['layout'],
@@ -122,7 +126,7 @@ def codecs() -> str:
 
   aims = {'int4': 'encode ≥ 2, decode ≥ 1.5'}
   return table(
-    ('codec', 'bits a parameter', 'encode, GB/s of f32', 'decode', 'aim'),
+    ('codec', 'bits per parameter', 'encode, GB/s', 'decode, GB/s', 'target'),
     [
       (
         row['codec'],
@@ -139,8 +143,8 @@ def codecs() -> str:
 def data() -> str:
   last = {row['workers']: row for row in rows('data')}
   return table(
-    ('workers', 'inner step, ms (range)', 'waited for a batch, ms a step',
-     'until the first batch, s', 'memory of the workers, MiB'),
+    ('workers', 'inner step, ms (range)', 'input wait per step, ms',
+     'time to first batch, s', 'worker memory, MiB'),
     [
       (
         workers,
@@ -162,21 +166,21 @@ def gang() -> str:
     return f'{row[name]["median_ms"]:.0f} ({low:.0f} to {high:.0f})'
 
   return table(
-    ('way', 'there, ms', 'back, ms'),
+    ('method', 'scatter, ms', 'gather, ms'),
     [
       (f'by {way}', ms(f'there_{way}'), ms(f'back_{way}'))
       for way in ('parts', 'collectives')
     ],
   ) + (
-    f'\n\nThe load of the machine was {row["load"]}: others computed meanwhile,'
-    ' and only the order of things counts.'
+    f'\n\nThe load average was {row["load"]} during this run, so only the'
+    ' ranking of the methods is meaningful.'
   )
 
 
 def traffic() -> str:
   return table(
-    ('model', 'strategy', 'fragments', 'mean, kB a step and direction', 'peak',
-     'peak ÷ mean'),
+    ('model', 'strategy', 'fragments', 'mean kB per step and direction',
+     'peak kB', 'peak ÷ mean'),
     [
       (
         row['model'],
@@ -193,8 +197,8 @@ def traffic() -> str:
 
 def payloads() -> str:
   return table(
-    ('codec', 'contributions', 'bits a parameter, by the formula',
-     'counted at the transport', 'ratio', 'aim'),
+    ('codec', 'contributions', 'predicted bits per parameter',
+     'measured at the transport', 'ratio', 'target'),
     [
       (
         row['codec'],
@@ -232,9 +236,9 @@ def simulator() -> str:
       )
     )
   return table(
-    ('Python', 'events a second on one core, median', 'range',
-     f'median where the core is at full speed (plain loop ≤ {FULL_S} s)', 'aim',
-     'a plain loop of a million rounds, s, median and range'),
+    ('Python', 'median events per second on one core', 'range',
+     f'median at full core speed (reference loop ≤ {FULL_S} s)', 'target',
+     'reference loop of a million iterations, s (range)'),
     lines,
   )  # fmt: skip
 
@@ -243,9 +247,9 @@ def status_page() -> str:
   row = rows('status_page')[-1]
   ratios = row['step_ratios']
   return table(
-    ('CPU of the serving process for a refresh a second, % of a core', 'aim',
-     'inner step with / without a reader, median', 'range',
-     'inner step, ms', 'an answer, bytes'),
+    ('server CPU at one request per second, % of a core', 'target',
+     'median step time with / without a client', 'range',
+     'inner step, ms', 'response size, bytes'),
     [
       (
         row['core_percent'],
@@ -272,9 +276,9 @@ def shards() -> str:
   counts = sorted({key[-1] for key in last})
   return table(
     (
-      'islands', 'fragments', 'MiB in each',
+      'islands', 'fragments', 'MiB per fragment',
       *(f'MB/s, shards: {x}' for x in counts),
-      *(f'MB per core second, shards: {x}' for x in counts),
+      *(f'MB per CPU second, shards: {x}' for x in counts),
     ),
     [
       (
@@ -294,25 +298,25 @@ def main() -> None:
   before, _, after = README.read_text(encoding='utf-8').split(MARKER)
   text = '\n\n'.join(
     (
-      "## The exchange on the step's path (`step_overhead.py`)",
+      '## Synchronization overhead per step (`step_overhead.py`)',
       step_overhead(),
-      '## The wire (`transport.py`)',
+      '## Transport throughput (`transport.py`)',
       transport(),
-      '## The merge, eight contributions of 64 MiB (`merge.py`)',
+      '## Merging eight contributions of 64 MiB (`merge.py`)',
       merge(),
-      '## The codecs, a fragment of 16 MiB (`codecs.py`)',
+      '## Codec throughput on a 16 MiB float32 fragment (`codecs.py`)',
       codecs(),
-      "## Batches of the quickstart's text (`data.py`)",
+      '## Input pipeline of the quickstart (`data.py`)',
       data(),
-      '## Onto an island of two processes and back, 64 MiB (`gang.py`)',
+      '## Moving 64 MiB within a two-process island (`gang.py`)',
       gang(),
-      '## What fragments send, H = 24, bf16 (`traffic.py`)',
+      '## Traffic by fragmentation strategy, H=24, bf16 (`traffic.py`)',
       traffic(),
-      '## What a real run sends, 1 M parameters (`traffic.py --real`)',
+      '## Traffic of a real run with 1M parameters (`traffic.py --real`)',
       payloads(),
-      '## The simulator with all checkers, 4 islands (`simulator.py`)',
+      '## Simulator throughput with all checkers, 4 islands (`simulator.py`)',
       simulator(),
-      '## A reader of the status page, two islands (`status_page.py`)',
+      '## Status page overhead with two islands (`status_page.py`)',
       status_page(),
       '## Merging with several shards (`shards.py`)',
       shards(),

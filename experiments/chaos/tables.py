@@ -18,17 +18,17 @@ def table(head: list[str], lines: list[list[str]]) -> str:
   return '\n'.join(f'| {" | ".join(x)} |' for x in rows)
 
 
-def span(values: list[float], digits: int = 3) -> str:
+def span(values: list[float], digits: int = 3, unit: str = '') -> str:
   if len(values) == 1:
-    return f'{values[0]:.{digits}f}'
+    return f'{values[0]:.{digits}f}{unit}'
   return (
-    f'{statistics.fmean(values):.{digits}f} '
+    f'{statistics.fmean(values):.{digits}f}{unit} '
     f'({min(values):.{digits}f} to {max(values):.{digits}f})'
   )
 
 
 def share(values: list[float]) -> str:
-  return f'{span([100 * x for x in values], 1)} %'
+  return span([100 * x for x in values], 1, '%')
 
 
 def storms() -> str:
@@ -40,57 +40,57 @@ def storms() -> str:
   lines = [
     ['seeds', ', '.join(map(str, sorted(storm))), ''],
     [
-      'faults that struck',
+      'faults injected',
       span([float(sum(x['chaos']['injected'].values()))
             for x in storm.values()], 0),
       '20',
     ],
     [
-      'deaths, freezes and cuts that the run noticed',
+      'crashes, freezes and partitions detected',
       span([float(len(x['faults'])) for x in storm.values()], 1),
       '',
     ],
-    ['goodput, raw', share([x['goodput'] for x in storm.values()]), ''],
+    ['goodput', share([x['goodput'] for x in storm.values()]), ''],
     [
-      'its bound, less what restarts took',
+      'upper bound on goodput, given the restart times',
       share([x['chaos']['goodput_bound'] for x in storm.values()]),
       '',
     ],
     [
       'goodput ÷ bound',
       share([x['goodput_of_bound']['got'] for x in criteria]),
-      '≥ 95 %',
+      '≥ 95%',
     ],
-    ['live ÷ configured', share([x['live']['got'] for x in criteria]),
-     '≥ 85 %'],
+    ['live ÷ configured islands', share([x['live']['got'] for x in criteria]),
+     '≥ 85%'],
     [
-      'participating ÷ live',
+      'participating ÷ live islands',
       share([x['participating']['got'] for x in criteria]),
-      '≥ 90 %',
+      '≥ 90%',
     ],
     [
-      'committed a merge, of 6',
+      'islands per merge, out of 6',
       span([x['islands_committed'] for x in storm.values()], 2),
       '',
     ],
     [
-      'seconds in which no island finished a step',
+      'global downtime, s',
       span([x['global_downtime_s'] for x in storm.values()], 1),
       '',
     ],
     [
-      'island restarts: seconds to be back',
+      'time from an island crash to rejoining, s',
       span([y['back_s'] for x in storm.values() for y in x['faults']
             if y['kind'] == 'death' and y['back_s'] is not None
             and y['target'].startswith('island_')], 1),
       '',
     ],
     [
-      'and to a merge with its work',
+      'time from an island crash to its next merge, s',
       span([y['first_merge_s'] for x in storm.values() for y in x['faults']
             if y['kind'] == 'death' and y['first_merge_s'] is not None
             and y['target'].startswith('island_')], 1),
-      'set for every one',
+      'every island merges again',
     ],
     ['held-out loss', span([x['eval_loss'] for x in storm.values()]), ''],
   ]  # fmt: skip
@@ -98,15 +98,15 @@ def storms() -> str:
   if both:
     lines.append(
       [
-        'of the same run without faults',
+        'held-out loss without faults',
         span([calm[x]['eval_loss'] for x in both]),
         '',
       ]
     )
     ratios = [storm[x]['eval_loss'] / calm[x]['eval_loss'] - 1 for x in both]
-    lines.append(['difference, seed by seed', share(ratios), '≤ 3 %'])
+    lines.append(['loss increase, paired by seed', share(ratios), '≤ 3%'])
   assert all(x['inner_steps_total'] for x in storm.values()), islands
-  return table(['', 'mean (range)', 'aim'], lines)
+  return table(['', 'mean (range)', 'target'], lines)
 
 
 def kills() -> str:
@@ -116,8 +116,8 @@ def kills() -> str:
     for row in studies.rows(studies.HERE / 'kills.jsonl')
   }
   heads = {
-    'twenty': 'twenty kills', 'one': 'one, in the quickstart',
-    'unpadded': 'one, without a floor',
+    'twenty': 'twenty kills', 'one': 'one kill',
+    'unpadded': 'one kill, no minimum step time',
   }  # fmt: skip
   arms = [x for x in heads if x in last]
   columns = [_kills_column(last[x]) for x in arms]
@@ -125,28 +125,28 @@ def kills() -> str:
     [label, *(column.get(label, '') for column in columns), aim]
     for label, aim in KILLS_AIMS.items()
   ]
-  return table(['', *(heads[x] for x in arms), 'aim'], lines)
+  return table(['', *(heads[x] for x in arms), 'target'], lines)
 
 
 # Lines of the table, and what is wanted.
 KILLS_AIMS = {
-  'kills noticed': 'all',
-  "survivors' `exchange_s`, 99th percentile, ms": '≤ 5; without a floor ≤ 30',
-  'the same before the first kill, ms': '',
-  'the same at worst, ms': '≤ 50',
-  "survivors' slowest step ÷ floor": '≤ 1.5',
+  'kills detected': 'all',
+  "survivors' p99 `exchange_s`, ms": '≤ 5 (≤ 30 with no minimum step time)',
+  "survivors' p99 `exchange_s` before the first kill, ms": '',
+  "survivors' maximum `exchange_s`, ms": '≤ 50',
+  "survivors' slowest step ÷ minimum step time": '≤ 1.5',
   'kill to next merge, s': 'grace window + a step',
-  'between merges, s': '',
-  'between the merges around a kill, s': 'between merges + window + a step',
-  'grace windows, s': '',
-  'kill to being back, s': '',
-  'kill to first merge, s': '',
-  'of these: start, s': '',
-  'of these: compile, s': '',
-  'of these: restore, s': '',
-  'of these: warm up, s': '',
-  'of these: join, s': '',
-  'came back by': '',
+  'merge interval, s': '',
+  'merge interval around a kill, s': 'merge interval + grace window + a step',
+  'grace window, s': '',
+  'kill to rejoining, s': '',
+  "kill to the island's next merge, s": '',
+  'restart phase: process start, s': '',
+  'restart phase: compile, s': '',
+  'restart phase: restore, s': '',
+  'restart phase: warmup, s': '',
+  'restart phase: join, s': '',
+  'restored from': '',
 }
 
 
@@ -203,7 +203,8 @@ def resume() -> str:
   ]
   head = [
     'seed', 'run', 'killed at global step', 'held-out loss', 'merges',
-    'merges lost', 'tokens trained', 'merged', 'lost', 'pending',
+    'merges lost', 'tokens trained', 'tokens merged', 'tokens lost',
+    'tokens pending',
   ]  # fmt: skip
   return table(head, lines)
 
@@ -217,7 +218,7 @@ def soak() -> str:
   for x in (*virtual.values(), *real):
     if x['arm'] == 'virtual':
       what = (
-        f'{x["events"]:,} events, {x["merges"]:,} merges of each fragment, '
+        f'{x["events"]:,} events, {x["merges"]:,} merges per fragment, '
         f'{x["faults"]} faults of {x["kinds"]} kinds'
       )
       ended = x['failure'] or 'no failure'
@@ -226,11 +227,11 @@ def soak() -> str:
       struck = sum(x['chaos']['injected'].values())
       what = (
         f'{x["wall_s"]:.0f} s, {x["merges"]:,} merges, {struck} faults, '
-        f'{len(x["faults"])} noticed, goodput {100 * x["goodput"]:.1f} %, '
+        f'{len(x["faults"])} detected, goodput {100 * x["goodput"]:.1f}%, '
         f'held-out loss {x["eval_loss"]:.3f}'
       )
       lines.append(['real processes', what, f'exit code {x["code"]}'])
-  return table(['10,000 global steps', 'what happened', 'ended'], lines)
+  return table(['10,000 global steps', 'summary', 'outcome'], lines)
 
 
 def crash_points() -> str:
@@ -240,11 +241,11 @@ def crash_points() -> str:
   lines = [
     [
       f'`{name}`',
-      'fine' if x['good'] else f'NOT: {x["status"]}, exit {x["code"]}',
+      'passed' if x['good'] else f'FAILED: {x["status"]}, exit {x["code"]}',
       ', '.join(
-        f'{target} back after {back} s'
+        f'{target} recovered after {back} s'
         if back is not None
-        else f'{target} gone'
+        else f'{target} not restarted'
         for target, _, back in x['faults']
       ),
       str(x['merges_lost']),
@@ -252,9 +253,10 @@ def crash_points() -> str:
     for name, x in sorted(newest.items())
   ]
   good = sum(x['good'] for x in newest.values())
-  head = f'{good} of {len(newest)} points end as they should.\n\n'
+  head = f'{good} of {len(newest)} crash points pass.\n\n'
   return head + table(
-    ['place/when:action:which', 'outcome', 'noticed', 'merges lost'], lines
+    ['process/when:action:occurrence', 'outcome', 'recovery', 'merges lost'],
+    lines,
   )
 
 

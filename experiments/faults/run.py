@@ -156,13 +156,14 @@ def tables(rows: list[sweeps.Row]) -> str:
           name if name == SYNCHRONOUS else f'H={name}',
           f'{target_of(there):.3f}',
           *(sweeps.spread(list(x.values()), '.0f') for x in (calm, stormy)),
-          sweeps.spread(more, '+.0f') + ' %',
+          sweeps.spread(more, '+.0f', '%'),
           *(sweeps.spread(list(x.values())) for x in finals),
         )
       )
   return sweeps.table(
-    ('steps', 'run', 'target', 'seconds to it without a crash',
-     f'with {CRASHES[-1]}', 'more', 'final loss without', 'with'),
+    ('steps', 'run', 'target loss', 'time to target without crashes, s',
+     f'with {CRASHES[-1]} crashes, s', 'increase',
+     'final loss without crashes', 'final loss with crashes'),
     body,
   )  # fmt: skip
 
@@ -187,7 +188,7 @@ STUDY = sweeps.Study(
   tables=tables,
   smoke=(arm(24, 1, sweeps.SMOKE_STEPS),),
   curves=curves,
-  label='virtual seconds to the target',
+  label='virtual time to the target loss, s',
 )
 
 if __name__ == '__main__':

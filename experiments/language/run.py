@@ -156,13 +156,13 @@ def tables(rows: list[sweeps.Row]) -> str:
       if not name.startswith(DENSE) and dense:
         most = sum(dense) / len(dense) + max(dense) - min(dense)
         mean = sum(found) / len(found)
-        holds = f'{"yes" if mean <= most else "no"}, at most {most:+.1f} %'
+        holds = f'{"yes" if mean <= most else "no"} (target {most:+.1f}%)'
       sides = (sweeps.spread([*x.values()]) for x in losses(rows, name, steps))
-      gap = sweeps.spread(found, '+.1f') + ' %'
+      gap = sweeps.spread(found, '+.1f', '%')
       body.append((steps, name, len(found), *sides, gap, holds))
   table = sweeps.table(
-    ('steps', 'model', 'seeds', DATA_PARALLEL, DECOUPLED, 'gap',
-     "within the dense model's gap at H=24 and its range"),
+    ('steps', 'model', 'seeds', *(f'held-out loss, {x}' for x in SIDES),
+     'loss gap', 'meets the target'),
     body,
   )  # fmt: skip
   together, apart = PAIRS[f'{MASKED}, H=24']
@@ -171,7 +171,8 @@ def tables(rows: list[sweeps.Row]) -> str:
     [*together, *tried(TUNED, DATA_PARALLEL), *apart, *REMEDIES],
     best(rows, together, STEPS),
   )
-  return f'{table}\n\nThe masked model; lr {RATE:g} if not named:\n\n{tuning}'
+  caption = f'Tuning runs of the masked model (lr {RATE:g} unless stated):'
+  return f'{table}\n\n{caption}\n\n{tuning}'
 
 
 STUDY = sweeps.Study(

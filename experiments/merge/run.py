@@ -41,8 +41,8 @@ def tables(rows: list[sweeps.Row]) -> str:
         whole = sweeps.against(rows, arm(count, 'rda_whole').name, rda, steps)
         body.append((steps, count, len(found[1]), *losses, gain, whole))
   return sweeps.table(
-    ('steps', 'islands', 'seeds', 'mean', 'RDA + mean of embeddings',
-     'RDA against the mean', 'of whole fragments, against RDA'),
+    ('steps', 'islands', 'seeds', 'held-out loss, plain mean',
+     'held-out loss, RDA', 'RDA vs. plain mean', '`rda_whole` vs. RDA'),
     body,
   )  # fmt: skip
 

@@ -47,8 +47,8 @@ def tables(rows: list[sweeps.Row]) -> str:
     if (found := sweeps.losses(rows, one.name, steps))
   ]
   return sweeps.table(
-    ('steps', 'arm', 'seeds', 'held-out loss, nats a byte',
-     'against the same way with τ=0', 'against overwrite, τ=0'),
+    ('steps', 'arm', 'seeds', 'held-out loss, nats per byte',
+     'loss vs. the same rule at τ=0', 'loss vs. overwrite, τ=0'),
     body,
   )  # fmt: skip
 

@@ -73,7 +73,8 @@ def run_one(arm: str, seed: int, steps: int, rate: float) -> dict:
       '--config=experiments/configs/quickstart.py', f'--workdir={workdir}',
       f'--config.seed={seed}', f'--config.steps={steps}',
       f'--config.inner.lr={rate}', '--config.metrics.eval_every_s=0.0',
-      '--config.metrics.tensorboard=False', *ARMS[arm],
+      '--config.metrics.tensorboard=False', *sweeps.MEASURED_WITH_FLAGS,
+      *ARMS[arm],
     ]  # fmt: skip
     done = subprocess.run(
       command, cwd=ROOT, capture_output=True, text=True, check=False
@@ -142,7 +143,7 @@ def more_tokens(rows: list[dict], steps: int) -> str:
   more = [
     100 * (trained[DECOUPLED][x] / trained[DATA_PARALLEL][x] - 1) for x in both
   ]
-  return f'{statistics.mean(more):+.1f} %'
+  return f'{statistics.mean(more):+.1f}%'
 
 
 def parity_rows(rows: list[dict]) -> Iterable[tuple]:
@@ -157,10 +158,7 @@ def parity_rows(rows: list[dict]) -> Iterable[tuple]:
       len(one),
       sweeps.spread(one),
       sweeps.spread(four),
-      (
-        f'{statistics.mean(costs):+.1f} % ({min(costs):+.1f} to '
-        f'{max(costs):+.1f})'
-      ),
+      sweeps.spread(costs, '+.1f', '%'),
       more_tokens(rows, steps),
     )
 
@@ -183,17 +181,17 @@ def tables() -> str:
   ]
   return '\n\n'.join(
     (
-      'Held-out loss (nats a byte), mean and range:',
+      'Held-out loss (nats per byte), mean and range:',
       sweeps.table(
         ('steps', 'seeds', 'data-parallel, batch 32', 'four islands, batch 8',
-         'cost', 'tokens of the islands'),
+         'loss gap', 'extra tokens of the islands'),
         parity_rows(rows),
       ),
-      'Inner learning rates tried, one seed, 600 steps:',
-      sweeps.table(('arm', 'inner lr', 'loss'), tried),
-      f'Settings of the exchange, one seed, 600 steps, inner lr {rate:g}:',
-      sweeps.table(('setting', 'loss'), settings),
-      '![held-out loss of both, by steps](results.png)',
+      'Inner learning rates (one seed, 600 steps):',
+      sweeps.table(('arm', 'inner learning rate', 'held-out loss'), tried),
+      f'Synchronization settings (one seed, 600 steps, inner lr {rate:g}):',
+      sweeps.table(('setting', 'held-out loss'), settings),
+      '![held-out loss by number of steps](results.png)',
     )
   )  # fmt: skip
 

@@ -125,7 +125,8 @@ def run_one(
       '--config=experiments/configs/resnet18_digits.py',
       f'--workdir={workdir}', f'--config.seed={seed}',
       f'--config.data.fold={seed}', f'--config.steps={steps}',
-      '--config.metrics.tensorboard=False', *ARMS[arm], *flags,
+      '--config.metrics.tensorboard=False', *sweeps.MEASURED_WITH_FLAGS,
+      *ARMS[arm], *flags,
     ]  # fmt: skip
     log = pathlib.Path(folder) / 'log'
     with log.open('w') as out:
@@ -168,7 +169,7 @@ def study(steps: int, seeds: Sequence[int], again: bool) -> None:
     took.append(line['took_s'] / steps)
     results.keep(HERE, line)
     print(
-      f'{arm}, seed {seed}: {100 * line["eval_accuracy"]:.1f} % '
+      f'{arm}, seed {seed}: {100 * line["eval_accuracy"]:.1f}% '
       f'({line["took_s"]:.0f} s)',
       flush=True,
     )
@@ -199,7 +200,7 @@ def judged(rows: list[dict], steps: int) -> str:
   kills = ', '.join(map(str, deaths))
   body.append(
     (
-      f'{KILLED}: {len(KILLS)} deaths in each run',
+      f'{KILLED}: {len(KILLS)} crashes in each run',
       kills,
       'yes' if set(deaths) == {len(KILLS)} else 'no',
     )
@@ -214,17 +215,17 @@ def judged(rows: list[dict], steps: int) -> str:
         'yes' if epochs <= EPOCHS else 'no',
       ),
       (
-        f'{arm}: accuracy at least {100 * LIMIT:.0f} %',
-        f'{100 * share[arm]:.2f} %',
+        f'{arm}: accuracy at least {100 * LIMIT:.0f}%',
+        f'{100 * share[arm]:.2f}%',
         'yes' if share[arm] >= LIMIT else 'no',
       ),
       (
-        f'{arm}: at most {100 * APART:.1f} points below data-parallel',
+        f'{arm}: accuracy at most {100 * APART:.1f} points below data-parallel',
         f'{abs(100 * apart):.2f} points {"below" if apart > 0 else "above"}',
         'yes' if apart <= APART else 'no',
       ),
     ]
-  return sweeps.table(('claim', 'found', 'holds'), body)
+  return sweeps.table(('criterion', 'result', 'met'), body)
 
 
 def tables() -> str:
@@ -245,7 +246,7 @@ def tables() -> str:
         arm,
         len(found),
         sum(x['images'] for x in found),
-        f'{100 * pooled(found):.2f} %',
+        f'{100 * pooled(found):.2f}%',
         sweeps.spread(points[arm], '.1f'),
         sweeps.spread([x['tokens_trained'] for x in found], '.0f'),
         sweeps.spread([x['goodput'] for x in found], '.2f'),
@@ -255,9 +256,9 @@ def tables() -> str:
     )
   plots.draw(HERE / 'results.png', {'': points}, label='accuracy, %')
   header = (
-    'run', 'seeds', 'held-out images', 'accuracy, pooled', 'by seed, %',
-    'images trained on', 'goodput', 'seconds to the first step',
-    'until an island is back',
+    'run', 'seeds', 'held-out images', 'pooled accuracy',
+    'accuracy per seed, %', 'training images', 'goodput',
+    'time to first step, s', 'time to rejoin, s',
   )  # fmt: skip
   return '\n\n'.join(
     (

@@ -181,42 +181,40 @@ def verdicts(found: list[studies.Row]) -> list[tuple[str, str, str]]:
   return [
     (
       (
-        'at 128 devices at least 50 % fewer interruptions of the job than with '
-        'synchronous all-reduce'
+        'On 128 devices, the job has at least 50% fewer interruptions than '
+        'with synchronous all-reduce.'
       ),
       (
-        f'{stops[ours]:.0f} a year instead of {stops[together]:.0f}; where '
-        f'islands wait for each other, {stops[settings.DILOCO]:.0f}'
+        f'{stops[ours]:.0f} interruptions per year instead of '
+        f'{stops[together]:.0f} ({stops[settings.DILOCO]:.0f} with lock-step '
+        'islands)'
       ),
       holds(stops[ours] <= stops[together] / 2),
     ),
     (
       (
-        'BERT-large on high-latency links: at least 20 % less time than with '
-        'all-reduce'
+        'On high-latency links, BERT-large trains in at least 20% less time '
+        'than with all-reduce.'
       ),
-      ', '.join(f'{x:.0f} % less at {case}' for case, x in saved.items()),
+      ', '.join(f'{x:.0f}% less at {case}' for case, x in saved.items()),
       ', '.join(f'{case}: {holds(x >= 20)}' for case, x in saved.items()),
     ),
     (
-      'an overhead of 5 to 10 % over an undisturbed synchronous run',
-      ', '.join(f'{case}: {x:.2g} %' for case, x in more.items()),
+      'The overhead over a fault-free synchronous run is 5% to 10%.',
+      ', '.join(f'{case}: {x:.2g}%' for case, x in more.items()),
       ', '.join(
-        f'{case}: {"less" if x < 5 else "more" if x > 10 else "yes"}'
+        f'{case}: {"lower" if x < 5 else "higher" if x > 10 else "yes"}'
         for case, x in more.items()
       ),
     ),
     (
-      f'{STEPS:,} steps without a halt, on 1.2 million chips',
+      f'A job on 1.2 million chips runs {STEPS:,} steps without a halt.',
       f'{halted[ours]:.0f} halts; a synchronous job has {halted[together]:.0f}',
       holds(halted[ours] == 0),
     ),
     (
-      '99 of 100 nodes go on when one fails',
-      (
-        f'{work:.0f} work meanwhile; where they wait for each other, '
-        f'{lock_step:.0f}'
-      ),
+      'When one of 100 nodes fails, the other 99 keep training.',
+      f'{work:.0f} keep training ({lock_step:.0f} with lock-step islands)',
       holds(work == 99),
     ),
   ]
@@ -226,18 +224,18 @@ def tables(found: list[studies.Row]) -> str:
   """The verdicts, then what they are made of."""
   return '\n\n'.join(
     (
-      sweeps.table(('claim', 'found', 'holds'), verdicts(found)),
-      'Stops of the whole job in a year, 128 devices:',
+      sweeps.table(('claim', 'result', 'holds'), verdicts(found)),
+      'Interruptions of the whole job per year on 128 devices:',
       table(found, 'interruptions', '.0f'),
-      'Time of a step ÷ that of its computing, four places, BERT-large:',
+      'Step time relative to compute time for BERT-large at four sites:',
       table(found, 'far links', '.2f'),
-      'Time ÷ that of a run that nothing interrupts:',
+      'Training time relative to a fault-free run:',
       table(found, 'overhead', '.3f'),
-      f'Stops of the whole job in {STEPS:,} steps, 1.2 million chips:',
+      f'Halts of the whole job in {STEPS:,} steps on 1.2 million chips:',
       table(found, '10,000 steps', '.0f'),
-      'One of 100 nodes is away for ten minutes of a day:',
+      'One of 100 nodes is down for ten minutes of a day:',
       table(found, '99 of 100', '.5f'),
-      'Goodput of a day in which one of eight regions is cut off for an hour:',
+      'Goodput over a day when one of eight regions is partitioned for an hour:',
       table(found, 'cut off', '.4f'),
     )
   )

@@ -60,9 +60,11 @@ def tables(found: list[studies.Row]) -> str:
   body = []
   for name, (_, published) in ARMS.items():
     got = [100 * row['goodput'] for row in found if row['arm'] == name]
-    by = f'{100 * (np.mean(got) / published - 1):+.1f} %' if published else ''
+    by = f'{100 * (np.mean(got) / published - 1):+.1f}%' if published else ''
     body.append((name, sweeps.spread(got, '.1f'), published or '–', by))
-  return sweeps.table(('', 'goodput, %', 'published', 'off by'), body)
+  return sweeps.table(
+    ('arm', 'goodput, %', 'published, %', 'relative error'), body
+  )
 
 
 def draw(path: pathlib.Path, found: list[studies.Row]) -> None:

@@ -142,12 +142,13 @@ def tables(found: list[studies.Row]) -> str:
         f'{100 * row["goodput"]:.1f}', f'{100 * row["measured_goodput"]:.1f}',
         f'{points:+.1f}' + ('' if abs(points) <= GOODPUT_WITHIN else ' (!)'),
         f'{row["first_merge_s"]:.2f}', f'{row["measured_first_merge_s"]:.2f}',
-        f'{later:+.0f} %' + ('' if abs(later) <= MERGE_WITHIN else ' (!)'),
+        f'{later:+.0f}%' + ('' if abs(later) <= MERGE_WITHIN else ' (!)'),
       )
     )  # fmt: skip
   return sweeps.table(
-    ('run', 'number', 'seed', 'goodput, %: predicted', 'measured', 'points',
-     'first merge, s: predicted', 'measured', 'off by'),
+    ('run', 'number', 'seed', 'predicted goodput, %', 'measured goodput, %',
+     'error, points', 'predicted time to merge, s', 'measured time to merge, s',
+     'relative error'),
     body,
   )  # fmt: skip
 

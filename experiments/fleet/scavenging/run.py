@@ -72,12 +72,12 @@ def times(found: list[studies.Row], name: str, share: float) -> list[float]:
 def tables(found: list[studies.Row]) -> str:
   body, off = [], {}
   for share in SHARES:
-    line: list[str] = [f'+{100 * share:g} %']
+    line: list[str] = [f'+{100 * share:g}%']
     for name, published in PUBLISHED.items():
       got, wanted = times(found, name, share), published[SHARES.index(share)]
       by = 100 * (float(np.mean(got)) / wanted - 1)
       off[name, share] = by
-      line += [f'{sweeps.spread(got, ".2f")} / {wanted:.2f}', f'{by:+.1f} %']
+      line += [f'{sweeps.spread(got, ".2f")} / {wanted:.2f}', f'{by:+.1f}%']
     body.append(line)
   predicted = [
     abs(by) for (name, share), by in off.items()
@@ -85,16 +85,16 @@ def tables(found: list[studies.Row]) -> str:
   ]  # fmt: skip
   return '\n\n'.join(
     (
-      'Time ÷ that without extra, mean and range over seeds / published:',
+      'Training time relative to no extra chips (model / published):',
       sweeps.table(
-        ('extra chips', *(x for name in PUBLISHED for x in (name, 'off by'))),
+        ('extra chips', *(x for name in PUBLISHED for x in (name, 'error'))),
         body,
       ),
       (
-        f'Predicted cells are off by {max(predicted):.1f} % at most. Fitted on '
-        f'the +{100 * FITTED:g} % cell of {settings.ELASTIC}: a change that moved '
-        f'the whole state would cost {fitted_move_all_h():g} times the '
-        'time between two changes.'
+        f'The largest error of a predicted cell is {max(predicted):.1f}%. The '
+        f'resizing cost is fitted to the +{100 * FITTED:g}% cell of '
+        f'`{settings.ELASTIC}`: moving the whole state would take '
+        f'{fitted_move_all_h():g} times the interval between capacity changes.'
       ),
     )
   )

@@ -40,20 +40,20 @@ PUBLISHED = {
 JOB = settings.Job()
 NAMED_OVER = 2  # points
 _COST = (
-  'the published row amounts to 82 s for an interruption at the smallest size '
-  'and 60 s at the largest; here it is one constant'
+  'The published row implies 82 s per interruption at the smallest size and '
+  '60 s at the largest. The model uses one constant.'
 )
 _RULE = (
-  'the table contradicts its own rule, that M islands do as one with M times '
-  'fewer chips: that one has'
+  'The published table departs from its own rule that M islands match one '
+  'island with M times fewer chips. The rule gives'
 )
 # (method, islands, chips) -> why the model is off.
 REASONS = {
   (settings.DATA_PARALLEL, 1, 600_000): _COST,
   (settings.DATA_PARALLEL, 1, 1_200_000): _COST,
   (settings.DATA_PARALLEL, 1, 2_400_000): _COST,
-  (settings.DECOUPLED, 2, 2_400_000): f'{_RULE} 58 %, and this one 54 %',
-  (settings.DECOUPLED, 4, 2_400_000): f'{_RULE} 69 %, and this one 73 %',
+  (settings.DECOUPLED, 2, 2_400_000): f'{_RULE} 58%, not 54%.',
+  (settings.DECOUPLED, 4, 2_400_000): f'{_RULE} 69%, not 73%.',
 }
 
 
@@ -159,20 +159,21 @@ def tables(found: list[studies.Row]) -> str:
   return '\n\n'.join(
     (
       (
-        f'Fitted: an outage of {fleet.restart_s:g} s without elasticity; '
-        f'with it pauses of {fleet.reconfigure_s:g} s, and slices that '
-        f'are back wait up to {fleet.rejoin_within_s:g} s.'
+        f'The fitted outage without elasticity is {fleet.restart_s:g} s. '
+        f'An elastic job pauses for {fleet.reconfigure_s:g} s, and recovered '
+        f'slices wait up to {fleet.rejoin_within_s:g} s to rejoin.'
       ),
-      'Goodput in percent, mean and range over seeds, and / what is published:',
+      'Goodput in percent by number of chips (model / published):',
       _grid(found, 'goodput', '.1f'),
       (
-        f'Mean error of all {len(told)} published cells '
-        f'{np.mean(told):.2f} points, at worst {max(told):.1f}; of the '
-        f'{len(predicted)} predicted ones {np.mean(predicted):.2f}, at worst '
-        f'{max(predicted):.1f}. Cells off by more than {NAMED_OVER} points:'
+        f'Over all {len(told)} published cells, the mean absolute error is '
+        f'{np.mean(told):.2f} percentage points and the largest is '
+        f'{max(told):.1f}. Over the {len(predicted)} predicted cells, they are '
+        f'{np.mean(predicted):.2f} and {max(predicted):.1f}. These cells '
+        f'differ by more than {NAMED_OVER} points:'
       ),
-      sweeps.table(('method', 'islands', 'chips', 'off by', 'because'), wrong),
-      'Uptime in percent, the time in which some island works:',
+      sweeps.table(('method', 'islands', 'chips', 'error', 'reason'), wrong),
+      'Uptime, the percentage of time in which at least one island is training:',
       _grid(found, 'uptime', '.2f'),
     )
   )

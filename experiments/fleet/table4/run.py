@@ -99,17 +99,18 @@ def tables(found: list[studies.Row]) -> str:
     )  # fmt: skip
   steps = [x['steps_off'] for x in found]
   ratios = [x['gbit_s'] / x['published_gbit_s'] for x in found]
-  counts = ', '.join(f'{steps.count(x)} by {x:+d}' for x in sorted(set(steps)))
+  counts = ', '.join(f'{x:+d} in {steps.count(x)}' for x in sorted(set(steps)))
   return '\n\n'.join(
     (
-      'Gbit/s at which the utilisation is reached, / published:',
+      'Bandwidth in Gbit/s needed for each utilization (model / published):',
       sweeps.table(
-        ('model', 'method', *(f'{100 * x:g} %' for x in TARGETS)), body
+        ('model', 'method', *(f'{100 * x:g}%' for x in TARGETS)), body
       ),
       (
-        f'Steps of the grid between ours and the published cell: {counts}. '
-        f'Ours ÷ published: {min(ratios):.2f} to {max(ratios):.2f}, '
-        f'median {np.median(ratios):.2f}.'
+        f'The distance from the published value, in grid steps, is {counts} of '
+        'the cells. The ratio of modeled to published bandwidth is '
+        f'{min(ratios):.2f} to {max(ratios):.2f}, with a median of '
+        f'{np.median(ratios):.2f}.'
       ),
     )
   )

@@ -165,11 +165,11 @@ def tables(rows: list[sweeps.Row]) -> str:
           )
         )
   table = sweeps.table(
-    ('steps', 'islands', 'method', 'seeds', 'held-out loss of Θ',
-     "of the islands' mean", 'against data-parallel'),
+    ('steps', 'islands', 'method', 'seeds', 'held-out loss, global model',
+     'held-out loss, mean of islands', 'loss vs. data-parallel'),
     body,
   )  # fmt: skip
-  return '\n\n'.join((table, 'Tuning, one seed, four islands:', tuning))
+  return '\n\n'.join((table, 'Tuning runs (one seed):', tuning))
 
 
 STUDY = sweeps.Study(
