@@ -36,6 +36,7 @@ from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.timeouts import LAST_SAVE_S
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
@@ -47,7 +48,6 @@ from diloco_jax.runtime.loop import Tape
 from diloco_jax.transport import base as transport
 
 WAIT_S = 0.05  # of lock step, between two looks; whatever arrives wakes it
-LAST_SAVE_S = 120.0  # of the checkpoint that is written on leaving
 
 
 class JoinError(RuntimeError):

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 import contextlib
-import pathlib
 import random
 import time
 from typing import Any
@@ -24,6 +23,7 @@ from diloco_jax.island.hook import JoinError
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
+from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runtime.clock import Clock
@@ -34,23 +34,7 @@ from diloco_jax.transport import grpc
 from diloco_jax.transport.several import Several
 
 CONNECT_TIMEOUT_S = 60.0
-
-
-def newest_address(path: pathlib.Path) -> Callable[[], str]:
-  """What a file says at each call: a syncer that comes back may have moved.
-
-  Raises:
-    OSError: it cannot be read now; later, the last answer is given again.
-  """
-  known = path.read_text(encoding='utf-8')
-
-  def newest() -> str:
-    nonlocal known
-    with contextlib.suppress(OSError):
-      known = path.read_text(encoding='utf-8')
-    return known
-
-  return newest
+read_token = discovery.read_token  # Version 0.1.0 offered it here.
 
 
 def open_endpoint(
@@ -330,32 +314,3 @@ def join(
       reason, _, detail = detail.partition(': ')
       raise refused(reason, detail) from e
     raise
-
-
-def read_token(path: pathlib.Path) -> str:
-  """The token in a file. Raises UserError where there is none."""
-  try:
-    token = path.read_text(encoding='utf-8').strip()
-  except (OSError, UnicodeDecodeError) as e:
-    raise UserError(
-      [
-        Problem(
-          f'--token_file={path}',
-          str(e),
-          'a readable file with the token of the run',
-          'copy DIR/token from the run',
-        )
-      ]
-    ) from e
-  if not token:
-    raise UserError(
-      [
-        Problem(
-          f'--token_file={path}',
-          'an empty file',
-          'the token of the run',
-          'copy DIR/token from the run',
-        )
-      ]
-    )
-  return token

@@ -22,9 +22,9 @@ from diloco_jax.launch.cluster.processes import Processes
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.telemetry.tape import TapeWriter
 
-TAPE = 'tape/chaos.jsonl'
 SLICE_S = 0.05  # in which a straggler runs, between its stops
 EVERY_S = 0.02
 
@@ -51,7 +51,7 @@ class Injector:
     """
     self._processes = processes
     self._clock = clock
-    self._tape = TapeWriter(workdir / TAPE)
+    self._tape = TapeWriter(RunDir(workdir).chaos_tape)
     self._shards = shards
     self._turn = 0  # of the shards, to be struck
     self._proxies = proxy.Proxies()
@@ -229,7 +229,7 @@ class Check(NamedTuple):
 
 def injected(workdir: pathlib.Path) -> list[dict[str, Any]]:
   """The faults that struck, in order."""
-  path = workdir / TAPE
+  path = RunDir(workdir).chaos_tape
   if not path.exists():
     return []
   return [line for _, line in jsonl.read_lines(path)]

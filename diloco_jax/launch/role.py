@@ -31,6 +31,7 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
+from diloco_jax.telemetry.run_dir import RunDir
 
 LOST_FIRST_S = 2.0  # more than `gathering.LAST_WORDS_S`
 # A launcher passes on what its whole group may have got already, as from Slurm:
@@ -107,10 +108,8 @@ def run_syncer(
 ) -> str:
   """A syncer in this process, to its end; returns why it ended."""
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import client
   from diloco_jax.launch.roles.syncer import Syncer
   from diloco_jax.launch.rundir import checkpoints
-  from diloco_jax.runtime.clock import RealClock
 
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   syncer = Syncer(
@@ -118,12 +117,10 @@ def run_syncer(
     task,
     workdir=workdir,
     endpoint=endpoint,
-    clock=RealClock(discovery.started_wall_s(workdir)),
-    alive=heartbeat.path(workdir, 'syncer', shard),
+    clock=discovery.clock(workdir),
+    alive=RunDir(workdir).heartbeat('syncer', shard),
     tensorboard=run.metrics.tensorboard,
-    run_id=checkpoints.run_id(
-      client.read_token(workdir / discovery.TOKEN_FILE)
-    ),
+    run_id=checkpoints.run_id(discovery.read_token(RunDir(workdir).token)),
     on_line=logs.decide,
     shard=shard,
   )
@@ -169,12 +166,11 @@ def _evaluator(args: argparse.Namespace) -> int:
   stop: queue.SimpleQueue[str] = queue.SimpleQueue()
   on_signals(stop.put)
   # From now on it can be told; that it works it shows below.
-  alive = heartbeat.Heartbeat(heartbeat.path(args.workdir, args.role, 0))
+  alive = heartbeat.Heartbeat(RunDir(args.workdir).heartbeat(args.role, 0))
   give_way()
   from diloco_jax.launch import assembly
   from diloco_jax.launch import client
   from diloco_jax.launch.roles import evaluator as evaluator_role
-  from diloco_jax.runtime.clock import RealClock
   from diloco_jax.storage import parameters
 
   run = evaluator_role.as_measured(serialization.load(args.workdir))
@@ -185,10 +181,10 @@ def _evaluator(args: argparse.Namespace) -> int:
     workdir=args.workdir,
     endpoint=client.open_endpoint(
       discovery.addresses(run, args.workdir),
-      client.read_token(args.workdir / discovery.TOKEN_FILE),
+      discovery.read_token(RunDir(args.workdir).token),
       run.launch.transport,
     ),
-    clock=RealClock(discovery.started_wall_s(args.workdir)),
+    clock=discovery.clock(args.workdir),
     exported=True,
   )
   evaluation.begin()
@@ -197,7 +193,7 @@ def _evaluator(args: argparse.Namespace) -> int:
     with contextlib.suppress(queue.Empty):
       stop.get(timeout=heartbeat.EVERY_S)
       break
-  model = args.workdir / 'model'
+  model = RunDir(args.workdir).model
   evaluation.finish(parameters.load(model, evaluation.param_shapes))
   return 0
 
@@ -221,16 +217,14 @@ def _island(args: argparse.Namespace) -> int:
   from diloco_jax.island.multihost import group
   from diloco_jax.launch import assembly
   from diloco_jax.launch import client
-  from diloco_jax.launch.cluster import supervisor
   from diloco_jax.launch.roles import island as island_role
   from diloco_jax.launch.roles import multihost
   from diloco_jax.launch.rundir import checkpoints
-  from diloco_jax.runtime.clock import RealClock
 
   run = overrides.of_island(serialization.load(args.workdir), args.index)
   choose_log(run, 'island', args.index)
   address = args.address or discovery.addresses(run, args.workdir)
-  token = client.read_token(args.workdir / discovery.TOKEN_FILE)
+  token = discovery.read_token(RunDir(args.workdir).token)
   seat = multihost.Seat(args.rank, run.mesh.processes, args.coordinator)
   peers = multihost.gather(seat, token)
   if isinstance(peers, group.Link):
@@ -253,9 +247,9 @@ def _island(args: argparse.Namespace) -> int:
   if not args.tied:
     _watch_launcher(leave.append, obey)
   on_signals(leave.append)
-  ready = args.workdir / 'run' / f'island_{args.index}.ready'
+  ready = RunDir(args.workdir).ready(args.index)
   alive = heartbeat.Heartbeat(
-    heartbeat.path(args.workdir, args.role, args.index)
+    RunDir(args.workdir).heartbeat(args.role, args.index)
   )
   outcome = island_role.run_island(
     run,
@@ -263,7 +257,7 @@ def _island(args: argparse.Namespace) -> int:
     index=args.index,
     workdir=args.workdir,
     endpoint=endpoint,
-    clock=RealClock(discovery.started_wall_s(args.workdir)),
+    clock=discovery.clock(args.workdir),
     on_ready=lambda trainer: ready.touch(),
     should_leave=lambda: leave[0] if leave else '',
     on_step=alive.show,
@@ -273,7 +267,7 @@ def _island(args: argparse.Namespace) -> int:
     peers=peers,
   )
   jsonl.write_atomic(
-    supervisor.outcome_path(args.workdir, args.index),
+    RunDir(args.workdir).outcome(args.index),
     json.dumps({'reason': outcome.reason, 'steps': outcome.steps}),
   )
   logs.tell(
@@ -364,7 +358,7 @@ def main() -> int:
     from diloco_jax.chaos import crashing
 
     points = [crashing.parse(x) for x in args.crash.split(',')]
-    crashing.arm(points, args.workdir / 'run')
+    crashing.arm(points, RunDir(args.workdir).runtime)
   if args.core >= 0 and hasattr(os, 'sched_setaffinity'):
     os.sched_setaffinity(0, {args.core})
   try:

@@ -10,8 +10,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.protocol import shard_router as protocol
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import shards as telemetry
-
-MODEL = 'model'
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 def of(planned: assembly.Layout, shard: int) -> assembly.Layout:
@@ -46,10 +45,10 @@ def model_folder(
 ) -> pathlib.Path:
   """Where a syncer exports to: of several, each beside the run's own."""
   if planned.settings.shards == 1:
-    return workdir / MODEL
-  folder = workdir / telemetry.FOLDER
-  folder.mkdir(parents=True, exist_ok=True)
-  return folder / f'{MODEL}_{shard}'
+    return RunDir(workdir).model
+  folder = RunDir(workdir).shard_model(shard)
+  folder.parent.mkdir(parents=True, exist_ok=True)
+  return folder
 
 
 def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:
@@ -69,5 +68,7 @@ def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:
     folder = model_folder(planned, workdir, shard)
     flat.update(parameters.load(folder, _by_name(own)))
   flat = planned.partition.join([flat])
-  parameters.save(workdir / MODEL, planned.partition.assemble(params, [flat]))
+  parameters.save(
+    RunDir(workdir).model, planned.partition.assemble(params, [flat])
+  )
   telemetry.write_digest(workdir, A.tree_digest(flat))

@@ -32,11 +32,11 @@ from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
 from diloco_jax.launch.rundir.results import make_folder
 from diloco_jax.protocol.island import state as island_state
-from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_OK
 from diloco_jax.telemetry.process_table import ProcessTable
+from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import inprocess
 from diloco_jax.transport.several import Several
@@ -67,7 +67,7 @@ class ThreadRun:
     self._task = task
     self._workdir = workdir
     self._evaluate = evaluate
-    self._clock = RealClock(discovery.started_wall_s(workdir))
+    self._clock = discovery.clock(workdir)
     self._hubs = [
       inprocess.Hub(token=secrets.token_urlsafe(16))
       for _ in range(run.sync.shards)
@@ -144,7 +144,7 @@ class ThreadRun:
       DesertedError: no island can go on.
       Exception: of the first participant that failed.
     """
-    table = ProcessTable(self._workdir / 'processes.json', self._clock.now)
+    table = ProcessTable(RunDir(self._workdir).processes, self._clock.now)
     count = self._run.island_count
     self._threads = [self._thread(x.run) for x in self.syncers]
     for index in range(count):
@@ -202,7 +202,7 @@ class ThreadRun:
     if len(self.syncers) == 1:
       return self.syncer.final_parameters()
     shapes = assembly.param_shapes(self._task, self._run.seed)
-    return jax.device_get(parameters.load(self._workdir / 'model', shapes))
+    return jax.device_get(parameters.load(RunDir(self._workdir).model, shapes))
 
   def _stop_syncers(self, reason: str) -> None:
     for syncer in self.syncers:

@@ -22,6 +22,7 @@ from diloco_jax.island import validation
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.roles import recorder
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
@@ -41,7 +42,9 @@ from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry import tape_records
 from diloco_jax.telemetry.metrics import IslandMetrics
-from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.run_dir import EVALUATOR
+from diloco_jax.telemetry.run_dir import SYNCER
+from diloco_jax.telemetry.run_dir import RunDir
 
 STEP_S = 1.0  # of virtual time, where the configuration gives no floor
 ROW_EVERY_S = 10.0  # of the syncer's metrics
@@ -164,10 +167,8 @@ class _Folder(Observer):
     self._islands: dict[str, IslandMetrics] = {}
     self._restored: dict[str, Checkpoint | None] = {}
     self._row_at = 0.0
-    self._syncer = MetricsWriter(workdir / 'metrics' / 'syncer.jsonl', None)
-    self._evaluations = MetricsWriter(
-      workdir / 'metrics' / 'evaluator.jsonl', None
-    )
+    self._syncer = recorder.open_metrics(workdir, SYNCER)
+    self._evaluations = recorder.open_metrics(workdir, EVALUATOR)
 
   def on_start(self, world: Any, who: str) -> None:
     """A process was started: its machine begins anew, on the same tape."""
@@ -213,7 +214,7 @@ class _Folder(Observer):
 
   def _begin(self, name: str, old: Any, new: Any) -> None:
     if name not in self._tapes:
-      path = self._workdir / 'tape' / f'{name}.jsonl'
+      path = RunDir(self._workdir).tape_of(name)
       self._tapes[name] = tape_lib.TapeWriter(path)
     writer = self._tapes[name]
     self._digests[name] = ''
@@ -230,9 +231,8 @@ class _Folder(Observer):
     self, name: str, event: a.StepsFinished, old: Any, new: Any
   ) -> None:
     if name not in self._islands:
-      path = self._workdir / 'metrics' / f'{name}.jsonl'
       self._islands[name] = IslandMetrics(
-        MetricsWriter(path, None),
+        recorder.open_metrics(self._workdir, name),
         new.incarnation,
         lambda: self._now,
         step=old.step,
@@ -354,7 +354,7 @@ def run_in_virtual_time(
     if not world.finished:
       raise RuntimeError(f'the run stands still: {world.syncer.state.phase}')
     params = world.syncer.contents.store.parameters(params_like)
-    parameters.save(folder / 'model', params)
+    parameters.save(RunDir(folder).model, params)
     if evaluate:
       observer.evaluate(world, final=True)
     observer.close(world.syncer.state)

@@ -18,9 +18,9 @@ from diloco_jax.protocol import shard_router as island_machine
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
-from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry import tape_records
+from diloco_jax.telemetry.run_dir import RunDir
 
 SHOWN = 200  # characters of a line in a difference
 # What tells one contribution from another, and what it says of its content.
@@ -270,10 +270,10 @@ def compare(syncer: Told, islands: list[Told]) -> None:
 
 def tapes(workdir: pathlib.Path) -> Iterator[pathlib.Path]:
   """The syncer's first."""
-  folder = workdir / 'tape'
-  if (folder / 'syncer.jsonl').exists():
-    yield folder / 'syncer.jsonl'
-  yield from sorted(folder.glob('island_*.jsonl'))
+  run_dir = RunDir(workdir)
+  if run_dir.syncer_tape.exists():
+    yield run_dir.syncer_tape
+  yield from run_dir.island_tapes()
 
 
 def replay(workdir: pathlib.Path, may_end: set[str]) -> list[Told]:
@@ -303,7 +303,7 @@ DIFFERENT = 1
 
 def killed(workdir: pathlib.Path) -> set[str]:
   """Tapes whose writers ended before their machines did."""
-  path = workdir / 'processes.json'
+  path = RunDir(workdir).processes
   if not path.exists():
     return set()
   names = set()
@@ -335,7 +335,7 @@ def main(
         )
       ]
     )  # fmt: skip
-  if (workdir / shards.FOLDER).exists():
+  if RunDir(workdir).shards.exists():
     raise UserError(
       [
         Problem(

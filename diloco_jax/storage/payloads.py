@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 
-FOLDER = pathlib.Path('tape', 'payloads')
 START = 'start'  # Θ(0), a member for each fragment
 
 
@@ -20,9 +19,8 @@ def of_restart(incarnation: int) -> tuple[str, str]:
   return f'restart_{incarnation}', f'restart_{incarnation}_outer'
 
 
-def keeper(workdir: pathlib.Path) -> Callable[[str, Sequence[Any]], None]:
+def keeper(folder: pathlib.Path) -> Callable[[str, Sequence[Any]], None]:
   """Saves lists of fragments under names; 4 bytes a parameter each."""
-  folder = workdir / FOLDER
   folder.mkdir(parents=True, exist_ok=True)
 
   def keep(name: str, members: Sequence[Mapping[str, Any]]) -> None:
@@ -36,10 +34,10 @@ def keeper(workdir: pathlib.Path) -> Callable[[str, Sequence[Any]], None]:
   return keep
 
 
-def load(workdir: pathlib.Path, name: str) -> list[dict[str, np.ndarray]]:
+def load(folder: pathlib.Path, name: str) -> list[dict[str, np.ndarray]]:
   """The fragments of one name, in their order. Raises OSError, ValueError."""
   members: dict[int, dict[str, np.ndarray]] = {}
-  with np.load(workdir / FOLDER / f'{name}.npz', allow_pickle=False) as kept:
+  with np.load(folder / f'{name}.npz', allow_pickle=False) as kept:
     for key in kept.files:
       index, _, path = key.partition(':')
       members.setdefault(int(index), {})[path] = kept[key]

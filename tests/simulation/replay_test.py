@@ -17,7 +17,7 @@ from diloco_jax.cli import commands
 from diloco_jax.launch import assembly
 from diloco_jax.launch import threads
 from diloco_jax.simulation import replay
-from diloco_jax.storage import payloads
+from diloco_jax.telemetry.run_dir import RunDir
 from tests.equivalence import toy
 
 
@@ -138,7 +138,7 @@ class ReplayTest(parameterized.TestCase):
     with contextlib.redirect_stdout(out):
       self.assertEqual(commands.replay([f'--workdir={folder}']), 0)
     self.assertRegex(out.getvalue(), r'[1-9]\d* merges done again')
-    kept = next((folder / payloads.FOLDER).glob('merge_1_1*.npz'))
+    kept = next(RunDir(folder).payloads.glob('merge_1_1*.npz'))
     arrays = dict(np.load(kept))
     # An island's first step has rate zero, and Δ is zero after it alone.
     name = max(arrays, key=lambda x: np.abs(arrays[x]).max())

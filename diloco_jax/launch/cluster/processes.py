@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.island.hook import LAST_SAVE_S
+from diloco_jax.island.timeouts import LAST_SAVE_S
 from diloco_jax.launch.cluster import hosts as hosts_lib
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
@@ -25,6 +25,7 @@ from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
 from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
 from diloco_jax.telemetry.process_table import ProcessTable
 from diloco_jax.telemetry.process_table import exit_text
+from diloco_jax.telemetry.run_dir import RunDir
 
 SYNCER = 'syncer'
 ISLAND = 'island'
@@ -122,7 +123,7 @@ class Processes:
   ) -> Child:
     name = f'{kind}_{index}' if kind == ISLAND or index else kind
     rest = f'.{rank}' if rank else ''
-    log = self._workdir / 'logs' / f'{name}{rest}.log'
+    log = RunDir(self._workdir).log(name + rest)
     log.parent.mkdir(exist_ok=True)
     words = [
       kind, f'--workdir={self._workdir}', f'--index={index}',
@@ -164,7 +165,7 @@ class Processes:
   def _compilation_cache(self) -> dict[str, str]:
     """Islands share it, so that only the first compiles."""
     return {
-      'JAX_COMPILATION_CACHE_DIR': str(self._workdir / 'cache'),
+      'JAX_COMPILATION_CACHE_DIR': str(RunDir(self._workdir).cache),
       'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0',
       'JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES': '-1',
     }

@@ -32,14 +32,10 @@ from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import EXIT_REPLACED
 from diloco_jax.telemetry.process_table import EXIT_STOPPED
 from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
+from diloco_jax.telemetry.run_dir import RunDir
 
 FINISHED = 'finished'  # why an island leaves when the run is over
 EVALUATION_TIMEOUT_S = 1800.0  # of the last one, by a process of its own
-
-
-def outcome_path(workdir: pathlib.Path, index: int) -> pathlib.Path:
-  """Where an island says why it ended by itself."""
-  return workdir / 'run' / f'island_{index}.outcome'
 
 
 def _written_at(path: pathlib.Path) -> int:
@@ -139,11 +135,11 @@ class Supervisor:
     )
     place.started_s = time.monotonic()
     place.restarts.started()
-    path = heartbeat.path(self._workdir, place.role, place.index)
+    path = RunDir(self._workdir).heartbeat(place.role, place.index)
     path.unlink(missing_ok=True)
     place.alive = heartbeat.Watch(path)
     if place.role == ISLAND:
-      outcome_path(self._workdir, place.index).unlink(missing_ok=True)
+      RunDir(self._workdir).outcome(place.index).unlink(missing_ok=True)
     place.child = self._processes.start(place.role, place.index)
     return place.child
 
@@ -238,7 +234,7 @@ class Supervisor:
     deadline = time.monotonic() + EVALUATION_TIMEOUT_S
     while self._processes.running(EVALUATOR):
       # Before its first sign of life a signal would end it.
-      path = heartbeat.path(self._workdir, EVALUATOR, 0)
+      path = RunDir(self._workdir).heartbeat(EVALUATOR, 0)
       if not told and path.exists():
         told = True
         self._processes.running(EVALUATOR)[0].process.terminate()
@@ -321,7 +317,7 @@ class Supervisor:
   def _reason(self, place: Place) -> str:
     """Why an island says that it ended; '' if it could not say."""
     try:
-      text = outcome_path(self._workdir, place.index).read_text('utf-8')
+      text = RunDir(self._workdir).outcome(place.index).read_text('utf-8')
       return str(json.loads(text)['reason'])
     except (OSError, ValueError, KeyError, TypeError):
       return ''

@@ -19,6 +19,7 @@ from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
 from diloco_jax.pretrained import weights
 from diloco_jax.pytrees import PyTree
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 def export(
@@ -59,7 +60,7 @@ def export(
     # The base model's special tokens hold unless the tokenizer is another one.
     if known.end in (ends if isinstance(ends, list) else [ends]):
       ids = {key: base.get(key) for key in ids}
-      kept = workdir / provenance.FOLDER
+      kept = RunDir(workdir).provenance
       provenance.copy_files(kept, out, (files.GENERATION_CONFIG,))
     params = loading.load(workdir, task).params
     weights.write(out, _converted(params, model, target), dtype)

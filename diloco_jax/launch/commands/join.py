@@ -28,6 +28,7 @@ from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
 from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
+from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport.base import Endpoint
 from diloco_jax.transport.base import TransportOptions
 
@@ -96,7 +97,7 @@ def join(
   Raises:
     UserError: the address, the token, a setting or the layout does not fit.
   """
-  token = client.read_token(token_file)
+  token = discovery.read_token(token_file)
   leave: list[str] = []
   restarts = None
   while True:
@@ -147,8 +148,8 @@ def _follow(run: RunConfig, task: Any, link: group.Link) -> int:
 
 def _clock(folder: pathlib.Path) -> RealClock:
   """Of the run whose folder that is; else one that begins now."""
-  if (folder / discovery.START_FILE).exists():
-    return RealClock(discovery.started_wall_s(folder))
+  if RunDir(folder).started.exists():
+    return discovery.clock(folder)
   return RealClock()
 
 
@@ -170,7 +171,7 @@ def evaluate(
   Raises:
     UserError: the address, the token, a setting or the layout does not fit.
   """
-  token = client.read_token(token_file)
+  token = discovery.read_token(token_file)
   endpoint = client.open_endpoint(address, token, _transport_options(given))
   with contextlib.ExitStack() as cleaning:
     cleaning.callback(endpoint.close)

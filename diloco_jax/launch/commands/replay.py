@@ -7,6 +7,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.simulation.replay import DifferenceError
 from diloco_jax.storage import payloads
 from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 def reproduce(workdir: pathlib.Path) -> int:
@@ -20,18 +21,19 @@ def reproduce(workdir: pathlib.Path) -> int:
   task = assembly.make_task(run)
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   store = assembly.make_store(planned)
-  store.seed(payloads.load(workdir, payloads.START))
-  path = workdir / 'tape' / 'syncer.jsonl'
+  folder = RunDir(workdir).payloads
+  store.seed(payloads.load(folder, payloads.START))
+  path = RunDir(workdir).syncer_tape
   merges = 0
   for number, line in jsonl.read_lines(path):
     if line['kind'] == 'merge':
       merges += 1
-      digest = _merged(workdir, store, line)
+      digest = _merged(folder, store, line)
       if digest != line['digest_f32']:
         raise DifferenceError(path, number, digest, line['digest_f32'])
     elif line['kind'] == 'recovered':
       names = payloads.of_restart(line['incarnation'])
-      kept = zip(*(payloads.load(workdir, x) for x in names), strict=True)
+      kept = zip(*(payloads.load(folder, x) for x in names), strict=True)
       for p, (theta, outer) in enumerate(kept):
         store.put_back(p, theta, outer)
     elif line['kind'] == 'exported':
@@ -41,9 +43,9 @@ def reproduce(workdir: pathlib.Path) -> int:
   return merges
 
 
-def _merged(workdir: pathlib.Path, store: assembly.Store, line: dict) -> str:
+def _merged(folder: pathlib.Path, store: assembly.Store, line: dict) -> str:
   name = payloads.of_merge(*line['round'])
-  deltas = payloads.load(workdir, name)
+  deltas = payloads.load(folder, name)
   weights = [x[5] for x in line['inputs']]
   if len(deltas) != len(weights):
     raise ValueError(f'{name}: {len(deltas)} members, not {len(weights)}')

@@ -9,9 +9,9 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import fault_injection
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import report
+from diloco_jax.telemetry.run_dir import RunDir
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -22,14 +22,14 @@ EXIT_CODES = {OK: 0, FAILED: 1, INTERRUPTED: 130}
 def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
   """What to say of a run that has nothing left to do; '' if it has."""
   try:
-    summary = json.loads((workdir / 'summary.json').read_text('utf-8'))
+    summary = json.loads(RunDir(workdir).summary.read_text('utf-8'))
   except (OSError, ValueError):
     return ''
   if summary.get('status') != OK:
     return ''
   ended = [
     line
-    for line in tape_lib.iterate_tape(workdir / reader.TAPE, events=False)
+    for line in tape_lib.iterate_tape(RunDir(workdir).syncer_tape, events=False)
     if line['kind'] == 'exported'
   ]
   if not ended or run.steps > ended[-1]['steps']:
@@ -74,9 +74,9 @@ def close_books(
 
 def _last_summary(workdir: pathlib.Path) -> dict[str, Any]:
   """That of the run as it ended last; {} where it has gone on since."""
-  path = workdir / 'summary.json'
+  path = RunDir(workdir).summary
   try:
-    if path.stat().st_mtime_ns < (workdir / reader.TAPE).stat().st_mtime_ns:
+    if path.stat().st_mtime_ns < RunDir(workdir).syncer_tape.stat().st_mtime_ns:
       return {}
     return dict(json.loads(path.read_text('utf-8')))
   except (OSError, ValueError):

@@ -24,10 +24,10 @@ from diloco_jax.launch.commands import report
 from diloco_jax.launch.commands import status
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
-from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import ProcessTable
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 def serve(run: RunConfig, workdir: pathlib.Path, task: Any = None) -> int:
@@ -73,7 +73,7 @@ def _invite(workdir: pathlib.Path, address: str) -> None:
     'listening',
     f'syncer at {address}; islands join it by\n'
     f'  python -m diloco_jax island --syncer={address} '
-    f'--token_file={workdir / discovery.TOKEN_FILE}',
+    f'--token_file={RunDir(workdir).token}',
     {'address': address},
   )
 
@@ -116,11 +116,11 @@ def _serve_shards(
   Returns:
     The run's status, where the folder does not tell.
   """
-  clock = RealClock(discovery.started_wall_s(workdir))
+  clock = discovery.clock(workdir)
   processes = Processes(
     run,
     workdir,
-    ProcessTable(workdir / 'processes.json', clock.now),
+    ProcessTable(RunDir(workdir).processes, clock.now),
     _tell,
     _Tied(),
   )

@@ -9,7 +9,6 @@ from typing import Any
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch import client
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol.syncer import state as syncer_state
 from diloco_jax.status.dashboard import Board
@@ -17,8 +16,8 @@ from diloco_jax.status.server import StatusServer
 from diloco_jax.status.server import is_loopback
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.run_dir import RunDir
 
-ADDRESS_FILE = 'status.address'  # of the page, while it is served
 OFF = -1
 LOOK_EVERY_S = 3600.0
 
@@ -40,7 +39,7 @@ def open_server(
   """
   token = ''
   if not is_loopback(host):
-    token = client.read_token(workdir / discovery.TOKEN_FILE)
+    token = discovery.read_token(RunDir(workdir).token)
   try:
     return StatusServer(board, host=host, port=port, token=token)
   except OSError as e:
@@ -90,7 +89,7 @@ def serving(
     metrics.status_port,
     'metrics.status_port',
   )
-  address_file = workdir / ADDRESS_FILE
+  address_file = RunDir(workdir).status_address
   try:
     logs.tell('status_page', address_text(server, metrics.status_address))
     with contextlib.suppress(OSError):  # a full disk ends no run
@@ -138,7 +137,7 @@ def serve_folder(workdir: pathlib.Path, host: str, port: int) -> int:
   Raises:
     UserError: it is no run folder, or the address cannot be had.
   """
-  if not (workdir / 'config.json').is_file():
+  if not RunDir(workdir).config.is_file():
     raise UserError(
       [
         Problem(

@@ -34,7 +34,6 @@ from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.runtime.clock import RealClock
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
@@ -42,6 +41,7 @@ from diloco_jax.telemetry.display.progress import Progress
 from diloco_jax.telemetry.display.progress import RunInfo
 from diloco_jax.telemetry.process_table import EXIT_OK
 from diloco_jax.telemetry.process_table import ProcessTable
+from diloco_jax.telemetry.run_dir import RunDir
 
 # How long a syncer may be without islands that run or will; at its end it waits
 # for the evaluator.
@@ -62,8 +62,8 @@ class TrainingRun:
     self._run = run
     self._task = task
     self._workdir = workdir
-    self._clock = RealClock(discovery.started_wall_s(workdir))
-    self._table = ProcessTable(workdir / 'processes.json', self._clock.now)
+    self._clock = discovery.clock(workdir)
+    self._table = ProcessTable(RunDir(workdir).processes, self._clock.now)
     self._view = RunView(workdir, shards=run.sync.shards)
     self._progress = Progress(
       self._view,
@@ -72,7 +72,6 @@ class TrainingRun:
         steps=run.steps,
         period=run.sync.period,
         preset=run.preset,
-        step_floor_s=run.launch.step_floor_ms / 1000,
       ),
       sys.stderr,
     )
@@ -130,7 +129,7 @@ class TrainingRun:
     if not supervisor.evaluators:
       aside(self._begin_evaluation)
     # One island compiles, the others find its work in the cache.
-    ready = self._workdir / 'run' / 'island_0.ready'
+    ready = RunDir(self._workdir).ready(0)
     deadline = time.monotonic() + processes.READY_TIMEOUT_S
     while not ready.exists() and supervisor.islands[0].child is first:
       self._look()
@@ -142,7 +141,7 @@ class TrainingRun:
 
   def _begin_evaluation(self) -> None:
     address = discovery.addresses(self._run, self._workdir)
-    token = client.read_token(self._workdir / discovery.TOKEN_FILE)
+    token = discovery.read_token(RunDir(self._workdir).token)
     self._evaluation = evaluator_role.Evaluation(
       self._run,
       self._task,
@@ -238,7 +237,7 @@ class TrainingRun:
       evaluation, self._evaluation = self._evaluation, None
       try:
         row = evaluation.finish(
-          parameters.load(self._workdir / 'model', evaluation.param_shapes)
+          parameters.load(RunDir(self._workdir).model, evaluation.param_shapes)
         )
       except (RuntimeError, OSError, ValueError) as error:
         # The model is trained and saved; only its figure is missing.
@@ -306,7 +305,7 @@ def _train(
   if too_large := footprint.warning(run, task, hosts):
     logs.tell(logs.WARNING, too_large)
   if not jax.config.jax_compilation_cache_dir:  # as the environment has it
-    jax.config.update('jax_compilation_cache_dir', str(workdir / 'cache'))
+    jax.config.update('jax_compilation_cache_dir', str(RunDir(workdir).cache))
   with status_lib.serving(run, workdir):
     if run.launch.runtime == 'threads':
       status = _train_in_threads(run, task, workdir)
@@ -333,7 +332,7 @@ def _train(
 
 
 def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:
-  token = client.read_token(workdir / discovery.TOKEN_FILE)
+  token = discovery.read_token(RunDir(workdir).token)
   with threads.short_switches():
     try:
       threads.ThreadRun(

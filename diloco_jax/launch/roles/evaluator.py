@@ -20,15 +20,16 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch.roles import held_out
+from diloco_jax.launch.roles import recorder
 from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.logs import duration_text
-from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.run_dir import EVALUATOR
+from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport import base as transport
 
 SAMPLE_BYTES = 160
@@ -180,11 +181,8 @@ class Evaluation:
       self._evaluator = client.make_evaluator(
         planned, endpoint, self._trainer.param_shapes, clock
       )
-    self._metrics = MetricsWriter(
-      workdir / 'metrics' / 'evaluator.jsonl',
-      workdir / 'metrics' / 'tensorboard' / 'evaluator'
-      if run.metrics.tensorboard
-      else None,
+    self._metrics = recorder.open_metrics(
+      workdir, EVALUATOR, run.metrics.tensorboard
     )
     self._closing = threading.Event()
     self._failure: BaseException | None = None
@@ -243,7 +241,9 @@ class Evaluation:
   def _exported_step(self) -> int | None:
     """Returns the global step of the newest export in the syncer's tape."""
     step = None
-    for line in tape.iterate_tape(self._workdir / reader.TAPE, events=False):
+    for line in tape.iterate_tape(
+      RunDir(self._workdir).syncer_tape, events=False
+    ):
       if line['kind'] == 'exported':
         step = line['global_step']
     return step

@@ -29,6 +29,7 @@ from diloco_jax.launch import client
 from diloco_jax.launch.priority import aside
 from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.roles.recorder import Recorder
+from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
@@ -37,7 +38,8 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.metrics import DataTimes
 from diloco_jax.telemetry.metrics import IslandMetrics
-from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.run_dir import island_name
 from diloco_jax.transport import base as transport
 
 
@@ -119,7 +121,7 @@ def run_island(
   parts.lap('join_s')
   logs.name_island(island.index)
   parts.write(workdir, index, island, clock)
-  metrics = _metrics(run, island, workdir, f'island_{index}', clock)
+  metrics = _metrics(run, island, workdir, island_name(index), clock)
   with _profiled(run, island, workdir) as profile:
     after_step = _after_step(metrics, on_step, should_leave, peers, profile)
     if not island.should_stop:
@@ -199,7 +201,7 @@ def _recorder(
 ) -> Recorder | None:
   if workdir is None:
     return None
-  path = workdir / 'tape' / f'island_{index}.jsonl'
+  path = RunDir(workdir).tape_of(island_name(index))
   return Recorder(path, clock, _ignore, waits=False)
 
 
@@ -220,7 +222,7 @@ def _made(
   keeper, restored = None, None
   if workdir is not None:
     keeper = checkpoints.open_keeper(planned, workdir, index, run_id, peers)
-    who = checkpoints.island_name(index)
+    who = island_name(index)
     existing = checkpoints.open_existing(planned, workdir, who, run_id)
     if existing is not None and existing.numbers:
       _tell_stage(run, index, 'restoring its checkpoint')
@@ -282,7 +284,7 @@ class Stopwatch:
     """Into the run folder, if there is one and the island has begun."""
     if workdir is None or island.start is None:
       return
-    path = starts_path(workdir, index)
+    path = RunDir(workdir).starts(index)
     row = {
       't_s': round(clock.now(), 3),
       'incarnation': island.incarnation,
@@ -293,11 +295,6 @@ class Stopwatch:
       path.parent.mkdir(parents=True, exist_ok=True)
       with path.open('a', encoding='utf-8') as out:
         out.write(json.dumps(row) + '\n')
-
-
-def starts_path(workdir: pathlib.Path, index: int) -> pathlib.Path:
-  """A row for each start of an island."""
-  return workdir / 'metrics' / 'starts' / f'island_{index}.jsonl'
 
 
 def _ignore(error: BaseException) -> None:
@@ -318,7 +315,7 @@ def _profiled(
     logs.tell(logs.WARNING, 'no profile: this island has no --workdir')
     yield None
     return
-  folder = workdir / 'profiles' / f'island_{island.index}'
+  folder = RunDir(workdir).profile(island.index)
   profile = Profile(steps, folder, island.finished_step)
   profile.before_step(island.finished_step)
   try:
@@ -398,10 +395,8 @@ def _metrics(
 ) -> IslandMetrics | None:
   if workdir is None:
     return None
-  folder = workdir / 'metrics'
-  events = folder / 'tensorboard' / name if run.metrics.tensorboard else None
   return IslandMetrics(
-    MetricsWriter(folder / f'{name}.jsonl', events),
+    open_metrics(workdir, name, run.metrics.tensorboard),
     island.incarnation,
     clock.now,
     step=island.finished_step,

@@ -18,6 +18,8 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.telemetry import tape
 from diloco_jax.telemetry import tape_records
+from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.run_dir import RunDir
 
 # Lines waiting to be written. Beyond, a syncer waits for the disk, and the tape
 # of an island ends.
@@ -30,6 +32,15 @@ ROOM_EVERY_S = 0.5  # a full disk is tried again
 CLOSE_S = 30.0
 
 _Item = tuple[float, str, Any, Callable[[], None] | None]
+
+
+def open_metrics(
+  workdir: pathlib.Path, who: str, tensorboard: bool = False
+) -> MetricsWriter:
+  """Returns the writer of one participant's metrics."""
+  run_dir = RunDir(workdir)
+  events = run_dir.tensorboard_of(who) if tensorboard else None
+  return MetricsWriter(run_dir.metrics_of(who), events)
 
 
 class Recorder:

@@ -10,6 +10,7 @@ from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.launch import shards
 from diloco_jax.launch.roles.recorder import Recorder
+from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.launch.rundir import resume as resume_lib
@@ -24,9 +25,9 @@ from diloco_jax.storage import payloads
 from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.store import Store
-from diloco_jax.telemetry import shards as shards_lib
 from diloco_jax.telemetry import tape_records
-from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.run_dir import SYNCER
+from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport import base as transport
 
 ROW_EVERY_S = 1.0
@@ -70,16 +71,16 @@ class Syncer:
     self._model = shards.model_folder(planned, workdir, shard)
     resume = resume_lib.Resume(planned, task, workdir, run_id, shard)
     planned = shards.of(planned, shard)
-    workdir = shards_lib.folder(workdir, shard)
+    workdir = RunDir(workdir).shard(shard).root
     self._planned = planned
     self._endpoint = endpoint
     self._clock = clock
     self._alive = alive
     self._pace = Pace(planned.settings.fragments)
     self._recorder = Recorder(
-      workdir / 'tape' / 'syncer.jsonl', clock, self._on_failure, on_line
+      RunDir(workdir).syncer_tape, clock, self._on_failure, on_line
     )
-    self._metrics = _metrics(workdir / 'metrics', tensorboard)
+    self._metrics = open_metrics(workdir, SYNCER, tensorboard)
     self._store = assembly.make_store(planned)
     state, snapshot = _first_state(planned, resume)
     self._remembers = state.incarnation > 1
@@ -207,12 +208,7 @@ def _keeper(planned: assembly.Layout, workdir: pathlib.Path) -> Any:
   """Of every merge's arrays; None: they are not kept."""
   if not planned.run.metrics.tape_payloads:
     return None
-  return payloads.keeper(workdir)
-
-
-def _metrics(folder: pathlib.Path, tensorboard: bool) -> MetricsWriter:
-  events = folder / 'tensorboard' / 'syncer' if tensorboard else None
-  return MetricsWriter(folder / 'syncer.jsonl', events)
+  return payloads.keeper(RunDir(workdir).payloads)
 
 
 def _first_state(

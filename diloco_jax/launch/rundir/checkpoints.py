@@ -11,19 +11,14 @@ from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.storage.checkpoints import check_folder
 from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import shards as shards_lib
-
-FOLDER = 'checkpoints'
-SYNCER = 'syncer'
+from diloco_jax.telemetry.run_dir import SYNCER
+from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.run_dir import island_name
 
 
 def run_id(token: str) -> str:
   """Tells runs apart, also of one configuration; shows nothing of the token."""
   return hashlib.sha256(f'run of {token}'.encode()).hexdigest()[:16]
-
-
-def island_name(index: int) -> str:
-  return f'island_{index}'
 
 
 def _saves(planned: assembly.Layout) -> bool:
@@ -39,7 +34,7 @@ def _open(
     )
 
   return Checkpoints(
-    workdir / FOLDER / who,
+    RunDir(workdir).checkpoints_of(who),
     owner={
       'run': run,
       'participant': who,
@@ -58,11 +53,11 @@ def check(planned: assembly.Layout, workdir: pathlib.Path, run: str) -> None:
     UserError: the folder cannot be used, or holds another run's checkpoints.
   """
   if _saves(planned):
-    check_folder(workdir / FOLDER)
+    check_folder(RunDir(workdir).checkpoints)
   for who in (island_name(k) for k in range(planned.run.lanes)):
     _check_owners(planned, workdir, who, run)
   for shard in range(planned.settings.shards):
-    below = shards_lib.folder(workdir, shard)
+    below = RunDir(workdir).shard(shard).root
     _check_owners(shards.of(planned, shard), below, SYNCER, run)
 
 
@@ -78,7 +73,7 @@ def open_existing(
   planned: assembly.Layout, workdir: pathlib.Path, who: str, run: str
 ) -> Checkpoints | None:
   """Opens the checkpoints that are there, even if the run writes no more."""
-  if not (workdir / FOLDER / who).exists():
+  if not RunDir(workdir).checkpoints_of(who).exists():
     return None
   return _open(planned, workdir, who, run)
 

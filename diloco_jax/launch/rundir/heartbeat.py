@@ -7,6 +7,8 @@ import pathlib
 import threading
 import time
 
+from diloco_jax.telemetry.run_dir import RunDir
+
 EVERY_S = 0.5
 WRITING_S = 600.0  # what a process writes at its end may take so long
 
@@ -56,7 +58,7 @@ class Presence:
   """
 
   def __init__(self, workdir: pathlib.Path):
-    self._path = workdir / 'run' / 'present.lock'
+    self._path = RunDir(workdir).presence
 
   def show(self) -> None:
     """This process is there, until it ends."""
@@ -76,10 +78,6 @@ class Presence:
       except OSError:  # as above
         return False
     return False
-
-
-def path(workdir: pathlib.Path, role: str, index: int) -> pathlib.Path:
-  return workdir / 'run' / f'{role}_{index}.alive'
 
 
 class Watch:

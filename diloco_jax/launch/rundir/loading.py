@@ -14,6 +14,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 class Trained(NamedTuple):
@@ -47,7 +48,7 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
     UserError: The folder holds no run.
   """
   folder = pathlib.Path(workdir).absolute()
-  if not (folder / serialization.FILE_NAME).is_file():
+  if not RunDir(folder).config.is_file():
     problem = Problem(
       str(workdir),
       'no exported model',

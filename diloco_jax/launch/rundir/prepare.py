@@ -19,7 +19,6 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import heartbeat
@@ -30,9 +29,8 @@ from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.run_dir import RunDir
 
-LOCK_FILE = 'run/lock'
 EXIT_LOST = 'lost'  # of a process whose launcher died before it
 LOOK_EVERY_S = 0.2  # for processes that are ending
 FOLDERS = ('tape', 'metrics', 'run', 'logs')
@@ -47,7 +45,7 @@ class Lock:
     Raises:
       UserError: somebody else has it.
     """
-    path = workdir / LOCK_FILE
+    path = RunDir(workdir).lock
     path.parent.mkdir(parents=True, exist_ok=True)
     self._file = path.open('a+', encoding='utf-8')
     try:
@@ -135,8 +133,8 @@ def prepare(
     lock = Lock(workdir)
     undoing.callback(lock.release)
     _wait_for_the_last(workdir)
-    again = (workdir / serialization.FILE_NAME).exists()
-    token = client.read_token(workdir / discovery.TOKEN_FILE) if again else ''
+    again = RunDir(workdir).config.exists()
+    token = discovery.read_token(RunDir(workdir).token) if again else ''
     parameters.check_location(workdir)
     checkpoints.check(planned, workdir, checkpoints.run_id(token))
     if again:
@@ -175,7 +173,7 @@ def _wait_for_the_last(workdir: pathlib.Path) -> None:
             f'--workdir={workdir}',
             'processes of the last run there do not end',
             'a folder in which nothing runs',
-            f'see {workdir / reader.PROCESSES}, and end them by their pids',
+            f'see {RunDir(workdir).processes}, and end them by their pids',
           )
         ]
       )
@@ -202,7 +200,7 @@ def _told(workdir: pathlib.Path) -> Any:
 
 
 def _begin(workdir: pathlib.Path) -> None:
-  token = workdir / discovery.TOKEN_FILE
+  token = RunDir(workdir).token
   token.touch(mode=0o600)
   token.chmod(0o600)
   token.write_text(secrets.token_urlsafe(32), encoding='utf-8')
@@ -210,21 +208,21 @@ def _begin(workdir: pathlib.Path) -> None:
 
 
 def _set_start(workdir: pathlib.Path, wall_s: float) -> None:
-  jsonl.write_atomic(
-    workdir / discovery.START_FILE, json.dumps({'wall_s': wall_s})
-  )
+  jsonl.write_atomic(RunDir(workdir).started, json.dumps({'wall_s': wall_s}))
 
 
 def _take_up(workdir: pathlib.Path) -> None:
   """The run's time goes on where it stopped; nobody of before is there."""
   newest = 0.0
   rows = []
-  if (workdir / reader.PROCESSES).exists():
-    rows = process_table.read_processes(workdir / reader.PROCESSES)
+  if RunDir(workdir).processes.exists():
+    rows = process_table.read_processes(RunDir(workdir).processes)
   times = [row.get(key) for row in rows for key in ('started_s', 'ended_s')]
   newest = max([newest, *(x for x in times if isinstance(x, float))])
   with contextlib.suppress(FileNotFoundError):
-    for line in tape_lib.iterate_tape(workdir / reader.TAPE, events=False):
+    for line in tape_lib.iterate_tape(
+      RunDir(workdir).syncer_tape, events=False
+    ):
       newest = max(newest, line['t_s'])
   _set_start(workdir, time.time() - newest - 1.0)
   for row in rows:
@@ -232,6 +230,6 @@ def _take_up(workdir: pathlib.Path) -> None:
       row['ended_s'], row['exit'] = round(newest, 3), EXIT_LOST
   if rows:
     text = json.dumps(rows, indent=1) + '\n'
-    jsonl.write_atomic(workdir / reader.PROCESSES, text)
-  for path in (workdir / 'run').glob('*.ready'):
+    jsonl.write_atomic(RunDir(workdir).processes, text)
+  for path in RunDir(workdir).ready_markers():
     path.unlink()

@@ -13,11 +13,11 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.telemetry.tape import read_tape
 
 
@@ -37,7 +37,7 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
   Raises:
     UserError: another run has been there, or it cannot hold a model.
   """
-  if (workdir / reader.TAPE).exists() or any(workdir.glob('model/*')):
+  if RunDir(workdir).syncer_tape.exists() or any(workdir.glob('model/*')):
     raise UserError(
       [
         Problem(
@@ -53,7 +53,7 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
   parameters.check_location(workdir)
   warm_start.record(run, workdir)
   serialization.save(run, workdir)
-  (workdir / discovery.START_FILE).write_text(
+  RunDir(workdir).started.write_text(
     json.dumps({'wall_s': time.time()}), encoding='utf-8'
   )
 
@@ -76,7 +76,7 @@ def collect(
     params=params,
     islands_mean=_mean(own) if own else None,
     history=_history(folder),
-    tape=read_tape(folder / 'tape' / 'syncer.jsonl', events=False),
+    tape=read_tape(RunDir(folder).syncer_tape, events=False),
   )
 
 
@@ -85,7 +85,5 @@ def _mean(trees: Sequence[Any]) -> Any:
 
 
 def _history(folder: pathlib.Path) -> dict[str, list[dict[str, Any]]]:
-  return {
-    path.stem: reader.read_rows(path)
-    for path in sorted((folder / 'metrics').glob('*.jsonl'))
-  }
+  files = RunDir(folder).metrics_files()
+  return {who: reader.read_rows(path) for who, path in files.items()}

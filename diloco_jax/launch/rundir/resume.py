@@ -36,9 +36,11 @@ from diloco_jax.syncer import snapshots
 from diloco_jax.syncer.store import Piece
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import shards as shards_lib
 from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry.jsonl import MalformedLineError
+from diloco_jax.telemetry.run_dir import SYNCER
+from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.run_dir import island_name
 
 _NOTHING = m.Version(0, -1), ''  # matches no version on any tape
 _START_ANEW = 'or start a new run in another folder'
@@ -67,7 +69,7 @@ class _Offer(NamedTuple):
 
 def read_past(folder: pathlib.Path, settings: Settings) -> Past:
   """Reads the tape below a syncer's folder. Raises UserError."""
-  path = folder / 'tape' / 'syncer.jsonl'
+  path = RunDir(folder).syncer_tape
   try:
     lines = tape_lib.read_tape(path, events=False) if path.exists() else []
     memory = tape_reader.read_tape(settings, lines) if lines else None
@@ -138,11 +140,11 @@ class Resume:
     self._workdir = workdir
     self._run_id = run_id
     self._shard = shard
-    folder = shards_lib.folder(workdir, shard)
+    folder = RunDir(workdir).shard(shard).root
     self.past = read_past(folder, self._own.settings)
     self._history = self.past.memory.history if self.past.memory else ()
     self._snapshots = checkpoints_lib.open_existing(
-      self._own, folder, checkpoints_lib.SYNCER, run_id
+      self._own, folder, SYNCER, run_id
     )
     self.from_model: pathlib.Path | None = None  # if `snapshot` takes from it
 
@@ -182,7 +184,7 @@ class Resume:
     raise _refusal(
       self._workdir,
       'a trained run without a usable snapshot, model or island checkpoint',
-      f'{checkpoints_lib.FOLDER}/ or {shards.MODEL}/ to resume from',
+      f'{RunDir().checkpoints}/ or {RunDir().model}/ to resume from',
       f'restore one of them, {_START_ANEW}',
     )
 
@@ -229,7 +231,7 @@ class Resume:
 
   def _models(self) -> Iterator[tuple[pathlib.Path, _Load]]:
     """Yields the exports that exist, each with the function that reads it."""
-    whole = self._workdir / shards.MODEL
+    whole = RunDir(self._workdir).model
     exports: list[tuple[pathlib.Path, _Load]] = [(whole, self._load_whole)]
     if self._whole.settings.shards > 1:
       own = shards.model_folder(self._whole, self._workdir, self._shard)
@@ -274,9 +276,7 @@ class Resume:
       known = [x for x in self._history[p] if x.version in versions]
       if not known:
         got = 'a model that the tape has left behind, and no newer snapshot'
-        raise _refusal(
-          folder, got, f'the newest {checkpoints_lib.FOLDER}/', fix
-        )
+        raise _refusal(folder, got, f'the newest {RunDir().checkpoints}/', fix)
       read = functools.partial(_piece_of, fragment, p)
       yield _Offer(known[-1].version, known[-1].digest, read)
 
@@ -303,7 +303,7 @@ class Resume:
     self, islands: Iterable[int]
   ) -> Iterator[Checkpoints]:
     for index in islands:
-      who = checkpoints_lib.island_name(index)
+      who = island_name(index)
       found = checkpoints_lib.open_existing(
         self._whole, self._workdir, who, self._run_id
       )

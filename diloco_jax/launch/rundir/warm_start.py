@@ -23,6 +23,7 @@ from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape
 from diloco_jax.telemetry.jsonl import MalformedLineError
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 def load(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
@@ -65,7 +66,7 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
   base = None
   if run.init_from and not pretrained_config.is_run(workdir):
     if folder := _source_run(run):
-      base = folder / provenance.FOLDER
+      base = RunDir(folder).provenance
     else:
       base = files.fetch(run.init_from, provenance.BASE_FILES)
   provenance.record(
@@ -80,7 +81,7 @@ def read_run(folder: pathlib.Path, shapes: PyTree) -> PyTree:
     UserError: They are missing or damaged, or do not have these shapes.
   """
   try:
-    params = parameters.load(folder / 'model', shapes)
+    params = parameters.load(RunDir(folder).model, shapes)
   except FileNotFoundError as e:
     problem = Problem(
       str(folder),
@@ -91,7 +92,7 @@ def read_run(folder: pathlib.Path, shapes: PyTree) -> PyTree:
     raise UserError([problem]) from e
   except (OSError, ValueError) as e:
     problem = Problem(
-      str(folder / 'model'),
+      str(RunDir(folder).model),
       str(e)[:300],
       "intact parameters with the task's names and shapes",
       'if the run trained a task of your own, pass that task to diloco_jax.load'
@@ -106,7 +107,7 @@ def _warn_if_outdated(folder: pathlib.Path) -> None:
   """A run that was resumed and then killed has only its earlier export."""
   exported = merged = None
   with contextlib.suppress(OSError, MalformedLineError):
-    for line in tape.iterate_tape(folder / 'tape' / 'syncer.jsonl', False):
+    for line in tape.iterate_tape(RunDir(folder).syncer_tape, False):
       if line['kind'] == 'exported':
         exported, merged = line['global_step'], None
       elif line['kind'] == 'merge':
@@ -114,8 +115,9 @@ def _warn_if_outdated(folder: pathlib.Path) -> None:
   if exported is not None and merged is not None:
     logs.tell(
       logs.WARNING,
-      f'{folder / "model"} is from step {exported}, but the run has reached step'
-      f' {merged} since; it writes a newer model when it ends or is stopped',
+      f'{RunDir(folder).model} is from step {exported}, but the run has'
+      f' reached step {merged} since; it writes a newer model when it ends or'
+      ' is stopped',
     )
 
 

@@ -14,6 +14,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.launch.cluster import supervisor as supervisor_lib
 from diloco_jax.launch.cluster.processes import Child
 from diloco_jax.launch.rundir import heartbeat
+from diloco_jax.telemetry.run_dir import RunDir
 
 
 class Processes:
@@ -72,7 +73,7 @@ class SupervisionTest(parameterized.TestCase):
     supervisor.start(place)
     if joined:
       view.incarnations[0] = 1
-    heartbeat.path(workdir, 'island', 0).touch()
+    RunDir(workdir).heartbeat('island', 0).touch()
     self.assertLess(place.alive.age_s(), 1.0)
     now = time.monotonic() + silent_s
     place.started_s = now - up_s

@@ -13,6 +13,7 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.launch.commands import status
+from diloco_jax.telemetry.run_dir import RunDir
 from tests.launch.commands import train_test
 from tests.status import hostile
 from tests.telemetry import synthetic_run as synthetic
@@ -29,7 +30,7 @@ class ServingTest(absltest.TestCase):
     super().setUp()
     self.workdir = pathlib.Path(self.create_tempdir().full_path) / 'run'
     synthetic.write_run(self.workdir)
-    self.address = self.workdir / status.ADDRESS_FILE
+    self.address = RunDir(self.workdir).status_address
 
   def test_its_address_is_in_the_folder_while_it_is_served(self):
     other = self.workdir.parent / 'other'
@@ -42,7 +43,7 @@ class ServingTest(absltest.TestCase):
           told = json.load(answer)
         self.assertEqual(told['figures']['merges'], 6)
       self.assertFalse(self.address.exists())
-      self.assertTrue((other / status.ADDRESS_FILE).exists())
+      self.assertTrue(RunDir(other).status_address.exists())
 
   def test_no_page_is_wanted(self):
     with status.serving(resolved(status_port=-1), self.workdir):
@@ -93,7 +94,7 @@ class LiveTest(absltest.TestCase):
       self, *train_test.FLAGS, '--config.islands=2', '--config.steps=1200'
     )
     run.wait_for_step(0, 40)
-    url = (run.workdir / status.ADDRESS_FILE).read_text()
+    url = RunDir(run.workdir).status_address.read_text()
     host, port = url.removeprefix('http://').strip('/').rsplit(':', 1)
     token = (run.workdir / 'token').read_bytes().strip()
     slow = []

@@ -17,15 +17,14 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
 from diloco_jax.launch import threads
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare as prepare_lib
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.storage import parameters
-from diloco_jax.telemetry import shards
 from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.run_dir import RunDir
 
 STEPS = 16
 RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility' / 'v0_1_0'
@@ -66,7 +65,7 @@ def make_run(steps, download='f32', shards=1, every_s=1000.0):
 
 
 def run_id(folder):
-  return checkpoints.run_id(client.read_token(folder / discovery.TOKEN_FILE))
+  return checkpoints.run_id(discovery.read_token(RunDir(folder).token))
 
 
 def prepare(folder, run):
@@ -151,7 +150,7 @@ class ResumingTest(parameterized.TestCase):
       shutil.rmtree(self.folder / name, ignore_errors=True)
     train(self.folder, make_run(2 * STEPS, **how))
     for shard in range(how.get('shards', 1)):
-      folder = shards.folder(self.folder, shard)
+      folder = RunDir(self.folder).shard(shard).root
       (recovered,) = lines(folder, 'recovered')
       self.assertEqual(recovered['merges_lost'], 0)
       self.assertEqual(set(recovered['sources']), {'snapshot'})
