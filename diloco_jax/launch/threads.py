@@ -11,7 +11,6 @@ import os
 import pathlib
 import secrets
 import sys
-import tempfile
 import threading
 import time
 from typing import Any
@@ -27,10 +26,9 @@ from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import discovery
-from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.rundir import prepare
 from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
-from diloco_jax.launch.rundir.results import make_folder
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
@@ -302,12 +300,8 @@ def run_in_threads(
     evaluate: measure the held-out loss.
     during: see `ThreadRun.train`.
   """
-  with short_switches(), tempfile.TemporaryDirectory() as temporary:
-    folder = workdir or pathlib.Path(temporary)
-    shapes = assembly.param_shapes(task, run.seed)
-    run = assembly.layout(run, shapes).run
-    warm_start.check(run, task, shapes, folder)
-    make_folder(run, folder)
+  run = assembly.layout(run, assembly.param_shapes(task, run.seed)).run
+  with short_switches(), prepare.new_run(run, task, workdir) as folder:
     threads = ThreadRun(run, task, folder, evaluate=evaluate)
     threads.train(during)
     own = [

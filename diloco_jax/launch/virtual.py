@@ -9,7 +9,6 @@ compiled step.
 from collections.abc import Callable, Iterator
 import dataclasses
 import pathlib
-import tempfile
 from typing import Any
 
 from diloco_jax import algorithm as A
@@ -23,10 +22,9 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import recorder
-from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.rundir import prepare
 from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
-from diloco_jax.launch.rundir.results import make_folder
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
@@ -334,12 +332,9 @@ def run_in_virtual_time(
     RuntimeError: the run has not finished by the scenario's deadline.
   """
   shards.refuse(run.sync.shards, 'virtual time')
-  planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-  with tempfile.TemporaryDirectory() as temporary:
-    folder = workdir or pathlib.Path(temporary)
-    params_like = assembly.param_shapes(task, run.seed)
-    warm_start.check(run, task, params_like, folder)
-    make_folder(planned.run, folder)
+  params_like = assembly.param_shapes(task, run.seed)
+  planned = assembly.layout(run, params_like)
+  with prepare.new_run(planned.run, task, workdir) as folder:
     contents = _Contents(planned, task)
     observer = _Folder(
       folder,

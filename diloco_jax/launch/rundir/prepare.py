@@ -1,6 +1,6 @@
 """A run folder before anything runs in it: new, taken up again, or refused."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 import contextlib
 import fcntl
 import json
@@ -8,6 +8,7 @@ import os
 import pathlib
 import secrets
 import sys
+import tempfile
 import time
 from typing import Any
 
@@ -25,6 +26,7 @@ from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.launch.rundir import warm_start
 from diloco_jax.storage import parameters
+from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
@@ -33,7 +35,6 @@ from diloco_jax.telemetry.run_dir import RunDir
 
 EXIT_LOST = 'lost'  # of a process whose launcher died before it
 LOOK_EVERY_S = 0.2  # for processes that are ending
-FOLDERS = ('tape', 'metrics', 'run', 'logs')
 
 
 class Lock:
@@ -141,16 +142,73 @@ def prepare(
       resume_lib.check(
         planned, task, workdir, checkpoints.run_id(token), has_islands
       )
-    for name in FOLDERS:
-      (workdir / name).mkdir(exist_ok=True)
-    if again:
-      _take_up(workdir)
     else:
-      _begin(workdir)
-    warm_start.record(planned.run, workdir)
-    serialization.save(planned.run, workdir)
+      _write_token(workdir)
+    _initialize(planned.run, workdir, again)
     undoing.pop_all()
   return Prepared(planned.run, task, lock, again)
+
+
+@contextlib.contextmanager
+def new_run(
+  run: RunConfig, task: Task, workdir: pathlib.Path | None
+) -> Iterator[pathlib.Path]:
+  """Yields the locked directory of a new run that stays in this process.
+
+  Args:
+    run: The configuration, with its fragments settled.
+    task: The task that is trained.
+    workdir: The run directory, or None for a temporary one.
+
+  Raises:
+    UserError: `init_from` or the directory cannot be used.
+  """
+  with tempfile.TemporaryDirectory() as temporary:
+    folder = workdir or pathlib.Path(temporary)
+    warm_start.check(run, task, assembly.param_shapes(task, run.seed), folder)
+    _check_is_new(folder)  # First, because taking the lock writes to it.
+    with contextlib.ExitStack() as locked:
+      with _told(folder):
+        locked.callback(Lock(folder).release)
+        make_folder(run, folder)
+      yield folder
+
+
+def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Initializes the directory of a new run; the caller keeps others out.
+
+  Raises:
+    UserError: It belongs to another run, or cannot hold a model.
+  """
+  _check_is_new(workdir)
+  workdir.mkdir(parents=True, exist_ok=True)
+  parameters.check_location(workdir)
+  _initialize(run, workdir, again=False)
+
+
+def _check_is_new(workdir: pathlib.Path) -> None:
+  run_dir = RunDir(workdir)
+  if run_dir.syncer_tape.exists() or any(run_dir.model.glob('*')):
+    problem = Problem(
+      f'workdir={workdir}',
+      'the folder of another run',
+      'a new one, or an empty one',
+      'name another; `python -m diloco_jax train` resumes a run',
+    )
+    raise UserError([problem])
+
+
+def _initialize(run: RunConfig, workdir: pathlib.Path, again: bool) -> None:
+  """Writes what a run needs. The configuration comes last: it marks a run."""
+  run_dir = RunDir(workdir)
+  for folder in (run_dir.tapes, run_dir.metrics, run_dir.logs):
+    folder.mkdir(exist_ok=True)
+  if again:
+    _take_up(workdir)
+  else:
+    _set_start(workdir, time.time())
+  warm_start.record(run, workdir)
+  serialization.save(run, workdir)
 
 
 def _wait_for_the_last(workdir: pathlib.Path) -> None:
@@ -199,12 +257,11 @@ def _told(workdir: pathlib.Path) -> Any:
     ) from e
 
 
-def _begin(workdir: pathlib.Path) -> None:
+def _write_token(workdir: pathlib.Path) -> None:
   token = RunDir(workdir).token
   token.touch(mode=0o600)
   token.chmod(0o600)
   token.write_text(secrets.token_urlsafe(32), encoding='utf-8')
-  _set_start(workdir, time.time())
 
 
 def _set_start(workdir: pathlib.Path, wall_s: float) -> None:

@@ -1,24 +1,19 @@
-"""What a run in this process leaves behind, and the folder it leaves it in."""
+"""What a run in this process leaves behind."""
 
 from collections.abc import Iterable, Sequence
-import json
 import pathlib
-import time
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from diloco_jax.config import serialization
-from diloco_jax.config.schema import RunConfig
-from diloco_jax.errors import Problem
-from diloco_jax.errors import UserError
-from diloco_jax.launch.rundir import warm_start
-from diloco_jax.storage import parameters
+from diloco_jax.launch.rundir import prepare
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.telemetry.tape import read_tape
+
+make_folder = prepare.make_folder  # Version 0.1.0 offered it here.
 
 
 class RunResult(NamedTuple):
@@ -29,33 +24,6 @@ class RunResult(NamedTuple):
   islands_mean: Any  # of the islands' own parameters at their end; None: none
   history: dict[str, list[dict[str, Any]]]  # metrics rows by participant
   tape: list[dict[str, Any]]  # the syncer's decisions
-
-
-def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
-  """The files that a run needs before it starts.
-
-  Raises:
-    UserError: another run has been there, or it cannot hold a model.
-  """
-  if RunDir(workdir).syncer_tape.exists() or any(workdir.glob('model/*')):
-    raise UserError(
-      [
-        Problem(
-          f'workdir={workdir}',
-          'the folder of another run',
-          'a new one, or an empty one',
-          'name another; `python -m diloco_jax train` takes a run up again',
-        )
-      ]
-    )
-  for name in ('tape', 'metrics'):
-    (workdir / name).mkdir(parents=True, exist_ok=True)
-  parameters.check_location(workdir)
-  warm_start.record(run, workdir)
-  serialization.save(run, workdir)
-  RunDir(workdir).started.write_text(
-    json.dumps({'wall_s': time.time()}), encoding='utf-8'
-  )
 
 
 def collect(

@@ -13,6 +13,7 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
+from diloco_jax.launch import assembly
 from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.storage.checkpoints import Checkpoints
@@ -56,6 +57,18 @@ class WorkdirTest(parameterized.TestCase):
     self.assertEqual(files(self.folder), before)
     lock.release()
     self.assertTrue(self.prepare())
+
+  def test_a_run_in_this_process_holds_the_lock_until_it_ends(self):
+    task = assembly.make_task(self.run_config)
+    with prepare.new_run(self.run_config, task, self.folder):
+      before = files(self.folder)
+      with (
+        self.assertRaisesRegex(UserError, 'a run that is going on'),
+        prepare.new_run(self.run_config, task, self.folder),
+      ):
+        pass
+      self.assertEqual(files(self.folder), before)
+    prepare.Lock(self.folder).release()
 
   @parameterized.parameters('syncer', 'island_1')
   def test_a_checkpoint_of_another_run(self, who):
