@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 import contextlib
+import dataclasses
 import random
 import time
 from typing import Any
@@ -15,7 +16,6 @@ from diloco_jax.config.schema import differing_keys
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import validation
-from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.hook import Island
@@ -23,6 +23,7 @@ from diloco_jax.island.hook import JoinError
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
+from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
@@ -132,6 +133,19 @@ def refused(reason: str, detail: str) -> UserError:
   )
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Setup:
+  """What a training loop brings to its island besides parameters."""
+
+  samples_per_step: int = 0
+  borrows: bool = False  # The loop reads where `Island.turns_to` says.
+  seeds_state: bool = False  # It can provide the initial parameters.
+  inner: InnerState | None = None  # None: the loop hands over no inner state.
+  restored: Restored | None = None  # The checkpoint that it resumes from.
+  journal: Recorder | None = None
+  peers: group.Peers = group.ALONE  # The island's other processes.
+
+
 def make_island(
   planned: assembly.Layout,
   endpoint: transport.Endpoint,
@@ -141,15 +155,7 @@ def make_island(
   shardings: Any = None,
   index: int = -1,
   clock: Clock | None = None,
-  journal: Any = None,
-  seeds_state: bool = False,
-  samples_per_step: int = 0,
-  borrows: bool = False,
-  extra: Any = None,
-  keeper: Keeper | None = None,
-  restored: Restored | None = None,
-  peers: group.Peers = group.ALONE,
-  inner: InnerState | None = None,
+  setup: Setup | None = None,
 ) -> Island:
   """An island that has not joined yet.
 
@@ -161,32 +167,26 @@ def make_island(
     shardings: of the parameters.
     index: wanted; -1: any.
     clock: of the run.
-    journal: the tape.
-    seeds_state: it can give Θ(0).
-    samples_per_step: its batch.
-    borrows: its loop reads where `Island.turns_to` says.
-    extra: inner state, or its structure; None: the loop hands none over.
-    keeper: of its checkpoints.
-    restored: the checkpoint that it comes back with.
-    peers: the other processes of the island.
-    inner: holds the inner state; None: one is made of `extra` and `keeper`.
+    setup: None for a plain loop, without inner state or checkpoints.
   """
-  own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': borrows}
-  own['samples_per_step'] = samples_per_step
-  fragments = assembly.make_fragments(planned, shardings, peers)
+  setup = setup or Setup()
+  restored, journal = setup.restored, setup.journal
+  inner = setup.inner or InnerState(None, None, setup.peers)
+  own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
+  own['samples_per_step'] = setup.samples_per_step
+  fragments = assembly.make_fragments(planned, shardings, setup.peers)
   if restored is None:
     state = island_state.initial(
       planned.settings,
       island=index,
-      seeds_state=seeds_state,
-      keeps_inner_state=extra is not None,
+      seeds_state=setup.seeds_state,
+      keeps_inner_state=inner.value is not None,
       **own,
     )
   else:
     state = island_state.restored(planned.settings, restored.machine, **own)
     fragments.take_up(restored.anchors)
     params = restored.params if restored.on_devices else put(restored.params)
-    extra = restored.extra
   if journal is not None:
     saved = restored.machine if restored else None
     journal.begin(tape_records.island_fields(state, saved))
@@ -199,7 +199,7 @@ def make_island(
     clock=clock,
     journal=journal,
     tape=journal,
-    inner=inner or InnerState(extra, keeper, peers),
+    inner=inner,
     restored=restored is not None,
   )
 
@@ -282,8 +282,7 @@ def connect(
       shardings=shardings,
       index=index,
       clock=RealClock(),
-      seeds_state=True,
-      extra=extra,
+      setup=Setup(seeds_state=True, inner=InnerState(extra, None)),
     )
     undoing.callback(island.close)
     island.warm_up(params, extra)

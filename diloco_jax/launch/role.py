@@ -169,24 +169,13 @@ def _evaluator(args: argparse.Namespace) -> int:
   alive = heartbeat.Heartbeat(RunDir(args.workdir).heartbeat(args.role, 0))
   give_way()
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import client
   from diloco_jax.launch.roles import evaluator as evaluator_role
   from diloco_jax.storage import parameters
 
   run = evaluator_role.as_measured(serialization.load(args.workdir))
   choose_log(run, 'evaluator', 0)
-  evaluation = evaluator_role.Evaluation(
-    run,
-    assembly.make_task(run),
-    workdir=args.workdir,
-    endpoint=client.open_endpoint(
-      discovery.addresses(run, args.workdir),
-      discovery.read_token(RunDir(args.workdir).token),
-      run.launch.transport,
-    ),
-    clock=discovery.clock(args.workdir),
-    exported=True,
-  )
+  task = assembly.make_task(run)
+  evaluation = evaluator_role.open_evaluation(run, task, args.workdir)
   evaluation.begin()
   while True:
     alive.show()
@@ -247,18 +236,17 @@ def _island(args: argparse.Namespace) -> int:
   if not args.tied:
     _watch_launcher(leave.append, obey)
   on_signals(leave.append)
-  ready = RunDir(args.workdir).ready(args.index)
   alive = heartbeat.Heartbeat(
     RunDir(args.workdir).heartbeat(args.role, args.index)
   )
-  outcome = island_role.run_island(
-    run,
-    assembly.make_task(run),
+  context = island_role.Context(
+    run=run,
+    task=assembly.make_task(run),
     index=args.index,
     workdir=args.workdir,
     endpoint=endpoint,
     clock=discovery.clock(args.workdir),
-    on_ready=lambda trainer: ready.touch(),
+    on_ready=RunDir(args.workdir).ready(args.index).touch,
     should_leave=lambda: leave[0] if leave else '',
     on_step=alive.show,
     launched=args.launched,
@@ -266,6 +254,7 @@ def _island(args: argparse.Namespace) -> int:
     shares_core=shares_core,
     peers=peers,
   )
+  outcome = island_role.run_island(context)
   jsonl.write_atomic(
     RunDir(args.workdir).outcome(args.index),
     json.dumps({'reason': outcome.reason, 'steps': outcome.steps}),

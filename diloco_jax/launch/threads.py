@@ -12,7 +12,6 @@ import pathlib
 import secrets
 import sys
 import threading
-import time
 from typing import Any
 
 import jax
@@ -21,7 +20,6 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import assembly
 from diloco_jax.launch import shards
-from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles.syncer import Syncer
@@ -124,7 +122,7 @@ class ThreadRun:
   def start_island(self, index: int) -> None:
     """Start an island that has left: it comes back as a new incarnation."""
     self._leave.pop(index, None)
-    thread = self._thread(self._island, index, self._parts[index])
+    thread = self._thread(self._island, index)
     self._threads.append(thread)
     thread.start()
 
@@ -146,9 +144,7 @@ class ThreadRun:
     count = self._run.island_count
     self._threads = [self._thread(x.run) for x in self.syncers]
     for index in range(count):
-      self._threads.append(
-        self._thread(self._island, index, self._parts[index])
-      )
+      self._threads.append(self._thread(self._island, index))
       table.start('island', index, 1, os.getpid())
     table.start('syncer', 0, 1, os.getpid())
     evaluation = self._evaluation() if self._evaluate else None
@@ -224,62 +220,40 @@ class ThreadRun:
     except BaseException as error:
       self._failures.append(error)
 
-  def _island(self, index: int, devices: Any) -> None:
+  def _island(self, index: int) -> None:
     """An island, again and again where its loss is not finite."""
-    restarts = Restarts(self._run.launch.restart)
-    while True:
-      restarts.started()
-      self._live(index, devices, restarts)
-      if self.outcomes[index].reason != island_state.UNHEALTHY:
-        return
-      planned = restarts.died(time.monotonic())
-      if planned.at_s is None:
-        break
-      wait_s = planned.at_s - time.monotonic()
-      logs.tell(
-        logs.WARNING,
-        f'island {index}: its loss or its parameters are not finite; it is '
-        f'started again in {wait_s:.1f} s, death {planned.deaths} in a row',
-      )
-      time.sleep(max(0.0, wait_s))
-      if self._leave.get(index):
-        return
-    self._given_up.add(index)
-    if len(self._given_up) == self._run.island_count:
-      raise DesertedError(
-        f'no island is left: island {index} is given up after '
-        f'{planned.deaths} deaths in a row, its loss or its parameters are not '
-        'finite'
-      )
+    outcome = self.outcomes[index] = island_role.run_with_restarts(
+      self._context(index), lambda: self._context(index)
+    )
+    if outcome.given_up_after:
+      self._given_up.add(index)
+      if len(self._given_up) == self._run.island_count:
+        raise DesertedError(
+          f'no island is left: island {index} will not be restarted after '
+          f'{outcome.given_up_after} consecutive failures; its loss or its '
+          'parameters are not finite'
+        )
 
-  def _live(self, index: int, devices: Any, restarts: Restarts) -> None:
-    """One life of an island, from compiling to leaving."""
+  def _context(self, index: int) -> island_role.Context:
     run = overrides.of_island(self._run, index)
-    with contextlib.ExitStack() as compiling:
-      compiling.enter_context(self._compiling)
-      self.outcomes[index] = island_role.run_island(
-        run,
-        assembly.own_task(run, self._task),
-        index=index,
-        workdir=self._workdir,
-        endpoint=self._endpoint(),
-        clock=self._clock,
-        devices=devices,
-        on_ready=lambda trainer: compiling.close(),
-        should_leave=lambda: self._leave.get(index, ''),
-        on_step=lambda: restarts.works(time.monotonic()),
-        run_id=self._run_id,
-      )
-
-  def _evaluation(self) -> evaluator_role.Evaluation:
-    return evaluator_role.Evaluation(
-      self._run,
-      self._task,
+    with self._compiling:  # Islands may tokenize the same corpus.
+      task = assembly.own_task(run, self._task)
+    return island_role.Context(
+      run=run,
+      task=task,
+      index=index,
       workdir=self._workdir,
       endpoint=self._endpoint(),
       clock=self._clock,
-      beside=True,
-      exported=True,
+      run_id=self._run_id,
+      should_leave=lambda: self._leave.get(index, ''),
+      devices=self._parts[index],
+      compiling=self._compiling,
+    )
+
+  def _evaluation(self) -> evaluator_role.Evaluation:
+    return evaluator_role.open_evaluation(
+      self._run, self._task, self._workdir, self._endpoint(), beside=True
     )
 
 

@@ -8,6 +8,7 @@ import jax
 
 from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
+from diloco_jax.island.inner_state import InnerState
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch.roles.syncer import Syncer
@@ -50,6 +51,7 @@ class Process:
     self.restored = None
     if from_checkpoint:
       self.restored = keeper.restore(params, self.trainer.extra)
+    extra = (self.restored or self.trainer).extra
     self.island = client.make_island(
       planned,
       self.endpoint,
@@ -58,10 +60,11 @@ class Process:
       shardings=self.trainer.param_shardings,
       index=index,
       clock=world.clock,
-      samples_per_step=world.run_config.data.batch,
-      extra=self.trainer.extra,
-      keeper=keeper,
-      restored=self.restored,
+      setup=client.Setup(
+        samples_per_step=world.run_config.data.batch,
+        inner=InnerState(extra, keeper),
+        restored=self.restored,
+      ),
     )
     self.island.warm_up(params)
     self.batches = None

@@ -17,7 +17,6 @@ from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch import role
-from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles import multihost
@@ -28,7 +27,6 @@ from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
 from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
-from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport.base import Endpoint
 from diloco_jax.transport.base import TransportOptions
 
@@ -99,44 +97,41 @@ def join(
   """
   token = discovery.read_token(token_file)
   leave: list[str] = []
-  restarts = None
-  while True:
-    with (
-      role.ending_at_once(),
-      contextlib.closing(
-        client.open_endpoint(address, token, _transport_options(given))
-      ) as endpoint,
-    ):
-      run = _configured(endpoint, address, given)
-      role.choose_log(run, 'island', index)
-      seat = multihost.Seat(rank, run.mesh.processes, coordinator)
-      peers = multihost.gather(seat, token)
-      if isinstance(peers, group.Link):
-        endpoint.close()
-        return _follow(run, task, peers)
-      restarts = restarts or Restarts(run.launch.restart)
-      restarts.started()
-      role.on_signals(leave.append)
-      outcome = island_role.run_island(
-        run,
-        task or assembly.make_task(run),
-        index=index,
-        workdir=workdir,
-        endpoint=endpoint,
-        clock=RealClock(),
-        should_leave=lambda: leave[0] if leave else '',
-        on_step=lambda mine=restarts: mine.works(time.monotonic()),
-        run_id=checkpoints.run_id(token),
-        peers=peers,
-      )
-    logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
-    if outcome.reason != island_state.UNHEALTHY:
-      return 0
-    del outcome  # its parameters would take room on the device
-    again_s = restarts.died(time.monotonic()).at_s
-    if again_s is None or leave or not peers.is_alone:
-      return EXIT_UNHEALTHY
-    time.sleep(max(0.0, again_s - time.monotonic()))
+  connection = contextlib.ExitStack()
+
+  def connect() -> tuple[Endpoint, RunConfig]:
+    connection.close()  # The previous incarnation's.
+    endpoint = client.open_endpoint(address, token, _transport_options(given))
+    connection.callback(endpoint.close)
+    return endpoint, _configured(endpoint, address, given)
+
+  def context(endpoint: Endpoint, run: RunConfig) -> island_role.Context:
+    return island_role.Context(
+      run=run,
+      task=task or assembly.make_task(run),
+      index=index,
+      workdir=workdir,
+      endpoint=endpoint,
+      clock=RealClock(),
+      run_id=checkpoints.run_id(token),
+      should_leave=lambda: leave[0] if leave else '',
+      peers=peers,
+    )
+
+  with role.ending_at_once(), connection:
+    endpoint, run = connect()
+    role.choose_log(run, 'island', index)
+    seat = multihost.Seat(rank, run.mesh.processes, coordinator)
+    peers = multihost.gather(seat, token)
+    if isinstance(peers, group.Link):
+      endpoint.close()
+      return _follow(run, task, peers)
+    role.on_signals(leave.append)
+    outcome = island_role.run_with_restarts(
+      context(endpoint, run), lambda: context(*connect())
+    )
+  logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
+  return EXIT_UNHEALTHY if outcome.reason == island_state.UNHEALTHY else 0
 
 
 def _follow(run: RunConfig, task: Any, link: group.Link) -> int:
@@ -144,13 +139,6 @@ def _follow(run: RunConfig, task: Any, link: group.Link) -> int:
   role.on_signals(lambda reason: None)  # the first one gets them too
   reason = island_role.follow(run, task or assembly.make_task(run), link)
   return EXIT_PEER_LOST if reason == island_state.UNHEALTHY else 0
-
-
-def _clock(folder: pathlib.Path) -> RealClock:
-  """Of the run whose folder that is; else one that begins now."""
-  if RunDir(folder).started.exists():
-    return discovery.clock(folder)
-  return RealClock()
 
 
 def evaluate(
@@ -179,12 +167,12 @@ def evaluate(
     folder = workdir or pathlib.Path(
       cleaning.enter_context(tempfile.TemporaryDirectory())
     )
-    evaluation = evaluator_role.Evaluation(
+    evaluation = evaluator_role.open_evaluation(
       run,
       assembly.make_task(run),
-      workdir=folder,
-      endpoint=endpoint,
-      clock=_clock(folder),
+      folder,
+      endpoint,
+      exported=False,
       on_row=lambda row: print(json.dumps(row), flush=True),  # noqa: T201
     )
     stop: list[str] = []

@@ -15,7 +15,6 @@ from diloco_jax.chaos import real
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch import client
 from diloco_jax.launch import fault_injection
 from diloco_jax.launch import role
 from diloco_jax.launch import shards
@@ -140,15 +139,8 @@ class TrainingRun:
     return self._watch()
 
   def _begin_evaluation(self) -> None:
-    address = discovery.addresses(self._run, self._workdir)
-    token = discovery.read_token(RunDir(self._workdir).token)
-    self._evaluation = evaluator_role.Evaluation(
-      self._run,
-      self._task,
-      workdir=self._workdir,
-      endpoint=client.open_endpoint(address, token, self._run.launch.transport),
-      clock=self._clock,
-      exported=True,
+    self._evaluation = evaluator_role.open_evaluation(
+      self._run, self._task, self._workdir
     )
     self._evaluation.begin()
     self._table.start(processes.EVALUATOR, 0, None, os.getpid())

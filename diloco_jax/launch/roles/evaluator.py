@@ -21,9 +21,11 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch.roles import held_out
 from diloco_jax.launch.roles import recorder
+from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime.clock import Clock
+from diloco_jax.runtime.clock import RealClock
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape
@@ -357,3 +359,31 @@ class Evaluation:
     if self._on_row is not None:
       self._on_row(row)
     return row
+
+
+def open_evaluation(
+  run: RunConfig,
+  task: Task,
+  workdir: pathlib.Path,
+  endpoint: transport.Endpoint | None = None,
+  *,
+  on_row: Callable[[dict[str, Any]], None] | None = None,
+  beside: bool = False,
+  exported: bool = True,
+) -> Evaluation:
+  """Returns an `Evaluation` on the clock of the run in `workdir`, if any.
+
+  Without an endpoint, it connects to the syncers that `workdir` names.
+  """
+  run_dir = RunDir(workdir)
+  if endpoint is None:
+    endpoint = client.open_endpoint(
+      discovery.addresses(run, workdir),
+      discovery.read_token(run_dir.token),
+      run.launch.transport,
+    )
+  clock = discovery.clock(workdir) if run_dir.started.exists() else RealClock()
+  return Evaluation(
+    run, task, workdir=workdir, endpoint=endpoint, clock=clock,
+    on_row=on_row, beside=beside, exported=exported,
+  )  # fmt: skip

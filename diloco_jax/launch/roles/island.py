@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 import contextlib
+import dataclasses
 import json
 import pathlib
 import time
@@ -26,12 +27,14 @@ from diloco_jax.island.profiling import Profile
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
+from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.priority import aside
 from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.tasks.base import Task
@@ -42,6 +45,8 @@ from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.telemetry.run_dir import island_name
 from diloco_jax.transport import base as transport
 
+_NO_LOCK = contextlib.nullcontext()
+
 
 class Found(NamedTuple):
   """Which checkpoint an island came from."""
@@ -51,93 +56,126 @@ class Found(NamedTuple):
   on_devices: bool = False  # Every process has read its own shards.
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Context:
+  """What one incarnation of an island starts with, in any runtime."""
+
+  run: RunConfig  # The syncer's, with this island's own settings.
+  task: Task
+  index: int  # The index to ask for, or -1 for any.
+  workdir: pathlib.Path | None  # None: no event log, metrics or checkpoints.
+  endpoint: transport.Endpoint
+  clock: Clock
+  run_id: str  # Distinguishes this run's checkpoints from those of others.
+  should_leave: Callable[[], str]  # A reason makes the island leave.
+  devices: Sequence[jax.Device] | None = None  # None: all local devices.
+  peers: group.Peers = group.ALONE  # The island's other processes.
+  launched: float | None = None  # When the process started, on the wall clock.
+  shares_core: bool = False  # If so, it starts up at a lower CPU priority.
+  # Held while the island compiles and restores its checkpoint.
+  compiling: contextlib.AbstractContextManager[object] = _NO_LOCK
+  on_ready: Callable[[], None] = lambda: None  # After compiling.
+  # Called after each step, and while parameters arrive.
+  on_step: Callable[[], None] = lambda: None
+
+
+@dataclasses.dataclass
 class Outcome:
   """How an island's run ended."""
 
-  def __init__(self, reason: str, steps: int, params: Any):
-    self.reason = reason
-    self.steps = steps
-    self.params = params
+  reason: str
+  steps: int
+  params: PyTree
+  given_up_after: int = 0  # Consecutive failures, if it is not restarted.
 
 
-def run_island(
-  run: RunConfig,
-  task: Any,
-  *,
-  index: int,
-  workdir: pathlib.Path | None,
-  endpoint: transport.Endpoint,
-  clock: Clock,
-  devices: Any = None,
-  on_ready: Callable[[Trainer], None] | None = None,
-  should_leave: Callable[[], str] | None = None,
-  on_step: Callable[[], None] | None = None,
-  run_id: str = '',
-  launched: float | None = None,
-  shares_core: bool = False,
-  peers: group.Peers = group.ALONE,
+def run_with_restarts(
+  context: Context, renew: Callable[[], Context]
 ) -> Outcome:
-  """One island from compiling to leaving.
+  """Runs an island, and restarts it when its loss or parameters are not finite.
+
+  An island of several processes is left for its launcher to restart.
 
   Args:
-    run: of the syncer, with this island's own fields.
-    task: what is trained.
-    index: wanted; -1: any.
-    workdir: for tape and metrics; None: none are written.
-    endpoint: to the syncer.
-    clock: of the run.
-    devices: of this island; None: all local ones.
-    on_ready: called when everything is compiled, before joining.
-    should_leave: asked after each step; a reason makes the island leave.
-    on_step: called after each step, and while parameters arrive.
-    launched: wall-clock time at which the process was started.
-    run_id: tells this run's checkpoints from those of others.
-    shares_core: with islands that may be training: its start gives way.
-    peers: the other processes of this island.
+    context: The first incarnation's context. This function sets `on_step`.
+    renew: Returns the context of the next one, with a new endpoint.
+
+  Returns:
+    The outcome of the last incarnation.
+  """
+  restarts = Restarts(context.run.launch.restart)
+
+  def on_step() -> None:
+    restarts.works(time.monotonic())
+
+  while True:
+    restarts.started()
+    outcome = run_island(dataclasses.replace(context, on_step=on_step))
+    if outcome.reason != UNHEALTHY:
+      return outcome
+    outcome.params = None  # Frees the device for the next incarnation.
+    context.endpoint.close()
+    planned = restarts.died(time.monotonic())
+    if planned.at_s is None or not context.peers.is_alone:
+      outcome.given_up_after = planned.deaths
+      return outcome
+    if not context.should_leave():
+      wait_s = max(0.0, planned.at_s - time.monotonic())
+      logs.tell(
+        logs.WARNING,
+        f'{_name(context.index)}: its loss or its parameters are not finite; '
+        f'restarting in {wait_s:.1f} s (consecutive failures: '
+        f'{planned.deaths})',
+      )
+      time.sleep(wait_s)
+    if context.should_leave():
+      return outcome
+    context = renew()
+
+
+def run_island(context: Context) -> Outcome:
+  """One island from compiling to leaving.
 
   Raises:
     UserError: the syncer refuses it, or its checkpoints are another run's.
   """
-  parts = Stopwatch(launched)
-  recorder = _recorder(workdir, index, clock)
 
   def begin() -> tuple[Trainer, Island, InnerState, Found | None]:
-    trainer = _compiled(run, task, index, devices)
+    trainer = _compiled(context)
     parts.lap('compile_s')
-    island, inner, found = _made(
-      run, trainer, index, workdir, endpoint, clock, run_id, recorder, peers,
-      assembly.borrows(run, task),
-    )  # fmt: skip
+    island, inner, found = _made(context, trainer, recorder)
     parts.lap('restore_s')
     island.warm_up(island.params, _on_devices(trainer, inner, found))
     parts.lap('warm_up_s')
     return trainer, island, inner, found
 
-  trainer, island, inner, found = aside(begin) if shares_core else begin()
-  if on_ready is not None:
-    on_ready(trainer)
-  _tell_stage(run, index, 'joining the run')
-  client.join(island, None, _arriving(endpoint, should_leave, on_step))
+  with context.compiling:
+    parts = Stopwatch(context.launched)
+    recorder = _recorder(context)
+    trainer, island, inner, found = (
+      aside(begin) if context.shares_core else begin()
+    )
+  context.on_ready()
+  _tell_stage(context, 'joining the run')
+  client.join(island, None, _arriving(context))
   parts.lap('join_s')
   logs.name_island(island.index)
-  parts.write(workdir, index, island, clock)
-  metrics = _metrics(run, island, workdir, island_name(index), clock)
-  with _profiled(run, island, workdir) as profile:
-    after_step = _after_step(metrics, on_step, should_leave, peers, profile)
+  parts.write(context, island)
+  metrics = _metrics(context, island)
+  with _profiled(context.run, island, context.workdir) as profile:
+    after_step = _after_step(context, metrics, profile)
     if not island.should_stop:
-      _take_inner_state(trainer, island, inner, found, peers)
-      _train(run, task, trainer, island, found, after_step)
-  peers.order(group.STOP, reason=island.stop_reason)
+      _take_inner_state(trainer, island, inner, found, context.peers)
+      _train(context, trainer, island, found, after_step)
+  context.peers.order(group.STOP, reason=island.stop_reason)
   _close(metrics, recorder)
   return Outcome(island.stop_reason, island.finished_step, island.params)
 
 
-def _compiled(
-  run: RunConfig, task: Task, index: int, devices: Sequence[jax.Device] | None
-) -> Trainer:
-  trainer = assembly.make_trainer(run, task, devices)
-  _tell_stage(run, index, f'compiling for {_devices_text(trainer)}')
-  trainer.compile(assembly.first_batch(task))
+def _compiled(context: Context) -> Trainer:
+  trainer = assembly.make_trainer(context.run, context.task, context.devices)
+  _tell_stage(context, f'compiling for {_devices_text(trainer)}')
+  trainer.compile(assembly.first_batch(context.task))
   return trainer
 
 
@@ -150,10 +188,14 @@ def _on_devices(
   )
 
 
-def _tell_stage(run: RunConfig, index: int, stage: str) -> None:
+def _name(index: int) -> str:
+  return f'island {index}' if index >= 0 else 'island'
+
+
+def _tell_stage(context: Context, stage: str) -> None:
   """Says what start-up is doing; of islands in one process, only the first."""
-  if index <= 0 or run.launch.runtime != 'threads':
-    who = f'island {index}' if index >= 0 else 'island'
+  if context.index <= 0 or context.run.launch.runtime != 'threads':
+    who = _name(context.index)
     logs.tell('starting', f'starting {who}: {stage}', {'stage': stage})
 
 
@@ -172,21 +214,17 @@ def state_shapes(trainer: Trainer) -> tuple[PyTree, PyTree]:
   return params, {**trainer.extra, 'optimizer': optimizer, 'state': state}
 
 
-def _arriving(
-  endpoint: transport.Endpoint,
-  should_leave: Callable[[], str] | None,
-  on_progress: Callable[[], None] | None,
-) -> Callable[[], str]:
+def _arriving(context: Context) -> Callable[[], str]:
   """What is asked while an island joins: parameters that come are progress."""
   seen = 0
 
   def look() -> str:
     nonlocal seen
-    got = endpoint.traffic().bulk_in
-    if got != seen and on_progress is not None:
+    got = context.endpoint.traffic().bulk_in
+    if got != seen:
       seen = got
-      on_progress()
-    return should_leave() if should_leave is not None else ''
+      context.on_step()
+    return context.should_leave()
 
   return look
 
@@ -196,36 +234,27 @@ def _close(metrics: IslandMetrics | None, recorder: Recorder | None) -> None:
     written.close()
 
 
-def _recorder(
-  workdir: pathlib.Path | None, index: int, clock: Clock
-) -> Recorder | None:
-  if workdir is None:
+def _recorder(context: Context) -> Recorder | None:
+  if context.workdir is None:
     return None
-  path = RunDir(workdir).tape_of(island_name(index))
-  return Recorder(path, clock, _ignore, waits=False)
+  path = RunDir(context.workdir).tape_of(island_name(context.index))
+  return Recorder(path, context.clock, _ignore, waits=False)
 
 
 def _made(
-  run: RunConfig,
-  trainer: Trainer,
-  index: int,
-  workdir: pathlib.Path | None,
-  endpoint: transport.Endpoint,
-  clock: Clock,
-  run_id: str,
-  recorder: Recorder | None,
-  peers: group.Peers,
-  borrows: bool,
+  context: Context, trainer: Trainer, recorder: Recorder | None
 ) -> tuple[Island, InnerState, Found | None]:
   """The island, new or from its checkpoint."""
-  planned = assembly.layout(run, trainer.param_shapes)
+  workdir, index = context.workdir, context.index
+  run_id, peers = context.run_id, context.peers
+  planned = assembly.layout(context.run, trainer.param_shapes)
   keeper, restored = None, None
   if workdir is not None:
     keeper = checkpoints.open_keeper(planned, workdir, index, run_id, peers)
     who = island_name(index)
     existing = checkpoints.open_existing(planned, workdir, who, run_id)
     if existing is not None and existing.numbers:
-      _tell_stage(run, index, 'restoring its checkpoint')
+      _tell_stage(context, 'restoring its checkpoint')
       reader = keeper or Keeper(existing, peers)
       restored = reader.restore(*state_shapes(trainer), on_devices=True)
   if restored is not None and restored.on_devices:
@@ -238,19 +267,20 @@ def _made(
   )
   island = client.make_island(
     planned,
-    endpoint,
+    context.endpoint,
     params,
     put=group.putter(peers, trainer.put, trainer.param_shardings),
     shardings=trainer.param_shardings,
     index=index,
-    clock=clock,
-    journal=recorder,
-    samples_per_step=trainer.batch_rows,
-    borrows=borrows,
-    extra=inner.value,
-    inner=inner,
-    restored=restored,
-    peers=peers,
+    clock=context.clock,
+    setup=client.Setup(
+      samples_per_step=trainer.batch_rows,
+      borrows=assembly.borrows(context.run, context.task),
+      inner=inner,
+      restored=restored,
+      journal=recorder,
+      peers=peers,
+    ),
   )
   # Of the rest nothing is kept: it is as large as all that is trained.
   found = restored and Found(
@@ -274,19 +304,13 @@ class Stopwatch:
     self._parts[name] = round(now - self._last, 3)
     self._last = now
 
-  def write(
-    self,
-    workdir: pathlib.Path | None,
-    index: int,
-    island: Island,
-    clock: Clock,
-  ) -> None:
+  def write(self, context: Context, island: Island) -> None:
     """Into the run folder, if there is one and the island has begun."""
-    if workdir is None or island.start is None:
+    if context.workdir is None or island.start is None:
       return
-    path = RunDir(workdir).starts(index)
+    path = RunDir(context.workdir).starts(context.index)
     row = {
-      't_s': round(clock.now(), 3),
+      't_s': round(context.clock.now(), 3),
       'incarnation': island.incarnation,
       'entry': island.entry,
       **self._parts,
@@ -325,11 +349,7 @@ def _profiled(
 
 
 def _after_step(
-  metrics: IslandMetrics | None,
-  on_step: Callable[[], None] | None,
-  should_leave: Callable[[], str] | None,
-  peers: group.Peers,
-  profile: Profile | None,
+  context: Context, metrics: IslandMetrics | None, profile: Profile | None
 ) -> Callable[[Island, feed.Feed], None]:
   """What is done after each step, besides training."""
 
@@ -348,13 +368,12 @@ def _after_step(
       )
     if profile is not None:
       profile.before_step(island.finished_step)
-    if on_step is not None:
-      on_step()
-    reason = should_leave() if should_leave is not None else ''
+    context.on_step()
+    reason = context.should_leave()
     if reason and not island.should_stop:
       island.leave(reason)
     if not island.should_stop:
-      peers.order(group.GO_ON, samples=island.turns_to)
+      context.peers.order(group.GO_ON, samples=island.turns_to)
 
   return after_step
 
@@ -386,19 +405,14 @@ def _say_how(island: Island, found: Found | None) -> None:
   )
 
 
-def _metrics(
-  run: RunConfig,
-  island: Island,
-  workdir: pathlib.Path | None,
-  name: str,
-  clock: Clock,
-) -> IslandMetrics | None:
-  if workdir is None:
+def _metrics(context: Context, island: Island) -> IslandMetrics | None:
+  if context.workdir is None:
     return None
+  who = island_name(context.index)
   return IslandMetrics(
-    open_metrics(workdir, name, run.metrics.tensorboard),
+    open_metrics(context.workdir, who, context.run.metrics.tensorboard),
     island.incarnation,
-    clock.now,
+    context.clock.now,
     step=island.finished_step,
     tokens=island.finished_tokens,
   )
@@ -433,8 +447,7 @@ def _take_inner_state(
 
 
 def _train(
-  run: RunConfig,
-  task: Any,
+  context: Context,
   trainer: Trainer,
   island: Island,
   found: Found | None,
@@ -442,7 +455,7 @@ def _train(
 ) -> None:
   _say_how(island, found)
   try:
-    go_on(run, task, trainer, island, after_step)
+    go_on(context.run, context.task, trainer, island, after_step)
   except UserError:
     # The last step may have donated the parameters: there is nothing to save.
     island.leave('failed', saves=False)
