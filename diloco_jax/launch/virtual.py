@@ -22,6 +22,7 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import recorder
+from diloco_jax.launch.roles import syncer as syncer_role
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
@@ -37,7 +38,6 @@ from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
-from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry import tape_records
 from diloco_jax.telemetry.metrics import IslandMetrics
 from diloco_jax.telemetry.run_dir import EVALUATOR
@@ -159,9 +159,8 @@ class _Folder(Observer):
     self._evaluate_every = every
     self._evaluated_step = 0
     self._now = 0.0
-    self._tapes: dict[str, tape_lib.TapeWriter] = {}
-    self._digests: dict[str, str] = {}
-    self._told_at: dict[str, float] = {}  # by each machine's own clock
+    self._tapes: dict[str, recorder.DirectRecorder] = {}
+    self._begun: set[str] = set()  # Their present machine is on the tape.
     self._islands: dict[str, IslandMetrics] = {}
     self._restored: dict[str, Checkpoint | None] = {}
     self._row_at = 0.0
@@ -171,7 +170,7 @@ class _Folder(Observer):
   def on_start(self, world: Any, who: str) -> None:
     """A process was started: its machine begins anew, on the same tape."""
     name = who.replace('/', '_')
-    self._digests.pop(name, None)
+    self._begun.discard(name)
     if name != tape_records.SYNCER:
       newest = world.islands[int(who.partition('/')[2])]
       self._restored[name] = newest.restored
@@ -191,18 +190,14 @@ class _Folder(Observer):
     del life
     self._now = world.kernel.now
     name = who.replace('/', '_')
-    if name not in self._digests:
+    if name not in self._begun:
       self._begin(name, old, new)
     if event is not None:
-      digest = tape_records.chained(self._digests[name], event, actions)
-      self._digests[name] = digest
-      fields = tape_records.event_fields(event, actions, digest)
-      self._tapes[name].append(tape_lib.EVENT, fields, event.now)
+      self._tapes[name].record(event, actions)
       if isinstance(event, a.StepsFinished):
         self._step(name, event, old, new)
-    now = self._told_at[name] = new.now if event is None else event.now
     for kind, fields in tape_records.decisions(actions):
-      self._tapes[name].append(kind, fields, now)
+      self._tapes[name].append(kind, fields)
     if name == tape_records.SYNCER:
       if self._now >= self._row_at:
         self._row(new)
@@ -213,17 +208,15 @@ class _Folder(Observer):
   def _begin(self, name: str, old: Any, new: Any) -> None:
     if name not in self._tapes:
       path = RunDir(self._workdir).tape_of(name)
-      self._tapes[name] = tape_lib.TapeWriter(path)
-    writer = self._tapes[name]
-    self._digests[name] = ''
+      self._tapes[name] = recorder.DirectRecorder(path)
+    self._begun.add(name)
     if name == tape_records.SYNCER:
       fields = tape_records.syncer_fields(
         old, remembers=old.recovering is not None
       )
     else:
       fields = tape_records.island_fields(old, self._restored[name])
-    fields = {'now': new.now, **fields}
-    writer.append(tape_records.MACHINE, fields, new.now)
+    self._tapes[name].begin_at(new.now, fields)
 
   def _step(
     self, name: str, event: a.StepsFinished, old: Any, new: Any
@@ -248,17 +241,7 @@ class _Folder(Observer):
 
   def _row(self, state: s.SyncerState) -> None:
     self._row_at = self._now + ROW_EVERY_S
-    live = [
-      x for k, x in state.islands.items() if k >= 0 and x.status == s.LIVE
-    ]
-    self._syncer.row(
-      t_s=round(self._now, 3),
-      global_step=state.global_step,
-      merges=state.merges,
-      live=len(live),
-      participating=sum(x.participating for x in live),
-      tokens=sum(x.tokens for x in state.islands.values() if x.id >= 0),
-    )
+    self._syncer.row(**syncer_role.metrics_row(state, self._now))
 
   def evaluate(self, world: World, *, final: bool) -> None:
     """Evaluate Θ as it is now; no virtual time passes."""
@@ -281,10 +264,8 @@ class _Folder(Observer):
     self._syncer.close()
     for metrics in self._islands.values():
       metrics.close()
-    for name, writer in self._tapes.items():
-      fields = {'digest': self._digests[name]}
-      writer.append(tape_records.CLOSED, fields, self._told_at[name])
-      writer.close()
+    for tape in self._tapes.values():
+      tape.close()
 
 
 def scenario_of(planned: assembly.Layout) -> Scenario:

@@ -23,6 +23,7 @@ from diloco_jax.runtime.ports import outgoing
 from diloco_jax.runtime.ports import received
 from diloco_jax.storage import named
 from diloco_jax.storage import payloads
+from diloco_jax.syncer import inspection
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.syncer.store import Store
@@ -211,18 +212,12 @@ class SyncerDriver:
   def _inspect(self, action: a.Inspect, payload: transport.Payload) -> None:
     if action.handle not in self._handles:
       return  # its round has closed: a merge may wait behind this
-    reason, norm = '', 0.0
-    try:
-      delta = self._store.decode(action.fragment, payload, self._store.upload)
-    except ValueError:
-      reason = 'shape' if payload.kind == self._store.upload else 'dtype'
-    else:
-      finite, norm = self._store.look(delta)
-      if not finite:
-        reason, norm = 'nonfinite', 0.0
-      elif not A.quantizes(payload.kind):
-        # A quantized one waits for its merge encoded, at a fraction of the size.
-        self._handles.replace(action.handle, delta)
+    reason, norm, delta = inspection.inspect(
+      self._store, action.fragment, payload
+    )
+    if delta is not None and not A.quantizes(payload.kind):
+      # A quantized one waits for its merge encoded, at a fraction of the size.
+      self._handles.replace(action.handle, delta)
     self.post(
       a.Inspected(
         now=self._clock.now(),

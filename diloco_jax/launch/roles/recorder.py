@@ -1,8 +1,8 @@
-"""The tape of one process, written by a thread of its own.
+"""Records a participant's tape and metrics.
 
-Events and actions are frozen, so they are handed over as they are and turned
-into text off the step's path. A durable line is on disk before its callback
-runs; lines keep the order in which they were handed over.
+In real runs a thread writes the tape. Events and actions are frozen, so they
+are handed over as they are and turned into text off the step's path. A durable
+line is on disk before its callback runs; lines keep their order.
 """
 
 from collections.abc import Callable, Iterator
@@ -43,8 +43,53 @@ def open_metrics(
   return MetricsWriter(run_dir.metrics_of(who), events)
 
 
-class Recorder:
-  """Records what a machine was fed and what it decided."""
+class DirectRecorder:
+  """Records what a machine was fed and what it decided, without a thread."""
+
+  def __init__(self, path: pathlib.Path):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    self._writer = tape.TapeWriter(path)
+    self._now = 0.0  # of the newest event
+    self._digest = ''
+
+  def begin_at(self, now: float, fields: dict[str, Any]) -> None:
+    """A machine begins, perhaps after another one on the same tape."""
+    self._now = now
+    self._put((now, tape_records.MACHINE, {'now': now, **fields}, None))
+
+  def append(self, kind: str, fields: dict[str, Any]) -> None:
+    """A decision, for people and for the summary."""
+    self._put((self._now, kind, fields, None))
+
+  def record(self, event: a.Event, actions: tuple[a.Action, ...]) -> None:
+    """A machine's input, and a digest of its output, for replay.
+
+    What it decided follows, at the time of the event.
+    """
+    self._now = event.now
+    self._put((self._now, tape.EVENT, (event, actions), None))
+
+  def close(self) -> None:
+    self._put((self._now, tape_records.CLOSED, {}, None))
+    self._writer.close()
+
+  def _put(self, item: _Item) -> None:
+    t_s, kind, content, _ = item
+    self._writer.append(kind, self._fields(kind, content), t_s)
+
+  def _fields(self, kind: str, content: Any) -> dict[str, Any]:
+    """Returns the next line's fields, and chains the digest of its machine."""
+    if kind == tape.EVENT:
+      event, actions = content
+      self._digest = tape_records.chained(self._digest, event, actions)
+      return tape_records.event_fields(event, actions, self._digest)
+    if kind == tape_records.MACHINE:
+      self._digest = ''
+    return {'digest': self._digest} if kind == tape_records.CLOSED else content
+
+
+class Recorder(DirectRecorder):
+  """Records on a thread of its own."""
 
   def __init__(
     self,
@@ -63,12 +108,11 @@ class Recorder:
       on_line: told of every decision, by the tape's thread.
       waits: for a disk that cannot keep up; else the tape ends there.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    super().__init__(path)
     self._clock = clock
     self._on_failure = on_failure
     self._on_line = on_line
-    self._writer = tape.TapeWriter(path)
-    self._now = clock.now()  # of the newest event
+    self._now = clock.now()
     self._closing = threading.Event()
     self._urgent = threading.Event()
     self._waits = waits
@@ -79,14 +123,8 @@ class Recorder:
 
   def begin(self, fields: dict[str, Any]) -> float:
     """A machine begins; returns when, by the run's clock."""
-    self._now = self._clock.now()
-    line = {'now': self._now, **fields}
-    self._put((self._now, tape_records.MACHINE, line, None))
+    self.begin_at(self._clock.now(), fields)
     return self._now
-
-  def append(self, kind: str, fields: dict[str, Any]) -> None:
-    """A decision, for people and for the summary."""
-    self._put((self._now, kind, fields, None))
 
   def append_durably(
     self, kind: str, fields: dict[str, Any], then: Callable[[], None]
@@ -94,14 +132,6 @@ class Recorder:
     """Call `then`, on the tape's thread, once the line is on disk."""
     self._put((self._now, kind, fields, then))
     self._urgent.set()
-
-  def record(self, event: a.Event, actions: tuple[a.Action, ...]) -> None:
-    """A machine's input, and a digest of its output, for replay.
-
-    What it decided follows, at the time of the event.
-    """
-    self._now = event.now
-    self._put((self._now, tape.EVENT, (event, actions), None))
 
   def _put(self, item: _Item) -> None:
     """Hand a line over; after one that was left out, none may follow."""
@@ -168,14 +198,8 @@ class Recorder:
 
   def _write(self, items: Iterator[_Item]) -> None:
     """Until it is closed. Raises OSError where the disk does not take it."""
-    digest = ''
-    for t_s, kind, fields, then in items:
-      if kind == tape.EVENT:
-        event, actions = fields
-        digest = tape_records.chained(digest, event, actions)
-        fields = tape_records.event_fields(event, actions, digest)
-      elif kind == tape_records.CLOSED:
-        fields = {'digest': digest}
+    for t_s, kind, content, then in items:
+      fields = self._fields(kind, content)
       self._append(kind, fields, t_s, durable=then is not None)
       if then is not None:
         then()

@@ -183,25 +183,34 @@ class Syncer:
 
   def _row(self) -> None:
     state = self._loop.state
-    live = [
-      x for k, x in state.islands.items() if k >= 0 and x.status == s.LIVE
-    ]
+    steps = [x.step for x in _live(state)]
     traffic = self._endpoint.traffic()
     self._metrics.row(
-      t_s=round(self._clock.now(), 3),
-      global_step=state.global_step,
-      merges=state.merges,
-      live=len(live),
-      participating=sum(x.participating for x in live),
+      **metrics_row(state, self._clock.now()),
       bytes_up=traffic.bytes_in,
       bytes_down=traffic.bytes_out,
       bulk_up=traffic.bulk_in,
       bulk_down=traffic.bulk_out,
-      period_steps=self._pace.update(state.merges, [x.step for x in live]),
-      tokens=sum(
-        x.tokens for x in (*state.past, *state.islands.values()) if x.id >= 0
-      ),
+      period_steps=self._pace.update(state.merges, steps),
     )
+
+
+def _live(state: s.SyncerState) -> list[s.Island]:
+  return [x for k, x in state.islands.items() if k >= 0 and x.status == s.LIVE]
+
+
+def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
+  """Returns the metrics that follow from the state, in any runtime."""
+  live = _live(state)
+  incarnations = (*state.past, *state.islands.values())
+  return {
+    't_s': round(now, 3),
+    'global_step': state.global_step,
+    'merges': state.merges,
+    'live': len(live),
+    'participating': sum(x.participating for x in live),
+    'tokens': sum(x.tokens for x in incarnations if x.id >= 0),
+  }
 
 
 def _keeper(planned: assembly.Layout, workdir: pathlib.Path) -> Any:

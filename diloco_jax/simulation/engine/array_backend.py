@@ -17,6 +17,8 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.simulation.engine.symbolic_backend import Theta
 from diloco_jax.storage import named
+from diloco_jax.syncer import inspection
+from diloco_jax.syncer.store import Fragment
 from diloco_jax.syncer.store import Store
 from diloco_jax.transport import base as transport
 
@@ -201,6 +203,26 @@ def _extra_digest(extra: dict[str, Any]) -> str:
   return A.tree_digest({str(k): np.asarray(x) for k, x in enumerate(leaves)})
 
 
+def _with_fault(
+  value: Any,
+) -> tuple[transport.Payload, Callable[[Fragment], Fragment]]:
+  """Returns a contribution's payload and the function that applies its fault."""
+  how, payload = '', value
+  if not isinstance(value, transport.Payload):
+    how, payload = value[1:] if value[0] == 'spoiled' else ('shape', value[1])
+
+  def corrupt(delta: Fragment) -> Fragment:
+    if how == 'nonfinite':
+      return {name: x * np.float32(np.nan) for name, x in delta.items()}
+    if how == 'outlier':
+      return {name: x * np.float32(OUTLIER) for name, x in delta.items()}
+    if how:
+      raise ValueError(how)
+    return delta
+
+  return payload, corrupt
+
+
 class ArraySyncer:
   """One syncer process: Θ and the outer optimizer's state."""
 
@@ -230,25 +252,12 @@ class ArraySyncer:
     return self._all()
 
   def inspect(self, fragment: int, value: Any) -> tuple[str, float]:
-    try:
-      delta = self._decoded(fragment, value)
-    except ValueError:
-      return 'shape', 0.0
-    finite, norm = self.store.look(delta)
-    return ('', norm) if finite else ('nonfinite', 0.0)
+    found = inspection.inspect(self.store, fragment, *_with_fault(value))
+    return found.reason, found.norm
 
   def _decoded(self, fragment: int, value: Any) -> Any:
-    how, payload = '', value
-    if not isinstance(value, transport.Payload):
-      how, payload = value[1:] if value[0] == 'spoiled' else ('shape', value[1])
-    delta = self.store.decode(fragment, payload, self.store.upload)
-    if how == 'nonfinite':
-      return {name: x * np.float32(np.nan) for name, x in delta.items()}
-    if how == 'outlier':
-      return {name: x * np.float32(OUTLIER) for name, x in delta.items()}
-    if how:
-      raise ValueError(how)
-    return delta
+    payload, corrupt = _with_fault(value)
+    return corrupt(self.store.decode(fragment, payload, self.store.upload))
 
   def merge(self, action: a.Merge, values: Sequence[Any]) -> Theta:
     p = action.fragment
