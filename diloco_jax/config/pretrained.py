@@ -15,6 +15,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.options import Value
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
+from diloco_jax.telemetry.run_dir import RunDir
 
 # These choose how a model is computed and never come from a checkpoint.
 NOT_INHERITED = ('remat', 'scan')
@@ -58,7 +59,7 @@ def apply(
     recorded = _stored_settings(workdir)
   try:
     if workdir is not None and recorded:
-      provenance.fall_back_on(workdir)
+      provenance.fall_back_on(RunDir(workdir).provenance)
     _pin_tokenizer(flat, str(recorded.get('data.tokenizer', '')))
     source = str(flat['init_from'])
     if not source:
@@ -124,7 +125,7 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
     raise UserError([Problem(where, got, _SOURCES, fix)])
   if is_run(folder):
     origin = _recorded_origin(source, _stored_settings(folder))
-    copy = provenance.tokenizer_copy(folder)
+    copy = provenance.tokenizer_copy(RunDir(folder).provenance)
     if copy is None or files.is_hub(origin.tokenizer):
       return origin
     return origin._replace(tokenizer=str(copy))

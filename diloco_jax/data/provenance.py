@@ -2,6 +2,7 @@
 
 With `DIR/provenance`, a run can be resumed, evaluated, sampled and exported
 from any working directory, and after its tokenizer or base model has moved.
+The functions here take that folder, `RunDir.provenance`.
 """
 
 import os
@@ -13,7 +14,6 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pretrained import files
 
-FOLDER = 'provenance'
 # The configuration of the Hugging Face model from which a run descends.
 BASE_FILES = (files.CONFIG, files.GENERATION_CONFIG)
 _PATHS_FILE = 'paths.json'
@@ -21,7 +21,7 @@ _TOKENIZER_NAMES = ('tokenizer', 'tokenizer.json', 'tokenizer.model')
 
 
 def record(
-  workdir: pathlib.Path,
+  folder: pathlib.Path,
   *,
   data_path: str,
   tokenizer_path: str,
@@ -30,14 +30,13 @@ def record(
   """Records the inputs of a run that starts or resumes.
 
   Args:
-    workdir: The run directory.
+    folder: The run's provenance folder.
     data_path: The setting `data.path`.
     tokenizer_path: The setting `data.tokenizer`.
     base: A folder from which BASE_FILES are copied.
   """
-  folder = workdir / FOLDER
   folder.mkdir(exist_ok=True)
-  if tokenizer_path and tokenizer_copy(workdir) is None:
+  if tokenizer_path and tokenizer_copy(folder) is None:
     source = tokenizer.locate(tokenizer_path)
     partial = folder / 'partial'
     if source.is_dir():
@@ -67,16 +66,16 @@ def copy_files(
       shutil.copyfile(source / name, target / name)
 
 
-def tokenizer_copy(workdir: pathlib.Path) -> pathlib.Path | None:
+def tokenizer_copy(folder: pathlib.Path) -> pathlib.Path | None:
   """Returns the run's copy of its tokenizer, if it has one."""
-  copies = (workdir.absolute() / FOLDER / name for name in _TOKENIZER_NAMES)
+  copies = (folder.absolute() / name for name in _TOKENIZER_NAMES)
   return next((copy for copy in copies if copy.exists()), None)
 
 
-def check_tokenizer(workdir: pathlib.Path, tokenizer_path: str) -> None:
+def check_tokenizer(folder: pathlib.Path, tokenizer_path: str) -> None:
   """Raises UserError if a tokenizer has changed since the run copied it."""
-  copy = tokenizer_copy(workdir)
-  if copy is None or tokenizer_path != _paths(workdir).get('tokenizer'):
+  copy = tokenizer_copy(folder)
+  if copy is None or tokenizer_path != _paths(folder).get('tokenizer'):
     return
   if tokenizer.digest(tokenizer_path) != tokenizer.digest(str(copy)):
     problem = Problem(
@@ -88,25 +87,25 @@ def check_tokenizer(workdir: pathlib.Path, tokenizer_path: str) -> None:
     raise UserError([problem])
 
 
-def fall_back_on(workdir: pathlib.Path) -> None:
+def fall_back_on(folder: pathlib.Path) -> None:
   """Lets this process use the run's tokenizer copy if the original is gone."""
-  copy = tokenizer_copy(workdir)
+  copy = tokenizer_copy(folder)
   if copy is not None:
-    tokenizer.add_fallback(str(_paths(workdir).get('tokenizer')), copy)
+    tokenizer.add_fallback(str(_paths(folder).get('tokenizer')), copy)
 
 
-def data_path(workdir: pathlib.Path, setting: str) -> str:
+def data_path(folder: pathlib.Path, setting: str) -> str:
   """Returns the absolute path of the run's data if it exists, else `setting`."""
-  recorded = str(_paths(workdir).get('data', ''))
+  recorded = str(_paths(folder).get('data', ''))
   return recorded if os.path.exists(recorded) else setting
 
 
-def base_config(workdir: pathlib.Path) -> dict[str, object]:
+def base_config(folder: pathlib.Path) -> dict[str, object]:
   """Returns the base model's `config.json`; empty for a run from scratch."""
-  path = workdir / FOLDER / files.CONFIG
+  path = folder / files.CONFIG
   return files.read_json(path) if path.exists() else {}
 
 
-def _paths(workdir: pathlib.Path) -> dict[str, object]:
-  path = workdir / FOLDER / _PATHS_FILE
+def _paths(folder: pathlib.Path) -> dict[str, object]:
+  path = folder / _PATHS_FILE
   return files.read_json(path) if path.exists() else {}

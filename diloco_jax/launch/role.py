@@ -352,7 +352,7 @@ def main() -> int:
     os.sched_setaffinity(0, {args.core})
   try:
     with ending_at_once():
-      provenance.fall_back_on(args.workdir)
+      provenance.fall_back_on(RunDir(args.workdir).provenance)
       roles = {'syncer': _syncer, 'island': _island, 'evaluator': _evaluator}
       return roles[args.role](args)
   except Exception as e:

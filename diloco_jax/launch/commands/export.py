@@ -41,7 +41,7 @@ def export(
   run = loading.configuration(workdir)
   task = loading.language_model(run, 'export')
   model = dataclasses.asdict(task.model)
-  base = provenance.base_config(workdir)
+  base = provenance.base_config(RunDir(workdir).provenance)
   from_qwen2 = base.get('model_type') == 'qwen2'
   target = architecture.exportable(model, from_qwen2=from_qwen2)
   config = architecture.to_config(target) | {

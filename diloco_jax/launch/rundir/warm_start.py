@@ -51,7 +51,7 @@ def check(
     UserError: The checkpoint cannot be used, or the tokenizer has changed.
   """
   if pretrained_config.is_run(workdir):
-    provenance.check_tokenizer(workdir, _tokenizer(run))
+    provenance.check_tokenizer(RunDir(workdir).provenance, _tokenizer(run))
   elif folder := _source_run(run):
     read_run(folder, shapes)
   elif run.init_from:
@@ -70,7 +70,10 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
     else:
       base = files.fetch(run.init_from, provenance.BASE_FILES)
   provenance.record(
-    workdir, data_path=run.data.path, tokenizer_path=_tokenizer(run), base=base
+    RunDir(workdir).provenance,
+    data_path=run.data.path,
+    tokenizer_path=_tokenizer(run),
+    base=base,
   )
 
 
