@@ -199,6 +199,9 @@ class VirtualTest(absltest.TestCase):
     self.assertEqual(again['begin'], newest * toy.ROWS)
     steps = [x['step'] for x in result.history['island_1']]
     self.assertNotEqual(steps, sorted(steps))
+    # The syncer's count keeps the tokens of the first incarnation.
+    tokens = [x['tokens'] for x in result.history['syncer']]
+    self.assertEqual(tokens[-1], result.summary['tokens_trained'])
     replay.replay(folder, {'island_1'})
 
   def test_what_died_with_everybody_is_trained_again(self):

@@ -57,10 +57,9 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
     )
     raise UserError([problem])
   run = serialization.load(folder)
-  paths = {
-    'path': provenance.data_path(RunDir(folder).provenance, run.data.path)
-  }
-  if copy := provenance.tokenizer_copy(RunDir(folder).provenance):
+  inputs = RunDir(folder).provenance
+  paths = {'path': provenance.data_path(inputs, run.data.path)}
+  if copy := provenance.tokenizer_copy(inputs):
     paths['tokenizer'] = str(copy)
   return dataclasses.replace(run, data=dataclasses.replace(run.data, **paths))
 
@@ -77,7 +76,6 @@ def language_model(run: RunConfig, verb: str) -> LanguageModelTask:
 
 def context_length(workdir: pathlib.Path, task: LanguageModelTask) -> int:
   """Returns the longest sequence that the model or its base was trained for."""
-  base = provenance.base_config(RunDir(workdir).provenance).get(
-    'max_position_embeddings'
-  )
+  config = provenance.base_config(RunDir(workdir).provenance)
+  base = config.get('max_position_embeddings')
   return max(task.data.sequence, base if isinstance(base, int) else 0)

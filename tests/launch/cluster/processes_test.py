@@ -25,6 +25,15 @@ sys.exit(role.main())
 """
 
 
+class ImportTest(absltest.TestCase):
+  def test_starting_processes_needs_no_jax(self):
+    code = (
+      'import sys, diloco_jax.launch.cluster.supervisor, diloco_jax.launch.role;'
+      ' assert "jax" not in sys.modules'
+    )
+    subprocess.run([sys.executable, '-c', code], check=True, cwd=ROOT)
+
+
 class CauseTest(parameterized.TestCase):
   def setUp(self):
     super().setUp()
