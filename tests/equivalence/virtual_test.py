@@ -199,7 +199,7 @@ class VirtualTest(absltest.TestCase):
     self.assertEqual(again['begin'], newest * toy.ROWS)
     steps = [x['step'] for x in result.history['island_1']]
     self.assertNotEqual(steps, sorted(steps))
-    # The syncer's count keeps the tokens of the first incarnation.
+    # The syncer's metrics count each incarnation's tokens once.
     tokens = [x['tokens'] for x in result.history['syncer']]
     self.assertEqual(tokens[-1], result.summary['tokens_trained'])
     replay.replay(folder, {'island_1'})

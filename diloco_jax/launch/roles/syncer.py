@@ -202,14 +202,17 @@ def _live(state: s.SyncerState) -> list[s.Island]:
 def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
   """Returns the metrics that follow from the state, in any runtime."""
   live = _live(state)
-  incarnations = (*state.past, *state.islands.values())
+  # An island's own `tokens` would count again what its checkpoint held.
+  token_params = sum(
+    x.trained - x.carried for x in (*state.past, *state.islands.values())
+  )
   return {
     't_s': round(now, 3),
     'global_step': state.global_step,
     'merges': state.merges,
     'live': len(live),
     'participating': sum(x.participating for x in live),
-    'tokens': sum(x.tokens for x in incarnations if x.id >= 0),
+    'tokens': token_params // sum(state.settings.sizes),
   }
 
 
