@@ -54,18 +54,21 @@ def serve(run: RunConfig, workdir: pathlib.Path, task: Any = None) -> int:
     )
   prepared = prepare.prepare(run, workdir, task, has_islands=False)
   run, task = prepared.run, prepared.task
-  if prepared.again:
-    done = report.is_done(run, workdir)
-    if done:
-      print(done)  # noqa: T201
-      return 0
-  role.choose_log(run, 'syncer', 0)
-  status_told = None
-  if run.sync.shards > 1:
-    status_told = _serve_shards(run, workdir, task)
-  else:
-    _serve_alone(run, workdir, task)
-  return report.close_books(workdir, status_told)
+  try:
+    if prepared.again:
+      done = report.is_done(run, workdir)
+      if done:
+        print(done)  # noqa: T201
+        return 0
+    role.choose_log(run, 'syncer', 0)
+    status_told = None
+    if run.sync.shards > 1:
+      status_told = _serve_shards(run, workdir, task)
+    else:
+      _serve_alone(run, workdir, task)
+    return report.close_books(workdir, status_told)
+  finally:
+    prepared.lock.release()
 
 
 def _invite(workdir: pathlib.Path, address: str) -> None:

@@ -292,6 +292,7 @@ def _train(
     done = report.is_done(run, workdir)
     if done:
       print(done)  # noqa: T201
+      prepared.lock.release()
       return report.EXIT_CODES[report.OK]
     logs.tell('resumed', f'taking up the run in {workdir}')
   if too_large := footprint.warning(run, task, hosts):
