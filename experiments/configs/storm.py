@@ -1,10 +1,11 @@
-r"""Six islands in a storm of faults: kills, freezes, cuts, a dead syncer.
+"""Six islands under injected crashes, stalls and network partitions.
 
 Command:
-  python -m diloco_jax train --config=experiments/configs/storm.py \
-    --workdir=runs/storm
-Expected time: 11 minutes. Hardware: 2 CPU cores. Result: exit code 0 if
-every criterion of experiments/chaos/storm.py is reached.
+  diloco-jax train --config=experiments/configs/storm.py --workdir=runs/storm
+Expected time: 11 minutes.
+Hardware: Two CPU cores.
+Result: The exit code is 0 if every criterion in experiments/chaos/storm.py is
+met.
 """
 
 import pathlib

@@ -1,10 +1,10 @@
-r"""The model and corpus of the studies: small enough for grids of runs.
+"""The model and corpus of the studies, small enough for sweeps.
 
-Command: `python experiments/merge/run.py` and the other studies; alone
-  python -m diloco_jax train --config=experiments/configs/study.py \
-    --workdir=runs/study
-Expected time: about half a minute a run in virtual time. Hardware: one CPU
-core. Result: see the studies.
+Command:
+  diloco-jax train --config=experiments/configs/study.py --workdir=runs/study
+Expected time: About 30 seconds per run in virtual time, as the studies run it.
+Hardware: One CPU core.
+Result: See the studies that use it, such as experiments/merge/README.md.
 """
 
 from ml_collections import ConfigDict

@@ -1,0 +1,24 @@
+"""Asynchronous Local-SGD: each island synchronizes alone, as often as it can.
+
+Command:
+  diloco-jax train --config=async_diloco --workdir=runs/async
+Expected time: A few minutes.
+Hardware: Two CPU cores.
+Result: See experiments/async/README.md.
+Paper: Asynchronous Local-SGD Training for Language Modeling, arXiv 2401.09135,
+at toy size.
+"""
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+
+
+def get_config() -> ConfigDict:
+  """The quickstart's model, merged island by island with Delayed Nesterov."""
+  config = config_lib.default_config()
+  config.preset = 'async_diloco'
+  config.islands = 4
+  config.steps = 600
+  config.inner.lr = 1.2e-2
+  return config

@@ -1,0 +1,27 @@
+"""The data-parallel baseline, which averages gradients at every step.
+
+Command:
+  diloco-jax train --config=data_parallel --workdir=runs/data_parallel
+Expected time: Several minutes.
+Hardware: Two CPU cores.
+Result: experiments/parity/methods/README.md compares this preset with others.
+
+One island trains on islands * data.batch sequences per step, so it sees as many
+tokens as the runs that it is compared with.
+"""
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+
+
+def get_config() -> ConfigDict:
+  """The quickstart's model, data and tokens without any islands."""
+  config = config_lib.default_config()
+  config.preset = 'data_parallel'
+  config.islands = 4
+  config.steps = 600
+  config.data.sequence = 128
+  config.data.batch = 8
+  config.inner.lr = 1.2e-2
+  return config

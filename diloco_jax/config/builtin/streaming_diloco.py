@@ -1,0 +1,26 @@
+"""Streaming DiLoCo: fragments are merged in turn while training continues.
+
+Command:
+  diloco-jax train --config=streaming_diloco --workdir=runs/streaming_diloco
+Expected time: A few minutes.
+Hardware: Two CPU cores.
+Result: experiments/parity/methods/README.md compares this preset with others.
+Paper: Streaming DiLoCo, arXiv 2501.18512. Its H and P grow with the model;
+this config uses the preset's.
+"""
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+
+
+def get_config() -> ConfigDict:
+  """The quickstart's model and data with the streaming algorithm."""
+  config = config_lib.default_config()
+  config.preset = 'streaming_diloco'
+  config.islands = 4
+  config.steps = 600
+  config.data.sequence = 128
+  config.data.batch = 8
+  config.inner.lr = 6e-3
+  return config
