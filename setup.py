@@ -21,6 +21,8 @@ setuptools.setup(
   long_description_content_type='text/markdown',
   license='Apache-2.0',
   packages=setuptools.find_packages(include=['diloco_jax', 'diloco_jax.*']),
+  package_data={'': ['**/*.css', '**/*.html', '**/*.js']},
+  entry_points={'console_scripts': ['diloco-jax = diloco_jax.main:main']},
   python_requires='>=3.11',
   install_requires=[
     'absl-py>=2.1',
@@ -59,6 +61,7 @@ setuptools.setup(
       'safetensors>=0.6',  # as in `hf`
       'scikit-learn',  # as in `vision`
       'sentencepiece',  # as in `text`
+      'setuptools>=70.1',  # a test builds the wheel offline
       'tokenizers>=0.20,<1',
     ],
     'colab': ['ipykernel', 'nbclient', 'nbformat'],

@@ -1,129 +1,293 @@
-"""From words on the command line to a checked configuration, or to one line
-for every mistake. Imports no jax before all of that is done.
+"""Parses and checks a command line, reporting all errors at once.
+
+absl converts the values. This module hands it one flag at a time, because absl
+stops at the first error. Nothing here imports JAX.
 """
 
-from collections.abc import Container, Sequence
+import ast
+from collections.abc import Iterable, Iterator, Sequence
+import copy
 import difflib
+import importlib.machinery
 import importlib.util
 import pathlib
+import re
 import sys
 import traceback
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 from absl import flags
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
+from diloco_jax.cli import subcommands
 from diloco_jax.cli import usage
+from diloco_jax.cli.subcommands import SUBCOMMANDS
+from diloco_jax.cli.subcommands import Kind
+from diloco_jax.config import builtin
 from diloco_jax.config import presets
 from diloco_jax.config import resume
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 
-TRAIN = 'train'
-SYNCER = 'syncer'
-ISLAND = 'island'
-EVALUATOR = 'evaluator'
-REPORT = 'report'
-STATUS = 'status'
-NEW_RUN_VERBS = (TRAIN, SYNCER)  # they take a configuration and a new folder
-PLAN = 'plan'
-CONFIG_VERBS = (*NEW_RUN_VERBS, PLAN)
-SIMULATE = 'simulate'
-REPLAY = 'replay'
-GOODPUT = 'goodput'
-EXPORT = 'export'
-EVALUATE = 'evaluate'
-SAMPLE = 'sample'
-# Their few flags are parsed by `plain_verbs`.
-PLAIN_VERBS = (
-  ISLAND, EVALUATOR, REPORT, STATUS, SIMULATE, REPLAY, GOODPUT, EXPORT,
-  EVALUATE, SAMPLE,
-)  # fmt: skip
-VERBS = (*CONFIG_VERBS, *PLAIN_VERBS)
-
+VERBS = tuple(SUBCOMMANDS)
+CONFIG_VERBS = ('train', 'syncer', 'plan')  # Their --config describes a run.
 HELP_FLAGS = ('--help', '-help', '-h', '--helpshort', '--helpfull')
-FLAGS = ('config', 'workdir', 'async_mode', 'topology')
-NOT_FOR = {TRAIN: 'topology', SYNCER: 'topology', PLAN: 'workdir'}
-# The types that settings have.
-PARSERS: dict[type, flags.ArgumentParser] = {
-  bool: flags.BooleanParser(),
-  int: flags.IntegerParser(),
-  float: flags.FloatParser(),
-  str: flags.ArgumentParser(),
+_SETTING = 'config.'
+_NAMES = {verb: [f.name for f in x.flags] for verb, x in SUBCOMMANDS.items()}
+_KINDS = {
+  int: Kind('N', 'int', flags.IntegerParser().parse),
+  float: Kind('X', 'float', float),
+  str: Kind('TEXT', '--NAME=VALUE', allow_empty=True),
 }
 
 
-def _show_help(argv: Sequence[str]) -> NoReturn:
-  sys.stdout.write(usage.TEXTS.get(argv[1], usage.HELP))
-  sys.exit(0)
+def subcommand(argv: Sequence[str]) -> str:
+  """Returns the subcommand, or prints help and exits. Raises UserError."""
+  name = argv[1] if len(argv) > 1 else ''
+  if name == 'help' or any(word in HELP_FLAGS for word in argv[1:]):
+    sys.stdout.write(usage.text(name))
+    sys.exit(0)
+  if name in SUBCOMMANDS:
+    return name
+  if not name or name.startswith('-'):
+    fix = f'the subcommand comes first: {usage.PROGRAM} train ...; see --help'
+  elif close := difflib.get_close_matches(name, VERBS, n=1):
+    fix = f'did you mean {close[0]}?'
+  else:
+    fix = 'see --help'
+  expected = f'one of {", ".join(VERBS)}'
+  problem = Problem('subcommand', name or 'nothing', expected, fix)
+  raise errors.UserError([problem])
+
+
+class Word(NamedTuple):
+  """A flag with its value, or a positional argument, which has no name."""
+
+  name: str
+  value: str | None
+  text: str  # As it was written.
 
 
 def parse(argv: Sequence[str], flag_values: flags.FlagValues) -> list[str]:
-  """Parses the flags in place; returns what is left: program and verb.
+  """Defines the subcommand's flags in `flag_values` and parses `argv` there.
+
+  For `CONFIG_VERBS`, the value of --config becomes the loaded config with its
+  overrides; `new_run` or `planned_run` completes the checks.
+
+  Returns:
+    The program and the subcommand.
 
   Raises:
-    UserError: every mistake in the words themselves.
+    UserError: One problem for each error.
   """
-  if argv[1:2] == ['help'] or any(word in HELP_FLAGS for word in argv[1:]):
-    _show_help(argv)
-  verb = argv[1] if len(argv) > 1 else ''
-  if verb in PLAIN_VERBS:
-    return list(argv)
-  if verb not in CONFIG_VERBS:
-    raise errors.UserError([_verb_problem(verb)])
-  try:
-    # The verb comes first, so the rest parses as flags in any style.
-    rest = flag_values([argv[0], *argv[2:]])
-    # A file that cannot be loaded would show only when the value is used.
-    config = flag_values['config']
-    if config.present and not isinstance(config.value, ConfigDict):
-      raise flags.Error('--config: no ConfigDict')
-    if flag_values[NOT_FOR[verb]].present:
-      raise flags.Error(f'--{NOT_FOR[verb]}: not for {verb}')
-    if len(rest) > 1:
-      raise flags.Error(f'unexpected {rest[1:]}')
-  except Exception as e:
-    # absl, ml_collections and configuration files raise all kinds.
-    problems = _diagnose(verb, argv[2:], flag_values)
-    raise errors.UserError(
-      problems or [Problem('command line', '', str(e), 'see --help')]
-    ) from e
+  verb = subcommand(argv)
+  command = SUBCOMMANDS[verb]
+  _define(flag_values, map(copy.deepcopy, command.flags))
+  words = _words(argv[2:], flag_values)
+  config, problems = None, []
+  path = {word.name: word.value for word in words}.get('config')
+  if path and 'config' in flag_values:
+    config, problems = load(path)
+  if verb in CONFIG_VERBS and config and 'fleet' in config:
+    got = 'a config for `goodput`'
+    config, problems = None, [Problem('--config', got, 'one for a run', '')]
+  _define(flag_values, _setting_flags(verb, config))
+  for word in words:
+    problems += _assign(verb, word, flag_values)
+  flag_values.mark_as_parsed()
+  if 'config' in flag_values:
+    flag_values['config'].value = config
+  if verb in CONFIG_VERBS:
+    overrides = flag_values['config'].override_values = settings(flag_values)
+    if config is not None:
+      config.update_from_flattened_dict(overrides)
+    elif overrides and not path:
+      fix = 'add --config=FILE or --config=NAME'
+      problems.append(Problem('--config', 'settings but no config', '', fix))
+    if problems and config is not None:  # Report the invalid settings too.
+      check = planned_run if verb == 'plan' else _check_run
+      try:
+        check(*run_arguments(verb, flag_values))
+      except errors.UserError as e:
+        reported = {problem.where for problem in problems}
+        problems += [x for x in e.problems if x.where not in reported]
+  else:
+    problems += _missing(command.required, {word.name for word in words})
+  if problems:
+    raise errors.UserError(problems)
   return [argv[0], verb]
 
 
-def _verb_problem(verb: str) -> Problem:
-  expected = f'one of {", ".join(VERBS)}'
-  if not verb or verb.startswith('-'):
-    fix = 'the verb comes first: python -m diloco_jax train ...; see --help'
-    return Problem('verb', verb or 'nothing', expected, fix)
-  close = difflib.get_close_matches(verb, VERBS, n=1)
-  fix = f'did you mean {close[0]}?' if close else 'see --help'
-  return Problem('verb', verb, expected, fix)
+def settings(flag_values: flags.FlagValues) -> dict[str, Any]:
+  """Returns the values that were given as --config.KEY=VALUE, by key."""
+  return {
+    name.removeprefix(_SETTING): flag_values[name].value
+    for name in flag_values
+    if name.startswith(_SETTING) and flag_values[name].present
+  }
+
+
+def _define(flag_values: flags.FlagValues, new: Iterable[flags.Flag]) -> None:
+  for flag in new:
+    if flag.name in flag_values:
+      delattr(flag_values, flag.name)
+    flag_values[flag.name] = flag
+
+
+def _words(argv: Sequence[str], flag_values: flags.FlagValues) -> list[Word]:
+  """Splits the arguments, applying absl's --flagfile and --undefok."""
+  try:
+    argv = flag_values.read_flags_from_files(argv)
+  except (flags.Error, UnicodeError) as e:
+    raise errors.UserError([Problem('--flagfile', str(e), '', '')]) from e
+  words, rest = [], [text for text in argv if text != '--']
+  while rest:
+    text = rest.pop(0)
+    name, equals, value = text.lstrip('-').partition('=')
+    boolean = name in flag_values and flag_values[name].boolean
+    if not text.startswith('-'):
+      name = ''
+    elif not equals:  # The next word is the value, unless it is a flag.
+      alone = boolean or not rest or re.match('-[-a-zA-Z]', rest[0])
+      value = None if alone else rest.pop(0)
+    words.append(Word(name, value, text))
+  lists = [word.value or '' for word in words if word.name == 'undefok']
+  skipped = {'undefok'}
+  for name in re.findall(r'[^,\s]+', ','.join(lists)):
+    if name not in flag_values and not name.startswith(_SETTING):
+      skipped |= {name, f'no{name}'}
+  return [word for word in words if word.name not in skipped]
+
+
+def _setting_flags(
+  verb: str, config: ConfigDict | None
+) -> Iterator[flags.Flag]:
+  """Yields a flag for each setting that the subcommand accepts."""
+  if verb == 'goodput':
+    from diloco_jax.config import fleet
+
+    types = fleet.template()
+  elif SUBCOMMANDS[verb].settings:
+    types = config_lib.leaf_types(config or config_lib.default_config())
+  else:
+    return
+  for path, kind in types.items():
+    if verb not in CONFIG_VERBS:  # The text is converted where it is used.
+      yield subcommands.flag(_SETTING + path, subcommands.TEXT)
+    elif kind is bool:
+      yield flags.BooleanFlag(_SETTING + path, None, '')
+    elif kind in _KINDS:
+      yield subcommands.flag(_SETTING + path, _KINDS[kind])
+  if verb in CONFIG_VERBS:
+    sections = {x.rpartition('.')[0]: x for x in types if '.' in x}
+    for section, path in sections.items():
+      expected = f'a setting such as --config.{path}=VALUE, not a section'
+      yield subcommands.flag(_SETTING + section, Kind('', expected, _section))
+
+
+def _section(text: str) -> ConfigDict:
+  """Like ml_collections, accepts a whole section as a dict literal."""
+  try:
+    return ConfigDict({**ast.literal_eval(text)})
+  except SyntaxError as e:
+    raise ValueError(text) from e
+
+
+def _assign(
+  verb: str, word: Word, flag_values: flags.FlagValues
+) -> list[Problem]:
+  """Parses one word into its flag, and returns what is wrong with it."""
+  if not word.name:
+    got = 'a positional argument'
+    return [Problem(word.text, got, '--NAME=VALUE', 'see --help')]
+  if word.name in flag_values and _is_for_another(verb, word.name):
+    return [_unknown(verb, word, flag_values)]
+  # The global flags are those of absl's logging and of the calling program.
+  for known in (flag_values, flags.FLAGS):
+    positive = word.name.removeprefix('no')
+    if word.name in known:
+      flag = known[word.name]
+      value = 'true' if flag.boolean and word.value is None else word.value
+    elif positive in known and known[positive].boolean and word.value is None:
+      flag, value = known[positive], 'false'
+    else:
+      continue
+    expected = flag.flag_type()
+    if value is None:
+      return [Problem(f'--{word.name}', 'no value', expected, '')]
+    try:
+      flag.parse(value)
+    except flags.IllegalFlagValueError:
+      return [Problem(f'--{word.name}', value or "''", expected, '')]
+    except errors.UserError as e:
+      return list(e.problems)
+    return []
+  return [_unknown(verb, word, flag_values)]
+
+
+def _is_for_another(verb: str, name: str) -> bool:
+  return name not in _NAMES[verb] and any(name in x for x in _NAMES.values())
+
+
+def _unknown(verb: str, word: Word, flag_values: flags.FlagValues) -> Problem:
+  """Returns the problem of an unknown flag, with the likely intended one."""
+  where = f'--{word.name}'
+  names = _NAMES[verb]
+  keys = [
+    x.removeprefix(_SETTING) for x in flag_values if x.startswith(_SETTING)
+  ]
+  if word.name.startswith(_SETTING):
+    if not keys:
+      return Problem(where, 'a setting', 'none here', f'see {verb} --help')
+    path = word.name.removeprefix(_SETTING)
+    home = 'goodput --help' if verb == 'goodput' else 'train --help'
+    return validation.unknown_key(where, path, keys, home)
+  twin = word.name.replace('-', '_')
+  if twin != word.name and twin.removeprefix('no') in names:
+    fix = f'write --{twin}' + ('' if word.value is None else f'={word.value}')
+  elif close := difflib.get_close_matches(twin, names, n=1):
+    fix = f'did you mean --{close[0]}?'
+  elif key := validation.nearest(word.name, keys):
+    fix = f'did you mean --config.{key}?'
+  else:
+    fix = f'see {verb} --help'
+  if _is_for_another(verb, word.name):
+    return Problem(where, f'a flag that {verb} does not take', '', fix)
+  return Problem(where, 'an unknown flag', '', fix)
+
+
+def _missing(required: Iterable[str], given: set[str]) -> Iterator[Problem]:
+  for names in (group.split('|') for group in required):
+    where = ', '.join(f'--{name}' for name in names)
+    count = len(given.intersection(names))
+    if count != 1 and len(names) > 1:
+      yield Problem(where, 'both' if count else 'neither', 'one of them', '')
+    elif count != 1:
+      yield Problem(where, 'nothing', 'a value', 'see --help')
 
 
 def load(path: str) -> tuple[Any, list[Problem]]:
-  """What get_config() of a file returns, or what is wrong with the file."""
+  """Returns the config of FILE[:ARGUMENT] or a built-in name, and problems."""
   where = f'--config={path}'
-  file = pathlib.Path(path.split(':', 1)[0])
-  if not file.is_file():
-    got = 'a folder' if file.is_dir() else 'no such file'
-    fix = 'see experiments/configs/'
-    return None, [Problem(where, got, 'a Python file', fix)]
-  spec = importlib.util.spec_from_file_location('config_file', file)
-  if spec is None or spec.loader is None:
-    return None, [Problem(where, 'not Python', 'a file named *.py', '')]
-  module = importlib.util.module_from_spec(spec)
+  name, *arguments = path.split(':', 1)
   try:
-    spec.loader.exec_module(module)
+    file = builtin.find(name)
+  except errors.UserError as e:
+    return None, list(e.problems)
+  loader = importlib.machinery.SourceFileLoader('config_file', str(file))
+  spec = importlib.util.spec_from_loader(loader.name, loader)
+  module = sys.modules[loader.name] = importlib.util.module_from_spec(spec)
+  try:
+    loader.exec_module(module)
     if not hasattr(module, 'get_config'):
-      fix = 'define get_config(), see experiments/configs/tiny.py'
+      fix = f'see {builtin.FILES["tiny"]} for an example'
       return None, [Problem(where, 'no get_config()', 'a function', fix)]
-    config = module.get_config(*path.split(':', 1)[1:])
-  except Exception as e:  # whatever the user's file raises
-    return None, [_file_problem(where, str(file), e)]
+    config = module.get_config(*arguments)
+  except Exception as e:  # A user's file may raise anything.
+    return None, [_file_problem(where, file, e)]
   if not isinstance(config, ConfigDict):
     got = f'get_config() returns {type(config).__name__}'
     fix = 'return default_config() with changes'
@@ -131,228 +295,70 @@ def load(path: str) -> tuple[Any, list[Problem]]:
   return config, []
 
 
-def _file_problem(where: str, file: str, error: Exception) -> Problem:
+def _file_problem(where: str, file: pathlib.Path, error: Exception) -> Problem:
+  if isinstance(error, SyntaxError) and file.suffix != '.py':
+    return Problem(where, 'not Python', 'a Python file', '')
   line = error.lineno if isinstance(error, SyntaxError) else None
   for frame in traceback.extract_tb(error.__traceback__):
-    if pathlib.Path(frame.filename) == pathlib.Path(file):
+    if pathlib.Path(frame.filename).absolute() == file.absolute():
       line = frame.lineno
   message = str(error.args[0])[:160] if error.args else ''
-  return Problem(
-    where,
-    f'{type(error).__name__} at line {line}: {message}',
-    'a file that loads',
-    '',
-  )
+  place = f' at line {line}' if line else ''
+  got = f'{type(error).__name__}{place}: {message}'
+  return Problem(where, got, 'a file that loads', '')
 
 
-class Word(NamedTuple):
-  """One flag, or a word that is none (then without a name)."""
-
-  name: str  # without dashes
-  value: str | None
-  text: str  # as written
-
-
-def split_words(words: Sequence[str], booleans: Container[str]) -> list[Word]:
-  """Flags with their values; `booleans` take no value from the next word."""
-  found: list[Word] = []
-  rest = list(words)
-  while rest:
-    text = rest.pop(0)
-    name, equals, value = text.lstrip('-').partition('=')
-    if not text.startswith('-'):
-      found.append(Word('', None, text))
-    elif equals:
-      found.append(Word(name, value, text))
-    elif name in booleans or not rest or rest[0].startswith('-'):
-      found.append(Word(name, None, text))
-    else:
-      found.append(Word(name, rest.pop(0), text))
-  return found
+def run_arguments(verb: str, values: flags.FlagValues) -> tuple[Any, ...]:
+  """Returns the arguments of `new_run` or `planned_run` from parsed flags."""
+  overrides = tuple(values['config'].override_values)
+  last = values.topology if verb == 'plan' else values.workdir
+  return values.config, overrides, values.async_mode, last
 
 
-def _diagnose(
-  verb: str, words: Sequence[str], flag_values: flags.FlagValues
-) -> list[Problem]:
-  """Every mistake among the words after the verb, and in what they ask for."""
-  problems: list[Problem] = []
-  config = None
-  paths = [
-    word.value for word in split_words(words, ()) if word.name == 'config'
-  ]
-  if paths and paths[-1]:
-    config, problems = load(paths[-1])
-  types = config_lib.leaf_types(config or config_lib.default_config())
-  booleans = {name for name in flag_values if flag_values[name].boolean}
-  booleans |= {f'config.{path}' for path in types if types[path] is bool}
-  booleans |= {f'no{name}' for name in booleans}
-  values: dict[str, Any] = {}  # of the words that are right
-  for word in split_words(words, booleans):
-    name = word.name.removeprefix('no') if word.name in booleans else word.name
-    if not name:
-      got = 'a word that is no flag'
-      found = [Problem(word.text, got, '--NAME=VALUE', 'see --help')]
-    elif name == NOT_FOR[verb]:
-      got = f'a flag that {verb} does not take'
-      found = [Problem(f'--{name}', got, '', f'see {verb} --help')]
-    elif name.startswith('config.'):
-      found = _override_problems(word, name, types)
-      if not paths:
-        fix = 'give --config=FILE before it'
-        found.append(Problem(word.text, 'no file to change', '', fix))
-    else:
-      found = _flag_problems(word, name, flag_values)
-    problems += found
-    if not found:
-      values[name] = name == word.name if word.value is None else word.value
+def _required(value: object, name: str, example: str) -> None:
+  if value is None:
+    fix = f'for example --{name}={example}'
+    raise errors.UserError([Problem(f'--{name}', 'nothing', 'a value', fix)])
+
+
+def _check_run(
+  config: ConfigDict | None,
+  overrides: tuple[str, ...],
+  async_mode: bool | None,
+  folder: pathlib.Path | None,
+) -> None:
+  checks = [lambda: _required(config, 'config', 'quickstart')]
   if config is not None:
-    problems += _carried_out(verb, config, types, values)
-  return problems
-
-
-def _carried_out(
-  verb: str,
-  config: ConfigDict,
-  types: dict[str, type],
-  values: dict[str, Any],
-) -> list[Problem]:
-  """Mistakes in the configuration that the right words make."""
-  overrides = {
-    path: PARSERS[types[path]].parse(value)
-    for name, value in values.items()
-    if (path := name.removeprefix('config.')) != name
-  }
-  config.update_from_flattened_dict(overrides)
-  async_mode = values.get('async_mode')
-  if async_mode is not None:
-    async_mode = PARSERS[bool].parse(async_mode)
-  if verb == PLAN:
-    _choose(config, values.get('topology'))
-    return _config_problems(config, tuple(overrides), async_mode)
-  return _run_problems(
-    config, tuple(overrides), async_mode, values.get('workdir')
-  )
-
-
-def _value_problems(
-  word: Word, parser: flags.ArgumentParser, kind: str
-) -> list[Problem]:
-  where = f'--{word.name}'
-  if kind == 'bool' and word.value is None:
-    return []
-  if word.value is None:
-    return [Problem(where, 'no value', f'{where}={kind.upper()}', '')]
-  try:
-    parser.parse(word.value)
-  except (ValueError, TypeError):
-    return [Problem(where, word.value or "''", kind, '')]
-  return []
-
-
-def _override_problems(
-  word: Word, name: str, types: dict[str, type]
-) -> list[Problem]:
-  path = name.removeprefix('config.')
-  if path in types:
-    return _value_problems(word, PARSERS[types[path]], types[path].__name__)
-  inside = [key for key in types if key.startswith(f'{path}.')]
-  if inside:
-    fix = f'for example --config.{inside[0]}=VALUE'
-    return [Problem(f'--{word.name}', 'a section', 'a setting in it', fix)]
-  return [validation.unknown_key(f'--{word.name}', path, types)]
-
-
-def _flag_problems(
-  word: Word, name: str, flag_values: flags.FlagValues
-) -> list[Problem]:
-  if name in flag_values:
-    if name == 'config' and word.value:
-      return []  # what it holds is looked at elsewhere
-    flag = flag_values[name]
-    kind = 'bool' if flag.boolean else flag.flag_type()
-    return _value_problems(word, flag.parser, kind)
-  twin = word.name.replace('-', '_')
-  value = '' if word.value is None else f'={word.value}'
-  if twin.removeprefix('no') in FLAGS:
-    fix = f'write --{twin}{value}'
-  elif close := difflib.get_close_matches(twin, FLAGS, n=1):
-    fix = f'did you mean --{close[0]}?'
-  else:
-    keys = config_lib.leaf_types(config_lib.default_config())
-    key = validation.nearest(word.name, keys)
-    fix = f'did you mean --config.{key}?' if key else 'see --help'
-  return [Problem(f'--{word.name}', 'an unknown flag', '', fix)]
-
-
-def _config_problems(
-  config: ConfigDict | None,
-  overrides: tuple[str, ...],
-  async_mode: bool | None,
-  workdir: pathlib.Path | None = None,
-) -> list[Problem]:
-  if config is None:
-    fix = 'for example --config=experiments/configs/quickstart.py'
-    return [Problem('--config', 'nothing', 'a Python file', fix)]
-  try:
-    config_lib.check(config, overrides, async_mode, workdir)
-  except errors.UserError as e:
-    return list(e.problems)
-  return []
-
-
-def _run_problems(
-  config: ConfigDict | None,
-  overrides: tuple[str, ...],
-  async_mode: bool | None,
-  workdir: str | None,
-) -> list[Problem]:
-  folder = pathlib.Path(workdir) if workdir else None
-  problems = _config_problems(config, overrides, async_mode, folder)
-  if not workdir:
-    fix = 'for example --workdir=runs/first'
-    problems.append(Problem('--workdir', 'nothing', 'a new folder', fix))
-  try:
-    if workdir:
-      resume.check_folder(pathlib.Path(workdir))
-  except errors.UserError as e:
-    problems.extend(e.problems)
-  return problems
+    checks = [lambda: config_lib.check(config, overrides, async_mode, folder)]
+  checks.append(lambda: _required(folder, 'workdir', 'runs/first'))
+  if folder is not None:
+    checks.append(lambda: resume.check_folder(folder))
+  errors.check_all(checks)
 
 
 def new_run(
   config: ConfigDict | None,
   overrides: tuple[str, ...],
   async_mode: bool | None,
-  workdir: str | None,
+  workdir: str | pathlib.Path | None,
 ) -> RunConfig:
-  """The configuration of a new run. Raises UserError with all problems.
+  """Returns the configuration of a run. Raises UserError with all problems.
 
   Args:
-    config: of --config with its overrides; None where it is missing.
-    overrides: dotted paths set on the command line.
-    async_mode: of --async_mode; None where it is missing.
-    workdir: of --workdir; None where it is missing.
+    config: The value of --config with its overrides, or None if it is missing.
+    overrides: The dotted paths that were set on the command line.
+    async_mode: The value of --async_mode, or None.
+    workdir: The value of --workdir, or None.
   """
-  problems = _run_problems(config, overrides, async_mode, workdir)
-  if problems:
-    raise errors.UserError(problems)
-  assert config is not None
-  assert workdir is not None
-  folder = pathlib.Path(workdir)
+  folder = pathlib.Path(workdir) if workdir else None
+  _check_run(config, overrides, async_mode, folder)
   run = config_lib.resolve(
     config, flags=overrides, async_mode=async_mode, workdir=folder
   )
   resume.check_workdir(run, folder)
-  told = presets.warn_of_mixture(run.preset, overrides, run.given)
-  if told:
-    print(told, file=sys.stderr)  # noqa: T201
+  if warning := presets.warn_of_mixture(run.preset, overrides, run.given):
+    print(warning, file=sys.stderr)  # noqa: T201
   return run
-
-
-def _choose(config: ConfigDict, topology: str | None) -> None:
-  """--topology is short for --config.mesh.topology."""
-  if topology is not None:
-    config.mesh.topology = topology
 
 
 def planned_run(
@@ -361,21 +367,8 @@ def planned_run(
   async_mode: bool | None,
   topology: str | None,
 ) -> RunConfig:
-  """The configuration of a run that is planned.
-
-  Args:
-    config: see `new_run`.
-    overrides: likewise.
-    async_mode: likewise.
-    topology: of --topology, in place of the configuration's; None: missing.
-
-  Raises:
-    UserError: with all problems.
-  """
-  if config is not None:
-    _choose(config, topology)
-  problems = _config_problems(config, overrides, async_mode)
-  if problems:
-    raise errors.UserError(problems)
-  assert config is not None
+  """Like `new_run`, for `plan`. A `topology` replaces mesh.topology."""
+  _required(config, 'config', 'quickstart')
+  if topology is not None:
+    config.mesh.topology = topology
   return config_lib.resolve(config, flags=overrides, async_mode=async_mode)

@@ -14,6 +14,7 @@ from typing import Any
 
 import yaml
 
+from diloco_jax.config import builtin
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
@@ -35,7 +36,11 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   )
   add = parser.add_argument
   add('--image', required=True, help='with diloco_jax, jax[tpu], ray[default]')
-  add('--config', default='experiments/configs/lm_1b.py', help='in it')
+  add(
+    '--config',
+    default='experiments/configs/lm_1b.py',
+    help='a file in the image, or the name of a built-in config',
+  )
   add('--name', default='diloco', help='of the job, and of its run folder')
   add('--topology', default='v5e:4x4', help='of each slice')
   add('--slices', type=int, default=4, help='islands of the configuration')
@@ -46,6 +51,10 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   options, options.settings = parser.parse_known_args(words)
   check_settings(parser, options.settings)
   problems = []
+  try:
+    is_builtin(options.config)
+  except UserError as e:
+    problems += e.problems
   if options.topology not in topologies.NAMES:
     expected = f'one of {", ".join(topologies.NAMES)}'
     problems.append(Problem('--topology', options.topology, expected, ''))
@@ -54,6 +63,18 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   if problems:
     raise UserError(problems)
   return options
+
+
+def is_builtin(config: str) -> bool:
+  """Returns whether --config names a built-in config rather than a file.
+
+  A path is not checked, because it may exist only on the remote machines.
+
+  Raises:
+    UserError: It is a bare name that is neither a file nor a built-in config.
+  """
+  is_name = bool(re.fullmatch(r'[\w-]+', config))
+  return is_name and builtin.find(config) == builtin.FILES.get(config)
 
 
 def check_settings(

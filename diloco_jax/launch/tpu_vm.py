@@ -7,7 +7,6 @@ What exists is taken as it is, so that the same command can be given again.
 
 import argparse
 from collections.abc import Callable, Iterator, Sequence
-import pathlib
 import shlex
 import subprocess
 import sys
@@ -17,11 +16,14 @@ from diloco_jax import __version__
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.ray_manifest import check_settings
+from diloco_jax.launch.ray_manifest import is_builtin
+from diloco_jax.telemetry.run_dir import RunDir
 
 WHEEL = f'diloco_jax-{__version__}-py3-none-any.whl'
 CONSTRAINTS = 'constraints.txt'  # all machines install the tested versions
 UV = '$HOME/.local/bin/uv'
 PYTHON = '$HOME/env/bin/python'
+RUN = RunDir('run')  # on the syncer's machine
 UNIT = 'diloco_jax'  # of systemd
 BUILD = 'python -m pip wheel --no-deps --wheel-dir=dist .'
 GONE = ('PREEMPTED', 'TERMINATED')  # states of a slice that was taken away
@@ -36,7 +38,7 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
     formatter_class=argparse.ArgumentDefaultsHelpFormatter,
   )
   add = parser.add_argument
-  add('--config', type=pathlib.Path, required=True, help='of the run')
+  add('--config', required=True, help='a file or the name of a built-in config')
   add('--project', required=True, help='of Google Cloud')
   add('--zone', required=True, help='of all machines')
   add('--slices', type=int, default=4, help='islands')
@@ -55,6 +57,10 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   add('--dry_run', action='store_true', help='print, and do nothing')
   options, options.settings = parser.parse_known_args(words)
   check_settings(parser, options.settings)
+  try:
+    is_builtin(options.config)
+  except UserError as e:
+    parser.error(str(e))
   return options
 
 
@@ -92,12 +98,15 @@ class Machines:
     )  # fmt: skip
     yield f'{find} > /dev/null 2>&1 || {create}'
     yield self._vm(('scp',), f'dist/{WHEEL}', CONSTRAINTS, f'{name}:')
-    yield self._vm(('scp',), str(options.config), f'{name}:config.py')
+    config = str(options.config)
+    if not is_builtin(config):  # The wheel has the built-in configs.
+      yield self._vm(('scp',), config, f'{name}:config.py')
+      config = 'config.py'
     if options.copy:
       yield self._vm(('scp',), '--recurse', *options.copy, f'{name}:')
     yield self._vm(('ssh',), name, f'--command={install("[text]")}')
     serve = (
-      'syncer --config=config.py --workdir=run --config.launch.address=0.0.0.0 '
+      f'syncer --config={config} --workdir=run --config.launch.address=0.0.0.0 '
       f'--config.launch.port={options.port} --config.islands={options.slices}'
     )
     serve = ' '.join((serve, *map(shlex.quote, options.settings)))
@@ -105,12 +114,12 @@ class Machines:
     # Made by the syncer, once for each run; a mistake in the configuration ends
     # it before.
     wait = (
-      f'until test -s run/token; do case $(systemctl is-active {UNIT}) in '
+      f'until test -s {RUN.token}; do case $(systemctl is-active {UNIT}) in '
       f'inactive | failed) sudo journalctl --unit={UNIT} --lines=20; exit 2;; '
       'esac; sleep 1; done'
     )
     yield self._vm(('ssh',), name, f'--command={wait}')
-    yield self._vm(('scp',), f'{name}:run/token', 'dist/token')
+    yield self._vm(('scp',), f'{name}:{RUN.token}', 'dist/token')
 
   def state(self, index: int) -> str:
     """Prints the state of a slice, or nothing where there is none."""
@@ -157,8 +166,8 @@ class Machines:
     A summary that is older than the tape is that of a run that was taken up.
     """
     look = (
-      'test run/summary.json -nt run/tape/syncer.jsonl && '
-      'grep status.*ok run/summary.json || true'
+      f'test {RUN.summary} -nt {RUN.syncer_tape} && '
+      f'grep status.*ok {RUN.summary} || true'
     )
     return self._vm(('ssh',), self._syncer, f'--command={look}')
 

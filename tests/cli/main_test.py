@@ -5,7 +5,6 @@ import io
 import pathlib
 import subprocess
 import sys
-import types
 from unittest import mock
 
 from absl import flags
@@ -16,8 +15,10 @@ from ml_collections import config_flags
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import errors
+from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.cli import parser
+from diloco_jax.cli import subcommands
 from diloco_jax.cli import usage
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -31,7 +32,7 @@ def get_config():
 
 
 def flags_like_main(argv):
-  """Flags as main.py defines them, on their own."""
+  """Flags as a program written for version 0.1.0 defines them."""
   values = flags.FlagValues()
   config_flags.DEFINE_config_file(
     'config', flag_values=values, sys_argv=argv, lock_config=True
@@ -68,7 +69,10 @@ class CommandTest(absltest.TestCase):
 
   def test_help(self):
     for words, wanted in (
-      (['--help'], ['Verbs:', 'train', 'simulate', 'Example:', 'quickstart']),
+      (
+        ['--help'],
+        ['Subcommands:', 'train', 'simulate', 'Example:', 'quickstart'],
+      ),
       (['train', '--help'], ['--workdir', '--async_mode=false', 'islands=4']),
     ):
       result = self.run_program(*words)
@@ -109,10 +113,11 @@ class CommandTest(absltest.TestCase):
 
 class VerbTest(parameterized.TestCase):
   @parameterized.parameters(
-    ([], 'verb', 'train'),
+    ([], 'subcommand', 'train'),
     (['trian'], 'trian', 'did you mean train?'),
     (['zzz'], 'zzz', '--help'),
-    (['--config=x.py', 'train'], '--config=x.py', 'the verb comes first'),
+    (['--config=x.py', 'train'], '--config=x.py', 'the subcommand comes first'),
+    (['plan', '--flagfile=nothing'], '--flagfile', 'No such file'),
     (['plan', '--what=ever'], '--what', 'an unknown flag'),
     (['plan', f'--config={QUICKSTART}', '--workdir=x'], 'plan does not take'),
   )
@@ -137,14 +142,31 @@ class VerbTest(parameterized.TestCase):
 
   def test_help_names_defaults_that_are_true(self):
     flat = config_lib.check(config_lib.default_config())[0]
-    for line in usage.TRAIN_HELP.splitlines():
-      word = line.split()[0] if line.startswith('    ') else ''
-      path, equals, value = word.partition('=')
-      if equals and path in flat:
-        self.assertEqual(str(flat[path]), value)
-    for path in ('sync.period', 'sync.fragments', 'sync.overlap', 'sync.adopt'):
-      self.assertIn(path, usage.TRAIN_HELP)
-      self.assertIn(path, flat)
+    for path in flat:
+      self.assertIn(f'--config.{path}=', usage.TRAIN_HELP)
+    for path in ('preset', 'islands', 'steps', 'inner.lr', 'launch.address'):
+      self.assertIn(f'--config.{path}={flat[path]}\n', usage.TRAIN_HELP)
+
+  @parameterized.parameters(*parser.VERBS)
+  def test_help_lists_every_declared_flag(self, verb):
+    text = usage.text(verb)
+    for flag in subcommands.SUBCOMMANDS[verb].flags:
+      self.assertIn(f'\n  --{flag.name}', text)
+
+  def test_all_errors_of_a_subcommand_are_reported_together(self):
+    words = ['--syncer=nowhere', '--rnak=1', '--index=x', '--config.sed=1']
+    with self.assertRaises(errors.UserError) as caught:
+      parser.parse(['diloco_jax', 'island', *words], flags.FlagValues())
+    self.assertEqual(
+      [(x.where, x.fix) for x in caught.exception.problems],
+      [
+        ('--syncer', ''),
+        ('--rnak', 'did you mean --rank?'),
+        ('--index', ''),
+        ('--config.sed', 'did you mean seed?'),
+        ('--token_file', 'see --help'),
+      ],
+    )
 
 
 class FlagTest(parameterized.TestCase):
@@ -176,13 +198,32 @@ class FlagTest(parameterized.TestCase):
       set(overrides), {'sync.period', 'inner.lr', 'metrics.tensorboard'}
     )
 
+  def test_the_syntax_of_absl_and_ml_collections(self):
+    file = self.create_tempfile(content='--config.steps=96\n').full_path
+    mesh = config_lib.default_config().mesh.to_dict() | {'fsdp': 2}
+    config, _, values = parsed(
+      '-config', QUICKSTART, '--workdir=a', '--workdir', 'b', '--noasync_mode',
+      f'--flagfile={file}', '--undefok=other', '--other=1', '--nologtostderr',
+      '--config.metrics.status_port', '-1', '--config.data.path=',
+      f'--config.mesh={mesh}', '--',
+    )  # fmt: skip
+    self.assertEqual((str(values.workdir), values.async_mode), ('b', False))
+    self.assertEqual((config.steps, config.metrics.status_port), (96, -1))
+    self.assertEqual(config.mesh.to_dict(), mesh)
+
+  def test_an_argument_for_get_config(self):
+    head = FILE_HEAD.replace('get_config()', 'get_config(seed)')
+    file = self.config_file(head + '  c.seed = int(seed)\n  return c\n')
+    self.assertEqual(parsed(f'--config={file}:7')[0].seed, 7)
+
   @parameterized.parameters(
     ('--async-mode=false', 'write --async_mode=false'),
     ('--noasync-mode', 'write --noasync_mode'),
     ('--workdri=x', 'did you mean --workdir?'),
     ('--islands=3', 'did you mean --config.islands?'),
     ('--steps=3', 'did you mean --config.steps?'),
-    ('--qqqq', 'see --help'),
+    ('--seed=3', 'did you mean --config.seed?'),
+    ('--qqqq', 'see train --help'),
     ('--async_mode=perhaps', 'perhaps'),
     ('--config.nothing.like.it=1', 'an unknown key'),
     ('--config.inner.learning=1', 'an unknown key'),
@@ -289,24 +330,11 @@ class MainTest(absltest.TestCase):
 
   def run_main(self, *words, result):
     argv = ['diloco_jax', 'train', *words]
-    launch = types.ModuleType('diloco_jax.launch')
-    launch.train = mock.Mock(**result)
-    saved = {name: flags.FLAGS[name].value for name in ('config', 'workdir')}
-    before = set(flags.FLAGS)
     with (
-      mock.patch.object(sys, 'argv', argv),
-      mock.patch.dict(sys.modules, {'diloco_jax.launch': launch}),
-      mock.patch('diloco_jax.launch', launch, create=True),
+      mock.patch.object(launch, 'train', **result) as train,
       contextlib.redirect_stderr(io.StringIO()) as err,
     ):
-      try:
-        code = main.main(argv)
-      finally:
-        for name in set(flags.FLAGS) - before:
-          delattr(flags.FLAGS, name)
-        for name, value in saved.items():
-          flags.FLAGS[name].value = value
-    return code, launch.train, err.getvalue()
+      return main.main(argv), train, err.getvalue()
 
   def test_train(self):
     folder = self.create_tempdir().full_path
@@ -321,6 +349,20 @@ class MainTest(absltest.TestCase):
     self.assertEqual(run.islands, 3)
     self.assertEqual(run.sync.fragments, 12)
     self.assertEqual(workdir, pathlib.Path(folder))
+
+  def test_island(self):
+    words = [
+      '--syncer',
+      'a:1,b:2',
+      '--token_file=t',
+      '--config.data.batch=4',
+    ]
+    with mock.patch.object(launch, 'join', return_value=0) as join:
+      self.assertEqual(main.main(['diloco_jax', 'island', *words]), 0)
+    join.assert_called_once_with(
+      'a:1,b:2', pathlib.Path('t'), index=-1, workdir=None,
+      given=[('data.batch', '4')], rank=0, coordinator='',
+    )  # fmt: skip
 
   def test_ctrl_c_is_130(self):
     code, _, _ = self.run_main(

@@ -1,0 +1,291 @@
+"""Declares each subcommand and its flags, for both parsing and --help."""
+
+from collections.abc import Callable
+import dataclasses
+import os
+import pathlib
+from typing import TYPE_CHECKING
+
+from absl import flags
+
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+
+if TYPE_CHECKING:
+  from diloco_jax.simulation.scenario import Scenario
+
+
+@dataclasses.dataclass(frozen=True)
+class Kind(flags.ArgumentParser[object]):
+  """A type of flag value. `convert` raises ValueError for a bad one."""
+
+  metavar: str
+  expected: str
+  convert: Callable[[str], object] = str
+  allow_empty: bool = False
+
+  def parse(self, argument: str) -> object:
+    if argument == '' and not self.allow_empty:
+      raise ValueError(argument)
+    return self.convert(argument)
+
+  def flag_type(self) -> str:
+    return self.expected
+
+
+def flag(
+  name: str, kind: Kind, text: str = '', default: str | None = None
+) -> flags.Flag[object]:
+  """Returns a flag that takes a value; `text` is its help."""
+  serializer = flags.ArgumentSerializer[object]()
+  return flags.Flag(kind, serializer, name, default, text)
+
+
+def _number(kind: type[float], low: int, high: int = 2**31 - 1) -> Kind:
+  def convert(text: str) -> float:
+    if not low <= kind(text) <= high:
+      raise ValueError(text)
+    return kind(text)
+
+  metavar, noun = ('N', 'an integer') if kind is int else ('X', 'a number')
+  return Kind(metavar, f'{noun} from {low} to {high}', convert)
+
+
+def _choice(*names: str) -> Kind:
+  return Kind(
+    '|'.join(names), ' or '.join(names), flags.EnumParser(names).parse
+  )
+
+
+def _address(text: str) -> str:
+  host, _, port = text.rpartition(':')
+  if not (host and port.isdecimal() and 0 < int(port) < 65536):
+    raise ValueError(text)
+  return text
+
+
+def _seeds(text: str) -> range:
+  begin, end = map(int, text.split(':'))
+  if not 0 <= begin < end:
+    raise ValueError(text)
+  return range(begin, end)
+
+
+def _scenario(path: str) -> 'Scenario':
+  from diloco_jax.simulation import scenario
+
+  try:
+    return scenario.from_json(pathlib.Path(path).read_text(encoding='utf-8'))
+  except (OSError, ValueError, KeyError, TypeError, AssertionError) as e:
+    expected = 'a scenario that simulate has printed'
+    problem = Problem(f'--scenario={path}', str(e), expected, '')
+    raise UserError([problem]) from e
+
+
+def _expand(text: str) -> pathlib.Path:
+  """A shell does not expand the tilde in --NAME=~/PATH."""
+  return pathlib.Path(os.path.expanduser(text))
+
+
+TEXT = Kind('TEXT', '--NAME=VALUE')
+_FILE = Kind('FILE', 'a file', pathlib.Path)
+_DIR = Kind('DIR', 'a directory', pathlib.Path)
+_USER_DIR = Kind('DIR', 'a directory', _expand)
+_ADDRESS = Kind('HOST:PORT', 'HOST:PORT', _address)
+_COUNT = _number(int, 0)
+
+_CONFIG = flag(
+  'config', Kind('FILE|NAME', 'a Python file or the name of a built-in config'),
+  'A Python file that defines get_config(), or the name of a built-in config.',
+)  # fmt: skip
+_ASYNC_MODE = flags.BooleanFlag(
+  'async_mode', None,
+  '--async_mode=false selects the synchronous preset diloco. Settings that the '
+  'config makes for its own preset are then dropped.',
+)  # fmt: skip
+_NEW_RUN = (
+  _CONFIG,
+  flag('workdir', _DIR, 'A new run directory, or that of a run to resume.'),
+  _ASYNC_MODE,
+)
+_CONNECTION = (
+  flag(
+    'syncer', _ADDRESS,
+    'The address that the syncer printed. With several shards, list all their '
+    'addresses in order, separated by commas.',
+  ),
+  flag('token_file', _FILE, 'A copy of `token` from the run directory.'),
+)  # fmt: skip
+_RUN = flag('workdir', _DIR, 'The run directory.')
+_FINISHED_RUN = flag(
+  'workdir', _USER_DIR, 'A run that has finished or was stopped with Ctrl-C.'
+)
+_RUN_FAILED = (
+  '1 if the run failed or missed a criterion of its fault plan, 130 after '
+  'Ctrl-C (the run shuts down gracefully)'
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Subcommand:
+  """What a subcommand accepts, and its help."""
+
+  summary: str
+  flags: tuple[flags.Flag[object] | flags.BooleanFlag, ...]
+  required: tuple[str, ...] = ()  # 'a|b' requires exactly one of the two.
+  settings: str = ''  # The help of --config.KEY=VALUE, if it is accepted.
+  details: str = ''
+  exit_codes: str = ''  # Other than 0 and 2.
+
+
+SUBCOMMANDS = {
+  'train': Subcommand(
+    'Train a model on several islands.',
+    _NEW_RUN, ('config', 'workdir'), 'Overrides a setting listed below.',
+    'Each island is a separate JAX program, and a syncer merges fragments of '
+    'their parameters. Islands may crash, stall and rejoin. The run directory '
+    'receives the model, checkpoints, metrics, summary.json and report.html.',
+    _RUN_FAILED,
+  ),
+  'syncer': Subcommand(
+    'Run only the syncer, for islands that are started separately.',
+    _NEW_RUN, ('config', 'workdir'), 'Overrides a setting listed below.',
+    'To accept islands from other machines, set launch.address and launch.port.',
+    _RUN_FAILED,
+  ),
+  'island': Subcommand(
+    "Join a syncer's run as one island and train until it ends.",
+    (
+      *_CONNECTION,
+      flag('index', Kind('N', 'an integer', int),
+           'The island index; -1 takes any free one.', '-1'),
+      flag('workdir', _DIR,
+           "Receives the island's event log and metrics and, with --index, its "
+           'checkpoints.'),
+      flag('rank', _COUNT, "This process's index within the island.", '0'),
+      flag('coordinator', _ADDRESS, 'A free port on the host of rank 0.'),
+    ),
+    ('syncer', 'token_file'),
+    'Overrides a local setting: data.path, data.batch, mesh.* or launch.*. '
+    "Other settings come from the syncer, and must match the run's if given.",
+    'For an island of several processes, run the same command on each host '
+    'with --config.mesh.processes=N. Outside Cloud TPU, also pass --rank and '
+    '--coordinator. The processes stop and must be restarted together. Their '
+    'traffic is not encrypted, so keep them on a private network. On SIGTERM, '
+    'the island saves a checkpoint and leaves the run.',
+    '3 if the loss or parameters are NaN or infinite, 5 if another process of '
+    'the island exited, 143 after a second SIGTERM',
+  ),
+  'evaluator': Subcommand(
+    "Evaluate a syncer's global model on held-out data during a run.",
+    (*_CONNECTION, flag('workdir', _DIR, 'Receives metrics/evaluator.jsonl.')),
+    ('syncer', 'token_file'),
+    'Overrides a local setting: data.path or mesh.*.',
+    'It evaluates periodically and at the end. Training never waits for it.',
+  ),
+  'evaluate': Subcommand(
+    "Evaluate a finished run's model on held-out data.",
+    (
+      _FINISHED_RUN,
+      flag('data', Kind('PATH', 'a path'),
+           'Use the held-out split of this data, in any form of data.path.'),
+      flag('tokens', _COUNT,
+           'Evaluate about this many tokens, or all with 0. The default is '
+           "the run's metrics.final_eval_tokens."),
+    ),
+    ('workdir',),
+    details='It prints the loss in nats, the accuracy, the number of tokens or '
+    'images and, for a causal language model, the perplexity.',
+  ),
+  'sample': Subcommand(
+    "Continue a prompt with a finished run's language model.",
+    (
+      _FINISHED_RUN,
+      flag('prompt', TEXT, 'The text to continue.'),
+      flag('tokens', _COUNT,
+           'Stop after this many tokens, or at an end-of-text token.', '100'),
+      flag('temperature', _number(float, 0),
+           'The sampling temperature; 0 decodes greedily.', '0.7'),
+      flag('seed', _COUNT, 'The random seed.', '0'),
+    ),
+    ('workdir', 'prompt'),
+  ),
+  'export': Subcommand(
+    "Write a finished run's language model in the Hugging Face format.",
+    (
+      _FINISHED_RUN,
+      flag('out', _USER_DIR, 'A new or empty directory.'),
+      flag('dtype', _choice('float32', 'bfloat16', 'float16'),
+           'The type of the stored weights.', 'float32'),
+    ),
+    ('workdir', 'out'),
+    details='It writes safetensors weights, config.json and the tokenizer, for '
+    'AutoModelForCausalLM and AutoTokenizer. It needs the extra `hf`.',
+  ),
+  'plan': Subcommand(
+    'Estimate the memory and bandwidth that a run would need.',
+    (
+      _CONFIG,
+      flag('topology', Kind('NAME', 'a TPU topology', allow_empty=True),
+           "Each island's TPU slice, such as v5e:4x4. The default is "
+           'mesh.topology, or this machine if that is empty.'),
+      _ASYNC_MODE,
+    ),
+    ('config',), 'Overrides a setting; see train --help.',
+    'With the extra `tpu`, the TPU compiler compiles the training step, on any '
+    'machine.',
+    "1 if the model does not fit in a chip's memory",
+  ),
+  'report': Subcommand(
+    "Regenerate a run's summary.json and report.html.", (_RUN,), ('workdir',)
+  ),
+  'status': Subcommand(
+    'Serve the read-only status page of a live or finished run.',
+    (
+      _RUN,
+      flag('port', _number(int, 0, 65535), 'The port; 0 picks a free one.', '0'),
+      flag('address', Kind('HOST', 'a host'),
+           "The address to listen on. Viewers need the run's token if other "
+           'machines can reach it.', '127.0.0.1'),
+    ),
+    ('workdir',),
+    details='train and syncer serve the same page while they run.',
+    exit_codes='130 after Ctrl-C',
+  ),
+  'simulate': Subcommand(
+    'Test the protocol in virtual time under random faults.',
+    (
+      flag('seeds', Kind('A:B', 'A:B with 0 <= A < B', _seeds),
+           'Run seeds A to B-1. Each draws the islands, links and faults.'),
+      flag('scenario', Kind('FILE', 'a file', _scenario),
+           'Rerun the scenario that a failure printed.'),
+      flag('mode', _choice('timing', 'numeric'),
+           'timing is fast and uses no arrays; numeric runs real merges and '
+           'codecs on a toy model.', 'timing'),
+      flag('jobs', _number(int, 1),
+           'The number of processes. The default is one per core.'),
+    ),
+    ('seeds|scenario',),
+    exit_codes='127 after a crash, 128 after a stall, 129 if a check failed, 1 '
+    'if 2000 or more seeds left a fault or outcome uncovered',
+  ),
+  'replay': Subcommand(
+    "Replay a run's event logs and compare every action.",
+    (_RUN,), ('workdir',), exit_codes='1 if an action differs',
+  ),
+  'goodput': Subcommand(
+    "Model each method's goodput on a large fleet of failing chips.",
+    (
+      flag('config', Kind('FILE|NAME', 'a Python file or fleet'),
+           'The built-in config `fleet`, or a Python file whose get_config() '
+           'starts from diloco_jax.config.fleet.default_config().'),
+      flag('workdir', _DIR, 'Receives CSV files and plots.', 'runs/goodput'),
+      flags.BooleanFlag(
+        'optimize', False,
+        'Find the cheapest islands, period, overlap, quorum and codec that '
+        'reach search.goodput within search.gbit_s.'),
+    ),
+    settings='Overrides a setting listed below.',
+    exit_codes='1 if --optimize finds no solution',
+  ),
+}  # fmt: skip
