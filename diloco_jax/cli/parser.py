@@ -254,8 +254,9 @@ def _unknown(verb: str, word: Word, flag_values: flags.FlagValues) -> Problem:
     fix = f'did you mean --config.{key}?'
   else:
     fix = f'see {verb} --help'
-  if _is_for_another(verb, word.name):
-    return Problem(where, f'a flag that {verb} does not take', '', fix)
+  if _is_for_another(verb, word.name) and word.name not in keys:
+    got = f'a flag that {verb} does not take'
+    return Problem(where, got, '', f'see {verb} --help')
   return Problem(where, 'an unknown flag', '', fix)
 
 
