@@ -44,9 +44,17 @@ def pytest_xdist_auto_num_workers(config):
   """
   default = (
     config.args_source is config.ArgsSource.TESTPATHS
-    and config.option.markexpr == 'not slow and not extended'
+    and config.option.markexpr == 'not slow'
   )
   return min(os.cpu_count() or 1, WORKERS_MAX) if default else 0
+
+
+def pytest_collection_modifyitems(config, items):
+  """Extended tests run only if the marker expression names them."""
+  if 'extended' not in config.option.markexpr:
+    extended = [x for x in items if x.get_closest_marker('extended')]
+    config.hook.pytest_deselected(items=extended)
+    items[:] = [x for x in items if not x.get_closest_marker('extended')]
 
 
 def pytest_unconfigure(config):
