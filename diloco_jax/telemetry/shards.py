@@ -16,14 +16,8 @@ from diloco_jax.telemetry.run_dir import RunDir
 
 Row = dict[str, Any]
 
-FOLDER = 'shards'
 OF_FRAGMENTS = ('merge', 'round_closed', 'refused')
 BOOKS = ('island_total',)
-
-
-def folder(workdir: pathlib.Path, shard: int) -> pathlib.Path:
-  """Where a shard writes its tape, metrics and snapshots."""
-  return workdir / FOLDER / str(shard) if shard else workdir
 
 
 def in_whole(line: Row, shard: int, count: int) -> Row:

@@ -43,7 +43,7 @@ def document(url: str) -> str:
 def picture(
   url: str, path: pathlib.Path, width: int, height: int, *, dark: bool = False
 ) -> None:
-  """A small PNG of what the page looks like.
+  """A PNG of what the page looks like.
 
   Args:
     url: of the page.
@@ -52,13 +52,7 @@ def picture(
     height: likewise.
     dark: as for a reader who prefers dark pages.
   """
-  from PIL import Image
-
   flags = [f'--window-size={width},{height}', f'--screenshot={path}']
   if dark:
     flags.append('--blink-settings=preferredColorScheme=0')
   _load(url, *flags)
-  with Image.open(path) as image:
-    # The default method merges the colours of thin lines.
-    few = image.convert('RGB').quantize(256, Image.Quantize.MAXCOVERAGE)
-  few.save(path, optimize=True)

@@ -3,7 +3,7 @@
   python experiments/status/pictures.py [quickstart] [storm]
   python experiments/status/pictures.py --workdir=DIR [--output=FILE]
 
-Needs Chromium on the path and Pillow, which matplotlib brings. Takes about
+Needs Chromium on the path. Takes about
 eight minutes on two CPU cores. Writes docs/status_*.png. With --workdir it
 trains nothing and takes one screenshot of that run, finished or in progress.
 """

@@ -16,9 +16,6 @@ from diloco_jax.telemetry.run_dir import RunDir
 
 Row = dict[str, Any]
 
-TAPE = 'tape/syncer.jsonl'
-PROCESSES = 'processes.json'
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunFolder:

@@ -35,7 +35,6 @@ class RunInfo:
   steps: int  # global steps
   period: int  # H
   preset: str = ''
-  step_floor_s: float = 0.0  # launch.step_floor_ms
 
 
 class _Limiter:
