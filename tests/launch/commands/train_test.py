@@ -125,9 +125,11 @@ FLAGS = (
 
 class TrainTest(parameterized.TestCase):
   def test_one_is_killed_and_comes_back_another_joins_by_hand(self):
+    # Longer steps leave the cores to the two islands that have to start.
     run = Running(
-      self, *FLAGS, '--config.steps=1200', '--config.sync.islands_max=4'
-    )
+      self, *FLAGS, '--config.steps=1200', '--config.sync.islands_max=4',
+      '--config.launch.step_floor_ms=50',
+    )  # fmt: skip
     run.wait_for_step(1, 40)
     killed = run.pid('island', 1)
     os.kill(killed, signal.SIGKILL)
