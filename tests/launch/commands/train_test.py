@@ -125,10 +125,11 @@ FLAGS = (
 
 class TrainTest(parameterized.TestCase):
   def test_one_is_killed_and_comes_back_another_joins_by_hand(self):
-    # Longer steps leave the cores to the two islands that have to start.
+    # The restarted island must join before the others have used up the budget.
+    # Longer steps leave it the cores, and unpinned it starts at full priority.
     run = Running(
       self, *FLAGS, '--config.steps=1200', '--config.sync.islands_max=4',
-      '--config.launch.step_floor_ms=50',
+      '--config.launch.step_floor_ms=50', '--config.launch.pin_cores=false',
     )  # fmt: skip
     run.wait_for_step(1, 40)
     killed = run.pid('island', 1)
