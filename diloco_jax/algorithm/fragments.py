@@ -167,7 +167,7 @@ class Partition:
         shape = self.slices[names[0]].tensor_shape
         whole = joined[tensor] = np.empty(shape, joined[names[0]].dtype)
         for name in names:
-          whole[self.slices[name].index] = joined.pop(name)
+          whole[self.slices[name].region] = joined.pop(name)
     return joined
 
   def assemble(
@@ -190,7 +190,7 @@ _Leaf = np.ndarray | jax.Array | jax.ShapeDtypeStruct | jax.sharding.Sharding
 
 def _read(part: Slice, leaf: _Leaf) -> _Leaf:
   if isinstance(leaf, np.ndarray):
-    return leaf[part.index]
+    return leaf[part.region]
   if isinstance(leaf, jax.sharding.Sharding):
     return part.sharding(leaf)
   if isinstance(leaf, jax.ShapeDtypeStruct):
@@ -210,7 +210,7 @@ def _write(
     written = leaf.copy()
   else:
     written = np.zeros(leaf.shape, value.dtype)
-  written[part.index] = value
+  written[part.region] = value
   return written
 
 
@@ -294,7 +294,7 @@ def _splits(
   """
   for any_rows in (False, True):
     for share in (1, 2, 4, 8):
-      found = {}
+      found: dict[str, Slice] = {}
       for name, shape in shapes.items():
         steps = slices_lib.steps_for(
           shape,

@@ -39,12 +39,12 @@ class Slice(NamedTuple):
     return f'{self.tensor}[{",".join(axes)}]'
 
   @property
-  def index(self) -> tuple[slice, ...]:
+  def region(self) -> tuple[slice, ...]:
     return tuple(map(slice, self.starts, self.tensor_shape, self.steps))
 
   @property
   def shape(self) -> Shape:
-    return tuple(len(range(x.start, x.stop, x.step)) for x in self.index)
+    return tuple(len(range(x.start, x.stop, x.step)) for x in self.region)
 
   def read(self, tensor: jax.Array) -> jax.Array:
     """Returns the elements of this slice."""
@@ -75,7 +75,7 @@ class Slice(NamedTuple):
     """
     shape: list[int] = []
     index: list[slice | int] = []
-    for axis in self.index:
+    for axis in self.region:
       if axis.step > 1 and axis.stop % axis.step == 0:
         shape += [axis.stop // axis.step, axis.step]
         index += [slice(None), axis.start]
@@ -102,7 +102,7 @@ def steps_for(shape: Shape, size: float, *, stacked: bool, rows: bool) -> Shape:
   first = int(stacked)
   if stacked:
     steps[0] = min(ways(math.prod(shape)), shape[0])
-  if rows and len(shape) > first and math.prod(shape):
+  if rows and len(shape) > first and 0 not in shape:
     wanted = ways(math.prod(shape[first:]))
     # An early axis keeps the slice's rows contiguous in memory.
     axis = max(range(first, len(shape)), key=lambda x: min(shape[x], wanted))
