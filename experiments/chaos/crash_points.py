@@ -44,6 +44,8 @@ FLAGS = (
   '--config.launch.step_floor_ms=30.0', '--config.metrics.eval_every_s=0.0',
   '--config.checkpoint.every_s=1.0', '--config.launch.restart.forgive_s=2.0',
   '--config.sync.limits.lease_s=5.0',
+  # A run that counts merged rounds outlasts the restart of its syncer.
+  '--config.sync.stop=rounds',
   # Little text: what is tried is not the evaluation.
   f'--config.data.path={studies.ROOT / "diloco_jax" / "protocol"}',
 )  # fmt: skip

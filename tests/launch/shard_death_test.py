@@ -36,6 +36,8 @@ def get_plan(islands, seed):
     {'syncer': 'after:Export:1', 'syncer_1': 'before:Export:1'},
   )
 """
+# The islands must not use up the budget before a shard has restarted.
+LONG_STEPS = '--config.launch.step_floor_ms=50'
 
 
 class ShardDeathTest(absltest.TestCase):
@@ -43,7 +45,7 @@ class ShardDeathTest(absltest.TestCase):
   def test_it_stops_only_its_fragments_until_it_is_back(self):
     run = train_test.Running(
       self, *train_test.FLAGS, '--config.islands=2', '--config.steps=900',
-      '--config.sync.shards=2', '--config.checkpoint.every_s=1.0',
+      '--config.sync.shards=2', '--config.checkpoint.every_s=1.0', LONG_STEPS,
     )  # fmt: skip
     run.wait_for_step(0, 60)
     os.kill(run.pid('syncer', 1), signal.SIGKILL)
@@ -110,7 +112,7 @@ class ShardDeathTest(absltest.TestCase):
     run = train_test.Running(
       self, *train_test.FLAGS, '--config.islands=2', '--config.steps=1500',
       '--config.sync.shards=2', '--config.checkpoint.every_s=1.0',
-      f'--config.chaos={path}',
+      f'--config.chaos={path}', LONG_STEPS,
     )  # fmt: skip
     code, output = run.finish()
     self.assertEqual(code, 0, output)

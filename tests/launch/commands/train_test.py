@@ -207,9 +207,13 @@ class TrainTest(parameterized.TestCase):
 
   @pytest.mark.slow
   def test_a_run_that_was_killed_whole_goes_on_by_the_same_command(self):
-    flags = (*FLAGS, '--config.steps=700', '--config.checkpoint.every_s=1.0')
+    # The run must outlast the second command, which has to import JAX.
+    flags = (
+      *FLAGS, '--config.steps=700', '--config.checkpoint.every_s=1.0',
+      '--config.launch.step_floor_ms=60',
+    )  # fmt: skip
     run = Running(self, *flags)
-    run.wait_for_step(0, 250)
+    run.wait_for_step(0, 150)
     table = json.loads((run.workdir / 'processes.json').read_text())
     # While it lives nobody else may use the folder.
     second = subprocess.run(
