@@ -178,6 +178,7 @@ class TrainTest(parameterized.TestCase):
       self, *FLAGS, '--config.steps=2500', '--config.checkpoint.every_s=2.0',
       '--config.sync.limits.lease_s=4.0',
       '--config.launch.restart.freeze_s=6.0',
+      '--config.launch.step_floor_ms=40',  # All must be back before the end.
     )  # fmt: skip
     run.wait_for_step(0, 40)
     os.kill(run.pid('syncer', 0), signal.SIGKILL)
