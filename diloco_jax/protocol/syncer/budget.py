@@ -10,6 +10,7 @@ earlier incarnations, which lets a restarted syncer find the same count.
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -34,6 +35,11 @@ def count(turn: Turn) -> None:
 
 def tell(turn: Turn, island: s.Island) -> None:
   """Tells an island whether to stop stepping, unless it reports knowing it."""
+  reason = turn.state.end_reason
+  if reason and reason not in tape_reader.DONE:
+    # The syncer was stopped. An island that drains would tell the other shards
+    # that the budget is done.
+    return
   draining = turn.state.phase != s.OPEN
   if island.draining != draining and not island.is_evaluator:
     turn.send(
