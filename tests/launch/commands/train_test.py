@@ -208,23 +208,23 @@ class TrainTest(parameterized.TestCase):
 
   @pytest.mark.slow
   def test_a_run_that_was_killed_whole_goes_on_by_the_same_command(self):
-    # The run must outlast the second command, which has to import JAX.
-    flags = (
-      *FLAGS, '--config.steps=700', '--config.checkpoint.every_s=1.0',
-      '--config.launch.step_floor_ms=60',
-    )  # fmt: skip
+    flags = (*FLAGS, '--config.steps=700', '--config.checkpoint.every_s=1.0')
     run = Running(self, *flags)
-    run.wait_for_step(0, 150)
+    run.wait_for_step(0, 250)
     table = json.loads((run.workdir / 'processes.json').read_text())
+    # It is paused, so that it cannot finish while the second command starts.
+    pids = {run.process.pid, *(x['pid'] for x in table)}
+    for pid in pids:
+      os.kill(pid, signal.SIGSTOP)
     # While it lives nobody else may use the folder.
     second = subprocess.run(
       command(run.workdir, *flags), cwd=ROOT, check=False,
       capture_output=True, text=True,
     )  # fmt: skip
+    for pid in sorted(pids, key=lambda x: x == run.process.pid):
+      os.kill(pid, signal.SIGKILL)
     self.assertEqual(second.returncode, 2, second.stderr)
     self.assertIn(f'process {run.process.pid}', second.stderr)
-    for pid in (run.process.pid, *(x['pid'] for x in table)):
-      os.kill(pid, signal.SIGKILL)
     run.process.wait()
     run.process.stdout.close()
     before = run.lines('merge')[-1]['global_step']
