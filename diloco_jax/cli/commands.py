@@ -4,6 +4,7 @@ Importing JAX takes seconds, so each function parses its flags first.
 """
 
 from collections.abc import Callable, Sequence
+import dataclasses
 import functools
 import os
 import pathlib
@@ -50,6 +51,27 @@ def syncer(words: Sequence[str]) -> int:
   return _start('syncer', words, launch.serve)
 
 
+def slurm(words: Sequence[str]) -> int:
+  os.environ['JAX_PLATFORMS'] = 'cpu'  # A login node's GPUs are not the run's.
+  args = _parse('slurm', words)
+  from diloco_jax.launch.slurm import command
+  from diloco_jax.launch.slurm import requests
+
+  if args.cancel and args.workdir is not None:
+    return command.cancel(args.workdir.absolute(), dry_run=args.dry_run)
+  run = parser.new_run(*parser.run_arguments('slurm', args))
+  names = (x.name for x in dataclasses.fields(requests.Options))
+  given = {x: args[x].value for x in names if args[x].present}
+  return command.submit(
+    run,
+    args.workdir.absolute(),
+    requests.Options(**given),
+    words,
+    dry_run=args.dry_run,
+    supervises=args.supervise,
+  )
+
+
 def _planned(
   verb: str, words: Sequence[str]
 ) -> tuple[flags.FlagValues, RunConfig]:
@@ -59,7 +81,13 @@ def _planned(
 
 
 def plan(words: Sequence[str]) -> int:
-  args, run = _planned('plan', words)
+  with output.diverted():  # A config file may print.
+    args = _parse('plan', words)
+    own = args.config.mesh.topology if args.config else ''
+    run = parser.planned_run(*parser.run_arguments('plan', args))
+    from diloco_jax.launch.planner import retargeting
+
+    run = retargeting.for_plan(run, own, parser.settings(args))
   if not args.json:
     return launch.plan(run)
   with output.diverted():

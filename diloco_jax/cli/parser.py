@@ -35,7 +35,7 @@ from diloco_jax.errors import Problem
 
 VERBS = tuple(SUBCOMMANDS)
 # Their --config describes a run.
-CONFIG_VERBS = ('train', 'syncer', 'plan', 'benchmark', 'tokenize')
+CONFIG_VERBS = ('train', 'syncer', 'slurm', 'plan', 'benchmark', 'tokenize')
 HELP_FLAGS = ('--help', '-help', '-h', '--helpshort', '--helpfull')
 _SETTING = 'config.'
 _NAMES = {verb: [f.name for f in x.flags] for verb, x in SUBCOMMANDS.items()}

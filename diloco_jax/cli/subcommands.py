@@ -106,6 +106,7 @@ _USER_DIR = Kind('DIR', 'a directory', _or_url(_expand))
 _URL = ' It may be a gs:// or s3:// URL.'
 _ADDRESS = Kind('HOST:PORT', 'HOST:PORT', _address)
 _COUNT = _number(int, 0)
+_OPTIONS = Kind('OPTIONS', 'options of sbatch')
 
 _CONFIG = flag(
   'config', Kind('FILE|NAME', 'a Python file or the name of a built-in config'),
@@ -185,6 +186,40 @@ SUBCOMMANDS = {
     'their parameters. Islands may crash, stall and rejoin. The run directory '
     'receives the model, checkpoints, metrics, summary.json and report.html.',
     _RUN_FAILED,
+  ),
+  'slurm': Subcommand(
+    'Train on a Slurm cluster, with one job for each island.',
+    (
+      _CONFIG,
+      flag('workdir', Kind('DIR', 'a directory that all nodes share', _local),
+           'A new run directory, or that of a run to resume. All nodes must '
+           'see it under this path.'),
+      _ASYNC_MODE,
+      flag('partition', Kind('NAME', 'a partition'), 'The partition.'),
+      flag('gpus', Kind('[TYPE:]N', 'N or TYPE:N'),
+           'GPUs on each node of an island. The default follows '
+           'mesh.topology, and is otherwise 0.'),
+      flag('nodes', _number(int, 1),
+           'Nodes of each island. The default follows mesh.topology or '
+           'mesh.processes.'),
+      flag('time', Kind('TIME', 'a time limit'),
+           'The time limit of each job, as for sbatch. The run continues in '
+           'new jobs.'),
+      flag('sbatch', _OPTIONS,
+           "More options for all jobs, as in --sbatch='--account=lab -q low'."),
+      flag('island_sbatch', _OPTIONS, "More options for the islands' jobs."),
+      flag('syncer_sbatch', _OPTIONS,
+           "More options for the syncer's job, such as a CPU partition."),
+      flags.BooleanFlag('dry_run', False, 'Only print the jobs.'),
+      flags.BooleanFlag(
+        'cancel', False, 'Save the model and cancel all jobs of the run.'),
+      flags.BooleanFlag(
+        'supervise', False, "Used by the syncer's job; do not pass it."),
+    ),
+    ('config', 'workdir'), 'Overrides a setting; see train --help.',
+    "It submits the syncer's job and returns. That job submits the islands, "
+    'and submits them again after a time limit, a preemption or a crash. The '
+    'same command lists the jobs, or resumes a run that has none.',
   ),
   'syncer': Subcommand(
     'Run only the syncer, for islands that are started separately.',
@@ -288,15 +323,18 @@ SUBCOMMANDS = {
     'Estimate the memory and bandwidth that a run would need.',
     (
       _CONFIG,
-      flag('topology', Kind('NAME', 'a TPU topology', allow_empty=True),
-           "Each island's TPU slice, such as v5e:4x4. The default is "
-           'mesh.topology, or this machine if that is empty.'),
+      flag('topology', Kind('NAME', 'a topology', allow_empty=True),
+           "Each island's devices: a TPU slice such as v5e:4x4, or GPUs such "
+           'as h100:8 or, on two hosts, h100:2x8. The GPUs are h100, a100, '
+           'a100-80gb, l4 and t4. The default is mesh.topology, or this '
+           'machine if that is empty.'),
       _ASYNC_MODE,
       _JSON,
     ),
     ('config',), 'Overrides a setting; see train --help.',
-    'With the extra `tpu`, the TPU compiler compiles the training step, on any '
-    'machine.',
+    'With the extra `cuda` or `tpu`, the real compiler compiles the training '
+    'step, on any machine. With --topology, a mesh and batch for another number '
+    'of devices are scaled to it.',
     '1 if the run does not fit in the memory of a chip or a host',
   ),
   'benchmark': Subcommand(

@@ -297,7 +297,7 @@ class Boundary:
       if kind not in compiled:
         compiled.add(kind)
         zeros = {k: np.zeros(x.shape, np.float32) for k, x in local.items()}
-        operand = self.hold(p, zeros)
+        operand = Boundary.hold(self, p, zeros)  # A subclass holds other forms.
         for mode in modes:
           copied = _run(programs.copy, local)
           # Waiting keeps one program's temporaries from meeting the next's.

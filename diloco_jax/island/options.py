@@ -109,8 +109,9 @@ class MeshOptions:
   )
   topology: str = setting(
     '',
-    'TPU slice of an island, for `plan` and the launchers.',
-    ('', *topologies.NAMES),
+    'Devices of an island, for `plan` and the launchers: a TPU slice, or GPUs '
+    'as KIND:COUNT or KIND:HOSTSxCOUNT.',
+    topologies.Allowed(),
   )
   processes: int = setting(
     1, 'Processes per island, each with equally many devices.', COUNT

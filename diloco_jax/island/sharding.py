@@ -78,11 +78,12 @@ def check_offload(devices: Iterable[Any]) -> None:
       )
 
 
-def _abstract_tpu(topology: str) -> AbstractDevice:
+def _abstract_device(topology: str) -> AbstractDevice:
   kind = topologies.find(topology).chip.device_kind
+  platform = 'tpu' if topologies.tpu(topology) else 'gpu'
   if 'platform' not in AbstractDevice.__dataclass_fields__:  # JAX 0.10.0
     return AbstractDevice(kind, num_cores=1)
-  return AbstractDevice(kind, num_cores=1, platform='tpu')
+  return AbstractDevice(kind, num_cores=1, platform=platform)
 
 
 def make_mesh(
@@ -98,7 +99,7 @@ def make_mesh(
   types = (AxisType.Auto,) * len(AXES)
   if isinstance(devices, int):
     # A model chooses its kernels by the device.
-    device = _abstract_tpu(options.topology) if options.topology else None
+    device = _abstract_device(options.topology) if options.topology else None
     sizes = axis_sizes(options, devices)
     return AbstractMesh(sizes, AXES, axis_types=types, abstract_device=device)
   chosen = list(devices) if devices is not None else jax.devices()
@@ -291,7 +292,7 @@ def batch_sharding(mesh: Mesh) -> NamedSharding:
   return NamedSharding(mesh, PartitionSpec(BATCH_AXES))
 
 
-def batch_parts(mesh: Mesh) -> int:
+def batch_parts(mesh: Mesh | AbstractMesh) -> int:
   """Into how many parts a batch is split."""
   return math.prod(mesh.shape[axis] for axis in BATCH_AXES)
 

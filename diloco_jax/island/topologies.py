@@ -1,15 +1,32 @@
-"""TPU slices that an island can be planned for; imports no jax."""
+"""The TPU slices and GPUs that an island can be planned for; imports no jax."""
 
+from collections.abc import Collection, Iterator
+import re
 from typing import NamedTuple
 
 
+class Gpu(NamedTuple):
+  """What XLA's compiler needs to know about a GPU."""
+
+  capability: tuple[int, int]
+  cores: int
+  fpus_per_core: int
+  threads_per_core: int
+  shared_kib: int  # Of a core.
+  block_shared_kib: int  # The most that one block of threads may use.
+  l2_mib: int
+  ghz: float
+  memory_gb_per_s: int
+
+
 class Chip(NamedTuple):
-  """One kind of TPU chip, from its public data sheet."""
+  """One kind of TPU chip or GPU, from its public data sheet."""
 
   memory_bytes: int
   flops_per_s: float  # bf16 matrix products, at most
   sizes: tuple[str, ...]  # of slices: chips along each dimension
   device_kind: str = ''  # as JAX names it
+  gpu: Gpu | None = None
 
 
 _GIB = 1 << 30
@@ -29,6 +46,52 @@ CHIPS = {
 ONE_HOST = ('v5e', 'v6e')  # there up to eight chips are one machine's
 NAMES = tuple(f'{kind}:{size}' for kind, x in CHIPS.items() for size in x.sizes)
 
+_A100 = Gpu((8, 0), 108, 64, 2048, 164, 163, 40, 1.41, 1555)
+# The T4 has no bfloat16 units, so its peak is that of float32.
+GPUS = {
+  'h100': Chip(84_942_979_072, 989.5e12, (), 'NVIDIA H100 80GB HBM3',
+               Gpu((9, 0), 132, 128, 2048, 228, 227, 50, 1.98, 3352)),
+  'a100': Chip(42_298_834_944, 312e12, (), 'NVIDIA A100-SXM4-40GB', _A100),
+  'a100-80gb': Chip(79 * _GIB, 312e12, (), 'NVIDIA A100-SXM4-80GB',
+                    _A100._replace(memory_gb_per_s=2039)),
+  'l4': Chip(22 * _GIB, 121e12, (), 'NVIDIA L4',
+             Gpu((8, 9), 58, 128, 1536, 100, 99, 48, 2.04, 300)),
+  't4': Chip(14_900 << 20, 8.1e12, (), 'Tesla T4',
+             Gpu((7, 5), 40, 64, 1024, 64, 64, 4, 1.59, 320)),
+}  # fmt: skip
+GPUS_PER_HOST = 8  # Unless the name says otherwise, as in h100:4x2.
+
+
+def _gpu_hosts(name: str) -> int:
+  """Returns the hosts of KIND:GPUS or KIND:HOSTSxGPUS; 0 for any other name."""
+  match = re.fullmatch(r'(.+):(?:([1-9][0-9]{0,2})x)?([1-9][0-9]{0,2})', name)
+  if match is None or match[1] not in GPUS:
+    return 0
+  gpus = int(match[3])
+  if match[2] or gpus <= GPUS_PER_HOST:
+    return int(match[2] or 1) if gpus <= 2 * GPUS_PER_HOST else 0
+  return 0 if gpus % GPUS_PER_HOST else gpus // GPUS_PER_HOST
+
+
+class Allowed(Collection[str]):
+  """The values of `mesh.topology`. It lists only examples for GPUs."""
+
+  _LISTED = ('', *NAMES, *(f'{x}:8' for x in GPUS), 'h100:1', 'h100:2x4')
+
+  def __contains__(self, name: object) -> bool:
+    return name in self._LISTED or bool(_gpu_hosts(str(name)))
+
+  def __iter__(self) -> Iterator[str]:
+    return iter(self._LISTED)
+
+  def __len__(self) -> int:
+    return len(self._LISTED)
+
+
+def tpu(name: str) -> str:
+  """Returns the name if it is that of a TPU slice, and otherwise ''."""
+  return name if name in NAMES else ''
+
 
 class Topology(NamedTuple):
   """The chips of one island."""
@@ -40,15 +103,17 @@ class Topology(NamedTuple):
   @property
   def hosts(self) -> int:
     """Machines that have them: four chips each, eight where that is all."""
+    if self.chip.gpu is not None:
+      return _gpu_hosts(self.name)
     if self.chips <= 8 and self.name.partition(':')[0] in ONE_HOST:
       return 1
     return max(1, self.chips // 4)
 
 
 def find(name: str) -> Topology:
-  """One of NAMES, taken apart."""
+  """A value of `mesh.topology`, taken apart."""
   kind, _, size = name.partition(':')
   chips = 1
   for length in size.split('x'):
     chips *= int(length)
-  return Topology(name, CHIPS[kind], chips)
+  return Topology(name, (CHIPS | GPUS)[kind], chips)

@@ -352,6 +352,11 @@ class Trainer:
       np.float32(0),
     )
 
+  def trace_evaluation(self, batch: PyTree) -> jax.stages.Traced:
+    """Returns the evaluation of a batch of these shapes as a program."""
+    params, _, state = self.carry
+    return self._measure.trace(params, state, batch, self.frozen_shapes)
+
   @property
   def batch_shapes(self) -> PyTree:
     """The shapes of the batch that the step is compiled for."""
@@ -391,9 +396,6 @@ class Trainer:
       self.param_shardings, self._opt_shardings, self._state_shardings,
     )  # fmt: skip
     whole = self._replicated
-    on_cpu = isinstance(self.mesh, jax.sharding.Mesh) and all(
-      x.platform == 'cpu' for x in self.mesh.devices.flat
-    )
     return jax.jit(
       self._step_fn,
       in_shardings=(
@@ -404,7 +406,7 @@ class Trainer:
       ),
       out_shardings=(carry, whole, whole),
       donate_argnums=0,
-      compiler_options=xla.cpu_compiler_options() if on_cpu else None,
+      compiler_options=xla.step_options(self.mesh),
     )
 
   def _step_fn(
@@ -449,8 +451,14 @@ class Trainer:
       return optax.apply_updates(params, updates), opt_state, state
 
     is_finite = jnp.isfinite(loss) & jnp.isfinite(own['grad_norm'])
-    # With jnp.where instead, XLA keeps a second copy of the whole state.
-    carry = jax.lax.cond(is_finite, update, lambda x: x, carry)
+    if xla.platform(self.mesh) == 'cpu':
+      # With jnp.where, the CPU compiler keeps a second copy of the state.
+      carry = jax.lax.cond(is_finite, update, lambda x: x, carry)
+    else:
+      # On a GPU the branch does that, and the host waits for its condition.
+      carry = jax.tree.map(
+        lambda new, old: jnp.where(is_finite, new, old), update(carry), carry
+      )
     if self._is_built_in:
       own['learning_rate'] = rate
     elif (injected := _injected_rate(carry[1])) is not None:

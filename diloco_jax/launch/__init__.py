@@ -161,6 +161,7 @@ def run(
       `workdir` holds a run that cannot be resumed.
   """
   from diloco_jax.bucket import writing
+  from diloco_jax.launch import platforms
   from diloco_jax.launch import threads
   from diloco_jax.launch import user_objects
   from diloco_jax.launch import virtual
@@ -169,6 +170,7 @@ def run(
     raise ValueError(f'runtime {runtime!r}, expected threads or virtual')
   if during is not None and runtime != 'threads':
     raise ValueError(f'during is for threads, not for {runtime}')
+  platforms.require()
   objects = {
     'outer.rule': outer_optimizer,
     'inner.optimizer': inner_optimizer,

@@ -202,8 +202,18 @@ def make_measurer(
   """
   if run.mesh.processes == 1 and not beside:
     return make_trainer(run, task, workdir=workdir)
+  return trainer_on(run, task, jax.local_devices()[0], workdir)
+
+
+def trainer_on(
+  run: RunConfig,
+  task: Task,
+  device: jax.Device,
+  workdir: pathlib.Path | None = None,
+) -> Trainer:
+  """Returns a trainer that has the whole model on one device."""
   alone = dataclasses.replace(run, mesh=sharding.MeshOptions())
-  return make_trainer(alone, task, jax.local_devices()[:1], workdir)
+  return make_trainer(alone, task, [device], workdir)
 
 
 def check_mesh(run: RunConfig, task: Any) -> None:
@@ -239,7 +249,8 @@ def check_gangs(run: RunConfig, task: Any, devices_each: int = 0) -> None:
     if own.launch.runtime == 'ray' and own.launch.ray_gpus >= 1:
       each = int(own.launch.ray_gpus)
     devices = own.mesh.processes * each
-    if own.launch.runtime == 'ray' and own.mesh.topology:
+    follows = topologies.tpu(own.mesh.topology) or own.launch.ray_gpus < 0
+    if own.launch.runtime == 'ray' and own.mesh.topology and follows:
       devices = topologies.find(own.mesh.topology).chips
     sharding.fit(
       model_shapes(task, run.seed),

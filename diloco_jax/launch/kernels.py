@@ -1,12 +1,27 @@
-"""Finds the attention kernel with which an island will train."""
+"""Finds and checks the attention kernel with which an island will train."""
 
+from collections.abc import Callable
+
+import jax
+from jax.experimental import multihost_utils
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh
 from jax.sharding import Mesh
+from jax.typing import DTypeLike
+import numpy as np
 
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.island.trainer import Trainer
+from diloco_jax.models import attention as attention_lib
+from diloco_jax.models import kernel_check
 from diloco_jax.models.attention import Choice
+from diloco_jax.models.options import AUTO
+from diloco_jax.models.options import XLA
+from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
 
 
 def attention(
@@ -20,6 +35,78 @@ def attention(
   choose = getattr(task, 'attention_kernel', None)
   if choose is None:
     return None
-  dtype = jnp.bfloat16 if run.inner.bf16 else jnp.float32
-  choice: Choice = choose(mesh.abstract_mesh, dtype)
+  choice: Choice = choose(mesh.abstract_mesh, _dtype(run))
   return choice
+
+
+def compile_step(
+  run: RunConfig, task: Task, make: Callable[[], Trainer], batch: PyTree
+) -> tuple[Trainer, jax.stages.Compiled]:
+  """Compiles an island's step with a kernel that works on its devices.
+
+  With `model.attention=auto`, a fused kernel that fails to compile or disagrees
+  with plain attention is rejected for the rest of this process.
+
+  Raises:
+    UserError: The step cannot be compiled with a kernel that the user named.
+  """
+  while True:
+    trainer = make()  # A new one has not traced the previous kernel.
+    choice = attention(run, task, trainer.mesh)
+    if choice is None or choice.kernel == XLA:
+      return trainer, trainer.compile(batch)
+    is_named = getattr(run.model, 'attention', AUTO) != AUTO
+    failure = '' if is_named else _anywhere(_check(run, task, trainer, choice))
+    if not failure:
+      try:
+        compiled = trainer.compile(batch)
+      except UserError:
+        raise
+      except Exception as error:  # Each layer of a compiler has its own types.
+        if 'HBM' in str(error).upper():  # Plain attention would need more.
+          raise
+        failure = _failed(error)
+      if not (failure := _anywhere(failure)):
+        return trainer, compiled
+    if is_named or choice.kernel in attention_lib.rejected:
+      got = f'{choice.kernel}, which {failure}'
+      raise UserError([Problem('model.attention', got, '', 'try auto or xla')])
+    attention_lib.rejected[choice.kernel] = failure
+    fallback = attention(run, task, trainer.mesh) or choice
+    logs.tell(
+      logs.WARNING,
+      f'the attention kernel {choice.kernel} {failure}; falling back on '
+      f'{fallback.kernel}, which may be slower and need more memory',
+    )
+
+
+def _check(run: RunConfig, task: Task, trainer: Trainer, choice: Choice) -> str:
+  """Returns how the kernel fails on a small input, or '' if it does not."""
+  measure = getattr(task, 'attention_error', None)
+  if measure is None:
+    return ''
+  try:
+    with jax.default_device(trainer.mesh.local_devices[0]):
+      error = measure(choice.kernel, _dtype(run))
+  except Exception as e:
+    return _failed(e)
+  if error <= kernel_check.TOLERANCE:
+    return ''
+  return f'disagrees with plain attention by a relative error of {error:.2g}'
+
+
+def _failed(error: Exception) -> str:
+  first = f'{type(error).__name__}: {error}'.splitlines()[0]
+  return f'failed to compile or run ({first[:200]})'
+
+
+def _anywhere(failure: str) -> str:
+  """Returns a failure if any process has one, since all need the same program."""
+  if jax.process_count() == 1:
+    return failure
+  failures = multihost_utils.process_allgather(np.int32(bool(failure)))
+  return failure or ('failed on another host' if failures.any() else '')
+
+
+def _dtype(run: RunConfig) -> DTypeLike:
+  return jnp.dtype('bfloat16' if run.inner.bf16 else 'float32')

@@ -10,9 +10,12 @@ import jax
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import device_codec
 from diloco_jax.island import sharding
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.multihost import group
+from diloco_jax.island.sharded_anchors import ShardedFragments
 from diloco_jax.launch import methods
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
@@ -45,6 +48,21 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
   return Layout(run, partition, settings, messages)
 
 
+def make_boundary(planned: Layout, shardings: PyTree) -> Boundary:
+  """Returns what each process of an island runs at step boundaries."""
+  run = planned.run
+  upload, download = methods.upload(run), methods.download(run)
+  shared = planned.partition, run.sync.alpha, shardings, run.mesh.offload
+  if not device_codec.applies(shardings, upload, download):
+    return Boundary(*shared)
+  return device_codec.DeviceCodec(
+    *shared,
+    upload=upload,
+    download=download,
+    error_feedback=run.sync.error_feedback,
+  )
+
+
 def make_fragments(
   planned: Layout, shardings: PyTree = None, peers: group.Peers = group.ALONE
 ) -> Fragments:
@@ -58,6 +76,10 @@ def make_fragments(
   offload = planned.run.mesh.offload and shardings is not None
   if offload:
     sharding.check_offload(jax.tree.leaves(shardings)[0].device_set)
+  if shardings is not None:
+    boundary = make_boundary(planned, shardings)
+    if isinstance(boundary, device_codec.DeviceCodec):
+      return ShardedFragments(planned.partition, boundary, peers)
   return Fragments(
     planned.partition,
     alpha=sync.alpha,

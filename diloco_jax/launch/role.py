@@ -7,6 +7,7 @@ politely, and when whoever started it is gone (its end of stdin closes).
 import argparse
 from collections.abc import Callable, Iterator
 import contextlib
+import dataclasses
 import faulthandler
 import json
 import os
@@ -65,6 +66,10 @@ def _parse() -> argparse.Namespace:
   parser.add_argument('--host', default='')
   # Whoever closes stdin has died, and the launcher lives: nothing is over.
   parser.add_argument('--tied', action='store_true')
+  # It is a job of a scheduler, and outlives the launcher.
+  parser.add_argument('--detached', action='store_true')
+  # Of an evaluator: it evaluates only the exported model, on its own devices.
+  parser.add_argument('--final', action='store_true')
   return parser.parse_args()
 
 
@@ -87,6 +92,20 @@ def _watch_launcher(
         if obey is not None:
           obey(line.decode(errors='replace'))
     stop('launcher_gone')
+
+  threading.Thread(target=watch, name='launcher', daemon=True).start()
+
+
+def _watch_syncer(
+  workdir: pathlib.Path, alone_s: float, stop: Callable[[str], None]
+) -> None:
+  """Stops a job that would hold its devices while no syncer is running."""
+  alive = heartbeat.Watch(RunDir(workdir).heartbeat('syncer', 0))
+
+  def watch() -> None:
+    while (alive.age_s() or 0) <= alone_s:
+      time.sleep(1)
+    stop('alone')
 
   threading.Thread(target=watch, name='launcher', daemon=True).start()
 
@@ -185,6 +204,36 @@ def _syncer(args: argparse.Namespace) -> int:
   return process_table.EXIT_PREEMPTED if is_preempted else 0
 
 
+def _final_evaluator(args: argparse.Namespace) -> int:
+  """Evaluates the exported model, sharded as on island 0 if it has the devices."""
+  alive = heartbeat.Heartbeat(RunDir(args.workdir).heartbeat(args.role, 0))
+  if not (args.tied or args.detached):
+    _watch_launcher(_end_now)
+  import jax
+
+  from diloco_jax.launch import assembly
+  from diloco_jax.launch import platforms
+  from diloco_jax.launch import preparation
+  from diloco_jax.launch.roles import evaluator as evaluator_role
+  from diloco_jax.storage import parameters
+
+  platforms.require()
+  run = _configuration(args.workdir)
+  if jax.default_backend() == 'cpu':
+    run = evaluator_role.as_measured(run)
+  else:
+    run = dataclasses.replace(run, mesh=overrides.of_island(run, 0).mesh)
+  metrics = dataclasses.replace(run.metrics, eval_every_s=0.0)
+  run = dataclasses.replace(run, metrics=metrics)
+  choose_log(run, 'evaluator', 0)
+  task = assembly.make_task(run)
+  preparation.prepare(task, alive.show)
+  evaluation = evaluator_role.open_evaluation(run, task, args.workdir)
+  model = parameters.load(RunDir(args.workdir).model, evaluation.param_shapes)
+  evaluation.finish(model, should_stop=alive.show)  # It returns None.
+  return 0
+
+
 def _evaluator(args: argparse.Namespace) -> int:
   """Measures until SIGTERM, then the exported model on the whole set."""
   stop: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -243,7 +292,7 @@ def _prepared_task(
   def on_progress() -> None:
     alive.show()  # A long preparation is not a hang.
     if leave:  # The next start resumes the preparation.
-      sys.exit(process_table.EXIT_OK)
+      sys.exit(0)
 
   task: Task = assembly.make_task(run)
   if mine := preparation.prepare(task, on_progress):
@@ -291,7 +340,9 @@ def _island(args: argparse.Namespace) -> int:
     if command == SPOIL:
       endpoint.spoil(int(count))
 
-  if not args.tied:
+  if args.detached:
+    _watch_syncer(args.workdir, run.sync.limits.alone_s, leave.append)
+  elif not args.tied:
     _watch_launcher(leave.append, obey)
   on_signals(leave.append)
   run_dir = RunDir(args.workdir)
@@ -398,7 +449,8 @@ def main() -> int:
   sys.setswitchinterval(0.0005)
   args = _parse()
   present = heartbeat.Presence(args.workdir)
-  present.show()
+  if not args.detached:  # The next launcher adopts it, and must not wait.
+    present.show()
   if args.tied:
     _watch_launcher(_end_now)
   if args.crash:
@@ -412,7 +464,7 @@ def main() -> int:
     with ending_at_once():
       provenance.fall_back_on(RunDir(args.workdir).provenance)
       roles = {'syncer': _syncer, 'island': _island, 'evaluator': _evaluator}
-      return roles[args.role](args)
+      return (_final_evaluator if args.final else roles[args.role])(args)
   except Exception as e:
     return told(e)
 

@@ -4,7 +4,9 @@ Shapes in names are those of `models.transformer`.
 """
 
 from collections.abc import Callable
+import contextvars
 import functools
+import importlib
 import math
 from typing import NamedTuple
 
@@ -21,15 +23,27 @@ from diloco_jax.models import placement
 from diloco_jax.models.options import AUTO
 from diloco_jax.models.options import CUDNN
 from diloco_jax.models.options import SPLASH
+from diloco_jax.models.options import TRITON
 from diloco_jax.models.options import XLA
 from diloco_jax.models.options import ModelOptions
 
 # The checkpoint name of what the backward pass needs from a forward pass.
 OUTPUT = 'attention_output'
-# Tile sizes of the TPU kernel in positions; the first that divides is used.
-SPLASH_BLOCKS = (512, 256, 128)
+# Tile sizes of the TPU kernel in positions. It takes the first that divides the
+# length and does not exceed `model.splash_block`.
+SPLASH_BLOCKS = (2048, 1024, 512, 256, 128)
 SPLASH_HEAD_WIDTHS = (64, 128, 192, 256)
 _OLD_TPUS = ('TPU v2', 'TPU v3')
+_TRITON_MODULE = 'jax.experimental.pallas.ops.gpu.attention'
+_TRITON_BLOCK = 128
+_TRITON_HEAD_WIDTHS = (16, 32, 64, 128)
+# Outside training, plain attention scores this many queries at a time.
+QUERY_BLOCK = 256
+
+# The kernels that `auto` avoids in this process, and how each has failed.
+rejected: dict[str, str] = {}
+# The major compute capability to assume when compiling for an absent GPU.
+assumed_generation = contextvars.ContextVar('assumed_generation', default=0)
 
 
 class Choice(NamedTuple):
@@ -48,6 +62,8 @@ class Context(NamedTuple):
   kernel: str = XLA
   # Positions attend only to those with the same number.
   documents_BxL: jax.Array | None = None  # noqa: N815
+  splash_block: int = 512
+  train: bool = True
 
 
 def choose(
@@ -80,10 +96,18 @@ def choose(
     return Choice(XLA, 'there is no fused kernel for CPUs')
   on_tpu = device.startswith('TPU')
   kernel = options.attention if is_required else SPLASH if on_tpu else CUDNN
+  # cuDNN takes the document mask as an L x L matrix, and Triton as L numbers.
+  prefers_triton = masks_documents and not is_required and not on_tpu
+  if prefers_triton and TRITON not in rejected:
+    kernel = kernel if _triton_needs(options, length, dtype, device) else TRITON
+  if kernel in rejected and not is_required:
+    return Choice(XLA, f'{kernel} {rejected[kernel]}')
   if options.heads % mesh.shape.get('tensor', 1):
     obstacle = 'a number of heads that mesh.tensor divides'
   elif kernel == SPLASH:
     obstacle = _splash_needs(options, length, device)
+  elif kernel == TRITON:
+    obstacle = _triton_needs(options, length, dtype, device)
   else:
     obstacle = _cudnn_needs(options, length, dtype, device, masks_documents)
   if obstacle and is_required:
@@ -109,6 +133,33 @@ def _splash_needs(options: ModelOptions, length: int, device: str) -> str:
   return ''
 
 
+def _gpu_needs(dtype: DTypeLike, device: str) -> str:
+  """Returns a condition of both GPU kernels that is not met, or ''."""
+  if device == 'cpu' or device.startswith('TPU') or _cuda_generation() < 8:
+    return 'an NVIDIA GPU with compute capability 8.0 or later'
+  if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16):
+    return '16-bit activations, as with inner.bf16=True'
+  return ''
+
+
+def _triton_needs(
+  options: ModelOptions, length: int, dtype: DTypeLike, device: str
+) -> str:
+  """Returns a condition of the Triton kernel that is not met, or ''."""
+  if device != 'cpu' and (obstacle := _gpu_needs(dtype, device)):
+    return obstacle
+  if length % _TRITON_BLOCK:
+    return f'a sequence length that {_TRITON_BLOCK} divides, not {length}'
+  if options.head_width not in _TRITON_HEAD_WIDTHS:
+    widths = ', '.join(map(str, _TRITON_HEAD_WIDTHS))
+    return f'a head size of one of {widths}, not {options.head_width}'
+  try:
+    importlib.import_module(_TRITON_MODULE)
+  except ImportError:
+    return f'a version of JAX that has {_TRITON_MODULE}'
+  return ''
+
+
 def _cudnn_needs(
   options: ModelOptions,
   length: int,
@@ -116,11 +167,9 @@ def _cudnn_needs(
   device: str,
   masks_documents: bool,
 ) -> str:
-  """Returns a condition of the GPU kernel that is not met, or ''."""
-  if device == 'cpu' or device.startswith('TPU') or _cuda_generation() < 8:
-    return 'an NVIDIA GPU with compute capability 8.0 or later'
-  if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16):
-    return '16-bit activations, as with inner.bf16=True'
+  """Returns a condition of the cuDNN kernel that is not met, or ''."""
+  if obstacle := _gpu_needs(dtype, device):
+    return obstacle
   q, k = (
     jax.ShapeDtypeStruct((1, length, heads, options.head_width), dtype)
     for heads in (options.heads, options.key_value_heads)
@@ -140,6 +189,8 @@ def _cudnn_needs(
 
 def _cuda_generation() -> int:
   """Returns the major compute capability, or 0 for other vendors' GPUs."""
+  if assumed := assumed_generation.get():
+    return assumed
   capability = getattr(jax.local_devices()[0], 'compute_capability', '')
   major = capability.partition('.')[0]
   return int(major) if major.isdecimal() else 0
@@ -162,15 +213,21 @@ def attend(
   """Returns softmax(q k / sqrt(K)) v, of the shape and dtype of the queries."""
   arrays = q_BxLxHxK, k_BxLxGxK, v_BxLxGxK
   documents = context.documents_BxL
-  if context.kernel == SPLASH:
+  if context.kernel in (SPLASH, TRITON):
     device = jax.sharding.get_abstract_mesh().abstract_device
     interpret = (device or jax.devices()[0]).device_kind == 'cpu'
-    kernel = functools.partial(_splash, causal=causal, interpret=interpret)
+    kernel = functools.partial(_triton, causal=causal, interpret=interpret)
+    if context.kernel == SPLASH:
+      kernel = functools.partial(
+        _splash, causal=causal, interpret=interpret, tile=context.splash_block
+      )
     return _on_each_device(kernel, *arrays, documents)
   if context.kernel == CUDNN:
     kernel = functools.partial(_cudnn, causal=causal)
     return _on_each_device(kernel, *arrays, documents)
   length = q_BxLxHxK.shape[1]
+  if not context.train and length > QUERY_BLOCK:
+    return blockwise(*arrays, documents, causal=causal)
   visible = None if documents is None else _same_document(documents)
   if causal:
     past = jnp.tril(jnp.ones((1, 1, length, length), bool))
@@ -194,6 +251,44 @@ def plain(
     scores = jnp.where(visible_Bx1xLxM, scores, -1e30)
   weights_BxHxLxM = jax.nn.softmax(scores, axis=-1).astype(q_BxLxHxK.dtype)
   return jnp.einsum('bhlm,bmhk->blhk', weights_BxHxLxM, v)
+
+
+def blockwise(
+  q_BxLxHxK: jax.Array,
+  k_BxMxGxK: jax.Array,
+  v_BxMxGxK: jax.Array,
+  documents_BxL: jax.Array | None = None,
+  *,
+  causal: bool,
+  start: jax.Array | int = 0,
+) -> jax.Array:
+  """Computes plain attention in memory that is linear in the length.
+
+  The queries are at positions `start` to `start + L - 1` among the keys.
+  """
+  length, heads = q_BxLxHxK.shape[1:3]
+  k, v = _with_heads(k_BxMxGxK, heads), _with_heads(v_BxMxGxK, heads)
+  size = min(length, QUERY_BLOCK)
+
+  @functools.partial(jax.checkpoint, prevent_cse=False)
+  def block(output: jax.Array, first: jax.Array) -> tuple[jax.Array, None]:
+    def part(x: jax.Array) -> jax.Array:
+      return jax.lax.dynamic_slice_in_dim(x, first, size, axis=1)
+
+    visible = jnp.ones((1, 1, 1), bool)
+    if causal:
+      positions = start + first + jnp.arange(size)
+      visible = (jnp.arange(k.shape[1])[None] <= positions[:, None])[None]
+    if documents_BxL is not None:
+      visible &= part(documents_BxL)[:, :, None] == documents_BxL[:, None, :]
+    mixed = plain(part(q_BxLxHxK), k, v, visible[:, None])
+    return jax.lax.dynamic_update_slice_in_dim(output, mixed, first, 1), None
+
+  # The last block overlaps the one before it, so that none needs padding. The
+  # output starts as the queries, because XLA allocates all layers' zeros at once.
+  firsts = jnp.minimum(jnp.arange(0, length, size), length - size)
+  output: jax.Array = jax.lax.scan(block, q_BxLxHxK, firsts)[0]
+  return output
 
 
 def _with_heads(x_BxLxGxK: jax.Array, heads: int) -> jax.Array:
@@ -238,12 +333,13 @@ def _splash(
   *,
   causal: bool,
   interpret: bool,
+  tile: int,
 ) -> jax.Array:
   # Importing Pallas would delay the start of islands that do not use it.
   from jax.experimental.pallas.ops.tpu import splash_attention as splash
 
   _, length, heads, size = q.shape
-  block = next(x for x in SPLASH_BLOCKS if length % x == 0)
+  block = next(x for x in SPLASH_BLOCKS if x <= tile and length % x == 0)
   mask = (splash.CausalMask if causal else splash.FullMask)((length, length))
   kernel = splash.make_splash_mha_single_device(
     splash.MultiHeadMask([mask] * heads),
@@ -268,6 +364,32 @@ def _splash(
     q.swapaxes(1, 2), k.swapaxes(1, 2), v.swapaxes(1, 2), segments
   )
   return output_BxHxLxK.swapaxes(1, 2)
+
+
+def _triton(
+  q: jax.Array,
+  k: jax.Array,
+  v: jax.Array,
+  documents_BxL: jax.Array | None,
+  *,
+  causal: bool,
+  interpret: bool,
+) -> jax.Array:
+  triton = importlib.import_module(_TRITON_MODULE)
+  _, _, heads, size = q.shape
+  # JAX's default tiles exceed the 99 KiB of shared memory of an L4 or an A10.
+  blocks = triton.BlockSizes(_TRITON_BLOCK, 64, 32, 32, 32, 32)
+  output: jax.Array = triton.mha(
+    q,
+    _with_heads(k, heads),
+    _with_heads(v, heads),
+    documents_BxL,
+    sm_scale=size**-0.5,
+    causal=causal,
+    block_sizes=blocks,
+    interpret=interpret,
+  )
+  return output
 
 
 def _cudnn(

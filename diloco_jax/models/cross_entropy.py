@@ -52,6 +52,11 @@ def _with_gradient_in_jvp(
   return _with_gradient_in(*primals), tangents[1].astype(primals[0].dtype)
 
 
+def chunk_tokens(chunk: int, vocab: int) -> int:
+  """Returns `chunk`, or the automatic size if it is 0."""
+  return chunk or max(CHUNK_TOKENS_MIN, CHUNK_LOGITS // vocab)
+
+
 def scores(
   features_BxLxD: jax.Array,
   head_DxV: jax.Array,
@@ -73,7 +78,7 @@ def scores(
   """
   shards = placement.row_shards(len(targets_BxL))
   tokens = targets_BxL.size // shards
-  chunk = chunk or max(CHUNK_TOKENS_MIN, CHUNK_LOGITS // head_DxV.shape[1])
+  chunk = chunk_tokens(chunk, head_DxV.shape[1])
   if chunk < 0 or tokens <= chunk:
     return _scores(features_BxLxD, head_DxV, targets_BxL)
   count = -(-tokens // chunk)

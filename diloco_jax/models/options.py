@@ -14,7 +14,8 @@ from diloco_jax.options import setting
 # Layers with weights -> basic blocks of each stage.
 BLOCKS = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 
-AUTO, SPLASH, CUDNN, XLA = KERNELS = ('auto', 'splash', 'cudnn', 'xla')
+KERNELS = ('auto', 'splash', 'cudnn', 'triton', 'xla')
+AUTO, SPLASH, CUDNN, TRITON, XLA = KERNELS
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,13 +92,20 @@ class ModelOptions:
     POSITIVE,
     released=8192,
   )
-  # These three change only the rounding, so stored runs get the defaults.
+  # These four change only the rounding, so stored runs get the defaults.
   attention: str = setting(
     AUTO,
     'The attention kernel; auto takes a fused one where it can run.',
     KERNELS,
     scope=ISLAND,
     released=AUTO,
+  )
+  splash_block: int = setting(
+    512,
+    'Largest tile of splash attention in positions.',
+    (128, 256, 512, 1024, 2048),
+    scope=ISLAND,
+    released=512,
   )
   remat_policy: str = setting(
     'input',

@@ -12,15 +12,21 @@ Policy = Callable[..., bool]
 _policies = jax.checkpoint_policies
 
 
-def _is_cudnn_output(
-  primitive: core.Primitive, *_: object, **__: object
+def _is_gpu_kernel(
+  primitive: core.Primitive, *_: object, **params: object
 ) -> bool:
-  """JAX gives the residuals of cuDNN attention no checkpoint name."""
+  """JAX gives the residuals of its GPU kernels no checkpoint name."""
+  if primitive.name == 'custom_vjp_call':  # The Triton kernel calls itself so.
+    called = params.get('call_jaxpr')
+    called = getattr(called, 'jaxpr', called)
+    return (
+      getattr(getattr(called, 'debug_info', None), 'func_name', '') == 'mha'
+    )
   return primitive.name.startswith('dot_product_attention_fwd')
 
 
 _ATTENTION = _policies.save_from_both_policies(
-  _policies.save_only_these_names(attention.OUTPUT), _is_cudnn_output
+  _policies.save_only_these_names(attention.OUTPUT), _is_gpu_kernel
 )
 
 # By the value of `model.remat_policy`. A layer's input is always kept.

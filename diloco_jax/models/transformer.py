@@ -167,9 +167,7 @@ class Attention(nnx.Module):
     q, k, v = self._heads(x_BxLxD, start)
     k = jax.lax.dynamic_update_slice_in_dim(cache.keys_BxMxGxK, k, start, 1)
     v = jax.lax.dynamic_update_slice_in_dim(cache.values_BxMxGxK, v, start, 1)
-    positions_L = start + jnp.arange(q.shape[1])
-    past_LxM = jnp.arange(k.shape[1])[None] <= positions_L[:, None]
-    mixed = attention.plain(q, k, v, past_LxM[None, None])
+    mixed = attention.blockwise(q, k, v, causal=True, start=start)
     return self._output(mixed), LayerCache(k, v)
 
   def _project(self, x: jax.Array, name: str) -> jax.Array:
@@ -344,7 +342,9 @@ class Transformer(nnx.Module):
     self, tokens_BxL: jax.Array, dtype: jnp.dtype = jnp.float32
   ) -> tuple[jax.Array, jax.Array]:
     """Logits, and the sum of the load-balance losses of all layers."""
-    features, head, balance = self._features(tokens_BxL, dtype, None, False)
+    features, head, balance = self._features(
+      tokens_BxL, dtype, None, False, self.options.scan
+    )
     return cross_entropy.logits(features, head), balance
 
   def scores(
@@ -365,8 +365,9 @@ class Transformer(nnx.Module):
       documents_BxL: Positions attend only to those with the same number.
       train: Whether the kernel that `options.attention` names is required.
     """
+    # A scan copies all layers, which an evaluation has no memory to spare for.
     features, head, balance = self._features(
-      tokens_BxL, dtype, documents_BxL, train
+      tokens_BxL, dtype, documents_BxL, train, train and self.options.scan
     )
     chunk = self.options.loss_chunk
     return cross_entropy.scores(features, head, targets_BxL, chunk), balance
@@ -377,6 +378,7 @@ class Transformer(nnx.Module):
     dtype: jnp.dtype,
     documents_BxL: jax.Array | None,
     train: bool,
+    scan: bool,
   ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Returns the head's input, the head and the load-balance loss."""
     options = self.options
@@ -388,10 +390,12 @@ class Transformer(nnx.Module):
       masks_documents=documents_BxL is not None,
       train=train,
     )
-    context = attention.Context(choice.kernel, documents_BxL)
+    context = attention.Context(
+      choice.kernel, documents_BxL, options.splash_block, train
+    )
     embed = placement.without_fsdp(self.embed[...], 'tensor', None)
     x_BxLxD = self._embedded(embed, tokens_BxL, dtype)
-    run = _scanned if options.scan else _unrolled
+    run = _scanned if scan else _unrolled
     x_BxLxD, balance = run(self.layers, x_BxLxD, context, options)
     return self.norm(x_BxLxD), self._head(embed), balance
 
@@ -422,8 +426,15 @@ class Transformer(nnx.Module):
     self, embed: jax.Array, tokens_BxL: jax.Array, dtype: jnp.dtype
   ) -> jax.Array:
     # Looked up in f32, so that its gradient is: a frequent token sums many.
-    table = embed.astype(jnp.float32)
-    x_BxLxD = placement.rows(table[tokens_BxL].astype(dtype))
+    shards = placement.row_shards(len(tokens_BxL))
+    if shards == 1:
+      x_BxLxD = embed.astype(jnp.float32)[tokens_BxL]
+    else:  # The devices then add up their gradients in the dtype of `embed`.
+      tables = placement.copies_for_rows(embed, shards, 'tensor', None)
+      x_BxLxD = jax.vmap(lambda table, tokens: table[tokens])(
+        tables.astype(jnp.float32), tokens_BxL.reshape(shards, -1)
+      ).reshape(*tokens_BxL.shape, -1)
+    x_BxLxD = placement.rows(x_BxLxD.astype(dtype))
     scale = self.options.input_scale
     return x_BxLxD if scale == 1 else x_BxLxD * scale
 

@@ -4,11 +4,60 @@ from collections.abc import Iterator
 import contextlib
 import functools
 import os
+import re
 
 import jax
+from jax.sharding import AbstractMesh
+from jax.sharding import Mesh
 
 _THRESHOLD = 'jax_persistent_cache_min_compile_time_secs'
 _DEFAULT_THRESHOLD_S = 1.0
+# These let the collectives of a sharded step overlap with its computation. GPUs
+# can also pipeline collectives across layers, which takes far more memory.
+_OVERLAP = {
+  'gpu': ('xla_gpu_enable_latency_hiding_scheduler',),
+  'tpu': (
+    'xla_tpu_enable_async_collective_fusion',
+    'xla_tpu_enable_async_collective_fusion_fuse_all_gather',
+    'xla_tpu_enable_async_collective_fusion_multiple_steps',
+    'xla_tpu_overlap_compute_collective_tc',
+    'xla_enable_async_all_gather',
+  ),
+}
+
+
+def platform(mesh: Mesh | AbstractMesh) -> str:
+  """Returns 'cpu', 'gpu' or 'tpu', or '' for a mesh without devices."""
+  return mesh.devices.flat[0].platform if isinstance(mesh, Mesh) else ''
+
+
+def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
+  """Returns the compiler options of a training step on this mesh.
+
+  It leaves out those that the user has set, and those that this version of XLA
+  does not have.
+  """
+  if platform(mesh) == 'cpu':
+    return cpu_compiler_options()
+  if not isinstance(mesh, Mesh) or mesh.size == 1:
+    return {}
+  given = os.environ.get('XLA_FLAGS', '') + os.environ.get(
+    'LIBTPU_INIT_ARGS', ''
+  )
+  names = set(re.findall(r'xla_\w+', given))
+  wanted = [x for x in _OVERLAP.get(platform(mesh), ()) if x not in names]
+  return {x: True for x in wanted if _accepts(mesh, x)}
+
+
+@functools.cache
+def _accepts(mesh: Mesh, option: str) -> bool:
+  whole = jax.NamedSharding(mesh, jax.P())
+  argument = jax.ShapeDtypeStruct((), 'float32', sharding=whole)
+  try:
+    jax.jit(lambda x: x).lower(argument).compile({option: True})
+  except (jax.errors.JaxRuntimeError, ValueError):
+    return False
+  return True
 
 
 @functools.cache

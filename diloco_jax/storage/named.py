@@ -6,16 +6,20 @@ same structure: names, shapes and dtypes must be those of that tree.
 
 from collections.abc import Mapping
 import copy as copy_lib
+import functools
+import math
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import Sharding
 import numpy as np
 
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage.arrays import StoredArray
 
 Named = dict[str, Any]
+_HOST_MEMORY = 'pinned_host'
 
 
 class Spec(NamedTuple):
@@ -126,9 +130,63 @@ def as_leaf(old: Any, new: np.ndarray) -> Any:
   return new if hasattr(old, 'shape') else new.item()
 
 
-@jax.jit
-def _copied(leaves: list[jax.Array]) -> list[jax.Array]:
-  return [jnp.copy(x) for x in leaves]
+@functools.cache
+def _copier(targets: tuple[Sharding | None, ...]) -> jax.stages.Wrapped:
+  """Copies each array in place, or to the host if it has a target there."""
+
+  def copied(x: jax.Array, target: Sharding | None) -> jax.Array:
+    if target is None:
+      return jnp.copy(x)
+    if target.num_devices > 1 and _is_auto(target):
+      x = jax.lax.with_sharding_constraint(x, target)
+    moved: jax.Array = jax.device_put(x, jax.memory.Space.Host)
+    return moved
+
+  # A device that is only compiled for has no named memories.
+  pinned = [x and x.with_memory_kind(_HOST_MEMORY) for x in targets]
+  return jax.jit(
+    lambda leaves: list(map(copied, leaves, targets)),
+    out_shardings=[x if x and x.memory_kind else None for x in pinned],
+  )
+
+
+def _has_own_memory(device: jax.Device) -> bool:
+  return bool(device.platform != 'cpu')
+
+
+def _is_auto(where: Sharding) -> bool:
+  return isinstance(where, jax.NamedSharding) and all(
+    x == jax.sharding.AxisType.Auto for x in where.mesh.axis_types
+  )
+
+
+def without_replicas(x: jax.Array | jax.ShapeDtypeStruct) -> Sharding:
+  """Returns a sharding in which replicas divide their shard, if it divides."""
+  where: Sharding = x.sharding
+  if not (isinstance(where, jax.NamedSharding) and _is_auto(where)):
+    return where
+  sizes, spec = where.mesh.shape, [*where.spec, *[None] * x.ndim][: x.ndim]
+  used = jax.tree.leaves(spec)
+  spare = [k for k, size in sizes.items() if size > 1 and k not in used]
+  for axis, size in enumerate(where.shard_shape(x.shape)):
+    if spare and size % math.prod(sizes[k] for k in spare) == 0:
+      spec[axis] = (*jax.tree.leaves(spec[axis]), *spare)
+      return where.update(spec=jax.P(*spec))
+  return where
+
+
+def _copy_program(leaves: list[jax.Array]) -> jax.stages.Wrapped:
+  """An accelerator has no room for a second state, so it copies to the host."""
+  widest = max((x.sharding.device_set for x in leaves), key=len, default=set())
+  moves = all(map(_has_own_memory, widest))
+  return _copier(
+    tuple(
+      without_replicas(x)
+      if moves and x.size and is_placed(x) and x.sharding.device_set == widest
+      else None
+      for x in leaves
+    )
+  )
 
 
 def copy(tree: Any) -> Any:
@@ -137,14 +195,15 @@ def copy(tree: Any) -> Any:
   It runs at step boundaries: naming the leaves takes longer, and can wait.
   """
   leaves, treedef = jax.tree_util.tree_flatten(tree)
-  fresh = iter(_copied([x for x in leaves if isinstance(x, jax.Array)]))
+  arrays = [x for x in leaves if isinstance(x, jax.Array)]
+  fresh = iter(_copy_program(arrays)(arrays))
   return treedef.unflatten(
     next(fresh) if isinstance(x, jax.Array) else copy_lib.copy(x)
     for x in leaves
   )
 
 
-def compile_copy(tree: PyTree) -> None:
-  """Compiles `copy` for such a tree without allocating a copy."""
-  leaves = [x for x in jax.tree.leaves(tree) if isinstance(x, jax.Array)]
-  _copied.lower(leaves).compile()
+def compile_copy(tree: PyTree) -> jax.stages.Compiled:
+  """Compiles `copy` for such arrays or shapes without allocating a copy."""
+  leaves = [x for x in jax.tree.leaves(tree) if is_placed(x) or _is_key(x)]
+  return _copy_program(leaves).lower(leaves).compile()

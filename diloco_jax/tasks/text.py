@@ -17,6 +17,7 @@ from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.models import attention
+from diloco_jax.models import kernel_check
 from diloco_jax.models import transformer
 from diloco_jax.tasks.flax_module import FlaxModule
 
@@ -42,6 +43,7 @@ class TextTask:
     self.model = model
     self.data = data
     self._seed = seed
+    self._causal = causal
     self._module = FlaxModule(
       lambda rngs: transformer.Transformer(model, rngs, causal=causal)
     )
@@ -71,6 +73,17 @@ class TextTask:
       mesh,
       masks_documents=self.data.mask_documents,
       train=True,
+    )
+
+  def attention_error(self, kernel: str, dtype: DTypeLike) -> float:
+    """Returns how far a kernel is from plain attention; see `kernel_check`."""
+    return kernel_check.error(
+      kernel,
+      self.model,
+      dtype,
+      length=self.data.sequence,
+      causal=self._causal,
+      masks_documents=self.data.mask_documents,
     )
 
   def _documents(self, tokens_BxL: jax.Array) -> jax.Array | None:

@@ -87,6 +87,7 @@ class RunDir:
   runtime = _Entry('run')  # Locks, heartbeats and markers of live processes.
   lock = _Entry('run/lock')
   presence = _Entry('run/present.lock')
+  slurm = _Entry('slurm')  # The logs and exit codes of Slurm jobs.
   uploads = _Entry('run/uploads.json')  # Only in the staging folder of a URL.
 
   def __init__(self, root: str | os.PathLike[str] = '') -> None:

@@ -12,9 +12,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
 from diloco_jax.models import attention
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.tasks.language_model import LanguageModelTask
 from tests import companions
 from tests.models import meshes
 
@@ -197,3 +199,35 @@ def test_a_named_kernel_that_cannot_train_is_an_error(
 ):
   with pytest.raises(UserError, match=f'(?s)model.attention.*{cause}'):
     choose(device, length, attention=kernel)
+
+
+@pytest.mark.parametrize('case', [(256, 2, True, True), (128, 4, False, False)])
+def test_triton_in_interpret_mode(case):
+  check_kernel('triton', *case, jnp.float32)
+
+
+@pytest.mark.parametrize('case', [(600, 2, True, True), (512, 4, False, False)])
+def test_evaluation_attends_in_blocks(case):
+  length, groups, causal, packed = case
+  arrays, cotangent, documents = inputs(length, 4, groups)
+  documents = documents if packed else None
+  context = attention.Context('xla', documents, train=False)
+  attend = functools.partial(attention.attend, context=context, causal=causal)
+  output, pull_back = jax.vjp(attend, *arrays)
+  wanted = reference(arrays, cotangent, documents, causal)
+  for got, want in zip((output, *pull_back(cotangent)), wanted, strict=True):
+    np.testing.assert_allclose(got, want, atol=1e-5 * np.abs(want).max())
+
+
+def test_the_memory_of_an_evaluation_is_linear_in_the_length():
+  def temporary_bytes(length):
+    data = DataOptions(sequence=length, mask_documents=True, end_token=0)
+    task = LanguageModelTask(ModelOptions(scan=True), data, 0)
+    params = jax.eval_shape(task.init, jax.random.key(0))[0]
+    batch = {'tokens': jax.ShapeDtypeStruct((1, length + 1), jnp.int32)}
+    loss = jax.jit(lambda x, y: task.loss(x, {}, y, None, False)[0])
+    return (
+      loss.lower(params, batch).compile().memory_analysis().temp_size_in_bytes
+    )
+
+  assert temporary_bytes(16_384) < 4.2 * temporary_bytes(4096)

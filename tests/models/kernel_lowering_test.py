@@ -10,10 +10,15 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+from diloco_jax import config as config_lib
+from diloco_jax.config import builtin
+from diloco_jax.config import files
 from diloco_jax.data.options import MaskedDataOptions
 from diloco_jax.island import sharding
+from diloco_jax.island import topologies
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.tasks.language_model import LanguageModelTask
@@ -82,10 +87,10 @@ def test_remat_policies_save_the_work_that_they_name():
 @pytest.mark.usefixtures('gpu')
 def test_remat_policies_save_the_output_of_cudnn():
   mesh = meshes.abstract('NVIDIA A100', fsdp=2, tensor=2)
-  texts = [
-    str(traced_gradient(make_task('packed', remat_policy=x), mesh).jaxpr)
-    for x in POLICIES
+  tasks = [
+    make_task('packed', remat_policy=x, attention='cudnn') for x in POLICIES
   ]
+  texts = [str(traced_gradient(x, mesh).jaxpr) for x in tasks]
   assert [x.count('attention_fwd_wrapper[') for x in texts] == [2, 1, 1]
 
 
@@ -105,3 +110,46 @@ def test_the_tpu_compiler_accepts_the_step(name):
     devices=tpu_compiler.devices('v5e:2x2'),
   )
   assert 'splash_mha_dkv' in trainer.trace(BATCH).lower().compile().as_text()
+
+
+@pytest.mark.parametrize(
+  ('block', 'wanted'), [(512, 512), (2048, 2048), (128, 128)]
+)
+def test_the_tile_of_splash_is_a_setting(block, wanted):
+  mesh = meshes.abstract('TPU v5 lite')
+  jaxpr = traced_gradient(make_task('causal', splash_block=block), mesh).jaxpr
+  assert f'f32[{wanted},128]' in str(jaxpr)
+
+
+@pytest.mark.usefixtures('gpu')
+def test_packed_documents_on_gpus_need_no_matrix_and_keep_their_output():
+  mesh = meshes.abstract('NVIDIA A100', fsdp=2, tensor=2)
+  texts = [
+    str(traced_gradient(make_task('packed', remat_policy=x), mesh).jaxpr)
+    for x in POLICIES
+  ]
+  assert f'{LENGTH},{LENGTH}' not in texts[0]
+  assert [x.count('name=mha_forward') for x in texts] == [2, 1, 1]
+
+
+def shipped_transformers():
+  for name in builtin.FILES:
+    # The first has no model, and the second would download one.
+    if name != 'fleet' and not name.startswith(('smollm', 'resnet')):
+      marks = [pytest.mark.slow, pytest.mark.untimed] * (name != 'lm_1b')
+      yield pytest.param(name, marks=marks)
+
+
+@pytest.mark.parametrize('name', list(shipped_transformers()))
+def test_the_whole_step_of_a_shipped_config_lowers_for_tpus(name):
+  config, _ = files.load(name)
+  own = topologies.tpu(config.mesh.topology)
+  config.mesh.topology = own or 'v5e:2x2'
+  if not own:
+    config.data.batch *= 4
+  run = config_lib.resolve(config)
+  island = estimate.make_island(run, topologies.find(run.mesh.topology).chips)
+  text = island.step.lower(lowering_platforms=('tpu',)).as_text()
+  assert ('splash_mha_dkv' in text) == (island.attention.kernel == 'splash')
+  assert island.attention.kernel == 'splash' or not own
+  assert 'stablehlo.case' not in text  # A branch would make the host wait.

@@ -114,6 +114,8 @@ class Follower:
     while True:
       order = group.receive(self._link.orders)
       number = order['number']
+      for ticket in order.get('unused', ()):
+        self._kept.pop(ticket)
       match order['do']:
         case group.WARM_UP:
           self._boundary.warm_up(self.params, order['modes'])
@@ -128,6 +130,8 @@ class Follower:
             order['mode'],
             self._kept.pop(order['operand']),
           )
+        case group.ADOPT_ENCODED:
+          self._adopt_encoded(order)
         case group.CAPTURE:
           local, self.params = self._boundary.capture(
             self.params, order['fragment']
@@ -158,6 +162,15 @@ class Follower:
           return
         case _:
           raise ValueError(f'not an order: {order!r}')
+
+  def _adopt_encoded(self, order: group.Message) -> None:
+    self.params = self._boundary.adopt(
+      self.params,
+      order['fragment'],
+      order['mode'],
+      self._kept.get(order['operand']),
+      order['captured'] and self._kept.get(order['captured']),
+    )
 
   def _copyable(self, params: bool) -> PyTree:
     if not params:

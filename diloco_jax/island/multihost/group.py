@@ -34,6 +34,7 @@ Message = dict[str, Any]
 WARM_UP = 'warm_up'  # compile what boundaries run
 PLACE = 'place'  # take parameters that were given
 ADOPT = 'adopt'  # put a given value of a fragment in place
+ADOPT_ENCODED = 'adopt_encoded'  # likewise, with a `DeviceCodec`
 CAPTURE = 'capture'  # keep a fragment as it is
 COPY = 'copy'  # keep the inner state, and the parameters if asked
 PREPARE = 'prepare'  # compile that copy

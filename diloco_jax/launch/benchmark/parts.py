@@ -10,6 +10,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import utilization
 from diloco_jax.island import validation
+from diloco_jax.launch import platforms
 from diloco_jax.launch import unused_settings
 from diloco_jax.launch.benchmark import comparison
 from diloco_jax.launch.benchmark import fitting
@@ -83,6 +84,7 @@ def _join(
     multihost.initialize(multihost.Seat(rank, processes, coordinator))
   elif coordinator:
     raise UserError([Problem('--coordinator', 'one process', 'several', fix)])
+  platforms.require()
 
 
 def _without_files(run: RunConfig) -> RunConfig:

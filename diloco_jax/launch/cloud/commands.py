@@ -241,7 +241,11 @@ class Commands:
     return [*words, f'--config.mesh.processes={self.job.slice.hosts}']
 
   def start_island(self, host: gcloud.Host, index: int) -> str:
-    cache = '--setenv=JAX_COMPILATION_CACHE_DIR=$HOME/.cache/jax'
+    folder = '$HOME/.cache/jax'
+    if self._bucket and self.job.slice.hosts > 1:
+      # Only the first host writes JAX's cache, so the others must share it.
+      folder = services.quote([f'{self._bucket.rstrip("/")}/compilation_cache'])
+    cache = f'--setenv=JAX_COMPILATION_CACHE_DIR={folder}'
     words = self._island_words(index)
     return host.ssh(self._start(words, services.UNIT, cache))
 

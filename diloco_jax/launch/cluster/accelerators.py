@@ -4,8 +4,10 @@ Looks at files and variables alone: who asks JAX for a device may have taken it
 from the islands by that.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 import importlib.util
+import itertools
+import math
 import os
 import pathlib
 import re
@@ -20,6 +22,9 @@ from diloco_jax.launch.cluster.processes import ISLAND
 DEV = pathlib.Path('/dev')
 CUDA_PLUGINS = ('jax_cuda13_plugin', 'jax_cuda12_plugin')
 SHARED_MEMORY = 0.9  # of a GPU, for all islands on it together
+DEFAULT_MEMORY = 0.75  # The fraction of a GPU that JAX takes by default.
+GPU, TPU = 'GPU', 'TPU'
+_GPU_NAME = re.compile(r'[0-9]+|(GPU|MIG)-.+')
 
 
 def _uses(platform: str, packages: tuple[str, ...]) -> bool:
@@ -34,19 +39,89 @@ def gpus(dev: pathlib.Path = DEV) -> tuple[str, ...]:
   """Those that JAX would use, as CUDA_VISIBLE_DEVICES names them."""
   if not _uses('cuda', CUDA_PLUGINS):
     return ()
+  return _present(dev)
+
+
+def _present(dev: pathlib.Path) -> tuple[str, ...]:
   given = os.environ.get('CUDA_VISIBLE_DEVICES')
-  if given is not None:
-    return tuple(x for x in given.split(',') if x)
+  if given is not None:  # CUDA stops at the first entry that names no GPU.
+    names = (x.strip() for x in given.split(','))
+    return tuple(itertools.takewhile(_GPU_NAME.fullmatch, names))
   names = [x.name for x in dev.glob('nvidia*')]
   count = sum(re.fullmatch('nvidia[0-9]+', x) is not None for x in names)
   # CUDA counts those that are there, whatever numbers their files have.
   return tuple(map(str, range(count)))
 
 
+def _has_tpus(dev: pathlib.Path) -> bool:
+  there = [*dev.glob('accel[0-9]*'), *dev.glob('vfio/[0-9]*')]
+  return bool(there) and _uses('tpu', ('libtpu',))
+
+
+def expected_platform(platforms: str, dev: pathlib.Path = DEV) -> str:
+  """Returns GPU, TPU or '' for a process with this value of JAX_PLATFORMS."""
+  first = platforms.partition(',')[0].strip()
+  if first:
+    return {'cuda': GPU, 'gpu': GPU, 'rocm': GPU, 'tpu': TPU}.get(first, '')
+  return GPU if gpus(dev) else TPU if _has_tpus(dev) else ''
+
+
+def _users_fraction() -> float | None:
+  """Returns the fraction of a GPU that the user gives each process, if any."""
+  given = {k: x for k in hosts.MEMORY_VARIABLES if (x := os.environ.get(k))}
+  if not given:
+    return None
+  try:
+    (fraction,) = map(float, given.values())
+  except ValueError:
+    fraction = 0.0
+  if not 0 < fraction < math.inf:
+    got = ' and '.join(given.values())
+    expected = 'one of these variables, set to a fraction such as 0.9'
+    raise UserError([Problem(' and '.join(given), got, expected, '')])
+  return fraction
+
+
+def memory_fraction() -> float:
+  """Returns the fraction of a GPU that this process takes. Raises UserError."""
+  return _users_fraction() or DEFAULT_MEMORY
+
+
+def memory_share(share: float) -> dict[str, str]:
+  """Returns the variable for a process that has this share of a GPU."""
+  if share >= 1:
+    return {}
+  return {hosts.MEMORY_VARIABLES[0]: f'{SHARED_MEMORY * share:.3f}'}
+
+
+def warnings(run: RunConfig, dev: pathlib.Path = DEV) -> Iterator[str]:
+  """Yields what a run on this machine would waste or overbook."""
+  found, islands = gpus(dev), run.island_count
+  if not found and _present(dev) and not os.environ.get('JAX_PLATFORMS'):
+    yield (
+      'this machine has NVIDIA GPUs, but the run uses the CPU; install the '
+      'extra `cuda`, or set JAX_PLATFORMS=cpu'
+    )
+  is_threads = run.launch.runtime == 'threads'
+  idle = len(found) % islands if len(found) >= islands else 0
+  if is_threads and 1 < len(found) < islands:
+    idle = len(found) - 1
+  if idle:
+    yield (
+      f'{idle} of the {len(found)} GPUs stay idle with {islands} islands; '
+      f'choose a number of islands that divides {len(found)}'
+    )
+  sharers = -(-islands // len(found)) if found and not is_threads else 1
+  if sharers > 1 and (_users_fraction() or 0) * sharers > 1:
+    yield (
+      f'{sharers} islands share a GPU, and your memory fraction lets each take '
+      f'{memory_fraction():.0%} of it; unset it, or lower it'
+    )
+
+
 def check_tpus(dev: pathlib.Path = DEV) -> None:
   """Raises UserError where there are TPUs: one process has all of a host's."""
-  there = [*dev.glob('accel[0-9]*'), *dev.glob('vfio/[0-9]*')]
-  if there and _uses('tpu', ('libtpu',)):
+  if _has_tpus(dev):
     raise UserError(
       [
         Problem(
@@ -68,6 +143,7 @@ class GpuHost(hosts.ThisHost):
     """`found` as `gpus` gives them."""
     self._gpus = found
     self._run = run
+    self._users_fraction = _users_fraction()
     self.devices_each = max(1, len(found) // run.island_count)
 
   def start(self, order: hosts.Order) -> hosts.Started:
@@ -76,17 +152,30 @@ class GpuHost(hosts.ThisHost):
 
   def environment(self, order: hosts.Order) -> Mapping[str, str]:
     """Variables of a process: equal parts, or a GPU for several islands."""
-    if order.role != ISLAND:
+    if order.role != ISLAND and not order.on_island:
       return {'JAX_PLATFORMS': 'cpu'}
     islands = self._run.island_count
     own = overrides.of_island(self._run, order.index)
     mine = _part(self._gpus, order.index, islands)
     mine = _part(mine, order.rank, own.mesh.processes)
     told = {'CUDA_VISIBLE_DEVICES': ','.join(mine)}
-    sharers = -(-islands * own.mesh.processes // len(self._gpus))
-    if sharers > 1:
-      told['XLA_PYTHON_CLIENT_MEM_FRACTION'] = f'{SHARED_MEMORY / sharers:.3f}'
+    if not os.environ.get('JAX_PLATFORMS'):
+      told['JAX_PLATFORMS'] = 'cuda,cpu'
+    elif 'cpu' not in os.environ['JAX_PLATFORMS']:  # The host has work too.
+      told['JAX_PLATFORMS'] = os.environ['JAX_PLATFORMS'] + ',cpu'
+    if self._users_fraction is None and order.role == ISLAND:
+      told |= memory_share(self._share(own))
     return told
+
+  def _share(self, own: RunConfig) -> float:
+    processes = self._run.island_count * own.mesh.processes
+    return 1 / math.ceil(processes / len(self._gpus))
+
+  def memory_fraction(self, own: RunConfig) -> float:
+    """Returns the fraction of a GPU that a process of this island takes."""
+    share = self._share(own)
+    default = SHARED_MEMORY * share if share < 1 else DEFAULT_MEMORY
+    return self._users_fraction or default
 
 
 def _part(found: tuple[str, ...], index: int, count: int) -> tuple[str, ...]:

@@ -11,6 +11,8 @@ from typing import Any, NamedTuple, Protocol
 from diloco_jax.runtime import sockets
 
 LOOPBACK = '127.0.0.1'
+# JAX fails to start a GPU if both are set.
+MEMORY_VARIABLES = ('XLA_PYTHON_CLIENT_MEM_FRACTION', 'XLA_CLIENT_MEM_FRACTION')
 Tell = Callable[[str], None]  # a line, to the user
 
 
@@ -23,6 +25,7 @@ class Order(NamedTuple):
   words: tuple[str, ...]  # after `python -m diloco_jax.launch.role`
   log: pathlib.Path
   environment: dict[str, str]  # where the host has no such variable
+  on_island: bool = False  # An evaluator takes the devices of island `index`.
 
 
 class Started(NamedTuple):
@@ -43,6 +46,10 @@ class Hosts(Protocol):
   shares_devices: bool  # islands compute on what this process has too
   # Of each island; 0: its processes have as many as this one, or as Ray gives.
   devices_each: int
+  # Islands are jobs of a scheduler, which starts all ranks together. Their
+  # process says whether it `is_queued`, and whether it `is_adopted` from an
+  # earlier launcher.
+  has_queue: bool
 
   def wait_for_room(self, role: str, index: int, tell: Tell) -> None:
     """Until a role can be started for the first time. Raises UserError."""
@@ -75,6 +82,7 @@ class ThisHost:
   shares_cores = True
   shares_devices = True
   devices_each = 0
+  has_queue = False
 
   def wait_for_room(self, role: str, index: int, tell: Tell) -> None:
     del role, index, tell
@@ -112,6 +120,9 @@ def start_here(
     environment: variables in place of those of this process.
     folder: that it runs in; None: the present one.
   """
+  defaults = dict(order.environment)
+  if any(map(os.environ.get, MEMORY_VARIABLES)):
+    defaults.pop(MEMORY_VARIABLES[0], None)
   with order.log.open('ab') as stream:
     return subprocess.Popen(
       [sys.executable, '-m', 'diloco_jax.launch.role', *order.words],
@@ -119,7 +130,7 @@ def start_here(
       stdin=subprocess.PIPE,
       stdout=stream,
       stderr=subprocess.STDOUT,
-      env={**order.environment, **os.environ, **environment},
+      env={**defaults, **os.environ, **environment},
       cwd=folder,
       # Ctrl-C reaches only the launcher, which stops the run in order. A
       # group is enough: Linux may give each session the same share of a

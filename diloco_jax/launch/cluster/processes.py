@@ -107,10 +107,20 @@ class Processes:
     self._stopping = False
     self._cores = cores.Cores()
 
+  def start_final_evaluator(self, *, on_island: bool) -> Child:
+    """Starts an evaluator of the exported model, maybe on island 0's devices."""
+    return self._start(EVALUATOR, 0, final=True, on_island=on_island)
+
+  def leave_running(self, kind: str) -> None:
+    """Stops watching processes that the next launcher will adopt."""
+    for child in self.running(kind):
+      self.ended[child] = 0
+      self._end_row(child, EXIT_STOPPED)
+
   def start(self, role: str, index: int) -> Child:
     """All processes of a syncer or an island; returns the first."""
     count = 1
-    if role == ISLAND:
+    if role == ISLAND and not self.hosts.has_queue:
       count = overrides.of_island(self._run, index).mesh.processes
     if count == 1:
       return self._start(role, index)
@@ -121,7 +131,14 @@ class Processes:
     return children[0]
 
   def _start(
-    self, kind: str, index: int, rank: int = 0, coordinator: str = ''
+    self,
+    kind: str,
+    index: int,
+    rank: int = 0,
+    coordinator: str = '',
+    *,
+    final: bool = False,
+    on_island: bool = False,
   ) -> Child:
     name = f'{kind}_{index}' if kind == ISLAND or index else kind
     rest = f'.{rank}' if rank else ''
@@ -132,6 +149,8 @@ class Processes:
       f'--core={self._core(kind, index + rank)}',
       f'--launched={time.time()}',
     ]  # fmt: skip
+    if final:
+      words.append('--final')
     if coordinator:
       words += [f'--rank={rank}', f'--coordinator={coordinator}']
     if name in self.crashes and not rank:
@@ -142,11 +161,9 @@ class Processes:
       self._logs[log.name] = jsonl.LineTail(log)
       while self._logs[log.name].poll():  # of a run that is taken up
         pass
-    process, host = self.hosts.start(
-      hosts_lib.Order(
-        kind, index, rank, tuple(words), log, self._compilation_cache()
-      )
-    )
+    environment = self._compilation_cache()
+    order = hosts_lib.Order(kind, index, rank, tuple(words), log, environment)
+    process, host = self.hosts.start(order._replace(on_island=on_island))
     child = Child(kind, index, process, log, rank, host)
     self.children.append(child)
     # Which incarnation it is, the syncer's tape tells.

@@ -15,6 +15,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
+from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_cluster
 from diloco_jax.launch.cluster.hosts import Tell
@@ -37,7 +38,7 @@ def check(run: RunConfig) -> None:
   problems = []
   for index in range(run.places):
     mesh = overrides.of_island(run, index).mesh
-    if not mesh.topology:
+    if not topologies.tpu(mesh.topology):
       continue
     machines = topologies.find(mesh.topology).hosts
     if mesh.processes != machines:
@@ -76,14 +77,16 @@ def needs(
   found[EVALUATOR, 0] = beside
   for index in range(run.places):
     own = overrides.of_island(run, index)
-    gpus = own.launch.ray_gpus
-    if gpus < 0:
-      gpus = float('GPU' in resources and not own.mesh.topology)
+    gpus, tpu = own.launch.ray_gpus, topologies.tpu(own.mesh.topology)
+    if gpus < 0 and own.mesh.topology and not tpu:
+      gpus = topologies.find(own.mesh.topology).chips // own.mesh.processes
+    elif gpus < 0:
+      gpus = float('GPU' in resources and not tpu)
     each = {'CPU': own.launch.ray_cpus, 'GPU': gpus}
     found[ISLAND, index] = Need(
       {name: count for name, count in each.items() if count},
       own.mesh.processes,
-      own.mesh.topology,
+      tpu,
     )
   return found
 
@@ -99,6 +102,7 @@ class RayHosts:
 
   shares_devices = False
   devices_each = 0
+  has_queue = False
 
   def __init__(self, cluster: Any, run: RunConfig):
     """Asks for everything at once, so that a cluster can grow by it.
@@ -188,13 +192,17 @@ class RayHosts:
 
   def start(self, order: hosts.Order) -> hosts.Started:
     """See `hosts.Hosts`."""
-    key = order.role, order.index
+    key = ISLAND if order.on_island else order.role, order.index
     reserved = self._reserved[key]
     environment = {}
     need = self._needs[key]
-    if order.role != ISLAND or not (need.topology or 'GPU' in need.resources):
+    if key[0] != ISLAND or not (need.topology or 'GPU' in need.resources):
       # Ray hides no device from those that have reserved none.
       environment['JAX_PLATFORMS'] = 'cpu'
+    else:
+      defaults = {'JAX_PLATFORMS': 'tpu,cpu' if need.topology else 'cuda,cpu'}
+      defaults |= accelerators.memory_share(need.resources.get('GPU', 1.0))
+      order = order._replace(environment=order.environment | defaults)
     if order.role == SYNCER and not self.shares_cores:
       host = f'--host={reserved.addresses[0]}'
       order = order._replace(words=(*order.words, host))

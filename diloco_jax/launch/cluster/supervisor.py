@@ -66,6 +66,7 @@ class Place:
   known: int = 0  # incarnation that was there before this process
   due_s: float | None = None  # to be started
   given_up: bool = False
+  refusal: str = ''  # Its last line, if it has exited with code 2.
   done: bool = False  # a syncer that has ended the run
   writes: WriteWatch | None = None  # of the child
   reads: heartbeat.Watch | None = None  # of the child, while it starts
@@ -168,6 +169,8 @@ class Supervisor:
     if place.role == ISLAND:
       RunDir(self._workdir).outcome(place.index).unlink(missing_ok=True)
     place.child = self._processes.start(place.role, place.index)
+    if getattr(place.child.process, 'is_adopted', False):
+      place.known = max(0, place.known - 1)  # It keeps its incarnation.
     return place.child
 
   def _saves_to(self, place: Place) -> list[pathlib.Path]:
@@ -283,6 +286,28 @@ class Supervisor:
       self._processes.poll()
       time.sleep(POLL_S)
 
+  def evaluate_on_island(self) -> None:
+    """Evaluates the exported model on island 0's devices, or else on the CPU."""
+    processes = self._processes
+    for child in processes.running(EVALUATOR):
+      processes.kill(child, EXIT_STOPPED)
+    path = RunDir(self._workdir).heartbeat(EVALUATOR, 0)
+    for on_island in (True, False):
+      if on_island and not processes.hosts.has_room(ISLAND, 0):
+        continue
+      child = processes.start_final_evaluator(on_island=on_island)
+      path.touch()  # The time limit also covers a wait in a queue.
+      alive = heartbeat.Watch(path)
+      while child not in processes.ended:
+        if (alive.age_s() or 0) > EVALUATION_TIMEOUT_S:
+          processes.kill(child, EXIT_REPLACED)
+        processes.poll()
+        time.sleep(POLL_S)
+      if processes.ended[child] == 0:
+        return
+      then = 'using the CPU' if on_island else 'it is left out'
+      self._tell(f'the final evaluation did not finish; {then}')
+
   def finish_evaluation(self) -> None:
     """Have the evaluator measure what was exported; waits for its end."""
     if not self._processes.running(EVALUATOR):
@@ -356,6 +381,8 @@ class Supervisor:
     if code in (UserError.EXIT_CODE, EXIT_SUPERSEDED):
       # Nothing changes by trying again.
       self._give_up(place)
+      if code == UserError.EXIT_CODE:
+        place.refusal = last_lines(child.log, 1) or 'exit code 2'
       self._tell(f'{place.name} is not started again:\n{last_lines(child.log)}')
       return
     planned = place.restarts.died(time.monotonic())
@@ -418,6 +445,9 @@ class Supervisor:
   def _hung(self, place: Place) -> str:
     """What is wrong with a process that is there; '' for nothing."""
     options = self._options
+    if place.child and getattr(place.child.process, 'is_queued', False):
+      place.started_s = time.monotonic()
+      return ''
     up_s = time.monotonic() - place.started_s
     age_s = place.alive.age_s() if place.alive is not None else None
     if not self._works(place) and place.is_restoring(options.start_timeout_s):

@@ -1,5 +1,6 @@
 """`train`: one run, from an empty folder to a summary."""
 
+from collections.abc import Callable
 import contextlib
 import os
 import pathlib
@@ -12,10 +13,14 @@ from typing import Any
 import jax
 
 from diloco_jax.chaos import real
+from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.island import topologies
+from diloco_jax.launch import assembly
 from diloco_jax.launch import fault_injection
+from diloco_jax.launch import platforms
 from diloco_jax.launch import role
 from diloco_jax.launch import shards
 from diloco_jax.launch import threads
@@ -35,6 +40,7 @@ from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.storage import parameters
+from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.display.progress import Progress
@@ -46,6 +52,8 @@ from diloco_jax.telemetry.run_dir import RunDir
 # How long a syncer may be without islands that run or will; at its end it waits
 # for the evaluator.
 ALONE_S = 40.0
+# A final evaluation with more operations takes minutes on a CPU.
+LONG_EVALUATION_FLOPS = 1e13
 ROOM_BYTES = 1 << 16  # with less than that, a disk is full
 
 
@@ -84,6 +92,7 @@ class TrainingRun:
       run, workdir, self._processes, self._view, self._progress.note
     )
     self._has_room = True
+    self.refusals: list[str] = []  # Why no island could start.
     self._evaluation: evaluator_role.Evaluation | None = None
     self._evaluates_here = False  # written down
     self._plan = real.RunPlan(())
@@ -127,6 +136,9 @@ class TrainingRun:
   def _run_to_end(self) -> str:
     supervisor = self._supervisor
     supervisor.start_syncers()
+    if self._processes.hosts.has_queue:  # All islands queue at the same time.
+      supervisor.start_others()
+      return self._watch()
     first = supervisor.start_first(supervisor.islands[0])
     if not supervisor.evaluators:
       aside(self._begin_evaluation)
@@ -178,6 +190,12 @@ class TrainingRun:
         supervisor.dismiss_newcomers()
       if supervisor.has_islands:
         alone_since = time.monotonic()
+      elif all(x.refusal for x in supervisor.islands):
+        supervisor.stop_syncers()
+        self.refusals = list(
+          dict.fromkeys(x.refusal for x in supervisor.islands)
+        )
+        return report.FAILED
       elif time.monotonic() - alone_since > ALONE_S:
         self._progress.note('no island is left; stopping')
         self._supervisor.stop_syncers()
@@ -219,7 +237,10 @@ class TrainingRun:
       return
     self._progress.note('evaluating the final model on the held-out set')
     if self._evaluation is None:
-      self._supervisor.finish_evaluation()
+      if self._is_worth_accelerators():
+        self._supervisor.evaluate_on_island()
+      else:
+        self._supervisor.finish_evaluation()
       self._view.poll()
       row = self._view.evaluation
     else:
@@ -234,6 +255,16 @@ class TrainingRun:
         return
     if row is not None and row.get('sample'):
       self._progress.note(f'sample: {row["sample"]!r}')
+
+  def _is_worth_accelerators(self) -> bool:
+    """Returns whether the final evaluation is long, and one host can run it."""
+    mesh = overrides.of_island(self._run, 0).mesh
+    if topologies.tpu(mesh.topology) and mesh.processes > 1:
+      return False  # All hosts of a slice would have to start together.
+    shapes = assembly.model_shapes(self._task, self._run.seed)
+    size = sum(x.size for x in jax.tree.leaves(shapes))
+    tokens = self._run.metrics.final_eval_tokens or 1 << 24
+    return bool(2 * size * tokens > LONG_EVALUATION_FLOPS)
 
   def _interrupt(self) -> str:
     """Ctrl-C: the syncer exports Θ and tells the islands to go."""
@@ -264,13 +295,16 @@ def train(run: RunConfig, workdir: pathlib.Path) -> int:
   with contextlib.closing(_hosts(run)) as hosts:
     # The notice of a preemption ends a run in order, as Ctrl-C does.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    return _train(run, workdir, hosts)
+    return train_on(run, workdir, hosts)
 
 
 def _hosts(run: RunConfig) -> hosts_lib.Hosts:
-  if run.launch.runtime == 'threads':
-    return hosts_lib.ThisHost()
   by_ray = run.launch.runtime == 'ray'
+  for text in () if by_ray else accelerators.warnings(run):
+    logs.tell(logs.WARNING, text)
+  if run.launch.runtime == 'threads':
+    platforms.require()
+    return hosts_lib.ThisHost()
   gpus = () if by_ray else accelerators.gpus()
   if not by_ray and not gpus:
     accelerators.check_tpus()
@@ -279,9 +313,14 @@ def _hosts(run: RunConfig) -> hosts_lib.Hosts:
   return ray_hosts.connect(run) if by_ray else accelerators.GpuHost(gpus, run)
 
 
-def _train(
-  run: RunConfig, workdir: pathlib.Path, hosts: hosts_lib.Hosts
+def train_on(
+  run: RunConfig,
+  workdir: pathlib.Path,
+  hosts: hosts_lib.Hosts,
+  make: Callable[[RunConfig, Task], TrainingRun] | None = None,
 ) -> int:
+  """Like `train` on the given hosts; `make` replaces `TrainingRun`."""
+  refusals: list[str] = []
   prepared = prepare.prepare(run, workdir, devices_each=hosts.devices_each)
   run, task = prepared.run, prepared.task
   role.choose_log(run, 'launcher', 0)
@@ -300,12 +339,15 @@ def _train(
     if run.launch.runtime == 'threads':
       status = _train_in_threads(run, task, workdir)
     else:
-      status = TrainingRun(run, task, workdir, hosts).train()
+      training = (
+        make(run, task) if make else TrainingRun(run, task, workdir, hosts)
+      )
+      status, refusals = training.train(), training.refusals
     plan = None
     if run.chaos:
       plan = real.load(run.chaos, run.island_count, run.seed)
     try:
-      return report.close_books(workdir, status, plan, run.island_count)
+      code = report.close_books(workdir, status, plan, run.island_count)
     except OSError as e:
       raise UserError(
         [
@@ -319,6 +361,9 @@ def _train(
       ) from e
     finally:
       prepared.lock.release()
+  if refusals:
+    raise UserError([Problem(x, '', '', '') for x in refusals])
+  return code
 
 
 def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:

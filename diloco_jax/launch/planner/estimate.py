@@ -10,20 +10,27 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.island import sharding
 from diloco_jax.island import topologies
+from diloco_jax.island import utilization
 from diloco_jax.island import validation
 from diloco_jax.island.flops import count as flops
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch import kernels
 from diloco_jax.launch import methods
+from diloco_jax.launch import platforms
 from diloco_jax.launch import preparation
 from diloco_jax.launch import unused_settings
+from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.planner import device_memory
+from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.launch.roles import held_out
+from diloco_jax.models import attention as attention_lib
+from diloco_jax.models import cross_entropy
 from diloco_jax.models.attention import Choice
+from diloco_jax.models.options import ModelOptions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 
@@ -69,6 +76,9 @@ class Plan:
   milestones: int = 0  # models that are kept permanently
   attention: str | None = None  # The kernel, if the task chooses one.
   attention_reason: str | None = None
+  chip_limit: int = 0  # Bytes that JAX may use on a chip; 0 if unknown.
+  sharing: device_memory.Sharing = device_memory.Sharing()  # noqa: RUF009
+  codes_on_devices: bool = False  # The chips encode and adopt their shards.
 
   @property
   def stride(self) -> int:
@@ -105,6 +115,7 @@ class Island(NamedTuple):
   tokens: int  # in it
   step: jax.stages.Traced | None  # as it would be compiled
   attention: Choice | None = None
+  task: Task | None = None
 
 
 def make_island(run: RunConfig, devices: Any) -> Island:
@@ -123,7 +134,7 @@ def make_island(run: RunConfig, devices: Any) -> Island:
   trainer = assembly.make_trainer(run, task, devices)
   shapes, tokens = _batch(task)
   attention = kernels.attention(run, task, trainer.mesh)
-  return Island(trainer, shapes, tokens, trainer.trace(shapes), attention)
+  return Island(trainer, shapes, tokens, trainer.trace(shapes), attention, task)
 
 
 def _batch(task: Task) -> tuple[PyTree, int]:
@@ -198,10 +209,7 @@ def make_plan(
   state = _bytes(trainer.carry) + 4 * sum(partition.sizes)  # with the anchors
   has_batch = island.batch is not None
   kernel, reason = island.attention or (None, None)
-  step_s = None
-  if run.mesh.topology:
-    chip = topologies.find(run.mesh.topology).chip
-    step_s = step_flops / (chips * chip.flops_per_s * UTILISATION)
+  peak = _chip_flops(run, trainer)
   up, down = (
     [_wire_bytes(partition, p, codec) for p in range(run.sync.fragments)]
     for codec in (methods.upload(run), methods.download(run))
@@ -213,7 +221,7 @@ def make_plan(
     step_tokens=island.tokens,
     topology=run.mesh.topology,
     chips=chips,
-    chip=_chip_parts(run, trainer, partition),
+    chip=device_memory.parts(run, trainer, partition, on_cpu=on_cpu),
     activations=_bytes(_kept(run, island)) // chips if has_batch else 0,
     host=_host_parts(run, trainer, partition, max(up), on_cpu=on_cpu),
     syncer=_syncer_parts(run, trainer, partition, max(up), sum(down)),
@@ -224,7 +232,7 @@ def make_plan(
     download=sum(down),
     round_bytes=max(x + y for x, y in zip(up, down, strict=True)),
     step_flops=step_flops,
-    step_s=step_s,
+    step_s=step_flops / (chips * peak * UTILISATION) if peak else None,
     evaluator=_evaluator_parts(run, island),
     tensors=len(jax.tree.leaves(trainer.param_shapes)),
     shards=run.sync.shards,
@@ -235,7 +243,47 @@ def make_plan(
     milestones=run.steps // keep_every if keep_every else 0,
     attention=kernel,
     attention_reason=reason,
+    chip_limit=_chip_limit(run, trainer),
+    sharing=_sharing(run),
+    codes_on_devices=device_memory.codes_on_devices(run, trainer),
   )
+
+
+def _chip_flops(run: RunConfig, trainer: Trainer) -> float | None:
+  """Returns the peak FLOP/s of one chip, if it is known."""
+  if run.mesh.topology and not run.mesh.peak_tflops:
+    return topologies.find(run.mesh.topology).chip.flops_per_s
+  device = trainer.mesh.abstract_mesh.abstract_device
+  kind = device.device_kind if device else ''
+  return utilization.device_peak(kind, run.mesh.peak_tflops)
+
+
+def _chip_limit(run: RunConfig, trainer: Trainer) -> int:
+  if run.mesh.topology:
+    chip = topologies.find(run.mesh.topology).chip
+    pool = accelerators.memory_fraction() if chip.gpu else 1
+    return int(chip.memory_bytes * pool)
+  if not isinstance(trainer.mesh, jax.sharding.Mesh):
+    return 0
+  limit, gpus = device_memory.limit(trainer), accelerators.gpus()
+  if gpus and run.launch.runtime == 'processes':  # Islands may share a GPU.
+    share = accelerators.GpuHost(gpus, run).memory_fraction(run)
+    return int(limit * share / accelerators.memory_fraction())
+  return limit
+
+
+def _sharing(run: RunConfig) -> device_memory.Sharing:
+  # A topology names the devices of each island.
+  devices = run.island_count if run.mesh.topology else jax.local_device_count()
+  return device_memory.sharing(run, devices)
+
+
+def local_devices(run: RunConfig) -> list[jax.Device]:
+  """Returns the devices that `train` would give an island on this machine."""
+  platforms.require()
+  if run.launch.runtime == 'threads' or jax.default_backend() == 'gpu':
+    return assembly.device_parts(run.island_count)[0]
+  return jax.devices()
 
 
 def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
@@ -245,21 +293,37 @@ def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
     UserError: mesh, batch, dimensions or fragments do not fit, or the code that
       the settings name cannot be used.
   """
-  devices, can_compile = None, True
-  if run.mesh.topology:
-    can_compile = tpu_compiler.is_installed()
+  name = run.mesh.topology
+  compiler = tpu_compiler if topologies.tpu(name) else gpu_compiler
+  can_compile = not name or compiler.is_installed()
+  if not name:
+    devices = local_devices(run)
+  else:
     devices = (
-      tpu_compiler.devices(run.mesh.topology)
-      if can_compile
-      else topologies.find(run.mesh.topology).chips
+      compiler.devices(name) if can_compile else topologies.find(name).chips
     )
   user_code.load(user_code.named(run))
-  island = make_island(run, devices)
-  assembly.check_extensions(run, island.trainer.param_shapes)
-  plan = make_plan(run, island)
-  if not can_compile:
-    return plan, None
-  return plan, tpu_compiler.compile_step(island.step)
+  with gpu_compiler.as_if_on(name):
+    island = make_island(run, devices)
+    assembly.check_extensions(run, island.trainer.param_shapes)
+    plan = make_plan(run, island)
+    if not can_compile:
+      return plan, None
+    step = tpu_compiler.compile_step(island.step)
+    if step.too_large or not _evaluates_on_chips(run, plan):
+      return plan, step
+    own = device_memory.evaluation(
+      run, island.task, island.trainer, island.batch
+    )
+  return plan, step._replace(
+    evaluation_bytes=own.bytes, too_large=own.too_large
+  )
+
+
+def _evaluates_on_chips(run: RunConfig, plan: Plan) -> bool:
+  """Returns whether the evaluation uses the chips of one island."""
+  is_one_host = run.mesh.processes == 1 and not topologies.tpu(plan.topology)
+  return not plan.on_cpu and (plan.sharing.evaluator or is_one_host)
 
 
 def _wire_bytes(
@@ -295,36 +359,6 @@ def _kept(run: RunConfig, island: Island) -> Any:
   )
 
 
-def _rounds(run: RunConfig) -> int:
-  """Returns the number of rounds that are expected to be in flight at once."""
-  return min(max(1, run.sync.overlap), run.sync.fragments)
-
-
-def _chip_parts(
-  run: RunConfig, trainer: Trainer, partition: A.Partition
-) -> Parts:
-  params, optimizer, state = map(sharding.device_bytes, trainer.carry)
-  largest = max(
-    sharding.device_bytes(partition.take(trainer.carry[0], p))
-    for p in range(len(partition.sizes))
-  )
-  # A capture until it is encoded, and a received value until it is adopted or,
-  # where that waits on the host, only while it is.
-  rounds = _rounds(run)
-  adopted = 1 if run.mesh.offload else rounds
-  parts = {
-    'parameters': params,
-    'optimizer': optimizer,
-    'model state': state,
-    'exchange': (rounds + adopted) * largest,
-  }
-  if frozen := sharding.device_bytes(trainer.frozen_shapes):
-    parts['frozen parameters'] = frozen
-  if run.checkpoint.every_s:
-    parts['copy for a checkpoint'] = params + optimizer + state
-  return parts
-
-
 def _host_parts(
   run: RunConfig,
   trainer: Trainer,
@@ -333,7 +367,7 @@ def _host_parts(
   *,
   on_cpu: bool,
 ) -> Parts:
-  rounds = _rounds(run)
+  rounds = device_memory.rounds(run)
   parts = {
     'anchors': 4 * sum(partition.sizes),  # in f32
     'contributions': (rounds + 1) * upload,
@@ -346,9 +380,14 @@ def _host_parts(
       4 * chips * _elements(partition.take(trainer.carry[0], p))
       for p in range(len(partition.sizes))
     ]
-    if run.mesh.processes == 1:
-      parts['anchors'] = sum(pinned)
-    parts['waiting to be adopted'] = rounds * max(pinned)
+    if device_memory.codes_on_devices(run, trainer):
+      parts["the chips' anchors"] = parts['anchors'] // run.mesh.processes
+    else:
+      if run.mesh.processes == 1:
+        parts['anchors'] = sum(pinned)
+      parts['waiting to be adopted'] = rounds * max(pinned)
+  if run.checkpoint.every_s and not on_cpu:
+    parts['copy for a checkpoint'] = _bytes(trainer.carry) // run.mesh.processes
   # On CPU this is a view of a copy that takes the place of a checkpoint's.
   if not (on_cpu and run.checkpoint.every_s):
     parts['optimizer state for a newcomer'] = _donation(run, trainer)
@@ -373,12 +412,21 @@ def _evaluator_parts(run: RunConfig, island: Island) -> Parts:
     parts['frozen parameters'] = frozen
   if run.metrics.eval_every_s:
     parts['exported parameters'] = 4 * size
-  if vocab := getattr(run.model, 'vocab', 0):
-    rows = held_out.text_rows(run.island_batch, run.data.sequence, vocab)
-    # The parameters on the host are freed before any logits are computed.
-    logits = 2 * 4 * rows * run.data.sequence * vocab
-    parts['logits, beyond that'] = max(0, logits - 4 * size)
+  if isinstance(run.model, ModelOptions):
+    # The parameters on the host are freed before any of these are computed.
+    parts['activations, beyond that'] = max(0, _evaluated(run) - 4 * size)
   return parts
+
+
+def _evaluated(run: RunConfig) -> int:
+  """Returns the bytes that the built-in transformer needs to evaluate a batch."""
+  model, length = run.model, run.data.sequence
+  tokens = length * held_out.text_rows(run.island_batch, length, model.vocab)
+  chunk = cross_entropy.chunk_tokens(model.loss_chunk, model.vocab)
+  logits = 2 * min(tokens, chunk if chunk > 0 else tokens) * model.vocab
+  scores = 3 * tokens * model.heads * min(length, attention_lib.QUERY_BLOCK)
+  hidden = 3 * tokens * model.mlp_width
+  return 4 * (6 * tokens * model.width + max(logits, scores, hidden))
 
 
 def _syncer_parts(
@@ -391,7 +439,7 @@ def _syncer_parts(
   every = [partition.specs(p) for p in range(len(partition.sizes))]
   tx = methods.outer_optimizer(run)
   outer = _bytes([jax.eval_shape(tx.init, specs) for specs in every])
-  rounds = _rounds(run)
+  rounds = device_memory.rounds(run)
   if A.quantizes(methods.download(run)):
     download += _bytes(every)  # whole, for those that missed a version
   elif run.sync.download == 'f32':

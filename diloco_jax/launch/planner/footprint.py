@@ -2,15 +2,15 @@
 
 import collections
 import math
-import pathlib
 from typing import NamedTuple
-
-import psutil
 
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch.cluster import hosts as hosts_lib
 from diloco_jax.launch.planner import estimate
+from diloco_jax.launch.planner.host_memory import (
+  available_bytes as available_bytes,
+)
 from diloco_jax.tasks.base import Task
 
 MIB = 1 << 20
@@ -20,11 +20,6 @@ MIB = 1 << 20
 RUNTIME_BYTES = 330 * MIB
 ISLAND_BYTES_PER_TENSOR = 2 * MIB
 OTHER_BYTES_PER_TENSOR = 1 * MIB
-
-_CGROUP_LIMITS = (
-  pathlib.Path('/sys/fs/cgroup/memory.max'),
-  pathlib.Path('/sys/fs/cgroup/memory/memory.limit_in_bytes'),
-)
 
 
 class Peaks(NamedTuple):
@@ -55,20 +50,15 @@ def peaks(plan: estimate.Plan, temporary_bytes: int | None = None) -> Peaks:
   )
 
 
-def available_bytes() -> int:
-  """Returns the memory that this machine or container can still give."""
-  limits = [int(psutil.virtual_memory().available)]
-  for path in _CGROUP_LIMITS:
-    try:
-      limits.append(int(path.read_text(encoding='ascii')))
-    except (OSError, ValueError):
-      continue  # There is no such controller, or its limit is "max".
-  return min(limits)
+def machine_bytes(plan: estimate.Plan, temporary_bytes: int | None) -> int:
+  """Returns the peak of a run of equal islands that is all on one machine."""
+  peak = peaks(plan, temporary_bytes)
+  return plan.islands * peak.island + plan.shards * peak.syncer + peak.evaluator
 
 
 def warning(run: RunConfig, task: Task, hosts: hosts_lib.Hosts) -> str:
   """Returns a warning if a run will not fit into this machine's memory, or ''."""
-  if run.launch.runtime == 'ray':
+  if run.launch.runtime == 'ray' or hosts.has_queue:
     return ''  # The processes run on other machines.
   islands = collections.Counter(
     overrides.of_island(run, k) for k in range(run.island_count)

@@ -3,12 +3,15 @@
 from collections.abc import Iterator
 import dataclasses
 import json
+import math
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import topologies
+from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.planner import hardware
+from diloco_jax.launch.planner import keeping_up
 from diloco_jax.launch.planner import sizing
 from diloco_jax.launch.planner.estimate import LINKS_BITS_PER_S
 from diloco_jax.launch.planner.estimate import UTILISATION
@@ -18,7 +21,11 @@ from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.models.attention import Choice
 
 _PREFIXES = ((1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k'))
-_NOT_COMPILED = 'the TPU compiler is missing; install the extra [tpu]'
+_GPU_CAVEAT = (
+  "the compiler cannot know cuDNN's workspace, NCCL's buffers, the effect of "
+  'autotuning, fragmentation, or whether the kernel runs on this GPU; '
+  '`diloco-jax benchmark` measures the step on real ones'
+)
 
 
 def count(number: float, unit: str = '') -> str:
@@ -32,6 +39,13 @@ def count(number: float, unit: str = '') -> str:
 def gib(size: float) -> str:
   """Bytes in GiB."""
   return f'{size / 2**30:.3f}'
+
+
+def _not_compiled(plan: Plan) -> str:
+  kind, extra = (
+    ('TPU', 'tpu') if topologies.tpu(plan.topology) else ('GPU', 'cuda')
+  )
+  return f'the {kind} compiler is missing; install the extra [{extra}]'
 
 
 def _table(title: str, parts: Parts) -> Iterator[str]:
@@ -48,6 +62,7 @@ def _exchange(plan: Plan) -> Iterator[str]:
     f' {count(up, "B")} up and {count(down, "B")} down a step on each island'
   )
   if plan.step_s is None:
+    yield '  set mesh.peak_tflops or --topology for the step time and bandwidth'
     return
   yield (
     f'  a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the'
@@ -63,6 +78,23 @@ def _exchange(plan: Plan) -> Iterator[str]:
     overlap = plan.overlap_for(link)
     wanted = 'too slow' if overlap is None else f'overlap {overlap}'
     yield f'  {count(link, "bit/s"):>10}: {wanted}'
+  yield from _keeping_up(plan)
+
+
+def _keeping_up(plan: Plan) -> Iterator[str]:
+  load = keeping_up.load(plan)
+  if load is None:
+    return
+  yield "share of the period on one CPU core, at this project's measured rates"
+  for share, work, other in (
+    (load.encoding, "encoding and staging on an island's host", ''),
+    (load.merging, 'merging on the syncer', ' or more sync.shards'),
+  ):
+    verdict = 'keeps up'
+    if share > 1:
+      period = math.ceil(share * plan.stride) * len(plan.fragments)
+      verdict = f'MAY NOT KEEP UP; use sync.period={period}{other}'
+    yield f'  {share:>10.0%}  {work}: {verdict}'
 
 
 def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
@@ -90,7 +122,7 @@ def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   yield ''
   yield from _peaks(plan, compiled)
   yield ''
-  if plan.topology:
+  if topologies.tpu(plan.topology):
     yield from _hosts(plan)
     yield ''
   yield from _exchange(plan)
@@ -127,23 +159,45 @@ def _peaks(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   for role, size in peaks._asdict().items():
     each = size / plan.parameters
     yield f'  {gib(size):>10}  {role}, {each:.3g} bytes per parameter'
+  if not plan.topology:
+    total, free = _on_this_machine(plan, compiled)
+    verdict = 'fits' if total <= free else 'DOES NOT FIT'
+    yield f'  {gib(total):>10}  all processes: {verdict} into {gib(free)}'
+
+
+def _on_this_machine(plan: Plan, compiled: Compiled | None) -> tuple[int, int]:
+  """Returns the host memory that the run needs, and what is available."""
+  step = compiled.temporary_bytes if compiled else None
+  return footprint.machine_bytes(plan, step), footprint.available_bytes()
 
 
 def _compiled(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   if compiled is None:
     yield f'  {gib(plan.activations):>10}  activations, about'
-    yield (
-      "  not compiled: install the extra [tpu] for the compiler's figure"
-      ' of what a step needs'
-    )
+    yield f'  not compiled: {_not_compiled(plan)}'
   elif not compiled.too_large:
     yield f'  {gib(compiled.temporary_bytes):>10}  only while a step runs'
-    yield (
-      "  by the compiler's cost analysis, which counts loops once:"
-      f' {count(compiled.flops, "FLOP")},'
-      f' {count(compiled.accessed_bytes, "B")} moved'
-    )
+    if compiled.flops:
+      yield (
+        "  by the compiler's cost analysis, which counts loops once:"
+        f' {count(compiled.flops, "FLOP")},'
+        f' {count(compiled.accessed_bytes, "B")} moved'
+      )
+    yield 'each chip at each moment, GiB'
+    for name, size in _moments(plan, compiled).items():
+      yield f'  {gib(size):>10}  {name}'
   yield _verdict(plan, compiled)
+  if plan.topology and not topologies.tpu(plan.topology):
+    whole = topologies.find(plan.topology).chip.memory_bytes
+    yield (
+      f'  JAX takes {plan.chip_limit / whole:.0%} of {gib(whole)} GiB; '
+      'XLA_CLIENT_MEM_FRACTION changes that'
+    )
+    yield f'  {_GPU_CAVEAT}'
+
+
+def _moments(plan: Plan, compiled: Compiled) -> Parts:
+  return device_memory.moments(plan.chip, compiled, plan.sharing)
 
 
 def _verdict(plan: Plan, compiled: Compiled | None) -> str:
@@ -151,56 +205,61 @@ def _verdict(plan: Plan, compiled: Compiled | None) -> str:
     return f'  DOES NOT FIT: {compiled.too_large}'
   bound = 'at least' if compiled is None else 'at most'
   used = f'  {gib(needed(plan, compiled)):>10}  {bound}, in all'
-  if not plan.topology:
+  limit = plan.chip_limit
+  if not limit:
     return used
-  limit = topologies.find(plan.topology).chip.memory_bytes
   if needed(plan, compiled) > limit:
-    return f'{used}: DOES NOT FIT into {gib(limit)}'
+    return f'{used}: DOES NOT FIT into {gib(limit)}; {device_memory.ADVICE}'
   return (
     f'{used}: {"may fit" if compiled is None else "fits"} into {gib(limit)}'
   )
 
 
 def needed(plan: Plan, compiled: Compiled | None) -> int:
-  """Bytes of one chip: a step, and what is there beside it.
+  """Bytes of one chip at its worst moment.
 
   Without a compiled step only what stays on the chip.
   """
   if compiled is None:
     return sum(plan.chip.values())
-  beside = plan.chip['exchange'] + plan.chip.get('copy for a checkpoint', 0)
-  return compiled.bytes + beside
+  return max(_moments(plan, compiled).values())
 
 
 def fits(plan: Plan, compiled: Compiled | None) -> bool:
   """Returns whether the run fits into the memory of its chips and hosts."""
-  if not plan.topology:
-    return True
   if compiled is not None and compiled.too_large:
     return False
-  limit = topologies.find(plan.topology).chip.memory_bytes
+  if 0 < plan.chip_limit < needed(plan, compiled):
+    return False
+  if not plan.topology:
+    total, free = _on_this_machine(plan, compiled)
+    return total <= free
+  if not topologies.tpu(plan.topology):
+    return True  # The hosts of GPUs vary.
   needs = sizing.needs(plan)
   return (
-    needed(plan, compiled) <= limit
-    and needs.island_gib <= hardware.of_topology(plan.topology).memory_gib
+    needs.island_gib <= hardware.of_topology(plan.topology).memory_gib
     and hardware.machine_for(needs.head_gib) is not None
   )
 
 
 def as_json(plan: Plan, compiled: Compiled | None) -> str:
   """Returns the plan as one JSON object, which docs/planning.md describes."""
-  reason = _NOT_COMPILED if compiled is None else compiled.too_large
+  reason = _not_compiled(plan) if compiled is None else compiled.too_large
   step = None if reason else compiled
   temporary_bytes = step.temporary_bytes if step else None
   links = LINKS_BITS_PER_S if plan.step_s else ()
+  load, is_tpu = keeping_up.load(plan), topologies.tpu(plan.topology)
   fields = {
     'temporary_bytes': temporary_bytes,
     'not_compiled': reason or None,
     'fits': fits(plan, compiled),
     'chip_bytes': needed(plan, step),
+    'moments': _moments(plan, step) if step else None,
     **dataclasses.asdict(plan),
+    'host_load': load._asdict() if load else None,
     'peak_resident_bytes': footprint.peaks(plan, temporary_bytes)._asdict(),
-    'hosts': sizing.needs(plan)._asdict() if plan.topology else None,
+    'hosts': sizing.needs(plan)._asdict() if is_tpu else None,
     'link_bits_per_s': plan.link_bits_per_s if plan.step_s else None,
     'overlaps': {f'{link:.0f}': plan.overlap_for(link) for link in links},
   }

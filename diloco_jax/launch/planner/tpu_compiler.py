@@ -27,6 +27,7 @@ class Compiled(NamedTuple):
   flops: float  # by its cost analysis, which counts loops once
   accessed_bytes: float  # likewise
   too_large: str = ''  # the compiler's own words; '': it fits
+  evaluation_bytes: int = 0  # Like `bytes`; 0 if it is on other devices.
 
 
 def is_installed() -> bool:

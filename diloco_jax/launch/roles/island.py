@@ -19,7 +19,6 @@ from diloco_jax.island import train_loop
 from diloco_jax.island import utilization
 from diloco_jax.island import validation
 from diloco_jax.island.checkpoints import Keeper
-from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
@@ -29,7 +28,9 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch import kernels
+from diloco_jax.launch import layout
 from diloco_jax.launch.cluster.backoff import Restarts
+from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.priority import aside
 from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.roles.recorder import Recorder
@@ -186,13 +187,25 @@ def run_incarnation(context: Context) -> Outcome:
 
 
 def _compiled(context: Context) -> Trainer:
-  trainer = assembly.make_trainer(
-    context.run, context.task, context.devices, context.workdir
-  )
-  _tell_stage(context, f'compiling for {_devices_text(trainer)}')
-  if choice := kernels.attention(context.run, context.task, trainer.mesh):
-    _tell_stage(context, str(choice))
-  trainer.compile(assembly.first_batch(context.task))
+  def make() -> Trainer:
+    trainer = assembly.make_trainer(
+      context.run, context.task, context.devices, context.workdir
+    )
+    _tell_stage(context, f'compiling for {_devices_text(trainer)}')
+    if choice := kernels.attention(context.run, context.task, trainer.mesh):
+      _tell_stage(context, str(choice))
+    return trainer
+
+  return _checked(context.run, context.task, make)
+
+
+def _checked(
+  run: RunConfig, task: Task, make: Callable[[], Trainer]
+) -> Trainer:
+  """Returns a compiled trainer whose kernel works and whose run will fit."""
+  batch = assembly.first_batch(task)
+  trainer, compiled = kernels.compile_step(run, task, make, batch)
+  device_memory.check(run, task, trainer, compiled)
   return trainer
 
 
@@ -521,18 +534,14 @@ def follow(
   """
 
   def begin() -> tuple[Trainer, Follower]:
-    trainer = assembly.make_trainer(run, task, workdir=workdir)
-    trainer.compile(assembly.first_batch(task))
+    trainer = _checked(
+      run, task, lambda: assembly.make_trainer(run, task, workdir=workdir)
+    )
     planned = assembly.layout(run, trainer.param_shapes)
     params_like, extra_like = state_shapes(trainer)
     return trainer, Follower(
       link,
-      Boundary(
-        planned.partition,
-        planned.run.sync.alpha,
-        trainer.param_shardings,
-        run.mesh.offload,
-      ),
+      layout.make_boundary(planned, trainer.param_shardings),
       params=params_like,
       extra=extra_like,
       init=lambda: (trainer.init(random=False), trainer.extra),

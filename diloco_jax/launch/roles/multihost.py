@@ -25,6 +25,8 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
+from diloco_jax.launch import platforms
+from diloco_jax.launch.cluster import accelerators
 from diloco_jax.runtime import sockets
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
@@ -51,7 +53,7 @@ def initialize(seat: Seat) -> str:
   """Starts `jax.distributed`, and returns the coordinator's host or ''."""
   host, port = _split(seat.coordinator)
   if host and not seat.rank:
-    host = _as_others_know(host)
+    host = as_others_know(host)
   with _without_proxy():
     if host:
       jax.distributed.initialize(
@@ -65,6 +67,7 @@ def initialize(seat: Seat) -> str:
       )
     else:
       _find_each_other(seat.processes)
+    platforms.require()
     _compile_identical_programs()
   return host
 
@@ -80,6 +83,7 @@ def gather(seat: Seat, token: str) -> group.Peers | group.Link:
     The others, for process 0; its link to process 0, for any other one.
   """
   if seat.processes == 1:
+    platforms.require()
     return group.ALONE
   host = initialize(seat)
   key = hashlib.sha256(f'island of {token}'.encode()).digest()
@@ -140,7 +144,7 @@ def _compile_identical_programs() -> None:
     jax.config.update(name, 0)
 
 
-def _as_others_know(host: str) -> str:
+def as_others_know(host: str) -> str:
   """This host, where its name leads only itself to itself."""
   if host == 'localhost' or host.startswith('127.'):
     return host
@@ -150,11 +154,35 @@ def _as_others_know(host: str) -> str:
   return host
 
 
+def _own_gpus() -> list[int] | None:
+  """Returns the GPUs of this task, where JAX would take only one of them.
+
+  Raises:
+    UserError: Several tasks on this node see several GPUs each.
+  """
+  count = len(accelerators.gpus())
+  if count == 0:
+    return None
+  # Slurm writes the tasks of each node as in 2(x3),1.
+  slurm = os.environ.get('SLURM_STEP_TASKS_PER_NODE', '1')
+  mpi = os.environ.get('OMPI_COMM_WORLD_LOCAL_SIZE', '1')
+  tasks = max(int(x.partition('(')[0]) for x in [*slurm.split(','), mpi])
+  if tasks == 1 or count == 1:
+    return list(range(count))
+  if tasks != count:
+    got = f'nothing, with {tasks} tasks on a node that each see {count} GPUs'
+    fix = 'or start one task per node; otherwise JAX uses one GPU per task'
+    raise UserError(
+      [Problem('--coordinator', got, 'HOST:PORT and --rank', fix)]
+    )
+  return None
+
+
 def _find_each_other(processes: int) -> None:
   """As the platform knows them. Raises UserError."""
   got = 'nothing that tells them of each other'
   try:
-    jax.distributed.initialize()
+    jax.distributed.initialize(local_device_ids=_own_gpus())
     got = f'{jax.process_count()} that the platform knows'
   except ValueError:  # it is none of those that JAX can ask
     pass

@@ -108,6 +108,34 @@ sys.exit(main.main(sys.argv))
 
 class TrainTest(absltest.TestCase):
   @pytest.mark.slow
+  def test_a_long_final_evaluation_runs_on_the_gpus_or_else_on_the_cpu(self):
+    workdir = pathlib.Path(self.create_tempdir().full_path) / 'run'
+    # Only the evaluator is made to require GPUs, which then fail to start.
+    script = PRETENDING.replace(
+      'sys.exit',
+      """from diloco_jax.launch.commands import train
+train.LONG_EVALUATION_FLOPS = 0
+real = accelerators.GpuHost.environment
+accelerators.GpuHost.environment = lambda self, order: {
+  **real(self, order), 'JAX_PLATFORMS': 'cuda,cpu' if order.on_island else 'cpu'
+}
+sys.exit""",
+    )
+    words = '--config=tiny', '--config.launch.runtime=processes'
+    done = subprocess.run(
+      [sys.executable, '-c', script, 'train', f'--workdir={workdir}', *words,
+       '--config.metrics.final_eval_tokens=64'],
+      capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    self.assertEqual(done.returncode, 0, done.stderr)
+    self.assertRegex(done.stderr, '(?s)none that JAX can use.*using the CPU')
+    table = json.loads((workdir / 'processes.json').read_text())
+    exits = [x['exit'] for x in table if x['role'] == 'evaluator']
+    self.assertEqual(exits, ['stopped', '2', '0'])
+    rows = (workdir / 'metrics' / 'evaluator.jsonl').read_text().splitlines()
+    self.assertTrue(json.loads(rows[-1])['final'])
+
+  @pytest.mark.slow
   def test_a_run_whose_islands_have_the_gpus(self):
     """All but the computing: launcher and syncer leave them alone."""
     workdir = pathlib.Path(self.create_tempdir().full_path) / 'run'

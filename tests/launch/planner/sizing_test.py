@@ -25,7 +25,9 @@ ON_SLICES = [x for x in CONFIGS if sizing.load(x, []).mesh.topology]
 )
 def test_a_shipped_config_fits_its_hosts(name):
   config = sizing.load(name, [])
-  topology = config.mesh.topology
+  topology = topologies.tpu(config.mesh.topology)
+  if config.mesh.topology and not topology:  # A config for GPUs.
+    topology = 'v5e:2x4'
   # The batches of the small configs need not divide among several chips.
   host = hardware.of_topology(topology or 'v5e:2x2')
   plan = sizing.plan_on(

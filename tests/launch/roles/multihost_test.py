@@ -32,7 +32,7 @@ class GatheringTest(absltest.TestCase):
       mock.patch.object(multihost, '_own_host', return_value='10.0.0.6'),
     ):
       known = [
-        multihost._as_others_know(x)
+        multihost.as_others_know(x)
         for x in ('node0', 'node1', 'localhost', '127.0.0.1')
       ]
     self.assertEqual(known, ['10.0.0.6', 'node1', 'localhost', '127.0.0.1'])

@@ -1,0 +1,32 @@
+"""Whether the hosts encode and merge fragments as fast as they become due."""
+
+from typing import NamedTuple
+
+from diloco_jax.launch.planner.estimate import Plan
+
+# Parameters per second of one CPU core, from experiments/bench: accelerators.py
+# for an island's first host, and syncer.py for the contributions to a syncer.
+ISLAND_ON_DEVICES = 4e8
+ISLAND_ON_HOST = {False: 1.5e8, True: 7e7}  # By whether it quantizes.
+SYNCER = {False: 9.6e7, True: 2.05e8}
+
+
+class Load(NamedTuple):
+  """The work of one period on one core, as a fraction of that period."""
+
+  encoding: float  # Of an island's first host, including staging.
+  merging: float  # Of each shard of the syncer.
+
+
+def load(plan: Plan) -> Load | None:
+  """Returns the load, or None if the step time is unknown."""
+  if not plan.step_s:
+    return None
+  due = plan.parameters / (plan.period * plan.step_s)
+  quantizes = plan.upload < 2 * plan.parameters
+  island = ISLAND_ON_HOST[quantizes]
+  if plan.codes_on_devices:
+    island = ISLAND_ON_DEVICES
+  return Load(
+    due / island, due * plan.islands / plan.shards / SYNCER[quantizes]
+  )

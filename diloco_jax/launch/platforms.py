@@ -1,0 +1,50 @@
+"""Keeps a process that was given accelerators from computing on the CPU.
+
+If a plugin fails to start, JAX only logs that and goes on with the CPU.
+"""
+
+import logging
+import logging.handlers
+
+import jax
+
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch.cluster import accelerators
+
+_ADVICE = {
+  accelerators.GPU: 'check `nvidia-smi`, and install the extra `cuda` or, for a '
+  'driver older than 580, `cuda12`',
+  accelerators.TPU: 'install the extra `tpu`, and end any other process that '
+  'uses the chips',
+}
+
+
+def require() -> None:
+  """Starts JAX's backends. Raises UserError if the expected one is missing."""
+  expected = accelerators.expected_platform(
+    jax.config.values['jax_platforms'] or ''
+  )
+  if not expected:
+    return
+  logged = logging.handlers.BufferingHandler(capacity=1000)
+  logged.setLevel(logging.WARNING)
+  logging.getLogger('jax').addHandler(logged)
+  try:
+    if jax.default_backend() != 'cpu':
+      return
+    cause = 'JAX found no such device'
+  except (RuntimeError, AssertionError) as error:  # It asserts on no backend.
+    cause = str(error) or 'JAX found no such device'
+  finally:
+    logging.getLogger('jax').removeHandler(logged)
+  errors = [x.exc_info[1] for x in logged.buffer if x.exc_info]
+  cause = str(errors[0]) if errors else cause
+  problem = Problem(
+    f'the {expected}s of this process',
+    f'none that JAX can use ({cause[:500]})',
+    '',
+    f'{_ADVICE[expected]}; to train on the CPU instead, request no '
+    f'{expected}s and set JAX_PLATFORMS=cpu',
+  )
+  raise UserError([problem])

@@ -1,0 +1,1 @@
+"""Runs the syncer and each island as jobs of a Slurm cluster."""

@@ -1,0 +1,144 @@
+"""What the syncer's job does: it supervises the run, and then hands it over.
+
+Each such job queues its own successor first, so the run goes on however the job
+ends. The successor adopts the islands' jobs, whether they run or still wait.
+"""
+
+import contextlib
+import os
+import pathlib
+import signal
+import time
+import types
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.launch.cluster import hosts
+from diloco_jax.launch.cluster import processes
+from diloco_jax.launch.commands import report
+from diloco_jax.launch.commands import train
+from diloco_jax.launch.slurm import jobs
+from diloco_jax.launch.slurm import requests
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
+from diloco_jax.telemetry.run_dir import RunDir
+
+
+def attempts_file(queue: jobs.Queue) -> pathlib.Path:
+  """Returns the file with one byte for each consecutive short syncer's job."""
+  return queue.folder / 'attempts'
+
+
+def cancel_others(queue: jobs.Queue) -> None:
+  """Cancels every job of the run but this one. Raises SlurmError."""
+  own = os.environ.get('SLURM_JOB_ID')
+  # A successor goes first, because it would start when its predecessor ends.
+  listed = sorted(queue.jobs(), key=lambda x: x.state != jobs.PENDING)
+  if numbers := [str(x.number) for x in listed if str(x.number) != own]:
+    jobs.call('scancel', '--quiet', *numbers)
+
+
+def _queue_successor(queue: jobs.Queue, request: jobs.Request) -> bool:
+  """Returns whether a successor waits."""
+  try:
+    waiting = [(x.role, x.state) for x in queue.jobs()]
+    if (requests.SYNCER, jobs.PENDING) not in waiting:
+      queue.submit(request)
+  except jobs.SlurmError as e:
+    logs.tell(logs.WARNING, f'no job will follow this one yet: {e}')
+    return False
+  return True
+
+
+def supervise(
+  run: RunConfig,
+  workdir: pathlib.Path,
+  queue: jobs.Queue,
+  cluster: hosts.Hosts,
+  successor: jobs.Request,
+) -> int:
+  """Runs `train` on the cluster until the run or this job ends."""
+  signals: list[int] = []
+
+  def on_signal(number: int, frame: types.FrameType | None) -> None:
+    del frame
+    signals.append(number)
+    if len(signals) == 1:  # Slurm repeats its warning at the time limit.
+      raise KeyboardInterrupt
+
+  signal.signal(signal.SIGTERM, on_signal)
+  signal.signal(signal.SIGINT, on_signal)
+  restart, attempts = run.launch.restart, attempts_file(queue)
+  has_successor = False
+  try:
+    with attempts.open('ab') as file:
+      file.write(b'.')
+      count = file.tell()
+    if 0 < restart.tries_max < count:
+      text = f'{count - 1} jobs of the syncer in a row ended early; giving up'
+      logs.tell(logs.FAILED, text)
+      return report.EXIT_CODES[report.FAILED]
+    has_successor = _queue_successor(queue, successor)
+    has_survivors = _has_survivors(queue)
+    started = RunDir(workdir).started
+    origin = started.read_text('utf-8') if has_survivors else ''
+
+    def make(own: RunConfig, task: Task) -> train.TrainingRun:
+      if origin:  # The islands that still run keep their clocks.
+        jsonl.write_atomic(started, origin)
+      return _Run(own, task, workdir, cluster, signals, attempts)
+
+    code = train.train_on(run, workdir, cluster, make)
+  except KeyboardInterrupt:
+    code = report.EXIT_CODES[report.INTERRUPTED]
+  finally:
+    if signals[:1] != [signal.SIGTERM]:
+      with contextlib.suppress(jobs.SlurmError):
+        cancel_others(queue)
+    elif not has_successor:
+      _queue_successor(queue, successor)
+  return EXIT_PREEMPTED if code and signals[:1] == [signal.SIGTERM] else code
+
+
+def _has_survivors(queue: jobs.Queue) -> bool:
+  try:
+    listed = queue.jobs()
+  except jobs.SlurmError:
+    return False
+  return any(
+    x.role != requests.SYNCER and x.state == jobs.RUNNING for x in listed
+  )
+
+
+class _Run(train.TrainingRun):
+  """A run whose islands go on when its launcher gets SIGTERM."""
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Task,
+    workdir: pathlib.Path,
+    cluster: hosts.Hosts,
+    signals: list[int],
+    attempts: pathlib.Path,
+  ):
+    super().__init__(run, task, workdir, cluster)
+    self._signals = signals
+    self._attempts = attempts
+    self._forgiven_at = time.monotonic() + run.launch.restart.forgive_s
+
+  def _look(self) -> None:
+    super()._look()
+    if time.monotonic() > self._forgiven_at:
+      self._forgiven_at = float('inf')
+      self._attempts.unlink(missing_ok=True)
+
+  def _interrupt(self) -> str:
+    if self._signals[:1] != [signal.SIGTERM]:
+      return super()._interrupt()
+    self._progress.note('this job ends; the next one will resume the syncer')
+    if self._run.sync.preemptible:
+      self._processes.leave_running(processes.ISLAND)
+    self._supervisor.stop_syncers(signal.SIGTERM)
+    return report.INTERRUPTED
