@@ -6,8 +6,8 @@ from diloco_jax.launch.planner.estimate import Plan
 
 # Parameters per second of one CPU core, from experiments/bench: accelerators.py
 # for an island's first host, and syncer.py for the contributions to a syncer.
-ISLAND_ON_DEVICES = 4e8
-ISLAND_ON_HOST = {False: 1.5e8, True: 7e7}  # By whether it quantizes.
+ISLAND_ON_DEVICES = 2.6e8
+ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
 SYNCER = {False: 9.6e7, True: 2.05e8}
 
 

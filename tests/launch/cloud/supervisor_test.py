@@ -314,3 +314,19 @@ def test_the_stand_in_rejects_an_unknown_flag():
   line = 'compute tpus tpu-vm list --format=json --project=p --zone=a --all'
   with pytest.raises(AssertionError, match='unrecognized'):
     gcloud_stand_in.parse(line.split())
+
+
+@pytest.mark.parametrize(
+  ('kind', 'folder'),
+  [
+    ('v5litepod-16', 'gs://bucket/run/compilation_cache'),
+    ('v5litepod-8', '$HOME'),
+  ],
+)
+def test_the_hosts_of_a_slice_share_one_compilation_cache(
+  cloud, capsys, kind, folder
+):
+  flags = f'--accelerator_type={kind}', '--workdir=gs://bucket/run', '--dry_run'
+  cloud.start('--config.data.batch=16', *flags)
+  assert cloud.wait() == 0
+  assert f'JAX_COMPILATION_CACHE_DIR={folder}' in capsys.readouterr().out

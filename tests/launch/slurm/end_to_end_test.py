@@ -105,7 +105,7 @@ def test_an_island_that_is_given_a_gpu_does_not_use_the_cpu(cluster, tmp_path):
   done = cluster.launch(*TINY, f'--workdir={tmp_path}', '--gpus=1')
   assert done.returncode == 0, done.stderr
   summary, log = finish(cluster, tmp_path)
-  assert (summary['status'], summary['inner_steps_total']) == ('failed', 0)
+  assert (summary['status'], summary['merges']) == ('failed', 0)
   assert 'the GPUs of this process: got none that JAX can use' in log
 
 
