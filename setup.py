@@ -35,6 +35,7 @@ setuptools.setup(
     # Flax uses private parts of JAX but sets no upper bound on it. No Flax up
     # to 0.12.12 imports with jax 0.12.2; see CONTRIBUTING.md to raise this.
     'jax>=0.10,<0.12.2',
+    'jinja2>=3.1.6',  # Earlier sandboxes can be escaped.
     'matplotlib>=3.8',
     'ml_collections>=1.0',
     'numpy>=2.0',
@@ -72,6 +73,7 @@ setuptools.setup(
       'setuptools>=70.1',  # a test builds the wheel offline
       'tensorboardX>=2.6',  # the reference for event files
       'tokenizers>=0.20,<1',
+      'transformers>=5',  # as in `hf`
       'wandb>=0.19',  # as in `wandb`
     ],
     'colab': ['ipykernel', 'nbclient', 'nbformat'],
@@ -81,11 +83,14 @@ setuptools.setup(
     'hf': [
       'datasets',
       'huggingface_hub>=1.0',
+      'protobuf',  # With sentencepiece, it converts a tokenizer.model.
       'safetensors>=0.6',
+      'sentencepiece',
       'tokenizers>=0.20,<1',
+      'transformers>=5',  # It reads tokenizer folders, and needs no PyTorch.
     ],
     # The slow tests compare exported models with these implementations.
-    'reference': ['torch==2.13.0', 'transformers>=5'],
+    'reference': ['lm_eval', 'peft', 'torch==2.13.0', 'transformers>=5'],
     'gcs': ['gcsfs'],
     's3': ['s3fs'],
     'tfds': ['tensorflow-datasets'],

@@ -21,6 +21,7 @@ from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.run_dir import BEST
 from diloco_jax.telemetry.run_dir import EVALUATOR
 from diloco_jax.telemetry.run_dir import RunDir
 
@@ -48,19 +49,21 @@ def _is_below(path: str, *folders: pathlib.Path) -> bool:
   return any(f'{path}/'.startswith(f'{x}/') for x in folders)
 
 
-def _is_needed(path: str, want: Want, step: int | None, main: Manifest) -> bool:
+def _is_needed(
+  path: str, want: Want, step: int | str | None, main: Manifest
+) -> bool:
   if want is ALL or _is_below(path, _RELATIVE.config, _RELATIVE.provenance):
     return True
   if want is CONFIG:
     return False
   if want is MODEL and step is not None:
-    kept = _RELATIVE.milestones / str(step)
+    kept = _RELATIVE.best if step == BEST else _RELATIVE.milestones / str(step)
     return _is_below(path, kept, _RELATIVE.frozen, _RELATIVE.model_state)
   if want is MODEL and RunDir.is_sealed(path):
     if '/syncer/' in path or _is_below(path, _RELATIVE.shards):
       return not _ended_with_model(main)
     unused = _RELATIVE.checkpoints, _RELATIVE.milestones, _RELATIVE.initial
-    return not _is_below(path, *unused)
+    return not _is_below(path, *unused, _RELATIVE.best)
   if RunDir.is_sealed(path) or _is_below(path, _RELATIVE.logs):
     return False
   if _RELATIVE.tapes.name in path.split('/'):
@@ -156,6 +159,7 @@ def _sources(store: Store, main: Manifest) -> Sources:
     found = manifest_lib.newest(part)
     for path, entry in found.entries.items() if found else ():
       is_own = name in re.split('[/.]', path)
+      is_own |= name == EVALUATOR and _is_below(path, _RELATIVE.best)
       rival = sources.get(path)
       if is_own and (rival is None or entry.mtime_ns > rival[1].mtime_ns):
         sources[path] = part, entry
@@ -171,9 +175,9 @@ def _check_milestone(url: str, main: Manifest, step: int) -> None:
 
 
 def _fetch(
-  store: Store, main: Manifest, want: Want, step: int | None
+  store: Store, main: Manifest, want: Want, step: int | str | None
 ) -> pathlib.Path:
-  if step is not None:
+  if isinstance(step, int):
     _check_milestone(store.url, main, step)
   folder = locations.download(store.url)
   folder.parent.mkdir(parents=True, exist_ok=True)
@@ -186,7 +190,7 @@ def _fetch(
 
 
 def local(
-  workdir: locations.Location, want: Want = ALL, step: int | None = None
+  workdir: locations.Location, want: Want = ALL, step: int | str | None = None
 ) -> pathlib.Path:
   """Returns a local run directory with the newest complete state of a run.
 

@@ -3,7 +3,8 @@
 Importing JAX takes seconds, so each function parses its flags first.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+import contextlib
 import dataclasses
 import functools
 import os
@@ -136,12 +137,15 @@ def _benchmark_part(args: flags.FlagValues, run: RunConfig) -> int:
 def tokenize(words: Sequence[str]) -> int:
   args = _parse('tokenize', words)
   run = parser.planned_run(*parser.run_arguments('tokenize', args))
-  if args.out is None:
-    fix = 'for example --out=tokens'
+  if args.out is None and not args.show:
+    fix = 'for example --out=tokens, or --show=3'
     raise UserError([Problem('--out', 'nothing', 'a value', fix)])
   from diloco_jax.launch.commands import tokenize as tokenize_lib
 
-  print(f'train with {tokenize_lib.tokenize(run, args.out)}')  # noqa: T201
+  for example in tokenize_lib.show(run, args.show) if args.show else ():
+    print(example)  # noqa: T201
+  if args.out is not None:
+    print(f'train with {tokenize_lib.tokenize(run, args.out)}')  # noqa: T201
   return 0
 
 
@@ -236,7 +240,9 @@ def export(words: Sequence[str]) -> int:
   args = _parse('export', words)
   from diloco_jax.launch.commands import export as export_lib
 
-  export_lib.export(args.workdir, args.out, args.dtype, step=args.step)
+  export_lib.export(
+    args.workdir, args.out, args.dtype, step=args.step, adapter=args.adapter
+  )
   print(f'exported to {args.out}')  # noqa: T201
   return 0
 
@@ -259,19 +265,33 @@ def evaluate(words: Sequence[str]) -> int:
   return 0
 
 
+def _typed_lines() -> Iterator[str]:
+  """Yields the lines of standard input, and prompts for them in a terminal."""
+  with contextlib.suppress(EOFError):
+    while True:
+      if line := input('> ' if sys.stdin.isatty() else '').strip():
+        yield line
+
+
 def sample(words: Sequence[str]) -> int:
   args = _parse('sample', words)
+  if args.system is not None and not args.chat:
+    raise UserError([Problem('--system', 'a value without --chat', '', '')])
+  if args.prompt is None and not args.chat:
+    raise UserError([Problem('--prompt', 'nothing', 'a value', 'see --help')])
   from diloco_jax.launch.commands import inference
 
-  text = inference.sample(
-    args.workdir,
-    args.prompt,
-    tokens=args.tokens,
-    temperature=args.temperature,
-    seed=args.seed,
-    step=args.step,
-  )
-  print(text)  # noqa: T201
+  options = {
+    x: args[x].value for x in ('tokens', 'temperature', 'seed', 'step')
+  }
+  if not args.chat:
+    print(inference.sample(args.workdir, args.prompt, **options))  # noqa: T201
+    return 0
+  questions = _typed_lines() if args.prompt is None else [args.prompt]
+  for answer in inference.chat(
+    args.workdir, questions, system=args.system, **options
+  ):
+    print(answer, flush=True)  # noqa: T201
   return 0
 
 

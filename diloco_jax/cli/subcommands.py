@@ -146,9 +146,13 @@ _JSON = flags.BooleanFlag(
 _RUN = flag('workdir', _DIR, 'The run directory.' + _URL)
 _STEP = flag(
   'step',
-  _COUNT,
-  'Use the model that checkpoint.keep_every kept at this global step. The '
-  'default is the newest saved model.',
+  Kind(
+    'N|best',
+    'a step or best',
+    lambda x: x if x == 'best' else _COUNT.convert(x),
+  ),
+  'Use the model that checkpoint.keep_every kept at this global step, or the '
+  'one with the lowest held-out loss. The default is the newest saved model.',
 )
 _SAVED_RUN = flag(
   'workdir',
@@ -268,6 +272,9 @@ SUBCOMMANDS = {
       _CONFIG,
       flag('out', Kind('DIR', 'a local directory', _local),
            'Receives the token shards and their manifest.'),
+      flag('show', _number(int, 1, 10_000),
+           'Print this many training examples, with the supervised part '
+           'between ⟦ and ⟧. --out is then optional.'),
     ),
     ('config', 'out'), 'Overrides a setting; see train --help.',
     'It reads data.path or data.mixture with data.tokenizer. A run with '
@@ -293,18 +300,23 @@ SUBCOMMANDS = {
     'also prints the loss of each source.',
   ),
   'sample': Subcommand(
-    "Continue a prompt with a run's language model.",
+    "Continue a prompt, or chat, with a run's language model.",
     (
       _SAVED_RUN,
       _STEP,
-      flag('prompt', TEXT, 'The text to continue.'),
+      flag('prompt', TEXT, 'The text to continue, or with --chat a question.'),
+      flags.BooleanFlag(
+        'chat', False,
+        'Answer --prompt with the chat template. Without a prompt, hold a '
+        'conversation with the lines of standard input.'),
+      flag('system', TEXT, 'The system prompt for --chat.'),
       flag('tokens', _COUNT,
            'Stop after this many tokens, or at an end-of-text token.', '100'),
       flag('temperature', _number(float, 0),
            'The sampling temperature; 0 decodes greedily.', '0.7'),
       flag('seed', _COUNT, 'The random seed.', '0'),
     ),
-    ('workdir', 'prompt'),
+    ('workdir',),
   ),
   'export': Subcommand(
     "Write a run's language model in the Hugging Face format.",
@@ -314,6 +326,10 @@ SUBCOMMANDS = {
       flag('out', _USER_DIR, 'A new or empty directory.'),
       flag('dtype', _choice('float32', 'bfloat16', 'float16'),
            'The type of the stored weights.', 'float32'),
+      flags.BooleanFlag(
+        'adapter', False,
+        "Write only the LoRA adapters, in PEFT's format, instead of merging "
+        'them into the model.'),
     ),
     ('workdir', 'out'),
     details='It writes safetensors weights, config.json and the tokenizer, for '

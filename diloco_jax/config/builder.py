@@ -16,6 +16,7 @@ from diloco_jax import extensions
 from diloco_jax.config import automatic
 from diloco_jax.config import data as data_config
 from diloco_jax.config import inner
+from diloco_jax.config import lora
 from diloco_jax.config import metrics
 from diloco_jax.config import overrides
 from diloco_jax.config import presets
@@ -104,6 +105,7 @@ def check(
     flat[problem.where] = template[problem.where][1]
   given_flags = frozenset(flags)
   problems += pretrained_config.apply(flat, given_flags, workdir)
+  problems += lora.check(flat)
   problems += presets.choose_mode(flat, given_flags, async_mode)
   if flat['preset'] == presets.DATA_PARALLEL:
     problems += presets.settle_data_parallel(flat, given_flags)

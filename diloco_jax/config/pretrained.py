@@ -1,12 +1,14 @@
 """Settings that follow from the checkpoint named by `init_from`."""
 
 from collections.abc import Mapping
+import contextlib
 import dataclasses
 import pathlib
 from typing import NamedTuple, cast
 
 from diloco_jax.bucket import locations
 from diloco_jax.config import history
+from diloco_jax.config import lora
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.data import provenance
@@ -17,10 +19,18 @@ from diloco_jax.options import Value
 from diloco_jax.options import is_path
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
+from diloco_jax.telemetry.run_dir import BEST
 from diloco_jax.telemetry.run_dir import RunDir
 
 # These choose how a model is computed and never come from a checkpoint.
-NOT_INHERITED = ('remat', 'remat_policy', 'scan', 'attention', 'loss_chunk')
+NOT_INHERITED = (
+  'remat',
+  'remat_policy',
+  'scan',
+  'attention',
+  'loss_chunk',
+  'splash_block',
+)
 # These only affect training, so they may differ from the checkpoint's.
 OVERRIDABLE = ('balance', 'capacity')
 # A larger vocabulary cannot have been meant for raw bytes.
@@ -35,6 +45,9 @@ class _Origin(NamedTuple):
   task: str
   model: architecture.Settings
   tokenizer: str
+  lora: Mapping[str, Value]
+  chat_template: str = ''
+  window: int = 0  # Its sliding window of attention, if it has one.
 
 
 def apply(
@@ -63,6 +76,7 @@ def apply(
     if workdir is not None and recorded:
       provenance.fall_back_on(RunDir(workdir).provenance)
     _pin_tokenizer(flat, str(recorded.get('data.tokenizer', '')))
+    _read_chat_template(flat, str(recorded.get('data.chat_template', '')))
     source = str(flat['init_from'])
     if not source:
       return []
@@ -78,7 +92,15 @@ def apply(
   flat['init_from'] = origin.source
   if flat.get('data.tokenizer') == '':
     flat['data.tokenizer'] = origin.tokenizer
-  return _inherit(flat, flags, origin)
+  if flat.get('data.chat_template') == '':
+    flat['data.chat_template'] = origin.chat_template
+  problems = _inherit(flat, flags, origin) + lora.inherit(flat, origin.lora)
+  if 0 < origin.window < cast(int, flat.get('data.sequence', 0)):
+    expected = f'at most {origin.window}, the sliding window of {origin.source}'
+    problems.append(
+      Problem('data.sequence', str(flat['data.sequence']), expected, '')
+    )
+  return problems
 
 
 def is_run(folder: pathlib.Path) -> bool:
@@ -95,24 +117,24 @@ def is_run(folder: pathlib.Path) -> bool:
 
 def source_run(
   source: str, *, with_model: bool = True
-) -> tuple[pathlib.Path, int | None] | None:
+) -> tuple[pathlib.Path, int | str | None] | None:
   """Returns the run and the step that `DIR` or `DIR@STEP` names, if any.
 
   If `DIR` is a URL, its model is downloaded only `with_model`.
   """
+  name, _, text = source.rpartition('@')
+  step = int(text) if text.isdecimal() else BEST if text == BEST else None
   if locations.is_url(source):
     from diloco_jax.bucket import reading  # It imports NumPy.
 
     want = reading.MODEL if with_model else reading.CONFIG
-    url, _, step = source.rpartition('@')
-    if url and step.isdecimal():
-      return reading.local(url, want, int(step)), int(step)
+    if name and step is not None:
+      return reading.local(name, want, step), step
     return reading.local(source, want), None
   if source and is_run(pathlib.Path(source)):
     return pathlib.Path(source), None
-  folder, _, step = source.rpartition('@')
-  if folder and step.isdecimal() and is_run(pathlib.Path(folder)):
-    return pathlib.Path(folder), int(step)
+  if name and step is not None and is_run(pathlib.Path(name)):
+    return pathlib.Path(name), step
   return None
 
 
@@ -133,13 +155,35 @@ def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:
     flat['data.tokenizer'] = files.pin(given)
 
 
+def _read_chat_template(flat: dict[str, Value], recorded: str) -> None:
+  """Replaces a path by its template, which every island then receives."""
+  given = str(flat.get('data.chat_template', ''))
+  if not given or '{{' in given or '{%' in given:
+    return
+  from diloco_jax.data import chat_template  # It imports NumPy.
+
+  path, text = tokenizer.locate(given), None
+  with contextlib.suppress(OSError, UnicodeError):
+    if path.is_dir():
+      text = chat_template.stored(path).get('default')
+    else:
+      text = path.read_text(encoding='utf-8-sig')
+  if not text and not (recorded and not path.exists()):
+    got = 'no template there' if path.exists() else 'no such file'
+    expected = 'a Jinja file, or a model that has a chat template'
+    raise UserError([Problem(f'data.chat_template={given}', got, expected, '')])
+  flat['data.chat_template'] = text or recorded
+
+
 def _recorded_origin(source: str, stored: Mapping[str, object]) -> _Origin:
   model = schema.unflatten(stored).get('model', {})
   tokenizer_path = str(stored.get('data.tokenizer', ''))
   task = str(stored.get('task'))
   if is_path(task):  # Only its settings matter here, so nothing is imported.
     task = tasks.closest(stored)
-  return _Origin(source, task, model, tokenizer_path)
+  adapters = schema.unflatten(stored).get('lora', {})
+  template = str(stored.get('data.chat_template', ''))
+  return _Origin(source, task, model, tokenizer_path, adapters, template)
 
 
 def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
@@ -155,14 +199,19 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
     raise UserError([Problem(where, got, _SOURCES, fix)])
   if is_run(folder):
     origin = _recorded_origin(source, _stored_settings(folder))
+    base = provenance.base_config(RunDir(folder).provenance)
+    origin = origin._replace(window=architecture.sliding_window(base))
     copy = provenance.tokenizer_copy(RunDir(folder).provenance)
     if copy is None or files.is_hub(origin.tokenizer):
       return origin
     return origin._replace(tokenizer=str(copy))
-  model = architecture.to_settings(
-    files.read_json(folder / files.CONFIG), given
+  config = files.read_json(folder / files.CONFIG)
+  model = architecture.to_settings(config, given)
+  stored = {'base_dtype': str(config.get('dtype') or config.get('torch_dtype'))}
+  window = architecture.sliding_window(config)
+  origin = _Origin(
+    source, tasks.LANGUAGE_MODEL, model, '', stored, window=window
   )
-  origin = _Origin(source, tasks.LANGUAGE_MODEL, model, '')
   if not needs_tokenizer:
     return origin
   if tokenizer.main_file(tokenizer.locate(source)) is not None:

@@ -61,6 +61,7 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   }
   flat = schema.to_flat(run) | defaults | _data_shards(run, there)
   flat['checkpoint.first_hash'] = there.checkpoint.first_hash
+  flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest
   run = serialization.build(schema.unflatten(flat), run.given)
   is_changed = run.islands != there.islands or schema.differing_keys(run, there)
   if there.checkpoint.first_hash or not is_changed:

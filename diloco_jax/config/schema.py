@@ -23,6 +23,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.data.options import ImageOptions
 from diloco_jax.island.options import InnerOptions
 from diloco_jax.island.options import MeshOptions
+from diloco_jax.models.options import LoraOptions
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.models.options import ResNetOptions
 from diloco_jax.options import ADJUSTABLE
@@ -325,6 +326,12 @@ class CheckpointOptions:
     'identifies its checkpoints.',
     released='',
   )
+  frozen_digest: str = setting(
+    '',
+    'Set at the start of a run: the digest of the frozen parameters from '
+    'init_from, with which every island compares its own.',
+    released='',
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -440,10 +447,11 @@ class RunConfig:
   init_from: str = setting(
     '',
     'Initial parameters: a run directory or its URL, DIR@STEP for one of its '
-    'milestones, a Hugging Face model folder or hf:NAME. If empty, they are '
+    'milestones or DIR@best, a Hugging Face model folder or hf:NAME. If empty, they are '
     'random.',
     released='',
   )
+  lora: LoraOptions = setting(LoraOptions(), 'Low-rank adapters.')
   task_args: task_args_lib.TaskArgs = task_args_lib.TaskArgs()
   given: tuple[str, ...] = ()  # of GIVEN_PATHS, what the user set
 

@@ -135,6 +135,11 @@ def warnings(run: RunConfig) -> list[str]:
       'model.remat',
     ),
     (
+      ('lora.alpha', 'lora.targets', 'lora.base_dtype'),
+      run.lora.rank > 0,
+      'lora.rank',
+    ),
+    (
       ('data.end_token',),
       is_path(run.task) or getattr(run.data, 'mask_documents', False),
       'data.mask_documents',

@@ -21,6 +21,8 @@ from diloco_jax.data.corpus_v1 import TRAIN
 from diloco_jax.data.corpus_v1 import Corpus
 from diloco_jax.data.corpus_v1 import is_held_out
 from diloco_jax.data.options import DataOptions
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 
 __all__ = [
   'ARRAY_RECORD', 'HELD_OUT_PERCENT', 'LIBRARIES', 'PROBLEMS_MAX', 'TEST',
@@ -42,6 +44,9 @@ def load(path: str = '', tokenizer: str = '') -> Corpus:
   if not path:
     return corpus_v1.load(path, tokenizer)
   made = token_cache.prepare(DataOptions(path=path, tokenizer=tokenizer))
+  if made.chat:
+    fix = 'the task language_model reads it'
+    raise UserError([Problem(path, 'chat data', 'text', fix)])
   logging.info('%s', made.summary)
 
   def joined() -> list[np.ndarray]:

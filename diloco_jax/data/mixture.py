@@ -9,6 +9,7 @@ import zlib
 import numpy as np
 from numpy.typing import NDArray
 
+from diloco_jax.data import chat_rows
 from diloco_jax.data import order
 from diloco_jax.data import samples
 from diloco_jax.data.options import DataOptions
@@ -35,6 +36,14 @@ class Part(NamedTuple):
   name: str  # Empty without a mixture.
   weight: float
   stream: TokenStream
+  # If any source is chat data, this ends the documents of those that are not.
+  with_chat: bool = False
+  end: int | None = None
+
+  def flagged(self, row: Tokens) -> Tokens:
+    """Returns a window in the form that all sources of its batch share."""
+    is_text = self.with_chat and not self.stream.is_chat
+    return chat_rows.of_text(row, self.end) if is_text else row
 
   def too_small(self, got: str, expected: str) -> UserError:
     where = f'data.mixture, source {self.name}' if self.name else 'data.path'
@@ -115,6 +124,8 @@ class _Reader:
 class TrainingBatches(samples.Batches):
   """Batches {'tokens': [B, S + 1] int32} in the order of `data.reader=2`.
 
+  With chat data, they have the form of `chat_rows.batch`.
+
   A batch depends only on the lane and the position. Every lane has the sources
   in the proportions of their weights, and each source has its own epochs.
 
@@ -132,6 +143,7 @@ class TrainingBatches(samples.Batches):
     """Raises UserError if a source has too few windows for the lanes."""
     # The base class's constructor would build the global shuffle.
     self._set_lease(options.batch, lease)
+    self._parts = parts
     self._arguments = (parts, options, lease, seed)
     self._interleaving = order.Interleaving([x.weight for x in parts])
     self._first_lanes = lanes = options.first_shards or lease.lanes
@@ -171,19 +183,26 @@ class TrainingBatches(samples.Batches):
       iter(reader.read_scattered(own))
       for reader, own in zip(self._readers, places, strict=True)
     ]
-    return [next(rows[k]) for k in sources]
+    return [self._parts[k].flagged(next(rows[k])) for k in sources]
+
+  def _stacked(self, rows: list[Tokens]) -> Batch:
+    if self._parts[0].with_chat:
+      return chat_rows.batch(rows, len(rows), len(rows[0]) - 1)
+    return {'tokens': np.stack(rows).astype(np.int32)}
 
   def _batch_at(self, positions: range) -> Batch:
     if self.lanes != self._first_lanes:
-      return {'tokens': np.stack(self._resharded(positions)).astype(np.int32)}
+      return self._stacked(self._resharded(positions))
     begins = self._interleaving.counts(positions.start)
     ends = self._interleaving.counts(positions.stop)
     rows = [
       iter(reader.read(self.lane, range(begin, end)))
       for reader, begin, end in zip(self._readers, begins, ends, strict=True)
     ]
-    mixed = [next(rows[self._interleaving.locate(k)[0]]) for k in positions]
-    return {'tokens': np.stack(mixed).astype(np.int32)}
+    sources = [self._interleaving.locate(k)[0] for k in positions]
+    return self._stacked(
+      [self._parts[k].flagged(next(rows[k])) for k in sources]
+    )
 
 
 def _groups_fit(
@@ -234,7 +253,11 @@ def held_out(parts: Sequence[Part], options: DataOptions) -> Iterator[Batch]:
     for k, part in enumerate(parts):
       wanted = itertools.islice(spans[k], sources.count(k))
       rows.append(iter(part.stream.read_all([Request(x) for x in wanted])))
-    yield samples.padded([next(rows[k]) for k in sources], options)
+    windows = [parts[k].flagged(next(rows[k])) for k in sources]
+    if parts[0].with_chat:
+      yield chat_rows.batch(windows, options.batch, options.sequence)
+    else:
+      yield samples.padded(windows, options)
 
 
 def _repeated_spans(length: int, sequence: int) -> Iterator[range]:

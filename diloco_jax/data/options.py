@@ -54,8 +54,8 @@ class DataOptions:
   )
   field: str = setting(
     '',
-    'The field or column that holds the text, in any letter case. If empty, '
-    '`text`.',
+    'The field or column that holds the text or the messages, in any letter '
+    'case, or QUESTION+ANSWER. If empty, `text` or the fields of chat data.',
     scope=ISLAND,
     released='',
   )
@@ -133,6 +133,12 @@ class DataOptions:
     "tokenizer's end-of-text token.",
     OFF_OR_COUNT,
     released=-1,
+  )
+  chat_template: str = setting(
+    '',
+    'The template of chat data: a Jinja file, a model folder, hf:NAME or the '
+    "text itself. If empty, the tokenizer's.",
+    released='',
   )
 
 

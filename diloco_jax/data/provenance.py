@@ -92,7 +92,7 @@ def record(
     partial = folder / 'partial'
     if source.is_dir():
       partial.mkdir(exist_ok=True)
-      copy_files(source, partial, tokenizer.FOLDER_FILES)
+      copy_files(source, partial, tokenizer.DEFINING_FILES)
       partial.replace(folder / 'tokenizer')
     else:
       shutil.copyfile(source, partial)
@@ -115,10 +115,11 @@ def record(
 def copy_files(
   source: pathlib.Path, target: pathlib.Path, names: tuple[str, ...]
 ) -> None:
-  """Copies those of the named files that exist, following links."""
-  for name in names:
-    if (source / name).is_file():
-      shutil.copyfile(source / name, target / name)
+  """Copies the files that match these patterns, following links."""
+  for file in (x for name in names for x in source.glob(name) if x.is_file()):
+    copy = target / file.relative_to(source)
+    copy.parent.mkdir(exist_ok=True)
+    shutil.copyfile(file, copy)
 
 
 def tokenizer_copy(folder: pathlib.Path) -> pathlib.Path | None:
@@ -182,6 +183,11 @@ def located(
     return moved(data)
   mixed = [x._replace(options=moved(x.options)) for x in options.sources(data)]
   return dataclasses.replace(data, mixture=options.to_mixture(mixed, data))
+
+
+def tokenizer_path(folder: pathlib.Path) -> str:
+  """Returns the value of `data.tokenizer` with which the run last started."""
+  return str(_paths(folder).get('tokenizer', ''))
 
 
 def base_config(folder: pathlib.Path) -> dict[str, object]:

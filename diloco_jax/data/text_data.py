@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterator
 import hashlib
 
+import numpy as np
+
 from diloco_jax.data import corpus
 from diloco_jax.data import corpus_v1
 from diloco_jax.data import mixture
@@ -13,6 +15,9 @@ from diloco_jax.data import token_cache
 from diloco_jax.data import token_stream
 from diloco_jax.data.corpus import TEST
 from diloco_jax.data.corpus import TRAIN
+from diloco_jax.data.token_cache import folders
+
+LOST_SHARE_MAX = 0.1  # Of the conversations, before a warning.
 
 
 class TextData:
@@ -22,7 +27,11 @@ class TextData:
   All other sources go through the token cache.
   """
 
-  def __init__(self, options: options_lib.DataOptions, vocab: int):
+  def __init__(
+    self, options: options_lib.DataOptions, vocab: int, end: int | None = None
+  ):
+    """`end` is the token at which attention stops, with `mask_documents`."""
+    self._end = end
     self.options = options
     self._vocab = vocab
     self._sources = options_lib.sources(options)
@@ -60,6 +69,40 @@ class TextData:
       f'{x.weight:.12g} {self._manifest(x).fingerprint}' for x in self._sources
     ]
     return hashlib.sha256(' '.join(parts).encode()).hexdigest()
+
+  @property
+  def has_chat(self) -> bool:
+    """Whether one of the sources that have been prepared is chat data."""
+    return any(x.chat for x in self._manifests.values())
+
+  def warnings(self) -> Iterator[str]:
+    """Yields what is probably wrong with the prepared sources."""
+    options = self.options
+    for source in () if self._is_whole else self._sources:
+      made, path = self._manifest(source), source.options.path
+      lost = sum(int(made.chat.get(x, 0)) for x in ('truncated', 'dropped'))
+      if lost > LOST_SHARE_MAX * made.documents:
+        yield (
+          f'{lost:,} conversations of {path} are truncated or have no answer '
+          f'within data.sequence={options.sequence} tokens'
+        )
+      if self._end is not None and made.tokenizer and not made.chat:
+        stream = self._part(source, TRAIN).stream
+        sample = stream.read(
+          token_stream.Request(range(min(len(stream), 1 << 20)))
+        )
+        expected = (
+          len(sample)
+          * made.documents
+          / (made.tokens(TRAIN) + made.tokens(TEST))
+        )
+        is_default = options.end_token == -1 and made.documents > 1
+        if is_default and np.sum(sample == self._end) > 1.8 * expected + 2:
+          yield (
+            f'the end token {self._end} also occurs within the documents of '
+            f'{path}, so data.mask_documents hides their earlier parts. If they '
+            'are rendered conversations, give their messages instead'
+          )
 
   def held_out_splits(self) -> dict[str, str]:
     """Returns the held-out split of each source of a mixture, by name."""
@@ -103,11 +146,20 @@ class TextData:
   def _part(self, source: options_lib.Source, split: str) -> mixture.Part:
     key = source.name, split
     if key not in self._streams:
+      made = self._manifest(source)
+      # Local shards need no cache, so its folder may be read-only.
+      is_remote = any('://' in made.location(x) for x in made.shards(split))
+      root = (folders.cache_folder if is_remote else folders.preferred)(
+        self.options
+      )
       cache = remote.RangeCache(
-        token_cache.cache_folder(self.options) / 'remote',
-        int(self.options.cache_gib * 2**30),
+        root / 'remote', int(self.options.cache_gib * 2**30)
       )
       self._streams[key] = token_stream.TokenStream(
-        self._manifest(source), split, self._vocab, cache
+        made, split, self._vocab, cache
       )
-    return mixture.Part(source.name, source.weight, self._streams[key])
+    with_chat = any(self._manifest(x).chat for x in self._sources)
+    stream = self._streams[key]
+    return mixture.Part(
+      source.name, source.weight, stream, with_chat, self._end
+    )

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from diloco_jax.data import chat_rows
 from diloco_jax.data import remote
 from diloco_jax.data.token_cache import manifest as manifest_lib
 from diloco_jax.data.token_cache.manifest import Manifest
@@ -67,13 +68,15 @@ class TokenStream:
     self._maps: dict[Shard, Tokens] = {}  # From least to most recently used.
     self._verified: set[Shard] = set()
     self._verifiable = VERIFIED_AT_START
+    self.is_chat = bool(manifest.chat)
     self.is_remote = any(self._in_bucket(x) for x in self._shards)
 
   def __reduce__(self) -> tuple[object, ...]:
     return TokenStream, self._made_of
 
   def __len__(self) -> int:
-    return self._starts[-1]
+    # The window of the last row of chat data ends one entry after it.
+    return self._starts[-1] + self.is_chat
 
   def read(self, request: Request) -> Tokens:
     """Returns the tokens of a span.
@@ -96,8 +99,12 @@ class TokenStream:
         tokens = np.frombuffer(data, self._manifest.dtype)
       else:
         tokens = np.array(self._mapped(shard)[own.start : own.stop])
-      self._check(tokens, shard, own.start)
+      self._check(
+        tokens & chat_rows.ID if self.is_chat else tokens, shard, own.start
+      )
       parts.append(tokens)
+    if span.stop > self._starts[-1]:
+      parts.append(np.array([chat_rows.STARTS]))
     return np.concatenate(parts)
 
   def read_all(self, requests: Sequence[Request]) -> list[Tokens]:
@@ -126,7 +133,8 @@ class TokenStream:
 
   def _overlapping(self, span: range) -> range:
     first = bisect.bisect_right(self._starts, span.start) - 1
-    return range(first, bisect.bisect_left(self._starts, span.stop))
+    last = bisect.bisect_left(self._starts, span.stop)
+    return range(first, min(last, len(self._shards)))
 
   def _within(self, k: int, span: range) -> range:
     """Returns the part of a span in shard k, counted from the shard's start."""

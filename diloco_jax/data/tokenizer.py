@@ -4,9 +4,14 @@ import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 import functools
 import hashlib
+import json
+import os
 import pathlib
 from typing import TYPE_CHECKING, Any, Protocol
 
+from absl import logging
+
+from diloco_jax.data import tokenizer_conversion
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pretrained import files
@@ -24,18 +29,25 @@ _KINDS = (
 # In a model folder, the first of these that exists defines the tokenizer.
 _MAIN_FILES = ('tokenizer.json', 'tokenizer.model')
 _CONFIG_FILES = ('special_tokens_map.json', 'tokenizer_config.json')
+TEMPLATES = 'additional_chat_templates'
 FOLDER_FILES = (
   *_MAIN_FILES, *_CONFIG_FILES, 'added_tokens.json', 'chat_template.jinja',
-  'merges.txt', 'vocab.json',
+  'merges.txt', 'vocab.json', 'vocab.txt', 'chat_template.json', 'tekken.json',
+  'tokenizer.*.json', 'tokenizer.model.v*', '*.tiktoken', f'{TEMPLATES}/*.jinja',
 )  # fmt: skip
+# The model type in CONFIG decides which class of tokenizer reads the others.
+DEFINING_FILES = (*FOLDER_FILES, files.CONFIG)
 # Copies that stand in for tokenizers whose paths no longer exist.
 _fallbacks: dict[str, pathlib.Path] = {}
+# Token ids, and the span of characters that each stands for.
+_Located = tuple[Sequence[int], Sequence[tuple[int, int]]]
 
 
 class Tokenizer(Protocol):
   """Text to tokens 0 <= t < size, and back.
 
-  An optional attribute `begin` lists the tokens that precede each document.
+  An optional attribute `begin` lists the tokens that precede each document,
+  and `added` maps the text of each added token to its id.
   """
 
   size: int
@@ -82,16 +94,30 @@ class _SentencePiece:
 
 
 class _HuggingFace:
-  def __init__(self, path: str, config: Mapping[str, object] | None = None):
+  def __init__(
+    self,
+    path: str,
+    config: Mapping[str, object] | None = None,
+    converted: tokenizer_conversion.Converted | None = None,
+  ):
     import tokenizers
 
-    self._model = tokenizers.Tokenizer.from_file(path)
+    if converted is None:
+      self._model = tokenizers.Tokenizer.from_file(path)
+    else:
+      self._model = tokenizers.Tokenizer.from_str(converted.serialized)
+      self._model.encode_special_tokens = converted.splits_special
     self._model.no_truncation()
     self._model.no_padding()
     known = self._model.get_vocab(with_added_tokens=True)
+    added = self._model.get_added_tokens_decoder()
+    self.added = {x.content: k for k, x in added.items()}
     self.size = max(known.values(), default=-1) + 1
     self.end = next((known[name] for name in _ENDS if name in known), None)
-    if config is not None:
+    if converted is not None:
+      self.begin = converted.begin
+      self.end = self.end if converted.end is None else converted.end
+    elif config is not None:
       end = config.get('eos_token')
       name = end.get('content') if isinstance(end, dict) else end
       self.end = known.get(name, self.end)
@@ -109,6 +135,13 @@ class _HuggingFace:
 
   def decode(self, tokens: Iterable[int]) -> str:
     return self._model.decode([int(t) for t in tokens])
+
+  def with_offsets(self, texts: Sequence[str]) -> Iterator[_Located]:
+    found = self._model.encode_batch(list(texts), add_special_tokens=False)
+    return ((x.ids, x.offsets) for x in found)
+
+  def spelled(self, tokens: Sequence[int]) -> str:
+    return str(self._model.decode(tokens, skip_special_tokens=False))
 
 
 _MODELS: dict[str, Any] = {'.model': _SentencePiece, '.json': _HuggingFace}
@@ -133,6 +166,104 @@ def arrays(
     else np.frombuffer(array.array('I', x), np.uintc).astype(dtype)
     for x in encode(texts)
   ]
+
+
+def with_offsets(
+  tokenizer: Tokenizer, texts: Sequence[str]
+) -> Iterable[_Located]:
+  """Returns the tokens of each text, and the characters that each covers.
+
+  Raises:
+    UserError: The tokenizer is a sentencepiece file on its own.
+  """
+  if isinstance(tokenizer, _HuggingFace):
+    return tokenizer.with_offsets(texts)
+  if isinstance(tokenizer, Bytes):
+    return (
+      (
+        list(x.encode()),
+        [(k, k + 1) for k, c in enumerate(x) for _ in c.encode()],
+      )
+      for x in texts
+    )
+  problem = Problem(
+    'data.tokenizer',
+    'a sentencepiece file, which cannot encode chat markers',
+    'a model folder or a tokenizer.json',
+    "name the model's folder, and pip install 'diloco_jax[hf]'",
+  )
+  raise UserError([problem])
+
+
+def spelled(tokenizer: Tokenizer, tokens: Iterable[int]) -> str:
+  """Like `decode`, but special tokens are written out."""
+  if isinstance(tokenizer, _HuggingFace):
+    return tokenizer.spelled([int(x) for x in tokens])
+  return tokenizer.decode(tokens)
+
+
+def settings(folder: pathlib.Path) -> dict[str, object]:
+  """Returns the tokenizer configuration of a folder, as `transformers` does."""
+  named, config = (
+    files.read_json(folder / x) if (folder / x).exists() else {}
+    for x in _CONFIG_FILES
+  )
+  return config if 'added_tokens_decoder' in config else config | named
+
+
+def special_tokens(config: Mapping[str, object]) -> dict[str, str]:
+  """Returns the text of `bos_token` and its like, from `settings`."""
+  extra = config.get('extra_special_tokens')
+  named = {**config, **(extra if isinstance(extra, dict) else {})}
+  texts = {
+    name: x.get('content') if isinstance(x, dict) else x
+    for name, x in named.items()
+    if name.endswith('_token')
+  }
+  return {name: x for name, x in texts.items() if isinstance(x, str)}
+
+
+def _converted(folder: pathlib.Path) -> tokenizer_conversion.Converted | None:
+  if not tokenizer_conversion.installed_version():
+    return None
+  root = os.environ.get('XDG_CACHE_HOME') or '~/.cache'
+  cache = pathlib.Path(root).expanduser() / 'diloco_jax' / 'tokenizers'
+  return tokenizer_conversion.converted(folder, DEFINING_FILES, cache)
+
+
+def _from_folder(folder: pathlib.Path, main: pathlib.Path) -> Tokenizer:
+  if converted := _converted(folder):
+    return _HuggingFace('', converted=converted)
+  config = settings(folder)
+  known: Tokenizer = _MODELS[main.suffix](str(main), config)
+  declared = config.get('added_tokens_decoder')
+  added = {}
+  if isinstance(declared, dict):
+    added = {x['content']: int(k) for k, x in declared.items()}
+  elif (folder / 'added_tokens.json').exists():
+    added = json.loads((folder / 'added_tokens.json').read_bytes())
+  if missing := [x for x, k in added.items() if k >= known.size]:
+    raise ImportError(
+      f'the token {missing[0]} is not in {main.name}, and transformers is '
+      'not installed or cannot read the folder'
+    )
+  logging.warning(
+    'transformers is not installed or cannot read %s, so %s is used as it is.',
+    folder,
+    main.name,
+  )
+  return known
+
+
+def extras(path: str) -> str:
+  """Identifies what changes the tokens of a folder beyond its `digest`."""
+  if not path or not (folder := locate(path)).is_dir():
+    return ''
+  load(path)  # Raises a UserError for a folder that cannot be read.
+  converted = _converted(folder)
+  if converted is None or not converted.differs:
+    return ''
+  return hashlib.sha256(repr(converted).encode()).hexdigest()
 
 
 def add_fallback(path: str, copy: pathlib.Path) -> None:
@@ -163,13 +294,10 @@ def load(path: str = '') -> Tokenizer:
   if not path:
     return Bytes()
   where = f'data.tokenizer={path}'
-  file, config = locate(path), None
-  if file.is_dir():
-    config = {}
-    for name in _CONFIG_FILES:
-      if (file / name).exists():
-        config |= files.read_json(file / name)
-    file = main_file(file)
+  file = folder = locate(path)
+  if folder.is_dir():
+    settings(folder)  # Raises a UserError that names a damaged file.
+    file = main_file(folder)
     if file is None:
       expected = f'a model with {" or ".join(_MAIN_FILES)}'
       fix = 'AutoTokenizer.save_pretrained writes one'
@@ -179,9 +307,11 @@ def load(path: str = '') -> Tokenizer:
   if file.suffix not in _MODELS:
     raise UserError([Problem(where, f'a {file.suffix} file', _KINDS, '')])
   try:
-    return _MODELS[file.suffix](str(file), config)
+    if folder.is_dir():
+      return _from_folder(folder, file)
+    return _MODELS[file.suffix](str(file))
   except ImportError as e:
-    fix = "pip install 'diloco_jax[text]'"
+    fix = f"pip install 'diloco_jax[{'hf' if folder.is_dir() else 'text'}]'"
     raise UserError([Problem(where, str(e), 'its library', fix)]) from e
   except Exception as e:  # the libraries raise bare exceptions
     raise UserError([Problem(where, str(e), _KINDS, '')]) from e

@@ -17,6 +17,7 @@ from diloco_jax.extensions.loader import register
 from diloco_jax.extensions.loader import search_folders
 from diloco_jax.extensions.loader import trust
 from diloco_jax.extensions.points import PARAMETERS
+from diloco_jax.extensions.points import is_optimizer
 from diloco_jax.options import is_path
 
 __all__ = [
@@ -24,6 +25,7 @@ __all__ = [
   'add_folder',
   'blamed',
   'describe_error',
+  'is_optimizer',
   'is_path',
   'is_registered',
   'is_trusted',

@@ -9,3 +9,9 @@ PARAMETERS: dict[str, tuple[str, ...]] = {
   'sync.upload': (),
   'sync.download': (),
 }
+
+
+def is_optimizer(value: object) -> bool:
+  """Returns whether it is an Optax transformation, or a wrapper like MultiSteps."""
+  has_both = all(callable(getattr(value, x, None)) for x in ('init', 'update'))
+  return has_both and not isinstance(value, type)

@@ -55,17 +55,24 @@ def decayed(params: Any) -> Any:
   return jax.tree_util.tree_map_with_path(choose, params)
 
 
+def unwrapped(tx: optax.GradientTransformation) -> optax.GradientTransformation:
+  """Converts a wrapper such as `optax.MultiSteps`; other values are returned."""
+  if isinstance(tx, optax.GradientTransformation):
+    return tx
+  return optax.GradientTransformationExtraArgs(tx.init, tx.update)
+
+
 def _users_optimizer(options: InnerOptions) -> optax.GradientTransformation:
   """Returns the result of the function that `inner.optimizer` names."""
   setting, path = 'inner.optimizer', options.optimizer
   make = extensions.load(setting, path, extensions.PARAMETERS[setting])
   with extensions.blamed(setting, path):
     made = make(options)
-  if not isinstance(made, optax.GradientTransformation):
+  if not extensions.is_optimizer(made):
     got = f'a function that returns {type(made).__name__}'
     expected = 'one that returns an optax.GradientTransformation'
     raise UserError([Problem(f'{setting}={path}', got, expected, '')])
-  return made
+  return unwrapped(made)
 
 
 def inner_optimizer(options: InnerOptions) -> optax.GradientTransformation:

@@ -93,6 +93,13 @@ class InnerOptions:
     'Warm-up steps of an island that joins without optimizer state.',
     scope=ADJUSTABLE,
   )
+  relative_state: bool = setting(
+    False,
+    'Store any copy of the parameters in the optimizer state as an offset from '
+    'them, so that it follows merges. Only older runs resume without this.',
+    fallback=True,
+    released=False,
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

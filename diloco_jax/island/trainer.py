@@ -19,12 +19,14 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import frozen as frozen_lib
 from diloco_jax.island import microbatches
+from diloco_jax.island import optimizer_state
 from diloco_jax.island import running_statistics
 from diloco_jax.island import sharding
 from diloco_jax.island import validation
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.inner_optimizer import inner_optimizer
 from diloco_jax.island.inner_optimizer import schedule
+from diloco_jax.island.inner_optimizer import unwrapped
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import allocator
 from diloco_jax.runtime import xla
@@ -125,7 +127,7 @@ class Trainer:
     own = getattr(task, 'inner_optimizer', None)
     _check_one_optimizer(own, inner)
     self._tx = optax.with_extra_args_support(
-      own(inner) if own is not None else inner_optimizer(inner)
+      unwrapped(own(inner)) if own is not None else inner_optimizer(inner)
     )
     self._rate = schedule(inner) if own is None else lambda index: 1.0
     # A user's optimizer, named by its import path, has its own learning rate.
@@ -135,6 +137,7 @@ class Trainer:
     self._read_frozen = frozen
     key = jax.random.key(seed)
     self._plan_parameters(key, batch_size)
+    self._adapt_optimizer()
     self._counts = microbatches.TokenCounts(task, inner.accumulate)
     replicated = NamedSharding(self.mesh, PartitionSpec())
     self._opt_shapes = jax.eval_shape(self._tx.init, self._masters)
@@ -188,6 +191,19 @@ class Trainer:
     self.frozen_shapes = jax.tree.map(_placed, frozen, self._frozen_shardings)
     self._masters = jax.tree.map(_master, self.param_shapes)
 
+  def _adapt_optimizer(self) -> None:
+    self._extra_arguments: tuple[str, ...] = ('index',)
+    if self._is_built_in:
+      return
+    where = f'inner.optimizer={self._inner.optimizer}'
+    if hasattr(self._task, 'inner_optimizer'):
+      where = "the task's inner_optimizer"
+    self._extra_arguments = optimizer_state.extra_arguments(
+      self._tx, self._masters, where
+    )
+    if self._inner.relative_state:
+      self._tx = optimizer_state.relative(self._tx, self._masters)
+
   @functools.cached_property
   def _frozen(self) -> PyTree:
     """The frozen parameters on the mesh, which no step donates."""
@@ -213,10 +229,8 @@ class Trainer:
     Args:
       random: Whether the parameters are drawn. An island that is about to
         receive its parameters can start from zeros, which compile much faster.
-        They are drawn anyway for a user's own optimizer, whose state may copy
-        them.
+        It then calls `restart_optimizer` with the real ones.
     """
-    random = random or not self._is_built_in
 
     def initial(key: jax.Array) -> tuple[PyTree, PyTree]:
       params, state = self._task.init(key)
@@ -228,10 +242,33 @@ class Trainer:
       out_shardings=(self.param_shardings, self._state_shardings),
     )
     params, self._state = make(jax.random.key(self._seed))
-    self._opt_state = jax.jit(self._tx.init, out_shardings=self._opt_shardings)(
-      params
-    )
+    self._opt_state = self._init_optimizer(params)
     return params
+
+  @functools.cached_property
+  def _init_optimizer(self) -> Callable[[PyTree], PyTree]:
+    return jax.jit(self._tx.init, out_shardings=self._opt_shardings)
+
+  def restart_optimizer(self, params: PyTree, step: int) -> None:
+    """Makes a fresh optimizer state for the parameters that training begins with."""
+    if self._is_built_in:  # Its state does not depend on them.
+      return
+    self._opt_state = None  # Frees the old one first.
+    self._opt_state = self._init_optimizer(params)
+    if step and (part := optimizer_state.restarting(self._opt_state)):
+      logs.tell(
+        logs.WARNING,
+        f'the optimizer state is new at step {step}, so any learning rate '
+        f'schedule within {part} starts again',
+      )
+
+  def continue_at(self, step: int) -> None:
+    """Moves the learning rate schedule to a global step of the run."""
+    self.index = step
+    if not self._is_built_in:
+      self._opt_state = optimizer_state.at_step(
+        self._opt_state, step, self._replicated
+      )
 
   def put(self, params: Any) -> Any:
     """Host parameters onto the mesh, as fresh buffers that may be donated."""
@@ -444,8 +481,9 @@ class Trainer:
     def update(carry: PyTree) -> PyTree:
       params, opt_state, _ = carry
       # An optimizer with a schedule of its own may ask for the step's index.
+      known = {'index': index, 'value': loss}
       updates, opt_state = self._tx.update(
-        grads, opt_state, params, index=index
+        grads, opt_state, params, **{x: known[x] for x in self._extra_arguments}
       )
       updates = jax.tree.map(lambda x: rate * x, updates)
       return optax.apply_updates(params, updates), opt_state, state

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh
 
-from diloco_jax import algorithm as A  # noqa: F401  Version 0.1.0 has it.
+from diloco_jax import algorithm as A
 from diloco_jax import extensions
 from diloco_jax.config import overrides
 from diloco_jax.config import tasks
@@ -60,7 +60,8 @@ def make_task(run: RunConfig) -> Any:
   if extensions.is_path(run.task):
     return task_factory.make(run)
   data = dataclasses.replace(run.data, batch=run.island_batch)
-  return TASKS[run.task](run.model, data, run.seed)
+  adapters = {'lora': run.lora} if run.lora.rank else {}
+  return TASKS[run.task](run.model, data, run.seed, **adapters)
 
 
 def own_task(run: RunConfig, task: Any) -> Any:
@@ -305,7 +306,13 @@ def _initial_model(
   params = warm_start.load(run, task, shapes)
   if len(jax.tree.leaves(params)) == len(jax.tree.leaves(shapes)):
     return params
-  return frozen.join(params, start_params(task, run.seed))
+  return frozen.join(params, _drawn_trainable(task, run.seed))
+
+
+def _drawn_trainable(task: Task, seed: int) -> PyTree:
+  """Like `start_params`, but the frozen parameters are never made."""
+  draw = jax.jit(lambda key: frozen.split(task, task.init(key)[0])[0])
+  return jax.device_get(draw(jax.random.key(seed)))
 
 
 def initial_params(
@@ -316,6 +323,9 @@ def initial_params(
   They come from `workdir` if the run was given `params`, and otherwise from
   `init_from` or the seed.
   """
+  is_seeded = workdir is not None and RunDir(workdir).initial.exists()
+  if run.lora.rank and not is_seeded and not warm_start.is_from_run(run):
+    return _drawn_trainable(task, run.seed)  # The syncer never reads the base.
   return frozen.split(task, _initial_model(run, task, workdir))[0]
 
 
@@ -334,20 +344,59 @@ def frozen_params(
   if shapes is None:
     return None
   if workdir is None or not RunDir(workdir).frozen.exists():
-    _, values = frozen.split(task, _initial_model(run, task, workdir))
-    return jax.tree.map(lambda x, y: x.astype(y.dtype), values, shapes)
+    values = warm_start.load_frozen(run, task, model_shapes(task, run.seed))
+    if values is None:
+      _, values = frozen.split(task, _initial_model(run, task, workdir))
+    values = jax.tree.map(
+      lambda x, y: x.astype(y.dtype, copy=False), values, shapes
+    )
+    return _verified(run, values, run.init_from)
   folder = RunDir(workdir).frozen
   try:
-    return parameters.load(folder, shapes)
+    return _verified(run, parameters.load(folder, shapes), str(folder))
   except (OSError, ValueError) as e:
     expected = "intact frozen parameters with the task's names and shapes"
     raise UserError([Problem(str(folder), str(e)[:300], expected, '')]) from e
 
 
-def store_frozen(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
-  """Writes the frozen parameters of a new run, if it has any."""
-  if (values := frozen_params(run, task, workdir)) is not None:
-    parameters.save(RunDir(workdir).frozen, values)
+def _digest(params: PyTree) -> str:
+  return A.tree_digest(
+    dict(zip(A.leaf_names(params), jax.tree.leaves(params), strict=True))
+  )
+
+
+def _verified(run: RunConfig, values: PyTree, source: str) -> PyTree:
+  """Returns frozen parameters, or raises UserError if they are not the run's."""
+  wanted = run.checkpoint.frozen_digest
+  if wanted and (got := _digest(values)) != wanted:
+    problem = Problem(
+      f'the frozen parameters in {source}',
+      f'the digest {got}',
+      f'{wanted}, that of the model that the run began with',
+      "use the same checkpoint as the syncer, or copy the run's folder `frozen`",
+    )
+    raise UserError([problem])
+  return values
+
+
+def store_frozen(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> RunConfig:
+  """Writes the frozen parameters of a new run, if it has any.
+
+  Returns:
+    `run`, with their digest if they come from a checkpoint. Those from the seed
+    may differ in their last bits between platforms.
+  """
+  if (values := frozen_params(run, task, workdir)) is None:
+    return run
+  parameters.save(RunDir(workdir).frozen, values)
+  if not run.init_from:
+    return run
+  checkpoint = dataclasses.replace(
+    run.checkpoint, frozen_digest=_digest(values)
+  )
+  return dataclasses.replace(run, checkpoint=checkpoint)
 
 
 def with_frozen(

@@ -81,7 +81,7 @@ def outer_optimizer(
   )
   with extensions.blamed('outer.rule', outer.rule):
     tx = _load('outer.rule', outer.rule)(options)
-  if not isinstance(tx, optax.GradientTransformation):
+  if not extensions.is_optimizer(tx):
     got = f'a result of type {type(tx).__name__}'
     raise _error('outer.rule', outer.rule, got, 'optax.GradientTransformation')
   return A.counted(tx, outer.restart_every)

@@ -35,7 +35,14 @@ def blank_batch(task: 'Task') -> PyTree:
   if text is None:
     return None
   shape = (text.data.batch, text.data.sequence + 1)
-  return {'tokens': np.zeros(shape, np.int32)}
+  tokens = np.zeros(shape, np.int32)
+  if text.has_chat:
+    return {
+      'tokens': tokens,
+      'mask': tokens[:, 1:] == 0,
+      'documents': tokens[:, 1:],
+    }
+  return {'tokens': tokens}
 
 
 class _TokenizingError(Exception):
@@ -95,6 +102,8 @@ def prepare(
   if source:
     for line in lines:
       say(f'data: {line}')
+  for line in text.data_warnings():
+    logs.tell(logs.WARNING, line)
   return Fingerprint(text.fingerprint(), source or 'the default corpus')
 
 

@@ -43,6 +43,7 @@ _ALWAYS_USED = (
   'inner.accumulate',
   'inner.bf16',
   'inner.rewarm',
+  'inner.relative_state',
 )
 
 
@@ -70,7 +71,7 @@ def resolve(
   run = _configured(config, values, workdir)
   problems = list(_replaced(_chosen(config), values, run))
   for setting, obj in objects.items():
-    if isinstance(obj, optax.GradientTransformation):
+    if extensions.is_optimizer(obj):
       problems += _unused_options(setting, run)
   if problems:
     raise UserError(problems)
@@ -124,7 +125,8 @@ def _check_is_named(task: Task, run: RunConfig) -> None:
 def _register(setting: str, obj: object) -> str:
   """A setting names a function, so a finished object is wrapped in one."""
   if setting in ('outer.rule', 'inner.optimizer'):
-    if isinstance(obj, optax.GradientTransformation):
+    if extensions.is_optimizer(obj):
+      obj = cast(optax.GradientTransformation, obj)
       return extensions.register(setting, lambda options: obj, _name_of(obj))
   elif setting in ('sync.upload', 'sync.download'):
     is_codec = hasattr(obj, 'encode') and hasattr(obj, 'decode')

@@ -27,6 +27,7 @@ from diloco_jax.launch import methods
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import recorder
 from diloco_jax.launch.roles import syncer as syncer_role
+from diloco_jax.launch.rundir import best_model
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.launch.rundir.milestones import Milestones
 from diloco_jax.launch.rundir.results import RunResult
@@ -66,7 +67,8 @@ class _Trainer:
     self.batch = batch
     self._shared = shared
     self._task = task
-    self.extra = fresh
+    self.extra = self._fresh = fresh
+    self._is_fresh = False  # The optimizer has yet to see the parameters.
     self.metrics: dict[str, Any] = {}  # Of its last step.
     # The skipped steps that are not logged yet, each with its samples.
     self.skipped: list[tuple[int, m.SampleRange]] = []
@@ -83,7 +85,8 @@ class _Trainer:
   def begin(self, start: m.Start) -> None:
     shared = self._shared
     shared.exchange(self.extra)
-    shared.index = start.global_step
+    self._is_fresh = self.extra is self._fresh
+    shared.continue_at(start.global_step)
     shared.rewarm(start.rewarm_steps)
     self.extra = shared.extra
     self._lane = start.samples.lane
@@ -98,6 +101,10 @@ class _Trainer:
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
     batch = next(self._batches)
     self._shared.exchange(self.extra)
+    if self._is_fresh:
+      self._is_fresh = False
+      self._shared.restart_optimizer(params, self._shared.index)
+      self._shared.continue_at(self._shared.index)
     self._shared.lane = self._lane
     params, loss = self._shared.step(params, batch)
     self.metrics = self._shared.metrics
@@ -163,16 +170,23 @@ class _Contents(array_backend.Contents):
     return _Trainer(shared, task, shared.extra, shared.batch_rows)
 
   def evaluate(
-    self, params: Any, export_to: pathlib.Path | None
+    self,
+    params: Any,
+    export_to: pathlib.Path | None,
+    step: int = 0,
+    keeps: bool = False,
   ) -> dict[str, float]:
     placed = self._shared.put(params)
     state = None
     if export_to is not None:
       state = evaluator_role.export_state(self._shared, placed, export_to)
     tokens_max = self._run.metrics.final_eval_tokens
-    return evaluator_role.measure(
+    measured = evaluator_role.measure(
       self._shared, self._task, placed, tokens_max, state=state
     )
+    if keeps and self._run.checkpoint.every_s:
+      best_model.offer(self._workdir, params, step, measured['loss'])
+    return measured
 
 
 class _Folder(Observer):
@@ -387,7 +401,10 @@ def run_in_virtual_time(
       Milestones(planned.run, folder, planned.settings),
       folder,
       lambda store, final: contents.evaluate(
-        store.parameters(params_like), folder if final else None
+        store.parameters(params_like),
+        folder if final else None,
+        world.syncer.state.global_step,
+        keeps=workdir is not None,
       ),
       evaluate_every,
       run.metrics.tensorboard and workdir is not None,

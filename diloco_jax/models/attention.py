@@ -64,6 +64,7 @@ class Context(NamedTuple):
   documents_BxL: jax.Array | None = None  # noqa: N815
   splash_block: int = 512
   train: bool = True
+  rotates: jax.Array | bool = True  # Whether this layer uses RoPE.
 
 
 def choose(

@@ -92,6 +92,12 @@ class ModelOptions:
     POSITIVE,
     released=8192,
   )
+  nope_interval: int = setting(
+    0,
+    'Every layer whose number, counted from 1, this divides has no RoPE, as in '
+    'SmolLM3; 0 means none.',
+    released=0,
+  )
   # These four change only the rounding, so stored runs get the defaults.
   attention: str = setting(
     AUTO,
@@ -124,6 +130,10 @@ class ModelOptions:
     released=0,
   )
 
+  def rotates(self, layer: int) -> bool:
+    """Returns whether a layer, counted from 0, uses RoPE."""
+    return not self.nope_interval or (layer + 1) % self.nope_interval != 0
+
   @property
   def mlp_width(self) -> int:
     return self.mlp_size or int(self.width * self.mlp_ratio)
@@ -141,6 +151,59 @@ class ModelOptions:
     """The factor by which embeddings are multiplied on the way in."""
     automatic = self.width**0.5 if self.tie_embeddings else 1.0
     return self.embedding_scale or automatic
+
+
+LORA_SUFFIX = '_lora'  # Of an adapter's path, after that of its matrix.
+# The matrices of a layer that can have an adapter, by their names in PEFT.
+LORA_TARGETS = {
+  'q_proj': 'attention/query',
+  'k_proj': 'attention/key',
+  'v_proj': 'attention/value',
+  'o_proj': 'attention/output',
+  'gate_proj': 'mlp/gate',
+  'up_proj': 'mlp/up',
+  'down_proj': 'mlp/down',
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class LoraOptions:
+  """Low-rank adapters, which are trained in place of the model in init_from."""
+
+  rank: int = setting(
+    0, 'Rank of the adapters; 0 trains the whole model.', released=0
+  )
+  alpha: float = setting(
+    0.0,
+    'The adapters are scaled by alpha / rank; 0 means twice the rank.',
+    released=0.0,
+  )
+  targets: str = setting(
+    'all',
+    f'The matrices that get an adapter: all, or some of {",".join(LORA_TARGETS)}.',
+    released='all',
+  )
+  base_dtype: str = setting(
+    'auto',
+    'How the frozen model is held. auto takes bfloat16 if the checkpoint has '
+    'that type, and otherwise float32.',
+    ('auto', 'float32', 'bfloat16'),
+    released='auto',
+  )
+
+  @property
+  def scale(self) -> float:
+    return self.alpha / self.rank if self.alpha else 2.0
+
+  @property
+  def names(self) -> list[str]:
+    given = self.targets.replace(',', ' ').split()
+    return list(LORA_TARGETS) if given in (['all'], ['all-linear']) else given
+
+  @property
+  def paths(self) -> list[str]:
+    """The targeted matrices within a layer."""
+    return [path for name, path in LORA_TARGETS.items() if name in self.names]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,6 +1,6 @@
 """A transformer: RMSNorm, rotary positions, gated MLPs, dense or of experts.
 
-Its options cover the Llama, Qwen2 and Qwen3 architectures.
+Its options cover the Llama, Mistral, Qwen2, Qwen3 and SmolLM3 architectures.
 
 Shapes in names: B batch, L positions, D width, H heads, G key-value heads, K
 head width, M cached positions, V vocabulary.
@@ -16,9 +16,11 @@ import jax.numpy as jnp
 
 from diloco_jax.models import attention
 from diloco_jax.models import cross_entropy
+from diloco_jax.models import lora as lora_lib
 from diloco_jax.models import placement
 from diloco_jax.models import remat
 from diloco_jax.models.experts import Experts
+from diloco_jax.models.options import LoraOptions
 from diloco_jax.models.options import ModelOptions as ModelOptions
 
 # Deviation of what enters the first layer. Much less, and the first layers'
@@ -156,27 +158,31 @@ class Attention(nnx.Module):
   def __call__(
     self, x_BxLxD: jax.Array, context: attention.Context = _PLAIN
   ) -> jax.Array:
-    q, k, v = self._heads(x_BxLxD, None)
+    q, k, v = self._heads(x_BxLxD, None, context.rotates)
     return self._output(attention.attend(q, k, v, context, causal=self.causal))
 
   def decode(
-    self, x_BxLxD: jax.Array, cache: LayerCache, start: jax.Array
+    self,
+    x_BxLxD: jax.Array,
+    cache: LayerCache,
+    start: jax.Array,
+    rotates: bool = True,
   ) -> tuple[jax.Array, LayerCache]:
     """Returns the output and the cache; see `Transformer.decode`."""
     assert self.causal, 'only causal attention can be cached'
-    q, k, v = self._heads(x_BxLxD, start)
+    q, k, v = self._heads(x_BxLxD, start, rotates)
     k = jax.lax.dynamic_update_slice_in_dim(cache.keys_BxMxGxK, k, start, 1)
     v = jax.lax.dynamic_update_slice_in_dim(cache.values_BxMxGxK, v, start, 1)
     mixed = attention.blockwise(q, k, v, causal=True, start=start)
     return self._output(mixed), LayerCache(k, v)
 
   def _project(self, x: jax.Array, name: str) -> jax.Array:
-    y = x @ getattr(self, name)[...].astype(x.dtype)
+    y = lora_lib.project(self, name, x)
     bias = getattr(self, f'{name}_bias', None)
     return y if bias is None else y + bias[...].astype(x.dtype)[None, None]
 
   def _heads(
-    self, x_BxLxD: jax.Array, start: jax.Array | None
+    self, x_BxLxD: jax.Array, start: jax.Array | None, rotates: jax.Array | bool
   ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Returns queries [B, L, H, K], and keys and values [B, L, G, K]."""
     options = self.options
@@ -187,9 +193,12 @@ class Attention(nnx.Module):
     )
     if options.qk_norm:
       q, k = self.query_norm(q), self.key_norm(k)
-    q = rotate(q, options.rope_theta, start=start, scaling=options)
-    k = rotate(k, options.rope_theta, start=start, scaling=options)
-    return q, k, v
+
+    def positioned(x: jax.Array) -> jax.Array:
+      turned = rotate(x, options.rope_theta, start=start, scaling=options)
+      return turned if rotates is True else jnp.where(rotates, turned, x)
+
+    return positioned(q), positioned(k), v
 
   def _output(self, x_BxLxHxK: jax.Array) -> jax.Array:
     return self._project(x_BxLxHxK.reshape(*x_BxLxHxK.shape[:2], -1), 'output')
@@ -207,10 +216,9 @@ class MLP(nnx.Module):
     )
 
   def __call__(self, x_BxLxD: jax.Array) -> jax.Array:
-    dtype = x_BxLxD.dtype
-    gate = jax.nn.silu(x_BxLxD @ self.gate[...].astype(dtype))
-    up = x_BxLxD @ self.up[...].astype(dtype)
-    return (gate * up) @ self.down[...].astype(dtype)
+    gate = jax.nn.silu(lora_lib.project(self, 'gate', x_BxLxD))
+    up = lora_lib.project(self, 'up', x_BxLxD)
+    return lora_lib.project(self, 'down', gate * up)
 
 
 class Layer(nnx.Module):
@@ -242,11 +250,15 @@ class Layer(nnx.Module):
     return self._feed_forward(x_BxLxD)
 
   def decode(
-    self, x_BxLxD: jax.Array, cache: LayerCache, start: jax.Array
+    self,
+    x_BxLxD: jax.Array,
+    cache: LayerCache,
+    start: jax.Array,
+    rotates: bool = True,
   ) -> tuple[jax.Array, LayerCache]:
     """Returns the new x and the cache; see `Transformer.decode`."""
     inner = self.attention_norm(x_BxLxD)
-    change, cache = self.attention.decode(inner, cache, start)
+    change, cache = self.attention.decode(inner, cache, start, rotates)
     return self._feed_forward(x_BxLxD + change)[0], cache
 
   def _feed_forward(self, x_BxLxD: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -264,14 +276,17 @@ def _unrolled(
   context: attention.Context,
   options: ModelOptions,
 ) -> tuple[jax.Array, jax.Array]:
-  def apply(layer: Layer, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-    return layer(x, context)
+  def apply(
+    layer: Layer, x: jax.Array, rotates: bool
+  ) -> tuple[jax.Array, jax.Array]:
+    return layer(x, context._replace(rotates=rotates))
 
   if options.remat:
-    apply = nnx.remat(apply, policy=remat.POLICIES[options.remat_policy])
+    policy = remat.POLICIES[options.remat_policy]
+    apply = nnx.remat(apply, policy=policy, static_argnums=2)
   total = jnp.float32(0)
-  for layer in layers:
-    x, balance = apply(layer, x)
+  for k, layer in enumerate(layers):
+    x, balance = apply(layer, x, options.rotates(k))
     total += balance
   return x, total
 
@@ -291,14 +306,22 @@ def _scanned(
   states = [nnx.state(layer) for layer in layers]
   stacked = jax.tree.map(lambda *x: jnp.stack(x), *states)
 
-  def step(x: jax.Array, state: nnx.State) -> tuple[jax.Array, jax.Array]:
-    return nnx.merge(graph, state)(x, context)
+  flags = None
+  if options.nope_interval:
+    flags = jnp.array([options.rotates(k) for k in range(len(layers))])
+
+  def step(
+    x: jax.Array, own: tuple[nnx.State, jax.Array | None]
+  ) -> tuple[jax.Array, jax.Array]:
+    state, flag = own
+    rotates = True if flag is None else flag
+    return nnx.merge(graph, state)(x, context._replace(rotates=rotates))
 
   if options.remat:
     policy = remat.POLICIES[options.remat_policy]
     # A loop needs no barrier.
     step = jax.checkpoint(step, prevent_cse=False, policy=policy)
-  x, balances = jax.lax.scan(step, x, stacked)
+  x, balances = jax.lax.scan(step, x, (stacked, flags))
   return x, jnp.sum(balances)
 
 
@@ -306,7 +329,12 @@ class Transformer(nnx.Module):
   """Tokens to logits."""
 
   def __init__(
-    self, options: ModelOptions, rngs: nnx.Rngs, *, causal: bool = True
+    self,
+    options: ModelOptions,
+    rngs: nnx.Rngs,
+    *,
+    causal: bool = True,
+    lora: LoraOptions | None = None,
   ):
     """causal: no position sees a later one."""
     self.options = options
@@ -331,6 +359,8 @@ class Transformer(nnx.Module):
       self.lm_head = _matrix(
         rngs.params(), options.width, options.vocab, HEAD_SCALE
       )
+    for layer in self.layers if lora and lora.rank else ():
+      lora_lib.attach(layer, lora, rngs)
 
   def __call__(
     self, tokens_BxL: jax.Array, dtype: jnp.dtype = jnp.float32
@@ -417,8 +447,10 @@ class Transformer(nnx.Module):
     embed = self.embed[...]
     x_BxLxD = self._embedded(embed, tokens_BxL, jnp.float32)
     updated = []
-    for layer, before in zip(self.layers, cache, strict=True):
-      x_BxLxD, after = layer.decode(x_BxLxD, before, start)
+    for k, (layer, before) in enumerate(zip(self.layers, cache, strict=True)):
+      x_BxLxD, after = layer.decode(
+        x_BxLxD, before, start, self.options.rotates(k)
+      )
       updated.append(after)
     return cross_entropy.logits(self.norm(x_BxLxD), self._head(embed)), updated
 

@@ -16,8 +16,19 @@ Settings: TypeAlias = Mapping[str, bool | int | float]
 # The class in `transformers` of each supported `model_type`.
 CLASSES = {
   'llama': 'LlamaForCausalLM',
+  'mistral': 'MistralForCausalLM',
   'qwen2': 'Qwen2ForCausalLM',
   'qwen3': 'Qwen3ForCausalLM',
+  'smollm3': 'SmolLM3ForCausalLM',
+}
+# The defaults of `transformers` where they are not Llama's.
+_DEFAULTS: dict[str, dict[str, object]] = {
+  'mistral': {'num_key_value_heads': 8},
+  'smollm3': {
+    'num_key_value_heads': 4,
+    'tie_word_embeddings': True,
+    'rope_theta': 2e6,
+  },
 }
 # Options that the transformer lacks, with the values that turn them off.
 _UNSUPPORTED: dict[str, tuple[object, ...]] = {
@@ -105,6 +116,7 @@ def to_settings(config: Mapping[str, object], source: str) -> Settings:
     UserError: Names each unsupported architecture or option.
   """
   problems: list[Problem] = []
+  config = {**_DEFAULTS.get(str(config.get('model_type')), {}), **config}
   reader = _Reader(config, f'{source}: config.json: ', problems)
   family = reader.values.get('model_type')
   if not isinstance(family, str) or family not in CLASSES:
@@ -117,10 +129,10 @@ def to_settings(config: Mapping[str, object], source: str) -> Settings:
   reader.refuse_unsupported()
 
   sizes = {name: reader.count(key) for name, key in _SIZES.items()}
-  if family != 'llama':
+  if family not in ('llama', 'mistral'):
     _refuse_sliding_window(reader, sizes['depth'])
   head = 128 if family == 'qwen3' else max(1, sizes['width'] // sizes['heads'])
-  bias = family != 'qwen2' and reader.flag('attention_bias')
+  bias = family not in ('qwen2', 'mistral') and reader.flag('attention_bias')
   settings = {
     **sizes,
     'kv_heads': reader.count('num_key_value_heads', sizes['heads']),
@@ -132,6 +144,9 @@ def to_settings(config: Mapping[str, object], source: str) -> Settings:
     'qkv_bias': family == 'qwen2' or bias,
     'output_bias': bias,
     'experts': 0,
+    'nope_interval': _nope_interval(reader, sizes['depth'])
+    if family == 'smollm3'
+    else 0,
     **_rope_settings(reader),
   }
   if problems:
@@ -147,8 +162,35 @@ def _refuse_sliding_window(reader: _Reader, depth: int) -> None:
     if not isinstance(kinds, list) or any(x != 'full_attention' for x in kinds):
       reader.refuse('layer_types', expected)
   elif reader.flag('use_sliding_window'):
-    if reader.count('max_window_layers', 28, least=0) < depth:
+    is_smol = reader.values['model_type'] == 'smollm3'
+    if is_smol or reader.count('max_window_layers', 28, least=0) < depth:
       reader.refuse('use_sliding_window', expected)
+
+
+def sliding_window(config: Mapping[str, object]) -> int:
+  """Returns the positions that a Mistral model attends to; 0 means all.
+
+  Up to that length, it is a Llama model.
+  """
+  is_mistral = config.get('model_type') == 'mistral'
+  window = config.get('sliding_window', 4096)
+  return window if is_mistral and isinstance(window, int) else 0
+
+
+def _rope_layers(interval: int, depth: int) -> list[int]:
+  return [int(not interval or (k + 1) % interval != 0) for k in range(depth)]
+
+
+def _nope_interval(reader: _Reader, depth: int) -> int:
+  """Despite its name, `no_rope_layers` has a 1 for each layer with RoPE."""
+  listed = reader.values.get('no_rope_layers')
+  if listed is None:
+    return reader.count('no_rope_layer_interval', 4)
+  own = listed[:depth] if isinstance(listed, list) else []
+  interval = own.index(0) + 1 if 0 in own else 0
+  if own != _rope_layers(interval, depth):
+    reader.refuse('no_rope_layers', 'layers without RoPE at a regular interval')
+  return interval
 
 
 def _rope_settings(reader: _Reader) -> Settings:
@@ -200,7 +242,7 @@ def exportable(model: Settings, *, from_qwen2: bool) -> Settings:
     UserError: The model has experts.
   """
   if model['experts']:
-    expected = 'a dense model; Llama, Qwen2 and Qwen3 have no experts'
+    expected = 'a dense model; Llama and its relatives have no experts'
     fix = 'diloco_jax.load reads the parameters of any run'
     raise UserError(
       [Problem('model.experts', str(model['experts']), expected, fix)]
@@ -213,8 +255,12 @@ def exportable(model: Settings, *, from_qwen2: bool) -> Settings:
   return target
 
 
-def to_config(model: Settings) -> dict[str, object]:
+def to_config(
+  model: Settings, base: Mapping[str, object] | None = None
+) -> dict[str, object]:
   """Returns the `config.json` of a model that `exportable` has returned.
+
+  A Mistral or SmolLM3 model stays one if `base` is its original configuration.
 
   Raises:
     UserError: `transformers` would refuse the configuration.
@@ -224,6 +270,23 @@ def to_config(model: Settings) -> dict[str, object]:
     family = 'qwen3'
   elif model['qkv_bias'] and not model['output_bias']:
     family = 'qwen2'
+  own: dict[str, object] = {}
+  origin, interval = (
+    (base or {}).get('model_type'),
+    int(model.get('nope_interval', 0)),
+  )
+  if interval and family != 'llama':
+    expected = '0 with model.qk_norm or Qwen2 biases, which SmolLM3 lacks'
+    raise UserError(
+      [Problem('model.nope_interval', str(interval), expected, '')]
+    )
+  if family == 'llama' and (interval or origin == 'smollm3'):
+    family = 'smollm3'
+    own['no_rope_layers'] = _rope_layers(interval, int(model['depth']))
+    own['no_rope_layer_interval'] = interval or model['depth'] + 1
+  elif family == 'llama' and origin == 'mistral':
+    family = 'mistral'
+    own['sliding_window'] = sliding_window(base or {}) or None
   if family == 'llama' and model['width'] % model['heads']:
     expected = f'a divisor of model.width = {model["width"]}, as Llama requires'
     raise UserError([Problem('model.heads', str(model['heads']), expected, '')])
@@ -247,4 +310,5 @@ def to_config(model: Settings) -> dict[str, object]:
     # Both versions 4 and 5 of `transformers` read this spelling.
     'rope_theta': model['rope_theta'],
     'rope_scaling': scaling,
+    **own,
   }

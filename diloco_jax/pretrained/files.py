@@ -40,7 +40,7 @@ def pin(source: str) -> str:
   """
   if not is_hub(source):
     return os.path.abspath(os.path.expanduser(source))
-  name, revision = _parse(source)
+  name, revision = parse(source)
   if not re.fullmatch('[0-9a-f]{40}', revision):
     revision = fetch(source, ()).name
   return f'{HUB_PREFIX}{name}@{revision}'
@@ -50,17 +50,17 @@ def refers_to(source: str, pinned: str) -> bool:
   """Returns whether `pin(source)` may have given `pinned` at an earlier time."""
   if not is_hub(source):
     return pinned in (source, pin(source))
-  name, revision = _parse(source)
+  name, revision = parse(source)
   if re.fullmatch('[0-9a-f]{40}', revision):
     return source == pinned
-  return is_hub(pinned) and _parse(pinned)[0] == name
+  return is_hub(pinned) and parse(pinned)[0] == name
 
 
 def is_cached(source: str, file: str) -> bool:
   """Returns whether a file of a repository has been downloaded already."""
   with needs_extra(source):
     import huggingface_hub
-  name, revision = _parse(source)
+  name, revision = parse(source)
   found = huggingface_hub.try_to_load_from_cache(name, file, revision=revision)
   return isinstance(found, str)
 
@@ -85,7 +85,7 @@ def fetch(
     from huggingface_hub.utils.tqdm import are_progress_bars_disabled
     from huggingface_hub.utils.tqdm import disable_progress_bars
     from huggingface_hub.utils.tqdm import enable_progress_bars
-  name, revision = _parse(source)
+  name, revision = parse(source)
   with contextlib.ExitStack() as stack:
     if not progress and not are_progress_bars_disabled():
       disable_progress_bars()
@@ -126,6 +126,7 @@ def write_json(path: pathlib.Path, content: object) -> None:
   path.write_text(f'{text}\n', encoding='utf-8')
 
 
-def _parse(source: str) -> tuple[str, str]:
+def parse(source: str) -> tuple[str, str]:
+  """Returns the name and the revision of a repository."""
   name, _, revision = source.removeprefix(HUB_PREFIX).partition('@')
   return name, revision or 'main'

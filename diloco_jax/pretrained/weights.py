@@ -152,12 +152,16 @@ class Checkpoint:
       self._drop_tied_head(source)
     self._check(source, shapes)
 
-  def read(self, path: str) -> Array:
-    """Returns one parameter in float32, in memory of its own."""
+  def read(self, path: str, dtype: npt.DTypeLike = np.float32) -> Array:
+    """Returns one parameter, in memory of its own."""
     tensor = self._tensor(self._names[path])
     return np.array(
-      tensor.T if _is_transposed(path) else tensor, np.float32, order='C'
+      tensor.T if _is_transposed(path) else tensor, dtype, order='C'
     )
+
+  @property
+  def is_bfloat16(self) -> bool:
+    return all(x.dtype == 'BF16' for x in self._stored.values())
 
   def _tensor(self, name: str) -> npt.NDArray[np.generic]:
     # Closing the file after each tensor unmaps the pages that were read.
@@ -230,8 +234,6 @@ def write(
     UserError: A value is too large for `dtype`, which is a key of DTYPES.
     OSError: A file cannot be written.
   """
-  with files.needs_extra('export'):
-    import safetensors.numpy
   itemsize = np.dtype(DTYPES[dtype]).itemsize
   shards: list[list[str]] = [[]]
   used = 0
@@ -245,11 +247,8 @@ def write(
   for number, paths in enumerate(shards, start=1):
     name = f'model-{number:05}-of-{len(shards):05}.safetensors'
     file = folder / (name if len(shards) > 1 else SINGLE_FILE)
-    tensors = {tensor_name(x): _converted(x, params[x], dtype) for x in paths}
-    try:
-      safetensors.numpy.save_file(tensors, file, metadata={'format': 'pt'})
-    except safetensors.SafetensorError as e:
-      raise OSError(str(e)) from e
+    tensors = {tensor_name(x): converted(x, params[x], dtype) for x in paths}
+    save(file, tensors)
     weight_map |= dict.fromkeys(tensors, name)
     del tensors
   if len(shards) > 1:
@@ -258,7 +257,20 @@ def write(
     files.write_json(folder / INDEX_FILE, index)
 
 
-def _converted(path: str, value: Array, dtype: str) -> npt.NDArray[np.generic]:
+def save(
+  file: pathlib.Path, tensors: dict[str, npt.NDArray[np.generic]]
+) -> None:
+  """Writes one safetensors file. Raises OSError."""
+  with files.needs_extra('export'):
+    import safetensors.numpy
+  try:
+    safetensors.numpy.save_file(tensors, file, metadata={'format': 'pt'})
+  except safetensors.SafetensorError as e:
+    raise OSError(str(e)) from e
+
+
+def converted(path: str, value: Array, dtype: str) -> npt.NDArray[np.generic]:
+  """Returns a parameter as PyTorch stores it. Raises UserError if it overflows."""
   with np.errstate(over='ignore'):
     tensor = np.ascontiguousarray(
       value.T if _is_transposed(path) else value, DTYPES[dtype]

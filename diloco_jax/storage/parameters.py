@@ -1,5 +1,6 @@
 """Parameters on disk, as an Orbax checkpoint that any Orbax user can read."""
 
+from collections.abc import Mapping
 import json
 import pathlib
 import shutil
@@ -50,7 +51,9 @@ def _describe(folder: arrays.Folder, params: PyTree) -> list[str]:
   return list(paths)
 
 
-def save(folder: pathlib.Path, params: Any) -> None:
+def save(
+  folder: pathlib.Path, params: Any, notes: Mapping[str, str] | None = None
+) -> None:
   """Writes parameters, reads them back, and only then replaces the old ones.
 
   It needs a few chunks of memory, whatever the size of the model.
@@ -58,6 +61,7 @@ def save(folder: pathlib.Path, params: Any) -> None:
   Args:
     folder: of the checkpoint, absolute or relative to the working directory.
     params: pytree of arrays.
+    notes: Text files, by name, that appear together with the parameters.
 
   Raises:
     OSError, ValueError: They could not be written or did not read back. The
@@ -76,6 +80,8 @@ def save(folder: pathlib.Path, params: Any) -> None:
     written = arrays.Folder(partial, packed=True)  # It shares no cache.
     for key in keys:
       written.open(key, digests[key]).verify()
+    for name, text in (notes or {}).items():
+      (partial / name).write_text(text, encoding='utf-8')
     folders.sync(partial)
   except Exception:
     shutil.rmtree(partial, ignore_errors=True)

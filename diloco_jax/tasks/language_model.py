@@ -1,5 +1,6 @@
 """Next-token prediction by a decoder-only transformer."""
 
+from collections.abc import Sequence
 import functools
 from typing import Any, NamedTuple
 
@@ -35,8 +36,8 @@ class LanguageModelTask(TextTask):
     (losses, hits), balance = self.module(params).scores(
       inputs,
       targets,
-      params['embed'].dtype,
-      documents_BxL=self._documents(inputs),
+      self.compute_dtype(params),
+      documents_BxL=batch.get('documents', self._documents(inputs)),
       train=train,
     )
     mask = batch.get('mask')
@@ -94,25 +95,50 @@ class LanguageModelTask(TextTask):
       stop_at_end: Whether the end-of-text token ends the text early.
     """
     known = tokenizer.load(self.data.tokenizer)
-    start = [*tokenizer.prefix(known), *known.encode([prompt])[0]]
+    start, begin = list(known.encode([prompt])[0]), tokenizer.prefix(known)
+    start = start if start[: len(begin)] == begin else begin + start
+    stops = [known.end] if stop_at_end and known.end is not None else []
+    written = self.continue_tokens(
+      params,
+      start,
+      count,
+      key,
+      temperature=temperature,
+      context=context,
+      stops=stops,
+    )
+    return known.decode(start + written)
+
+  def continue_tokens(
+    self,
+    params: PyTree,
+    start: Sequence[int],
+    count: int,
+    key: jax.Array,
+    *,
+    temperature: float,
+    context: int = 0,
+    stops: Sequence[int] = (),
+  ) -> list[int]:
+    """Like `generate` for ids; returns the new ones, up to one of `stops`."""
     assert start, 'the model needs a token to begin with'
     end = len(start) + count
     buffer = np.zeros(_padded(end), np.int32)
     buffer[: len(start)] = start
     # Longer windows than those of training hold positions never seen.
     window = min(context or self.data.sequence, len(buffer))
-    stop = known.end if stop_at_end and known.end is not None else -1
+    stop = np.array([-1, *stops], np.int32)
     plan = _Plan(
       window=window,
       prefill=min(window, _padded(len(start))),
       slides=end - 1 > window,
-      vocab=known.size,
+      vocab=tokenizer.load(self.data.tokenizer).size,
     )
     written, length = _write(
       self, plan, params, buffer, len(start), end, stop, key,
       np.float32(temperature),
     )  # fmt: skip
-    return known.decode(np.asarray(written)[: int(length)].tolist())
+    return np.asarray(written)[len(start) : int(length)].tolist()
 
 
 def _padded(tokens: int) -> int:
@@ -155,7 +181,7 @@ def _write(
 
   def unfinished(state: PyTree) -> jax.Array:
     text, position, *_ = state
-    stopped = (position > start) & (text[position - 1] == stop)
+    stopped = (position > start) & jnp.any(text[position - 1] == stop)
     return (position < end) & ~stopped
 
   def cached_step(state: PyTree) -> PyTree:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from flax import traverse_util
 import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh
@@ -18,8 +19,16 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.models import attention
 from diloco_jax.models import kernel_check
+from diloco_jax.models import lora as lora_lib
 from diloco_jax.models import transformer
+from diloco_jax.models.options import LORA_SUFFIX
+from diloco_jax.models.options import LoraOptions
+from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.flax_module import FlaxModule
+
+
+def _is_base(path: str) -> bool:
+  return not lora_lib.is_adapter(path)
 
 
 class TextTask:
@@ -29,6 +38,7 @@ class TextTask:
   """
 
   places_itself = True
+  lora = LoraOptions()
   _text_data: text_data.TextData | None = None
 
   def __init__(
@@ -38,19 +48,38 @@ class TextTask:
     seed: int,
     *,
     causal: bool = True,
+    lora: LoraOptions | None = None,
   ):
     """Nothing is read before the first batch is asked for."""
     self.model = model
     self.data = data
     self._seed = seed
     self._causal = causal
+    if lora is not None and lora.rank:
+      self.lora = lora
+      self.is_frozen = _is_base
     self._module = FlaxModule(
-      lambda rngs: transformer.Transformer(model, rngs, causal=causal)
+      lambda rngs: transformer.Transformer(
+        model, rngs, causal=causal, lora=lora
+      )
     )
 
   def init(self, key: jax.Array) -> tuple[Any, Any]:
     """Parameters as nested dicts of f32 arrays; no other state."""
-    return self._module.init(key)
+    params, state = self._module.init(key)
+    if self.lora.base_dtype == 'bfloat16':
+      params = traverse_util.path_aware_map(
+        lambda path, x: x.astype(jnp.bfloat16) if _is_base(path[-1]) else x,
+        params,
+      )
+    return params, state
+
+  def compute_dtype(self, params: PyTree) -> DTypeLike:
+    """Returns the type of the trained parameters, in which products are made."""
+    if not self.lora.rank:
+      return jnp.dtype(params['embed'].dtype)
+    owner, name = self.lora.paths[0].split('/')
+    return jnp.dtype(params['layers']['0'][owner][name + LORA_SUFFIX].dtype)
 
   def module(self, params: Any) -> transformer.Transformer:
     """The Flax module with these parameters in it."""
@@ -71,7 +100,7 @@ class TextTask:
       self.data.sequence,
       dtype,
       mesh,
-      masks_documents=self.data.mask_documents,
+      masks_documents=self.data.mask_documents or self.has_chat,
       train=True,
     )
 
@@ -83,7 +112,7 @@ class TextTask:
       dtype,
       length=self.data.sequence,
       causal=self._causal,
-      masks_documents=self.data.mask_documents,
+      masks_documents=self.data.mask_documents or self.has_chat,
     )
 
   def _documents(self, tokens_BxL: jax.Array) -> jax.Array | None:
@@ -112,15 +141,29 @@ class TextTask:
 
   def _current_text_data(self) -> text_data.TextData:
     if self._text_data is None or self._text_data.options != self.data:
-      self._text_data = text_data.TextData(self.data, self.model.vocab)
+      self._text_data = text_data.TextData(
+        self.data, self.model.vocab, self._end_token()
+      )
     return self._text_data
 
   def prepare(
     self, progress: Callable[[token_cache.Progress], None] | None = None
   ) -> list[str]:
     """Builds the token caches, and returns what was read from each source."""
-    self._end_token()  # A missing one is reported before the corpus is read.
-    return self._current_text_data().prepare(progress)
+    lines = self._current_text_data().prepare(progress)
+    if self.has_chat and not self._causal:
+      fix = 'use the task language_model, or name a text field in data.field'
+      raise UserError([Problem('data.path', 'chat data', 'text', fix)])
+    return lines
+
+  @property
+  def has_chat(self) -> bool:
+    """Whether the data has been prepared, and holds conversations."""
+    return self._text_data is not None and self._text_data.has_chat
+
+  def data_warnings(self) -> list[str]:
+    """Returns what is probably wrong with the prepared data."""
+    return list(self._current_text_data().warnings())
 
   def fingerprint(self) -> str:
     """Returns a hash of the tokens and, in a mixture, of the weights."""

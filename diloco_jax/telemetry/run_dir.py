@@ -6,9 +6,10 @@ import re
 
 SYNCER = 'syncer'
 EVALUATOR = 'evaluator'
+BEST = 'best'  # In place of a step, it selects `RunDir.best`.
 _CHECKPOINT = r'(shards/[0-9]+/)?checkpoints/[^/]+/[0-9]+'
 _PARAMETERS = (
-  r'(model|model_state|frozen|initial|shards/model_[0-9]+'
+  r'(model|best|model_state|frozen|initial|shards/model_[0-9]+'
   r'|milestones/[0-9]+/shard_[0-9]+)(\.superseded)?(\.previous)?'
 )
 
@@ -65,6 +66,7 @@ class RunDir:
   summary = _Entry('summary.json')
   report = _Entry('report.html')
   model = _Entry('model')
+  best = _Entry('best')  # The model with the lowest held-out loss.
   model_state = _Entry('model_state')
   frozen = _Entry('frozen')  # The parameters that are not trained.
   milestones = _Entry('milestones')
@@ -156,7 +158,7 @@ class RunDir:
     return (
       self.tapes, self.metrics, self.checkpoints, self.model, self.shards,
       self.processes, self.summary, self.report, self.provenance,
-      self.milestones, self.initial,
+      self.milestones, self.initial, self.best,
       self.model_state, self.frozen, self.wandb,
     )  # fmt: skip
 

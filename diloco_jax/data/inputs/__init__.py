@@ -4,6 +4,7 @@
 few megabytes. docs/corpora.md describes the formats.
 """
 
+from diloco_jax.data.inputs.base import Conversations
 from diloco_jax.data.inputs.base import Documents
 from diloco_jax.data.inputs.base import Input
 from diloco_jax.data.inputs.base import TokenFile
@@ -16,6 +17,7 @@ from diloco_jax.data.inputs.reading import read
 from diloco_jax.data.inputs.reading import token_file
 
 __all__ = [
+  'Conversations',
   'Documents',
   'Input',
   'Listing',

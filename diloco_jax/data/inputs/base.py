@@ -1,5 +1,6 @@
 """The types, limits and errors that all readers share."""
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from diloco_jax.errors import Problem
@@ -28,6 +29,32 @@ class Documents(NamedTuple):
   continues: bool = False  # The last text goes on in the next chunk.
 
 
+Message = Mapping[str, object]  # With at least a role and a content.
+
+
+class Conversation(NamedTuple):
+  """One record of chat data."""
+
+  messages: list[Message]
+  tools: list[object] | None
+  where: str
+
+
+class Conversations(NamedTuple):
+  """Consecutive conversations of one input, and the fields of their records."""
+
+  items: list[Conversation]
+  used: tuple[str, ...]
+  ignored: tuple[str, ...]
+
+
+class Texts(Documents):
+  """Documents that come from records, whose fields it names."""
+
+  used: tuple[str, ...] = ()
+  ignored: tuple[str, ...] = ()
+
+
 class TokenFile(NamedTuple):
   """The layout of a file that stores token ids back to back."""
 
@@ -48,3 +75,26 @@ def too_large(where: str) -> UserError:
     f'at most {limit}',
     'look for an unclosed quote, split the record or save it as a text file',
   )
+
+
+def checked_text(value: object, field: str, where: str) -> str:
+  """Returns the value of a field as text with Unix line ends."""
+  if value is None:
+    return ''
+  if not isinstance(value, (str, bytes)):
+    got = f'a value of type {type(value).__name__}'
+    raise refusal(where, got, f'a string in the field "{field}"')
+  try:
+    text = value.decode() if isinstance(value, bytes) else value
+    size = len(text) if text.isascii() else len(text.encode())
+  except UnicodeDecodeError as e:
+    got = f'byte {e.start} is not UTF-8'
+    raise refusal(where, got, 'text in UTF-8') from e
+  except UnicodeEncodeError as e:
+    got = 'half of a surrogate pair'
+    raise refusal(where, got, 'valid Unicode') from e
+  if size > RECORD_BYTES_MAX:
+    raise too_large(where)
+  if '\r' in text:
+    text = text.replace('\r\n', '\n').replace('\r', '\n')
+  return text.removeprefix('\ufeff')

@@ -16,22 +16,27 @@ def parquet(stream: IO[bytes], field: str, where: str) -> records.Records:
   file = pyarrow.parquet.ParquetFile(
     stream, buffer_size=base.CHUNK_BYTES, pre_buffer=False
   )
-  name = records.column(file.schema_arrow.names, field, where)
+  names = records.needed(file.schema_arrow.names, field, where)
+  blank = dict.fromkeys(file.schema_arrow.names)  # The others are only named.
   row = 0
   for index in range(file.num_row_groups):
     group = file.metadata.row_group(index)
     columns = map(group.column, range(group.num_columns))
     size = sum(
-      x.total_uncompressed_size for x in columns if x.path_in_schema == name
+      x.total_uncompressed_size
+      for x in columns
+      if {x.path_in_schema, x.path_in_schema.partition('.')[0]} & {*names}
     )
     mean = size // max(group.num_rows, 1)
     if mean > base.RECORD_BYTES_MAX:
       raise base.too_large(f'{where}, row group {index + 1}')
     rows = min(max(base.CHUNK_BYTES // (mean + 1), 1), 256)
-    for batch in file.iter_batches(rows, [index], [name], use_threads=False):
-      for value in batch.column(0).to_pylist():
+    for batch in file.iter_batches(
+      rows, [index], list(names), use_threads=False
+    ):
+      for value in batch.to_pylist():
         row += 1
-        yield f'row {row}', value
+        yield f'row {row}', blank | value
 
 
 def arrow(
@@ -44,8 +49,13 @@ def arrow(
     batches = map(reader.get_batch, range(reader.num_record_batches))
   else:
     batches = reader = pyarrow.ipc.open_stream(stream)
-  name = records.column(reader.schema.names, field, where)
-  values = (x.as_py() for batch in batches for x in batch.column(name))
+  names = records.needed(reader.schema.names, field, where)
+  blank = dict.fromkeys(reader.schema.names)
+  values = (
+    blank | {name: x.as_py() for name, x in zip(names, row, strict=True)}
+    for batch in batches
+    for row in zip(*map(batch.column, names), strict=True)
+  )
   yield from _numbered(values)
 
 

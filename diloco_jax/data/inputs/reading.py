@@ -22,7 +22,7 @@ from diloco_jax.data.inputs import text_formats
 from diloco_jax.data.inputs import token_files
 from diloco_jax.errors import UserError
 
-Chunk = base.Documents | np.ndarray
+Chunk = base.Documents | base.Conversations | np.ndarray
 _HEAD_BYTES = 64 << 10
 _SIGNATURES = {
   'gzip': rb'\x1f\x8b\x08',
@@ -199,7 +199,12 @@ def read(
       if progress and reported < position <= source.size:
         progress(position - reported)
         reported = position
-      if source.limit:
+      if source.limit and isinstance(chunk, base.Conversations):
+        chunk = chunk._replace(items=chunk.items[:left])
+        if not (left := left - len(chunk.items)):
+          yield chunk
+          break
+      elif source.limit:
         if not isinstance(chunk, base.Documents):
           got = 'token files, which have no documents to count'
           raise base.refusal(source.url, got, 'text', 'unset data.limit')

@@ -1,11 +1,13 @@
-"""Takes the text out of records, and groups documents into chunks."""
+"""Takes the text or conversation out of records, and groups documents into chunks."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from diloco_jax.data.inputs import base
+from diloco_jax.data.inputs import conversations
 
 # The place in the file, such as 'line 3', and the record or its text.
 Records = Iterator[tuple[str, object]]
+FIELDS_MAX = 20  # That are named in a message.
 
 
 def column(fields: Sequence[str], field: str, where: str) -> str:
@@ -15,52 +17,99 @@ def column(fields: Sequence[str], field: str, where: str) -> str:
   found = [x for x in fields if x.strip().casefold() == field.casefold()]
   if len(found) == 1:
     return found[0]
-  listed = ', '.join(x[:40] for x in fields[:20])
+  listed = ', '.join(x[:40] for x in fields[:FIELDS_MAX])
   raise base.refusal(
     where,
     f'the fields {listed}' if fields else 'no fields',
     f'one field "{field}"',
-    'set data.field to the field that holds the text',
+    'set data.field to the field that holds the text or, for chat data, to '
+    'QUESTION+ANSWER',
   )
 
 
-def _text(value: object, field: str, where: str) -> str:
-  if isinstance(value, Mapping):
-    name = field if field in value else column(list(value), field, where)
-    value = value[name]
-  if value is None:
-    return ''
-  if not isinstance(value, (str, bytes)):
-    got = f'a value of type {type(value).__name__}'
-    raise base.refusal(where, got, f'a string in the field "{field}"')
-  try:
-    text = value.decode() if isinstance(value, bytes) else value
-    size = len(text) if text.isascii() else len(text.encode())
-  except UnicodeDecodeError as e:
-    got = f'byte {e.start} is not UTF-8'
-    raise base.refusal(where, got, 'text in UTF-8') from e
-  except UnicodeEncodeError as e:
-    got = 'half of a surrogate pair'
-    raise base.refusal(where, got, 'valid Unicode') from e
-  if size > base.RECORD_BYTES_MAX:
-    raise base.too_large(where)
-  if '\r' in text:
-    text = text.replace('\r\n', '\n').replace('\r', '\n')
-  return text.removeprefix('\ufeff')
+def chat_form(
+  fields: Sequence[str], field: str, value: object = None
+) -> conversations.Form | None:
+  """Returns how records with these fields hold conversations, if they do.
+
+  Args:
+    fields: The fields of a record or a table.
+    field: The value of `data.field`, or its default.
+    value: The content of that field, if it is known.
+  """
+  if not any(x.strip().casefold() == field.casefold() for x in fields):
+    return conversations.recognize(fields, '' if field == 'text' else field)
+  is_list = isinstance(value, list) and all(
+    isinstance(x, Mapping) for x in value
+  )
+  if (conversations.is_list_field(field) and not _is_prose(value)) or (
+    is_list and value
+  ):
+    return conversations.recognize(fields, field)
+  return None
+
+
+def _is_prose(value: object) -> bool:
+  return isinstance(value, str) and not value.lstrip().startswith('[')
+
+
+def needed(fields: Sequence[str], field: str, where: str) -> tuple[str, ...]:
+  """Returns the columns of a table that must be read."""
+  form = chat_form(fields, field)
+  return form.fields if form else (column(fields, field, where),)
+
+
+def _content(
+  record: object, field: str, where: str
+) -> tuple[str | base.Conversation, tuple[str, ...]]:
+  """Returns the text or conversation of a record, and the fields that held it."""
+  if not isinstance(record, Mapping):
+    return base.checked_text(record, field, where), ()
+  if field == 'text' and isinstance(text := record.get(field), str):
+    return base.checked_text(text, field, where), (field,)
+  fields = list(map(str, record))
+  value = next(
+    (record[x] for x in record if str(x).casefold() == field.casefold()), None
+  )
+  if form := chat_form(fields, field, value):
+    return conversations.read(record, form, where), form.fields
+  name = field if field in record else column(fields, field, where)
+  return base.checked_text(record[name], field, where), (name,)
 
 
 def chunks(
   records: Iterable[tuple[str, object]], field: str, where: str
-) -> Iterator[base.Documents]:
-  """Groups the texts of records, leaving out the empty ones."""
+) -> Iterator[base.Documents | base.Conversations]:
+  """Groups the texts or conversations of records, leaving out empty texts."""
   texts: list[str] = []
+  items: list[base.Conversation] = []
+  used: dict[str, None] = {}
+  seen: dict[str, None] = {}
   size = 0
+
+  def flush() -> Iterator[base.Documents | base.Conversations]:
+    ignored = tuple(str(x) for x in seen if x not in used)
+    if texts:
+      found = base.Texts(list(texts))
+      found.used, found.ignored = tuple(used), ignored
+      yield found
+    if items:
+      yield base.Conversations(list(items), tuple(used), ignored)
+    texts.clear()
+    items.clear()
+
   for place, record in records:
-    if text := _text(record, field, f'{where}, {place}'):
-      texts.append(text)
-      size += len(text) + 64  # Short strings cost more than their length.
+    content, names = _content(record, field, f'{where}, {place}')
+    if isinstance(record, Mapping) and not record.keys() <= seen.keys():
+      used |= dict.fromkeys(names)
+      seen |= dict.fromkeys(record if len(seen) < FIELDS_MAX else ())
+    if isinstance(content, base.Conversation):
+      items.append(content)
+      size += sum(len(str(x['content'])) + 512 for x in content.messages) + 64
+    elif content:
+      texts.append(content)
+      size += len(content) + 64  # Short strings cost more than their length.
     if size >= base.CHUNK_BYTES:
-      yield base.Documents(texts)
-      texts, size = [], 0
-  if texts:
-    yield base.Documents(texts)
+      yield from flush()
+      size = 0
+  yield from flush()

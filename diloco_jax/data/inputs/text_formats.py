@@ -104,7 +104,8 @@ def _looks_like_json(head: str, whole: bool, field: str) -> bool:
   """Whether a file starts with JSON records and contains no prose."""
   if not re.match(r'\s*(\[\s*)?\{\s*"', head):
     return False
-  key = re.search(rf'"{re.escape(field)}"\s*:', head, re.IGNORECASE)
+  wanted = '|'.join([re.escape(field), 'messages', 'conversations'])
+  key = re.search(rf'"({wanted})"\s*:', head, re.IGNORECASE)
   count = 0
   try:
     for _ in itertools.islice(_json(io.StringIO(head), ''), 3):
@@ -116,6 +117,10 @@ def _looks_like_json(head: str, whole: bool, field: str) -> bool:
   return bool(key) or count > 1
 
 
+def _names_field(cells: list[str], field: str) -> bool:
+  return field.casefold() in cells or bool(records.chat_form(cells, field))
+
+
 def _header(head: str, field: str, rows: int) -> tuple[int, str] | None:
   """The index of the first line that names the field, and its separator."""
   widest = 0  # A title has fewer cells than the header below it.
@@ -123,7 +128,7 @@ def _header(head: str, field: str, rows: int) -> tuple[int, str] | None:
     for separator in sorted(_SEPARATORS, key=line.count, reverse=True):
       cells = next(csv.reader([line], delimiter=separator), [])
       filled = [x.strip(' "').casefold() for x in cells if x.strip()]
-      if field.casefold() in filled and len(filled) > widest:
+      if _names_field(filled, field) and len(filled) > widest:
         return index, separator
       widest = max(widest, len(filled))
   return None
@@ -180,13 +185,15 @@ def _table(
         continue
       if not header:
         header = [x.strip(' "') for x in row]
-        index = header.index(records.column(header, field, f'{where}, {place}'))
+        used = records.needed(header, field, f'{where}, {place}')
+        index = max(map(header.index, used))
       elif len(row) <= index or any(row[len(header) :]):
         fix = 'put text that contains the separator in double quotes'
         got, expected = f'{len(row)} cells', f'{len(header)}, as in the header'
         raise base.refusal(f'{where}, {place}', got, expected, fix)
       else:
-        yield place, row[index]
+        cells = {name: row[header.index(name)] for name in used}
+        yield place, dict.fromkeys(filter(None, header)) | cells
   except csv.Error as e:
     got, fix = f'an invalid row ({e})', 'look for an unclosed quote'
     raise base.refusal(f'{where}, line {line}', got, 'CSV', fix) from e
@@ -211,7 +218,7 @@ def _plain(file: IO[str]) -> Iterator[base.Documents]:
 
 def read(
   stream: IO[bytes], start: bytes, whole: bool, field: str, where: str
-) -> Iterator[base.Documents]:
+) -> Iterator[base.Documents | base.Conversations]:
   """Reads a stream that begins with `start`, which may be the `whole` of it."""
   csv.field_size_limit(max(csv.field_size_limit(), base.RECORD_BYTES_MAX))
   encoding = _encoding(start, where)

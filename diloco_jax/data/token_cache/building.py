@@ -13,6 +13,7 @@ from diloco_jax.data import corpus_v1
 from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data import tokens as tokens_lib
+from diloco_jax.data.inputs import conversations
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import encoding
@@ -49,6 +50,7 @@ class Job:
   key: str
   in_place: bool  # Whether token files may serve as shards.
   progress: Callable[[Progress], None] | None
+  template: str = ''  # For chat data, a hash of the template.
 
   @property
   def files(self) -> tuple[inputs.Input, ...]:
@@ -90,22 +92,43 @@ def build(job: Job, folder: pathlib.Path) -> Manifest:
   out.checkpoint()
   only_ids = bool(layouts or (named and all(named)))
   made = dataclasses.replace(
-    _blank(job, folder, dtype),
+    blank(job, folder, dtype),
     tokenizer='' if only_ids else job.tokenizer,
     train=tuple(out.shards('train')),
     test=tuple(out.shards('test')),
     documents=state.documents,
     test_documents=state.test_documents,
+    fields=describe_fields(state) if state.ignored else '',
   )
   made = splits.hashed(
-    _split(job, made),
+    with_held_out(job, made),
     lambda *_: job.report(job.size, state.train + state.test),
   )
   at = state.max_id_at if state.max_id == made.max_token else ''
   return dataclasses.replace(made, max_token_at=at)
 
 
-def _blank(job: Job, folder: pathlib.Path, dtype: str) -> Manifest:
+def describe_fields(state: writer.State) -> str:
+  """Names the fields that were used and ignored, for the summary."""
+  used, ignored = (
+    ', '.join(x[:40] for x in xs) for xs in (state.used, state.ignored)
+  )
+  text = f'fields used: {used}' + (f'; ignored: {ignored}' if ignored else '')
+  form = conversations.recognize([*state.used, *state.ignored])
+  if form is not None and not set(form.required) <= set(state.used):
+    text += f' (data.field={"+".join(form.required)} reads them as chat data)'
+  return text
+
+
+def mixed_kinds(file: inputs.Input) -> UserError:
+  """Returns the error for a source that has both text and conversations."""
+  got, expected = 'both text and chat data in one source', 'one kind'
+  fix = 'list them as separate sources in data.mixture'
+  return UserError([Problem(file.url, got, expected, fix)])
+
+
+def blank(job: Job, folder: pathlib.Path, dtype: str) -> Manifest:
+  """Returns a manifest without shards."""
   return Manifest(
     root=str(folder),
     dtype=dtype,
@@ -121,7 +144,7 @@ def _blank(job: Job, folder: pathlib.Path, dtype: str) -> Manifest:
   )
 
 
-def _split(job: Job, made: Manifest) -> Manifest:
+def with_held_out(job: Job, made: Manifest) -> Manifest:
   """Returns a manifest with held-out tokens, or raises UserError."""
   if not job.listing.test and splits.needs_tail(made):
     made = splits.hold_out_tail(made)
@@ -157,7 +180,12 @@ def _pieces(
     count = ids = 0
     options = job.options
     for chunk in inputs.read(file, options.field, options.token_dtype, advance):
+      if isinstance(chunk, inputs.Conversations):
+        raise mixed_kinds(file)
       if isinstance(chunk, inputs.Documents):
+        state.note_fields(
+          getattr(chunk, 'used', ()), getattr(chunk, 'ignored', ())
+        )
         found = list(cutter.add_all(chunk.texts, chunk.continues))
       else:
         _inspect_ids(chunk, file.url, ids, limit, state)
@@ -218,13 +246,13 @@ def _in_place(
     )
 
   made = dataclasses.replace(
-    _blank(job, folder, dtype.str),
+    blank(job, folder, dtype.str),
     train=shards(job.listing.train),
     test=shards(job.listing.test),
     documents=len(layouts),
     test_documents=len(job.listing.test),
   )
-  made, state = _split(job, made), writer.State(job.key)
+  made, state = with_held_out(job, made), writer.State(job.key)
 
   def inspect(shard: Shard, ids: manifest.Tokens) -> None:
     start = (shard.offset - by_url[shard.name].offset) // dtype.itemsize

@@ -147,11 +147,17 @@ class Encoder:
       if not isinstance(piece.content, str):
         parts.append(piece.content.astype(self._dtype))
         continue
-      if piece.first:
-        parts.append(self._begin)
-      parts.append(next(encoded))
-      if piece.last:
-        parts.append(self._end)
+      ids, begin, end = next(encoded), self._begin, self._end
+      # A text may spell out its own begin and end tokens.
+      if (
+        piece.first
+        and len(begin)
+        and not np.array_equal(ids[: len(begin)], begin)
+      ):
+        parts.append(begin)
+      parts.append(ids)
+      if piece.last and len(end) and not (len(ids) and ids[-1] == end[0]):
+        parts.append(end)
     return Encoded(
       np.concatenate(train),
       np.concatenate(test),

@@ -8,6 +8,7 @@ import os
 import pathlib
 import re
 
+from diloco_jax.data import chat_template
 from diloco_jax.data import corpus_v1
 from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
@@ -15,6 +16,7 @@ from diloco_jax.data.inputs.listing import LIBRARIES
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import building
+from diloco_jax.data.token_cache import chat_building
 from diloco_jax.data.token_cache import folders
 from diloco_jax.data.token_cache import manifest
 from diloco_jax.data.token_cache import prepared
@@ -107,10 +109,33 @@ def _open_prepared(options: DataOptions) -> Manifest | None:
       'use the same tokenizer files, or tokenize the corpus again',
     )
     problems.append(problem)
-  if problems:
+  if problems := problems + _chat_problems(options, made):
     raise UserError(problems)
   prepared.check_sizes(made)
   return made
+
+
+def _template_identity(options: DataOptions) -> str:
+  found = chat_template.sources(options.tokenizer, options.chat_template)
+  return hashlib.sha256(repr(sorted(found.items())).encode()).hexdigest()[:32]
+
+
+def _chat_problems(options: DataOptions, made: Manifest) -> list[Problem]:
+  """Returns the settings that differ from those of prepared conversations."""
+  if not made.chat:
+    return []
+  fix, problems = 'or tokenize the conversations again', []
+  if options.sequence != made.chat['sequence']:
+    expected = f'{made.chat["sequence"]}, for which {made.root} was packed'
+    problems.append(
+      Problem('data.sequence', str(options.sequence), expected, fix)
+    )
+  if _template_identity(options) != made.chat['template']:
+    expected = f'the one that prepared {made.root}'
+    problems.append(
+      Problem('data.chat_template', 'another template', expected, fix)
+    )
+  return problems
 
 
 def _list(options: DataOptions) -> inputs.Listing:
@@ -132,16 +157,40 @@ def _from_inputs(
 ) -> Manifest:
   listing = _list(options)
   tokenizer = _tokenizer_identity(options.tokenizer)
-  made_of = (
+  made_of: tuple[object, ...] = (
     _RECIPE, listing.train, listing.test, tokenizer, options.field,
     options.token_dtype, not out,
     '' if options.path else corpus_v1.load('', '').sha256,
   )  # fmt: skip
-  key = hashlib.sha256(repr(made_of).encode()).hexdigest()[:32]
-  job = building.Job(options, listing, tokenizer, key, not out, progress)
+  if extras := tokenizer_lib.extras(options.tokenizer):
+    made_of += (extras,)
+  job = building.Job(
+    options, listing, tokenizer, _key(made_of), not out, progress
+  )
+  template = _template_identity(options)
+  key = _key((*made_of, template, options.sequence))
+  as_chat = dataclasses.replace(job, key=key, template=template)
+  # Either key tells the kind of a cached source, without reading it.
+  if not _cached(job) and (_cached(as_chat) or chat_building.is_chat(job)):
+    job = as_chat
   made = _in_destination(job, prepared.root_of(out)) if out else _in_cache(job)
   # The skipped files may have changed since the tokens were made.
   return _summarized(job, made)
+
+
+def _key(made_of: object) -> str:
+  return hashlib.sha256(repr(made_of).encode()).hexdigest()[:32]
+
+
+def _chat_summary(made: Manifest) -> str:
+  length, tokens = int(made.chat['sequence']), int(made.chat['tokens'])
+  train, test = (made.tokens(x) // length for x in ('train', 'test'))
+  return (
+    f'{made.documents:,} conversations with {made.chat["supervised"]:,} '
+    f'supervised tokens of {tokens:,}, {made.chat["truncated"]:,} truncated and '
+    f'{made.chat["dropped"]:,} dropped; {train:,} rows for training and '
+    f'{test:,} held out, {tokens / (train + test) / length:.0%} full'
+  )
 
 
 def _summarized(job: building.Job, made: Manifest) -> Manifest:
@@ -153,6 +202,9 @@ def _summarized(job: building.Job, made: Manifest) -> Manifest:
     f'{made.tokens("train"):,} tokens for training and '
     f'{made.tokens("test"):,} held out'
   )
+  if made.chat:
+    summary = f'{read}; {_chat_summary(made)}'
+  summary += f'; {made.fields}' if made.fields else ''
   return dataclasses.replace(made, summary=summary)
 
 
@@ -166,11 +218,15 @@ def _intact(folder: pathlib.Path, key: str) -> Manifest | None:
   return None
 
 
+def _cached(job: building.Job) -> Manifest | None:
+  return _intact(folders.preferred(job.options) / 'tokens' / job.key, job.key)
+
+
 def _in_cache(job: building.Job) -> Manifest:
   # A complete cache is used even where it cannot be written.
-  entry = pathlib.Path('tokens', job.key)
-  made = _intact(folders.preferred(job.options) / entry, job.key)
-  return made or _in_folder(job, folders.cache_folder(job.options) / entry)
+  return _cached(job) or _in_folder(
+    job, folders.cache_folder(job.options) / 'tokens' / job.key
+  )
 
 
 def _in_destination(job: building.Job, root: str) -> Manifest:
@@ -233,7 +289,8 @@ def _in_folder(
 def _build(job: building.Job, folder: pathlib.Path) -> Manifest:
   local = all(os.path.isabs(x.url) for x in job.files)
   try:
-    made = _summarized(job, building.build(job, folder))
+    build = chat_building.build if job.template else building.build
+    made = _summarized(job, build(job, folder))
   except UserError:
     if local:  # After a network error, the next attempt resumes.
       writer.discard(folder)

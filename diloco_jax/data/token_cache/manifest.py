@@ -14,6 +14,7 @@ from diloco_jax.errors import UserError
 
 FILE = 'token_manifest.json'
 VERSION = 1
+CHAT_VERSION = 2  # Readers of version 1 would take its flags for token ids.
 SHARD_TOKENS = 2**24
 
 Tokens = NDArray[np.integer]
@@ -70,6 +71,10 @@ class Manifest:
     summary: One line that says what was read and what was skipped.
     settings: The settings of the source during the preparation.
     key: A hash of the inputs and settings that the tokens were made from.
+    fields: Names the fields of the records that were used and ignored.
+    chat: Empty for text. For the rows of `data.chat_rows`, their `sequence`
+      length, a hash of the `template`, and counts of the conversations that were
+      `truncated` and `dropped`, of all `tokens` and of the `supervised` ones.
   """
 
   root: str
@@ -88,6 +93,10 @@ class Manifest:
     default_factory=dict, hash=False
   )
   key: str = ''
+  fields: str = ''
+  chat: dict[str, str | int] = dataclasses.field(
+    default_factory=dict, hash=False
+  )
 
   def shards(self, split: str) -> tuple[Shard, ...]:
     return {'train': self.train, 'test': self.test}[split]
@@ -144,7 +153,11 @@ class Manifest:
     """Returns the stored form. It omits the root, so a folder can be moved."""
     fields = dataclasses.asdict(self)
     del fields['root']
-    return json.dumps({'version': VERSION, **fields}, indent=1) + '\n'
+    fields = {
+      k: x for k, x in fields.items() if x or k not in ('fields', 'chat')
+    }
+    version = CHAT_VERSION if self.chat else VERSION
+    return json.dumps({'version': version, **fields}, indent=1) + '\n'
 
 
 def parse(stored: bytes, root: str) -> Manifest:
@@ -152,7 +165,7 @@ def parse(stored: bytes, root: str) -> Manifest:
   try:
     fields = dict(json.loads(stored))
     version = fields.pop('version')
-    if version != VERSION:
+    if version not in (VERSION, CHAT_VERSION):
       raise ValueError(f'format version {version}')
     for split in ('train', 'test'):
       fields[split] = tuple(Shard(**shard) for shard in fields[split])
@@ -163,7 +176,7 @@ def parse(stored: bytes, root: str) -> Manifest:
     problem = Problem(
       posixpath.join(root, FILE),
       f'an unreadable manifest ({e})',
-      f'a token manifest of format version {VERSION}',
+      f'a token manifest of format version {VERSION} or {CHAT_VERSION}',
       'tokenize the corpus again',
     )
     raise UserError([problem]) from e

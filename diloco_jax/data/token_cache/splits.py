@@ -6,6 +6,7 @@ import dataclasses
 import numpy as np
 import xxhash
 
+from diloco_jax.data import chat_rows
 from diloco_jax.data.token_cache import encoding
 from diloco_jax.data.token_cache import manifest
 from diloco_jax.data.token_cache.manifest import Manifest
@@ -19,7 +20,7 @@ def needs_tail(made: Manifest) -> bool:
   """Returns whether the documents chosen by content make a poor split."""
   train, test = made.tokens('train'), made.tokens('test')
   too_little = made.documents < _FEW_DOCUMENTS and 100 * test < train
-  return not test or test > train or too_little
+  return not test or test > train or (too_little and not made.chat)
 
 
 def hold_out_tail(made: Manifest) -> Manifest:
@@ -28,6 +29,8 @@ def hold_out_tail(made: Manifest) -> Manifest:
   width = np.dtype(made.dtype).itemsize
   total = sum(shard.tokens for shard in shards)
   left = total * (100 - encoding.HELD_OUT_PERCENT) // 100
+  if made.chat:  # Rows stay whole.
+    left -= left % int(made.chat['sequence'])
   train, test = [], []
   for shard in shards:
     kept = min(left, shard.tokens)
@@ -60,7 +63,9 @@ def hashed(
       for start in range(0, len(tokens), _HASHED_TOKENS):
         part = tokens[start : start + _HASHED_TOKENS]
         fingerprint.update(part.astype('<u4').data)
-      largest = max(largest, int(tokens.max()))
+        largest = max(
+          largest, int((part & chat_rows.ID if made.chat else part).max())
+        )
       checksum = manifest.checksum(tokens)
       found.append(dataclasses.replace(shard, checksum=checksum))
     return tuple(found)

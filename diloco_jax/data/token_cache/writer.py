@@ -1,5 +1,6 @@
 """Appends tokens to shard files, with checkpoints to resume from."""
 
+from collections.abc import Sequence
 import dataclasses
 import json
 import os
@@ -10,6 +11,7 @@ import time
 import numpy as np
 
 from diloco_jax import disk
+from diloco_jax.data.inputs.records import FIELDS_MAX
 from diloco_jax.data.token_cache import encoding
 from diloco_jax.data.token_cache import folders
 from diloco_jax.data.token_cache import manifest
@@ -33,6 +35,18 @@ class State:
   test_documents: int = 0
   max_id: int = -1  # The largest id in token files.
   max_id_at: str = ''
+  used: list[str] = dataclasses.field(
+    default_factory=list
+  )  # Fields of records.
+  ignored: list[str] = dataclasses.field(default_factory=list)
+  counts: dict[str, int] = dataclasses.field(
+    default_factory=dict
+  )  # Of chat data.
+
+  def note_fields(self, used: Sequence[str], ignored: Sequence[str]) -> None:
+    self.used = [*dict.fromkeys([*self.used, *used])][:FIELDS_MAX]
+    others = dict.fromkeys([*self.ignored, *ignored])
+    self.ignored = [x for x in others if x not in self.used][:FIELDS_MAX]
 
 
 def last_checkpoint(folder: pathlib.Path, key: str) -> State:

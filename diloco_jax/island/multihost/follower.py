@@ -49,6 +49,7 @@ class Follower:
     self.start: m.Start | None = None
     self.turns_to: m.SampleRange | None = None
     self.given: Any = None  # inner state to begin with; None: the trainer's
+    self.is_fresh = False  # It begins without an optimizer state.
     self.should_stop = False
     self.stop_reason = ''  # of process 0's island
     self._extra = extra
@@ -193,7 +194,7 @@ class Follower:
   def _begin(self, order: group.Message) -> None:
     start = serialization.message_from_plain(order['start'])
     assert isinstance(start, m.Start)
-    self.start = start
+    self.start, self.is_fresh = start, order['fresh']
     if order['inner']:
       self.given = _like(self._extra, self._kept.pop(order['inner']))
     self._extra = None  # Every step hands it over anew.

@@ -140,7 +140,9 @@ def putter(
   return put_everywhere
 
 
-def begin(peers: Peers, start: m.Start, inner: Any, like: Any) -> None:
+def begin(
+  peers: Peers, start: m.Start, inner: Any, like: Any, fresh: bool = False
+) -> None:
   """Have the others train from here.
 
   Args:
@@ -148,6 +150,7 @@ def begin(peers: Peers, start: m.Start, inner: Any, like: Any) -> None:
     start: where the syncer lets the island begin.
     inner: state to go on with, on this host; None: what each process has.
     like: the inner state as it lies on the devices.
+    fresh: every process restarts its optimizer from the parameters.
   """
   if peers.is_alone:
     return
@@ -158,7 +161,9 @@ def begin(peers: Peers, start: m.Start, inner: Any, like: Any) -> None:
       for name, x in named.named(like).items()
     }
     given = peers.give(named.named(inner), shardings)
-  peers.order(BEGIN, start=serialization.to_plain(start), inner=given)
+  peers.order(
+    BEGIN, start=serialization.to_plain(start), inner=given, fresh=fresh
+  )
 
 
 class Link(NamedTuple):

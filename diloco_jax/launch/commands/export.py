@@ -1,9 +1,10 @@
 """The `export` verb: a run's model as a Hugging Face model folder."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 import contextlib
 import dataclasses
 import pathlib
+import shutil
 
 import jax
 import numpy as np
@@ -11,16 +12,22 @@ import numpy as np
 from diloco_jax import algorithm
 from diloco_jax.bucket import locations
 from diloco_jax.bucket import reading
+from diloco_jax.config import pretrained as pretrained_config
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import chat_template
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
 from diloco_jax.data import tokenizer_export
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.rundir import loading
+from diloco_jax.models import lora
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
+from diloco_jax.pretrained import peft_format
 from diloco_jax.pretrained import weights
-from diloco_jax.pytrees import PyTree
+from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.telemetry.run_dir import RunDir
 
 
@@ -29,7 +36,8 @@ def export(
   out: pathlib.Path,
   dtype: str = 'float32',
   *,
-  step: int | None = None,
+  step: int | str | None = None,
+  adapter: bool = False,
 ) -> None:
   """Writes weights, configuration and tokenizer that `transformers` loads.
 
@@ -37,7 +45,8 @@ def export(
     workdir: The directory or URL of a language model run.
     out: A folder that is new or empty. A failed export leaves it so.
     dtype: The type of the stored weights, a key of `weights.DTYPES`.
-    step: Selects a milestone instead of the newest model.
+    step: Selects a milestone, or with 'best' the best model, over the newest.
+    adapter: Writes only the LoRA adapters, for PEFT, instead of merging them.
 
   Raises:
     UserError: The model cannot be expressed, or `out` cannot be used.
@@ -49,40 +58,136 @@ def export(
   workdir = reading.local(workdir, reading.MODEL, step)
   run = loading.configuration(workdir)
   task = loading.language_model(run, 'export')
-  model = dataclasses.asdict(task.model)
-  base = provenance.base_config(RunDir(workdir).provenance)
+  if adapter:
+    _export_adapter(run, task, workdir, out, dtype, step)
+    return
+  model, kept = dataclasses.asdict(task.model), RunDir(workdir).provenance
+  base = provenance.base_config(kept)
   from_qwen2 = base.get('model_type') == 'qwen2'
   target = architecture.exportable(model, from_qwen2=from_qwen2)
-  config = architecture.to_config(target) | {
+  config = architecture.to_config(target, base) | {
     'max_position_embeddings': loading.context_length(workdir, task),
     'torch_dtype': dtype,
   }
   with _new_folder(out):
-    tokenizer_export.write(task.data.tokenizer, out)
-    known = tokenizer.load(task.data.tokenizer)
-    ids: dict[str, object] = {
-      'bos_token_id': next(iter(tokenizer.prefix(known)), None),
-      'eos_token_id': known.end,
-      'pad_token_id': None,
-    }
-    ends = base.get('eos_token_id', [])
-    # The base model's special tokens hold unless the tokenizer is another one.
-    if known.end in (ends if isinstance(ends, list) else [ends]):
-      ids = {key: base.get(key) for key in ids}
-      kept = RunDir(workdir).provenance
-      provenance.copy_files(kept, out, (files.GENERATION_CONFIG,))
-    params = loading.load(workdir, task, step=step).params
-    weights.write(out, _converted(params, model, target), dtype)
+    ids = _write_tokenizer(run, task, kept, out)
+    named = _trained(task, workdir, step)
+    for path, (a, b) in lora.factors(named).items():
+      named[path] = named[path] + np.float32(task.lora.scale) * a @ b.T
+    merged = {path: x for path, x in named.items() if not lora.is_adapter(path)}
+    weights.write(out, _converted(merged, model, target), dtype)
     # It comes last, so that an interrupted export does not load.
     files.write_json(out / files.CONFIG, config | ids)
 
 
-def _converted(
-  params: PyTree, model: architecture.Settings, target: architecture.Settings
+def _export_adapter(
+  run: RunConfig,
+  task: LanguageModelTask,
+  workdir: pathlib.Path,
+  out: pathlib.Path,
+  dtype: str,
+  step: int | str | None,
+) -> None:
+  fix = 'leave out --adapter to export the whole model'
+  if not task.lora.rank:
+    raise UserError([Problem('--adapter', 'a run without lora.rank', '', fix)])
+  base = run.init_from
+  while source := pretrained_config.source_run(base, with_model=False):
+    earlier = serialization.load(source[0])
+    if not earlier.lora.rank:
+      got = f'adapters of the run {base}, which PEFT cannot load as a base'
+      raise UserError([Problem('--adapter', got, '', fix)])
+    base = earlier.init_from
+  with _new_folder(out):
+    _write_tokenizer(run, task, RunDir(workdir).provenance, out)
+    factors = lora.factors(_trained(task, workdir, step))
+    alpha = task.lora.alpha or 2 * task.lora.rank
+    peft_format.write(out, factors, alpha=alpha, base=base, dtype=dtype)
+
+
+def _trained(
+  task: LanguageModelTask, workdir: pathlib.Path, step: int | str | None
 ) -> dict[str, weights.Array]:
-  """Returns the parameters of `target`, by path; see `architecture.exportable`."""
+  """Returns the parameters by path, if the built-in transformer can use them.
+
+  Raises:
+    UserError: The task has other parameters, or computes something else.
+  """
+  params = loading.load(workdir, task, step=step).params
   leaves = [np.asarray(x) for x in jax.tree.leaves(params)]
   named = dict(zip(algorithm.leaf_names(params), leaves, strict=True))
+  if type(task) is LanguageModelTask:
+    return named
+  plain = LanguageModelTask(task.model, task.data, 0, lora=task.lora)
+  known = algorithm.leaf_names(jax.eval_shape(plain.init, jax.random.key(0))[0])
+  got = ''
+  if odd := sorted(named.keys() ^ set(known)):
+    got = (
+      f'parameters that the exported architecture lacks: {", ".join(odd[:4])}'
+    )
+  else:
+    tokens = np.arange(min(8, task.data.sequence))[None]
+    own, theirs = (jax.jit(x.logits)(params, tokens) for x in (task, plain))
+    if not np.allclose(own, theirs, atol=1e-3):
+      got = 'a task whose logits differ from those of the exported architecture'
+  if got:
+    fix = 'use lora.rank for adapters; diloco_jax.load reads any parameters'
+    raise UserError([Problem(f'task={type(task).__name__}', got, '', fix)])
+  return named
+
+
+def _ends(config: Mapping[str, object]) -> list[object]:
+  ends = config.get('eos_token_id')
+  return list(ends) if isinstance(ends, list) else [ends] * (ends is not None)
+
+
+def _write_tokenizer(
+  run: RunConfig, task: LanguageModelTask, kept: pathlib.Path, out: pathlib.Path
+) -> dict[str, object]:
+  """Also writes the generation settings; returns the ids for `config.json`."""
+  data, known = task.data, tokenizer.load(task.data.tokenizer)
+  tokenizer_export.write(data.tokenizer, out)
+  if data.chat_template:
+    shutil.rmtree(out / tokenizer.TEMPLATES, ignore_errors=True)
+    (out / chat_template.FILE).write_text(data.chat_template, encoding='utf-8')
+  ids: dict[str, object] = {
+    'bos_token_id': next(iter(tokenizer.prefix(known)), None),
+    'eos_token_id': known.end,
+    'pad_token_id': None,
+  }
+  base, file = provenance.base_config(kept), files.GENERATION_CONFIG
+  generation = files.read_json(kept / file) if (kept / file).exists() else {}
+  # The base model's special tokens hold unless the tokenizer is another one.
+  is_own = run.init_from and provenance.tokenizer_path(kept) == run.init_from
+  if is_own or known.end in _ends(base) + _ends(generation):
+    ids = {
+      key: base.get(key, x if key == 'eos_token_id' else None)
+      for key, x in ids.items()
+    }
+    provenance.copy_files(kept, out, (file,))
+  else:
+    generation = {}
+  # Generation must stop at the tokens that ended texts and answers in training.
+  stops = _ends(generation) or _ends(ids)
+  learned = [known.end]
+  with contextlib.suppress(UserError):  # There may be no template.
+    learned.append(
+      chat_template.load(data.tokenizer, data.chat_template).end_token
+    )
+  if missing := [x for x in dict.fromkeys(learned) if x not in (None, *stops)]:
+    given = {key: x for key, x in ids.items() if x is not None}
+    files.write_json(
+      out / file, given | generation | {'eos_token_id': stops + missing}
+    )
+  return ids
+
+
+def _converted(
+  named: dict[str, weights.Array],
+  model: architecture.Settings,
+  target: architecture.Settings,
+) -> dict[str, weights.Array]:
+  """Returns the parameters of `target`, by path; see `architecture.exportable`."""
   scale = architecture.explicit(model)['embedding_scale']
   if scale != 1:
     named.setdefault('lm_head', named['embed'].T)
@@ -110,7 +215,7 @@ def _new_folder(out: pathlib.Path) -> Iterator[None]:
       yield
     except BaseException:
       for file in out.iterdir():
-        file.unlink()
+        shutil.rmtree(file) if file.is_dir() else file.unlink()
       if not existed:
         out.rmdir()
       raise

@@ -1,5 +1,6 @@
 """The `evaluate` and `sample` verbs, which use a run's saved model."""
 
+from collections.abc import Iterable, Iterator
 import dataclasses
 import json
 import math
@@ -13,8 +14,10 @@ from diloco_jax.bucket import reading
 from diloco_jax.config import overrides
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import chat_template
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
+from diloco_jax.data.inputs.base import Message
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -32,7 +35,7 @@ def evaluate(
   data: str | None = None,
   field: str | None = None,
   tokens: int | None = None,
-  step: int | None = None,
+  step: int | str | None = None,
 ) -> dict[str, float]:
   """Measures a run's newest saved model on held-out data.
 
@@ -97,7 +100,7 @@ def sample(
   tokens: int,
   temperature: float,
   seed: int,
-  step: int | None = None,
+  step: int | str | None = None,
 ) -> str:
   """Returns the prompt and the continuation that a run's model writes.
 
@@ -118,9 +121,56 @@ def sample(
     tokens,
     jax.random.key(seed),
     temperature=temperature,
-    context=loading.context_length(workdir, task),
+    context=loading.sampling_length(workdir, task),
     stop_at_end=True,
   )
+
+
+def chat(
+  workdir: locations.Location,
+  questions: Iterable[str],
+  *,
+  tokens: int,
+  temperature: float,
+  seed: int,
+  step: int | str | None = None,
+  system: str | None = None,
+) -> Iterator[str]:
+  """Yields the answer of a run's model to each question of one conversation.
+
+  Raises:
+    UserError: The run holds no causal language model with a chat template.
+  """
+  workdir = reading.local(workdir, reading.MODEL, step)
+  task = loading.language_model(loading.configuration(workdir), 'sample')
+  template = chat_template.load(
+    task.data.tokenizer, task.data.chat_template, '--chat'
+  )
+  known, params = (
+    template.tokenizer,
+    loading.load(workdir, task, step=step).params,
+  )
+  stops = [x for x in (known.end, template.end_token) if x is not None]
+  messages: list[Message] = (
+    [{'role': 'system', 'content': system}] if system else []
+  )
+  for number, question in enumerate(questions):
+    if question.encode(errors='replace').decode() != question:
+      raise UserError([Problem('--prompt', ascii(question), 'UTF-8 text', '')])
+    messages.append({'role': 'user', 'content': question})
+    written = task.continue_tokens(
+      params,
+      template.prompt(messages),
+      tokens,
+      jax.random.fold_in(jax.random.key(seed), number),
+      temperature=temperature,
+      context=loading.sampling_length(workdir, task),
+      stops=stops,
+    )
+    text = known.decode([x for x in written if x not in stops])
+    answer = text.partition(template.end_of_turn)[0].strip()
+    messages.append({'role': 'assistant', 'content': answer})
+    yield answer
 
 
 def _say(text: str) -> None:

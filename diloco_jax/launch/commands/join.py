@@ -280,6 +280,7 @@ def evaluate(
       exported=False,
       on_row=lambda row: print(json.dumps(row), flush=True),  # noqa: T201
     )
+    evaluation.keeps_best &= staged is not None
     stop: list[str] = []
     role.on_signals(stop.append)
     evaluation.begin()

@@ -1,13 +1,19 @@
 """The `tokenize` subcommand, which prepares a corpus ahead of training."""
 
+from collections.abc import Iterator
 import dataclasses
+import itertools
 import pathlib
 import shlex
 
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import examples
 from diloco_jax.data import options
+from diloco_jax.data import text_data
 from diloco_jax.data import token_cache
+from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import preparation
@@ -45,6 +51,21 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
   return ' '.join(
     f'--config.data.{k}={shlex.quote(str(x))}' for k, x in settings.items()
   )
+
+
+def show(run: RunConfig, count: int) -> Iterator[str]:
+  """Yields training examples as text, with the supervised part marked."""
+  data = dataclasses.replace(_text_options(run), batch=1)
+  text = text_data.TextData(data, getattr(run.model, 'vocab', 2**30))
+  with preparation.progress_bar() as progress:
+    lines = text.prepare(progress)
+  for line in lines:
+    preparation.say(f'data: {line}')
+  known = tokenizer.load(data.tokenizer)
+  batches = text.training(Lease(0, 1, 0, -1), run.seed)
+  found = (x for batch in batches for x in examples.marked(known, batch))
+  for number, example in enumerate(itertools.islice(found, count), start=1):
+    yield f'--- example {number}\n{example}'
 
 
 def _text_options(run: RunConfig) -> DataOptions:

@@ -53,8 +53,9 @@ def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
   head = plan.shards * peaks.syncer + evaluator * peaks.evaluator
   model = plan.syncer['parameters']
   checkpoint = model + plan.syncer['outer optimizer']
-  # A new final model is written before the previous one is removed.
-  stored = plan.checkpoints * checkpoint + (plan.milestones + 2) * model
+  # A new final or best model is written before the previous one is removed.
+  models = plan.milestones + (4 if plan.checkpoints else 2)
+  stored = plan.checkpoints * checkpoint + models * model
   return Needs(
     island_gib=padded(peaks.island) + SYSTEM_GIB + TPU_RUNTIME_GIB,
     head_gib=padded(head) + SYSTEM_GIB,

@@ -23,6 +23,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch import client
 from diloco_jax.launch.roles import held_out
 from diloco_jax.launch.roles import recorder
+from diloco_jax.launch.rundir import best_model
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import model_state
 from diloco_jax.protocol.messages import Version
@@ -232,6 +233,7 @@ class Evaluation:
     self._workdir = workdir
     self._clock = clock
     self._on_row = on_row
+    self.keeps_best = run.checkpoint.every_s > 0
     self._trainer = assembly.make_measurer(
       run, task, beside=beside, workdir=workdir
     )
@@ -399,6 +401,7 @@ class Evaluation:
         )
       return self._pause_s(cost_s)
     self._evaluated = versions
+    self._keep_if_best(params, step, measured)
     self._record(step, measured, final=False, capped=self._sample.capped)
     if is_first:  # Compiling and counting do not recur.
       return self._pause_s(meter.seconds_for(tokens))
@@ -421,6 +424,7 @@ class Evaluation:
         f'final evaluation: a sample of {measured["tokens"]:,} held-out tokens;'
         ' metrics.final_eval_tokens=0 evaluates all of them'
       )
+    self._keep_if_best(params, step, measured)
     more = {}
     sample = getattr(self._task, 'sample', None)
     if sample is not None:
@@ -432,6 +436,12 @@ class Evaluation:
     return self._record(
       step, measured, final=True, capped=measured['capped'], **more
     )
+
+  def _keep_if_best(
+    self, params: PyTree, step: int, measured: Mapping[str, float]
+  ) -> None:
+    if self.keeps_best:
+      best_model.offer(self._workdir, params, step, measured['loss'])
 
   def _record(
     self, global_step: int, measured: dict[str, float], **more: object

@@ -457,7 +457,8 @@ def _take_inner_state(
     if is_placed:  # The checkpoint was too old, and no peer had a state.
       peers.order(group.INIT, params=False)
       trainer.init(random=False)
-    group.begin(peers, island.start, None, like)
+    group.begin(peers, island.start, None, like, fresh=True)
+    trainer.restart_optimizer(island.params, island.start.global_step)
   inner.value = trainer.extra
 
 
@@ -485,7 +486,7 @@ def go_on(
   after_step: Callable[[Any, feed.Feed], None] | None = None,
 ) -> None:
   """Train from where the syncer lets this island begin, to the end."""
-  trainer.index = island.start.global_step
+  trainer.continue_at(island.start.global_step)
   trainer.rewarm(island.start.rewarm_steps)
   trainer.reset_hyperparameters()
   lease = Lease(*island.start.samples)
@@ -555,5 +556,7 @@ def follow(
     if follower.given is not None:
       trainer.exchange(state_shapes(trainer)[1])  # Frees the old one.
       trainer.extra, follower.given = follower.given, None
+    if follower.is_fresh:
+      trainer.restart_optimizer(follower.params, follower.start.global_step)
     go_on(run, task, trainer, follower)
   return follower.stop_reason

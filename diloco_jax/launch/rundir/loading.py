@@ -22,6 +22,7 @@ from diloco_jax.launch.rundir import code
 from diloco_jax.launch.rundir import model_state
 from diloco_jax.launch.rundir import task_object
 from diloco_jax.launch.rundir import warm_start
+from diloco_jax.pretrained import architecture
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.language_model import LanguageModelTask
@@ -65,7 +66,10 @@ def _state(
 
 
 def load(
-  workdir: str | pathlib.Path, task: Any = None, *, step: int | None = None
+  workdir: str | pathlib.Path,
+  task: Any = None,
+  *,
+  step: int | str | None = None,
 ) -> Trained:
   """The task and the newest saved parameters of a run folder.
 
@@ -76,7 +80,8 @@ def load(
     workdir: that `train` or `diloco_jax.run` has left.
     task: The task that was trained, or its factory. By default, the one that
       the run's configuration names.
-    step: selects a milestone of `checkpoint.keep_every` instead.
+    step: selects a milestone of `checkpoint.keep_every` instead, or with
+      'best' the model with the lowest held-out loss.
 
   Raises:
     UserError: the folder holds no run, or one that has saved nothing.
@@ -137,3 +142,10 @@ def context_length(workdir: pathlib.Path, task: LanguageModelTask) -> int:
   config = provenance.base_config(RunDir(workdir).provenance)
   base = config.get('max_position_embeddings')
   return max(task.data.sequence, base if isinstance(base, int) else 0)
+
+
+def sampling_length(workdir: pathlib.Path, task: LanguageModelTask) -> int:
+  """Returns `context_length`, or the base's sliding window if that is shorter."""
+  config = provenance.base_config(RunDir(workdir).provenance)
+  length = context_length(workdir, task)
+  return min(length, architecture.sliding_window(config) or length)

@@ -29,6 +29,7 @@ from diloco_jax.launch import departures
 from diloco_jax.launch import preparation
 from diloco_jax.launch import tracking
 from diloco_jax.launch import unused_settings
+from diloco_jax.launch.rundir import best_model
 from diloco_jax.launch.rundir import changes
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import code
@@ -262,16 +263,21 @@ def _open(
       _write_token(workdir)
     if params is not None:
       (seeding.check_same if again else seeding.store)(workdir, params)
+    if again and planned.run.checkpoint.every_s:
+      best_model.adopt_final(workdir)
     history = changes.updated(planned, workdir) if again else ()
     _initialize(planned.run, workdir, again, history)
     if data is not None:
       data_check.check_resume(workdir, data)
     if not again:
       task_object.record(planned.run, task, workdir)
+    run = planned.run
     if not RunDir(workdir).frozen.exists():
-      assembly.store_frozen(planned.run, task, workdir)
+      run = assembly.store_frozen(run, task, workdir)
+    if run != planned.run:
+      serialization.save(run, workdir, history)
     undoing.pop_all()
-  return Prepared(planned.run, task, lock, again)
+  return Prepared(run, task, lock, again)
 
 
 def _fitted(run: RunConfig, task: Task, params: PyTree) -> PyTree:
@@ -316,7 +322,7 @@ def new_run(
           data_check.check_resume(folder, data)
         if params is not None:
           seeding.store(folder, params)
-        assembly.store_frozen(run, task, folder)
+        serialization.save(assembly.store_frozen(run, task, folder), folder)
         task_object.record(run, task, folder)
       with tracking.uploading(run, folder):
         yield folder

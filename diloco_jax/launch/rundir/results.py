@@ -44,6 +44,8 @@ def collect(
   own = [jax.device_get(x) for x in islands if x is not None]
   summary = summary_lib.summarize(folder, 'ok')
   summary_lib.write_summary(folder, summary)
+  if summary['divergence']:
+    logs.tell(logs.WARNING, summary['divergence'])
   mean = _mean(own) if own else None
   return stored(folder, params)._replace(summary=summary, islands_mean=mean)
 

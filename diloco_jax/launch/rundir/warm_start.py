@@ -6,6 +6,7 @@ import pathlib
 import sys
 
 import jax
+import jax.numpy as jnp
 
 from diloco_jax import algorithm
 from diloco_jax.config import pretrained as pretrained_config
@@ -14,6 +15,7 @@ from diloco_jax.data import provenance
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import frozen
+from diloco_jax.launch.rundir import best_model
 from diloco_jax.launch.rundir import milestones
 from diloco_jax.launch.rundir import newest
 from diloco_jax.pretrained import architecture
@@ -25,6 +27,7 @@ from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.run_dir import BEST
 from diloco_jax.telemetry.run_dir import RunDir
 
 
@@ -41,8 +44,27 @@ def load(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
   if source := pretrained_config.source_run(run.init_from):
     return jax.device_get(_read_source(task, shapes, *source))
   checkpoint, shapes = _open_base(run, task, shapes)
-  leaves = [checkpoint.read(path) for path in algorithm.leaf_names(shapes)]
+  # A frozen model never needs more precision than it is held in.
+  dtype = jnp.bfloat16 if run.lora.base_dtype == 'bfloat16' else jnp.float32
+  leaves = [
+    checkpoint.read(path, dtype if run.lora.rank else jnp.float32)
+    for path in algorithm.leaf_names(shapes)
+  ]
   return jax.tree.unflatten(jax.tree.structure(shapes), leaves)
+
+
+def is_from_run(run: RunConfig) -> bool:
+  """Returns whether `init_from` names a run, and not a Hugging Face model."""
+  return (
+    pretrained_config.source_run(run.init_from, with_model=False) is not None
+  )
+
+
+def load_frozen(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
+  """Returns the base of a LoRA run from a Hugging Face model, and else None."""
+  if not run.lora.rank or is_from_run(run):
+    return None
+  return load(run, task, shapes)
 
 
 def _only(shapes: PyTree, paths: set[str]) -> PyTree:
@@ -53,7 +75,7 @@ def _only(shapes: PyTree, paths: set[str]) -> PyTree:
 
 
 def _read_source(
-  task: Task, shapes: PyTree, folder: pathlib.Path, step: int | None
+  task: Task, shapes: PyTree, folder: pathlib.Path, step: int | str | None
 ) -> PyTree:
   _, fixed = frozen.split(task, shapes)
   if fixed is not None:
@@ -69,6 +91,8 @@ def _open_base(
 ) -> tuple[weights.Checkpoint, PyTree]:
   """Opens a checkpoint of all parameters, or of exactly the frozen ones."""
   _, fixed = frozen.split(task, shapes)
+  if run.lora.rank:
+    return _open(run, task, fixed), fixed
   if fixed is not None:
     with contextlib.suppress(UserError):
       return _open(run, task, fixed), fixed
@@ -85,12 +109,20 @@ def check(
   Raises:
     UserError: The checkpoint cannot be used, or the tokenizer has changed.
   """
+  if run.lora.rank and getattr(task, 'lora', None) != run.lora:
+    got = f'{run.lora.rank}, but the task has other adapters or none'
+    fix = 'pass lora=config.lora to LanguageModelTask, from a resolved config'
+    raise UserError([Problem('lora.rank', got, '', fix)])
   if pretrained_config.is_run(workdir):
     provenance.check_tokenizer(RunDir(workdir).provenance, _tokenizer(run))
   elif source := pretrained_config.source_run(run.init_from):
     _read_source(task, shapes, *source)
   elif run.init_from:
-    _open_base(run, task, shapes)
+    checkpoint, _ = _open_base(run, task, shapes)
+    is_narrow = run.lora.rank and run.lora.base_dtype == 'bfloat16'
+    if is_narrow and not checkpoint.is_bfloat16:
+      text = f'lora.base_dtype=bfloat16 rounds the weights of {run.init_from}'
+      logs.tell(logs.WARNING, text)
     if not _tokenizer(run):
       text = f'{run.init_from} has no tokenizer, so tokens are bytes'
       logs.tell(logs.WARNING, text)
@@ -113,7 +145,7 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
 
 
 def read_run(
-  folder: pathlib.Path, shapes: PyTree, step: int | None = None
+  folder: pathlib.Path, shapes: PyTree, step: int | str | None = None
 ) -> PyTree:
   """Returns the newest saved parameters of a run, or those of a milestone.
 
@@ -125,8 +157,10 @@ def read_run(
     if paths := parameters.held(RunDir(folder).frozen, shapes):
       fixed = parameters.load(RunDir(folder).frozen, _only(shapes, paths))
       shapes = _only(shapes, set(algorithm.leaf_names(shapes)) - paths)
+    if step == BEST:
+      return frozen.join(best_model.read(folder, shapes), fixed)
     if step is not None:
-      return frozen.join(milestones.read(folder, step, shapes), fixed)
+      return frozen.join(milestones.read(folder, int(step), shapes), fixed)
     return frozen.join(newest.read(folder, shapes), fixed)
   except FileNotFoundError as e:
     problem = Problem(

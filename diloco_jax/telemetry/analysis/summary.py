@@ -12,6 +12,7 @@ from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import divergence
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
@@ -77,6 +78,7 @@ def summary_of(
       for key, value in closing.items()
       if key.startswith(scalars.EVAL) and key != 'eval_loss_reference'
     },
+    'divergence': divergence.describe(run, closing),
     'wall_s': _wall_s(run),
     **_time(run),
     **{
@@ -127,7 +129,7 @@ def has_diverged(run: reader.RunFolder) -> bool:
 
 def caveats(summary: Mapping[str, Any]) -> list[str]:
   """Returns what a reader of the summary's loss has to know, as sentences."""
-  texts = []
+  texts = [x for x in [summary.get('divergence')] if x]
   if count := summary['steps_skipped']:
     texts.append(
       f'{count} of the inner steps were skipped, because the loss or the'

@@ -1,0 +1,167 @@
+"""Makes any Optax optimizer work on an island, whose parameters also change
+through merges, and which may join in the middle of a run.
+"""
+
+from collections.abc import Sequence
+
+import jax
+from jax.extend import core
+import jax.numpy as jnp
+import optax
+
+from diloco_jax import extensions
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.pytrees import PyTree
+
+_COPYING = ('copy', 'copy_p', 'convert_element_type')
+# These states hold nothing but the position of a schedule.
+_SCHEDULES = (
+  'ScaleByScheduleState',
+  'WrappedScheduleState',
+  'WeightDecaySchedule',
+)
+_INJECTED = ('InjectHyperparamsState', 'InjectStatefulHyperparamsState')
+# These count for a schedule and for something else, so they start again.
+_RESTARTING = {
+  'MultiStepsState': 'optax.MultiSteps',
+  'ScheduleFreeState': 'a schedule-free optimizer',
+  'ProdigyState': 'Prodigy',
+  'DAdaptAdamWState': 'D-Adaptation',
+  'MomoState': 'MoMo',
+  'MomoAdamState': 'MoMo',
+}
+_REFUSED = {
+  'LookaheadState': 'optax.lookahead, which needs two sets of parameters; the '
+  'outer optimizer does the same job',
+  'ScaleByLBFGSState': 'L-BFGS, which would take each merge for a step of its own',
+}
+
+
+def _nodes(state: PyTree) -> list[str]:
+  """Returns the class names of all nodes of a state."""
+  names: list[str] = []
+  jax.tree.leaves(state, is_leaf=lambda x: bool(names.append(type(x).__name__)))  # type: ignore[func-returns-value]
+  return names
+
+
+def _sources(
+  jaxpr: core.Jaxpr, inputs: Sequence[int | None]
+) -> list[int | None]:
+  """Returns for each output the input of which it is a plain copy, if any."""
+  known: dict[core.Var, int | None] = dict(
+    zip(jaxpr.invars, inputs, strict=True)
+  )
+
+  def source(x: object) -> int | None:
+    return known.get(x) if isinstance(x, core.Var) else None
+
+  for equation in jaxpr.eqns:
+    given = [source(x) for x in equation.invars]
+    if equation.primitive.name in _COPYING:
+      known[equation.outvars[0]] = given[0]
+    elif equation.primitive.name in ('jit', 'pjit'):
+      inner = equation.params['jaxpr']
+      found = _sources(getattr(inner, 'jaxpr', inner), given)
+      known |= zip(equation.outvars, found, strict=True)
+  return [source(x) for x in jaxpr.outvars]
+
+
+def relative(
+  tx: optax.GradientTransformationExtraArgs, params: PyTree
+) -> optax.GradientTransformationExtraArgs:
+  """Stores each copy of the parameters in the state as its offset from them.
+
+  Schedule-free AdamW, Prodigy, Mechanic and others keep such a copy, and would
+  pull the parameters back to it after a merge. An offset moves with them.
+  """
+  traced = jax.make_jaxpr(tx.init)(params).jaxpr
+  sources = _sources(traced, range(len(traced.invars)))
+  if all(x is None for x in sources):
+    return tx
+
+  def shifted(
+    state: PyTree, by: PyTree, sign: int, like: PyTree = None
+  ) -> PyTree:
+    """Adds `sign * by` to the copies, in float32 or in the types of `like`."""
+    leaves, structure = jax.tree.flatten(state)
+    offsets, types = jax.tree.leaves(by), jax.tree.leaves(like)
+    for k, source in enumerate(sources):
+      if source is not None:
+        value = leaves[k] + sign * offsets[source]
+        leaves[k] = value.astype(types[k].dtype) if types else value
+    return jax.tree.unflatten(structure, leaves)
+
+  def init(params: PyTree) -> PyTree:
+    leaves, structure = jax.tree.flatten(tx.init(params))
+    pairs = zip(leaves, sources, strict=True)
+    return jax.tree.unflatten(
+      structure, [x if k is None else jnp.zeros_like(x) for x, k in pairs]
+    )
+
+  def update(
+    grads: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree
+  ) -> tuple[PyTree, PyTree]:
+    updates, new = tx.update(
+      grads, shifted(state, params, 1, state), params, **extra
+    )
+    return updates, shifted(shifted(new, params, -1), updates, -1, state)
+
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+def extra_arguments(
+  tx: optax.GradientTransformationExtraArgs, params: PyTree, where: str
+) -> tuple[str, ...]:
+  """Returns which of `index` and `value`, the loss, its `update` is given.
+
+  Raises:
+    UserError: The optimizer cannot be used on an island.
+  """
+  expected = 'an optimizer whose update needs at most params, index and value'
+  scalars = {'index': jnp.int32(0), 'value': jnp.float32(0)}
+  failure: Exception | None = None
+  try:
+    state = jax.eval_shape(tx.init, params)
+  except Exception as error:  # A user's code may raise anything.
+    got = extensions.describe_error(error)
+    raise UserError([Problem(where, got, 'an init that works', '')]) from error
+  if refused := [_REFUSED[x] for x in _nodes(state) if x in _REFUSED]:
+    raise UserError([Problem(where, refused[0], 'another optimizer', '')])
+  for names in (('index',), ('index', 'value'), ('value',), ()):
+    try:
+      jax.eval_shape(
+        tx.update, params, state, params, **{x: scalars[x] for x in names}
+      )
+    except Exception as error:
+      failure = error if names == ('index', 'value') else failure
+    else:
+      return names
+  assert failure is not None
+  got = extensions.describe_error(failure)
+  raise UserError([Problem(where, got, expected, '')]) from failure
+
+
+def at_step(state: PyTree, step: int, where: jax.sharding.Sharding) -> PyTree:
+  """Returns a state whose Optax schedules continue at a step of the run.
+
+  Counts that correct the bias of moments are left alone.
+  """
+
+  def stops(node: object) -> bool:
+    return type(node).__name__ in (*_SCHEDULES, *_INJECTED, 'MultiStepsState')
+
+  def moved(node: PyTree) -> PyTree:
+    kind = type(node).__name__
+    if kind not in (*_SCHEDULES, *_INJECTED):
+      return node  # The schedules within MultiSteps count other steps.
+    inner = type(node)(*(at_step(x, step, where) for x in node))
+    count = jax.jit(lambda x: x.astype(node.count.dtype), out_shardings=where)
+    return inner._replace(count=count(jnp.asarray(step)))
+
+  return jax.tree.map(moved, state, is_leaf=stops)
+
+
+def restarting(state: PyTree) -> str:
+  """Names a part of an optimizer whose schedule `at_step` cannot move, if any."""
+  return next((_RESTARTING[x] for x in _nodes(state) if x in _RESTARTING), '')
