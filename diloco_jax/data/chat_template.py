@@ -244,7 +244,7 @@ class Template:
     for k, message in enumerate(messages):
       if message['role'] != 'assistant':
         # A template may move the system prompt into a later turn.
-        if ends.get(k, 0) <= ends.get(k + 1, len(text)):
+        if all(ends.get(k, 0) <= x for j, x in ends.items() if j > k):
           at = max(at, ends.get(k, 0))
         continue
       bound = next(

@@ -5,6 +5,8 @@ parameter of shape [in + out, rank] with A above B, so that a fragment always
 holds both, and they are merged together.
 """
 
+from collections.abc import Sequence
+
 from flax import nnx
 import jax
 import jax.numpy as jnp
@@ -14,17 +16,23 @@ from diloco_jax.models.options import LoraOptions
 from diloco_jax.pytrees import PyTree
 
 
-def attach(layer: nnx.Module, options: LoraOptions, rngs: nnx.Rngs) -> None:
-  """Gives each targeted matrix of a layer an adapter that starts at zero."""
+def attach(
+  layers: Sequence[nnx.Module], options: LoraOptions, rngs: nnx.Rngs
+) -> None:
+  """Gives each targeted matrix an adapter whose product starts at zero."""
   for path in options.paths:
     owner, name = path.split('/')
-    module = getattr(layer, owner)
-    rows, columns = getattr(module, name).shape
-    # PEFT draws A in the same way.
-    a = jax.random.uniform(rngs.params(), (rows, options.rank), minval=-1)
-    pair = jnp.concatenate([a * rows**-0.5, jnp.zeros((columns, options.rank))])
-    setattr(module, name + LORA_SUFFIX, nnx.Param(pair))
-    module.lora_scale = options.scale
+    modules = [getattr(layer, owner) for layer in layers]
+    rows, columns = getattr(modules[0], name).shape
+    # PEFT's distribution. One draw for all layers compiles much faster.
+    shape = len(layers), rows, options.rank
+    a = jax.random.uniform(rngs.params(), shape, minval=-1) * rows**-0.5
+    pairs = jax.lax.optimization_barrier(
+      jnp.pad(a, ((0, 0), (0, columns), (0, 0)))
+    )
+    for k, module in enumerate(modules):
+      setattr(module, name + LORA_SUFFIX, nnx.Param(pairs[k]))
+      module.lora_scale = options.scale
 
 
 def project(module: nnx.Module, name: str, x: jax.Array) -> jax.Array:

@@ -359,8 +359,8 @@ class Transformer(nnx.Module):
       self.lm_head = _matrix(
         rngs.params(), options.width, options.vocab, HEAD_SCALE
       )
-    for layer in self.layers if lora and lora.rank else ():
-      lora_lib.attach(layer, lora, rngs)
+    if lora and lora.rank:
+      lora_lib.attach(list(self.layers), lora, rngs)
 
   def __call__(
     self, tokens_BxL: jax.Array, dtype: jnp.dtype = jnp.float32

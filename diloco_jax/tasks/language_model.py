@@ -58,7 +58,8 @@ class LanguageModelTask(TextTask):
   ) -> str:
     """The prompt, and `count` tokens that the model writes after it.
 
-    The result is empty if the task reads token files without a tokenizer.
+    The result is empty if the task reads token files without a tokenizer, and
+    for the default prompt after training on chat data.
 
     Args:
       params: of the model.
@@ -67,7 +68,10 @@ class LanguageModelTask(TextTask):
       prompt: not empty.
       temperature: divides the logits; 0: always the likeliest token.
     """
-    if self._text_data is not None and self._text_data.lacks_tokenizer():
+    data = self._text_data
+    if data is not None and (
+      data.lacks_tokenizer() or (data.has_chat and prompt == SAMPLE_PROMPT)
+    ):
       return ''
     return self.generate(params, prompt, count, key, temperature=temperature)
 

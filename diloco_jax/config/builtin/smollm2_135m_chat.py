@@ -15,10 +15,10 @@ from diloco_jax.config.builtin import smollm2_135m
 
 
 def get_config() -> ConfigDict:
-  """Each island trains on 64 steps of 256 tokens of packed conversations."""
+  """Each island trains on 48 steps of 256 tokens of packed conversations."""
   config = smollm2_135m.get_config()
   config.init_from = 'hf:HuggingFaceTB/SmolLM2-135M-Instruct'
-  config.steps = 64
+  config.steps = 48
   config.lora.rank = 16
   config.data.batch = 1
   config.inner.lr = 1e-3

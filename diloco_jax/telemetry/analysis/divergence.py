@@ -3,6 +3,7 @@
 import statistics
 
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.run_dir import RunDir
 
 # The relative rise that counts. Training losses are noisier than held-out ones,
 # and may come from other data.
@@ -30,10 +31,11 @@ def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
   rows = [x for x in run.evaluator if x.get('eval_loss') is not None]
   best = min(rows, key=lambda x: x['eval_loss'], default=None)
   if best and final and _is_far_above(final, best['eval_loss'], HELD_OUT_RISE):
+    hint = '. --step=best selects the best saved model'
     return (
       f'the held-out loss ended at {final:.4g}, far above its best of '
       f'{best["eval_loss"]:.4g} at step {best.get("global_step")}; the run has '
-      'diverged or overfitted. --step=best selects the best saved model'
+      f'diverged or overfitted{hint * RunDir(run.workdir).best.exists()}'
     )
   start = _training_loss(run, slice(_ROWS))
   ends = {
