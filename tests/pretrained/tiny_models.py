@@ -39,10 +39,19 @@ CONFIGS = {
     COMMON, model_type='qwen3', head_dim=10, tie_word_embeddings=True,
     rope_parameters=dict(rope_type='default', rope_theta=300.0),
   ),
+  'mistral': dict(
+    COMMON, model_type='mistral', head_dim=8, rope_theta=200.0,
+    sliding_window=None,
+  ),
+  'smollm3': dict(
+    COMMON, model_type='smollm3', rope_theta=70.0, no_rope_layers=[1, 0],
+    no_rope_layer_interval=2, tie_word_embeddings=True, pad_token_id=0,
+  ),
 }  # fmt: skip
 DTYPES = {
   'llama3': ml_dtypes.bfloat16, 'llama_bias': np.float32,
   'qwen2': np.float16, 'qwen3': ml_dtypes.bfloat16,
+  'mistral': ml_dtypes.bfloat16, 'smollm3': np.float32,
 }  # fmt: skip
 
 

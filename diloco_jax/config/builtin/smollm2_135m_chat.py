@@ -22,6 +22,7 @@ def get_config() -> ConfigDict:
   config.lora.rank = 16
   config.data.batch = 1
   config.inner.lr = 1e-3
-  config.model.remat = True
+  # On a CPU, recomputation saves memory only within a scan.
+  config.model.remat = config.model.scan = True
   config.metrics.final_eval_tokens = 512
   return config
