@@ -77,8 +77,8 @@ class Limits:
   leave_s: float = setting(20.0, 'Seconds for islands to leave a finished run.')
   alone_s: float = setting(
     600.0,
-    'Seconds that an evaluator, or an island after its last step, waits for a '
-    'lost syncer.',
+    'Seconds that an evaluator, a Slurm island, or any island after its last '
+    'step waits for a lost syncer.',
     POSITIVE,
   )
   hello_retry_s: float = setting(

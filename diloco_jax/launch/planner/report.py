@@ -257,6 +257,7 @@ def as_json(plan: Plan, compiled: Compiled | None) -> str:
     'chip_bytes': needed(plan, step),
     'moments': _moments(plan, step) if step else None,
     **dataclasses.asdict(plan),
+    'sharing': plan.sharing._asdict(),
     'host_load': load._asdict() if load else None,
     'peak_resident_bytes': footprint.peaks(plan, temporary_bytes)._asdict(),
     'hosts': sizing.needs(plan)._asdict() if is_tpu else None,

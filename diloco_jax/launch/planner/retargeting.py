@@ -20,7 +20,7 @@ def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
   """
   name, processes = run.mesh.topology, run.mesh.processes
   changes: dict[str, int] = {}
-  if name and not topologies.tpu(name) and 'mesh.processes' not in given:
+  if name and 'mesh.processes' not in given:
     processes = topologies.find(name).hosts
   if name != own and own in topologies.Allowed():
     chips = (
@@ -32,7 +32,11 @@ def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
     )
   if processes != run.mesh.processes:
     changes['mesh.processes'] = processes
-  if changes:
-    flags = ' '.join(f'--config.{path}={x}' for path, x in changes.items())
+  # On a TPU slice the launchers set the processes themselves.
+  told = [
+    x for x in changes if x != 'mesh.processes' or not topologies.tpu(name)
+  ]
+  if told:
+    flags = ' '.join(f'--config.{path}={changes[path]}' for path in told)
     logs.tell(logs.WARNING, f'the plan is for these settings: {flags}')
   return fitting.replace(run, changes)
