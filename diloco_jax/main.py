@@ -1,6 +1,7 @@
 """The entry point of `diloco-jax` and `python -m diloco_jax`."""
 
 from collections.abc import Sequence
+import io
 import sys
 from typing import NoReturn
 
@@ -35,4 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run() -> NoReturn:
   """Runs `sys.argv` as the whole program, and ends the process."""
+  if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == 'strict':
+    # Samples and examples may hold characters that a terminal lacks.
+    sys.stdout.reconfigure(errors='backslashreplace')
   exiting.run(main)

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer_rules
 from diloco_jax.algorithm import pseudogradient
 from diloco_jax.options.outer import OuterOptions as OuterOptions
@@ -17,7 +18,8 @@ from diloco_jax.pytrees import PyTree
 MEAN = 'mean'
 RDA = 'rda'
 RDA_WHOLE = 'rda_whole'
-MERGE_RULES = (MEAN, RDA, RDA_WHOLE)
+ISOTROPIC = 'isotropic'
+MERGE_RULES = (MEAN, RDA, RDA_WHOLE, ISOTROPIC)
 ADAM_B2 = 0.99  # decay of the second moment, where the outer rule is Adam
 
 # Combines pseudo-gradients, given their weights, like `weighted_mean`.
@@ -89,8 +91,8 @@ def merge(
     tx: the outer optimizer.
     is_embedding: name -> whether the tensor is merged by the plain mean.
     rule: of the other tensors: 'mean'; 'rda', tensor by tensor; 'rda_whole',
-      with one norm for all of them. A function merges all tensors, embeddings
-      included, and is not called if there are no `deltas`.
+      with one norm for all of them. 'isotropic' and a function merge all
+      tensors, embeddings included. A function is not called without `deltas`.
     stacked: The names whose first axis counts layers. 'rda' takes their norms
       layer by layer, as if each layer were a tensor of its own.
 
@@ -118,6 +120,9 @@ def _merged(
 ) -> PyTree:
   """Combines pseudo-gradients by a built-in rule; see `merge`."""
   assert rule in MERGE_RULES, rule
+  if rule == ISOTROPIC:
+    mean = pseudogradient.weighted_mean(deltas, weights)
+    return {x: isotropic.equalized(mean[x], x in stacked) for x in theta}
   averaged = {x for x in theta if rule == MEAN or is_embedding.get(x, False)}
 
   def part(names: Set[str]) -> list[dict[str, jax.Array]]:

@@ -148,8 +148,9 @@ class SyncOptions:
   )
   merge: str = setting(
     REQUIRED,
-    'Mean, or radial-directional averaging per tensor or per whole fragment.',
-    NamesOrImportPath(('mean', 'rda', 'rda_whole')),
+    'Mean, radial-directional averaging per tensor or per whole fragment, or '
+    'the mean with equal singular values.',
+    NamesOrImportPath(('mean', 'rda', 'rda_whole', 'isotropic')),
     derived=PRESET,
   )
   upload: str = setting(

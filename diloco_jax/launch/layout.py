@@ -9,7 +9,11 @@ import jax
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
+from diloco_jax.algorithm import isotropic
+from diloco_jax.algorithm import outer
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.island import device_codec
 from diloco_jax.island import sharding
 from diloco_jax.island.anchors import Fragments
@@ -35,13 +39,23 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
   """Fragments and protocol settings, from shapes alone.
 
   Raises:
-    UserError: the given number of fragments does not fit the model.
+    UserError: The fragments do not fit the model or the merge rule.
   """
   most = A.fragments_max(param_shapes, run.sync.strategy, run.sync.split)
   run, messages = config_lib.resolve_layout(run, most)
   partition = A.partition(
     param_shapes, run.sync.fragments, run.sync.strategy, split=run.sync.split
   )
+  if run.sync.merge == outer.ISOTROPIC and (
+    cut := isotropic.cut_matrices(partition)
+  ):
+    problem = Problem(
+      'sync.merge=isotropic',
+      f'{run.sync.fragments} fragments that split the matrix {cut[0]}',
+      'whole matrices',
+      'set sync.split=false, or use fewer sync.fragments',
+    )
+    raise UserError([problem])
   settings = config_lib.protocol_settings(
     run, partition.sizes, partition.fingerprint
   )

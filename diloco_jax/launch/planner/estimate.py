@@ -8,6 +8,8 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import isotropic
+from diloco_jax.algorithm import outer
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import topologies
@@ -79,6 +81,7 @@ class Plan:
   chip_limit: int = 0  # Bytes that JAX may use on a chip; 0 if unknown.
   sharing: device_memory.Sharing = device_memory.Sharing()  # noqa: RUF009
   codes_on_devices: bool = False  # The chips encode and adopt their shards.
+  merge_flops: int = 0  # Of the merge rule's matrix products, in one period.
 
   @property
   def stride(self) -> int:
@@ -246,7 +249,15 @@ def make_plan(
     chip_limit=_chip_limit(run, trainer),
     sharing=_sharing(run),
     codes_on_devices=device_memory.codes_on_devices(run, trainer),
+    merge_flops=_merge_flops(run, partition),
   )
+
+
+def _merge_flops(run: RunConfig, partition: A.Partition) -> int:
+  if run.sync.merge != outer.ISOTROPIC:
+    return 0
+  shapes, stacked = partition.shapes, partition.stacked
+  return sum(isotropic.flops(x, name in stacked) for name, x in shapes.items())
 
 
 def _chip_flops(run: RunConfig, trainer: Trainer) -> float | None:

@@ -9,6 +9,7 @@ from diloco_jax.launch.planner.estimate import Plan
 ISLAND_ON_DEVICES = 2.6e8
 ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
 SYNCER = {False: 9.6e7, True: 2.05e8}
+MERGE_FLOPS_PER_S = 8e10  # Of one core, from experiments/bench/isotropic.py.
 
 
 class Load(NamedTuple):
@@ -27,6 +28,6 @@ def load(plan: Plan) -> Load | None:
   island = ISLAND_ON_HOST[quantizes]
   if plan.codes_on_devices:
     island = ISLAND_ON_DEVICES
-  return Load(
-    due / island, due * plan.islands / plan.shards / SYNCER[quantizes]
-  )
+  merging = due * plan.islands / SYNCER[quantizes]
+  merging += plan.merge_flops / MERGE_FLOPS_PER_S / (plan.period * plan.step_s)
+  return Load(due / island, merging / plan.shards)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import numpy as np
 
 from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry import tape_records
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
@@ -15,8 +16,8 @@ Table = list[tuple[object, ...]]  # Rows of a name and one value per run.
 
 _RESULTS = (
   'evaluated_step', 'global_step', 'tokens_trained', 'inner_steps_total',
-  'steps_skipped', 'merges', 'train_s', 'wall_s', 'tokens_per_s', 'goodput',
-  'bytes_up', 'bytes_down',
+  'steps_skipped', 'merges', 'effective_h', 'train_s', 'wall_s', 'tokens_per_s',
+  'goodput', 'bytes_up', 'bytes_down', 'traffic',
 )  # fmt: skip
 
 
@@ -35,11 +36,35 @@ def differing(settings: Sequence[Values]) -> Table:
   return [row for row in rows if any(x != row[1] for x in row[2:])]
 
 
+def _all_reduce_bytes(run: reader.RunFolder, steps: int | None) -> int | None:
+  """Returns what all `islands` would send to average float32 gradients.
+
+  In a ring all-reduce, each of M workers sends and receives 2 (M - 1) / M times
+  the gradient at every step.
+  """
+  machines = run.kind(tape_records.MACHINE)
+  if not machines or steps is None or len(run.shard_rows) > 1:
+    return None
+  parameters: int = sum(machines[0]['settings']['sizes'])
+  islands: int = run.setting('islands')
+  return steps * 2 * (islands - 1) * 4 * parameters
+
+
 def _summary(run: reader.RunFolder) -> reader.Row:
   status = summary_lib.stored_value(run.workdir, 'status')
-  return summary_lib.summary_of(
+  found = summary_lib.summary_of(
     run, status if isinstance(status, str) else None
   )
+  if found['preset'] != 'data_parallel':
+    return found | {'traffic': 'measured' if found['bytes_up'] else None}
+  # Its own counters cover only the publication of the model to the syncer.
+  size = _all_reduce_bytes(run, found['global_step'])
+  return found | {
+    'bytes_up': size,
+    'bytes_down': size,
+    'traffic': None if size is None else 'computed',
+    'effective_h': 1,
+  }
 
 
 def results(runs: Sequence[reader.RunFolder]) -> Table:

@@ -59,6 +59,19 @@ class CompareTest(absltest.TestCase):
     self.assertEqual(self.out.read_text().count('class="series"'), 8)
     self.assertEqual({x: x.stat().st_mtime_ns for x in old.rglob('*')}, before)
 
+  def test_data_parallelism_has_the_traffic_of_an_all_reduce(self):
+    baseline = self.copy('baseline', preset='data_parallel', islands=4)
+    run = reader.load(baseline)
+    parameters = sum(run.kind('machine')[0]['settings']['sizes'])
+    rows = {
+      x[0]: x[1:] for x in comparison.results([run, reader.load(RELEASED)])
+    }
+    self.assertEqual(rows['traffic'], ('computed', 'measured'))
+    each = 2 * 3 / 4 * 4 * parameters * rows['global_step'][0]
+    self.assertEqual(rows['bytes_up'][0], 4 * each)
+    self.assertGreater(*rows['bytes_down'])
+    self.assertEqual(rows['effective_h'][0], 1)
+
   def test_an_unfinished_run_of_another_task_is_read_without_its_code(self):
     own = self.copy('<own>', task='own_module:task')
     (own / 'own_module.py').touch()

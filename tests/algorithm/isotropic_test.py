@@ -1,0 +1,88 @@
+"""IsoLoCo's merge against its published equations in NumPy."""
+
+import jax
+import numpy as np
+import pytest
+
+from diloco_jax import algorithm
+from diloco_jax.algorithm import isotropic
+
+
+def reference(x):
+  u, values, vt = np.linalg.svd(np.float64(x), full_matrices=False)
+  return values.mean(-1)[..., None, None] * (u @ vt)
+
+
+def decaying(rows, columns, seed=0):
+  """A matrix whose singular values fall by a factor of 100, as updates do."""
+  x = np.random.default_rng(seed).normal(size=(rows, columns))
+  u, values, vt = np.linalg.svd(x, full_matrices=False)
+  return np.float32(u * np.geomspace(1, 0.01, len(values)) @ vt)
+
+
+def error(got, wanted):
+  return np.linalg.norm(got - wanted) / np.linalg.norm(wanted)
+
+
+def test_outer_steps_follow_the_equations():
+  rng = np.random.default_rng(0)
+  shapes = {'embed': (9, 4), 'stack': (3, 4, 6), 'gains': (3, 4), 'bias': (5,)}
+
+  def draw():
+    return {k: rng.standard_normal(x, np.float32) for k, x in shapes.items()}
+
+  tx, theta = algorithm.outer_optimizer(1.8, 0.8), draw()
+  wanted, state = dict(theta), tx.init(theta)
+  momentum = dict.fromkeys(shapes, 0.0)
+  merge = algorithm.make_merge(
+    tx, {'embed': True}, 'isotropic', frozenset({'stack', 'gains'})
+  )
+  for _ in range(3):
+    deltas, weights = [draw(), draw(), draw()], np.float32([1, 3, 0])
+    theta, state = merge(theta, state, deltas, weights, 1.0)
+    for name in shapes:
+      mean = np.average([x[name] for x in deltas], 0, weights)
+      step = reference(mean) if name in ('embed', 'stack') else mean
+      momentum[name] = 0.8 * momentum[name] + step
+      wanted[name] = wanted[name] - 1.8 * (step + 0.8 * momentum[name])
+      np.testing.assert_allclose(theta[name], wanted[name], atol=1e-4)
+
+
+@pytest.mark.parametrize('side_max', [0, 1000], ids=['iteration', 'svd'])
+@pytest.mark.parametrize('shape', [(48, 48), (200, 40), (1, 7)])
+def test_both_methods_at_any_scale(monkeypatch, side_max, shape):
+  monkeypatch.setattr(isotropic, 'SVD_SIDE_MAX', side_max)
+  x, equalize = decaying(*shape), jax.jit(lambda x: isotropic.equalized(x))
+  for scale in 1e-25, 1.0, 1e25:
+    assert error(np.float64(equalize(x * scale)) / scale, reference(x)) < 2e-3
+  assert not np.any(equalize(0 * x))
+
+
+def test_a_convolution_kernel_is_one_matrix():
+  x = decaying(3 * 3 * 4, 5)
+  got = isotropic.equalized(x.reshape(3, 3, 4, 5))
+  assert error(got.reshape(x.shape), reference(x)) < 1e-4
+
+
+def test_a_slice_of_an_embedding_approximates_the_whole():
+  x = decaying(4096, 16)
+  assert error(isotropic.equalized(x[1::4]), reference(x)[1::4]) < 0.1
+
+
+@pytest.mark.parametrize(
+  ('shapes', 'cut'),
+  [
+    ({'embed': (2**15, 64), 'w': (64, 64)}, []),
+    ({'layers': {'a': (8, 256, 256), 'b': (8, 256)}}, []),
+    ({'w': (2048, 1024), 'b': (8,)}, ['w']),
+  ],
+)
+def test_split_matrices_are_named(shapes, cut):
+  params = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(x, np.float32),
+    shapes,
+    is_leaf=lambda x: isinstance(x, tuple),
+  )
+  partition = algorithm.partition(params, 4, split=True)
+  assert partition.slices
+  assert isotropic.cut_matrices(partition) == cut

@@ -1,0 +1,54 @@
+"""Whole runs and plans with IsoLoCo's merge."""
+
+import dataclasses
+
+import jax
+import numpy as np
+import pytest
+
+import diloco_jax
+from diloco_jax import config as config_lib
+from diloco_jax.config.builtin import isoloco
+from diloco_jax.config.builtin import lm_1b
+from diloco_jax.errors import UserError
+from diloco_jax.launch import assembly
+from diloco_jax.launch.planner import estimate
+from diloco_jax.launch.planner import keeping_up
+
+
+def small():
+  config = isoloco.get_config()
+  config.islands, config.steps = 2, 48
+  config.model.width, config.model.depth, config.data.sequence = 16, 1, 16
+  config.sync.period, config.sync.fragments = 8, 4
+  config.metrics.final_eval_tokens, config.metrics.status_port = 1024, -1
+  return config
+
+
+@pytest.mark.parametrize(
+  ('runtime', 'shards'), [('virtual', 1), ('threads', 2)]
+)
+def test_islands_learn(runtime, shards):
+  config = small()
+  config.sync.shards, config.launch.step_floor_ms = shards, 20
+  task = assembly.make_task(config_lib.resolve(config))
+  result = diloco_jax.run(task, config, runtime=runtime)
+  assert result.summary['status'] == 'ok'
+  assert result.summary['eval_loss'] < 4.0  # It starts at 5.5.
+
+
+def test_a_split_matrix_is_refused():
+  shapes = {'w': jax.ShapeDtypeStruct((2048, 1024), np.float32)}
+  with pytest.raises(UserError, match=r'isotropic.*split the matrix w'):
+    assembly.layout(config_lib.resolve(small()), shapes)
+
+
+def test_the_plan_counts_the_merge():
+  config, loads = lm_1b.get_config(), {}
+  config.model.depth, config.sync.fragments = 2, 1
+  for rule in 'mean', 'isotropic':
+    config.sync.merge = rule
+    run = config_lib.resolve(config)
+    plan = estimate.slice_plan(run, assembly.make_task(run), 16)
+    loads[rule] = keeping_up.load(dataclasses.replace(plan, step_s=1.0)).merging
+  assert loads['isotropic'] > 10 * loads['mean']
