@@ -97,7 +97,7 @@ def check(run: RunConfig) -> None:
   processes = max(
     of_island(run, k).mesh.processes for k in range(run.island_count)
   )
-  if processes > 1 and run.launch.runtime == 'threads':
+  if processes > 1 and run.launch.runtime in ('threads', 'virtual'):
     expected = f'1 with launch.runtime={run.launch.runtime}'
     fix = 'islands of several processes need launch.runtime=processes'
     problems.append(Problem('mesh.processes', str(processes), expected, fix))

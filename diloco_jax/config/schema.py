@@ -259,7 +259,20 @@ class LaunchOptions:
   """Where the islands and the syncer run."""
 
   runtime: str = setting(
-    'processes', 'What islands run in.', ('processes', 'threads', 'ray')
+    'processes',
+    'What islands run in; virtual is one process with a simulated clock.',
+    ('processes', 'threads', 'ray', 'virtual'),
+  )
+  latency_ms: float = setting(
+    0.0,
+    "One-way latency of an island's link in virtual time; 0 means 1% of a step.",
+    released=0.0,
+  )
+  bandwidth_mbps: float = setting(
+    0.0,
+    "Mbit/s of an island's link in each direction in virtual time; 0 means "
+    'unlimited.',
+    released=0.0,
   )
   step_floor_ms: float = setting(0.0, 'Shortest inner step in milliseconds.')
   speed: float = setting(
@@ -348,6 +361,12 @@ class MetricsOptions:
     REQUIRED,
     'Fewest seconds between evaluations; 0 evaluates only at the end.',
     fallback=10.0,
+  )
+  eval_every_steps: int = setting(
+    0,
+    'Evaluate every this many global steps, in place of eval_every_s; 0 does '
+    'not.',
+    released=0,
   )
   eval_tokens: int = setting(
     65_536, 'Held-out tokens per evaluation during training.', COUNT

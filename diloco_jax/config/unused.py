@@ -159,6 +159,11 @@ def warnings(run: RunConfig) -> list[str]:
       run.launch.runtime == 'ray',
       'launch.runtime=ray',
     ),
+    (
+      ('launch.latency_ms', 'launch.bandwidth_mbps'),
+      run.launch.runtime == 'virtual',
+      'launch.runtime=virtual',
+    ),
   )
   given = changed(run)
   return _clamped(run) + [

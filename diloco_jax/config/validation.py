@@ -206,7 +206,7 @@ def check_options(flat: Flat, given: Mapping[str, Any]) -> list[Problem]:
       )
     )
   runtime = flat['launch.runtime']
-  if flat['chaos'] and runtime != 'processes':
+  if flat['chaos'] and runtime not in ('processes', 'virtual'):
     expected = f'none with launch.runtime={runtime}'
     fix = 'faults strike the processes of one machine: launch.runtime=processes'
     problems.append(Problem('chaos', flat['chaos'], expected, fix))

@@ -142,7 +142,7 @@ def run(
     task: A `tasks.base.Task`, or a function from the resolved config to one.
     config: A ConfigDict as in experiments/configs/, or a resolved one.
     runtime: `threads` runs in real time. `virtual` simulates time and is
-      bitwise reproducible.
+      bitwise reproducible; `launch.runtime=virtual` also selects it.
     workdir: The run directory or its URL; by default a temporary directory. In
       threads, a run that it already holds is resumed.
     during: Called beside a run in threads, with a `launch.threads.ThreadRun`
@@ -168,6 +168,8 @@ def run(
 
   if runtime not in ('threads', 'virtual'):
     raise ValueError(f'runtime {runtime!r}, expected threads or virtual')
+  if getattr(getattr(config, 'launch', None), 'runtime', '') == 'virtual':
+    runtime = 'virtual'
   if during is not None and runtime != 'threads':
     raise ValueError(f'during is for threads, not for {runtime}')
   platforms.require()

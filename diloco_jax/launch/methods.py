@@ -103,6 +103,16 @@ def download(run: RunConfig) -> str | A.Codec:
   return _codec('sync.download', run.sync.download)
 
 
+def wire_bytes(
+  partition: A.Partition, fragment: int, codec: str | A.Codec
+) -> int:
+  """Returns the size of an encoded fragment."""
+  return sum(
+    math.prod(shape) * np.dtype(dtype).itemsize
+    for shape, dtype in A.encoded_spec(partition.specs(fragment), codec)
+  )
+
+
 def check(run: RunConfig, partition: A.Partition) -> None:
   """Raises UserError if the user's functions do not fit these fragments."""
   fragments = [partition.specs(p) for p in range(len(partition.sizes))]

@@ -223,7 +223,9 @@ def _final_evaluator(args: argparse.Namespace) -> int:
     run = evaluator_role.as_measured(run)
   else:
     run = dataclasses.replace(run, mesh=overrides.of_island(run, 0).mesh)
-  metrics = dataclasses.replace(run.metrics, eval_every_s=0.0)
+  metrics = dataclasses.replace(
+    run.metrics, eval_every_s=0.0, eval_every_steps=0
+  )
   run = dataclasses.replace(run, metrics=metrics)
   choose_log(run, 'evaluator', 0)
   task = assembly.make_task(run)

@@ -24,6 +24,7 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch import departures
 from diloco_jax.launch import methods
+from diloco_jax.launch import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import recorder
 from diloco_jax.launch.roles import syncer as syncer_role
@@ -56,6 +57,10 @@ from diloco_jax.telemetry.tape_segments import Sealing
 
 STEP_S = 1.0  # of virtual time, where the configuration gives no floor
 ROW_EVERY_S = 10.0  # of the syncer's metrics
+
+
+class StalledError(RuntimeError):
+  """The run has not finished by the deadline of its scenario."""
 
 
 class _Trainer:
@@ -180,7 +185,11 @@ class _Contents(array_backend.Contents):
     state = None
     if export_to is not None:
       state = evaluator_role.export_state(self._shared, placed, export_to)
-    tokens_max = self._run.metrics.final_eval_tokens
+    metrics = self._run.metrics
+    is_periodic = export_to is None and metrics.eval_every_steps
+    tokens_max = (
+      metrics.eval_tokens if is_periodic else metrics.final_eval_tokens
+    )
     measured = evaluator_role.measure(
       self._shared, self._task, placed, tokens_max, state=state
     )
@@ -260,7 +269,7 @@ class _Folder(Observer):
       self._tapes[name].append(kind, fields)
     if name == tape_records.SYNCER:
       if self._now >= self._row_at:
-        self._row(new, world.syncer.contents.store)
+        self._row(new, world)
       if step := self._milestones.due(new):
         self._milestones.keep(step, world.syncer.contents.store)
       every = self._evaluate_every
@@ -310,10 +319,17 @@ class _Folder(Observer):
       metrics=trainer.metrics,
     )
 
-  def _row(self, state: s.SyncerState, store: Store) -> None:
+  def _row(self, state: s.SyncerState, world: World) -> None:
     self._row_at = self._now + ROW_EVERY_S
+    traffic = {
+      f'{name}_{way}': round(4 * values)
+      for way, values in world.network.delivered.items()
+      for name in ('bytes', 'bulk')
+    }
     self._syncer.row(
-      **syncer_role.metrics_row(state, self._now), **store.statistics.row()
+      **syncer_role.metrics_row(state, self._now),
+      **world.syncer.contents.store.statistics.row(),
+      **traffic,
     )
 
   def evaluate(self, world: World, *, final: bool) -> None:
@@ -329,10 +345,11 @@ class _Folder(Observer):
       capped=found['capped'],
     )
 
-  def close(self, state: s.SyncerState, store: Store) -> None:
+  def close(self, world: World) -> None:
+    state, store = world.syncer.state, world.syncer.contents.store
     self._milestones.finish(state, store)
     self._milestones.close()
-    self._row(state, store)
+    self._row(state, world)
     self._evaluations.close()
     self._syncer.close()
     for metrics in self._islands.values():
@@ -380,7 +397,7 @@ def run_in_virtual_time(
     world_of: makes the world of the run from a calm one: how long things
       take, and what goes wrong.
     evaluate: measure the held-out loss of the final Θ.
-    evaluate_every: and of Θ after each so many global steps; 0: not.
+    evaluate_every: Replaces `metrics.eval_every_steps`.
     params: The initial parameters, in place of those of `task.init`.
 
   Raises:
@@ -391,6 +408,7 @@ def run_in_virtual_time(
   shards.refuse(run.sync.shards, 'virtual time')
   params_like = assembly.param_shapes(task, run.seed)
   planned = assembly.layout(run, params_like)
+  faults = virtual_conditions.faults(run)
   departures.tell_at_start(run, planned)
   if run.mesh.peak_tflops:
     logs.tell(logs.WARNING, 'mesh.peak_tflops has no effect in virtual time.')
@@ -406,22 +424,25 @@ def run_in_virtual_time(
         world.syncer.state.global_step,
         keeps=workdir is not None,
       ),
-      evaluate_every,
+      evaluate_every or run.metrics.eval_every_steps,
       run.metrics.tensorboard and workdir is not None,
       recorder.sealing_of(run),
     )
-    calm, borrows = scenario_of(planned), assembly.borrows(run, task)
-    scenario = world_of(dataclasses.replace(calm, borrows=borrows))
+    given = virtual_conditions.applied(scenario_of(planned), planned)
+    borrows = assembly.borrows(run, task)
+    scenario = world_of(
+      dataclasses.replace(given, borrows=borrows, faults=faults)
+    )
     assert scenario.settings == planned.settings
     world = World(scenario, (observer,), contents=contents)
     world.run_to_end()
     if not world.finished:
-      raise RuntimeError(f'the run stands still: {world.syncer.state.phase}')
+      raise StalledError(f'the run stands still: {world.syncer.state.phase}')
     params = world.syncer.contents.store.parameters(params_like)
     parameters.save(RunDir(folder).model, params)
     if evaluate:
       observer.evaluate(world, final=True)
-    observer.close(world.syncer.state, world.syncer.contents.store)
+    observer.close(world)
     own = [host.contents.params for host in world.islands.values()]
     whole = assembly.with_frozen(run, task, folder, params)
     result = collect(folder, whole, own)

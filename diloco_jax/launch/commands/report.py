@@ -71,7 +71,7 @@ def close_books(
   summary_lib.write_summary(workdir, summary)
   report.write_report(workdir)
   departures.warn_of_period(workdir, summary)
-  _tell(workdir, summary)
+  tell(workdir, summary)
   code = EXIT_CODES.get(summary['status'], EXIT_CODES[FAILED])
   missed = not summary.get('chaos', {'ok': True})['ok']
   return code or (EXIT_CODES[FAILED] if missed else 0)
@@ -88,7 +88,8 @@ def _last_summary(workdir: pathlib.Path) -> dict[str, Any]:
     return {}
 
 
-def _tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:
+def tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:
+  """Prints the main results of a run, and its warnings."""
   shown = (
     'status', 'merges', 'effective_h', 'eval_loss', 'tokens_trained',
     'goodput', 'wall_s',

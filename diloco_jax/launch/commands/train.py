@@ -14,9 +14,11 @@ import jax
 
 from diloco_jax.chaos import real
 from diloco_jax.config import overrides
+from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.island import skipping
 from diloco_jax.island import topologies
 from diloco_jax.launch import assembly
 from diloco_jax.launch import fault_injection
@@ -292,10 +294,29 @@ class TrainingRun:
 
 def train(run: RunConfig, workdir: pathlib.Path) -> int:
   """Runs `train`; returns the exit code. For the main thread."""
+  if run.launch.runtime == 'virtual':
+    return _train_in_virtual_time(run, workdir)
   with contextlib.closing(_hosts(run)) as hosts:
     # The notice of a preemption ends a run in order, as Ctrl-C does.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     return train_on(run, workdir, hosts)
+
+
+def _train_in_virtual_time(run: RunConfig, workdir: pathlib.Path) -> int:
+  from diloco_jax.launch import virtual  # It imports the simulator.
+
+  platforms.require()
+  user_code.load(user_code.named(run))
+  task = assembly.make_task(run)
+  role.choose_log(run, 'launcher', 0)
+  logs.tell('virtual', 'training in virtual time; all times are simulated')
+  try:
+    summary = virtual.run_in_virtual_time(task, run, workdir).summary
+  except (skipping.DivergedError, virtual.StalledError) as error:
+    logs.tell(logs.FAILED, str(error))
+    return report.EXIT_CODES[report.FAILED]
+  report.tell(workdir, summary | {'divergence': None})  # It has been told.
+  return report.EXIT_CODES[summary['status']]
 
 
 def _hosts(run: RunConfig) -> hosts_lib.Hosts:

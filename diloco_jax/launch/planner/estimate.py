@@ -5,7 +5,6 @@ import math
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import isotropic
@@ -214,7 +213,7 @@ def make_plan(
   kernel, reason = island.attention or (None, None)
   peak = _chip_flops(run, trainer)
   up, down = (
-    [_wire_bytes(partition, p, codec) for p in range(run.sync.fragments)]
+    [methods.wire_bytes(partition, p, codec) for p in range(run.sync.fragments)]
     for codec in (methods.upload(run), methods.download(run))
   )
   return Plan(
@@ -337,15 +336,6 @@ def _evaluates_on_chips(run: RunConfig, plan: Plan) -> bool:
   return not plan.on_cpu and (plan.sharing.evaluator or is_one_host)
 
 
-def _wire_bytes(
-  partition: A.Partition, fragment: int, codec: str | A.Codec
-) -> int:
-  return sum(
-    math.prod(shape) * np.dtype(dtype).itemsize
-    for shape, dtype in A.encoded_spec(partition.specs(fragment), codec)
-  )
-
-
 def _kept(run: RunConfig, island: Island) -> Any:
   """Shapes of what is kept for the backward pass, of one part of a batch."""
   parts = run.inner.accumulate
@@ -421,7 +411,7 @@ def _evaluator_parts(run: RunConfig, island: Island) -> Parts:
   parts = {'parameters': 4 * size, 'copy that is evaluated': 4 * size}
   if frozen := _bytes(island.trainer.frozen_shapes):
     parts['frozen parameters'] = frozen
-  if run.metrics.eval_every_s:
+  if run.metrics.eval_every_s or run.metrics.eval_every_steps:
     parts['exported parameters'] = 4 * size
   if isinstance(run.model, ModelOptions):
     # The parameters on the host are freed before any of these are computed.

@@ -238,7 +238,9 @@ class Evaluation:
       run, task, beside=beside, workdir=workdir
     )
     self._evaluator: Evaluator | None = None
-    if exported and run.metrics.eval_every_s <= 0:
+    if exported and not (
+      run.metrics.eval_every_s or run.metrics.eval_every_steps
+    ):
       endpoint.close()
     else:
       planned = assembly.layout(run, self._trainer.param_shapes)
@@ -339,14 +341,19 @@ class Evaluation:
     evaluator = self._evaluator
     assert evaluator is not None
     every = self._run.metrics.eval_every_s
-    due = self._begun_at + every
+    steps = self._run.metrics.eval_every_steps
+    due, due_step = self._begun_at + every, steps
     while not self._closing.wait(LOOK_EVERY_S):
       if evaluator.failure is not None:
         self._failure = evaluator.failure
         return
       if evaluator.finished.is_set():
         return
-      if every <= 0 or self._clock.now() < due:
+      if steps:
+        if evaluator.global_step < due_step:
+          continue
+        due_step = (evaluator.global_step // steps + 1) * steps
+      elif every <= 0 or self._clock.now() < due:
         continue
       try:
         pause_s = self._evaluate_periodically(evaluator)
@@ -380,7 +387,7 @@ class Evaluation:
     tokens = self._sample.tokens or 0
     meter = _Meter(self._sample, self._clock.now)
     affordable_s = math.inf
-    if is_first and metrics.eval_time_share:
+    if is_first and metrics.eval_time_share and not metrics.eval_every_steps:
       earned_s = metrics.eval_time_share * (began - self._begun_at)
       affordable_s = metrics.eval_every_s + earned_s
 

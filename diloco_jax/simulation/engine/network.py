@@ -82,6 +82,7 @@ class Network:
     self.links: dict[int, Link] = {}
     self.connections: dict[str, Connection] = {}
     self._made = 0
+    self.delivered = {UP: 0.0, DOWN: 0.0}  # Payloads, in float32 values.
     self.to_syncer: Callable[[Connection, m.Message, Any], None]
     self.tell_syncer: Callable[[Connection], None]
     self.on_progress: Callable[[Connection, m.Message], None]
@@ -263,6 +264,8 @@ class Network:
   ) -> None:
     if not connection.open:
       return
+    if type(message) in BULK:
+      self.delivered[way] += self._size(message)
     if way == UP:
       self.to_syncer(connection, message, value)
     else:
