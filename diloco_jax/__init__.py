@@ -2,7 +2,8 @@
 
 `diloco_jax.run` is a whole run in this process, `diloco_jax.connect` joins one
 from any training loop, `diloco_jax.load` gives the model of a run folder,
-`diloco_jax.algorithm` has the mathematics on its own.
+`diloco_jax.sweep` compares many runs, and `diloco_jax.algorithm` has the
+mathematics on its own.
 """
 
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 from diloco_jax import moved
 
 __version__ = '0.1.0'
-__all__ = ['connect', 'load', 'run']
+__all__ = ['connect', 'load', 'run', 'sweep']
 
 
 def __getattr__(name: str) -> Any:
@@ -25,6 +26,10 @@ def __getattr__(name: str) -> Any:
       from diloco_jax.launch.client import connect
 
       return connect
+    if name == 'sweep':
+      from diloco_jax.launch.commands.sweep import sweep
+
+      return sweep
     from diloco_jax.launch import run
     from diloco_jax.launch.rundir.loading import load
   return {'load': load, 'run': run}[name]

@@ -265,6 +265,37 @@ def evaluate(words: Sequence[str]) -> int:
   return 0
 
 
+def sweep(words: Sequence[str]) -> int:
+  args = _parse('sweep', words)
+  given = parser.settings(args)
+  problems = [
+    Problem(f'--{x}', 'nothing', 'a value', 'see --help')
+    for x in ('config', 'workdir')
+    if args[x].value is None
+  ]
+  if given.get('launch.runtime', 'virtual') != 'virtual':
+    got = given['launch.runtime']
+    problems.append(Problem('--config.launch.runtime', got, 'virtual', ''))
+  if 'seed' in given and args.seeds:
+    problems.append(
+      Problem('--config.seed, --seeds', 'both', 'one of them', '')
+    )
+  if problems:
+    raise UserError(problems)
+  from diloco_jax.launch.commands import sweep as sweep_lib
+
+  rows = sweep_lib.sweep(
+    args.config,
+    args.workdir,
+    grid=sweep_lib.parse_grid(args.config, args.grid or ()),
+    arms=args.arms and sweep_lib.load_arms(args.arms),
+    seeds=args.seeds,
+    baseline=args.baseline,
+    jobs=args.jobs,
+  )
+  return int(any(x['status'] != 'ok' for x in rows))
+
+
 def _typed_lines() -> Iterator[str]:
   """Yields the lines of standard input, and prompts for them in a terminal."""
   with contextlib.suppress(EOFError):

@@ -35,7 +35,15 @@ from diloco_jax.errors import Problem
 
 VERBS = tuple(SUBCOMMANDS)
 # Their --config describes a run.
-CONFIG_VERBS = ('train', 'syncer', 'slurm', 'plan', 'benchmark', 'tokenize')
+CONFIG_VERBS = (
+  'train',
+  'syncer',
+  'slurm',
+  'plan',
+  'benchmark',
+  'tokenize',
+  'sweep',
+)
 HELP_FLAGS = ('--help', '-help', '-h', '--helpshort', '--helpfull')
 _SETTING = 'config.'
 _NAMES = {verb: [f.name for f in x.flags] for verb, x in SUBCOMMANDS.items()}
@@ -106,7 +114,8 @@ def parse(argv: Sequence[str], flag_values: flags.FlagValues) -> list[str]:
       fix = 'add --config=FILE or --config=NAME'
       problems.append(Problem('--config', 'settings but no config', '', fix))
     if problems and config is not None:  # Report the invalid settings too.
-      check = _check_run if 'workdir' in _NAMES[verb] else planned_run
+      is_run = 'workdir' in _NAMES[verb] and verb != 'sweep'
+      check = _check_run if is_run else planned_run
       try:
         check(*run_arguments(verb, flag_values))
       except errors.UserError as e:
@@ -282,6 +291,8 @@ def _missing(required: Iterable[str], given: set[str]) -> Iterator[Problem]:
 def run_arguments(verb: str, values: flags.FlagValues) -> tuple[Any, ...]:
   """Returns the arguments of `new_run` or `planned_run` from parsed flags."""
   overrides = tuple(values['config'].override_values)
+  if verb == 'sweep':  # Its directory holds many runs.
+    return values.config, overrides, None, None
   if verb in ('tokenize', 'benchmark'):
     return values.config, overrides, None, None
   last = values.topology if verb == 'plan' else values.workdir

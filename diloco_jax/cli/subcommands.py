@@ -378,6 +378,29 @@ SUBCOMMANDS = {
   'report': Subcommand(
     "Regenerate a run's summary.json and report.html.", (_RUN,), ('workdir',)
   ),
+  'sweep': Subcommand(
+    'Train a grid of runs in virtual time, beside data parallelism.',
+    (
+      _CONFIG,
+      flag('workdir', Kind('DIR', 'a local directory', _local),
+           'Receives the runs, results.csv and sweep.html.'),
+      flags.MultiFlag(
+        Kind('KEY=A,B', 'KEY=A,B'), flags.ArgumentSerializer[object](), 'grid',
+        None, 'The values of one setting. Repeat it for more settings.'),
+      flag('arms', Kind('FILE', 'a file', _local),
+           'A Python file whose get_arms() returns the settings of each arm by '
+           'its name.'),
+      flag('seeds', Kind('A:B', 'A:B with 0 <= A < B', _seeds),
+           "The seeds from A to B-1. The default is the config's seed."),
+      flags.BooleanFlag(
+        'baseline', True, 'Add data-parallel runs with as many tokens.'),
+      flag('jobs', _number(int, 1, 1024),
+           'The number of runs at once, on CPUs.', '1'),
+    ),
+    ('config', 'workdir'), 'Overrides a setting of all runs; see train --help.',
+    'Finished runs are skipped, and a run that fails does not stop the others.',
+    '1 if a run failed',
+  ),
   'compare': Subcommand(
     'Compare the settings, results and loss curves of runs.',
     (flag('out', Kind('FILE', 'a file', _or_url(_expand)),

@@ -366,14 +366,12 @@ def _island(args: argparse.Namespace) -> int:
     peers=peers,
   )
   outcome = island_role.run_incarnation(context)
-  jsonl.write_atomic(
-    RunDir(args.workdir).outcome(args.index),
-    json.dumps({'reason': outcome.reason, 'steps': outcome.steps}),
-  )
+  fields = {'reason': outcome.reason, 'steps': outcome.steps}
+  jsonl.write_atomic(run_dir.outcome(args.index), json.dumps(fields))
   logs.tell(
     'ended',
     f'island {args.index}: {outcome.reason} after {outcome.steps} steps',
-    {'reason': outcome.reason, 'steps': outcome.steps},
+    fields,
   )
   return _EXITS.get(outcome.reason, 0)
 

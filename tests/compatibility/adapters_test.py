@@ -79,7 +79,12 @@ def test_forget_removes_one_shard_and_the_gathered_model(tmp_path):
 
 def test_tables_of_settings():
   check = old('config_check')
-  assert check.CHOICES['sync.merge'] == ('mean', 'rda', 'rda_whole')
+  assert check.CHOICES['sync.merge'] == (
+    'mean',
+    'rda',
+    'rda_whole',
+    'isotropic',
+  )
   assert check.RANGES['data.fold'] == check.Range(0, 4)
   assert check.RANGES['model.depth'] == check.COUNT
   assert old('config_metrics').section()['eval_tokens'] == 65_536

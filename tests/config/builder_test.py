@@ -501,6 +501,7 @@ class ConfigFilesTest(parameterized.TestCase):
     configs = module.get_config(), module.get_config()
     for config in configs:
       config.init_from = ''  # A slow test covers the download.
+      config.lora.rank = 0
     first, second = map(config_lib.resolve, configs)
     self.assertEqual(schema.config_hash(first), schema.config_hash(second))
 

@@ -66,10 +66,10 @@ class Place:
   known: int = 0  # incarnation that was there before this process
   due_s: float | None = None  # to be started
   given_up: bool = False
-  refusal: str = ''  # Its last line, if it has exited with code 2.
   done: bool = False  # a syncer that has ended the run
   writes: WriteWatch | None = None  # of the child
   reads: heartbeat.Watch | None = None  # of the child, while it starts
+  refusal: str = ''  # Its last line, if it has exited with code 2.
 
   @property
   def name(self) -> str:

@@ -50,19 +50,6 @@ def _names(folders: Sequence[locations.Location]) -> list[str]:
   return names if len(set(names)) == len(names) else list(map(str, folders))
 
 
-def _cell(value: object) -> str:
-  if isinstance(value, float):
-    return f'{value:.0f}' if abs(value) >= 1e5 else f'{value:.6g}'
-  return '-' if value is None else str(value) or "''"
-
-
-def _text(head: Sequence[str], rows: comparison.Table) -> str:
-  cells = [list(head), *([_cell(x) for x in row] for row in rows)]
-  widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-  lines = ('  '.join(map(str.ljust, row, widths)).rstrip() for row in cells)
-  return '\n'.join(lines)
-
-
 def _plots(
   title: str, names: Sequence[str], curves: Sequence[comparison.Curve]
 ) -> str:
@@ -122,7 +109,7 @@ def compare(folders: Sequence[locations.Location], out: pathlib.Path) -> str:
   )
   _write(out, page.document('Comparison of runs', sections), local)
   tables = (
-    _text(('setting', *names), settings) if settings else same,
-    _text(('result', *names), results),
+    comparison.as_text(('setting', *names), settings) if settings else same,
+    comparison.as_text(('result', *names), results),
   )
   return '\n\n'.join(tables)

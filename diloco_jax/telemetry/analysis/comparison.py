@@ -50,7 +50,8 @@ def _all_reduce_bytes(run: reader.RunFolder, steps: int | None) -> int | None:
   return steps * 2 * (islands - 1) * 4 * parameters
 
 
-def _summary(run: reader.RunFolder) -> reader.Row:
+def totals(run: reader.RunFolder) -> reader.Row:
+  """Returns the summary of a run, with traffic that methods can be compared by."""
   status = summary_lib.stored_value(run.workdir, 'status')
   found = summary_lib.summary_of(
     run, status if isinstance(status, str) else None
@@ -69,7 +70,7 @@ def _summary(run: reader.RunFolder) -> reader.Row:
 
 def results(runs: Sequence[reader.RunFolder]) -> Table:
   """Returns the main totals of each run, so far if it is unfinished."""
-  summaries = [_summary(run) for run in runs]
+  summaries = [totals(run) for run in runs]
   evaluated = {k for x in summaries for k in x if k.startswith(scalars.EVAL)}
   evaluated -= {'eval_loss', 'eval_loss_reference'}
   rows: Table = [('status', *(x['status'] or 'unfinished' for x in summaries))]
@@ -78,6 +79,20 @@ def results(runs: Sequence[reader.RunFolder]) -> Table:
     if any(value is not None for value in values):
       rows.append((key, *values))
   return rows
+
+
+def _cell(value: object) -> str:
+  if isinstance(value, float):
+    return f'{value:.0f}' if abs(value) >= 1e5 else f'{value:.6g}'
+  return '-' if value is None else str(value) or "''"
+
+
+def as_text(head: Sequence[str], rows: Table) -> str:
+  """Returns a table with aligned columns."""
+  cells = [list(head), *([_cell(x) for x in row] for row in rows)]
+  widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+  lines = ('  '.join(map(str.ljust, row, widths)).rstrip() for row in cells)
+  return '\n'.join(lines)
 
 
 def _steps(run: reader.RunFolder) -> list[reader.Row]:

@@ -1,0 +1,119 @@
+"""`sweep`: trains a grid of runs and their baselines, and compares them."""
+
+from collections.abc import Mapping, Sequence
+import contextlib
+import os
+import pathlib
+import runpy
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+from diloco_jax import extensions
+from diloco_jax.bucket import locations
+from diloco_jax.config import flag_values
+from diloco_jax.config import validation
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch.rundir.prepare import Lock
+from diloco_jax.launch.sweeps import design
+from diloco_jax.launch.sweeps import results
+from diloco_jax.launch.sweeps import running
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.run_dir import RunDir
+
+
+def parse_grid(config: ConfigDict, words: Sequence[str]) -> design.Grid:
+  """Returns the grid that --grid=KEY=A,B flags give, or raises UserError."""
+  types = config_lib.leaf_types(config)
+  grid: dict[str, list[object]] = {}
+  for word in words:
+    where = f'--grid={word}'
+    path, _, text = word.removeprefix('config.').partition('=')
+    if path not in types:
+      problem = validation.unknown_key(where, path, list(types), 'train --help')
+      raise UserError([problem])
+    try:
+      values = [
+        flag_values.parse(types[path], x.strip()) for x in text.split(',')
+      ]
+    except (TypeError, ValueError):
+      values = []
+    if not text or not values:
+      expected = f'KEY=A,B with values of type {types[path].__name__}'
+      raise UserError([Problem(where, text or 'no values', expected, '')])
+    grid.setdefault(path, []).extend(values)
+  return grid
+
+
+def load_arms(path: pathlib.Path) -> Mapping[str, design.Settings]:
+  """Returns what `get_arms()` in a Python file returns, or raises UserError."""
+  expected = 'a get_arms() that returns a dict of settings for each name'
+  extensions.add_folder(path.resolve().parent)
+  try:
+    arms = runpy.run_path(str(path))['get_arms']()
+    found = {str(name): dict(settings) for name, settings in arms.items()}
+  except Exception as e:  # A user's file may raise anything.
+    got = extensions.describe_error(e)
+    raise UserError([Problem(f'--arms={path}', got, expected, '')]) from e
+  if not found:
+    raise UserError([Problem(f'--arms={path}', 'no arms', expected, '')])
+  return found
+
+
+def sweep(
+  config: ConfigDict,
+  workdir: str | os.PathLike[str],
+  *,
+  grid: design.Grid | None = None,
+  arms: Mapping[str, design.Settings] | None = None,
+  seeds: Sequence[int] | None = None,
+  baseline: bool = True,
+  jobs: int = 1,
+  task: Task | running.Factory | None = None,
+) -> list[reader.Row]:
+  """Trains each arm at each point of a grid in virtual time, and prints a table.
+
+  Finished runs are skipped, and a run that fails does not stop the others.
+
+  Args:
+    config: The settings that all runs share.
+    workdir: Receives the runs, `results.csv` and `sweep.html`.
+    grid: The values of each setting, by its dotted path.
+    arms: The settings of each arm, by its name.
+    seeds: The seeds of each arm; by default, that of the config.
+    baseline: Whether to add data-parallel runs with as many tokens.
+    jobs: The number of runs at once. Above 1, each has a process.
+    task: A task or a task factory, in place of the one that the config names.
+
+  Returns:
+    The rows of `results.csv`, one for each run.
+
+  Raises:
+    UserError: An arm is invalid, or `workdir` cannot be used.
+  """
+  if jobs > 1 and task is not None:
+    fix = 'name the task in config.task'
+    raise UserError([Problem('jobs', f'{jobs} with a task object', '1', fix)])
+  locations.require_local(os.fspath(workdir), 'workdir')
+  folder = pathlib.Path(workdir).expanduser().absolute()
+  if RunDir(folder).config.exists():
+    raise UserError(
+      [Problem(str(folder), 'a run', 'a directory for a sweep', '')]
+    )
+  seeds = [config.seed] if seeds is None else seeds
+  runs = design.runs(config, grid or {}, arms or {}, seeds, baseline=baseline)
+  with contextlib.ExitStack() as stack:
+    try:
+      (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
+      stack.callback(Lock(folder).release)
+    except OSError as e:
+      problem = Problem(
+        str(folder), e.strerror or str(e), 'a writable directory', ''
+      )
+      raise UserError([problem]) from e
+    errors = running.train_all(runs, folder / results.RUNS, jobs, task)
+    rows, text = results.write(runs, grid or {}, folder, errors)
+  print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
+  return rows

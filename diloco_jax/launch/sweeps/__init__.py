@@ -1,0 +1,1 @@
+"""Sweeps: many runs in virtual time, beside a data-parallel baseline."""

@@ -1,0 +1,126 @@
+"""Turns a grid and named arms into the checked runs of a sweep."""
+
+from collections.abc import Mapping, Sequence
+import copy
+import hashlib
+import itertools
+import math
+from typing import NamedTuple
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+from diloco_jax.config import presets
+from diloco_jax.config import serialization
+from diloco_jax.config import validation
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+
+Settings = Mapping[str, object]
+Grid = Mapping[str, Sequence[object]]
+
+BASELINE = 'data parallelism'
+RUNS_MAX = 10_000
+EVALUATIONS = 12  # Of a run that does not set metrics.eval_every_steps.
+_METHOD = ('preset', 'sync.', 'outer.', 'launch.unequal')
+_OWN = {'seed': 'use seeds', 'launch.runtime': 'a sweep runs in virtual time'}
+
+
+class Run(NamedTuple):
+  """One arm with one seed."""
+
+  arm: str
+  seed: int
+  settings: Settings  # What the arm changes.
+  config: ConfigDict
+  folder: str  # Its name depends on all settings.
+  baseline: str = ''  # The folder of the run that it is compared with.
+
+
+def _label(name: str, settings: Settings) -> str:
+  parts = [name, *(f'{path}={x}' for path, x in settings.items())]
+  return ', '.join(filter(None, parts)) or 'config'
+
+
+def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
+  config = copy.deepcopy(base)
+  types = config_lib.leaf_types(config)
+  for path, value in settings.items():
+    where = f'{path} in the arm {arm}'
+    if path in _OWN:
+      raise UserError([Problem(where, repr(value), 'no value', _OWN[path])])
+    if path not in types:
+      problem = validation.unknown_key(where, path, list(types), 'train --help')
+      raise UserError([problem])
+    try:
+      config.update_from_flattened_dict({path: value})
+    except (TypeError, ValueError) as e:
+      expected = f'a value of type {types[path].__name__}'
+      raise UserError([Problem(where, repr(value), expected, '')]) from e
+  config.seed, config.launch.runtime = seed, 'virtual'
+  if not config.metrics.eval_every_steps:
+    config.metrics.eval_every_steps = max(1, config.steps // EVALUATIONS)
+  try:
+    text = serialization.to_json(config_lib.resolve(config))
+  except UserError as e:
+    named = [
+      x._replace(where=f'{x.where} in the arm {arm}') for x in e.problems
+    ]
+    raise UserError(named) from e
+  digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+  return Run(arm, seed, settings, config, f'seed{seed}_{digest}')
+
+
+def _without_method(config: ConfigDict) -> ConfigDict:
+  """Returns the config as one program with the batches of all islands."""
+  made, plain = copy.deepcopy(config), config_lib.default_config()
+  made.preset, made.launch.unequal = presets.DATA_PARALLEL, ''
+  made.sync, made.outer = plain.sync, plain.outer
+  return made
+
+
+def runs(
+  config: ConfigDict,
+  grid: Grid,
+  arms: Mapping[str, Settings],
+  seeds: Sequence[int],
+  *,
+  baseline: bool,
+) -> list[Run]:
+  """Returns each arm at each point of the grid with each seed, and baselines.
+
+  A baseline shares all settings of its arm except those of the method.
+
+  Raises:
+    UserError: An arm is invalid, or there are none or too many.
+  """
+  count = math.prod(map(len, [arms or [''], seeds, *grid.values()]))
+  if not 0 < count <= RUNS_MAX:
+    expected = f'from 1 to {RUNS_MAX:,}'
+    raise UserError([Problem('the sweep', f'{count:,} runs', expected, '')])
+  for name, own in arms.items():
+    if both := sorted(grid.keys() & own.keys()):
+      got = f'a value in the arm {name} and in the grid'
+      raise UserError([Problem(both[0], got, 'one of them', '')])
+  points = [
+    dict(zip(grid, x, strict=True)) for x in itertools.product(*grid.values())
+  ]
+  found: dict[tuple[str, int], Run] = {}
+  baselines: dict[str, Run] = {}
+  plain = _without_method(config)
+  for seed, (name, own), point in itertools.product(
+    seeds, (arms or {'': {}}).items(), points
+  ):
+    settings = {**own, **point}
+    run = _made(config, _label(name, point), settings, seed)
+    if baseline and run.config.preset != presets.DATA_PARALLEL:
+      shared = {k: x for k, x in settings.items() if not k.startswith(_METHOD)}
+      other = _made(plain, _label(BASELINE, shared), shared, seed)
+      baselines.setdefault(other.folder, other)
+      run = run._replace(baseline=other.folder)
+    found[run.arm, seed] = run
+  named = {x.folder for x in found.values()}
+  return [
+    *(x for x in baselines.values() if x.folder not in named),
+    *found.values(),
+  ]

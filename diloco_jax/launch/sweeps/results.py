@@ -1,0 +1,169 @@
+"""The table and the page of a sweep."""
+
+from collections.abc import Iterator, Mapping, Sequence
+import csv
+import html
+import io
+import pathlib
+import statistics
+
+import numpy as np
+
+from diloco_jax.launch.sweeps import design
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry.analysis import comparison
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.display import page
+from diloco_jax.telemetry.display import svg
+
+RUNS, TABLE, PAGE = 'runs', 'results.csv', 'sweep.html'
+_KEYS = (
+  'status', 'eval_loss', 'tokens_trained', 'wall_s', 'effective_h', 'bytes_up',
+  'bytes_down', 'traffic',
+)  # fmt: skip
+_HEAD = (
+  'arm', 'seeds', 'held-out loss', 'gap to baseline, %', 'effective H',
+  'simulated s', 'MB sent', 'traffic',
+)  # fmt: skip
+
+
+def _spread(values: Sequence[float], form: str) -> str:
+  """Returns the mean and the range."""
+  if not values:
+    return '-'
+  mean, low, high = statistics.fmean(values), min(values), max(values)
+  return f'{mean:{form}}' + f' ({low:{form}} to {high:{form}})' * (low < high)
+
+
+def _values(rows: Sequence[reader.Row], key: str) -> list[float]:
+  return [
+    x[key] for x in rows if x['status'] == summary.OK and x[key] is not None
+  ]
+
+
+def _by_arm(rows: Sequence[reader.Row]) -> dict[str, list[reader.Row]]:
+  """Groups the rows, with the lowest mean loss first."""
+  found: dict[str, list[reader.Row]] = {}
+  for row in rows:
+    found.setdefault(row['arm'], []).append(row)
+
+  def loss(arm: str) -> tuple[int, float]:
+    losses = _values(found[arm], 'eval_loss')
+    return len(found[arm]) - len(losses), statistics.fmean(losses or [0])
+
+  return {arm: found[arm] for arm in sorted(found, key=loss)}
+
+
+def _arms(rows: Sequence[reader.Row]) -> comparison.Table:
+  table: comparison.Table = []
+  for arm, own in _by_arm(rows).items():
+    losses = _values(own, 'eval_loss')
+    sent = zip(
+      _values(own, 'bytes_up'), _values(own, 'bytes_down'), strict=True
+    )
+    means = (
+      _values(own, 'effective_h'),
+      _values(own, 'wall_s'),
+      [(up + down) / 1e6 for up, down in sent],
+    )
+    table.append((
+      arm,
+      f'{len(losses)} of {len(own)}',
+      _spread(losses, '.4f'),
+      _spread([100 * x for x in _values(own, 'gap')], '+.2f'),
+      *(statistics.fmean(x) if x else None for x in means),
+      next((x['traffic'] for x in own if x['traffic']), None),
+    ))  # fmt: skip
+  return table
+
+
+def _notes(rows: Sequence[reader.Row], grid: design.Grid) -> Iterator[str]:
+  yield (
+    'The clock is simulated. Values are means over the seeds, with their range. '
+    'The traffic of data parallelism is computed for a ring all-reduce.'
+  )
+  on_grid = [x for x in rows if not x['arm'].startswith(design.BASELINE)]
+  best = next(iter(_by_arm(on_grid).values()), [])
+  for path, given in grid.items() if _values(best, 'eval_loss') else ():
+    numbers = [
+      x
+      for x in given
+      if isinstance(x, (int, float)) and not isinstance(x, bool)
+    ]
+    if len(set(numbers)) > 1 and best[0][path] in (min(numbers), max(numbers)):
+      yield f'The best {path}, {best[0][path]}, is at the edge of the grid.'
+  for row in rows:
+    if row['status'] != summary.OK:
+      yield f'{row["arm"]}, seed {row["seed"]}, failed: {row["error"]}'
+
+
+def _charts(curves: Mapping[str, Sequence[comparison.Curve]]) -> str:
+  by_time, by_tokens = [], []
+  for arm, own in curves.items():
+    length = min(len(x.losses) for x in own)
+    # Seeds evaluate at the same steps, and each ends with its final evaluation.
+    points = [[[*v[: length - 1], v[-1]] for v in x] for x in own if length]
+    if points:
+      seconds, tokens, losses = np.array(points, float).mean(0).tolist()
+      by_time.append(svg.Series(arm, seconds, losses))
+      by_tokens.append(svg.Series(arm, tokens, losses))
+  loss = 'held-out loss'
+  return page.charts(
+    svg.line_chart('Loss by time', by_time, 'simulated time (s)', loss),
+    svg.line_chart('Loss by tokens', by_tokens, 'tokens', loss),
+  )
+
+
+def _read(
+  runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
+) -> tuple[list[reader.Row], dict[str, list[comparison.Curve]]]:
+  paths = list(dict.fromkeys(path for x in runs for path in x.settings))
+  rows: list[reader.Row] = []
+  curves: dict[str, list[comparison.Curve]] = {}
+  for run in runs:
+    found: reader.Row = {'status': summary.FAILED}
+    if run.folder not in errors:
+      folder = reader.load(workdir / RUNS / run.folder)
+      found = comparison.totals(folder)
+      curves.setdefault(run.arm, []).append(comparison.held_out_curve(folder))
+    rows.append({
+      'arm': run.arm,
+      'seed': run.seed,
+      **{x: run.settings.get(x) for x in paths},
+      **{x: found.get(x) for x in _KEYS},
+      'gap': None,
+      'error': errors.get(run.folder),
+      'workdir': f'{RUNS}/{run.folder}',
+    })  # fmt: skip
+  losses = {x.folder: y['eval_loss'] for x, y in zip(runs, rows, strict=True)}
+  for run, row in zip(runs, rows, strict=True):
+    if row['eval_loss'] is not None and (other := losses.get(run.baseline)):
+      row['gap'] = (row['eval_loss'] - other) / abs(other)
+  return rows, curves
+
+
+def write(
+  runs: Sequence[design.Run],
+  grid: design.Grid,
+  workdir: pathlib.Path,
+  errors: Mapping[str, str],
+) -> tuple[list[reader.Row], str]:
+  """Writes TABLE and PAGE, and returns the rows and the summary as text."""
+  rows, curves = _read(runs, workdir, errors)
+  text = io.StringIO()
+  writer = csv.DictWriter(text, rows[0], lineterminator='\n')
+  writer.writeheader()
+  writer.writerows(rows)
+  jsonl.write_atomic(workdir / TABLE, text.getvalue())
+  arms, notes = _arms(rows), list(_notes(rows, grid))
+  sections = (
+    page.section('Held-out loss', _charts(curves)),
+    page.section(
+      'Results',
+      page.table(_HEAD, arms),
+      *(f'<p>{html.escape(x)}</p>' for x in notes),
+    ),
+  )
+  jsonl.write_atomic(workdir / PAGE, page.document('Sweep', sections))
+  return rows, '\n'.join([comparison.as_text(_HEAD, arms), '', *notes])

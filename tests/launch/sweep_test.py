@@ -1,0 +1,131 @@
+"""Sweeps from a notebook and from the command line."""
+
+import csv
+
+import pytest
+
+import diloco_jax
+from diloco_jax import main
+from diloco_jax.data import samples
+from diloco_jax.data import sources
+from diloco_jax.errors import UserError
+from tests.island import optimizer_state_test as line
+
+
+class Line(line.Line):
+  def __init__(self, run):
+    self.batch = run.island_batch
+    if run.outer.lr == 0.75:
+      raise ValueError('<b>broken</b>')
+
+  def batches(self, split, lease):
+    if split == 'test':
+      return super().batches(split, lease)
+    data = sources.Arrays(x=line.X[64:], y=line.X[64:] @ line.W)
+    return samples.Batches(data, self.batch, lease, 0)
+
+
+def sweep(folder, **arguments):
+  config = line.settings(24, **{'inner.lr': 0.1, 'inner.warmup_steps': 1})
+  config.metrics.eval_every_steps = 12
+  return diloco_jax.sweep(config, folder, task=Line, **arguments)
+
+
+def test_a_grid_with_seeds_and_baselines(tmp_path, capsys):
+  grid = {'outer.lr': [0.5, 1.0]}
+  rows = sweep(tmp_path, grid=grid, seeds=range(2))
+  by = {(x['arm'], x['seed']): x for x in rows}
+  assert len(by) == 6 and {x['status'] for x in rows} == {'ok'}
+  for seed in 0, 1:
+    base, arm = by['data parallelism', seed], by['outer.lr=1.0', seed]
+    assert arm['gap'] == pytest.approx(arm['eval_loss'] / base['eval_loss'] - 1)
+    assert arm['tokens_trained'] == pytest.approx(
+      base['tokens_trained'], rel=0.15
+    )
+    assert (base['traffic'], arm['traffic']) == ('computed', 'measured')
+    assert base['bytes_up'] > arm['bytes_up'] > 0
+  assert 'outer.lr, 1.0, is at the edge' in capsys.readouterr().out
+  with (tmp_path / 'results.csv').open() as file:
+    stored = [float(x['eval_loss']) for x in csv.DictReader(file)]
+  assert stored == [x['eval_loss'] for x in rows]
+  assert (tmp_path / 'sweep.html').read_text().count('class="series"') == 6
+
+  before = {
+    x: x.stat().st_mtime_ns for x in tmp_path.glob('runs/*/summary.json')
+  }
+  (lost := next(iter(before))).unlink()
+  again = sweep(tmp_path, grid=grid, seeds=range(2))
+  assert again == rows
+  assert [x for x, t in before.items() if x.stat().st_mtime_ns != t] == [lost]
+
+
+def test_a_failed_arm_and_a_tuned_baseline(tmp_path):
+  arms = {'<bad>': {'outer.lr': 0.75}, 'good': {'inner.lr': 0.2}}
+  rows = {x['arm']: x for x in sweep(tmp_path, arms=arms)}
+  assert rows['<bad>']['status'] == 'failed'
+  assert 'broken' in rows['<bad>']['error']
+  tuned = rows['data parallelism, inner.lr=0.2']['eval_loss']
+  assert rows['good']['gap'] == pytest.approx(
+    rows['good']['eval_loss'] / tuned - 1
+  )
+  page = (tmp_path / 'sweep.html').read_text()
+  assert 'broken' in page and '<bad>' not in page and '<b>' not in page
+
+
+@pytest.mark.parametrize(
+  ('arguments', 'cause'),
+  [
+    ({'grid': {'outter.lr': [1]}}, 'mean outer.lr'),
+    ({'grid': {'outer.lr': ['fast']}}, 'type float'),
+    ({'grid': {'outer.lr': [1.0, -1.0]}}, 'in the arm outer.lr=-1.0'),
+    ({'grid': {'outer.lr': []}}, '0 runs'),
+    ({'grid': {'seed': [1]}}, 'use seeds'),
+    ({'seeds': range(10**9)}, 'from 1 to 10,000'),
+    ({'grid': {'steps': [1]}, 'arms': {'a': {'steps': 2}}}, 'and in the grid'),
+  ],
+)
+def test_bad_sweeps_are_refused_before_any_run(tmp_path, arguments, cause):
+  with pytest.raises(UserError, match=cause):
+    sweep(tmp_path / 'sweep', **arguments)
+  assert not (tmp_path / 'sweep').exists()
+
+
+def command(folder, *words):
+  return main.main(
+    ['', 'sweep', '--config=tiny', f'--workdir={folder}', *words]
+  )
+
+
+@pytest.mark.parametrize(
+  ('word', 'cause'),
+  [
+    ('--grid=sync.period', 'no values'),
+    ('--grid=sync.period=2,x', 'type int'),
+    ('--grid=sync.peroid=2', 'sync.period'),
+    ('--arms=missing.py', 'get_arms'),
+    ('--config.launch.runtime=ray', 'virtual'),
+    ('--config.steps=x', '--config.steps'),
+  ],
+)
+def test_bad_flags(tmp_path, capsys, word, cause):
+  assert command(tmp_path, word) == 2
+  assert cause in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_the_command_with_processes(tmp_path):
+  arms = tmp_path / 'arms.py'
+  arms.write_text(
+    "def get_arms():\n  return {'a': {'sync.merge': 'isotropic'}}"
+  )
+  words = (
+    f'--arms={arms}',
+    '--grid=outer.lr=1',
+    '--grid=outer.lr=1.4',
+    '--jobs=2',
+  )
+  assert command(tmp_path, *words, '--config.metrics.final_eval_tokens=64') == 0
+  with (tmp_path / 'results.csv').open() as file:
+    found = [x['arm'] for x in csv.DictReader(file) if x['eval_loss']]
+  assert found == ['data parallelism', 'a, outer.lr=1.0', 'a, outer.lr=1.4']
