@@ -14,7 +14,7 @@ MARKER = '<!-- table -->'
 ORDER = (
   'parity', 'parity/methods', 'merge', 'grace', 'compression', 'outer',
   'period', 'overlap', 'staleness', 'async', 'faults',
-  'vision', 'language', 'muon', 'finetune', 'scale',
+  'vision', 'language', 'muon', 'finetune', 'chat', 'scale',
   'fleet/table1', 'fleet/table4', 'fleet/heterogeneous', 'fleet/scavenging',
   'fleet/claims', 'fleet/measured',
 )  # fmt: skip

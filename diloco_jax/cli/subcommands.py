@@ -174,7 +174,9 @@ class Subcommand:
   """What a subcommand accepts, and its help."""
 
   summary: str
-  flags: tuple[flags.Flag[object] | flags.BooleanFlag, ...]
+  flags: tuple[
+    flags.Flag[object] | flags.BooleanFlag | flags.MultiFlag[object], ...
+  ]
   required: tuple[str, ...] = ()  # 'a|b' requires exactly one of the two.
   settings: str = ''  # The help of --config.KEY=VALUE, if it is accepted.
   details: str = ''
@@ -384,7 +386,7 @@ SUBCOMMANDS = {
       _CONFIG,
       flag('workdir', Kind('DIR', 'a local directory', _local),
            'Receives the runs, results.csv and sweep.html.'),
-      flags.MultiFlag(
+      flags.MultiFlag[object](  # type: ignore[no-untyped-call]
         Kind('KEY=A,B', 'KEY=A,B'), flags.ArgumentSerializer[object](), 'grid',
         None, 'The values of one setting. Repeat it for more settings.'),
       flag('arms', Kind('FILE', 'a file', _local),

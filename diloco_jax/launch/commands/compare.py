@@ -95,15 +95,21 @@ def compare(folders: Sequence[locations.Location], out: pathlib.Path) -> str:
   for run in runs:
     for problem in run.problems:
       logs.tell(logs.WARNING, f'not readable: {problem}')
-  settings = comparison.differing([_settings(run) for run in runs])
-  results = comparison.results(runs)
+  own = [_settings(run) for run in runs]
+  settings, results = comparison.differing(own), comparison.results(runs)
+  groups = comparison.over_seeds(names, own, results)
+  head = 'runs that differ only in their seed', 'held-out loss'
   same = 'No settings differ.'
   sections = (
     page.section(
       'Differing settings',
       page.table(('setting', *names), settings) or f'<p>{same}</p>',
     ),
-    page.section('Results', page.table(('result', *names), results)),
+    page.section(
+      'Results',
+      page.table(('result', *names), results),
+      page.table(head, groups),
+    ),
     _plots('Held-out loss', names, [*map(comparison.held_out_curve, runs)]),
     _plots('Training loss', names, [*map(comparison.training_curve, runs)]),
   )
@@ -111,5 +117,6 @@ def compare(folders: Sequence[locations.Location], out: pathlib.Path) -> str:
   tables = (
     comparison.as_text(('setting', *names), settings) if settings else same,
     comparison.as_text(('result', *names), results),
+    *([comparison.as_text(head, groups)] if groups else []),
   )
   return '\n\n'.join(tables)

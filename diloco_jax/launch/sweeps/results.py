@@ -28,14 +28,6 @@ _HEAD = (
 )  # fmt: skip
 
 
-def _spread(values: Sequence[float], form: str) -> str:
-  """Returns the mean and the range."""
-  if not values:
-    return '-'
-  mean, low, high = statistics.fmean(values), min(values), max(values)
-  return f'{mean:{form}}' + f' ({low:{form}} to {high:{form}})' * (low < high)
-
-
 def _values(rows: Sequence[reader.Row], key: str) -> list[float]:
   return [
     x[key] for x in rows if x['status'] == summary.OK and x[key] is not None
@@ -70,8 +62,8 @@ def _arms(rows: Sequence[reader.Row]) -> comparison.Table:
     table.append((
       arm,
       f'{len(losses)} of {len(own)}',
-      _spread(losses, '.4f'),
-      _spread([100 * x for x in _values(own, 'gap')], '+.2f'),
+      comparison.spread(losses, '.4f'),
+      comparison.spread([100 * x for x in _values(own, 'gap')], '+.2f'),
       *(statistics.fmean(x) if x else None for x in means),
       next((x['traffic'] for x in own if x['traffic']), None),
     ))  # fmt: skip

@@ -1,6 +1,7 @@
 """The settings, results and loss curves by which runs are compared."""
 
 from collections.abc import Mapping, Sequence
+import statistics
 from typing import NamedTuple
 
 import numpy as np
@@ -19,6 +20,7 @@ _RESULTS = (
   'steps_skipped', 'merges', 'effective_h', 'train_s', 'wall_s', 'tokens_per_s',
   'goodput', 'bytes_up', 'bytes_down', 'traffic',
 )  # fmt: skip
+_OF_A_SEED = ('seed', 'checkpoint.first_hash', 'checkpoint.frozen_digest')
 
 
 class Curve(NamedTuple):
@@ -79,6 +81,38 @@ def results(runs: Sequence[reader.RunFolder]) -> Table:
     if any(value is not None for value in values):
       rows.append((key, *values))
   return rows
+
+
+def spread(values: Sequence[float], form: str) -> str:
+  """Returns the mean and the range."""
+  if not values:
+    return '-'
+  mean, low, high = statistics.fmean(values), min(values), max(values)
+  return f'{mean:{form}}' + f' ({low:{form}} to {high:{form}})' * (low < high)
+
+
+def over_seeds(
+  names: Sequence[str], settings: Sequence[Values], found: Table
+) -> Table:
+  """Returns the loss of each group of runs that differ only in their seed.
+
+  Args:
+    names: The name of each run.
+    settings: The settings of each run.
+    found: What `results` returns for them.
+
+  Returns:
+    The names and the loss of each group, or nothing if no seed is repeated.
+  """
+  losses = next((x[1:] for x in found if x[0] == 'eval_loss'), ())
+  groups: dict[str, dict[str, float]] = {}
+  for name, own, loss in zip(names, settings, losses, strict=False):
+    if isinstance(loss, float):
+      key = repr(sorted(x for x in own.items() if x[0] not in _OF_A_SEED))
+      groups.setdefault(key, {})[name] = loss
+  if all(len(x) == 1 for x in groups.values()):
+    return []
+  return [(', '.join(x), spread([*x.values()], '.4f')) for x in groups.values()]
 
 
 def _cell(value: object) -> str:

@@ -5,7 +5,7 @@ and left out.
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 import html
 import os
 import pathlib
@@ -21,6 +21,7 @@ from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
+from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.telemetry.run_dir import RunDir
 
 ROUNDS_MAX = 200  # rounds listed one by one
@@ -49,6 +50,25 @@ def _notices(run: reader.RunFolder, summary: Mapping[str, Any]) -> str:
     return ''
   shown = ''.join(f'<li>{html.escape(item)}</li>' for item in items)
   return f'<div class="notice" role="note"><ul>{shown}</ul></div>'
+
+
+def _headline(summary: reader.Row) -> str:
+  """The few figures that most readers want, as one row."""
+  figures: tuple[tuple[str, str, Callable[[float], str]], ...] = (
+    ('status', 'status', str),
+    ('held-out loss', 'eval_loss', '{:.4f}'.format),
+    ('held-out accuracy', 'eval_accuracy', '{:.1%}'.format),
+    ('tokens trained', 'tokens_trained', '{:,.0f}'.format),
+    ('duration', 'wall_s', duration_text),
+    ('goodput', 'goodput', '{:.1%}'.format),
+    ('effective H', 'effective_h', '{:.1f}'.format),
+  )
+  shown = {
+    label: text(summary[key])
+    for label, key, text in figures
+    if summary[key] is not None
+  }
+  return page.table(list(shown), [list(shown.values())])
 
 
 def _changes(run: reader.RunFolder) -> str:
@@ -462,10 +482,14 @@ def render(run: reader.RunFolder) -> str:
   sections = (
     _notices(run, summary),
     page.section(
-      'Summary', page.table(('metric', 'value'), list(flat.items()))
+      'Summary',
+      _headline(summary),
+      page.folded(
+        'All figures', page.table(('metric', 'value'), list(flat.items()))
+      ),
     ),
-    _changes(run),
     _loss(run, marks),
+    _changes(run),
     _task_metrics(run),
     _optimization(run),
     _skipped(run),

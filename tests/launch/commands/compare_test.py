@@ -72,6 +72,16 @@ class CompareTest(absltest.TestCase):
     self.assertGreater(*rows['bytes_down'])
     self.assertEqual(rows['effective_h'][0], 1)
 
+  def test_seeds_are_grouped(self):
+    a, b = self.copy('a'), self.copy('b', seed=1)
+    metrics = b / 'metrics' / 'evaluator.jsonl'
+    rows = [json.loads(x) for x in metrics.read_text().splitlines()]
+    metrics.write_text(
+      ''.join(json.dumps(x | {'eval_loss': 3.0}) + '\n' for x in rows)
+    )
+    _, text = self.compare(a, b, self.copy('c', **{'inner.lr': 0.5}))
+    self.assertRegex(text, r'a, b +3.0177 \(3.0000 to 3.0353\)\nc +3.0353\n')
+
   def test_an_unfinished_run_of_another_task_is_read_without_its_code(self):
     own = self.copy('<own>', task='own_module:task')
     (own / 'own_module.py').touch()
