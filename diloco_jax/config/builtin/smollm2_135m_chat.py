@@ -3,7 +3,7 @@ r"""Fine-tunes SmolLM2-135M-Instruct on chat data with LoRA, on two islands.
 Command:
   diloco-jax train --config=smollm2_135m_chat --workdir=runs/chat \
     --config.data.path=CONVERSATIONS
-Expected time: About 10 minutes.
+Expected time: About 7 minutes.
 Hardware: Two CPU cores and 8 GiB of memory. It needs the extra `hf` and
 downloads 270 MB.
 Result: See experiments/chat/README.md.
