@@ -75,7 +75,7 @@ def test_a_failed_arm_and_a_tuned_baseline(tmp_path):
 @pytest.mark.parametrize(
   ('arguments', 'cause'),
   [
-    ({'grid': {'outter.lr': [1]}}, 'mean outer.lr'),
+    ({'grid': {'outer.lrr': [1]}}, 'mean outer.lr'),
     ({'grid': {'outer.lr': ['fast']}}, 'type float'),
     ({'grid': {'outer.lr': [1.0, -1.0]}}, 'in the arm outer.lr=-1.0'),
     ({'grid': {'outer.lr': []}}, '0 runs'),

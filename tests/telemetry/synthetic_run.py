@@ -178,6 +178,7 @@ SUMMARY = {
   'eval_loss': 2.5,
   'eval_loss_reference': 2.25,
   'eval_accuracy': 0.4,
+  'divergence': None,
   'wall_s': 14.0,
   'train_s': 12.0,  # steps finish from 1 s to 12 s, the first began at 0 s
   'tokens_per_s': 1900 / 12,

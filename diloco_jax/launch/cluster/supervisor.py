@@ -169,7 +169,7 @@ class Supervisor:
     if place.role == ISLAND:
       RunDir(self._workdir).outcome(place.index).unlink(missing_ok=True)
     place.child = self._processes.start(place.role, place.index)
-    if getattr(place.child.process, 'is_adopted', False):
+    if getattr(place.child.process, 'is_adopted', None) is True:
       place.known = max(0, place.known - 1)  # It keeps its incarnation.
     return place.child
 
@@ -445,7 +445,7 @@ class Supervisor:
   def _hung(self, place: Place) -> str:
     """What is wrong with a process that is there; '' for nothing."""
     options = self._options
-    if place.child and getattr(place.child.process, 'is_queued', False):
+    if place.child and getattr(place.child.process, 'is_queued', None) is True:
       place.started_s = time.monotonic()
       return ''
     up_s = time.monotonic() - place.started_s

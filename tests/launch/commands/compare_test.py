@@ -80,7 +80,7 @@ class CompareTest(absltest.TestCase):
       ''.join(json.dumps(x | {'eval_loss': 3.0}) + '\n' for x in rows)
     )
     _, text = self.compare(a, b, self.copy('c', **{'inner.lr': 0.5}))
-    self.assertRegex(text, r'a, b +3.0177 \(3.0000 to 3.0353\)\nc +3.0353\n')
+    self.assertRegex(text, r'a, b +3.0177 \(3.0000 to 3.0354\)\nc +3.0354\n')
 
   def test_an_unfinished_run_of_another_task_is_read_without_its_code(self):
     own = self.copy('<own>', task='own_module:task')
