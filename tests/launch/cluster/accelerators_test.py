@@ -101,7 +101,7 @@ PRETENDING = """
 import sys
 from diloco_jax import main
 from diloco_jax.launch import accelerators
-accelerators.gpus = lambda: ('0', '1')
+accelerators.gpus = lambda *_: ('0', '1')
 sys.exit(main.main(sys.argv))
 """
 
