@@ -14,13 +14,13 @@ from absl.testing import parameterized
 import pytest
 
 from experiments import results
-from experiments import sweeps
+from experiments import study
 
 ROOT = pathlib.Path(__file__).parents[1]
 STUDIES = sorted(
   str(path.relative_to(ROOT))
   for path in ROOT.glob('experiments/**/run.py')
-  if 'sweeps.main' in path.read_text('utf-8')
+  if 'study.main' in path.read_text('utf-8')
 )
 
 FLEETS = sorted(
@@ -37,9 +37,9 @@ class StudiesTest(absltest.TestCase):
 class RerunTest(parameterized.TestCase):
   def setUp(self):
     super().setUp()
-    self.study = sweeps.Study(
+    self.study = study.Study(
       folder=pathlib.Path(self.create_tempdir().full_path),
-      runs=sweeps.all_seeds([sweeps.Arm('one'), sweeps.Arm('two')]),
+      runs=study.all_seeds([study.Arm('one'), study.Arm('two')]),
       tables=str, smoke=(), curves=dict,
     )  # fmt: skip
     with mock.patch.object(results, 'commit', return_value='older'):
@@ -51,8 +51,8 @@ class RerunTest(parameterized.TestCase):
     results.keep(self.study.folder, line)
 
   def missing(self, *words):
-    args = sweeps.parse(self.study, 'doc', ['--seeds=0', *words])
-    return [run.key for run in sweeps.missing(self.study, args)]
+    args = study.parse(self.study, 'doc', ['--seeds=0', *words])
+    return [run.key for run in study.missing(self.study, args)]
 
   def test_only_what_is_asked_for_and_has_no_line_is_run(self):
     self.assertEmpty(self.missing())

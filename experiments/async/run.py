@@ -14,16 +14,16 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 UNEQUAL = {'speeds': (1.0, 0.8, 0.65, 0.5), 'step_cv': 0.1}
 
 
-def arm(name: str, preset: str, **outer: object) -> sweeps.Arm:
+def arm(name: str, preset: str, **outer: object) -> study.Arm:
   left = ('sync.fragments', 'sync.period', 'outer.momentum')
   config = {'preset': preset} | dict.fromkeys(left)
   config |= {f'outer.{k}': v for k, v in outer.items()}
-  return sweeps.Arm(name, config, compute=UNEQUAL)
+  return study.Arm(name, config, compute=UNEQUAL)
 
 
 ARMS = [
@@ -38,7 +38,7 @@ ARMS = [
 ]
 
 
-def tables(rows: list[sweeps.Row]) -> str:
+def tables(rows: list[study.Row]) -> str:
   """Also in perplexity, which is what others report."""
   synchronous = {
     (x['seed'], x['steps']): x['eval_loss']
@@ -50,20 +50,20 @@ def tables(rows: list[sweeps.Row]) -> str:
   for row in rows:
     other = synchronous.get((row['seed'], row['steps']), math.nan)
     compared.append(row | {column: math.exp(row['eval_loss'] - other)})
-  return sweeps.arms_table(
+  return study.arms_table(
     compared, ARMS, 'diloco',
     column, 'effective_h', 'virtual_s', 'inner_steps_total',
   )  # fmt: skip
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.narrowing(ARMS, ('diloco', ARMS[2].name, 'decoupled')),
+  runs=study.narrowing(ARMS, ('diloco', ARMS[2].name, 'decoupled')),
   tables=tables,
   smoke=(ARMS[2],),
-  curves=lambda rows: sweeps.names(ARMS),
+  curves=lambda rows: study.names(ARMS),
 )
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

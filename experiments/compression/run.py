@@ -13,11 +13,11 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 
-def arm(name: str, **sync: object) -> sweeps.Arm:
-  return sweeps.Arm(name, {f'sync.{k}': v for k, v in sync.items()})
+def arm(name: str, **sync: object) -> study.Arm:
+  return study.Arm(name, {f'sync.{k}': v for k, v in sync.items()})
 
 
 CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2')
@@ -36,9 +36,9 @@ ARMS = [
   ),
 ]  # fmt: skip
 STOCK = 'f32 up'
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.narrowing(
+  runs=study.narrowing(
     ARMS,
     always=(
       STOCK,
@@ -51,11 +51,11 @@ STUDY = sweeps.Study(
     ),
     best=0,
   ),
-  tables=lambda rows: sweeps.arms_table(rows, ARMS, STOCK),
+  tables=lambda rows: study.arms_table(rows, ARMS, STOCK),
   smoke=(arm('int4 both ways', upload='int4', download='int4'),),
-  curves=lambda rows: sweeps.names(ARMS),
+  curves=lambda rows: study.names(ARMS),
 )
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

@@ -23,7 +23,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 from diloco_jax.chaos import plan
 from diloco_jax.simulation import elastic
 from diloco_jax.simulation.engine.compute import ComputeSettings
-from experiments import sweeps
+from experiments import study
 
 PERIODS = (8, 24, 96)
 CRASHES = (0, 3)
@@ -47,8 +47,8 @@ def crashes(count: int, steps: int) -> tuple[plan.Fault, ...]:
   )
 
 
-def arm(period: int, count: int, steps: int) -> sweeps.Arm:
-  return sweeps.Arm(
+def arm(period: int, count: int, steps: int) -> study.Arm:
+  return study.Arm(
     f'H={period}, {count} crashes',
     {
       'sync.period': period,
@@ -62,17 +62,17 @@ def arm(period: int, count: int, steps: int) -> sweeps.Arm:
 
 def runs(steps, seeds, rows):
   del rows
-  together = sweeps.Arm(
+  together = study.Arm(
     SYNCHRONOUS, {'preset': 'data_parallel'}, evaluate_every=EVERY
   )
   arms = [arm(x, count, steps) for x in PERIODS for count in CRASHES]
   return [
-    sweeps.Run(x, seed, steps) for seed in seeds for x in (together, *arms)
+    study.Run(x, seed, steps) for seed in seeds for x in (together, *arms)
   ]
 
 
 def reached(
-  row: sweeps.Row, target: float, times: Mapping[int, float] | None = None
+  row: study.Row, target: float, times: Mapping[int, float] | None = None
 ) -> float:
   """Virtual seconds until the loss is at the target, between evaluations by
   the straight line.
@@ -107,13 +107,13 @@ def synchronous_times(count: int, steps: int) -> dict[int, float]:
   return times
 
 
-def target_of(rows: list[sweeps.Row]) -> float:
+def target_of(rows: list[study.Row]) -> float:
   """The highest loss that any of the runs ends with."""
   return max(row['eval_loss'] for row in rows)
 
 
 def seconds(
-  rows: list[sweeps.Row], name: str | int, count: int, steps: int
+  rows: list[study.Row], name: str | int, count: int, steps: int
 ) -> dict[int, float]:
   """Virtual seconds to the target, by seed.
 
@@ -135,7 +135,7 @@ def seconds(
   }
 
 
-def tables(rows: list[sweeps.Row]) -> str:
+def tables(rows: list[study.Row]) -> str:
   body = []
   for steps in sorted({row['steps'] for row in rows}):
     there = [row for row in rows if row['steps'] == steps]
@@ -145,9 +145,9 @@ def tables(rows: list[sweeps.Row]) -> str:
       if not more:
         continue
       finals = (
-        sweeps.losses(there, SYNCHRONOUS, steps)
+        study.losses(there, SYNCHRONOUS, steps)
         if name == SYNCHRONOUS
-        else sweeps.losses(there, arm(name, count, steps).name, steps)
+        else study.losses(there, arm(name, count, steps).name, steps)
         for count in CRASHES
       )
       body.append(
@@ -155,12 +155,12 @@ def tables(rows: list[sweeps.Row]) -> str:
           steps,
           name if name == SYNCHRONOUS else f'H={name}',
           f'{target_of(there):.3f}',
-          *(sweeps.spread(list(x.values()), '.0f') for x in (calm, stormy)),
-          sweeps.spread(more, '+.0f', '%'),
-          *(sweeps.spread(list(x.values())) for x in finals),
+          *(study.spread(list(x.values()), '.0f') for x in (calm, stormy)),
+          study.spread(more, '+.0f', '%'),
+          *(study.spread(list(x.values())) for x in finals),
         )
       )
-  return sweeps.table(
+  return study.table(
     ('steps', 'run', 'target loss', 'time to target without crashes, s',
      f'with {CRASHES[-1]} crashes, s', 'increase',
      'final loss without crashes', 'final loss with crashes'),
@@ -168,7 +168,7 @@ def tables(rows: list[sweeps.Row]) -> str:
   )  # fmt: skip
 
 
-def curves(rows: list[sweeps.Row]) -> dict[str, dict[str, list[float]]]:
+def curves(rows: list[study.Row]) -> dict[str, dict[str, list[float]]]:
   steps = statistics.mode(row['steps'] for row in rows)
   there = [row for row in rows if row['steps'] == steps]
   return {
@@ -182,14 +182,14 @@ def curves(rows: list[sweeps.Row]) -> dict[str, dict[str, list[float]]]:
   }
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=tables,
-  smoke=(arm(24, 1, sweeps.SMOKE_STEPS),),
+  smoke=(arm(24, 1, study.SMOKE_STEPS),),
   curves=curves,
   label='virtual time to the target loss, s',
 )
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

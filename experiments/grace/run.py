@@ -13,14 +13,14 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 UNEQUAL = {'speeds': (1.0,) * 4 + (1 / 1.18,) * 4, 'step_cv': 0.1}
 
 
-def arm(name: str, **sync: object) -> sweeps.Arm:
+def arm(name: str, **sync: object) -> study.Arm:
   config = {f'sync.{k}': v for k, v in sync.items()}
-  return sweeps.Arm(name, {'islands': 8, **config}, compute=UNEQUAL)
+  return study.Arm(name, {'islands': 8, **config}, compute=UNEQUAL)
 
 
 ARMS = [
@@ -35,10 +35,10 @@ ARMS = [
   ),
   arm('K=1 with grace', quorum=1),
 ]
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.all_seeds(ARMS),
-  tables=lambda rows: sweeps.arms_table(
+  runs=study.all_seeds(ARMS),
+  tables=lambda rows: study.arms_table(
     rows,
     ARMS,
     ARMS[1].name,
@@ -47,9 +47,9 @@ STUDY = sweeps.Study(
     'inner_steps_total',
   ),
   smoke=(ARMS[-1],),
-  curves=lambda rows: sweeps.names(ARMS),
+  curves=lambda rows: study.names(ARMS),
 )
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

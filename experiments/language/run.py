@@ -15,7 +15,7 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 from experiments.configs import bert_tiny
 from experiments.configs import moe_tiny
 from experiments.configs import quickstart
@@ -50,33 +50,33 @@ SAME = {
 
 # Little text: most of a short run would be its evaluation.
 SMOKE = {
-  'data.path': str(sweeps.ROOT / 'diloco_jax' / 'protocol'),
+  'data.path': str(study.ROOT / 'diloco_jax' / 'protocol'),
   'data.sequence': 32,
 }
 
 
-def arm(model: str, side: str, rate: float = RATE, **more) -> sweeps.Arm:
+def arm(model: str, side: str, rate: float = RATE, **more) -> study.Arm:
   preset = {'preset': 'data_parallel'} if side == DATA_PARALLEL else {}
   own = AS_DENSE if model == MASKED else {}
-  return sweeps.Arm(
+  return study.Arm(
     f'{model}, {side}' + ('' if rate == RATE else f', lr {rate:g}'),
     {**SAME, **own, **preset, 'inner.lr': rate, **more},
     start=CONFIGS[model],
   )
 
 
-def varied(plain: sweeps.Arm, name: str, config: dict) -> sweeps.Arm:
+def varied(plain: study.Arm, name: str, config: dict) -> study.Arm:
   return dataclasses.replace(
     plain, name=f'{plain.name}, with {name}', config={**plain.config, **config}
   )
 
 
-def tried(model: str, side: str) -> list[sweeps.Arm]:
+def tried(model: str, side: str) -> list[study.Arm]:
   rates = RATES if model in (MASKED, TUNED) else (RATE,)
   return [arm(model, side, rate) for rate in rates]
 
 
-def often(model: str, period: int) -> list[sweeps.Arm]:
+def often(model: str, period: int) -> list[study.Arm]:
   """Islands that merge by the plain mean, with a shorter period."""
   config = {
     'sync.merge': 'mean',
@@ -117,34 +117,34 @@ REMEDIES = (
 
 
 def runs(steps, seeds, rows):
-  wanted = [sweeps.Run(x, seeds[0], steps) for x in REMEDIES]
+  wanted = [study.Run(x, seeds[0], steps) for x in REMEDIES]
   for pair in PAIRS.values():
     for arms in pair:
-      wanted += sweeps.narrowing(arms, (), 1)(steps, seeds, rows)
+      wanted += study.narrowing(arms, (), 1)(steps, seeds, rows)
   return wanted
 
 
-def best(rows: list[sweeps.Row], arms: list[sweeps.Arm], steps: int) -> str:
+def best(rows: list[study.Row], arms: list[study.Arm], steps: int) -> str:
   """The name of the arm with the lowest loss at seed 0."""
   return min(
     (x.name for x in arms),
-    key=lambda name: sweeps.losses(rows, name, steps).get(0, math.inf),
+    key=lambda name: study.losses(rows, name, steps).get(0, math.inf),
   )
 
 
-def losses(rows: list[sweeps.Row], name: str, steps: int) -> list[dict]:
+def losses(rows: list[study.Row], name: str, steps: int) -> list[dict]:
   """Of each side of a pair, by seed."""
-  return [sweeps.losses(rows, best(rows, x, steps), steps) for x in PAIRS[name]]
+  return [study.losses(rows, best(rows, x, steps), steps) for x in PAIRS[name]]
 
 
-def gaps(rows: list[sweeps.Row], name: str, steps: int) -> list[float]:
+def gaps(rows: list[study.Row], name: str, steps: int) -> list[float]:
   """By how many percent the islands' loss is higher, seed by seed."""
   together, apart = losses(rows, name, steps)
   both = sorted(apart.keys() & together.keys())
   return [100 * (apart[x] / together[x] - 1) for x in both]
 
 
-def tables(rows: list[sweeps.Row]) -> str:
+def tables(rows: list[study.Row]) -> str:
   body = []
   for steps in sorted({row['steps'] for row in rows}):
     dense = gaps(rows, f'{DENSE}, H=24', steps)
@@ -157,16 +157,16 @@ def tables(rows: list[sweeps.Row]) -> str:
         most = sum(dense) / len(dense) + max(dense) - min(dense)
         mean = sum(found) / len(found)
         holds = f'{"yes" if mean <= most else "no"} (target {most:+.1f}%)'
-      sides = (sweeps.spread([*x.values()]) for x in losses(rows, name, steps))
-      gap = sweeps.spread(found, '+.1f', '%')
+      sides = (study.spread([*x.values()]) for x in losses(rows, name, steps))
+      gap = study.spread(found, '+.1f', '%')
       body.append((steps, name, len(found), *sides, gap, holds))
-  table = sweeps.table(
+  table = study.table(
     ('steps', 'model', 'seeds', *(f'held-out loss, {x}' for x in SIDES),
      'loss gap', 'meets the target'),
     body,
   )  # fmt: skip
   together, apart = PAIRS[f'{MASKED}, H=24']
-  tuning = sweeps.arms_table(
+  tuning = study.arms_table(
     rows,
     [*together, *tried(TUNED, DATA_PARALLEL), *apart, *REMEDIES],
     best(rows, together, STEPS),
@@ -175,7 +175,7 @@ def tables(rows: list[sweeps.Row]) -> str:
   return f'{table}\n\n{caption}\n\n{tuning}'
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=tables,
@@ -189,4 +189,4 @@ STUDY = sweeps.Study(
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

@@ -11,13 +11,13 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 COUNTS = (2, 4, 8, 16)
 
 
-def arm(islands: int, rule: str) -> sweeps.Arm:
-  return sweeps.Arm(
+def arm(islands: int, rule: str) -> study.Arm:
+  return study.Arm(
     f'{rule}, {islands} islands',
     {'islands': islands, 'sync.merge': rule},
   )
@@ -29,27 +29,27 @@ ARMS = [
 ]
 
 
-def tables(rows: list[sweeps.Row]) -> str:
+def tables(rows: list[study.Row]) -> str:
   body = []
   for steps in sorted({row['steps'] for row in rows}):
     for count in COUNTS:
       mean, rda = arm(count, 'mean').name, arm(count, 'rda').name
-      found = [sweeps.losses(rows, x, steps) for x in (mean, rda)]
+      found = [study.losses(rows, x, steps) for x in (mean, rda)]
       if all(found):
-        losses = [sweeps.spread(list(x.values())) for x in found]
-        gain = sweeps.against(rows, rda, mean, steps)
-        whole = sweeps.against(rows, arm(count, 'rda_whole').name, rda, steps)
+        losses = [study.spread(list(x.values())) for x in found]
+        gain = study.against(rows, rda, mean, steps)
+        whole = study.against(rows, arm(count, 'rda_whole').name, rda, steps)
         body.append((steps, count, len(found[1]), *losses, gain, whole))
-  return sweeps.table(
+  return study.table(
     ('steps', 'islands', 'seeds', 'held-out loss, plain mean',
      'held-out loss, RDA', 'RDA vs. plain mean', '`rda_whole` vs. RDA'),
     body,
   )  # fmt: skip
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.all_seeds(ARMS),
+  runs=study.all_seeds(ARMS),
   tables=tables,
   smoke=(arm(2, 'mean'), arm(2, 'rda')),
   curves=lambda rows: {
@@ -61,4 +61,4 @@ STUDY = sweeps.Study(
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

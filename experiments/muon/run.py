@@ -13,7 +13,7 @@ import sys
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 from experiments import results
-from experiments import sweeps
+from experiments import study
 
 STEPS, TRIAL_STEPS = 1500, 600
 ISLANDS, DATA_PARALLEL = 'four islands', 'data-parallel'
@@ -24,8 +24,8 @@ MUON = {
   'sync.stop': 'steps',  # Islands stop at the baseline's token count.
 }
 FIRST = {
-  ISLANDS: sweeps.Arm(f'Muon, {ISLANDS}', MUON),
-  DATA_PARALLEL: sweeps.Arm(
+  ISLANDS: study.Arm(f'Muon, {ISLANDS}', MUON),
+  DATA_PARALLEL: study.Arm(
     f'Muon, {DATA_PARALLEL}', {**MUON, 'preset': 'data_parallel'}
   ),
 }
@@ -55,37 +55,37 @@ CHANGES = {
 
 
 def search(
-  method: str, rows: list[sweeps.Row]
-) -> tuple[list[sweeps.Arm], sweeps.Arm | None]:
+  method: str, rows: list[study.Row]
+) -> tuple[list[study.Arm], study.Arm | None]:
   """Returns the trials known so far, and the best one once all have run."""
 
-  def loss(arm: sweeps.Arm) -> float | None:
-    return sweeps.losses(rows, arm.name, TRIAL_STEPS).get(0)
+  def loss(arm: study.Arm) -> float | None:
+    return study.losses(rows, arm.name, TRIAL_STEPS).get(0)
 
   arms = [FIRST[method]]
   for name, change in CHANGES[method].items():
     if loss(arms[-1]) is None:
       return arms, None
     best = min(arms, key=loss)
-    arms.append(sweeps.Arm(f'{best.name}, {name}', {**best.config, **change}))
+    arms.append(study.Arm(f'{best.name}, {name}', {**best.config, **change}))
   return arms, None if loss(arms[-1]) is None else min(arms, key=loss)
 
 
 def runs(steps, seeds, rows):
   found = [search(method, rows) for method in FIRST]
-  wanted = [sweeps.Run(x, 0, TRIAL_STEPS) for arms, _ in found for x in arms]
+  wanted = [study.Run(x, 0, TRIAL_STEPS) for arms, _ in found for x in arms]
   return wanted + [
-    sweeps.Run(best, seed, steps) for seed in seeds for _, best in found if best
+    study.Run(best, seed, steps) for seed in seeds for _, best in found if best
   ]
 
 
-def trials(method: str, rows: list[sweeps.Row]) -> list[sweeps.Arm]:
+def trials(method: str, rows: list[study.Row]) -> list[study.Arm]:
   return search(method, rows)[0]
 
 
-def comparison(rows: list[sweeps.Row]) -> str:
+def comparison(rows: list[study.Row]) -> str:
   """Returns the table of the full-length runs, with the AdamW baselines."""
-  rows = rows + results.read(sweeps.HERE / 'language')
+  rows = rows + results.read(study.HERE / 'language')
   names = {('AdamW', method): f'dense, {method}' for method in FIRST}
   for method in FIRST:
     if best := search(method, rows)[1]:
@@ -96,18 +96,18 @@ def comparison(rows: list[sweeps.Row]) -> str:
     found = [x for x in rows if (x['arm'], x['steps']) == (name, STEPS)]
     if found:
       tokens = max(x['tokens_trained'] for x in found)
-      loss = sweeps.spread([x['eval_loss'] for x in found])
-      gaps = [sweeps.against(rows, name, x, STEPS) for x in baselines]
+      loss = study.spread([x['eval_loss'] for x in found])
+      gaps = [study.against(rows, name, x, STEPS) for x in baselines]
       body.append((optimizer, method, len(found), f'{tokens:,}', loss, *gaps))
-  return sweeps.table(
+  return study.table(
     ('optimizer', 'method', 'seeds', 'tokens', 'held-out loss, nats per byte',
      'loss vs. AdamW, data-parallel', 'loss vs. Muon, data-parallel'),
     body,
   )  # fmt: skip
 
 
-def tables(rows: list[sweeps.Row]) -> str:
-  tuning = sweeps.arms_table(
+def tables(rows: list[study.Row]) -> str:
+  tuning = study.arms_table(
     [x for x in rows if x['steps'] == TRIAL_STEPS],
     [x for method in FIRST for x in trials(method, rows)],
     FIRST[DATA_PARALLEL].name,
@@ -119,15 +119,15 @@ def tables(rows: list[sweeps.Row]) -> str:
   )
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=tables,
   smoke=(FIRST[ISLANDS],),
-  curves=lambda rows: {x: sweeps.names(trials(x, rows))[''] for x in FIRST},
+  curves=lambda rows: {x: study.names(trials(x, rows))[''] for x in FIRST},
   steps=STEPS,
 )
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

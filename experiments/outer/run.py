@@ -11,14 +11,14 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 PERIODS = (6, 24, 96)  # 100, 25 and 6 merges of a fragment in 600 steps
 OUTER = ((0.7, 0.9), (0.4, 0.9), (1.0, 0.5), (1.0, 0.0), (0.7, 0.5))
 
 
-def arm(period: int, lr: float, momentum: float) -> sweeps.Arm:
-  return sweeps.Arm(
+def arm(period: int, lr: float, momentum: float) -> study.Arm:
+  return study.Arm(
     f'H={period}, {lr:g} / {momentum:g}',
     {
       'sync.period': period,
@@ -36,17 +36,17 @@ def runs(steps, seeds, rows):
   return [
     run
     for period, grid in GRIDS.items()
-    for run in sweeps.narrowing(grid, (arm(period, 0.7, 0.9).name,))(
+    for run in study.narrowing(grid, (arm(period, 0.7, 0.9).name,))(
       steps, seeds, rows
     )
   ]
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=lambda rows: '\n\n'.join(
-    sweeps.arms_table(rows, grid, arm(period, 1.0, 0.0).name)
+    study.arms_table(rows, grid, arm(period, 1.0, 0.0).name)
     for period, grid in GRIDS.items()
   ),
   smoke=(arm(6, 0.7, 0.9),),
@@ -59,4 +59,4 @@ STUDY = sweeps.Study(
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

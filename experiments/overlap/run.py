@@ -13,7 +13,7 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 OVERLAPS = (0, 1, 2, 5, 10)
 WAYS = {
@@ -23,30 +23,30 @@ WAYS = {
 }
 
 
-def arm(way: str, overlap: int) -> sweeps.Arm:
-  return sweeps.Arm(
+def arm(way: str, overlap: int) -> study.Arm:
+  return study.Arm(
     f'{way}, τ={overlap}',
     {'sync.block': True, 'sync.overlap': overlap, **WAYS[way]},
   )
 
 
-def tables(rows: list[sweeps.Row]) -> str:
+def tables(rows: list[study.Row]) -> str:
   """Against what each way costs when nothing is late, and against the best."""
   body = [
     (
       steps,
       one.name,
       len(found),
-      sweeps.spread(list(found.values())),
-      sweeps.against(rows, one.name, arm(way, 0).name, steps),
-      sweeps.against(rows, one.name, arm('overwrite', 0).name, steps),
+      study.spread(list(found.values())),
+      study.against(rows, one.name, arm(way, 0).name, steps),
+      study.against(rows, one.name, arm('overwrite', 0).name, steps),
     )
     for steps in sorted({row['steps'] for row in rows})
     for way in WAYS
     for one in (arm(way, x) for x in OVERLAPS)
-    if (found := sweeps.losses(rows, one.name, steps))
+    if (found := study.losses(rows, one.name, steps))
   ]
-  return sweeps.table(
+  return study.table(
     ('steps', 'arm', 'seeds', 'held-out loss, nats per byte',
      'loss vs. the same rule at τ=0', 'loss vs. overwrite, τ=0'),
     body,
@@ -54,9 +54,9 @@ def tables(rows: list[sweeps.Row]) -> str:
 
 
 ARMS = [arm(way, overlap) for way in WAYS for overlap in OVERLAPS]
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.narrowing(
+  runs=study.narrowing(
     ARMS, [arm(way, overlap).name for way in WAYS for overlap in (0, 2, 10)]
   ),
   tables=tables,
@@ -69,4 +69,4 @@ STUDY = sweeps.Study(
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

@@ -10,23 +10,23 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 
 PERIODS = (1, 2, 4, 8, 16, 32, 64, 128)
 
 
-def arm(period: int) -> sweeps.Arm:
-  return sweeps.Arm(
+def arm(period: int) -> study.Arm:
+  return study.Arm(
     f'H={period}',
     {'sync.period': period, 'sync.fragments': min(8, period)},
   )
 
 
 ARMS = [arm(x) for x in PERIODS]
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
-  runs=sweeps.all_seeds(ARMS),
-  tables=lambda rows: sweeps.arms_table(
+  runs=study.all_seeds(ARMS),
+  tables=lambda rows: study.arms_table(
     rows, ARMS, 'H=8', 'effective_h', 'inner_steps_total'
   ),
   smoke=(arm(8),),
@@ -36,4 +36,4 @@ STUDY = sweeps.Study(
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

@@ -13,7 +13,7 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from experiments import sweeps
+from experiments import study
 from experiments.staleness import against_theta
 
 STEP_TOKENS = 4 * 8 * 64  # of all islands together
@@ -36,7 +36,7 @@ WAYS = {
 }
 
 
-def arm(way: str, delay: float, steps: int = 600) -> sweeps.Arm:
+def arm(way: str, delay: float, steps: int = 600) -> study.Arm:
   """Ends when so many tokens are merged: a delay stretches the period, and with it a
   run of so many global steps.
   """
@@ -46,7 +46,7 @@ def arm(way: str, delay: float, steps: int = 600) -> sweeps.Arm:
     'inner.total_steps': steps,
     'sync.token_budget': STEP_TOKENS * steps,
   }
-  return sweeps.Arm(
+  return study.Arm(
     f'{way}, {delay:g} steps',
     WAYS[way] | config,
     network={'latency_s': delay},
@@ -55,17 +55,17 @@ def arm(way: str, delay: float, steps: int = 600) -> sweeps.Arm:
 
 
 def runs(steps, seeds, rows):
-  return sweeps.narrowing(
+  return study.narrowing(
     [arm(way, delay, steps) for way in WAYS for delay in DELAYS],
     [arm(way, delay).name for way in WAYS for delay in (0.0, 2.0)],
   )(steps, seeds, rows)
 
 
 ARMS = [arm(way, delay) for way in WAYS for delay in DELAYS]
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
-  tables=lambda rows: sweeps.arms_table(
+  tables=lambda rows: study.arms_table(
     rows,
     ARMS,
     ARMS[0].name,
@@ -73,7 +73,7 @@ STUDY = sweeps.Study(
     'islands_committed',
     'inner_steps_total',
   ),
-  smoke=(arm('rebase', 2.0, sweeps.SMOKE_STEPS),),
+  smoke=(arm('rebase', 2.0, study.SMOKE_STEPS),),
   curves=lambda rows: {
     way: {x: arm(way, x).name for x in DELAYS} for way in WAYS
   },
@@ -81,4 +81,4 @@ STUDY = sweeps.Study(
 )
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

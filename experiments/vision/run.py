@@ -29,7 +29,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 from experiments import plots
 from experiments import results
-from experiments import sweeps
+from experiments import study
 
 HERE = pathlib.Path(__file__).parent
 ISLANDS = 'four islands'
@@ -125,13 +125,13 @@ def run_one(
       '--config=experiments/configs/resnet18_digits.py',
       f'--workdir={workdir}', f'--config.seed={seed}',
       f'--config.data.fold={seed}', f'--config.steps={steps}',
-      '--config.metrics.tensorboard=False', *sweeps.MEASURED_WITH_FLAGS,
+      '--config.metrics.tensorboard=False', *study.MEASURED_WITH_FLAGS,
       *ARMS[arm], *flags,
     ]  # fmt: skip
     log = pathlib.Path(folder) / 'log'
     with log.open('w') as out:
       process = subprocess.Popen(
-        command, cwd=sweeps.ROOT, stdout=out, stderr=subprocess.STDOUT
+        command, cwd=study.ROOT, stdout=out, stderr=subprocess.STDOUT
       )
       struck = kill(process, workdir, [steps * x for x in kills])
       if process.wait():
@@ -150,7 +150,7 @@ def run_one(
   return line
 
 
-def study(steps: int, seeds: Sequence[int], again: bool) -> None:
+def run_missing(steps: int, seeds: Sequence[int], again: bool) -> None:
   """Every run that is not there yet."""
   rows = results.read(HERE, again)
   there = {(row['arm'], row['seed'], row['steps']) for row in rows}
@@ -225,7 +225,7 @@ def judged(rows: list[dict], steps: int) -> str:
         'yes' if apart <= APART else 'no',
       ),
     ]
-  return sweeps.table(('criterion', 'result', 'met'), body)
+  return study.table(('criterion', 'result', 'met'), body)
 
 
 def tables() -> str:
@@ -247,11 +247,11 @@ def tables() -> str:
         len(found),
         sum(x['images'] for x in found),
         f'{100 * pooled(found):.2f}%',
-        sweeps.spread(points[arm], '.1f'),
-        sweeps.spread([x['tokens_trained'] for x in found], '.0f'),
-        sweeps.spread([x['goodput'] for x in found], '.2f'),
-        sweeps.spread([x['first_step_s'] for x in found], '.0f'),
-        sweeps.spread(back, '.0f') if back else '',
+        study.spread(points[arm], '.1f'),
+        study.spread([x['tokens_trained'] for x in found], '.0f'),
+        study.spread([x['goodput'] for x in found], '.2f'),
+        study.spread([x['first_step_s'] for x in found], '.0f'),
+        study.spread(back, '.0f') if back else '',
       )
     )
   plots.draw(HERE / 'results.png', {'': points}, label='accuracy, %')
@@ -262,7 +262,7 @@ def tables() -> str:
   )  # fmt: skip
   return '\n\n'.join(
     (
-      sweeps.table(header, body),
+      study.table(header, body),
       judged(rows, steps),
       f'![accuracy after {steps} steps](results.png)',
     )
@@ -273,14 +273,14 @@ def main() -> None:
   parser = results.parser(__doc__)
   parser.add_argument('--steps', type=int, default=STEPS, help='global steps')
   args = parser.parse_args()
-  sweeps.share_compiled()
+  study.share_compiled()
   if args.smoke:
     line = run_one(KILLED, 0, SMOKE_STEPS, KILLS[:1], *SMOKE)
     print(json.dumps(line), flush=True)
     return
   if not args.table:
-    study(args.steps, args.seeds, args.again)
-  sweeps.put_tables(HERE, tables())
+    run_missing(args.steps, args.seeds, args.again)
+  study.put_tables(HERE, tables())
   print(tables())
 
 

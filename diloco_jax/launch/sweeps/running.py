@@ -2,14 +2,14 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
+import functools
 import multiprocessing
 import os
 import pathlib
 import queue
 import shutil
 import time
-
-from ml_collections import ConfigDict
+from typing import TypeVar
 
 from diloco_jax import extensions
 from diloco_jax import launch
@@ -20,53 +20,63 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import summary
 
 Factory = Callable[[RunConfig], Task]
+_Item = TypeVar('_Item')
+_Result = TypeVar('_Result')
 
 
 def _train(
-  config: ConfigDict,
-  folder: pathlib.Path,
-  task: Task | Factory | None = None,
-  cores: Sequence[int] = (),
-) -> str:
-  """Trains a run from its start, and returns its error or ''."""
-  if cores:
-    os.sched_setaffinity(0, cores)
+  root: pathlib.Path, task: Task | Factory | None, run: design.Run
+) -> None:
   from diloco_jax import config as config_lib
   from diloco_jax.launch import assembly
 
+  folder = root / run.folder
   shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
+  if task is None:
+    task = assembly.make_task(config_lib.resolve(run.config))
+  launch.run(task, run.config, 'virtual', folder)
+
+
+def _attempt(
+  work: Callable[[_Item], _Result], item: _Item, cores: Sequence[int] = ()
+) -> tuple[_Result | None, str]:
+  if cores:
+    os.sched_setaffinity(0, cores)
   try:
-    if task is None:
-      task = assembly.make_task(config_lib.resolve(config))
-    launch.run(task, config, 'virtual', folder)
-  except Exception as error:  # The other arms go on.
-    return extensions.describe_error(error)
-  return ''
+    return work(item), ''
+  except Exception as error:  # The other items go on.
+    return None, extensions.describe_error(error)
 
 
-def _in_processes(
-  runs: Sequence[design.Run], root: pathlib.Path, jobs: int
-) -> Iterator[tuple[design.Run, str]]:
-  """Gives each run a process, so that not even a crash affects the others."""
+def attempts(
+  work: Callable[[_Item], _Result], items: Sequence[_Item], jobs: int
+) -> Iterator[tuple[_Item, _Result | None, str]]:
+  """Yields each item with its result and its error or '', as they finish.
+
+  With several jobs, each item has a process and cores of its own, so that not
+  even a crash affects the others.
+  """
+  if jobs == 1:
+    yield from ((x, *_attempt(work, x)) for x in items)
+    return
   cores = sorted(getattr(os, 'sched_getaffinity', lambda _: ())(0))
   free: queue.SimpleQueue[list[int]] = queue.SimpleQueue()
   for k in range(jobs):
     free.put(cores[k::jobs])
 
-  def train(run: design.Run) -> tuple[design.Run, str]:
+  def apart(item: _Item) -> tuple[_Item, _Result | None, str]:
     own, context = free.get(), multiprocessing.get_context('spawn')
     try:
       with futures.ProcessPoolExecutor(1, context) as process:
-        done = process.submit(_train, run.config, root / run.folder, None, own)
-        return run, done.result()
+        return item, *process.submit(_attempt, work, item, own).result()
     except futures.BrokenExecutor:
-      return run, 'its process was killed, perhaps for lack of memory'
+      return item, None, 'its process was killed, perhaps for lack of memory'
     finally:
       free.put(own)
 
   threads = futures.ThreadPoolExecutor(jobs)
   try:
-    for done in futures.as_completed([threads.submit(train, x) for x in runs]):
+    for done in futures.as_completed([threads.submit(apart, x) for x in items]):
       yield done.result()
   finally:
     threads.shutdown(cancel_futures=True)
@@ -88,13 +98,9 @@ def train_all(
   logs.tell(
     'sweep', f'{len(distinct) - len(todo)} of {len(distinct)} runs are finished'
   )
-  results = (
-    _in_processes(todo, root, jobs)
-    if jobs > 1
-    else ((x, _train(x.config, root / x.folder, task)) for x in todo)
-  )
+  results = attempts(functools.partial(_train, root, task), todo, jobs)
   errors, began = {}, time.monotonic()
-  for count, (run, error) in enumerate(results, 1):
+  for count, (run, _, error) in enumerate(results, 1):
     if error:
       errors[run.folder], outcome = error, f'failed: {error}'
     else:

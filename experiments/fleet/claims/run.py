@@ -20,7 +20,7 @@ from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from diloco_jax.simulation.fleet import utilisation
-from experiments import sweeps
+from experiments import study
 from experiments.fleet import studies
 
 SEEDS = (0, 1, 2)
@@ -144,9 +144,9 @@ def table(found: list[studies.Row], claim: str, form: str) -> str:
       values = [
         x['value'] for x in there if (x['case'], x['method']) == (case, name)
       ]
-      line.append(sweeps.spread(values, form) if values else '–')
+      line.append(study.spread(values, form) if values else '–')
     body.append(line)
-  return sweeps.table(('', *names), body)
+  return study.table(('', *names), body)
 
 
 def mean(found: list[studies.Row], claim: str, case: str, name: str) -> float:
@@ -224,7 +224,7 @@ def tables(found: list[studies.Row]) -> str:
   """The verdicts, then what they are made of."""
   return '\n\n'.join(
     (
-      sweeps.table(('claim', 'result', 'holds'), verdicts(found)),
+      study.table(('claim', 'result', 'holds'), verdicts(found)),
       'Interruptions of the whole job per year on 128 devices:',
       table(found, 'interruptions', '.0f'),
       'Step time relative to compute time for BERT-large at four sites:',

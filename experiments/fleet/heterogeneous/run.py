@@ -19,7 +19,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 from diloco_jax.simulation.fleet import model
 from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
-from experiments import sweeps
+from experiments import study
 from experiments.fleet import studies
 
 FLEET = settings.Fleet(
@@ -61,8 +61,8 @@ def tables(found: list[studies.Row]) -> str:
   for name, (_, published) in ARMS.items():
     got = [100 * row['goodput'] for row in found if row['arm'] == name]
     by = f'{100 * (np.mean(got) / published - 1):+.1f}%' if published else ''
-    body.append((name, sweeps.spread(got, '.1f'), published or '–', by))
-  return sweeps.table(
+    body.append((name, study.spread(got, '.1f'), published or '–', by))
+  return study.table(
     ('arm', 'goodput, %', 'published, %', 'relative error'), body
   )
 

@@ -25,7 +25,7 @@ from diloco_jax.simulation.fleet import model
 from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
-from experiments import sweeps
+from experiments import study
 from experiments.fleet import studies
 
 CHAOS = pathlib.Path(__file__).resolve().parents[2] / 'chaos'
@@ -145,7 +145,7 @@ def tables(found: list[studies.Row]) -> str:
         f'{later:+.0f}%' + ('' if abs(later) <= MERGE_WITHIN else ' (!)'),
       )
     )  # fmt: skip
-  return sweeps.table(
+  return study.table(
     ('run', 'number', 'seed', 'predicted goodput, %', 'measured goodput, %',
      'error, points', 'predicted time to merge, s', 'measured time to merge, s',
      'relative error'),

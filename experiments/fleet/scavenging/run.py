@@ -20,7 +20,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import scavenging
 from diloco_jax.simulation.fleet import settings
-from experiments import sweeps
+from experiments import study
 from experiments.fleet import studies
 
 SHARES = (0.0, 0.25, 0.5, 1.0, 3.0)
@@ -77,7 +77,7 @@ def tables(found: list[studies.Row]) -> str:
       got, wanted = times(found, name, share), published[SHARES.index(share)]
       by = 100 * (float(np.mean(got)) / wanted - 1)
       off[name, share] = by
-      line += [f'{sweeps.spread(got, ".2f")} / {wanted:.2f}', f'{by:+.1f}%']
+      line += [f'{study.spread(got, ".2f")} / {wanted:.2f}', f'{by:+.1f}%']
     body.append(line)
   predicted = [
     abs(by) for (name, share), by in off.items()
@@ -86,7 +86,7 @@ def tables(found: list[studies.Row]) -> str:
   return '\n\n'.join(
     (
       'Training time relative to no extra chips (model / published):',
-      sweeps.table(
+      study.table(
         ('extra chips', *(x for name in PUBLISHED for x in (name, 'error'))),
         body,
       ),

@@ -21,7 +21,7 @@ from diloco_jax.simulation.fleet import model
 from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
-from experiments import sweeps
+from experiments import study
 from experiments.fleet import studies
 
 CHIPS = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
@@ -138,10 +138,10 @@ def _grid(found: list[studies.Row], column: str, form: str) -> str:
     line: list[object] = [name, islands]
     published: Sequence[object] = PUBLISHED.get((name, islands), ('',) * 5)
     for chips, wanted in zip(CHIPS, published, strict=True):
-      text = sweeps.spread(of_cell(found, name, islands, chips, column), form)
+      text = study.spread(of_cell(found, name, islands, chips, column), form)
       line.append(text if column != 'goodput' else f'{text} / {wanted or "–"}')
     body.append(line)
-  return sweeps.table(('method', 'islands', *(f'{x:,}' for x in CHIPS)), body)
+  return study.table(('method', 'islands', *(f'{x:,}' for x in CHIPS)), body)
 
 
 def tables(found: list[studies.Row]) -> str:
@@ -172,7 +172,7 @@ def tables(found: list[studies.Row]) -> str:
         f'{np.mean(predicted):.2f} and {max(predicted):.1f}. These cells '
         f'differ by more than {NAMED_OVER} points:'
       ),
-      sweeps.table(('method', 'islands', 'chips', 'error', 'reason'), wrong),
+      study.table(('method', 'islands', 'chips', 'error', 'reason'), wrong),
       'Uptime, the percentage of time in which at least one island is training:',
       _grid(found, 'uptime', '.2f'),
     )

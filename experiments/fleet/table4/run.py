@@ -20,7 +20,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 from diloco_jax.simulation.fleet import plots
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import utilisation
-from experiments import sweeps
+from experiments import study
 from experiments.fleet import studies
 
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
@@ -103,7 +103,7 @@ def tables(found: list[studies.Row]) -> str:
   return '\n\n'.join(
     (
       'Bandwidth in Gbit/s needed for each utilization (model / published):',
-      sweeps.table(
+      study.table(
         ('model', 'method', *(f'{100 * x:g}%' for x in TARGETS)), body
       ),
       (

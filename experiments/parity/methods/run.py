@@ -20,7 +20,7 @@ import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from experiments import sweeps
+from experiments import study
 
 ISLANDS = (2, 4, 8)
 TUNED_AT, TUNED_STEPS = 4, 600
@@ -48,7 +48,7 @@ Outer = tuple[float, float] | None
 
 def arm(
   method: str, rate: float, outer: Outer, islands: int = TUNED_AT
-) -> sweeps.Arm:
+) -> study.Arm:
   config = {
     'preset': method,
     'islands': islands,
@@ -63,18 +63,18 @@ def arm(
   if outer is not None:
     config |= {'outer.lr': outer[0], 'outer.momentum': outer[1]}
     name += f', outer {outer[0]:g} / {outer[1]:g}'
-  return sweeps.Arm(name, config, with_islands=method != DATA_PARALLEL)
+  return study.Arm(name, config, with_islands=method != DATA_PARALLEL)
 
 
 def _best(
-  rows: list[sweeps.Row],
+  rows: list[study.Row],
   method: str,
   tried: Sequence[tuple[float, Outer]],
 ) -> tuple[float, Outer] | None:
   """The setting with the lowest loss; None: not all are done."""
   found = {}
   for setting in tried:
-    loss = sweeps.losses(rows, arm(method, *setting).name, TUNED_STEPS)
+    loss = study.losses(rows, arm(method, *setting).name, TUNED_STEPS)
     if 0 not in loss:
       return None
     found[setting] = loss[0]
@@ -82,7 +82,7 @@ def _best(
 
 
 def settings(
-  rows: list[sweeps.Row], method: str
+  rows: list[study.Row], method: str
 ) -> tuple[list[tuple[float, Outer]], tuple[float, Outer] | None]:
   """What is to be tried, and the best of it once all is done."""
   if method == DATA_PARALLEL:
@@ -96,30 +96,30 @@ def settings(
   return tried, _best(rows, method, tried)
 
 
-def _chosen(rows: list[sweeps.Row]) -> dict[str, tuple[float, Outer] | None]:
+def _chosen(rows: list[study.Row]) -> dict[str, tuple[float, Outer] | None]:
   return {x: settings(rows, x)[1] for x in METHODS}
 
 
 def runs(
-  steps: int, seeds: Sequence[int], rows: list[sweeps.Row]
-) -> list[sweeps.Run]:
+  steps: int, seeds: Sequence[int], rows: list[study.Row]
+) -> list[study.Run]:
   wanted = []
   for method in METHODS:
     tried, best = settings(rows, method)
-    wanted += [sweeps.Run(arm(method, *x), 0, TUNED_STEPS) for x in tried]
+    wanted += [study.Run(arm(method, *x), 0, TUNED_STEPS) for x in tried]
     if best is not None:
       counts = ISLANDS if steps == TUNED_STEPS else (TUNED_AT,)
       wanted += [
-        sweeps.Run(arm(method, *best, islands), seed, steps)
+        study.Run(arm(method, *best, islands), seed, steps)
         for islands in counts
         for seed in seeds
       ]
   if steps == LONG_STEPS:
-    wanted += [sweeps.Run(arm(*x), 0, steps) for x in TRIED_LONG]
+    wanted += [study.Run(arm(*x), 0, steps) for x in TRIED_LONG]
   return wanted
 
 
-def curves(rows: list[sweeps.Row]) -> dict[str, dict[int, str]]:
+def curves(rows: list[study.Row]) -> dict[str, dict[int, str]]:
   return {
     method: {
       islands: arm(method, *setting, islands).name for islands in ISLANDS
@@ -129,10 +129,10 @@ def curves(rows: list[sweeps.Row]) -> dict[str, dict[int, str]]:
   }
 
 
-def tables(rows: list[sweeps.Row]) -> str:
+def tables(rows: list[study.Row]) -> str:
   lengths = sorted({row['steps'] for row in rows})
   best = _chosen(rows)
-  tuning = sweeps.arms_table(
+  tuning = study.arms_table(
     [
       x
       for x in rows
@@ -159,12 +159,12 @@ def tables(rows: list[sweeps.Row]) -> str:
             islands,
             name.replace(f'{islands} islands, ', ''),
             len(found),
-            sweeps.spread([x['eval_loss'] for x in found]),
-            sweeps.spread(own) if own else '',
-            sweeps.against(rows, name, whole, steps),
+            study.spread([x['eval_loss'] for x in found]),
+            study.spread(own) if own else '',
+            study.against(rows, name, whole, steps),
           )
         )
-  table = sweeps.table(
+  table = study.table(
     ('steps', 'islands', 'method', 'seeds', 'held-out loss, global model',
      'held-out loss, mean of islands', 'loss vs. data-parallel'),
     body,
@@ -172,7 +172,7 @@ def tables(rows: list[sweeps.Row]) -> str:
   return '\n\n'.join((table, 'Tuning runs (one seed):', tuning))
 
 
-STUDY = sweeps.Study(
+STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=tables,
@@ -183,4 +183,4 @@ STUDY = sweeps.Study(
 
 
 if __name__ == '__main__':
-  sweeps.main(STUDY, __doc__)
+  study.main(STUDY, __doc__)

@@ -1,20 +1,17 @@
-"""What the studies share: grids of runs in virtual time, tables, figures.
+"""What the published studies share: their result rows, tables and figures.
 
-A study is a folder with a `run.py` that names its arms; `main` does the rest.
-It says how long it will take, does the runs that results.jsonl does not have
-yet, one process on each core, and writes the tables of README.md from the raw
-lines.
+A study is a folder with a `run.py` that names its arms. `main` hands the runs
+that results.jsonl lacks to the runner of `diloco-jax sweep`, and writes the
+tables of README.md from the rows.
 """
 
 import argparse
 from collections.abc import Callable, Iterable, Mapping, Sequence
-import concurrent.futures
 import contextlib
 import dataclasses
 import itertools
 import json
 import math
-import multiprocessing
 import os
 import pathlib
 import statistics
@@ -32,6 +29,7 @@ MARKER = '<!-- tables -->'
 KEPT = (
   'eval_loss', 'merges', 'effective_h', 'islands_committed', 'goodput',
   'inner_steps_total', 'tokens_trained', 'tokens_merged', 'tokens_lost',
+  'bytes_up', 'bytes_down',
 )  # fmt: skip
 SMOKE_STEPS = 24
 Row = results.Row
@@ -81,6 +79,7 @@ class Arm:
     evaluate_every: also evaluate Θ after each so many global steps; 0: not.
     within: what is around the run, for what only a study changes.
     start: makes the configuration that `config` changes.
+    pinned: Earlier defaults that the arm was measured with.
   """
 
   name: str
@@ -92,6 +91,9 @@ class Arm:
   evaluate_every: int = 0
   within: Callable[[], Any] = contextlib.nullcontext
   start: Callable[[], Any] = usual
+  pinned: Mapping[str, object] = dataclasses.field(
+    default_factory=MEASURED_WITH.copy
+  )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -136,13 +138,6 @@ class Study:
   steps: int = 600
 
 
-def _take_core(cores: Any) -> None:
-  """A process of the pool has a core of its own."""
-  core = cores.get()
-  if hasattr(os, 'sched_setaffinity'):
-    os.sched_setaffinity(0, {core})
-
-
 def share_compiled() -> None:
   """Use what other runs compiled; before jax is imported."""
   os.environ.setdefault('JAX_PLATFORMS', 'cpu')
@@ -163,7 +158,7 @@ def run_one(run: Run) -> Row:
   config = run.arm.start()
   config.seed = run.seed
   config.steps = run.steps
-  config.update_from_flattened_dict({**MEASURED_WITH, **run.arm.config})
+  config.update_from_flattened_dict({**run.arm.pinned, **run.arm.config})
   resolved = config_lib.resolve(config)
 
   def world_of(calm: Any) -> Any:
@@ -227,41 +222,20 @@ def do(study: Study, args: argparse.Namespace) -> None:
   if not missing(study, args):
     print('every run has its line; --again repeats those of other commits')
     return
-  jobs = args.jobs
-  context = multiprocessing.get_context('spawn')
-  cores = context.Queue()
-  there = sorted(os.sched_getaffinity(0)) if hasattr(
-    os, 'sched_getaffinity'
-  ) else list(range(jobs))  # fmt: skip
-  for number in range(jobs):
-    cores.put(there[number % len(there)])
-  with concurrent.futures.ProcessPoolExecutor(
-    jobs, context, _take_core, (cores,)
-  ) as pool:
-    while todo := missing(study, args):
-      print(f'{len(todo)} runs, {_minutes(study, todo, jobs)}', flush=True)
-      running = {pool.submit(run_one, run): run for run in todo}
-      failed = [
-        run.key
-        for done in concurrent.futures.as_completed(running)
-        if not _keep(study.folder, run := running[done], done)
-      ]
-      if failed:  # what the others found is kept
-        sys.exit(f'these runs failed: {failed}')
+  from diloco_jax.launch.sweeps import running
 
-
-def _keep(
-  folder: pathlib.Path, run: Run, done: 'concurrent.futures.Future[Row]'
-) -> bool:
-  """Write the line of a run; False: it has none."""
-  name = f'{run.arm.name}, seed {run.seed}, {run.steps} steps'
-  if (error := done.exception()) is not None:
-    print(f'{name}: {error!r}', flush=True)
-    return False
-  line = done.result()
-  results.keep(folder, line)
-  print(f'{name}: {line["eval_loss"]} ({line["took_s"]:.0f} s)', flush=True)
-  return True
+  while todo := missing(study, args):
+    print(f'{len(todo)} runs, {_minutes(study, todo, args.jobs)}', flush=True)
+    failed = []
+    for run, line, error in running.attempts(run_one, todo, args.jobs):
+      if line is None:
+        failed.append(run.key)
+      else:
+        results.keep(study.folder, line)
+      outcome = error or f'{line["eval_loss"]} ({line["took_s"]:.0f} s)'
+      print(f'{run.arm.name}, seed {run.seed}: {outcome}', flush=True)
+    if failed:
+      sys.exit(f'these runs failed: {failed}')
 
 
 # What is wanted.
