@@ -12,6 +12,8 @@ import ml_dtypes
 import numpy as np
 
 from diloco_jax.algorithm import quantize
+from diloco_jax.algorithm import sparsify
+from diloco_jax.pytrees import PyTree
 
 Spec = tuple[tuple[int, ...], np.dtype]  # shape and dtype of one array
 Specs = Mapping[str, Any]  # name -> something with a shape
@@ -24,7 +26,12 @@ class Codec(NamedTuple):
   decode: Callable[[Sequence[jax.Array], tuple[int, ...]], jax.Array]
   spec: Callable[[tuple[int, ...]], tuple[Spec, ...]]  # arrays of a shape
   quantizes: bool = False  # too coarse for parameters, not for differences
-  name: str = ''  # On the wire; only a user's codec, which is not in CODECS.
+  name: str = ''  # On the wire, for a codec that is not in CODECS.
+  # With state: from a tensor and the state's leaves, or None at the start, to
+  # the arrays and the next leaves.
+  advance: (
+    Callable[..., tuple[tuple[jax.Array, ...], list[jax.Array]]] | None
+  ) = None
 
 
 def _cast(dtype: Any) -> Codec:
@@ -62,6 +69,21 @@ CODECS = {
 }
 
 
+TOPK = 'topk'
+
+
+@functools.cache
+def topk_codec(k: int, bits: int) -> Codec:
+  """Returns the codec that keeps k of 4,096 values, with `bits` bits each."""
+  return Codec(
+    encode=functools.partial(sparsify.encode, k=k, bits=bits),
+    decode=functools.partial(sparsify.decode, k=k, bits=bits),
+    spec=functools.partial(sparsify.spec, k=k, bits=bits),
+    quantizes=True,
+    name=f'{TOPK}-{k}-{bits}',
+  )
+
+
 class Blockwise(NamedTuple):
   """How a quantizing codec of CODECS decodes whole blocks."""
 
@@ -76,7 +98,11 @@ BLOCKWISE = {
 
 
 class TensorCodec(Protocol):
-  """A user's codec. Both methods are traced by `jax.jit`."""
+  """A user's codec. Its methods are traced by `jax.jit`.
+
+  A codec that needs state or a random key also has `init(shape) -> state`, and
+  its `encode(x, state, key)` returns the arrays and the next state.
+  """
 
   def encode(self, x: jax.Array, /) -> tuple[jax.Array, ...]:
     """Returns the arrays that are sent for an f32 tensor."""
@@ -87,10 +113,32 @@ class TensorCodec(Protocol):
     """Returns the f32 tensor of this shape that the arrays stand for."""
 
 
+def _advance(
+  codec: PyTree, x: jax.Array, leaves: Sequence[jax.Array] | None
+) -> tuple[tuple[jax.Array, ...], list[jax.Array]]:
+  """Calls a user's codec that has `init`."""
+  first, structure = jax.tree.flatten(codec.init(x.shape))
+  state = structure.unflatten(first if leaves is None else leaves)
+  # A key from the values differs between tensors, rounds and islands, and is
+  # the same when a run is repeated.
+  checksum = jnp.sum(jax.lax.bitcast_convert_type(x, jnp.uint32))
+  arrays, state = codec.encode(x, state, jax.random.key(checksum))
+  after = [jnp.asarray(y) for y in structure.flatten_up_to(state)]
+  if [(y.shape, y.dtype) for y in after] != [
+    (jnp.shape(y), jnp.result_type(y)) for y in first
+  ]:
+    raise TypeError('`encode` must keep the shapes and dtypes of the state')
+  return arrays, after
+
+
 def custom_codec(name: str, codec: TensorCodec) -> Codec:
   """Adapts a user's codec, which is only ever applied to differences."""
   # Compiled everywhere, so that the syncer and islands decode the same bits.
-  encoder = jax.jit(lambda x: codec.encode(x))
+  advance = jax.jit(functools.partial(_advance, codec))
+  has_init = hasattr(codec, 'init')
+  encoder = jax.jit(
+    lambda x: advance(x, None)[0] if has_init else codec.encode(x)
+  )
   decoder = jax.jit(
     lambda arrays, shape: codec.decode(arrays, shape), static_argnums=1
   )
@@ -102,7 +150,14 @@ def custom_codec(name: str, codec: TensorCodec) -> Codec:
       raise TypeError('`encode` must return a tuple of arrays')
     return tuple((x.shape, np.dtype(x.dtype)) for x in arrays)
 
-  return Codec(encoder, decoder, spec, quantizes=True, name=name)
+  return Codec(
+    encoder,
+    decoder,
+    spec,
+    quantizes=True,
+    name=name,
+    advance=advance if has_init else None,
+  )
 
 
 @jax.tree_util.register_dataclass
@@ -164,6 +219,31 @@ def encode(tree: Mapping[str, Any], codec: str | Codec) -> Encoded:
     names=names,
     shapes=tuple(tuple(tree[name].shape) for name in names),
   )
+
+
+def has_state(codec: str | Codec) -> bool:
+  return _codec(codec).advance is not None
+
+
+def encode_with_state(
+  tree: Mapping[str, PyTree], codec: str | Codec, state: Mapping[str, PyTree]
+) -> tuple[Encoded, dict[str, jax.Array]]:
+  """Like `encode`, with the codec's state, which is empty at the start."""
+  advance = _codec(codec).advance
+  if advance is None:
+    return encode(tree, codec), {}
+  names = tuple(sorted(tree))
+  arrays: list[jax.Array] = []
+  after: dict[str, jax.Array] = {}
+  for name in names:
+    leaves: list[PyTree] = []
+    while (key := f'{len(leaves)}/{name}') in state:
+      leaves.append(state[key])
+    own, leaves = advance(tree[name], leaves or None)
+    arrays.extend(own)
+    after |= {f'{k}/{name}': x for k, x in enumerate(leaves)}
+  shapes = tuple(tuple(tree[name].shape) for name in names)
+  return Encoded(tuple(arrays), codec, names, shapes), after
 
 
 def decode(encoded: Encoded) -> dict[str, Any]:

@@ -47,7 +47,7 @@ from diloco_jax.transport.options import TransportOptions
 
 Flat = dict[str, Any]  # setting by dotted path
 
-CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2')
+CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2', 'topk')
 TIME_SHARE = 0.05  # The default for both checkpoints and evaluations.
 
 
@@ -162,7 +162,7 @@ class SyncOptions:
     NamesOrImportPath(CODECS),
   )
   error_feedback: bool = setting(
-    False, 'Add the quantization error to the next update.'
+    False, 'Keep what the codec has lost, and add it to the next update.'
   )
   limits: settings.Limits = setting(
     REQUIRED, 'Timeouts and limits of the protocol.', scope=ADJUSTABLE
@@ -221,6 +221,18 @@ class SyncOptions:
     'Fewest data shards. A resume sets it, because shards are never removed.',
     scope=ADJUSTABLE,
     released=0,
+  )
+  topk: int = setting(
+    128,
+    'Values of every 4,096 that an island sends with the codec topk.',
+    Range(1, 4096),
+    released=128,
+  )
+  error_decay: float = setting(
+    1.0,
+    'Factor by which error feedback shrinks its residual in each period, β.',
+    POSITIVE_SHARE,
+    released=1.0,
   )
 
   @property

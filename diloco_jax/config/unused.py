@@ -122,6 +122,12 @@ def warnings(run: RunConfig) -> list[str]:
       run.sync.upload != 'f32',
       'a lossy codec in sync.upload',
     ),
+    (('sync.error_decay',), run.sync.error_feedback, 'sync.error_feedback'),
+    (
+      ('sync.topk',),
+      'topk' in (run.sync.upload, run.sync.download),
+      'topk in sync.upload or sync.download',
+    ),
     (
       ('model.experts_used', 'model.capacity', 'model.balance'),
       is_path(run.task) or getattr(run.model, 'experts', 0) > 0,

@@ -220,13 +220,12 @@ def check_options(flat: Flat, given: Mapping[str, Any]) -> list[Problem]:
         '',
       )
     )
-  if flat['sync.error_feedback'] and flat['sync.adopt'] != settings.OVERWRITE:
+  if flat['sync.error_feedback'] and flat['sync.adopt'] == settings.BLEND:
     problems.append(
       Problem(
         'sync.error_feedback',
-        'true',
-        f'sync.adopt=overwrite; with {flat["sync.adopt"]} the island keeps '
-        'what the codec has lost',
+        'true with sync.adopt=blend',
+        'sync.adopt=overwrite or rebase; blending keeps a part of the error',
         'drop sync.error_feedback',
       )
     )

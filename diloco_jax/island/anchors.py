@@ -18,6 +18,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import compress
+from diloco_jax.island import codec_memory
+from diloco_jax.island.codec_memory import Memory
 from diloco_jax.island.device_ops import MODES
 from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.device_ops import Device
@@ -39,10 +42,11 @@ class Staged:
 
   version: m.Version
   mode: str
-  loses: Host | None  # by the codec, of this island's work in it
+  loses: Host | None  # The residual of `memory`.
   theta: Anchor
   operand: Device  # Θ, or for rebase the shift Θ - anchor + Δ_c
   ticket: int  # of the same at the other processes of the island
+  memory: Memory | None = None  # Replaces the fragment's codec memory.
 
 
 class Captured(NamedTuple):
@@ -60,12 +64,15 @@ def _is_whole(values: Device) -> bool:
   Programs in which devices talk may not be started by two threads: each device
   could wait for the others in another one.
   """
-  return all(x.sharding.is_fully_replicated for x in values.values())
+  return all(
+    hasattr(x, 'sharding') and x.sharding.is_fully_replicated
+    for x in values.values()
+  )
 
 
 # One program for a whole fragment, not one for each tensor: a device queues only
 # a few dozen programs, and a dispatch beyond that waits for the running step.
-_encode = jax.jit(A.encode, static_argnames='codec')
+_encode = jax.jit(compress.encode_with_state, static_argnames='codec')
 _decode = jax.jit(A.decode)
 
 
@@ -76,14 +83,16 @@ def _encode_difference(
   lost: Host,
   codec: str | A.Codec,
   keeps_delta: bool,
-) -> tuple[A.Encoded, jax.Array, Device]:
-  """Returns Δ encoded, whether it is finite, and Δ itself if it is kept."""
+  state: Host,
+) -> tuple[A.Encoded, Device, jax.Array, Device]:
+  """Returns Δ encoded, the codec's state, whether Δ is finite, and Δ if kept."""
   delta = {
     name: anchor[name] - x.astype(jnp.float32) for name, x in local.items()
   }
   finite = jnp.stack([jnp.isfinite(x).all() for x in delta.values()]).all()
-  delta |= {name: delta[name] + x for name, x in lost.items()}
-  return A.encode(delta, codec), finite, delta if keeps_delta else {}
+  total = delta | {name: delta[name] + x for name, x in lost.items()}
+  encoded, after = compress.encode_with_state(total, codec, state)
+  return encoded, after, finite, delta if keeps_delta else {}
 
 
 def _decoded(encoded: A.Encoded) -> Device:
@@ -110,6 +119,7 @@ class Fragments:
     shardings: Any = None,
     offload: bool = False,
     peers: group.Peers = group.ALONE,
+    error_decay: float = 1.0,
   ):
     """Holds nothing yet.
 
@@ -122,13 +132,19 @@ class Fragments:
       shardings: of the parameters.
       offload: keep anchors and staged values in the host's pinned memory.
       peers: the other processes of the island.
+      error_decay: Multiplies the residual before each contribution.
     """
     self.partition = partition
     self.upload = upload
     self.download = download
     self._feeds_back = error_feedback
-    self._lost: dict[int, Host] = {}  # by the codec, of what was merged
-    self._loses: dict[m.CaptureId, Host] = {}  # until it is merged
+    self._decay = error_decay
+    self.memories: dict[int, Memory] = {}
+    # The fragments whose residual may have been merged without their knowledge.
+    self._unsure: set[int] = set()
+    # For each unresolved capture: the memory if it is merged, and its whole Δ.
+    self.pending: dict[m.CaptureId, tuple[Memory, Host]] = {}
+    self._newest: dict[int, m.CaptureId] = {}  # The last capture of a fragment.
     count = len(partition.sizes)
     self.anchors: list[Anchor | None] = [None] * count
     self._boundary = Boundary(partition, alpha, shardings, offload)
@@ -138,9 +154,13 @@ class Fragments:
     self._captured: dict[m.CaptureId, Captured] = {}
     self._sent: dict[m.CaptureId, A.Encoded] = {}
 
-  def take_up(self, anchors: Sequence[Host]) -> None:
-    """Go on with the anchors of a checkpoint."""
+  def take_up(
+    self, anchors: Sequence[Host], memory: Host | None = None
+  ) -> None:
+    """Go on with the anchors and the codec memory of a checkpoint."""
     self.anchors = [self._kept(p, anchor) for p, anchor in enumerate(anchors)]
+    self.memories = codec_memory.restored(memory or {})
+    self._unsure = set(self.memories)
 
   def _kept(self, fragment: int, value: Host) -> Anchor:
     """As an anchor is kept; of several processes the first has it whole."""
@@ -156,6 +176,8 @@ class Fragments:
     assert anchor is not None
     ticket = self._peers.order(group.CAPTURE, fragment=fragment)
     local, params = self._boundary.capture(params, fragment)
+    self._newest[fragment] = capture
+    self._unsure.discard(fragment)
     self._captured[capture] = Captured(fragment, anchor, local, ticket)
     return params
 
@@ -167,6 +189,8 @@ class Fragments:
     if version is None:
       anchor = self.anchors[fragment]
       assert anchor is not None
+      if fragment not in self._unsure:  # It stems from rejected steps.
+        self.memories.pop(fragment, None)
       return self._put_in_place(
         params, fragment, OVERWRITE, *self._spread(fragment, anchor)
       )
@@ -180,8 +204,12 @@ class Fragments:
         params, fragment, staged.mode, staged.operand, staged.ticket
       )
     self.anchors[fragment] = staged.theta
-    if staged.loses is not None:
-      self._lost[fragment] = staged.loses
+    if staged.memory is not None:
+      self.memories[fragment] = staged.memory
+    elif (
+      staged.mode == OVERWRITE and self._newest.get(fragment) in self.pending
+    ):
+      self._unsure.add(fragment)  # A later version may include that capture.
     return params
 
   def _put_in_place(
@@ -228,14 +256,20 @@ class Fragments:
   ) -> None:
     specs = self.partition.specs(fragment)
     for codec in filter(A.quantizes, {self.upload, self.download}):
-      _decode.lower(_encode.eval_shape(specs, codec=codec)).compile()
+      encoded, _ = _encode.eval_shape(specs, codec=codec, state={})
+      _decode.lower(encoded).compile()
     if self._encodes_on_device(like):
       anchor = {name: x.update(dtype=np.float32) for name, x in like.items()}
       _encode_difference.lower(
-        anchor, like, {}, codec=self.upload, keeps_delta=self._feeds_back
+        anchor,
+        like,
+        {},
+        codec=self.upload,
+        keeps_delta=self._feeds_back,
+        state={},
       ).compile()
     elif A.quantizes(self.upload):
-      _encode.lower(specs, codec=self.upload).compile()
+      _encode.lower(specs, codec=self.upload, state={}).compile()
 
   def _encodes_on_device(self, local: Device) -> bool:
     return (
@@ -253,17 +287,22 @@ class Fragments:
   ) -> Callable[[], tuple[transport.Payload, bool]]:
     """Dispatches the device's part of `delta`; the result does the rest."""
     fragment, anchor, local, ticket = self._captured.pop(capture)
-    lost = self._lost.get(fragment, {})
+    memory = self.memories.get(fragment, codec_memory.EMPTY)
+    lost = memory.decayed(self._decay)
     if self._encodes_on_device(local):
       # Where the capture is, so that few bits and not many leave the device.
-      encoded, finite, kept = _encode_difference(
+      encoded, state, finite, kept = _encode_difference(
         self._boundary.place(fragment, anchor),
         local,
         lost,
         codec=self.upload,
         keeps_delta=self._feeds_back,
+        state=memory.state,
       )
-      return lambda: (self._payload(capture, encoded, kept), bool(finite))
+      return lambda: (
+        self._payload(capture, encoded, state, kept, lost),
+        bool(finite),
+      )
 
     def finish() -> tuple[transport.Payload, bool]:
       base = on_host(anchor)
@@ -272,23 +311,33 @@ class Fragments:
         for name, x in self._peers.take(ticket, local).items()
       }
       healthy = all(bool(np.isfinite(x).all()) for x in delta.values())
-      delta |= {name: delta[name] + x for name, x in lost.items()}
-      encode = _encode if A.quantizes(self.upload) else A.encode
-      encoded = encode(delta, codec=self.upload)
-      return self._payload(capture, encoded, delta), healthy
+      total = delta | {name: delta[name] + x for name, x in lost.items()}
+      encode = (
+        _encode if A.quantizes(self.upload) else compress.encode_with_state
+      )
+      encoded, state = encode(total, codec=self.upload, state=memory.state)
+      return self._payload(capture, encoded, state, delta, lost), healthy
 
     return finish
 
   def _payload(
-    self, capture: m.CaptureId, encoded: A.Encoded, delta: Anchor
+    self,
+    capture: m.CaptureId,
+    encoded: A.Encoded,
+    state: Device,
+    delta: Anchor,
+    lost: Host,
   ) -> transport.Payload:
     # Δ_c is what the syncer will decode, not what was meant.
     sent = self._sent[capture] = jax.tree.map(np.asarray, encoded)
     if self._feeds_back:
-      decoded = on_host(_decoded(sent))
-      self._loses[capture] = {
-        name: x - decoded[name] for name, x in on_host(delta).items()
+      whole, decoded = on_host(delta), on_host(_decoded(sent))
+      residual = {
+        name: x + lost.get(name, 0) - decoded[name] for name, x in whole.items()
       }
+      self.pending[capture] = Memory(residual, on_host(state)), whole
+    elif state:
+      self.pending[capture] = Memory({}, on_host(state)), {}
     return transport.Payload(A.codec_name(self.upload), A.to_buffers(sent))
 
   def anchor(self, fragment: int) -> transport.Payload:
@@ -330,7 +379,12 @@ class Fragments:
     decoded = self._received(fragment, payload)
     sent = None
     if decoded is not None and mode == REBASE and capture is not None:
-      sent = _decoded(self._sent[capture])
+      # The residual keeps what was not sent, so the parameters must not.
+      sent = (
+        self.pending[capture][1]
+        if self._feeds_back
+        else _decoded(self._sent[capture])
+      )
 
     def finish() -> bool:
       theta = decoded and self._value(fragment, decoded, payload.kind)
@@ -348,7 +402,7 @@ class Fragments:
     mode: str,
     capture: m.CaptureId | None,
     theta: Host,
-    sent: Device | None,
+    sent: Anchor | None,
   ) -> None:
     kept = self._kept(fragment, theta)
     operand: Anchor = kept
@@ -357,11 +411,13 @@ class Fragments:
       assert anchor is not None
       operand = A.rebase_shift(theta, on_host(anchor), sent and on_host(sent))
     on_device, ticket = self._spread(fragment, operand)
+    # Looked up here: the capture may be forgotten before the adoption.
+    memory = self._memory_after(fragment, mode, capture, theta)
     staged = Staged(
       version=version,
       mode=mode,
-      # Looked up here: the capture may be forgotten before the adoption.
-      loses=self._loses.get(capture) if capture is not None else None,
+      loses=memory.residual if memory else None,
+      memory=memory,
       theta=kept,
       operand=on_device,
       ticket=ticket,
@@ -372,6 +428,18 @@ class Fragments:
       self._staged[fragment] = staged
     if before is not None:
       self._peers.drop(before.ticket)
+
+  def _memory_after(
+    self, fragment: int, mode: str, capture: m.CaptureId | None, theta: Host
+  ) -> Memory | None:
+    """Returns the codec memory that goes with a version, if that changes."""
+    if capture is not None and (found := self.pending.get(capture)):
+      return found[0]
+    memory, anchor = self.memories.get(fragment), self.anchors[fragment]
+    is_unsure = mode == OVERWRITE and fragment in self._unsure
+    if memory is None or anchor is None or not is_unsure:
+      return None
+    return memory.unsent(on_host(anchor), theta)
 
   def _received(
     self, fragment: int, payload: transport.Payload
@@ -407,4 +475,4 @@ class Fragments:
     if captured is not None:
       self._peers.drop(captured.ticket)
     self._sent.pop(capture, None)
-    self._loses.pop(capture, None)
+    self.pending.pop(capture, None)

@@ -35,6 +35,7 @@ PARAMS, INNER, ANCHORS = (
   sharded_checkpoints.INNER,
   'anchors',
 )
+CODEC = 'codec'  # Only with error feedback, or a codec that has state.
 
 
 class Restored(NamedTuple):
@@ -46,14 +47,17 @@ class Restored(NamedTuple):
   extra: Any  # likewise: the inner state
   anchors: list[Host]
   on_devices: bool = False  # of every process; otherwise on this host
+  memory: Host | None = None  # Of the codec.
 
 
 class _Save:
   """A checkpoint between its copy and its commit."""
 
-  def __init__(self, number: int, copied: PyTree, anchors: PyTree):
+  def __init__(
+    self, number: int, copied: PyTree, anchors: PyTree, memory: Host
+  ):
     self.number = number  # of the order that made the copy
-    self.held: tuple[PyTree, PyTree] | None = (copied, anchors)
+    self.held: tuple[PyTree, PyTree, Host] | None = (copied, anchors, memory)
     self.draft: Draft | None = None
     self.is_cancelled = False
     self.is_over = threading.Event()
@@ -97,6 +101,7 @@ class Keeper:
     extra: Any,
     anchors: Sequence[Mapping[str, Any] | None],
     then: Callable[[bool], None],
+    memory: Host | None = None,
   ) -> None:
     """Start a save of what is there at this boundary.
 
@@ -109,12 +114,13 @@ class Keeper:
       extra: likewise.
       anchors: of every fragment; never changed in place.
       then: told, on the writer's thread, whether it is on disk.
+      memory: The arrays of `codec_memory.flattened`.
     """
     if self._last is not None:
       self._last.is_over.wait()
     number = self._peers.order(group_lib.COPY, params=True)
     copied = named.copy({PARAMS: params, INNER: extra})
-    self._last = _Save(number, copied, list(anchors))
+    self._last = _Save(number, copied, list(anchors), memory or {})
     self._worker.submit(self._write, machine, self._last, then)
 
   def cancel(self) -> None:
@@ -163,6 +169,7 @@ class Keeper:
       state = sharded_checkpoints.read_everywhere(self._peers, stored, like)
     else:
       state = sharded_checkpoints.read(stored, like, on_devices=False)
+    memory = stored.open(CODEC) if CODEC in stored.groups else {}
     return Restored(
       number=stored.number,
       machine=machine,
@@ -170,6 +177,7 @@ class Keeper:
       extra=state[INNER],
       anchors=anchors,
       on_devices=on_devices,
+      memory={name: x.read() for name, x in memory.items()},
     )
 
   def _write(
@@ -205,7 +213,7 @@ class Keeper:
     held, save.held = save.held, None
     if held is None:
       raise CancelledError
-    copied, anchors = held
+    copied, anchors, memory = held
     # Anchors come first: an adoption replaces them, and this keeps them alive.
     groups: dict[str, dict[str, arrays.Source]] = {
       ANCHORS: {
@@ -213,6 +221,7 @@ class Keeper:
         for p, anchor in enumerate(anchors)
         for name, x in anchor.items()
       },
+      **({CODEC: dict(memory)} if memory else {}),
       PARAMS: {},
       INNER: {},
     }

@@ -26,6 +26,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax.island import codec_memory
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
@@ -559,6 +560,7 @@ class Island:
       self._fragments.anchors,
       then,
       is_periodic=is_periodic,
+      memory=codec_memory.flattened(self._fragments.memories),
     )
 
   def _on_begin(self, start: m.Start) -> None:

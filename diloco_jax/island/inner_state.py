@@ -128,6 +128,7 @@ class InnerState:
     then: Callable[[bool], None],
     *,
     is_periodic: bool = False,
+    memory: Host | None = None,
   ) -> None:
     """Start a checkpoint; `then` is told whether it is on disk.
 
@@ -140,7 +141,7 @@ class InnerState:
       then(False)
     else:
       self._may_cancel = is_periodic
-      self._keeper.save(machine, params, self.value, anchors, then)
+      self._keeper.save(machine, params, self.value, anchors, then, memory)
 
   def take(self, digest: str, payload: transport.Payload) -> bool:
     """A peer's inner state, checked; it counts from the next step on."""

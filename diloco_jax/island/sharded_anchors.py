@@ -5,7 +5,7 @@ That copy verifies digests, and serves checkpoints and a recovering syncer.
 """
 
 import collections
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 import dataclasses
 from typing import NamedTuple
 import weakref
@@ -64,6 +64,12 @@ class ShardedFragments(Fragments):
     self._captures: dict[m.CaptureId, _Held] = {}
     self._waiting: dict[int, _Staged] = {}
     self._unused: collections.deque[int] = collections.deque()  # Tickets.
+
+  def take_up(
+    self, anchors: Sequence[Host], memory: Host | None = None
+  ) -> None:
+    del memory  # The residual on the devices starts at zero.
+    super().take_up(anchors)
 
   def _held(self, arrays: Device, ticket: int) -> _Held:
     held = _Held(arrays, ticket)

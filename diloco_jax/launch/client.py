@@ -243,7 +243,7 @@ def new_island(
     )
   else:
     state = island_state.restored(planned.settings, restored.machine, **own)
-    fragments.take_up(restored.anchors)
+    fragments.take_up(restored.anchors, restored.memory)
     params = restored.params if restored.on_devices else put(restored.params)
   if journal is not None:
     saved = restored.machine if restored else None

@@ -9,6 +9,7 @@ import jax
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
+from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
 from diloco_jax.config.schema import RunConfig
@@ -21,6 +22,7 @@ from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.multihost import group
 from diloco_jax.island.sharded_anchors import ShardedFragments
 from diloco_jax.launch import methods
+from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import allocator
@@ -62,12 +64,22 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
   return Layout(run, partition, settings, messages)
 
 
+def codes_on_devices(run: RunConfig, shardings: PyTree) -> bool:
+  """Returns whether an island's devices encode and adopt their own shards."""
+  upload, sync = methods.upload(run), run.sync
+  # The devices keep no codec state, and only the plainest kind of residual.
+  is_plain = sync.adopt == OVERWRITE and sync.error_decay == 1
+  if compress.has_state(upload) or (sync.error_feedback and not is_plain):
+    return False
+  return device_codec.applies(shardings, upload, methods.download(run))
+
+
 def make_boundary(planned: Layout, shardings: PyTree) -> Boundary:
   """Returns what each process of an island runs at step boundaries."""
   run = planned.run
   upload, download = methods.upload(run), methods.download(run)
   shared = planned.partition, run.sync.alpha, shardings, run.mesh.offload
-  if not device_codec.applies(shardings, upload, download):
+  if not codes_on_devices(run, shardings):
     return Boundary(*shared)
   return device_codec.DeviceCodec(
     *shared,
@@ -100,6 +112,7 @@ def make_fragments(
     upload=methods.upload(planned.run),
     download=methods.download(planned.run),
     error_feedback=sync.error_feedback,
+    error_decay=sync.error_decay,
     shardings=shardings,
     offload=offload,
     peers=peers,

@@ -17,6 +17,8 @@ import optax
 
 from diloco_jax import algorithm as A
 from diloco_jax import extensions
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import sparsify
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -95,11 +97,17 @@ def merge_rule(run: RunConfig) -> str | A.MergeFn:
 
 def upload(run: RunConfig) -> str | A.Codec:
   """Returns the codec of contributions."""
+  if run.sync.upload == compress.TOPK:
+    return compress.topk_codec(run.sync.topk, bits=2)
   return _codec('sync.upload', run.sync.upload)
 
 
 def download(run: RunConfig) -> str | A.Codec:
   """Returns the codec of broadcasts."""
+  if run.sync.download == compress.TOPK:
+    # It has room for the values of all islands, whose sums differ more in size.
+    k = min(run.sync.topk * run.island_count, sparsify.BLOCK)
+    return compress.topk_codec(k, bits=4)
   return _codec('sync.download', run.sync.download)
 
 

@@ -14,6 +14,7 @@ import secrets
 import sys
 import tempfile
 import threading
+import time
 from typing import Any
 
 import jax
@@ -165,8 +166,8 @@ class ThreadRun:
       if during is not None:
         self._thread(during, self).start()
       while not self.is_over:
-        for thread in list(self._threads):
-          thread.join(LOOK_EVERY_S)
+        # Python takes a thread for dead if Ctrl-C interrupts its `join`.
+        time.sleep(LOOK_EVERY_S / 4)
         if self._failures:
           break
         if not any(x.is_alive() for x in self._threads[: len(self.syncers)]):

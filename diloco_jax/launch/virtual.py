@@ -146,6 +146,7 @@ class _Contents(array_backend.Contents):
       upload=methods.upload(run),
       download=methods.download(run),
       error_feedback=run.sync.error_feedback,
+      error_decay=run.sync.error_decay,
       tx=methods.outer_optimizer(run, task),
       rule=methods.merge_rule(run),
       merges=None,

@@ -14,11 +14,13 @@ import numpy as np
 import optax
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import compress
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer.state import Round
 from diloco_jax.simulation import swarm
+from diloco_jax.simulation.checks import residuals
 from diloco_jax.simulation.checks.coverage import Tally
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.engine import array_backend
@@ -37,6 +39,7 @@ FRAGMENTS = (1, 2, 3, 6)
 TOKENS = 100  # in a batch
 # f32 sums of some hundred increments, added and subtracted in another order.
 TOLERANCE = {'f32': 1e-4, 'bf16': 0.02}
+SPARSE = compress.topk_codec(1024, 2)
 ULP = 1e-6  # some units in the last place of f32
 
 
@@ -148,18 +151,26 @@ def _merges(fragments: int, rule: str) -> tuple[Any, tuple[Any, ...]]:
 class ToyContents(array_backend.Contents):
   """Arrays of the toy model for a whole world."""
 
-  def __init__(self, scenario: Scenario):
+  def __init__(self, scenario: Scenario, sparse: bool | None = None):
+    """`sparse` chooses SparseLoCo's uploads; by default, the seed does."""
     rng = random.Random(f'codecs/{scenario.seed}')
     fragments = scenario.settings.fragments
     rule = rng.choice(['mean', 'rda'])
     tx, merges = _merges(fragments, rule)
+    # What a coarser codec loses of the work of many steps comes with the
+    # next contribution, and would hide the work of a few.
+    upload = rng.choice(['f32', 'bf16'])
+    download = rng.choice(['f32', 'bf16', 'int4'])
+    if sparse is None:
+      sparse = rng.random() < 0.25
+    sparse = sparse and scenario.settings.adopt != settings_lib.BLEND
     super().__init__(
       partition(fragments),
       alpha=0.5,
-      # What a coarser codec loses of the work of many steps comes with the
-      # next contribution, and would hide the work of a few.
-      upload=rng.choice(['f32', 'bf16']),
-      download=rng.choice(['f32', 'bf16', 'int4']),
+      upload=SPARSE if sparse else upload,
+      download=compress.topk_codec(4096, 4) if sparse else download,
+      error_feedback=sparse,
+      error_decay=rng.choice([1.0, 0.9]),
       tx=tx,
       rule=rule,
       merges=merges,
@@ -184,6 +195,9 @@ class ValuesAreTrue(Observer):
     self._contents = contents
     self._books = books
     self._adopt = adopt
+    self._residuals = residuals.Residuals(
+      contents.error_decay, rebases=adopt == settings_lib.REBASE
+    )
     self.checked = 0
 
   def on_react(
@@ -197,6 +211,8 @@ class ValuesAreTrue(Observer):
     actions: tuple[a.Action, ...],
   ) -> None:
     del life
+    if self._contents.error_feedback:
+      self._residuals.observe(new, actions)
     if isinstance(event, a.Inspected):
       self._is_judged_well(world, old, event, actions)
     if isinstance(event, a.Merged):
@@ -214,7 +230,36 @@ class ValuesAreTrue(Observer):
       for number, after, upto in given.spans
       for step in range(after + 1, upto + 1)
     )
-    self._compare(who, event.fragment, encoded, total)
+    if self._contents.error_feedback:
+      self._compare_with_residual(who, new.island, event, encoded, total)
+    else:
+      self._compare(who, event.fragment, encoded, total)
+
+  def _compare_with_residual(
+    self,
+    who: str,
+    island: int,
+    event: a.Encoded,
+    encoded: tuple[transport.Payload, float],
+    total: float,
+  ) -> None:
+    """What is sent and left over is the steps plus the previous residual."""
+    (payload, largest), p = encoded, event.fragment
+    specs = self._contents.partition.specs(p)
+    sent = A.decode(A.from_buffers(specs, SPARSE, payload.buffers))
+    steps = {name: -total * directions()[_plain(name)] for name in specs}
+    made = residuals.Contribution(
+      sent=jax.device_get(sent),
+      residual=self._contents.residuals.pop((who, event.capture, p)),
+      tolerance={
+        name: TOLERANCE['f32'] * (1.0 + np.abs(x)) + ULP * largest
+        for name, x in steps.items()
+      },
+    )
+    key = island, event.capture
+    if problem := self._residuals.problem(p, key, steps, made):
+      raise CheckFailure(CORRECTNESS, type(self).__name__, f'{who} {problem}')
+    self.checked += 1
 
   def _check_schedule(self, store: Store, merged: Round) -> None:
     assert merged.version is not None
@@ -295,10 +340,11 @@ def run_seed(
   tally: Tally | None = None,
   *,
   observers: tuple[Any, ...] = (),
+  sparse: bool | None = None,
 ) -> swarm.Outcome:
   """The scenario of a seed, with arrays."""
   scenario = draw(seed)
-  contents = ToyContents(scenario)
+  contents = ToyContents(scenario, sparse)
   return swarm.run(
     scenario,
     tally,

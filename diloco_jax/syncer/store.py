@@ -121,6 +121,7 @@ class Store:
     self._outer: list[Any] = []
     # What islands were sent last, by fragment; kept where steps are sent.
     self._told: dict[int, Host] = {}
+    self._codec_states: dict[int, Fragment] = {}  # Of the download codec.
     self._told_pool = frames.Pool(keep=2)
     self._anchors: dict[int, Host] = {}  # taken, and not yet restored
     is_cpu = jax.default_backend() == 'cpu'
@@ -145,6 +146,7 @@ class Store:
     """Θ(0): copies, since merges donate what is here."""
     assert len(fragments) == len(self.partition.sizes)
     self._told.clear()
+    self._codec_states.clear()
     self._theta = [
       {name: jnp.array(x, jnp.float32) for name, x in fragment.items()}
       for fragment in fragments
@@ -305,7 +307,10 @@ class Store:
       memory = _empty_like(theta, self._told_pool)
       for name, x in theta.items():
         np.subtract(x, told[name], out=memory[name])
-      encoded = jax.block_until_ready(A.encode(memory, self.download))
+      state = self._codec_states.get(fragment, {})
+      encoded, self._codec_states[fragment] = jax.block_until_ready(
+        compress.encode_with_state(memory, self.download, state)
+      )
       step = _payload(encoded)
       # What a user's codec returns may share the memory of its input.
       out = None if isinstance(self.download, A.Codec) else memory

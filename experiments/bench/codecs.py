@@ -22,12 +22,15 @@ import jax  # noqa: E402
 import numpy as np  # noqa: E402
 
 from diloco_jax import algorithm as A  # noqa: E402
+from diloco_jax.algorithm import compress  # noqa: E402
 
 CODECS = ('bf16', 'int8', 'int4', 'fp4_e3m0', 'int2')
+# The default upload, and its broadcast to four islands.
+SPARSE = (compress.topk_codec(128, 2), compress.topk_codec(512, 4))
 BYTES = 16 * 2**20
 
 
-def measure(codec: str, repeats: int) -> dict[str, object]:
+def measure(codec: str | A.Codec, repeats: int) -> dict[str, object]:
   rng = np.random.default_rng(0)
   values = rng.standard_normal((BYTES // 4096, 1024), np.float32)
   tree = {'x': jax.device_put(values)}
@@ -45,7 +48,7 @@ def measure(codec: str, repeats: int) -> dict[str, object]:
       jax.block_until_ready(work(given))
       rates[name].append(BYTES / (time.perf_counter() - began) / 1e9)
   row: dict[str, object] = {
-    'codec': codec,
+    'codec': A.codec_name(codec),
     'bits': round(32 * encoded.nbytes / BYTES, 3),
   }
   for name, found in rates.items():
@@ -60,7 +63,7 @@ def main() -> None:
   parser.add_argument('--repeats', type=int, default=20)
   parser.add_argument('--out', type=pathlib.Path)
   args = parser.parse_args()
-  for codec in CODECS:
+  for codec in (*CODECS, *SPARSE):
     row = measure(codec, args.repeats)
     print(json.dumps(row), flush=True)
     if args.out:

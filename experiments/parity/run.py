@@ -24,6 +24,7 @@ _SHORT = {
   'inner.beta2': 'β₂',
   'inner.min_lr_ratio': 'final lr ratio',
   'sync.merge': 'merge',
+  'sync.error_decay': 'error decay',
   'outer.lr': 'outer lr',
   'outer.momentum': 'momentum',
 }
@@ -83,6 +84,24 @@ ISOLOCO = Method(
     *LAST,
   ],
 )
+SPARSELOCO = Method(
+  'SparseLoCo, four islands',
+  {
+    'sync.upload': 'topk',
+    'sync.download': 'topk',
+    'sync.topk': 240,
+    'sync.error_feedback': True,
+    'sync.merge': 'mean',
+  },
+  [
+    {'inner.lr': 0.012, 'outer.lr': 1.4, 'sync.error_decay': 0.95},
+    {'sync.error_decay': 0.8},
+    {'inner.lr': 0.012, 'outer.lr': 1.0},
+    {'inner.lr': 0.012, 'outer.lr': 2.0},
+    {'inner.lr': 0.007},
+    *LAST,
+  ],
+)
 LARGE_ADAMW = Method(
   'Data parallelism, AdamW, batch 128',
   LARGE | WHOLE,
@@ -93,6 +112,7 @@ METHODS = (
   ADAMW,
   ISOLOCO,
   DILOCO,
+  SPARSELOCO,
   Method(
     'Data parallelism, Muon',
     WHOLE | MUON,
@@ -123,18 +143,6 @@ METHODS = (
       rates(0.012, 1.0, 0.7),
       rates(0.024, 1.0, 0.5),
       rates(0.017, 1.6, 0.3),
-      LAST[0],
-    ],
-    batches=4,
-  ),
-  Method(
-    'DiLoCo, four islands, batch 128',
-    LARGE,
-    [
-      {'sync.merge': 'rda', **rates(0.012, 1.0, 0.0)},
-      plain(0.017, 1.3, 0.0),
-      plain(0.012, 0.8, 0.5),
-      plain(0.0085, 0.7, 0.7),
       LAST[0],
     ],
     batches=4,

@@ -49,8 +49,8 @@ class DeclarationTest(parameterized.TestCase):
   def test_every_choice_is_implemented(self):
     declared = schema.declarations(tasks.LANGUAGE_MODEL)
     for path, known in (
-      ('sync.upload', compress.CODECS),
-      ('sync.download', compress.CODECS),
+      ('sync.upload', [*compress.CODECS, compress.TOPK]),
+      ('sync.download', [*compress.CODECS, compress.TOPK]),
       ('sync.merge', outer.MERGE_RULES),
       ('sync.strategy', fragments.STRATEGIES),
       ('outer.rule', outer.RULES),
@@ -217,7 +217,7 @@ class MistakeTest(parameterized.TestCase):
     ),
     (dict(outer__buffer=4, outer__share=0.5), 'outer.share', ['0.25']),
     (
-      dict(sync__error_feedback=True),
+      dict(sync__error_feedback=True, sync__adopt='blend'),
       'sync.error_feedback',
       ['overwrite', 'rebase'],
     ),

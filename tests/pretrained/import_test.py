@@ -28,6 +28,8 @@ UP = 'model.layers.1.mlp.up_proj.weight'
 LOGITS = {
   'llama3': [1.7446, -1.929, -3.7664],
   'llama_bias': [-2.1358, 0.4623, 0.4187],
+  'mistral': [-2.6459, -0.3681, 1.3513],
+  'smollm3': [0.2499, -0.738, -0.2483],
   'qwen2': [-0.1, 0.7235, -1.3135],
   'qwen3': [0.1146, 1.9542, 0.2778],
 }
@@ -71,7 +73,7 @@ def test_import_then_export(tmp_path, monkeypatch, name):
 @pytest.mark.parametrize(
   ('changes', 'named'),
   [
-    (dict(model_type='mistral'), 'model_type.*mistral'),
+    (dict(model_type='gemma'), 'model_type.*gemma'),
     (dict(architectures=['Qwen2ForSequenceClassification']), 'Classification'),
     (dict(auto_map={'AutoModelForCausalLM': 'x.Y'}), 'auto_map'),
     (dict(use_sliding_window=True), 'use_sliding_window'),

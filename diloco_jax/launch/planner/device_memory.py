@@ -16,7 +16,7 @@ from diloco_jax.island import device_codec
 from diloco_jax.island import sharding
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import methods
+from diloco_jax.launch import layout
 from diloco_jax.launch import preparation
 from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.planner import tpu_compiler
@@ -57,8 +57,7 @@ def rounds(run: RunConfig) -> int:
 
 def codes_on_devices(run: RunConfig, trainer: Trainer) -> bool:
   """Returns whether the island uses a `DeviceCodec`."""
-  codecs = methods.upload(run), methods.download(run)
-  return device_codec.applies(trainer.param_shardings, *codecs)
+  return layout.codes_on_devices(run, trainer.param_shardings)
 
 
 def parts(

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
 from diloco_jax.config import user_code
@@ -81,6 +82,7 @@ class Plan:
   sharing: device_memory.Sharing = device_memory.Sharing()  # noqa: RUF009
   codes_on_devices: bool = False  # The chips encode and adopt their shards.
   merge_flops: int = 0  # Of the merge rule's matrix products, in one period.
+  sparse_broadcast: bool = False
 
   @property
   def stride(self) -> int:
@@ -249,6 +251,7 @@ def make_plan(
     sharing=_sharing(run),
     codes_on_devices=device_memory.codes_on_devices(run, trainer),
     merge_flops=_merge_flops(run, partition),
+    sparse_broadcast=run.sync.download == compress.TOPK,
   )
 
 
@@ -374,6 +377,10 @@ def _host_parts(
     'contributions': (rounds + 1) * upload,
     'received fragments': rounds * 4 * max(partition.sizes),
   }
+  if run.sync.error_feedback:
+    # Each contribution in flight also holds its Δ and the next residual.
+    in_flight = 2 * rounds * max(partition.sizes)
+    parts['error feedback'] = 4 * (sum(partition.sizes) + in_flight)
   if run.mesh.offload:
     # Each chip has its own part there: what is whole on all is there as often.
     chips = math.prod(trainer.mesh.shape.values()) // run.mesh.processes

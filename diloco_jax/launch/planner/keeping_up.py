@@ -10,6 +10,7 @@ ISLAND_ON_DEVICES = 2.6e8
 ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
 SYNCER = {False: 9.6e7, True: 2.05e8}
 MERGE_FLOPS_PER_S = 8e10  # Of one core, from experiments/bench/isotropic.py.
+SPARSE_BROADCAST = 1.1e7  # Encoding and decoding, from codecs.py.
 
 
 class Load(NamedTuple):
@@ -30,4 +31,5 @@ def load(plan: Plan) -> Load | None:
     island = ISLAND_ON_DEVICES
   merging = due * plan.islands / SYNCER[quantizes]
   merging += plan.merge_flops / MERGE_FLOPS_PER_S / (plan.period * plan.step_s)
+  merging += plan.sparse_broadcast * due / SPARSE_BROADCAST
   return Load(due / island, merging / plan.shards)

@@ -12,7 +12,9 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.island import codec_memory
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.simulation.engine.symbolic_backend import Theta
@@ -48,6 +50,7 @@ class SavedIsland(NamedTuple):
   params: Any
   extra: Any
   anchors: list[Any]
+  memory: Host | None = None
 
 
 class Contents(abc.ABC):
@@ -59,6 +62,7 @@ class Contents(abc.ABC):
     merges: Sequence[Any] | None, islands: int,
     start: Callable[[], Any], shardings: Any = None,
     error_feedback: bool = False, offload: bool = False,
+    error_decay: float = 1.0,
   ):  # fmt: skip
     self.partition = partition
     self._offload = offload
@@ -66,10 +70,12 @@ class Contents(abc.ABC):
     self.start = start
     # What islands have encoded, and the largest value of the anchor behind it.
     self.encoded: dict[Any, tuple[transport.Payload, float]] = {}
-    self._alpha, self._upload, self._download = alpha, upload, download
+    # With error feedback, also the residual that each leaves if it is merged.
+    self.residuals: dict[tuple[str, m.CaptureId, int], Host] = {}
+    self._alpha, self.upload, self._download = alpha, upload, download
     self._tx, self._rule, self._merges = tx, rule, merges
     self._islands = islands
-    self._error_feedback = error_feedback
+    self.error_feedback, self.error_decay = error_feedback, error_decay
     self._lives = 0
 
   @abc.abstractmethod
@@ -81,9 +87,10 @@ class Contents(abc.ABC):
     fragments = Fragments(
       self.partition,
       alpha=self._alpha,
-      upload=self._upload,
+      upload=self.upload,
       download=self._download,
-      error_feedback=self._error_feedback,
+      error_feedback=self.error_feedback,
+      error_decay=self.error_decay,
       shardings=self._shardings,
       offload=self._offload,
     )
@@ -101,7 +108,7 @@ class Contents(abc.ABC):
       self._tx,
       rule=self._rule,
       islands=self._islands,
-      upload=self._upload,
+      upload=self.upload,
       download=self._download,
       merges=self._merges,
     )
@@ -124,7 +131,7 @@ class ArrayIsland:
     if saved is not None:
       self.params = trainer.put(saved.params)
       trainer.extra = saved.extra
-      fragments.anchors = list(saved.anchors)
+      fragments.take_up(saved.anchors, saved.memory)
 
   def begin(self, start: m.Start) -> None:
     if self.params is None:
@@ -156,6 +163,8 @@ class ArrayIsland:
     assert anchor is not None
     largest = max(float(np.max(np.abs(x))) for x in anchor.values())
     self._world.encoded[self._who, capture, fragment] = payload, largest
+    if found := self._fragments.pending.get(capture):
+      self._world.residuals[self._who, capture, fragment] = found[0].residual
     return payload, healthy
 
   def forget(self, capture: m.CaptureId) -> None:
@@ -196,6 +205,7 @@ class ArrayIsland:
       params=jax.tree.map(np.array, self.params),
       extra=jax.device_get(self.trainer.extra),
       anchors=list(self._fragments.anchors),
+      memory=codec_memory.flattened(self._fragments.memories),
     )
 
 

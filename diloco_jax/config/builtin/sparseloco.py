@@ -1,0 +1,26 @@
+"""The quickstart with SparseLoCo's sparse messages in both directions.
+
+Command:
+  diloco-jax train --config=sparseloco --workdir=runs/sparseloco
+Expected time: A few minutes.
+Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
+Result: experiments/parity/README.md measures these settings at sequence length
+64.
+Paper: SparseLoCo, arXiv 2508.15706, here with asynchronous islands.
+"""
+
+from ml_collections import ConfigDict
+
+from diloco_jax.config.builtin import quickstart
+
+
+def get_config() -> ConfigDict:
+  """Error feedback takes the place of outer momentum."""
+  config = quickstart.get_config()
+  config.sync.upload = config.sync.download = 'topk'
+  config.sync.topk = 240
+  config.sync.error_feedback = True
+  config.sync.error_decay = 0.95
+  config.sync.merge = 'mean'
+  config.outer.lr = 1.4
+  return config
