@@ -62,6 +62,10 @@ def spec(
   )
 
 
+def _places(count: int) -> jax.Array:
+  return jnp.arange(count).reshape(1, 1, count)
+
+
 def _binned(values: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
   """Returns the bin of each value, and the mean of each bin."""
   count = 2**bits
@@ -71,7 +75,7 @@ def _binned(values: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
   width = _SIGMAS / count * jnp.std(scaled)
   steps = (scaled - jnp.mean(scaled)) / jnp.where(width > 0, width, 1.0)
   bins = jnp.clip(jnp.round(steps + count // 2), 0, count - 1).astype(jnp.int32)
-  members = bins[..., None] == jnp.arange(count)
+  members = bins[..., None] == _places(count)
   sums = jnp.sum(scaled[..., None] * members, (0, 1))
   return bins, top * (sums / jnp.maximum(jnp.sum(members, (0, 1)), 1))
 
@@ -98,9 +102,9 @@ def encode(x: jax.Array, k: int, bits: int) -> tuple[jax.Array, ...]:
   blocks = blocks.reshape(b.down * b.across, -1)
   positions = jnp.sort(lax.top_k(jnp.abs(blocks), b.kept)[1])
   bins, means = _binned(jnp.take_along_axis(blocks, positions, 1), bits)
-  fields = (positions << bits | bins)[..., None] >> jnp.arange(bits + b.low) & 1
+  fields = (positions << bits | bins)[..., None] >> _places(bits + b.low) & 1
   bitmap = jax.vmap(lambda ones: jnp.zeros(b.high, bool).at[ones].set(True))(
-    (positions >> b.low) + jnp.arange(b.kept)
+    (positions >> b.low) + jnp.arange(b.kept)[None]
   )
   stored = jnp.hstack([fields.astype(bool).reshape(len(blocks), -1), bitmap])
   return jnp.packbits(stored, 1), means
@@ -116,11 +120,11 @@ def decode(
   b, (packed, means) = _blocks(shape, k), arrays
   stored = jnp.unpackbits(packed, 1, count=b.bits(bits))
   fields = stored[:, : -b.high].reshape(len(packed), b.kept, -1)
-  fields = jnp.sum(fields.astype(jnp.int32) << jnp.arange(bits + b.low), -1)
+  fields = jnp.sum(fields.astype(jnp.int32) << _places(bits + b.low), -1)
   ones = jax.vmap(lambda x: jnp.flatnonzero(x, size=b.kept))(
     stored[:, -b.high :]
   )
-  positions = (ones - jnp.arange(b.kept)) << b.low | fields >> bits
+  positions = (ones - jnp.arange(b.kept)[None]) << b.low | fields >> bits
   empty = jnp.zeros(b.height * b.width, jnp.float32)
   blocks = jax.vmap(lambda at, x: empty.at[at].set(x, mode='drop'))(
     positions, means[fields & 2**bits - 1]

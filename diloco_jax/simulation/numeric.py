@@ -151,8 +151,8 @@ def _merges(fragments: int, rule: str) -> tuple[Any, tuple[Any, ...]]:
 class ToyContents(array_backend.Contents):
   """Arrays of the toy model for a whole world."""
 
-  def __init__(self, scenario: Scenario, sparse: bool | None = None):
-    """`sparse` chooses SparseLoCo's uploads; by default, the seed does."""
+  def __init__(self, scenario: Scenario, sparse: bool | None = False):
+    """`sparse` chooses SparseLoCo's codecs; with None, the seed does."""
     rng = random.Random(f'codecs/{scenario.seed}')
     fragments = scenario.settings.fragments
     rule = rng.choice(['mean', 'rda'])

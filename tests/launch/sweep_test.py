@@ -49,6 +49,7 @@ def test_a_grid_with_seeds_and_baselines(tmp_path, capsys):
     stored = [float(x['eval_loss']) for x in csv.DictReader(file)]
   assert stored == [x['eval_loss'] for x in rows]
   assert (tmp_path / 'sweep.html').read_text().count('class="series"') == 6
+  assert (tmp_path / 'loss_by_time.png').read_bytes().startswith(b'\x89PNG')
 
   before = {
     x: x.stat().st_mtime_ns for x in tmp_path.glob('runs/*/summary.json')

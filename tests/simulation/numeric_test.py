@@ -9,6 +9,8 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax.chaos import plan
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.codec_memory import Memory
+from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.simulation import numeric
@@ -55,7 +57,7 @@ class NumericTest(parameterized.TestCase):
       seed = next(
         x for x in range(50) if numeric.draw(x).settings.adopt == 'rebase'
       )
-      numeric.run_seed(seed)
+      numeric.run_seed(seed, sparse=False)
     self.assertGreater(len(checked), 20)
 
   @parameterized.parameters(0.0, 2.0)
@@ -82,6 +84,57 @@ class NumericTest(parameterized.TestCase):
 
   def test_a_checkpoint_may_merge_older_steps_last(self):
     self.assertIsNone(numeric.run_seed(38).failure)
+
+
+class SparseTest(parameterized.TestCase):
+  SEEDS = (10, 11, 16, 18, 19, 22, 24, 35, 37, 49)
+
+  def failures(self):
+    outcomes = (numeric.run_seed(x, sparse=True) for x in self.SEEDS)
+    return (x.failure.sentence for x in outcomes if x.failure)
+
+  def test_residuals_are_conserved(self):
+    self.assertEmpty(list(self.failures()))
+
+  def test_a_lost_residual_is_found(self):
+    with mock.patch.object(Fragments, '_memory_after', return_value=None):
+      self.assertIn('carries a residual', next(self.failures()))
+
+  def test_a_residual_that_a_checkpoint_repeats_is_found(self):
+    part = numeric.partition(2)
+    scenario = Scenario(
+      seed=1,
+      settings=Settings(
+        islands=3, sizes=part.sizes, fingerprint=part.fingerprint,
+        config_hash='c', period=4, overlap=1, steps=80,
+        limits=Limits(checkpoint_every_s=20.0),
+      ),
+      faults=(plan.Fault(35.0, plan.CRASH_ISLAND, 0, 5.0, how='checkpoint'),),
+    )  # fmt: skip
+
+    def failure():
+      contents = numeric.ToyContents(scenario, sparse=True)
+      return swarm.run(
+        scenario,
+        contents=contents,
+        watch=lambda books: numeric.ValuesAreTrue(contents, books, 'rebase'),
+      ).failure
+
+    self.assertIsNone(failure())
+    with mock.patch.object(Memory, 'unsent', lambda self, *_: self):
+      self.assertIn('carries a residual', failure().sentence)
+
+  def test_a_residual_of_a_late_contribution_is_found(self):
+    real = Fragments.delta
+
+    def commit_at_once(self, capture):
+      fragment = self._captured[capture].fragment
+      result = real(self, capture)
+      self.memories[fragment] = self.pending[capture][0]
+      return result
+
+    with mock.patch.object(Fragments, 'delta', commit_at_once):
+      self.assertIn('carries a residual', next(self.failures()))
 
 
 class AwayTest(absltest.TestCase):

@@ -18,6 +18,7 @@ from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
 
 RUNS, TABLE, PAGE = 'runs', 'results.csv', 'sweep.html'
+_LOSS = 'held-out loss'
 _KEYS = (
   'status', 'eval_loss', 'tokens_trained', 'wall_s', 'effective_h', 'bytes_up',
   'bytes_down', 'traffic',
@@ -90,7 +91,26 @@ def _notes(rows: Sequence[reader.Row], grid: design.Grid) -> Iterator[str]:
       yield f'{row["arm"]}, seed {row["seed"]}, failed: {row["error"]}'
 
 
-def _charts(curves: Mapping[str, Sequence[comparison.Curve]]) -> str:
+def _draw(
+  path: pathlib.Path, lines: Sequence[svg.Series], x_label: str
+) -> None:
+  from matplotlib import figure
+
+  drawing = figure.Figure((6.4, 3.6))
+  axes = drawing.subplots()
+  drawn = [axes.plot(x.xs, np.array(x.ys, float), '.-')[0] for x in lines]
+  axes.set(xlabel=x_label, ylabel=_LOSS, xlim=(0, None))
+  axes.grid(alpha=0.3)
+  place = {'bbox_to_anchor': (1, 1), 'loc': 2} if len(lines) > 5 else {}
+  for text in axes.legend(drawn, [x.name for x in lines], **place).get_texts():
+    text.set_parse_math(False)
+  drawing.savefig(path, dpi=110, bbox_inches='tight')
+
+
+def _charts(
+  curves: Mapping[str, Sequence[comparison.Curve]], workdir: pathlib.Path
+) -> str:
+  """Writes a figure for each x axis, and returns the same charts as HTML."""
   by_time, by_tokens = [], []
   for arm, own in curves.items():
     length = min(len(x.losses) for x in own)
@@ -100,11 +120,14 @@ def _charts(curves: Mapping[str, Sequence[comparison.Curve]]) -> str:
       seconds, tokens, losses = np.array(points, float).mean(0).tolist()
       by_time.append(svg.Series(arm, seconds, losses))
       by_tokens.append(svg.Series(arm, tokens, losses))
-  loss = 'held-out loss'
-  return page.charts(
-    svg.line_chart('Loss by time', by_time, 'simulated time (s)', loss),
-    svg.line_chart('Loss by tokens', by_tokens, 'tokens', loss),
-  )
+  charts = []
+  for name, lines, x_label in (
+    ('time', by_time, 'simulated time (s)'),
+    ('tokens', by_tokens, 'tokens'),
+  ):
+    _draw(workdir / f'loss_by_{name}.png', lines, x_label)
+    charts.append(svg.line_chart(f'Loss by {name}', lines, x_label, _LOSS))
+  return page.charts(*charts)
 
 
 def _read(
@@ -141,7 +164,7 @@ def write(
   workdir: pathlib.Path,
   errors: Mapping[str, str],
 ) -> tuple[list[reader.Row], str]:
-  """Writes TABLE and PAGE, and returns the rows and the summary as text."""
+  """Writes TABLE, PAGE and figures, and returns the rows and the summary as text."""
   rows, curves = _read(runs, workdir, errors)
   text = io.StringIO()
   writer = csv.DictWriter(text, rows[0], lineterminator='\n')
@@ -150,7 +173,7 @@ def write(
   jsonl.write_atomic(workdir / TABLE, text.getvalue())
   arms, notes = _arms(rows), list(_notes(rows, grid))
   sections = (
-    page.section('Held-out loss', _charts(curves)),
+    page.section('Held-out loss', _charts(curves, workdir)),
     page.section(
       'Results',
       page.table(_HEAD, arms),
