@@ -40,9 +40,10 @@ class Want(enum.Enum):
   RECORDS = enum.auto()  # The metrics and the syncers' event logs.
   EVENT_LOGS = enum.auto()  # Those of all participants, with their payloads.
   ALL = enum.auto()
+  METRICS = enum.auto()  # Those of the islands and the evaluator.
 
 
-CONFIG, MODEL, RECORDS, EVENT_LOGS, ALL = Want
+CONFIG, MODEL, RECORDS, EVENT_LOGS, ALL, METRICS = Want
 
 
 def _is_below(path: str, *folders: pathlib.Path) -> bool:
@@ -56,6 +57,9 @@ def _is_needed(
     return True
   if want is CONFIG:
     return False
+  if want is METRICS:
+    name = path.removeprefix(f'{_RELATIVE.metrics}/').removesuffix('.jsonl')
+    return bool(_OTHER_PART.fullmatch(name))
   if want is MODEL and step is not None:
     kept = _RELATIVE.best if step == BEST else _RELATIVE.milestones / str(step)
     return _is_below(path, kept, _RELATIVE.frozen, _RELATIVE.model_state)

@@ -100,8 +100,13 @@ class Store:
     async def create() -> bool:
       try:
         await self._fs._pipe_file(f'{self._root}/{name}', data, mode='create')
-      except FileExistsError:
-        return False
+      except OSError as e:
+        # s3fs recognizes a failed condition only in the words of AWS.
+        reply = getattr(e.__cause__, 'response', None) or {}
+        status = reply.get('ResponseMetadata', {}).get('HTTPStatusCode')
+        if isinstance(e, FileExistsError) or status == 412:
+          return False
+        raise
       return True
 
     return self._run([create])[0]
@@ -147,5 +152,5 @@ def refusal(url: str, error: Exception) -> UserError:
     fix = 'make room, or set DILOCO_JAX_STAGING_DIR'
   else:
     expected = 'a store that answers with an intact run'
-    fix = 'check the URL, the credentials and the network'
+    fix = filesystems.advice(url)
   return UserError([Problem(url, str(error), expected, fix)])

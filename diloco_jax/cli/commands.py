@@ -28,6 +28,10 @@ from diloco_jax.telemetry.run_dir import RunDir
 def _parse(verb: str, words: Sequence[str]) -> flags.FlagValues:
   values = flags.FlagValues()
   parser.parse(['', verb, *words], values)
+  if verb in ('train', 'slurm'):
+    from diloco_jax.launch import credentials
+
+    credentials.forward(values.env or ())
   return values
 
 

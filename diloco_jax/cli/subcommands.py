@@ -124,6 +124,12 @@ _NEW_RUN = (
   ),
   _ASYNC_MODE,
 )
+_ENV = flags.MultiFlag[object](  # type: ignore[no-untyped-call]
+  Kind('NAME', 'the name of a variable'), flags.ArgumentSerializer[object](),
+  'env', None,
+  'An environment variable to pass to all machines, such as HF_TOKEN. Give only '
+  'its name. Can be repeated.',
+)  # fmt: skip
 _CONNECTION = (
   flag(
     'syncer', _ADDRESS,
@@ -187,7 +193,7 @@ class Subcommand:
 SUBCOMMANDS = {
   'train': Subcommand(
     'Train a model on several islands.',
-    _NEW_RUN, ('config', 'workdir'), 'Overrides a setting listed below.',
+    (*_NEW_RUN, _ENV), ('config', 'workdir'), 'Overrides a setting listed below.',
     'Each island is a separate JAX program, and a syncer merges fragments of '
     'their parameters. Islands may crash, stall and rejoin. The run directory '
     'receives the model, checkpoints, metrics, summary.json and report.html.',
@@ -201,6 +207,7 @@ SUBCOMMANDS = {
            'A new run directory, or that of a run to resume. All nodes must '
            'see it under this path.'),
       _ASYNC_MODE,
+      _ENV,
       flag('partition', Kind('NAME', 'a partition'), 'The partition.'),
       flag('gpus', Kind('[TYPE:]N', 'N or TYPE:N'),
            'GPUs on each node of an island. The default follows '

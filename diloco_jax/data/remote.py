@@ -17,6 +17,7 @@ import time
 from typing import NamedTuple
 
 from diloco_jax.data import inputs
+from diloco_jax.data.inputs import filesystems
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -69,7 +70,7 @@ def download(piece: Piece) -> bytes:
 
 def _unreadable(piece: Piece, got: str) -> UserError:
   expected = f'a readable token shard of at least {piece.stop} bytes'
-  fix = 'check the object and the credentials'
+  fix = filesystems.advice(piece.url)
   return UserError([Problem(piece.url, got, expected, fix)])
 
 

@@ -44,6 +44,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import tape_records
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc
+from diloco_jax.transport import grpc_settings
 from diloco_jax.transport.several import Several
 
 CONNECT_TIMEOUT_S = 60.0
@@ -65,6 +66,8 @@ def open_endpoint(
     options: bounds and times.
   """
   each = address.split(',') if isinstance(address, str) else address
+  for one in each:
+    grpc_settings.check_proxy(options, one if isinstance(one, str) else '')
   endpoints = [
     grpc.connect(one, token, options, rng=random.Random(uuid.uuid4().int))
     for one in each

@@ -6,7 +6,7 @@ Example:
 """
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 import os
 import re
 import shlex
@@ -19,6 +19,7 @@ from diloco_jax.config import builtin
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
+from diloco_jax.launch import credentials
 from diloco_jax.launch.planner import hardware
 from diloco_jax.launch.planner import sizing
 
@@ -61,10 +62,16 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
     '--head_memory', help='for the syncer and evaluator; default: from `plan`'
   )
   add('--worker_memory', help='for each host of a slice; default: from `plan`')
+  add(
+    '--env', action='append', default=[], metavar='NAME',
+    help='a variable that every pod reads from the Secret; can be repeated',
+  )  # fmt: skip
+  add('--secret', help='that holds the variables of --env; default: NAME-env')
   options, options.settings = parser.parse_known_args(words)
   check_settings(parser, options.settings)
   problems = []
   try:
+    credentials.check(options.env, are_set=False)
     is_builtin(options.config)
   except UserError as e:
     problems += e.problems
@@ -73,8 +80,11 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
     problems.append(Problem('--topology', options.topology, expected, ''))
   if options.slices < 1:
     problems.append(Problem('--slices', str(options.slices), 'at least 1', ''))
+  if options.secret and not options.env:
+    problems.append(Problem('--secret', 'a name without --env', '', ''))
   if problems:
     raise UserError(problems)
+  options.secret = options.secret or f'{options.name}-env'
   _fill_in_sizes(options)
   return options
 
@@ -142,7 +152,7 @@ def manifest(options: argparse.Namespace) -> dict[str, Any]:
       'backoffLimit': 3,
       'rayClusterSpec': {
         'rayVersion': options.ray_version,
-        'enableInTreeAutoscaling': most > options.slices,
+        'enableInTreeAutoscaling': True,
         'headGroupSpec': {
           'rayStartParams': {'dashboard-host': '0.0.0.0'},
           'template': _pod(
@@ -187,8 +197,10 @@ def _slices(options: argparse.Namespace, most: int) -> dict[str, Any]:
   }
   return {
     'groupName': 'slices',
-    'replicas': options.slices,
-    'minReplicas': options.slices,  # The operator replaces a lost slice.
+    # The operator submits the job only once all replicas are ready. The run then
+    # asks the autoscaler for the other slices.
+    'replicas': 1,
+    'minReplicas': 1,
     'maxReplicas': most,
     'numOfHosts': topology.hosts,  # that come and go together
     'rayStartParams': {},
@@ -205,6 +217,14 @@ def _pod(
     'resources': {'requests': dict(resources), 'limits': dict(resources)},
     'volumeMounts': [{'name': 'runs', 'mountPath': RUNS}],
   }
+  if names := getattr(options, 'env', ()):
+    container['env'] = [
+      {
+        'name': x,
+        'valueFrom': {'secretKeyRef': {'name': options.secret, 'key': x}},
+      }
+      for x in names
+    ]
   claim = {'claimName': options.claim}
   volume = {'name': 'runs', 'persistentVolumeClaim': claim}
   return {'spec': {'containers': [container], 'volumes': [volume]}}
@@ -215,10 +235,26 @@ def render(options: argparse.Namespace) -> str:
   return yaml.safe_dump(manifest(options), sort_keys=False, width=1000)
 
 
+def _advice(options: argparse.Namespace) -> Iterator[str]:
+  """Yields what the pods need besides the manifest."""
+  values = sizing.values(options.config, options.settings)
+  # Only warnings, because a cluster may give its pods credentials of its own.
+  yield from (f'warning: {x}' for x in credentials.missing(values, options.env))
+  if options.env:
+    keys = (f'--from-file={x}=<(printf %s "${x}")' for x in options.env)
+    yield 'The pods start once this Secret exists:'
+    yield (
+      f'  kubectl create secret generic {shlex.quote(options.secret)} '
+      + ' '.join(keys)
+    )
+
+
 def main(words: Sequence[str] | None = None) -> int:
   """Carries out a command line; returns the exit code."""
   try:
-    print(render(parse(words)), end='')  # noqa: T201
+    options = parse(words)
+    print(render(options), end='')  # noqa: T201
+    sys.stderr.writelines(f'{x}\n' for x in _advice(options))
   except UserError as e:
     print(e, file=sys.stderr)  # noqa: T201
     return UserError.EXIT_CODE

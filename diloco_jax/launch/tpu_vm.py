@@ -6,17 +6,22 @@ reused, so the same command can be run again at any time.
 """
 
 import argparse
+import collections
 from collections.abc import Iterator, Sequence
 import os
+import pathlib
 import subprocess
 import sys
+import tempfile
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.launch import credentials
 from diloco_jax.launch.cloud import cleanup
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job as job_lib
 from diloco_jax.launch.cloud import options as options_lib
+from diloco_jax.launch.cloud import preflight
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud import slices
 from diloco_jax.launch.cloud import supervisor
@@ -36,6 +41,7 @@ parse = options_lib.parse
 start = services.start
 
 _DIGEST = 'DIGEST'  # Stands for a digest of files that do not exist yet.
+_ERROR_LINES = 20  # Of a failed command, from which its cause is judged.
 
 
 class Machines:
@@ -53,6 +59,7 @@ class Machines:
     """Finds or creates the syncer's machine, and starts the syncer."""
     commands = self.commands
     yield commands.stage()
+    yield from commands.write_secrets()
     find = commands.on_syncer('describe')
     yield f'{find} > /dev/null 2>&1 || {commands.create_syncer()}'
     yield from commands.install_syncer(_DIGEST)
@@ -117,17 +124,29 @@ def launch(options: argparse.Namespace, shell: Shell) -> None:
   Raises:
     UserError: The run cannot start, or has failed.
   """
-  job = job_lib.make(options)
+  job = job_lib.make(options, measure=True)
   for warning in job.warnings:
     say(f'warning: {warning}')
-  if job.problems:
-    raise UserError(job.problems)
+  options = job.options
+  credentials.check(options.env)
+  if problems := job.problems or [
+    *credentials.refused_by_hub(job.values, options.env)
+  ]:
+    raise UserError(problems)
+  project = gcloud.Project(options, shell)
+  if text := preflight.check_addresses(
+    project, options.slices, job.slice.hosts
+  ):
+    say(f'warning: {text}')
   commands = Commands(job)
   shell(BUILD)
   shell(commands.stage())
   try:
+    for line in commands.write_secrets():
+      shell(line)
     supervisor.Supervisor(commands, shell).run()
   finally:
+    pathlib.Path(commands.secrets).unlink(missing_ok=True)
     say(
       f'To get the results:\n  {commands.fetch_results()}\n'
       "Machines are billed until you delete them. This includes the syncer's "
@@ -174,21 +193,28 @@ def script(options: argparse.Namespace) -> Iterator[str]:
 def run_line(line: str) -> str:
   """Runs one line, and returns what it prints. Raises UserError."""
   say(f'+ {line}')
-  done = subprocess.run(
-    ['bash', '-c', line],
-    stdin=subprocess.DEVNULL,
-    stdout=subprocess.PIPE,
-    text=True,
-    errors='replace',
-    check=False,
-  )
-  if done.returncode:
+  last: collections.deque[str] = collections.deque(maxlen=_ERROR_LINES)
+  with tempfile.TemporaryFile('w+', errors='replace') as file:
+    with subprocess.Popen(
+      ['bash', '-c', line],
+      stdin=subprocess.DEVNULL,
+      stdout=file,
+      stderr=subprocess.PIPE,
+      text=True,
+      errors='replace',
+    ) as process:
+      for text in process.stderr or ():
+        say(text.rstrip())
+        last.append(text.strip())
+    file.seek(0)
+    output = file.read()
+  if process.returncode:
     where = line if len(line) < 80 else f'{line[:76]} ...'
-    got = f'exit code {done.returncode}'
-    if done.stdout:
-      say(done.stdout.rstrip())
+    got = ' '.join([f'exit code {process.returncode}', *last])
+    if output:
+      say(output.rstrip())
     raise UserError([Problem(where, got, '', 'see its output above')])
-  return done.stdout
+  return output
 
 
 def main(words: Sequence[str] | None = None) -> int:

@@ -8,13 +8,18 @@ import subprocess
 import sys
 import threading
 
+from diloco_jax.bucket import locations
+from diloco_jax.bucket import reading
+from diloco_jax.bucket import writing
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.run_dir import RunDir
 
 COMMAND = (sys.executable, '-m', 'diloco_jax.telemetry.wandb_upload')
+FETCH_S = 60.0  # Between downloads of the metrics that others put in a bucket.
 FINISH_S = 120.0  # How long the end of a run waits for the upload.
 
 
@@ -47,9 +52,17 @@ def uploading(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
     yield
     return
   log = RunDir(workdir).log('wandb')
+  url = writing.url_behind(workdir)
+  others = [str(locations.download(url))] if url else []
+
+  def fetch() -> None:
+    if url:
+      with contextlib.suppress(UserError):  # The next attempt may succeed.
+        reading.local(url, reading.Want.METRICS)
+
   with log.open('ab') as stream:
     process = subprocess.Popen(
-      [*COMMAND, str(workdir), project],
+      [*COMMAND, str(workdir), project, *others],
       stdin=subprocess.PIPE,
       stdout=stream,
       stderr=subprocess.STDOUT,
@@ -61,7 +74,9 @@ def uploading(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
   )
   watcher.start()
   try:
-    yield
+    with heartbeat.repeated(fetch, FETCH_S):
+      yield
+    fetch()
   finally:
     assert process.stdin is not None
     process.stdin.close()

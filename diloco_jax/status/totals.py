@@ -83,11 +83,8 @@ class Totals:
     self._steps[key] = self._steps.get(key, 0) + steps
 
   def on_evaluation(self, row: Row) -> None:
-    """A measurement of Θ; the final one stays."""
-    if row.get('eval_loss') is None:
-      return
-    if row.get('final') or not self._evaluation.get('final'):
-      self._evaluation = row
+    """A measurement of Θ."""
+    self._evaluation = accounting.newer_evaluation(self._evaluation, row)
 
   def values(self) -> dict[str, Any]:
     """By name; None where unknown."""

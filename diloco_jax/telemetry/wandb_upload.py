@@ -24,7 +24,11 @@ POLL_S = 2.0
 class Upload:
   """One W&B run, continued from where an earlier upload stopped."""
 
-  def __init__(self, workdir: pathlib.Path, project: str) -> None:
+  def __init__(
+    self, workdir: pathlib.Path, project: str, others: str = ''
+  ) -> None:
+    """`others` is a run directory with the metrics of other machines."""
+    self._others = run_dir.RunDir(pathlib.Path(others)) if others else None
     self._paths = run_dir.RunDir(workdir)
     config = json.loads(self._paths.config.read_text('utf-8'))['config']
     self._shards: int = config['sync'].get('shards', 1)
@@ -57,7 +61,8 @@ class Upload:
     jsonl.write_atomic(self._paths.wandb, json.dumps(state) + '\n')
 
   def _files(self) -> Iterator[tuple[str, pathlib.Path]]:
-    yield from self._paths.metrics_files().items()
+    others = self._others.metrics_files() if self._others else {}
+    yield from (others | self._paths.metrics_files()).items()
     for shard in range(1, self._shards):
       yield f'syncer_{shard}', self._paths.shard(shard).syncer_metrics
 
@@ -97,8 +102,8 @@ class Upload:
     self._run.finish(exit_code=0 if summary.get('status') == 'ok' else 1)
 
 
-def main(workdir: str, project: str) -> None:
-  upload = Upload(pathlib.Path(workdir), project)
+def main(workdir: str, project: str, others: str = '') -> None:
+  upload = Upload(pathlib.Path(workdir), project, others)
   while not select.select([sys.stdin], [], [], POLL_S)[0]:
     upload.send()
   upload.finish()

@@ -1,6 +1,8 @@
 """What gRPC is told: sizes, times, certificates."""
 
+import os
 import pathlib
+import re
 import ssl
 from typing import Any
 
@@ -20,6 +22,7 @@ BULK = 'bulk'
 STREAMS = (CONTROL, BULK)
 FRAME_BYTES_MAX = (1 << 24) + (1 << 20)  # the largest chunk, and room
 TLS = 'launch.transport.tls'  # where the files are named
+_PROXY = 'launch.transport.proxy'
 
 
 def channel_options(
@@ -48,9 +51,37 @@ def channel_options(
   else:
     # Each stream has a connection of its own.
     settings.append(('grpc.use_local_subchannel_pool', 1))
-    # A proxy for the web does not know the islands.
-    settings.append(('grpc.enable_http_proxy', 0))
+    # A proxy for the web may not know the syncer, so none is used unasked.
+    settings.append(('grpc.enable_http_proxy', int(bool(options.proxy))))
+    if options.proxy:
+      settings.append(('grpc.http_proxy', proxy_url(options)))
   return settings
+
+
+def proxy_url(options: base.TransportOptions) -> str:
+  """Returns the proxy's URL. Raises UserError, which never shows a password."""
+  url, is_given = options.proxy, options.proxy != 'env'
+  if not is_given:
+    url = os.environ.get('https_proxy') or os.environ.get('HTTPS_PROXY', '')
+  match = re.fullmatch(r'http://([^/@\s]+@)?[^/@\s]+:[0-9]{1,5}/?', url)
+  if match is None or (is_given and match[1]):
+    got = 'another value' if is_given else 'env, but https_proxy is no such URL'
+    fix = 'put a proxy with a password in https_proxy, and set this to env'
+    raise UserError([Problem(_PROXY, got, 'http://HOST:PORT', fix)])
+  return url
+
+
+def check_proxy(options: base.TransportOptions, address: str) -> None:
+  """Raises UserError if the proxy is malformed, or gRPC would bypass it."""
+  if not options.proxy:
+    return
+  proxy_url(options)
+  name = 'no_grpc_proxy' if 'no_grpc_proxy' in os.environ else 'no_proxy'
+  host = address.rpartition(':')[0].strip('[]').lower()
+  for entry in os.environ.get(name, '').replace(' ', '').lower().split(','):
+    if entry and host.endswith(entry):
+      got, fix = f'a syncer that {name} exempts', f'remove {entry} from {name}'
+      raise UserError([Problem(_PROXY, got, '', fix)])
 
 
 def _wants_tls(options: base.TransportOptions) -> bool:

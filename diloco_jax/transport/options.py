@@ -43,6 +43,12 @@ class TransportOptions:
   tls_key: str = setting('', 'PEM private key file.')
   tls_ca: str = setting('', 'PEM file of the certificate authority.')
   mutual_tls: bool = setting(False, 'Require certificates from islands too.')
+  proxy: str = setting(
+    '',
+    'The HTTP proxy through which an island reaches the syncer: '
+    'http://HOST:PORT, or env for the one in https_proxy.',
+    released='',
+  )
 
   @property
   def payload_bytes_max(self) -> int:

@@ -21,7 +21,6 @@ STEPS, TUNING_SEED = 1500, 0
 _SHORT = {
   'inner.lr': 'lr',
   'inner.muon_lr': 'Muon lr',
-  'inner.beta2': 'β₂',
   'inner.min_lr_ratio': 'final lr ratio',
   'sync.merge': 'merge',
   'sync.error_decay': 'error decay',
@@ -47,7 +46,7 @@ def plain(inner: float, outer: float, momentum: float) -> Settings:
   return {'sync.merge': 'mean', **rates(inner, outer, momentum)}
 
 
-LAST = ({'inner.min_lr_ratio': 0.0}, {'inner.beta2': 0.987})
+TO_ZERO = {'inner.min_lr_ratio': 0.0}
 WHOLE = {'preset': 'data_parallel', 'sync.period': None, 'sync.fragments': None}
 ISOTROPIC = {'sync.merge': 'isotropic'}
 MUON = {'inner.optimizer': 'muon', 'inner.muon_momentum': 0.9}
@@ -58,7 +57,7 @@ LARGE = {'data.batch': 32, 'sync.period': 6, 'sync.fragments': 6}
 ADAMW = Method(
   'Data parallelism, AdamW',
   WHOLE,
-  [*({'inner.lr': x} for x in (0.012, 0.006, 0.0085, 0.017, 0.024)), *LAST],
+  [*({'inner.lr': x} for x in (0.012, 0.006, 0.0085, 0.017, 0.024)), TO_ZERO],
 )
 DILOCO = Method(
   'DiLoCo, four islands',
@@ -68,8 +67,8 @@ DILOCO = Method(
     plain(0.012, 1.5, 0.0),
     plain(0.012, 0.8, 0.5),
     plain(0.006, 0.8, 0.7),
-    plain(0.006, 0.5, 0.9),
-    *LAST,
+    plain(0.0085, 0.6, 0.7),
+    TO_ZERO,
   ],
 )
 ISOLOCO = Method(
@@ -79,9 +78,9 @@ ISOLOCO = Method(
     rates(0.012, 1.4, 0.5),
     rates(0.012, 1.0, 0.7),
     rates(0.012, 2.0, 0.3),
-    rates(0.017, 1.2, 0.5),
-    rates(0.0085, 1.6, 0.5),
-    *LAST,
+    rates(0.012, 0.7, 0.8),
+    rates(0.0085, 1.2, 0.7),
+    TO_ZERO,
   ],
 )
 SPARSELOCO = Method(
@@ -99,13 +98,13 @@ SPARSELOCO = Method(
     {'inner.lr': 0.012, 'outer.lr': 1.0},
     {'inner.lr': 0.012, 'outer.lr': 2.0},
     {'inner.lr': 0.007},
-    *LAST,
+    TO_ZERO,
   ],
 )
 LARGE_ADAMW = Method(
   'Data parallelism, AdamW, batch 128',
   LARGE | WHOLE,
-  [*({'inner.lr': x} for x in (0.012, 0.017, 0.024, 0.0085)), LAST[0]],
+  [*({'inner.lr': x} for x in (0.012, 0.017, 0.024)), TO_ZERO],
   batches=4,
 )
 METHODS = (
@@ -119,7 +118,7 @@ METHODS = (
     [
       *({'inner.muon_lr': x} for x in (0.04, 0.02, 0.028)),
       *({'inner.lr': x} for x in (0.024, 0.006)),
-      *LAST,
+      TO_ZERO,
     ],
   ),
   Method(
@@ -129,9 +128,9 @@ METHODS = (
       rates(0.012, 1.0, 0.5),
       rates(0.012, 0.7, 0.7),
       rates(0.012, 1.4, 0.3),
-      rates(0.006, 1.0, 0.7),
-      rates(0.0085, 1.2, 0.5),
-      *LAST,
+      rates(0.012, 0.5, 0.8),
+      rates(0.0085, 0.85, 0.7),
+      TO_ZERO,
     ],
   ),
   LARGE_ADAMW,
@@ -142,8 +141,7 @@ METHODS = (
       rates(0.012, 1.4, 0.5),
       rates(0.012, 1.0, 0.7),
       rates(0.024, 1.0, 0.5),
-      rates(0.017, 1.6, 0.3),
-      LAST[0],
+      TO_ZERO,
     ],
     batches=4,
   ),

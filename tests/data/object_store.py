@@ -2,18 +2,25 @@
 
 Inside `with object_store.serve('s3') as store:` (or 'gs'), this process and its
 children reach only the emulator, with dummy or anonymous credentials and with
-metadata lookups disabled.
+metadata lookups disabled. If TEST_MINIO names MinIO's program, that real server
+stands behind 's3'.
 """
 
 import contextlib
 import functools
 from http import server as http_server
+import http.client
 import io
 import json
 import os
 import pathlib
 import re
+import shutil
+import socket
+import subprocess
+import tempfile
 import threading
+import time
 from unittest import mock
 import urllib.parse
 import urllib.request
@@ -22,9 +29,12 @@ import uuid
 import fsspec
 
 from diloco_jax.data import token_stream
+from diloco_jax.data.inputs import filesystems
 
 SCHEMES = ('s3', 'gs')
 _HOST = '127.0.0.1'
+_SECRET = 'only-for-testing'
+_CONDITION = re.compile(rb'<Condition>If-None-Match</Condition>')
 
 
 class Store:
@@ -110,9 +120,60 @@ def _conditional(handler, objects, bucket):
   return Handler
 
 
-def _s3_server(store):
+@contextlib.contextmanager
+def _minio(program):
+  """Yields the port of a new MinIO server."""
+  with socket.create_server((_HOST, 0)) as free:
+    port = free.getsockname()[1]
+  settings = {
+    'MINIO_ROOT_USER': 'testing', 'MINIO_ROOT_PASSWORD': _SECRET,
+    'MINIO_BROWSER': 'off', 'MINIO_UPDATE': 'off',
+  }  # fmt: skip
+  with tempfile.TemporaryDirectory() as folder:
+    command = [shutil.which(program), 'server', '--quiet']
+    command += [f'--address={_HOST}:{port}', f'{folder}/data']
+    with subprocess.Popen(command, env=settings | {'HOME': folder}) as server:
+      try:
+        while not _is_ready(port):
+          assert server.poll() is None, 'MinIO has not started'
+          time.sleep(0.05)
+        yield port
+      finally:
+        server.kill()
+
+
+def _is_ready(port):
+  with (
+    contextlib.closing(http.client.HTTPConnection(_HOST, port)) as connection,
+    contextlib.suppress(OSError),
+  ):
+    connection.request('GET', '/minio/health/cluster')
+    return connection.getresponse().status == 200
+  return False
+
+
+def _forwarding(port):
+  """Returns an app that passes requests on, so that tests can drop them."""
+  from werkzeug import wrappers
+
+  def app(environ, start_response):
+    request = wrappers.Request(environ)
+    headers = {k: x for k, x in request.headers if x and k != 'Expect'}
+    with contextlib.closing(http.client.HTTPConnection(_HOST, port)) as server:
+      server.request(request.method, environ['RAW_URI'], request.data, headers)
+      reply = server.getresponse()
+      own = ('transfer-encoding', 'connection', 'server', 'date')
+      kept = [x for x in reply.getheaders() if x[0].lower() not in own]
+      start_response(f'{reply.status} {reply.reason}', kept)
+      return [reply.read()]
+
+  return app
+
+
+def _s3_server(store, stack):
   from moto.moto_server import werkzeug_app
   from werkzeug import serving
+  from werkzeug import test
 
   handler = _counting(serving.WSGIRequestHandler, store)
   backend, lock = werkzeug_app.create_backend_app('s3'), threading.Lock()
@@ -120,12 +181,18 @@ def _s3_server(store):
   def app(environ, start_response):
     # moto checks a condition and writes in two steps, where S3 takes one.
     with lock if 'HTTP_IF_NONE_MATCH' in environ else contextlib.nullcontext():
-      return backend(environ, start_response)
+      reply = test.run_wsgi_app(backend, environ, buffered=True)
+    body, status, headers = reply
+    start_response(status, list(headers))
+    # Only AWS names the condition that has failed.
+    return [_CONDITION.sub(lambda x: b' ' * len(x[0]), b''.join(body))]
 
+  if program := os.environ.get('TEST_MINIO'):
+    app = _forwarding(stack.enter_context(_minio(program)))
   return serving.make_server(_HOST, 0, app, True, request_handler=handler)
 
 
-def _gs_server(store):
+def _gs_server(store, _):
   from gcp_storage_emulator import server
   from gcp_storage_emulator import storage
   from gcp_storage_emulator.handlers import buckets
@@ -154,7 +221,7 @@ def _environment(endpoint):
   return kept | {
     'AWS_ENDPOINT_URL': endpoint,
     'AWS_ACCESS_KEY_ID': 'testing',
-    'AWS_SECRET_ACCESS_KEY': 'testing',
+    'AWS_SECRET_ACCESS_KEY': _SECRET,
     'AWS_DEFAULT_REGION': 'us-east-1',
     'AWS_EC2_METADATA_DISABLED': 'true',
     'AWS_CONFIG_FILE': os.devnull,
@@ -162,8 +229,6 @@ def _environment(endpoint):
     'STORAGE_EMULATOR_HOST': endpoint,
     'NO_GCE_CHECK': 'true',
     'FSSPEC_GS': json.dumps(_client_options(endpoint)['gs']),
-    # This feature of gcsfs asks a gRPC service that the emulator does not have.
-    'GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT': 'false',
     'NO_PROXY': _HOST,
     'no_proxy': _HOST,
   }
@@ -173,9 +238,9 @@ def _environment(endpoint):
 def serve(scheme):
   """Yields a `Store` on a new emulator for 's3' or 'gs'."""
   store = Store(scheme)
-  server = {'s3': _s3_server, 'gs': _gs_server}[scheme](store)
-  store.endpoint = f'http://{_HOST}:{server.server_address[1]}'
   with contextlib.ExitStack() as stack:
+    server = {'s3': _s3_server, 'gs': _gs_server}[scheme](store, stack)
+    store.endpoint = f'http://{_HOST}:{server.server_address[1]}'
     stack.callback(server.server_close)
     threading.Thread(
       target=server.serve_forever, args=(0.01,), daemon=True
@@ -188,12 +253,8 @@ def serve(scheme):
     stack.enter_context(
       mock.patch.dict(fsspec.config.conf, options, clear=True)
     )
-    if scheme == 'gs':
-      from gcsfs import core  # It may have been imported with the feature on.
-
-      fsspec.register_implementation('gs', core.GCSFileSystem, clobber=True)
     # A cached client would keep the endpoint of an earlier emulator.
-    client = fsspec.get_filesystem_class(scheme)
+    client = type(filesystems.filesystem(store.url)[0])
     client.clear_instance_cache()
     stack.callback(client.clear_instance_cache)
     if scheme == 's3':

@@ -31,6 +31,12 @@ POD = {
         'image': str,
         'resources': {'requests': TEXTS, 'limits': TEXTS},
         'volumeMounts': [{'name': str, 'mountPath': str}],
+        'env?': [
+          {
+            'name': str,
+            'valueFrom': {'secretKeyRef': {'name': str, 'key': str}},
+          }
+        ],
       }
     ],
     'volumes': [{'name': str, 'persistentVolumeClaim': {'claimName': str}}],
@@ -116,6 +122,23 @@ class ManifestTest(parameterized.TestCase):
     self.assertEqual(island['resources']['limits']['google.com/tpu'], chips)
     self.assertIn(kind, pod['nodeSelector'].values())
 
+  def test_the_job_starts_with_one_slice_and_the_cluster_can_grow(self):
+    cluster = yaml.safe_load(rendered(*UNPLANNED))['spec']['rayClusterSpec']
+    (group,) = cluster['workerGroupSpecs']
+    self.assertEqual((group['replicas'], group['maxReplicas']), (1, 4))
+    self.assertTrue(cluster['enableInTreeAutoscaling'])
+
+  def test_every_pod_reads_the_variables_from_a_secret(self):
+    with (
+      mock.patch.dict('os.environ', HF_TOKEN='hunter2'),
+      contextlib.redirect_stderr(io.StringIO()) as said,
+    ):
+      text = rendered(*UNPLANNED, '--env=HF_TOKEN')
+    self.assertEmpty(mistakes(SCHEMA, yaml.safe_load(text)))
+    self.assertEqual(text.count('key: HF_TOKEN'), 2)
+    self.assertIn('kubectl create secret generic diloco-env', said.getvalue())
+    self.assertNotIn('hunter2', text + said.getvalue())
+
   def test_the_schema_finds_mistakes(self):
     job = yaml.safe_load(rendered(*UNPLANNED))
     job['spec']['entryPoint'] = job['spec'].pop('entrypoint')
@@ -142,7 +165,7 @@ class ManifestTest(parameterized.TestCase):
     self.assertGreater(peaks.island, 4 * 11e9)  # Its anchors in f32.
     cluster = job['spec']['rayClusterSpec']
     (slices,) = cluster['workerGroupSpecs']
-    self.assertEqual((slices['numOfHosts'], slices['minReplicas']), (16, 4))
+    self.assertEqual((slices['numOfHosts'], slices['minReplicas']), (16, 1))
     for group, peak in (
       (cluster['headGroupSpec'], peaks.syncer + peaks.evaluator),
       (slices, peaks.island),

@@ -5,7 +5,10 @@ import signal
 from unittest import mock
 
 from absl.testing import absltest
+import pytest
 
+from diloco_jax.launch import assembly
+from diloco_jax.launch import preparation
 from diloco_jax.launch import role
 
 
@@ -29,6 +32,19 @@ class SignalsTest(absltest.TestCase):
     role.on_signals(asked.append)
     signal.raise_signal(signal.SIGINT)
     self.assertEqual(asked, ['terminated', 'interrupted'])
+
+
+def test_an_island_that_is_stopped_while_it_tokenizes_exits_with_0():
+  def tokenize(task, on_progress):
+    on_progress()
+
+  with (
+    mock.patch.object(assembly, 'make_task'),
+    mock.patch.object(preparation, 'prepare', tokenize),
+    pytest.raises(SystemExit) as caught,
+  ):
+    role._prepared_task(None, mock.Mock(), mock.Mock(), ['terminated'])
+  assert caught.value.code == 0
 
 
 if __name__ == '__main__':

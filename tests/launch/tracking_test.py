@@ -13,9 +13,12 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
+from diloco_jax.bucket import locations
+from diloco_jax.bucket import writing
 from diloco_jax.errors import UserError
 from diloco_jax.launch import tracking
 from diloco_jax.telemetry.run_dir import RunDir
+from tests.data import object_store
 from tests.launch import threads_test
 
 OFFLINE = {'WANDB_MODE': 'offline', 'WANDB_ERROR_REPORTING': 'false'}
@@ -104,6 +107,28 @@ class TrackingTest(parameterized.TestCase):
       pass
     events = [call.args[0] for call in tell.call_args_list]
     self.assertEqual(events.count(tracking.logs.WARNING), 1)
+
+  @pytest.mark.slow
+  def test_a_syncer_in_a_bucket_sends_the_metrics_of_the_others(self):
+    self.config.metrics.wandb_project = 'lines'
+    run = config_lib.resolve(self.config)
+    with object_store.serve('gs') as store:
+      os.environ[locations.STAGING_VARIABLE] = str(self.paths.root)
+      url = f'{store.url}/run'
+      with writing.staged(url) as folder:
+        paths = RunDir(folder)
+        paths.logs.mkdir(parents=True)
+        paths.config.write_text(json.dumps({'config': {'sync': {}}}))
+        writing._active[folder].mirror.upload()
+        with (
+          tracking.uploading(run, folder),
+          writing.staged(url, 'evaluator') as own,
+        ):
+          (own / 'metrics').mkdir()
+          (own / 'metrics/evaluator.jsonl').write_text('{"eval_loss": 1.5}\n')
+    (path,) = folder.glob('wandb/offline-run-*/*.wandb')
+    rows = [values(x.history.item) for x in records(path)]
+    self.assertIn(1.5, [row.get('evaluator/eval_loss') for row in rows])
 
   @pytest.mark.slow
   def test_a_resumed_run_is_one_wandb_run_with_every_row_once(self):

@@ -55,6 +55,16 @@ class BoardTest(parameterized.TestCase):
     self.assertEqual(told['figures'], whole['figures'])
     self.assertEqual(told['islands'], whole['islands'])
 
+  def test_an_extended_run_shows_its_new_held_out_loss(self):
+    synthetic.write_run(self.workdir)
+    board = dashboard.Board(self.workdir)
+    last = synthetic.EVALUATOR[-1]
+    self.assertTrue(last['final'])
+    for step, loss, shown in ((0, 9.0, last['eval_loss']), (1, 0.5, 0.5)):
+      row = {'t_s': 99.0, 'global_step': last['global_step'] + step}
+      self.append('metrics/evaluator.jsonl', row | {'eval_loss': loss})
+      self.assertEqual(board.read()['figures']['eval_loss'], shown)
+
   def test_a_cursor_gets_what_is_new_and_nothing_twice(self):
     synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:8])
     board = dashboard.Board(self.workdir)

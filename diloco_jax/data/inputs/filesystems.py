@@ -9,6 +9,7 @@ from diloco_jax.data.inputs import base
 if TYPE_CHECKING:
   import fsspec
 
+SILENCE_S = 60.0  # Until a request to Cloud Storage is retried.
 _EXTRAS = {'gs': 'gcs', 'gcs': 'gcs', 's3': 's3'}
 _URL = re.compile(r'([a-zA-Z][a-zA-Z0-9+]*)://')
 
@@ -16,6 +17,29 @@ _URL = re.compile(r'([a-zA-Z][a-zA-Z0-9+]*)://')
 def is_remote(url: str) -> bool:
   """Whether this is a URL rather than a path on this machine."""
   return bool(_URL.match(url)) and not url.startswith('file://')
+
+
+def advice(url: str) -> str:
+  """Returns what to check if a request to an object store fails."""
+  if url.startswith(('gs://', 'gcs://')):
+    return (
+      'check the URL and the network; outside Google Cloud, log in with '
+      '`gcloud auth application-default login`'
+    )
+  return 'check the URL, the credentials and the network'
+
+
+def _gcs(options: dict[str, object]) -> 'fsspec.AbstractFileSystem':
+  import aiohttp
+  from gcsfs import core
+
+  if os.environ.get('STORAGE_EMULATOR_HOST'):
+    options['token'] = 'anon'  # An emulator needs no search for credentials.
+  # Without a timeout, a stalled connection blocks its reader for ever.
+  timeout = aiohttp.ClientTimeout(sock_connect=SILENCE_S, sock_read=SILENCE_S)
+  # The default class asks another service for the bucket's type, and searches
+  # for credentials again, before every request.
+  return core.GCSFileSystem(requests_timeout=timeout, **options)
 
 
 def filesystem(url: str) -> tuple['fsspec.AbstractFileSystem', str]:
@@ -38,10 +62,10 @@ def filesystem(url: str) -> tuple['fsspec.AbstractFileSystem', str]:
       url, f'the scheme {scheme}://', 'a local path, gs:// or s3://'
     )
   options: dict[str, object] = {'use_listings_cache': False}
-  if scheme != 's3' and os.environ.get('STORAGE_EMULATOR_HOST'):
-    options['token'] = 'anon'  # An emulator needs no search for credentials.
   try:
-    return fsspec.filesystem(scheme, **options), path.rstrip('/')
+    if scheme == 's3':
+      return fsspec.filesystem(scheme, **options), path.rstrip('/')
+    return _gcs(options), path.rstrip('/')
   except ImportError as e:
     raise base.refusal(
       url,

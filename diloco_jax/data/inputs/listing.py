@@ -134,7 +134,8 @@ def _files(path: str) -> tuple[list[base.Input], list[Skipped], dict[str, str]]:
     where = str(e.filename or path)
     raise base.refusal(where, 'no such file or folder', expected) from e
   except Exception as e:  # Each object store has its own exceptions.
-    raise base.refusal(path, f'{type(e).__name__}: {e}', expected) from e
+    fix = filesystems.advice(path) if filesystems.is_remote(path) else ''
+    raise base.refusal(path, f'{type(e).__name__}: {e}', expected, fix) from e
   if single:
     return files, [], {files[0].name: ''}
   files.sort(key=lambda x: x.name)

@@ -32,6 +32,9 @@ def delete_run(options: argparse.Namespace, shell: gcloud.Shell) -> None:
     found += project.slices(zone)
     if options.delete == 'all':
       found += project.all(gcloud.INSTANCE, zone)
+      name = f'{options.name}-syncer'
+      if not any((x.name, x.zone) == (name, zone) for x in found):
+        found += filter(None, [project.find(gcloud.INSTANCE, zone, name)])
   for x in found:
     if not x.is_ours and x.name.rpartition('-')[0] == options.name:
       line = project.deletion(x.kind, x.zone, x.name)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 import hashlib
+import os
 import pathlib
 import shlex
 import zipfile
@@ -36,6 +37,7 @@ class Commands:
     self._files = f'{self._folder}/files'
     self._lock = f'{self._folder}/{services.LOCK}'
     self._token = f'{self._folder}/{_TOKEN}'
+    self.secrets = f'{self._folder}/{services.SECRETS}'
     self._bucket: str | None = options.workdir
     self._workdir = f'--workdir={self._bucket or _RUN}'
 
@@ -61,8 +63,14 @@ class Commands:
       steps.append(['cp', '--', file, f'{self._files}/config.py'])
     return ' && '.join(map(shlex.join, steps))
 
+  def write_secrets(self) -> Iterator[str]:
+    """Writes the variables of --env to a local file that every host receives."""
+    if self._options.env:
+      yield services.write_secrets(self._options.env, self.secrets)
+
   def _upload(self, host: gcloud.Host, *more: str) -> str:
     staged = (f'{self._files}/{pathlib.Path(x).name}' for x in self._sources())
+    more += (self.secrets,) if self._options.env else ()
     return host.upload([*staged, self._lock, *more, *self._options.copy])
 
   def syncer_digest(self) -> str:
@@ -74,6 +82,7 @@ class Commands:
           parts += sorted((x.filename, x.CRC) for x in wheel.infolist())
       else:
         parts += [path.as_posix(), path.read_bytes()]
+    parts += [os.environ[name] for name in self._options.env]
     for root in self._options.copy:  # A corpus is too large to read.
       for path in job_lib.copied_files(root):
         parts += [path.name, path.stat().st_size, path.stat().st_mtime_ns]
@@ -112,6 +121,8 @@ class Commands:
   def _start(self, words: list[str], unit: str, *flags: str) -> str:
     if self._bucket:
       flags += (f'--setenv={locations.STAGING_VARIABLE}=$HOME/{_RUN}',)
+    if self._options.env:
+      flags += (f'--property=EnvironmentFile=$HOME/{services.SECRETS}',)
     return services.start(services.quote(words), unit, flags)
 
   # The syncer's machine.

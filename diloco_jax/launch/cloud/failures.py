@@ -10,6 +10,7 @@ from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import services
 
 LIMIT = 5  # Checks that find a new failure, until the service is given up.
+CHECKS = 3  # That must agree before a silence or a refusal counts.
 STABLE_S = 600.0  # After this long without a failure, the count starts anew.
 
 
@@ -20,6 +21,30 @@ class RunFailedError(UserError):
 
   def __init__(self, text: str):
     super().__init__([Problem(text, '', '', '')])
+
+
+class LostContactError(RunFailedError):
+  """The launcher cannot supervise, so it knows nothing of the run's health."""
+
+
+class Streak:
+  """Counts the checks in a row that have found the same thing."""
+
+  def __init__(self) -> None:
+    self._found: object = None
+    self._since_s = 0.0
+    self.count = 0
+
+  def add(self, found: object) -> 'Streak':
+    """Notes the result of a check. A false one ends the streak."""
+    if not found or found != self._found:
+      self._found, self._since_s, self.count = found, time.monotonic(), 0
+    self.count += bool(found)
+    return self
+
+  def lasts(self, seconds: float) -> bool:
+    """Returns whether several checks have agreed for at least this long."""
+    return self.count >= CHECKS and time.monotonic() - self._since_s >= seconds
 
 
 def say(text: str) -> None:

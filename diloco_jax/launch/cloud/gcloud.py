@@ -4,6 +4,8 @@ import argparse
 from collections.abc import Callable, Iterable
 import dataclasses
 import json
+import math
+import re
 import shlex
 from typing import NamedTuple
 
@@ -17,6 +19,18 @@ LABEL = 'diloco-jax-run'  # Its value is --name. Nothing else is ever deleted.
 INSTANCE = 'instances'
 NODE = 'tpus tpu-vm'
 REQUEST = 'tpus queued-resources'
+ADDRESSES = 'IN_USE_ADDRESSES'
+# Without this, `instances list` prints an empty list after an HTTP error.
+_STRICT = 'CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR=false'
+_NOT_FOUND = re.compile(r"The resource '[^']*/instances/[^']*' was not found")
+_LOCKED_OUT = re.compile(
+  r'gcloud auth login|PERMISSION_DENIED|UNAUTHENTICATED|Required .* permission'
+)
+# A limit on requests per minute reads "Quota exceeded for", and passes.
+_REFUSED = re.compile(
+  r"Quota (limit )?'\w+' (has been )?exceeded|reached \w+ limit|INVALID_ARGUMENT"
+  r'|NOT_FOUND|FAILED_PRECONDITION|BILLING_DISABLED|SERVICE_DISABLED'
+)
 # Ends a connection to a host that has vanished.
 _KEEP_ALIVE = '-oServerAliveInterval=30'
 
@@ -31,6 +45,22 @@ class Resource(NamedTuple):
   is_ours: bool  # Whether it has this run's label.
   accelerator_type: str = ''
   error: str = ''  # Why a queued resource has failed.
+  is_unresponsive: bool = False  # By the TPU service's own health check.
+
+
+def output_of(error: UserError) -> str:
+  """Returns what a failed command has said, without its command line."""
+  return ' '.join(x.got for x in error.problems)
+
+
+def is_locked_out(text: str) -> bool:
+  """Returns whether an error says that the user may not do this at all."""
+  return bool(_LOCKED_OUT.search(text))
+
+
+def is_permanent(text: str) -> bool:
+  """Returns whether waiting cannot cure an error, unlike a lack of capacity."""
+  return is_locked_out(text) or bool(_REFUSED.search(text))
 
 
 def command(project: str, zone: str, group: str, *words: str) -> str:
@@ -87,17 +117,31 @@ class Project:
     if kind != INSTANCE:
       return command(self._project, zone, f'{kind} list', '--format=json')
     flags = [f'--project={self._project}', f'--zones={zone}', '--format=json']
-    return f'gcloud compute {kind} list {shlex.join(flags)}'
+    return f'{_STRICT} gcloud compute {kind} list {shlex.join(flags)}'
 
   def all(self, kind: str, zone: str) -> list[Resource]:
     """Returns the resources of a kind, including those of other users."""
-    line = self.listing(kind, zone)
+    rows = self._json(self.listing(kind, zone))
+    return [self._resource(kind, zone, row) for row in _items(rows)]
+
+  def _json(self, line: str) -> object:
     output = self._shell(line)
     try:
-      rows = json.loads(output or '[]')
+      return json.loads(output or '[]')
     except ValueError as e:
       raise UserError([Problem(line, output[:80], 'JSON', '')]) from e
-    return [self._resource(kind, zone, row) for row in rows]
+
+  def free_addresses(self, region: str) -> float:
+    """Returns how many more external addresses a region's quota allows."""
+    words = 'regions', 'describe', region, f'--project={self._project}'
+    found = self._json(f'gcloud compute {shlex.join(words)} --format=json')
+    for quota in _items(_at(found, 'quotas')):
+      if _at(quota, 'metric') == ADDRESSES:
+        limit, usage = (
+          float(str(_at(quota, x) or 0)) for x in ('limit', 'usage')
+        )
+        return limit - usage
+    return math.inf
 
   def _resource(self, kind: str, zone: str, row: object) -> Resource:
     is_request = kind == REQUEST
@@ -111,10 +155,23 @@ class Project:
       is_ours=_at(spec, 'labels', LABEL) == self._name,
       accelerator_type=str(_at(spec, 'acceleratorType')),
       error=str(_at(state, 'failedData', 'error', 'message')),
+      is_unresponsive=_at(row, 'health') == 'TIMEOUT',
     )
 
   def find(self, kind: str, zone: str, name: str) -> Resource | None:
-    return next((x for x in self.all(kind, zone) if x.name == name), None)
+    """Returns a resource. A machine's absence needs a second reply."""
+    found = next((x for x in self.all(kind, zone) if x.name == name), None)
+    if found is not None or kind != INSTANCE:
+      return found
+    line = command(
+      self._project, zone, f'{kind} describe', name, '--format=json'
+    )
+    try:
+      return self._resource(kind, zone, self._json(line))
+    except UserError as e:
+      if _NOT_FOUND.search(output_of(e)):
+        return None
+      raise
 
   def slices(self, zone: str) -> list[Resource]:
     """Returns the slices of a zone. A queued one is listed as its request."""
@@ -141,6 +198,10 @@ class Project:
         [Problem(resource.name, got, '', f'to delete it: {line}')]
       )
     self._shell(line)
+
+
+def _items(value: object) -> list[object]:
+  return value if isinstance(value, list) else []
 
 
 def _at(value: object, *keys: str | int) -> object:

@@ -7,14 +7,15 @@ import math
 import pathlib
 
 from diloco_jax import extensions
-from diloco_jax.config import files
-from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
+from diloco_jax.launch import credentials
 from diloco_jax.launch.cloud import options as options_lib
+from diloco_jax.launch.cloud import preflight
+from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.options import ACCELERATOR_TYPE
 from diloco_jax.launch.cloud.options import MACHINE_TYPE
 from diloco_jax.launch.planner import hardware
@@ -23,7 +24,7 @@ from diloco_jax.launch.ray_manifest import is_builtin
 
 DISK_GB = 200  # The least, because a disk's throughput grows with its size.
 # What the launcher itself keeps in the home directory of a machine.
-_RESERVED = ('config.py', 'env', 'island', 'run', 'token')
+_RESERVED = ('config.py', 'env', 'island', 'run', 'token', services.SECRETS)
 # The extra that a setting needs if its value contains the key.
 _EXTRAS = {'gs://': 'gcs', 's3://': 's3', 'hf:': 'hf', 'tfds:': 'tfds'}
 
@@ -38,6 +39,7 @@ class Job:
   extras: tuple[str, ...]
   modules: tuple[str, ...]  # The user's files and packages.
   code_flags: tuple[str, ...]  # The import paths that islands must repeat.
+  values: Mapping[str, object]  # The settings. Overrides are left as text.
   machine_type: str = MACHINE_TYPE
   disk_gb: int = DISK_GB
   islands_save: bool = True  # Whether islands have room for checkpoints.
@@ -45,14 +47,14 @@ class Job:
   problems: tuple[Problem, ...] = ()  # Reasons to create no machine.
 
 
-def make(options: argparse.Namespace) -> Job:
-  """Loads and plans the run.
+def make(options: argparse.Namespace, *, measure: bool = False) -> Job:
+  """Loads and plans the run; `measure` also lists a corpus in a bucket.
 
   Raises:
     UserError: The user's code cannot be loaded, or a module's name is taken.
   """
   options = options_lib.with_defaults(options)
-  values = _values(options)
+  values = sizing.values(options.config, options.settings)
   paths = {
     setting: str(values[setting])
     for setting in extensions.PARAMETERS
@@ -69,9 +71,13 @@ def make(options: argparse.Namespace) -> Job:
     extras=tuple(sorted({'text', *_extras(options, values)})),
     modules=_own_modules(options.config, paths),
     code_flags=tuple(user_code.flags(for_islands)),
-    problems=tuple(_copy_problems(options)),
+    values=values,
+    problems=(
+      *_copy_problems(options),
+      *credentials.missing(values, options.env),
+    ),
   )
-  job = _sized(job)
+  job = _sized(job, measure)
   return dataclasses.replace(
     job,
     machine_type=options.machine_type or job.machine_type,
@@ -84,16 +90,6 @@ def copied_files(path: str) -> list[pathlib.Path]:
   root = pathlib.Path(path)
   found = (root, *sorted(root.rglob('*')))
   return [x for x in found if x.is_file() and '__pycache__' not in x.parts]
-
-
-def _values(options: argparse.Namespace) -> dict[str, object]:
-  """Returns the settings by path. Overrides are left as text."""
-  config, _ = files.load(options.config)  # `_sized` reports the problems.
-  values: dict[str, object] = schema.flatten(config.to_dict()) if config else {}
-  for word in options.settings:
-    setting, _, value = word.removeprefix('--config.').partition('=')
-    values[setting] = value
-  return values
 
 
 def _slice(options: argparse.Namespace, topology: object) -> hardware.Slice:
@@ -144,7 +140,7 @@ def _copy_problems(options: argparse.Namespace) -> Iterator[Problem]:
       yield Problem(f'--copy={path}', got, '', 'rename it')
 
 
-def _sized(job: Job) -> Job:
+def _sized(job: Job, measure: bool) -> Job:
   """Returns the job with the sizes from its plan, or with a warning."""
   options = job.options
   if not job.slice.devices:
@@ -167,13 +163,38 @@ def _sized(job: Job) -> Job:
     return dataclasses.replace(
       job, problems=(*job.problems, unfit, *e.problems)
     )
-  return _with_needs(job, sizing.needs(plan, evaluator=not options.noevaluator))
+  needs = sizing.needs(plan, evaluator=not options.noevaluator)
+  data = config.get('data', {})
+  tokens = (
+    config.steps
+    * options.slices
+    * data.get('batch', 0)
+    * data.get('sequence', 0)
+  )
+  remote = preflight.corpus(job.values, measure=measure)
+  return _with_needs(job, needs, remote, 2 * tokens / sizing.GIB)
 
 
-def _with_needs(job: Job, needs: sizing.Needs) -> Job:
+def _with_needs(
+  job: Job, needs: sizing.Needs, remote: preflight.Corpus, run_gib: float
+) -> Job:
+  """`run_gib` is the size of all tokens that the run reads."""
   options, warnings, problems = job.options, [], list(job.problems)
   copied = sum(x.stat().st_size for y in options.copy for x in copied_files(y))
-  data_gib = math.ceil(2 * copied / sizing.GIB)  # With its token cache.
+  remote_gib = remote.gib
+  if remote.unmeasured:  # A corpus rarely has fewer tokens than the run reads.
+    remote_gib = max(remote_gib, min(run_gib, hardware.SLICE_DISK_GIB))
+    warnings.append(
+      f'{"; ".join(remote.unmeasured)}. Every host tokenizes all of a raw '
+      f'corpus onto its disk while it is billed, so {preflight.TOKENIZE}'
+    )
+  data_gib = math.ceil(2 * copied / sizing.GIB + remote_gib)  # With caches.
+  if 2 * copied / sizing.GIB + remote.gib > hardware.SLICE_DISK_GIB:
+    got = f'data that takes about {data_gib} GiB on every host'
+    expected = (
+      f'at most {hardware.SLICE_DISK_GIB} GiB, for the disk of a TPU VM'
+    )
+    problems.append(Problem('the corpus', got, expected, preflight.TOKENIZE))
   disk_gb = needs.head_disk_gib + data_gib
   machine = options.machine_type or hardware.machine_for(needs.head_gib)
   memory = f'the syncer and the evaluator need about {needs.head_gib} GiB'

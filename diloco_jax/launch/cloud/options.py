@@ -8,6 +8,7 @@ import re
 from diloco_jax.bucket import locations
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.launch import credentials
 from diloco_jax.launch.ray_manifest import check_settings
 from diloco_jax.launch.ray_manifest import is_builtin
 
@@ -103,10 +104,11 @@ def _add_flags(parser: argparse.ArgumentParser) -> None:
     '--package', 'REQUIREMENT',
     'A package that your code needs, such as einops. Can be repeated.',
   )  # fmt: skip
+  repeated('--env', 'NAME', credentials.HELP)
   add('--look_every_s', 'Seconds between checks of the machines.', 60.0, float)
   add(
     '--stall_s',
-    'Show the logs after this long without progress.',
+    'Restart an island, or show the logs, after this long without progress.',
     1800.0,
     float,
   )
@@ -131,6 +133,7 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   try:
     if problems := list(_problems(options)):
       raise UserError(problems)
+    credentials.check(options.env, are_set=False)
     if options.config:
       is_builtin(options.config)
     if options.workdir:

@@ -10,6 +10,7 @@ from diloco_jax.errors import UserError
 WHEEL = f'diloco_jax-{__version__}-py3-none-any.whl'
 CONSTRAINTS = 'constraints.txt'
 LOCK = 'requirements.lock'  # The version of every package, for all hosts.
+SECRETS = 'secrets.env'  # The variables of --env, for systemd.
 UV = '$HOME/.local/bin/uv'
 UV_VERSION = '0.13.15'  # It also decides the patch version of Python.
 PYTHON = '$HOME/env/bin/python'
@@ -29,6 +30,7 @@ _PROPERTIES = (
   'LimitMEMLOCK=infinity',  # libtpu cannot open the chips without it.
   'LimitNOFILE=1048576',
 )
+_LIST = r'\[[0-9, ]*\][,}]'
 _STOPPED = ('dead', 'exited', 'failed')
 
 
@@ -42,11 +44,16 @@ class Status(NamedTuple):
   is_listening: bool  # This and the next fields are set only for the syncer.
   global_step: int | None
   is_ending: bool
+  members: frozenset[int] | None = None  # The islands that hold a lease.
 
   @property
   def is_stopped(self) -> bool:
     """Whether it neither runs nor will be restarted by systemd."""
     return self.state in _STOPPED
+
+  def agrees_with(self, other: 'Status') -> bool:
+    mine = self.state, self.exit_code, self.digest
+    return mine == (other.state, other.exit_code, other.digest)
 
   @property
   def has_succeeded(self) -> bool:
@@ -137,6 +144,11 @@ def stop(*units: str) -> str:
   )
 
 
+def kill(unit: str) -> str:
+  """Like `stop`, without waiting for a process that would ignore SIGTERM."""
+  return f'sudo systemctl kill {unit} --signal=KILL || true; {stop(unit)}'
+
+
 def state(unit: str, name: str = 'SubState') -> str:
   """Returns a shell expression for one property of a service."""
   return f'$(systemctl show {unit} --value --property={name})'
@@ -165,15 +177,32 @@ def status(unit: str, port: int = 0, metrics: str = '') -> str:
       f'port=$({listens(port)} && echo up)',
       f'step={_newest(metrics, "global_step")}',
       f'ending={_newest(metrics, "ending")}',
+      f'members={_newest(metrics, "members", _LIST, "0-9,")}',
     ]
   return ' '.join(words)
 
 
-def _newest(metrics: str, field: str) -> str:
-  """Returns a shell expression for the newest value of an integer metric."""
+def _newest(
+  metrics: str, field: str, value: str = '[0-9]+[,}]', kept: str = '0-9'
+) -> str:
+  """Returns a shell expression for the newest value of a metric."""
   return (
     f'$(tail -n 2 {shlex.quote(metrics)} 2>/dev/null | '
-    f"""grep -Eo '"{field}": ?[0-9]+[,}}]' | tail -n 1 | tr -dc 0-9)"""
+    f"""grep -Eo '"{field}": ?{value}' | tail -n 1 | tr -dc {kept})"""
+  )
+
+
+def _members(text: str) -> frozenset[int] | None:
+  """Even an empty list leaves the comma that follows it."""
+  return frozenset(map(int, filter(None, text.split(',')))) if text else None
+
+
+def write_secrets(names: Sequence[str], path: str) -> str:
+  """Writes variables to a private file, with no value in any command line."""
+  escaped = """$(printenv "$name" | sed 's/[\\"`$]/\\\\&/g')"""
+  return (
+    f'rm -f {path} && (umask 077 && for name in {shlex.join(names)}; do '
+    f"""printf '%s="%s"\\n' "$name" "{escaped}"; done > {path})"""
   )
 
 
@@ -193,6 +222,7 @@ def parse_status(output: str) -> list[Status]:
           is_listening=fields.get('port') == 'up',
           global_step=int(fields['step']) if fields.get('step') else None,
           is_ending=fields.get('ending') == '1',
+          members=_members(fields.get('members', '')),
         )
       )
   return found

@@ -14,6 +14,7 @@ from diloco_jax.launch.cloud.failures import say
 # The states in which a slice, or a queued resource, does not recover by itself.
 GONE = ('PREEMPTED', 'TERMINATED', 'STOPPED', 'UNKNOWN')
 REQUEST_GONE = ('FAILED', 'SUSPENDED')
+SILENT_S = 600.0  # Until an unreachable slice or a hung island is replaced.
 
 
 class Slice:
@@ -42,41 +43,104 @@ class Slice:
     self._ending = ending
     self._failures = failures.Failures(shell, f'Island {index}')
     self._left_at: float | None = None  # When exit code 0 was first seen.
+    self._broken = failures.Streak()
+    self._silent = failures.Streak()
+    self._absent = failures.Streak()
+    self._refusals = dict.fromkeys(project.zones, 0)  # Permanent, in a row.
+    self._admitting_at = 0.0
+    self._has_joined = False  # Since its last start.
+    self._restarts = 0  # By systemd.
+    self._revivals = 0  # Since the island last held a lease.
     self.host = commands.slice(index, project.zones[0])
     self.activity = 'waiting for the syncer'
     self.is_ready = False
     self.is_given_up = False
 
-  def check(self, digest: str, admitting_at: float) -> None:
+  def check(
+    self, digest: str, admitting_at: float, members: frozenset[int] | None
+  ) -> None:
     """Does what is due. Raises UserError if a command fails.
 
     Args:
       digest: What the hosts must have installed.
       admitting_at: When the syncer was last known to accept islands.
+      members: The islands that held a lease then, if known.
     """
     found = self._find()
     if self.is_given_up:
       self._retire()
       return
-    if found is not None and found.state in (*GONE, *REQUEST_GONE):
-      self._remove(found)
-      found = None
+    # Only a new answer of the syncer shows that the island is not training.
+    is_new, self._admitting_at = admitting_at > self._admitting_at, admitting_at
+    is_absent = (
+      None if members is None or not is_new else self._index not in members
+    )
+    if is_absent is False:
+      self._has_joined, self._revivals = True, 0
+    if found is not None and self._settle(found):
+      return
+    if not self.is_ready:
+      self._silent.add(False)
     found = found or self._create()
     if found is None or not self.is_ready or self._ending.is_set():
       return
-    wanted = self._commands.job.slice.name
-    if found.accelerator_type not in ('', wanted):
-      self._give_up(f'is a {found.accelerator_type}, not a {wanted}')
-      return
+    is_silent = found.is_unresponsive
     try:
-      self._check_service(digest, admitting_at)
+      self._check_service(digest, admitting_at, is_absent)
     except UserError:
-      self.activity = 'not reachable'
+      self.activity, is_silent = 'not reachable', True
       raise
-    if self._failures.is_crash_loop:
+    finally:
+      if is_absent is not None and self._silent.add(
+        is_silent and is_absent
+      ).lasts(SILENT_S):
+        self._replace_silent()
+    if self._failures.is_crash_loop and not self.is_given_up:
       self._give_up('keeps failing')
       self._shell(self.host.ssh(services.stop(services.UNIT)))
       self._retire()
+
+  def _settle(self, found: gcloud.Resource) -> bool:
+    """Returns whether a slice is unusable; acts once two checks agree on that."""
+    wanted = self._commands.job.slice.name
+    is_gone = found.state in (*GONE, *REQUEST_GONE)
+    is_other = self.is_ready and found.accelerator_type not in ('', wanted)
+    if self._broken.add((is_gone or is_other) and found).count > 1:
+      if is_gone:
+        self._remove(found)
+        self._create()
+      else:
+        self._give_up(f'is a {found.accelerator_type}, not a {wanted}')
+    return is_gone or is_other
+
+  def _may_revive(self, what: str) -> bool:
+    """Counts an attempt to bring an island back, or gives the island up."""
+    self._revivals += 1
+    self._silent.add(False)
+    self._absent.add(False)
+    if self._revivals >= failures.CHECKS:
+      self._give_up(f'{what} again')
+    else:
+      say(f'{self.host.name} {what}, and its island is not training.')
+    return not self.is_given_up
+
+  def _replace_silent(self) -> None:
+    if self._may_revive('is unreachable'):
+      self._delete()
+
+  def _delete(self) -> None:
+    for found in self._project.slices(self.host.zone):
+      if found.name == self.host.name:
+        self._project.delete(found)
+    self.is_ready = False
+
+  def _note_refusal(self, zone: str, error: str) -> None:
+    """Gives the island up if no zone will ever create its slice."""
+    is_permanent = gcloud.is_permanent(error)
+    self._refusals[zone] = self._refusals[zone] + 1 if is_permanent else 0
+    if min(self._refusals.values()) >= failures.CHECKS:
+      self._give_up(f'is refused in every zone ({error})')
+      self.activity = 'given up'
 
   def _find(self) -> gcloud.Resource | None:
     """Returns the slice if it is usable or not queued, or else its request."""
@@ -92,6 +156,8 @@ class Slice:
         self.host = self._commands.slice(self._index, zone)
         self.is_ready = found.state == 'READY'
         self.activity = f'{found.state} in {zone}'
+        if self.is_ready:
+          self._refusals[zone] = 0
         return found
     self.is_ready = False
     return None
@@ -99,7 +165,9 @@ class Slice:
   def _remove(self, found: gcloud.Resource) -> None:
     say(f'{found.name} is {found.state} in {found.zone}. {found.error}'.strip())
     self._project.delete(found)
+    self._broken.add(False)
     if found.state == 'FAILED':
+      self._note_refusal(found.zone, found.error)
       self._try_next_zone()
 
   def _try_next_zone(self) -> None:
@@ -110,13 +178,14 @@ class Slice:
   def _create(self) -> gcloud.Resource | None:
     """Tries each zone once."""
     for _ in self._project.zones:
-      if self._ending.is_set():
-        break
+      if self._ending.is_set() or self.is_given_up:
+        return None
       self.activity = f'being created in {self.host.zone}'
       try:
         self._shell(self._commands.create_slice(self.host))
       except UserError as e:
         say(f'{self.host.name} was not created in {self.host.zone}: {e}')
+        self._note_refusal(self.host.zone, gcloud.output_of(e))
         self._try_next_zone()
       # A command that failed here may still have succeeded there.
       if found := self._find():
@@ -124,13 +193,21 @@ class Slice:
     self.activity = 'could not be created'
     return None
 
-  def _check_service(self, digest: str, admitting_at: float) -> None:
+  def _statuses(self) -> list[services.Status]:
     output = self._shell(self.host.ssh(services.status(services.UNIT)))
     hosts = services.parse_status(output)
     if not hosts:
       raise UserError([Problem(self.host.name, 'no status', '', '')])
+    return hosts
+
+  def _check_service(
+    self, digest: str, admitting_at: float, is_absent: bool | None
+  ) -> None:
+    hosts = self._statuses()
     if any(x.digest != digest for x in hosts):
-      self._install(digest)
+      # An installation stops the island, so one reply is not enough.
+      if any(x.digest != digest for x in self._statuses()):
+        self._install(digest)
       return
     if any(x.has_succeeded for x in hosts):
       # Exit code 0 follows SIGTERM as well as the end of the run. Only a later
@@ -140,12 +217,27 @@ class Slice:
         self.activity = 'exited'
         return
     self._left_at = None
+    if (restarts := max(x.restarts for x in hosts)) != self._restarts:
+      self._restarts, self._has_joined = restarts, False
     self._failures.check(self.host, hosts)
     self.activity = 'running'
     if any(x.state == 'auto-restart' for x in hosts):
       self.activity = 'restarting'
     if any(x.is_stopped for x in hosts) and not self._failures.is_crash_loop:
       self._start()
+    elif is_absent is not None:
+      self._restart_if_hung(is_absent)
+
+  def _restart_if_hung(self, is_absent: bool) -> None:
+    """Before it joins, an island may be tokenizing or compiling for long."""
+    stall_s = self._commands.job.options.stall_s
+    limit_s = SILENT_S if self._has_joined else max(SILENT_S, stall_s)
+    if self._absent.add(is_absent).lasts(limit_s):
+      failures.show_log(self._shell, self.host, services.UNIT)
+      revives = self._may_revive('has hung')
+      self._shell(self.host.ssh(services.kill(services.UNIT)))
+      if revives:
+        self._start()
 
   def _install(self, digest: str) -> None:
     self.activity = 'installing'
@@ -161,7 +253,8 @@ class Slice:
 
   def _start(self) -> None:
     if not self._ending.is_set():
-      self.activity = 'starting'
+      self.activity, self._has_joined = 'starting', False
+      self._absent.add(False)
       self._shell(self._commands.start_island(self.host, self._index))
 
   def _give_up(self, reason: str) -> None:
@@ -173,7 +266,5 @@ class Slice:
     """Deletes a slice that was given up, if the user has asked for that."""
     self.activity = 'IDLE AND BILLED' if self.is_ready else 'given up'
     if self.is_ready and self._commands.job.options.auto_delete:
-      for found in self._project.slices(self.host.zone):
-        if found.name == self.host.name:
-          self._project.delete(found)
-      self.activity, self.is_ready = 'given up and deleted', False
+      self._delete()
+      self.activity = 'given up and deleted'

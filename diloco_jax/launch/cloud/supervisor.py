@@ -55,7 +55,8 @@ class Supervisor:
     finally:
       self._ending.set()
       self._pool.shutdown(wait=False)
-    cleanup.release_slices(self._options, self._project)
+    if not isinstance(error, failures.LostContactError):
+      cleanup.release_slices(self._options, self._project)
     if error is not None:
       raise error
     if not self._options.noevaluator:
@@ -72,7 +73,9 @@ class Supervisor:
         return syncer.error
       if digest := syncer.island_digest:
         for x in self._slices:
-          look = functools.partial(x.check, digest, syncer.admitting_at)
+          look = functools.partial(
+            x.check, digest, syncer.admitting_at, syncer.members
+          )
           self._submit(x.host.name, look)
         self._wait(max(began + every_s - time.monotonic(), _WAIT_S))
       elif not any(x.is_ready for x in self._slices):

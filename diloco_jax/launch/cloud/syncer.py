@@ -24,6 +24,7 @@ class Syncer:
     admitting_at: The monotonic time at which the last check began that found
       the syncer accepting islands.
     global_step: The newest global step, if any is known.
+    members: The islands that held a lease at `admitting_at`, if known.
     is_complete: Whether the run has ended well.
     error: Why the run cannot go on, if so.
   """
@@ -43,6 +44,9 @@ class Syncer:
     self._has_started = False
     self._has_started_evaluator = False
     self._has_served = False
+    self._was_reached = False
+    self._unreached, self._locked_out = failures.Streak(), failures.Streak()
+    self.members: frozenset[int] | None = None
     self.activity = 'not checked yet'
     self.island_digest = ''
     self.admitting_at = 0.0
@@ -55,11 +59,29 @@ class Syncer:
     try:
       if self._has_machine():
         self._check_services()
-    except UserError:
+    except UserError as e:
       self.activity = 'not reachable'
+      self._note_failed_command(e)
       raise
+    self._locked_out.add(False)
     if self._failures.is_crash_loop and self.error is None:
       self.error = failures.RunFailedError('the syncer keeps failing')
+
+  def _note_failed_command(self, error: UserError) -> None:
+    """Ends the supervision if waiting will not help."""
+    is_locked_out = gcloud.is_locked_out(gcloud.output_of(error))
+    stall_s = max(self._commands.job.options.stall_s, failures.STABLE_S)
+    if self._locked_out.add(is_locked_out).lasts(0):
+      why = 'gcloud is not logged in, or lacks a permission'
+    elif self._unreached.add(not self._was_reached).lasts(stall_s):
+      why = (
+        "the syncer's machine has never answered; check SSH and the firewall"
+      )
+    else:
+      return
+    self.error = failures.LostContactError(
+      f'{why}. Nothing was deleted; rerun this command to supervise the run'
+    )
 
   def statuses(self) -> tuple[services.Status, services.Status]:
     """Returns the status of the syncer and the evaluator."""
@@ -104,7 +126,12 @@ class Syncer:
   def _check_services(self) -> None:
     began = time.monotonic()
     status, evaluator = self.statuses()
+    self._was_reached = True
     self.global_step = status.global_step or self.global_step
+    # What follows from these may stop or delete machines, so it is read twice.
+    is_unusual = status.is_stopped or status.digest != self._digest
+    if is_unusual and not status.agrees_with(self.statuses()[0]):
+      return
     if status.digest != self._digest:
       self._install()
     elif not self._has_started:  # An earlier launcher may have seen it end.
@@ -162,7 +189,7 @@ class Syncer:
         self._shell(line)
       self.island_digest = self._commands.island_digest(self._digest)
     self.activity, self._has_served = 'running', True
-    self.admitting_at = checked_at
+    self.members, self.admitting_at = status.members, checked_at
 
   def _keep_evaluator(self, evaluator: services.Status) -> None:
     if self._commands.job.options.noevaluator:

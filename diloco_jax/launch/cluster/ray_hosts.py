@@ -15,6 +15,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
+from diloco_jax.launch import credentials
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_cluster
@@ -194,7 +195,7 @@ class RayHosts:
     """See `hosts.Hosts`."""
     key = ISLAND if order.on_island else order.role, order.index
     reserved = self._reserved[key]
-    environment = {}
+    environment = credentials.forward()
     need = self._needs[key]
     if key[0] != ISLAND or not (need.topology or 'GPU' in need.resources):
       # Ray hides no device from those that have reserved none.

@@ -11,6 +11,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import extensions
 from diloco_jax.config import files
 from diloco_jax.config import flag_values
+from diloco_jax.config import schema
 from diloco_jax.config import user_code
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
@@ -62,6 +63,16 @@ def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
     island_disk_gib=padded(plan.checkpoints * plan.island_checkpoint),
     head_disk_gib=padded(stored) + SYSTEM_DISK_GIB,
   )
+
+
+def values(name: str, settings: Sequence[str]) -> dict[str, object]:
+  """Returns the settings by path, if any load. Overrides are left as text."""
+  config, _ = files.load(name)
+  found: dict[str, object] = schema.flatten(config.to_dict()) if config else {}
+  for word in settings:
+    setting, _, value = word.removeprefix('--config.').partition('=')
+    found[setting] = value
+  return found
 
 
 def load(name: str, settings: Sequence[str]) -> ConfigDict:

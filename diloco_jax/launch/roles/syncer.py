@@ -216,6 +216,11 @@ class Syncer:
     traffic = self._endpoint.traffic()
     self._metrics.row(
       **metrics_row(state, self._clock.now()),
+      members=[
+        k
+        for k, x in state.islands.items()
+        if k >= 0 and x.status not in (s.LAPSED, s.LEFT)
+      ],
       **self._store.statistics.row(),
       bytes_up=traffic.bytes_in,
       bytes_down=traffic.bytes_out,

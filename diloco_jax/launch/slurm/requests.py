@@ -12,6 +12,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
+from diloco_jax.launch import credentials
 from diloco_jax.launch.slurm import jobs
 
 SYNCER = 'syncer'
@@ -122,7 +123,24 @@ def _options(
     words.append(f'--partition={options.partition}')
   if options.time:
     words.append(f'--time={options.time}')
-  return (*words, *given)
+  return (*words, *_exporting(given))
+
+
+def _exporting(given: Sequence[str]) -> list[str]:
+  """Adds the variables of --env to those that the options pass to a job."""
+  names = list(credentials.forward())
+  if not names:
+    return list(given)
+  words, exported = [], 'ALL'  # A site may have another default.
+  rest = iter(given)
+  for word in rest:
+    flag, equals, value = word.partition('=')
+    if flag == '--export':
+      exported = value if equals else next(rest, '')
+    else:
+      words.append(word)
+  kept = [x for x in exported.split(',') if x not in ('', 'NONE', 'NIL')]
+  return [*words, f'--export={",".join([*kept, *names])}']
 
 
 def syncer(

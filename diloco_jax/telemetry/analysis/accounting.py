@@ -7,13 +7,14 @@ division by the number of parameters.
 
 from collections.abc import Iterable, Mapping, Sequence
 import statistics
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from diloco_jax.telemetry import samples
 
 Row = Mapping[str, Any]
+_Row = TypeVar('_Row', bound=Row)
 
 GAP_STEPS = 10  # median steps without a step anywhere before it is downtime
 
@@ -350,3 +351,10 @@ def participation(tape: Iterable[Row]) -> Participation:
     participating=mean([line['participating'] for line in closed]),
     committed=mean([len(line['inputs']) for line in merges]),
   )
+
+
+def newer_evaluation(last: _Row, row: _Row) -> _Row:
+  """Returns the evaluation that counts; a final one yields to a later step."""
+  is_later = row.get('global_step', 0) > last.get('global_step', 0)
+  replaces = row.get('final') or is_later or not last.get('final')
+  return row if 'eval_loss' in row and replaces else last

@@ -198,7 +198,9 @@ class RunView:
     for _, row in self._new_of([self._evaluator]):
       found = True
       if row.get('eval_loss') is not None:
-        self.evaluation = row
+        self.evaluation = accounting.newer_evaluation(
+          self.evaluation or {}, row
+        )
         self._decisions.append({**row, 'kind': 'eval'})
         self._pass_on(run_dir.EVALUATOR, row)
     self.is_behind = any(tail.is_behind for tail in self._tails().values())

@@ -1,6 +1,7 @@
 """summary.json: the totals of a run, from its folder alone."""
 
 from collections.abc import Mapping
+import functools
 import json
 import os
 import pathlib
@@ -176,14 +177,7 @@ def _is_each(run: reader.RunFolder) -> bool:
 
 
 def _last_evaluation(run: reader.RunFolder) -> reader.Row:
-  """Returns the last evaluation; a final one yields only to a later step."""
-  last: reader.Row = {}
-  for row in run.evaluator:
-    is_later = row.get('global_step', 0) > last.get('global_step', 0)
-    replaces = row.get('final') or is_later or not last.get('final')
-    if 'eval_loss' in row and replaces:
-      last = row
-  return last
+  return functools.reduce(accounting.newer_evaluation, run.evaluator, {})
 
 
 def inner_steps(run: reader.RunFolder) -> int | None:

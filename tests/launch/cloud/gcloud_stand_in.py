@@ -21,7 +21,8 @@ _SLICE = f'accelerator-type! spot subnetwork {_SHARED}'
 # The flags of each command, besides --project and --quiet. `!` is required.
 FLAGS = {
   'instances list': 'zones! format!',
-  'instances describe': '',
+  'regions describe': 'format!',
+  'instances describe': 'format',
   'instances create': 'machine-type image-family image-project boot-disk-size '
   f'boot-disk-type scopes subnet {_SHARED}',
   'instances start': '',
@@ -38,6 +39,7 @@ FLAGS = {
   f'valid-until-duration {_SLICE}',
   'tpus queued-resources delete': 'quiet! force',
 }
+PARTIAL_ERROR = 'CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR'
 HOSTS = {'v5litepod-8': 1, 'v5litepod-16': 4, 'v5p-8': 1, 'v5p-16': 2}
 
 
@@ -55,7 +57,7 @@ def parse(words):
       break
   else:
     raise AssertionError(f'invalid choice: {plain}')
-  zone = [] if command == 'instances list' else ['zone!']
+  zone = [] if command in ('instances list', 'regions describe') else ['zone!']
   names = [*FLAGS[command].split(), *zone, 'project!', 'quiet']
   unknown = flags.keys() - {x.rstrip('!') for x in names}
   missing = {x[:-1] for x in names if x.endswith('!')} - flags.keys()
@@ -137,9 +139,25 @@ class Cloud:
     self.power_off(name)
     shutil.rmtree(self.root / 'hosts' / name, ignore_errors=True)
 
-  def run(self, words):
+  def _addresses(self):
+    """Returns the quota of external addresses, which the file `quota` sets."""
+    path = self.root / 'quota'
+    return {
+      'metric': 'IN_USE_ADDRESSES',
+      'limit': float(path.read_text()) if path.exists() else 64.0,
+      'usage': float(len(list(self.root.glob('hosts/*/*')))),
+    }
+
+  def run(self, words, environment=os.environ):
     """Returns what a gcloud command prints. Raises GcloudError."""
     command, plain, flags = parse(words)
+    if command == 'regions describe':
+      return json.dumps({'quotas': [{'metric': 'CPUS'}, self._addresses()]})
+    if command.startswith(INSTANCE) and (self.root / 'outage').exists():
+      is_lenient = environment.get(PARTIAL_ERROR) != 'false'
+      if command == 'instances list' and is_lenient:
+        return '[]'  # The real command only warns.
+      raise GcloudError('Could not fetch resource: - Internal error. 503')
     kind, verb = [INSTANCE, *command.split()][-2:]
     zone = flags.get('zone') or flags['zones']
     if verb == 'list':
@@ -152,7 +170,10 @@ class Cloud:
     if verb == 'create':
       return self._create(kind, zone, name, flags)
     if self.get(kind, zone, name) is None:
-      raise GcloudError(f'NOT_FOUND: {name}')
+      path = f'projects/p/zones/{zone}/{kind}/{name}'
+      raise GcloudError(f"The resource '{path}' was not found")
+    if verb == 'describe':
+      return json.dumps(self.get(kind, zone, name))
     if verb == 'ssh':
       homes = self._reachable(kind, zone, name, flags)
       return self._ssh(homes, flags['command'])
@@ -178,6 +199,11 @@ class Cloud:
       tpu = {'nodeSpec': [{'nodeId': flags['node-id'], 'node': node}]}
       state = {'state': 'WAITING_FOR_RESOURCES'}
       self.put(kind, zone, name, tpu=tpu, state=state)
+    elif zone.startswith('noquota'):
+      raise GcloudError(
+        "RESOURCE_EXHAUSTED: Quota limit 'TPUV5sLitepodPerProjectPerZoneFor"
+        f"TPUAPI' has been exceeded. Limit: 0 in zone {zone}."
+      )
     elif zone.startswith('full'):
       raise GcloudError(f'There is no more capacity in the zone "{zone}"')
     else:
@@ -188,6 +214,8 @@ class Cloud:
     row, homes = self.get(kind, zone, name) or {}, self.homes(name)
     if row.get('state', row.get('status')) not in ('READY', 'RUNNING'):
       raise GcloudError(f'{name} is not running')
+    if row.get('health') == 'TIMEOUT':
+      raise GcloudError('Connection timed out')
     if (self.home(name) / '.booting').exists():  # The first attempt fails.
       (self.home(name) / '.booting').unlink()
       raise GcloudError('Connection refused')
@@ -198,8 +226,10 @@ class Cloud:
     for home in homes:
       own = {'HOME': str(home), 'CLOUD': str(self.root), 'JAX_PLATFORMS': 'cpu'}
       own['PATH'] = f'{TOOLS}:{os.defpath}'
+      # As with SSH, a host does not see the user's secrets.
+      kept = {k: x for k, x in os.environ.items() if not k.endswith('TOKEN')}
       done = subprocess.run(
-        ['bash', '-c', command], cwd=home, env=os.environ | own, text=True,
+        ['bash', '-c', command], cwd=home, env=kept | own, text=True,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False,
       )  # fmt: skip
       output += done.stdout

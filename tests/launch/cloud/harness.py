@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import os
 import pathlib
+import re
 import shlex
 import sys
 import threading
@@ -80,9 +81,10 @@ class Harness(gcloud_stand_in.Cloud):
     try:
       self.before_line(line)
       with self.paused:
-        if not (self.in_process and line.startswith('gcloud ')):
+        found = re.match(r'(?:(\w+)=(\w+) )?gcloud ', line)
+        if not (self.in_process and found):
           return self._run_line(line)
-        return self.run(shlex.split(line)[1:])
+        return self.run(shlex.split(line[found.end() :]), {found[1]: found[2]})
     except gcloud_stand_in.GcloudError as e:
       raise UserError([Problem('gcloud', str(e), '', '')]) from e
     finally:

@@ -22,6 +22,7 @@ from tests.launch.cloud.harness import SYNCER
 PROGRAM = """
 printf '%s\\n' "${@:4}" > $3.new && mv $3.new $3.arguments
 echo "$3 says hello"
+printf %s "$MY_TOKEN" > $3.token
 echo $MEMLOCK >> $3.starts
 [[ $3 != report ]] || exit 0
 [[ $3 != syncer || -e run ]] || { mkdir run; echo $$ > run/token; }
@@ -29,7 +30,9 @@ until [[ -s $CLOUD/$3.exit ]]; do sleep 0.05; done
 exit $(< "$CLOUD/$3.exit")
 """
 OURS = {gcloud.LABEL: 'diloco'}
-QUERY = re.compile(r" list .*--format=json|'--command=echo diloco_jax_status ")
+QUERY = re.compile(
+  r" (list|describe) .*--format=json|'--command=echo diloco_jax_status "
+)
 METRICS = re.compile(r'run/\S*syncer\.jsonl')
 FITS = '--config.data.batch=16'
 

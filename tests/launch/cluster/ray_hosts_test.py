@@ -4,12 +4,14 @@ import http.server
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
+from diloco_jax.launch import credentials
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_cluster
 from diloco_jax.launch.cluster import ray_hosts
@@ -105,6 +107,15 @@ def order(role, index=0, rank=0):
 
 
 class RoomTest(parameterized.TestCase):
+  def test_the_variables_of_env_reach_the_nodes(self):
+    cluster = Cluster()
+    with mock.patch.dict('os.environ', MY_TOKEN='hunter2'):
+      credentials.forward(['MY_TOKEN'])
+      ray_hosts.RayHosts(cluster, make_run()).start(order(ISLAND))
+    ((sent, environment),) = (y for x in cluster.reserved for y in x.orders)
+    self.assertEqual(environment['MY_TOKEN'], 'hunter2')
+    self.assertNotIn('hunter2', repr(sent))
+
   def test_the_autoscaler_is_asked_for_every_host_of_every_slice(self):
     cluster = Cluster()
     ray_hosts.RayHosts(cluster, make_run())

@@ -35,6 +35,18 @@ def test_time_formats(time, wanted):
   assert requests.seconds(time) == wanted
 
 
+@pytest.mark.parametrize(
+  ('flags', 'exported'),
+  [([], 'ALL,MY_TOKEN'), (['--sbatch=--export NONE'], 'MY_TOKEN')],
+)
+def test_jobs_get_the_variables_of_env_by_name(tmp_path, flags, exported):
+  with mock.patch.dict('os.environ', MY_TOKEN='hunter2'):
+    code, text = launch(tmp_path / 'run', '--env=MY_TOKEN', *flags)
+    assert launch(tmp_path / 'run', '--env=UNSET_TOKEN')[0] == 2
+  assert code == 0 and 'hunter2' not in text
+  assert text.count(f' --export={exported} ') == 2
+
+
 def test_a_dry_run_prints_valid_commands_and_writes_nothing(tmp_path):
   workdir = tmp_path / "it's $(a) run"
   code, text = launch(
