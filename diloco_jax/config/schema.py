@@ -234,6 +234,14 @@ class SyncOptions:
     POSITIVE_SHARE,
     released=1.0,
   )
+  revision: int = setting(
+    0,
+    'The revision of the protocol. A run resumes with its own.',
+    Range(0, settings.REVISION),
+    scope=ADJUSTABLE,
+    fallback=settings.REVISION,
+    released=0,
+  )
 
   @property
   def mode(self) -> str:

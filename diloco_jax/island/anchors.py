@@ -139,6 +139,7 @@ class Fragments:
     self.download = download
     self._feeds_back = error_feedback
     self._decay = error_decay
+    self._is_restored = False
     self.memories: dict[int, Memory] = {}
     # The fragments whose residual may have been merged without their knowledge.
     self._unsure: set[int] = set()
@@ -160,7 +161,7 @@ class Fragments:
     """Go on with the anchors and the codec memory of a checkpoint."""
     self.anchors = [self._kept(p, anchor) for p, anchor in enumerate(anchors)]
     self.memories = codec_memory.restored(memory or {})
-    self._unsure = set(self.memories)
+    self._unsure, self._is_restored = set(self.memories), True
 
   def _kept(self, fragment: int, value: Host) -> Anchor:
     """As an anchor is kept; of several processes the first has it whole."""
@@ -240,7 +241,7 @@ class Fragments:
     """
     self._peers.order(group.WARM_UP, modes=list(modes))
     self._boundary.warm_up(params, modes)
-    if any(x is not None for x in self.anchors):
+    if self._is_restored:
       return
     if A.quantizes(self.upload) or A.quantizes(self.download):
       like = jax.tree.map(

@@ -72,6 +72,7 @@ class Island:
   _left_early = False  # It told the syncer during a step, and has yet to save.
   _has_warned = False  # That metrics are not logged.
   _unhealthy = False
+  _owes_state = False  # To a newcomer.
   _is_checked = False  # what `step` is called with
 
   def __init__(
@@ -146,6 +147,15 @@ class Island:
 
   # Joining.
 
+  def prefetch(self) -> None:
+    """Starts to receive the model. The run waits for nothing until `join`."""
+    self.declare(m.PREPARING)
+    self._connect()
+
+  def _connect(self) -> None:
+    self._thread.start()
+    self._feed(a.PeerFound(self._clock.now(), transport.SYNCER))
+
   def join(
     self,
     timeout_s: float | None = None,
@@ -159,8 +169,10 @@ class Island:
       JoinError: refused, or nothing came within timeout_s.
     """
     self._should_leave = should_leave or str
-    self._thread.start()
-    self._feed(a.PeerFound(self._clock.now(), transport.SYNCER))
+    if self._thread.ident is None:
+      self._connect()
+    elif not self._loop.stopped.is_set():
+      self.declare(m.RESTORING)
     waited = 0.0
     while not self._begun.wait(0.2):
       waited += 0.2
@@ -540,7 +552,10 @@ class Island:
       self.turns_to = plan.samples or self.turns_to
     if plan.adopt:
       self.adopted_at = time.monotonic()
-    if plan.donate:
+    # A later boundary gives the state if the memory for it is not ready yet.
+    self._owes_state |= plan.donate
+    if self._owes_state and self._inner.can_copy(waits=plan.wait or plan.stop):
+      self._owes_state = False
       self._driver.give_inner_state(plan.step, self._inner.copied())
     if plan.save:
       number = plan.save

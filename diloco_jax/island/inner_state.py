@@ -5,11 +5,15 @@ state, random keys; as named arrays, see `storage.named`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
 import logging
+import math
+import re
 from typing import Any
 import weakref
 
 import jax
+import ml_dtypes
 import numpy as np
 
 from diloco_jax import algorithm as A
@@ -18,10 +22,38 @@ from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.runtime import priority
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
 
 KIND = 'inner'  # of a payload
+# Adam's moments in Optax. They are another island's estimates, so they need no
+# more than bfloat16. Everything else arrives exactly.
+_MOMENT = re.compile(r'(^|/)(mu|nu)(/|$)')
+_NARROWED_MIN = 1 << 16  # Elements.
+_PREPARED_MIN = 1 << 22  # Elements; a smaller copy takes milliseconds.
+_BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
+
+
+def _narrowed(specs: Mapping[str, named.Spec]) -> dict[str, named.Spec]:
+  """Returns the shapes and types in which arrays are sent."""
+  return {
+    name: x._replace(dtype=_BFLOAT16)
+    if x.dtype == np.float32
+    and math.prod(x.shape) >= _NARROWED_MIN
+    and _MOMENT.search(name)
+    else x
+    for name, x in specs.items()
+  }
+
+
+def _touched(specs: Mapping[str, named.Spec]) -> Host:
+  """Returns arrays whose page faults, most of a copy's time, are behind them."""
+  priority.give_way()
+  arrays = {name: np.empty(*x) for name, x in specs.items()}
+  for x in arrays.values():
+    x.reshape(-1).view(np.uint8).fill(0)
+  return arrays
 
 
 def to_payload(values: Mapping[str, Any]) -> tuple[str, transport.Payload]:
@@ -65,6 +97,7 @@ class InnerState:
     value: Any,
     keeper: Keeper | None,
     peers: group.Peers = group.ALONE,
+    narrows: bool = False,
   ):
     """Takes the structure from the first value.
 
@@ -72,6 +105,7 @@ class InnerState:
       value: a pytree; None: this training loop hands none over.
       keeper: of checkpoints; None: none are written.
       peers: the other processes of the island.
+      narrows: Whether large moments travel in bfloat16.
     """
     self.value = value
     self.is_donated = False  # the value is a peer's
@@ -81,6 +115,8 @@ class InnerState:
     self._skipped = False  # the last checkpoint
     self._keeper = keeper
     self._peers = peers
+    self._narrows = narrows
+    self._room: futures.Future[Host] | None = None  # For the next copy.
 
   @property
   def _copies_on_host(self) -> bool:
@@ -98,6 +134,27 @@ class InnerState:
     if self._keeper is not None:
       self._keeper.warm_up(params, value)
 
+  def _sent_specs(self) -> dict[str, named.Spec]:
+    specs = named.specs(self._like)
+    return _narrowed(specs) if self._narrows else specs
+
+  def can_copy(self, *, waits: bool) -> bool:
+    """Returns whether `copied` is quick now, and otherwise prepares for it.
+
+    Args:
+      waits: The island has no step to do, so that it may take any time.
+    """
+    if not self._copies_on_host or waits:
+      return True
+    specs = self._sent_specs()
+    if sum(math.prod(x.shape) for x in specs.values()) < _PREPARED_MIN:
+      return True
+    if self._room is None:
+      pool = futures.ThreadPoolExecutor(1, 'room')
+      self._room = pool.submit(_touched, specs)
+      pool.shutdown(wait=False)
+    return self._room.done()
+
   def copied(self) -> Callable[[], Host]:
     """Copies it, since the next step donates it; gives it on the host.
 
@@ -107,18 +164,30 @@ class InnerState:
       self._keeper.cancel()
     number = self._peers.order(group.COPY, params=False)
     if self._copies_on_host:
-      copied = [{k: np.array(x) for k, x in named.named(self.value).items()}]
+      copied = [self._copy_on_host()]
     else:
       copied = [named.copy(self.value)]
 
     def on_host() -> Host:
       values = self._peers.take(number, named.named(copied.pop()))
+      for name, spec in self._sent_specs().items() if values else ():
+        values[name] = values[name].astype(spec.dtype, copy=False)
       if values:  # The payload is made of views, which keep these alive.
         self._donated = weakref.ref(max(values.values(), key=np.size))
       return values
 
     self._donated = weakref.ref(on_host)
     return on_host
+
+  def _copy_on_host(self) -> Host:
+    room, self._room = self._room, None
+    specs = self._sent_specs()
+    copy = (
+      room.result() if room else {k: np.empty(*x) for k, x in specs.items()}
+    )
+    for name, x in named.named(self.value).items():
+      np.copyto(copy[name], np.asarray(x), casting='unsafe')
+    return copy
 
   def save(
     self,
@@ -148,7 +217,9 @@ class InnerState:
     if self._like is None:
       return False
     try:
-      values = from_payload(named.specs(self._like), digest, payload)
+      values = from_payload(self._sent_specs(), digest, payload)
+      for name, spec in named.specs(self._like).items():
+        values[name] = values[name].astype(spec.dtype, copy=False)
       for name, like in named.leaves_by_name(self._like).items():
         if not named.is_placed(like):  # A view would keep the payload alive.
           values[name] = values[name].copy()
@@ -165,13 +236,12 @@ class InnerState:
 
   def place(self, like: Any) -> None:
     """Put the value where the arrays of `like` are, as fresh buffers."""
-    self.value = jax.tree.map(
-      lambda x, old: (
-        sharding.fresh(x, old.sharding) if isinstance(old, jax.Array) else x
-      ),
-      self.value,
-      like,
-    )
+    olds, structure = jax.tree.flatten(like)
+    leaves, self.value = structure.flatten_up_to(self.value), None
+    for k, old in enumerate(olds):  # Each frees its host memory for the next.
+      if isinstance(old, jax.Array):
+        leaves[k] = sharding.fresh(leaves[k], old.sharding)
+    self.value = structure.unflatten(leaves)
 
   def close(self) -> None:
     if self._keeper is not None:

@@ -51,8 +51,10 @@ def serve(
   from diloco_jax.bucket import writing
   from diloco_jax.launch.commands import serve as serve_lib
 
+  given = [params]
+  del params  # The syncer frees them once it has stored them.
   with writing.staged(workdir) as folder:
-    return serve_lib.serve(run, folder.absolute(), task, params=params)
+    return serve_lib.serve(run, folder.absolute(), task, params=given.pop())
 
 
 def join(

@@ -36,6 +36,7 @@ from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import log_own_loop
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.protocol.settings import FAST_REJOIN
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
 from diloco_jax.runtime.clock import Clock
@@ -338,7 +339,8 @@ def connect(
   with contextlib.ExitStack() as undoing:
     undoing.callback(endpoint.close)
     run = _accept(ask_config(endpoint, address=address), config, code or {})
-    shapes = _shapes(params)
+    is_fast = run.sync.revision >= FAST_REJOIN
+    shapes, inner = _shapes(params), InnerState(extra, None, narrows=is_fast)
     shardings = jax.tree.map(lambda x: x.sharding, params)
     island = new_island(
       layout.layout(run, shapes),
@@ -353,9 +355,11 @@ def connect(
       shardings=shardings,
       index=index,
       clock=RealClock(),
-      setup=Setup(seeds_state=True, inner=InnerState(extra, None)),
+      setup=Setup(seeds_state=True, inner=inner),
     )
     undoing.callback(island.close)
+    if is_fast:
+      island.prefetch()
     with xla.caching_small_programs():
       island.warm_up(params, extra)
     join(island, timeout_s)

@@ -40,7 +40,11 @@ def attention(
 
 
 def compile_step(
-  run: RunConfig, task: Task, make: Callable[[], Trainer], batch: PyTree
+  run: RunConfig,
+  task: Task,
+  make: Callable[[], Trainer],
+  batch: PyTree,
+  before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> tuple[Trainer, jax.stages.Compiled]:
   """Compiles an island's step with a kernel that works on its devices.
 
@@ -54,10 +58,12 @@ def compile_step(
     trainer = make()  # A new one has not traced the previous kernel.
     choice = attention(run, task, trainer.mesh)
     if choice is None or choice.kernel == XLA:
+      before_compiling(trainer)
       return trainer, trainer.compile(batch)
     is_named = getattr(run.model, 'attention', AUTO) != AUTO
     failure = '' if is_named else _anywhere(_check(run, task, trainer, choice))
     if not failure:
+      before_compiling(trainer)
       try:
         compiled = trainer.compile(batch)
       except UserError:

@@ -26,8 +26,6 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.launch import exiting
-from diloco_jax.launch.priority import aside
-from diloco_jax.launch.priority import give_way
 from diloco_jax.launch.rundir import code as code_lib
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import heartbeat
@@ -36,6 +34,8 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import INTERRUPTED
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.runtime import collector
+from diloco_jax.runtime.priority import aside
+from diloco_jax.runtime.priority import give_way
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table

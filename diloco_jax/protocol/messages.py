@@ -76,10 +76,11 @@ TRAINING = 'training'
 WAITING = 'waiting'
 COMPILING = 'compiling'
 RESTORING = 'restoring'
+PREPARING = 'preparing'  # It receives the model, but cannot start yet.
 SAVING = 'saving'
 EVALUATING = 'evaluating'
 ISLAND_STATES = (
-  TRAINING, WAITING, COMPILING, RESTORING, SAVING, EVALUATING,
+  TRAINING, WAITING, COMPILING, RESTORING, SAVING, EVALUATING, PREPARING,
 )  # fmt: skip
 
 ISLAND = 'island'

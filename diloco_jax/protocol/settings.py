@@ -34,6 +34,10 @@ RECONFIGURED = 'reconfigured'
 
 LEASE_STEPS = 3  # that an island may at least take to finish one
 
+# Each change of behavior gets the next value of `sync.revision`.
+FAST_REJOIN = 1  # Islands download while they compile; moments go in bfloat16.
+REVISION = FAST_REJOIN
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:

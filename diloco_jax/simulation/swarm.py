@@ -84,7 +84,16 @@ def draw(seed: int, length: int = 1) -> Scenario:
     borrows=rng.random() < 0.7,
   )  # fmt: skip
   scenario = _with_wrong_fragments(_with_adaptive_settings(scenario))
-  return _with_reconnects(_with_transfers(_with_preemptions(scenario)))
+  scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
+  return _with_preparation(scenario)
+
+
+def _with_preparation(scenario: Scenario) -> Scenario:
+  """For half of the seeds, a restarted island compiles while it downloads."""
+  rng = random.Random(f'preparation/{scenario.seed}')
+  prepare_s = rng.choice([0.0, 0.0, 0.5, 5.0])
+  compute = dataclasses.replace(scenario.compute, prepare_s=prepare_s)
+  return dataclasses.replace(scenario, compute=compute)
 
 
 def _with_reconnects(scenario: Scenario) -> Scenario:

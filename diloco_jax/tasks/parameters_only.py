@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import NoReturn
 
 import jax
+import jax.numpy as jnp
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -17,7 +18,14 @@ class ParametersOnly:
     self.params = params
 
   def init(self, key: jax.Array) -> tuple[PyTree, PyTree]:
-    return self.params, {}
+    def value(x: PyTree) -> PyTree:
+      return jnp.zeros_like(x) if isinstance(x, jax.ShapeDtypeStruct) else x
+
+    return jax.tree.map(value, self.params), {}
+
+  def forget_values(self) -> None:
+    """Keeps only the shapes, once the run has stored its initial parameters."""
+    self.params = jax.eval_shape(lambda x: x, self.params)
 
   def loss(self, *args: object) -> NoReturn:
     raise _missing('loss')

@@ -209,7 +209,9 @@ class _Partial:
       start = stop + (-stop % ALIGNMENT if length >= ALIGNED_BYTES_MIN else 0)
       stop = start + length
       self._spans.append((start, stop))
-    self._memory = pool.take(stop)
+    # A pool would keep the memory of a donation long after its only use.
+    own = Pool(keep=0) if isinstance(message, m.Donation) else pool
+    self._memory = own.take(stop)
     self._unfilled = self._spans[::-1]
 
   def fill(self, body: memoryview) -> None:

@@ -23,6 +23,8 @@ from experiments.bench.peers_lib import report
 from experiments.bench.peers_lib import spec as spec_lib
 from experiments.bench.peers_lib import systems
 
+COMPRESSED = 'compressed'  # The default timeouts with the system's codec.
+
 
 def parse() -> argparse.Namespace:
   parser = argparse.ArgumentParser(
@@ -43,7 +45,7 @@ def parse() -> argparse.Namespace:
   for name, choices in (
     ('systems', spec_lib.SYSTEMS),
     ('sizes', tuple(spec_lib.SIZES)),
-    ('timeouts', spec_lib.TIMEOUTS),
+    ('timeouts', (*spec_lib.TIMEOUTS, COMPRESSED)),
   ):
     parser.add_argument(
       f'--{name}', nargs='+', choices=choices, default=choices
@@ -94,17 +96,17 @@ def measure(args: argparse.Namespace, folder: str) -> None:
         folder=folder,
       )
       candidates = {
-        spec_lib.DEFAULT: [{}],
-        spec_lib.SHORTEST: systems.LADDERS.get(system, []),
+        spec_lib.DEFAULT: [default],
+        spec_lib.SHORTEST: [
+          dataclasses.replace(default, timeouts=x)
+          for x in systems.LADDERS.get(system, [])
+        ],
       }
-      for timeouts in filter(candidates.get, args.timeouts):
-        print(f'{system}, {size}, {timeouts} timeouts: ', end='', flush=True)
-        result = harness.first_that_works(
-          [
-            dataclasses.replace(default, timeouts=x)
-            for x in candidates[timeouts]
-          ]
-        )
+      if codec := spec_lib.CODECS.get(system):
+        candidates[COMPRESSED] = [dataclasses.replace(default, codec=codec)]
+      for variant in filter(candidates.get, args.timeouts):
+        print(f'{system}, {size}, {variant}: ', end='', flush=True)
+        result = harness.first_that_works(candidates[variant])
         result['parameters'] = default.shape.parameters
         result['commit'] = results.commit()
         result['load_average'] = round(os.getloadavg()[0], 2)

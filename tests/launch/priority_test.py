@@ -6,7 +6,7 @@ import threading
 
 from absl.testing import absltest
 
-from diloco_jax.launch.priority import aside
+from diloco_jax.runtime.priority import aside
 
 
 def nice():

@@ -71,13 +71,17 @@ def serve(
         )
       ]
     )
+  own = None
   needs_named_task = run.sync.shards > 1 or extensions.is_path(run.task)
   if task is None and params is not None and not needs_named_task:
-    task = ParametersOnly(params)
+    task = own = ParametersOnly(params)
   prepared = prepare.prepare(
     run, workdir, task, has_islands=False, params=params
   )
   run, task = prepared.run, prepared.task
+  del params  # The run directory has them now.
+  if own is not None:
+    own.forget_values()
   try:
     if prepared.again:
       done = report.is_done(run, workdir)

@@ -35,12 +35,12 @@ from diloco_jax.launch.cluster.supervisor import Supervisor
 from diloco_jax.launch.commands import report
 from diloco_jax.launch.commands import status as status_lib
 from diloco_jax.launch.planner import footprint
-from diloco_jax.launch.priority import aside
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.runtime.priority import aside
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs

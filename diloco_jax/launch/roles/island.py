@@ -31,7 +31,6 @@ from diloco_jax.launch import kernels
 from diloco_jax.launch import layout
 from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.planner import device_memory
-from diloco_jax.launch.priority import aside
 from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
@@ -39,10 +38,12 @@ from diloco_jax.launch.roles.recorder import sealing_of
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
+from diloco_jax.protocol.settings import FAST_REJOIN
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
 from diloco_jax.runtime.clock import Clock
+from diloco_jax.runtime.priority import aside
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.metrics import DataTimes
@@ -152,13 +153,7 @@ def run_incarnation(context: Context) -> Outcome:
   """
 
   def begin() -> tuple[Trainer, Island, InnerState, Found | None]:
-    trainer = _compiled(context)
-    parts.lap('compile_s')
-    island, inner, found = _made(context, trainer, recorder)
-    parts.lap('restore_s')
-    island.warm_up(island.params, _on_devices(trainer, inner, found))
-    parts.lap('warm_up_s')
-    return trainer, island, inner, found
+    return _prepared(context, recorder, parts)
 
   with context.compiling, xla.caching_small_programs():
     parts = Stopwatch(context.launched)
@@ -186,7 +181,52 @@ def run_incarnation(context: Context) -> Outcome:
   return Outcome(island.stop_reason, island.finished_step, island.params)
 
 
-def _compiled(context: Context) -> Trainer:
+def _prepared(
+  context: Context, recorder: Recorder | None, parts: 'Stopwatch'
+) -> tuple[Trainer, Island, InnerState, Found | None]:
+  """Compiles and restores. An island that rejoins downloads meanwhile."""
+  made: list[tuple[Trainer, Island, InnerState, Found | None]] = []
+
+  def make(trainer: Trainer) -> None:
+    parts.lap('compile_s')
+    island, inner, found = _made(context, trainer, recorder)
+    parts.lap('restore_s')
+    island.warm_up(island.params, _on_devices(trainer, inner, found))
+    parts.lap('warm_up_s')
+    made.append((trainer, island, inner, found))
+
+  def prefetch(trainer: Trainer) -> None:
+    if not made and _rejoins_alone(context):
+      make(trainer)
+      made[0][1].prefetch()
+
+  try:
+    trainer = _compiled(context, prefetch)
+  except BaseException:
+    if made:
+      made[0][1].close()
+    raise
+  if not made:
+    make(trainer)
+  elif trainer is not made[0][0]:  # It has fallen back on another kernel.
+    trainer.exchange(made[0][0].extra)
+  parts.lap('compile_s')
+  return trainer, *made[0][1:]
+
+
+def _rejoins_alone(context: Context) -> bool:
+  """Whether the island's state is known to fit, and no other host must follow."""
+  return (
+    context.run.sync.revision >= FAST_REJOIN
+    and context.peers.is_alone
+    and context.workdir is not None
+    and RunDir(context.workdir).starts(context.index).exists()
+  )
+
+
+def _compiled(
+  context: Context, before_compiling: Callable[[Trainer], None]
+) -> Trainer:
   def make() -> Trainer:
     trainer = assembly.make_trainer(
       context.run, context.task, context.devices, context.workdir
@@ -196,15 +236,20 @@ def _compiled(context: Context) -> Trainer:
       _tell_stage(context, str(choice))
     return trainer
 
-  return _checked(context.run, context.task, make)
+  return _checked(context.run, context.task, make, before_compiling)
 
 
 def _checked(
-  run: RunConfig, task: Task, make: Callable[[], Trainer]
+  run: RunConfig,
+  task: Task,
+  make: Callable[[], Trainer],
+  before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> Trainer:
   """Returns a compiled trainer whose kernel works and whose run will fit."""
   batch = assembly.first_batch(task)
-  trainer, compiled = kernels.compile_step(run, task, make, batch)
+  trainer, compiled = kernels.compile_step(
+    run, task, make, batch, before_compiling
+  )
   device_memory.check(run, task, trainer, compiled)
   return trainer
 
@@ -289,7 +334,10 @@ def _made(
     peers.order(group.INIT, params=True)
     params = trainer.init(random=False)
   inner = InnerState(
-    trainer.extra if restored is None else restored.extra, keeper, peers
+    trainer.extra if restored is None else restored.extra,
+    keeper,
+    peers,
+    narrows=context.run.sync.revision >= FAST_REJOIN,
   )
   island = client.new_island(
     planned,
@@ -327,7 +375,7 @@ class Stopwatch:
   def lap(self, name: str) -> None:
     """What took the time since the last one."""
     now = time.time()
-    self._parts[name] = round(now - self._last, 3)
+    self._parts[name] = round(self._parts.get(name, 0.0) + now - self._last, 3)
     self._last = now
 
   def write(

@@ -55,7 +55,9 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       step.on_checkpoint_saved(turn, event)
     case a.StateDeclared():
       assert event.state in m.ISLAND_STATES, event.state
-      if event.state != turn.state.state:
+      # A Start that was already on its way has ended the preparation.
+      is_late = event.state == m.RESTORING and turn.state.phase == i.TRAINING
+      if event.state != turn.state.state and not is_late:
         turn.set(state=event.state)
         turn.report()
     case a.StopRequested():
@@ -189,7 +191,9 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     starts=message.seq,
     lapsed=False,
     # The first step may be compiled first; it ends this state.
-    state=m.COMPILING if state.state == m.RESTORING else state.state,
+    state=m.COMPILING
+    if state.state in (m.RESTORING, m.PREPARING)
+    else state.state,
     global_step=message.global_step,
     next_slot=message.next_slot,
     captured_slot=message.next_slot - 1,

@@ -79,7 +79,8 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
   progress = report.step > island.step
   island = _record(turn, peer, island, report)
   if island.status == s.LAPSED and (progress or report.state != m.TRAINING):
-    if _holds_all(turn, island) and turn.state.started:
+    is_ready = report.state != m.PREPARING and _holds_all(turn, island)
+    if is_ready and turn.state.started:
       if rounds.owes_nothing(turn, island):
         readmit(turn, island.id)
     else:
@@ -135,7 +136,7 @@ def _holds_all(turn: Turn, island: s.Island) -> bool:
 
 def _may_start(turn: Turn, island: s.Island) -> bool:
   waits = island.entry == m.PEER_STATE and not island.has_inner_state
-  return _holds_all(turn, island) and not waits
+  return _holds_all(turn, island) and not waits and island.state != m.PREPARING
 
 
 def _record(
@@ -213,6 +214,7 @@ def _state_is_valid(
   allowed = {
     m.COMPILING: limits.compiling_s,
     m.RESTORING: limits.restoring_s,
+    m.PREPARING: limits.compiling_s + limits.restoring_s,
     m.SAVING: limits.saving_s,
     m.EVALUATING: limits.evaluating_s,
   }.get(report.state, 0.0)

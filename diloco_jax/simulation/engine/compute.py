@@ -19,6 +19,7 @@ class ComputeSettings:
   # runs them in order, so a capture is ready only when its step is.
   ahead: int = 0
   one_worker: bool = False  # An island encodes and stages one at a time.
+  prepare_s: float = 0.0  # A restarted island compiles while it downloads.
 
   def speed(self, index: int) -> float:
     return self.speeds[index] if index < len(self.speeds) else 1.0

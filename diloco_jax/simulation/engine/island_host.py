@@ -83,6 +83,8 @@ class IslandHost(Host):
       a.Note: lambda action: None,
       a.Stop: self._stop,
     }
+    is_restart = index in world.islands
+    self._prepare_s = world.scenario.compute.prepare_s * is_restart
 
   def _first_state(self, saved: Saved | None) -> i.IslandState:
     settings, scenario = self.world.settings, self.world.scenario
@@ -103,6 +105,10 @@ class IslandHost(Host):
     """Try until it is there."""
     if self.stopped or self.connection is not None or self.world.finished:
       return
+    if self._prepare_s:
+      self._declare(m.PREPARING)
+      self.after(self._prepare_s, lambda: self._declare(m.RESTORING))
+      self._prepare_s = 0.0
     net = self.world.network
     made = None
     if self.world.syncer.alive:
@@ -115,6 +121,10 @@ class IslandHost(Host):
       net.settings.latency_s,
       lambda: made.open and self.feed(a.PeerFound(self.now(), SYNCER)),
     )
+
+  def _declare(self, state: str) -> None:
+    if not self.stopped:
+      self.feed(a.StateDeclared(self.now(), state))
 
   def on_lost(self, connection: network.Connection) -> None:
     """This end has noticed that a connection is gone."""

@@ -4,6 +4,7 @@ import os
 
 import torch
 from torch import distributed
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 from experiments.bench.peers_lib import spec as spec_lib
 from experiments.bench.peers_lib import torch_model
@@ -47,6 +48,8 @@ def main(spec: spec_lib.Spec, index: int) -> None:
   parallel = torch.nn.parallel.DistributedDataParallel(
     model, gradient_as_bucket_view=True
   )
+  if spec.codec:
+    parallel.register_comm_hook(None, default_hooks.fp16_compress_hook)
   parallel_step = torch_model.make_step(worker, parallel, optimizer)
 
   def step(wait_s: float) -> None:

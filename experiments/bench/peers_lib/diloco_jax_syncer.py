@@ -18,6 +18,7 @@ def main() -> None:
   config.sync.period = spec_lib.PERIOD
   config.outer.lr = spec_lib.OUTER_LR
   config.outer.momentum = spec_lib.OUTER_MOMENTUM
+  config.sync.upload = config.sync.download = spec.codec or 'f32'
   config.launch.address = spec_lib.HOST
   config.launch.port = spec_lib.PORT
   launch.serve(

@@ -58,7 +58,8 @@ def run_trial(spec: spec_lib.Spec) -> analysis.Result:
   return analysis.Result(
     system=spec.system,
     size=spec.size,
-    timeouts=spec_lib.SHORTEST if spec.timeouts else spec_lib.DEFAULT,
+    timeouts=spec.codec
+    or (spec_lib.SHORTEST if spec.timeouts else spec_lib.DEFAULT),
     settings=spec.timeouts,
     failure=record['failure'],
     metrics=analysis.summarize(record, spec.shape),

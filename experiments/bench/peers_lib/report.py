@@ -39,8 +39,16 @@ _DETAILS = {
   'workers_mib': ('Peak memory of both workers, MiB', 0),
   'coordinator_mib': ('Peak memory of coordinator, MiB', 0),
 }
-# The most that this project may cost, as a multiple of torchft's cost.
-TARGETS = {'stall_s': 0.1, 'rejoin_s': 1.0, 'overhead_ms': 1.0}
+# The most that this project may cost, as a multiple of a peer's cost with its
+# shortest timeouts.
+TARGETS = {
+  ('stall_s', spec_lib.TORCHFT): 0.15,
+  ('memory_mib', spec_lib.TORCHFT): 1.0,
+  ('overhead_ms', spec_lib.TORCHFT): 1.0,
+  ('rejoin_s', spec_lib.TORCHFT): 1.0,
+  ('rejoin_s', spec_lib.DDP): 1.0,
+}
+FP8_RATIO = 0.25  # Of torchft's traffic in fp8 to float32, without its scales.
 _TARGET_WORDS = {
   analysis.WIN: 'met',
   analysis.TIE: 'tie',
@@ -105,29 +113,49 @@ def _metric_table(
 
 
 def _target_table(results: _Results, sizes: Sequence[str]) -> str:
-  columns = [x for x in _COLUMNS if x[0] == spec_lib.TORCHFT]
-
-  def cell(size: str, column: tuple[str, str], metric: str) -> str:
+  def cell(size: str, metric: str, peer: str) -> str:
     ours = _estimate(results, (size, *_OURS), metric)
-    theirs = _estimate(results, (size, *column), metric)
+    theirs = _estimate(results, (size, peer, spec_lib.SHORTEST), metric)
     if not ours or not theirs:
       return 'no result'
-    word = _TARGET_WORDS[analysis.verdict(ours, theirs, TARGETS[metric])]
+    word = _TARGET_WORDS[analysis.verdict(ours, theirs, TARGETS[metric, peer])]
     if ours['mean'] <= 0 or theirs['low'] <= 0:  # A ratio would mean nothing.
       return word
     return f'{ours["mean"] / theirs["mean"]:.2g}× ({word})'
 
   return _markdown(
-    ['Target', 'Parameters', *(f'Against {_COLUMNS[x]}' for x in columns)],
+    ['Target', 'Against', *(f'{x} parameters' for x in sizes)],
     (
       [
         f'{_COMPARED[metric][0].partition(",")[0]} ≤ {factor:g}×',
-        size,
-        *(cell(size, column, metric) for column in columns),
+        _COLUMNS[peer, spec_lib.SHORTEST],
+        *(cell(size, metric, peer) for size in sizes),
       ]
-      for metric, factor in TARGETS.items()
-      for size in sizes
+      for (metric, peer), factor in TARGETS.items()
     ),
+  )
+
+
+def _compression_table(results: _Results, sizes: Sequence[str]) -> str:
+  def row(size: str, system: str) -> list[str]:
+    if codec := spec_lib.CODECS.get(system):
+      found = [_estimate(results, (size, system, codec), x) for x in _COMPARED]
+      cells = [
+        f'{x["mean"]:z,.{digits}f} ± {x["high"] - x["mean"]:,.{digits}f}'
+        if x
+        else 'no result'
+        for x, (_, digits) in zip(found, _COMPARED.values(), strict=True)
+      ]
+      return [f'{system}, {codec}', size, *cells]
+    metric = 'megabytes_per_step'
+    plain = _estimate(results, (size, system, spec_lib.SHORTEST), metric)
+    computed = f'{FP8_RATIO * plain["mean"]:.2f} (computed)' if plain else ''
+    cells = [computed if x == metric else '' for x in _COMPARED]
+    return [f'{system}, fp8', size, *cells]
+
+  return _markdown(
+    ['System', 'Parameters', *(label for label, _ in _COMPARED.values())],
+    (row(size, system) for size in sizes for system in spec_lib.SYSTEMS),
   )
 
 
@@ -136,7 +164,8 @@ def _trial_table(results: _Results) -> str:
     ['System', 'Parameters', 'Changed timeouts, s', 'Outcome', 'Commit'],
     (
       [
-        result['system'],
+        result['system']
+        + ('' if result['timeouts'] in spec_lib.TIMEOUTS else ', compressed'),
         result['size'],
         ', '.join(f'`{k}={v:g}`' for k, v in trial['settings'].items())
         or 'none',
@@ -156,6 +185,8 @@ def tables(lines: Iterable[analysis.Result]) -> str:
   return '\n\n'.join(
     (
       _metric_table(results, sizes, _COMPARED, with_verdicts=True),
+      '### With compression',
+      _compression_table(results, sizes),
       '### Targets',
       _target_table(results, sizes),
       '### Details',

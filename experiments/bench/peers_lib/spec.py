@@ -6,6 +6,8 @@ import pathlib
 from typing import Self
 
 DILOCO_JAX, TORCHFT, DDP = SYSTEMS = ('diloco_jax', 'torchft', 'ddp')
+# The codec of each system's compressed trial. That of torchft needs CUDA.
+CODECS = {DILOCO_JAX: 'int4', DDP: 'fp16'}
 DEFAULT, SHORTEST = TIMEOUTS = ('default', 'shortest')
 
 WORKERS = 2
@@ -63,6 +65,7 @@ class Spec:
     patience_s: How long the trial waits for progress before it gives up.
     torch_env: The virtual environment that has PyTorch and torchft.
     folder: Where the trial's processes write.
+    codec: The system's entry in `CODECS`, or '' for float32.
   """
 
   system: str
@@ -72,6 +75,7 @@ class Spec:
   patience_s: float
   torch_env: str
   folder: str
+  codec: str = ''
 
   @property
   def shape(self) -> Size:
