@@ -166,15 +166,19 @@ class ReportTest(absltest.TestCase):
         result('diloco_jax', stall_s=interval(1, 1), rejoin_s=interval(7, 9)),
         result('torchft', stall_s=interval(4, 6), rejoin_s=interval(3, 5)),
         result('torchft', 'shortest', failure='hung'),
+        result('ddp', 'shortest', rejoin_s=interval(3, 5)),
+        result('ddp', 'fp16', stall_s=interval(2, 4)),
       ]
     )
     self.assertIn(
       '| Time to rejoin, s | 1M | 8.0 ± 1.0 | 4.0 ± 1.0 (loss) | failed '
-      '| not run | not run |',
+      '| not run | 4.0 ± 1.0 (loss) |',
       text,
     )
     self.assertIn('5.00 ± 1.00 (win)', text)
-    self.assertIn('stall ≤ 0.1× | 1M | 0.2× (missed) | no result |', text)
+    self.assertIn('≤ 1× | DDP, shortest timeouts | 2× (missed) |', text)
+    self.assertIn('≤ 0.15× | torchft, shortest timeouts | no result |', text)
+    self.assertIn('| ddp, fp16 | 1M | no result | 3.00 ± 1.00 |', text)
     self.assertIn('failed: hung', text)
 
   def test_a_rerun_replaces_only_its_own_line(self):

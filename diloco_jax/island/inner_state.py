@@ -22,6 +22,7 @@ from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import priority
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
@@ -134,8 +135,8 @@ class InnerState:
     if self._keeper is not None:
       self._keeper.warm_up(params, value)
 
-  def _sent_specs(self) -> dict[str, named.Spec]:
-    specs = named.specs(self._like)
+  def _sent_specs(self, tree: PyTree) -> dict[str, named.Spec]:
+    specs = named.specs(tree)
     return _narrowed(specs) if self._narrows else specs
 
   def can_copy(self, *, waits: bool) -> bool:
@@ -146,7 +147,7 @@ class InnerState:
     """
     if not self._copies_on_host or waits:
       return True
-    specs = self._sent_specs()
+    specs = self._sent_specs(self.value)
     if sum(math.prod(x.shape) for x in specs.values()) < _PREPARED_MIN:
       return True
     if self._room is None:
@@ -170,7 +171,7 @@ class InnerState:
 
     def on_host() -> Host:
       values = self._peers.take(number, named.named(copied.pop()))
-      for name, spec in self._sent_specs().items() if values else ():
+      for name, spec in self._sent_specs(values).items():
         values[name] = values[name].astype(spec.dtype, copy=False)
       if values:  # The payload is made of views, which keep these alive.
         self._donated = weakref.ref(max(values.values(), key=np.size))
@@ -181,7 +182,7 @@ class InnerState:
 
   def _copy_on_host(self) -> Host:
     room, self._room = self._room, None
-    specs = self._sent_specs()
+    specs = self._sent_specs(self.value)
     copy = (
       room.result() if room else {k: np.empty(*x) for k, x in specs.items()}
     )
@@ -217,7 +218,7 @@ class InnerState:
     if self._like is None:
       return False
     try:
-      values = from_payload(self._sent_specs(), digest, payload)
+      values = from_payload(self._sent_specs(self._like), digest, payload)
       for name, spec in named.specs(self._like).items():
         values[name] = values[name].astype(spec.dtype, copy=False)
       for name, like in named.leaves_by_name(self._like).items():
