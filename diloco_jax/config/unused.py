@@ -52,6 +52,23 @@ def _data_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
   ]
 
 
+def _codec_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
+  """Returns the groups of `warnings` that concern compression."""
+  return [
+    (
+      ('sync.error_feedback',),
+      run.sync.upload != 'f32',
+      'a lossy codec in sync.upload',
+    ),
+    (('sync.error_decay',), run.sync.error_feedback, 'sync.error_feedback'),
+    (
+      ('sync.topk',),
+      'topk' in (run.sync.upload, run.sync.download),
+      'topk in sync.upload or sync.download',
+    ),
+  ]
+
+
 def _sync_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
   """Returns the groups of `warnings` that concern the protocol's rounds."""
   sync = run.sync
@@ -117,17 +134,7 @@ def warnings(run: RunConfig) -> list[str]:
       custom or outer.rule == 'adam' or outer.momentum > 0,
       'outer.momentum',
     ),
-    (
-      ('sync.error_feedback',),
-      run.sync.upload != 'f32',
-      'a lossy codec in sync.upload',
-    ),
-    (('sync.error_decay',), run.sync.error_feedback, 'sync.error_feedback'),
-    (
-      ('sync.topk',),
-      'topk' in (run.sync.upload, run.sync.download),
-      'topk in sync.upload or sync.download',
-    ),
+    *_codec_groups(run),
     (
       ('model.experts_used', 'model.capacity', 'model.balance'),
       is_path(run.task) or getattr(run.model, 'experts', 0) > 0,

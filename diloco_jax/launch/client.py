@@ -358,10 +358,7 @@ def connect(
       setup=Setup(seeds_state=True, inner=inner),
     )
     undoing.callback(island.close)
-    if is_fast:
-      island.prefetch()
-    with xla.caching_small_programs():
-      island.warm_up(params, extra)
+    _warm_up(island, params, extra, prefetches=is_fast)
     join(island, timeout_s)
     if island.entry == m.PEER_STATE:
       island.place_extra(extra)
@@ -369,6 +366,15 @@ def connect(
     _warn_if_replaced(params, island, run)
     undoing.pop_all()
   return island
+
+
+def _warm_up(
+  island: Island, params: PyTree, extra: PyTree, *, prefetches: bool
+) -> None:
+  if prefetches:
+    island.prefetch()
+  with xla.caching_small_programs():
+    island.warm_up(params, extra)
 
 
 def _warn_if_replaced(params: PyTree, island: Island, run: RunConfig) -> None:
