@@ -359,6 +359,12 @@ class Trainer:
     self.index += 1
     return params, loss
 
+  def expect(self, batch: PyTree) -> None:
+    """Notes the shapes of every batch. Raises UserError if they do not divide."""
+    parts = sharding.batch_parts(self.mesh)
+    validation.check_batch(batch, parts * self._inner.accumulate)
+    self._first_batch = _shapes(batch)
+
   def compile(self, batch: Any) -> jax.stages.Compiled:
     """Compile the step for batches like this one, ahead of the first.
 
@@ -368,9 +374,7 @@ class Trainer:
     Raises:
       UserError: the batch does not divide, or the task's loss does not fit.
     """
-    parts = sharding.batch_parts(self.mesh)
-    validation.check_batch(batch, parts * self._inner.accumulate)
-    self._first_batch = _shapes(batch)
+    self.expect(batch)
     self._step = self.trace(self._first_batch).lower().compile()
     jax.block_until_ready(self._frozen)  # The first step must not wait for it.
     allocator.release()

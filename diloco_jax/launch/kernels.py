@@ -56,6 +56,7 @@ def compile_step(
   """
   while True:
     trainer = make()  # A new one has not traced the previous kernel.
+    trainer.expect(batch)
     choice = attention(run, task, trainer.mesh)
     if choice is None or choice.kernel == XLA:
       before_compiling(trainer)

@@ -9,6 +9,7 @@ other seeds.
 
 from collections.abc import Mapping, Sequence
 import pathlib
+import statistics
 import sys
 from typing import NamedTuple
 
@@ -57,7 +58,7 @@ LARGE = {'data.batch': 32, 'sync.period': 6, 'sync.fragments': 6}
 ADAMW = Method(
   'Data parallelism, AdamW',
   WHOLE,
-  [*({'inner.lr': x} for x in (0.012, 0.006, 0.0085, 0.017, 0.024)), TO_ZERO],
+  [*({'inner.lr': x} for x in (0.012, 0.006, 0.0085, 0.017)), TO_ZERO],
 )
 DILOCO = Method(
   'DiLoCo, four islands',
@@ -67,7 +68,6 @@ DILOCO = Method(
     plain(0.012, 1.5, 0.0),
     plain(0.012, 0.8, 0.5),
     plain(0.006, 0.8, 0.7),
-    plain(0.0085, 0.6, 0.7),
     TO_ZERO,
   ],
 )
@@ -79,7 +79,6 @@ ISOLOCO = Method(
     rates(0.012, 1.0, 0.7),
     rates(0.012, 2.0, 0.3),
     rates(0.012, 0.7, 0.8),
-    rates(0.0085, 1.2, 0.7),
     TO_ZERO,
   ],
 )
@@ -97,7 +96,6 @@ SPARSELOCO = Method(
     {'sync.error_decay': 0.8},
     {'inner.lr': 0.012, 'outer.lr': 1.0},
     {'inner.lr': 0.012, 'outer.lr': 2.0},
-    {'inner.lr': 0.007},
     TO_ZERO,
   ],
 )
@@ -117,7 +115,7 @@ METHODS = (
     WHOLE | MUON,
     [
       *({'inner.muon_lr': x} for x in (0.04, 0.02, 0.028)),
-      *({'inner.lr': x} for x in (0.024, 0.006)),
+      {'inner.lr': 0.024},
       TO_ZERO,
     ],
   ),
@@ -129,7 +127,6 @@ METHODS = (
       rates(0.012, 0.7, 0.7),
       rates(0.012, 1.4, 0.3),
       rates(0.012, 0.5, 0.8),
-      rates(0.0085, 0.85, 0.7),
       TO_ZERO,
     ],
   ),
@@ -185,12 +182,73 @@ def runs(
   return wanted
 
 
+def _chosen(rows: list[study.Row]) -> dict[str, list[study.Row]]:
+  """Returns each method's runs with fresh seeds, in the order of the seeds."""
+  found = {}
+  for method in METHODS:
+    _, best = search(method, STEPS, rows)
+    key = best and best.name, STEPS // method.batches
+    own = [x for x in rows if (x['arm'], x['steps']) == key and x['seed']]
+    if own:
+      found[method.name] = sorted(own, key=lambda x: x['seed'])
+  return found
+
+
+def tables(rows: list[study.Row]) -> str:
+  chosen = _chosen(rows)
+
+  def gap(name: str, other: Method) -> str:
+    theirs = {x['seed']: x['eval_loss'] for x in chosen.get(other.name, ())}
+    gaps = [
+      100 * (x['eval_loss'] / theirs[x['seed']] - 1)
+      for x in chosen[name]
+      if x['seed'] in theirs and name != other.name
+    ]
+    return study.spread(gaps, '+.1f', '%') if gaps else ''
+
+  def megabytes(method: Method) -> str:
+    sent = [
+      (x['bytes_up'] + x['bytes_down']) / 1e6 for x in chosen[method.name]
+    ]
+    return '' if 'preset' in method.fixed else f'{statistics.mean(sent):.1f}'
+
+  results = study.table(
+    ('method', 'seeds', 'held-out loss, nats per byte',
+     'loss vs. AdamW data parallelism', 'the same, both at batch 128',
+     'loss vs. DiLoCo', 'MB sent'),
+    (
+      (x.name, len(own), study.spread([y['eval_loss'] for y in own]),
+       gap(x.name, ADAMW), gap(x.name, LARGE_ADAMW) if x.batches > 1 else '',
+       gap(x.name, DILOCO) if x is SPARSELOCO else '', megabytes(x))
+      for x in METHODS
+      if (own := chosen.get(x.name))
+    ),
+  )  # fmt: skip
+  trials = study.table(
+    ('trial', 'held-out loss'),
+    (
+      (f'**{x.name}**' if best and x.name == best.name else x.name, f'{loss:.4f}')
+      for method in METHODS
+      for tried, best in [search(method, STEPS, rows)]
+      for x in tried
+      for seed, loss in study.losses(rows, x.name, STEPS // method.batches).items()
+      if seed == TUNING_SEED
+    ),
+  )  # fmt: skip
+  return f'{results}\n\nTuning runs at seed 0, with the chosen ones in bold:\n\n{trials}'
+
+
+def curves(rows: list[study.Row]) -> dict[str, dict[str, list[float]]]:
+  chosen = _chosen(rows).items()
+  return {'': {name: [x['eval_loss'] for x in own] for name, own in chosen}}
+
+
 STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
-  tables=lambda rows: '',
+  tables=tables,
   smoke=(arm(ISOLOCO, ISOLOCO.trials[0]),),
-  curves=lambda rows: {},
+  curves=curves,
   steps=STEPS,
 )
 

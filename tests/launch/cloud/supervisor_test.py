@@ -290,6 +290,7 @@ def test_only_what_the_launcher_created_is_deleted(cloud, capsys):
   cloud.add_slice('b', 'diloco-7', labels=OURS)
   cloud.start(FITS, '--zone=a,b', '--slices=2', '--queued')
   cloud.until(lambda: cloud.count('diloco-1', 'create'))
+  let_checks_pass(cloud, 4)
   cloud.abort()
   cloud.grant('a', 'diloco-1')
   said = capsys.readouterr().err
