@@ -458,7 +458,10 @@ class StagedTest(BucketCase):
         self.enter_context(writing.staged(url))
     self.assertRaisesRegex(UserError, 'no run', reading.local, self.url)
     self.assertRaisesRegex(UserError, 'no token', tokens.read, self.url)
-    with mock.patch('fsspec.filesystem', side_effect=ImportError):
+    with (
+      mock.patch('fsspec.filesystem', side_effect=ImportError),
+      mock.patch.dict('sys.modules', gcsfs=None),
+    ):
       self.assertRaisesRegex(UserError, 'pip install', reading.local, self.url)
     self.assertEmpty(list(self.disks.iterdir()))
 
