@@ -30,6 +30,8 @@ Chosen = tuple[Conversation, bool]  # And whether it is held out.
 def is_chat(job: building.Job) -> bool:
   """Returns whether the first record of a source is a conversation."""
   for file in job.files:
+    if inputs.token_file(file, job.options.token_dtype):
+      return False  # Without a download of its first chunk.
     for chunk in inputs.read(file, job.options.field, job.options.token_dtype):
       return isinstance(chunk, inputs.Conversations)
   return False
