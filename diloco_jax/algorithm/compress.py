@@ -118,12 +118,12 @@ def _advance(
 ) -> tuple[tuple[jax.Array, ...], list[jax.Array]]:
   """Calls a user's codec that has `init`."""
   first, structure = jax.tree.flatten(codec.init(x.shape))
-  state = structure.unflatten(first if leaves is None else leaves)
+  state = jax.tree.unflatten(structure, first if leaves is None else leaves)
   # A key from the values differs between tensors, rounds and islands, and is
   # the same when a run is repeated.
   checksum = jnp.sum(jax.lax.bitcast_convert_type(x, jnp.uint32))
   arrays, state = codec.encode(x, state, jax.random.key(checksum))
-  after = [jnp.asarray(y) for y in structure.flatten_up_to(state)]
+  after = [jnp.asarray(y) for y in jax.tree.leaves(state)]
   if [(y.shape, y.dtype) for y in after] != [
     (jnp.shape(y), jnp.result_type(y)) for y in first
   ]:

@@ -101,8 +101,11 @@ def _draw(
   drawn = [axes.plot(x.xs, np.array(x.ys, float), '.-')[0] for x in lines]
   axes.set(xlabel=x_label, ylabel=_LOSS, xlim=(0, None))
   axes.grid(alpha=0.3)
-  place = {'bbox_to_anchor': (1, 1), 'loc': 2} if len(lines) > 5 else {}
-  for text in axes.legend(drawn, [x.name for x in lines], **place).get_texts():
+  legend = axes.legend(drawn, [x.name for x in lines], loc='upper right')
+  if len(lines) > 5:  # It would hide the curves.
+    legend.set_loc('upper left')
+    legend.set_bbox_to_anchor((1, 1))
+  for text in legend.get_texts():
     text.set_parse_math(False)
   drawing.savefig(path, dpi=110, bbox_inches='tight')
 
