@@ -139,7 +139,7 @@ class Fragments:
     self.download = download
     self._feeds_back = error_feedback
     self._decay = error_decay
-    self._is_restored = False
+    self._is_rejoining = False
     self.memories: dict[int, Memory] = {}
     # The fragments whose residual may have been merged without their knowledge.
     self._unsure: set[int] = set()
@@ -161,7 +161,7 @@ class Fragments:
     """Go on with the anchors and the codec memory of a checkpoint."""
     self.anchors = [self._kept(p, anchor) for p, anchor in enumerate(anchors)]
     self.memories = codec_memory.restored(memory or {})
-    self._unsure, self._is_restored = set(self.memories), True
+    self._unsure, self._is_rejoining = set(self.memories), True
 
   def _kept(self, fragment: int, value: Host) -> Anchor:
     """As an anchor is kept; of several processes the first has it whole."""
@@ -205,6 +205,7 @@ class Fragments:
         params, fragment, staged.mode, staged.operand, staged.ticket
       )
     self.anchors[fragment] = staged.theta
+    self._is_rejoining |= version.merges > 0
     if staged.memory is not None:
       self.memories[fragment] = staged.memory
     elif (
@@ -236,13 +237,11 @@ class Fragments:
   def warm_up(self, params: Any, modes: Collection[str] = MODES) -> None:
     """Compiles what boundaries run if they adopt in one of `modes`.
 
-    After `take_up`, codecs are left to their first use. They run on the driver's
-    threads, so a restarted island can train meanwhile.
+    A rejoining island leaves codecs to their first use. They run on the driver's
+    threads, so it can train meanwhile.
     """
     self._peers.order(group.WARM_UP, modes=list(modes))
     self._boundary.warm_up(params, modes)
-    if self._is_restored:
-      return
     if A.quantizes(self.upload) or A.quantizes(self.download):
       like = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding),
@@ -250,7 +249,8 @@ class Fragments:
       )
       with placing.on_host():  # As on the threads that use the codecs.
         for p in range(len(self.partition.sizes)):
-          self._compile_codecs(p, self.partition.take(like, p))
+          if not self._is_rejoining:  # Fragments may be arriving meanwhile.
+            self._compile_codecs(p, self.partition.take(like, p))
 
   def _compile_codecs(
     self, fragment: int, like: Mapping[str, jax.ShapeDtypeStruct]
