@@ -4,7 +4,8 @@ Command:
   diloco-jax train --config=isoloco --workdir=runs/isoloco
 Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
-Result: No study has tuned or measured these settings yet.
+Result: experiments/parity/README.md measures these settings at sequence length
+64.
 Paper: IsoLoCo, arXiv 2607.03011, here with asynchronous islands.
 """
 
@@ -14,9 +15,9 @@ from diloco_jax.config.builtin import quickstart
 
 
 def get_config() -> ConfigDict:
-  """Equal singular values shorten an update, so the outer rate exceeds 1."""
+  """The settings that did best for four islands in the parity study."""
   config = quickstart.get_config()
   config.sync.merge = 'isotropic'
-  config.outer.lr = 1.4
-  config.outer.momentum = 0.5
+  config.outer.lr = 1.0
+  config.outer.momentum = 0.7
   return config

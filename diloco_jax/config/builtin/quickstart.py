@@ -4,8 +4,7 @@ Command:
   diloco-jax train --config=quickstart --workdir=runs/quickstart
 Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
-Result: Held-out loss is about 1.6 nats per byte; see
-experiments/parity/README.md.
+Result: Held-out loss is about 1.6 nats per byte.
 Paper: Decoupled DiLoCo, arXiv 2604.21428, at toy size.
 
 With `--async_mode=false`, the islands wait for each other, as in DiLoCo.

@@ -20,7 +20,7 @@ def get_config() -> ConfigDict:
   config.sync.upload = config.sync.download = 'topk'
   config.sync.topk = 240
   config.sync.error_feedback = True
-  config.sync.error_decay = 0.95
+  config.sync.error_decay = 0.8
   config.sync.merge = 'mean'
-  config.outer.lr = 1.4
+  config.outer.lr = 2.0
   return config
