@@ -35,7 +35,7 @@ SMOKE_STEPS = 24
 Row = results.Row
 
 
-# The committed results were measured before these settings had other defaults.
+# Most committed results were measured before these settings had other defaults.
 MEASURED_WITH = {
   'sync.split': False,
   'sync.adaptive_overlap': False,

@@ -2,10 +2,10 @@ r"""The studies' model on a 100 Mbit/s link, with the faults of faults.py.
 
 Command:
   diloco-jax sweep --config=experiments/headline/config.py \
-    --arms=experiments/headline/arms.py --seeds=1:4 --jobs=2 \
+    --arms=experiments/headline/arms.py --seeds=1:2 \
     --workdir=runs/headline
-Expected time: About 12 minutes.
-Hardware: Two CPU cores.
+Expected time: About 8 minutes.
+Hardware: One CPU core.
 Result: See README.md.
 """
 
