@@ -39,7 +39,8 @@ class Job:
   extras: tuple[str, ...]
   modules: tuple[str, ...]  # The user's files and packages.
   code_flags: tuple[str, ...]  # The import paths that islands must repeat.
-  values: Mapping[str, object]  # The settings. Overrides are left as text.
+  # The settings. Overrides are left as text.
+  values: Mapping[str, object] = dataclasses.field(default_factory=dict)
   machine_type: str = MACHINE_TYPE
   disk_gb: int = DISK_GB
   islands_save: bool = True  # Whether islands have room for checkpoints.

@@ -57,7 +57,10 @@ class Slice:
     self.is_given_up = False
 
   def check(
-    self, digest: str, admitting_at: float, members: frozenset[int] | None
+    self,
+    digest: str,
+    admitting_at: float,
+    members: frozenset[int] | None = None,
   ) -> None:
     """Does what is due. Raises UserError if a command fails.
 
