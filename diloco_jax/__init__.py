@@ -23,7 +23,7 @@ def __getattr__(name: str) -> Any:
 
   with dependencies.explained(), collector.paused():
     if name == 'connect':  # It needs neither Flax nor the data loaders.
-      from diloco_jax.launch.client import connect
+      from diloco_jax.launch.roles.client import connect
 
       return connect
     if name == 'sweep':

@@ -8,11 +8,11 @@ from typing import NoReturn
 from absl import flags
 
 from diloco_jax import errors
-from diloco_jax.cli import commands
+from diloco_jax.cli import dispatch
 from diloco_jax.cli import global_flags
 from diloco_jax.cli import parser
 from diloco_jax.launch import dependencies
-from diloco_jax.launch import exiting
+from diloco_jax.launch.roles import exiting
 
 INTERRUPTED = 130  # as a shell reports Ctrl-C
 
@@ -26,7 +26,7 @@ def main(argv: Sequence[str] | None = None) -> int:
   flags.FLAGS.mark_as_parsed()  # Libraries read absl's global flags.
   try:
     with dependencies.explained():
-      return commands.VERBS[parser.subcommand(argv)](argv[2:])
+      return dispatch.VERBS[parser.subcommand(argv)](argv[2:])
   except errors.UserError as e:
     print(e, file=sys.stderr)  # noqa: T201
     return e.EXIT_CODE

@@ -11,7 +11,7 @@ import pathlib
 import subprocess
 from typing import Any
 
-from diloco_jax.telemetry import jsonl
+from diloco_jax.fs import disk
 
 Row = dict[str, Any]
 FILE = 'results.jsonl'
@@ -61,7 +61,7 @@ def keep(folder: pathlib.Path, line: Row, key: Sequence[str] = KEY) -> None:
     rows = [*_lines(folder), line | {'commit': commit()}]
     newest = {tuple(row[x] for x in key): row for row in rows}
     text = ''.join(json.dumps(row) + '\n' for row in newest.values())
-    jsonl.write_atomic(folder / FILE, text)
+    disk.write_atomic(folder / FILE, text)
   finally:
     os.close(lock)
 

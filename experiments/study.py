@@ -153,7 +153,7 @@ def run_one(run: Run) -> Row:
   """One run in virtual time; returns its line."""
   from diloco_jax import config as config_lib
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import virtual
+  from diloco_jax.launch.in_process import virtual
 
   config = run.arm.start()
   config.seed = run.seed

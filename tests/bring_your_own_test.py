@@ -13,9 +13,9 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax.launch import assembly
-from diloco_jax.launch import threads
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.roles.syncer import Syncer
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import results
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc

@@ -1,8 +1,11 @@
 """House rules that a machine can check: layers, sizes, forbidden imports."""
 
 import ast
+import functools
+import graphlib
 import importlib
 import pathlib
+import re
 import subprocess
 import sys
 
@@ -16,11 +19,12 @@ PACKAGE = ROOT / 'diloco_jax'
 LEVELS = {
   'moved': -1,
   'pytrees': -1,
-  'disk': -1,
+  'run_dir': -1,
   'options': -1,
   'algorithm': 0,
   'protocol': -0.5,
   'errors': 0,
+  'fs': 0.1,
   'extensions': 0.25,
   'pretrained': 0.5,
   'models': 1,
@@ -39,6 +43,28 @@ LEVELS = {
   'config': 4,
   'launch': 5,
   'main': 6,
+}
+# The same rule holds within `launch`, whose `__init__` is the top level.
+LAUNCH_LEVELS = {
+  'dependencies': 0,
+  'cluster': 0,
+  'corpus': 0,
+  'saved_models': 0,
+  'exchange': 1,
+  'assembly': 2,
+  'rundir': 3,
+  'planner': 3,
+  'roles': 4,
+  'cloud': 4,
+  'in_process': 5,
+  'benchmark': 5,
+  'sweeps': 6,
+  'commands': 7,
+  'slurm': 8,
+  'role': 8,
+  'tpu_vm': 8,
+  'ray_manifest': 8,
+  '': 9,
 }
 UNITS = {
   'cli': 'main',
@@ -132,6 +158,45 @@ def layer_problems(module, tree):
       )
 
 
+def modules_imported(tree, modules):
+  """Yields those of `modules` that are imported, even lazily or for types."""
+  for node in ast.walk(tree):
+    if isinstance(node, ast.Import):
+      yield from (x.name for x in node.names if x.name in modules)
+    elif isinstance(node, ast.ImportFrom) and node.module in modules:
+      for alias in node.names:
+        name = f'{node.module}.{alias.name}'
+        yield name if name in modules else node.module
+
+
+@functools.cache
+def import_graph():
+  paths = {module_name(path): path for path in python_files(PACKAGE)}
+  return {
+    name: set(modules_imported(tree_of(path), paths))
+    for name, path in paths.items()
+  }
+
+
+def launch_problems(graph):
+  """Yields the imports within `launch` that do not go down."""
+
+  def unit(module):
+    parts = f'{module}.'.split('.')
+    return parts[2] if parts[1] == 'launch' else None
+
+  for module, imported in graph.items():
+    if (own := unit(module)) is None:
+      continue
+    if own not in LAUNCH_LEVELS:
+      yield f'{module}: {own} has no level; add it to the table'
+      continue
+    for other in sorted(imported):
+      level = LAUNCH_LEVELS.get(unit(other), -1)
+      if unit(other) != own and level >= LAUNCH_LEVELS[own]:
+        yield f'{module} imports {other}'
+
+
 def pure_problems(module, tree):
   """protocol/: standard library only; algorithm/: mathematics only."""
   unit = unit_of(module)
@@ -170,6 +235,22 @@ class LayersTest(absltest.TestCase):
       problem
       for path in python_files(PACKAGE)
       for problem in layer_problems(module_name(path), tree_of(path))
+    )
+
+  def test_imports_go_down_within_launch(self):
+    self.assertNoProblems(launch_problems(import_graph()))
+
+  def test_no_modules_import_each_other(self):
+    # The facade imports its names lazily, and modules ask it for the version.
+    graph = import_graph() | {FACADE: set()}
+    graphlib.TopologicalSorter(graph).prepare()  # Raises CycleError.
+
+  def test_locks_and_url_tests_are_in_fs_only(self):
+    self.assertNoProblems(
+      str(path.relative_to(ROOT))
+      for path in python_files(PACKAGE)
+      if unit_of(module_name(path)) != 'fs'
+      and re.search(r"fcntl|'://' in|os\.replace", path.read_text('utf-8'))
     )
 
   def test_protocol_and_algorithm_stay_pure(self):
@@ -269,6 +350,16 @@ class RulesCanFailTest(absltest.TestCase):
     for module, code in bad:
       with self.subTest(module):
         self.assertLen(self.layers(module, code), 1)
+
+  def test_upward_imports_within_launch_are_found(self):
+    for module, other in (
+      ('assembly', 'rundir.prepare'),
+      ('cloud.job', 'ray_manifest'),
+      ('planner.report', 'rundir.code'),
+      ('loose', 'assembly'),
+    ):
+      graph = {f'diloco_jax.launch.{module}': {f'diloco_jax.launch.{other}'}}
+      self.assertLen(list(launch_problems(graph)), 1)
 
   def test_downward_imports_are_fine(self):
     good = [

@@ -7,10 +7,10 @@ import os
 import pathlib
 
 from diloco_jax.bucket.manifest import Manifest
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry.run_dir import SYNCER
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape
 
 _TAIL_BYTES = 1 << 16
 

@@ -3,14 +3,12 @@
 from collections.abc import Callable, Mapping
 import contextlib
 import enum
-import fcntl
 import pathlib
 import re
 import sys
 
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import manifest as manifest_lib
 from diloco_jax.bucket import store as store_lib
 from diloco_jax.bucket.manifest import DamagedError
@@ -20,10 +18,12 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
+from diloco_jax.fs import locations
+from diloco_jax.run_dir import BEST
+from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.run_dir import BEST
-from diloco_jax.telemetry.run_dir import EVALUATOR
-from diloco_jax.telemetry.run_dir import RunDir
 
 Sources = Mapping[str, tuple[Store, Entry]]  # By path in the run directory.
 _RELATIVE = RunDir()
@@ -186,8 +186,7 @@ def _fetch(
   folder = locations.download(store.url)
   folder.parent.mkdir(parents=True, exist_ok=True)
   with (folder.parent / '.lock').open('a') as lock:
-    with contextlib.suppress(OSError):  # Not every file system has locks.
-      fcntl.flock(lock, fcntl.LOCK_EX)
+    disk.lock_if_possible(lock.fileno())
     sources = _sources(store, main)
     synchronize(folder, sources, lambda x: _is_needed(x, want, step, main))
   return folder

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 import contextlib
-import fcntl
 import json
 import pathlib
 import socket
@@ -11,13 +10,13 @@ import uuid
 
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
-from diloco_jax.bucket import locations
 from diloco_jax.bucket.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.telemetry import jsonl
+from diloco_jax.fs import disk
+from diloco_jax.fs import locations
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 def _top_level(paths: Iterable[str]) -> set[str]:
@@ -53,17 +52,16 @@ class Staging:
     self.folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     self._lock = self.folder.with_name('.lock').open('a')
     self._is_locked = False
-    try:
-      fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-      self._is_locked = True
-    except BlockingIOError:
+    is_taken = False
+    with contextlib.suppress(OSError):  # Then only the lease keeps others out.
+      self._is_locked = disk.lock(self._lock.fileno(), wait=False)
+      is_taken = not self._is_locked
+    if is_taken:
       self._lock.close()
       got = 'a run that another process on this machine is writing'
       fix = 'stop that process, or name another folder'
       problem = Problem(f'{url}/{part}', got, 'one that nobody writes', fix)
-      raise UserError([problem]) from None
-    except OSError:  # Without locks, the lease alone keeps others out.
-      pass
+      raise UserError([problem])
     self._record = _read_record(self.folder)
 
   def close(self) -> None:
@@ -78,7 +76,7 @@ class Staging:
         that it may have published since; `is_uploaded`; and `rollbacks`.
     """
     self._record |= fields
-    jsonl.write_atomic(self._path, json.dumps(self._record))
+    disk.write_atomic(self._path, json.dumps(self._record))
 
   def check_exists(self) -> None:
     """Raises OSError if the folder was deleted, which must not be mirrored."""

@@ -13,7 +13,7 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.run_dir import RunDir
 
 _NAME = str(RunDir().token)
 _BYTES_MAX = 4096

@@ -9,7 +9,6 @@ import threading
 import time
 from typing import overload
 
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import ownership
 from diloco_jax.bucket import reading
 from diloco_jax.bucket import store as store_lib
@@ -22,8 +21,9 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.run_dir import RunDir
 
 UPLOADS = 3  # Per lease.
 _LATE_LEASES = 4  # A copy that is older than this is reported.

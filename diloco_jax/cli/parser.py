@@ -20,10 +20,10 @@ from ml_collections import ConfigDict
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.cli import global_flags
-from diloco_jax.cli import subcommands
+from diloco_jax.cli import specs
 from diloco_jax.cli import usage
-from diloco_jax.cli.subcommands import SUBCOMMANDS
-from diloco_jax.cli.subcommands import Kind
+from diloco_jax.cli.specs import SUBCOMMANDS
+from diloco_jax.cli.specs import Kind
 from diloco_jax.config import flag_values as values_lib
 from diloco_jax.config import presets
 from diloco_jax.config import resume
@@ -189,19 +189,19 @@ def _setting_flags(
     return
   for path, kind in types.items():
     if verb not in CONFIG_VERBS:  # The text is converted where it is used.
-      yield subcommands.flag(_SETTING + path, subcommands.TEXT)
+      yield specs.flag(_SETTING + path, specs.TEXT)
     elif kind is bool:
       yield flags.BooleanFlag(_SETTING + path, None, '')
     elif kind in _EXPECTED or path.startswith(task_args.PREFIX):
       expected = _EXPECTED.get(kind, 'a list such as [1,2]')
       convert = functools.partial(values_lib.parse, kind)
       parsed = Kind('', expected, convert, allow_empty=kind is str)
-      yield subcommands.flag(_SETTING + path, parsed)
+      yield specs.flag(_SETTING + path, parsed)
   if verb in CONFIG_VERBS:
     sections = {x.rpartition('.')[0]: x for x in types if '.' in x}
     for section, path in sections.items():
       expected = f'a setting such as --config.{path}=VALUE, not a section'
-      yield subcommands.flag(_SETTING + section, Kind('', expected, _section))
+      yield specs.flag(_SETTING + section, Kind('', expected, _section))
 
 
 def _section(text: str) -> ConfigDict:

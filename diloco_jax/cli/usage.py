@@ -1,11 +1,11 @@
-"""Generates --help from the declarations in `subcommands`."""
+"""Generates --help from the declarations in `specs`."""
 
 import functools
 import textwrap
 
 from absl import flags
 
-from diloco_jax.cli.subcommands import SUBCOMMANDS
+from diloco_jax.cli.specs import SUBCOMMANDS
 from diloco_jax.config import builtin
 from diloco_jax.config import reference
 

@@ -13,14 +13,14 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import island
 from diloco_jax.launch.roles.recorder import Recorder
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.tasks.base import Task
-from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport.base import Endpoint
 
 

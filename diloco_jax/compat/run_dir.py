@@ -4,8 +4,8 @@ import pathlib
 import re
 import shutil
 
+from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import payloads
-from diloco_jax.telemetry.run_dir import RunDir
 
 _RUN = RunDir()
 

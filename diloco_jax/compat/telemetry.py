@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import math
 import re
 
+from diloco_jax import run_dir
 from diloco_jax.status import page
 from diloco_jax.status import totals
-from diloco_jax.telemetry import run_dir
 from diloco_jax.telemetry.analysis.goodput import Goodput
 
 BIN = 2e-4

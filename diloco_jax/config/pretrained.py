@@ -6,7 +6,6 @@ import dataclasses
 import pathlib
 from typing import NamedTuple, cast
 
-from diloco_jax.bucket import locations
 from diloco_jax.config import history
 from diloco_jax.config import lora
 from diloco_jax.config import schema
@@ -15,12 +14,13 @@ from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.options import Value
 from diloco_jax.options import is_path
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
-from diloco_jax.telemetry.run_dir import BEST
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.run_dir import BEST
+from diloco_jax.run_dir import RunDir
 
 # These choose how a model is computed and never come from a checkpoint.
 NOT_INHERITED = (

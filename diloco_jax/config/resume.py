@@ -9,7 +9,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.run_dir import RunDir
 
 # A resume fills these in, so they are not reported as the user's changes.
 BOOKKEEPING = ('sync.data_shards', 'data.first_shards', 'checkpoint.first_hash')

@@ -15,7 +15,8 @@ from diloco_jax.config import schema
 from diloco_jax.config import task_args
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.fs import disk
+from diloco_jax.run_dir import RunDir
 
 FILE_NAME = RunDir().config.name
 
@@ -190,10 +191,7 @@ def save(
     sort_keys=True,
     allow_nan=False,
   )
-  path = RunDir(folder).config
-  partial = path.with_name(f'{FILE_NAME}.partial')
-  partial.write_text(f'{text}\n', encoding='utf-8')
-  partial.replace(path)
+  disk.write_atomic(RunDir(folder).config, f'{text}\n')
 
 
 def load(folder: pathlib.Path) -> RunConfig:

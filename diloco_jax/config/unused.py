@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options as data_options
+from diloco_jax.fs import locations
 from diloco_jax.options import is_path
 from diloco_jax.protocol import settings
 
@@ -46,7 +47,7 @@ def _data_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
     ),
     (
       ('data.cache_gib',),
-      any('://' in x for x in paths),
+      any(map(locations.is_url, paths)),
       'data in an object store',
     ),
   ]

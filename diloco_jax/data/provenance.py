@@ -11,7 +11,6 @@ import json
 import os
 import pathlib
 import shutil
-import tempfile
 from typing import NamedTuple
 
 from diloco_jax.data import options
@@ -20,6 +19,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.data.options import ImageOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
 from diloco_jax.pretrained import files
 
 # The configuration of the Hugging Face model from which a run descends.
@@ -64,11 +64,7 @@ def fingerprint(folder: pathlib.Path) -> Fingerprint | None:
 
 def record_fingerprint(folder: pathlib.Path, value: Fingerprint) -> None:
   """Replaces the recorded fingerprint; several processes may do so at once."""
-  folder.mkdir(exist_ok=True)
-  with tempfile.TemporaryDirectory(dir=folder) as temporary:
-    partial = pathlib.Path(temporary, _FINGERPRINT_FILE)
-    partial.write_text(value.to_json() + '\n', encoding='utf-8')
-    partial.replace(folder / _FINGERPRINT_FILE)
+  disk.write_atomic(folder / _FINGERPRINT_FILE, value.to_json() + '\n')
 
 
 def record(
@@ -108,8 +104,7 @@ def record(
     'sources': {path: _absolute(path) for path in named if path},
     'tokenizer': tokenizer_path,
   }
-  files.write_json(folder / 'paths.partial', paths)
-  (folder / 'paths.partial').replace(folder / _PATHS_FILE)
+  disk.write_atomic(folder / _PATHS_FILE, json.dumps(paths, indent=2) + '\n')
 
 
 def copy_files(

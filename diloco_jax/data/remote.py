@@ -7,7 +7,6 @@ with their process, keep two processes from downloading the same range.
 
 from collections.abc import Iterator
 import contextlib
-import fcntl
 import hashlib
 import logging
 import os
@@ -17,9 +16,10 @@ import time
 from typing import NamedTuple
 
 from diloco_jax.data import inputs
-from diloco_jax.data.inputs import filesystems
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
+from diloco_jax.fs import filesystems
 
 RETRY_DELAYS_S = (0.2, 1.0, 3.0, 10.0)
 _PAGE = 4096  # A file takes a multiple of this many bytes on disk.
@@ -83,7 +83,7 @@ def _locked(file: pathlib.Path) -> Iterator[int]:
   """Yields a file's descriptor, excluding other threads and processes."""
   descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
   try:
-    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    disk.lock(descriptor)
     yield descriptor
   finally:
     os.close(descriptor)

@@ -16,6 +16,7 @@ from diloco_jax.data import token_stream
 from diloco_jax.data.corpus import TEST
 from diloco_jax.data.corpus import TRAIN
 from diloco_jax.data.token_cache import folders
+from diloco_jax.fs import locations
 
 LOST_SHARE_MAX = 0.1  # Of the conversations, before a warning.
 
@@ -148,7 +149,9 @@ class TextData:
     if key not in self._streams:
       made = self._manifest(source)
       # Local shards need no cache, so its folder may be read-only.
-      is_remote = any('://' in made.location(x) for x in made.shards(split))
+      is_remote = any(
+        locations.is_url(made.location(x)) for x in made.shards(split)
+      )
       root = (folders.cache_folder if is_remote else folders.preferred)(
         self.options
       )

@@ -11,12 +11,12 @@ import numpy as np
 
 from diloco_jax.data import chat_rows
 from diloco_jax.data import remote
-from diloco_jax.data.token_cache import manifest as manifest_lib
 from diloco_jax.data.token_cache.manifest import Manifest
 from diloco_jax.data.token_cache.manifest import Shard
 from diloco_jax.data.token_cache.manifest import Tokens
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 
 MAPS_MAX = 96  # Each mapped shard holds a file descriptor.
 # Checksums cover this many tokens at once, and then a multiple of the tokens
@@ -129,7 +129,7 @@ class TokenStream:
       pool.submit(self.cache.read, piece, piece.start, piece.start)
 
   def _in_bucket(self, shard: Shard) -> bool:
-    return manifest_lib.is_url(self._manifest.location(shard))
+    return locations.is_url(self._manifest.location(shard))
 
   def _overlapping(self, span: range) -> range:
     first = bisect.bisect_right(self._starts, span.start) - 1

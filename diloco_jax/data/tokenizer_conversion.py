@@ -14,7 +14,6 @@ import os
 import pathlib
 import subprocess
 import sys
-import tempfile
 from typing import NamedTuple
 
 
@@ -99,12 +98,10 @@ def converted(
     else:
       text = _in_subprocess(folder)
     fields = json.loads(text)
+    from diloco_jax.fs import disk  # The subprocess may not find the package.
+
     with contextlib.suppress(OSError):
-      cache.mkdir(parents=True, exist_ok=True)
-      with tempfile.TemporaryDirectory(dir=cache) as temporary:
-        partial = pathlib.Path(temporary, path.name)
-        partial.write_text(text, encoding='utf-8')
-        partial.replace(path)
+      disk.write_atomic(path, text)
   return fields and Converted(*fields)
 
 

@@ -1,15 +1,14 @@
 """Documents as one array of tokens, made once and then mapped from a file."""
 
 from collections.abc import Callable, Sequence
-import contextlib
 import os
 import pathlib
-import tempfile
 
 import numpy as np
 
 from diloco_jax.data.tokenizer import Tokenizer
 from diloco_jax.data.tokenizer import prefix
+from diloco_jax.fs import disk
 
 DOCUMENTS = 1024  # tokenized at once
 
@@ -64,16 +63,9 @@ def kept(
 
 def _keep(made: np.ndarray, file: pathlib.Path) -> bool:
   """Whether it could be written; others see it whole or not at all."""
-  partial = None
   try:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.NamedTemporaryFile(dir=file.parent, delete=False) as out:
-      partial = pathlib.Path(out.name)
+    with disk.replacing(file) as out:
       np.save(out, made)
-    partial.replace(file)
   except OSError:  # a full disk, or a home that is read-only
-    if partial is not None:
-      with contextlib.suppress(OSError):
-        partial.unlink()
     return False
   return True

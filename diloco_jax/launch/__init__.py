@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 import pathlib
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from diloco_jax.bucket import locations
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import locations
 from diloco_jax.pytrees import PyTree
 
 if TYPE_CHECKING:  # Importing this package must not import JAX.
@@ -70,7 +70,7 @@ def join(
 ) -> int:
   """`island` from the command line; returns the exit code.
 
-  For the arguments see `joining.join`.
+  For the arguments see `commands.join.join`.
   """
   from diloco_jax.launch.commands import join as join_lib
 
@@ -109,7 +109,7 @@ def plan(run: RunConfig) -> int:
 def report(workdir: locations.Location) -> int:
   """`report` from the command line; returns the exit code."""
   from diloco_jax.bucket import reading
-  from diloco_jax.launch.commands import report as commands_report
+  from diloco_jax.launch.rundir import report as commands_report
 
   folder = reading.local(workdir, reading.RECORDS)
   return commands_report.close_books(folder.absolute())
@@ -162,19 +162,8 @@ def run(
     UserError: The configuration is invalid or conflicts with an object, or
       `workdir` holds a run that cannot be resumed.
   """
-  from diloco_jax.bucket import writing
-  from diloco_jax.launch import platforms
-  from diloco_jax.launch import threads
-  from diloco_jax.launch import user_objects
-  from diloco_jax.launch import virtual
+  from diloco_jax.launch.in_process import running
 
-  if runtime not in ('threads', 'virtual'):
-    raise ValueError(f'runtime {runtime!r}, expected threads or virtual')
-  if getattr(getattr(config, 'launch', None), 'runtime', '') == 'virtual':
-    runtime = 'virtual'
-  if during is not None and runtime != 'threads':
-    raise ValueError(f'during is for threads, not for {runtime}')
-  platforms.require()
   objects = {
     'outer.rule': outer_optimizer,
     'inner.optimizer': inner_optimizer,
@@ -182,10 +171,4 @@ def run(
     'sync.upload': upload,
     'sync.download': download,
   }
-  with writing.staged(workdir, has_token=runtime == 'threads') as folder:
-    task, resolved = user_objects.resolve(task, config, objects, folder)
-    if runtime == 'virtual':
-      return virtual.run_in_virtual_time(task, resolved, folder, params=params)
-    return threads.run_in_threads(
-      task, resolved, folder, during=during, params=params
-    )
+  return running.run(task, config, runtime, workdir, during, params, objects)

@@ -8,18 +8,18 @@ Example:
 import argparse
 from collections.abc import Iterator, Sequence
 import os
-import re
 import shlex
 import sys
 from typing import Any
 
 import yaml
 
-from diloco_jax.config import builtin
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
-from diloco_jax.launch import credentials
+from diloco_jax.launch.cloud.flags import check_settings
+from diloco_jax.launch.cloud.flags import is_builtin
+from diloco_jax.launch.cluster import credentials
 from diloco_jax.launch.planner import hardware
 from diloco_jax.launch.planner import sizing
 
@@ -115,27 +115,6 @@ def _fill_in_sizes(options: argparse.Namespace) -> None:
   options.topology = options.topology or _TOPOLOGY
   options.head_memory = options.head_memory or f'{head_gib}Gi'
   options.worker_memory = options.worker_memory or f'{worker_gib}Gi'
-
-
-def is_builtin(config: str) -> bool:
-  """Returns whether --config names a built-in config rather than a file.
-
-  A path is not checked, because it may exist only on the remote machines.
-
-  Raises:
-    UserError: It is a bare name that is neither a file nor a built-in config.
-  """
-  is_name = bool(re.fullmatch(r'[\w-]+', config))
-  return is_name and builtin.find(config) == builtin.FILES.get(config)
-
-
-def check_settings(
-  parser: argparse.ArgumentParser, words: Sequence[str]
-) -> None:
-  """What a parser does not know can only be a setting of the run."""
-  for word in words:
-    if not re.fullmatch(r'--config\.[\w.]+=.*', word, re.DOTALL):
-      parser.error(f'{word}: expected a flag, or --config.KEY=VALUE')
 
 
 def manifest(options: argparse.Namespace) -> dict[str, Any]:

@@ -16,7 +16,6 @@ import tempfile
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch import credentials
 from diloco_jax.launch.cloud import cleanup
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job as job_lib
@@ -28,6 +27,7 @@ from diloco_jax.launch.cloud import supervisor
 from diloco_jax.launch.cloud.commands import BUILD
 from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
+from diloco_jax.launch.cluster import credentials
 
 # The names that version 0.1.0 defined here.
 GONE = slices.GONE

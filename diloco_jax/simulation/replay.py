@@ -17,12 +17,12 @@ from diloco_jax.protocol import serialization
 from diloco_jax.protocol import shard_router as island_machine
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.protocol.syncer import rollback
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
-from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry import tape_records
-from diloco_jax.telemetry import tape_segments
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape as tape_lib
+from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.telemetry.event_log import tape_segments
 
 SHOWN = 200  # characters of a line in a difference
 # What tells one contribution from another, and what it says of its content.

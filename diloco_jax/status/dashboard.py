@@ -11,17 +11,17 @@ import threading
 import time
 from typing import Any
 
+from diloco_jax import run_dir
 from diloco_jax.protocol import messages
+from diloco_jax.run_dir import RunDir
 from diloco_jax.status.fault_history import LEASE_S
 from diloco_jax.status.fault_history import Evidence
 from diloco_jax.status.totals import Totals
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import run_dir
-from diloco_jax.telemetry import shards
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.analysis.live_reader import RunView
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import shards
 
 POINTS_MAX = 400  # kept; then two become one
 Values = tuple[float | None, ...]

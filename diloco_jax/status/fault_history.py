@@ -6,12 +6,12 @@ import pathlib
 import time
 from typing import Any
 
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import reader
-from diloco_jax.telemetry.run_dir import RunDir
 
 Row = dict[str, Any]
 

@@ -7,9 +7,9 @@ made of the whole folder at the end.
 from typing import Any
 
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.telemetry import shards
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.event_log import shards
 
 Row = dict[str, Any]
 

@@ -1,1 +1,1 @@
-"""What is kept on disk: parameters and checkpoints, by Orbax."""
+"""Checkpoints: TensorStore holds their arrays, and Orbax their structure."""

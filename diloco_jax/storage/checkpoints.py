@@ -20,8 +20,8 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import folders
 from diloco_jax.storage import arrays as arrays_lib
-from diloco_jax.storage import folders
 from diloco_jax.storage.arrays import Digests
 from diloco_jax.storage.arrays import StoredArray
 

@@ -12,9 +12,9 @@ import numpy as np
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import arrays
-from diloco_jax.storage import folders
 from diloco_jax.storage import named
 
 # Present if the tree is stored as a flat dictionary; maps its keys to paths.

@@ -5,12 +5,10 @@ line break is torn: readers leave it out, and the next writer removes it.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-import contextlib
 import json
 import math
 import os
 import pathlib
-import tempfile
 import threading
 from typing import IO, Any
 
@@ -229,27 +227,3 @@ class LineTail:
     with open(self.path, 'rb') as file:
       file.seek(self.offset - len(self._last))
       return file.read(len(self._last)) == self._last
-
-
-def write_atomic(path: str | os.PathLike, text: str) -> None:
-  """Replaces a file at once: a reader sees the old or the new text."""
-  with replacing(path) as file:
-    file.write(text.encode())
-
-
-@contextlib.contextmanager
-def replacing(path: str | os.PathLike) -> Iterator[IO[bytes]]:
-  """Yields a file that replaces `path` once it is completely on disk."""
-  path = pathlib.Path(path)
-  path.parent.mkdir(parents=True, exist_ok=True)
-  fd, partial = tempfile.mkstemp(prefix=f'.{path.name}.', dir=path.parent)
-  try:
-    with open(fd, 'wb') as file:
-      yield file
-      file.flush()
-      os.fchmod(file.fileno(), 0o644)
-      os.fsync(file.fileno())
-    os.replace(partial, path)
-  except BaseException:
-    pathlib.Path(partial).unlink(missing_ok=True)
-    raise

@@ -9,7 +9,7 @@ from typing import Any, TextIO
 
 from diloco_jax.protocol import messages
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry import tape_records
+from diloco_jax.telemetry.event_log import tape_records
 
 Row = Mapping[str, Any]
 

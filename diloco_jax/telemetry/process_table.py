@@ -9,6 +9,7 @@ import signal
 import threading
 from typing import Any
 
+from diloco_jax.fs import disk
 from diloco_jax.telemetry import jsonl
 
 # Exits that are no fault of their own: by itself with 0, as the launcher
@@ -38,7 +39,7 @@ def exit_text(returncode: int) -> str:
 
 def is_bad_exit(exit_: str | None) -> bool:
   own = (EXIT_OK, EXIT_STOPPED, EXIT_REPLACED)
-  fine = (*own, str(EXIT_SUPERSEDED), str(EXIT_PEER_LOST))
+  fine = (*own, *map(str, (EXIT_SUPERSEDED, EXIT_PEER_LOST, EXIT_RESTART)))
   return exit_ is not None and exit_ not in fine
 
 
@@ -135,7 +136,7 @@ class ProcessTable:
     text = json.dumps(self._rows, indent=1) + '\n'
     self._is_saved = False
     with contextlib.suppress(OSError):
-      jsonl.write_atomic(self._path, text)
+      disk.write_atomic(self._path, text)
       self._is_saved = True
 
 

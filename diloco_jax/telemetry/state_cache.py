@@ -20,6 +20,7 @@ import zlib
 
 import xxhash
 
+from diloco_jax.fs import disk
 from diloco_jax.telemetry import jsonl
 
 _INTEGERS = 'integers'  # A set of integers, stored as ranges.
@@ -107,7 +108,7 @@ class StateCache:
     document = {'code': self._code, 'key': key, 'state': self._encode(state)}
     text = json.dumps(document, separators=(',', ':'))
     try:
-      with jsonl.replacing(path) as file:
+      with disk.replacing(path) as file:
         file.write(gzip.compress(text.encode(), compresslevel=3, mtime=0))
     except OSError as error:
       logging.warning('Could not write %s: %s', path, error)

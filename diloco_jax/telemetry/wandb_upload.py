@@ -15,8 +15,9 @@ import sys
 
 import wandb
 
+from diloco_jax import run_dir
+from diloco_jax.fs import disk
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry import run_dir
 
 POLL_S = 2.0
 
@@ -58,7 +59,7 @@ class Upload:
   def _save(self) -> None:
     self._sent |= {who: tail.offset for who, tail in self._tails.items()}
     state = {'id': self._id, 'project': self._project, 'sent': self._sent}
-    jsonl.write_atomic(self._paths.wandb, json.dumps(state) + '\n')
+    disk.write_atomic(self._paths.wandb, json.dumps(state) + '\n')
 
   def _files(self) -> Iterator[tuple[str, pathlib.Path]]:
     others = self._others.metrics_files() if self._others else {}

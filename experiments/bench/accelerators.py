@@ -101,7 +101,7 @@ def host_seconds(devices, codec):
 
   from diloco_jax import algorithm as A
   from diloco_jax import config as config_lib
-  from diloco_jax.launch import layout
+  from diloco_jax.launch.exchange import layout
   from diloco_jax.protocol import messages as m
   from diloco_jax.transport.base import Payload
 

@@ -20,13 +20,13 @@ import time
 from diloco_jax import config
 from diloco_jax.launch.roles import recorder
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry import tape_records
-from diloco_jax.telemetry import tape_recovery
-from diloco_jax.telemetry import tape_segments
 from diloco_jax.telemetry.analysis import live_reader
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.telemetry.event_log import tape_recovery
+from diloco_jax.telemetry.event_log import tape_segments
 
 REPEATED = ('round_opened', 'round_closed', 'merge', 'snapshot')
 ONCE = ('machine', 'run_started', 'seeded', 'admitted', 'joined')

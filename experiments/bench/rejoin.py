@@ -27,11 +27,11 @@ ROOT = HERE.parents[1]
 # This directory's codecs.py would hide the standard library's.
 sys.path[0] = str(ROOT)
 
-from diloco_jax.launch.rundir import discovery  # noqa: E402
+from diloco_jax.launch.cluster import discovery  # noqa: E402
+from diloco_jax.run_dir import RunDir  # noqa: E402
 from diloco_jax.telemetry import jsonl  # noqa: E402
 from diloco_jax.telemetry import process_table  # noqa: E402
 from diloco_jax.telemetry.analysis import reader  # noqa: E402
-from diloco_jax.telemetry.run_dir import RunDir  # noqa: E402
 from experiments import results  # noqa: E402
 
 T = TypeVar('T')

@@ -86,8 +86,8 @@ def measure(
   from diloco_jax.config import serialization
   from diloco_jax.data.samples import Lease
   from diloco_jax.launch import assembly
-  from diloco_jax.launch import client
-  from diloco_jax.launch.rundir import discovery
+  from diloco_jax.launch.cluster import discovery
+  from diloco_jax.launch.roles import client
 
   with tempfile.TemporaryDirectory() as folder:
     workdir = pathlib.Path(folder) / 'run'

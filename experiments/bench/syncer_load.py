@@ -35,7 +35,7 @@ from diloco_jax import config_json
 from diloco_jax.launch import assembly
 from diloco_jax.launch import meeting
 from diloco_jax.launch import results
-from diloco_jax.launch import role
+from diloco_jax.launch.roles import main as role
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_config import RunConfig
 from diloco_jax.transport import base as transport

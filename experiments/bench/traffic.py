@@ -32,7 +32,7 @@ from diloco_jax import config as config_lib  # noqa: E402
 from diloco_jax.algorithm.fragments import STRATEGIES  # noqa: E402
 from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch import assembly  # noqa: E402
-from diloco_jax.telemetry.tape import read_tape  # noqa: E402
+from diloco_jax.telemetry.event_log.tape import read_tape  # noqa: E402
 
 MODELS = {
   'quickstart': {},

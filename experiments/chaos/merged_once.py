@@ -14,7 +14,7 @@ import sys
 from typing import Any
 
 from diloco_jax.telemetry import samples
-from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.event_log import tape
 
 Line = dict[str, Any]
 

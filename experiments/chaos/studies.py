@@ -8,7 +8,7 @@ import subprocess
 import sys
 from typing import Any
 
-from diloco_jax.telemetry.tape import iterate_tape
+from diloco_jax.telemetry.event_log.tape import iterate_tape
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 HERE = pathlib.Path(__file__).resolve().parent

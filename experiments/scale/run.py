@@ -23,10 +23,10 @@ sys.path.insert(0, str(HERE.parents[1]))
 from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.launch.planner import estimate  # noqa: E402
 from diloco_jax.launch.planner import footprint  # noqa: E402
+from diloco_jax.run_dir import RunDir  # noqa: E402
 from diloco_jax.telemetry import process_table  # noqa: E402
-from diloco_jax.telemetry import tape  # noqa: E402
 from diloco_jax.telemetry.analysis import reader  # noqa: E402
-from diloco_jax.telemetry.run_dir import RunDir  # noqa: E402
+from diloco_jax.telemetry.event_log import tape  # noqa: E402
 from experiments import results  # noqa: E402
 
 

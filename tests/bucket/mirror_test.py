@@ -16,7 +16,6 @@ import pytest
 
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import manifest
 from diloco_jax.bucket import ownership
 from diloco_jax.bucket import reading
@@ -28,6 +27,7 @@ from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.telemetry import logs
 from tests.data import object_store
 

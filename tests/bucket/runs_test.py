@@ -20,7 +20,6 @@ import pytest
 
 import diloco_jax
 from diloco_jax import main
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import losses
 from diloco_jax.bucket import manifest
 from diloco_jax.bucket import ownership
@@ -28,9 +27,10 @@ from diloco_jax.bucket import reading
 from diloco_jax.bucket.store import Store
 from diloco_jax.config import pretrained
 from diloco_jax.config.builtin import tiny
+from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape
 from tests.data import object_store
 
 TIMEOUT_S = 300

@@ -18,7 +18,7 @@ from diloco_jax import errors
 from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.cli import parser
-from diloco_jax.cli import subcommands
+from diloco_jax.cli import specs as subcommands
 from diloco_jax.cli import usage
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]

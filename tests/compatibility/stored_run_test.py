@@ -20,7 +20,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import serialization as serialization_lib
-from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.event_log import tape
 
 STORED = pathlib.Path(__file__).parent / 'v0_1_0'
 SUMMARY = json.loads((STORED / 'run' / 'summary.json').read_text('utf-8'))

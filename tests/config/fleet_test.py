@@ -10,7 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import errors
-from diloco_jax.cli import commands
+from diloco_jax.cli import dispatch as commands
 from diloco_jax.cli import usage
 from diloco_jax.config import fleet
 from diloco_jax.simulation.fleet import command

@@ -29,7 +29,7 @@ import uuid
 import fsspec
 
 from diloco_jax.data import token_stream
-from diloco_jax.data.inputs import filesystems
+from diloco_jax.fs import filesystems
 
 SCHEMES = ('s3', 'gs')
 _HOST = '127.0.0.1'

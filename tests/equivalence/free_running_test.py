@@ -7,10 +7,10 @@ from absl.testing import absltest
 import numpy as np
 
 from diloco_jax.launch import assembly
-from diloco_jax.launch import threads
+from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.rundir import results
-from diloco_jax.telemetry import tape as tape_lib
 from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.equivalence import oracles
 from tests.equivalence import toy
 

@@ -18,8 +18,8 @@ from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.sharded_anchors import ShardedFragments
-from diloco_jax.launch import role
 from diloco_jax.launch.roles import multihost
+from diloco_jax.launch.roles import process
 from diloco_jax.protocol import messages as m
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
@@ -192,5 +192,5 @@ def main():
 
 
 if __name__ == '__main__':
-  with role.ending_at_once():
+  with process.ending_at_once():
     main()

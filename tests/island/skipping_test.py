@@ -11,7 +11,7 @@ import pytest
 
 from diloco_jax.island import inflight
 from diloco_jax.island import skipping
-from diloco_jax.launch.roles import held_out
+from diloco_jax.launch.corpus import held_out
 from diloco_jax.tasks import NnxTask
 from tests.island.own_task_test import BATCH
 from tests.island.own_task_test import MASK

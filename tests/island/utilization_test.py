@@ -19,7 +19,7 @@ from diloco_jax.config.builtin import tiny
 from diloco_jax.island import topologies
 from diloco_jax.island import utilization
 from diloco_jax.launch import assembly
-from diloco_jax.launch import preparation
+from diloco_jax.launch.corpus import preparation
 
 
 class TwoLayers:

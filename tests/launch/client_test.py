@@ -13,8 +13,8 @@ from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.island.hook import JoinError
 from diloco_jax.launch import assembly
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.roles.syncer import Syncer
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import results
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry.analysis import reader

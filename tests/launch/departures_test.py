@@ -8,12 +8,12 @@ from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config import unused
 from diloco_jax.launch import assembly
-from diloco_jax.launch import departures
+from diloco_jax.launch.assembly import departures
 from diloco_jax.protocol import settings
+from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.run_dir import RunDir
 from tests.launch.unused_settings_test import resolved
 
 SHAPES = {'w': jax.ShapeDtypeStruct((2,), 'float32')}

@@ -10,7 +10,7 @@ PROGRAM = """
 import atexit
 import threading
 
-from diloco_jax.launch import exiting
+from diloco_jax.launch.roles import exiting
 
 def main():
   import jax
@@ -49,9 +49,9 @@ import os, signal, sys
 
 number = getattr(signal, sys.argv[1])
 signal.pthread_sigmask(signal.SIG_BLOCK, {number})
-from diloco_jax.launch import role  # Its threads inherit the mask.
+from diloco_jax.launch.roles import process  # Its threads inherit the mask.
 os.kill(os.getpid(), number)
-role.on_signals(print)
+process.on_signals(print)
 """
 
 

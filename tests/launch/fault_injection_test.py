@@ -3,7 +3,7 @@
 from absl.testing import absltest
 
 from diloco_jax.chaos import real
-from diloco_jax.launch import fault_injection
+from diloco_jax.launch.cluster import fault_injection
 
 
 def death(t_s, back_s, first_merge_s, target='island_1'):

@@ -9,8 +9,8 @@ from diloco_jax import config as config_lib
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import kernels
-from diloco_jax.launch import preparation
+from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.corpus import preparation
 from diloco_jax.models import attention
 from diloco_jax.models import kernel_check
 from diloco_jax.models.options import ModelOptions

@@ -19,10 +19,10 @@ from diloco_jax import extensions
 from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import methods
-from diloco_jax.launch import threads
-from diloco_jax.launch import virtual
 from diloco_jax.launch.commands import replay
+from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.in_process import threads
+from diloco_jax.launch.in_process import virtual
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.storage import named

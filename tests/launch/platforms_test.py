@@ -11,9 +11,9 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
-from diloco_jax.launch import platforms
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.cluster import hosts
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.roles import multihost
 
 OLD, NEW = hosts.MEMORY_VARIABLES

@@ -25,14 +25,16 @@ from diloco_jax.data import token_cache
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import role
-from diloco_jax.launch import user_objects
+from diloco_jax.launch.assembly import user_objects
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.commands import inference
 from diloco_jax.launch.commands import join
-from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.roles import main as role
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.display.preparation import Bar
-from diloco_jax.telemetry.run_dir import RunDir
 
 RELEASED = pathlib.Path(__file__).parents[1] / 'compatibility' / 'v0_1_0'
 
@@ -185,11 +187,12 @@ def test_islands_compare_their_data_through_a_syncer(capsys):
   def told(own, digest):
     capsys.readouterr()
     mine = Fingerprint(digest, 'text')
-    join._compare_data(own, mine, endpoint.address, token)
+    with mock.patch.object(preparation, 'prepare', return_value=mine):
+      join._prepare_data(own, None, endpoint.address, token)
     lines = capsys.readouterr().err.splitlines()
     return [x for x in lines if 'this island reads' in x]
 
-  with mock.patch.object(role, 'on_signals'):
+  with mock.patch.object(process, 'on_signals'):
     thread.start()
     try:
       assert told(run, 'aaa') == []

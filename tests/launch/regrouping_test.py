@@ -17,10 +17,10 @@ from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.data.samples import Lease
 from diloco_jax.launch import assembly
-from diloco_jax.launch import regrouping
-from diloco_jax.launch import role
+from diloco_jax.launch.assembly import regrouping
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.roles.syncer import Syncer
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.tasks import language_model
 from diloco_jax.transport import grpc
@@ -160,9 +160,9 @@ def test_a_run_trains_and_records_unequal_batches(runtime):
   ('unequal', 'samples_per_step'), [('', 10), ('0.data.batch=3', 6)]
 )
 def test_join_regroups(unequal, samples_per_step, tmp_path, monkeypatch):
-  monkeypatch.setattr(role, 'on_signals', lambda handler: None)
-  monkeypatch.setattr(role, 'ending_at_once', contextlib.nullcontext)
-  monkeypatch.setattr(role, 'choose_log', lambda *args: None)
+  monkeypatch.setattr(process, 'on_signals', lambda handler: None)
+  monkeypatch.setattr(process, 'ending_at_once', contextlib.nullcontext)
+  monkeypatch.setattr(process, 'choose_log', lambda *args: None)
   run, task = configured(preset='data_parallel', unequal=unequal), Counting(5)
   planned = assembly.layout(run, assembly.param_shapes(task, 0))
   prepare.make_folder(planned.run, tmp_path)

@@ -8,8 +8,9 @@ from absl.testing import absltest
 import pytest
 
 from diloco_jax.launch import assembly
-from diloco_jax.launch import preparation
-from diloco_jax.launch import role
+from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.roles import main as role
+from diloco_jax.launch.roles import process
 
 
 class SignalsTest(absltest.TestCase):
@@ -18,10 +19,12 @@ class SignalsTest(absltest.TestCase):
     for number in (signal.SIGTERM, signal.SIGINT):
       self.addCleanup(signal.signal, number, signal.getsignal(number))
     asked = []
-    role.on_signals(asked.append)
+    process.on_signals(asked.append)
     with (
       mock.patch.object(os, '_exit') as exit_,
-      mock.patch.object(role.time, 'monotonic', side_effect=[10.0, 10.2, 13.0]),
+      mock.patch.object(
+        process.time, 'monotonic', side_effect=[10.0, 10.2, 13.0]
+      ),
     ):
       signal.raise_signal(signal.SIGTERM)
       signal.raise_signal(signal.SIGTERM)
@@ -29,7 +32,7 @@ class SignalsTest(absltest.TestCase):
       signal.raise_signal(signal.SIGTERM)
       exit_.assert_called_once_with(143)
     self.assertEqual(asked, ['terminated'])
-    role.on_signals(asked.append)
+    process.on_signals(asked.append)
     signal.raise_signal(signal.SIGINT)
     self.assertEqual(asked, ['terminated', 'interrupted'])
 

@@ -12,7 +12,7 @@ import pytest
 import diloco_jax
 from diloco_jax.errors import UserError
 from diloco_jax.launch.rundir import prepare
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.run_dir import RunDir
 from tests.launch.user_objects_test import Ramp
 from tests.launch.user_objects_test import WithOptimizer
 from tests.launch.user_objects_test import make_config

@@ -11,14 +11,14 @@ from unittest import mock
 from absl.testing import absltest
 import pytest
 
+from diloco_jax import run_dir
 from diloco_jax.launch import assembly
-from diloco_jax.launch import threads
+from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.rundir import resume
 from diloco_jax.simulation import replay
-from diloco_jax.telemetry import run_dir
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry import tape_segments
 from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.event_log import tape_segments
 from tests.equivalence import toy
 
 

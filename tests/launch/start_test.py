@@ -16,7 +16,7 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.island.anchors import Fragments
-from diloco_jax.launch import layout
+from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import results
 from diloco_jax.runtime import collector
@@ -41,7 +41,7 @@ print(json.dumps(list(sys.modules)))
 """
 ROLE = """
 import json, sys
-from diloco_jax.launch import role
+from diloco_jax.launch.roles import main as role
 
 role._load()
 print(json.dumps(list(sys.modules)))

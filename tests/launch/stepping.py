@@ -10,14 +10,14 @@ from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import results
 from diloco_jax.protocol import messages as m
 from diloco_jax.runtime.clock import RealClock
-from diloco_jax.telemetry import tape as tape_lib
+from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess
 
 DEADLINE_S = 120.0

@@ -18,7 +18,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import threads
+from diloco_jax.launch.in_process import threads
 
 ROOT = pathlib.Path(__file__).parents[2]
 
@@ -310,8 +310,8 @@ import faulthandler
 import signal
 import threading
 from diloco_jax import config as config_lib
-from diloco_jax.launch import client
-from diloco_jax.launch import threads
+from diloco_jax.launch.roles import client
+from diloco_jax.launch.in_process import threads
 from tests.launch import threads_test
 signal.signal(signal.SIGINT, signal.default_int_handler)
 faulthandler.dump_traceback_later(60, exit=True)

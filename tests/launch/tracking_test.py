@@ -13,11 +13,11 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import writing
 from diloco_jax.errors import UserError
-from diloco_jax.launch import tracking
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.fs import locations
+from diloco_jax.launch.cluster import tracking
+from diloco_jax.run_dir import RunDir
 from tests.data import object_store
 from tests.launch import threads_test
 

@@ -26,12 +26,12 @@ from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.commands import join
 from diloco_jax.launch.commands import status
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import code
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc

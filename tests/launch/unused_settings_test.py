@@ -10,8 +10,8 @@ from diloco_jax import config as config_lib
 from diloco_jax import extensions
 from diloco_jax.config import unused
 from diloco_jax.launch import assembly
-from diloco_jax.launch import unused_settings
-from diloco_jax.launch import virtual
+from diloco_jax.launch.assembly import unused_settings
+from diloco_jax.launch.in_process import virtual
 
 
 def resolved(settings):

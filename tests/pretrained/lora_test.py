@@ -11,7 +11,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.cli import commands
+from diloco_jax.cli import dispatch as commands
 from diloco_jax.config import serialization
 from diloco_jax.config import unused
 from diloco_jax.data import tokenizer

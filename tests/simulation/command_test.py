@@ -9,7 +9,7 @@ from absl.testing import parameterized
 
 from diloco_jax import errors
 from diloco_jax.chaos import plan
-from diloco_jax.cli import commands
+from diloco_jax.cli import dispatch as commands
 from diloco_jax.simulation import command
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import coverage

@@ -14,12 +14,12 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax.cli import commands
+from diloco_jax.cli import dispatch as commands
 from diloco_jax.launch import assembly
-from diloco_jax.launch import threads
+from diloco_jax.launch.in_process import threads
 from diloco_jax.protocol import messages as m
+from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation import replay
-from diloco_jax.telemetry.run_dir import RunDir
 from tests.equivalence import toy
 
 

@@ -17,11 +17,11 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 from diloco_jax.errors import UserError
+from diloco_jax.fs import folders
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.storage import arrays
-from diloco_jax.storage import folders
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Checkpoints

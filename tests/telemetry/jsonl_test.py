@@ -10,6 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
 
+from diloco_jax.fs import disk
 from diloco_jax.telemetry import jsonl
 
 
@@ -142,14 +143,14 @@ class LineTailTest(LinesTestCase):
 class WriteAtomicTest(LinesTestCase):
   def test_replaces_and_leaves_nothing_beside(self):
     for text in ('one', 'two µ'):
-      jsonl.write_atomic(self.path, text)
+      disk.write_atomic(self.path, text)
       self.assertEqual(self.path.read_text(encoding='utf-8'), text)
     self.assertEqual(os.listdir(self.path.parent), ['a.jsonl'])
 
   def test_a_failure_keeps_the_old(self):
-    jsonl.write_atomic(self.path, 'old')
+    disk.write_atomic(self.path, 'old')
     with self.assertRaises(UnicodeEncodeError):
-      jsonl.write_atomic(self.path, 'new \ud800')
+      disk.write_atomic(self.path, 'new \ud800')
     self.assertEqual(self.path.read_text(), 'old')
     self.assertEqual(os.listdir(self.path.parent), ['a.jsonl'])
 

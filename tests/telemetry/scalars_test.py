@@ -10,12 +10,12 @@ from absl.testing import parameterized
 import numpy as np
 
 from diloco_jax.errors import UserError
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import metrics
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.display import report
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 class Pending:

@@ -14,16 +14,16 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
+from diloco_jax import run_dir
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry import run_dir
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry import tape_recovery
-from diloco_jax.telemetry import tape_segments
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.event_log import tape_recovery
+from diloco_jax.telemetry.event_log import tape_segments
 from tests.telemetry import synthetic_run
 
 SMALL = tape_segments.Sealing(segment_bytes=200, replay_bytes=400)

@@ -10,12 +10,12 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.event_log import tape
 
 # Appends until it is killed; says when the first durable line is there.
 ENDLESS = """
 import sys
-from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.event_log import tape
 writer = tape.TapeWriter(sys.argv[1])
 writer.append('merge', {'k': -1}, 0.0, durable=True)
 print('durable', flush=True)

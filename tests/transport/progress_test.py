@@ -10,7 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax.chaos import proxy
-from diloco_jax.launch import data_check
+from diloco_jax.launch.corpus import data_check
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import serialization
 from diloco_jax.syncer.driver import SyncerDriver

@@ -8,13 +8,13 @@ from diloco_jax.data.inputs.base import Conversations
 from diloco_jax.data.inputs.base import Documents
 from diloco_jax.data.inputs.base import Input
 from diloco_jax.data.inputs.base import TokenFile
-from diloco_jax.data.inputs.filesystems import filesystem
-from diloco_jax.data.inputs.filesystems import is_remote
 from diloco_jax.data.inputs.listing import Listing
 from diloco_jax.data.inputs.listing import Skipped
 from diloco_jax.data.inputs.listing import find
 from diloco_jax.data.inputs.reading import read
 from diloco_jax.data.inputs.reading import token_file
+from diloco_jax.fs.filesystems import filesystem
+from diloco_jax.fs.filesystems import is_remote
 
 __all__ = [
   'Conversations',

@@ -9,9 +9,9 @@ import re
 from typing import NamedTuple
 
 from diloco_jax.data.inputs import base
-from diloco_jax.data.inputs import filesystems
 from diloco_jax.data.inputs import names
 from diloco_jax.errors import UserError
+from diloco_jax.fs import filesystems
 
 LIBRARIES = ('hf:', 'tfds:')
 _HIDDEN = re.compile(r'(^|/)(\.|(__pycache__|__MACOSX)(/|$))')

@@ -13,7 +13,6 @@ import zlib
 import numpy as np
 
 from diloco_jax.data.inputs import base
-from diloco_jax.data.inputs import filesystems
 from diloco_jax.data.inputs import libraries
 from diloco_jax.data.inputs import listing
 from diloco_jax.data.inputs import names
@@ -21,6 +20,7 @@ from diloco_jax.data.inputs import records
 from diloco_jax.data.inputs import text_formats
 from diloco_jax.data.inputs import token_files
 from diloco_jax.errors import UserError
+from diloco_jax.fs import filesystems
 
 Chunk = base.Documents | base.Conversations | np.ndarray
 _HEAD_BYTES = 64 << 10

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 import contextlib
-import fcntl
 import os
 import pathlib
 import tempfile
@@ -14,6 +13,8 @@ from diloco_jax.data import tokens
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
+from diloco_jax.fs import locations
 
 LOCK = '.lock'
 _POLL_S = 0.2
@@ -21,7 +22,7 @@ _POLL_S = 0.2
 
 def preferred(options: DataOptions) -> pathlib.Path:
   """Returns the root of the cache, whether or not it can be written."""
-  if '://' in options.cache_dir:
+  if locations.is_url(options.cache_dir):
     problem = Problem(
       f'data.cache_dir={options.cache_dir}',
       'a URL',
@@ -74,25 +75,10 @@ def locked(folder: pathlib.Path, waiting: Callable[[], None]) -> Iterator[None]:
   """Holds a folder's lock, which the system frees if this process dies."""
   folder.mkdir(parents=True, exist_ok=True)
   with open(folder / LOCK, 'a') as file:
-    while True:
-      try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        break
-      except BlockingIOError:
-        waiting()
-        time.sleep(_POLL_S)
+    while not disk.lock(file.fileno(), wait=False):
+      waiting()
+      time.sleep(_POLL_S)
     try:
       yield
     finally:
-      # A forked child would otherwise keep the lock.
-      fcntl.flock(file, fcntl.LOCK_UN)
-
-
-def write_atomically(file: pathlib.Path, text: str) -> None:
-  """Replaces a file in one step. The caller holds the folder's lock."""
-  partial = file.with_name(f'.{file.name.lstrip(".")}.partial')
-  with open(partial, 'w', encoding='utf-8') as out:
-    out.write(text)
-    out.flush()
-    os.fsync(out.fileno())
-  partial.replace(file)
+      disk.unlock(file.fileno())

@@ -24,6 +24,7 @@ from diloco_jax.data.token_cache import writer
 from diloco_jax.data.token_cache.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 
 # Raise this when the same inputs and settings would give other tokens.
 _RECIPE = 1
@@ -84,7 +85,7 @@ def _open_prepared(options: DataOptions) -> Manifest | None:
   path = options.path
   if not path or path.startswith(LIBRARIES):
     return None
-  if manifest.is_url(path) and re.search(r'[*?\[]', path):
+  if locations.is_url(path) and re.search(r'[*?\[]', path):
     return None
   root = prepared.root_of(path).removesuffix(f'/{manifest.FILE}')
   made = prepared.stored(root)
@@ -232,7 +233,7 @@ def _in_cache(job: building.Job) -> Manifest:
 def _in_destination(job: building.Job, root: str) -> Manifest:
   prepared.check_free(root)
   made = _same_or_none(job, root)
-  if not manifest.is_url(root):
+  if not locations.is_url(root):
     return _in_folder(job, pathlib.Path(root), keep_others=True)
   if made is None:
     made = _in_cache(job)

@@ -11,6 +11,7 @@ import xxhash
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 
 FILE = 'token_manifest.json'
 VERSION = 1
@@ -18,10 +19,6 @@ CHAT_VERSION = 2  # Readers of version 1 would take its flags for token ids.
 SHARD_TOKENS = 2**24
 
 Tokens = NDArray[np.integer]
-
-
-def is_url(path: str) -> bool:
-  return '://' in path
 
 
 def checksum(tokens: Tokens) -> str:
@@ -108,7 +105,7 @@ class Manifest:
     """Returns the path or URL of the file that holds a shard."""
     return (
       shard.name
-      if is_url(shard.name)
+      if locations.is_url(shard.name)
       else posixpath.join(self.root, shard.name)
     )
 

@@ -14,12 +14,13 @@ from diloco_jax.data.token_cache import writer
 from diloco_jax.data.token_cache.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 
 
 def root_of(path: str) -> str:
   """Returns a URL without its trailing slash, or an absolute path."""
   path = path.removeprefix('file://')
-  if manifest.is_url(path):
+  if locations.is_url(path):
     return path.rstrip('/')
   return os.path.abspath(os.path.expanduser(path))
 
@@ -39,7 +40,7 @@ def _accessing(url: str) -> Iterator[None]:
 def stored(root: str) -> Manifest | None:
   """Returns the manifest in a folder, or None if it has none."""
   file = posixpath.join(root, manifest.FILE)
-  if not manifest.is_url(root):
+  if not locations.is_url(root):
     if not os.path.isfile(file):
       return None
     with _accessing(file), open(file, 'rb') as opened:
@@ -55,12 +56,12 @@ def stored(root: str) -> Manifest | None:
 def check_sizes(made: Manifest) -> None:
   """Raises UserError if a local shard is missing or too short."""
   for shard in made.train + made.test:
-    if not manifest.is_url(made.location(shard)):
+    if not locations.is_url(made.location(shard)):
       made.check_size(shard)
 
 
 def _names(root: str) -> Iterable[str]:
-  if not manifest.is_url(root):
+  if not locations.is_url(root):
     with _accessing(root):
       return os.listdir(root) if os.path.isdir(root) else []
   with _accessing(root):
@@ -75,7 +76,7 @@ def _names(root: str) -> Iterable[str]:
 
 def check_not_unfinished(root: str) -> None:
   """Raises UserError if a local folder without a manifest holds shards."""
-  if not manifest.is_url(root) and any(map(writer.is_own, _names(root))):
+  if not locations.is_url(root) and any(map(writer.is_own, _names(root))):
     problem = Problem(
       f'data.path={root}',
       'an unfinished token folder',
@@ -117,7 +118,7 @@ def read_split(made: Manifest, split: str) -> manifest.Tokens:
   start = 0
   for shard in made.shards(split):
     location = made.location(shard)
-    if manifest.is_url(location):
+    if locations.is_url(location):
       data = read_range(location, shard.offset, made.nbytes(shard))
       tokens = np.frombuffer(data, made.dtype, len(data) // joined.itemsize)
     else:

@@ -10,11 +10,10 @@ import time
 
 import numpy as np
 
-from diloco_jax import disk
 from diloco_jax.data.inputs.records import FIELDS_MAX
 from diloco_jax.data.token_cache import encoding
-from diloco_jax.data.token_cache import folders
 from diloco_jax.data.token_cache import manifest
+from diloco_jax.fs import disk
 
 CHECKPOINT_S = 2.0
 _CHECKPOINT = '.checkpoint.json'
@@ -61,6 +60,10 @@ def last_checkpoint(folder: pathlib.Path, key: str) -> State:
 
 def is_own(name: str) -> bool:
   """Returns whether a preparation writes a file of this name."""
+  if name.endswith('.partial'):  # A crash has left it behind.
+    return name.startswith(
+      (f'.{manifest.FILE}.', f'.{_CHECKPOINT.lstrip(".")}.')
+    )
   return name in (manifest.FILE, _CHECKPOINT) or bool(_SHARD.fullmatch(name))
 
 
@@ -112,7 +115,7 @@ class Writer:
     while self._unsynced:
       disk.sync(self._unsynced.pop())
     stored = json.dumps(dataclasses.asdict(self.state))
-    folders.write_atomically(self._folder / _CHECKPOINT, stored)
+    disk.write_atomic(self._folder / _CHECKPOINT, stored)
     self._saved_at = time.monotonic()
 
   def _rewind(self) -> bool:
@@ -147,7 +150,7 @@ def finish(folder: pathlib.Path, made: manifest.Manifest) -> None:
   """Makes a folder valid by writing its manifest."""
   # Without the checkpoint, shards that are damaged later are never resumed.
   (folder / _CHECKPOINT).unlink(missing_ok=True)
-  folders.write_atomically(folder / manifest.FILE, made.to_json())
+  disk.write_atomic(folder / manifest.FILE, made.to_json())
 
 
 def _name(split: str, token: int) -> str:

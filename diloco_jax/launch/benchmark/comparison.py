@@ -14,9 +14,9 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import frozen as frozen_lib
 from diloco_jax.island import sharding
-from diloco_jax.launch.benchmark import fitting
 from diloco_jax.launch.benchmark import results
 from diloco_jax.launch.benchmark import workload
+from diloco_jax.launch.planner import fitting
 from diloco_jax.models.options import XLA
 from diloco_jax.pytrees import PyTree
 

@@ -10,13 +10,13 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import utilization
 from diloco_jax.island import validation
-from diloco_jax.launch import platforms
-from diloco_jax.launch import unused_settings
+from diloco_jax.launch.assembly import unused_settings
 from diloco_jax.launch.benchmark import comparison
-from diloco_jax.launch.benchmark import fitting
 from diloco_jax.launch.benchmark import results
 from diloco_jax.launch.benchmark import timing
 from diloco_jax.launch.benchmark import workload
+from diloco_jax.launch.cluster import platforms
+from diloco_jax.launch.planner import fitting
 from diloco_jax.launch.roles import multihost
 from diloco_jax.models.options import XLA
 

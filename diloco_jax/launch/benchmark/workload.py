@@ -10,8 +10,8 @@ import numpy as np
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import kernels
-from diloco_jax.launch import preparation
+from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.models.attention import Choice

@@ -7,12 +7,12 @@ import pathlib
 import shlex
 import zipfile
 
-from diloco_jax.bucket import locations
+from diloco_jax.fs import locations
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job as job_lib
 from diloco_jax.launch.cloud import services
-from diloco_jax.launch.ray_manifest import is_builtin
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.launch.cloud.flags import is_builtin
+from diloco_jax.run_dir import RunDir
 
 BUILD = 'python -m pip wheel --no-deps --wheel-dir=dist .'
 QUEUE_LIMIT = '30m'  # After this long in one zone's queue, the next is tried.

@@ -15,6 +15,7 @@ from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
 from diloco_jax.launch.cloud.slices import Slice
 from diloco_jax.launch.cloud.syncer import Syncer
+from diloco_jax.launch.cluster import supervision
 
 STATUS_EVERY_S = 60.0  # The longest pause between two equal status lines.
 START_CHECK_S = 10.0  # The longest pause while nothing is serving yet.
@@ -40,6 +41,7 @@ class Supervisor:
       options.slices + 1, 'machine'
     )
     self._checks: dict[str, concurrent.futures.Future[None]] = {}
+    self._due_at = 0.0  # Of the next check.
     self._said = ('', 0.0)  # The last status line, and when.
     self._progress: tuple[int | None, float] = (None, time.monotonic())
 
@@ -47,7 +49,10 @@ class Supervisor:
     """Returns when the run is complete. Raises UserError if it fails."""
     try:
       self._note_existing_slices()
-      error = self._supervise()
+      outcome = supervision.supervise(self)
+      error = self._syncer.error
+      if outcome is supervision.Outcome.NO_ISLANDS:
+        error = failures.RunFailedError('no island is left; see the logs above')
       self._ending.set()
       # A slice that is still being created has to be found afterwards.
       while self._wait(STATUS_EVERY_S):
@@ -62,29 +67,42 @@ class Supervisor:
     if not self._options.noevaluator:
       self._finish_evaluation()
 
-  def _supervise(self) -> UserError | None:
-    syncer = self._syncer
-    while True:
-      began = time.monotonic()
-      every_s = self._options.look_every_s
-      check = self._submit(syncer.host.name, syncer.check)
-      concurrent.futures.wait([check], max(every_s, _WAIT_S))
-      if syncer.is_complete or syncer.error is not None:
-        return syncer.error
-      if digest := syncer.island_digest:
-        for x in self._slices:
-          look = functools.partial(
-            x.check, digest, syncer.admitting_at, syncer.members
-          )
-          self._submit(x.host.name, look)
-        self._wait(max(began + every_s - time.monotonic(), _WAIT_S))
-      elif not any(x.is_ready for x in self._slices):
-        every_s = min(every_s, START_CHECK_S)
-      self._say_status()
-      if all(x.is_given_up for x in self._slices):
-        return failures.RunFailedError('no island is left; see the logs above')
+  @property
+  def over(self) -> bool:
+    return self._syncer.is_complete
+
+  @property
+  def has_lost_a_syncer(self) -> bool:
+    return self._syncer.error is not None
+
+  @property
+  def has_islands(self) -> bool:
+    return not all(x.is_given_up for x in self._slices)
+
+  def attend(self) -> None:
+    """Checks the syncer, and then all slices at once."""
+    syncer, began = self._syncer, time.monotonic()
+    every_s = self._options.look_every_s
+    check = self._submit(syncer.host.name, syncer.check)
+    concurrent.futures.wait([check], max(every_s, _WAIT_S))
+    if self.over or self.has_lost_a_syncer:
+      return
+    if digest := syncer.island_digest:
+      for x in self._slices:
+        look = functools.partial(
+          x.check, digest, syncer.admitting_at, syncer.members
+        )
+        self._submit(x.host.name, look)
+      self._wait(max(began + every_s - time.monotonic(), _WAIT_S))
+    elif not any(x.is_ready for x in self._slices):
+      every_s = min(every_s, START_CHECK_S)
+    self._say_status()
+    if self.has_islands:
       self._check_progress()
-      time.sleep(max(0.0, began + every_s - time.monotonic()))
+    self._due_at = began + every_s
+
+  def wait(self) -> None:
+    time.sleep(max(0.0, self._due_at - time.monotonic()))
 
   def _submit(
     self, name: str, check: Callable[[], None]

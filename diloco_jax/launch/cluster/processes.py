@@ -14,18 +14,19 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.timeouts import LAST_SAVE_S
 from diloco_jax.launch.cluster import cores
 from diloco_jax.launch.cluster import hosts as hosts_lib
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_AT_ONCE
 from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
 from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
 from diloco_jax.telemetry.process_table import EXIT_REPLACED
+from diloco_jax.telemetry.process_table import EXIT_RESTART
 from diloco_jax.telemetry.process_table import EXIT_STOPPED
 from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
 from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
 from diloco_jax.telemetry.process_table import ProcessTable
 from diloco_jax.telemetry.process_table import exit_text
-from diloco_jax.telemetry.run_dir import RunDir
 
 SYNCER = 'syncer'
 ISLAND = 'island'
@@ -47,11 +48,13 @@ _SHOWN = (
   'final evaluation: ',
   'periodic evaluation: ',
 )
+SPOIL = 'spoil'  # a line on stdin: the next contributions are NaN
 _EXITS = {
   EXIT_UNHEALTHY: 'its loss or its parameters are not finite',
   EXIT_SUPERSEDED: 'another process has taken its place',
   EXIT_PEER_LOST: 'another process of the island has ended',
   EXIT_AT_ONCE: "on a second SIGTERM, or on a syncer's first",
+  EXIT_RESTART: 'it has lost its syncer, or its settings are outdated',
   EXIT_HOST_LOST: 'its host is gone, or what started it there',
 }
 

@@ -15,8 +15,8 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
-from diloco_jax.launch import credentials
 from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.cluster import credentials
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_cluster
 from diloco_jax.launch.cluster.hosts import Tell

@@ -16,6 +16,8 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.timeouts import LAST_SAVE_S
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.cluster.processes import EVALUATOR
 from diloco_jax.launch.cluster.processes import ISLAND
@@ -29,16 +31,14 @@ from diloco_jax.launch.cluster.processes import last_lines
 from diloco_jax.launch.cluster.processes import syncer_name
 from diloco_jax.launch.cluster.processes import wait_for
 from diloco_jax.launch.cluster.write_watch import WriteWatch
-from diloco_jax.launch.rundir import discovery
-from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.protocol.island.state import RUN_STOPPED
 from diloco_jax.protocol.settings import LEASE_STEPS
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import EXIT_REPLACED
 from diloco_jax.telemetry.process_table import EXIT_STOPPED
 from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
-from diloco_jax.telemetry.run_dir import RunDir
-from diloco_jax.telemetry.run_dir import island_name
 
 FINISHED = 'finished'  # why an island leaves when the run is over
 _OVER = (FINISHED, RUN_STOPPED)

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 import os
 import pathlib
 
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import reading
 from diloco_jax.config import history
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.telemetry import jsonl
+from diloco_jax.fs import disk
+from diloco_jax.fs import locations
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import reader
@@ -76,7 +76,7 @@ def _write(
     if out.resolve().is_relative_to(folder.resolve()):
       raise refusal(f'a file in the run {folder}')
   try:
-    jsonl.write_atomic(out, text)
+    disk.write_atomic(out, text)
   except OSError as e:
     raise refusal(e.strerror or str(e)) from e
 

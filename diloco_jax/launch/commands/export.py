@@ -10,7 +10,6 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import reading
 from diloco_jax.config import pretrained as pretrained_config
 from diloco_jax.config import serialization
@@ -21,14 +20,15 @@ from diloco_jax.data import tokenizer
 from diloco_jax.data import tokenizer_export
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.launch.rundir import loading
 from diloco_jax.models import lora
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
 from diloco_jax.pretrained import peft_format
 from diloco_jax.pretrained import weights
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.language_model import LanguageModelTask
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 def export(

@@ -9,7 +9,6 @@ import sys
 import jax
 
 from diloco_jax import extensions
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import reading
 from diloco_jax.config import overrides
 from diloco_jax.config import tasks
@@ -21,12 +20,13 @@ from diloco_jax.data.inputs.base import Message
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
-from diloco_jax.launch import data_check
-from diloco_jax.launch import preparation
+from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.rundir import loading
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.run_dir import RunDir
 
 
 def evaluate(

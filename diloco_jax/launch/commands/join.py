@@ -11,7 +11,6 @@ import time
 from typing import Any
 
 from diloco_jax import extensions
-from diloco_jax.bucket import locations
 from diloco_jax.bucket import writing
 from diloco_jax.config import overrides
 from diloco_jax.config import user_code
@@ -19,40 +18,30 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
-from diloco_jax.launch import data_check
-from diloco_jax.launch import preparation
-from diloco_jax.launch import regrouping
-from diloco_jax.launch import role
-from diloco_jax.launch import user_objects
+from diloco_jax.launch.assembly import regrouping
+from diloco_jax.launch.assembly import user_objects
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles import multihost
+from diloco_jax.launch.roles import process
+from diloco_jax.launch.roles import start_up
 from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.protocol.island import state as island_state
-from diloco_jax.protocol.settings import RECONFIGURED
+from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import island_name
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
 from diloco_jax.telemetry.process_table import EXIT_RESTART
-from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
-from diloco_jax.telemetry.run_dir import EVALUATOR
-from diloco_jax.telemetry.run_dir import island_name
 from diloco_jax.transport.base import Endpoint
 from diloco_jax.transport.base import TransportOptions
 
 LOOK_EVERY_S = 0.5
-# The run still needs these islands, so a service manager must restart them.
-_EXITS = {
-  island_state.UNHEALTHY: EXIT_UNHEALTHY,
-  'alone': EXIT_RESTART,
-  RECONFIGURED: EXIT_RESTART,
-  island_state.FORGOTTEN: EXIT_RESTART,
-}
 
 
 def _transport_options(given: overrides.Given) -> TransportOptions:
@@ -158,17 +147,18 @@ def join(
       peers=peers,
     )
 
-  with role.ending_at_once(), connection:
+  with process.ending_at_once(), connection:
     endpoint, run = connect()
-    role.choose_log(run, 'island', index)
+    process.choose_log(run, 'island', index)
     user_code.check_trusted(_needed_code(run, task))
     seat = multihost.Seat(rank, run.mesh.processes, coordinator)
     peers = multihost.gather(seat, token)
     _prepare_data(run, task, address, token)
     if isinstance(peers, group.Link):
-      return _follow(run, task, peers, endpoint)
+      endpoint.close()  # Only the first process talks to the syncer.
+      return start_up.follow(run, _task(run, task), peers)
     with writing.staged(workdir, island_name(index)) as folder:
-      role.on_signals(leave.append)
+      process.on_signals(leave.append)
       _warn_of_ignored_settings(run, task, index)
       return _lead(context(endpoint, run), lambda: context(*connect()))
 
@@ -184,7 +174,7 @@ def _lead(
     outcome.params = None  # Frees the device for the next incarnation.
     outcome = island_role.run_with_restarts(renew(), renew)
   logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
-  return _EXITS.get(outcome.reason, 0)
+  return start_up.exit_code(outcome.reason, has_launcher=False)
 
 
 def _prepare_data(
@@ -193,20 +183,17 @@ def _prepare_data(
   """Tokenizes and checks the copy of the data that this host has."""
   user_code.load(_needed_code(run, task))
   own = user_objects.with_reader_of(run, task or assembly.make_task(run))
-  if data := preparation.prepare(own):
-    _compare_data(run, data, address, token)
+  recorded = functools.partial(_run_fingerprint, run, address, token)
+  start_up.prepare_data(run, own, 'this island', recorded)
 
 
-def _compare_data(
-  run: RunConfig, mine: Fingerprint, address: str, token: str
-) -> None:
-  """Says so if this island's data differs from the run's."""
-  mine = mine._replace(explicit=data_check.is_explicit(run))
+def _run_fingerprint(
+  run: RunConfig, address: str, token: str, mine: Fingerprint
+) -> Fingerprint | None:
   first = address.partition(',')[0]
   endpoint = client.open_endpoint(first, token, run.launch.transport)
   with contextlib.closing(endpoint):
-    recorded = client.ask_fingerprint(endpoint, first, mine)
-  data_check.compare('this island', mine, recorded)
+    return client.ask_fingerprint(endpoint, first, mine)
 
 
 def _task(run: RunConfig, task: Task | None) -> Task:
@@ -230,16 +217,6 @@ def _warn_of_ignored_settings(
     texts.append('launch.unequal has no effect on an island without an index')
   for text in texts:
     logs.tell(logs.WARNING, text)
-
-
-def _follow(
-  run: RunConfig, task: Any, link: group.Link, endpoint: Endpoint
-) -> int:
-  """All but the first process of an island."""
-  endpoint.close()  # Only the first process talks to the syncer.
-  role.on_signals(lambda reason: None)  # the first one gets them too
-  reason = island_role.follow(run, _task(run, task), link)
-  return EXIT_PEER_LOST if reason in _EXITS else 0
 
 
 def evaluate(
@@ -270,8 +247,7 @@ def evaluate(
     folder = staged or pathlib.Path(
       cleaning.enter_context(tempfile.TemporaryDirectory())
     )
-    task = assembly.make_task(run)
-    preparation.prepare(task)
+    task = start_up.evaluation_task(run)
     evaluation = evaluator_role.open_evaluation(
       run,
       task,
@@ -282,7 +258,7 @@ def evaluate(
     )
     evaluation.keeps_best &= staged is not None
     stop: list[str] = []
-    role.on_signals(stop.append)
+    process.on_signals(stop.append)
     evaluation.begin()
     code = _wait_for_end(evaluation, stop, run.sync.limits.alone_s)
     evaluation.finish(should_stop=lambda: stop or code)

@@ -6,11 +6,11 @@ from diloco_jax.config import serialization
 from diloco_jax.config import user_code
 from diloco_jax.launch import assembly
 from diloco_jax.launch.rundir import changes
+from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation.replay import DifferenceError
 from diloco_jax.storage import named
 from diloco_jax.storage import payloads
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape
 
 
 def reproduce(workdir: pathlib.Path) -> int:

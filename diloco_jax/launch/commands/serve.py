@@ -5,9 +5,9 @@ this one starts, and starts again when they die.
 """
 
 import contextlib
+import math
 import pathlib
 import signal
-import time
 from typing import Any
 
 from diloco_jax import extensions
@@ -16,27 +16,28 @@ from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch import role
-from diloco_jax.launch import shards
-from diloco_jax.launch import tracking
+from diloco_jax.launch.assembly import shards
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import hosts
-from diloco_jax.launch.cluster.processes import POLL_S
+from diloco_jax.launch.cluster import supervision
+from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.cluster.processes import STOP_TIMEOUT_S
 from diloco_jax.launch.cluster.processes import SYNCER
 from diloco_jax.launch.cluster.processes import Processes
 from diloco_jax.launch.cluster.supervisor import Supervisor
-from diloco_jax.launch.commands import report
 from diloco_jax.launch.commands import status
-from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.roles import main
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
+from diloco_jax.launch.rundir import report
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
 from diloco_jax.telemetry.process_table import ProcessTable
-from diloco_jax.telemetry.run_dir import RunDir
 
 _PREEMPTED = 'preempted'  # The syncer has ended, and the run has not.
 
@@ -88,7 +89,7 @@ def serve(
       if done:
         print(done)  # noqa: T201
         return 0
-    role.choose_log(run, 'syncer', 0)
+    process.choose_log(run, 'syncer', 0)
     with tracking.uploading(run, workdir):
       if run.sync.shards > 1:
         status_told = _serve_shards(run, workdir, task)
@@ -123,7 +124,7 @@ def _serve_alone(
   endpoint = discovery.listen(run, workdir)
   _invite(run, workdir, endpoint.address)
   with contextlib.ExitStack() as page:
-    reason = role.run_syncer(
+    reason = main.run_syncer(
       run,
       task,
       workdir,
@@ -171,16 +172,18 @@ def _serve_shards(
     run, workdir, processes, view, _tell, only_syncers=True
   )
   stop: list[str] = []
-  role.on_signals(stop.append)
+  process.on_signals(stop.append)
   try:
     supervisor.start_syncers()
     address = ','.join(x() for x in discovery.addresses(run, workdir))
     _invite(run, workdir, address)
     with status.serving(run, workdir):
-      while not (supervisor.over or stop or supervisor.has_lost_a_syncer):
-        view.poll()
-        supervisor.attend()
-        time.sleep(POLL_S)
+      supervision.supervise(
+        supervisor,
+        alone_s=math.inf,  # Its islands are started elsewhere.
+        after_check=view.poll,
+        should_stop=lambda: bool(stop),
+      )
   finally:
     is_preempted = (
       TERMINATED in stop and run.sync.preemptible and not supervisor.over

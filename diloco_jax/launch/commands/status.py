@@ -9,14 +9,14 @@ from typing import Any
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch.rundir import discovery
+from diloco_jax.fs import disk
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.protocol.syncer import state as syncer_state
+from diloco_jax.run_dir import RunDir
 from diloco_jax.status.dashboard import Board
 from diloco_jax.status.server import StatusServer
 from diloco_jax.status.server import is_loopback
-from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.run_dir import RunDir
 
 OFF = -1
 LOOK_EVERY_S = 3600.0
@@ -93,7 +93,7 @@ def serving(
   try:
     logs.tell('status_page', address_text(server, metrics.status_address))
     with contextlib.suppress(OSError):  # a full disk ends no run
-      jsonl.write_atomic(address_file, server.url)
+      disk.write_atomic(address_file, server.url)
     yield
   finally:
     server.close()

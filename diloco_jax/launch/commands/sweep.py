@@ -10,18 +10,18 @@ from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
 from diloco_jax import extensions
-from diloco_jax.bucket import locations
 from diloco_jax.config import flag_values
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.launch.rundir.prepare import Lock
 from diloco_jax.launch.sweeps import design
 from diloco_jax.launch.sweeps import results
 from diloco_jax.launch.sweeps import running
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry.analysis import reader
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 def parse_grid(config: ConfigDict, words: Sequence[str]) -> design.Grid:

@@ -16,7 +16,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch import preparation
+from diloco_jax.launch.corpus import preparation
 
 
 def tokenize(run: RunConfig, out: pathlib.Path) -> str:

@@ -21,25 +21,27 @@ from diloco_jax.errors import UserError
 from diloco_jax.island import skipping
 from diloco_jax.island import topologies
 from diloco_jax.launch import assembly
-from diloco_jax.launch import fault_injection
-from diloco_jax.launch import platforms
-from diloco_jax.launch import role
-from diloco_jax.launch import shards
-from diloco_jax.launch import threads
-from diloco_jax.launch import tracking
+from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.cluster import fault_injection
 from diloco_jax.launch.cluster import hosts as hosts_lib
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.cluster import processes
 from diloco_jax.launch.cluster import ray_hosts
+from diloco_jax.launch.cluster import supervision
+from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.cluster.supervisor import Supervisor
-from diloco_jax.launch.commands import report
 from diloco_jax.launch.commands import status as status_lib
+from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare
+from diloco_jax.launch.rundir import report
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.priority import aside
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
@@ -49,7 +51,6 @@ from diloco_jax.telemetry.display.progress import Progress
 from diloco_jax.telemetry.display.progress import RunInfo
 from diloco_jax.telemetry.process_table import EXIT_OK
 from diloco_jax.telemetry.process_table import ProcessTable
-from diloco_jax.telemetry.run_dir import RunDir
 
 # How long a syncer may be without islands that run or will; at its end it waits
 # for the evaluator.
@@ -148,6 +149,7 @@ class TrainingRun:
     ready = RunDir(self._workdir).ready(0)
     deadline = time.monotonic() + processes.READY_TIMEOUT_S
     while not ready.exists() and supervisor.islands[0].child is first:
+      supervisor.attend()
       self._look()
       if time.monotonic() > deadline:
         break
@@ -164,7 +166,8 @@ class TrainingRun:
     self._evaluates_here = True
 
   def _look(self) -> None:
-    self._supervisor.attend()
+    if self._supervisor.syncer.done:  # nobody new finds the other shards
+      self._supervisor.dismiss_newcomers()
     self._look_for_room()
     if self._injector is not None and self._view.standing:
       self._injector.begin()  # the first island has joined
@@ -183,27 +186,21 @@ class TrainingRun:
   def _watch(self) -> str:
     """Until the syncer has ended the run, or nobody is left to go on."""
     supervisor = self._supervisor
-    alone_since = time.monotonic()
-    while not supervisor.over:
-      self._look()
-      if supervisor.has_lost_a_syncer:
-        return report.FAILED
-      if supervisor.syncer.done:  # nobody new finds the other shards
-        supervisor.dismiss_newcomers()
-      if supervisor.has_islands:
-        alone_since = time.monotonic()
-      elif all(x.refusal for x in supervisor.islands):
-        supervisor.stop_syncers()
-        self.refusals = list(
-          dict.fromkeys(x.refusal for x in supervisor.islands)
-        )
-        return report.FAILED
-      elif time.monotonic() - alone_since > ALONE_S:
-        self._progress.note('no island is left; stopping')
-        self._supervisor.stop_syncers()
-        self._gather()
-        return report.FAILED
-      supervisor.wait()
+    outcome = supervision.supervise(
+      supervisor,
+      alone_s=ALONE_S,
+      after_check=self._look,
+      should_stop=lambda: all(x.refusal for x in supervisor.islands),
+    )
+    if outcome is supervision.Outcome.STOPPED:
+      self.refusals = list(dict.fromkeys(x.refusal for x in supervisor.islands))
+      supervisor.stop_syncers()
+    elif outcome is supervision.Outcome.NO_ISLANDS:
+      self._progress.note('no island is left; stopping')
+      supervisor.stop_syncers()
+      self._gather()
+    if outcome is not supervision.Outcome.COMPLETE:
+      return report.FAILED
     self._end_chaos()
     self._wait_for_islands()
     is_whole = self._gather()
@@ -303,12 +300,12 @@ def train(run: RunConfig, workdir: pathlib.Path) -> int:
 
 
 def _train_in_virtual_time(run: RunConfig, workdir: pathlib.Path) -> int:
-  from diloco_jax.launch import virtual  # It imports the simulator.
+  from diloco_jax.launch.in_process import virtual  # It imports the simulator.
 
   platforms.require()
   user_code.load(user_code.named(run))
   task = assembly.make_task(run)
-  role.choose_log(run, 'launcher', 0)
+  process.choose_log(run, 'launcher', 0)
   logs.tell('virtual', 'training in virtual time; all times are simulated')
   try:
     summary = virtual.run_in_virtual_time(task, run, workdir).summary
@@ -344,7 +341,7 @@ def train_on(
   refusals: list[str] = []
   prepared = prepare.prepare(run, workdir, devices_each=hosts.devices_each)
   run, task = prepared.run, prepared.task
-  role.choose_log(run, 'launcher', 0)
+  process.choose_log(run, 'launcher', 0)
   if prepared.again:
     done = report.is_done(run, workdir)
     if done:

@@ -16,12 +16,12 @@ from diloco_jax.island import device_codec
 from diloco_jax.island import sharding
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import layout
-from diloco_jax.launch import preparation
+from diloco_jax.launch.corpus import held_out
+from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
-from diloco_jax.launch.roles import held_out
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
 from diloco_jax.storage import named

@@ -18,17 +18,17 @@ from diloco_jax.island import validation
 from diloco_jax.island.flops import count as flops
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import kernels
-from diloco_jax.launch import methods
-from diloco_jax.launch import platforms
-from diloco_jax.launch import preparation
-from diloco_jax.launch import unused_settings
+from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.assembly import unused_settings
 from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.cluster import platforms
+from diloco_jax.launch.corpus import held_out
+from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
-from diloco_jax.launch.roles import held_out
 from diloco_jax.models import attention as attention_lib
 from diloco_jax.models import cross_entropy
 from diloco_jax.models.attention import Choice

@@ -5,8 +5,8 @@ import dataclasses
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import topologies
-from diloco_jax.launch.benchmark import fitting
 from diloco_jax.launch.planner import estimate
+from diloco_jax.launch.planner import fitting
 from diloco_jax.telemetry import logs
 
 

@@ -20,22 +20,22 @@ from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
-from diloco_jax.launch.roles import held_out
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.corpus import held_out
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import recorder
-from diloco_jax.launch.rundir import best_model
-from diloco_jax.launch.rundir import discovery
-from diloco_jax.launch.rundir import model_state
+from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import model_state
 from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import tape
+from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.logs import duration_text
-from diloco_jax.telemetry.run_dir import EVALUATOR
-from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport import base as transport
 
 SAMPLE_BYTES = 160

@@ -26,11 +26,11 @@ from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.profiling import Profile
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
-from diloco_jax.launch import kernels
-from diloco_jax.launch import layout
+from diloco_jax.launch.assembly import kernels
 from diloco_jax.launch.cluster.backoff import Restarts
+from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.planner import device_memory
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
@@ -41,6 +41,8 @@ from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import FAST_REJOIN
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
 from diloco_jax.runtime import xla
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.priority import aside
@@ -48,8 +50,6 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.metrics import DataTimes
 from diloco_jax.telemetry.metrics import MetricsWriter
-from diloco_jax.telemetry.run_dir import RunDir
-from diloco_jax.telemetry.run_dir import island_name
 from diloco_jax.transport import base as transport
 
 _NO_LOCK = contextlib.nullcontext()

@@ -25,8 +25,8 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
-from diloco_jax.launch import platforms
 from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.runtime import sockets
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PEER_LOST

@@ -20,17 +20,17 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.hook import Island
-from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
 from diloco_jax.runtime.clock import Clock
-from diloco_jax.telemetry import tape
-from diloco_jax.telemetry import tape_records
-from diloco_jax.telemetry import tape_recovery
+from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.telemetry.event_log import tape_recovery
+from diloco_jax.telemetry.event_log.tape_segments import Sealing
 from diloco_jax.telemetry.metrics import MetricsWriter
-from diloco_jax.telemetry.run_dir import RunDir
-from diloco_jax.telemetry.run_dir import island_name
-from diloco_jax.telemetry.tape_segments import Sealing
 
 # Lines waiting to be written. Beyond, a syncer waits for the disk, and the tape
 # of an island ends.

@@ -10,19 +10,21 @@ from typing import Any
 from diloco_jax.bucket import staging
 from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
-from diloco_jax.launch import shards
+from diloco_jax.launch.assembly import shards
+from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.roles.recorder import syncer_sealing_of
 from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.launch.rundir import resume as resume_lib
-from diloco_jax.launch.rundir.milestones import Milestones
+from diloco_jax.launch.saved_models.milestones import Milestones
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.loop import Loop
 from diloco_jax.storage import parameters
@@ -31,9 +33,7 @@ from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.store import NotFiniteError
 from diloco_jax.syncer.store import Store
-from diloco_jax.telemetry import tape_records
-from diloco_jax.telemetry.run_dir import SYNCER
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape_records
 from diloco_jax.transport import base as transport
 
 ROW_EVERY_S = 1.0

@@ -10,7 +10,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.serialization import Change
 from diloco_jax.launch import assembly
-from diloco_jax.launch import shards
+from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.telemetry import logs

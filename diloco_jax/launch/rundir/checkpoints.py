@@ -6,14 +6,14 @@ import pathlib
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
-from diloco_jax.launch import shards
+from diloco_jax.launch.assembly import shards
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.storage.checkpoints import check_folder
 from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.run_dir import SYNCER
-from diloco_jax.telemetry.run_dir import RunDir
-from diloco_jax.telemetry.run_dir import island_name
 
 
 def run_id(token: str) -> str:

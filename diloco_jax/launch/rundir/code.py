@@ -12,8 +12,8 @@ from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.fs import disk
+from diloco_jax.run_dir import RunDir
 
 
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
@@ -23,7 +23,7 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
       {'path': str(x), 'relative': os.path.relpath(x, workdir.resolve())}
       for x in extensions.search_folders(paths.values())
     ]
-    jsonl.write_atomic(RunDir(workdir).code, json.dumps({'folders': folders}))
+    disk.write_atomic(RunDir(workdir).code, json.dumps({'folders': folders}))
     if run.launch.runtime == 'ray' and run.launch.ray_address:
       _copy(extensions.own_modules(paths.values()), workdir)
 

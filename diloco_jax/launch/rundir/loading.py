@@ -17,16 +17,16 @@ from diloco_jax.errors import UserError
 from diloco_jax.island import frozen
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
-from diloco_jax.launch import user_objects
+from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.rundir import code
-from diloco_jax.launch.rundir import model_state
 from diloco_jax.launch.rundir import task_object
-from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.saved_models import model_state
+from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pretrained import architecture
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.language_model import LanguageModelTask
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 class _Pair(NamedTuple):

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 import contextlib
-import fcntl
 import json
 import os
 import pathlib
@@ -22,31 +21,31 @@ from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
+from diloco_jax.fs import disk
 from diloco_jax.island import frozen
 from diloco_jax.launch import assembly
-from diloco_jax.launch import data_check
-from diloco_jax.launch import departures
-from diloco_jax.launch import preparation
-from diloco_jax.launch import tracking
-from diloco_jax.launch import unused_settings
-from diloco_jax.launch.rundir import best_model
+from diloco_jax.launch.assembly import departures
+from diloco_jax.launch.assembly import unused_settings
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.cluster import heartbeat
+from diloco_jax.launch.cluster import tracking
+from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.rundir import changes
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import code
-from diloco_jax.launch.rundir import discovery
-from diloco_jax.launch.rundir import heartbeat
 from diloco_jax.launch.rundir import resume as resume_lib
-from diloco_jax.launch.rundir import seeding
 from diloco_jax.launch.rundir import task_object
-from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import seeding
+from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
-from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
-from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape as tape_lib
 
 EXIT_LOST = 'lost'  # of a process whose launcher died before it
 LOOK_EVERY_S = 0.2  # for processes that are ending
@@ -65,8 +64,12 @@ class Lock:
     path.parent.mkdir(parents=True, exist_ok=True)
     self._file = path.open('a+', encoding='utf-8')
     try:
-      fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+      is_taken = not disk.lock(self._file.fileno(), wait=False)
+    except OSError as e:
+      is_taken = False
+      text = f'nothing keeps a second run out of {workdir}: {e.strerror or e}'
+      logs.tell(logs.WARNING, text)
+    if is_taken:
       self._file.seek(0)
       owner = self._file.read().strip() or 'unknown'
       self._file.close()
@@ -79,10 +82,7 @@ class Lock:
             'wait for it, end it by that pid, or name another folder',
           )
         ]
-      ) from None
-    except OSError as e:
-      text = f'nothing keeps a second run out of {workdir}: {e.strerror or e}'
-      logs.tell(logs.WARNING, text)
+      )
     try:
       self._file.truncate(0)
       os.write(self._file.fileno(), str(os.getpid()).encode())
@@ -429,7 +429,7 @@ def _write_token(workdir: pathlib.Path) -> None:
 
 
 def _set_start(workdir: pathlib.Path, wall_s: float) -> None:
-  jsonl.write_atomic(RunDir(workdir).started, json.dumps({'wall_s': wall_s}))
+  disk.write_atomic(RunDir(workdir).started, json.dumps({'wall_s': wall_s}))
 
 
 def _take_up(workdir: pathlib.Path) -> None:
@@ -449,6 +449,6 @@ def _take_up(workdir: pathlib.Path) -> None:
       row['ended_s'], row['exit'] = round(newest, 3), EXIT_LOST
   if rows:
     text = json.dumps(rows, indent=1) + '\n'
-    jsonl.write_atomic(RunDir(workdir).processes, text)
+    disk.write_atomic(RunDir(workdir).processes, text)
   for path in RunDir(workdir).ready_markers():
     path.unlink()

@@ -11,12 +11,12 @@ import numpy as np
 
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import report
-from diloco_jax.telemetry.run_dir import RunDir
-from diloco_jax.telemetry.tape import read_tape
+from diloco_jax.telemetry.event_log.tape import read_tape
 
 make_folder = prepare.make_folder  # Version 0.1.0 offered it here.
 

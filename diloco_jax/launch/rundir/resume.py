@@ -19,16 +19,19 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import folders
 from diloco_jax.island import checkpoints as island_checkpoints
 from diloco_jax.launch import assembly
-from diloco_jax.launch import methods
-from diloco_jax.launch import shards
+from diloco_jax.launch.assembly import shards
+from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.rundir import checkpoints as checkpoints_lib
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.pytrees import PyTree
-from diloco_jax.storage import folders
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
 from diloco_jax.storage import parameters
 from diloco_jax.storage.arrays import StoredArray
 from diloco_jax.storage.checkpoints import Checkpoints
@@ -37,11 +40,8 @@ from diloco_jax.syncer import snapshots
 from diloco_jax.syncer.store import Piece
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import tape_recovery
+from diloco_jax.telemetry.event_log import tape_recovery
 from diloco_jax.telemetry.jsonl import MalformedLineError
-from diloco_jax.telemetry.run_dir import SYNCER
-from diloco_jax.telemetry.run_dir import RunDir
-from diloco_jax.telemetry.run_dir import island_name
 
 _NOTHING = m.Version(0, -1), ''  # matches no version on any tape
 _START_ANEW = 'or start a new run in another folder'

@@ -6,10 +6,10 @@ from diloco_jax import extensions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
 from diloco_jax.launch import assembly
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
-from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 def record(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
@@ -19,7 +19,7 @@ def record(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
   ):
     path = RunDir(workdir).own_task
     path.parent.mkdir(exist_ok=True)
-    jsonl.write_atomic(path, type(task).__name__)
+    disk.write_atomic(path, type(task).__name__)
 
 
 def check_same(task: Task, workdir: pathlib.Path) -> None:

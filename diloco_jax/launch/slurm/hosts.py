@@ -15,7 +15,7 @@ from diloco_jax.launch.cluster.processes import SYNCER
 from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
-from diloco_jax.telemetry.run_dir import island_name
+from diloco_jax.run_dir import island_name
 
 HOST = 'slurm'  # In processes.json, where the pid is then a job number.
 RETRY_S = 30.0  # After Slurm has refused a job.

@@ -10,8 +10,8 @@ import subprocess
 import time
 from typing import NamedTuple
 
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
-from diloco_jax.telemetry.run_dir import RunDir
 
 LIST_EVERY_S = (
   10.0  # Administrators ask users not to poll the controller often.

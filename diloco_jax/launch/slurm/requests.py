@@ -12,7 +12,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
-from diloco_jax.launch import credentials
+from diloco_jax.launch.cluster import credentials
 from diloco_jax.launch.slurm import jobs
 
 SYNCER = 'syncer'

@@ -12,17 +12,17 @@ import time
 import types
 
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import disk
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import processes
-from diloco_jax.launch.commands import report
 from diloco_jax.launch.commands import train
+from diloco_jax.launch.rundir import report
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
-from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
-from diloco_jax.telemetry.run_dir import RunDir
 
 
 def attempts_file(queue: jobs.Queue) -> pathlib.Path:
@@ -86,7 +86,7 @@ def supervise(
 
     def make(own: RunConfig, task: Task) -> train.TrainingRun:
       if origin:  # The islands that still run keep their clocks.
-        jsonl.write_atomic(started, origin)
+        disk.write_atomic(started, origin)
       return _Run(own, task, workdir, cluster, signals, attempts)
 
     code = train.train_on(run, workdir, cluster, make)

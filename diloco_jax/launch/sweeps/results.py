@@ -9,8 +9,8 @@ import statistics
 
 import numpy as np
 
+from diloco_jax.fs import disk
 from diloco_jax.launch.sweeps import design
-from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
@@ -173,7 +173,7 @@ def write(
   writer = csv.DictWriter(text, rows[0], lineterminator='\n')
   writer.writeheader()
   writer.writerows(rows)
-  jsonl.write_atomic(workdir / TABLE, text.getvalue())
+  disk.write_atomic(workdir / TABLE, text.getvalue())
   arms, notes = _arms(rows), list(_notes(rows, grid))
   sections = (
     page.section('Held-out loss', _charts(curves, workdir)),
@@ -183,5 +183,5 @@ def write(
       *(f'<p>{html.escape(x)}</p>' for x in notes),
     ),
   )
-  jsonl.write_atomic(workdir / PAGE, page.document('Sweep', sections))
+  disk.write_atomic(workdir / PAGE, page.document('Sweep', sections))
   return rows, '\n'.join([comparison.as_text(_HEAD, arms), '', *notes])

@@ -12,7 +12,6 @@ import time
 from typing import TypeVar
 
 from diloco_jax import extensions
-from diloco_jax import launch
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch.sweeps import design
 from diloco_jax.tasks.base import Task
@@ -29,12 +28,13 @@ def _train(
 ) -> None:
   from diloco_jax import config as config_lib
   from diloco_jax.launch import assembly
+  from diloco_jax.launch.in_process import running
 
   folder = root / run.folder
   shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
   if task is None:
     task = assembly.make_task(config_lib.resolve(run.config))
-  launch.run(task, run.config, 'virtual', folder)
+  running.run(task, run.config, 'virtual', folder)
 
 
 def _attempt(

@@ -3,8 +3,9 @@
 import dataclasses
 import json
 import random
-from typing import Any
+from typing import Any, NamedTuple
 
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
 from diloco_jax.simulation.engine.compute import noisy
 
@@ -66,6 +67,13 @@ class TapeFile:
     for line in self.lines:
       result.append(json.loads(serialization.to_json(line)))
     return result
+
+
+class Snapshot(NamedTuple):
+  """Θ and b on disk, with what they are."""
+
+  held: tuple[tuple[m.Version, str], ...]  # version and digest
+  arrays: Any
 
 
 class Checkpoints:

@@ -1,22 +1,32 @@
 """Lets the faults of a plan strike a world."""
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from diloco_jax.chaos import plan
 from diloco_jax.simulation.engine import network
-
-if TYPE_CHECKING:
-  from diloco_jax.simulation.engine.host import Host
-  from diloco_jax.simulation.engine.island_host import IslandHost
-  from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.engine.host import Environment
+from diloco_jax.simulation.engine.host import Host
+from diloco_jax.simulation.engine.island_host import IslandHost
+from diloco_jax.simulation.engine.syncer_host import SyncerHost
 
 _EMPTY, _NEVER = 'empty', 'never'
+
+
+class Target(Environment, Protocol):
+  """A world into which faults can be injected."""
+
+  syncer: SyncerHost
+  islands: dict[int, IslandHost]
+
+  def launch(
+    self, index: int, *, from_checkpoint: bool = False
+  ) -> IslandHost: ...
 
 
 class Striker:
   """Performs one plan."""
 
-  def __init__(self, world: 'World'):
+  def __init__(self, world: Target):
     self._world = world
     self._rng = world.kernel.stream('faults')
     self._outage_s = 1.0

@@ -5,17 +5,18 @@ Work that takes time is scheduled; it is done only if the process still lives,
 and later if it stands still.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 import functools
 import operator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import Settings
+from diloco_jax.simulation.engine import disk as disk_lib
 from diloco_jax.simulation.engine.kernel import Kernel
-
-if TYPE_CHECKING:
-  from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.engine.network import Network
+from diloco_jax.simulation.scenario import Scenario
 
 React = Callable[[Any, a.Event], tuple[Any, tuple[a.Action, ...]]]
 ALIVE = -1  # no crash is due
@@ -43,11 +44,38 @@ def _but_payload(cls: type) -> Callable[[m.Message], tuple[Any, ...]]:
   return operator.attrgetter(*names)
 
 
+class Environment(Protocol):
+  """What a host uses of the world that it runs in."""
+
+  scenario: Scenario
+  settings: Settings
+  kernel: Kernel
+  network: Network
+  tape: disk_lib.TapeFile
+  snapshot: disk_lib.Snapshot | None
+  checkpoints: list[disk_lib.Checkpoints]
+  syncer: 'Host'
+  islands: Mapping[int, 'Host']
+  finished: bool
+
+  def delay(self, mean: float) -> float: ...
+  def disk(self, index: int) -> disk_lib.Disk: ...
+  def fault(self, kind: str) -> None: ...
+  def crashed(self, host: 'Host') -> None: ...
+  def crash_island(self, host: 'Host') -> None: ...
+  def crash_syncer(self, keep: int | None = None) -> None: ...
+  def on_stopped(self, host: 'Host') -> None: ...
+  def watched(
+    self, host: 'Host', old: object, event: a.Event | None, new: object,
+    actions: tuple[a.Action, ...],
+  ) -> None: ...  # fmt: skip
+
+
 class Host:
   """Base of the syncer's and the islands' hosts."""
 
   def __init__(
-    self, world: 'World', who: str, life: int, clock: Clock, react: React,
+    self, world: Environment, who: str, life: int, clock: Clock, react: React,
     check: Callable[[Any, Any], None],
   ):  # fmt: skip
     self.world = world

@@ -3,7 +3,7 @@
 import collections
 from collections.abc import Callable
 import dataclasses
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
@@ -14,11 +14,9 @@ from diloco_jax.protocol.island import state as i
 from diloco_jax.simulation.engine import network
 from diloco_jax.simulation.engine.compute import StepTimes
 from diloco_jax.simulation.engine.host import Clock
+from diloco_jax.simulation.engine.host import Environment
 from diloco_jax.simulation.engine.host import Host
 from diloco_jax.simulation.engine.symbolic_backend import IslandContents
-
-if TYPE_CHECKING:
-  from diloco_jax.simulation.engine.world import World
 
 SYNCER = 'syncer'
 GOES_OUT_S = 8.0  # what a process has sent still goes out after it stopped
@@ -35,7 +33,7 @@ class IslandHost(Host):
   """One process of one island. Its successor is another object."""
 
   def __init__(
-    self, world: 'World', index: int, life: int, clock: Clock,
+    self, world: Environment, index: int, life: int, clock: Clock,
     contents: IslandContents, saved: Saved | None,
   ):  # fmt: skip
     super().__init__(

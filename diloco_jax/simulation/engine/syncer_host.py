@@ -1,6 +1,6 @@
 """The syncer's process in virtual time."""
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
@@ -11,27 +11,19 @@ from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.simulation.engine import network
+from diloco_jax.simulation.engine.disk import Snapshot
 from diloco_jax.simulation.engine.host import Clock
+from diloco_jax.simulation.engine.host import Environment
 from diloco_jax.simulation.engine.host import Host
 from diloco_jax.simulation.engine.symbolic_backend import SyncerContents
 from diloco_jax.simulation.engine.symbolic_backend import Theta
-
-if TYPE_CHECKING:
-  from diloco_jax.simulation.engine.world import World
-
-
-class Snapshot(NamedTuple):
-  """Θ and b on disk, with what they are."""
-
-  held: tuple[tuple[m.Version, str], ...]  # version and digest
-  arrays: Any
 
 
 class SyncerHost(Host):
   """One process of the syncer."""
 
   def __init__(
-    self, world: 'World', life: int, clock: Clock, contents: SyncerContents
+    self, world: Environment, life: int, clock: Clock, contents: SyncerContents
   ):
     super().__init__(
       world, 'syncer', life, clock, machine.react, invariants.check_syncer

@@ -12,6 +12,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.engine import symbolic_backend
 from diloco_jax.simulation.engine.disk import Checkpoints
 from diloco_jax.simulation.engine.disk import Disk
+from diloco_jax.simulation.engine.disk import Snapshot
 from diloco_jax.simulation.engine.disk import TapeFile
 from diloco_jax.simulation.engine.fault_injection import Striker
 from diloco_jax.simulation.engine.host import Clock
@@ -20,7 +21,6 @@ from diloco_jax.simulation.engine.island_host import IslandHost
 from diloco_jax.simulation.engine.kernel import Kernel
 from diloco_jax.simulation.engine.kernel import collecting_rarely
 from diloco_jax.simulation.engine.network import Network
-from diloco_jax.simulation.engine.syncer_host import Snapshot
 from diloco_jax.simulation.engine.syncer_host import SyncerHost
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario

@@ -7,10 +7,10 @@ from typing import NamedTuple
 import numpy as np
 
 from diloco_jax.telemetry import scalars
-from diloco_jax.telemetry import tape_records
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.event_log import tape_records
 
 Values = Mapping[str, object]
 Table = list[tuple[object, ...]]  # Rows of a name and one value per run.

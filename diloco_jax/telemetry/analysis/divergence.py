@@ -2,8 +2,8 @@
 
 import statistics
 
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.analysis import reader
-from diloco_jax.telemetry.run_dir import RunDir
 
 # The relative rise that counts. Training losses are noisier than held-out ones,
 # and may come from other data.

@@ -8,13 +8,13 @@ import pathlib
 import sys
 from typing import Any
 
+from diloco_jax import run_dir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import run_dir
 from diloco_jax.telemetry import state_cache
-from diloco_jax.telemetry import tape_segments
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import goodput
+from diloco_jax.telemetry.event_log import tape_segments
 
 Row = dict[str, Any]
 

@@ -8,11 +8,11 @@ import pathlib
 from typing import Any
 
 from diloco_jax import errors
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
-from diloco_jax.telemetry import shards
-from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import shards
+from diloco_jax.telemetry.event_log import tape as tape_lib
 
 Row = dict[str, Any]
 

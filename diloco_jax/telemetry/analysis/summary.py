@@ -9,7 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from diloco_jax.fs import disk
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import accounting
@@ -17,7 +19,6 @@ from diloco_jax.telemetry.analysis import divergence
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
-from diloco_jax.telemetry.run_dir import RunDir
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -289,7 +290,7 @@ def write_summary(
   """Writes summary.json atomically."""
   path = RunDir(workdir).summary
   text = json.dumps(jsonl.finite(summary), indent=2, allow_nan=False)
-  jsonl.write_atomic(path, text + '\n')
+  disk.write_atomic(path, text + '\n')
   return path
 
 

@@ -13,7 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from diloco_jax.telemetry import jsonl
+from diloco_jax.fs import disk
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults as faults_lib
@@ -22,7 +23,6 @@ from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
 from diloco_jax.telemetry.logs import duration_text
-from diloco_jax.telemetry.run_dir import RunDir
 
 ROUNDS_MAX = 200  # rounds listed one by one
 SKIPPED_MAX = 200  # skipped steps listed one by one
@@ -516,5 +516,5 @@ def write_report(workdir: str | os.PathLike) -> pathlib.Path:
     UserError: it is not the folder of a run.
   """
   path = RunDir(workdir).report
-  jsonl.write_atomic(path, render(reader.load(workdir, strict=False)))
+  disk.write_atomic(path, render(reader.load(workdir, strict=False)))
   return path

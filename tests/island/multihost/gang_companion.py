@@ -25,8 +25,8 @@ from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.sharding import MeshOptions
 from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch import role
 from diloco_jax.launch.roles import multihost
+from diloco_jax.launch.roles import process
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
@@ -256,5 +256,5 @@ def main():
 
 
 if __name__ == '__main__':
-  with role.ending_at_once():
+  with process.ending_at_once():
     main()

@@ -20,11 +20,11 @@ from diloco_jax import main
 from diloco_jax.config import files
 from diloco_jax.island import sharding
 from diloco_jax.launch.benchmark import comparison
-from diloco_jax.launch.benchmark import fitting
 from diloco_jax.launch.benchmark import results
 from diloco_jax.launch.benchmark import supervisor
 from diloco_jax.launch.benchmark import timing
 from diloco_jax.launch.benchmark import workload
+from diloco_jax.launch.planner import fitting
 from diloco_jax.launch.planner import footprint
 from diloco_jax.models import attention
 

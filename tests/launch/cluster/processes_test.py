@@ -14,7 +14,7 @@ ROOT = pathlib.Path(__file__).parents[3]
 # A role that fails as one whose exchange fails: the cause is chained.
 FAILING = """
 import sys
-from diloco_jax.launch import role
+from diloco_jax.launch.roles import main as role
 def fail(args):
   try:
     raise MemoryError('no 3 GB left\\non this device')

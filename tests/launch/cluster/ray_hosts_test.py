@@ -11,7 +11,7 @@ from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
-from diloco_jax.launch import credentials
+from diloco_jax.launch.cluster import credentials
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_cluster
 from diloco_jax.launch.cluster import ray_hosts

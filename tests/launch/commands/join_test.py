@@ -11,12 +11,12 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
+from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.commands import join
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import results
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state

@@ -6,13 +6,13 @@ from unittest import mock
 from diloco_jax import config as config_lib
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.launch import assembly
-from diloco_jax.launch import role
 from diloco_jax.launch.commands import join
+from diloco_jax.launch.roles import main as role
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import results
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry.process_table import EXIT_RESTART
-from diloco_jax.telemetry.run_dir import RunDir
 from diloco_jax.transport import grpc
 
 

@@ -7,7 +7,7 @@ import pathlib
 from absl.testing import absltest
 
 import diloco_jax
-from diloco_jax.launch.commands import report
+from diloco_jax.launch.rundir import report
 from tests.launch.threads_test import LineTask
 from tests.launch.threads_test import make_config
 

@@ -16,7 +16,7 @@ from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
 from diloco_jax.launch import assembly
-from diloco_jax.launch import preparation
+from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import tpu_compiler

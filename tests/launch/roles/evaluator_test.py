@@ -17,9 +17,9 @@ from diloco_jax import config as config_lib
 from diloco_jax.data import corpus
 from diloco_jax.island.evaluator import Snapshot
 from diloco_jax.launch import assembly
-from diloco_jax.launch import client
+from diloco_jax.launch.corpus import held_out
+from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import evaluator as evaluator_role
-from diloco_jax.launch.roles import held_out
 
 ROWS = 4
 PARAMS = {'w': np.zeros(1, np.float32)}

@@ -9,8 +9,8 @@ import pytest
 import diloco_jax
 from diloco_jax.launch import assembly
 from diloco_jax.launch.commands import replay
+from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation import replay as decisions
-from diloco_jax.telemetry.run_dir import RunDir
 from tests.launch import lending_test
 from tests.launch.user_objects_test import Ramp
 from tests.launch.user_objects_test import make_config

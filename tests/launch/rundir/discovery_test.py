@@ -5,7 +5,7 @@ import pathlib
 from absl.testing import absltest
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch.rundir import discovery
+from diloco_jax.launch.cluster import discovery
 
 
 class ListenTest(absltest.TestCase):

@@ -16,9 +16,9 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
-from diloco_jax.launch import virtual
-from diloco_jax.launch.rundir import milestones
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.launch.in_process import virtual
+from diloco_jax.launch.saved_models import milestones
+from diloco_jax.run_dir import RunDir
 from tests.launch.commands import train_test
 
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import diloco_jax
-from diloco_jax.launch.rundir import newest
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.launch.saved_models import newest
+from diloco_jax.run_dir import RunDir
 from tests.launch.rundir import resume_test as runs
 
 

@@ -14,7 +14,7 @@ import numpy as np
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch.rundir import heartbeat
+from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.storage.checkpoints import Checkpoints
 

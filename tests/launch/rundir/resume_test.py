@@ -17,14 +17,14 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch import threads
+from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import discovery
 from diloco_jax.launch.rundir import prepare as prepare_lib
 from diloco_jax.launch.rundir import resume as resume_lib
+from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import parameters
-from diloco_jax.telemetry import tape as tape_lib
-from diloco_jax.telemetry.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape as tape_lib
 
 STEPS = 16
 RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility' / 'v0_1_0'

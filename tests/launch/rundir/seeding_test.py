@@ -13,8 +13,8 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.errors import UserError
-from diloco_jax.launch import role
 from diloco_jax.launch.commands import serve
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.tasks.parameters_only import ParametersOnly
 
@@ -107,9 +107,9 @@ def test_connect(
     arguments = {'params': ours}
   addresses = queue.Queue()
   monkeypatch.setattr(serve, '_invite', lambda *x: addresses.put(x[-1]))
-  monkeypatch.setattr(role, 'on_signals', lambda handler: None)
-  monkeypatch.setattr(role, 'ending_at_once', contextlib.nullcontext)
-  monkeypatch.setattr(role, 'choose_log', lambda *args: None)
+  monkeypatch.setattr(process, 'on_signals', lambda handler: None)
+  monkeypatch.setattr(process, 'ending_at_once', contextlib.nullcontext)
+  monkeypatch.setattr(process, 'choose_log', lambda *args: None)
   with concurrent.futures.ThreadPoolExecutor() as pool:
     run = configured(**settings)
     served = pool.submit(launch.serve, run, tmp_path, **arguments)

@@ -19,7 +19,7 @@ from diloco_jax.config import resume
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch.rundir import warm_start
+from diloco_jax.launch.saved_models import warm_start
 from tests.pretrained import tiny_models
 
 RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility' / 'v0_1_0'

@@ -1,0 +1,335 @@
+"""Runs each subcommand: its arguments in, its exit code out.
+
+Importing JAX takes seconds, so each function parses its flags first.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+import contextlib
+import dataclasses
+import functools
+import os
+import pathlib
+import sys
+
+from absl import flags
+
+from diloco_jax import launch
+from diloco_jax.cli import output
+from diloco_jax.cli import parser
+from diloco_jax.config import serialization
+from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
+from diloco_jax.run_dir import RunDir
+
+
+def _parse(verb: str, words: Sequence[str]) -> flags.FlagValues:
+  values = flags.FlagValues()
+  parser.parse(['', verb, *words], values)
+  if verb in ('train', 'slurm'):
+    from diloco_jax.launch.cluster import credentials
+
+    credentials.forward(values.env or ())
+  return values
+
+
+def _start(
+  verb: str,
+  words: Sequence[str],
+  start: Callable[[RunConfig, pathlib.Path], int],
+) -> int:
+  """A stored run is restored first, because its settings affect the config."""
+  *settings, workdir = parser.run_arguments(verb, _parse(verb, words))
+  from diloco_jax.bucket import writing
+
+  with writing.staged(workdir) as folder:
+    return start(parser.new_run(*settings, folder), folder)
+
+
+def train(words: Sequence[str]) -> int:
+  return _start('train', words, launch.train)
+
+
+def syncer(words: Sequence[str]) -> int:
+  return _start('syncer', words, launch.serve)
+
+
+def slurm(words: Sequence[str]) -> int:
+  os.environ['JAX_PLATFORMS'] = 'cpu'  # A login node's GPUs are not the run's.
+  args = _parse('slurm', words)
+  from diloco_jax.launch.slurm import command
+  from diloco_jax.launch.slurm import requests
+
+  if args.cancel and args.workdir is not None:
+    return command.cancel(args.workdir.absolute(), dry_run=args.dry_run)
+  run = parser.new_run(*parser.run_arguments('slurm', args))
+  names = (x.name for x in dataclasses.fields(requests.Options))
+  given = {x: args[x].value for x in names if args[x].present}
+  return command.submit(
+    run,
+    args.workdir.absolute(),
+    requests.Options(**given),
+    words,
+    dry_run=args.dry_run,
+    supervises=args.supervise,
+  )
+
+
+def _planned(
+  verb: str, words: Sequence[str]
+) -> tuple[flags.FlagValues, RunConfig]:
+  with output.diverted():  # A config file may print.
+    args = _parse(verb, words)
+    return args, parser.planned_run(*parser.run_arguments(verb, args))
+
+
+def plan(words: Sequence[str]) -> int:
+  with output.diverted():  # A config file may print.
+    args = _parse('plan', words)
+    own = args.config.mesh.topology if args.config else ''
+    run = parser.planned_run(*parser.run_arguments('plan', args))
+    from diloco_jax.launch.planner import retargeting
+
+    run = retargeting.for_plan(run, own, parser.settings(args))
+  if not args.json:
+    return launch.plan(run)
+  with output.diverted():
+    from diloco_jax.launch.planner import estimate
+    from diloco_jax.launch.planner import report as report_lib
+
+    found = estimate.compiled_plan(run)
+  print(report_lib.as_json(*found))  # noqa: T201
+  return 0 if report_lib.fits(*found) else 1
+
+
+def benchmark(words: Sequence[str]) -> int:
+  args, run = _planned('benchmark', words)
+  from diloco_jax.launch.benchmark import results
+  from diloco_jax.launch.benchmark import supervisor
+
+  if args.part is not None:
+    return _benchmark_part(args, run)
+  command = [sys.executable, '-m', 'diloco_jax', 'benchmark', *words]
+  found = supervisor.run(command, args.time_limit_s)
+  lines = [results.as_json(found)] if args.json else results.lines(found)
+  print('\n'.join(lines))  # noqa: T201
+  return 0 if found.passed else 1
+
+
+def _benchmark_part(args: flags.FlagValues, run: RunConfig) -> int:
+  from diloco_jax.launch.benchmark import parts
+  from diloco_jax.launch.benchmark import results
+
+  records = parts.records(
+    args.part,
+    run,
+    parser.settings(args),
+    rank=args.rank,
+    coordinator=args.coordinator or '',
+    time_limit_s=args.time_limit_s,
+  )
+  while True:
+    with output.diverted():
+      record = next(records, None)
+    if record is None:
+      return 0
+    print(results.encode(*record), flush=True)  # noqa: T201
+
+
+def tokenize(words: Sequence[str]) -> int:
+  args = _parse('tokenize', words)
+  run = parser.planned_run(*parser.run_arguments('tokenize', args))
+  if args.out is None and not args.show:
+    fix = 'for example --out=tokens, or --show=3'
+    raise UserError([Problem('--out', 'nothing', 'a value', fix)])
+  from diloco_jax.launch.commands import tokenize as tokenize_lib
+
+  for example in tokenize_lib.show(run, args.show) if args.show else ():
+    print(example)  # noqa: T201
+  if args.out is not None:
+    print(f'train with {tokenize_lib.tokenize(run, args.out)}')  # noqa: T201
+  return 0
+
+
+def island(words: Sequence[str]) -> int:
+  args = _parse('island', words)
+  return launch.join(
+    args.syncer,
+    args.token_file,
+    index=args.index,
+    workdir=args.workdir,
+    given=list(parser.settings(args).items()),
+    rank=args.rank,
+    coordinator=args.coordinator or '',
+  )
+
+
+def evaluator(words: Sequence[str]) -> int:
+  args = _parse('evaluator', words)
+  given = list(parser.settings(args).items())
+  return launch.evaluate(
+    args.syncer, args.token_file, workdir=args.workdir, given=given
+  )
+
+
+def report(words: Sequence[str]) -> int:
+  args = _parse('report', words)
+  return launch.report(args.workdir)
+
+
+def compare(words: Sequence[str]) -> int:
+  split = parser.split_words(words, booleans=())
+  folders = [x.text for x in split if not x.text.startswith('-')]
+  named = [
+    x.text if x.value is None else f'--{x.name}={x.value}'
+    for x in split
+    if x.text.startswith('-')
+  ]
+  args = _parse('compare', named)
+  from diloco_jax.launch.commands import compare as compare_lib
+
+  tables = compare_lib.compare(folders, args.out)
+  print(f'{tables}\n\nplots: {args.out}')  # noqa: T201
+  return 0
+
+
+def status(words: Sequence[str]) -> int:
+  args = _parse('status', words)
+  return launch.show(args.workdir, args.address, args.port)
+
+
+def simulate(words: Sequence[str]) -> int:
+  args = _parse('simulate', words)
+  from diloco_jax.simulation import command
+
+  if args.scenario is not None:
+    return command.rerun(args.scenario)
+  jobs = args.jobs or os.cpu_count() or 1
+  return command.simulate(args.seeds, args.mode, jobs)
+
+
+def goodput(words: Sequence[str]) -> int:
+  args = _parse('goodput', words)
+  from diloco_jax.config import fleet
+  from diloco_jax.simulation.fleet import command
+
+  config = fleet.default_config() if args.config is None else args.config
+  request = fleet.resolve(config, list(parser.settings(args).items()))
+  locations.require_local(args.workdir, '--workdir')
+  if args.workdir.exists() and not args.workdir.is_dir():
+    raise UserError([Problem('--workdir', 'a file', 'a directory', '')])
+  do = command.optimize if args.optimize else command.compare
+  return do(request, args.workdir)
+
+
+def replay(words: Sequence[str]) -> int:
+  args = _parse('replay', words)
+  from diloco_jax.bucket import reading
+  from diloco_jax.simulation import replay as simulation_replay
+
+  workdir = reading.local(args.workdir, reading.EVENT_LOGS)
+  if (given := parser.settings(args)) and RunDir(workdir).config.is_file():
+    user_code.trust_given(serialization.load(workdir), given)
+  reproduce = None
+  if RunDir(workdir).payloads.is_dir():  # The merges can be recomputed.
+    from diloco_jax.launch.commands import replay as replay_lib
+
+    reproduce = functools.partial(replay_lib.reproduce, workdir)
+  return simulation_replay.main(workdir, reproduce)
+
+
+def export(words: Sequence[str]) -> int:
+  args = _parse('export', words)
+  from diloco_jax.launch.commands import export as export_lib
+
+  export_lib.export(
+    args.workdir, args.out, args.dtype, step=args.step, adapter=args.adapter
+  )
+  print(f'exported to {args.out}')  # noqa: T201
+  return 0
+
+
+def evaluate(words: Sequence[str]) -> int:
+  args = _parse('evaluate', words)
+  from diloco_jax.launch.commands import inference
+
+  metrics = inference.evaluate(
+    args.workdir,
+    data=args.data,
+    field=args.field,
+    tokens=args.tokens,
+    step=args.step,
+  )
+  for name in dict.fromkeys(('loss', 'perplexity', 'accuracy', *metrics)):
+    if name in metrics and name not in ('tokens', 'capped'):
+      print(f'{name}: {metrics[name]:.4f}')  # noqa: T201
+  print(f'tokens: {int(metrics["tokens"])}')  # noqa: T201
+  return 0
+
+
+def sweep(words: Sequence[str]) -> int:
+  args = _parse('sweep', words)
+  given = parser.settings(args)
+  problems = [
+    Problem(f'--{x}', 'nothing', 'a value', 'see --help')
+    for x in ('config', 'workdir')
+    if args[x].value is None
+  ]
+  if given.get('launch.runtime', 'virtual') != 'virtual':
+    got = given['launch.runtime']
+    problems.append(Problem('--config.launch.runtime', got, 'virtual', ''))
+  if 'seed' in given and args.seeds:
+    problems.append(
+      Problem('--config.seed, --seeds', 'both', 'one of them', '')
+    )
+  if problems:
+    raise UserError(problems)
+  from diloco_jax.launch.commands import sweep as sweep_lib
+
+  rows = sweep_lib.sweep(
+    args.config,
+    args.workdir,
+    grid=sweep_lib.parse_grid(args.config, args.grid or ()),
+    arms=args.arms and sweep_lib.load_arms(args.arms),
+    seeds=args.seeds,
+    baseline=args.baseline,
+    jobs=args.jobs,
+  )
+  return int(any(x['status'] != 'ok' for x in rows))
+
+
+def _typed_lines() -> Iterator[str]:
+  """Yields the lines of standard input, and prompts for them in a terminal."""
+  with contextlib.suppress(EOFError):
+    while True:
+      if line := input('> ' if sys.stdin.isatty() else '').strip():
+        yield line
+
+
+def sample(words: Sequence[str]) -> int:
+  args = _parse('sample', words)
+  if args.system is not None and not args.chat:
+    raise UserError([Problem('--system', 'a value without --chat', '', '')])
+  if args.prompt is None and not args.chat:
+    raise UserError([Problem('--prompt', 'nothing', 'a value', 'see --help')])
+  from diloco_jax.launch.commands import inference
+
+  options = {
+    x: args[x].value for x in ('tokens', 'temperature', 'seed', 'step')
+  }
+  if not args.chat:
+    print(inference.sample(args.workdir, args.prompt, **options))  # noqa: T201
+    return 0
+  questions = _typed_lines() if args.prompt is None else [args.prompt]
+  for answer in inference.chat(
+    args.workdir, questions, system=args.system, **options
+  ):
+    print(answer, flush=True)  # noqa: T201
+  return 0
+
+
+VERBS: dict[str, Callable[[Sequence[str]], int]] = {
+  name: globals()[name] for name in parser.VERBS
+}

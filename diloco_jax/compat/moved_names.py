@@ -1,0 +1,28 @@
+"""Functions of commit f1fb748 that have moved to another module."""
+
+from diloco_jax.fs import disk
+from diloco_jax.fs import locations
+from diloco_jax.launch.cluster import processes
+from diloco_jax.launch.roles import main
+from diloco_jax.launch.roles import process
+
+NAMES: dict[str, dict[str, object]] = {
+  'data.token_cache.folders': {
+    'write_atomically': lambda file, text: disk.write_atomic(file, text)
+  },
+  'data.token_cache.manifest': {'is_url': lambda path: locations.is_url(path)},
+  'launch.role': {
+    'LOST_FIRST_S': process.LOST_FIRST_S,
+    'SAME_SIGNAL_S': process.SAME_SIGNAL_S,
+    'SPOIL': processes.SPOIL,
+    'choose_log': process.choose_log,
+    'ending_at_once': process.ending_at_once,
+    'on_signals': process.on_signals,
+    'run_syncer': main.run_syncer,
+    'told': process.told,
+  },
+  'telemetry.jsonl': {
+    'replacing': disk.replacing,
+    'write_atomic': disk.write_atomic,
+  },
+}

@@ -1,0 +1,1 @@
+"""Local files and URLs: locations, durable writes and locks."""

@@ -1,0 +1,406 @@
+"""From a configuration to the parts of a run: task, layout, settings.
+
+Every participant assembles its own from the same configuration; the layout's
+fingerprint tells whether they agree.
+"""
+
+import dataclasses
+import pathlib
+from typing import Any
+
+import jax
+from jax.sharding import AbstractMesh
+
+from diloco_jax import algorithm as A
+from diloco_jax import extensions
+from diloco_jax.config import overrides
+from diloco_jax.config import tasks
+from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import feed
+from diloco_jax.data.samples import Lease
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.island import frozen
+from diloco_jax.island import sharding
+from diloco_jax.island import topologies
+from diloco_jax.island import validation
+from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch.assembly import regrouping
+from diloco_jax.launch.assembly import task_factory
+from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.exchange.layout import Layout as Layout
+from diloco_jax.launch.exchange.layout import layout as layout
+from diloco_jax.launch.exchange.layout import make_fragments as make_fragments
+from diloco_jax.launch.saved_models import seeding
+from diloco_jax.launch.saved_models import warm_start
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runtime import allocator
+from diloco_jax.runtime import xla
+from diloco_jax.storage import parameters
+from diloco_jax.syncer.store import Store
+from diloco_jax.tasks import image_classification
+from diloco_jax.tasks import language_model
+from diloco_jax.tasks import masked_language_model
+from diloco_jax.tasks.base import Task
+from diloco_jax.tasks.parameters_only import ParametersOnly
+from diloco_jax.telemetry import logs
+
+TASKS: dict[str, Any] = {
+  tasks.LANGUAGE_MODEL: language_model.LanguageModelTask,
+  tasks.MASKED_LANGUAGE_MODEL: (masked_language_model.MaskedLanguageModelTask),
+  tasks.IMAGE_CLASSIFICATION: (image_classification.ImageClassificationTask),
+}
+
+
+def make_task(run: RunConfig) -> Any:
+  """The task that the configuration names."""
+  if extensions.is_path(run.task):
+    return task_factory.make(run)
+  data = dataclasses.replace(run.data, batch=run.island_batch)
+  adapters = {'lora': run.lora} if run.lora.rank else {}
+  return TASKS[run.task](run.model, data, run.seed, **adapters)
+
+
+def own_task(run: RunConfig, task: Any) -> Any:
+  """The task as an island needs it that has a batch or corpus of its own.
+
+  The user's task objects cannot be made again, so their batches are regrouped.
+  """
+  if extensions.is_path(run.task):
+    return make_task(run) if run.launch.unequal else task
+  if _is_object(run, task):
+    return regrouping.fit(run, task)
+  return task if task.data == run.data else make_task(run)
+
+
+def _is_object(run: RunConfig, task: Task) -> bool:
+  """Returns whether `make_task` would make another kind of task."""
+  return not extensions.is_path(run.task) and type(task) is not TASKS[run.task]
+
+
+def warn_of_ignored_settings(run: RunConfig, task: Task) -> None:
+  """Reports each data setting that a task object cannot follow, once."""
+  if not _is_object(run, task):
+    return
+  islands = (overrides.of_island(run, k) for k in range(run.island_count))
+  distinct = {(own.data, own.given): own for own in islands}.values()
+  texts = (x for own in distinct for x in regrouping.warnings(own, task))
+  for text in dict.fromkeys(texts):
+    logs.tell(logs.WARNING, text)
+
+
+def first_batch(task: Any, lanes: int = 1) -> Any:
+  """A batch as training has them. Raises UserError where there is none."""
+  return next(validation.endless(task.batches('train', Lease(0, lanes, 0, -1))))
+
+
+def check_batch(run: RunConfig, task: Task) -> None:
+  """Raises UserError if a factory's task ignores the island's batch size."""
+  if extensions.is_path(run.task):
+    with extensions.blamed('task', run.task):
+      batch = preparation.blank_batch(task) or first_batch(task, run.lanes)
+    task_factory.check_batch(run, batch)
+
+
+def check_extensions(run: RunConfig, shapes: PyTree) -> None:
+  """Raises UserError if the code that the settings name cannot be used."""
+  user_code.load(user_code.named(run))
+  planned = layout(run, shapes)
+  methods.check(planned.run, planned.partition)
+
+
+def borrows(run: RunConfig, task: Any) -> bool:
+  """Whether an island can read the samples of those that are not there."""
+  batches = iter(task.batches('train', Lease(0, run.lanes, 0, -1)))
+  return feed.can_turn(batches, run.lanes)
+
+
+def check_data(run: RunConfig, task: Any) -> None:
+  """Whether every island finds a batch to begin with.
+
+  Args:
+    run: the configuration.
+    task: of islands that have no data of their own.
+
+  Raises:
+    UserError: a path, a file or its text cannot be used, or there are fewer
+      samples than islands.
+  """
+  check_batch(run, task)
+  first_batch(task, run.lanes)
+  seen = {run.data}
+  for index in range(run.island_count):
+    own = overrides.of_island(run, index)
+    if own.data not in seen:
+      seen.add(own.data)
+      its_task = make_task(own)
+      check_batch(own, its_task)
+      first_batch(its_task, run.lanes)
+
+
+def param_shapes(task: Any, seed: int) -> Any:
+  """Returns `model_shapes` with None in place of the frozen parameters."""
+  return frozen.split(task, model_shapes(task, seed))[0]
+
+
+def model_shapes(task: Task, seed: int) -> PyTree:
+  """Shapes of all parameters, without allocating them.
+
+  Raises:
+    UserError: they cannot be trained and merged.
+  """
+  params, _ = validation.init_shapes(task, jax.random.key(seed))
+  return params
+
+
+def make_trainer(
+  run: RunConfig,
+  task: Any,
+  devices: Any = None,
+  workdir: pathlib.Path | None = None,
+) -> Trainer:
+  """The inner training of one island; see `frozen_params` for `workdir`."""
+  return Trainer(
+    task,
+    run.inner,
+    run.mesh,
+    seed=run.seed,
+    batch_size=run.island_batch,
+    devices=devices,
+    frozen=lambda: frozen_params(run, task, workdir),
+  )
+
+
+def device_parts(islands: int) -> list[Any]:
+  """Disjoint devices for each island, or the first one for all."""
+  devices = jax.local_devices()
+  each = len(devices) // islands
+  if each == 0:
+    return [devices[:1]] * islands
+  return [devices[k * each : (k + 1) * each] for k in range(islands)]
+
+
+def make_measurer(
+  run: RunConfig,
+  task: Any,
+  *,
+  beside: bool,
+  workdir: pathlib.Path | None = None,
+) -> Trainer:
+  """For who is no island: it has no part in a mesh of several processes.
+
+  Nor in one whose devices islands compute on: two programs in which the same
+  devices talk may not run at a time. Then it has one device.
+
+  Args:
+    run: the configuration.
+    task: what is measured.
+    beside: islands compute on the devices of this process.
+    workdir: see `frozen_params`.
+  """
+  if run.mesh.processes == 1 and not beside:
+    return make_trainer(run, task, workdir=workdir)
+  return trainer_on(run, task, jax.local_devices()[0], workdir)
+
+
+def trainer_on(
+  run: RunConfig,
+  task: Task,
+  device: jax.Device,
+  workdir: pathlib.Path | None = None,
+) -> Trainer:
+  """Returns a trainer that has the whole model on one device."""
+  alone = dataclasses.replace(run, mesh=sharding.MeshOptions())
+  return make_trainer(alone, task, [device], workdir)
+
+
+def check_mesh(run: RunConfig, task: Any) -> None:
+  """Raises UserError where mesh or batch do not fit an island on this host."""
+  if run.launch.runtime == 'threads':  # each has its part of the devices
+    make_trainer(run, task, device_parts(run.island_count)[0])
+  else:
+    make_measurer(run, task, beside=False)
+
+
+def check_gangs(run: RunConfig, task: Any, devices_each: int = 0) -> None:
+  """Whether islands can be sharded as they are to be that this process is not.
+
+  Args:
+    run: the configuration.
+    task: what is trained.
+    devices_each: of each island; 0: its processes have as many as this one, or
+      what Ray gives them.
+
+  Raises:
+    UserError: mesh, batch or dimensions do not fit.
+  """
+  islands = [overrides.of_island(run, k) for k in range(run.island_count)]
+  gangs = {
+    (x.mesh, x.island_batch, x.inner.accumulate, x.launch.ray_gpus): x
+    for x in islands
+    if x.mesh.processes > 1 or x.launch.runtime == 'ray' or devices_each
+  }
+  for own in gangs.values():
+    each = devices_each // own.mesh.processes or jax.local_device_count()
+    if 0 < devices_each < own.mesh.processes:
+      raise UserError([_too_few(devices_each, own.mesh.processes)])
+    if own.launch.runtime == 'ray' and own.launch.ray_gpus >= 1:
+      each = int(own.launch.ray_gpus)
+    devices = own.mesh.processes * each
+    follows = topologies.tpu(own.mesh.topology) or own.launch.ray_gpus < 0
+    if own.launch.runtime == 'ray' and own.mesh.topology and follows:
+      devices = topologies.find(own.mesh.topology).chips
+    sharding.fit(
+      model_shapes(task, run.seed),
+      AbstractMesh(sharding.axis_sizes(own.mesh, devices), sharding.AXES),
+      getattr(task, 'sharding_rules', dict)(),
+      own.island_batch,
+      own.inner.accumulate,
+    )
+
+
+def _too_few(devices: int, processes: int) -> Problem:
+  return Problem(
+    'mesh.processes',
+    str(processes),
+    f'at most {devices}, the accelerators that an island has here',
+    'processes of one island cannot share one',
+  )
+
+
+def make_store(planned: Layout, task: Task | None = None) -> Store:
+  """The syncer's Θ and outer optimizer."""
+  run = planned.run
+  allocator.configure(sum(planned.partition.sizes))
+  return Store(
+    planned.partition,
+    methods.outer_optimizer(run, task),
+    rule=methods.merge_rule(run),
+    islands=run.island_count,
+    upload=methods.upload(run),
+    download=methods.download(run),
+  )
+
+
+def start_params(task: Any, seed: int) -> Any:
+  """Θ(0), made from task and seed, on the host."""
+  if isinstance(task, ParametersOnly):  # Compiling would embed them all.
+    return jax.device_get(task.params)
+  on_cpu = jax.default_backend() == 'cpu'
+  options = xla.cpu_compiler_options() if on_cpu else None
+  params, _ = jax.jit(task.init, compiler_options=options)(jax.random.key(seed))
+  return jax.device_get(params)
+
+
+def _initial_model(
+  run: RunConfig, task: Task, workdir: pathlib.Path | None
+) -> PyTree:
+  if workdir is not None and RunDir(workdir).initial.exists():
+    return seeding.read(workdir, model_shapes(task, run.seed))
+  if not run.init_from:
+    return start_params(task, run.seed)
+  shapes = model_shapes(task, run.seed)
+  params = warm_start.load(run, task, shapes)
+  if len(jax.tree.leaves(params)) == len(jax.tree.leaves(shapes)):
+    return params
+  return frozen.join(params, _drawn_trainable(task, run.seed))
+
+
+def _drawn_trainable(task: Task, seed: int) -> PyTree:
+  """Like `start_params`, but the frozen parameters are never made."""
+  draw = jax.jit(lambda key: frozen.split(task, task.init(key)[0])[0])
+  return jax.device_get(draw(jax.random.key(seed)))
+
+
+def initial_params(
+  run: RunConfig, task: Task, workdir: pathlib.Path | None = None
+) -> PyTree:
+  """Returns the trainable parameters that a run starts from, on the host.
+
+  They come from `workdir` if the run was given `params`, and otherwise from
+  `init_from` or the seed.
+  """
+  is_seeded = workdir is not None and RunDir(workdir).initial.exists()
+  if run.lora.rank and not is_seeded and not warm_start.is_from_run(run):
+    return _drawn_trainable(task, run.seed)  # The syncer never reads the base.
+  return frozen.split(task, _initial_model(run, task, workdir))[0]
+
+
+def frozen_params(
+  run: RunConfig, task: Task, workdir: pathlib.Path | None = None
+) -> PyTree:
+  """Returns the frozen parameters on the host, or None if there are none.
+
+  They are read from `workdir` if the run has stored them there, and otherwise
+  come from where `initial_params` do.
+
+  Raises:
+    UserError: They cannot be read.
+  """
+  _, shapes = frozen.split(task, model_shapes(task, run.seed))
+  if shapes is None:
+    return None
+  if workdir is None or not RunDir(workdir).frozen.exists():
+    values = warm_start.load_frozen(run, task, model_shapes(task, run.seed))
+    if values is None:
+      _, values = frozen.split(task, _initial_model(run, task, workdir))
+    values = jax.tree.map(
+      lambda x, y: x.astype(y.dtype, copy=False), values, shapes
+    )
+    return _verified(run, values, run.init_from)
+  folder = RunDir(workdir).frozen
+  try:
+    return _verified(run, parameters.load(folder, shapes), str(folder))
+  except (OSError, ValueError) as e:
+    expected = "intact frozen parameters with the task's names and shapes"
+    raise UserError([Problem(str(folder), str(e)[:300], expected, '')]) from e
+
+
+def _digest(params: PyTree) -> str:
+  return A.tree_digest(
+    dict(zip(A.leaf_names(params), jax.tree.leaves(params), strict=True))
+  )
+
+
+def _verified(run: RunConfig, values: PyTree, source: str) -> PyTree:
+  """Returns frozen parameters, or raises UserError if they are not the run's."""
+  wanted = run.checkpoint.frozen_digest
+  if wanted and (got := _digest(values)) != wanted:
+    problem = Problem(
+      f'the frozen parameters in {source}',
+      f'the digest {got}',
+      f'{wanted}, that of the model that the run began with',
+      "use the same checkpoint as the syncer, or copy the run's folder `frozen`",
+    )
+    raise UserError([problem])
+  return values
+
+
+def store_frozen(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> RunConfig:
+  """Writes the frozen parameters of a new run, if it has any.
+
+  Returns:
+    `run`, with their digest if they come from a checkpoint. Those from the seed
+    may differ in their last bits between platforms.
+  """
+  if (values := frozen_params(run, task, workdir)) is None:
+    return run
+  parameters.save(RunDir(workdir).frozen, values)
+  if not run.init_from:
+    return run
+  checkpoint = dataclasses.replace(
+    run.checkpoint, frozen_digest=_digest(values)
+  )
+  return dataclasses.replace(run, checkpoint=checkpoint)
+
+
+def with_frozen(
+  run: RunConfig, task: Task, workdir: pathlib.Path, params: PyTree
+) -> PyTree:
+  """Returns the whole model, given its trainable parameters."""
+  return frozen.join(params, frozen_params(run, task, workdir))

@@ -1,0 +1,79 @@
+"""Reports the values that a run uses in place of the configured ones."""
+
+from collections.abc import Mapping
+import functools
+import json
+import pathlib
+import sys
+
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import UserError
+from diloco_jax.launch import assembly
+from diloco_jax.protocol import settings
+from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape
+
+PERIOD_TOLERANCE = 1.1  # The syncer's own warning has the same.
+
+
+def tell_at_start(asked: RunConfig, planned: assembly.Layout) -> None:
+  """Reports what the model's layout and a resumed run have decided.
+
+  Args:
+    asked: The configuration as the user has given it.
+    planned: What the run uses.
+  """
+  run, lines = planned.run, list(planned.messages)
+  mine, used = schema.to_flat(asked), schema.to_flat(run)
+  told = (*resume.BOOKKEEPING, *(['sync.fragments'] if lines else []))
+  kept = [
+    f'{x}={json.dumps(used[x])} instead of {json.dumps(mine[x])}'
+    for x in mine
+    if x not in told and mine[x] != used[x]
+  ]
+  if kept:
+    lines.append(f'the run keeps the defaults it began with: {", ".join(kept)}')
+  if run.lanes > run.places:
+    lines.append(
+      f'the run keeps its {run.lanes} data shards; islands also read those of '
+      'absent islands, unless their task cannot switch shards'
+    )
+  for line in lines:
+    logs.tell('departure', line, to=functools.partial(print, file=sys.stderr))
+
+
+def warn_of_period(
+  workdir: pathlib.Path,
+  summary: Mapping[str, object],
+  *,
+  was_watched: bool = True,
+) -> None:
+  """Warns if the effective H of a run has exceeded `sync.period`.
+
+  Args:
+    workdir: The run directory.
+    summary: Its summary.
+    was_watched: Whether the syncer's warnings were shown, so that one about the
+      period need not be repeated.
+  """
+  reached = summary['effective_h']
+  try:
+    sync = serialization.load(workdir).sync
+  except (UserError, OSError):  # A report can be made without the settings.
+    return
+  if sync.mode != settings.FREE or not isinstance(reached, int | float):
+    return
+  if reached <= PERIOD_TOLERANCE * sync.period:
+    return
+  lines = tape.iterate_recent(RunDir(workdir).syncer_tape)
+  if was_watched and any(x['kind'] == 'pace_warning' for x in lines):
+    return
+  logs.tell(
+    logs.WARNING,
+    f'fragments were merged every {reached:.1f} steps instead of every '
+    f'sync.period={sync.period}',
+  )

@@ -1,0 +1,28 @@
+"""Checks the flags that the TPU launcher and the Ray manifest both take."""
+
+import argparse
+from collections.abc import Sequence
+import re
+
+from diloco_jax.config import builtin
+
+
+def is_builtin(config: str) -> bool:
+  """Returns whether --config names a built-in config rather than a file.
+
+  A path is not checked, because it may exist only on the remote machines.
+
+  Raises:
+    UserError: It is a bare name that is neither a file nor a built-in config.
+  """
+  is_name = bool(re.fullmatch(r'[\w-]+', config))
+  return is_name and builtin.find(config) == builtin.FILES.get(config)
+
+
+def check_settings(
+  parser: argparse.ArgumentParser, words: Sequence[str]
+) -> None:
+  """What a parser does not know can only be a setting of the run."""
+  for word in words:
+    if not re.fullmatch(r'--config\.[\w.]+=.*', word, re.DOTALL):
+      parser.error(f'{word}: expected a flag, or --config.KEY=VALUE')

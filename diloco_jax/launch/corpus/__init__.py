@@ -1,0 +1,1 @@
+"""Prepares and checks a run's training and held-out data."""

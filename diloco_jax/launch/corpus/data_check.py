@@ -1,0 +1,109 @@
+"""Compares the data of a participant with the data that its run has recorded.
+
+An island on another machine has no access to the run directory. It therefore
+adds its fingerprint to its request for the configuration, and the syncer adds
+the recorded one to its answer. The protocol's state machine sees neither.
+"""
+
+import contextlib
+import dataclasses
+import json
+import pathlib
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import provenance
+from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.protocol import messages as m
+from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry import logs
+from diloco_jax.transport import base as transport
+
+KEY = 'data_fingerprint'
+
+
+def is_explicit(run: RunConfig) -> bool:
+  """Returns whether a participant was given a data source of its own."""
+  return 'data.path' in run.given or 'data.mixture' in run.given
+
+
+def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
+  """Reports other data than the run's, as a warning unless it was asked for."""
+  if recorded is None or mine.digest == recorded.digest:
+    return
+  text = f"{who} reads {mine}, which differs from the run's data, {recorded}"
+  if mine.explicit:
+    from diloco_jax.launch.corpus import (
+      preparation,  # `connect` does not need it.
+    )
+
+    preparation.say(text)
+  else:
+    logs.tell(logs.WARNING, text)
+
+
+def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
+  """Records the data of a run that starts, and warns if it has changed."""
+  folder = RunDir(workdir).provenance
+  recorded = provenance.fingerprint(folder)
+  if recorded is not None and recorded.digest != mine.digest:
+    logs.tell(
+      logs.WARNING,
+      f'the data has changed since this run last trained: it was {recorded} '
+      f'and is now {mine}. Training continues at the same position, so samples '
+      'may be repeated or skipped, and held-out losses are not comparable',
+    )
+  provenance.record_fingerprint(folder, mine)
+
+
+def of_run(workdir: pathlib.Path, offered: Fingerprint) -> Fingerprint | None:
+  """Returns the run's fingerprint.
+
+  A run whose launcher reads no data takes that of its first island. An island
+  with its own source only stands in until one with the run's source comes.
+  """
+  folder = RunDir(workdir).provenance
+  recorded = provenance.fingerprint(folder)
+  if recorded is None or (recorded.explicit and not offered.explicit):
+    with contextlib.suppress(OSError):  # A full disk must not stop the run.
+      provenance.record_fingerprint(folder, offered)
+  return recorded
+
+
+class AnsweringEndpoint:
+  """A syncer's endpoint that exchanges fingerprints with joining islands."""
+
+  def __init__(self, inner: transport.Endpoint, workdir: pathlib.Path) -> None:
+    self._inner = inner
+    self._workdir = workdir
+    self._answers: dict[str, Fingerprint] = {}  # By connected peer.
+
+  def receive(self, timeout_s: float | None) -> list[transport.Incoming]:
+    items = self._inner.receive(timeout_s)
+    for item in items:
+      if isinstance(item, transport.PeerDown):
+        self._answers.pop(item.peer, None)
+      elif isinstance(item, transport.Delivery) and isinstance(
+        item.message, m.AskConfig
+      ):
+        offered = Fingerprint.parse(dict(item.message.given).get(KEY, ''))
+        if offered and (recorded := of_run(self._workdir, offered)):
+          self._answers[item.peer] = recorded
+          compare('a joining island', offered, recorded)
+    return items
+
+  def send(
+    self,
+    peer: str,
+    message: m.Message,
+    payload: transport.Payload | None = None,
+    priority: int = 0,
+  ) -> bool:
+    if isinstance(message, m.RunConfig) and (
+      recorded := self._answers.pop(peer, None)
+    ):
+      tree = json.loads(message.config_json) | {KEY: recorded.to_json()}
+      message = dataclasses.replace(message, config_json=json.dumps(tree))
+    return self._inner.send(peer, message, payload, priority)
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._inner, name)

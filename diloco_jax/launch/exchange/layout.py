@@ -1,0 +1,119 @@
+"""Divides a model into the fragments that a run exchanges.
+
+This needs no task, so that `connect` imports neither models nor data loaders.
+"""
+
+from typing import NamedTuple
+
+import jax
+
+from diloco_jax import algorithm as A
+from diloco_jax import config as config_lib
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import isotropic
+from diloco_jax.algorithm import outer
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.island import device_codec
+from diloco_jax.island import sharding
+from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.device_ops import Boundary
+from diloco_jax.island.multihost import group
+from diloco_jax.island.sharded_anchors import ShardedFragments
+from diloco_jax.launch.exchange import methods
+from diloco_jax.protocol.settings import OVERWRITE
+from diloco_jax.protocol.settings import Settings
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import allocator
+
+
+class Layout(NamedTuple):
+  """The fragments of one model under one configuration."""
+
+  run: RunConfig  # with the number of fragments settled
+  partition: A.Partition
+  settings: Settings
+  messages: tuple[str, ...]  # about what was changed
+
+
+def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
+  """Fragments and protocol settings, from shapes alone.
+
+  Raises:
+    UserError: The fragments do not fit the model or the merge rule.
+  """
+  most = A.fragments_max(param_shapes, run.sync.strategy, run.sync.split)
+  run, messages = config_lib.resolve_layout(run, most)
+  partition = A.partition(
+    param_shapes, run.sync.fragments, run.sync.strategy, split=run.sync.split
+  )
+  if run.sync.merge == outer.ISOTROPIC and (
+    cut := isotropic.cut_matrices(partition)
+  ):
+    problem = Problem(
+      'sync.merge=isotropic',
+      f'{run.sync.fragments} fragments that split the matrix {cut[0]}',
+      'whole matrices',
+      'set sync.split=false, or use fewer sync.fragments',
+    )
+    raise UserError([problem])
+  settings = config_lib.protocol_settings(
+    run, partition.sizes, partition.fingerprint
+  )
+  return Layout(run, partition, settings, messages)
+
+
+def codes_on_devices(run: RunConfig, shardings: PyTree) -> bool:
+  """Returns whether an island's devices encode and adopt their own shards."""
+  upload, sync = methods.upload(run), run.sync
+  # The devices keep no codec state, and only the plainest kind of residual.
+  is_plain = sync.adopt == OVERWRITE and sync.error_decay == 1
+  if compress.has_state(upload) or (sync.error_feedback and not is_plain):
+    return False
+  return device_codec.applies(shardings, upload, methods.download(run))
+
+
+def make_boundary(planned: Layout, shardings: PyTree) -> Boundary:
+  """Returns what each process of an island runs at step boundaries."""
+  run = planned.run
+  upload, download = methods.upload(run), methods.download(run)
+  shared = planned.partition, run.sync.alpha, shardings, run.mesh.offload
+  if not codes_on_devices(run, shardings):
+    return Boundary(*shared)
+  return device_codec.DeviceCodec(
+    *shared,
+    upload=upload,
+    download=download,
+    error_feedback=run.sync.error_feedback,
+  )
+
+
+def make_fragments(
+  planned: Layout, shardings: PyTree = None, peers: group.Peers = group.ALONE
+) -> Fragments:
+  """An island's anchors, or an evaluator's, which has no shardings.
+
+  Raises:
+    UserError: its devices do not have the memory that is asked for.
+  """
+  allocator.configure(sum(planned.partition.sizes))
+  sync = planned.run.sync
+  offload = planned.run.mesh.offload and shardings is not None
+  if offload:
+    sharding.check_offload(jax.tree.leaves(shardings)[0].device_set)
+  if shardings is not None:
+    boundary = make_boundary(planned, shardings)
+    if isinstance(boundary, device_codec.DeviceCodec):
+      return ShardedFragments(planned.partition, boundary, peers)
+  return Fragments(
+    planned.partition,
+    alpha=sync.alpha,
+    upload=methods.upload(planned.run),
+    download=methods.download(planned.run),
+    error_feedback=sync.error_feedback,
+    error_decay=sync.error_decay,
+    shardings=shardings,
+    offload=offload,
+    peers=peers,
+  )

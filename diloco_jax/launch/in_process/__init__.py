@@ -1,0 +1,1 @@
+"""Runs whose syncer and islands all live in this process."""

@@ -1,0 +1,42 @@
+"""Starts a run in this process, in threads or in virtual time."""
+
+from collections.abc import Callable, Mapping
+
+from ml_collections import ConfigDict
+
+from diloco_jax.bucket import writing
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import locations
+from diloco_jax.launch.assembly import user_objects
+from diloco_jax.launch.cluster import platforms
+from diloco_jax.launch.in_process import threads
+from diloco_jax.launch.in_process import virtual
+from diloco_jax.launch.rundir.results import RunResult
+from diloco_jax.pytrees import PyTree
+from diloco_jax.tasks.base import Task
+
+
+def run(
+  task: Task | user_objects.TaskFactory,
+  config: ConfigDict | RunConfig,
+  runtime: str,
+  workdir: locations.Location | None,
+  during: Callable[[threads.ThreadRun], None] | None = None,
+  params: PyTree = None,
+  objects: Mapping[str, object] | None = None,
+) -> RunResult:
+  """Implements `diloco_jax.run`. `objects` replace the settings they name."""
+  if runtime not in ('threads', 'virtual'):
+    raise ValueError(f'runtime {runtime!r}, expected threads or virtual')
+  if getattr(getattr(config, 'launch', None), 'runtime', '') == 'virtual':
+    runtime = 'virtual'
+  if during is not None and runtime != 'threads':
+    raise ValueError(f'during is for threads, not for {runtime}')
+  platforms.require()
+  with writing.staged(workdir, has_token=runtime == 'threads') as folder:
+    task, resolved = user_objects.resolve(task, config, objects or {}, folder)
+    if runtime == 'virtual':
+      return virtual.run_in_virtual_time(task, resolved, folder, params=params)
+    return threads.run_in_threads(
+      task, resolved, folder, during=during, params=params
+    )

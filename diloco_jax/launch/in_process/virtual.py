@@ -1,0 +1,451 @@
+"""A whole run in this process, in virtual time: the same to the bit each time.
+
+The machines, the arrays and the inner steps are those of production; time,
+links and disks are simulated, so that a run of many islands needs one device
+and depends on nothing but its configuration and scenario. Islands share one
+compiled step.
+"""
+
+from collections.abc import Callable, Iterator
+import dataclasses
+import math
+import pathlib
+from typing import Any
+
+from diloco_jax import algorithm as A  # noqa: F401  A name of version 0.1.0.
+from diloco_jax.config import overrides
+from diloco_jax.config import shards
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.feed import Feed
+from diloco_jax.data.samples import Lease
+from diloco_jax.island import skipping
+from diloco_jax.island import validation
+from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch import assembly
+from diloco_jax.launch.assembly import departures
+from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.in_process import virtual_conditions
+from diloco_jax.launch.roles import evaluator as evaluator_role
+from diloco_jax.launch.roles import recorder
+from diloco_jax.launch.roles import syncer as syncer_role
+from diloco_jax.launch.rundir import prepare
+from diloco_jax.launch.rundir.results import RunResult
+from diloco_jax.launch.rundir.results import collect
+from diloco_jax.launch.rundir.results import reported
+from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models.milestones import Milestones
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island.state import Checkpoint
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
+from diloco_jax.simulation.engine import array_backend
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.observer import Observer
+from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.storage import parameters
+from diloco_jax.syncer.store import Store
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.telemetry.event_log.tape_segments import Sealing
+from diloco_jax.telemetry.metrics import IslandMetrics
+
+STEP_S = 1.0  # of virtual time, where the configuration gives no floor
+ROW_EVERY_S = 10.0  # of the syncer's metrics
+
+
+class StalledError(RuntimeError):
+  """The run has not finished by the deadline of its scenario."""
+
+
+class _Trainer:
+  """One island's inner training, on the step that all islands share."""
+
+  def __init__(
+    self, shared: Trainer, task: Any, fresh: dict[str, Any], batch: int
+  ):
+    self.batch = batch
+    self._shared = shared
+    self._task = task
+    self.extra = self._fresh = fresh
+    self._is_fresh = False  # The optimizer has yet to see the parameters.
+    self.metrics: dict[str, Any] = {}  # Of its last step.
+    # The skipped steps that are not logged yet, each with its samples.
+    self.skipped: list[tuple[int, m.SampleRange]] = []
+    self._skips = skipping.Skips()
+    self._island = 0
+    self._unread = m.SampleRange(0, 1, 0, -1)
+    self._feed = Feed(iter(()))
+    self._batches: Iterator[Any] = self._feed
+    self._lane = 0
+
+  def put(self, params: Any) -> Any:
+    return self._shared.put(params)
+
+  def begin(self, start: m.Start) -> None:
+    shared = self._shared
+    shared.exchange(self.extra)
+    self._is_fresh = self.extra is self._fresh
+    shared.continue_at(start.global_step)
+    shared.rewarm(start.rewarm_steps)
+    self.extra = shared.extra
+    self._lane = start.samples.lane
+    self._island, self._unread = start.island, start.samples
+    self._feed = Feed(iter(self._task.batches('train', Lease(*start.samples))))
+    self._batches = validation.endless(self._feed)
+
+  def turn_to(self, samples: m.SampleRange) -> None:
+    self._feed.turn_to(samples.lane, samples.begin)
+    self._unread = samples
+
+  def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
+    batch = next(self._batches)
+    self._shared.exchange(self.extra)
+    if self._is_fresh:
+      self._is_fresh = False
+      self._shared.restart_optimizer(params, self._shared.index)
+      self._shared.continue_at(self._shared.index)
+    self._shared.lane = self._lane
+    params, loss = self._shared.step(params, batch)
+    self.metrics = self._shared.metrics
+    self.extra = self._shared.extra
+    tokens = validation.batch_tokens(self._task, batch)
+    read = self._unread._replace(end=self._unread.begin + self.batch)
+    self._unread = self._unread._replace(begin=read.end)
+    if math.isfinite(loss):
+      self._skips.applied()
+      return params, tokens, float(loss)
+    self.metrics = {}
+    self.skipped.append((step, read))
+    self._skips.skipped(skipping.describe(self._island, step, [read]))
+    return params, tokens, None
+
+
+class _Contents(array_backend.Contents):
+  """The arrays of a run."""
+
+  def __init__(
+    self, planned: assembly.Layout, task: Any, workdir: pathlib.Path
+  ):
+    run = planned.run
+    self._workdir = workdir
+    self._task = task
+    self._run = run
+    # Islands with the same settings share one compiled step.
+    self._trainers: dict[RunConfig, Trainer] = {}
+    self._shared = self._trainer_of(run)
+    start = assembly.initial_params(run, task, workdir)
+    super().__init__(
+      planned.partition,
+      alpha=run.sync.alpha,
+      upload=methods.upload(run),
+      download=methods.download(run),
+      error_feedback=run.sync.error_feedback,
+      error_decay=run.sync.error_decay,
+      tx=methods.outer_optimizer(run, task),
+      rule=methods.merge_rule(run),
+      merges=None,
+      islands=run.island_count,
+      start=lambda: start,
+      shardings=self._shared.param_shardings,
+      offload=run.mesh.offload,
+    )
+
+  def _trainer_of(self, run: RunConfig) -> Trainer:
+    # How fast an island is changes nothing in its steps.
+    launch = dataclasses.replace(run.launch, speed=1.0)
+    key = dataclasses.replace(run, launch=launch)
+    if key not in self._trainers:
+      made = assembly.make_trainer(run, self._task, workdir=self._workdir)
+      self._trainers[key] = made
+      # A batch of another shape would make JAX compile again, and say nothing.
+      made.compile(assembly.first_batch(assembly.own_task(run, self._task)))
+    return self._trainers[key]
+
+  def trainer(self, index: int, life: int) -> _Trainer:
+    del life
+    run = overrides.of_island(self._run, index)
+    shared = self._trainer_of(run)
+    shared.init()
+    task = assembly.own_task(run, self._task)
+    return _Trainer(shared, task, shared.extra, shared.batch_rows)
+
+  def evaluate(
+    self,
+    params: Any,
+    export_to: pathlib.Path | None,
+    step: int = 0,
+    keeps: bool = False,
+  ) -> dict[str, float]:
+    placed = self._shared.put(params)
+    state = None
+    if export_to is not None:
+      state = evaluator_role.export_state(self._shared, placed, export_to)
+    metrics = self._run.metrics
+    is_periodic = export_to is None and metrics.eval_every_steps
+    tokens_max = (
+      metrics.eval_tokens if is_periodic else metrics.final_eval_tokens
+    )
+    measured = evaluator_role.measure(
+      self._shared, self._task, placed, tokens_max, state=state
+    )
+    if keeps and self._run.checkpoint.every_s:
+      best_model.offer(self._workdir, params, step, measured['loss'])
+    return measured
+
+
+class _Folder(Observer):
+  """Observes a world and writes the run folder, as the roles would.
+
+  Args:
+    milestones: keeps the global model at regular steps.
+    workdir: the run folder.
+    evaluate: of a syncer's store, and whether it is final: the held-out loss of Θ.
+    every: global steps between two evaluations; 0: only the final one.
+    tensorboard: Whether to write event files too.
+    sealing: How the event logs are compacted.
+  """
+
+  def __init__(
+    self,
+    milestones: Milestones,
+    workdir: pathlib.Path,
+    evaluate: Callable[[Store, bool], dict[str, float]],
+    every: int,
+    tensorboard: bool = False,
+    sealing: Sealing | None = None,
+  ):
+    self._sealing = sealing
+    self._milestones = milestones
+    self._workdir = workdir
+    self._evaluate = evaluate
+    self._evaluate_every = every
+    self._evaluated_step = 0
+    self._now = 0.0
+    self._tapes: dict[str, recorder.DirectRecorder] = {}
+    self._begun: set[str] = set()  # Their present machine is on the tape.
+    self._islands: dict[str, IslandMetrics] = {}
+    self._restored: dict[str, Checkpoint | None] = {}
+    self._row_at = 0.0
+    self._tensorboard = tensorboard
+    self._syncer = recorder.open_metrics(workdir, SYNCER, tensorboard)
+    self._evaluations = recorder.open_metrics(workdir, EVALUATOR, tensorboard)
+
+  def on_start(self, world: Any, who: str) -> None:
+    """A process was started: its machine begins anew, on the same tape."""
+    name = who.replace('/', '_')
+    self._begun.discard(name)
+    if name != tape_records.SYNCER:
+      newest = world.islands[int(who.partition('/')[2])]
+      self._restored[name] = newest.restored
+    if name in self._islands:
+      self._islands.pop(name).close()
+
+  def on_react(
+    self,
+    world: Any,
+    who: str,
+    life: int,
+    old: Any,
+    event: Any,
+    new: Any,
+    actions: tuple[a.Action, ...],
+  ) -> None:
+    del life
+    self._now = world.kernel.now
+    name = who.replace('/', '_')
+    if name not in self._begun:
+      self._begin(name, old, new)
+    if event is not None:
+      self._tapes[name].record(event, actions)
+      if isinstance(event, a.StepsFinished):
+        host = world.islands[int(who.partition('/')[2])]
+        self._step(name, event, old, new, host.contents.trainer)
+    for kind, fields in tape_records.decisions(actions):
+      self._tapes[name].append(kind, fields)
+    if name == tape_records.SYNCER:
+      if self._now >= self._row_at:
+        self._row(new, world)
+      if step := self._milestones.due(new):
+        self._milestones.keep(step, world.syncer.contents.store)
+      every = self._evaluate_every
+      if every and new.global_step >= self._evaluated_step + every:
+        self.evaluate(world, final=False)
+
+  def _begin(self, name: str, old: Any, new: Any) -> None:
+    if name not in self._tapes:
+      path = RunDir(self._workdir).tape_of(name)
+      self._tapes[name] = recorder.DirectRecorder(path, self._sealing)
+    self._begun.add(name)
+    if name == tape_records.SYNCER:
+      fields = tape_records.syncer_fields(
+        old, remembers=old.recovering is not None
+      )
+    else:
+      fields = tape_records.island_fields(old, self._restored[name])
+    self._tapes[name].begin_at(new.now, fields)
+
+  def _step(
+    self,
+    name: str,
+    event: a.StepsFinished,
+    old: Any,
+    new: Any,
+    trainer: _Trainer,
+  ) -> None:
+    if name not in self._islands:
+      self._islands[name] = IslandMetrics(
+        recorder.open_metrics(self._workdir, name, self._tensorboard),
+        new.incarnation,
+        lambda: self._now,
+        step=old.step,
+        tokens=old.step_tokens,
+        background=False,
+      )
+    while trainer.skipped:
+      step, samples = trainer.skipped.pop(0)
+      self._islands[name].skip(step, [samples])
+    self._islands[name].step(
+      step=event.step,
+      tokens=event.tokens,
+      loss=event.loss,
+      exchange_s=0.0,
+      step_time_s=event.step_time_s,
+      state=new.state,
+      metrics=trainer.metrics,
+    )
+
+  def _row(self, state: s.SyncerState, world: World) -> None:
+    self._row_at = self._now + ROW_EVERY_S
+    traffic = {
+      f'{name}_{way}': round(4 * values)
+      for way, values in world.network.delivered.items()
+      for name in ('bytes', 'bulk')
+    }
+    self._syncer.row(
+      **syncer_role.metrics_row(state, self._now),
+      **world.syncer.contents.store.statistics.row(),
+      **traffic,
+    )
+
+  def evaluate(self, world: World, *, final: bool) -> None:
+    """Evaluate Θ as it is now; no virtual time passes."""
+    global_step = world.syncer.state.global_step
+    found = self._evaluate(world.syncer.contents.store, final)
+    self._evaluated_step = global_step
+    self._evaluations.row(
+      t_s=round(self._now, 3),
+      global_step=global_step,
+      **evaluator_role.columns(found),
+      final=final,
+      capped=found['capped'],
+    )
+
+  def close(self, world: World) -> None:
+    state, store = world.syncer.state, world.syncer.contents.store
+    self._milestones.finish(state, store)
+    self._milestones.close()
+    self._row(state, world)
+    self._evaluations.close()
+    self._syncer.close()
+    for metrics in self._islands.values():
+      metrics.close()
+    for tape in self._tapes.values():
+      tape.close()
+
+
+def scenario_of(planned: assembly.Layout) -> Scenario:
+  """A calm world: equal islands, fast links, no faults."""
+  run = planned.run
+  step_s = run.launch.step_floor_ms / 1000 or STEP_S
+  return Scenario(
+    seed=run.seed,
+    settings=planned.settings,
+    compute=ComputeSettings(
+      step_s=step_s,
+      speeds=tuple(
+        overrides.of_island(run, index).launch.speed
+        for index in range(run.island_count)
+      ),
+      encode_s=0.01 * step_s,
+      merge_s=0.01 * step_s,
+    ),
+    network=NetworkSettings(latency_s=0.01 * step_s),
+  )
+
+
+def run_in_virtual_time(
+  task: Any,
+  run: RunConfig,
+  workdir: pathlib.Path | None = None,
+  *,
+  world_of: Callable[[Scenario], Scenario] = lambda calm: calm,
+  evaluate: bool = True,
+  evaluate_every: int = 0,
+  params: PyTree = None,
+) -> RunResult:
+  """A whole run in virtual time; see `RunResult`.
+
+  Args:
+    task: what is trained, one object for all.
+    run: the configuration.
+    workdir: of the run folder; None: a temporary one that is removed.
+    world_of: makes the world of the run from a calm one: how long things
+      take, and what goes wrong.
+    evaluate: measure the held-out loss of the final Θ.
+    evaluate_every: Replaces `metrics.eval_every_steps`.
+    params: The initial parameters, in place of those of `task.init`.
+
+  Raises:
+    UserError: the run has several shards.
+    RuntimeError: the run has not finished by the scenario's deadline, or its
+      model has diverged.
+  """
+  shards.refuse(run.sync.shards, 'virtual time')
+  params_like = assembly.param_shapes(task, run.seed)
+  planned = assembly.layout(run, params_like)
+  faults = virtual_conditions.faults(run)
+  departures.tell_at_start(run, planned)
+  if run.mesh.peak_tflops:
+    logs.tell(logs.WARNING, 'mesh.peak_tflops has no effect in virtual time.')
+  opened = prepare.new_run(planned.run, task, workdir, params)
+  with opened as folder, reported(workdir):
+    contents = _Contents(planned, task, folder)
+    observer = _Folder(
+      Milestones(planned.run, folder, planned.settings),
+      folder,
+      lambda store, final: contents.evaluate(
+        store.parameters(params_like),
+        folder if final else None,
+        world.syncer.state.global_step,
+        keeps=workdir is not None,
+      ),
+      evaluate_every or run.metrics.eval_every_steps,
+      run.metrics.tensorboard and workdir is not None,
+      recorder.sealing_of(run),
+    )
+    given = virtual_conditions.applied(scenario_of(planned), planned)
+    borrows = assembly.borrows(run, task)
+    scenario = world_of(
+      dataclasses.replace(given, borrows=borrows, faults=faults)
+    )
+    assert scenario.settings == planned.settings
+    world = World(scenario, (observer,), contents=contents)
+    world.run_to_end()
+    if not world.finished:
+      raise StalledError(f'the run stands still: {world.syncer.state.phase}')
+    params = world.syncer.contents.store.parameters(params_like)
+    parameters.save(RunDir(folder).model, params)
+    if evaluate:
+      observer.evaluate(world, final=True)
+    observer.close(world)
+    own = [host.contents.params for host in world.islands.values()]
+    whole = assembly.with_frozen(run, task, folder, params)
+    result = collect(folder, whole, own)
+    departures.warn_of_period(folder, result.summary, was_watched=False)
+    return result

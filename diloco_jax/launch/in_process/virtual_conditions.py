@@ -1,0 +1,90 @@
+"""The links and faults that a configuration gives a run in virtual time."""
+
+import dataclasses
+
+from diloco_jax import algorithm
+from diloco_jax.chaos import plan
+from diloco_jax.chaos import real
+from diloco_jax.config import presets
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.exchange.layout import Layout
+from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.telemetry import logs
+
+# These mean the same to the simulator as to a launcher.
+KINDS = (
+  plan.CRASH_ISLAND, plan.CRASH_SYNCER, plan.LEAVE, plan.PAUSE, plan.STRAGGLER,
+  plan.PARTITION,
+)  # fmt: skip
+_VALUE_BYTES = 4  # The simulator measures sizes in float32 values.
+
+
+def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
+  """Returns the faults of the plan in `chaos`.
+
+  Raises:
+    UserError: The plan cannot be read, or has faults that are not simulated.
+  """
+  if not run.chaos or run.launch.runtime != 'virtual':
+    return ()
+  loaded = real.load(run.chaos, run.islands, run.seed)
+  others = [x.kind for x in loaded.faults if x.kind not in KINDS]
+  if others or loaded.crashes:
+    got = f'{run.chaos}: {others[0] if others else "crashes"} in virtual time'
+    raise UserError([Problem('chaos', got, ', '.join(KINDS), '')])
+  if loaded.criteria != real.Criteria():
+    logs.tell(logs.WARNING, "a plan's criteria are not judged in virtual time")
+  found = [x._replace(how=x.how or _how(x.kind)) for x in loaded.faults]
+  if run.preset != presets.DATA_PARALLEL:
+    return tuple(found)
+  # Whatever stops one worker stops the whole program, which needs no syncer.
+  return tuple(
+    x._replace(
+      target=0, kind=plan.PAUSE if x.kind == plan.PARTITION else x.kind
+    )
+    for x in found
+    if x.target != plan.SYNCER
+  )
+
+
+def _how(kind: str) -> str:
+  return 'checkpoint' if kind in (plan.CRASH_ISLAND, plan.LEAVE) else ''
+
+
+def _ratio(
+  partition: algorithm.Partition, codec: str | algorithm.Codec
+) -> float:
+  """Returns the size of an encoded model relative to float32."""
+  fragments = range(len(partition.sizes))
+  size = sum(methods.wire_bytes(partition, p, codec) for p in fragments)
+  return size / (_VALUE_BYTES * sum(partition.sizes))
+
+
+def applied(calm: Scenario, planned: Layout) -> Scenario:
+  """Returns a scenario with the run's codecs and links."""
+  run, partition = planned.run, planned.partition
+  network = dataclasses.replace(
+    calm.network,
+    upload_ratio=_ratio(partition, methods.upload(run)),
+    download_ratio=_ratio(partition, methods.download(run)),
+  )
+  compute = calm.compute
+  if run.launch.runtime == 'virtual':
+    latency_s = run.launch.latency_ms / 1000
+    rate = run.launch.bandwidth_mbps * 1e6 / 8 / _VALUE_BYTES
+    if run.preset == presets.DATA_PARALLEL:
+      # A ring all-reduce follows each step, and does not overlap with it.
+      chunk_s = sum(partition.sizes) / run.islands / rate if rate else 0.0
+      ring_s = 2 * (run.islands - 1) * (latency_s + chunk_s)
+      compute = dataclasses.replace(compute, step_s=compute.step_s + ring_s)
+    else:
+      network = dataclasses.replace(
+        network,
+        latency_s=latency_s or network.latency_s,
+        bandwidth=rate,
+        queued=rate > 0,
+      )
+  return dataclasses.replace(calm, network=network, compute=compute)

@@ -1,0 +1,422 @@
+"""From an address to a joined island."""
+
+from collections.abc import Callable, Mapping, Sequence
+import contextlib
+import dataclasses
+import json
+import os
+import random
+import time
+from typing import Any
+import uuid
+
+import numpy as np
+
+from diloco_jax.config import resume
+from diloco_jax.config import serialization
+from diloco_jax.config import shards
+from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.config.schema import config_hash
+from diloco_jax.config.schema import differing_keys
+from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
+from diloco_jax.island import validation
+from diloco_jax.island.checkpoints import Restored
+from diloco_jax.island.evaluator import Evaluator
+from diloco_jax.island.hook import Island
+from diloco_jax.island.hook import JoinError
+from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.multihost import group
+from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.exchange import layout
+from diloco_jax.launch.roles.recorder import Recorder
+from diloco_jax.launch.roles.recorder import log_own_loop
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.island import state as island_state
+from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import xla
+from diloco_jax.runtime.clock import Clock
+from diloco_jax.runtime.clock import RealClock
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.transport import base as transport
+from diloco_jax.transport import grpc
+from diloco_jax.transport import grpc_settings
+from diloco_jax.transport.several import Several
+
+CONNECT_TIMEOUT_S = 60.0
+# A lossy download codec may change a tensor by this fraction of its norm.
+_CODEC_ERROR_MAX = 0.25
+
+
+def open_endpoint(
+  address: str | Sequence[Callable[[], str]],
+  token: str,
+  options: transport.TransportOptions,
+) -> transport.Endpoint:
+  """A connection to a syncer, made and kept up in the background.
+
+  Args:
+    address: HOST:PORT; of several shards those of all, in order, with commas.
+      Or for each of them who knows it: asked again at every connection.
+    token: of the run.
+    options: bounds and times.
+  """
+  each = address.split(',') if isinstance(address, str) else address
+  for one in each:
+    grpc_settings.check_proxy(options, one if isinstance(one, str) else '')
+  endpoints = [
+    grpc.connect(one, token, options, rng=random.Random(uuid.uuid4().int))
+    for one in each
+  ]
+  return endpoints[0] if len(endpoints) == 1 else Several(endpoints, options)
+
+
+def ask_config(
+  endpoint: transport.Endpoint,
+  *,
+  address: str,
+  given: tuple[tuple[str, str], ...] = (),
+  timeout_s: float = CONNECT_TIMEOUT_S,
+) -> RunConfig:
+  """The configuration of the run at the other end.
+
+  Args:
+    endpoint: to a syncer.
+    address: for the message.
+    given: what this island was told about `run` fields, as (path, JSON).
+    timeout_s: for the answer.
+
+  Raises:
+    UserError: no syncer answers, the token is refused, a given field differs
+      from the run's, or the address is not that of all its shards.
+  """
+  run = _answer(_ask(endpoint, address, given, timeout_s), given)
+  shards.check_addresses(address, run.sync.shards)
+  return run
+
+
+def ask_fingerprint(
+  endpoint: transport.Endpoint, address: str, mine: Fingerprint
+) -> Fingerprint | None:
+  """Returns the fingerprint of the run's data, if it has one.
+
+  Args:
+    endpoint: A new connection to the syncer of shard 0.
+    address: Its address, for messages.
+    mine: The fingerprint of this island's data.
+  """
+  given = ((data_check.KEY, mine.to_json()),)
+  answer = _ask(endpoint, address, given, CONNECT_TIMEOUT_S)
+  if not isinstance(answer, m.RunConfig):
+    return None
+  try:
+    text = json.loads(answer.config_json)[data_check.KEY]
+  except (ValueError, KeyError, TypeError, RecursionError):
+    return None
+  return Fingerprint.parse(text)
+
+
+def _ask(
+  endpoint: transport.Endpoint,
+  address: str,
+  given: tuple[tuple[str, str], ...],
+  timeout_s: float,
+) -> m.Message:
+  deadline = time.monotonic() + timeout_s
+  while (left := deadline - time.monotonic()) > 0:
+    for item in endpoint.receive(min(left, 1.0)):
+      if isinstance(item, transport.PeerUp):
+        endpoint.send(
+          item.peer,
+          m.AskConfig(protocol_version=m.PROTOCOL_VERSION, given=given),
+        )
+      elif isinstance(item, transport.TokenRefused):
+        raise UserError(
+          [
+            Problem(
+              f'syncer {address}',
+              'the token was refused',
+              "the run's token",
+              'pass --token_file=DIR/token of the run',
+            )
+          ]
+        )
+      elif isinstance(item, transport.Delivery):
+        return item.message
+  raise UserError(
+    [
+      Problem(
+        f'syncer {address}',
+        f'no answer within {timeout_s:g} s; {endpoint.trouble}'.rstrip('; '),
+        'a running syncer',
+        'check the address, the port and the firewall',
+      )
+    ]
+  )
+
+
+def _answer(
+  message: m.Message, given: tuple[tuple[str, str], ...]
+) -> RunConfig:
+  if isinstance(message, m.Refusal):
+    raise refused(message.reason, message.detail)
+  assert isinstance(message, m.RunConfig), message
+  run = serialization.from_json(message.config_json)
+  problems = serialization.check_given(run, given)
+  if problems:
+    raise UserError(list(problems))
+  return run
+
+
+def refused(reason: str, detail: str) -> UserError:
+  """The syncer would not have this island."""
+  return UserError(
+    [Problem('joining', reason, 'an island of this run', detail)]
+  )
+
+
+def _accept(
+  run: RunConfig, config: RunConfig | None, code: Mapping[str, str]
+) -> RunConfig:
+  """Checks a run against the arguments of `connect`, and imports its codecs."""
+  if config is not None and run.checkpoint.first_hash:
+    config = resume.continued(config, run)
+  if config is not None and config_hash(config) != config_hash(run):
+    raise refused('config_hash', f'other: {differing_keys(config, run)}')
+  user_code.trust_given(run, code)
+  paths = user_code.named(run, user_code.CODEC_SETTINGS)
+  user_code.check_trusted(paths, lambda _: f'code={paths} to connect')
+  user_code.load(paths)
+  return run
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Setup:
+  """What a training loop brings to its island besides parameters."""
+
+  samples_per_step: int = 0
+  borrows: bool = False  # The loop reads where `Island.turns_to` says.
+  seeds_state: bool = False  # It can provide the initial parameters.
+  inner: InnerState | None = None  # None: the loop hands over no inner state.
+  restored: Restored | None = None  # The checkpoint that it resumes from.
+  journal: Recorder | None = None
+  peers: group.Peers = group.ALONE  # The island's other processes.
+
+
+def new_island(
+  planned: layout.Layout,
+  endpoint: transport.Endpoint,
+  params: Any,
+  *,
+  put: Callable[[Any], Any],
+  shardings: Any = None,
+  index: int = -1,
+  clock: Clock | None = None,
+  setup: Setup | None = None,
+) -> Island:
+  """An island that has not joined yet.
+
+  Args:
+    planned: layout and settings of the run.
+    endpoint: to the syncer.
+    params: on the mesh; their structure, and the start values if asked for.
+    put: places host parameters on the mesh.
+    shardings: of the parameters.
+    index: wanted; -1: any.
+    clock: of the run.
+    setup: None for a plain loop, without inner state or checkpoints.
+  """
+  setup = setup or Setup()
+  restored, journal = setup.restored, setup.journal
+  inner = setup.inner or InnerState(None, None, setup.peers)
+  own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
+  own['samples_per_step'] = setup.samples_per_step
+  fragments = layout.make_fragments(planned, shardings, setup.peers)
+  if restored is None:
+    state = island_state.initial(
+      planned.settings,
+      island=index,
+      seeds_state=setup.seeds_state,
+      keeps_inner_state=inner.value is not None,
+      **own,
+    )
+  else:
+    state = island_state.restored(planned.settings, restored.machine, **own)
+    fragments.take_up(restored.anchors, restored.memory)
+    params = restored.params if restored.on_devices else put(restored.params)
+  if journal is not None:
+    saved = restored.machine if restored else None
+    journal.begin(tape_records.island_fields(state, saved))
+  return Island(
+    state=state,
+    fragments=fragments,
+    endpoint=endpoint,
+    params=params,
+    put=put,
+    clock=clock,
+    journal=journal,
+    tape=journal,
+    inner=inner,
+    restored=restored is not None,
+  )
+
+
+def make_evaluator(
+  planned: layout.Layout,
+  endpoint: transport.Endpoint,
+  params_like: Any,
+  clock: Clock,
+) -> Evaluator:
+  """A subscriber to Θ."""
+  return Evaluator(
+    state=island_state.initial(
+      planned.settings, nonce=uuid.uuid4().hex, role=m.EVALUATOR
+    ),
+    fragments=layout.make_fragments(planned),
+    endpoint=endpoint,
+    params_like=params_like,
+    clock=clock,
+  )
+
+
+def _check_params(params: PyTree) -> None:
+  validation.check_params(params, 'connect, params')
+  if text := validation.low_precision_warning(params):
+    logs.tell(logs.WARNING, text)
+
+
+def _shapes(params: PyTree) -> PyTree:
+  import jax
+
+  return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
+
+
+def connect(
+  address: str,
+  params: Any,
+  *,
+  token: str,
+  config: RunConfig | None = None,
+  code: Mapping[str, str] | None = None,
+  extra: Any = None,
+  index: int = -1,
+  timeout_s: float | None = None,
+  workdir: str | os.PathLike[str] | None = None,
+) -> Island:
+  """Join a running syncer with any training loop's parameters.
+
+  Blocks until training may start; then `island.params` are the run's, and
+  `island.extra` is what to go on with: a peer's where the run is under way.
+
+  Args:
+    address: HOST:PORT of the syncer.
+    params: pytree that gives the shapes, dtypes and shardings, not the values.
+    token: of the run (DIR/token).
+    extra: inner state, a pytree that is handed over at each `island.step` and
+      given to newcomers; None: this island starts without if it comes late.
+    config: what this island believes the run to be; None: the syncer's.
+    code: The import paths of the run's own codecs, by setting.
+    index: wanted island index; -1: any free one.
+    timeout_s: for joining; None: no limit.
+    workdir: Receives the island's metrics; None logs nothing.
+
+  Raises:
+    UserError: An argument, the layout or the configuration does not fit.
+    JoinError: joining failed or took too long.
+  """
+  import jax
+
+  locations.require_local(workdir or '', 'workdir')
+  _check_params(params)
+  params = jax.tree.map(jax.numpy.asarray, params)
+  options = config.launch.transport if config else transport.TransportOptions()
+  endpoint = open_endpoint(address, token, options)
+  with contextlib.ExitStack() as undoing:
+    undoing.callback(endpoint.close)
+    run = _accept(ask_config(endpoint, address=address), config, code or {})
+    is_fast = run.sync.revision >= FAST_REJOIN
+    shapes, inner = _shapes(params), InnerState(extra, None, narrows=is_fast)
+    shardings = jax.tree.map(lambda x: x.sharding, params)
+    island = new_island(
+      layout.layout(run, shapes),
+      endpoint,
+      params,
+      put=lambda host: jax.tree.map(
+        lambda x, s, y: jax.device_put(x.astype(y.dtype, copy=False), s),
+        host,
+        shardings,
+        shapes,
+      ),
+      shardings=shardings,
+      index=index,
+      clock=RealClock(),
+      setup=Setup(seeds_state=True, inner=inner),
+    )
+    undoing.callback(island.close)
+    _warm_up(island, params, extra, prefetches=is_fast)
+    join(island, timeout_s)
+    if island.entry == m.PEER_STATE:
+      island.place_extra(extra)
+    log_own_loop(island, workdir, run.metrics.tensorboard)
+    _warn_if_replaced(params, island, run)
+    undoing.pop_all()
+  return island
+
+
+def _warm_up(
+  island: Island, params: PyTree, extra: PyTree, *, prefetches: bool
+) -> None:
+  if prefetches:
+    island.prefetch()
+  with xla.caching_small_programs():
+    island.warm_up(params, extra)
+
+
+def _warn_if_replaced(params: PyTree, island: Island, run: RunConfig) -> None:
+  import jax
+
+  if island.should_stop:
+    return
+  tolerance = 0.0 if run.sync.download == 'f32' else _CODEC_ERROR_MAX
+
+  def differs(ours: jax.Array, theirs: jax.Array) -> bool:
+    x, y = np.asarray(ours, np.float32), np.asarray(theirs, np.float32)
+    return not np.linalg.norm(x - y) <= tolerance * np.linalg.norm(x)
+
+  if not any(map(differs, *map(jax.tree.leaves, (params, island.params)))):
+    return
+  if island.entry == m.FRESH:
+    which = (
+      "the syncer's initial ones; to start a run from yours, such as"
+      ' pretrained weights, pass them to diloco_jax.launch.serve as params'
+    )
+  else:
+    which = 'the current ones of the run, which is already in progress'
+  logs.tell(logs.WARNING, f'connect has replaced your parameters with {which}')
+
+
+def join(
+  island: Island,
+  timeout_s: float | None = None,
+  should_leave: Callable[[], str] | None = None,
+) -> None:
+  """`Island.join`, with a refusal of the syncer as a mistake of the user.
+
+  Raises:
+    UserError: the syncer would not have this island.
+    JoinError: it took too long, or stopped for another reason.
+  """
+  try:
+    island.join(timeout_s, should_leave)
+  except JoinError as e:
+    island.close()
+    kind, _, detail = island.stop_reason.partition(': ')
+    if kind == 'refused':
+      reason, _, detail = detail.partition(': ')
+      raise refused(reason, detail) from e
+    raise

@@ -1,0 +1,1 @@
+"""Reads and writes the models that a run starts from and keeps."""

@@ -1,0 +1,62 @@
+"""The model state, such as BatchNorm statistics, of a run's exported model.
+
+It is stored with a digest of its parameters, because a run that is resumed may
+export a newer model without evaluating it.
+"""
+
+import pathlib
+
+import jax
+import numpy as np
+
+from diloco_jax import algorithm
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.storage import named
+from diloco_jax.storage import parameters
+from diloco_jax.telemetry import logs
+
+
+def _entry(state: PyTree, params: PyTree, shapes: PyTree) -> dict[str, PyTree]:
+  """Parameters are digested as the loss sees them, in the dtypes of `shapes`."""
+  seen = jax.tree.map(lambda x, y: np.asarray(x, y.dtype), params, shapes)
+  digest = bytes.fromhex(algorithm.tree_digest(named.named(seen)))
+  return {'state': state, 'params_digest': np.frombuffer(digest, np.uint8)}
+
+
+def save(
+  workdir: pathlib.Path, state: PyTree, params: PyTree, shapes: PyTree
+) -> None:
+  """Stores the state of `params`, if there is any and the run has a model."""
+  run_dir = RunDir(workdir)
+  if not jax.tree.leaves(state) or not run_dir.model.exists():
+    return
+  try:
+    parameters.save(run_dir.model_state, _entry(state, params, shapes))
+  except (OSError, ValueError) as error:
+    text = f'the model state was not stored, so load will estimate it: {error}'
+    logs.tell(logs.WARNING, text)
+
+
+def read(
+  workdir: pathlib.Path, like: PyTree, params: PyTree, shapes: PyTree
+) -> PyTree:
+  """Returns the stored state of `params`, or None if there is none.
+
+  Raises:
+    UserError: It is damaged, or does not have the shapes of `like`.
+  """
+  folder = RunDir(workdir).model_state
+  wanted = _entry(like, params, shapes)
+  try:
+    found = parameters.load(folder, wanted)
+  except FileNotFoundError:
+    return None
+  except (OSError, ValueError) as e:
+    expected = "intact model state with the task's names and shapes"
+    fix = 'move it away to have the state estimated from training batches'
+    raise UserError([Problem(str(folder), str(e)[:300], expected, fix)]) from e
+  is_current = np.array_equal(found['params_digest'], wanted['params_digest'])
+  return found['state'] if is_current else None

@@ -1,0 +1,170 @@
+"""Finds the newest parameters of a run that has trained since its last export.
+
+A run exports `model/` only when it ends or is stopped. While it trains, and
+after it was killed, its newest parameters are in the syncer's snapshots. This
+module only reads, so it is safe beside a run that is in progress.
+"""
+
+from collections.abc import Iterator
+import contextlib
+import pathlib
+from typing import NamedTuple
+
+import jax
+import numpy as np
+import numpy.typing as npt
+
+from diloco_jax import algorithm
+from diloco_jax.config import serialization
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
+from diloco_jax.storage import parameters
+from diloco_jax.storage.checkpoints import Stored
+from diloco_jax.syncer import snapshots
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.jsonl import MalformedLineError
+
+_Values = dict[str, npt.NDArray[np.generic]]
+_Specs = dict[str, jax.ShapeDtypeStruct]
+
+
+class _Progress(NamedTuple):
+  """What the event log of one syncer shard says about its parameters."""
+
+  exported: int | None  # The global step of the last export.
+  merged: int | None  # That of the last merge, if it came after the export.
+  # The step of each of those merges, by fragment, merge count and digest.
+  merges: dict[tuple[int, int, str], int]
+
+
+def _progress(shard: RunDir) -> _Progress:
+  exported = merged = None
+  merges: dict[tuple[int, int, str], int] = {}
+  with contextlib.suppress(OSError, MalformedLineError):
+    for line in tape.iterate_tape(shard.syncer_tape, events=False):
+      if line['kind'] == 'exported':
+        exported, merged, merges = line['global_step'], None, {}
+      elif line['kind'] == 'merge':
+        merged = line['global_step']
+        if 'version' in line:
+          merges[line['fragment'], line['version'][1], line['digest']] = merged
+  return _Progress(exported, merged, merges)
+
+
+def has_ended(workdir: pathlib.Path) -> bool:
+  """Returns whether the run has exported, and has merged nothing since."""
+  last = ''
+  with contextlib.suppress(OSError, MalformedLineError):
+    for line in tape.iterate_recent(RunDir(workdir).syncer_tape):
+      if line['kind'] in ('exported', 'merge'):
+        last = line['kind']
+  return last == 'exported'
+
+
+def _snapshots(shard: RunDir) -> Iterator[pathlib.Path]:
+  found = [
+    x for x in shard.checkpoints_of(SYNCER).glob('*') if x.name.isdecimal()
+  ]
+  return iter(sorted(found, key=lambda x: -int(x.name)))
+
+
+def _from_snapshot(
+  shard: RunDir, progress: _Progress, like: _Specs
+) -> tuple[_Values, int] | None:
+  """Returns the newest intact snapshot since the export, and its step."""
+  for path in _snapshots(shard):
+    try:
+      stored = Stored(path)
+      held = enumerate(snapshots.held_by(stored))
+      keys = [(p, version.merges, digest) for p, (version, digest) in held]
+      steps = [progress.merges[x] for x in keys if x in progress.merges]
+      if not steps:
+        continue
+      arrays = {k.partition('/')[2]: x for k, x in stored.open('theta').items()}
+      shapes = {name: x.shape for name, x in arrays.items()}
+      if shapes != {name: x.shape for name, x in like.items()}:
+        raise ValueError('it holds other parameters')
+      return {name: x.read() for name, x in arrays.items()}, max(steps)
+    except (OSError, ValueError) as error:  # A running syncer may delete it.
+      logs.tell(logs.WARNING, f'{path} is not used: {error}')
+  return None
+
+
+def _from_shards(
+  run_dir: RunDir, progress: list[_Progress], shapes: PyTree
+) -> tuple[PyTree, list[int]] | None:
+  """Returns the newest part of every shard as one model, and their steps."""
+  sync = serialization.load(run_dir.root).sync
+  if sync.fragments > algorithm.fragments_max(
+    shapes, sync.strategy, sync.split
+  ):
+    raise ValueError(f'{run_dir.root} holds other parameters')
+  partition = algorithm.partition(
+    shapes, sync.fragments, sync.strategy, split=sync.split
+  )
+  parts, steps = [], []
+  for shard, own in enumerate(progress):
+    like = {
+      name: spec
+      for p in range(shard, sync.fragments, sync.shards)
+      for name, spec in partition.specs(p).items()
+    }
+    found = _from_snapshot(run_dir.shard(shard), own, like)
+    export = run_dir.shard_model(shard)
+    if found is None and own.exported is not None and export.is_dir():
+      found = jax.device_get(parameters.load(export, like)), own.exported
+    if found is None:
+      return None
+    parts.append(found[0])
+    steps.append(found[1])
+  params = partition.assemble(shapes, parts)
+  return jax.tree.map(
+    lambda x, y: np.asarray(x, y.dtype), params, shapes
+  ), steps
+
+
+def _is_ungathered(run_dir: RunDir) -> bool:
+  """Returns whether the launcher ended before it joined its shards' exports."""
+  export, gathered = run_dir.shard_model(0), run_dir.gathered
+  return export.is_dir() and (
+    not gathered.exists() or gathered.stat().st_mtime < export.stat().st_mtime
+  )
+
+
+def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
+  """Returns the newest saved parameters, and warns unless they are the last.
+
+  Raises:
+    FileNotFoundError: The run has saved none.
+    OSError, ValueError: They are damaged or have other shapes.
+  """
+  run_dir = RunDir(workdir)
+  progress = [_progress(run_dir)]
+  if run_dir.shards.is_dir():
+    count = serialization.load(workdir).sync.shards
+    progress += [_progress(run_dir.shard(k)) for k in range(1, count)]
+  reached = max(
+    (x.merged for x in progress if x.merged is not None), default=-1
+  )
+  found = None
+  if reached >= 0 or _is_ungathered(run_dir):
+    found = _from_shards(run_dir, progress, shapes)
+  if found is None:
+    params = parameters.load(run_dir.model, shapes)
+    source, step = str(run_dir.model), progress[0].exported
+  else:
+    params, steps = found
+    first, last = min(steps), max(steps)
+    source = f'the newest checkpoint in {workdir}'
+    step = last
+    if first != last:
+      source += f', whose oldest shard is from step {first},'
+  if reached >= 0 and step is not None:
+    logs.tell(
+      logs.WARNING,
+      f'{source} is from step {step}, and is loaded; the run has reached step'
+      f' {reached}, and exports its model when it ends or is stopped',
+    )
+  return params
