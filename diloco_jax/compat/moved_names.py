@@ -1,5 +1,7 @@
 """Functions of commit f1fb748 that have moved to another module."""
 
+from typing import TypeVar
+
 from diloco_jax.fs import disk
 from diloco_jax.fs import locations
 from diloco_jax.launch.cluster import processes
@@ -21,6 +23,7 @@ NAMES: dict[str, dict[str, object]] = {
     'run_syncer': main.run_syncer,
     'told': process.told,
   },
+  'launch.unused_settings': {'T': TypeVar('T')},
   'telemetry.jsonl': {
     'replacing': disk.replacing,
     'write_atomic': disk.write_atomic,

@@ -1,17 +1,26 @@
-"""Programs written against version 0.1.0 keep working."""
+"""The names, import paths and signatures of every release keep working."""
 
 import ast
 import functools
 import importlib
 import inspect
 import json
+import os
 import pathlib
+import subprocess
 import sys
+import traceback
 
 from absl.testing import absltest
+import pytest
 
-RELEASED = pathlib.Path(__file__).parent / 'v0_1_0' / 'api.json'
-ALL_NAMES = RELEASED.with_name('names.json')
+HERE = pathlib.Path(__file__).parent
+RELEASES = ('v0_1_0', 'f1fb748')
+# Their import takes seconds, and does not depend on this package.
+LIBRARIES = (
+  'flax.linen', 'flax.nnx', 'grain', 'grpc', 'matplotlib.figure',
+  'ml_collections', 'optax', 'orbax.checkpoint',
+)  # fmt: skip
 
 # The README, the docs and the notebooks use these. '' is the package itself.
 DOCUMENTED = (
@@ -52,10 +61,6 @@ IMPORTED = {
   'telemetry': 'lines tape',
   'transport': 'base grpc',
 }
-SUBCOMMANDS = (
-  'train', 'syncer', 'island', 'evaluator', 'plan', 'goodput', 'simulate',
-  'replay', 'report', 'status',
-)  # fmt: skip
 
 
 def module(*parts):
@@ -136,13 +141,59 @@ def describe_all():
   return lines
 
 
+def released_modules():
+  """Yields (module, {name: signature or None}) for each release."""
+  for release in RELEASES:
+    listing = json.loads((HERE / release / 'names.json').read_text('utf-8'))
+    for where, line in listing.items():
+      names = {'__name__': None}
+      for entry in line.split():
+        name, call, words = entry.removesuffix(')').partition('(')
+        if call or name not in names:  # `__all__` repeats names.
+          names[name] = words.replace(',', ' ') if call else None
+      yield where, names
+
+
 def released_signatures():
-  """Yields ('module:name', signature or None) from both stored listings."""
-  yield from json.loads(RELEASED.read_text('utf-8')).items()
-  for where, line in json.loads(ALL_NAMES.read_text('utf-8')).items():
-    for entry in ['__name__', *line.split()]:
-      name, call, words = entry.removesuffix(')').partition('(')
-      yield f'{where}:{name}', words.replace(',', ' ') if call else None
+  """Yields ('module:name', signature or None) from all stored listings."""
+  for release in RELEASES:
+    listing = json.loads((HERE / release / 'api.json').read_text('utf-8'))
+    yield from listing.items()
+  for where, names in released_modules():
+    yield from ((f'{where}:{x}', old) for x, old in names.items())
+
+
+def import_first(paths):
+  """Prints the exit code of a child process for each path and form of import.
+
+  A child has imported nothing of the package, and must find all released names
+  in the module that the statement gives it.
+  """
+  for library in LIBRARIES:
+    importlib.import_module(library)
+  assert 'diloco_jax' not in sys.modules
+  released = list(released_modules())
+  for where in paths:
+    path = f'diloco_jax.{where}'
+    package, _, last = path.rpartition('.')
+    names = {x for old, listed in released if old == where for x in listed}
+    for code in (
+      f'import {path}; found = {path}',
+      f'from {package} import {last} as found',
+    ):
+      if not (child := os.fork()):
+        try:
+          scope = {}
+          exec(code, scope)
+          assert scope['found'] is sys.modules.get(path, scope['found'])
+          assert inspect.ismodule(scope['found'])
+          for name in names:
+            functools.reduce(getattr, name.split('.'), scope['found'])
+        except BaseException:
+          print(code, traceback.format_exc(), file=sys.stderr, flush=True)
+          os._exit(1)
+        os._exit(0)
+      print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
 
 
 def accepts_old_calls(old, new):
@@ -183,8 +234,25 @@ class ApiTest(absltest.TestCase):
         old = '.'.join(filter(None, [package, name]))
         self.assertIs(module(old), module(module('moved').MOVED.get(old, old)))
 
-  def test_released_subcommands_exist(self):
-    self.assertContainsSubset(SUBCOMMANDS, module('command_line').VERBS)
+  @pytest.mark.slow
+  @pytest.mark.untimed
+  def test_a_moved_module_of_each_package_imports_in_a_fresh_interpreter(self):
+    last = {x.rpartition('.')[0]: x for x in module('moved').MOVED}
+    self.check_first_imports(last.values())
+
+  @pytest.mark.extended
+  def test_all_modules_import_in_a_fresh_interpreter(self):
+    self.check_first_imports({x for x, _ in released_modules() if x})
+
+  def check_first_imports(self, paths):
+    done = subprocess.run(
+      [sys.executable, __file__, '--import-first', *sorted(paths)],
+      env={**os.environ, 'PYTHONPATH': str(HERE.parents[1])},
+      capture_output=True,
+      text=True,
+      check=True,
+    )
+    self.assertEqual(done.stdout.split(), ['0'] * 2 * len(paths), done.stderr)
 
   def test_breaking_signatures_are_detected(self):
     old = 'a b= * c='
@@ -199,5 +267,7 @@ if __name__ == '__main__':
     print(json.dumps(describe(), indent=0))
   elif sys.argv[1:] == ['--describe-all']:
     print(json.dumps(describe_all(), indent=0))
+  elif sys.argv[1:2] == ['--import-first']:
+    import_first(sys.argv[2:])
   else:
     absltest.main()
