@@ -147,9 +147,11 @@ MOVED: dict[str, str] = {
   'status.curves': 'status.dashboard',
   'status.evidence': 'status.fault_history',
   'status.exposition': 'status.prometheus',
-  'status.figures': 'status.totals',
+  'status.figures': 'telemetry.analysis.totals',
   'status.script': 'status.page',
   # Commit f1fb748.
+  'config.inner': 'config.unused',
+  'status.totals': 'telemetry.analysis.totals',
   'launch.priority': 'runtime.priority',
   'launch.task_factory': 'launch.assembly.task_factory',
   'launch.regrouping': 'launch.assembly.regrouping',
@@ -200,7 +202,7 @@ ADAPTERS = {
   'island': ('launch.connecting', 'launch.islanding'),
   'moved_names': (
     'data.token_cache.folders', 'data.token_cache.manifest', 'launch.role',
-    'telemetry.jsonl',
+    'launch.unused_settings', 'telemetry.jsonl',
   ),
   'run_dir': (
     'config_workdir', 'launch.heartbeat', 'launch.injection', 'launch.meeting',
@@ -210,6 +212,7 @@ ADAPTERS = {
   ),
   'telemetry': (
     'status.board', 'status.figures', 'status.page', 'telemetry.accounting',
+    'telemetry.analysis.accounting', 'telemetry.analysis.summary',
     'telemetry.svg',
   ),
 }  # fmt: skip

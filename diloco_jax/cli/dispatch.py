@@ -41,11 +41,13 @@ def _start(
   start: Callable[[RunConfig, pathlib.Path], int],
 ) -> int:
   """A stored run is restored first, because its settings affect the config."""
-  *settings, workdir = parser.run_arguments(verb, _parse(verb, words))
+  args = _parse(verb, words)
+  *settings, workdir = parser.run_arguments(verb, args)
   from diloco_jax.bucket import writing
 
   with writing.staged(workdir) as folder:
-    return start(parser.new_run(*settings, folder), folder)
+    run = parser.new_run(*settings, folder, args['config'].shipped)
+    return start(run, folder)
 
 
 def train(words: Sequence[str]) -> int:
@@ -64,7 +66,9 @@ def slurm(words: Sequence[str]) -> int:
 
   if args.cancel and args.workdir is not None:
     return command.cancel(args.workdir.absolute(), dry_run=args.dry_run)
-  run = parser.new_run(*parser.run_arguments('slurm', args))
+  run = parser.new_run(
+    *parser.run_arguments('slurm', args), args['config'].shipped
+  )
   names = (x.name for x in dataclasses.fields(requests.Options))
   given = {x: args[x].value for x in names if args[x].present}
   return command.submit(

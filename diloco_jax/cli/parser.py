@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from absl import flags
 from ml_collections import ConfigDict
 
+import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.cli import global_flags
@@ -24,9 +25,11 @@ from diloco_jax.cli import specs
 from diloco_jax.cli import usage
 from diloco_jax.cli.specs import SUBCOMMANDS
 from diloco_jax.cli.specs import Kind
+from diloco_jax.config import files
 from diloco_jax.config import flag_values as values_lib
 from diloco_jax.config import presets
 from diloco_jax.config import resume
+from diloco_jax.config import shipped as shipped_lib
 from diloco_jax.config import task_args
 from diloco_jax.config import validation
 from diloco_jax.config.files import load
@@ -54,7 +57,10 @@ def subcommand(argv: Sequence[str]) -> str:
   """Returns the subcommand, or prints help and exits. Raises UserError."""
   name = argv[1] if len(argv) > 1 else ''
   if name == 'help' or any(word in HELP_FLAGS for word in argv[1:]):
-    sys.stdout.write(usage.text(name))
+    sys.stdout.write(usage.text(name, full='--helpfull' in argv))
+    sys.exit(0)
+  if '--version' in argv[1:]:
+    sys.stdout.write(f'{usage.PROGRAM} {diloco_jax.__version__}\n')
     sys.exit(0)
   if name in SUBCOMMANDS:
     return name
@@ -106,6 +112,7 @@ def parse(argv: Sequence[str], flag_values: flags.FlagValues) -> list[str]:
   flag_values.mark_as_parsed()
   if 'config' in flag_values:
     flag_values['config'].value = config
+    flag_values['config'].shipped = files.shipped_name() if config else ''
   if verb in CONFIG_VERBS:
     overrides = flag_values['config'].override_values = settings(flag_values)
     if config is not None:
@@ -327,6 +334,7 @@ def new_run(
   overrides: tuple[str, ...],
   async_mode: bool | None,
   workdir: str | pathlib.Path | None,
+  shipped: str = '',
 ) -> RunConfig:
   """Returns the configuration of a run. Raises UserError with all problems.
 
@@ -335,8 +343,12 @@ def new_run(
     overrides: The dotted paths that were set on the command line.
     async_mode: The value of --async_mode, or None.
     workdir: The value of --workdir, or None.
+    shipped: The name of the config, if it is shipped with the package.
   """
   folder = pathlib.Path(workdir) if workdir else None
+  if config is not None and folder is not None and shipped:
+    if kept := shipped_lib.restore(config, shipped, overrides, folder):
+      print(kept, file=sys.stderr)  # noqa: T201
   _check_run(config, overrides, async_mode, folder)
   run = config_lib.resolve(
     config, flags=overrides, async_mode=async_mode, workdir=folder

@@ -19,7 +19,8 @@ Usage: diloco-jax SUBCOMMAND [FLAGS], or python -m diloco_jax SUBCOMMAND [FLAGS]
 Example:
   diloco-jax train --config=quickstart --workdir=runs/quickstart
 
-Use --config=FILE for your own config, and SUBCOMMAND --help for the flags."""
+Use --config=FILE for your own config, SUBCOMMAND --help for the flags, and
+--version for the version."""
 _FLEET_SETTINGS = """\
 Common settings and their defaults (diloco_jax/config/fleet.py has all):
   fleet.chips=1200000           The number of chips.
@@ -67,7 +68,7 @@ def _describe(flag: flags.Flag) -> str:
   return f'{flag.help} The default is {default}.' if default else flag.help
 
 
-def text(name: str = '') -> str:
+def text(name: str = '', *, full: bool = False) -> str:
   """Returns the help of a subcommand, or the overview for any other name."""
   if name not in SUBCOMMANDS:
     summaries = [(verb, x.summary) for verb, x in SUBCOMMANDS.items()]
@@ -93,9 +94,7 @@ def text(name: str = '') -> str:
     names = ', '.join(x for x in builtin.FILES if x != 'fleet')
     parts.append(_wrap(f'Built-in configs: {names}.'))
   if name in ('train', 'syncer'):
-    parts.append(
-      f'Settings are listed below with their defaults.\n{reference.help_text()}'
-    )
+    parts.append(reference.help_text() if full else reference.main_help_text())
   if name == 'goodput':
     parts.append(_FLEET_SETTINGS)
   return '\n\n'.join(parts) + '\n'
@@ -105,4 +104,4 @@ def __getattr__(name: str) -> str:
   # Version 0.1.0 had the constants HELP, TRAIN_HELP and so on.
   if not name.endswith('HELP'):
     raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
-  return text(name.removesuffix('_HELP').lower())
+  return text(name.removesuffix('_HELP').lower(), full=True)

@@ -1,14 +1,14 @@
 """The goodput helpers and page fragments of version 0.1.0."""
 
 import collections
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 import math
 import re
+from typing import NamedTuple
 
 from diloco_jax import run_dir
 from diloco_jax.status import page
-from diloco_jax.status import totals
-from diloco_jax.telemetry.analysis.goodput import Goodput
+from diloco_jax.telemetry.analysis import totals
 
 BIN = 2e-4
 
@@ -48,22 +48,24 @@ class Median:
 class Figures(totals.Totals):
   """The totals of a run together with its step time and goodput."""
 
-  def __init__(self) -> None:
-    super().__init__()
-    self._timing = Goodput()
-
-  def on_tape(self, line: totals.Row) -> None:
-    super().on_tape(line)
-    if not line.get('shard'):
-      self._timing.on_tape(line)
-
-  def on_row(self, island: int, row: totals.Row) -> None:
-    super().on_row(island, row)
-    self._timing.on_row(island, row)
-
   def values(self, islands: int = 0, floor_s: float = 0.0) -> totals.Row:
     del islands, floor_s  # The logs provide both.
-    return super().values() | self._timing.totals()._asdict()
+    return super().values() | self.timing.totals()._asdict()
+
+
+class Participation(NamedTuple):
+  """The mean number of islands in a run's rounds and merges."""
+
+  live: float | None
+  participating: float | None
+  committed: float | None
+
+
+def participation(tape: Iterable[totals.Row]) -> Participation:
+  summed = totals.Totals()
+  for line in tape:
+    summed.on_tape(line)
+  return Participation(*list(summed.rounds().values())[:3])
 
 
 _BODY = page.DOCUMENT.decode().partition('<body>')[2].partition('<script>')[0]
@@ -85,5 +87,14 @@ NAMES: dict[str, dict[str, object]] = {
   'status.figures': {'BIN': BIN, 'Figures': Figures, 'Median': Median},
   'status.page': {'BODY': _BODY},
   'telemetry.accounting': {'goodput': goodput, 'train_s': train_s},
+  'telemetry.analysis.accounting': {
+    'Participation': Participation,
+    'participation': participation,
+  },
+  'telemetry.analysis.summary': {
+    'inner_steps': lambda run: (
+      totals.of(run).work()['inner_steps_total'] or None
+    )
+  },
   'telemetry.svg': {'STYLE': ''.join(_CHART_RULES)},
 }

@@ -15,7 +15,6 @@ from ml_collections.config_dict import placeholder
 from diloco_jax import extensions
 from diloco_jax.config import automatic
 from diloco_jax.config import data as data_config
-from diloco_jax.config import inner
 from diloco_jax.config import lora
 from diloco_jax.config import metrics
 from diloco_jax.config import overrides
@@ -113,7 +112,7 @@ def check(
   problems += automatic.fill_in(flat, given, task)
   problems += validation.check_sync(flat, given)
   problems += validation.check_options(flat, given)
-  problems += inner.check(flat)
+  problems += unused.check(flat)
   problems += shards.check(flat)
   problems += validation.check_limits(flat)
   problems += validation.check_milestones(flat)

@@ -71,6 +71,7 @@ class SyncOptions:
     REQUIRED,
     'Inner steps from sending a fragment to adopting its merge, τ.',
     derived=PRESET,
+    needs='sync.adaptive_overlap=false',
   )
   strategy: str = setting(
     'balanced',
@@ -162,7 +163,9 @@ class SyncOptions:
     NamesOrImportPath(CODECS),
   )
   error_feedback: bool = setting(
-    False, 'Keep what the codec has lost, and add it to the next update.'
+    False,
+    'Keep what the codec has lost, and add it to the next update.',
+    needs='sync.upload!=f32',
   )
   limits: settings.Limits = setting(
     REQUIRED, 'Timeouts and limits of the protocol.', scope=ADJUSTABLE
@@ -227,12 +230,14 @@ class SyncOptions:
     'Values of every 4,096 that an island sends with the codec topk.',
     Range(1, 4096),
     released=128,
+    needs='sync.upload=topk or sync.download=topk',
   )
   error_decay: float = setting(
     1.0,
     'Factor by which error feedback shrinks its residual in each period, β.',
     POSITIVE_SHARE,
     released=1.0,
+    needs='sync.error_feedback',
   )
   revision: int = setting(
     0,
@@ -287,12 +292,14 @@ class LaunchOptions:
     0.0,
     "One-way latency of an island's link in virtual time; 0 means 1% of a step.",
     released=0.0,
+    needs='launch.runtime=virtual',
   )
   bandwidth_mbps: float = setting(
     0.0,
     "Mbit/s of an island's link in each direction in virtual time; 0 means "
     'unlimited.',
     released=0.0,
+    needs='launch.runtime=virtual',
   )
   step_floor_ms: float = setting(0.0, 'Shortest inner step in milliseconds.')
   speed: float = setting(
@@ -315,16 +322,23 @@ class LaunchOptions:
     released=True,
   )
   ray_address: str = setting(
-    '', 'HOST:PORT of a Ray cluster, or auto. If empty, a local one is started.'
+    '',
+    'HOST:PORT of a Ray cluster, or auto. If empty, a local one is started.',
+    needs='launch.runtime=ray',
   )
-  ray_cpus: float = setting(1.0, 'Ray CPUs per island process.', POSITIVE)
+  ray_cpus: float = setting(
+    1.0, 'Ray CPUs per island process.', POSITIVE, needs='launch.runtime=ray'
+  )
   ray_gpus: float = setting(
     -1.0,
     'Ray GPUs per island process; -1 means one if there are any.',
     OFF_OR_COUNT,
+    needs='launch.runtime=ray',
   )
   ray_wait_s: float = setting(
-    300.0, 'Seconds to wait for Ray to place the syncer and one island.'
+    300.0,
+    'Seconds to wait for Ray to place the syncer and one island.',
+    needs='launch.runtime=ray',
   )
   transport: TransportOptions = setting(REQUIRED, 'Connections to the syncer.')
   restart: RestartOptions = setting(REQUIRED, 'Restarts after a crash.')
@@ -426,7 +440,9 @@ class MetricsOptions:
     metrics_lib.LOG_FORMATS,
   )
   profile_steps: str = setting('', 'A:B profiles inner steps A to B-1.')
-  profile_island: int = setting(0, 'Index of the profiled island.')
+  profile_island: int = setting(
+    0, 'Index of the profiled island.', needs='metrics.profile_steps'
+  )
   eval_time_share: float = setting(
     0.0,
     'The interval grows until evaluation takes at most this fraction of the '

@@ -1,16 +1,29 @@
 """Finds settings that other settings keep from taking effect.
 
-Version 0.1.0 accepted these combinations, so they are warnings and not errors.
+Each setting declares what it `needs`. Version 0.1.0 accepted most of these
+combinations, so only those of the inner optimizer are errors.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options as data_options
+from diloco_jax.errors import Problem
 from diloco_jax.fs import locations
+from diloco_jax.options import Value
 from diloco_jax.options import is_path
 from diloco_jax.protocol import settings
+
+# These act on every task. The rest of `model` and `data` is the task's to read.
+APPLIED = ('data.batch', 'data.workers', 'data.stall_s', 'data.first_shards')
+# The setting that may name the user's function for each section.
+_READERS = {
+  'data': 'task',
+  'inner': 'inner.optimizer',
+  'model': 'task',
+  'outer': 'outer.rule',
+}
 
 
 def changed(run: RunConfig) -> list[str]:
@@ -30,69 +43,56 @@ def warning(paths: Iterable[str], reason: str) -> list[str]:
   return [f'{", ".join(names)} {verb} no effect {reason}.'] if names else []
 
 
-def _data_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
-  """Returns the groups of `warnings` that concern a text corpus."""
-  data = run.data
-  if not isinstance(data, data_options.DataOptions):
-    return []
-  if is_path(run.task) or 'data.path' in run.launch.unequal:
-    return []  # The sources are not known here.
-  own = [x.options for x in data_options.sources(data)]
-  paths = [path for x in own for path in (x.path, x.eval_path)]
-  return [
-    (
-      tuple(f'data.{x}' for x in (*data_options.SOURCE_SETTINGS, 'cache_dir')),
-      bool(data.path or data.mixture) and data.reader > 1,
-      'data.path or data.mixture, and data.reader=2',
-    ),
-    (
-      ('data.cache_gib',),
-      any(map(locations.is_url, paths)),
-      'data in an object store',
-    ),
-  ]
+def _holds(condition: str, flat: Mapping[str, Value]) -> bool:
+  """Evaluates `path`, `path=value` or `path!=value`."""
+  path, equals, wanted = condition.partition('=')
+  is_negated, path = path.endswith('!'), path.removesuffix('!')
+  if path in str(flat['launch.unequal']):
+    return True  # It may hold for some island.
+  if not equals:
+    return bool(flat[path])
+  return (str(flat[path]).lower() == wanted) != is_negated
 
 
-def _codec_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
-  """Returns the groups of `warnings` that concern compression."""
-  return [
-    (
-      ('sync.error_feedback',),
-      run.sync.upload != 'f32',
-      'a lossy codec in sync.upload',
-    ),
-    (('sync.error_decay',), run.sync.error_feedback, 'sync.error_feedback'),
-    (
-      ('sync.topk',),
-      'topk' in (run.sync.upload, run.sync.download),
-      'topk in sync.upload or sync.download',
-    ),
-  ]
+def _unmet(path: str, flat: Mapping[str, Value]) -> str:
+  """Returns what a setting needs, if that does not hold."""
+  needs = schema.declarations(str(flat['task']))[path].needs
+  reader = _READERS.get(path.partition('.')[0])
+  if reader and is_path(flat[reader]) and path not in APPLIED:
+    return ''  # The user's function may read any setting of its section.
+  is_met = all(any(_holds(x, flat) for x in n.split(' or ')) for n in needs)
+  return '' if is_met else ', and '.join(needs)
 
 
-def _sync_groups(run: RunConfig) -> list[tuple[tuple[str, ...], bool, str]]:
-  """Returns the groups of `warnings` that concern the protocol's rounds."""
-  sync = run.sync
-  is_free = sync.mode == settings.FREE
+def check(flat: Mapping[str, Value]) -> list[Problem]:
+  """Returns a problem for each inner setting that cannot take effect."""
+  problems = []
+  for path, x in schema.declarations(str(flat['task'])).items():
+    default = flat['steps'] if x.default is None else x.default
+    is_changed = path.startswith('inner.') and flat[path] != default
+    if is_changed and (needs := _unmet(path, flat)):
+      fix = f'without that it has no effect, so leave it at {default}'
+      problems.append(Problem(path, str(flat[path]), needs, fix))
+  return problems
+
+
+def _undeclared(run: RunConfig) -> dict[str, str]:
+  """Returns the unmet needs that depend on more than other settings' values."""
+  sync, data, needs = run.sync, run.data, {}
   waits_for_all = sync.quorum in (0, run.island_count)
-  graces = ('grace_gamma', 'grace_steps_min', 'grace_steps_max')
-  return [
-    (
-      ('sync.overlap',),
-      not sync.adaptive_overlap,
-      'sync.adaptive_overlap=false',
-    ),
-    (
-      ('sync.quorum',),
-      sync.mode != settings.LOCK_STEP or waits_for_all,
-      'sync.block=false; each round waits for all live islands',
-    ),
-    (
-      tuple(f'sync.{x}' for x in graces if getattr(sync, x)),
-      is_free,
-      'sync.block=false and sync.round_members=all',
-    ),
-  ]
+  if sync.mode == settings.LOCK_STEP and not waits_for_all:
+    needs['sync.quorum'] = (
+      'sync.block=false; each round waits for all live islands'
+    )
+  for name in ('grace_gamma', 'grace_steps_min', 'grace_steps_max'):
+    if getattr(sync, name) and sync.mode != settings.FREE:
+      needs[f'sync.{name}'] = 'sync.block=false and sync.round_members=all'
+  is_known = not is_path(run.task) and 'data.path' not in run.launch.unequal
+  if is_known and isinstance(data, data_options.DataOptions):
+    own = [x.options for x in data_options.sources(data)]
+    if not any(locations.is_url(p) for x in own for p in (x.path, x.eval_path)):
+      needs['data.cache_gib'] = 'data in an object store'
+  return needs
 
 
 def _clamped(run: RunConfig) -> list[str]:
@@ -122,67 +122,13 @@ def _clamped(run: RunConfig) -> list[str]:
 
 def warnings(run: RunConfig) -> list[str]:
   """Returns a warning for each group of settings that cannot take effect."""
-  outer, custom = run.outer, is_path(run.outer.rule)
-  # The settings, whether they take effect, and what they need.
-  groups = (
-    (
-      ('outer.buffer', 'outer.share'),
-      custom or outer.rule == 'delayed_nesterov',
-      'outer.rule=delayed_nesterov',
-    ),
-    (
-      ('outer.restart_every',),
-      custom or outer.rule == 'adam' or outer.momentum > 0,
-      'outer.momentum',
-    ),
-    *_codec_groups(run),
-    (
-      ('model.experts_used', 'model.capacity', 'model.balance'),
-      is_path(run.task) or getattr(run.model, 'experts', 0) > 0,
-      'model.experts',
-    ),
-    (
-      ('model.remat_policy',),
-      is_path(run.task)
-      or getattr(run.model, 'remat', False)
-      or 'model.remat=' in run.launch.unequal,
-      'model.remat',
-    ),
-    (
-      ('lora.alpha', 'lora.targets', 'lora.base_dtype'),
-      run.lora.rank > 0,
-      'lora.rank',
-    ),
-    (
-      ('data.end_token',),
-      is_path(run.task) or getattr(run.data, 'mask_documents', False),
-      'data.mask_documents',
-    ),
-    (
-      ('data.stall_s',),
-      run.data.workers > 0 or 'data.workers' in run.launch.unequal,
-      'data.workers',
-    ),
-    (
-      ('metrics.profile_island',),
-      bool(run.metrics.profile_steps),
-      'metrics.profile_steps',
-    ),
-    (
-      tuple(f'launch.ray_{x}' for x in ('address', 'cpus', 'gpus', 'wait_s')),
-      run.launch.runtime == 'ray',
-      'launch.runtime=ray',
-    ),
-    (
-      ('launch.latency_ms', 'launch.bandwidth_mbps'),
-      run.launch.runtime == 'virtual',
-      'launch.runtime=virtual',
-    ),
-  )
-  given = changed(run)
+  flat, undeclared = schema.to_flat(run), _undeclared(run)
+  groups: dict[str, list[str]] = {}
+  for path in changed(run):
+    if needs := undeclared.get(path) or _unmet(path, flat):
+      groups.setdefault(needs, []).append(path)
   return _clamped(run) + [
     line
-    for paths, used, needs in (*groups, *_sync_groups(run), *_data_groups(run))
-    if not used
-    for line in warning((x for x in paths if x in given), f'without {needs}')
+    for needs, paths in groups.items()
+    for line in warning(paths, f'without {needs}')
   ]

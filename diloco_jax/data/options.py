@@ -19,6 +19,7 @@ from diloco_jax.options import setting
 
 # The settings that describe one source, which a mixture sets for each.
 SOURCE_SETTINGS = ('field', 'eval_path', 'split', 'limit', 'token_dtype')
+_CORPUS = 'data.path or data.mixture, and data.reader=2'
 _TOKEN_DTYPES = ('', 'uint8', 'uint16', 'uint32', 'int32', 'int64')
 
 _FIRST_SHARDS = (
@@ -51,6 +52,7 @@ class DataOptions:
     'or else a part of its documents.',
     scope=ISLAND,
     released='',
+    needs=_CORPUS,
   )
   field: str = setting(
     '',
@@ -58,18 +60,21 @@ class DataOptions:
     'case, or QUESTION+ANSWER. If empty, `text` or the fields of chat data.',
     scope=ISLAND,
     released='',
+    needs=_CORPUS,
   )
   split: str = setting(
     '',
     'The split of the corpus to train on. If empty, `train`.',
     scope=ISLAND,
     released='',
+    needs=_CORPUS,
   )
   limit: int = setting(
     0,
     'The number of training documents to read; 0 reads all.',
     scope=ISLAND,
     released=0,
+    needs=_CORPUS,
   )
   token_dtype: str = setting(
     '',
@@ -78,6 +83,7 @@ class DataOptions:
     _TOKEN_DTYPES,
     scope=ISLAND,
     released='',
+    needs=_CORPUS,
   )
   cache_dir: str = setting(
     '',
@@ -85,6 +91,7 @@ class DataOptions:
     'of the user.',
     scope=ISLAND,
     released='',
+    needs=_CORPUS,
   )
   cache_gib: float = setting(
     16.0,
@@ -120,6 +127,7 @@ class DataOptions:
     'Seconds without a batch before a worker is replaced.',
     POSITIVE,
     scope=ISLAND,
+    needs='data.workers',
   )
   first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
   mask_documents: bool = setting(
@@ -133,6 +141,7 @@ class DataOptions:
     "tokenizer's end-of-text token.",
     OFF_OR_COUNT,
     released=-1,
+    needs='data.mask_documents',
   )
   chat_template: str = setting(
     '',
@@ -291,5 +300,6 @@ class ImageOptions:
     'Seconds without a batch before a worker is replaced.',
     POSITIVE,
     scope=ISLAND,
+    needs='data.workers',
   )
   first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)

@@ -35,6 +35,7 @@ class InnerOptions:
     POSITIVE,
     released=0.02,
     scope=ADJUSTABLE,
+    needs='inner.optimizer=muon',
   )
   muon_momentum: float = setting(
     0.95,
@@ -42,6 +43,7 @@ class InnerOptions:
     FRACTION,
     released=0.95,
     scope=ADJUSTABLE,
+    needs='inner.optimizer=muon',
   )
   schedule: str = setting(
     'cosine',
@@ -57,6 +59,7 @@ class InnerOptions:
     POSITIVE_SHARE,
     released=0.2,
     scope=ADJUSTABLE,
+    needs='inner.schedule=wsd',
   )
   warmup_steps: int = setting(
     50, 'Inner steps of linear warm-up.', scope=ADJUSTABLE
@@ -67,12 +70,14 @@ class InnerOptions:
     COUNT,
     derived='steps',
     scope=ADJUSTABLE,
+    needs='inner.schedule!=constant',
   )
   min_lr_ratio: float = setting(
     0.1,
     'Final learning rate as a fraction of the peak.',
     SHARE,
     scope=ADJUSTABLE,
+    needs='inner.schedule!=constant',
   )
   weight_decay: float = setting(
     0.1, 'Weight decay of matrices other than embeddings.', scope=ADJUSTABLE

@@ -37,13 +37,18 @@ class ModelOptions:
   )
   rope_theta: float = setting(100.0, 'Base of the RoPE wavelengths.', POSITIVE)
   experts: int = setting(0, 'Experts per layer; 0 means a dense MLP.')
-  experts_used: int = setting(2, 'Experts per token.', COUNT)
+  experts_used: int = setting(
+    2, 'Experts per token.', COUNT, needs='model.experts'
+  )
   capacity: float = setting(
     1.25,
     'Tokens that an expert accepts, as a multiple of its even share.',
     POSITIVE,
+    needs='model.experts',
   )
-  balance: float = setting(0.01, "Weight of each layer's load-balancing loss.")
+  balance: float = setting(
+    0.01, "Weight of each layer's load-balancing loss.", needs='model.experts'
+  )
   remat: bool = setting(
     False, 'Recompute layers in the backward pass.', scope=ISLAND
   )
@@ -120,6 +125,7 @@ class ModelOptions:
     ('input', 'attention', 'matmuls'),
     scope=ISLAND,
     released='input',
+    needs='model.remat',
   )
   loss_chunk: int = setting(
     0,
@@ -177,11 +183,13 @@ class LoraOptions:
     0.0,
     'The adapters are scaled by alpha / rank; 0 means twice the rank.',
     released=0.0,
+    needs='lora.rank',
   )
   targets: str = setting(
     'all',
     f'The matrices that get an adapter: all, or some of {",".join(LORA_TARGETS)}.',
     released='all',
+    needs='lora.rank',
   )
   base_dtype: str = setting(
     'auto',
@@ -189,6 +197,7 @@ class LoraOptions:
     'that type, and otherwise float32.',
     ('auto', 'float32', 'bfloat16'),
     released='auto',
+    needs='lora.rank',
   )
 
   @property

@@ -93,6 +93,7 @@ class Setting(NamedTuple):
   fallback: Value
   released: Value
   kind: type = object  # Filled in from the annotation of the field.
+  needs: tuple[str, ...] = ()
 
 
 def setting(
@@ -104,6 +105,7 @@ def setting(
   derived: str = '',
   fallback: Value = None,
   released: Value = None,
+  needs: str = '',
 ) -> T:
   """Returns a dataclass field that declares a setting or a section.
 
@@ -120,10 +122,14 @@ def setting(
     released: For a setting added after version 0.1.0, the value that reproduces
       that version. Stored runs that lack the setting get this value, and it
       does not enter the configuration hash.
+    needs: What other settings must be for this one to take effect, as in
+      `a or b=x, and c!=y`. A bare name must be nonzero or nonempty.
   """
   plain = not derived and fallback is None
   value = default if plain and isinstance(default, Value) else None
   declared = Setting(value, text, allowed, scope, derived, fallback, released)
+  if needs:
+    declared = declared._replace(needs=tuple(needs.split(', and ')))
   metadata: dict[str, object] = {'setting': declared}
   if released is not None and released == default:
     metadata['added'] = True  # As `protocol.immutable.added` does for limits.

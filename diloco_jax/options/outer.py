@@ -33,15 +33,20 @@ class OuterOptions:
     0.5, 'Outer momentum.', FRACTION, derived=PRESET, scope=ADJUSTABLE
   )
   buffer: int = setting(
-    0, 'Merges between momentum updates of delayed_nesterov; 0 means `islands`.'
+    0,
+    'Merges between momentum updates of delayed_nesterov; 0 means `islands`.',
+    needs='outer.rule=delayed_nesterov',
   )
   share: float = setting(
     0.0,
     'Fraction of the momentum that delayed_nesterov applies in each merge; at'
     ' most 1 / buffer.',
+    needs='outer.rule=delayed_nesterov',
   )
   restart_every: int = setting(
-    0, 'Merges between resets of the momentum; 0 means never.'
+    0,
+    'Merges between resets of the momentum; 0 means never.',
+    needs='outer.momentum or outer.rule=adam',
   )
 
 

@@ -16,7 +16,6 @@ from diloco_jax.protocol import messages
 from diloco_jax.run_dir import RunDir
 from diloco_jax.status.fault_history import LEASE_S
 from diloco_jax.status.fault_history import Evidence
-from diloco_jax.status.totals import Totals
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
@@ -189,7 +188,6 @@ class Board:
     self._config = _read_config(self._workdir)
     lease_s = self._setting('sync.limits.lease_s') or LEASE_S
     self._evidence = Evidence(self._workdir, lease_s)
-    self._figures = Totals()
     self._view = RunView(
       self._workdir,
       on_line=self._on_line,
@@ -206,7 +204,7 @@ class Board:
     self._number += 1
     self._view.poll()
     self._behind = self._view.is_behind
-    if self._figures.status != 'running' and not self._behind:
+    if self._view.totals.status != 'running' and not self._behind:
       for curve in self._curves.values():
         curve.close_slot(self._number)
     self._evidence.poll()
@@ -222,18 +220,15 @@ class Board:
       self._add('traffic', t_s, view.bytes_up, view.bytes_down, last=True)
       self._add('counts', t_s, line.get('live'), line.get('participating'))
     elif source == run_dir.EVALUATOR:
-      self._figures.on_evaluation(line)
       self._add('held_out', t_s, line.get('eval_loss'))
     else:
       island = int(source)
       self._evidence.on_row(island, line)
-      self._figures.on_row(island, line)
       if line.get('loss') is not None:
         self._add(f'loss/{island}', t_s, line['loss'])
 
   def _on_tape(self, line: Row) -> None:
     self._evidence.on_tape(line)
-    self._figures.on_tape(line)
     kind, t_s, shard = line['kind'], line['t_s'], line.get('shard', 0)
     if shard and kind not in shards.OF_FRAGMENTS:
       return  # who is in the run, the first one tells
@@ -301,7 +296,7 @@ class Board:
 
   def _figures_now(self) -> Row:
     assert self._view is not None
-    figures = self._figures.values()
+    figures = self._view.totals.values()
     return {
       **figures,
       **self._view.timing.totals()._asdict(),

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import pathlib
+import re
 import subprocess
 import sys
 from unittest import mock
@@ -20,6 +21,7 @@ from diloco_jax import main
 from diloco_jax.cli import parser
 from diloco_jax.cli import specs as subcommands
 from diloco_jax.cli import usage
+from diloco_jax.config import reference
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 QUICKSTART = str(ROOT / 'experiments' / 'configs' / 'quickstart.py')
@@ -140,10 +142,38 @@ class VerbTest(parameterized.TestCase):
     self.assertEqual(caught.exception.code, 0)
     self.assertIn('--config=FILE', out.getvalue())
 
+  def printed(self, *words):
+    with (
+      contextlib.redirect_stdout(io.StringIO()) as out,
+      self.assertRaises(SystemExit) as caught,
+    ):
+      parser.subcommand(['diloco_jax', *words])
+    self.assertEqual(caught.exception.code, 0)
+    return out.getvalue()
+
+  def test_help_begins_with_the_twelve_main_settings(self):
+    short, full = (
+      re.findall(r'^  --config\.([a-z][\w.]*)=', self.printed('train', x), re.M)
+      for x in ('--help', '--helpfull')
+    )
+    self.assertLen(short, 12)
+    self.assertEqual(short, list(reference.MAIN))
+    self.assertEqual(full[:12], short)
+    self.assertIn('sync.limits.lease_s', full)
+    self.assertEqual(
+      re.findall(r'(?m)^\| `(.*?)`', reference.markdown())[:12], short
+    )
+
+  @parameterized.parameters(['--version'], ['train', '--version'])
+  def test_version(self, *words):
+    expected = f'diloco-jax {diloco_jax.__version__}\n'
+    self.assertEqual(self.printed(*words), expected)
+
   def test_help_names_defaults_that_are_true(self):
     flat = config_lib.check(config_lib.default_config())[0]
     for path in flat:
-      self.assertIn(f'--config.{path}=', usage.TRAIN_HELP)
+      is_listed = f'--config.{path}=' in usage.TRAIN_HELP
+      self.assertEqual(is_listed, path not in reference.RECORDED, path)
     for path in ('preset', 'islands', 'steps', 'inner.lr', 'launch.address'):
       self.assertIn(f'--config.{path}={flat[path]}\n', usage.TRAIN_HELP)
 

@@ -55,6 +55,7 @@ def corpora(tmp_path, monkeypatch):
 def tiny(**data):
   config, _ = files.load('tiny')
   config.metrics.status_port = -1
+  config.metrics.final_eval_tokens = 0
   config.data.update(data)
   return config
 

@@ -1,6 +1,7 @@
 """A setting that cannot take effect is reported, and no other is."""
 
 import importlib
+import re
 
 import jax.numpy as jnp
 import numpy as np
@@ -8,6 +9,8 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import extensions
+from diloco_jax.config import schema
+from diloco_jax.config import tasks
 from diloco_jax.config import unused
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import unused_settings
@@ -76,15 +79,31 @@ def test_virtual_time_has_no_mfu(capsys):
   assert 'mesh.peak_tflops has no effect' in capsys.readouterr().err
 
 
-def test_settings_that_a_factory_never_reads(capsys):
+def test_a_factory_may_read_any_setting_of_its_task(capsys):
   run = resolved({
     'task': extensions.register('task', Lazy),
-    'model.width': 32, 'model.balance': 0.5, 'data.sequence': 4,
-    'data.batch': 2, 'model.depth': 5, 'data.path': 'corpus',
+    'model.balance': 0.5, 'data.limit': 3, 'data.stall_s': 3.0,
   })  # fmt: skip
   unused_settings.warn(run, assembly.make_task(run))
   (line,) = capsys.readouterr().err.splitlines()
-  assert line.startswith('warning: model.depth, data.path have no effect')
+  assert line == 'warning: data.stall_s has no effect without data.workers.'
+
+
+@pytest.mark.parametrize('task', tasks.OPTIONS)
+def test_needs_name_real_settings_and_values(task):
+  declared = schema.declarations(task)
+  conditions = [
+    x for s in declared.values() for n in s.needs for x in n.split(' or ')
+  ]
+  assert len(conditions) > 10
+  for condition in conditions:
+    path, *values = re.split('!?=', condition)
+    other = declared[path]
+    for value in values:
+      if other.kind is bool:
+        assert value in ('true', 'false'), condition
+      else:
+        assert other.kind(value) in other.allowed, condition
 
 
 def test_settings_that_a_task_object_does_not_have(capsys):

@@ -28,5 +28,6 @@ def get_config() -> ConfigDict:
   config.sync.overlap = 1  # Presets that wait need it below the period.
   config.launch.runtime = 'threads'
   config.metrics.eval_tokens = 64
+  config.metrics.final_eval_tokens = 1024
   config.metrics.tensorboard = False
   return config

@@ -325,32 +325,7 @@ def counter_total(values: Iterable[float | None]) -> int | float | None:
   return counter.total
 
 
-# Three honest counts.
-
-
-class Participation(NamedTuple):
-  """Means over a run's rounds; see `participation`."""
-
-  live: float | None
-  participating: float | None
-  committed: float | None
-
-
-def participation(tape: Iterable[Row]) -> Participation:
-  """Live and participating islands are means over closed rounds, committed
-  contributions over merges.
-  """
-  closed = [line for line in tape if line['kind'] == 'round_closed']
-  merges = [line for line in tape if line['kind'] == 'merge']
-
-  def mean(values: list[int]) -> float | None:
-    return statistics.fmean(values) if values else None
-
-  return Participation(
-    live=mean([line['live'] for line in closed]),
-    participating=mean([line['participating'] for line in closed]),
-    committed=mean([len(line['inputs']) for line in merges]),
-  )
+# Evaluations.
 
 
 def newer_evaluation(last: _Row, row: _Row) -> _Row:

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+import contextlib
 import heapq
 import os
 import pathlib
@@ -14,6 +15,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import state_cache
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import goodput
+from diloco_jax.telemetry.analysis import totals
 from diloco_jax.telemetry.event_log import tape_segments
 
 Row = dict[str, Any]
@@ -38,12 +40,13 @@ TOLD = (
   'finished',
 )  # fmt: skip
 
-_CACHE = state_cache.StateCache(accounting, goodput, sys.modules[__name__])
+_CACHE = state_cache.StateCache(
+  accounting, goodput, totals, sys.modules[__name__]
+)
 # The attributes of a `RunView` that follow from the lines it has read.
 _STATE = (
   'islands', 'standing', 'incarnations', 'syncer_incarnation', 'syncer',
-  'evaluation', 'finished', 'merges', 'refused', 'late', 'steps_done', 'timing',
-  'bad_lines', 'now_s', '_global_steps', '_up', '_down',
+  'finished', 'totals', 'late', 'bad_lines', 'now_s', '_global_steps', '_up', '_down',
 )  # fmt: skip
 
 
@@ -56,13 +59,9 @@ class RunView:
     incarnations: island -> the newest incarnation that joined.
     syncer_incarnation: the newest.
     syncer: the syncer's latest metrics row.
-    evaluation: the latest evaluation.
     finished: the tape's `finished` line, at the end of a run.
-    merges: merges on the tape.
-    refused: contributions refused.
-    late: How many of those merely missed their round.
-    steps_done: inner steps of all islands.
-    timing: The accumulator of goodput and training time.
+    totals: The sums over everything that has been read.
+    late: How many refused contributions merely missed their round.
     bad_lines: whole lines that could not be read; they are skipped, since
       looking at a run must not end it.
     now_s: the newest time in any file.
@@ -96,13 +95,9 @@ class RunView:
     self.incarnations: dict[int, int] = {}
     self.syncer_incarnation = 0
     self.syncer: Row | None = None
-    self.evaluation: Row | None = None
     self.finished: Row | None = None
-    self.merges = 0
-    self.refused = 0
+    self.totals = totals.Totals()
     self.late = 0
-    self.steps_done = 0
-    self.timing = goodput.Goodput()
     self.bad_lines = 0
     self.now_s = 0.0
     self._decisions: deque[Row] = deque(maxlen=DECISIONS_MAX)
@@ -176,13 +171,14 @@ class RunView:
       found = True
       if not isinstance(line.get('kind'), str):
         continue
-      self.merges += line['kind'] == 'merge'
-      self.refused += line['kind'] == 'refused'
       self.late += logs.is_routine(line)
       if shard:
         line = {**line, 'shard': shard}
       else:
         self._on_tape(line)
+      # A damaged log may have lost the fragments' sizes.
+      with contextlib.suppress(LookupError, TypeError):
+        self.totals.on_tape(line)
       self._pass_on(TAPE, line)
     for island, tail in sorted(self._islands.items()):
       for _, row in self._new_of([tail]):
@@ -198,9 +194,7 @@ class RunView:
     for _, row in self._new_of([self._evaluator]):
       found = True
       if row.get('eval_loss') is not None:
-        self.evaluation = accounting.newer_evaluation(
-          self.evaluation or {}, row
-        )
+        self.totals.on_evaluation(row)
         self._decisions.append({**row, 'kind': 'eval'})
         self._pass_on(run_dir.EVALUATOR, row)
     self.is_behind = any(tail.is_behind for tail in self._tails().values())
@@ -240,6 +234,26 @@ class RunView:
     return taken
 
   # Figures made of several rows.
+
+  @property
+  def merges(self) -> int:
+    return self.totals.merges
+
+  @property
+  def refused(self) -> int:
+    return sum(self.totals.refusals.values())
+
+  @property
+  def steps_done(self) -> int:
+    return self.totals.steps
+
+  @property
+  def evaluation(self) -> Row | None:
+    return self.totals.evaluation or None
+
+  @property
+  def timing(self) -> goodput.Goodput:
+    return self.totals.timing
 
   @property
   def bytes_up(self) -> float | None:
@@ -288,7 +302,6 @@ class RunView:
     return row
 
   def _on_tape(self, line: Row) -> None:
-    self.timing.on_tape(line)
     kind = line['kind']
     if kind in STANDINGS and isinstance(line.get('island'), int):
       if line['island'] >= 0:  # evaluators have negative indices
@@ -309,8 +322,7 @@ class RunView:
       # A row about a state knows no loss: show the last one.
       row = {**row, 'loss': before.get('loss')}
     self.islands[island] = row
-    self.steps_done += accounting.steps_of(row)
-    self.timing.on_row(island, row)
+    self.totals.on_row(island, row)
 
   def _count_bytes(self, shard: int, row: Row) -> None:
     self._up[shard].add(row.get('bytes_up'))

@@ -10,15 +10,14 @@ from typing import Any
 import numpy as np
 
 from diloco_jax.fs import disk
-from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import divergence
 from diloco_jax.telemetry.analysis import faults
-from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import totals as totals_lib
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -59,17 +58,18 @@ def summary_of(
   run: reader.RunFolder, status: str | None = None
 ) -> dict[str, Any]:
   """The same of a folder that has been read, without checks."""
-  counts = accounting.participation(run.tape)
+  totals = totals_lib.of(run)
+  work = _work(run, totals)
   finished = ending(run)
-  closing = _last_evaluation(run)
+  closing = totals.evaluation
   return {
     'status': FAILED if has_diverged(run) else status or _status(run),
     'preset': run.setting('preset'),
     'islands': run.setting('islands'),
     'steps': run.setting('steps'),
     'global_step': _global_step(run),
-    **_work(run),
-    'merges': len(run.kind('merge')) if run.tape else None,
+    **work,
+    'merges': totals.merges if run.tape else None,
     'effective_h': accounting.effective_h(run.tape, _is_each(run)),
     'evaluated_step': closing.get('global_step'),
     'eval_loss': closing.get('eval_loss'),
@@ -82,16 +82,12 @@ def summary_of(
     },
     'divergence': divergence.describe(run, closing),
     'wall_s': _wall_s(run),
-    **_time(run),
+    **_time(run, totals, work['tokens_trained']),
     **{
       name: _traffic(run, name)
       for name in ('bytes_up', 'bytes_down', 'bulk_up', 'bulk_down')
     },
-    'islands_live': counts.live,
-    'islands_participating': counts.participating,
-    'islands_committed': counts.committed,
-    'refusals': _count(run, 'refused'),
-    'rounds_closed': _count(run, 'round_closed'),
+    **totals.rounds(),
     'faults': [fault._asdict() for fault in faults.find(run)],
     'params_digest': finished.get('params_digest') or None,
     **({'changes': list(run.changes)} if run.changes else {}),
@@ -163,10 +159,7 @@ def _traffic(run: reader.RunFolder, name: str) -> int | float | None:
 
 def _status(run: reader.RunFolder) -> str | None:
   if finished := ending(run):
-    reason = finished['reason']
-    if reason in tape_reader.DONE:
-      return OK
-    return FAILED if faults.is_bad_leave(reason) else INTERRUPTED
+    return totals_lib.status_of(finished)
   syncers = [row for row in run.processes if row['role'] == 'syncer']
   if syncers and syncers[-1]['ended_s'] is not None:
     return FAILED
@@ -181,71 +174,29 @@ def _last_evaluation(run: reader.RunFolder) -> reader.Row:
   return functools.reduce(accounting.newer_evaluation, run.evaluator, {})
 
 
-def inner_steps(run: reader.RunFolder) -> int | None:
-  """Inner steps of all islands, those done again after a restart included.
-
-  Metrics rows count every step; an incarnation without rows counts by what
-  it reported.
-  """
-  steps: dict[tuple[int, int], int] = {}
-  for key, line in accounting.island_totals(run.tape).items():
-    steps[key] = line['steps']
-  counted: dict[tuple[int, int], int] = {}
-  for island, rows in run.islands.items():
-    for row in rows:
-      key = (island, row.get('incarnation'))
-      counted[key] = counted.get(key, 0) + accounting.steps_of(row)
-  steps.update(counted)
-  return sum(steps.values()) if steps else None
-
-
-def _work(run: reader.RunFolder) -> dict[str, Any]:
-  parameters = sum(accounting.sizes_of(run.tape))
-  books = accounting.token_params(run.tape)
-  trained: Any = None
-  merged: Any = None
-  if books is None:
-    # Not finished: rows and merges are there, the closing of the books not.
-    tokens = [
-      row['row_tokens'] for row in run.rows if row.get('row_tokens') is not None
-    ]
-    trained = sum(tokens) if tokens else None
-    merged = sum(accounting.merged_token_params(run.tape).values())
-  else:
-    missing = parameters * accounting.unreported_tokens(run.tape, run.islands)
-    books = books._replace(
-      trained=books.trained + missing, lost=books.lost + missing
-    )
-    trained = accounting.per_parameter(books.trained, parameters)
-    merged = books.merged
-
-  def tokens_of(name: str) -> float | None:
-    amount = None if books is None else getattr(books, name)
-    return accounting.per_parameter(amount, parameters)
-
+def _work(run: reader.RunFolder, totals: totals_lib.Totals) -> dict[str, Any]:
+  """Returns the steps and tokens; None where no file has a record of them."""
+  work = totals.work()
+  skipped = sum(row.get('steps_skipped', 0) for row in run.rows)
+  if not run.rows:
+    work |= {
+      x: work[x] or None for x in ('inner_steps_total', 'tokens_trained')
+    }
+  discarded = work.pop('tokens_overlap_discarded')
   return {
-    'inner_steps_total': inner_steps(run),
-    'steps_skipped': sum(row.get('steps_skipped', 0) for row in run.rows)
-    if run.rows
-    else None,
-    'tokens_trained': trained,
-    'tokens_merged': accounting.per_parameter(merged, parameters),
-    'tokens_lost': tokens_of('lost'),
-    'tokens_pending': tokens_of('pending'),
+    'inner_steps_total': work.pop('inner_steps_total'),
+    'steps_skipped': skipped if run.rows else None,
+    **work,
     'tokens_repeated': accounting.tokens_repeated(run.tape, run.islands),
-    'tokens_overlap_discarded': tokens_of('overlap_discarded'),
+    'tokens_overlap_discarded': discarded,
   }
 
 
-def _time(run: reader.RunFolder) -> dict[str, Any]:
+def _time(
+  run: reader.RunFolder, all_totals: totals_lib.Totals, tokens: float | None
+) -> dict[str, Any]:
   """Training time and what it was used for; None without metrics rows."""
-  accumulator = goodput.Goodput()
-  for line in run.tape:
-    accumulator.on_tape(line)
-  for island, rows in run.islands.items():
-    for row in rows:
-      accumulator.on_row(island, row)
-  totals = accumulator.totals()
+  totals = all_totals.timing.totals()
   median_s = accounting.median_step_s(run.rows)
   finished_s = np.sort(
     np.concatenate(
@@ -259,7 +210,6 @@ def _time(run: reader.RunFolder) -> dict[str, Any]:
     return dict.fromkeys(
       ('train_s', 'tokens_per_s', 'goodput', 'global_downtime_s')
     )
-  tokens = _work(run)['tokens_trained']
   return {
     'train_s': totals.train_s,
     'tokens_per_s': None if tokens is None else tokens / totals.train_s,
@@ -274,14 +224,6 @@ def _wall_s(run: reader.RunFolder) -> float | None:
   times += [x['t_s'] for x in run.evaluator]
   times += [x['ended_s'] for x in run.processes if x['ended_s'] is not None]
   return max(times) if times else None
-
-
-def _count(run: reader.RunFolder, kind: str) -> dict[str, int]:
-  """How many lines of this kind there are, by reason, sorted."""
-  counts: dict[str, int] = {}
-  for line in run.kind(kind):
-    counts[line['reason']] = counts.get(line['reason'], 0) + 1
-  return dict(sorted(counts.items()))
 
 
 def write_summary(

@@ -1,14 +1,12 @@
-"""The totals of a run, kept up to date line by line.
-
-They mean what the entries of summary.json of the same names mean, which are
-made of the whole folder at the end.
-"""
+"""The totals of a run, for the summary, the status page and the terminal."""
 
 from typing import Any
 
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.analysis import goodput
+from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.event_log import shards
 
 Row = dict[str, Any]
@@ -46,12 +44,15 @@ class Totals:
     self._books: dict[int, list[Row]] = {}  # of each shard
     self._steps: dict[tuple[int, Any], int] = {}
     self._tokens: dict[int, int] = {}
-    self._evaluation: Row = {}
+    self.evaluation: Row = {}
     self._finished: Row | None = None
+    self.timing = goodput.Goodput()
 
   def on_tape(self, line: Row) -> None:
     """A decision of the syncer, or of its shard `shard`."""
     kind, shard = line['kind'], line.get('shard', 0)
+    if not shard:
+      self.timing.on_tape(line)
     if kind == 'merge':
       self.merges += 1
       self._committed.add(len(line['inputs']))
@@ -74,6 +75,7 @@ class Totals:
 
   def on_row(self, island: int, row: Row) -> None:
     """A metrics row of an island."""
+    self.timing.on_row(island, row)
     tokens = self._tokens.get(island, 0) + (row.get('row_tokens') or 0)
     self._tokens[island] = tokens
     steps = accounting.steps_of(row)
@@ -84,16 +86,22 @@ class Totals:
 
   def on_evaluation(self, row: Row) -> None:
     """A measurement of Θ."""
-    self._evaluation = accounting.newer_evaluation(self._evaluation, row)
+    self.evaluation = accounting.newer_evaluation(self.evaluation, row)
 
   def values(self) -> dict[str, Any]:
     """By name; None where unknown."""
     return {
       'status': self.status,
       'merges': self.merges,
-      **self._work(),
-      'eval_loss': self._evaluation.get('eval_loss'),
-      'eval_accuracy': self._evaluation.get('eval_accuracy'),
+      **self.work(),
+      'eval_loss': self.evaluation.get('eval_loss'),
+      'eval_accuracy': self.evaluation.get('eval_accuracy'),
+      **self.rounds(),
+    }
+
+  def rounds(self) -> dict[str, Any]:
+    """Returns who took part in the rounds, and how these ended."""
+    return {
       'islands_live': self._live.value,
       'islands_participating': self._participating.value,
       'islands_committed': self._committed.value,
@@ -104,27 +112,29 @@ class Totals:
   @property
   def status(self) -> str:
     """`running` until the tape says how it ended."""
-    if self._finished is None:
-      return 'running'
-    reason = self._finished['reason']
-    if reason in tape_reader.DONE:
-      return 'ok'
-    return 'failed' if faults.is_bad_leave(reason) else 'interrupted'
+    return status_of(self._finished) if self._finished else 'running'
 
-  def _work(self) -> dict[str, Any]:
+  @property
+  def steps(self) -> int:
+    """The inner steps in the rows of all islands."""
+    return sum(self._steps.values())
+
+  def work(self) -> dict[str, Any]:
+    """Returns the steps and the tokens, including those that were repeated."""
     parameters = sum(sum(sizes) for sizes in self._sizes.values())
     trained: float | None = sum(self._tokens.values())
     merged = self._merged
-    lost = pending = None
+    lost = pending = discarded = None
     lines = [self._books[k] for k in sorted(self._books)] or [[]]
     whole = lines[0] if len(lines) == 1 else shards.combined(lines)
-    books = accounting.token_params(whole) if self._finished else None
+    books = accounting.token_params(whole)
     if books is not None:
       rows = {k: [{'row_tokens': x}] for k, x in self._tokens.items()}
       missing = accounting.unreported_tokens(whole, rows) * parameters
       trained = accounting.per_parameter(books.trained + missing, parameters)
       lost = accounting.per_parameter(books.lost + missing, parameters)
       pending = accounting.per_parameter(books.pending, parameters)
+      discarded = accounting.per_parameter(books.overlap_discarded, parameters)
       merged = books.merged
     steps = {
       key: line['steps']
@@ -136,7 +146,28 @@ class Totals:
       'tokens_merged': accounting.per_parameter(merged, parameters),
       'tokens_lost': lost,
       'tokens_pending': pending,
+      'tokens_overlap_discarded': discarded,
     }
+
+
+def status_of(finished: Row) -> str:
+  """Returns the status of a run, given its `finished` line."""
+  if finished['reason'] in tape_reader.DONE:
+    return 'ok'
+  return 'failed' if faults.is_bad_leave(finished['reason']) else 'interrupted'
+
+
+def of(run: reader.RunFolder) -> Totals:
+  """Returns the totals of a run directory that has been read."""
+  totals = Totals()
+  for line in run.tape:
+    totals.on_tape(line)
+  for island, rows in run.islands.items():
+    for row in rows:
+      totals.on_row(island, row)
+  for row in run.evaluator:
+    totals.on_evaluation(row)
+  return totals
 
 
 def _count(counts: dict[str, int], reason: str) -> None:

@@ -1,0 +1,51 @@
+"""Resumes a run of a shipped config with the values that the config had then."""
+
+from collections.abc import Container
+import json
+import pathlib
+
+from ml_collections import ConfigDict
+
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.errors import UserError
+from diloco_jax.options import Value
+
+_NO_MOMENTUM = (('outer.lr', None), ('outer.momentum', None))
+# What earlier releases had in each config; None means that it was not set. Add
+# an entry whenever a shipped config changes.
+_EARLIER: dict[str, tuple[tuple[str, Value], ...]] = {
+  'lm_1b': _NO_MOMENTUM,
+  'lm_12b': (*_NO_MOMENTUM, ('inner.rewarm', 0)),
+  'lm_moe': (*_NO_MOMENTUM, ('inner.rewarm', 0)),
+  'quickstart': (('sync.overlap', 2),),
+  'tiny': (('metrics.final_eval_tokens', None),),
+}
+
+
+def restore(
+  config: ConfigDict, name: str, flags: Container[str], workdir: pathlib.Path
+) -> str:
+  """Gives `config` the earlier values with which the run in `workdir` began.
+
+  Args:
+    config: The config, which is modified.
+    name: Its name if it is shipped with the package.
+    flags: The settings of the command line, which take precedence.
+    workdir: The run directory.
+
+  Returns:
+    A message about what was restored, or an empty string.
+  """
+  try:
+    run = serialization.load(workdir)
+  except (UserError, OSError):
+    return ''
+  stored, kept = schema.to_flat(run), []
+  for path, earlier in _EARLIER.get(name, ()):
+    was_set = path in run.given or path not in schema.GIVEN_PATHS
+    if path not in flags and earlier == (stored[path] if was_set else None):
+      config.update_from_flattened_dict({path: earlier})
+      kept.append(f'{path}={json.dumps(stored[path])}')
+  text = f'{name} has changed since this run began; the run keeps '
+  return text + ', '.join(kept) if kept else ''
