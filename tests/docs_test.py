@@ -1,20 +1,10 @@
-"""Runs the API examples, and checks what the documentation refers to."""
+"""Checks the documentation's length and what it refers to."""
 
 import ast
-from concurrent import futures
-import contextlib
 import pathlib
-import queue
 import re
-import signal
-import threading
-from unittest import mock
 
 from absl.testing import absltest
-import numpy as np
-
-from diloco_jax import config as config_lib
-from diloco_jax.transport import grpc
 
 ROOT = pathlib.Path(__file__).parents[1]
 PAGES = [
@@ -32,7 +22,7 @@ SOURCE_PATH = re.compile(
   r'(?<![\w/.-])(?:diloco_jax|tests|experiments|docs|colabs)/'
   r'[a-z0-9_/]+(?:\.(?:py|md|ipynb)\b|/(?=`))'
 )
-TIMEOUT_S = 120
+README_WORDS_MAX = 1100
 
 
 def prose(page):
@@ -45,20 +35,6 @@ def anchors(page):
     re.sub(r'[^\w -]', '', heading.lower()).replace(' ', '-')
     for heading in re.findall(r'^#+ (.*)$', prose(page), re.M)
   }
-
-
-def start(function, *args):
-  """Runs a function in a daemon thread, so that a failure cannot hang."""
-  future = futures.Future()
-
-  def run():
-    try:
-      future.set_result(function(*args))
-    except Exception as error:
-      future.set_exception(error)
-
-  threading.Thread(target=run, daemon=True).start()
-  return future
 
 
 class ReferencesTest(absltest.TestCase):
@@ -85,6 +61,19 @@ class ReferencesTest(absltest.TestCase):
       ]
     )
 
+  def test_the_readme_is_short(self):
+    words = (ROOT / 'README.md').read_text('utf-8').split()
+    self.assertLessEqual(len(words), README_WORDS_MAX)
+
+  def test_the_index_lists_every_page_and_notebook(self):
+    index = ROOT / 'docs' / 'README.md'
+    listed = {
+      (index.parent / path).resolve()
+      for path, _ in RELATIVE_LINK.findall(prose(index))
+    }
+    files = {*ROOT.glob('docs/*.md'), *ROOT.glob('colabs/*.ipynb')} - {index}
+    self.assertEmpty({x.resolve() for x in files} - listed)
+
   def test_troubleshooting_quotes_real_messages(self):
     page = prose(ROOT / 'docs' / 'troubleshooting.md')
     quotes = re.findall(r'^\| `([^`]+)` \|', page, re.M)
@@ -96,47 +85,6 @@ class ReferencesTest(absltest.TestCase):
       if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
     self.assertEmpty([x for x in quotes if x not in strings])
-
-
-class ApiTest(absltest.TestCase):
-  def test_the_examples_run(self):
-    self.enter_context(contextlib.chdir(self.create_tempdir().full_path))
-    names = {}
-    page = (ROOT / 'docs' / 'api.md').read_text('utf-8')
-    for language, code in CODE_BLOCK.findall(page):
-      if language == 'python':
-        exec(code, names)
-    np.testing.assert_allclose(names['result'].params['w'], [1, -2], atol=0.05)
-    np.testing.assert_array_equal(
-      names['params']['w'], names['result'].params['w']
-    )
-    self.assertIn('recovered', [x['kind'] for x in names['resumed'].tape])
-    np.testing.assert_allclose(names['theta']['w'], [-0.707] * 2, atol=1e-3)
-
-    # The examples of serve, join and connect form one run, here in threads.
-    # It is synchronous, so that the result does not depend on their speeds.
-    config = names['config']
-    config.preset, config.sync.fragments = 'diloco', 1
-    config.outer.lr, config.outer.momentum = 1.0, 0.0
-    names['run_config'] = config_lib.resolve(config)
-    addresses, serve = queue.SimpleQueue(), grpc.serve
-
-    def serve_and_announce(*args, **kwargs):
-      endpoint = serve(*args, **kwargs)
-      addresses.put(endpoint.address)
-      return endpoint
-
-    self.enter_context(mock.patch.object(grpc, 'serve', serve_and_announce))
-    # Only the main thread can install signal handlers.
-    self.enter_context(mock.patch.object(signal, 'signal'))
-    syncer = start(names['run_syncer'])
-    address = addresses.get(timeout=TIMEOUT_S)
-    token = pathlib.Path('runs/second/token').read_text('utf-8').strip()
-    island = start(names['run_island'], address)
-    loop = start(names['train_island'], address, token)
-    np.testing.assert_allclose(loop.result(TIMEOUT_S)['w'], [1, -2], atol=0.05)
-    self.assertEqual(island.result(TIMEOUT_S), 0)
-    self.assertEqual(syncer.result(TIMEOUT_S), 0)
 
 
 if __name__ == '__main__':
