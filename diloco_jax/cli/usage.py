@@ -65,7 +65,8 @@ def _spell(flag: flags.Flag) -> str:
 
 def _describe(flag: flags.Flag) -> str:
   default = flag.default_unparsed
-  return f'{flag.help} The default is {default}.' if default else flag.help
+  own = flag.help.partition(';\n')[0]  # absl adds a note to a repeatable flag.
+  return f'{own} The default is {default}.' if default else own
 
 
 def text(name: str = '', *, full: bool = False) -> str:

@@ -12,14 +12,17 @@ from diloco_jax.errors import UserError
 from diloco_jax.options import Value
 
 _NO_MOMENTUM = (('outer.lr', None), ('outer.momentum', None))
+_NO_CAP = ('metrics.final_eval_tokens', None)
 # What earlier releases had in each config; None means that it was not set. Add
 # an entry whenever a shipped config changes.
 _EARLIER: dict[str, tuple[tuple[str, Value], ...]] = {
   'lm_1b': _NO_MOMENTUM,
   'lm_12b': (*_NO_MOMENTUM, ('inner.rewarm', 0)),
   'lm_moe': (*_NO_MOMENTUM, ('inner.rewarm', 0)),
-  'quickstart': (('sync.overlap', 2),),
-  'tiny': (('metrics.final_eval_tokens', None),),
+  'muloco': (_NO_CAP,),
+  'paper': (_NO_CAP,),
+  'quickstart': (_NO_CAP, ('sync.overlap', 2)),
+  'tiny': (_NO_CAP,),
 }
 
 

@@ -4,7 +4,7 @@
   python experiments/bench/accelerators.py fragments  # one of them
 
 The GPU cases need the extra `cuda`, and no GPU. `fragments` needs Linux and a
-clone that has the baseline. docs/gpus.md describes the method.
+clone that has the baseline. experiments/bench/README.md describes the method.
 """
 
 import argparse

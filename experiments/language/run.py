@@ -44,6 +44,7 @@ AS_DENSE = {
 SAME = {
   'data.sequence': 64,  # as in the other studies
   'checkpoint.every_s': 0.0,
+  'metrics.final_eval_tokens': 1 << 20,  # All of the held-out set.
   'metrics.tensorboard': False,
 }
 

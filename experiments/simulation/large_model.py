@@ -2,7 +2,7 @@
 
   python experiments/simulation/large_model.py
 
-Prints the table in docs/simulation.md. Fragment sizes, payload sizes, the step
+Prints the table in experiments/simulation/README.md. Fragment sizes, payload sizes, the step
 time and the link come from the plan. The times of host work are assumptions.
 """
 

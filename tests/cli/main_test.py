@@ -182,6 +182,7 @@ class VerbTest(parameterized.TestCase):
     text = usage.text(verb)
     for flag in subcommands.SUBCOMMANDS[verb].flags:
       self.assertIn(f'\n  --{flag.name}', text)
+    self.assertNotIn('.;', text)
 
   def test_all_errors_of_a_subcommand_are_reported_together(self):
     words = ['--syncer=nowhere', '--rnak=1', '--index=x', '--config.sed=1']

@@ -31,4 +31,5 @@ def get_config() -> ConfigDict:
   config.sync.period = 24
   config.sync.adopt = 'rebase'
   config.outer.lr = 1.0
+  config.metrics.final_eval_tokens = 65_536  # As many as during training.
   return config

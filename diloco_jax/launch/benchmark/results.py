@@ -134,7 +134,10 @@ def lines(results: Results) -> Iterator[str]:
     yield from _comparison(results.comparison)
   elif setup is not None:
     yield 'No fused kernel was chosen, so nothing was compared.'
-  yield 'PASSED' if results.passed else 'FAILED'
+  if not results.passed:
+    yield 'FAILED'
+  else:
+    yield 'PASSED' if results.is_fused else 'The training step ran.'
 
 
 def _setup(setup: Setup) -> Iterator[str]:

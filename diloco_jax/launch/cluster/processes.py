@@ -4,6 +4,7 @@ The launcher starts them, watches them, shows progress and writes the summary.
 An island that dies is told of; the run goes on. `hosts` says where they run.
 """
 
+import contextlib
 import pathlib
 import signal
 import time
@@ -120,18 +121,29 @@ class Processes:
       self.ended[child] = 0
       self._end_row(child, EXIT_STOPPED)
 
-  def start(self, role: str, index: int) -> Child:
-    """All processes of a syncer or an island; returns the first."""
+  def start(self, role: str, index: int, *, held: bool = False) -> Child:
+    """All processes of a syncer or an island; returns the first.
+
+    An island that is `held` imports its libraries, and then waits for `release`.
+    """
     count = 1
     if role == ISLAND and not self.hosts.has_queue:
       count = overrides.of_island(self._run, index).mesh.processes
     if count == 1:
-      return self._start(role, index)
+      return self._start(role, index, held=held)
     coordinator = self.hosts.coordinator(index)
     children = [
-      self._start(role, index, rank, coordinator) for rank in range(count)
+      self._start(role, index, rank, coordinator, held=held)
+      for rank in range(count)
     ]
     return children[0]
+
+  def release(self, index: int) -> None:
+    """Lets an island that is held continue."""
+    for child in self.running(ISLAND):
+      if child.index == index:
+        with contextlib.suppress(OSError):  # It has just ended.
+          self.tell(child, '')
 
   def _start(
     self,
@@ -142,6 +154,7 @@ class Processes:
     *,
     final: bool = False,
     on_island: bool = False,
+    held: bool = False,
   ) -> Child:
     name = f'{kind}_{index}' if kind == ISLAND or index else kind
     rest = f'.{rank}' if rank else ''
@@ -154,6 +167,8 @@ class Processes:
     ]  # fmt: skip
     if final:
       words.append('--final')
+    if held:
+      words.append('--held')
     if coordinator:
       words += [f'--rank={rank}', f'--coordinator={coordinator}']
     if name in self.crashes and not rank:

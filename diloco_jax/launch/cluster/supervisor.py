@@ -70,6 +70,7 @@ class Place:
   writes: WriteWatch | None = None  # of the child
   reads: heartbeat.Watch | None = None  # of the child, while it starts
   refusal: str = ''  # Its last line, if it has exited with code 2.
+  is_held: bool = False  # Its process waits to be released.
 
   @property
   def name(self) -> str:
@@ -168,7 +169,9 @@ class Supervisor:
     place.writes = WriteWatch(self._saves_to(place))
     if place.role == ISLAND:
       RunDir(self._workdir).outcome(place.index).unlink(missing_ok=True)
-    place.child = self._processes.start(place.role, place.index)
+    place.child = self._processes.start(
+      place.role, place.index, held=place.is_held
+    )
     if getattr(place.child.process, 'is_adopted', None) is True:
       place.known = max(0, place.known - 1)  # It keeps its incarnation.
     return place.child
@@ -184,11 +187,23 @@ class Supervisor:
 
   def start_first(self, place: Place) -> Child:
     """One without whom there is no run. Raises UserError: there is no room."""
+    if place.is_held:
+      return self._release(place)
     self._processes.hosts.wait_for_room(place.role, place.index, self._tell)
     return self.start(place)
 
-  def start_syncers(self) -> None:
+  def _release(self, place: Place) -> Child:
+    assert place.child is not None
+    place.is_held, place.started_s = False, time.monotonic()
+    self._processes.release(place.index)
+    return place.child
+
+  def start_syncers(self, *, hold_islands: bool = False) -> None:
     """Start all of them; returns when they can be joined.
+
+    Args:
+      hold_islands: Whether the islands import their libraries meanwhile.
+        `start_first` and `start_others` then release them.
 
     Raises:
       UserError: there is no room, or one cannot use what it is given.
@@ -201,6 +216,9 @@ class Supervisor:
     before = [_written_at(x) for x in paths]
     for place in self.syncers:
       self.start_first(place)
+    for place in self.islands if hold_islands else ():
+      place.is_held = True
+      self.start(place)
     for place, path, old in zip(self.syncers, paths, before, strict=True):
       assert place.child is not None
       while not wait_for(
@@ -223,7 +241,9 @@ class Supervisor:
   def start_others(self) -> None:
     """Whoever was never started is, as soon as there is room."""
     for place in self.places:
-      if not place.started_s:
+      if place.is_held:
+        self._release(place)
+      elif not place.started_s:
         place.due_s = time.monotonic()
     self._start_due()
 
@@ -369,7 +389,7 @@ class Supervisor:
     code = self._processes.ended[child]
     if place is None or (code == 0 and self._may_be_follower(child, place)):
       return
-    place.child = None
+    place.child, place.is_held = None, False
     if place.role == SYNCER and code == 0:
       place.done = True
       return
@@ -445,7 +465,8 @@ class Supervisor:
   def _hung(self, place: Place) -> str:
     """What is wrong with a process that is there; '' for nothing."""
     options = self._options
-    if place.child and getattr(place.child.process, 'is_queued', None) is True:
+    is_queued = place.child and getattr(place.child.process, 'is_queued', None)
+    if place.is_held or is_queued is True:
       place.started_s = time.monotonic()
       return ''
     up_s = time.monotonic() - place.started_s

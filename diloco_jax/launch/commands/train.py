@@ -138,8 +138,10 @@ class TrainingRun:
 
   def _run_to_end(self) -> str:
     supervisor = self._supervisor
-    supervisor.start_syncers()
-    if self._processes.hosts.has_queue:  # All islands queue at the same time.
+    hosts = self._processes.hosts
+    is_local = isinstance(hosts, hosts_lib.ThisHost) and not hosts.has_queue
+    supervisor.start_syncers(hold_islands=is_local)
+    if hosts.has_queue:  # All islands queue at the same time.
       supervisor.start_others()
       return self._watch()
     first = supervisor.start_first(supervisor.islands[0])

@@ -203,16 +203,18 @@ def _moments(plan: Plan, compiled: Compiled) -> Parts:
 def _verdict(plan: Plan, compiled: Compiled | None) -> str:
   if compiled is not None and compiled.too_large:
     return f'  DOES NOT FIT: {compiled.too_large}'
-  bound = 'at least' if compiled is None else 'at most'
-  used = f'  {gib(needed(plan, compiled)):>10}  {bound}, in all'
+  total = needed(plan, compiled) + (plan.activations if compiled is None else 0)
+  bound = 'estimated' if compiled is None else 'at most'
+  used = f'  {gib(total):>10}  {bound}, in all'
   limit = plan.chip_limit
   if not limit:
     return used
-  if needed(plan, compiled) > limit:
-    return f'{used}: DOES NOT FIT into {gib(limit)}; {device_memory.ADVICE}'
-  return (
-    f'{used}: {"may fit" if compiled is None else "fits"} into {gib(limit)}'
-  )
+  if total <= limit:
+    verdict = 'may fit' if compiled is None else 'fits'
+    return f'{used}: {verdict} into {gib(limit)}'
+  is_certain = needed(plan, compiled) > limit
+  verdict = 'DOES NOT FIT' if is_certain else 'probably does not fit'
+  return f'{used}: {verdict} into {gib(limit)}; {device_memory.ADVICE}'
 
 
 def needed(plan: Plan, compiled: Compiled | None) -> int:

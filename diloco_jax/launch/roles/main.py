@@ -62,6 +62,8 @@ def _parse() -> argparse.Namespace:
   parser.add_argument('--detached', action='store_true')
   # Of an evaluator: it evaluates only the exported model, on its own devices.
   parser.add_argument('--final', action='store_true')
+  # Of an island: after its imports, it waits for an empty line on stdin.
+  parser.add_argument('--held', action='store_true')
   return parser.parse_args()
 
 
@@ -262,6 +264,8 @@ def _island(args: argparse.Namespace) -> int:
     aside(_load)
   else:
     _load()
+  if args.held and not os.read(0, 1):
+    return 0  # The launcher is gone.
   from diloco_jax.chaos import spoiling
   from diloco_jax.island.multihost import group
   from diloco_jax.launch import assembly

@@ -42,7 +42,7 @@ def prepare_data(
   task: Task,
   who: str,
   recorded: Callable[[Fingerprint], Fingerprint | None],
-  on_progress: Callable[[], None] | None = None,
+  on_progress: Callable[[], None] = lambda: None,
 ) -> None:
   """Tokenizes an island's data, and warns if it differs from the run's.
 
@@ -72,7 +72,7 @@ def follow(
 
 
 def evaluation_task(
-  run: RunConfig, on_progress: Callable[[], None] | None = None
+  run: RunConfig, on_progress: Callable[[], None] = lambda: None
 ) -> Task:
   """Sets up an evaluator's log, and returns its task with the data prepared."""
   process.choose_log(run, 'evaluator', 0)

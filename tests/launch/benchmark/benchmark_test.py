@@ -125,6 +125,7 @@ class TimingTest(absltest.TestCase):
     text = '\n'.join(results.lines(found))
     self.assertIn('say nothing about an accelerator', text)
     self.assertIn('nothing was compared', text)
+    self.assertNotIn('PASSED', text)
 
   def test_a_step_that_does_not_fit_is_not_run(self):
     work = workload.make(resolve())

@@ -26,6 +26,17 @@ sys.exit(role.main())
 """
 
 
+def test_a_held_island_ends_with_its_launcher(tmp_path):
+  words = ['island', f'--workdir={tmp_path}', '--held']
+  command = [sys.executable, '-m', 'diloco_jax.launch.role', *words]
+  # Once released, it finds that the directory has no run.
+  codes = [
+    subprocess.run(command, input=x, cwd=ROOT, capture_output=True).returncode
+    for x in (b'', b'\n')
+  ]
+  assert codes[0] == 0 and codes[1] != 0
+
+
 class ImportTest(absltest.TestCase):
   def test_starting_processes_needs_no_jax(self):
     code = (

@@ -28,7 +28,7 @@ class Processes:
   def take_ended(self):
     return []
 
-  def start(self, role, index):
+  def start(self, role, index, held=False):
     return Child(role, index, mock.Mock(pid=1), pathlib.Path('/no/log'))
 
   def kill(self, child, exit_):
@@ -81,6 +81,40 @@ class SupervisionTest(parameterized.TestCase):
       supervisor.attend()
     self.assertEqual(any('it is replaced' in x for x in told), expected, told)
     self.assertEqual(place.due_s is not None, expected)
+
+  def test_held_islands_are_released_in_turn_and_never_taken_for_hung(self):
+    workdir = RunDir(self.create_tempdir().full_path)
+    workdir.runtime.mkdir()
+    processes, events = Processes(), []
+
+    def start(role, index, held):
+      events.append((role, index, held))
+      workdir.syncer_address.write_text('here')
+      return Child(role, index, mock.Mock(pid=1), pathlib.Path('/no/log'))
+
+    processes.start, processes.release = start, events.append
+    processes.poll = lambda: None
+    processes.hosts = mock.Mock()
+    config = config_lib.default_config()
+    config.islands = 2
+    view = mock.Mock(incarnations={}, syncer_incarnation=0)
+    supervisor = supervisor_lib.Supervisor(
+      config_lib.resolve(config), workdir.root, processes, view, print
+    )
+    supervisor.start_syncers(hold_islands=True)
+    self.assertEqual(
+      events, [('syncer', 0, False), ('island', 0, True), ('island', 1, True)]
+    )
+    with mock.patch.object(
+      time, 'monotonic', return_value=time.monotonic() + 9e3
+    ):
+      supervisor.start_first(supervisor.islands[0])
+      self.assertEqual(events[3:], [0])
+      supervisor.attend()
+      supervisor.start_others()
+      supervisor.attend()
+    self.assertEqual(events[3:], [0, 1])
+    self.assertEqual([x.role for x in processes.ended], ['syncer'])
 
   @parameterized.parameters((None, 0.2), (0.05, 0.05), (3.0, 0.2), (-1.0, 0.2))
   def test_it_wakes_up_when_a_restart_is_due(self, due_in_s, expected_s):

@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import pathlib
+import re
 import subprocess
 import sys
 from unittest import mock
@@ -70,6 +71,18 @@ def test_a_config_for_tpus_is_scaled_to_the_gpus(capsys):
     found['chip']['copy for a checkpoint'] < found['chip']['parameters'] / 100
   )
   assert found['host_load']['merging'] > found['host_load']['encoding'] > 0
+
+
+def test_without_a_compiler_the_total_includes_the_activations(capsys):
+  with mock.patch.object(gpu_compiler, 'is_installed', return_value=False):
+    main.main(['', 'plan', '--config=lm_1b_gpu', '--config.model.depth=3'])
+  text = capsys.readouterr().out
+  resident, activations, total = (
+    float(re.search(rf'([\d.]+)  {x}', text)[1])
+    for x in ('together', 'activations', 'estimated, in all: may fit')
+  )
+  assert activations > 0.1
+  assert total == pytest.approx(resident + activations, abs=0.002)
 
 
 def test_a_t4_has_no_fused_kernel_and_no_room():
