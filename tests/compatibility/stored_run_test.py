@@ -1,7 +1,8 @@
-"""A run directory written by version 0.1.0 loads, reports, replays, resumes."""
+"""The runs that each release wrote load, report, replay and resume."""
 
 import contextlib
 import dataclasses
+import io
 import json
 import math
 import os
@@ -9,22 +10,27 @@ import pathlib
 import shutil
 import subprocess
 import sys
+from unittest import mock
 
 from absl.testing import absltest
+import numpy as np
 import pytest
 
 import diloco_jax
 from diloco_jax import algorithm as A
-from diloco_jax import launch
+from diloco_jax import main
+from diloco_jax.bucket import reading
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
+from diloco_jax.data.inputs import base
+from diloco_jax.data.token_cache import lookup
+from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import serialization as serialization_lib
 from diloco_jax.telemetry.event_log import tape
+from tests.data import object_store
 
-STORED = pathlib.Path(__file__).parent / 'v0_1_0'
-SUMMARY = json.loads((STORED / 'run' / 'summary.json').read_text('utf-8'))
-CONFIG = json.loads((STORED / 'run' / 'config.json').read_text('utf-8'))
+HERE = pathlib.Path(__file__).parent
 TIMEOUT_S = 300
 
 
@@ -41,22 +47,64 @@ def digest(params):
   return A.tree_digest(A.partition(params, 1).take(params, 0))
 
 
-class StoredRunTest(absltest.TestCase):
+def files(folder):
+  """Returns the contents and modification time of each file below a folder."""
+  return {
+    x: (x.read_bytes(), x.stat().st_mtime_ns)
+    for x in pathlib.Path(folder).rglob('*')
+    if x.is_file()
+  }
+
+
+def enter_copy(test, release):
+  """Makes a copy of a release's files the working directory, and returns it."""
+  folder = pathlib.Path(test.create_tempdir().full_path)
+  ignore = shutil.ignore_patterns('programs')
+  shutil.copytree(HERE / release, folder, ignore=ignore, dirs_exist_ok=True)
+  test.enter_context(contextlib.chdir(folder))  # data.path is relative
+  return folder
+
+
+class StoredRun:
+  """The tests of every stored run. A subclass describes one."""
+
+  RELEASE = ''
+  CONFIG = 'config.py'
+  FIRST_STEPS = ()  # The steps in each island's last checkpoint.
+  CORRECTED = ()  # The totals that the release reported wrongly, as pairs.
+  MILESTONES = ()  # Each step, with the digest that the release loads for it.
+
   def setUp(self):
     super().setUp()
-    folder = pathlib.Path(self.create_tempdir().full_path)
-    shutil.copytree(STORED, folder, dirs_exist_ok=True)
-    self.enter_context(contextlib.chdir(folder))  # data.path is relative
-    self.workdir = folder / 'run'
-    # Git does not keep modification times, and a run writes this file last.
-    (self.workdir / 'summary.json').touch()
+    self.location = self.place(enter_copy(self, self.RELEASE))
+    self.stored_summary = self.read('summary.json')
+    self.stored_hash = self.read('config.json')['config_hash']
 
-  def command(self, subcommand, *flags):
+  def place(self, folder):
+    """Returns the value of --workdir for the run in a copy of the release."""
+    # Git does not keep modification times, and a run writes this file last.
+    (folder / 'run' / 'summary.json').touch()
+    return 'run'
+
+  @property
+  def workdir(self):
+    return reading.local(self.location)
+
+  def read(self, name):
+    return json.loads((self.workdir / name).read_text('utf-8'))
+
+  def command(self, subcommand):
     """Runs a subcommand on the copy and returns what it printed."""
-    root = str(pathlib.Path(diloco_jax.__file__).parents[1])
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+      code = main.main(['', subcommand, f'--workdir={self.location}'])
+    self.assertEqual(code, 0, out.getvalue())
+    return out.getvalue()
+
+  def train(self, *flags):
+    words = ['train', f'--config={self.CONFIG}', f'--workdir={self.location}']
     done = subprocess.run(
-      [sys.executable, '-m', 'diloco_jax', subcommand, '--workdir=run', *flags],
-      env={**os.environ, 'PYTHONPATH': root},
+      [sys.executable, '-m', 'diloco_jax', *words, *flags],
+      env={**os.environ, 'PYTHONPATH': str(HERE.parents[1])},
       stdout=subprocess.PIPE,
       stderr=subprocess.STDOUT,
       text=True,
@@ -64,14 +112,10 @@ class StoredRunTest(absltest.TestCase):
       check=False,
     )
     self.assertEqual(done.returncode, 0, done.stdout)
-    return done.stdout
-
-  def summary(self):
-    return json.loads((self.workdir / 'summary.json').read_text('utf-8'))
 
   def test_the_configuration_keeps_its_hash_and_layout(self):
     run = serialization.load(self.workdir)
-    self.assertEqual(schema.config_hash(run), CONFIG['config_hash'])
+    self.assertEqual(schema.config_hash(run), self.stored_hash)
     shapes = assembly.param_shapes(assembly.make_task(run), run.seed)
     settings = assembly.layout(run, shapes).settings
     stored = of_kind(decisions(self.workdir), 'machine')[0]['settings']
@@ -79,47 +123,35 @@ class StoredRunTest(absltest.TestCase):
     self.assertEqual(list(settings.sizes), stored['sizes'])
 
   def test_it_loads_with_the_same_parameters_and_loss(self):
-    task, params = diloco_jax.load(self.workdir)
-    self.assertEqual(digest(params), SUMMARY['params_digest'])
+    task, params = diloco_jax.load(self.location)
+    self.assertEqual(digest(params), self.stored_summary['params_digest'])
     trainer = assembly.make_trainer(serialization.load(self.workdir), task)
     measured = trainer.evaluate(trainer.put(params), task.batches('test', None))
     # Another CPU may round differently.
-    self.assertAlmostEqual(measured['loss'], SUMMARY['eval_loss'], places=4)
+    self.assertAlmostEqual(
+      measured['loss'], self.stored_summary['eval_loss'], places=4
+    )
+    for step, stored in self.MILESTONES:
+      kept = diloco_jax.load(self.location, step=step)
+      self.assertEqual(digest(kept.params), stored)
 
   def test_it_reports_the_same_totals(self):
-    self.assertEqual(launch.report(self.workdir), 0)
-    summary = self.summary()
-    # Version 0.1.0 reported 7.25: it also counted the intervals that the killed
-    # island did not train through.
-    corrected = {'effective_h': 8.5}
-    # It also used one median step time for all islands: goodput was 0.8981.
-    corrected |= {
-      'goodput': 0.89097942, 'train_s': 30.61890303,
-      'tokens_per_s': 114.96166262,
-    }  # fmt: skip
-    for key, stored in (SUMMARY | corrected).items():
+    workdir = self.workdir
+    self.command('report')
+    summary = json.loads((workdir / 'summary.json').read_text('utf-8'))
+    for key, stored in (self.stored_summary | dict(self.CORRECTED)).items():
       if isinstance(stored, float):  # sum() rounds differently from Python 3.12
         self.assertAlmostEqual(summary[key], stored, msg=key)
       else:
         self.assertEqual(summary[key], stored, key)
-    self.assertIn('<svg', (self.workdir / 'report.html').read_text('utf-8'))
+    self.assertIn('<svg', (workdir / 'report.html').read_text('utf-8'))
 
   def test_it_replays(self):
     self.assertEqual(self.command('replay').count('decisions, the same'), 3)
 
-  def test_it_resumes_in_threads(self):
-    self.check_resume('--config.launch.runtime=threads')
-
-  @pytest.mark.slow
-  def test_it_resumes_in_processes(self):
-    self.check_resume()
-
   def check_resume(self, *flags):
     before = decisions(self.workdir)
-    self.command(
-      'train', '--config=config.py', '--config.steps=32',
-      '--config.launch.step_floor_ms=100', *flags,
-    )  # fmt: skip
+    self.train('--config.steps=32', '--config.launch.step_floor_ms=100', *flags)
     after = decisions(self.workdir)
     self.assertEqual(after[: len(before)], before)
     added = after[len(before) :]
@@ -140,7 +172,7 @@ class StoredRunTest(absltest.TestCase):
         for x in of_kind(added, 'admitted')
         if x['island'] >= 0
       ],
-      [(0, 'own_checkpoint', 30), (1, 'own_checkpoint', 22)],
+      [(k, 'own_checkpoint', step) for k, step in enumerate(self.FIRST_STEPS)],
     )
 
     # The layout and the protocol's behavior are those of the release.
@@ -152,17 +184,114 @@ class StoredRunTest(absltest.TestCase):
     )
     self.assertEqual(new, dataclasses.replace(old, steps=32))
     run = serialization.load(self.workdir)
-    self.assertEqual(schema.config_hash(run), CONFIG['config_hash'])
+    self.assertEqual(schema.config_hash(run), self.stored_hash)
 
-    summary = self.summary()
+    summary = self.read('summary.json')
     self.assertEqual(summary['status'], 'ok')
     self.assertGreaterEqual(of_kind(added, 'finished')[0]['global_step'], 32)
     self.assertEqual(summary['merges'], len(of_kind(after, 'merge')))
-    self.assertGreater(summary['merges'], SUMMARY['merges'])
+    self.assertGreater(summary['merges'], self.stored_summary['merges'])
     self.assertTrue(math.isfinite(summary['eval_loss']))
-    _, params = diloco_jax.load(self.workdir)
+    _, params = diloco_jax.load(self.location)
     self.assertEqual(digest(params), summary['params_digest'])
     self.command('replay')
+
+
+class FirstReleaseTest(StoredRun, absltest.TestCase):
+  RELEASE = 'v0_1_0'
+  FIRST_STEPS = (30, 22)
+  CORRECTED = (
+    # The release reported 7.25: it also counted the intervals that the killed
+    # island did not train through.
+    ('effective_h', 8.5),
+    # It also used one median step time for all islands: goodput was 0.8981.
+    ('goodput', 0.89097942),
+    ('train_s', 30.61890303),
+    ('tokens_per_s', 114.96166262),
+  )
+
+  def test_it_resumes_in_threads(self):
+    self.check_resume('--config.launch.runtime=threads')
+
+  @pytest.mark.slow
+  def test_it_resumes_in_processes(self):
+    self.check_resume()
+
+
+class SealedLogTest(StoredRun, absltest.TestCase):
+  RELEASE = 'f1fb748'
+  FIRST_STEPS = (32, 15)
+  MILESTONES = ((16, '7386669d2931bbd90f9ccb6b74643583'),)
+
+  def test_it_resumes_in_threads(self):
+    sealed = files('run/tape/syncer.sealed')
+    self.check_resume('--config.launch.runtime=threads')
+    segments = {k: x for k, x in sealed.items() if k.match('*.jsonl.gz')}
+    self.assertLen(segments, 5)
+    self.assertContainsSubset(segments.items(), files('run/tape').items())
+
+  @pytest.mark.slow
+  def test_it_resumes_in_processes(self):
+    self.check_resume()
+
+
+class BucketTest(StoredRun, absltest.TestCase):
+  RELEASE = 'f1fb748'
+  CONFIG = 'bucket_config.py'
+  FIRST_STEPS = (25, 25)
+  MILESTONES = ((16, '8877220ae930188b4122ab5b51db2a12'),)
+
+  def place(self, folder):
+    store = self.enter_context(object_store.serve('gs'))
+    os.environ[locations.STAGING_VARIABLE] = str(folder / 'staging')
+    return store.upload(folder / 'bucket', 'run')
+
+  def read(self, name):
+    try:
+      return super().read(name)
+    finally:  # Each command must download what it needs.
+      shutil.rmtree('staging')
+
+  @pytest.mark.slow
+  def test_it_resumes(self):
+    tokens = files('tokens')
+    self.check_resume()
+    self.assertEqual(files('tokens'), tokens)
+
+
+class TokensTest(absltest.TestCase):
+  """The tokens that commit f1fb748 wrote are used as they are."""
+
+  def setUp(self):
+    super().setUp()
+    self.folder = enter_copy(self, 'f1fb748')
+    self.run_config = serialization.load(pathlib.Path('run'))
+
+  def test_the_cache_is_found_under_the_same_key(self):
+    # The key depends on the path and time that the corpus had.
+    os.utime('corpus.txt', (1_700_000_000, 1_700_000_000))
+    make_input, cached = base.Input, files('cache')
+    with mock.patch.object(
+      base, 'Input', lambda _, *rest: make_input('/tmp/run/corpus.txt', *rest)
+    ):
+      found = lookup.prepare(self.run_config.data)
+    self.assertEqual(found.key, '7e1e83c112df5c737126a32c932f85ab')
+    self.assertEqual(files('cache'), cached)
+
+  def test_a_prepared_folder_gives_the_batches_of_its_text(self):
+    def first_batches(path):
+      data = dataclasses.replace(self.run_config.data, path=path)
+      run = dataclasses.replace(self.run_config, data=data)
+      task = assembly.make_task(run)
+      held_out = next(iter(task.batches('test', None)))
+      return [assembly.first_batch(task), held_out]
+
+    expected = first_batches('corpus.txt')
+    os.remove('corpus.txt')
+    shutil.rmtree('cache')
+    stored = files(self.folder)
+    np.testing.assert_equal(first_batches('tokens'), expected)
+    self.assertEqual(files(self.folder), stored)
 
 
 if __name__ == '__main__':

@@ -1,0 +1,487 @@
+"""The documented programs and command lines of every release run unchanged."""
+
+from concurrent import futures
+import contextlib
+import dataclasses
+import functools
+import importlib
+import io
+import itertools
+import math
+import os
+import pathlib
+import queue
+import re
+import shlex
+import shutil
+import signal
+import sys
+import threading
+import types
+from unittest import mock
+
+from absl import flags
+from absl.testing import absltest
+from absl.testing import parameterized
+from flax import linen
+from flax import nnx
+import huggingface_hub
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+import pyarrow.parquet
+import pytest
+
+import diloco_jax
+from diloco_jax import command_line
+from diloco_jax import config as config_lib
+from diloco_jax import config_fleet
+from diloco_jax import launch
+from diloco_jax import main
+from diloco_jax.bucket import reading
+from diloco_jax.chaos import real
+from diloco_jax.data import sources
+from diloco_jax.fs import locations
+from diloco_jax.launch import assembly
+from diloco_jax.launch.commands import compare
+from diloco_jax.transport import grpc
+from tests import projects
+from tests.data import object_store
+from tests.pretrained import tiny_models
+
+HERE = pathlib.Path(__file__).parent
+RELEASES = ('v0_1_0', 'f1fb748')
+NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')
+TIMEOUT_S = 300
+# What a reader types for the placeholders whose form is checked.
+PLACEHOLDERS = {
+  'FILE': 'experiments/configs/tiny.py', 'K': '0', 'N': '2',
+  'PROJECT': 'project', 'ZONE': 'us-west4-a',
+}  # fmt: skip
+SMALL_MODEL = {'model.width': 16, 'model.heads': 2}
+SHORT_RUN = {
+  'islands': 2, 'steps': 8, 'data.batch': 8, 'inner.warmup_steps': 1,
+  'sync.fragments': 1, 'sync.period': 4, 'metrics.tensorboard': False,
+}  # fmt: skip
+TEXT = {'data.path': str(HERE / 'v0_1_0' / 'corpus.txt'), 'data.sequence': 16}
+
+
+def stored(page):
+  """Returns the file of a page such as 'f1fb748/docs/api'."""
+  release, _, name = page.partition('/')
+  return HERE / release / 'programs' / f'{name}.py'
+
+
+def blocks(page):
+  """Returns the code blocks of a page or notebook by their numbers."""
+  parts = re.split(r'(?m)^# %% (\d+)\n', stored(page).read_text('utf-8'))
+  return dict(zip(map(int, parts[1::2]), parts[2::2], strict=True))
+
+
+def execute(page, *numbers, **names):
+  """Runs blocks, by default all, among `names`, and returns their globals."""
+  code = blocks(page)
+  names.setdefault('__name__', '__main__')
+  for number in numbers or code:
+    exec(compile(code[number], f'{page}, block {number}', 'exec'), names)
+  return names
+
+
+def execute_script(path):
+  names = {'__name__': '__main__'}
+  exec(compile(pathlib.Path(path).read_text('utf-8'), path, 'exec'), names)
+  return names
+
+
+def in_background(function, *args):
+  """Returns the future of a daemon thread, so that a failure cannot hang."""
+  future = futures.Future()
+
+  def run():
+    try:
+      future.set_result(function(*args))
+    except Exception as error:
+      future.set_exception(error)
+
+  threading.Thread(target=run, daemon=True).start()
+  return future
+
+
+def short_config(**settings):
+  config = config_lib.default_config()
+  config.update_from_flattened_dict(SHORT_RUN | settings)
+  return config
+
+
+def line_task():
+  return execute('v0_1_0/docs/tasks', 1)['Line']()
+
+
+class ProgramCase(parameterized.TestCase):
+  """Gives programs the context that their pages leave to the reader."""
+
+  def setUp(self):
+    super().setUp()
+    self.folder = projects.make(self)
+    self.enter_context(contextlib.chdir(self.folder))
+    self.enter_context(mock.patch.dict(os.environ))
+    self.output = self.enter_context(contextlib.redirect_stdout(io.StringIO()))
+
+  def patch(self, owner, name, *new, **options):
+    return self.enter_context(mock.patch.object(owner, name, *new, **options))
+
+  def check_out(self, release):
+    """Copies the release's files, of which it shares some with earlier ones."""
+    for name in RELEASES[: RELEASES.index(release) + 1]:
+      shutil.copytree(HERE / name / 'programs', '.', dirs_exist_ok=True)
+
+  def copy_examples(self):
+    """Puts the examples where they can be imported until the test ends."""
+    for path in HERE.glob('*/programs/experiments/bring_your_own/*.py'):
+      shutil.copy(path, self.folder)
+      sys.modules.pop(path.stem, None)  # Other tests import the current one.
+    sys.path.insert(0, str(self.folder))
+
+  def set_defaults(self, settings):
+    """Changes the settings that a program does not make itself."""
+    default_config = config_lib.default_config
+
+    def changed():
+      config = default_config()
+      config.update_from_flattened_dict(settings)
+      return config
+
+    def for_programs_only(*args):
+      is_program = sys._getframe(1).f_globals['__name__'] == '__main__'
+      return changed() if is_program else default_config(*args)
+
+    self.patch(config_lib, 'default_config', for_programs_only)
+
+  def redirect(self, owner, name, placeholder, value):
+    """Makes a function take `value` where it is given `placeholder`."""
+    function = getattr(owner, name)
+
+    def redirected(*args, **kwargs):
+      args = [value if type(x) is str and x == placeholder else x for x in args]
+      return function(*args, **kwargs)
+
+    self.patch(owner, name, redirected)
+
+  def serve_in_background(self):
+    """Makes `launch.serve` return at once, with its syncer at HOST:8476.
+
+    It listens on loopback, whatever address the program asks for.
+    """
+    serve, listen, addresses = launch.serve, grpc.serve, queue.SimpleQueue()
+
+    def listen_and_announce(*args):
+      endpoint = listen(*args)
+      addresses.put(endpoint.address)
+      return endpoint
+
+    def start(run, workdir, *args, **kwargs):
+      local = dataclasses.replace(run.launch, address='127.0.0.1', port=0)
+      run = dataclasses.replace(run, launch=local)
+      call = functools.partial(serve, run, workdir, *args, **kwargs)
+      self.syncer = in_background(call)
+      self.syncer.add_done_callback(lambda _: addresses.put(''))
+      self.address = addresses.get(timeout=TIMEOUT_S)
+      self.assertNotEmpty(self.address or self.syncer.result())
+      self.token = (workdir / 'token').read_text('utf-8').strip()
+      shutil.copy(workdir / 'token', 'token')
+      self.redirect(launch, 'join', 'HOST:8476', self.address)
+      self.redirect(diloco_jax, 'connect', 'HOST:8476', self.address)
+
+    self.patch(grpc, 'serve', listen_and_announce)
+    self.patch(launch, 'serve', start)
+    self.patch(signal, 'signal')  # Only the main thread can install handlers.
+
+  def mock_the_hub(self):
+    """Makes every repository of the Hugging Face Hub hold one tiny model."""
+    model = self.folder / ('a1' * 20)
+    tiny_models.write(model, max_position_embeddings=8192)
+    self.patch(huggingface_hub, 'try_to_load_from_cache')
+    self.patch(huggingface_hub, 'snapshot_download', return_value=str(model))
+
+  def command(self, *words):
+    self.assertEqual(main.main(['', *words]), 0, self.output.getvalue())
+
+  def assert_trained(self, result):
+    self.assertEqual(result.summary['status'], 'ok')
+    self.assertGreater(result.summary['merges'], 0)
+    self.assertTrue(math.isfinite(result.summary['eval_loss']))
+
+
+class CommandLinesTest(ProgramCase):
+  @parameterized.parameters(*RELEASES)
+  def test_they_parse(self, release):
+    self.check_out(release)
+    self.patch(compare, 'compare')
+    lines = pathlib.Path('commands.txt').read_text('utf-8').splitlines()
+    self.assertNotEmpty(lines)
+    for line in lines:
+      with self.subTest(line):
+        self.parse(line)
+
+  def parse(self, line):
+    line = re.sub(
+      r'(?<==)[A-Z]+\b', lambda x: PLACEHOLDERS.get(x[0], x[0]), line
+    )
+    program, *words = shlex.split(line.removeprefix('python -m '))
+    if '.' in program:
+      if program.endswith('ray_manifest'):  # Otherwise it plans the run.
+        words += ['--head_memory=8Gi', '--worker_memory=8Gi']
+      options = importlib.import_module(program).parse(words)
+      self.assertEmpty(options.settings)
+    elif words[0] == 'compare':  # Only the subcommand takes its runs apart.
+      self.command(*words)
+      self.assertEqual(compare.compare.call_args.args[0], words[1:])
+    elif '--help' in words:
+      with self.assertRaisesRegex(SystemExit, '^0$'):
+        command_line.parse([program, *words], flags.FlagValues())
+    else:
+      parsed = command_line.parse([program, *words], flags.FlagValues())
+      self.assertEqual(parsed[1], words[0])
+
+
+class ConfigFilesTest(ProgramCase):
+  @parameterized.parameters(*RELEASES)
+  def test_they_resolve(self, release):
+    self.check_out(release)
+    self.mock_the_hub()
+    paths = sorted(pathlib.Path('experiments/configs').glob('*.py'))
+    self.assertNotEmpty(paths)
+    for path in paths:
+      with self.subTest(path.name):
+        config, problems = command_line.load(str(path))
+        self.assertEmpty(problems)
+        self.assertEqual(config_lib.resolve(config).islands, config.islands)
+    config, problems = command_line.load('experiments/fleet/config.py')
+    self.assertEmpty(problems)
+    self.assertIsNotNone(config_fleet.resolve(config))
+
+  def test_the_fault_plans_load(self):
+    plan = real.load(str(stored('v0_1_0/docs/chaos')), 3, 0)
+    self.assertEqual([x.at for x in plan.faults], [30, 60, 90])
+    storm = real.load(str(stored('v0_1_0/experiments/chaos/storm')), 6, 0)
+    self.assertNotEmpty(storm.faults)
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+class UntimedProgramsTest(ProgramCase):
+  def test_reading_a_model(self):
+    config = short_config(**SMALL_MODEL, **TEXT, **{'model.depth': 1})
+    task = assembly.make_task(config_lib.resolve(config))
+    result = diloco_jax.run(task, config, 'virtual', workdir='runs/quickstart')
+    loaded = execute('v0_1_0/README', 1)['params']
+    jax.tree.map(np.testing.assert_array_equal, loaded, result.params)
+    self.assertGreater(len(self.output.getvalue()), 100)
+
+    self.redirect(
+      ocp.StandardCheckpointer,
+      'restore',
+      '/absolute/path/to/run/model',
+      self.folder / 'runs/quickstart/model',
+    )
+    restored = execute('f1fb748/docs/checkpoints')['params']
+    jax.tree.map(np.testing.assert_array_equal, restored, result.params)
+
+    batch = execute('f1fb748/docs/troubleshooting', task=task)['batch']
+    self.assertEqual({len(x) for x in jax.tree.leaves(batch)}, {8})
+
+  def test_downloading_a_run(self):
+    store = self.enter_context(object_store.serve('gs'))
+    os.environ[locations.STAGING_VARIABLE] = str(self.folder)
+    url = store.upload(HERE / 'f1fb748' / 'bucket', 'run')
+    self.redirect(reading, 'local', 'gs://BUCKET/runs/first', url)
+    execute('f1fb748/docs/buckets')
+    printed = pathlib.Path(self.output.getvalue().strip())
+    self.assertTrue((printed / 'model').is_dir())
+
+  def test_a_mixture(self):
+    for name in ('web', 'code'):
+      os.mkdir(name)
+    pathlib.Path('web/a.txt').write_text('w' * 4000)
+    table = pyarrow.table({'content': ['c' * 100] * 100})
+    pyarrow.parquet.write_table(table, 'code/a.parquet')
+    config = short_config(**{'data.sequence': 16, 'data.batch': 64})
+    execute('f1fb748/docs/data', config=config)
+    task = assembly.make_task(config_lib.resolve(config))
+    tokens = jax.tree.leaves(assembly.first_batch(task))[0]
+    self.assertAlmostEqual(np.mean(tokens == ord('w')), 0.75, delta=0.1)
+    self.assertAlmostEqual(np.mean(tokens == ord('c')), 0.25, delta=0.1)
+
+  def test_batches_from_a_source(self):
+    task = line_task()
+    rows = next(task.batches('test', None))
+    task.source, task.held_out = sources.Arrays(**rows), [rows]
+    task.batch, task.seed = 8, 0
+    batches = execute('v0_1_0/docs/data')['batches']
+    task.batches = types.MethodType(batches, task)
+    self.assert_trained(diloco_jax.run(task, short_config(), 'virtual'))
+
+  def test_flax_modules(self):
+    class MyLinenModel(linen.Module):
+      @linen.compact
+      def __call__(self, x, train):
+        return linen.Dense(1)(x)[:, 0]
+
+    class MyNnxModel(nnx.Module):
+      def __init__(self, rngs):
+        self.base = nnx.Linear(2, 1, rngs=rngs)
+        self.lora = nnx.Linear(2, 1, rngs=rngs)
+
+      def __call__(self, x):
+        return (self.base(x) + self.lora(x))[:, 0]
+
+    page, config = 'f1fb748/docs/tasks', short_config()
+    names = execute(
+      page, 1, MyLinenModel=MyLinenModel, MyNnxModel=MyNnxModel,
+      batches=line_task().batches, diloco_jax=diloco_jax,
+    )  # fmt: skip
+    self.assert_trained(diloco_jax.run(names['task'], config, 'virtual'))
+    names = execute(
+      page, 3, **names, make_model=MyNnxModel, loss=names['nnx_loss']
+    )
+    result = diloco_jax.run(names['task'], config, 'virtual', 'runs/mine')
+    self.assert_trained(result)
+    model = execute(page, 2, **names)['model']
+    self.assertEqual(model(np.ones((3, 2), np.float32)).shape, (3,))
+
+  def train_virtually(self, config_file, *words):
+    self.command(
+      'train', f'--config={config_file}', '--workdir=run', '--config.steps=48',
+      '--config.launch.runtime=virtual', *words,
+    )  # fmt: skip
+    self.command('evaluate', '--workdir=run')
+    return float(re.findall(r'(?m)^loss: (.*)', self.output.getvalue())[-1])
+
+  def test_the_extensions(self):
+    code = blocks('f1fb748/docs/extending')
+    pathlib.Path('config.py').write_text(code.pop(1))
+    pathlib.Path('mine.py').write_text('\n'.join(code.values()))
+    loss = self.train_virtually('config.py', '--config.islands=2')
+    self.assertTrue(math.isfinite(loss))
+
+  def test_the_spirals(self):
+    self.copy_examples()
+    self.assertLess(self.train_virtually('spirals_config.py'), math.log(3))
+
+  def test_the_settings_for_own_code(self):
+    self.copy_examples()
+    pathlib.Path('my_code.py').write_text(
+      'from spirals import make_task, trimmed_mean\n'
+      'from spirals import outer_optimizer as make_outer\n'
+    )
+    config = short_config()
+    config.task_args = {'width': 8}
+    execute('f1fb748/README', config=config)
+    task = assembly.make_task(config_lib.resolve(config))
+    self.assert_trained(diloco_jax.run(task, config, 'virtual'))
+
+
+@pytest.mark.slow
+class TimedProgramsTest(ProgramCase):
+  def test_a_task_in_threads_and_on_separate_machines(self):
+    self.set_defaults({'inner.lr': 0.1})
+    names = execute('v0_1_0/docs/tasks', 1, 2)
+    self.assert_trained(names['result'])
+    slope = names['result'].params['slope']
+    np.testing.assert_allclose(slope, [1, -2], atol=0.5)
+
+    self.serve_in_background()
+    names['config'].islands = 1
+    execute('v0_1_0/docs/tasks', 3, **names)
+    self.assertEqual(self.syncer.result(TIMEOUT_S), 0)
+    served = diloco_jax.load('runs/line', names['Line']()).params
+    np.testing.assert_allclose(served['slope'], [1, -2], atol=0.5)
+
+  def test_the_api_page(self):
+    names = execute('f1fb748/docs/api')
+    np.testing.assert_allclose(names['result'].params['w'], [1, -2], atol=0.05)
+    np.testing.assert_equal(names['params']['w'], names['result'].params['w'])
+    self.assertIn('recovered', [x['kind'] for x in names['resumed'].tape])
+    np.testing.assert_allclose(names['theta']['w'], [-0.707] * 2, atol=1e-3)
+
+    # A synchronous run does not depend on the speeds of the two islands.
+    config = names['config']
+    config.preset, config.sync.fragments = 'diloco', 1
+    config.outer.lr, config.outer.momentum = 1.0, 0.0
+    names['run_config'] = config_lib.resolve(config)
+    self.serve_in_background()
+    names['run_syncer']()
+    island = in_background(names['run_island'], self.address)
+    loop = in_background(names['train_island'], self.address, self.token)
+    np.testing.assert_allclose(loop.result(TIMEOUT_S)['w'], [1, -2], atol=0.05)
+    self.assertEqual(island.result(TIMEOUT_S), 0)
+    self.assertEqual(self.syncer.result(TIMEOUT_S), 0)
+
+  @parameterized.parameters('params', 'factory')
+  def test_an_own_loop_from_pretrained_weights(self, source):
+    page = 'f1fb748/docs/tasks'
+    weights = "def load_pretrained(): return {'w': np.float32([5, 5])}"
+    pathlib.Path('my_loop.py').write_text(
+      f'import numpy as np\n{weights}\n{blocks(page)[5]}'
+    )
+    sys.path.insert(0, str(self.folder))
+    config = short_config(islands=1, preset='diloco')
+    config.outer.lr, config.outer.momentum = 1.0, 0.0
+    self.serve_in_background()
+    if source == 'params':
+      execute(
+        page, 4, **vars(importlib.import_module('my_loop')), launch=launch,
+        pathlib=pathlib, run_config=config_lib.resolve(config),
+      )  # fmt: skip
+    else:
+      config.task = 'my_loop:pretrained'
+      launch.serve(config_lib.resolve(config), pathlib.Path('runs/tuned'))
+    names = execute(
+      'v0_1_0/README', 2, params={'w': np.zeros(2, np.float32)},
+      token=self.token, opt_state=None, batches=itertools.repeat(1),
+      train_step=lambda p, state, x: ({'w': p['w'] + x}, state, 1.0),
+      tokens_per_batch=8,
+    )  # fmt: skip
+    self.assertEqual(self.syncer.result(TIMEOUT_S), 0)
+    np.testing.assert_allclose(names['params']['w'], [5 + config.steps] * 2)
+
+  def test_the_digits(self):
+    self.copy_examples()
+    self.serve_in_background()
+    self.patch(sys, 'argv', ['task.py', 'runs/digits'])
+    execute_script('task.py')
+    os.environ |= {'SYNCER': self.address, 'TOKEN': self.token}
+    islands = [in_background(execute_script, 'digits_island.py') for _ in 'ab']
+    for island in islands:
+      self.assertGreater(island.result(TIMEOUT_S)['accuracy'], 0.7)
+    self.assertEqual(self.syncer.result(TIMEOUT_S), 0)
+
+  def test_fine_tuning(self):
+    self.mock_the_hub()
+    self.set_defaults(SHORT_RUN | TEXT)
+    self.assert_trained(execute('f1fb748/docs/finetuning', 1)['result'])
+    self.command('export', '--workdir=runs/python', '--out=my_model')
+    pytest.importorskip('transformers')
+    names = execute('f1fb748/docs/finetuning', 2)
+    tokens = names['tokenizer']('def f', return_tensors='pt').input_ids
+    self.assertTrue(names['model'](tokens).logits.isfinite().all())
+
+
+@pytest.mark.extended
+class NotebooksTest(ProgramCase):
+  @parameterized.product(release=RELEASES, name=NOTEBOOKS)
+  def test_it_runs(self, release, name):
+    from matplotlib import pyplot
+
+    show = self.patch(pyplot, 'show', side_effect=lambda: pyplot.close('all'))
+    self.enter_context(jax.numpy_rank_promotion('allow'))
+    if name != 'bring_your_own_model':
+      self.set_defaults(SMALL_MODEL)
+    names = execute(f'{release}/colabs/{name}')
+    self.assertGreaterEqual(show.call_count, 2)
+    if 'result' in names:
+      self.assert_trained(names['result'])
+
+
+if __name__ == '__main__':
+  absltest.main()

@@ -1,0 +1,42 @@
+r"""Masked language modelling at the size of BERT-large, on four islands.
+
+Command:
+  python -m diloco_jax plan --config=experiments/configs/bert_large.py
+  python -m diloco_jax.launch.ray_manifest --topology=v5e:2x4 --slices=4 \
+    --config=experiments/configs/bert_large.py --image=IMAGE \
+    --config.data.path=/runs/corpus \
+    --config.data.tokenizer=/runs/tokenizer.json | kubectl apply -f -
+Expected time: not yet run; experiments/plans/README.md estimates a step.
+Hardware: four TPU slices v5e:2x4. Result: not yet run.
+"""
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+
+
+def get_config() -> ConfigDict:
+  """24 layers of 1024, as in arXiv 1810.04805."""
+  config = config_lib.default_config('masked_language_model')
+  config.islands = 4
+  config.steps = 100_000
+  config.model.vocab = 30_720
+  config.model.width = 1024
+  config.model.depth = 24
+  config.model.heads = 16
+  config.model.tie_embeddings = True
+  config.model.rope_theta = 10_000.0
+  config.model.remat = True
+  config.model.scan = True
+  config.data.sequence = 512
+  config.data.batch = 256
+  config.inner.accumulate = 4
+  config.inner.lr = 1e-3
+  config.inner.bf16 = True
+  config.inner.warmup_steps = 1000
+  config.sync.upload = 'int4'
+  config.sync.download = 'int4'
+  config.mesh.topology = 'v5e:2x4'
+  config.mesh.data = 1
+  config.mesh.fsdp = 8
+  return config
