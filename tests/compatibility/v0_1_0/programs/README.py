@@ -1,7 +1,6 @@
 # %% 1
-import jax
-
 import diloco_jax
+import jax
 
 task, params = diloco_jax.load('runs/quickstart')
 print(task.sample(params, 300, jax.random.key(0)))

@@ -9,14 +9,13 @@ config.sync.fragments = 2
 config.sync.period = 4
 run_config = config_lib.resolve(config)
 # %% 2
+import diloco_jax
+from diloco_jax.data import samples
+from diloco_jax.data import sources
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-
-import diloco_jax
-from diloco_jax.data import samples
-from diloco_jax.data import sources
 
 x = np.random.default_rng(0).normal(size=(256, 2)).astype(np.float32)
 y = x @ np.float32([1, -2])
@@ -42,8 +41,6 @@ class Regression:
 
 result = diloco_jax.run(Regression(), config, 'virtual', workdir='runs/first')
 print(result.summary['eval_loss'], result.params)
-
-
 # %% 3
 def median(deltas, weights):
   return jax.tree.map(lambda *d: jnp.median(jnp.stack(d), axis=0), *deltas)
@@ -57,8 +54,6 @@ longer.steps = 60
 resumed = diloco_jax.run(Regression(), longer, workdir='runs/median', **methods)
 # %% 5
 task, params = diloco_jax.load('runs/first', Regression())
-
-
 # %% 6
 def train_island(address, token):
   params, _ = task.init(jax.random.key(0))
@@ -73,8 +68,6 @@ def train_island(address, token):
     island.step(params, tokens=len(rows), loss=loss)
   island.close()
   return island.params
-
-
 # %% 7
 import pathlib
 
@@ -87,8 +80,6 @@ def run_syncer():
 
 def run_island(address):
   return launch.join(address, pathlib.Path('runs/second/token'), task=task)
-
-
 # %% 8
 from diloco_jax import algorithm
 

@@ -11,14 +11,11 @@ def get_config():
   config.sync.merge = 'mine:median'
   config.sync.upload = 'mine:Float16'
   return config
-
-
 # %% 2
 from flax import nnx
 import numpy as np
 
-from diloco_jax.data import samples
-from diloco_jax.data import sources
+from diloco_jax.data import samples, sources
 from diloco_jax.tasks import NnxTask
 
 
@@ -41,8 +38,6 @@ def make_task(config):
   return NnxTask(
     lambda rngs: nnx.Linear(args.features, 1, rngs=rngs), loss, batches
   )
-
-
 # %% 3
 import optax
 
@@ -50,14 +45,10 @@ import optax
 def inner_optimizer(options):
   schedule = optax.cosine_decay_schedule(options.lr, options.total_steps)
   return optax.chain(optax.clip_by_global_norm(1.0), optax.lion(schedule))
-
-
 # %% 4
 def outer_optimizer(options):
   schedule = optax.linear_schedule(options.lr, 0.1, options.total_merges)
   return optax.sgd(schedule, options.momentum, nesterov=True)
-
-
 # %% 5
 import jax
 import jax.numpy as jnp
@@ -65,8 +56,6 @@ import jax.numpy as jnp
 
 def median(deltas, weights):
   return jax.tree.map(lambda *x: jnp.median(jnp.stack(x), axis=0), *deltas)
-
-
 # %% 6
 class Float16:
   def encode(self, x):

@@ -1,6 +1,5 @@
 # %% 1
-from diloco_jax.tasks import LinenTask
-from diloco_jax.tasks import NnxTask
+from diloco_jax.tasks import LinenTask, NnxTask
 
 
 def nnx_loss(model, batch):  # The model is in training or evaluation mode.

@@ -49,10 +49,8 @@ def tensors(tree, group):
 
 def cosines(deltas, group):
   """[M, M], of these tensors as one long vector."""
-  long = [
-    np.concatenate([x.ravel() for x in tensors(d, group).values()])
-    for d in deltas
-  ]
+  long = [np.concatenate([x.ravel() for x in tensors(d, group).values()])
+          for d in deltas]
   unit = np.stack([x / np.linalg.norm(x) for x in long])
   return unit @ unit.T
 
@@ -63,22 +61,14 @@ for ax, at in zip(axes, (0, ROUNDS - 1)):
   found = cosines(rounds[at], groups['matrices of the layers'])
   ax.imshow(found, vmin=0, vmax=1, cmap='magma')
   for i, j in np.ndindex(found.shape):
-    ax.text(
-      j,
-      i,
-      f'{found[i, j]:.1f}',
-      ha='center',
-      va='center',
-      fontsize=8,
-      color='black' if found[i, j] > 0.6 else 'white',
-    )
+    ax.text(j, i, f'{found[i, j]:.1f}', ha='center', va='center', fontsize=8,
+            color='black' if found[i, j] > 0.6 else 'white')
   ax.set(title=f'layers, round {at + 1}', xlabel='island', ylabel='island')
 for name, group in groups.items():
   means = [cosines(x, group)[others].mean() for x in rounds]
   axes[2].plot(range(1, ROUNDS + 1), means, 'o-', label=name)
-axes[2].set(
-  title='mean of all pairs', xlabel='round', ylabel='cosine', ylim=(0, 1)
-)
+axes[2].set(title='mean of all pairs', xlabel='round', ylabel='cosine',
+            ylim=(0, 1))
 axes[2].legend(fontsize=8)
 plt.show()
 # %% 4
@@ -103,23 +93,15 @@ arrows = {'island 0': a, 'island 1': b}
 arrows |= {name: rule([a, b], [1.0, 1.0]) for name, rule in rules.items()}
 for k, (name, arrow) in enumerate(reversed(arrows.items())):
   x, y = map(float, arrow['v'])
-  axes[0].annotate(
-    '',
-    (x, y),
-    (0, 0),
-    arrowprops={'color': f'C{3 - k}', 'width': 2 + 3 * (k == 1)},
-  )
+  axes[0].annotate('', (x, y), (0, 0),
+                   arrowprops={'color': f'C{3 - k}', 'width': 2 + 3 * (k == 1)})
   axes[0].text(x + 0.04, y - 0.06 * (k == 1), name, color=f'C{3 - k}')
 axes[0].set(xlim=(-0.05, 1.3), ylim=(-0.05, 1.15), title='two islands, drawn')
 for k, (name, ys) in enumerate(lengths.items()):
   axes[1].plot(counts, ys, 'o-', color=f'C{k + 2}', label=name)
 axes[1].plot(counts, [m**-0.5 for m in counts], 'k:', label='1/√M')
-axes[1].set(
-  title='the six of above, measured',
-  xlabel='islands merged, M',
-  ylabel='length / that of one island',
-  ylim=(0, 1.1),
-)
+axes[1].set(title='the six of above, measured', xlabel='islands merged, M',
+            ylabel='length / that of one island', ylim=(0, 1.1))
 axes[1].legend()
 plt.show()
 # %% 5
@@ -135,10 +117,7 @@ class Line:
     return {name: jnp.zeros(2) for name in 'abcd'}, {}
 
   def loss(self, params, state, batch, key, train):
-    return sum(jnp.mean((x[None] - batch) ** 2) for x in params.values()), (
-      state,
-      {},
-    )
+    return sum(jnp.mean((x[None] - batch) ** 2) for x in params.values()), (state, {})
 
   def batches(self, split, lease):
     rng = np.random.default_rng(lease.lane if lease else 99)
@@ -161,11 +140,8 @@ for ax, window in zip(axes, ('on', 'off')):
     taking_part[[x[0] for x in merge['inputs']], column] = 1
   ax.imshow(taking_part, cmap='Greens', vmin=0, vmax=1.3, aspect='auto')
   share = taking_part.mean()
-  ax.set(
-    title=f'grace window {window}: {share:.0%} of the islands in a merge',
-    ylabel='island',
-    yticks=range(5),
-  )
+  ax.set(title=f'grace window {window}: {share:.0%} of the '
+         'islands in a merge', ylabel='island', yticks=range(5))
 axes[1].set(xlabel='merge')
 plt.show()
 # %% 6
@@ -190,12 +166,8 @@ height = slope[0] * (x - LOWEST[0]) ** 2 + slope[1] * (y - LOWEST[1]) ** 2
 ax.contourf(x, y, height, 24, cmap='Greys', alpha=0.5)
 ax.plot(*LOWEST, 'k*', markersize=14)
 ax.plot(*np.stack(path[: CAPTURE + 1]).T, 'o-', color='C0', label='captured')
-ax.plot(
-  *np.stack(path[CAPTURE:]).T,
-  'o--',
-  color='C1',
-  label='trained while the merge was on its way',
-)
+ax.plot(*np.stack(path[CAPTURE:]).T, 'o--', color='C1',
+        label='trained while the merge was on its way')
 ax.plot(*anchor, 's', color='C0', markersize=10)
 ax.annotate('anchor', anchor, (6, -14), textcoords='offset points')
 ax.plot(*theta, 'D', color='C3', markersize=10, label='Θ, merged: overwrite')

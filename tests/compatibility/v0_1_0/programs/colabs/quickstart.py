@@ -27,15 +27,8 @@ result = diloco_jax.run(
   task, run, runtime='threads', during=stop_one_and_start_it_again
 )
 summary = result.summary
-for key in (
-  'merges',
-  'effective_h',
-  'eval_loss',
-  'tokens_trained',
-  'tokens_merged',
-  'tokens_lost',
-  'faults',
-):
+for key in ('merges', 'effective_h', 'eval_loss', 'tokens_trained',
+            'tokens_merged', 'tokens_lost', 'faults'):
   print(f'{key:16} {summary[key]}')
 # %% 3
 import matplotlib.pyplot as plt
@@ -54,12 +47,8 @@ for name, rows in sorted(result.history.items()):
       xs.append(t), ys.append(loss)
     axes.plot(xs, ys, alpha=0.7, label=name.replace('_', ' '))
 held_out = result.history['evaluator']
-axes.plot(
-  [x['t_s'] for x in held_out],
-  [x['eval_loss'] for x in held_out],
-  'k.-',
-  label='Θ, held out',
-)
+axes.plot([x['t_s'] for x in held_out], [x['eval_loss'] for x in held_out],
+          'k.-', label='Θ, held out')
 axes.set(xlabel='seconds', ylabel='nats a byte')
 axes.legend()
 plt.show()
@@ -74,8 +63,5 @@ plt.show()
 # %% 5
 import jax
 
-print(
-  task.sample(
-    jax.tree.map(jax.numpy.asarray, result.params), 300, jax.random.key(0)
-  )
-)
+print(task.sample(jax.tree.map(jax.numpy.asarray, result.params), 300,
+                  jax.random.key(0)))

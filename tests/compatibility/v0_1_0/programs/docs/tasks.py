@@ -1,10 +1,9 @@
 # %% 1
 import itertools
 
+import diloco_jax
 import jax.numpy as jnp
 import numpy as np
-
-import diloco_jax
 
 
 class Line:
@@ -20,8 +19,6 @@ class Line:
     for _ in itertools.count() if split == 'train' else range(4):
       x = rng.normal(size=(8, 2)).astype(np.float32)
       yield {'x': x, 'y': x @ np.array([1, -2], np.float32)}
-
-
 # %% 2
 from diloco_jax import config as config_lib
 
