@@ -3,7 +3,6 @@
 from typing import TypeVar
 
 from diloco_jax.fs import disk
-from diloco_jax.fs import locations
 from diloco_jax.launch.cluster import processes
 from diloco_jax.launch.roles import main
 from diloco_jax.launch.roles import process
@@ -12,7 +11,7 @@ NAMES: dict[str, dict[str, object]] = {
   'data.token_cache.folders': {
     'write_atomically': lambda file, text: disk.write_atomic(file, text)
   },
-  'data.token_cache.manifest': {'is_url': lambda path: locations.is_url(path)},
+  'data.token_cache.manifest': {'is_url': lambda path: '://' in path},
   'launch.role': {
     'LOST_FIRST_S': process.LOST_FIRST_S,
     'SAME_SIGNAL_S': process.SAME_SIGNAL_S,

@@ -1,4 +1,4 @@
-"""The names that `diloco_jax.compat` restores behave as in version 0.1.0."""
+"""The names that `diloco_jax.compat` restores behave as they were released."""
 
 import importlib
 import json
@@ -128,6 +128,24 @@ def test_goodput():
     for line in path.read_text().splitlines():
       totals.on_row(index, json.loads(line))
   assert 0 < totals.values(2, 1.0)['goodput'] == view.goodput(2, 1.0) < 1
+
+
+def test_totals_of_a_stored_run():
+  folder = RUN.parents[1] / 'f1fb748' / 'run'
+  stored = json.loads((folder / 'summary.json').read_text('utf-8'))
+  run = old('telemetry.analysis.reader').load(folder)
+  steps = old('telemetry.analysis.summary').inner_steps(run)
+  assert steps == stored['inner_steps_total']
+  means = old('telemetry.analysis.accounting').participation(run.tape)._asdict()
+  assert means == pytest.approx({x: stored[f'islands_{x}'] for x in means})
+
+
+def test_helpers_of_the_token_cache(tmp_path):
+  old('data.token_cache.folders').write_atomically(tmp_path / 'a', text='b')
+  assert [x.read_text() for x in tmp_path.iterdir()] == ['b']
+  paths = ('gs://bucket/a', 'simplecache::s3://bucket/a', 'file:/a', 'a/b')
+  is_url = old('data.token_cache.manifest').is_url
+  assert [is_url(path=x) for x in paths] == [True, True, False, False]
 
 
 def test_islands_of_run_island_and_make_island_train_together(tmp_path):
