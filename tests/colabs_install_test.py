@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pytest
 from tests.launch import dependencies_test
 
 ROOT = pathlib.Path(__file__).parents[1]
-WHEEL = 'diloco_jax-0.1.0-py3-none-any.whl'
+WHEEL = 'diloco_jax-0.2.0-py3-none-any.whl'
 # Records its arguments, installs diloco_jax and upgrades a package `old`.
 PIP = """
 import json, os, pathlib, sys
@@ -105,7 +106,7 @@ def runtime(tmp_path):
 
 def test_the_notebooks_differ_only_in_their_extras():
   cells = {
-    install_cell(x.name).replace("['colab', 'vision']", "['colab']")
+    re.sub(r"\['colab', '(vision|hf)'\]", "['colab']", install_cell(x.name))
     for x in (ROOT / 'colabs').glob('*.ipynb')
   }
   assert len(cells) == 1

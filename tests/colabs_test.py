@@ -1,6 +1,8 @@
 """Notebooks run from top to bottom, and are committed with their outputs."""
 
+import csv
 import pathlib
+import re
 
 from absl.testing import absltest
 from absl.testing import parameterized
@@ -8,15 +10,45 @@ import nbclient
 import nbformat
 import pytest
 
+from tests import docs_test
+from tests.pretrained import tiny_models
+
 FOLDER = pathlib.Path(__file__).parents[1] / 'colabs'
 NOTEBOOKS = [(x.name,) for x in sorted(FOLDER.glob('*.ipynb'))]
 # These run in virtual time.
 UNTIMED = ('bring_your_own_model.ipynb', 'decoupled_diloco_explained.ipynb')
+# These do too, and have tests of their own that make them smaller.
+CHAT, SWEEP = 'fine_tune_a_chat_model.ipynb', 'sweep_a_merge_rule.ipynb'
+TEMPLATE = (
+  '{{ bos_token }}{% for x in messages %}{{ x.role[0] }}:{{ x.content }}'
+  '{{ eos_token }}{% endfor %}{% if add_generation_prompt %}a:{% endif %}'
+)
 TIMEOUT_S = 900
+# Jupyter's client warns of its own ways under "error".
+pytestmark = pytest.mark.filterwarnings('default')
 
 
 def read(name):
   return nbformat.read(FOLDER / name, as_version=4)
+
+
+def execute(name, folder, **parameters):
+  """Runs a notebook with other parameters, and returns what it printed."""
+  notebook = read(name)
+  for key, value in parameters.items():
+    (cell,) = [
+      x for x in notebook.cells if 'parameters' in x.metadata.get('tags', ())
+    ]
+    assert f'\n{key} = ' in f'\n{cell.source}', key
+    cell.source += f'\n{key} = {value!r}'
+  nbclient.NotebookClient(
+    notebook,
+    timeout=TIMEOUT_S,
+    startup_timeout=TIMEOUT_S,
+    resources={'metadata': {'path': str(folder)}},
+  ).execute()
+  outputs = [y for x in notebook.cells for y in x.get('outputs', ())]
+  return ''.join(x.get('text', '') for x in outputs)
 
 
 class ColabsTest(parameterized.TestCase):
@@ -28,27 +60,57 @@ class ColabsTest(parameterized.TestCase):
     self.assertIn('display_data', kinds)  # a picture
     self.assertTrue(all(x.execution_count for x in cells))
 
+  @parameterized.parameters(*NOTEBOOKS)
+  def test_links_resolve(self, name):
+    cells = [x.source for x in read(name).cells if x.cell_type == 'markdown']
+    links = docs_test.RELATIVE_LINK.findall('\n'.join(cells))
+    self.assertNotEmpty(links)
+    for path, anchor in links:
+      self.assertTrue((FOLDER / path).exists(), path)
+      if anchor:
+        self.assertIn(anchor, docs_test.anchors(FOLDER / path))
+
 
 @pytest.mark.slow
-# Jupyter's client warns of its own ways under "error".
-@pytest.mark.filterwarnings('default')
 @pytest.mark.parametrize(
   'name',
   [
     pytest.param(x, marks=pytest.mark.untimed if x in UNTIMED else ())
     for (x,) in NOTEBOOKS
+    if x not in (CHAT, SWEEP)
   ],
 )
 def test_runs(name, monkeypatch, tmp_path):
   # Notebooks train for long enough to need XLA's optimizations.
   monkeypatch.delenv('JAX_DISABLE_MOST_OPTIMIZATIONS', raising=False)
   monkeypatch.delenv('XLA_FLAGS', raising=False)
-  nbclient.NotebookClient(
-    read(name),
-    timeout=TIMEOUT_S,
-    startup_timeout=TIMEOUT_S,
-    resources={'metadata': {'path': str(tmp_path)}},
-  ).execute()
+  assert execute(name, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_the_sweep_compares_both_rules_with_the_baseline(tmp_path):
+  printed = execute(SWEEP, tmp_path, STEPS=24, SEEDS=[0], OUTER_LRS=[1.0])
+  assert re.search(r'^sign_vote +\[1\. 3\.\]$', printed, re.M)
+  assert re.search(r'better with [01] of 1 seeds', printed)
+  table = tmp_path / 'runs/merge_rules/results.csv'
+  rows = list(csv.DictReader(table.read_text('utf-8').splitlines()))
+  assert [x['status'] for x in rows] == ['ok'] * 3
+  assert len({x['eval_loss'] for x in rows}) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_the_chat_notebook_trains_samples_and_exports(tmp_path):
+  base = tiny_models.write(tmp_path / 'base', max_position_embeddings=256)
+  (base / 'chat_template.jinja').write_text(TEMPLATE)
+  printed = execute(CHAT, tmp_path, MODEL=str(base), STEPS=8)
+  assert len(re.findall(r'a:⟦\w+; \w+ x\d+<end>⟧', printed)) == 3
+  assert printed.count('  answer: ') == 3
+  before, after = map(tiny_models.read, (base, tmp_path / 'my_model'))
+  changed = {x for x in before if (before[x] != after[x]).any()}
+  assert changed == {x for x in before if '_proj' in x}
+  assert (tmp_path / 'my_adapter/adapter_model.safetensors').exists()
 
 
 if __name__ == '__main__':
