@@ -1,5 +1,5 @@
-# The stored run must stay as it was written.
-exclude: ^tests/compatibility/v0_1_0/run/
+# What the releases wrote must stay as it is.
+exclude: ^tests/compatibility/[^/]+/(run|bucket|cache|tokens|programs)/
 repos:
   - repo: https://github.com/pre-commit/pre-commit-hooks
     rev: v5.0.0

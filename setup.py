@@ -40,7 +40,8 @@ setuptools.setup(
     'ml_collections>=1.0',
     'numpy>=2.0',
     'optax>=0.2.7',
-    'orbax-checkpoint>=0.11.30',
+    # storage/arrays.py reads Orbax's private metadata file.
+    'orbax-checkpoint>=0.11.30,<0.13',
     'psutil>=5.9',
     'pyarrow>=17',
     'pyyaml>=6',

@@ -27,11 +27,18 @@ class Codec(NamedTuple):
   spec: Callable[[tuple[int, ...]], tuple[Spec, ...]]  # arrays of a shape
   quantizes: bool = False  # too coarse for parameters, not for differences
   name: str = ''  # On the wire, for a codec that is not in CODECS.
-  # With state: from a tensor and the state's leaves, or None at the start, to
-  # the arrays and the next leaves.
-  advance: (
-    Callable[..., tuple[tuple[jax.Array, ...], list[jax.Array]]] | None
-  ) = None
+
+
+class _StatefulEncoder(NamedTuple):
+  """The `encode` of a codec with state."""
+
+  first: Callable[[jax.Array], tuple[jax.Array, ...]]
+  # From a tensor and the state's leaves, or None at the start, to the arrays and
+  # the next leaves.
+  advance: Callable[..., tuple[tuple[jax.Array, ...], list[jax.Array]]]
+
+  def __call__(self, x: jax.Array) -> tuple[jax.Array, ...]:
+    return self.first(x)
 
 
 def _cast(dtype: Any) -> Codec:
@@ -150,14 +157,8 @@ def custom_codec(name: str, codec: TensorCodec) -> Codec:
       raise TypeError('`encode` must return a tuple of arrays')
     return tuple((x.shape, np.dtype(x.dtype)) for x in arrays)
 
-  return Codec(
-    encoder,
-    decoder,
-    spec,
-    quantizes=True,
-    name=name,
-    advance=advance if has_init else None,
-  )
+  encode = _StatefulEncoder(encoder, advance) if has_init else encoder
+  return Codec(encode, decoder, spec, quantizes=True, name=name)
 
 
 @jax.tree_util.register_dataclass
@@ -222,15 +223,15 @@ def encode(tree: Mapping[str, Any], codec: str | Codec) -> Encoded:
 
 
 def has_state(codec: str | Codec) -> bool:
-  return _codec(codec).advance is not None
+  return isinstance(_codec(codec).encode, _StatefulEncoder)
 
 
 def encode_with_state(
   tree: Mapping[str, PyTree], codec: str | Codec, state: Mapping[str, PyTree]
 ) -> tuple[Encoded, dict[str, jax.Array]]:
   """Like `encode`, with the codec's state, which is empty at the start."""
-  advance = _codec(codec).advance
-  if advance is None:
+  encoder = _codec(codec).encode
+  if not isinstance(encoder, _StatefulEncoder):
     return encode(tree, codec), {}
   names = tuple(sorted(tree))
   arrays: list[jax.Array] = []
@@ -239,7 +240,7 @@ def encode_with_state(
     leaves: list[PyTree] = []
     while (key := f'{len(leaves)}/{name}') in state:
       leaves.append(state[key])
-    own, leaves = advance(tree[name], leaves or None)
+    own, leaves = encoder.advance(tree[name], leaves or None)
     arrays.extend(own)
     after |= {f'{k}/{name}': x for k, x in enumerate(leaves)}
   shapes = tuple(tuple(tree[name].shape) for name in names)

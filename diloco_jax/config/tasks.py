@@ -8,6 +8,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.data.options import ImageOptions
 from diloco_jax.data.options import MaskedDataOptions
 from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.models.options import ResNetOptions
 from diloco_jax.options import is_path
@@ -34,6 +35,9 @@ OPTIONS = {
 
 def sections(task: str) -> Sections:
   """Returns a task's sections; by default a factory gets the language model's."""
+  if task not in OPTIONS and not is_path(task):
+    expected = f'one of {", ".join(OPTIONS)}, or module:function'
+    raise UserError([Problem('task', str(task), expected, '')])
   return OPTIONS[LANGUAGE_MODEL if is_path(task) else task]
 
 

@@ -64,6 +64,8 @@ class IslandDriver:
     self._on_seeds = on_seeds
     self._on_donation = on_donation
     self._handles = Handles()
+    # By fragment; None after the first Welcome.
+    self._early: dict[tuple[str, int], transport.Delivery] | None = {}
     self._worker = Worker('exchange', on_failure)
     self._dispatcher = Worker('dispatch', on_failure)
     placing.keep_on_host(self._worker)
@@ -82,12 +84,25 @@ class IslandDriver:
         # Another run listens at the address now: there is no way back.
         raise ConnectionRefusedError('the syncer refuses the token')
       else:
-        event = received(
-          now, item.peer, item.message, item.payload, self._handles
-        )
-        if event is not None:
-          events.append(event)
+        for x in self._in_order(item):
+          event = received(now, x.peer, x.message, x.payload, self._handles)
+          if event is not None:
+            events.append(event)
     return events
+
+  def _in_order(self, item: transport.Delivery) -> list[transport.Delivery]:
+    """Holds back broadcasts that overtake the Welcome on their own stream.
+
+    The state machine would drop them, and ask again only after a timeout.
+    """
+    early, message = self._early, item.message
+    if early is not None and isinstance(message, m.Broadcast):
+      early[item.peer, message.fragment] = item
+      return []
+    if early is not None and isinstance(message, m.Welcome):
+      self._early = None
+      return [item, *early.values()]
+    return [item]
 
   def wake(self) -> None:
     self._endpoint.wake()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import locations
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import collector
 
 if TYPE_CHECKING:  # Importing this package must not import JAX.
   import optax
@@ -25,8 +26,9 @@ if TYPE_CHECKING:  # Importing this package must not import JAX.
 
 def train(run: RunConfig, workdir: locations.Location) -> int:
   """`train` from the command line; returns the exit code."""
-  from diloco_jax.bucket import writing
-  from diloco_jax.launch.commands import train as train_lib
+  with collector.paused():
+    from diloco_jax.bucket import writing
+    from diloco_jax.launch.commands import train as train_lib
 
   with writing.staged(workdir) as folder:
     return train_lib.train(run, folder.absolute())
@@ -147,7 +149,7 @@ def run(
       bitwise reproducible; `launch.runtime=virtual` also selects it.
     workdir: The run directory or its URL; by default a temporary directory. In
       threads, a run that it already holds is resumed.
-    during: Called beside a run in threads, with a `launch.threads.ThreadRun`
+    during: Called beside a run in threads, with a `ThreadRun`
       that can be asked for its step, and stop and start islands.
     params: The initial parameters, in place of those of `task.init`.
     outer_optimizer: Replaces `outer.rule`: an Optax transformation, or a

@@ -22,7 +22,7 @@ LEASE_S = 15.0  # where the configuration does not say
 
 
 class Evidence:
-  """Keeps of tape and rows what `telemetry.faults.find` needs, and asks it.
+  """Keeps of tape and rows what `faults.find` needs, and asks it.
 
   Of merges only the first after each return matters; of an island's steps
   only the ends of pauses, and one now and then in between.

@@ -215,3 +215,8 @@ def test_main_runs_under_absl_app_with_its_flags(tmp_path):
 def test_global_flags_are_refused_where_they_have_no_effect(flag, capsys):
   assert old('main').main(['diloco-jax', 'report', '--workdir=x', flag]) == 2
   assert flag.partition('=')[0] in capsys.readouterr().err
+
+
+def test_a_codec_unpacks_into_its_released_fields():
+  _, _, _, quantizes, name = old('algorithm.compress').CODECS['int8']
+  assert (quantizes, name) == (True, '')

@@ -96,3 +96,8 @@ def test_the_page_is_current():
   page = (ROOT / 'docs/configuration.md').read_text('utf-8')
   command = 'python -m diloco_jax.config.reference > docs/configuration.md'
   assert page == reference.markdown(), f'Run: {command}'
+
+
+def test_an_unknown_task_is_a_user_error():
+  with pytest.raises(UserError, match='one of language_model'):
+    config_lib.default_config('langage_model')

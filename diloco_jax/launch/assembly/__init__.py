@@ -48,6 +48,9 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.telemetry import logs
 
+# Up to this many parameters, optimizing `init` takes longer than running it.
+_SMALL_MODEL = 1 << 22
+
 TASKS: dict[str, Any] = {
   tasks.LANGUAGE_MODEL: language_model.LanguageModelTask,
   tasks.MASKED_LANGUAGE_MODEL: (masked_language_model.MaskedLanguageModelTask),
@@ -290,8 +293,13 @@ def start_params(task: Any, seed: int) -> Any:
   if isinstance(task, ParametersOnly):  # Compiling would embed them all.
     return jax.device_get(task.params)
   on_cpu = jax.default_backend() == 'cpu'
-  options = xla.cpu_compiler_options() if on_cpu else None
-  params, _ = jax.jit(task.init, compiler_options=options)(jax.random.key(seed))
+  key = jax.random.key(seed)
+  lowered = jax.jit(task.init).lower(key)
+  options = dict(xla.cpu_compiler_options()) if on_cpu else {}
+  size = sum(x.size for x in jax.tree.leaves(lowered.out_info))
+  if on_cpu and size <= _SMALL_MODEL:
+    options['xla_backend_optimization_level'] = 1
+  params, _ = lowered.compile(options)(key)
   return jax.device_get(params)
 
 

@@ -163,7 +163,7 @@ class TrainingRun:
     self._evaluation = evaluator_role.open_evaluation(
       self._run, self._task, self._workdir
     )
-    self._evaluation.begin()
+    self._evaluation.begin(at_once=True)  # While the islands compile.
     self._table.start(processes.EVALUATOR, 0, None, os.getpid())
     self._evaluates_here = True
 

@@ -38,7 +38,7 @@ from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.transport import base as transport
 
-SAMPLE_BYTES = 160
+SAMPLE_BYTES = 120  # Beyond the default sequence, it compiles a second loop.
 SAMPLE_TOKENS = 40  # about as much text, with a tokenizer
 ROWS = 8  # measured at a time, in a process that does only that
 LOOK_EVERY_S = 0.5
@@ -254,7 +254,7 @@ class Evaluation:
     self._failure: BaseException | None = None
     self._sample: held_out.Selection | None = None
     self._evaluated: tuple[Version, ...] = ()  # by the last periodic evaluation
-    self._begun_at = 0.0
+    self._begun_at = self._first_wait_s = 0.0
     self._thread = threading.Thread(
       target=self._follow, name='evaluation', daemon=True
     )
@@ -275,8 +275,10 @@ class Evaluation:
   def is_connected(self) -> bool:
     return self._evaluator is not None and self._evaluator.is_connected
 
-  def begin(self) -> None:
+  def begin(self, *, at_once: bool = False) -> None:
+    """`at_once` starts the first evaluation without waiting for an interval."""
     self._begun_at = self._clock.now()
+    self._first_wait_s = 0.0 if at_once else self._run.metrics.eval_every_s
     if self._evaluator is not None:
       self._evaluator.begin()
       self._thread.start()
@@ -342,7 +344,7 @@ class Evaluation:
     assert evaluator is not None
     every = self._run.metrics.eval_every_s
     steps = self._run.metrics.eval_every_steps
-    due, due_step = self._begun_at + every, steps
+    due, due_step = self._begun_at + self._first_wait_s, steps
     while not self._closing.wait(LOOK_EVERY_S):
       if evaluator.failure is not None:
         self._failure = evaluator.failure

@@ -8,6 +8,7 @@ returns from native code. XLA does not allow that, and the process aborts with
 import atexit
 from collections.abc import Callable
 import contextlib
+import gc
 import logging
 import os
 import sys
@@ -25,6 +26,7 @@ def run(main: Callable[[], int]) -> NoReturn:
 
   def exit_before_shutdown() -> None:
     if 'jax' not in sys.modules or threading.active_count() == 1:
+      gc.freeze()  # Collecting JAX's objects would take most of a second.
       return
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):

@@ -150,7 +150,8 @@ def _configuration(workdir: pathlib.Path) -> RunConfig:
 
 def _syncer(args: argparse.Namespace) -> int:
   give_way()
-  from diloco_jax.launch import assembly
+  with collector.paused(freeze=True):
+    from diloco_jax.launch import assembly
 
   run = _configuration(args.workdir)
   shard = max(0, args.index)
@@ -260,7 +261,9 @@ def _prepared_task(
 
 def _island(args: argparse.Namespace) -> int:
   shares_core = args.core >= 0
-  if shares_core:
+  if args.held and args.index:  # The syncer and island 0 are needed first.
+    aside(lambda: aside(_load))
+  elif shares_core:
     aside(_load)
   else:
     _load()
