@@ -249,7 +249,7 @@ class LayersTest(absltest.TestCase):
     self.assertNoProblems(
       str(path.relative_to(ROOT))
       for path in python_files(PACKAGE)
-      if unit_of(module_name(path)) != 'fs'
+      if path.parent.name not in ('fs', 'compat')
       and re.search(r"fcntl|'://' in|os\.replace", path.read_text('utf-8'))
     )
 

@@ -29,7 +29,8 @@ class Codec(NamedTuple):
   name: str = ''  # On the wire, for a codec that is not in CODECS.
 
 
-class _StatefulEncoder(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class _StatefulEncoder:
   """The `encode` of a codec with state."""
 
   first: Callable[[jax.Array], tuple[jax.Array, ...]]
@@ -157,8 +158,10 @@ def custom_codec(name: str, codec: TensorCodec) -> Codec:
       raise TypeError('`encode` must return a tuple of arrays')
     return tuple((x.shape, np.dtype(x.dtype)) for x in arrays)
 
-  encode = _StatefulEncoder(encoder, advance) if has_init else encoder
-  return Codec(encode, decoder, spec, quantizes=True, name=name)
+  made = Codec(encoder, decoder, spec, quantizes=True, name=name)
+  if has_init:
+    return made._replace(encode=_StatefulEncoder(encoder, advance))
+  return made
 
 
 @jax.tree_util.register_dataclass

@@ -268,7 +268,7 @@ def _unknown(verb: str, word: Word, flag_values: flags.FlagValues) -> Problem:
     if not keys:
       return Problem(where, 'a setting', 'none here', f'see {verb} --help')
     path = word.name.removeprefix(_SETTING)
-    home = 'goodput --help' if verb == 'goodput' else 'train --help'
+    home = 'goodput --help' if verb == 'goodput' else 'train --helpfull'
     return validation.unknown_key(where, path, keys, home)
   twin = word.name.replace('-', '_')
   if twin != word.name and twin.removeprefix('no') in names:

@@ -17,6 +17,10 @@ from diloco_jax.protocol import settings
 Flat = dict[str, Any]  # setting by dotted path
 
 HOME = 'docs/configuration.md'
+_SYNONYMS = {
+  'learning_rate': 'lr', 'batch_size': 'batch', 'seq_len': 'sequence',
+  'sequence_length': 'sequence',
+}  # fmt: skip
 
 
 # (path, its only value, the setting that it follows)
@@ -29,6 +33,10 @@ FOLLOW = (
 def nearest(path: str, known: Iterable[str]) -> str:
   """The known path that was probably meant; '' for none."""
   known = sorted(known)
+  for usual, own in _SYNONYMS.items():
+    path = path.replace(usual, own)
+  if path in known:
+    return path
   tail = path.rsplit('.', 1)[-1]
   for other in known:
     if other.rsplit('.', 1)[-1] == tail:

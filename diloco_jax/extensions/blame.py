@@ -42,7 +42,9 @@ def describe_error(error: BaseException) -> str:
   place = origin(error)
   where = f' at line {place[1]} of {place[0]}' if place else ''
   message = error.msg if isinstance(error, SyntaxError) else str(error)
-  return f'{type(error).__name__}{where}: {message[:_MESSAGE_CHARACTERS]}'
+  if len(message) > _MESSAGE_CHARACTERS:
+    message = message[:_MESSAGE_CHARACTERS].rsplit(' ', 1)[0] + ' ...'
+  return f'{type(error).__name__}{where}: {message}'
 
 
 @contextlib.contextmanager

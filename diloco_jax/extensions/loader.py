@@ -182,6 +182,8 @@ def _import(setting: str, value: str, module: str) -> types.ModuleType:
       folder = f'in {_folders[-1]}' if _folders else 'beside the config file'
       expected = f'a module {folder}, on PYTHONPATH or installed'
       fix = 'every machine of a run needs it'
+      if pathlib.Path(f'{module}.py').is_file():
+        fix = 'it is in the current directory, so set PYTHONPATH=.'
       if module.endswith('.py'):
         fix = 'leave out .py'
       got = f'no module named {e.name}'

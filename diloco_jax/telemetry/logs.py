@@ -234,7 +234,8 @@ def tell(
   else:
     prefix = PREFIX if event == WARNING else ''
     stream = sys.stderr if event in (WARNING, FAILED) else sys.stdout
-    print(f'{prefix}{text}', file=stream, flush=True)
+    # One write, so that the lines of threads do not mix.
+    print(f'{prefix}{text}\n', end='', file=stream, flush=True)
 
 
 def decide(line: Mapping[str, Any]) -> None:

@@ -14,6 +14,7 @@ from diloco_jax.config import reference
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
+from diloco_jax.config import validation
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
@@ -101,3 +102,17 @@ def test_the_page_is_current():
 def test_an_unknown_task_is_a_user_error():
   with pytest.raises(UserError, match='one of language_model'):
     config_lib.default_config('langage_model')
+
+
+@pytest.mark.parametrize(
+  ('typed', 'meant'),
+  [
+    ('inner.learning_rate', 'inner.lr'),
+    ('outer.learning_rate', 'outer.lr'),
+    ('batch_size', 'data.batch'),
+    ('data.seq_len', 'data.sequence'),
+  ],
+)
+def test_the_usual_names_of_settings_are_recognized(typed, meant):
+  known = schema.declarations(tasks.LANGUAGE_MODEL)
+  assert validation.nearest(typed, known) == meant

@@ -109,6 +109,8 @@ class VirtualTest(absltest.TestCase):
     jax.tree.map(np.testing.assert_array_equal, params, result.params)
     with self.assertRaisesRegex(errors.UserError, 'no exported model'):
       diloco_jax.load(folder / 'tape')
+    with self.assertRaisesRegex(errors.UserError, 'no such directory'):
+      diloco_jax.load(folder / 'typo')
 
   def test_async_diloco_is_what_the_oracle_says(self):
     """The tape says who came when; the values must follow from that."""

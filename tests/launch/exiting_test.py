@@ -61,3 +61,22 @@ process.on_signals(print)
 def test_a_role_receives_signals_that_its_parent_had_blocked(name, reason):
   command = [sys.executable, '-c', _BLOCKED, name]
   assert subprocess.check_output(command, text=True).strip() == reason
+
+
+def test_an_interrupt_during_garbage_collection_is_not_lost():
+  code = """
+import gc, signal, time
+from diloco_jax.launch.roles import exiting
+def callback(phase, info):
+  gc.callbacks.clear()
+  signal.default_int_handler(signal.SIGINT, None)
+def main():
+  gc.callbacks.append(callback)
+  gc.collect()
+  for _ in range(300):
+    time.sleep(0.1)
+  return 0
+exiting.run(main)
+"""
+  done = subprocess.run([sys.executable, '-c', code], capture_output=True)
+  assert (done.returncode, done.stderr) == (130, b'')

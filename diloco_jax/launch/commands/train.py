@@ -350,7 +350,7 @@ def train_on(
       print(done)  # noqa: T201
       prepared.lock.release()
       return report.EXIT_CODES[report.OK]
-    logs.tell('resumed', f'taking up the run in {workdir}')
+    logs.tell('resumed', f'resuming the run in {workdir}')
   if too_large := footprint.warning(run, task, hosts):
     logs.tell(logs.WARNING, too_large)
   if not jax.config.jax_compilation_cache_dir:  # as the environment has it

@@ -174,6 +174,7 @@ class ThreadRun:
           # Who comes in only now finds no syncer to say that it is over.
           self._leave |= dict.fromkeys(range(count), 'finished')
     except KeyboardInterrupt:
+      logs.tell('stopping', 'stopping once the islands can leave')
       self._stop_syncers('interrupted')
       started = [x for x in self._threads if x.ident is not None]
       for thread in started[: len(self.syncers)]:

@@ -8,12 +8,33 @@ returns from native code. XLA does not allow that, and the process aborts with
 import atexit
 from collections.abc import Callable
 import contextlib
+import ctypes
 import gc
 import logging
 import os
 import sys
 import threading
 from typing import NoReturn
+
+
+def _repeat_lost_interrupts() -> None:
+  """Python discards a Ctrl-C that arrives in a callback, such as JAX's for GC."""
+  report = sys.unraisablehook
+
+  def interrupt() -> None:
+    thread = ctypes.c_ulong(threading.main_thread().ident or 0)
+    error = ctypes.py_object(KeyboardInterrupt)
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, error)
+
+  def hook(lost: 'sys.UnraisableHookArgs') -> None:
+    if lost.exc_type is KeyboardInterrupt:
+      threading.Timer(
+        0.05, interrupt
+      ).start()  # This hook would discard it too.
+    else:
+      report(lost)
+
+  sys.unraisablehook = hook
 
 
 def run(main: Callable[[], int]) -> NoReturn:
@@ -35,6 +56,7 @@ def run(main: Callable[[], int]) -> NoReturn:
     os._exit(code)
 
   atexit.register(exit_before_shutdown)
+  _repeat_lost_interrupts()
   try:
     code = main()
   except SystemExit as e:

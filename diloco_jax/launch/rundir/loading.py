@@ -110,6 +110,9 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
     UserError: The folder holds no run.
   """
   folder = reading.local(workdir, reading.CONFIG).absolute()
+  if not folder.exists():
+    got = 'no such directory'
+    raise UserError([Problem(str(workdir), got, 'a run directory', '')])
   if not RunDir(folder).config.is_file():
     problem = Problem(
       str(workdir),

@@ -39,7 +39,7 @@ def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
     return ''
   return (
     f'the run in {workdir} is complete: {ended[-1]["global_step"]} global '
-    'steps; it goes on with more --config.steps'
+    'steps; to continue it, raise --config.steps'
   )
 
 

@@ -25,6 +25,7 @@ from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import supervision
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
+from diloco_jax.telemetry import logs
 
 GPU_RUNTIME_GIB = 12  # An allowance for CUDA and its compiler; not measured.
 STOP_TIMEOUT_S = 600.0
@@ -43,6 +44,13 @@ def _memory_gib(run: RunConfig, options: requests.Options) -> tuple[int, int]:
   user_code.load(user_code.named(run))
   task, gpus = assembly.make_task(run), options.gpu_count * options.nodes
   preparation.check_inputs(task)
+  text = preparation.text_task(task)
+  if gpus and text is not None and not (text.data.path or text.data.mixture):
+    logs.tell(
+      logs.WARNING,
+      'data.path is not set, so the GPUs would train on the source code of '
+      "Python's standard library",
+    )
   plan = (
     estimate.local_plan(run, task, 0)
     if not gpus

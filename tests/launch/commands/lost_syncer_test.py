@@ -7,7 +7,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.launch import assembly
 from diloco_jax.launch.commands import join
-from diloco_jax.launch.roles import main as role
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import results
 from diloco_jax.run_dir import RunDir
@@ -38,17 +38,17 @@ def test_an_evaluator_gives_up(tmp_path, monkeypatch):
 
   def begin_and_lose_syncer(evaluator):
     begin(evaluator)
-    syncer.stop(role.TERMINATED)
+    syncer.stop(process.TERMINATED)
     thread.join()
     endpoint.close()
 
   monkeypatch.setattr(Evaluator, 'begin', begin_and_lose_syncer)
-  monkeypatch.setattr(role, 'on_signals', lambda _: None)
+  monkeypatch.setattr(process, 'on_signals', lambda _: None)
   try:
     with mock.patch.object(join.logs, 'tell') as tell:
       code = join.evaluate(endpoint.address, token, workdir=tmp_path / 'own')
   finally:
-    syncer.stop(role.TERMINATED)
+    syncer.stop(process.TERMINATED)
     thread.join()
   assert code == EXIT_RESTART
   assert 'the syncer has been unreachable' in str(tell.call_args_list)

@@ -233,7 +233,7 @@ class TrainTest(parameterized.TestCase):
     again = Running(self, *flags, workdir=run.workdir)
     code, output = again.finish()
     self.assertEqual(code, 0, output)
-    self.assertIn('taking up the run', output)
+    self.assertIn('resuming the run', output)
     summary = again.summary()
     self.assertEqual(summary['status'], 'ok')
     merges = again.lines('merge')

@@ -47,6 +47,14 @@ def test_jobs_get_the_variables_of_env_by_name(tmp_path, flags, exported):
   assert text.count(f' --export={exported} ') == 2
 
 
+def test_gpus_without_a_corpus_get_a_warning(tmp_path, capsys):
+  corpus = tmp_path / 'corpus.txt'
+  corpus.write_text('text ' * 1000)
+  for flags, warns in (([], True), ([f'--config.data.path={corpus}'], False)):
+    assert launch(tmp_path / 'run', '--gpus=1', *flags)[0] == 0
+    assert ('data.path is not set' in capsys.readouterr().err) == warns
+
+
 def test_a_dry_run_prints_valid_commands_and_writes_nothing(tmp_path):
   workdir = tmp_path / "it's $(a) run"
   code, text = launch(
