@@ -35,6 +35,9 @@ class MeshesTest(absltest.TestCase):
     self.assertEqual(summary['status'], 'ok')
     self.assertGreater(summary['merges'], 10)
     self.assertIsNotNone(summary['eval_loss'])
+    # Threads report their progress like processes, and each event only once.
+    self.assertEqual(done.stderr.count('] island 1 joined'), 1, done.stderr)
+    self.assertRegex(done.stderr, r'\] step \d+/60 loss \d')
 
 
 if __name__ == '__main__':

@@ -60,6 +60,16 @@ LONG_EVALUATION_FLOPS = 1e13
 ROOM_BYTES = 1 << 16  # with less than that, a disk is full
 
 
+def _progress_display(run: RunConfig, view: RunView) -> Progress:
+  info = RunInfo(
+    islands=run.island_count,
+    steps=run.steps,
+    period=run.sync.period,
+    preset=run.preset,
+  )
+  return Progress(view, info, sys.stderr)
+
+
 class TrainingRun:
   """A run whose islands are processes."""
 
@@ -76,16 +86,7 @@ class TrainingRun:
     self._clock = discovery.clock(workdir)
     self._table = ProcessTable(RunDir(workdir).processes, self._clock.now)
     self._view = RunView(workdir, shards=run.sync.shards)
-    self._progress = Progress(
-      self._view,
-      RunInfo(
-        islands=run.island_count,
-        steps=run.steps,
-        period=run.sync.period,
-        preset=run.preset,
-      ),
-      sys.stderr,
-    )
+    self._progress = _progress_display(run, self._view)
     self._processes = processes.Processes(
       run, workdir, self._table, self._progress.note, hosts
     )
@@ -388,11 +389,20 @@ def train_on(
 
 def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:
   token = discovery.read_token(RunDir(workdir).token)
+  view = RunView(workdir, shards=run.sync.shards)
+  view.catch_up()
+  view.take_decisions()  # A resumed run does not repeat its earlier events.
+  progress = _progress_display(run, view)
   with threads.short_switches():
     try:
-      threads.ThreadRun(
-        run, task, workdir, run_id=checkpoints.run_id(token)
-      ).train()
+      training = threads.ThreadRun(
+        run, task, workdir, run_id=checkpoints.run_id(token), progress=progress
+      )
+      progress.start()
+      try:
+        training.train()
+      finally:
+        progress.stop()
     except KeyboardInterrupt:
       return report.INTERRUPTED
     except threads.DesertedError as error:

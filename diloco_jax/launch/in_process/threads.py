@@ -15,7 +15,7 @@ import sys
 import tempfile
 import threading
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 
@@ -46,8 +46,12 @@ from diloco_jax.transport import base as transport
 from diloco_jax.transport import inprocess
 from diloco_jax.transport.several import Several
 
+if TYPE_CHECKING:
+  from diloco_jax.telemetry.display.progress import Progress
+
 JOIN_TIMEOUT_S = 60.0
 LOOK_EVERY_S = 0.2
+PROGRESS_EVERY_S = 1.0  # Drawing competes with the islands for the GIL.
 SWITCH_S = 0.0005  # between Python threads; the default is ten times that
 
 
@@ -66,8 +70,10 @@ class ThreadRun:
     *,
     evaluate: bool = True,
     run_id: str = '',
+    progress: 'Progress | None' = None,
   ):
     self._run = run
+    self._progress = progress
     self._run_id = run_id
     self._task = task
     self._workdir = workdir
@@ -96,7 +102,8 @@ class ThreadRun:
         tensorboard=run.metrics.tensorboard,
         run_id=run_id,
         shard=shard,
-        on_line=None if shard else logs.decide_warnings,
+        # A progress display prints the warnings itself.
+        on_line=None if shard or progress else logs.decide_warnings,
       )
       for shard, hub in enumerate(self._hubs)
     ]
@@ -165,9 +172,13 @@ class ThreadRun:
         evaluation.begin()
       if during is not None:
         self._thread(during, self).start()
+      next_poll = 0.0
       while not self.is_over:
         # Python takes a thread for dead if Ctrl-C interrupts its `join`.
         time.sleep(LOOK_EVERY_S / 4)
+        if self._progress is not None and time.monotonic() >= next_poll:
+          self._progress.poll()
+          next_poll = time.monotonic() + PROGRESS_EVERY_S
         if self._failures:
           break
         if not any(x.is_alive() for x in self._threads[: len(self.syncers)]):
