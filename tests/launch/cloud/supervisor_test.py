@@ -333,4 +333,7 @@ def test_the_hosts_of_a_slice_share_one_compilation_cache(
   flags = f'--accelerator_type={kind}', '--workdir=gs://bucket/run', '--dry_run'
   cloud.start('--config.data.batch=16', *flags)
   assert cloud.wait() == 0
-  assert f'JAX_COMPILATION_CACHE_DIR={folder}' in capsys.readouterr().out
+  printed = capsys.readouterr().out
+  assert f'JAX_COMPILATION_CACHE_DIR={folder}' in printed
+  plain_client = '--setenv=GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT=false'
+  assert (plain_client in printed) == ('gs://' in folder)
