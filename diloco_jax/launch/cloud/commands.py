@@ -252,18 +252,16 @@ class Commands:
     return [*words, f'--config.mesh.processes={self.job.slice.hosts}']
 
   def start_island(self, host: gcloud.Host, index: int) -> str:
-    cache = '--setenv=JAX_COMPILATION_CACHE_DIR=$HOME/.cache/jax'
+    folder, flags = '$HOME/.cache/jax', []
     if self._bucket and self.job.slice.hosts > 1:
       # Only the first host writes JAX's cache, so the others must share it.
       folder = services.quote([f'{self._bucket.rstrip("/")}/compilation_cache'])
       # By default, gcsfs asks another service for the bucket's type. If that
       # is unreachable, every lookup takes long enough to time out the hosts.
-      cache = (
-        f'--setenv=JAX_COMPILATION_CACHE_DIR={folder} '
-        '--setenv=GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT=false'
-      )
+      flags.append('--setenv=GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT=false')
+    flags.append(f'--setenv=JAX_COMPILATION_CACHE_DIR={folder}')
     words = self._island_words(index)
-    return host.ssh(self._start(words, services.UNIT, cache))
+    return host.ssh(self._start(words, services.UNIT, *flags))
 
 
 def _digest(parts: list[object]) -> str:

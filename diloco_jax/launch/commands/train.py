@@ -60,14 +60,18 @@ LONG_EVALUATION_FLOPS = 1e13
 ROOM_BYTES = 1 << 16  # with less than that, a disk is full
 
 
-def _progress_display(run: RunConfig, view: RunView) -> Progress:
+def _follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
+  """Returns a view of the run and a display of its progress from now on."""
+  view = RunView(workdir, shards=run.sync.shards)
+  view.catch_up()
+  view.take_decisions()  # A resumed run does not repeat its earlier events.
   info = RunInfo(
     islands=run.island_count,
     steps=run.steps,
     period=run.sync.period,
     preset=run.preset,
   )
-  return Progress(view, info, sys.stderr)
+  return view, Progress(view, info, sys.stderr)
 
 
 class TrainingRun:
@@ -85,13 +89,10 @@ class TrainingRun:
     self._workdir = workdir
     self._clock = discovery.clock(workdir)
     self._table = ProcessTable(RunDir(workdir).processes, self._clock.now)
-    self._view = RunView(workdir, shards=run.sync.shards)
-    self._progress = _progress_display(run, self._view)
+    self._view, self._progress = _follow(run, workdir)
     self._processes = processes.Processes(
       run, workdir, self._table, self._progress.note, hosts
     )
-    self._view.catch_up()
-    self._view.take_decisions()
     self._supervisor = Supervisor(
       run, workdir, self._processes, self._view, self._progress.note
     )
@@ -389,10 +390,7 @@ def train_on(
 
 def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:
   token = discovery.read_token(RunDir(workdir).token)
-  view = RunView(workdir, shards=run.sync.shards)
-  view.catch_up()
-  view.take_decisions()  # A resumed run does not repeat its earlier events.
-  progress = _progress_display(run, view)
+  _, progress = _follow(run, workdir)
   with threads.short_switches():
     try:
       training = threads.ThreadRun(

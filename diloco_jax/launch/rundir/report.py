@@ -99,8 +99,7 @@ def tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:
   for key in shown:
     value = summary[key]
     text = f'{value:.4g}' if isinstance(value, float) else str(value)
-    if value is not None:
-      parts.append(f'{key} {text}')
+    parts.append(f'{key} {text}')
   logs.tell('summary', ', '.join(parts), {key: summary[key] for key in shown})
   for text in summary_lib.caveats(summary):
     logs.tell(logs.WARNING, text)
