@@ -211,6 +211,7 @@ ADAPTERS = {
     'launch.workdir', 'storage.payloads', 'telemetry.folder',
     'telemetry.report', 'telemetry.shards', 'telemetry.summary',
   ),
+  'shipped': ('config.files', 'config.shipped'),
   'telemetry': (
     'status.board', 'status.figures', 'status.page', 'telemetry.accounting',
     'telemetry.analysis.accounting', 'telemetry.analysis.summary',

@@ -45,7 +45,7 @@ def _start(
   from diloco_jax.bucket import writing
 
   with writing.staged(workdir) as folder:
-    run = parser.new_run(*settings, folder, args['config'].shipped)
+    run = parser.new_run(*settings, folder)
     return start(run, folder)
 
 
@@ -83,9 +83,7 @@ def slurm(words: Sequence[str]) -> int:
 
   if args.cancel and args.workdir is not None:
     return command.cancel(args.workdir.absolute(), dry_run=args.dry_run)
-  run = parser.new_run(
-    *parser.run_arguments('slurm', args), args['config'].shipped
-  )
+  run = parser.new_run(*parser.run_arguments('slurm', args))
   names = (x.name for x in dataclasses.fields(requests.Options))
   given = {x: args[x].value for x in names if args[x].present}
   return command.submit(

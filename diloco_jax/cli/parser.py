@@ -25,11 +25,9 @@ from diloco_jax.cli import specs
 from diloco_jax.cli import usage
 from diloco_jax.cli.specs import SUBCOMMANDS
 from diloco_jax.cli.specs import Kind
-from diloco_jax.config import files
 from diloco_jax.config import flag_values as values_lib
 from diloco_jax.config import presets
 from diloco_jax.config import resume
-from diloco_jax.config import shipped as shipped_lib
 from diloco_jax.config import task_args
 from diloco_jax.config import validation
 from diloco_jax.config.files import load
@@ -112,7 +110,6 @@ def parse(argv: Sequence[str], flag_values: flags.FlagValues) -> list[str]:
   flag_values.mark_as_parsed()
   if 'config' in flag_values:
     flag_values['config'].value = config
-    flag_values['config'].shipped = files.shipped_name() if config else ''
   if verb in CONFIG_VERBS:
     overrides = flag_values['config'].override_values = settings(flag_values)
     if config is not None:
@@ -298,8 +295,6 @@ def _missing(required: Iterable[str], given: set[str]) -> Iterator[Problem]:
 def run_arguments(verb: str, values: flags.FlagValues) -> tuple[Any, ...]:
   """Returns the arguments of `new_run` or `planned_run` from parsed flags."""
   overrides = tuple(values['config'].override_values)
-  name = getattr(values['config'], 'shipped', '')
-  shipped_lib.keep_divisible(values.config, name, overrides)
   if verb == 'sweep':  # Its directory holds many runs.
     return values.config, overrides, None, None
   if verb in ('tokenize', 'benchmark'):
@@ -345,12 +340,10 @@ def new_run(
     overrides: The dotted paths that were set on the command line.
     async_mode: The value of --async_mode, or None.
     workdir: The value of --workdir, or None.
-    shipped: The name of the config, if it is shipped with the package.
+    shipped: Unused, because a shipped config carries its own history.
   """
+  del shipped
   folder = pathlib.Path(workdir) if workdir else None
-  if config is not None and folder is not None and shipped:
-    if kept := shipped_lib.restore(config, shipped, overrides, folder):
-      print(kept, file=sys.stderr)  # noqa: T201
   _check_run(config, overrides, async_mode, folder)
   run = config_lib.resolve(
     config, flags=overrides, async_mode=async_mode, workdir=folder

@@ -23,6 +23,7 @@ from diloco_jax.config import pretrained as pretrained_config
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import shards
+from diloco_jax.config import shipped
 from diloco_jax.config import task_args
 from diloco_jax.config import tasks
 from diloco_jax.config import unused
@@ -79,6 +80,15 @@ def check(
   Imports no jax. For the arguments see `resolve`. Raises UserError with every
   problem that can be found without devices.
   """
+  return _checked(config, flags, async_mode, workdir)[:2]
+
+
+def _checked(
+  config: object,
+  flags: Iterable[str],
+  async_mode: bool | None,
+  workdir: pathlib.Path | None,
+) -> tuple[Flat, tuple[str, ...], tuple[schema.Revised, ...]]:
   if not isinstance(config, ConfigDict):
     name = type(config).__name__
     problem = Problem(
@@ -109,15 +119,11 @@ def check(
   problems += presets.choose_mode(flat, given_flags, async_mode)
   if flat['preset'] == presets.DATA_PARALLEL:
     problems += presets.settle_data_parallel(flat, given_flags)
-  given = presets.fill_in(flat)
-  problems += automatic.fill_in(flat, given, task)
-  problems += validation.check_sync(flat, given)
-  problems += validation.check_options(flat, given)
-  problems += unused.check(flat)
-  problems += shards.check(flat)
-  problems += validation.check_limits(flat)
-  problems += validation.check_milestones(flat)
-  problems += metrics.check(flat)
+  revised = tuple(
+    x for x in shipped.revised(config) if flat[x.path] == x.current
+  )
+  flat, given, conflicts = _completed(_fitted(flat, revised, task), task)
+  problems += conflicts
   whole = flat['preset'] == presets.DATA_PARALLEL
   batch = flat['data.batch'] * (flat['islands'] if whole else 1)
   problems += overrides.check_island(flat, batch)
@@ -128,7 +134,34 @@ def check(
       problems += e.problems
   if problems:
     raise UserError(problems)
-  return flat | schema.flatten(args, task_args.NAME), tuple(sorted(given))
+  flat |= schema.flatten(args, task_args.NAME)
+  return flat, tuple(sorted(given)), revised
+
+
+def _completed(flat: Flat, task: str) -> tuple[Flat, Flat, list[Problem]]:
+  """Returns all settings filled in, those that were given, and conflicts."""
+  flat = dict(flat)
+  given = presets.fill_in(flat)
+  problems = automatic.fill_in(flat, given, task)
+  problems += validation.check_sync(flat, given)
+  problems += validation.check_options(flat, given)
+  problems += unused.check(flat)
+  problems += shards.check(flat, 'sync.fragments' in given)
+  problems += validation.check_limits(flat)
+  problems += validation.check_milestones(flat)
+  problems += metrics.check(flat)
+  return flat, given, problems
+
+
+def _fitted(flat: Flat, revised: Iterable[schema.Revised], task: str) -> Flat:
+  """Undoes each change of a shipped config that causes a conflict."""
+  for change in revised:
+    if not (conflicts := _completed(flat, task)[2]):
+      break
+    earlier = flat | {change.path: change.earlier}
+    if len(_completed(earlier, task)[2]) < len(conflicts):
+      flat = earlier
+  return flat
 
 
 def _choose_length(
@@ -174,8 +207,9 @@ def resolve(
     UserError: every problem that can be found without devices and without
       the model; `resolve_layout` and the mesh find the others.
   """
-  flat, given = check(config, flags, async_mode, workdir)
+  flat, given, revised = _checked(config, flags, async_mode, workdir)
   run = serialization.build(schema.unflatten(flat), given)
+  run = dataclasses.replace(run, revised=revised)
   data_config.check(run.data)
   overrides.check(run)
   extensions.trust(*user_code.named(run).values())
@@ -186,6 +220,7 @@ def resolve(
 def _warn_of_dropped_settings(config: ConfigDict, run: RunConfig) -> None:
   """Reports the settings that `data_parallel` or --async_mode=false replaced."""
   asked, used = schema.flatten(config.to_dict()), schema.to_flat(run)
+  asked |= dict.fromkeys(x.path for x in run.revised)
   dropped = (x for x in presets.PRESET_PATHS if asked[x] not in (None, used[x]))
   reason = f'because the preset {run.preset} uses its own values'
   for line in unused.warning(dropped, reason):
@@ -218,7 +253,11 @@ def resolve_layout(
   if wanted in possible:
     shards.check_fragments(run.sync.shards, wanted)
     return run, ()
-  if 'sync.fragments' in run.given:
+  was_open = any(
+    (x.path, x.current, x.earlier) == ('sync.fragments', wanted, None)
+    for x in run.revised
+  )
+  if 'sync.fragments' in run.given and not was_open:
     raise UserError(
       [
         Problem(
@@ -236,7 +275,8 @@ def resolve_layout(
     f'sync.fragments lowered from {wanted} to {fragments}: the largest divisor'
     f' of sync.period = {period} that {fragments_max} {_units(run)} allow'
   )
-  return dataclasses.replace(run, sync=sync), (message,)
+  given = tuple(x for x in run.given if x != 'sync.fragments')
+  return dataclasses.replace(run, sync=sync, given=given), (message,)
 
 
 def _units(run: RunConfig) -> str:

@@ -42,14 +42,6 @@ def load(path: str) -> tuple[ConfigDict | None, list[Problem]]:
   return config, []
 
 
-def shipped_name() -> str:
-  """Returns the name of the config loaded last if it is shipped, or else ''."""
-  function = getattr(sys.modules.get(MODULE), 'get_config', None)
-  code = getattr(function, '__code__', None)
-  file = pathlib.Path(code.co_filename if code else '')
-  return file.stem if file in builtin.FILES.values() else ''
-
-
 def _execute(file: pathlib.Path) -> types.ModuleType:
   loader = importlib.machinery.SourceFileLoader(MODULE, str(file))
   spec = importlib.util.spec_from_loader(MODULE, loader)

@@ -6,6 +6,7 @@ import pathlib
 from diloco_jax.config import data as data_config
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
+from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -57,7 +58,7 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   """Like `resumed`, given the configuration that the run has had so far."""
   if there.preset != run.preset or there.task != run.task:
     return run
-  recorded = schema.to_flat(there)
+  run, recorded = _as_shipped_then(run, there), schema.to_flat(there)
   given = {*run.given, *there.given, 'inner.total_steps'}
   defaults = {
     path: value
@@ -78,6 +79,18 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
     return run
   flat['checkpoint.first_hash'] = schema.config_hash(there)
   return serialization.build(schema.unflatten(flat), run.given)
+
+
+def _as_shipped_then(run: RunConfig, there: RunConfig) -> RunConfig:
+  """Undoes what has changed in a shipped config since `there` began."""
+  asked, recorded = schema.as_given(run), schema.to_flat(there)
+  unedited = (x for x in run.revised if asked[x.path] == x.current)
+  paths = {x.path for x in shipped.kept(unedited, there)}
+  if not paths:
+    return run
+  flat = schema.to_flat(run) | {x: recorded[x] for x in paths}
+  given = (set(run.given) - paths) | (set(there.given) & paths)
+  return serialization.build(schema.unflatten(flat), tuple(sorted(given)))
 
 
 def _data_shards(run: RunConfig, there: RunConfig) -> dict[str, int]:

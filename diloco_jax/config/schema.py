@@ -40,6 +40,7 @@ from diloco_jax.options import SHARE
 from diloco_jax.options import NamesOrImportPath
 from diloco_jax.options import Range
 from diloco_jax.options import Setting
+from diloco_jax.options import Value
 from diloco_jax.options import setting
 from diloco_jax.options.outer import OuterOptions
 from diloco_jax.protocol import settings
@@ -511,6 +512,15 @@ class MetricsOptions:
   )
 
 
+class Revised(typing.NamedTuple):
+  """A setting that a release has changed in a shipped config."""
+
+  path: str
+  current: Value  # None means that it is not set.
+  earlier: Value
+  revision: int  # The `sync.revision` of the last release with `earlier`.
+
+
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
   """Everything about a run, checked. Made by `config.resolve` only."""
@@ -562,6 +572,10 @@ class RunConfig:
   lora: LoraOptions = setting(LoraOptions(), 'Low-rank adapters.')
   task_args: task_args_lib.TaskArgs = task_args_lib.TaskArgs()
   given: tuple[str, ...] = ()  # of GIVEN_PATHS, what the user set
+  # See `config.shipped`. It matters only before a run starts, and is not stored.
+  revised: tuple[Revised, ...] = dataclasses.field(
+    default=(), compare=False, repr=False
+  )
 
   @property
   def island_count(self) -> int:
@@ -597,7 +611,7 @@ def _declared(own: tasks.Sections) -> dict[str, Setting]:
     hints = typing.get_type_hints(cls)
     if not prefix:
       hints |= own._asdict()
-      del hints['given'], hints[task_args_lib.NAME]
+      del hints['given'], hints['revised'], hints[task_args_lib.NAME]
     fields = {field.name: field for field in dataclasses.fields(cls)}
     for name, hint in hints.items():
       path, declared = join(prefix, name), fields[name].metadata['setting']
@@ -690,6 +704,7 @@ def unflatten(flat: Mapping[str, Any]) -> dict[str, Any]:
 def to_tree(run: RunConfig) -> dict[str, Any]:
   """The configuration as nested dicts of JSON values."""
   tree = dataclasses.asdict(run)
+  del tree['revised']
   tree['given'] = list(run.given)
   if tree.pop(task_args_lib.NAME):
     tree[task_args_lib.NAME] = run.task_args.to_dict()
@@ -701,6 +716,12 @@ def to_flat(run: RunConfig) -> Flat:
   flat = flatten(to_tree(run))
   del flat['given']
   return flat
+
+
+def as_given(run: RunConfig) -> Flat:
+  """Like `to_flat`, with None for the settings that were filled in."""
+  filled_in = set(GIVEN_PATHS) - set(run.given)
+  return {k: None if k in filled_in else x for k, x in to_flat(run).items()}
 
 
 def _hashed(run: RunConfig) -> Flat:

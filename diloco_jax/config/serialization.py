@@ -69,6 +69,7 @@ class _Builder:
     cls = self.classes[path]
     hints = typing.get_type_hints(cls)
     hints.pop('given', None)
+    hints.pop('revised', None)
     hints.pop(task_args.NAME, None)
     if not isinstance(values, Mapping):
       self.problem(path, repr(values), 'a section of settings')

@@ -15,7 +15,7 @@ ALONE = (
 )
 
 
-def check(flat: Flat) -> list[Problem]:
+def check(flat: Flat, fragments_given: bool = False) -> list[Problem]:
   """Settings that do not go with several shards."""
   shards = flat['sync.shards']
   if shards == 1:
@@ -39,8 +39,9 @@ def check(flat: Flat) -> list[Problem]:
     for path, only, said in ALONE
     if flat[path] != only
   ]
-  if shards > flat['sync.fragments']:  # which may still be lowered
-    problems.append(_uneven(shards, flat['sync.fragments']))
+  fragments = flat['sync.fragments']  # The preset's may still be lowered.
+  if shards > fragments or (fragments_given and fragments % shards):
+    problems.append(_uneven(shards, fragments))
   return problems
 
 

@@ -1,79 +1,112 @@
-"""Resumes a run of a shipped config with the values that the config had then."""
+"""Remembers the values that earlier releases had in the shipped configs.
 
-from collections.abc import Container
-import json
+A changed setting carries its earlier value until something assigns to it, also
+in copies of the config and in configs that build on it. A run uses the earlier
+value if it began with it, or if the current one conflicts with other settings.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+import functools
 import pathlib
 
 from ml_collections import ConfigDict
+from ml_collections import FieldReference
 
+from diloco_jax.config import builtin
 from diloco_jax.config import schema
-from diloco_jax.config import serialization
-from diloco_jax.errors import UserError
+from diloco_jax.config.schema import Revised
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.options import Value
 
-_NO_MOMENTUM = (('outer.lr', None), ('outer.momentum', None))
-_NO_CAP = ('metrics.final_eval_tokens', None)
-# What earlier releases had in each config; None means that it was not set. Add
-# an entry whenever a shipped config changes.
-_EARLIER: dict[str, tuple[tuple[str, Value], ...]] = {
-  'lm_1b': (*_NO_MOMENTUM, ('sync.fragments', None)),
-  'lm_12b': (*_NO_MOMENTUM, ('inner.rewarm', 0)),
-  'lm_1b_gpu': (('sync.fragments', None),),
-  'lm_moe': (*_NO_MOMENTUM, ('inner.rewarm', 0), ('sync.period', None)),
-  'muloco': (
-    _NO_CAP,
-    ('inner.muon_lr', 0.04),
-    ('inner.lr', 0.012),
-    ('inner.min_lr_ratio', 0.1),
-    ('inner.weight_decay', 0.1),
-    ('sync.period', 24),
-    ('sync.upload', 'f32'),
-    ('sync.download', 'f32'),
-    ('outer.momentum', 0.5),
-  ),
-  'paper': (_NO_CAP,),
-  'quickstart': (_NO_CAP, ('sync.overlap', 2)),
-  'tiny': (_NO_CAP,),
+# The earlier values of each config, by the `sync.revision` of the last release
+# that had them. None means that a setting was not set.
+_EARLIER: dict[str, dict[int, dict[str, Value]]] = {
+  'lm_1b': {
+    0: {'outer.lr': None, 'outer.momentum': None},
+    1: {'sync.fragments': None},
+  },
+  'lm_12b': {0: {'inner.rewarm': 0}},
+  'lm_1b_gpu': {1: {'sync.fragments': None}},
+  'lm_moe': {0: {'inner.rewarm': 0}, 1: {'sync.period': None}},
+  'muloco': {
+    1: {
+      'inner.muon_lr': 0.04,
+      'inner.lr': 0.012,
+      'inner.min_lr_ratio': 0.1,
+      'inner.weight_decay': 0.1,
+      'sync.period': 24,
+      'sync.upload': 'f32',
+      'sync.download': 'f32',
+      'outer.momentum': 0.5,
+    }
+  },
+  'quickstart': {0: {'metrics.final_eval_tokens': None, 'sync.overlap': 2}},
+  'tiny': {0: {'metrics.final_eval_tokens': None}},
 }
 
 
-def keep_divisible(
-  config: ConfigDict, name: str, flags: Container[str]
-) -> None:
-  """Lets a flag for the period or the fragments work as in earlier releases.
+class _Field(FieldReference):  # type: ignore[misc]  # It has no types.
+  """A field of a ConfigDict whose history ends with the next assignment."""
 
-  If it no longer fits the config's value of the other, that gets its earlier one.
+  revised: Revised | None = None
+
+  def set(self, value: object, type_safe: bool = True) -> None:
+    super().set(value, type_safe)
+    self.revised = None
+
+  def __setstate__(self, state: dict[str, object]) -> None:
+    self.__dict__.update(state)  # The base class would drop `revised`.
+
+
+def _history(name: str, config: ConfigDict) -> Iterator[Revised]:
+  for revision, values in _EARLIER.get(name, {}).items():
+    for path, earlier in values.items():
+      yield Revised(path, config[path], earlier, revision)
+
+
+def with_history(
+  get_config: Callable[[], ConfigDict],
+) -> Callable[[], ConfigDict]:
+  """Decorates a shipped config. It has no effect in a copy of the file."""
+  file = pathlib.Path(get_config.__code__.co_filename).resolve()
+  if file.parent != pathlib.Path(builtin.__file__).resolve().parent:
+    return get_config
+
+  @functools.wraps(get_config)
+  def decorated() -> ConfigDict:
+    config = get_config()
+    for change in _history(file.stem, config):
+      prefix, _, name = change.path.rpartition('.')
+      section = config[prefix] if prefix else config
+      field = _Field(change.current, section.get_type(name))
+      field.revised = change
+      del section[name]
+      section[name] = field
+    return config
+
+  return decorated
+
+
+def revised(config: ConfigDict) -> Iterator[Revised]:
+  """Yields the changed settings that the user has left as they were shipped."""
+  for _, field in config.items(preserve_field_references=True):
+    if isinstance(field, ConfigDict):
+      yield from revised(field)
+    elif isinstance(field, _Field) and field.revised:
+      yield field.revised
+
+
+def kept(changes: Iterable[Revised], stored: RunConfig) -> list[Revised]:
+  """Returns the changes that must be undone to resume the stored run.
+
+  A run from after a change has the earlier value by the user's choice, unless
+  the setting was not set at all.
   """
-  earlier = dict(_EARLIER.get(name, ()))
-  for path in earlier.keys() & {'sync.period', 'sync.fragments'}:
-    period, fragments = config.sync.period, config.sync.fragments
-    if path not in flags and period and fragments and period % fragments:
-      config.update_from_flattened_dict({path: earlier[path]})
-
-
-def restore(
-  config: ConfigDict, name: str, flags: Container[str], workdir: pathlib.Path
-) -> str:
-  """Gives `config` the earlier values with which the run in `workdir` began.
-
-  Args:
-    config: The config, which is modified.
-    name: Its name if it is shipped with the package.
-    flags: The settings of the command line, which take precedence.
-    workdir: The run directory.
-
-  Returns:
-    A message about what was restored, or an empty string.
-  """
-  try:
-    run = serialization.load(workdir)
-  except (UserError, OSError):
-    return ''
-  stored, kept = schema.to_flat(run), []
-  for path, earlier in _EARLIER.get(name, ()):
-    was_set = path in run.given or path not in schema.GIVEN_PATHS
-    if path not in flags and earlier == (stored[path] if was_set else None):
-      config.update_from_flattened_dict({path: earlier})
-      kept.append(f'{path}={json.dumps(stored[path])}')
-  text = f'{name} has changed since this run began; the run keeps '
-  return text + ', '.join(kept) if kept else ''
+  began = 0 if 'sync.revision' in stored.given else stored.sync.revision
+  values = schema.as_given(stored)
+  return [
+    x
+    for x in changes
+    if values[x.path] == x.earlier
+    and (began <= x.revision or x.earlier is None)
+  ]

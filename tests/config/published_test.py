@@ -21,11 +21,13 @@ def test_the_papers_settings_fit_its_model():
   assert not sync.adaptive_grace  # That one may wait longer than a step.
 
 
-def test_a_large_run_without_momentum_resumes_with_two_flags(tmp_path):
+def test_a_large_run_without_momentum_resumes_without_it(tmp_path):
   config = lm_1b.get_config()
   config.outer.lr = config.outer.momentum = None
   serialization.save(config_lib.resolve(config), tmp_path)
+  resume.check_workdir(config_lib.resolve(lm_1b.get_config()), tmp_path)
+  config.outer.momentum = 0.9
   with pytest.raises(UserError, match=r'outer.momentum \(0.0 there, 0.9 here'):
-    resume.check_workdir(config_lib.resolve(lm_1b.get_config()), tmp_path)
+    resume.check_workdir(config_lib.resolve(config), tmp_path)
   config.outer.lr, config.outer.momentum = 1.0, 0.0
   resume.check_workdir(config_lib.resolve(config), tmp_path)

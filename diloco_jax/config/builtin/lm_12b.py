@@ -15,9 +15,11 @@ Result: This config has not been run.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import lm_1b
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Trains on 20 tokens per parameter, summed over the islands."""
   config = lm_1b.get_config()

@@ -11,9 +11,11 @@ Result: This config has been compiled, but not run.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import lm_1b
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Keeps the batch of `lm_1b`, and divides each island's GPUs along fsdp."""
   config = lm_1b.get_config()

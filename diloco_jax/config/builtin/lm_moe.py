@@ -15,9 +15,11 @@ Result: This config has not been run.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import lm_1b
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Two of 32 experts for each token; eight chips share the experts."""
   config = lm_1b.get_config()

@@ -13,8 +13,10 @@ With `--async_mode=false`, the islands wait for each other, as in DiLoCo.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """A byte-level transformer of 0.13 M parameters on Python source."""
   config = config_lib.default_config()

@@ -10,8 +10,10 @@ Result: The run completes; it is too short to learn anything.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """A toy model that exercises every component."""
   config = config_lib.default_config()

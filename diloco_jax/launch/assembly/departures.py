@@ -42,6 +42,13 @@ def tell_at_start(asked: RunConfig, planned: assembly.Layout) -> None:
   ]
   if kept:
     lines.append(f'the run keeps the defaults it began with: {", ".join(kept)}')
+  given = schema.as_given(asked)
+  lines += [
+    f'{x.path} is {json.dumps(used[x.path])}, because the shipped value '
+    f'{json.dumps(x.current)} conflicts with your settings'
+    for x in asked.revised
+    if given[x.path] == x.earlier
+  ]
   if run.lanes > run.places:
     lines.append(
       f'the run keeps its {run.lanes} data shards; islands also read those of '

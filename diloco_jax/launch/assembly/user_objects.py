@@ -18,6 +18,7 @@ from diloco_jax.config import presets
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
+from diloco_jax.config import shipped
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -163,16 +164,18 @@ def _configured(
     return config
   given = {*config.given, *(x for x in values if x in schema.GIVEN_PATHS)}
   tree = schema.unflatten(schema.to_flat(config) | dict(values))
-  return serialization.build(tree, tuple(sorted(given)))
+  run = serialization.build(tree, tuple(sorted(given)))
+  return dataclasses.replace(run, revised=config.revised)
 
 
 def _chosen(config: ConfigDict | RunConfig) -> dict[str, object]:
   """Returns the settings that the user has not left at their defaults."""
   if isinstance(config, RunConfig):
-    flat = schema.to_flat(config)
-    flat |= dict.fromkeys(set(schema.GIVEN_PATHS) - set(config.given))
+    flat, revised = schema.as_given(config), config.revised
   else:
     flat = schema.flatten(config.to_dict())
+    revised = tuple(shipped.revised(config))
+  flat |= {x.path: x.earlier for x in revised if flat[x.path] == x.current}
   if flat.get('task') in tasks.OPTIONS:  # It only selects `model` and `data`.
     del flat['task']
   declared = schema.declarations(tasks.LANGUAGE_MODEL)

@@ -230,7 +230,7 @@ def _accept(
   run: RunConfig, config: RunConfig | None, code: Mapping[str, str]
 ) -> RunConfig:
   """Checks a run against the arguments of `connect`, and imports its codecs."""
-  if config is not None and run.checkpoint.first_hash:
+  if config is not None and config_hash(config) != config_hash(run):
     config = resume.continued(config, run)
   if config is not None and config_hash(config) != config_hash(run):
     raise refused('config_hash', f'other: {differing_keys(config, run)}')

@@ -18,6 +18,7 @@ from diloco_jax.config import presets
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
+from diloco_jax.config import shipped
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -219,6 +220,13 @@ def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
     )
     run.config.update_from_flattened_dict(
       {x: first[x] for x in _VERSIONED if x in first and x not in given}
+    )
+    # Sweeps are newer than revision 0, so they never had its values.
+    run.config.update_from_flattened_dict(
+      {
+        x.path: x.earlier if x.revision else x.current
+        for x in shipped.revised(run.config)
+      }
     )
     asked = config_lib.resolve(run.config)
     for name, there in older.items():
