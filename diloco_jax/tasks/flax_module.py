@@ -30,9 +30,24 @@ def _flat(state: PyTree) -> dict[tuple[str, ...], PyTree]:
   return {_names(path): _value(x) for path, x in nnx.to_flat_state(state)}
 
 
+class _Stream(nnx.RngStream):
+  """Yields the same keys as Flax's stream, but is traced in linear time.
+
+  Flax asks the traced counter for its sharding at every draw, and JAX walks the
+  whole trace to write the message of the error that Flax then discards.
+  """
+
+  def __call__(self) -> jax.Array:
+    count = self.count.get_value()
+    self.count.set_value(count + 1)
+    return jax.random.fold_in(self.key.get_value(), count)
+
+
 def _rngs(key: jax.Array) -> nnx.Rngs:
   """Streams other than `params`, such as `dropout`, use the default one."""
-  return nnx.Rngs(jax.random.fold_in(key, 1 << 30), params=key)
+  rngs = nnx.Rngs(jax.random.fold_in(key, 1 << 30))
+  rngs.params = _Stream(key, tag='params')
+  return rngs
 
 
 class FlaxModule(Generic[M]):
