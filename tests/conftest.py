@@ -4,6 +4,7 @@ They are environment variables, so that the processes that a test starts have
 them too and tests that need no jax do not import it.
 """
 
+import gc
 import importlib.metadata
 import os
 import pathlib
@@ -51,6 +52,9 @@ os.environ['XDG_CACHE_HOME'] = str(_scratch / 'cache')
 os.environ['TEST_TMPDIR'] = str(_scratch / 'files')
 flags.FLAGS.mark_as_parsed()
 
+# Tracing allocates many objects, and each full collection scans JAX's caches.
+gc.set_threshold(20_000, 20, 20)
+
 
 def pytest_xdist_auto_num_workers(config):
   """Only the whole default suite is spread over the cores.
@@ -71,6 +75,12 @@ def pytest_collection_modifyitems(config, items):
     extended = [x for x in items if x.get_closest_marker('extended')]
     config.hook.pytest_deselected(items=extended)
     items[:] = [x for x in items if not x.get_closest_marker('extended')]
+
+
+def pytest_collection_finish():
+  """Keeps the imported modules out of later garbage collections."""
+  gc.collect()
+  gc.freeze()
 
 
 def pytest_unconfigure(config):

@@ -96,6 +96,7 @@ def python_files(root):
   )
 
 
+@functools.cache
 def tree_of(path):
   return ast.parse(path.read_text(encoding='utf-8'), filename=str(path))
 

@@ -1,6 +1,7 @@
 """Reading Hugging Face checkpoints, and the settings that follow from them."""
 
 import dataclasses
+import importlib
 import json
 import shutil
 import sys
@@ -39,6 +40,8 @@ LOGITS = {
 def private_cache(tmp_path, monkeypatch):
   monkeypatch.setenv('XDG_CACHE_HOME', str(tmp_path / 'cache'))
   tokenizer.load.cache_clear()
+  # Otherwise each test would import it in a subprocess.
+  importlib.import_module('transformers')
 
 
 @pytest.fixture

@@ -88,6 +88,7 @@ class GangTest(absltest.TestCase):
       '--config.sync.quorum=2', '--config.checkpoint.every_s=1.0',
       '--config.sync.shards=2', '--config.sync.islands_max=3',
       '--config.sync.limits.checkpoint_age_periods=1e6',
+      '--config.launch.step_floor_ms=80',  # The restart gets the cores.
     )  # fmt: skip
     wait_until(run, lambda: is_merged(run, 1) and has_checkpoint(run))
     table = processes_of(run)

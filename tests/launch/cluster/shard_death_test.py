@@ -44,10 +44,11 @@ class ShardDeathTest(absltest.TestCase):
   @pytest.mark.slow
   def test_it_stops_only_its_fragments_until_it_is_back(self):
     run = train_test.Running(
-      self, *train_test.FLAGS, '--config.islands=2', '--config.steps=900',
-      '--config.sync.shards=2', '--config.checkpoint.every_s=1.0', LONG_STEPS,
+      self, *train_test.FLAGS, '--config.islands=2', '--config.steps=320',
+      '--config.sync.shards=2', '--config.checkpoint.every_s=1.0',
+      '--config.launch.step_floor_ms=125',
     )  # fmt: skip
-    run.wait_for_step(0, 60)
+    run.wait_for_step(0, 24)
     os.kill(run.pid('syncer', 1), signal.SIGKILL)
     code, output = run.finish()
     self.assertEqual(code, 0, output)

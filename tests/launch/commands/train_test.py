@@ -141,10 +141,10 @@ class TrainTest(parameterized.TestCase):
     # The restarted island must join before the others have used up the budget.
     # Longer steps leave it the cores, and unpinned it starts at full priority.
     run = Running(
-      self, *FLAGS, '--config.steps=1200', '--config.sync.islands_max=4',
-      '--config.launch.step_floor_ms=50', '--config.launch.pin_cores=false',
+      self, *FLAGS, '--config.steps=400', '--config.sync.islands_max=4',
+      '--config.launch.step_floor_ms=150', '--config.launch.pin_cores=false',
     )  # fmt: skip
-    run.wait_for_step(1, 40)
+    run.wait_for_step(1, 16)
     killed = run.pid('island', 1)
     os.kill(killed, signal.SIGKILL)
     newcomer = run.join()
@@ -172,7 +172,7 @@ class TrainTest(parameterized.TestCase):
       [(x['kind'], x['target']) for x in summary['faults']],
       [('death', 'island_1')],
     )
-    self.assertGreaterEqual(run.lines('merge')[-1]['global_step'], 1198)
+    self.assertGreaterEqual(run.lines('merge')[-1]['global_step'], 398)
     table = json.loads((run.workdir / 'processes.json').read_text())
     islands = [x for x in table if x['role'] == 'island']
     self.assertLen({x['pid'] for x in islands}, 4)
@@ -190,10 +190,10 @@ class TrainTest(parameterized.TestCase):
   @pytest.mark.slow
   def test_whatever_is_struck_comes_back(self):
     run = Running(
-      self, *FLAGS, '--config.steps=2500', '--config.checkpoint.every_s=2.0',
+      self, *FLAGS, '--config.steps=640', '--config.checkpoint.every_s=2.0',
       '--config.sync.limits.lease_s=4.0',
       '--config.launch.restart.freeze_s=6.0',
-      '--config.launch.step_floor_ms=40',  # All must be back before the end.
+      '--config.launch.step_floor_ms=125',  # All must be back before the end.
     )  # fmt: skip
     run.wait_for_step(0, 40)
     os.kill(run.pid('syncer', 0), signal.SIGKILL)
@@ -226,7 +226,7 @@ class TrainTest(parameterized.TestCase):
 
   @pytest.mark.slow
   def test_a_run_that_was_killed_whole_goes_on_by_the_same_command(self):
-    flags = (*FLAGS, '--config.steps=700', '--config.checkpoint.every_s=1.0')
+    flags = (*FLAGS, '--config.steps=500', '--config.checkpoint.every_s=1.0')
     run = Running(self, *flags)
     run.wait_for_step(0, 250)
     table = json.loads((run.workdir / 'processes.json').read_text())
@@ -254,7 +254,7 @@ class TrainTest(parameterized.TestCase):
     summary = again.summary()
     self.assertEqual(summary['status'], 'ok')
     merges = again.lines('merge')
-    self.assertGreaterEqual(merges[-1]['global_step'], 698)
+    self.assertGreaterEqual(merges[-1]['global_step'], 498)
     (recovered,) = again.lines('recovered')
     later = [x for x in merges if x['t_s'] > recovered['t_s']]
     # It went on, and did not begin again.
@@ -267,10 +267,10 @@ class TrainTest(parameterized.TestCase):
     code, output = third.finish()
     self.assertEqual(code, 0, output)
     self.assertIn('is complete', output)
-    longer = Running(self, *flags, '--config.steps=800', workdir=run.workdir)
+    longer = Running(self, *flags, '--config.steps=540', workdir=run.workdir)
     code, output = longer.finish()
     self.assertEqual(code, 0, output)
-    self.assertGreaterEqual(longer.lines('merge')[-1]['global_step'], 798)
+    self.assertGreaterEqual(longer.lines('merge')[-1]['global_step'], 538)
 
   def test_what_is_wrong_is_told_at_once_and_nothing_starts(self):
     with socket.create_server(('127.0.0.1', 0)) as taken:
