@@ -4,14 +4,17 @@ They are environment variables, so that the processes that a test starts have
 them too and tests that need no jax do not import it.
 """
 
+import contextlib
 import gc
 import importlib.metadata
 import os
 import pathlib
 import shutil
 import tempfile
+import time
 
 from absl import flags
+import pytest
 
 # Each worker has an XLA of its own, and some tests start several processes more.
 WORKERS_MAX = 4
@@ -39,8 +42,13 @@ if _platforms == ['cpu'] and os.environ.get('TEST_XLA_DEFAULTS') != '1':
 # One compilation cache for all tests of this process and those it starts:
 # compiling is the larger part of the time, and many tests compile the same
 # step. Tests side by side have one each, because JAX may read an entry that
-# another process is still writing.
-os.environ['JAX_COMPILATION_CACHE_DIR'] = str(_scratch / 'compiled')
+# another process is still writing. They exchange entries between tests, through
+# the folder TEST_COMPILED, which must be on the same file system.
+_compiled = _scratch / 'compiled'
+_shared = pathlib.Path(
+  os.environ.setdefault('TEST_COMPILED', str(_scratch / 'shared'))
+)
+os.environ['JAX_COMPILATION_CACHE_DIR'] = str(_compiled)
 os.environ['JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS'] = '0'
 os.environ['JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES'] = '-1'
 
@@ -81,6 +89,28 @@ def pytest_collection_finish():
   """Keeps the imported modules out of later garbage collections."""
   gc.collect()
   gc.freeze()
+
+
+def pytest_sessionstart():
+  for folder in _compiled, _shared:
+    folder.mkdir(parents=True, exist_ok=True)
+  _exchange_programs()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol():
+  began = time.monotonic()
+  result = yield
+  if time.monotonic() - began > 0.5:  # A shorter test has compiled little.
+    _exchange_programs()
+  return result
+
+
+def _exchange_programs():
+  for source, target in (_compiled, _shared), (_shared, _compiled):
+    for name in set(os.listdir(source)) - set(os.listdir(target)):
+      with contextlib.suppress(OSError):  # Another process may have been first.
+        os.link(source / name, target / name)
 
 
 def pytest_unconfigure(config):

@@ -77,11 +77,12 @@ def test_a_name_means_the_same_as_its_file(words, module, function, tmp_path):
 
 
 def test_remote_machines_get_the_name(capsys):
-  assert tpu_vm.main(['--config=lm_1b', *TPU_VM]) == 0
+  words = '--config=lm_1b', '--config.model.depth=2'
+  assert tpu_vm.main([*words, *TPU_VM]) == 0
   script = capsys.readouterr().out
   assert 'syncer --config=lm_1b ' in script
   assert 'config.py' not in script
-  assert ray_manifest.main(['--config=lm_1b', '--image=i']) == 0
+  assert ray_manifest.main([*words, '--image=i']) == 0
   assert 'train --config=lm_1b ' in capsys.readouterr().out
 
 

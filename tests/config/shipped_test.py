@@ -149,7 +149,7 @@ def test_settings_that_a_release_accepted_still_start_and_resume(
 )
 def test_launchers_plan_another_period(launcher, flags, capsys):
   words = '--config=lm_1b', '--config.sync.period=100', '--slices=4'
-  assert not launcher.main([*words, *flags])
+  assert not launcher.main([*words, '--config.model.depth=2', *flags])
   assert 'sync.fragments' not in ''.join(capsys.readouterr())
 
 

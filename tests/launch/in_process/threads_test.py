@@ -184,7 +184,7 @@ class ComingAndGoingTest(absltest.TestCase):
   def test_an_island_that_stops_is_not_missed_and_comes_back(self):
     result = diloco_jax.run(
       LineTask(),
-      make_config(steps=1200, sync__quorum=1),
+      make_config(steps=500, sync__quorum=1, launch__step_floor_ms=30.0),
       runtime='threads',
       during=coming_and_going,
     )
