@@ -34,10 +34,12 @@ if _platforms == ['cpu'] and os.environ.get('TEST_XLA_DEFAULTS') != '1':
   # XLA aborts on a flag that it does not know, and other versions may not.
   if importlib.metadata.version('jaxlib').startswith('0.10.'):
     _flags = os.environ.get('XLA_FLAGS', '')
-    os.environ['XLA_FLAGS'] = (
+    _quick = (
       '--xla_cpu_use_fusion_emitters=false '
-      f'--xla_cpu_parallel_codegen_split_count=1 {_flags}'
+      '--xla_cpu_parallel_codegen_split_count=1 '
     )
+    # Workers inherit them, and repeating them would change the cache's keys.
+    os.environ['XLA_FLAGS'] = _quick + _flags.removeprefix(_quick)
 
 # One compilation cache for all tests of this process and those it starts:
 # compiling is the larger part of the time, and many tests compile the same
@@ -49,6 +51,8 @@ _shared = pathlib.Path(
   os.environ.setdefault('TEST_COMPILED', str(_scratch / 'shared'))
 )
 os.environ['JAX_COMPILATION_CACHE_DIR'] = str(_compiled)
+# XLA's own caches would put the path of that folder into every key.
+os.environ['JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES'] = 'none'
 os.environ['JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS'] = '0'
 os.environ['JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES'] = '-1'
 
