@@ -6,6 +6,7 @@ import re
 
 SYNCER = 'syncer'
 EVALUATOR = 'evaluator'
+SITES = 'eval_sites'  # The metrics of sites on their own held-out data.
 BEST = 'best'  # In place of a step, it selects `RunDir.best`.
 _CHECKPOINT = r'(shards/[0-9]+/)?checkpoints/[^/]+/[0-9]+'
 _PARAMETERS = (
@@ -92,6 +93,7 @@ class RunDir:
   reported = _Entry('metrics/reported')  # Of islands with another disk.
   syncer_metrics = _Entry('metrics/syncer.jsonl')
   evaluator_metrics = _Entry('metrics/evaluator.jsonl')
+  site_metrics = _Entry(f'metrics/{SITES}.jsonl')
   shards = _Entry('shards')
   gathered = _Entry('shards/gathered.json')  # The digest of all shards' model.
   runtime = _Entry('run')  # Locks, heartbeats and markers of live processes.

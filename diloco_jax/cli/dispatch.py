@@ -311,7 +311,9 @@ def sweep(words: Sequence[str]) -> int:
   if problems:
     raise UserError(problems)
   from diloco_jax.launch.commands import sweep as sweep_lib
+  from diloco_jax.launch.sweeps import design
 
+  design.choose_length(args.config, given)
   rows = sweep_lib.sweep(
     args.config,
     args.workdir,

@@ -327,6 +327,8 @@ def protocol_settings(
     adaptive_timeouts=sync.adaptive_timeouts,
     reconnect_s=sync.reconnect_s,
     revision=sync.revision,
+    guards=sync.guards,
+    epochs=getattr(run.data, 'epochs', 0.0) if run.counts_epochs else 0.0,
     averages=sync.revision >= settings.POOLING
     and sync.merge in ('mean', 'isotropic'),
     checkpoint_share=run.checkpoint.time_share,

@@ -10,6 +10,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
 
 # A resume fills these in, so they are not reported as the user's changes.
@@ -71,6 +72,8 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   flat['checkpoint.first_hash'] = there.checkpoint.first_hash
   flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest
   flat['checkpoint.base_model'] = there.checkpoint.base_model
+  if 'sync.revision' not in run.given and there.sync.revision < SITES:
+    flat['sync.revision'] = min(flat['sync.revision'], SITES - 1)
   if run.lora.tokens == 'auto':
     flat['lora.tokens'] = there.lora.tokens
   run = serialization.build(schema.unflatten(flat), run.given)
@@ -112,6 +115,8 @@ def _refused_keys(run: RunConfig, there: RunConfig) -> tuple[str, ...]:
     key
     for key in schema.differing_keys(run, there)
     if schema.is_fixed(key)
+    # The positions in the data have another meaning from this revision on.
+    or (key == 'sync.revision' and (mine[key] < SITES) != (theirs[key] < SITES))
     or (key in _SWITCHES and bool(mine[key]) != bool(theirs[key]))
   )
 

@@ -257,6 +257,13 @@ class SyncOptions:
     fallback=settings.REVISION,
     released=0,
   )
+  guards: bool = setting(
+    True,
+    'Limit very large updates and correct for unequal islands. If false, every '
+    'finite update is merged with the weight tokens^2 / steps.',
+    scope=CHANGEABLE,
+    released=True,
+  )
   tensors: str = setting(
     'legacy',
     'How the axes of tensors are read: auto, or overrides of the form '
@@ -506,7 +513,8 @@ class MetricsOptions:
   )
   eval_on: str = setting(
     'auto',
-    'Who evaluates. auto takes an island from 500 M parameters.',
+    'Who evaluates. auto takes an island from 500 M parameters. Sites also '
+    'evaluate on their own data, unless this is evaluator.',
     ('auto', 'island', 'evaluator'),
     released='auto',
   )
@@ -591,6 +599,17 @@ class RunConfig:
   def places(self) -> int:
     """The most islands that a launcher starts."""
     return max(self.sync.islands_max, self.island_count)
+
+  @property
+  def counts_epochs(self) -> bool:
+    """Whether the syncer ends the run by `data.epochs`, instead of by `steps`."""
+    sync = self.sync
+    return (
+      bool(getattr(self.data, 'epochs', 0))
+      and sync.revision >= settings.SITES
+      and (sync.mode, sync.adopt, sync.stop, sync.shards)
+      == (settings.FREE, settings.REBASE, settings.STOP_STEPS, 1)
+    )
 
   @property
   def island_batch(self) -> int:

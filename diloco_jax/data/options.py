@@ -162,7 +162,7 @@ class DataOptions:
   )
   epochs: float = setting(
     0.0,
-    'Passes of all islands together over the data. If set, it determines `steps`.',
+    "Passes over each site's data. If set, it replaces `steps`.",
     scope=CHANGEABLE,
     released=0.0,
   )

@@ -30,6 +30,11 @@ class Lease(NamedTuple):
   end: int  # -1: open ended
 
 
+def reseeded(seed: int, shuffle: int) -> int:
+  """Returns the seed of a run's data set. The first one has the run's seed."""
+  return (seed + shuffle * 0x9E3779B1) % 2**32
+
+
 class Windows(grain.RandomAccessDataSource):
   """Windows of `sequence + 1` tokens; each overlaps the next by one."""
 

@@ -116,9 +116,9 @@ class TextData:
     """Returns the training sequences in each source, by name."""
     length = self.options.sequence
     if self._is_whole:
-      return {'': max(1, self._whole().train.size // length)}
+      return {'': max(1, (self._whole().train.size - 1) // length)}
     return {
-      x.name: max(1, self._manifest(x).tokens(TRAIN) // length)
+      x.name: max(1, (len(self._part(x, TRAIN).stream) - 1) // length)
       for x in self._sources
     }
 

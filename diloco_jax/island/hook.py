@@ -76,6 +76,7 @@ class Island:
   on_complete: Callable[[], None] | None = (
     None  # Before it leaves a complete run.
   )
+  on_idle: Callable[[], None] | None = None  # Called often while it idles.
   _watched: Callable[[], str] = str
   _left_early = False  # It told the syncer during a step, and has yet to save.
   _has_warned = False  # That metrics are not logged.
@@ -250,6 +251,13 @@ class Island:
 
   # Training.
 
+  def wait_for_samples(self, extra: PyTree) -> None:
+    """Takes part in the run until there is data for a first step."""
+    if self.start is not None and self.start.idle:
+      self._inner.value = extra
+      self._leave_if_over(self._wait(self._boundary()))
+      self._unfinished.reset_clock()
+
   def step(
     self,
     params: Any,
@@ -333,10 +341,15 @@ class Island:
     self._unhealthy |= not self._loop.state.healthy
     if self._unhealthy:
       self.leave(i.UNHEALTHY)
-    elif plan.stop or self._loop.stopped.is_set():
-      self.leave('finished' if self._loop.state.finished else 'alone')
+    else:
+      self._leave_if_over(plan)
     if drains:  # The run goes on if another island has died meanwhile.
       self._unfinished.reset_clock()
+
+  def _leave_if_over(self, plan: a.StepPlan) -> None:
+    self._raise_if_failed()
+    if plan.stop or self._loop.stopped.is_set():
+      self.leave('finished' if self._loop.state.finished else 'alone')
 
   def _accept(self, metrics: scalars.Scalars | None) -> scalars.Scalars | None:
     """Returns a copy of a step's metrics, because a loop may reuse its dict."""
@@ -377,6 +390,8 @@ class Island:
       gives_up = last and idle_s > self._settings.limits.drain_timeout_s
       if gives_up or self._should_leave():
         break
+      if self.on_idle is not None and self.state == m.IDLE:
+        self.on_idle()
       with self._changed:
         if self._plan is plan:
           self._changed.wait(WAIT_S)

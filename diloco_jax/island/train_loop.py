@@ -77,6 +77,8 @@ def train(
     return tokens(batch), trainer.place(batch)
 
   params = island.params
+  if island.turns_to is not None:
+    batches.turn_to(island.turns_to.lane, island.turns_to.begin)
   following = take()
   while not island.should_stop:
     count, batch = following

@@ -1,6 +1,7 @@
 """Inner training as one jitted step; knows nothing of DiLoCo."""
 
 from collections.abc import Callable, Iterable
+import dataclasses
 import functools
 import itertools
 import math
@@ -117,6 +118,7 @@ class Trainer:
     steps: int = 0,
     tensors: str = AUTO,
     initial: Callable[[], PyTree] | None = None,
+    steps_may_change: bool = False,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -138,7 +140,7 @@ class Trainer:
       if own is not None
       else inner_optimizer(inner, tensors)
     )
-    self._rate = schedule(inner) if own is None else lambda index: 1.0
+    self._schedule = schedule if own is None else lambda _: lambda index: 1.0
     # A user's optimizer, named by its import path, has its own learning rate.
     self._is_built_in = own is None and ':' not in inner.optimizer
     self.metrics: Metrics = {}
@@ -153,7 +155,7 @@ class Trainer:
     self._first_batch: Any = None  # shapes that the step is compiled for
     self.index = 0  # cumulative inner steps
     self.progress: m.Progress | None = None  # None: schedules follow `index`.
-    self._steps = steps
+    self._steps, self._steps_may_change = steps, steps_may_change
     self.lane = 0  # each island draws random numbers of its own
     self._ramp = (0, 0)  # first step and length of a newcomer's ramp
     self._opt_state: Any = None
@@ -327,7 +329,7 @@ class Trainer:
     self.continue_at(start.global_step)
     self.rewarm(start.rewarm_steps)
     self.reset_hyperparameters()
-    self.lane = start.samples.lane
+    self.lane = start.island
     self.progress = start.progress
 
   def continue_at(self, step: int) -> None:
@@ -398,7 +400,18 @@ class Trainer:
     """What the update of the next step is multiplied by."""
     first, steps = self._ramp
     done = self.index - first + 1
-    return self._rate(self._position()) * min(1.0, done / max(1, steps))
+    inner, length = self._inner, self._length()
+    if length != self._steps:
+      inner = dataclasses.replace(inner, total_steps=length)
+    return self._schedule(inner)(self._position()) * min(
+      1.0, done / max(1, steps)
+    )
+
+  def _length(self) -> int:
+    """Returns the run's steps. With `data.epochs`, only the syncer knows them."""
+    if self._steps_may_change and self.progress and self.progress.fraction:
+      return max(1, round(self.progress.step / self.progress.fraction))
+    return self._steps
 
   def _position(self) -> int:
     """Returns the step of the built-in schedule; the warm-up is never scaled."""
@@ -407,7 +420,7 @@ class Trainer:
     step, inner = self.progress.position(), self._inner
     if step < inner.warmup_steps or inner.total_steps != self._steps:
       return step
-    return max(inner.warmup_steps, self.progress.position(self._steps))
+    return max(inner.warmup_steps, self.progress.position(self._length()))
 
   def step(self, params: Any, batch: Any) -> tuple[Any, jax.Array]:
     """One inner step, asynchronous; `params` are donated.
@@ -425,13 +438,17 @@ class Trainer:
     batch = self.place(batch)
     total = self._steps or self._inner.total_steps
     now = self.progress or m.Progress(-1, min(1.0, self.index / total))
+    # A user's schedule was built for `total_steps`, so it is stretched instead.
+    step = now.position(
+      total if self._steps_may_change and self.progress else 0
+    )
     carry, loss, self.metrics = self._step(
       (params, self._opt_state, self._state),
       self._frozen,
       batch,
       self._counts.of(batch),
       self._key,
-      np.array([self.lane, self.index, now.position()], np.int32),
+      np.array([self.lane, self.index, step], np.int32),
       np.array([self.rate(), now.fraction], np.float32),
     )
     params, self._opt_state, self._state = carry

@@ -68,6 +68,13 @@ class Transferring:
 
 
 @frozen
+class GuardsUpgraded:
+  """From now on, a run of revision 2 uses the guards of revision 3."""
+
+  now: float
+
+
+@frozen
 class Seeded:
   """Θ(0) of every fragment is there."""
 
@@ -483,7 +490,7 @@ Event = (
   | Inspected | Merged | TapeWritten | Exported | AnchorTaken | Restored
   | SnapshotSaved | StepsFinished | Boundary | Encoded | Staged | SeedsReady
   | StateDeclared | AnchorReady | Donated | DonationTaken | CheckpointSaved
-  | Transferring
+  | Transferring | GuardsUpgraded
 )  # fmt: skip
 Action = (
   Send | SetTimer | Release | Note | Stop | Inspect | Merge | WriteTape

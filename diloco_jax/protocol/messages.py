@@ -53,6 +53,14 @@ class SampleRange(NamedTuple):
     return self.end < 0
 
 
+class DataSet(NamedTuple):
+  """The training data of an island."""
+
+  key: str  # Islands have the same key exactly if they have the same data.
+  rows: int  # The samples in one epoch.
+  is_own: bool  # The island has named it, instead of using the run's source.
+
+
 class Taken(NamedTuple):
   """The newest offer of samples that an island has taken."""
 
@@ -99,8 +107,9 @@ RESTORING = 'restoring'
 PREPARING = 'preparing'  # It receives the model, but cannot start yet.
 SAVING = 'saving'
 EVALUATING = 'evaluating'
+IDLE = 'idle'  # It takes part in rounds, but has no step to take yet.
 ISLAND_STATES = (
-  TRAINING, WAITING, COMPILING, RESTORING, SAVING, EVALUATING, PREPARING,
+  TRAINING, WAITING, COMPILING, RESTORING, SAVING, EVALUATING, PREPARING, IDLE,
 )  # fmt: skip
 
 ISLAND = 'island'
@@ -155,6 +164,7 @@ class Hello:
   given: int = 0  # incarnation, by the coordinator of several shards
   keeps_inner_state: bool = True  # a peer's is of use to it
   borrows: bool = False  # it can turn to any sample of any lane
+  data: DataSet | None = added(None)  # None: its task reads its own data.
 
 
 @frozen
@@ -199,6 +209,8 @@ class Start:
   samples: SampleRange
   seq: int = 1  # grows with each new one; a repeat changes nothing
   progress: Progress | None = added(None)
+  shuffle: int | None = added(None)  # Selects the order of its data set.
+  idle: bool = added(False)  # In `Begin`: it has no samples for a first step.
 
 
 # While training.
@@ -261,6 +273,8 @@ class Pace:
   progress: Progress
   per_step: Progress
   steps: int  # The length of the run, which a resume can raise.
+  epochs: float = added(0.0)  # A resume can change these too.
+  interval_s: float = added(0.0)  # The least time from one step to the next.
 
 
 @frozen

@@ -6,6 +6,7 @@ syncer that comes back reads them with the code that its predecessor ran.
 """
 
 from collections.abc import Iterable, Mapping
+import math
 from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
@@ -18,6 +19,25 @@ OFFERED = 'samples_offered'  # a range leaves the pool
 TAKEN = 'samples_taken'  # the island has said from which step it reads that
 RETURNED = 'samples_returned'  # what it has not spent goes to the pool
 LINES = (ADMITTED, OFFERED, TAKEN, RETURNED)
+DIVIDED = 'data_divided'  # A data set gets its lanes (rule 18).
+
+# Takes the place of the own lane if all lanes of a data set belong to others.
+NO_LANE = m.SampleRange(-1, 0, 0, -1)
+UNLIMITED = 1 << 62
+
+
+def quota(rows: int, epochs: float) -> int:
+  """Returns the number of samples that a run may read of a data set."""
+  return math.ceil(round(rows * epochs, 6)) if epochs else UNLIMITED
+
+
+def batches_in(x: m.SampleRange, batch: int, total: int) -> int:
+  """Returns the whole batches of a range that begin within a quota."""
+  if x.lane < 0:
+    return 0
+  stop = -((x.lane - total) // x.lanes)
+  count = max(0, -((x.begin - stop) // batch))
+  return count if x.is_open else min(count, (x.end - x.begin) // batch)
 
 
 def cut(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
@@ -47,13 +67,28 @@ class Account(NamedTuple):
   offered: m.SampleRange | None = None  # not known to be taken
   incarnation: int = 0
   skips: bool = False  # Of `offered`, see `messages.Offer`.
+  data: m.DataSet | None = None
+
+  @property
+  def key(self) -> str:
+    """The key of its data set, or '' if it reads the run's lanes."""
+    return self.data.key if self.data else ''
+
+  def steps_left(self, step: int, epochs: float) -> int:
+    """Returns the steps after this one for which it holds samples."""
+    assert self.data is not None
+    total = quota(self.data.rows, epochs)
+    return sum(
+      batches_in(x, self.batch, total if x.is_open else UNLIMITED)
+      for x in self.after(step).held
+    )
 
   @property
   def held(self) -> Ranges:
     """All samples that are not in the pool because of this account."""
     if self.offered is None or self.skips:
-      return self.ranges
-    return (*self.ranges, self.offered)
+      return tuple(x for x in self.ranges if x.lane >= 0)
+    return tuple(x for x in (*self.ranges, self.offered) if x.lane >= 0)
 
   def skipped(self, step: int) -> m.SampleRange:
     """Returns what it leaves to others by taking the offer after this step."""
@@ -79,6 +114,8 @@ class Account(NamedTuple):
     if self.skips:
       own = rest[-1]._replace(begin=self.skipped(step).end)
       return self._replace(ranges=(*read, *rest[:-1], own), offered=None)
+    if self.data and not self.offered.is_open:  # Earlier loans come first.
+      read, rest = (*read, *rest[:-1]), rest[-1:]
     return self._replace(
       step=self.step if self.ranges else step,
       since=step if self.offered.is_open else self.since,
@@ -96,12 +133,47 @@ class Stint(NamedTuple):
   until: int
 
 
+class Division(NamedTuple):
+  """The lanes of one data set, and its samples that no island holds."""
+
+  rows: int
+  lanes: int
+  shuffle: int  # Each data set of a run has another one.
+  pool: Ranges
+
+
 class Ledger(NamedTuple):
   """Every sample that is not spent."""
 
   pool: Ranges = ()  # nobody's, the earliest first
   accounts: Mapping[int, Account] = {}  # of each island's newest incarnation
   stints: tuple[Stint, ...] = ()
+  divisions: Mapping[str, Division] = {}  # By the key of the data set.
+
+  def pool_of(self, key: str) -> Ranges:
+    if not key:
+      return self.pool
+    return self.divisions[key].pool if key in self.divisions else ()
+
+  def with_account(
+    self, island: int, account: Account, pool: Ranges
+  ) -> 'Ledger':
+    """Replaces an account, and the pool of its data set."""
+    new, key = (
+      self._replace(accounts={**self.accounts, island: account}),
+      account.key,
+    )
+    if key in self.divisions:
+      division = self.divisions[key]._replace(pool=pool)
+      return new._replace(divisions={**self.divisions, key: division})
+    return new if key else new._replace(pool=pool)
+
+  def lane_for(self, island: int, key: str) -> m.SampleRange:
+    """Returns the rest of a free lane, preferably that with the island's index."""
+    if not key:
+      return self.rest_of(island)
+    free = (x for x in self.pool_of(key) if x.is_open)
+    return min(free, key=lambda x: x.lane != island, default=NO_LANE)
 
   def rest_of(self, lane: int) -> m.SampleRange:
     """What follows everything that was leased of a lane without an island."""
@@ -121,10 +193,27 @@ def returned(ledger: Ledger, island: int, spent_step: int) -> Ledger:
   stints = ledger.stints
   if account.ranges and spent_step > account.since:
     stints += (Stint(island, account.incarnation, account.since, spent_step),)
-  return Ledger(
-    _pooled((*ledger.pool, *account.held)),
-    {**ledger.accounts, island: account._replace(ranges=(), offered=None)},
-    stints,
+  return ledger._replace(stints=stints).with_account(
+    island,
+    account._replace(ranges=(), offered=None),
+    _pooled((*ledger.pool_of(account.key), *account.held)),
+  )
+
+
+def divided(ledger: Ledger, owners: Iterable[int]) -> Ledger:
+  """Divides a data set into one lane for each owner; -1 leaves a lane free."""
+  owners, accounts = list(owners), dict(ledger.accounts)
+  data, pool = accounts[max(owners)].data, []
+  if data is None or data.key in ledger.divisions:
+    raise ValueError(f'the data of islands {owners} cannot be divided')
+  for island, lane in zip(owners, untouched(len(owners)).pool, strict=True):
+    if island < 0:
+      pool.append(lane)
+    else:
+      accounts[island] = accounts[island]._replace(ranges=(lane,))
+  new = Division(data.rows, len(owners), len(ledger.divisions), tuple(pool))
+  return ledger._replace(
+    accounts=accounts, divisions={**ledger.divisions, data.key: new}
   )
 
 
@@ -171,14 +260,16 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
   island = int(line['island'])
   if kind in (ADMITTED, RETURNED):
     ledger = returned(ledger, island, int(line['spent_step']))
-  pool = ledger.pool
   if kind == ADMITTED:
-    pool, own = _drawn(pool, island, int(line['begin']), -1)
+    data = m.DataSet(*line['data']) if 'data' in line else None
+    pool = ledger.pool_of(data.key if data else '')
+    pool, own = _drawn(pool, line.get('lane', island), int(line['begin']), -1)
     batch, step = int(line['samples_per_step']), int(line['first_step'])
     account = Account(batch, step, (own,), bool(line['borrows']), since=step)
-    account = account._replace(incarnation=int(line['incarnation']))
+    account = account._replace(incarnation=int(line['incarnation']), data=data)
   else:
     account = ledger.accounts[island]
+    pool = ledger.pool_of(account.key)
   if kind == OFFERED:
     end, skips = int(line['end']), bool(line.get('skips'))
     if skips:
@@ -194,13 +285,15 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     if account.skips:
       pool = _pooled((*pool, account.skipped(int(line['step']))))
     account = account.taken(int(line['step']))
-  return Ledger(pool, {**ledger.accounts, island: account}, ledger.stints)
+  return ledger.with_account(island, account, pool)
 
 
 def _drawn(
   pool: Ranges, lane: int, begin: int, end: int
 ) -> tuple[Ranges, m.SampleRange]:
   """The pool without the first samples of one of its ranges, and those."""
+  if lane == NO_LANE.lane:
+    return pool, NO_LANE
   for x in pool:
     within = end == x.end or (begin < end and (x.is_open or end < x.end))
     if (x.lane, x.begin) == (lane, begin) and within:

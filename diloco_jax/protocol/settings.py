@@ -37,7 +37,8 @@ LEASE_STEPS = 3  # that an island may at least take to finish one
 # Each change of behavior gets the next value of `sync.revision`.
 FAST_REJOIN = 1  # Islands download while they compile; moments go in bfloat16.
 POOLING = 2  # Unequal islands and links; see `Settings.pools`.
-REVISION = POOLING
+SITES = 3  # Each data set has its own shards, and guards allow for other data.
+REVISION = SITES
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,7 +111,7 @@ class Limits:
   )
   norm_factor_max: float = setting(
     20.0,
-    'An update is an outlier above this multiple of the median norm.',
+    'An update is an outlier above this multiple of the earlier norms.',
     Range(1, above_low=True),
   )
   offences_max: int = setting(
@@ -197,6 +198,11 @@ class Settings:
   revision: int = added(0)
   # The merge rule begins with the weighted mean; see `weights.by_length`.
   averages: bool = added(False)
+  guards: bool = added(
+    True
+  )  # If not, no finite update is judged or reweighted.
+  # If set, the run ends after this many passes over each data set (rule 19).
+  epochs: float = added(0.0)
 
   @property
   def pools(self) -> bool:
@@ -258,5 +264,6 @@ class Settings:
     assert not self.dylu_min or self.mode == EACH
     assert 0 <= self.shard < self.shards
     assert self.stop in STOPS, self.stop
+    assert not self.epochs or (self.pools and self.stops_by_steps)
     assert self.mode == FREE or not self.is_adaptive
     assert 0 <= self.checkpoint_share <= 1, self.checkpoint_share

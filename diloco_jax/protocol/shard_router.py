@@ -124,6 +124,7 @@ def split(state: i.IslandState) -> State:
       held=state.held[shard::count],
       seeds_state=False,  # shards always have the task
       borrows=state.borrows and not shard,
+      data=None if shard else state.data,
     )
     for shard in range(count)
   )

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 import math
 
 UNEQUAL = 1.5  # Lengths within this factor of the usual one are not corrected.
+SITE_POWER = 0.3  # See `by_site`.
 SCALE_MAX = 1.3  # A larger outer step risks divergence with momentum.
 
 
@@ -19,7 +20,11 @@ def token_weight(tokens: float, steps: float) -> float:
 
 
 def by_length(
-  weights: Sequence[float], lengths: Sequence[float], *, averages: bool
+  weights: Sequence[float],
+  lengths: Sequence[float],
+  *,
+  averages: bool,
+  continuous: bool = False,
 ) -> tuple[list[float], float]:
   """Corrects `token_weight` for contributions of unequal length.
 
@@ -33,14 +38,41 @@ def by_length(
     weights: The `token_weight` of each contribution.
     lengths: Its steps, relative to those of the islands that set the pace.
     averages: Whether the merge rule begins with the weighted mean.
+    continuous: Whether the corrections set in gradually, between the factors
+      `UNEQUAL` and `UNEQUAL**2`.
 
   Returns:
     The weights, and a factor for the merged pseudo-gradient.
   """
   short = [x if averages and x * UNEQUAL < 1 else 1.0 for x in lengths]
   long = [x * x if x > UNEQUAL else 1.0 for x in lengths]
+  if continuous:
+    short = [min(1.0, max(x, (x * UNEQUAL) ** 2)) for x in short]
+    long = [max(1.0, min(x, (x / UNEQUAL**2) ** 2)) for x in long]
   new = [
     w / (math.sqrt(x) * y) for w, x, y in zip(weights, short, long, strict=True)
   ]
   reached = sum(w * x for w, x in zip(new, short, strict=True))
   return new, min(SCALE_MAX, math.sqrt(sum(new) / reached)) if reached else 1.0
+
+
+def by_site(weights: Sequence[float], sites: Sequence[str]) -> list[float]:
+  """Returns a factor for each weight that keeps small sites from being ignored.
+
+  In pooled training, data that the model neglects gets larger gradients. Each
+  island's optimizer normalizes that signal away, so a weight in proportion to a
+  small site's tokens lets the model become worse on its data. With the factors,
+  a site's total weight W counts as W ** `SITE_POWER`.
+
+  Args:
+    weights: The `token_weight` of each contribution.
+    sites: The key of each contribution's data set.
+  """
+  totals = dict.fromkeys(sites, 0.0)
+  for site, weight in zip(sites, weights, strict=True):
+    totals[site] += weight
+  largest = max(totals.values(), default=0.0)
+  return [
+    (largest / totals[x]) ** (1 - SITE_POWER) if totals[x] else 1.0
+    for x in sites
+  ]

@@ -6,6 +6,7 @@ from typing import Any
 
 from diloco_jax.chaos import plan
 from diloco_jax.chaos.plan import Fault
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation.checks import liveness
@@ -37,6 +38,10 @@ class Scenario:
   own_data: tuple[
     int, ...
   ] = ()  # The islands to which `borrows` does not apply.
+  data: tuple[m.DataSet | None, ...] = ()  # By island, where it is known.
+
+  def data_of(self, index: int) -> m.DataSet | None:
+    return self.data[index] if index < len(self.data) else None
 
   @property
   def healed_s(self) -> float:
@@ -80,6 +85,7 @@ def to_json(scenario: Scenario) -> str:
     'borrows': scenario.borrows,
     'loop_steps': scenario.loop_steps,
     'own_data': scenario.own_data,
+    'data': scenario.data,
     'clocks_differ_s': scenario.clocks_differ_s,
     'settings': _changed(scenario.settings, ('limits',)),
     'limits': _changed(scenario.settings.limits),
@@ -121,5 +127,6 @@ def from_json(text: str) -> Scenario:
     borrows=plain.get('borrows', False),
     loop_steps=plain.get('loop_steps', 0),
     own_data=tuple(plain.get('own_data', ())),
+    data=tuple(x and m.DataSet(*x) for x in plain.get('data', ())),
     clocks_differ_s=plain['clocks_differ_s'],
   )

@@ -9,6 +9,7 @@ import traceback
 from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.invariants import InvariantError
 from diloco_jax.protocol.settings import Limits
@@ -18,6 +19,7 @@ from diloco_jax.simulation.checks.coverage import Tally
 from diloco_jax.simulation.checks.liveness import EveryFragmentAdvances
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.suite import Checkers
+from diloco_jax.simulation.engine import symbolic_backend
 from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.disk import DiskSettings
 from diloco_jax.simulation.engine.network import NetworkSettings
@@ -85,7 +87,33 @@ def draw(seed: int, length: int = 1) -> Scenario:
   )  # fmt: skip
   scenario = _with_wrong_fragments(_with_adaptive_settings(scenario))
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
-  return _with_pooling(_with_preparation(scenario))
+  return _with_sites(_with_pooling(_with_preparation(scenario)))
+
+
+def _with_sites(scenario: Scenario) -> Scenario:
+  """For most seeds, uses revision 3 with shared, private or mixed data."""
+  rng = random.Random(f'sites/{scenario.seed}')
+  if rng.random() < 0.25:
+    return scenario
+  settings = dataclasses.replace(scenario.settings, revision=settings_lib.SITES)
+  if not scenario.borrows:
+    return dataclasses.replace(scenario, settings=settings)
+  epochs = rng.choice([0.0, 1.0, 2.5])
+  if settings.pools and epochs:
+    settings = dataclasses.replace(
+      settings, epochs=epochs, stop=settings_lib.STOP_STEPS
+    )
+  kinds = rng.choice([1, 2, settings.lanes])
+  keys = [rng.randrange(kinds) for _ in range(settings.lanes)]
+  data = {}
+  for key in sorted(set(keys)):
+    share = 1.0 if key == keys[0] else rng.choice([1.0, 0.5, 0.05])
+    steps = share * settings.steps * keys[: settings.islands].count(key)
+    rows = 1 + int(steps * symbolic_backend.TimingIsland.batch / (epochs or 1))
+    data[key] = m.DataSet(f'd{key}', rows, is_own=rng.random() < 0.7)
+  return dataclasses.replace(
+    scenario, settings=settings, data=tuple(data[x] for x in keys)
+  )
 
 
 def _with_pooling(scenario: Scenario) -> Scenario:

@@ -19,6 +19,7 @@ from diloco_jax.status.fault_history import Evidence
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.analysis import live_reader
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.event_log import shards
@@ -220,6 +221,10 @@ class Board:
       assert view is not None
       self._add('traffic', t_s, view.bytes_up, view.bytes_down, last=True)
       self._add('counts', t_s, line.get('live'), line.get('participating'))
+    elif 'site' in line:
+      name = f'site/{line["island"]}'
+      self._add(name, t_s, line.get(sites.LOSS))
+      self._curves[name].close_slot(self._number)
     elif source == run_dir.EVALUATOR:
       self._add('held_out', t_s, line.get('eval_loss'))
     else:
@@ -242,7 +247,7 @@ class Board:
       self._add('committed', t_s, len(line['inputs']))
     elif kind == 'round_closed':
       for island, why in line['left_out']:
-        if why not in messages.UNJUDGED:
+        if why not in (*messages.UNJUDGED, 'no_steps'):
           self._blame(island, t_s, f'excluded from a round: {why}')
       row = {
         key: line.get(key)
@@ -275,7 +280,7 @@ class Board:
   def _run(self) -> Row:
     assert self._view is not None
     syncer = self._view.syncer or {}
-    steps = self._setting('steps')
+    steps = self._view.length(self._setting('steps'))
     events = None
     if self._setting('metrics.tensorboard'):
       path = shlex.quote(str(RunDir(self._name).tensorboard_of('')))
@@ -313,6 +318,10 @@ class Board:
     view = self._view
     rows = {**(self._look() if self._look is not None else {}), **view.islands}
     worth = {x['island']: x for x in view.totals.contributions.rows()}
+    for site in view.totals.sites.rows(view.workdir):
+      for island in site['islands']:
+        losses = {k: site[k] for k in ('first_eval_loss', 'eval_loss')}
+        worth[island] = worth.get(island, {}) | losses
     told = []
     for island in sorted(rows.keys() | view.standing.keys()):
       row = rows.get(island, {})

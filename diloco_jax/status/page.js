@@ -159,10 +159,14 @@ function draw({run, figures, islands, faults, behind}) {
       [x.state, 'bad']],
     ['step', x => x.step ?? '–', 'n'],
     ['loss', x => fixed(x.loss, 4), 'n'],
+    ...islands.some(x => x.eval_loss) ? [['held-out loss', x =>
+      `${fixed(x.first_eval_loss, 3)} → ${fixed(x.eval_loss, 3)}`, 'n']] : [],
     ['tokens/s', x => short(x.tokens_per_s), 'n'],
     ...islands.some(x => x.mfu) ? [['MFU', x => fixed(x.mfu, 3), 'n']] : [],
     ['merged tokens', x => x.token_share ?
       fixed(100 * x.token_share, 1) + '%' : '–', 'n'],
+    ['weight', x => x.weight_share ?
+      fixed(100 * x.weight_share, 1) + '%' : '–', 'n'],
     ['effective H', x => fixed(x.effective_h, 1), 'n'],
     ['limited by', x => x.limited_by ?? '–'],
     ['anchor age', x => duration(x.anchors_age_s), 'n'],
@@ -179,6 +183,10 @@ function draw({run, figures, islands, faults, behind}) {
         ?? `island ${x.slice(5)}`, points: points(x)})),
       {name: 'held-out', points: points('held_out'), strong: true}],
       '', faults, false),
+    ...islands.some(x => x.eval_loss) ? [chart('Held-out loss by site',
+      islands.map(x => ({name: x.name ?? `island ${x.island}`,
+        points: points(`site/${x.island}`)})).filter(x => x.points.length),
+      '', faults, false)] : [],
     chart('Islands', [{name: 'live', points: points('counts', 1)},
       {name: 'participating', points: points('counts', 2)},
       {name: 'in each merge', points: points('committed')}], '', faults),

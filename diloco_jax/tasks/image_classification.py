@@ -1,6 +1,8 @@
 """Images to classes, by a residual network."""
 
 from collections.abc import Iterator
+import copy
+import hashlib
 from typing import Any
 
 import jax
@@ -55,6 +57,23 @@ class ImageClassificationTask:
       return images.held_out(self.data)
     assert lease is not None
     return images.training(self.data, lease, self._seed)
+
+  def fingerprint(self) -> str:
+    """Returns a hash of the training images and their labels."""
+    train, _ = images.load(self.data.path, self.data.fold)
+    return hashlib.sha256(
+      train.pixels.tobytes() + train.labels.tobytes()
+    ).hexdigest()
+
+  def training_rows(self) -> dict[str, int]:
+    """Returns the images in one epoch, under the name of their only source."""
+    return {'': len(images.load(self.data.path, self.data.fold)[0].labels)}
+
+  def with_shuffle(self, shuffle: int) -> 'ImageClassificationTask':
+    """Returns the task with another order of its training images."""
+    task = copy.copy(self)
+    task._seed = samples.reseeded(self._seed, shuffle)
+    return task
 
   def batch_tokens(self, batch: Any) -> int:
     """Images."""

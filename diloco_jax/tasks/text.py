@@ -1,6 +1,8 @@
 """What tasks on text share: a transformer, its data, its place on a mesh."""
 
 from collections.abc import Callable, Iterator
+import copy
+import dataclasses
 from typing import Any
 
 from flax import traverse_util
@@ -173,6 +175,13 @@ class TextTask:
   def training_rows(self) -> dict[str, int]:
     """Returns the sequences in one epoch of each source, by name."""
     return self._current_text_data().rows()
+
+  def with_shuffle(self, shuffle: int) -> 'TextTask':
+    """Returns the task with another order, for a fixed number of data shards."""
+    task = copy.copy(self)
+    task._seed = samples.reseeded(self._seed, shuffle)
+    task.data = dataclasses.replace(self.data, first_shards=0)
+    return task
 
   def held_out_splits(self) -> dict[str, str]:
     """Returns the split for `batches` of each source of a mixture, by name."""

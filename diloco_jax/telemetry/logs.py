@@ -1,6 +1,6 @@
 """Writes log lines as text or JSON, and describes the syncer's decisions."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 import datetime
 import json
 import logging
@@ -8,6 +8,7 @@ import sys
 from typing import Any, TextIO
 
 from diloco_jax.protocol import messages
+from diloco_jax.protocol.syncer.epochs import Usage
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.event_log import tape_records
@@ -74,7 +75,49 @@ def _who(line: Row) -> str:
   return f'island {participants.label(island, line.get("name"))}'
 
 
+def islands_text(
+  islands: Iterable[int], names: Mapping[int, str] | None = None
+) -> str:
+  """Returns 'island 0' or 'islands 0, 2 (site-b)', and shortens a long list."""
+  labels = [participants.label(k, (names or {}).get(k)) for k in islands]
+  more = f' and {len(labels) - 4} others' if len(labels) > 4 else ''
+  return f'island{"s" * (len(labels) > 1)} {", ".join(labels[:4])}{more}'
+
+
+REPEATS_MAX = 3  # A site may have this many times the epochs of another one.
+
+
+def repetitions(
+  line: Row, names: Mapping[int, str] | None = None
+) -> Iterator[str]:
+  """Yields a warning for each site that repeats its data far more than another."""
+  data = [Usage(*x) for x in line['data']]
+  least = min((x.read + x.unread) / x.rows for x in data)
+  for x in data:
+    if x.read / x.rows > max(2, REPEATS_MAX * least):
+      yield (
+        f'the data of {islands_text(x.islands, names)} repeats {x.read / x.rows:,.1f}'
+        f' times while another site has {least:.2f} epochs, so the model may overfit'
+        ' it; set data.epochs instead of steps'
+      )
+
+
+def _data_plan(line: Row) -> str:
+  plans = (
+    f'{x.read / x.rows:,.2f} epochs of {x.rows:,} rows on {islands_text(x.islands)}'
+    for x in map(Usage._make, line['data'])
+  )
+  return f'. {PREFIX}'.join(
+    [f'planned: {"; ".join(plans)}', *repetitions(line)]
+  )
+
+
 _WARNINGS = {
+  'large_updates': 'sends much larger updates than its peers. They keep their'
+  ' weight, because it may have more to learn; if not, check its learning rate'
+  ' and its hardware',
+  'worse': 'has a training loss far above that of islands with the same data. Its'
+  ' updates keep their weight; check its learning rate and its hardware',
   'uplink': 'takes part in fewer merges because its uplink is too slow; try'
   ' sync.upload=int4 or a longer sync.period',
   'downlink': 'takes part in fewer merges because its downlink is too slow; try'
@@ -152,13 +195,21 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     f'a request to join was rejected: {x.get("detail") or x.get("reason")}'
   ),
   'pace_warning': _pace_warning,
+  'data_plan': _data_plan,
+  'waiting_for_data': lambda x: (
+    f'waiting up to {duration_text(x["wait_s"])} for {islands_text(x["islands"])},'
+    ' whose data is not read yet'
+  ),
+  'guards_upgraded': lambda x: (
+    'from now on, the guards allow for sites with different data'
+  ),
   'island_warning': lambda x: PREFIX + warning_of(x),
   'quorum_warning': lambda x: (
     f'warning: merged {x.get("merged")} of the islands instead of sync.quorum='
     f'{x.get("quorum")}, because the others are absent or late'
   ),
   'eval': lambda x: (
-    f'eval at step {x.get("global_step")}:'
+    f'eval at step {x.get("global_step")}{f" on {_who(x)}" * ("site" in x)}:'
     f' loss {number_text(x.get("eval_loss"), ".4f")}'
     + (
       f', accuracy {x["eval_accuracy"]:.4f}'

@@ -21,15 +21,33 @@ def accounts(
   for line in tape:
     if line['kind'] == 'run_started' and line.get('first_lanes'):
       lanes = line['lanes']
+    if line['kind'] == sample_ranges.DIVIDED:
+      newest = dict(found.keys())
+      for lane, island in enumerate(line['owners']):
+        if (who := (island, newest.get(island, 0))) in found:
+          found[who] = found[who]._replace(
+            ranges=(m.SampleRange(lane, 0, 0, -1),)
+          )
     if line['kind'] not in sample_ranges.LINES:
       continue
     who = line['island'], line['incarnation']
     if line['kind'] == sample_ranges.ADMITTED:
-      own = m.SampleRange(line['island'], lanes, line['begin'], -1)
+      data = m.DataSet(*line['data']) if 'data' in line else None
+      own = m.SampleRange(
+        line.get('lane', line['island']),
+        0 if data else lanes,
+        line['begin'],
+        -1,
+      )
       batch, step = line['samples_per_step'], line['first_step']
-      found[who] = sample_ranges.Account(batch, step, (own,))
+      found[who] = sample_ranges.Account(batch, step, (own,), data=data)
     elif line['kind'] == sample_ranges.OFFERED:
-      offered = m.SampleRange(line['lane'], lanes, line['begin'], line['end'])
+      offered = m.SampleRange(
+        line['lane'],
+        0 if found[who].data else lanes,
+        line['begin'],
+        line['end'],
+      )
       found[who] = found[who]._replace(
         offered=offered, skips=bool(line.get('skips'))
       )

@@ -15,6 +15,7 @@ from diloco_jax.transport import base
 
 TENSORS, VALUE, STATE, METRICS = 'tensors', 'value', 'state', 'metrics'
 CLAIM = 'claim'  # Asks to be the island that evaluates.
+SITE = 'site'  # Names an island's site. The answer is its first loss, if any.
 # Answers other than these and '' are errors.
 SEND_VALUES, ASK_AGAIN = 'send the values', 'ask again'
 _PENDING_MAX = 256
@@ -128,7 +129,11 @@ class Sender(base.Wrapper):
           case base.Delivery(message=m.Receipt(number, answer)):
             if pending := self._pending.pop(number, None):
               pending[2].set_result(answer)
-            if pending and answer not in ('', SEND_VALUES, ASK_AGAIN):
+            if (
+              pending
+              and pending[1].kind != SITE
+              and answer not in ('', SEND_VALUES, ASK_AGAIN)
+            ):
               logging.warning('the syncer answers: %r', answer[:500])
             continue
           case base.PeerDown(base.SYNCER):

@@ -93,6 +93,11 @@ class Follower:
     """Until training may start, or there is none."""
     self._obey()
 
+  def wait_for_samples(self, extra: PyTree) -> None:
+    """Returns when process 0 dispatches the first step."""
+    self._extra = extra
+    self._obey()
+
   def step(
     self,
     params: Any,

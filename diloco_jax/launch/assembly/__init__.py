@@ -33,6 +33,8 @@ from diloco_jax.island.multihost import local_shards
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch.assembly import regrouping
 from diloco_jax.launch.assembly import task_factory
+from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.exchange.layout import Layout as Layout
@@ -42,6 +44,7 @@ from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime import allocator
@@ -134,8 +137,18 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
 
 def borrows(run: RunConfig, task: Any) -> bool:
   """Whether an island can read the samples of those that are not there."""
+  if run.sync.revision >= SITES and data_sets.reader(task):
+    return True
   batches = iter(task.batches('train', Lease(0, run.lanes, 0, -1)))
   return feed.can_turn(batches, run.lanes)
+
+
+def island_tasks(run: RunConfig, task: Task) -> list[tuple[RunConfig, Task]]:
+  """Returns the configuration and the task of each configured island."""
+  islands = [overrides.of_island(run, k) for k in range(run.island_count)]
+  distinct = {x.data: x for x in islands}
+  made = {data: own_task(x, task) for data, x in distinct.items()}
+  return [(x, made[x.data]) for x in islands]
 
 
 def check_data(run: RunConfig, task: Any) -> None:
@@ -150,15 +163,15 @@ def check_data(run: RunConfig, task: Any) -> None:
       samples than islands.
   """
   check_batch(run, task)
-  first_batch(task, run.lanes)
-  seen = {run.data}
-  for index in range(run.island_count):
-    own = overrides.of_island(run, index)
-    if own.data not in seen:
-      seen.add(own.data)
-      its_task = make_task(own)
-      check_batch(own, its_task)
-      first_batch(its_task, run.lanes)
+  islands = island_tasks(run, task)
+  sources = [(x.data.path, getattr(x.data, 'mixture', '')) for x, _ in islands]
+  for k in {x.data: k for k, (x, _) in enumerate(islands)}.values():
+    check_batch(*islands[k])
+    next(
+      validation.endless(
+        data_sets.probe(*islands[k], sources.count(sources[k]))
+      )
+    )
 
 
 def param_shapes(task: Any, seed: int) -> Any:
@@ -176,6 +189,16 @@ def model_shapes(task: Task, seed: int) -> PyTree:
   return params
 
 
+def has_only_sites(run: RunConfig) -> bool:
+  """Returns whether an evaluator would read text that no island trains on."""
+  islands = (overrides.of_island(run, k) for k in range(run.island_count))
+  return (
+    run.sync.revision >= SITES
+    and data_check.names_no_text(run)
+    and not any(map(data_check.names_no_text, islands))
+  )
+
+
 def evaluates_on_island(run: RunConfig, task: Task) -> bool:
   """Returns whether an island evaluates the global model, in place of an evaluator."""
   if run.launch.runtime == 'virtual':
@@ -186,7 +209,7 @@ def evaluates_on_island(run: RunConfig, task: Task) -> bool:
     )
   if run.metrics.eval_on != 'auto' or run.sync.revision < POOLING:
     return run.metrics.eval_on == 'island'
-  return (
+  return has_only_sites(run) or (
     sum(x.size for x in jax.tree.leaves(model_shapes(task, run.seed)))
     >= _LARGE_MODEL
   )
@@ -209,6 +232,7 @@ def make_trainer(
     devices=devices,
     frozen=lambda: frozen_params(run, task, workdir, placed[0]),
     steps=run.steps,
+    steps_may_change=run.counts_epochs and 'inner.total_steps' not in run.given,
     tensors=run.sync.tensors,
     initial=lambda: initial_params(warm_start.located(run), task, workdir),
   )

@@ -14,6 +14,7 @@ import numpy as np
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.samples import Lease
 from diloco_jax.island import validation
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 
@@ -107,7 +108,7 @@ class _RegroupedTask:
   """A task with another training batch size, and otherwise unchanged."""
 
   def __init__(self, task: Task, rows: int, batch: int):
-    self._task = task
+    self._task = self.before_regrouping = task
     self._rows = rows
     self._batch = batch
 
@@ -117,12 +118,15 @@ class _RegroupedTask:
   def batches(self, split: str, lease: Lease) -> Iterator[PyTree]:
     if split != 'train':
       return self._task.batches(split, lease)
-    return Regrouped(self._task, lease, self._rows, self._batch)
+    return self.regroup(self._task, lease)
+
+  def regroup(self, task: Task, lease: Lease) -> Regrouped:
+    return Regrouped(task, lease, self._rows, self._batch)
 
 
 def _rows(run: RunConfig, task: Task) -> int:
   """Returns the task's batch size, or 0 if its arrays do not agree on one."""
-  batches = task.batches('train', Lease(0, run.lanes, 0, -1))
+  batches = data_sets.probe(run, task)
   leaves = jax.tree.leaves(next(validation.endless(batches)))
   sizes = {np.shape(x)[0] if np.ndim(x) else 0 for x in leaves}
   return sizes.pop() if len(sizes) == 1 else 0

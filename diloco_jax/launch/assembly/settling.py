@@ -3,24 +3,34 @@
 import dataclasses
 import math
 import pathlib
+from typing import NamedTuple
 
 from diloco_jax.config import overrides
+from diloco_jax.config import resume
+from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import chat_template
 from diloco_jax.data import options
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pretrained import untrained
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
+from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape
 
 
 def settled(
-  run: RunConfig, workdir: pathlib.Path | None, task: Task | None = None
+  run: RunConfig,
+  workdir: pathlib.Path | None,
+  task: Task | None = None,
+  *,
+  has_islands: bool = True,
 ) -> RunConfig:
   """Returns `run` with its length and its trained token rows.
 
@@ -28,6 +38,7 @@ def settled(
     run: The configuration.
     workdir: A run that is resumed there keeps its rows.
     task: A task object, which cannot be given more rows.
+    has_islands: False for a syncer, whose islands may bring the data.
   """
   is_new = workdir is None or not RunDir(workdir).config.exists()
   if (
@@ -37,9 +48,28 @@ def settled(
     and not warm_start.is_from_run(run)
   ):
     run = _with_rows(run, task)
-  if epochs := getattr(run.data, 'epochs', 0):
-    run = _with_length(run, task or assembly.make_task(run), epochs)
-  return run
+  if not getattr(run.data, 'epochs', 0):
+    return run
+  made = task or assembly.make_task(run)
+  is_counted = (resume.resumed(run, workdir) if workdir else run).counts_epochs
+  try:
+    corpora = _corpora(run, made)
+  except UserError:
+    if has_islands or not is_counted:
+      raise
+    return run  # Only the islands have the files.
+  if corpora and is_counted:
+    return _with_length(run, _estimated_steps(run, corpora))
+  if corpora:
+    return _with_length(
+      run, _fixed_steps(run, corpora, None if is_new else workdir)
+    )
+  if is_counted and not has_islands and preparation.text_task(made):
+    return run
+  got = f'{_epochs(run):g}, without text data on this machine to count'
+  raise UserError(
+    [Problem('data.epochs', got, '', 'set data.path, or pass --config.steps')]
+  )
 
 
 def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
@@ -80,18 +110,65 @@ def _rows_per_step(run: RunConfig) -> int:
   )
 
 
-def _with_length(run: RunConfig, task: Task, epochs: float) -> RunConfig:
-  text = preparation.text_task(task)
-  if text is None or not (text.data.path or text.data.mixture):
-    got = f'{epochs:g}, without text data on this machine to count'
-    raise UserError(
-      [Problem('data.epochs', got, '', 'set data.path, or pass --config.steps')]
-    )
-  with preparation.progress_bar() as show:
-    text.prepare(show)
-  steps = math.ceil(
-    epochs * sum(text.training_rows().values()) / _rows_per_step(run)
+class _Corpus(NamedTuple):
+  """The text that some of the configured islands share."""
+
+  task: TextTask
+  batches: dict[int, int]  # By island.
+
+  @property
+  def rows(self) -> int:
+    return sum(self.task.training_rows().values())
+
+
+def _corpora(run: RunConfig, task: Task) -> list[_Corpus]:
+  """Tokenizes the islands' text. Returns nothing if one of them names none."""
+  found: dict[str, _Corpus] = {}
+  if preparation.text_task(task) is None:
+    return []
+  for index, (own, made) in enumerate(assembly.island_tasks(run, task)):
+    text = data_sets.reader(made)
+    if not isinstance(text, TextTask) or not (
+      text.data.path or text.data.mixture
+    ):
+      return []
+    with preparation.progress_bar() as show:
+      text.prepare(show)
+    corpus = found.setdefault(text.fingerprint(), _Corpus(text, {}))
+    corpus.batches[index] = own.island_batch
+  return list(found.values())
+
+
+def _epochs(run: RunConfig) -> float:
+  return getattr(run.data, 'epochs', 0.0)
+
+
+def _estimated_steps(run: RunConfig, corpora: list[_Corpus]) -> int:
+  """Returns the length of a run whose syncer counts the epochs itself."""
+  steps = sum(
+    x.rows * len(x.batches) / sum(x.batches.values()) for x in corpora
   )
+  return math.ceil(_epochs(run) * steps / run.island_count)
+
+
+def _fixed_steps(
+  run: RunConfig, corpora: list[_Corpus], resumed: pathlib.Path | None
+) -> int:
+  """Returns the length at which islands that never idle complete the epochs."""
+  rows, step, read = sum(x.rows for x in corpora), 0, 0.0
+  if resumed is not None and RunDir(resumed).syncer_tape.exists():
+    before = serialization.load(resumed)
+    for line in tape.iterate_recent(RunDir(resumed).syncer_tape):
+      step = line.get('global_step') or step
+    read = step * _rows_per_step(before)
+    planned = before.steps * _rows_per_step(before)
+    if _epochs(before) and serialization.load_changes(resumed):
+      read += _epochs(before) * rows - planned  # Earlier steps had other sizes.
+  left = round((_epochs(run) * rows - read) / _rows_per_step(run), 6)
+  return max(1, step + math.ceil(left))
+
+
+def _with_length(run: RunConfig, steps: int) -> RunConfig:
   inner = run.inner
   if 'inner.total_steps' not in run.given:
     inner = dataclasses.replace(inner, total_steps=steps)
@@ -99,13 +176,31 @@ def _with_length(run: RunConfig, task: Task, epochs: float) -> RunConfig:
 
 
 def tell_epochs(run: RunConfig, task: Task) -> None:
-  """Says how often the run reads its prepared data."""
-  text = preparation.text_task(task)
-  if text is not None and (text.data.path or text.data.mixture):
-    rows, read = text.training_rows(), run.steps * _rows_per_step(run)
+  """Says how often a new run reads its prepared data."""
+  corpora = _corpora(run, task)
+  for corpus in corpora:
+    rows, read = (
+      corpus.task.training_rows(),
+      run.steps * sum(corpus.batches.values()),
+    )
+    if run.counts_epochs:
+      read = math.ceil(_epochs(run) * corpus.rows)
     each = (
       f'{x.weight * read / rows[x.name]:,.2f} epochs'
       + (x.name and f' of {x.name}')
-      for x in options.sources(text.data)
+      for x in options.sources(corpus.task.data)
     )
-    preparation.say(f'length: {run.steps:,} steps make {", ".join(each)}')
+    where = f' on {logs.islands_text(corpus.batches)}' * (len(corpora) > 1)
+    preparation.say(
+      f'length: {run.steps:,} steps make {", ".join(each)}{where}'
+    )
+  if run.counts_epochs and len(corpora) > 1:
+    preparation.say(
+      'sites with less data idle between steps instead of repeating it'
+    )
+  elif _epochs(run) and len(corpora) > 1:
+    logs.tell(
+      logs.WARNING,
+      'data.epochs holds only on average over the sites, because islands can idle'
+      ' only with the default preset, sync.adopt, sync.stop and sync.shards',
+    )

@@ -11,6 +11,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import invitations
+from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.sites import advertising
 from diloco_jax.run_dir import RunDir
@@ -77,6 +78,8 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
     known.append(who)
   code = user_code.flags(user_code.named(run, user_code.ISLAND_SETTINGS))
   words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
+  if data_check.names_no_text(run):
+    words.append('--config.data.path=THEIR_DATA')
   return (
     f'{name} is island {who.island}. Send them {out} privately; they run\n'
     f'  diloco-jax island {" ".join(words)}'

@@ -330,7 +330,10 @@ def _train_in_virtual_time(run: RunConfig, workdir: pathlib.Path) -> int:
     logs.tell(logs.FAILED, str(error))
     return report.EXIT_CODES[report.FAILED]
   # The run has already printed these warnings.
-  report.tell(workdir, summary | {'divergence': None, 'contributions': ()})
+  report.tell(
+    workdir,
+    summary | {'divergence': None, 'contributions': (), 'site_warnings': ()},
+  )
   return report.EXIT_CODES[summary['status']]
 
 

@@ -10,6 +10,7 @@ import dataclasses
 import json
 import pathlib
 
+from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.data.provenance import Fingerprint
@@ -19,6 +20,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.transport import base as transport
 
 KEY = 'data_fingerprint'
+DEFAULT_CORPUS = 'the default corpus'
 
 
 def is_explicit(run: RunConfig) -> bool:
@@ -26,17 +28,21 @@ def is_explicit(run: RunConfig) -> bool:
   return 'data.path' in run.given or 'data.mixture' in run.given
 
 
+def names_no_text(run: RunConfig) -> bool:
+  """Returns whether a built-in text task would read the demonstration corpus."""
+  is_text = run.task in (tasks.LANGUAGE_MODEL, tasks.MASKED_LANGUAGE_MODEL)
+  return is_text and not (run.data.path or getattr(run.data, 'mixture', ''))
+
+
 def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
   """Reports other data than the run's, as a warning unless it was asked for."""
   if recorded is None or mine.digest == recorded.digest:
     return
   text = f"{who} reads {mine}, which differs from the run's data, {recorded}"
+  if recorded.explicit:  # The run has no data besides that of its sites.
+    text = f'{who} reads {mine}, and another site reads {recorded}'
   if mine.explicit:
-    from diloco_jax.launch.corpus import (
-      preparation,  # `connect` does not need it.
-    )
-
-    preparation.say(text)
+    logs.remark('data', text)
   else:
     logs.tell(logs.WARNING, text)
 
@@ -49,7 +55,7 @@ def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
     logs.tell(
       logs.WARNING,
       f'the data has changed since this run last trained: it was {recorded} '
-      f'and is now {mine}. Training continues at the same position, so samples '
+      f'and is now {mine}. Samples '
       'may be repeated or skipped, and held-out losses are not comparable',
     )
   provenance.record_fingerprint(folder, mine)
@@ -63,7 +69,8 @@ def of_run(workdir: pathlib.Path, offered: Fingerprint) -> Fingerprint | None:
   """
   folder = RunDir(workdir).provenance
   recorded = provenance.fingerprint(folder)
-  if recorded is None or (recorded.explicit and not offered.explicit):
+  is_runs = not offered.explicit and offered.source != DEFAULT_CORPUS
+  if recorded is None or (recorded.explicit and is_runs):
     with contextlib.suppress(OSError):  # A full disk must not stop the run.
       provenance.record_fingerprint(folder, offered)
   return recorded

@@ -9,6 +9,7 @@ import numpy as np
 
 from diloco_jax.data import token_cache
 from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.launch.corpus.data_check import DEFAULT_CORPUS
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.display.preparation import Bar
@@ -104,7 +105,7 @@ def prepare(
       say(f'data: {line}')
   for line in text.data_warnings():
     logs.tell(logs.WARNING, line)
-  return Fingerprint(text.fingerprint(), source or 'the default corpus')
+  return Fingerprint(text.fingerprint(), source or DEFAULT_CORPUS)
 
 
 def say(text: str) -> None:

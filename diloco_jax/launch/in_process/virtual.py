@@ -8,6 +8,7 @@ compiled step.
 
 from collections.abc import Callable, Iterator
 import dataclasses
+import functools
 import math
 import pathlib
 import sys
@@ -22,7 +23,6 @@ from diloco_jax.config import shards
 from diloco_jax.config.schema import LaunchOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
-from diloco_jax.data.samples import Lease
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
@@ -30,6 +30,7 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
@@ -48,6 +49,7 @@ from diloco_jax.protocol.settings import FAST_REJOIN
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import SITES
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation.engine import array_backend
@@ -60,6 +62,7 @@ from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.event_log import tape_records
 from diloco_jax.telemetry.event_log.tape_segments import Sealing
@@ -93,16 +96,16 @@ class _Trainer:
     self._unread = m.SampleRange(0, 1, 0, -1)
     self._feed = Feed(iter(()))
     self._batches: Iterator[Any] = self._feed
-    self._lane = 0
 
   def put(self, params: Any) -> Any:
     return self._shared.put(params)
 
   def begin(self, start: m.Start) -> None:
     self._start, self.progress = start, start.progress
-    self._lane = start.samples.lane
     self._island, self._unread = start.island, start.samples
-    self._feed = Feed(iter(self._task.batches('train', Lease(*start.samples))))
+    self._feed = Feed(
+      data_sets.batches(self._task, start.samples, start.shuffle)
+    )
     self._batches = validation.endless(self._feed)
 
   def turn_to(self, samples: m.SampleRange) -> None:
@@ -116,7 +119,7 @@ class _Trainer:
       is_fresh = self.extra is self._fresh
       self._shared.begin(self._start, params, is_fresh=is_fresh)
       self._start = self._fresh = None
-    self._shared.lane, self._shared.progress = self._lane, self.progress
+    self._shared.lane, self._shared.progress = self._island, self.progress
     params, loss = self._shared.step(params, batch)
     self.metrics = self._shared.metrics
     self.extra = self._shared.extra
@@ -157,9 +160,10 @@ class _Contents(array_backend.Arrays):
     # Islands with the same settings share one compiled step.
     self._trainers: dict[RunConfig, Trainer] = {}
     self._shared = self._trainer_of(run)
-    start = assembly.initial_params(run, task, workdir)
+    start = self.initial = assembly.initial_params(run, task, workdir)
     narrows = run.sync.revision >= FAST_REJOIN
     super().__init__(planned.partition, lambda: start, narrows)
+    self._sites = sites.Sites()
     where = island_role.devices_text(self._shared)
     # Standard output belongs to the calling program.
     logs.tell(
@@ -196,13 +200,46 @@ class _Contents(array_backend.Arrays):
     task = assembly.own_task(run, self._task)
     return _Trainer(shared, task, shared.extra, shared.batch_rows)
 
+  def evaluate_sites(
+    self, params: PyTree, step: int, now: float, *, final: bool, keeps: bool
+  ) -> None:
+    """Logs the held-out loss of each site's own data, if the run has sites."""
+    run, losses = self._run, {}
+    if not data_sets.has_sites(run) or run.metrics.eval_on == 'evaluator':
+      return
+    writer = recorder.open_metrics(self._workdir, SITES)
+    for index, (own, task) in enumerate(assembly.island_tasks(run, self._task)):
+      key = data_sets.site_key(own, data_sets.describe(own, task), index)
+      if key in losses:
+        continue
+      trainer = self._trainer_of(own)
+      measure = functools.partial(
+        evaluator_role.measure, trainer, task, trainer.put(params)
+      )
+      found = evaluator_role.measure_site(measure, run.metrics, final)
+      row = {'t_s': round(now, 3), 'global_step': step, 'final': final}
+      row |= {'island': index, 'site': key, **evaluator_role.columns(found)}
+      writer.row(**row)
+      self._sites.on_evaluation(row)
+      losses[key] = row[sites.LOSS]
+    writer.close()
+    if keeps and run.checkpoint.every_s:
+      if best_model.suits_sites(self._workdir, losses, self._sites):
+        best_model.keep(self._workdir, params, step, losses)
+
   def evaluate(
     self,
     params: Any,
     export_to: pathlib.Path | None,
     step: int = 0,
     keeps: bool = False,
+    now: float = 0.0,
   ) -> dict[str, float]:
+    self.evaluate_sites(
+      params, step, now, final=export_to is not None, keeps=keeps
+    )
+    if self._sites.losses and assembly.has_only_sites(self._run):
+      return {}
     placed = self._shared.put(params)
     state = None
     if export_to is not None:
@@ -215,7 +252,7 @@ class _Contents(array_backend.Arrays):
     measured = evaluator_role.measure(
       self._shared, self._task, placed, tokens_max, state=state
     )
-    if keeps and self._run.checkpoint.every_s:
+    if keeps and self._run.checkpoint.every_s and not self._sites.losses:
       best_model.offer(self._workdir, params, step, measured['loss'])
     return measured
 
@@ -359,6 +396,8 @@ class _Folder(Observer):
     global_step = world.syncer.state.global_step
     found = self._evaluate(world.syncer.contents.store, final)
     self._evaluated_step = global_step
+    if not found:
+      return
     self._evaluations.row(
       t_s=round(self._now, 3),
       global_step=global_step,
@@ -412,10 +451,13 @@ def _configured(
     for k in range(run.places)
     if data_check.is_explicit(overrides.of_island(run, k))
   )
+  islands = assembly.island_tasks(run, task) if data_sets.reader(task) else []
+  islands += [(run, task)] * (run.places - len(islands))
   return dataclasses.replace(
     virtual_conditions.applied(scenario_of(planned), planned),
     borrows=assembly.borrows(run, task),
     own_data=own_data if planned.settings.pools else (),
+    data=tuple(data_sets.describe(*x) for x in islands),
     faults=faults,
   )
 
@@ -459,6 +501,10 @@ def run_in_virtual_time(
   opened = prepare.new_run(planned.run, task, workdir, params)
   with opened as folder, reported(workdir):
     contents = _Contents(planned, task, folder)
+    if evaluate:
+      contents.evaluate_sites(
+        contents.initial, 0, 0.0, final=False, keeps=False
+      )
     observer = _Folder(
       Milestones(planned.run, folder, planned.settings),
       folder,
@@ -467,6 +513,7 @@ def run_in_virtual_time(
         folder if final else None,
         world.syncer.state.global_step,
         keeps=workdir is not None,
+        now=world.kernel.now,
       ),
       evaluate_every or run.metrics.eval_every_steps,
       run.metrics.tensorboard and workdir is not None,
@@ -486,7 +533,12 @@ def run_in_virtual_time(
     own = [host.contents.params for host in world.islands.values()]
     whole = assembly.with_frozen(run, task, folder, params)
     result = collect(folder, whole, own)
-    departures.warn_of_period(folder, result.summary, was_watched=False)
-    for text in summary_lib.island_warnings(result.summary):
-      logs.tell(logs.WARNING, text)
-    return result
+    return _with_warnings(folder, result)
+
+
+def _with_warnings(folder: pathlib.Path, result: RunResult) -> RunResult:
+  """Prints what the syncer of a real run would have warned of."""
+  departures.warn_of_period(folder, result.summary, was_watched=False)
+  for text in summary_lib.island_warnings(result.summary):
+    logs.tell(logs.WARNING, text)
+  return result

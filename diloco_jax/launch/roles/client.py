@@ -247,6 +247,7 @@ class Setup:
 
   samples_per_step: int = 0
   borrows: bool = False  # The loop reads where `Island.turns_to` says.
+  data: m.DataSet | None = None
   seeds_state: bool = False  # It can provide the initial parameters.
   inner: InnerState | None = None  # None: the loop hands over no inner state.
   restored: Restored | None = None  # The checkpoint that it resumes from.
@@ -282,7 +283,7 @@ def new_island(
   restored, journal = setup.restored, setup.journal
   inner = setup.inner or InnerState(None, None, setup.peers)
   own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
-  own['samples_per_step'] = setup.samples_per_step
+  own |= {'samples_per_step': setup.samples_per_step, 'data': setup.data}
   fragments = layout.make_fragments(planned, shardings, setup.peers)
   if placed := setup.placed:
     fragments.wrap(lambda x: placement.PlacedBoundary(x, placed), placed.shapes)

@@ -169,6 +169,22 @@ def measure(
   return {**measured, 'capped': sample.capped}
 
 
+def measure_site(
+  measure_on: Callable[[int], dict[str, float]],
+  metrics: MetricsOptions,
+  final: bool,
+) -> dict[str, float]:
+  """Adds the 'sample_loss', which is on the same tokens in every evaluation."""
+  sample = found = measure_on(metrics.eval_tokens)
+  if (
+    final
+    and sample['capped']
+    and not 0 < metrics.final_eval_tokens <= metrics.eval_tokens
+  ):
+    found = measure_on(metrics.final_eval_tokens)
+  return found | {'sample_loss': sample['loss']}
+
+
 def export_state(
   trainer: Trainer,
   params: PyTree,
@@ -464,7 +480,7 @@ class Evaluation:
   def _keep_if_best(
     self, params: PyTree, step: int, measured: Mapping[str, float]
   ) -> None:
-    if self.keeps_best:
+    if self.keeps_best and not RunDir(self._workdir).site_metrics.exists():
       best_model.offer(self._workdir, params, step, measured['loss'])
 
   def _record(

@@ -14,7 +14,6 @@ import jax
 from diloco_jax.config import metrics as metrics_lib
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
-from diloco_jax.data.samples import Lease
 from diloco_jax.errors import UserError
 from diloco_jax.island import train_loop
 from diloco_jax.island import utilization
@@ -30,6 +29,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import kernels
 from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.roles import client
@@ -44,6 +44,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import FAST_REJOIN
 from diloco_jax.protocol.settings import RECONFIGURED
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -92,6 +93,15 @@ class Context:
   # Whether its data differs from the run's. None: if it has its own source.
   has_own_data: bool | None = None
   may_evaluate: bool = True
+  is_invited: bool = False
+
+  @property
+  def is_site(self) -> bool:
+    """Whether the island reports the held-out loss of its own data."""
+    run = self.run
+    if run.sync.revision < SITES or run.metrics.eval_on == 'evaluator':
+      return False
+    return self.is_invited or data_sets.has_sites(run)
 
 
 @dataclasses.dataclass
@@ -159,8 +169,8 @@ def run_incarnation(context: Context) -> Outcome:
   Raises:
     UserError: the syncer refuses it, or its checkpoints are another run's.
   """
-  if context.may_evaluate and assembly.evaluates_on_island(
-    context.run, context.task
+  if context.may_evaluate and (
+    context.is_site or assembly.evaluates_on_island(context.run, context.task)
   ):
     complete = connection.Complete(context.endpoint, keeps_model=True)
     context = dataclasses.replace(
@@ -185,14 +195,12 @@ def run_incarnation(context: Context) -> Outcome:
   parts.write(context.workdir, context.index, island, context.clock)
   island.log_to(_metrics(context, trainer))
   with _profiled(context.run, island, context.workdir) as profile:
-    after_step = _after_step(
-      context, profile, _evaluation(context, trainer, island)
-    )
     if not island.should_stop:
       is_fresh = _take_inner_state(trainer, island, inner, found, context.peers)
-      _train(context, trainer, island, found, after_step, is_fresh)
+      _train(context, trainer, island, found, profile, is_fresh)
   context.peers.order(group.STOP, reason=island.stop_reason)
-  island.on_complete = None  # It would keep the trainer's memory alive.
+  # They would keep the trainer's memory alive.
+  island.on_complete = island.on_idle = None
   island.close_log()
   if recorder is not None:
     recorder.close()
@@ -264,7 +272,10 @@ def checked_trainer(
   before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> Trainer:
   """Returns a compiled trainer whose kernel works and whose run will fit."""
-  batch = assembly.first_batch(task)
+  if run.sync.revision >= SITES and data_sets.reader(task):
+    batch = next(data_sets.probe(run, task))
+  else:
+    batch = assembly.first_batch(task)
   trainer, compiled = kernels.compile_step(
     run, task, make, batch, before_compiling
   )
@@ -368,6 +379,7 @@ def _made(
     setup=client.Setup(
       samples_per_step=trainer.batch_rows,
       borrows=_shares_data(context, planned),
+      data=data_sets.describe(context.run, context.task),
       inner=inner,
       restored=restored,
       journal=recorder,
@@ -386,6 +398,17 @@ def _shares_data(context: Context, planned: assembly.Layout) -> bool:
   is_own = context.has_own_data
   if is_own is None:
     is_own = data_check.is_explicit(context.run)
+  if data_sets.reader(context.task):
+    if context.run.sync.revision >= SITES:
+      return True
+    if is_own and context.run.lanes > 1:
+      logs.tell(
+        logs.WARNING,
+        f'{_name(context.index)} skips some of its rows and repeats others, because'
+        f' a run of sync.revision={context.run.sync.revision} divides all data into'
+        f' {context.run.lanes} shards. To read every row, start a new run with'
+        ' init_from set to this one',
+      )
   if is_own and planned.settings.pools:
     return False
   return assembly.borrows(context.run, context.task)
@@ -458,6 +481,7 @@ def _evaluation(
   """Returns what evaluates the global model after a step, if that is due."""
   if not isinstance(context.endpoint, attachments.Sender):
     return lambda: None
+  data = data_sets.describe(context.run, context.task)
   schedule = island_evaluation.Schedule(
     context.run,
     context.task,
@@ -467,34 +491,22 @@ def _evaluation(
     peers=context.peers,
     on_progress=context.on_step,
     should_leave=context.should_leave,
+    site=data_sets.site_key(context.run, data, island.index) * context.is_site,
   )
   island.on_complete = schedule.finish
+  schedule.begin()
   return schedule.after_step
 
 
-def _after_step(
-  context: Context,
-  profile: Profile | None,
-  evaluate: Callable[[], None] = lambda: None,
-) -> Callable[[Island, feed.Feed], None]:
-  """What is done after each step, besides training."""
-
-  def after_step(island: Island, batches: feed.Feed) -> None:
-    del batches
-    if profile is not None:
-      profile.before_step(island.finished_step)
-    context.on_step()
-    if not island.should_stop:
-      evaluate()
-    reason = context.should_leave()
-    if reason and not island.should_stop:
-      island.leave(reason)
-    if not island.should_stop:
-      context.peers.order(
-        group.GO_ON, samples=island.turns_to, progress=island.run_progress
-      )
-
-  return after_step
+def _release(context: Context, island: Island) -> None:
+  """Leaves the run if that is due, or else lets all processes take a step."""
+  reason = context.should_leave()
+  if reason and not island.should_stop:
+    island.leave(reason)
+  if not island.should_stop:
+    context.peers.order(
+      group.GO_ON, samples=island.turns_to, progress=island.run_progress
+    )
 
 
 _ENTRIES = {
@@ -570,12 +582,29 @@ def _train(
   trainer: Trainer,
   island: Island,
   found: Found | None,
-  after_step: Callable[[Island, feed.Feed], None],
+  profile: Profile | None,
   is_fresh: bool,
 ) -> None:
   _say_how(island, found)
+
+  def between_steps() -> None:
+    context.on_step()
+    if not island.should_stop:
+      evaluate()
+
+  def after_step(island: Island, _: feed.Feed) -> None:
+    if profile is not None:
+      profile.before_step(island.finished_step)
+    between_steps()
+    _release(context, island)
+
   try:
-    go_on(context.run, context.task, trainer, island, after_step, is_fresh)
+    trainer.begin(island.start, island.params, is_fresh=is_fresh)
+    evaluate = _evaluation(context, trainer, island)
+    island.on_idle = between_steps
+    island.wait_for_samples(trainer.extra)
+    _release(context, island)
+    _take_steps(context.run, context.task, trainer, island, after_step)
   except UserError:
     # The last step may have donated the parameters: there is nothing to save.
     island.leave('failed', saves=False)
@@ -592,10 +621,22 @@ def go_on(
 ) -> None:
   """Train from where the syncer lets this island begin, to the end."""
   trainer.begin(island.start, island.params, is_fresh=is_fresh)
-  lease = Lease(*island.start.samples)
+  _take_steps(run, task, trainer, island, after_step)
+
+
+def _take_steps(
+  run: RunConfig,
+  task: Task,
+  trainer: Trainer,
+  island: Island | Follower,
+  after_step: Callable[[Island, feed.Feed], None] | None = None,
+) -> None:
+  start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
   batches = feed.start(
-    iter(task.batches('train', lease)), run.data.workers, run.data.stall_s
+    data_sets.batches(task, start.samples, start.shuffle),
+    run.data.workers,
+    run.data.stall_s,
   )
   island.data_times = lambda: DataTimes(
     batches.wait_s, batches.work_s, batches.restarts
@@ -661,5 +702,7 @@ def follow(
     if follower.given is not None:
       trainer.exchange(state_shapes(trainer)[1])  # Frees the old one.
       trainer.extra, follower.given = follower.given, None
-    go_on(run, task, trainer, follower, is_fresh=follower.is_fresh)
+    trainer.begin(follower.start, follower.params, is_fresh=follower.is_fresh)
+    follower.wait_for_samples(trainer.extra)
+    _take_steps(run, task, trainer, follower)
   return follower.stop_reason

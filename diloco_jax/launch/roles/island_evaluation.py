@@ -1,12 +1,14 @@
 """An island evaluates the global model on its own devices, between two steps.
 
 Its anchors are the model that an evaluator would hold. The syncer lets one island
-do this, and another one when that has left.
+do this, and another one when that has left. Where sites have their own data, it
+lets one island of each site.
 """
 
 from collections.abc import Callable, Iterator
 from concurrent import futures
 import contextlib
+import functools
 import json
 import threading
 import time
@@ -25,6 +27,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.transport import attachments
 
 
@@ -71,7 +74,11 @@ class Schedule:
     peers: group.Peers,
     on_progress: Callable[[], None],
     should_leave: Callable[[], str],
+    site: str = '',
   ):
+    self._site = site
+    self._first_loss: float | None = None  # Of the site.
+    self._is_over = False
     self._metrics, self._limits = run.metrics, run.sync.limits
     self._task, self._trainer, self._island = task, trainer, island
     self._sender, self._peers = sender, peers
@@ -98,12 +105,21 @@ class Schedule:
       metrics, cost_s
     )
 
+  def begin(self) -> None:
+    """Evaluates the model that a site starts with, unless the syncer has that."""
+    if self._site:
+      with self._paused():
+        try:
+          self._first_loss = float(self._ask(attachments.SITE, self._site))
+        except ValueError:
+          self._evaluate(final=False)
+
   def after_step(self) -> None:
     """Evaluates if that is due, and the syncer has chosen this island."""
     if self._claim is None:
       if not self._sending.is_alive() and self._is_due():
         self._claim = self._sender.post(
-          self._island.index, attachments.CLAIM, ''
+          self._island.index, attachments.CLAIM, self._site
         )
     elif self._claim.done():
       is_chosen, self._claim = not self._claim.result(), None
@@ -115,8 +131,11 @@ class Schedule:
   def finish(self) -> None:
     """Does the final evaluation, for which the syncer waits."""
     with self._paused():
+      self._is_over = True
       self._wait_for_sending()
-      if not self._should_leave() and not self._ask(attachments.CLAIM, ''):
+      if not self._should_leave() and (
+        self._site or not self._ask(attachments.CLAIM, '')
+      ):
         self._evaluate(final=True)
         self._wait_for_sending()
 
@@ -155,20 +174,45 @@ class Schedule:
     if abandons:
       raise _AbandonedError
 
-  def _evaluate(self, *, final: bool) -> None:
-    trainer, metrics, began = self._trainer, self._metrics, time.monotonic()
-    tokens = metrics.final_eval_tokens if final else metrics.eval_tokens
-    step, model = self._island.global_model()
-    logs.remark('evaluation', f'evaluating the global model of step {step}')
+  def _measure(self, model: PyTree, tokens: int) -> dict[str, float]:
+    trainer = self._trainer
     given = self._peers.give(
       named.named(model), named.leaves_by_name(trainer.param_shardings)
     )
     self._peers.order(group.EVALUATE, given=given, tokens=tokens)
-    measured = evaluator_role.measure(
+    return evaluator_role.measure(
       trainer, self._task, trainer.put(model), tokens, between=self._between
     )
+
+  def _tell(self, step: int, loss: float, final: bool) -> None:
+    first, who = self._first_loss, f'island {self._island.index}'
+    self._first_loss = loss if first is None else first
+    before = '' if first is None else f' (it began at {first:.4f})'
+    logs.remark(
+      'evaluation', f'{who}: held-out loss {loss:.4f} at step {step}{before}'
+    )
+    if (
+      final
+      and first is not None
+      and (text := sites.worsening(who, first, loss))
+    ):
+      logs.tell(logs.WARNING, text)
+
+  def _evaluate(self, *, final: bool) -> None:
+    metrics, began = self._metrics, time.monotonic()
+    step, model = self._island.global_model()
+    logs.remark('evaluation', f'evaluating the global model of step {step}')
+    measure = functools.partial(self._measure, model)
+    if self._site:
+      measured = evaluator_role.measure_site(measure, metrics, final)
+      self._tell(step, measured['sample_loss'], final)
+    else:
+      measured = measure(
+        metrics.final_eval_tokens if final else metrics.eval_tokens
+      )
     row: dict[str, object] = {x: measured.pop(x) for x in ('tokens', 'capped')}
     row |= {'global_step': step, 'final': final, 'metrics': measured}
+    row |= {'site': self._site} if self._site else {}
 
     def send() -> None:
       if (
@@ -176,7 +220,9 @@ class Schedule:
         == attachments.SEND_VALUES
       ):
         for k, x in enumerate(jax.tree.leaves(model)):
-          if self._ask(attachments.VALUE, str(k), x):
+          # A site's uplink may be too slow for the end of the run to wait.
+          is_late = self._site and self._is_over and not final
+          if is_late or self._ask(attachments.VALUE, str(k), x):
             break
       self._ended_at = time.monotonic()
       self._cost_s = self._ended_at - began

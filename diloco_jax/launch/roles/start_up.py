@@ -8,6 +8,8 @@ import pathlib
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import data_check
@@ -58,6 +60,11 @@ def prepare_data(
   """
   if not (mine := preparation.prepare(task, on_progress)):
     return None
+  if run.counts_epochs and mine.source == data_check.DEFAULT_CORPUS:
+    fix = "pass --config.data.path with this island's data"
+    raise UserError(
+      [Problem('data.path', 'nothing, in a run with data.epochs', '', fix)]
+    )
   mine = mine._replace(explicit=data_check.is_explicit(run))
   theirs = recorded(mine)
   data_check.compare(who, mine, theirs)

@@ -22,6 +22,7 @@ from diloco_jax.launch.sites import restoring
 from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
+from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import state as s
@@ -37,6 +38,7 @@ from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.store import NotFiniteError
 from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.telemetry.jsonl import Row
 from diloco_jax.transport import base as transport
 
 ROW_EVERY_S = 1.0
@@ -84,7 +86,7 @@ class Syncer:
     workdir = RunDir(workdir).shard(shard).root
     self._planned = planned
     self._clock, self._alive = clock, alive
-    self._endpoint = endpoint = self._collecting(endpoint, tensorboard)
+    self._endpoint = endpoint = self._collecting(endpoint, tensorboard, on_line)
     self._pace = Pace(planned.settings.fragments)
     self._recorder = self._open_log(RunDir(workdir).syncer_tape, on_line)
     self._metrics = open_metrics(workdir, SYNCER, tensorboard)
@@ -114,7 +116,10 @@ class Syncer:
     self._driver.post = self._loop.post
 
   def _collecting(
-    self, endpoint: transport.Endpoint, tensorboard: bool
+    self,
+    endpoint: transport.Endpoint,
+    tensorboard: bool,
+    on_line: Callable[[Row], None] | None,
   ) -> Collector:
     return Collector(
       endpoint,
@@ -122,6 +127,7 @@ class Syncer:
       assembly.param_shapes(self._task, self._planned.run.seed),
       self._clock,
       lambda: open_metrics(self._workdir, EVALUATOR, tensorboard),
+      on_line=on_line,
       keeps_best=self._planned.run.checkpoint.every_s > 0,
     )
 
@@ -153,6 +159,8 @@ class Syncer:
     )
     now = self._recorder.begin(fields)
     self._loop.begin(machine.begin, now)
+    if self.state.incarnation > 1 and self.state.settings.revision == POOLING:
+      self._loop.feed(a.GuardsUpgraded(self._clock.now()))
     alive = None
     if self._alive is not None:
       alive = heartbeat.Heartbeat(self._alive)
@@ -263,6 +271,7 @@ def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
     'participating': sum(x.participating for x in live),
     'tokens': token_params // sum(state.settings.sizes),
     'ending': int(state.is_ending),
+    **({'steps': state.length} if state.steps_left is not None else {}),
   }
 
 

@@ -133,7 +133,7 @@ def prepare(
   if run.launch.runtime != 'threads' if has_islands else run.sync.shards > 1:
     user_code.check_importable(paths)
   user_code.load(paths)
-  run = settling.settled(run, workdir, task)
+  run = settling.settled(run, workdir, task, has_islands=has_islands)
   task = task or assembly.make_task(run, None if has_islands else workdir)
   task_object.check_same(task, workdir)
   shapes = assembly.param_shapes(task, run.seed)
@@ -157,7 +157,7 @@ def prepare(
   _check_before_data(checks, task if has_islands and not by_ray else None)
   data = None
   if has_islands and not by_ray:  # Islands elsewhere may have other files.
-    data = _prepare_data(run, task)
+    data = _prepare_data(run, task, workdir)
     assembly.check_data(run, task)
   elif has_islands and not run.launch.ray_address:  # It is this machine.
     assembly.check_batch(run, task)
@@ -191,17 +191,22 @@ def _check_before_data(
     raise
 
 
-def _prepare_data(run: RunConfig, task: Task) -> Fingerprint | None:
+def _prepare_data(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> Fingerprint | None:
   """Tokenizes the text of every island, and returns the run's fingerprint."""
   is_remade = type(task) is assembly.TASKS.get(run.task)
   task = assembly.own_task(run, task) if is_remade else task
   data = preparation.prepare(task)
-  settling.tell_epochs(run, task)
   if is_remade or extensions.is_path(run.task):
     islands = (overrides.of_island(run, k) for k in range(run.island_count))
     distinct = {x.data: x for x in islands if data_check.is_explicit(x)}
     for own in distinct.values():
       preparation.prepare(assembly.make_task(own))
+  if not RunDir(
+    workdir
+  ).config.exists():  # Else only the syncer can count them.
+    settling.tell_epochs(run, task)
   return data
 
 
@@ -224,7 +229,7 @@ def in_threads(
   assembly.warn_of_ignored_settings(run, task)
   unused_settings.warn(run, task)
   departures.tell_at_start(asked, planned)
-  data = _prepare_data(run, task)
+  data = _prepare_data(run, task, workdir)
   return _open(planned, task, workdir, True, run_id, params, data)
 
 
@@ -319,7 +324,7 @@ def new_run(
     unused_settings.warn(run, task)
     params = _fitted(run, task, params)
     _check_is_new(folder)  # First, because taking the lock writes to it.
-    data = _prepare_data(run, task)
+    data = _prepare_data(run, task, folder)
     with contextlib.ExitStack() as locked:
       with _told(folder):
         locked.callback(Lock(folder).release)

@@ -12,6 +12,7 @@ from diloco_jax.launch.cluster import fault_injection
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import report
 from diloco_jax.telemetry.event_log import tape as tape_lib
@@ -35,11 +36,15 @@ def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
     for line in tape_lib.iterate_recent(RunDir(workdir).syncer_tape)
     if line['kind'] == 'exported'
   ]
-  if not ended or run.steps > ended[-1]['steps']:
+  epochs = getattr(run.data, 'epochs', 0)
+  key, wanted = (
+    ('epochs', epochs) if run.counts_epochs else ('steps', run.steps)
+  )
+  if not ended or wanted > ended[-1].get(key, 0):
     return ''
   return (
     f'the run in {workdir} is complete: {ended[-1]["global_step"]} global '
-    'steps; to continue it, raise --config.steps'
+    f'steps; to continue it, raise --config.{"data.epochs" if epochs else "steps"}'
   )
 
 
@@ -101,6 +106,8 @@ def tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:
     text = f'{value:.4g}' if isinstance(value, float) else str(value)
     parts.append(f'{key} {text}')
   logs.tell('summary', ', '.join(parts), {key: summary[key] for key in shown})
+  for row in summary.get('sites', ()):
+    logs.tell('site', sites.describe(row), row)
   for text in summary_lib.caveats(summary):
     logs.tell(logs.WARNING, text)
   for name, x in summary.get('chaos', {}).get('criteria', {}).items():

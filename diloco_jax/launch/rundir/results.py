@@ -44,8 +44,10 @@ def collect(
   own = [jax.device_get(x) for x in islands if x is not None]
   summary = summary_lib.summarize(folder, 'ok')
   summary_lib.write_summary(folder, summary)
-  if summary['divergence']:
-    logs.tell(logs.WARNING, summary['divergence'])
+  for text in filter(
+    None, [summary['divergence'], *summary.get('site_warnings', ())]
+  ):
+    logs.tell(logs.WARNING, text)
   mean = _mean(own) if own else None
   return stored(folder, params)._replace(summary=summary, islands_mean=mean)
 

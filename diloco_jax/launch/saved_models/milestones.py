@@ -63,7 +63,7 @@ class Milestones:
     A milestone at the end of the run is left to `finish`, so that it includes
     the final merges.
     """
-    if state.phase != s.OPEN or state.global_step >= state.settings.steps:
+    if state.phase != s.OPEN or state.global_step >= state.length:
       return 0
     return self._reach(state.global_step)
 
@@ -88,7 +88,7 @@ class Milestones:
 
   def finish(self, state: s.SyncerState, store: Store) -> None:
     """Keeps a milestone that the export has reached, and waits for the disk."""
-    self.keep(self._reach(min(state.global_step, state.settings.steps)), store)
+    self.keep(self._reach(min(state.global_step, state.length)), store)
     written = threading.Event()
     self._writer.submit(written.set)
     written.wait()

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 import functools
 import json
+import math
 import pathlib
 import shutil
 
@@ -14,11 +15,15 @@ from diloco_jax.launch.saved_models import best_model
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import SITES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.storage import arrays as arrays_lib
 from diloco_jax.storage import structure
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.transport import attachments
 from diloco_jax.transport import base as transport
@@ -38,13 +43,17 @@ class _Candidate:
   """A new best model, which goes to disk as its tensors arrive."""
 
   def __init__(
-    self, workdir: pathlib.Path, shapes: PyTree, step: int, loss: float
+    self,
+    workdir: pathlib.Path,
+    shapes: PyTree,
+    step: int,
+    losses: dict[str, float],
   ):
     self._folder = RunDir(workdir).incoming
     self._folder.mkdir(parents=True, exist_ok=True)
     self._shapes, self._structure = jax.tree.flatten(shapes)
     self._keep = functools.partial(
-      best_model.offer, workdir, step=step, loss=loss
+      best_model.keep, workdir, step=step, losses=losses
     )
     self._leaves: list[arrays_lib.Lazy] = []
 
@@ -75,15 +84,25 @@ class Collector(transport.Wrapper):
     clock: Clock,
     open_metrics: Callable[[], MetricsWriter],
     keeps_best: bool,
+    on_line: Callable[[jsonl.Row], None] | None = None,
   ) -> None:
     super().__init__(inner)
     self._workdir, self._shapes, self._clock = workdir, shapes, clock
     self._open_metrics = open_metrics
     self._keeps_best = keeps_best
-    self._chosen = ''  # The connection of the island that evaluates.
-    self._has_final = False
-    self._candidate: _Candidate | None = None
-    self._metrics: MetricsWriter | None = None
+    self._on_line = on_line
+    # The connection that evaluates for each site, or for the run under ''.
+    self._chosen: dict[str, str] = {}
+    self._finished: set[str] = (
+      set()
+    )  # Sites that have evaluated the final model.
+    self._losses: dict[
+      str, float
+    ] = {}  # Since the best model was last decided.
+    self._step = 0  # Of the newest of those.
+    self._sites = sites.read(workdir)
+    self._candidates: dict[str, _Candidate] = {}  # At most one, by its sender.
+    self._metrics: dict[str, MetricsWriter] = {}
     self._pool = futures.ThreadPoolExecutor(1, 'attachments')
 
   def send(
@@ -111,8 +130,10 @@ class Collector(transport.Wrapper):
     return passed
 
   def _forget(self, peer: str) -> None:
-    if peer == self._chosen and not self._has_final:
-      self._chosen, self._candidate = '', None
+    self._chosen = {
+      k: x for k, x in self._chosen.items() if x != peer or k in self._finished
+    }
+    self._candidates.pop(peer, None)
 
   def _answer(
     self, peer: str, message: m.Attachment, payload: transport.Payload
@@ -125,26 +146,63 @@ class Collector(transport.Wrapper):
       elif kind == attachments.STATE:
         self._keep_state(text, arrays)
       elif kind == attachments.METRICS:
-        step, loss = self._record(message.island, sent := json.loads(text))
-        self._has_final |= peer == self._chosen and bool(sent['final'])
-        if (
-          peer == self._chosen
-          and self._keeps_best
-          and loss < best_model.kept_loss(self._workdir)
-        ):
-          self._candidate = _Candidate(self._workdir, self._shapes, step, loss)
-          answer = attachments.SEND_VALUES
-      elif kind == attachments.CLAIM and self._chosen in ('', peer):
-        self._chosen = peer
-      elif (
-        kind == attachments.VALUE and peer == self._chosen and self._candidate
-      ):
-        self._candidate.add(int(text), arrays[0])
+        answer = self._compare(
+          peer, self._record(message.island, json.loads(text))
+        )
+      elif kind == attachments.SITE:
+        self._chosen.setdefault(text[:_NAME_MAX], peer)
+        first = self._sites.first_loss(text)
+        answer = '' if math.isnan(first) else str(first)
+      elif kind == attachments.CLAIM:
+        if self._chosen.setdefault(text[:_NAME_MAX], peer) != peer:
+          answer = attachments.ASK_AGAIN
+      elif kind == attachments.VALUE and peer in self._candidates:
+        self._candidates[peer].add(int(text), arrays[0])
       else:
         answer = attachments.ASK_AGAIN
     except Exception as error:  # Whatever an island sends, the run goes on.
       answer = f'{kind} not accepted: {error}'
     self.send(peer, m.Receipt(message.number, answer[:1000]))
+
+  def _compare(self, peer: str, row: jsonl.Row) -> str:
+    """Asks for the evaluated model if it is the best one for all present sites."""
+    site, self._step = row.get('site', ''), row['global_step']
+    if site and row['final']:
+      self._chosen[site] = peer
+    if self._chosen.get(site) != peer or (site and not self._step):
+      return ''
+    if row['final']:
+      self._finished.add(site)
+    if not site:
+      losses = {'': row['eval_loss']}
+      is_best = not self._sites.losses and losses[''] < best_model.kept_loss(
+        self._workdir
+      )
+    else:
+      self._losses[site] = row[sites.LOSS]
+      waiting = (
+        self._chosen.keys() - {''} - (self._finished or self._losses.keys())
+      )
+      if waiting or (row['final'] and self._has_export()):
+        return ''
+      losses, self._losses = self._losses, {}
+      is_best = best_model.suits_sites(self._workdir, losses, self._sites)
+    if not (is_best and self._keeps_best):
+      return ''
+    self._candidates = {
+      peer: _Candidate(self._workdir, self._shapes, self._step, losses)
+    }
+    return attachments.SEND_VALUES
+
+  def _has_export(self) -> bool:
+    """Returns whether the syncer writes the whole final model itself."""
+    return not RunDir(self._workdir).shards.exists()
+
+  def _keep_final(self) -> None:
+    losses = {k: x for k, x in self._losses.items() if k in self._finished}
+    if losses and self._keeps_best and self._has_export():
+      if best_model.suits_sites(self._workdir, losses, self._sites):
+        best_model.keep(self._workdir, None, self._step, losses)
 
   def _keep_state(self, text: str, arrays: Sequence[np.ndarray]) -> None:
     shapes, positions = structure.from_json(text)
@@ -152,15 +210,14 @@ class Collector(transport.Wrapper):
     values = map(unpacked, (arrays[k] for k in positions), leaves)
     model_state.save_reported(self._workdir, jax.tree.unflatten(tree, values))
 
-  def _record(self, island: int, sent: PyTree) -> tuple[int, float]:
+  def _record(self, island: int, sent: PyTree) -> jsonl.Row:
     step = min(abs(int(sent['global_step'])), 2**53)
     metrics = {scalars.EVAL + k: float(x) for k, x in sent['metrics'].items()}
     if len(metrics) > _METRICS_MAX or max(map(len, metrics)) > _NAME_MAX:
       raise ValueError(
         f'more than {_METRICS_MAX} metrics, or a name of more than {_NAME_MAX} characters'
       )
-    self._metrics = self._metrics or self._open_metrics()
-    self._metrics.row(
+    row: jsonl.Row = dict(
       t_s=round(self._clock.now(), 3),
       global_step=step,
       **{'eval_loss': metrics['eval_loss'], 'eval_accuracy': None} | metrics,
@@ -172,10 +229,24 @@ class Collector(transport.Wrapper):
       },
       island=island,
     )
-    return step, metrics['eval_loss']
+    who = SITES if 'site' in sent else EVALUATOR
+    if who == SITES:
+      row['site'] = str(sent['site'])[:_NAME_MAX]
+      self._sites.on_evaluation(row)
+    if who not in self._metrics:
+      self._metrics[who] = (
+        MetricsWriter(RunDir(self._workdir).site_metrics)
+        if who == SITES
+        else self._open_metrics()
+      )
+    self._metrics[who].row(**row)
+    if self._on_line is not None:
+      self._on_line({**row, 'kind': 'eval'})
+    return row
 
   def close(self) -> None:
     self._pool.shutdown()
-    if self._metrics is not None:
-      self._metrics.close()
+    self._keep_final()
+    for writer in self._metrics.values():
+      writer.close()
     self._inner.close()

@@ -63,6 +63,15 @@ def _label(name: str, settings: Settings) -> str:
   return ', '.join(filter(None, parts)) or 'config'
 
 
+def choose_length(config: ConfigDict, settings: Settings) -> None:
+  """Lets `steps` or `data.epochs` in `settings` replace the other in `config`."""
+  if settings.get('data.epochs'):
+    if 'steps' not in settings:
+      config.steps = config_lib.default_config().steps
+  elif 'steps' in settings and 'epochs' in config.data:
+    config.data.epochs = 0.0
+
+
 def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
   config = copy.deepcopy(base)
   types = config_lib.leaf_types(config)
@@ -78,6 +87,7 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
     except (TypeError, ValueError) as e:
       expected = f'a value of type {types[path].__name__}'
       raise UserError([Problem(where, repr(value), expected, '')]) from e
+  choose_length(config, settings)
   config.seed, config.launch.runtime = seed, 'virtual'
   if not config.metrics.eval_every_steps:
     config.metrics.eval_every_steps = max(1, config.steps // EVALUATIONS)
@@ -140,6 +150,8 @@ def with_equal_tokens(
       if run.folder not in failed:
         batch = other.config.data.batch * other.config.islands
         usual, steps = _equivalent_steps(root / run.folder, batch)
+        if other.config.data.get('epochs') and run.config.launch.unequal:
+          usual = 0  # The baseline's epochs would be those of other data.
         if abs(steps - usual) > max(_DRAIN_STEPS, _TOKENS_TOLERANCE * usual):
           other = _with_steps(other, max(1, round(float(f'{steps:.3g}'))))
       needed.setdefault(other.folder, other)
@@ -149,10 +161,10 @@ def with_equal_tokens(
 
 def _with_steps(baseline: Run, steps: int) -> Run:
   settings = {**baseline.settings, 'steps': steps}
-  config = copy.deepcopy(baseline.config)
-  if 'epochs' in config.data:
-    config.data.epochs = 0.0
-  made = _made(config, _label(BASELINE, settings), settings, baseline.seed)
+  settings.pop('data.epochs', None)
+  made = _made(
+    baseline.config, _label(BASELINE, settings), settings, baseline.seed
+  )
   return made._replace(is_added=True)
 
 

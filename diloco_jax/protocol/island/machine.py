@@ -96,6 +96,7 @@ def _hello(turn: Turn) -> None:
       global_step=state.saved_global_step,
       samples_per_step=state.samples_per_step,
       borrows=state.borrows,
+      data=state.data,
       given=state.given,
       keeps_inner_state=state.keeps_inner_state,
     )
@@ -118,7 +119,11 @@ def _on_timer(turn: Turn, name: str) -> None:
       _hello(turn)
   elif name == 'checkpoint':
     turn.set(save_due=True)
+  elif name == 'step':
+    pass  # Any event makes a waiting training loop ask for its plan again.
   elif name == 'report':
+    if state.state == m.IDLE and turn.now - state.boundary_at > state.lease_s:
+      turn.set(state=m.TRAINING)  # The loop hangs, so the lease is to expire.
     if turn.now - state.reported_at >= state.report_every_s:
       turn.report()
     turn.act(a.SetTimer('report', turn.now + state.report_every_s))
@@ -365,7 +370,7 @@ def _on_steps_finished(turn: Turn, event: a.StepsFinished) -> None:
     newest_step_s=event.step_time_s,
     call_steps=event.call_steps if turn.settings.revision >= POOLING else 1,
     loss=event.loss,
-    state=m.WAITING if state.state == m.WAITING else m.TRAINING,
+    state=state.state if state.state in (m.WAITING, m.IDLE) else m.TRAINING,
     has_inner_state=state.keeps_inner_state,
   )
   turn.report()

@@ -7,6 +7,8 @@ from diloco_jax.protocol.island.turn import Turn
 def on_start(turn: Turn, progress: m.Progress) -> None:
   """Assumes equal islands until the syncer has measured them."""
   state, steps = turn.state, turn.settings.steps
+  if turn.settings.epochs and progress.fraction:
+    steps = max(1, round(progress.step / progress.fraction))
   pace = m.Pace(
     island=state.island,
     incarnation=state.incarnation,
@@ -15,6 +17,7 @@ def on_start(turn: Turn, progress: m.Progress) -> None:
     progress=progress,
     per_step=m.Progress(1.0, 1 / steps),
     steps=steps,
+    epochs=turn.settings.epochs,
   )
   turn.set(pace=pace, progress=progress)
 
@@ -23,7 +26,11 @@ def on_pace(turn: Turn, pace: m.Pace) -> None:
   old = turn.state.pace
   if old is None or pace.step < old.step:
     return
-  if turn.state.rolled_back or pace.steps > old.steps:
+  if (
+    turn.state.rolled_back
+    or pace.steps > old.steps
+    or (pace.epochs and pace.steps != old.steps)
+  ):
     turn.set(progress=pace.progress, rolled_back=False)
   turn.set(pace=pace)
 

@@ -144,6 +144,14 @@ class IslandState(Record):
   pace: m.Pace | None = None  # The syncer's last word on the run's progress.
   progress: m.Progress = m.Progress(0.0, 0.0)  # At the last boundary.
   rolled_back: bool = False  # The model has lost merges since `pace`.
+  data: m.DataSet | None = None
+  boundary_at: float = 0.0  # When the training loop last asked for a plan.
+  stepped_at: float = 0.0  # When it was last told to take a step.
+
+  @property
+  def epochs(self) -> float:
+    """The passes over its data that end the run, or 0."""
+    return (self.pace or self.settings).epochs
 
   @property
   def is_quarantined(self) -> bool:
@@ -188,6 +196,7 @@ def restored(
   nonce: str,
   samples_per_step: int = 0,
   borrows: bool = False,
+  data: m.DataSet | None = None,
 ) -> IslandState:
   """The state of an island that comes back from its own checkpoint."""
   state = initial(
@@ -199,6 +208,7 @@ def restored(
     has_inner_state=True,
     samples_per_step=samples_per_step,
     borrows=borrows,
+    data=data,
   )
   held = tuple(
     Held(anchor=version, digest=digest, step0=step0, tokens0=tokens0)
@@ -222,6 +232,7 @@ def initial(
   samples_per_step: int = 0,
   borrows: bool = False,
   keeps_inner_state: bool = True,
+  data: m.DataSet | None = None,
 ) -> IslandState:
   """The state before anything has happened."""
   return IslandState(
@@ -240,4 +251,5 @@ def initial(
     samples_per_step=samples_per_step,
     borrows=borrows,
     keeps_inner_state=keeps_inner_state,
+    data=data,
   )

@@ -19,8 +19,35 @@ def begin(turn: Turn, start: m.Start) -> m.Start:
   state = turn.state
   own = state.account.ranges or (start.samples,)
   account = sample_ranges.Account(state.samples_per_step, state.boundary, own)
-  turn.set(account=account._replace(offers=state.account.offers))
-  return dataclasses.replace(start, samples=own[0])
+  turn.set(
+    account=account._replace(offers=state.account.offers, data=state.data),
+    stepped_at=turn.now,
+  )
+  first = own[0] if own[0].lane >= 0 else start.samples._replace(lane=0)
+  return dataclasses.replace(
+    start, samples=first, idle=_lacks_samples(turn.state)
+  )
+
+
+def _lacks_samples(state: i.IslandState) -> bool:
+  return bool(state.data) and not state.account.steps_left(
+    state.boundary, state.epochs
+  )
+
+
+def _idles(turn: Turn) -> bool:
+  """Returns whether the next step has to wait for its samples or for its time."""
+  state = turn.state
+  if _lacks_samples(state):
+    return True
+  due_at = state.stepped_at + (state.pace.interval_s if state.pace else 0.0)
+  if turn.now < due_at - 1e-6:
+    turn.act(a.SetTimer('step', due_at))
+    return True
+  turn.set(stepped_at=turn.now)
+  if state.state == m.IDLE:  # The first step may have to be compiled.
+    turn.set(state=m.TRAINING if state.newest_step_s else m.COMPILING)
+  return False
 
 
 def on_offer(turn: Turn, offer: m.Offer) -> None:
@@ -47,6 +74,8 @@ def _is_readable(turn: Turn, x: m.SampleRange) -> bool:
   if not turn.state.borrows or batch <= 0 or x.begin < 0:
     return False
   whole = x.is_open or (x.begin < x.end and (x.end - x.begin) % batch == 0)
+  if turn.state.data:
+    return x == sample_ranges.NO_LANE or (whole and 0 <= x.lane < x.lanes)
   return whole and 0 <= x.lane < x.lanes == turn.settings.lanes
 
 
@@ -68,7 +97,7 @@ def next_samples(turn: Turn) -> m.SampleRange | None:
   elif len(account.ranges) == len(before.ranges):
     return None
   turn.set(account=account)
-  return account.ranges[0]
+  return account.ranges[0] if account.ranges[0].lane >= 0 else None
 
 
 GOLDEN = 0.618  # its multiples, modulo 1, keep apart from each other
@@ -77,7 +106,7 @@ GOLDEN = 0.618  # its multiples, modulo 1, keep apart from each other
 def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
   state = turn.state
   assert step >= state.boundary and tokens >= state.tokens
-  turn.set(boundary=step, tokens=tokens, closing=last)
+  turn.set(boundary=step, tokens=tokens, closing=last, boundary_at=turn.now)
   if state.phase != i.TRAINING:
     turn.act(a.StepPlan(step=step, wait=True))
     return
@@ -107,21 +136,27 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
     if state.boundary < state.budget_step <= step:
       turn.set(draining=True)  # The syncer may be away, or may overrule this.
     wait = turn.state.draining or last
+  samples = next_samples(turn)
+  idles = bool(state.data) and not wait and _idles(turn)
   turn.act(
     a.StepPlan(
       step=step,
       adopt=adopt,
       capture=capture,
-      wait=wait,
+      wait=wait or idles,
       donate=donate,
       save=save,
-      samples=next_samples(turn),
+      samples=samples,
       progress=progress.advance(turn),
     )
   )
   for order in capture:
     turn.act(a.Encode(fragment=order.fragment, capture=order.capture))
-  if turn.settings.mode != FREE:
+  if idles:
+    turn.set(state=m.IDLE, waiting_slot=-1)
+    if adopt or capture or state.state != m.IDLE:
+      turn.report()
+  elif turn.settings.mode != FREE:
     _declare(turn, wait, slot, bool(adopt or capture))
   elif wait:
     _declare(turn, wait, slot, bool(adopt) or last != state.closing)
@@ -144,7 +179,8 @@ def _is_alone(turn: Turn) -> bool:
   """
   state = turn.state
   away_s = 0.0 if state.peer else turn.now - state.lost_at
-  made = state.boundary >= turn.settings.steps
+  made = state.boundary >= turn.settings.steps and not state.epochs
+  made |= state.state == m.IDLE and _lacks_samples(state)
   made |= turn.settings.stops_by_steps and state.state == m.WAITING
   return made and away_s > turn.limits.alone_s
 

@@ -118,7 +118,9 @@ class Turn:
   def expect_budget(self, global_step: int) -> None:
     """Notes by which step this island alone would do the rest of the budget."""
     settings = self.settings
-    if settings.stops_by_steps and settings.shards == 1:
+    if (
+      settings.stops_by_steps and settings.shards == 1 and not self.state.epochs
+    ):
       left = max(1, (settings.steps - global_step) * settings.islands)
       self.set(budget_step=self.state.boundary + left)
 

@@ -4,6 +4,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import RECONFIGURED
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rollback
@@ -68,6 +69,8 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
     )
   if turn.state.is_ending and hello.role == m.ISLAND:
     return 'finished', 'the run is at its end'
+  if hello.data and not _is_usable(turn, hello, hello.data):
+    return 'data', 'an invalid description of its data'
   limit = settings.lanes
   count = settings.fragments
   if len(hello.versions) not in (0, count) or len(hello.digests) != len(
@@ -83,6 +86,17 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
   if hello.role == m.ISLAND and hello.island >= limit:
     return 'index', f'island index {hello.island}, expected below {limit}'
   return None
+
+
+def _is_usable(turn: Turn, hello: m.Hello, data: m.DataSet) -> bool:
+  return (
+    turn.settings.revision >= SITES
+    and hello.borrows
+    and 0 < hello.samples_per_step <= samples.BATCH_MAX
+    and data.rows > 0
+    and data.key.isalnum()
+    and len(data.key) <= 64
+  )
 
 
 def _index(turn: Turn, hello: m.Hello) -> int | None:
@@ -230,7 +244,8 @@ def _write_down(
   """An incarnation and its samples are durable before it hears of them."""
   spent_step = -1 if old is None else samples.spent_step(turn, old)
   known = sample_ranges.returned(turn.state.ledger, island.id, spent_step)
-  island = turn.island(island.id, begin=known.rest_of(island.id).begin)
+  own = known.lane_for(island.id, hello.data.key if hello.data else '')
+  island = turn.island(island.id, begin=own.begin)
   line = samples.enter(
     turn,
     sample_ranges.ADMITTED,
@@ -243,6 +258,7 @@ def _write_down(
     from_anchors=island.from_anchors,
     borrows=hello.borrows and 0 < hello.samples_per_step <= samples.BATCH_MAX,
     spent_step=spent_step,
+    **({'data': hello.data, 'lane': own.lane} if hello.data else {}),
   )
   key = f'{sample_ranges.ADMITTED}:{island.id}:{island.incarnation}'
   turn.act(a.WriteTape(key=key, fields=line))

@@ -8,6 +8,7 @@ earlier incarnations, which lets a restarted syncer find the same count.
 """
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
@@ -24,17 +25,15 @@ def count(turn: Turn) -> None:
   for index, account in known.accounts.items():
     if not account.ranges:  # Its steps are in a stint.
       continue
-    island = turn.islands[index]
-    if island.status == s.LIVE and island.peer:
-      newest = max(island.step, island.dispatched)
-    else:
-      newest = samples.spent_step(turn, island)
+    newest = samples.counted_step(turn, turn.islands[index])
     steps += max(0, newest - account.since)
   # A checkpoint can bring back unmerged steps that were counted as lost.
   steps = max(steps, turn.state.step_offset + _merged_steps(turn))
   steps = max(0, steps)  # The offset can outweigh what a restart has kept.
   if steps != turn.state.steps_made:
     turn.set(steps_made=steps)
+  if turn.settings.epochs:
+    epochs.count(turn)
 
 
 def _merged_steps(turn: Turn) -> int:

@@ -1,19 +1,20 @@
-"""Compares each island's updates and training loss with its peers' (rule 5).
+"""Warns of islands that differ from their peers for a long time (rule 5).
 
-A deviating contribution gets less weight instead of being rejected. Merging it
-resets the island to the global model, and a wrong verdict shuts nobody out.
+`judge` is the guard of revision 2, with which its event logs replay. Later
+revisions use `norms.judge`.
 """
 
 from collections.abc import Sequence
 import statistics
 
+from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
 # The causes of the warning `island_warning`, besides `state.LINKS`.
 UPDATES, DIVERGED, HIGH_LOSS = 'updates', 'diverged', 'high_loss'
-LEFT_OUT = 'left_out'
+LEFT_OUT, LARGE_UPDATES, WORSE = 'left_out', 'large_updates', 'worse'
 
 NORM_FACTOR = (
   3.0  # An update this much longer than its peers' keeps its weight.
@@ -39,6 +40,11 @@ def on_loss(turn: Turn, island: s.Island, loss: float) -> None:
 
 def _peer_losses(turn: Turn, island: s.Island) -> s.Losses | None:
   found = [x.losses for x in turn.live() if x.losses and x.id != island.id]
+  if turn.state.allows_for_data:
+    alike = (
+      x for x in turn.live() if data_sets.are_alike(turn, x.id, island.id)
+    )
+    found = [x.losses for x in alike if x.losses and x.id != island.id]
   columns = map(statistics.median_high, zip(*found, strict=True))
   return s.Losses(*columns) if found else None
 
@@ -87,6 +93,14 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
     if cause or island.suspicion:
       _count(turn, island, cause)
   return rnd
+
+
+def observe(turn: Turn, island: s.Island, cause: str) -> None:
+  """Counts a contribution that deviates for this cause, or by its loss."""
+  if not cause and _loss_verdict(island.losses, _peer_losses(turn, island)):
+    cause = WORSE
+  if cause or island.suspicion:
+    _count(turn, island, cause)
 
 
 def _count(turn: Turn, island: s.Island, cause: str) -> None:

@@ -96,6 +96,9 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       recovery.on_restored(turn, event)
     case a.SnapshotSaved():
       _on_snapshot_saved(turn, event)
+    case a.GuardsUpgraded():
+      turn.set(guards_upgraded=True)
+      turn.note('guards_upgraded')
     case a.StopRequested():
       shutdown.interrupt(turn, event.reason)
     case _:
@@ -335,6 +338,8 @@ def _on_tape_written(turn: Turn, key: str) -> None:
       samples.say(turn, int(first), int(rest[0]), int(rest[1]))
     case sample_ranges.ADMITTED:
       admission.on_admitted(turn, int(first), int(rest[0]))
+    case sample_ranges.DIVIDED:
+      membership.on_divided(turn, first)
     case 'seeded':
       _open(turn)
     case 'exported':

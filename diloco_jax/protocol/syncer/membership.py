@@ -4,11 +4,14 @@ import itertools
 import operator
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import deviation
+from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import progress as progress_lib
 from diloco_jax.protocol.syncer import quarantine
 from diloco_jax.protocol.syncer import rounds
@@ -85,9 +88,14 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
   before, island = island, _record(turn, peer, island, report)
   if turn.settings.pools:
     _measure(turn, before, report)
+  judges = turn.settings.pools or turn.state.allows_for_data
+  if judges and report.loss is not None and progress:
+    deviation.on_loss(turn, turn.islands[island.id], report.loss)
   if island.status == s.LAPSED and (progress or report.state != m.TRAINING):
     is_ready = report.state != m.PREPARING and _holds_all(turn, island)
-    if is_ready and turn.state.started:
+    if (
+      is_ready and turn.state.started and data_sets.is_divided(turn, island.id)
+    ):
       if rounds.owes_nothing(turn, island):
         readmit(turn, island.id)
     else:
@@ -114,13 +122,11 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
 
 
 def _measure(turn: Turn, before: s.Island, report: m.Report) -> None:
-  """Updates what is known of an island's speed, loss and downlink."""
+  """Updates what is known of an island's speed and downlink."""
   speeds.on_report(turn, before, report)
   island, merges = turn.islands[before.id], turn.state.merges
   if not before.baseline:  # It has just been started.
     turn.island(island.id, merged_at=(merges, island.step))
-  if report.loss is not None and report.step > before.step:
-    deviation.on_loss(turn, island, report.loss)
   if adopted := len(before.sent) - len(island.sent):
     # The broadcasts behind an adopted one have been waiting, and are not lost.
     waited = itertools.dropwhile(island.sent.__contains__, before.sent)
@@ -231,6 +237,9 @@ def _state_is_valid(
 ) -> bool:
   """Whether a declared state renews the lease: the syncer can check it."""
   limits = turn.limits
+  if report.state == m.IDLE:
+    account = turn.state.ledger.accounts.get(island.id)
+    return account is not None and account.data is not None
   if report.state == m.WAITING:
     if turn.settings.stops_by_steps:
       # While the run is open it is closing, or waits for another shard.
@@ -263,12 +272,18 @@ def start_ready(turn: Turn) -> None:
   state = turn.state
   if not state.started:
     waited = turn.now - state.first_ready_at
-    missing = turn.settings.islands - len(ready)
+    missing = (
+      turn.settings.islands - len(ready) - epochs.finished_and_absent(turn)
+    )
     if missing > 0 and waited < turn.limits.start_timeout_s:
       return
     turn.set(started=True)
     if missing > 0:
       turn.note('started_without', missing=missing)
+  for island in ready:
+    data_sets.divide(turn, island.id)
+  if turn.state.dividing:
+    return
   for island in ready:
     _start(turn, island.id)
     turn.note(
@@ -277,6 +292,14 @@ def start_ready(turn: Turn) -> None:
       incarnation=island.incarnation,
       entry=island.entry,
     )
+
+
+def on_divided(turn: Turn, key: str) -> None:
+  """Starts the waiting islands once the event log has their data shards."""
+  turn.set(dividing=turn.state.dividing - {key})
+  if not turn.state.dividing and not turn.state.is_preempted:
+    turn.note('data_plan', data=epochs.plan(turn))
+    start_ready(turn)
 
 
 def _start(turn: Turn, index: int) -> None:
@@ -299,6 +322,10 @@ def _send_start(turn: Turn, index: int) -> None:
   state = turn.state
   island = turn.island(index, started_at=turn.now)
   needs_rewarm = island.entry == m.PARAMETERS_ONLY and island.trained == 0
+  own = m.SampleRange(index, settings.lanes, island.begin, -1)
+  account = state.ledger.accounts.get(index, sample_ranges.Account())
+  if division := state.ledger.divisions.get(account.key):
+    own = account.ranges[-1]._replace(lanes=division.lanes)
   turn.send(
     island.peer,
     m.Start(
@@ -308,7 +335,8 @@ def _send_start(turn: Turn, index: int) -> None:
       rewarm_steps=settings.rewarm_steps if needs_rewarm else 0,
       next_slot=slots.next_slot_for(turn, island),
       stop_step=-1 if settings.mode == FREE else settings.steps,
-      samples=m.SampleRange(index, settings.lanes, island.begin, -1),
+      samples=own,
+      shuffle=division.shuffle if division else None,
       seq=island.starts,
       progress=progress_lib.current(turn) if settings.pools else None,
     ),

@@ -4,13 +4,14 @@ import statistics
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.syncer import deviation
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.tape_reader import Inclusion
 from diloco_jax.protocol.syncer.turn import Turn
 from diloco_jax.protocol.weights import by_length
+from diloco_jax.protocol.weights import by_site
 from diloco_jax.protocol.weights import token_weight
 
 # Declined versions remembered for the staleness of one island.
@@ -64,7 +65,14 @@ def appraise(turn: Turn, rnd: s.Round) -> s.Round:
   usual = min(steps, key=lambda x: max(x / period, period / x))
   # The final rounds follow the previous ones by less than a period.
   usual = statistics.median_low(steps) if rnd.drain else usual
-  return deviation.judge(turn, turn.round(rnd.id, usual_steps=usual))
+  if turn.settings.epochs and turn.settings.guards:
+    boosts = by_site(
+      [token_weight(c.c_tokens, c.c_steps) for _, c in pairs],
+      [turn.state.ledger.accounts[c.island].key for _, c in pairs],
+    )
+    for (_, c), boost in zip(pairs, boosts, strict=True):
+      rnd = turn.member(rnd, c.island, boost=boost)
+  return turn.round(rnd.id, usual_steps=usual)
 
 
 def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
@@ -76,13 +84,17 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
   Reference: Asynchronous Local-SGD (arXiv 2401.09135), polynomial weighting.
   """
   given = _given(rnd)
-  weights = [token_weight(c.c_tokens, c.c_steps) for c in given]
+  weights = [
+    token_weight(c.c_tokens, c.c_steps) * x.trust * x.boost
+    for c, x in zip(given, rnd.contributed, strict=True)
+  ]
   scale = 1.0
-  if turn.settings.pools:
+  if turn.settings.pools and turn.settings.guards:
     weights, scale = by_length(
-      [w * x.trust for w, x in zip(weights, rnd.contributed, strict=True)],
+      weights,
       [c.c_steps / rnd.usual_steps for c in given],
       averages=turn.settings.averages,
+      continuous=turn.settings.revision >= SITES,
     )
   power = turn.settings.staleness_power
   if not power:
@@ -132,6 +144,7 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
      c.step)
     for c, weight in zip(_given(rnd), weights, strict=True)
   )  # fmt: skip
+  lowered = tuple((x.island, x.trust) for x in rnd.contributed if x.trust < 1)
   return {
     'round': rnd.id,
     'fragment': rnd.fragment,
@@ -151,6 +164,7 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
       (x.island, x.why) for x in rnd.members if x.status != s.CONTRIBUTED
     ),
     'steps': tuple((x.id, x.step) for x in turn.live()),
+    **({'lowered': lowered} if lowered and turn.state.allows_for_data else {}),
   }
 
 

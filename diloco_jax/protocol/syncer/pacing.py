@@ -21,7 +21,9 @@ MERGES_KEPT = 8  # The throughput is measured over this many merges.
 
 def step_s(turn: Turn) -> float:
   """Returns the step time of the island that sets the pace, or 0."""
-  times = [x.step_time_s for x in turn.pacers() if x.step_time_s > 0]
+  times = [
+    max(x.step_time_s, x.interval_s) for x in turn.pacers() if x.step_time_s > 0
+  ]
   return statistics.median_high(times) if times else 0.0
 
 
@@ -30,7 +32,9 @@ def is_active(turn: Turn, island: s.Island) -> bool:
   # An island that is stalled still reports, but finishes no steps.
   adaptive = turn.settings.adaptive_overlap
   seen_at = island.stepped_at if adaptive else island.reported_at
-  patience_s = turn.limits.active_steps * island.step_time_s
+  patience_s = turn.limits.active_steps * max(
+    island.step_time_s, island.interval_s
+  )
   return island.step_time_s > 0 and turn.now - seen_at <= patience_s
 
 

@@ -1,6 +1,7 @@
 """Tells islands how far the run is, for their learning rates (rule 17)."""
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -14,10 +15,13 @@ def current(turn: Turn) -> m.Progress:
   step = float(state.global_step)
   if settings.stops_by_steps:
     step = state.steps_made / settings.islands
-  fraction = step / settings.steps
+  fraction = step / state.length
   if settings.token_budget > 0:
     fraction = max(fraction, state.tokens_merged / settings.token_budget)
-  turn.set(progress=state.progress.at_least(m.Progress(step, fraction)))
+  reached = state.progress
+  if settings.epochs:  # The run becomes longer when a site brings more data.
+    reached = reached._replace(fraction=reached.step / state.length)
+  turn.set(progress=reached.at_least(m.Progress(step, fraction)))
   return turn.state.progress
 
 
@@ -28,7 +32,7 @@ def _per_step(turn: Turn, island: s.Island) -> m.Progress:
     steps = sum(island.usual_s / x.usual_s for x in islands) / settings.islands
   else:
     steps = island.usual_s / speeds.pace_s(islands)
-  fraction = steps / settings.steps
+  fraction = steps / turn.state.length
   if settings.token_budget > 0:
     tokens = island.usual_s * sum(map(speeds.tokens_per_s, islands))
     fraction = max(fraction, tokens / settings.token_budget)
@@ -43,10 +47,15 @@ def on_report(turn: Turn, index: int) -> None:
   # The first steps may include a compilation, and say little about the speed.
   is_new = len(island.step_times) < speeds.SAMPLES
   every = 1 if is_new or island.limit else max(1, settings.period // UPDATES)
-  if not island.usual_s or island.step < island.paced_step + every:
+  is_due = island.usual_s and island.step >= island.paced_step + every
+  if not is_due and island.state != m.IDLE:
     return
+  if settings.epochs:
+    interval_s = epochs.interval_s(turn, island)
+    usual_s = max(island.busy_s, interval_s)
+    island = turn.island(index, interval_s=interval_s, usual_s=usual_s)
   turn.island(index, paced_step=island.step)
-  per_step = m.Progress(1.0, 1 / settings.steps)
+  per_step = m.Progress(1.0, 1 / turn.state.length)
   turn.send(
     island.peer,
     m.Pace(
@@ -56,6 +65,8 @@ def on_report(turn: Turn, index: int) -> None:
       step=island.dispatched,
       progress=current(turn),
       per_step=per_step if is_new else _per_step(turn, island),
-      steps=settings.steps,
+      steps=turn.state.length,
+      epochs=settings.epochs,
+      interval_s=island.interval_s,
     ),
   )

@@ -43,11 +43,16 @@ def is_forgotten(turn: Turn, report: m.Report) -> bool:
   if island is None or report.incarnation > island.incarnation:
     return True
   account = state.ledger.accounts.get(report.island)
+  is_division_lost = (
+    account is not None
+    and account.key not in ('', *state.ledger.divisions)
+    and report.state not in (m.RESTORING, m.PREPARING)
+  )
   return (
     state.recovering is None  # Until then, its anchors may be needed.
     and account is not None
     and report.incarnation == account.incarnation
-    and report.taken.number > account.offers
+    and (report.taken.number > account.offers or is_division_lost)
   )
 
 

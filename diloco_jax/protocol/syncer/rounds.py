@@ -10,6 +10,7 @@ from diloco_jax.protocol.settings import LOCK_STEP
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import merging
+from diloco_jax.protocol.syncer import norms
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import slots
@@ -375,7 +376,7 @@ def on_inspected(turn: Turn, event: a.Inspected) -> None:
   assert contribution is not None
   assert member.incarnation == event.incarnation
   made = event.norm, contribution.c_steps
-  reason = event.reason or guard.outlier(turn, rnd.fragment, *made)
+  reason = event.reason or norms.rejection(turn, contribution, event.norm)
   if reason:
     turn.member(
       rnd, event.island, status=s.REFUSED, why=reason, contribution=None
@@ -508,6 +509,7 @@ def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
   rnd = turn.round(rnd.id, phase=s.QUEUED, reason=reason, closed_at=turn.now)
   if turn.settings.pools:
     rnd = merging.appraise(turn, rnd)
+  rnd = norms.judge(turn, rnd)
   _count_participation(turn, rnd)
   left_out = tuple(
     (x.island, x.why) for x in rnd.members if x.status != s.CONTRIBUTED

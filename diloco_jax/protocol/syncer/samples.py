@@ -6,6 +6,7 @@ from typing import Any
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -34,6 +35,13 @@ def spent_step(turn: Turn, island: s.Island) -> int:
         assert member.contribution is not None
         steps.append(member.contribution.step)
   return max(steps)
+
+
+def counted_step(turn: Turn, island: s.Island) -> int:
+  """Returns the newest step of an island that is expected to be merged."""
+  if island.status == s.LIVE and island.peer:
+    return max(island.step, island.dispatched)
+  return spent_step(turn, island)
 
 
 def enter(
@@ -84,6 +92,7 @@ RANGES_MAX = 16  # an island with so many that are not spent is lent no more
 # Whatever an island says of itself, it cannot use up another one's lane.
 STEPS_MAX = 1024  # of a loan
 BATCH_MAX = 1 << 24
+RESERVE_MIN = 32  # The steps for which an island without a lane plans ahead.
 ARREARS = 2  # Periods by which a lane may trail the first one.
 
 
@@ -103,7 +112,7 @@ def tick(turn: Turn) -> None:
 
 def _is_gone(turn: Turn, island: s.Island) -> bool:
   """Whether no more of its work will be merged, and others are there."""
-  others = _borrowers(turn)
+  others = _borrowers(turn, island)
   borrows = turn.state.ledger.accounts[island.id].borrows
   if turn.settings.pools and not borrows:  # Nobody else may have its data.
     return False
@@ -121,9 +130,15 @@ def _is_gone(turn: Turn, island: s.Island) -> bool:
   )
 
 
-def _borrowers(turn: Turn) -> list[s.Island]:
+def _borrowers(turn: Turn, island: s.Island) -> list[s.Island]:
+  """Returns the live islands that can read any sample of this one's data."""
   accounts = turn.state.ledger.accounts
-  return [x for x in turn.live() if accounts[x.id].borrows]
+  key = accounts[island.id].key
+  return [
+    x
+    for x in turn.live()
+    if accounts[x.id].borrows and accounts[x.id].key == key
+  ]
 
 
 def on_taken(turn: Turn, message: m.Report | m.Contribution) -> None:
@@ -151,14 +166,114 @@ def attend(turn: Turn, island: s.Island) -> None:
       say(turn, island.id, island.incarnation, account.offers)
   elif not account.ranges:
     if island.status == s.ENTERING:  # it was given up, and is back
-      _offer(turn, island, known.rest_of(island.id))
+      _offer(turn, island, known.lane_for(island.id, account.key))
   elif island.status == s.LIVE:
-    lends = known.pool and island.limit != s.COMPUTE
+    if account.key and _supply(turn, island):
+      return
+    evens_out = turn.settings.pools or account.key
+    lends = known.pool_of(account.key) and island.limit != s.COMPUTE
     if lends and (loan := _loan(turn, island, account)):
       _offer(turn, island, loan)
-    elif turn.settings.pools and (count := _arrears(turn, island, account)):
+    elif evens_out and (count := _arrears(turn, island, account)):
       skipped = account.ranges[-1]._replace(begin=0, end=count)
       _offer(turn, island, skipped, skips=True)
+
+
+def _shortfalls(
+  turn: Turn, peers: list[s.Island]
+) -> tuple[dict[int, int], dict[int, int]]:
+  """Returns the samples that islands need soon, and those that they can spare.
+
+  An island asks for half of its share of what is left. Its ranges then last
+  through an outage of the syncer, and become short towards the end.
+  """
+  ledger, settings = turn.state.ledger, turn.settings
+  accounts = [ledger.accounts[x.id] for x in peers]
+  division = ledger.divisions[accounts[0].key]
+  held = [
+    y.batch * y.steps_left(counted_step(turn, x), settings.epochs)
+    for x, y in zip(peers, accounts, strict=True)
+  ]
+  if settings.epochs:
+    total = sample_ranges.quota(division.rows, settings.epochs)
+    left = sum(held) + sum(
+      sample_ranges.batches_in(x, 1, total) for x in division.pool
+    )
+  else:
+    each = sum(x.batch for x in accounts)
+    left = min(division.rows, each * (settings.steps - turn.state.global_step))
+    left = max(left, each * RESERVE_MIN)
+  speeds = data_sets.speeds(turn, peers)
+  seconds = left / sum(speeds)
+  needed, spare = {}, {}
+  for x, account, count, speed in zip(
+    peers, accounts, held, speeds, strict=True
+  ):
+    wanted = math.ceil(min(seconds * speed / 2, STEPS_MAX * account.batch))
+    if 2 * count < wanted:
+      needed[x.id] = wanted
+    elif account.ranges[-1].lane >= 0:
+      spare[x.id] = count - round(seconds * speed)
+  return needed, spare
+
+
+def _supply(turn: Turn, island: s.Island) -> bool:
+  """Finds samples for islands that run out; returns whether any of them does."""
+  accounts = turn.state.ledger.accounts
+  peers = [x for x in _borrowers(turn, island) if x.peer]
+  have_lanes = all(accounts[x.id].ranges[-1].lane >= 0 for x in peers)
+  if (have_lanes and not turn.settings.epochs) or not data_sets.is_divided(
+    turn, island.id
+  ):
+    return False
+  needed, spare = _shortfalls(turn, peers)
+  unit, missing = _common_batch(turn, island), 0
+  for x in peers:
+    if x.id in needed and accounts[x.id].offered is None:
+      count = needed[x.id] + -needed[x.id] % unit
+      missing += 0 if _lend(turn, x, count) else count
+  # The lane that is furthest behind gives, unless its island does not answer.
+  donors = [
+    x
+    for x in peers
+    if spare.get(x.id, 0) >= unit
+    and (
+      accounts[x.id].offered is None
+      or turn.now - x.stepped_at < turn.resend_after(x)
+    )
+  ]
+  if missing and donors:
+    donor = min(
+      donors, key=lambda x: accounts[x.id].after(x.step).ranges[-1].begin
+    )
+    account, count = accounts[donor.id], min(missing, spare[donor.id])
+    own = account.after(donor.dispatched).ranges[-1]
+    if account.offered is None and _batches_in(turn, account, own):
+      _offer(
+        turn, donor, own._replace(begin=0, end=count - count % unit), skips=True
+      )
+  return bool(missing) or turn.state.ledger.accounts is not accounts
+
+
+def _batches_in(
+  turn: Turn, account: sample_ranges.Account, x: m.SampleRange
+) -> int:
+  """Returns how many batches of a range an island may read."""
+  total = sample_ranges.UNLIMITED
+  if account.data:
+    total = sample_ranges.quota(account.data.rows, turn.settings.epochs)
+  return sample_ranges.batches_in(x, account.batch, total)
+
+
+def _lend(turn: Turn, island: s.Island, count: int) -> bool:
+  """Offers up to `count` free samples, and returns whether there are any."""
+  account = turn.state.ledger.accounts[island.id]
+  for free in turn.state.ledger.pool_of(account.key):
+    if size := min(count, account.batch * _batches_in(turn, account, free)):
+      if len(account.after(island.step).ranges) < RANGES_MAX:
+        _offer(turn, island, free._replace(end=free.begin + size))
+      return True
+  return False
 
 
 def _arrears(
@@ -170,23 +285,30 @@ def _arrears(
   """
   ledger = turn.state.ledger
   own = account.after(island.dispatched).ranges
-  readers = [ledger.accounts[x.id].after(x.step) for x in _borrowers(turn)]
+  readers = [
+    ledger.accounts[x.id].after(x.step) for x in _borrowers(turn, island)
+  ]
   leader = max(readers, key=lambda x: x.ranges[-1].begin)
-  count = leader.ranges[-1].begin - own[-1].begin
+  pool = ledger.pool_of(account.key)
+  # Islands without a lane may have read far into a free one.
+  ahead = [x.begin for x in pool if x.is_open and account.key]
+  count = max([leader.ranges[-1].begin, *ahead]) - own[-1].begin
+  if own[-1].lane < 0 or not _batches_in(turn, account, own[-1]):
+    return 0
   if len(own) > 1 or count < ARREARS * turn.settings.period * leader.batch:
     return 0
   unspent = account.after(spent_step(turn, island)).ranges
-  free = [x for x in ledger.pool if x.lane == island.id]
+  free = [x for x in pool if x.lane == own[-1].lane]
   if max(len(unspent), len(free)) >= RANGES_MAX:
     return 0
   count = min(count, STEPS_MAX * leader.batch)
-  return count - count % _common_batch(turn)
+  return count - count % _common_batch(turn, island)
 
 
-def _common_batch(turn: Turn) -> int:
+def _common_batch(turn: Turn, island: s.Island) -> int:
   """Returns the fewest samples that are whole batches for every borrower."""
   accounts = turn.state.ledger.accounts
-  return math.lcm(*(accounts[x.id].batch for x in _borrowers(turn)))
+  return math.lcm(*(accounts[x.id].batch for x in _borrowers(turn, island)))
 
 
 def _loan(
@@ -200,16 +322,16 @@ def _loan(
   own = account.after(island.step).ranges
   if len(own) > 1:  # it has not read the last loan yet
     return None
-  for free in turn.state.ledger.pool:
+  for free in turn.state.ledger.pool_of(account.key):
     behind = (own[0].begin - free.begin) // account.batch
     if behind <= 0:
       return None
-    steps = max(turn.settings.period, behind // len(_borrowers(turn)))
+    steps = max(turn.settings.period, behind // len(_borrowers(turn, island)))
     steps = min(steps, STEPS_MAX)
-    if not free.is_open:
-      if turn.settings.pools:  # Anybody can then read the rest of the range.
-        steps += -steps % (_common_batch(turn) // account.batch)
-      steps = min(steps, (free.end - free.begin) // account.batch)
+    if not free.is_open and (turn.settings.pools or account.key):
+      # Anybody can then read the rest of the range.
+      steps += -steps % (_common_batch(turn, island) // account.batch)
+    steps = min(steps, _batches_in(turn, account, free))
     if 0 < steps <= behind:
       unspent = account.after(spent_step(turn, island)).ranges
       end = free.begin + steps * account.batch

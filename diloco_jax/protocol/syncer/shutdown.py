@@ -11,6 +11,7 @@ from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import slots
@@ -29,7 +30,7 @@ def maybe_drain(turn: Turn) -> None:
     return  # nothing has been counted, or it is for the coordinator to tell
   tokens = -1 if settings.shard else settings.token_budget
   reason = ''
-  if state.global_step >= settings.steps:
+  if state.global_step >= state.length:
     reason = 'steps'
   elif 0 <= tokens <= state.tokens_merged:
     reason = 'token_budget'
@@ -94,7 +95,7 @@ def _is_short_of_steps(turn: Turn) -> bool:
   state, settings = turn.state, turn.settings
   if not settings.stops_by_steps or settings.shards > 1:
     return False
-  short = state.end_reason == 'steps' and state.steps_made < settings.budget
+  short = state.end_reason == 'steps' and state.steps_made < state.budget
   return short and any(x.peer and not x.closing for x in turn.live())
 
 
@@ -149,7 +150,7 @@ def maybe_export(turn: Turn) -> None:
     return
   if _is_short_of_steps(turn):
     turn.set(phase=s.OPEN, end_reason='', ends_at=s.NEVER)
-    turn.note('reopened', steps_left=turn.settings.budget - state.steps_made)
+    turn.note('reopened', steps_left=state.budget - state.steps_made)
     for island in turn.live():
       budget.tell(turn, island)
     return
@@ -164,6 +165,13 @@ def on_exported(turn: Turn, digest: str) -> None:
   state = turn.state
   assert state.phase == s.EXPORTING
   turn.set(exported=digest)
+  usage, missing = epochs.usage(turn), epochs.never_joined(turn)
+  if usage:
+    turn.note('data_total', data=usage, never_joined=missing)
+  is_short = state.end_reason == 'steps' and (
+    missing or any(x.unread for x in usage)
+  )
+  completed = 0.0 if is_short else turn.settings.epochs
   turn.act(
     a.WriteTape(
       key=f'exported:{state.incarnation}',
@@ -171,7 +179,8 @@ def on_exported(turn: Turn, digest: str) -> None:
         ('params_digest', digest),
         ('reason', state.end_reason),
         ('global_step', state.global_step),
-        ('steps', turn.settings.steps),
+        ('steps', state.length),
+        *([('epochs', completed)] if completed else []),
       ),
     )
   )

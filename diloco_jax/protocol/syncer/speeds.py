@@ -26,10 +26,14 @@ def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:
   if report.step > before.step and report.step_time_s > 0:
     times = sampled(before.step_times, report.step_time_s)
     tokens = (report.tokens - before.tokens) / (report.step - before.step)
-    usual_s = statistics.median_low(times)
+    busy_s = statistics.median_low(times)
     batch = tokens + 0.8 * (before.batch - tokens) if before.batch else tokens
     turn.island(
-      before.id, step_times=times, usual_s=usual_s, batch=max(1.0, batch)
+      before.id,
+      step_times=times,
+      busy_s=busy_s,
+      usual_s=max(busy_s, before.interval_s),
+      batch=max(1.0, batch),
     )
 
 
@@ -45,7 +49,7 @@ def upload_s(island: s.Island) -> float:
 
 def boundary_s(island: s.Island) -> float:
   """Returns the longest wait until a capture or an adoption takes effect."""
-  return island.usual_s * (
+  return island.busy_s * (
     island.call_steps + max(0, island.dispatched - island.step)
   )
 
@@ -102,13 +106,13 @@ def classify(turn: Turn) -> None:
   step_s = pace_s([x for x in islands if not limits[x.id]])
   for x in islands:
     if not limits[x.id] and x.usual_s > SLOWER * step_s:
-      limits[x.id] = s.COMPUTE
+      limits[x.id] = s.COMPUTE if x.busy_s > SLOWER * step_s else s.DATA
   # A quorum is the user's request to wait for that many islands.
   missing = turn.settings.quorum or len(islands)
   for x in sorted(
     islands, key=lambda x: (limits[x.id] in s.LINKS, x.usual_s, upload_s(x))
   ):
-    limit = '' if missing > 0 else limits[x.id]
+    limit = '' if missing > 0 and limits[x.id] != s.DATA else limits[x.id]
     missing -= 1
     if limit != x.limit:
       turn.island(x.id, limit=limit, limit_since=turn.state.merges)

@@ -7,6 +7,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.immutable import Record
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.settings import STOP_STEPS
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.settings import Settings
@@ -59,6 +60,7 @@ NEVER = float('inf')
 # What keeps an island from the run's pace.
 COMPUTE, UPLINK, DOWNLINK = 'compute', 'uplink', 'downlink'
 LINKS = (UPLINK, DOWNLINK)
+DATA = 'data'  # It idles between steps, so that its data lasts for the run.
 
 
 class Losses(NamedTuple):
@@ -67,6 +69,14 @@ class Losses(NamedTuple):
   first: float
   mean: float
   best: float
+
+
+class Peak(NamedTuple):
+  """The largest update of a fragment that an island has had merged in full."""
+
+  norm: float = 0.0
+  steps: int = 1
+  merges: int = 0  # The number of updates that it is the largest of.
 
 
 class Fragment(Record):
@@ -82,6 +92,7 @@ class Fragment(Record):
   # Of recent contributions: norm, and inner steps in it.
   norms: tuple[tuple[float, int], ...] = ()
   declined: Mapping[int, tuple[int, ...]] = {}  # counts without its steps
+  peaks: Mapping[int, Peak] = {}  # By island.
 
 
 class Island(Record):
@@ -156,6 +167,9 @@ class Island(Record):
   merged_at: tuple[int, int] = (0, 0)  # The run's merges, and its own step.
   refusal: str = ''  # Why a contribution was refused since then.
   warned: tuple[str, ...] = ()
+  surge: float = 0.0  # Its last norm, relative to the largest merged one.
+  busy_s: float = 0.0  # The part of `usual_s` in which it does not idle.
+  interval_s: float = 0.0  # See `messages.Pace`.
 
   @property
   def is_evaluator(self) -> bool:
@@ -182,6 +196,7 @@ class Member(Record):
   norm: float = 0.0
   trust: float = 1.0  # A factor of its weight.
   moved_at: float = -NEVER  # See `Upload`.
+  boost: float = 1.0  # Another factor of its weight; see `weights.by_site`.
 
 
 class Upload(Record):
@@ -329,6 +344,27 @@ class SyncerState(Record):
   outdated: frozenset[tuple[int, int]] = frozenset()
   uploads: Mapping[int, Mapping[int, Upload]] = {}  # By island and fragment.
   progress: m.Progress = m.Progress(0.0, 0.0)  # The most that was reported.
+  guards_upgraded: bool = False
+  dividing: frozenset[str] = frozenset()  # Data sets, until that is logged.
+  steps_left: int | None = None  # Inner steps, if the data ends the run.
+  awaited: tuple[int, ...] = ()  # Absent islands whose data alone is left.
+
+  @property
+  def allows_for_data(self) -> bool:
+    """Whether the guards allow for islands with different data."""
+    return self.guards_upgraded or self.settings.revision >= SITES
+
+  @property
+  def budget(self) -> int:
+    """The inner steps of all islands together, as far as they are known."""
+    if self.steps_left is None:
+      return self.settings.budget
+    return self.steps_made + self.steps_left
+
+  @property
+  def length(self) -> int:
+    """The global step at which the run is expected to end."""
+    return max(1, -(-self.budget // self.settings.islands))
 
   @property
   def global_step(self) -> int:
@@ -338,8 +374,10 @@ class SyncerState(Record):
     steps it is the part of the budget that is done, per configured island.
     """
     settings = self.settings
+    if self.steps_left == 0:
+      return self.length
     if settings.stops_by_steps:
-      return min(settings.steps, self.steps_made // settings.islands)
+      return min(self.length, self.steps_made // settings.islands)
     if settings.stop == STOP_STEPS and self.end_reason == 'steps':
       if self.phase in (EXPORTING, FINISHED):  # The drain has merged the rest.
         return settings.steps

@@ -91,6 +91,7 @@ class Exported(NamedTuple):
   params_digest: str
   reason: str
   steps: int  # global steps that it was to have
+  epochs: float = 0.0  # The passes that it has completed over every data set.
 
   def is_final(self, settings: Settings) -> bool:
     """Whether a syncer that comes back has nothing to do.
@@ -98,6 +99,8 @@ class Exported(NamedTuple):
     A run that was interrupted goes on, and so does one that is to have more
     steps now.
     """
+    if settings.epochs:
+      return self.reason in DONE and settings.epochs <= self.epochs
     return self.reason in DONE and settings.steps <= self.steps
 
 
@@ -225,6 +228,9 @@ class Reader:
   def samples(self, line: Mapping[str, Any]) -> None:
     self.ledger = sample_ranges.entered(self.ledger, line['kind'], line)
 
+  def divided(self, line: Mapping[str, Sequence[int]]) -> None:
+    self.ledger = sample_ranges.divided(self.ledger, line['owners'])
+
   def admitted(self, line: Mapping[str, Any]) -> None:
     island = int(line['island'])
     if 'spent_step' not in line:  # of protocol 2, which lent nothing
@@ -256,7 +262,10 @@ class Reader:
 
   def exported(self, line: Mapping[str, Any]) -> None:
     self.fields['exported'] = Exported(
-      str(line['params_digest']), str(line['reason']), int(line['steps'])
+      str(line['params_digest']),
+      str(line['reason']),
+      int(line['steps']),
+      float(line.get('epochs', 0.0)),
     )
 
   def skipped(self, line: Mapping[str, Any]) -> None:
@@ -442,6 +451,7 @@ _TAKERS = {
   sample_ranges.OFFERED: Reader.samples,
   sample_ranges.TAKEN: Reader.samples,
   sample_ranges.RETURNED: Reader.samples,
+  sample_ranges.DIVIDED: Reader.divided,
   'left': Reader.left,
   'ended': Reader.end,
   'slot_skipped': Reader.skipped,

@@ -181,7 +181,11 @@ class Turn:
     return max(least_s, self.resend_after(island))
 
   def slowest_step_s(self) -> float:
-    times = [x.step_time_s for x in self.pacers() if x.step_time_s > 0]
+    times = [
+      max(x.step_time_s, x.interval_s)
+      for x in self.pacers()
+      if x.step_time_s > 0
+    ]
     return schedule.slowest_step_s(times, self.limits.winsor_factor)
 
   def resend_after(self, island: s.Island) -> float:

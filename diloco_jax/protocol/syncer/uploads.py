@@ -78,7 +78,9 @@ def members(turn: Turn, fragment: int) -> list[int]:
 
 def answers_promptly(turn: Turn, island: s.Island) -> bool:
   is_idle = island.closing and island.limit == s.COMPUTE
-  return (is_idle or not island.limit) and not awaited(turn, island.id)
+  return (is_idle or island.limit in ('', s.DATA)) and not awaited(
+    turn, island.id
+  )
 
 
 # Asking.
@@ -86,7 +88,7 @@ def answers_promptly(turn: Turn, island: s.Island) -> bool:
 
 def request_due(turn: Turn) -> None:
   """Asks slow islands for what would arrive just in time for its round."""
-  slow = [x for x in turn.live() if x.limit and x.peer]
+  slow = [x for x in turn.live() if x.limit not in ('', s.DATA) and x.peer]
   if not slow or not turn.state.opened_at or turn.state.phase != s.OPEN:
     return
   gap_s = speeds.interval_s(turn)
@@ -141,7 +143,11 @@ def _unmerged_steps(turn: Turn, island: s.Island, fragment: int) -> int:
 
 def _is_worth_asking(turn: Turn, island: s.Island, fragment: int) -> bool:
   steps = _unmerged_steps(turn, island, fragment)
-  least = 1.0 if island.closing else ENOUGH * turn.settings.period
+  least = (
+    1.0
+    if island.closing or island.state == m.IDLE
+    else ENOUGH * turn.settings.period
+  )
   if steps >= least and island.limit == s.UPLINK:
     fragments = range(turn.settings.fragments)
     most = max(_unmerged_steps(turn, island, p) for p in fragments)

@@ -22,7 +22,7 @@ class BudgetIsKept(WorkChecker):
     if not self.settings.stops_by_steps or note['reason'] != 'steps':
       return
     steps = sum(self._steps_of(at.new, x) for x in self.books.lives)
-    if steps < self.settings.budget:
+    if steps < self.settings.budget and not self.settings.epochs:
       self.fail(f'the run drains after {steps} of {self.settings.budget} steps')
 
   def _steps_of(self, state: s.SyncerState, life: Local) -> int:
@@ -49,7 +49,11 @@ class BudgetIsKept(WorkChecker):
       sum(upto - after for spans in x.values() for after, upto, _ in spans)
       for x in self.theta.entered
     )
-    if at.new.phase == s.OPEN and steps >= self.settings.budget:
+    if (
+      at.new.phase == s.OPEN
+      and steps >= self.settings.budget
+      and not self.settings.epochs
+    ):
       self.fail(f'{steps} steps are merged and training goes on')
 
 

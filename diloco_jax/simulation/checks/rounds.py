@@ -193,7 +193,7 @@ class OpeningChargesAll(WorkChecker):
       for x in live
       if x.step_time_s > 0
       and at.now - (x.stepped_at if adaptive else x.reported_at)
-      <= self.settings.limits.active_steps * x.step_time_s
+      <= self.settings.limits.active_steps * max(x.step_time_s, x.interval_s)
     ]
     n = self.settings.stride
     most = n + math.ceil(self.settings.limits.active_steps) if adaptive else n

@@ -6,13 +6,14 @@ the ledger.
 
 import bisect
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 import math
 from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.checks import round_history
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
@@ -20,7 +21,8 @@ from diloco_jax.simulation.checks.work import WorkChecker
 from diloco_jax.simulation.observer import Moment
 
 Who = tuple[int, int]  # island, incarnation
-Piece = tuple[int, float, float]  # lane, begin, end
+Lane = tuple[str, int]  # The key of a data set, and one of its lanes.
+Piece = tuple[Lane, float, float]  # lane, begin, end
 
 
 class SamplesAreLeasedOnce(WorkChecker):
@@ -75,6 +77,7 @@ class ReadingChecker(WorkChecker):
     # After which step it turned to which samples, and its batch.
     self._turns: dict[Who, list[tuple[int, m.SampleRange, int]]]
     self._turns = defaultdict(list)
+    self._keys: dict[Who, str] = {}
 
   def island_does_begin(self, at: Moment, action: a.Begin) -> None:
     self._turn(at, action.start.samples)
@@ -86,6 +89,7 @@ class ReadingChecker(WorkChecker):
   def _turn(self, at: Moment, samples: m.SampleRange) -> None:
     turn = at.new.boundary, samples, at.new.samples_per_step
     self._turns[at.new.island, at.new.incarnation].append(turn)
+    self._keys[at.new.island, at.new.incarnation] = at.new.account.key
 
   def read(self, who: Who, after: int, upto: int) -> Iterator[Piece]:
     """The samples of the steps after one, up to another."""
@@ -94,7 +98,11 @@ class ReadingChecker(WorkChecker):
         return
       if step < upto:
         first = max(after, step) - step
-        yield lane, begin + first * batch, begin + (upto - step) * batch
+        yield (
+          (self._keys[who], lane),
+          begin + first * batch,
+          begin + (upto - step) * batch,
+        )
         upto = step
 
 
@@ -148,12 +156,20 @@ class NoSampleIsForgotten(ReadingChecker):
 
   def syncer_writes_exported(self, at: Moment, line: dict[str, Any]) -> None:
     del line
-    ranges = list(at.old.ledger.pool)
-    for account in at.old.ledger.accounts.values():
-      ranges += account.held
-    held = [(x.lane, x.begin, math.inf if x.is_open else x.end) for x in ranges]
-    reached: list[float] = [0] * self.settings.lanes
-    ends = [(lane, math.inf, math.inf) for lane in range(len(reached))]
+    ledger = at.old.ledger
+    lanes = {'': self.settings.lanes} | {
+      k: x.lanes for k, x in ledger.divisions.items()
+    }
+    ranges = [(key, x) for key in lanes for x in ledger.pool_of(key)]
+    ranges += [(y.key, x) for y in ledger.accounts.values() for x in y.held]
+    held = [
+      ((key, x.lane), x.begin, math.inf if x.is_open else x.end)
+      for key, x in ranges
+    ]
+    reached = {
+      (key, k): 0.0 for key, count in lanes.items() for k in range(count)
+    }
+    ends = [(lane, math.inf, math.inf) for lane in reached]
     for lane, begin, end in sorted((*self._spent(at), *held, *ends)):
       if begin != reached[lane]:
         self.fail(
@@ -179,4 +195,42 @@ class NoSampleIsForgotten(ReadingChecker):
         counted[island] = (island, line['incarnation']), line['step']
 
 
-CHECKERS = (SamplesEnterOnce, SamplesAreLeasedOnce, NoSampleIsForgotten)
+class EpochsAreKept(ReadingChecker):
+  """No step begins beyond the epochs, and a present site leaves nothing unread."""
+
+  def island_sees_steps_finished(
+    self, at: Moment, event: a.StepsFinished
+  ) -> None:
+    data, who = at.new.data, (at.new.island, at.new.incarnation)
+    if not data or not self.settings.epochs:
+      return
+    lanes = self._turns[who][-1][1].lanes
+    for (_, lane), begin, _ in self.read(who, event.step - 1, event.step):
+      if begin * lanes + lane >= self.settings.epochs * data.rows:
+        self.fail(
+          f'{at.who} reads sample {begin} of lane {lane}, beyond its epochs'
+        )
+
+  def syncer_notes_draining(
+    self, at: Moment, note: Mapping[str, object]
+  ) -> None:
+    if not self.settings.epochs or note['reason'] != 'steps':
+      return
+    read: dict[str, set[tuple[int, int]]] = defaultdict(set)
+    for life in self.books.lives:
+      who = life.index, life.incarnation
+      for (key, lane), begin, end in self.read(who, life.first, life.step):
+        read[key].update((lane, k) for k in range(int(begin), int(end)))
+    for index, account in at.new.ledger.accounts.items():
+      if account.data and at.new.islands[index].status == s.LIVE:
+        count = len(read[account.key])
+        if count < self.settings.epochs * account.data.rows:
+          self.fail(f'the run drains after {count} samples of {account.data}')
+
+
+CHECKERS = (
+  SamplesEnterOnce,
+  SamplesAreLeasedOnce,
+  NoSampleIsForgotten,
+  EpochsAreKept,
+)

@@ -122,7 +122,7 @@ class MergesAreWhatWasGiven(WorkChecker):
       assert c is not None
       weight = c.c_tokens**2 / c.c_steps
       factor, length = self._correction(at.new.rounds[rnd.id], rnd, c)
-      weight *= factor
+      weight *= factor * self._boost(at.new, rnd, x.island)
       fresh += weight
       reached += weight * length
       weight /= self._staleness(merge.parent, c.base)
@@ -133,22 +133,46 @@ class MergesAreWhatWasGiven(WorkChecker):
     if not math.isclose(merge.scale, scale):
       self.fail(f'{merge.round} is scaled by {merge.scale}, not {scale}')
 
+  def _boost(
+    self, state: s.SyncerState, seen: round_history.Round, island: int
+  ) -> float:
+    """Returns the factor that gives each site its weight to the power 0.3."""
+    if not self.settings.epochs:
+      return 1.0
+    totals: dict[str, float] = {}
+    for k in seen.having(round_history.IN):
+      c, key = seen.members[k].contribution, state.ledger.accounts[k].key
+      totals[key] = totals.get(key, 0.0) + c.c_tokens**2 / c.c_steps
+    share = totals[state.ledger.accounts[island].key] / max(totals.values())
+    return float(share**0.3 / share)
+
   def _correction(
     self, said: s.Round, seen: round_history.Round, c: m.Contribution
   ) -> tuple[float, float]:
     """Returns a factor of the weight, and the length that the scale makes up."""
-    if not self.settings.pools:
-      return 1.0, 1.0
     given = [seen.members[x] for x in seen.having(round_history.IN)]
     steps = [x.contribution.c_steps for x in given if not x.carried]
-    if said.usual_steps not in (*steps, self.settings.period):
+    if self.settings.pools and said.usual_steps not in (
+      *steps,
+      self.settings.period,
+    ):
       self.fail(f'{said.id} takes {said.usual_steps} steps for usual: {steps}')
     trust = next(x.trust for x in said.members if x.island == c.island)
     if trust < 1 and seen.members[c.island].norm <= 3 * min(
       x.norm for x in given
     ):
       self.fail(f'{said.id} distrusts the ordinary update of {c.island}')
+    if not self.settings.pools:
+      return trust, 1.0
     length = c.c_steps / said.usual_steps
+    if self.settings.revision >= 3 and 1.5 < length < 2.25:
+      return trust * (1.5 / length) ** 4, 1.0
+    if (
+      self.settings.revision >= 3
+      and self.settings.averages
+      and 1.5 < 1 / length < 2.25
+    ):
+      return trust / (1.5 * length), (1.5 * length) ** 2
     if length > 1.5:
       return trust / length**2, 1.0
     if 1.5 * length < 1 and self.settings.averages:

@@ -91,6 +91,8 @@ class IslandHost(Host):
       'samples_per_step': self.contents.batch,
       'borrows': scenario.borrows and self.index not in scenario.own_data,
     }
+    if data := scenario.data_of(self.index):
+      own |= {'data': data, 'borrows': True}
     if saved is not None:
       return i.restored(settings, saved.machine, **own)
     return i.initial(
@@ -233,7 +235,7 @@ class IslandHost(Host):
     self.begun = True
     compute = self.world.scenario.compute
     phase = self.world.network.uniform(compute.step_s)
-    self.after(phase, self._dispatch)
+    self.after(phase, self._boundary if action.start.idle else self._dispatch)
 
   def _dispatch(self) -> None:
     if not self.begun:

@@ -244,7 +244,7 @@ def tokens_repeated(
     for island, rows in islands.items()
     for row in rows
   }
-  read, all_samples, all_tokens = [], 0, 0
+  read, all_samples, all_tokens = {}, 0, 0
   for key, account in accounts.items():
     # Both count from the first incarnation on.
     step, tokens = account.step, 0
@@ -252,11 +252,14 @@ def tokens_repeated(
       step, tokens = totals[key]['steps'] + step, totals[key]['tokens']
     if key in last and last[key]['step'] > step:
       step, tokens = last[key]['step'], last[key]['tokens']
-    read += account.cut(step)[0]
+    read.setdefault(account.key, []).extend(
+      x for x in account.cut(step)[0] if x.lane >= 0
+    )
     if tokens and account.batch:
       all_samples += step * account.batch
       all_tokens += tokens
-  return round(samples.repeats(read) * all_tokens / max(1, all_samples))
+  repeats = sum(map(samples.repeats, read.values()))
+  return round(repeats * all_tokens / max(1, all_samples))
 
 
 def accounting_problems(tape: Sequence[Row]) -> tuple[str, ...]:

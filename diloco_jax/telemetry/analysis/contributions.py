@@ -17,6 +17,7 @@ class _Island:
 
   def __init__(self) -> None:
     self.token_params = 0
+    self.weight = 0.0  # Its shares of the merges' weights, times their sizes.
     self.merges = self.steps = 0  # Without the final merges.
     self.missed = 0
     self.limit = ''
@@ -44,8 +45,10 @@ class Contributions:
     """Counts a merge of a fragment with `size` parameters."""
     is_regular = not line.get('drain')
     self._merges += is_regular
-    for index, _, _, steps, tokens, *_ in line['inputs']:
+    total = sum(x[5] for x in line['inputs'])
+    for index, _, _, steps, tokens, weight, *_ in line['inputs']:
       island = self._of(index)
+      island.weight += size * weight / total if total else 0.0
       island.token_params += tokens * size
       island.merges += is_regular
       island.steps += is_regular * steps
@@ -68,10 +71,12 @@ class Contributions:
   def rows(self) -> list[Row]:
     """Returns a row for each island; docs/metrics.md defines the columns."""
     total = sum(x.token_params for x in self._islands.values())
+    weight = sum(x.weight for x in self._islands.values())
     return [
       {
         'island': index,
         'token_share': x.token_params / total if total else None,
+        'weight_share': x.weight / weight if weight else None,
         'merge_share': x.merges / self._merges if self._merges else None,
         'effective_h': x.steps / x.merges if x.merges else None,
         'limited_by': x.usual_limit or None,

@@ -2,8 +2,11 @@
 
 import statistics
 
+import numpy as np
+
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import sites
 
 # The relative rise that counts. Training losses are noisier than held-out ones,
 # and may come from other data.
@@ -25,10 +28,33 @@ def _training_loss(run: reader.RunFolder, rows: slice) -> float | None:
   return statistics.median(losses) if losses else None
 
 
+def _mean_over_sites(run: reader.RunFolder) -> list[reader.Row]:
+  """Returns the mean loss by step, always over all sites.
+
+  A site's loss is taken as constant before its first and after its last report,
+  so that one that joins or leaves does not move the mean.
+  """
+  curves: dict[str, dict[int, float]] = {}
+  for row in run.sites:
+    if row[sites.LOSS] is not None:
+      curves.setdefault(row['site'], {})[row['global_step']] = row[sites.LOSS]
+  steps = sorted({step for x in curves.values() for step in x})
+  losses = [
+    np.interp(steps, sorted(x), [x[k] for k in sorted(x)])
+    for x in curves.values()
+  ]
+  return [
+    {'global_step': step, 'eval_loss': statistics.fmean(x[k] for x in losses)}
+    for k, step in enumerate(steps)
+  ]
+
+
 def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
   """Returns a warning for a run whose last evaluation is `closing`, if any."""
   final = closing.get('eval_loss')
   rows = [x for x in run.evaluator if x.get('eval_loss') is not None]
+  if means := _mean_over_sites(run):
+    rows, final = means, means[-1]['eval_loss']
   best = min(rows, key=lambda x: x['eval_loss'], default=None)
   if best and final and _is_far_above(final, best['eval_loss'], HELD_OUT_RISE):
     hint = '. --step=best selects the best saved model'
@@ -37,6 +63,8 @@ def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
       f'{best["eval_loss"]:.4g} at step {best.get("global_step")}; the run has '
       f'diverged or overfitted{hint * RunDir(run.workdir).best.exists()}'
     )
+  if means:  # They begin with the initial model, so they suffice.
+    return None
   start = _training_loss(run, slice(_ROWS))
   ends = {
     'held-out': final,

@@ -16,6 +16,7 @@ from diloco_jax.telemetry import state_cache
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import goodput
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import totals
 from diloco_jax.telemetry.event_log import tape_segments
 
@@ -38,11 +39,12 @@ STANDINGS = {
 TOLD = (
   *STANDINGS, 'run_started', 'started_without', 'refused', 'hello_refused',
   'pace_warning', 'quorum_warning', 'draining', 'reopened', 'preempted',
-  'finished', 'island_warning',
+  'finished', 'island_warning', 'data_plan', 'waiting_for_data',
+  'guards_upgraded',
 )  # fmt: skip
 
 _CACHE = state_cache.StateCache(
-  accounting, contributions, goodput, totals, sys.modules[__name__]
+  accounting, contributions, goodput, sites, totals, sys.modules[__name__]
 )
 # The attributes of a `RunView` that follow from the lines it has read.
 _STATE = (
@@ -116,13 +118,16 @@ class RunView:
       tape_segments.Tail(x.syncer_tape, self._piece_bytes) for x in below
     ]
     self._syncers = [self._tail(x.syncer_metrics) for x in below]
-    self._evaluator = self._tail(self._paths.evaluator_metrics)
+    self._evaluations = [
+      self._tail(x)
+      for x in (self._paths.evaluator_metrics, self._paths.site_metrics)
+    ]
     self._islands: dict[int, jsonl.LineTail] = {}
 
   def _tails(self) -> dict[str, jsonl.LineTail]:
     """Returns the tail of every file, by its path in the run directory."""
     tails = (
-      *self._tapes, *self._syncers, self._evaluator, *self._islands.values()
+      *self._tapes, *self._syncers, *self._evaluations, *self._islands.values()
     )  # fmt: skip
     return {str(x.path.relative_to(self.workdir)): x for x in tails}
 
@@ -192,7 +197,7 @@ class RunView:
       if not shard:
         self._on_syncer(row)
         self._pass_on(run_dir.SYNCER, row)
-    for _, row in self._new_of([self._evaluator]):
+    for _, row in self._new_of(self._evaluations):
       found = True
       if row.get('eval_loss') is not None:
         self.totals.on_evaluation(row)
@@ -276,6 +281,10 @@ class RunView:
     del islands, floor_s  # Callers of 0.1.0 pass what the logs now provide.
     return self.timing.totals().goodput
 
+  def length(self, steps: int) -> int:
+    """Returns the syncer's estimate with `data.epochs`, and otherwise `steps`."""
+    return (self.syncer or {}).get('steps', steps)
+
   def left_s(self, steps: int) -> float | None:
     """Seconds until `steps` global steps at the present pace."""
     if len(self._global_steps) < 2:
@@ -285,7 +294,7 @@ class RunView:
     t0 = max(t for t, step in self._global_steps if step == first)
     if last <= first or t1 <= t0:
       return None
-    return max(0, steps - last) * (t1 - t0) / (last - first)
+    return max(0, self.length(steps) - last) * (t1 - t0) / (last - first)
 
   # One line each.
 

@@ -36,6 +36,7 @@ class RunFolder:
   shard_tapes: tuple[list[Row], ...] = ()
   shard_rows: tuple[list[Row], ...] = ()
   changes: tuple[Row, ...] = ()  # The settings that resumes have changed.
+  sites: tuple[Row, ...] = ()  # The sites' evaluations on their own data.
 
   @property
   def tapes(self) -> tuple[list[Row], ...]:
@@ -142,7 +143,11 @@ def load(workdir: str | os.PathLike, strict: bool = True) -> RunFolder:
     index: reader.read(path, iterate_rows)
     for index, path in paths.island_metrics().items()
   }
+  has_sites = paths.site_metrics.exists()
   run = RunFolder(
+    sites=tuple(
+      reader.read(paths.site_metrics, iterate_rows) if has_sites else ()
+    ),
     workdir=workdir,
     config=config,
     changes=tuple(document.get('changes') or ()),

@@ -70,7 +70,7 @@ def summary_of(
     'status': FAILED if has_diverged(run) else status or _status(run),
     'preset': run.setting('preset'),
     'islands': run.setting('islands'),
-    'steps': run.setting('steps'),
+    'steps': (run.syncer or [{}])[-1].get('steps', run.setting('steps')),
     'global_step': _global_step(run),
     **work,
     'merges': totals.merges if run.tape else None,
@@ -93,6 +93,8 @@ def summary_of(
     },
     **totals.rounds(),
     'contributions': by_island,
+    'sites': totals.sites.rows(run.workdir),
+    'site_warnings': list(totals.sites.warnings(run.workdir)),
     'faults': [fault._asdict() for fault in faults.find(run)],
     'params_digest': finished.get('params_digest') or None,
     **({'changes': list(run.changes)} if run.changes else {}),
@@ -149,7 +151,7 @@ def caveats(summary: Mapping[str, Any]) -> list[str]:
       f'the held-out loss is from step {evaluated}, but the run has reached'
       f' step {reached}'
     )
-  return texts + island_warnings(summary)
+  return [*texts, *summary.get('site_warnings', ()), *island_warnings(summary)]
 
 
 def island_warnings(summary: reader.Row) -> list[str]:
@@ -182,7 +184,9 @@ def _is_each(run: reader.RunFolder) -> bool:
 
 
 def _last_evaluation(run: reader.RunFolder) -> reader.Row:
-  return functools.reduce(accounting.newer_evaluation, run.evaluator, {})
+  return functools.reduce(
+    accounting.newer_evaluation, run.evaluator or run.sites, {}
+  )
 
 
 def _work(run: reader.RunFolder, totals: totals_lib.Totals) -> dict[str, Any]:

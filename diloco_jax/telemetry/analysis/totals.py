@@ -8,6 +8,7 @@ from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.event_log import shards
 
 Row = dict[str, Any]
@@ -45,7 +46,8 @@ class Totals:
     self._books: dict[int, list[Row]] = {}  # of each shard
     self._steps: dict[tuple[int, Any], int] = {}
     self._tokens: dict[int, int] = {}
-    self.evaluation: Row = {}
+    self._evaluation: Row = {}
+    self.sites = sites.Sites()
     self._finished: Row | None = None
     self.timing = goodput.Goodput()
     self.contributions = contributions.Contributions()
@@ -56,6 +58,7 @@ class Totals:
     if not shard:
       self.timing.on_tape(line)
       self.contributions.on_tape(line)
+      self.sites.on_tape(line)
     if kind == 'merge':
       self.merges += 1
       self._committed.add(len(line['inputs']))
@@ -91,7 +94,15 @@ class Totals:
 
   def on_evaluation(self, row: Row) -> None:
     """A measurement of Θ."""
-    self.evaluation = accounting.newer_evaluation(self.evaluation, row)
+    if 'site' in row:
+      self.sites.on_evaluation(row)
+    else:
+      self._evaluation = accounting.newer_evaluation(self._evaluation, row)
+
+  @property
+  def evaluation(self) -> Row:
+    """The newest evaluation on the run's data, or else the sites' mean."""
+    return self._evaluation or self.sites.evaluation()
 
   def values(self) -> dict[str, Any]:
     """By name; None where unknown."""
@@ -170,7 +181,7 @@ def of(run: reader.RunFolder) -> Totals:
   for island, rows in run.islands.items():
     for row in rows:
       totals.on_row(island, row)
-  for row in run.evaluator:
+  for row in (*run.evaluator, *run.sites):
     totals.on_evaluation(row)
   return totals
 

@@ -195,7 +195,7 @@ class Progress:
     left_s = view.left_s(info.steps)
     parts = (
       f'[{duration_text(view.now_s):>6}]',
-      f'step {self._step()}/{info.steps}',
+      f'step {self._step()}/{view.length(info.steps)}',
       '' if loss is None else f'loss {loss:.3f}',
       '' if rate is None else f'{count_text(rate)} tok/s',
       f'live {standing.count("live")}/{info.islands}',
@@ -241,7 +241,7 @@ class Progress:
     syncer = view.syncer or {}
     reached = number_text(syncer.get('period_steps'), '.1f')
     first = (
-      f'{info.preset or "run"}: step {self._step()}/{info.steps}'
+      f'{info.preset or "run"}: step {self._step()}/{view.length(info.steps)}'
       f' | merges {view.merges} | period {reached} (target {info.period})'
       f' | ETA {duration_text(view.left_s(info.steps))}'
     )

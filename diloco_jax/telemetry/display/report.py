@@ -20,6 +20,7 @@ from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults as faults_lib
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
@@ -82,6 +83,7 @@ def _islands(contributions: Sequence[reader.Row]) -> str:
   head = (
     'island',
     'share of merged tokens',
+    'share of weight',
     'share of merges',
     'effective H',
     'limited by',
@@ -90,6 +92,7 @@ def _islands(contributions: Sequence[reader.Row]) -> str:
     (
       participants.label(x['island'], x.get('name')),
       number_text(x['token_share'], '.1%'),
+      number_text(x['weight_share'], '.1%'),
       number_text(x['merge_share'], '.1%'),
       number_text(x['effective_h'], '.1f'),
       x['limited_by'],
@@ -97,6 +100,37 @@ def _islands(contributions: Sequence[reader.Row]) -> str:
     for x in contributions
   ]
   return page.section('Islands', page.table(head, rows)) if rows else ''
+
+
+def _sites(run: reader.RunFolder, found: Sequence[reader.Row]) -> str:
+  """Returns the epochs and the held-out loss of each site's data."""
+  head = (
+    'data of',
+    'rows',
+    'epochs',
+    'first held-out loss',
+    'last held-out loss',
+  )
+  forms = {
+    'rows': ',',
+    'epochs': ',.2f',
+    'first_eval_loss': '.4f',
+    'eval_loss': '.4f',
+  }
+  rows, curves = [], []
+  for site in found:
+    rows.append(
+      (site['name'], *(number_text(site[k], x) for k, x in forms.items()))
+    )
+    own = [x for x in run.sites if x['site'] == site['site']]
+    steps, losses = ([x[k] for x in own] for k in ('global_step', sites.LOSS))
+    curves.append(svg.Series(site['name'], steps, losses))
+  chart = _titled('Held-out loss by site', curves, 'global step', 'loss')
+  return (
+    page.section('Data', page.table(head, rows), page.charts(chart))
+    if rows
+    else ''
+  )
 
 
 def _changes(run: reader.RunFolder) -> str:
@@ -502,7 +536,8 @@ def render(run: reader.RunFolder) -> str:
   flat = {
     key: value
     for key, value in summary.items()
-    if key not in ('faults', 'changes', 'contributions')
+    if key
+    not in ('faults', 'changes', 'contributions', 'sites', 'site_warnings')
   }
   name = run.workdir.resolve().name
   title = f'{summary["preset"] or "run"} · {name}'
@@ -518,6 +553,7 @@ def render(run: reader.RunFolder) -> str:
     ),
     _loss(run, marks),
     _islands(summary['contributions']),
+    _sites(run, summary['sites']),
     _changes(run),
     _task_metrics(run),
     _optimization(run),

@@ -87,6 +87,7 @@ def island_fields(
       'samples_per_step': state.samples_per_step,
       'borrows': state.borrows,
       'keeps_inner_state': state.keeps_inner_state,
+      **({'data': list(state.data)} if state.data else {}),
     },
   }
 
@@ -94,6 +95,8 @@ def island_fields(
 def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
   """The machine of such a line. Raises KeyError, TypeError, ValueError."""
   settings, given = settings_of(line), line['given']
+  if 'data' in given:
+    given = {**given, 'data': m.DataSet(*given['data'])}
   if line['restored'] is None:
     return island_state.initial(settings, **given)
   return island_state.restored(
@@ -102,6 +105,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     nonce=given['nonce'],
     samples_per_step=given['samples_per_step'],
     borrows=given['borrows'],
+    data=given.get('data'),
   )
 
 

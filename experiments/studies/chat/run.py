@@ -113,7 +113,7 @@ def _export(args: argparse.Namespace, name: str, *flags: str) -> pathlib.Path:
   return out
 
 
-def _score(
+def score(
   model: 'transformers.PreTrainedModel',
   folder: pathlib.Path,
   rows: list[dict[str, str]],
@@ -181,11 +181,11 @@ def measure(args: argparse.Namespace) -> Figures:
   run = args.workdir / 'islands'
   name = finetune.read_json(run / 'config.json')['config']['init_from']
   base = files.fetch(name, ['*.json', '*.safetensors'])
-  found = {'original': _score(load(base), base, rows) | {'model': name}}
+  found = {'original': score(load(base), base, rows) | {'model': name}}
   adapter = _export(args, 'islands', '--adapter')
   model = peft.PeftModel.from_pretrained(load(base), adapter)
   error = {'max_logit_error': _logit_error(model, run, rows)}
-  found['islands_peft'] = _score(model, adapter, rows) | error
+  found['islands_peft'] = score(model, adapter, rows) | error
   for name in RUNS:
     if (args.workdir / name / 'summary.json').exists():
       out = _export(args, name)
@@ -193,7 +193,7 @@ def measure(args: argparse.Namespace) -> Figures:
       error = {
         'max_logit_error': _logit_error(model, args.workdir / name, rows)
       }
-      found[name] = _score(model, out, rows) | error
+      found[name] = score(model, out, rows) | error
   return dict(found)
 
 

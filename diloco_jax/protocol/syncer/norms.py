@@ -1,0 +1,134 @@
+"""Limits the updates of broken islands, and spares those with other data (rule 5).
+
+Updates are compared with the largest ones so far instead of with recent ones.
+Peers that have converged and a decayed learning rate then tighten no limit.
+"""
+
+from collections.abc import Sequence
+import math
+import statistics
+
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import data_sets
+from diloco_jax.protocol.syncer import deviation
+from diloco_jax.protocol.syncer import guard
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.turn import Turn
+
+HISTORY_MIN = 4  # After this many merges, an island's own peak is a reference.
+SURGE_MAX = 1e4  # No change of the learning rate explains a larger factor.
+
+
+def _scaled(peak: s.Peak, steps: int) -> float:
+  """Returns the norm that an update could have had with this many steps."""
+  return peak.norm * max(1.0, steps / peak.steps)
+
+
+def _has_diverged(island: s.Island) -> bool:
+  """Returns whether an island's training loss has doubled since it joined."""
+  own = island.losses
+  return own is not None and own.mean - own.first > abs(own.first)
+
+
+def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
+  """Returns why a contribution with this norm is rejected, or ''."""
+  if not math.isfinite(norm):
+    return 'nonfinite'
+  if not turn.settings.guards:
+    return ''
+  reason = guard.outlier(turn, c.fragment, norm, c.c_steps)
+  if not turn.state.allows_for_data:
+    return reason
+  island, peaks = turn.islands[c.island], turn.fragments[c.fragment].peaks
+  largest = max((_scaled(x, c.c_steps) for x in peaks.values()), default=0.0)
+  surge = norm / largest if largest else 0.0
+  turn.island(c.island, surge=surge)
+  factor = turn.limits.norm_factor_max
+  if not reason or not largest or surge > SURGE_MAX:
+    return reason
+  is_learning = island.losses is not None and not _has_diverged(island)
+  is_new_data = c.island not in peaks and not any(
+    data_sets.are_alike(turn, c.island, k) for k in peaks
+  )
+  # A higher learning rate shows in the peers too, or at least it persists.
+  others = [x.surge for x in turn.pacers() if x.id != c.island]
+  common = statistics.median_high(others or [island.surge * is_learning])
+  is_explained = surge <= factor * max(1.0, common) or (
+    is_new_data and is_learning
+  )
+  return '' if is_explained else reason
+
+
+def _update(member: s.Member) -> s.Peak:
+  assert member.contribution is not None
+  return s.Peak(member.norm, member.contribution.c_steps)
+
+
+def _batch(member: s.Member) -> float:
+  assert member.contribution is not None
+  return max(1.0, member.contribution.c_tokens / member.contribution.c_steps)
+
+
+def _excess(
+  piece: s.Fragment, member: s.Member, peers: Sequence[s.Member]
+) -> float:
+  """Returns a norm relative to the largest that these peers' norms explain."""
+  steps, batch, norms = _update(member).steps, _batch(member), []
+  for x in peers:
+    peak, ratio = piece.peaks.get(x.island, s.Peak()), _batch(x) / batch
+    # A smaller batch lengthens the updates of SGD, and shortens those of Adam.
+    noise = math.sqrt(max(ratio, 1 / ratio))
+    norms.append(noise * max(_scaled(_update(x), steps), _scaled(peak, steps)))
+  bound = deviation.NORM_FACTOR * statistics.median_high(norms or [0.0])
+  return member.norm / bound if bound else 0.0
+
+
+def _growth(piece: s.Fragment, member: s.Member) -> float:
+  """Returns a norm relative to the island's own peak, or 1 without a history."""
+  peak = piece.peaks.get(member.island, s.Peak())
+  if peak.merges < HISTORY_MIN or not peak.norm:
+    return 1.0
+  return member.norm / _scaled(peak, _update(member).steps)
+
+
+def _is_broken(
+  turn: Turn, piece: s.Fragment, member: s.Member, peers: Sequence[s.Member]
+) -> bool:
+  """Returns whether other data cannot explain an island's large update."""
+  known = {k for k, x in piece.peaks.items() if x.merges >= HISTORY_MIN}
+  alike = [
+    x
+    for x in peers
+    if x.island in known and data_sets.are_alike(turn, x.island, member.island)
+  ]
+  if len(alike) > 1:  # Of only two islands, either may be at fault.
+    return _excess(piece, member, alike) > 1
+  if member.island not in known:
+    return _has_diverged(turn.islands[member.island])
+  common = max(1.0, statistics.median_high(_growth(piece, x) for x in peers))
+  return _growth(piece, member) > deviation.NORM_FACTOR * common
+
+
+def judge(turn: Turn, rnd: s.Round) -> s.Round:
+  """Sets the trust in each contribution of a round that closes."""
+  if not turn.settings.guards:
+    return rnd
+  if not turn.state.allows_for_data:
+    return deviation.judge(turn, rnd) if turn.settings.pools else rnd
+  piece, given = turn.fragments[rnd.fragment], rnd.contributed
+  peaks = dict(piece.peaks)
+  for member in given:
+    peers, cause = [x for x in given if x is not member], ''
+    excess = _excess(piece, member, peers)
+    if excess > 1 and _is_broken(turn, piece, member, peers):
+      cause = deviation.UPDATES
+      rnd = turn.member(rnd, member.island, trust=1 / excess / excess)
+    else:
+      cause = deviation.LARGE_UPDATES if excess > 1 else ''
+      old = peaks.get(member.island, s.Peak())
+      peaks[member.island] = max(old, _update(member))._replace(
+        merges=old.merges + 1
+      )
+    deviation.observe(turn, turn.islands[member.island], cause)
+  turn.fragment(rnd.fragment, peaks=peaks)
+  return rnd

@@ -1,0 +1,206 @@
+"""Whole runs, drawn from a seed, train each row as often as they were asked to.
+
+The first part of a run is in virtual time, with faults. A resume is in threads.
+"""
+
+import collections
+import dataclasses
+import math
+import random
+
+import numpy as np
+import pytest
+
+import diloco_jax
+from diloco_jax.chaos import plan
+from diloco_jax.launch.assembly import user_objects
+from diloco_jax.launch.in_process import virtual
+from tests.launch.sites import counting
+
+PERIOD, BATCH_MAX, ISLANDS_MAX = 4, 4, 4
+
+
+def _virtual(config, workdir, faults=()):
+  task, run = user_objects.resolve(counting.make, config, {}, workdir)
+  return virtual.run_in_virtual_time(
+    task,
+    run,
+    workdir,
+    world_of=lambda x: dataclasses.replace(x, faults=tuple(faults)),
+  )
+
+
+def _place(config, paths, batches, speeds=()):
+  """Gives each island its data, batch and speed."""
+  config.islands, config.data.path = len(paths), paths[0]
+  own = [
+    f'{k}.data.path={x}' for k, x in enumerate(paths) if len(set(paths)) > 1
+  ]
+  own += [f'{k}.data.batch={x}' for k, x in enumerate(batches)]
+  own += [f'{k}.launch.speed={x}' for k, x in enumerate(speeds)]
+  config.launch.unequal = ','.join(own)
+
+
+def _draw_faults(rng, islands):
+  faults = [
+    plan.Fault(
+      rng.uniform(8, 25),
+      plan.CRASH_ISLAND,
+      k,
+      rng.uniform(1, 20),
+      how=rng.choice(['checkpoint', 'empty']),
+    )
+    for k in range(islands - 1)
+    if rng.random() < 0.3
+  ]
+  if rng.random() < 0.4:
+    faults.append(
+      plan.Fault(0.0, plan.JOIN_LATE, islands - 1, rng.uniform(5, 12))
+    )
+  return faults
+
+
+def _check_rows(result, sets, rows, epochs, kills, resumes):
+  """Checks the bounds that docs/data.md states."""
+  for number in set(sets):
+    trained = counting.trained(number, rows[number])
+    merged = counting.merged(result, number, rows[number])
+    lost = kills[number] * 2 * PERIOD * BATCH_MAX
+    rounding = (BATCH_MAX - 1) * (1 + resumes) * sets.count(number)
+    asked = epochs or merged.sum(1).max() / rows[number]
+    if not epochs and sets.count(number) > 1:  # The shards end where they are.
+      rounding += 32 * BATCH_MAX * sets.count(number)
+    for counts, most_missing, most_extra in (
+      (trained, rounding, rounding + lost),
+      *((x, rounding + lost, rounding) for x in merged),
+    ):
+      if epochs and not (kills[number] or resumes):
+        most_missing = 0
+      assert np.maximum(0, math.floor(asked) - counts).sum() <= most_missing
+      assert np.maximum(0, counts - math.ceil(asked)).sum() <= most_extra
+      assert (
+        -most_missing
+        <= round(counts.sum() - asked * rows[number])
+        <= most_extra
+      )
+    if not kills[number]:
+      np.testing.assert_array_equal(merged, [trained, trained])
+
+
+def _check_printed_counts(result, sets, rows, kills):
+  summary, read = result.summary, 0
+  assert len(summary['sites']) == len(set(sets))
+  for site in summary['sites']:
+    number = sets[site['islands'][0]]
+    merged = counting.merged(result, number, rows[number]).sum(1)
+    count = round(site['epochs'] * site['rows'])
+    assert (site['rows'], site['unread_rows']) == (rows[number], 0)
+    assert (
+      0
+      <= count - merged.max()
+      <= max(0, kills[number] - 1) * PERIOD * BATCH_MAX
+    )
+    share = sum(
+      x['token_share']
+      for x in summary['contributions']
+      if x['island'] in site['islands']
+    )
+    assert share * summary['tokens_merged'] == pytest.approx(4 * merged.mean())
+    read += count
+  # A killed island may not have logged its last step.
+  unlogged = 4 * BATCH_MAX * kills.total()
+  assert summary['tokens_trained'] == pytest.approx(
+    4 * counting.TRAINED.total(), abs=unlogged
+  )
+  repeated = 4 * (counting.TRAINED.total() - read)
+  assert (
+    0
+    <= repeated - summary['tokens_repeated']
+    <= unlogged
+  )
+
+
+def _check_weights(result):
+  """The summary has the weights that the merge rule got, and none is lowered."""
+  merges = [x for x in result.tape if x['kind'] == 'merge']
+  causes = {x['cause'] for x in result.tape if x['kind'] == 'island_warning'}
+  assert not causes & {'updates', 'diverged', 'high_loss', 'left_out'}
+  assert not [x for x in merges if 'lowered' in x]
+  assert 'outlier' not in result.summary['refusals']
+  shares, received = collections.Counter(), filter(np.any, counting.WEIGHTS)
+  for line in merges:
+    logged = np.array([x[5] for x in line['inputs']])
+    # Other calls of the rule check it, or compile it.
+    weights = next(
+      x / x.sum()
+      for x in received
+      if x.shape == logged.shape
+      and np.allclose(x / x.sum(), logged / logged.sum())
+    )
+    shares.update(
+      {x[0]: w for x, w in zip(line['inputs'], weights, strict=True)}
+    )
+  for row in result.summary['contributions']:
+    assert row['weight_share'] == pytest.approx(
+      shares[row['island']] / len(merges), abs=1e-5
+    )
+
+
+def _check_seed(seed, folder):
+  rng = random.Random(seed)
+  config = counting.config(
+    folder,
+    difficulty=[rng.choice([0.0, 0.3, 10.0]) for _ in range(counting.SETS)],
+    optimizer=rng.choice(['adam', 'sgd']),
+    cycle=rng.choice([24, 1000]),
+  )
+  sets = rng.choice([[0, 0, 0, 0], [0, 1, 2, 3], [0, 1, 0, 1], [0, 0, 1, 2]])
+  rows = [
+    rng.randrange(240, 400),
+    *(rng.choice([17, 60, 200]) for _ in range(3)),
+  ]
+  paths = [counting.write(folder, k, rows[k]) for k in sets]
+  count, epochs = (
+    rng.randint(2, ISLANDS_MAX),
+    rng.choice([0.0, 1.0, 1.0, 1.5, 2.0]),
+  )
+  sizes = rng.choice([[2], [2, 4], [3, 4]])
+  _place(
+    config,
+    paths[:count],
+    rng.choices(sizes, k=count),
+    rng.choices([1.0, 1.0, 0.4], k=count),
+  )
+  config.data.epochs, config.steps = epochs, 600 if epochs else 100
+  config.seed, config.sync.islands_max = seed, rng.choice([0, 5])
+  config.sync.limits.start_timeout_s, config.checkpoint.every_s = 2.0, 5.0
+  faults = _draw_faults(rng, count)
+  result = _virtual(config, folder / 'run', faults)
+  if resumes := bool(epochs) and rng.random() < 0.4:
+    fewest = next(
+      k for k in range(1, count + 1) if set(sets[:k]) == set(sets[:count])
+    )
+    now = rng.randint(fewest, ISLANDS_MAX)
+    _place(config, paths[:now], [rng.choice([3, 4])] * now)
+    config.data.epochs = epochs = math.floor(epochs) + 1.0
+    config.sync.limits.start_timeout_s = 300.0
+    config.launch.step_floor_ms, count = 5.0, max(count, now)
+    result = diloco_jax.run(counting.make, config, 'threads', folder / 'run')
+  kills = collections.Counter(
+    sets[x.target] for x in faults if x.kind == plan.CRASH_ISLAND
+  )
+  assert result.summary['status'] == 'ok'
+  _check_rows(result, sets[:count], rows, epochs, kills, resumes)
+  _check_weights(result)
+  _check_printed_counts(result, sets[:count], rows, kills)
+
+
+@pytest.mark.parametrize('seed', range(4))
+def test_each_row_is_trained_as_often_as_asked(seed, tmp_path):
+  _check_seed(seed, tmp_path)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize('seed', range(4, 200))
+def test_more_seeds(seed, tmp_path):
+  _check_seed(seed, tmp_path)
