@@ -132,7 +132,10 @@ class _Participant(contextlib.ExitStack):
 
     told = on_refused if self.access.name else None
     return connection.Watched(
-      endpoint, run.steps, told, keeps_model=keeps_model
+      endpoint,
+      0 if run.counts_epochs else run.steps,
+      told,
+      keeps_model=keeps_model,
     )
 
   def raise_if_refused(self) -> None:

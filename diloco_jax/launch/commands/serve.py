@@ -197,14 +197,14 @@ def _reporting_absence(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
     while not over.wait(_ABSENT_S):
       with contextlib.suppress(OSError, ValueError, LookupError):
         rows = [json.loads(x) for x in tail.poll()]
-        step = rows[-1]['global_step']
+        step, steps = rows[-1]['global_step'], rows[-1].get('steps', run.steps)
         is_empty = all(
           x['tokens'] and not (x['members'] or x['ending']) for x in rows
         )
         if is_empty and not is_told:
           logs.tell(
             'waiting',
-            f'waiting for islands at step {step} of {run.steps}; to finish now and'
+            f'waiting for islands at step {step} of {steps}; to finish now and'
             f' export the model, press Ctrl-C or run `kill -INT {os.getpid()}`',
           )
         is_told = is_empty

@@ -86,7 +86,7 @@ class Watched(Complete):
 
     Args:
       inner: The endpoint.
-      steps: The length of the run.
+      steps: The length of the run, or 0 until the syncer reports it.
       on_refused: Is told in place of the caller that the credential is invalid.
       keeps_model: Whether to delay the end until the final fragments are here.
     """
@@ -137,7 +137,8 @@ class Watched(Complete):
       return
     self._shown = now, report.tokens
     parts = [
-      f'global step {self._global_step}/{self._steps}',
+      f'global step {self._global_step}'
+      + f'/{self._steps}' * bool(self._steps),
       f'own step {report.step}',
       f'training loss {report.loss:.4f}',
     ]

@@ -96,6 +96,8 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
       averages=turn.settings.averages,
       continuous=turn.settings.revision >= SITES,
     )
+  if turn.state.allows_for_data and all(x.trust < 1 for x in rnd.contributed):
+    scale = 0.0  # A lower weight has no effect without a healthy contribution.
   power = turn.settings.staleness_power
   if not power:
     return weights, scale

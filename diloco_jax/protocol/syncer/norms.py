@@ -30,6 +30,18 @@ def _has_diverged(island: s.Island) -> bool:
   return own is not None and own.mean - own.first > abs(own.first)
 
 
+def _has_learned(island: s.Island) -> bool:
+  """Returns whether its training loss has fallen by a tenth since it joined."""
+  own = island.losses
+  return own is not None and own.first - own.mean > abs(own.first) / 10
+
+
+def _common_surge(turn: Turn, index: int, alone: float) -> float:
+  """Returns the factor by which the other islands' norms have just risen."""
+  others = [x.surge for x in turn.pacers() if x.id != index]
+  return max(1.0, statistics.median_high(others or [alone]))
+
+
 def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
   """Returns why a contribution with this norm is rejected, or ''."""
   if not math.isfinite(norm):
@@ -46,17 +58,16 @@ def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
   factor = turn.limits.norm_factor_max
   if not reason or not largest or surge > SURGE_MAX:
     return reason
-  is_learning = island.losses is not None and not _has_diverged(island)
+  is_stable = island.losses is not None and not _has_diverged(island)
   is_new_data = c.island not in peaks and not any(
     data_sets.are_alike(turn, c.island, k) for k in peaks
   )
   # A higher learning rate shows in the peers too, or at least it persists.
-  others = [x.surge for x in turn.pacers() if x.id != c.island]
-  common = statistics.median_high(others or [island.surge * is_learning])
-  is_explained = surge <= factor * max(1.0, common) or (
-    is_new_data and is_learning
-  )
-  return '' if is_explained else reason
+  common = _common_surge(turn, c.island, island.surge * is_stable)
+  if surge <= factor * common or (is_new_data and is_stable):
+    return ''
+  turn.island(c.island, was_limited=True)
+  return reason
 
 
 def _update(member: s.Member) -> s.Peak:
@@ -97,11 +108,11 @@ def _is_broken(
   """Returns whether other data cannot explain an island's large update."""
   known = {k for k, x in piece.peaks.items() if x.merges >= HISTORY_MIN}
   alike = [
-    x
-    for x in peers
-    if x.island in known and data_sets.are_alike(turn, x.island, member.island)
+    x for x in peers if data_sets.are_alike(turn, x.island, member.island)
   ]
-  if len(alike) > 1:  # Of only two islands, either may be at fault.
+  # A single peer may be the broken one, unless it is seen to learn.
+  is_majority = sum(x.island in known for x in alike) > 1
+  if is_majority or any(_has_learned(turn.islands[x.island]) for x in alike):
     return _excess(piece, member, alike) > 1
   if member.island not in known:
     return _has_diverged(turn.islands[member.island])
@@ -118,9 +129,20 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
   piece, given = turn.fragments[rnd.fragment], rnd.contributed
   peaks = dict(piece.peaks)
   for member in given:
-    peers, cause = [x for x in given if x is not member], ''
+    peers, island = (
+      [x for x in given if x is not member],
+      turn.islands[member.island],
+    )
     excess = _excess(piece, member, peers)
-    if excess > 1 and _is_broken(turn, piece, member, peers):
+    if not peers and island.was_limited:
+      common = _common_surge(turn, island.id, island.surge)
+      excess = island.surge / (deviation.NORM_FACTOR * common)
+    is_limited = excess > 1 and (
+      not peers or _is_broken(turn, piece, member, peers)
+    )
+    if is_limited != island.was_limited:
+      island = turn.island(island.id, was_limited=is_limited)
+    if is_limited:
       cause = deviation.UPDATES
       rnd = turn.member(rnd, member.island, trust=1 / excess / excess)
     else:
@@ -129,6 +151,6 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
       peaks[member.island] = max(old, _update(member))._replace(
         merges=old.merges + 1
       )
-    deviation.observe(turn, turn.islands[member.island], cause)
+    deviation.observe(turn, island, cause)
   turn.fragment(rnd.fragment, peaks=peaks)
   return rnd

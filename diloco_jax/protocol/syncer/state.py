@@ -168,6 +168,9 @@ class Island(Record):
   refusal: str = ''  # Why a contribution was refused since then.
   warned: tuple[str, ...] = ()
   surge: float = 0.0  # Its last norm, relative to the largest merged one.
+  was_limited: bool = (
+    False  # Its last update was too large to be merged in full.
+  )
   busy_s: float = 0.0  # The part of `usual_s` in which it does not idle.
   interval_s: float = 0.0  # See `messages.Pace`.
 

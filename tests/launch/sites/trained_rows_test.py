@@ -5,6 +5,7 @@ The first part of a run is in virtual time, with faults. A resume is in threads.
 
 import collections
 import dataclasses
+import json
 import math
 import random
 
@@ -12,6 +13,7 @@ import numpy as np
 import pytest
 
 import diloco_jax
+from diloco_jax import main
 from diloco_jax.chaos import plan
 from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.in_process import virtual
@@ -113,11 +115,7 @@ def _check_printed_counts(result, sets, rows, kills):
     4 * counting.TRAINED.total(), abs=unlogged
   )
   repeated = 4 * (counting.TRAINED.total() - read)
-  assert (
-    0
-    <= repeated - summary['tokens_repeated']
-    <= unlogged
-  )
+  assert 0 <= repeated - summary['tokens_repeated'] <= unlogged
 
 
 def _check_weights(result):
@@ -200,7 +198,118 @@ def test_each_row_is_trained_as_often_as_asked(seed, tmp_path):
   _check_seed(seed, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize('seed', range(4, 200))
 def test_more_seeds(seed, tmp_path):
   _check_seed(seed, tmp_path)
+
+
+def _two_sites(folder, rows=(200, 20), **settings):
+  config = counting.config(folder)
+  _place(
+    config, [counting.write(folder, k, x) for k, x in enumerate(rows)], [2, 2]
+  )
+  config.update_from_flattened_dict({'data.epochs': 1.0, **settings})
+  return config
+
+
+def test_a_small_site_is_spread_over_the_run_and_keeps_its_lease(tmp_path):
+  result = _virtual(_two_sites(tmp_path, **{'sync.limits.lease_s': 4.0}), None)
+  own = [
+    k for k, ids in enumerate(counting.ORDER) if ids[0] >= counting.ROWS_MAX
+  ]
+  assert len(own) == 10
+  assert np.diff([0, *own, 110]).max() <= 22  # Even gaps would be 11 steps.
+  assert not [x for x in result.tape if x['kind'] == 'lapsed']
+  assert result.summary['effective_h'] == pytest.approx(PERIOD, rel=0.1)
+
+
+def test_with_steps_a_repeating_site_is_named(tmp_path, capsys):
+  result = _virtual(
+    _two_sites(tmp_path, **{'data.epochs': 0.0, 'steps': 50}), None
+  )
+  times = counting.trained(1, 20).mean()
+  assert (
+    f'the data of island 1 repeats {times:.1f} times'
+    in result.summary['site_warnings'][0]
+  )
+  assert '50 steps make 5.00 epochs on island 1' in capsys.readouterr().err
+
+
+def test_a_run_without_a_site_names_its_rows_and_resumes_for_them(tmp_path):
+  config = _two_sites(tmp_path, (120, 80))
+  gone = plan.Fault(20.0, plan.CRASH_ISLAND, 1, how='never')
+  result = _virtual(config, tmp_path / 'run', [gone])
+  unread = 80 - counting.merged(result, 1, 80).sum(1).max()
+  assert (
+    f'without island 1, whose epochs lack {unread} unread rows'
+    in result.summary['site_warnings'][0]
+  )
+  result = diloco_jax.run(counting.make, config, 'threads', tmp_path / 'run')
+  assert (
+    set(counting.trained(0, 120))
+    == set(counting.merged(result, 1, 80).max(0))
+    == {1}
+  )
+  count = counting.TRAINED.total()
+  diloco_jax.run(counting.make, config, 'threads', tmp_path / 'run')
+  assert counting.TRAINED.total() == count
+
+
+def test_nearly_identical_copies_have_different_orders(tmp_path):
+  config = _two_sites(tmp_path, (64, 64))
+  (tmp_path / 'set1.txt').write_text((tmp_path / 'set0.txt').read_text() + '.')
+  _virtual(config, None)
+  assert set(counting.trained(0, 64)) == {2}
+  assert len(set(map(tuple, counting.ORDER))) > 60
+
+
+@pytest.mark.parametrize(
+  'settings', [{'sync.block': True}, {'sync.revision': 2}]
+)
+def test_epochs_that_become_steps_hold_after_resumes(tmp_path, settings):
+  config = counting.config(tmp_path)
+  config.update_from_flattened_dict({'launch.step_floor_ms': 20.0, **settings})
+  config.data.path = counting.write(tmp_path, 0, 192)
+  for epochs, batch in (0.25, 2), (0.5, 4), (1.0, 2):
+    config.data.epochs, config.data.batch = epochs, batch
+    result = diloco_jax.run(counting.make, config, 'threads', tmp_path / 'run')
+  assert result.summary['steps'] == 12 + 6 + 24
+
+
+def test_a_resumed_run_of_revision_2_gets_the_new_guards(tmp_path, capsys):
+  config = _two_sites(
+    tmp_path, **{'data.epochs': 0.0, 'steps': 8, 'sync.revision': 2}
+  )
+  _virtual(config, tmp_path / 'run')
+  config.steps, config.sync.revision = 16, None
+  kinds = [
+    x['kind']
+    for x in diloco_jax.run(
+      counting.make, config, 'threads', tmp_path / 'run'
+    ).tape
+  ]
+  assert (kinds.count('guards_upgraded'), kinds.count('data_divided')) == (1, 0)
+  assert 'island 1 skips some of its rows' in capsys.readouterr().err
+  assert main.main(['', 'replay', f'--workdir={tmp_path / "run"}']) == 0
+
+
+def test_a_sweep_takes_epochs_in_place_of_the_steps_of_its_config(tmp_path):
+  path = counting.write(tmp_path, 0, 96)
+  flags = [
+    f'--config.data.{x}'
+    for x in (
+      f'path={path}',
+      f'eval_path={counting.write(tmp_path, 1, 8)}',
+      'epochs=1',
+    )
+  ]
+  assert (
+    main.main(
+      ['', 'sweep', '--config=tiny', f'--workdir={tmp_path / "s"}', *flags]
+    )
+    == 0
+  )
+  found = [json.loads(x.read_text()) for x in tmp_path.rglob('summary.json')]
+  assert [x['tokens_merged'] for x in found] == [4 * 96] * 2

@@ -1,0 +1,148 @@
+"""Guards limit broken islands, and leave unusual but healthy ones alone."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import diloco_jax
+from diloco_jax import config as config_lib
+from diloco_jax.protocol import weights
+
+TRUTH = np.random.default_rng(0).normal(size=(2, 32, 4)).astype('f')
+
+
+class Regression:
+  """The noise in the labels makes 1 the lowest possible held-out loss."""
+
+  def __init__(
+    self, optimizer, start=0.0, scale=lambda lane, step: 1.0, small=()
+  ):
+    self._start, self._scale, self._small = start, scale, small
+    self.inner_optimizer = lambda _: optimizer
+
+  def init(self, key):
+    return dict(zip('uv', jnp.asarray(self._start * TRUTH), strict=True)), {}
+
+  def loss(self, params, state, batch, key, train):
+    made = jnp.einsum(
+      'bki,kio->bo', batch['x'], jnp.stack([params[k] for k in 'uv'])
+    )
+    loss = jnp.mean((made - batch['y']) ** 2)
+    return loss + (batch['scale'][0] - 1) * (
+      loss - jax.lax.stop_gradient(loss)
+    ), (state, {})
+
+  def batches(self, split, lease):
+    lane = lease.lane if lease else 9
+    for step in range(10_000 if lease else 1):
+      rng = np.random.default_rng([lane, 0 if lane in self._small else step])
+      x = rng.normal(size=(48, 2, 32)).astype('f')
+      y = np.einsum('bki,kio->bo', x, TRUTH) + rng.normal(size=(48, 4)).astype(
+        'f'
+      )
+      yield {'x': x, 'y': y, 'scale': np.full(48, self._scale(lane, step), 'f')}
+
+
+def _run(task, **settings):
+  config = config_lib.default_config()
+  config.update_from_flattened_dict(
+    {
+      'islands': 2,
+      'steps': 200,
+      'data.batch': 48,
+      'sync.fragments': 2,
+      'sync.period': 4,
+      **settings,
+    }
+  )
+  result = diloco_jax.run(task, config, 'virtual')
+  loss = (
+    1 + np.sum((np.stack([result.params[k] for k in 'uv']) - TRUTH) ** 2) / 4
+  )
+  return (
+    result,
+    loss,
+    [x['weight_share'] for x in result.summary['contributions']],
+  )
+
+
+HEALTHY = {
+  'a peer memorizes its data': Regression(optax.adam(1e-2), 0.95, small=[1]),
+  'one site has much to learn': Regression(
+    optax.sgd(0.02), scale=lambda lane, _: 1e-3 if lane else 1
+  ),
+  'a warm restart': Regression(
+    optax.adam(
+      optax.join_schedules([optax.cosine_decay_schedule(0.02, 120)] * 2, [120])
+    )
+  ),
+  'a jump of the learning rate': Regression(
+    optax.adam(optax.piecewise_constant_schedule(1e-4, {80: 200}))
+  ),
+}
+
+
+@pytest.mark.parametrize('islands', [2, 3])
+@pytest.mark.parametrize('name', HEALTHY)
+def test_healthy_islands_keep_their_weight(name, islands):
+  result, _, shares = _run(HEALTHY[name], islands=islands)
+  # The first island to show a jump cannot be told from a broken one.
+  assert sum('lowered' in x for x in result.tape) <= ('jump' in name)
+  assert not [x for x in result.tape if x['kind'] == 'quarantined']
+  assert result.summary['tokens_merged'] == result.summary['tokens_trained']
+  assert shares == pytest.approx([1 / islands] * islands, abs=0.02)
+
+
+def _broken(factor):
+  return Regression(
+    optax.sgd(0.005),
+    1.0,
+    lambda lane, step: factor if lane == 1 and step > 40 else 1,
+  )
+
+
+@pytest.mark.parametrize('islands', [2, 3])
+@pytest.mark.parametrize('factor', [10, 100])
+def test_an_island_that_breaks_loses_its_weight(factor, islands):
+  _, loss, shares = _run(_broken(factor), islands=islands)
+  assert shares[1] < 0.6 / islands
+  assert loss < 1.02
+
+
+def test_a_broken_island_that_is_alone_in_a_merge_changes_nothing():
+  settings = {
+    'sync.round_members': 'each',
+    'sync.block': True,
+    'sync.overlap': 0,
+    'sync.limits.norm_factor_max': 4.0,
+  }
+  assert _run(_broken(100), **settings)[1] < 1.05
+
+
+def test_without_guards_every_update_has_the_plain_weight():
+  result, _, _ = _run(
+    _broken(100),
+    **{
+      'sync.guards': False,
+      'sync.merge': 'mean',
+      'launch.unequal': '0.launch.speed=0.3',
+    },
+  )
+  inputs = [
+    x for line in result.tape if line['kind'] == 'merge' for x in line['inputs']
+  ]
+  assert [x[5] for x in inputs] == [x[4] ** 2 / x[3] for x in inputs]
+  assert 'outlier' not in result.summary['refusals']
+
+
+def test_weights_are_continuous_in_the_length():
+  lengths = np.geomspace(0.1, 10, 1000)
+  found, _ = weights.by_length(lengths, lengths, averages=True, continuous=True)
+  assert np.abs(np.diff(np.log(found))).max() < 0.02
+  assert (found[0], found[-1]) == pytest.approx((0.1**0.5, 0.1))
+
+
+def test_islands_with_the_same_data_count_as_one_site():
+  assert weights.by_site([6, 4, 1], 'aab') == pytest.approx([1, 1, 10**0.7])
