@@ -35,9 +35,12 @@ from diloco_jax.algorithm.outer_state import counted
 from diloco_jax.algorithm.pseudogradient import radial_directional_mean
 from diloco_jax.algorithm.pseudogradient import token_weight
 from diloco_jax.algorithm.pseudogradient import weighted_mean
+from diloco_jax.algorithm.transformation import DilocoState
+from diloco_jax.algorithm.transformation import diloco
 
 __all__ = [
   'Codec',
+  'DilocoState',
   'Encoded',
   'MergeFn',
   'OuterOptions',
@@ -54,6 +57,7 @@ __all__ = [
   'decode',
   'decode_received',
   'describe',
+  'diloco',
   'encode',
   'encoded_spec',
   'fragments_max',

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diloco_jax.algorithm import fragments
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer_rules
 from diloco_jax.algorithm import pseudogradient
@@ -86,7 +87,7 @@ def merge(
   """One outer step of one fragment.
 
   Args:
-    theta: the fragment, name -> f32 array.
+    theta: the fragment, a pytree of f32 arrays. Their paths are their names.
     outer_state: of `tx` for this fragment.
     deltas: a Δ of each island, in the order of their ids.
     weights: [M] f32, of each island.
@@ -104,6 +105,10 @@ def merge(
   Returns:
     The new fragment and state.
   """
+  tree, names = theta, fragments.leaf_names(theta)
+  theta, *deltas = (
+    dict(zip(names, jax.tree.leaves(x), strict=True)) for x in (theta, *deltas)
+  )
   if rule == ISOTROPIC:
     mean = pseudogradient.weighted_mean(deltas, weights)
     if tensors is None:
@@ -120,9 +125,9 @@ def merge(
     merged = rule(list(deltas), weights)
   else:
     merged = jax.tree.map(jnp.zeros_like, theta)
-  merged = {name: scale * merged[name] for name in theta}
-  updates, outer_state = tx.update(merged, outer_state, theta)
-  return optax.apply_updates(theta, updates), outer_state
+  merged = jax.tree.structure(tree).unflatten(scale * merged[x] for x in names)
+  updates, outer_state = tx.update(merged, outer_state, tree)
+  return optax.apply_updates(tree, updates), outer_state
 
 
 def _merged(

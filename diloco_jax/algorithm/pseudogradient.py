@@ -2,14 +2,16 @@
 
 from collections.abc import Sequence
 import functools
+import numbers
 import operator
 from typing import Any
 
 import jax
 from jax import lax
 import jax.numpy as jnp
+from jax.typing import ArrayLike
 
-from diloco_jax.protocol.weights import token_weight as token_weight
+from diloco_jax.protocol import weights as weights_lib
 
 # A mean direction shorter than this is no direction: the islands cancel.
 DIRECTION_MIN = 1e-6
@@ -17,6 +19,17 @@ DIRECTION_MIN = 1e-6
 SQUARES_MIN = 1e-20
 # A norm that is smaller, or larger than the inverse, has no inverse in f32.
 NORM_MIN = 1e-37
+
+
+def token_weight(tokens: ArrayLike, steps: ArrayLike) -> ArrayLike:
+  """Returns tokens² / steps, or 0 without steps, for numbers or traced arrays.
+
+  Reference: Decoupled DiLoCo (arXiv 2604.21428), section 3.2.
+  """
+  if isinstance(tokens, numbers.Real) and isinstance(steps, numbers.Real):
+    return weights_lib.token_weight(tokens, steps)
+  squares = jnp.square(jnp.asarray(tokens, jnp.float32))
+  return squares / jnp.where(jnp.greater(steps, 0), steps, jnp.inf)
 
 
 def _normalized(weights: Sequence[float] | jax.Array) -> jax.Array:

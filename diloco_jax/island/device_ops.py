@@ -119,6 +119,15 @@ class _SlicePrograms:
     return tensors
 
 
+@functools.cache
+def _slice_programs(
+  slices: tuple[tuple[str, Slice], ...],
+  shardings: tuple[tuple[str, Sharding], ...],
+) -> _SlicePrograms:
+  """Shares the compilations between the islands of a process."""
+  return _SlicePrograms(dict(slices), dict(shardings) or None)
+
+
 def _by_name(tree: PyTree) -> dict[str, PyTree]:
   return dict(zip(A.leaf_names(tree), jax.tree.leaves(tree), strict=True))
 
@@ -202,9 +211,9 @@ class Boundary:
       _programs(alpha, None if x is None else _in_order(x), offload)
       for x in self.shardings
     ]
-    by_name = None if shardings is None else _by_name(shardings)
+    by_name = tuple(_by_name(shardings).items())
     self._sliced = {
-      p: _SlicePrograms(slices, by_name)
+      p: _slice_programs(tuple(slices.items()), by_name)
       for p, names in enumerate(partition.names)
       if (
         slices := {

@@ -268,18 +268,19 @@ class Trainer:
         It then calls `restart_optimizer` with the real ones.
     """
 
-    def initial(key: jax.Array) -> tuple[PyTree, PyTree]:
+    params, self._state = self._init_model(jax.random.key(self._seed), random)
+    self._opt_state = self._init_optimizer(params)
+    return params
+
+  @functools.cached_property
+  def _init_model(self) -> Callable[[jax.Array, bool], tuple[PyTree, PyTree]]:
+    def initial(key: jax.Array, random: bool) -> tuple[PyTree, PyTree]:
       params, state = self._task.init(key)
       params = _cast(self._trainable(params), self._masters)
       return params if random else jax.tree.map(jnp.zeros_like, params), state
 
-    make = jax.jit(
-      initial,
-      out_shardings=(self.param_shardings, self._state_shardings),
-    )
-    params, self._state = make(jax.random.key(self._seed))
-    self._opt_state = self._init_optimizer(params)
-    return params
+    shardings = self.param_shardings, self._state_shardings
+    return jax.jit(initial, out_shardings=shardings, static_argnums=1)
 
   @functools.cached_property
   def _init_optimizer(self) -> Callable[[PyTree], PyTree]:

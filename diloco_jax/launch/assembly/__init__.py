@@ -241,11 +241,11 @@ def make_trainer(
 
 
 def device_parts(islands: int) -> list[Any]:
-  """Disjoint devices for each island, or the first one for all."""
+  """Returns disjoint devices for each island, or deals the islands out."""
   devices = jax.local_devices()
   each = len(devices) // islands
   if each == 0:
-    return [devices[:1]] * islands
+    return [[devices[k % len(devices)]] for k in range(islands)]
   return [devices[k * each : (k + 1) * each] for k in range(islands)]
 
 

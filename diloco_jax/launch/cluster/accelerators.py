@@ -88,6 +88,17 @@ def memory_fraction() -> float:
 
 
 @contextlib.contextmanager
+def least_memory() -> Iterator[None]:
+  """Keeps a GPU backend that starts meanwhile from preallocating memory."""
+  name = 'XLA_PYTHON_CLIENT_PREALLOCATE'
+  with contextlib.ExitStack() as undoing:
+    if name not in os.environ:
+      os.environ[name] = 'false'
+      undoing.callback(os.environ.pop, name)
+    yield
+
+
+@contextlib.contextmanager
 def most_memory() -> Iterator[None]:
   """Makes a GPU backend that starts meanwhile take `memory_fraction`."""
   if _users_fraction() is not None:
@@ -117,8 +128,6 @@ def warnings(run: RunConfig, dev: pathlib.Path = DEV) -> Iterator[str]:
     )
   is_threads = run.launch.runtime == 'threads'
   idle = len(found) % islands if len(found) >= islands else 0
-  if is_threads and 1 < len(found) < islands:
-    idle = len(found) - 1
   if idle:
     yield (
       f'{idle} of the {len(found)} GPUs stay idle with {islands} islands; '
@@ -187,6 +196,20 @@ class GpuHost(hosts.ThisHost):
   def memory_fraction(self, own: RunConfig) -> float:
     """Returns the fraction of a GPU that a process of this island takes."""
     return self._users_fraction or SHARED_MEMORY * self._share(own)
+
+
+def job_environment(index: int, jobs: int) -> dict[str, str]:
+  """Returns the variables that give one of a sweep's jobs its part of the GPUs."""
+  if _has_tpus(DEV):
+    expected = '1, because one process has all TPU chips of a host'
+    raise UserError([Problem('jobs', str(jobs), expected, '')])
+  if not (found := gpus()):
+    return {}
+  share = 1 if _users_fraction() else 1 / math.ceil(jobs / len(found))
+  return {
+    'CUDA_VISIBLE_DEVICES': ','.join(_part(found, index, jobs)),
+    **memory_share(share),
+  }
 
 
 def _part(found: tuple[str, ...], index: int, count: int) -> tuple[str, ...]:

@@ -31,6 +31,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.corpus import data_sets
+from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
@@ -175,6 +176,16 @@ class _Contents(array_backend.Arrays):
   def _trainer_of(self, run: RunConfig) -> Trainer:
     # An island's speed and link change nothing in its steps.
     key = dataclasses.replace(run, launch=self._run.launch)
+    if run.task in assembly.TASKS and (
+      text := preparation.text_task(assembly.own_task(run, self._task))
+    ):
+      # Nor does its text, as long as the batches have the same form.
+      text.prepare()
+      form = {'path': str(text.has_chat), 'mixture': '', 'eval_path': ''}
+      given = tuple(x for x in run.given if x.removeprefix('data.') not in form)
+      key = dataclasses.replace(
+        key, data=dataclasses.replace(run.data, **form), given=given
+      )
     if key not in self._trainers:
       task = assembly.own_task(run, self._task)
       self._trainers[key] = island_role.checked_trainer(
@@ -196,7 +207,7 @@ class _Contents(array_backend.Arrays):
     del life
     run = overrides.of_island(self._run, index)
     shared = self._trainer_of(run)
-    shared.init()
+    shared.init(random=False)
     task = assembly.own_task(run, self._task)
     return _Trainer(shared, task, shared.extra, shared.batch_rows)
 

@@ -47,7 +47,7 @@ def sharing(run: RunConfig, devices: int, on_island: bool = False) -> Sharing:
   if run.launch.runtime != 'threads':
     return Sharing(evaluates=on_island)
   return Sharing(
-    run.island_count if devices < run.island_count else 1,
+    -(-run.island_count // devices),
     not on_island,
     on_island,
   )

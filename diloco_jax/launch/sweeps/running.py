@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from diloco_jax import extensions
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.sweeps import design
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
@@ -116,27 +117,36 @@ def _attempt(
     return None, extensions.describe_error(error)
 
 
+def _set_environment(variables: Mapping[str, str]) -> None:
+  os.environ.update(variables)
+
+
 def attempts(
   work: Callable[[_Item], _Result], items: Sequence[_Item], jobs: int
 ) -> Iterator[tuple[_Item, _Result | None, str]]:
   """Yields each item with its result and its error or '', as they finish.
 
-  With several jobs, each item has a process and cores of its own, so that not
-  even a crash affects the others.
+  With several jobs, each item has a process, cores and GPUs of its own, so that
+  not even a crash affects the others.
   """
   if jobs == 1:
     yield from ((x, *_attempt(work, x)) for x in items)
     return
   cores = sorted(getattr(os, 'sched_getaffinity', lambda _: ())(0))
-  free: queue.SimpleQueue[list[int]] = queue.SimpleQueue()
+  environments = [accelerators.job_environment(k, jobs) for k in range(jobs)]
+  free: queue.SimpleQueue[int] = queue.SimpleQueue()
   for k in range(jobs):
-    free.put(cores[k::jobs])
+    free.put(k)
 
   def apart(item: _Item) -> tuple[_Item, _Result | None, str]:
     own, context = free.get(), multiprocessing.get_context('spawn')
     try:
-      with futures.ProcessPoolExecutor(1, context) as process:
-        return item, *process.submit(_attempt, work, item, own).result()
+      with futures.ProcessPoolExecutor(
+        1, context, _set_environment, (environments[own],)
+      ) as process:
+        return item, *process.submit(
+          _attempt, work, item, cores[own::jobs]
+        ).result()
     except futures.BrokenExecutor:
       return item, None, 'its process was killed, perhaps for lack of memory'
     finally:
@@ -159,7 +169,8 @@ def train_all(
 ) -> dict[str, str]:
   """Trains in `root`, and returns the error of each failed run by its folder."""
   distinct = {x.folder: x for x in runs}
-  todo = [x for x in distinct.values() if not _is_finished(root, task, x)]
+  with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
+    todo = [x for x in distinct.values() if not _is_finished(root, task, x)]
   logs.tell(
     'sweep',
     f'{len(distinct) - len(todo)} of {len(distinct)} {kind} are finished',
