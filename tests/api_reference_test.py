@@ -143,17 +143,17 @@ class EntriesTest(absltest.TestCase):
 
 
 class ExamplesTest(absltest.TestCase):
-  def run_examples(self):
-    """Runs the page from top to bottom, and returns the names it defines."""
-    names = {}
+  def run_examples(self, page=PAGE):
+    """Runs a page from top to bottom, and returns the names it defines."""
+    names, text = {}, page.read_text('utf-8')
     runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS)
-    for block in CODE_BLOCK.finditer(TEXT):
-      line = TEXT.count('\n', 0, block.start(2))
+    for block in CODE_BLOCK.finditer(text):
+      line = text.count('\n', 0, block.start(2))
       if block[1] == 'python':
-        exec(compile('\n' * line + block[2], PAGE, 'exec'), names)
+        exec(compile('\n' * line + block[2], page, 'exec'), names)
         continue
       test = doctest.DocTestParser().get_doctest(
-        block[2], names, PAGE.name, str(PAGE), line
+        block[2], names, page.name, str(page), line
       )
       report = []
       outcome = runner.run(test, out=report.append, clear_globs=False)
@@ -161,6 +161,9 @@ class ExamplesTest(absltest.TestCase):
       self.assertGreater(outcome.attempted, 0)
       names |= test.globs
     return names
+
+  def test_the_tutorial_of_the_transformation(self):
+    self.assertIn('tx', self.run_examples(PAGE.with_name('transformation.md')))
 
   def test_the_examples_give_the_stated_output(self):
     self.enter_context(contextlib.chdir(self.create_tempdir().full_path))

@@ -15,9 +15,9 @@ from tests.pretrained import tiny_models
 
 FOLDER = pathlib.Path(__file__).parents[1] / 'colabs'
 NOTEBOOKS = [(x.name,) for x in sorted(FOLDER.glob('*.ipynb'))]
-# These run in virtual time.
+# Their results do not depend on real time.
 UNTIMED = ('bring_your_own_model.ipynb', 'decoupled_diloco_explained.ipynb')
-# These do too, and have tests of their own that make them smaller.
+# Nor do those of these, which have tests of their own that make them smaller.
 CHAT, SWEEP = 'fine_tune_a_chat_model.ipynb', 'sweep_a_merge_rule.ipynb'
 TEMPLATE = (
   '{{ bos_token }}{% for x in messages %}{{ x.role[0] }}:{{ x.content }}'

@@ -91,8 +91,8 @@ def repetitions(
   line: Row, names: Mapping[int, str] | None = None
 ) -> Iterator[str]:
   """Yields a warning for each site that repeats its data far more than another."""
-  data = [Usage(*x) for x in line['data']]
-  least = min((x.read + x.unread) / x.rows for x in data)
+  data = [Usage(*x) for x in line.get('data', ())]
+  least = min(((x.read + x.unread) / x.rows for x in data), default=0)
   for x in data:
     if x.read / x.rows > max(2, REPEATS_MAX * least):
       yield (
@@ -105,7 +105,7 @@ def repetitions(
 def _data_plan(line: Row) -> str:
   plans = (
     f'{x.read / x.rows:,.2f} epochs of {x.rows:,} rows on {islands_text(x.islands)}'
-    for x in map(Usage._make, line['data'])
+    for x in map(Usage._make, line.get('data', ()))
   )
   return f'. {PREFIX}'.join(
     [f'planned: {"; ".join(plans)}', *repetitions(line)]
@@ -197,8 +197,8 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
   'pace_warning': _pace_warning,
   'data_plan': _data_plan,
   'waiting_for_data': lambda x: (
-    f'waiting up to {duration_text(x["wait_s"])} for {islands_text(x["islands"])},'
-    ' whose data is not read yet'
+    f'waiting up to {duration_text(x.get("wait_s"))} for'
+    f' {islands_text(x.get("islands", ()))}, whose data is not read yet'
   ),
   'guards_upgraded': lambda x: (
     'from now on, the guards allow for sites with different data'

@@ -114,7 +114,7 @@ def test_the_restored_log_tells_which_samples_were_merged(mode):
   merges = [x for x in world.tape.lines if x['kind'] == 'merge']
   last = {(x[0], x[1]): x[-1] for line in merges for x in line['inputs']}
   for who, step in last.items():
-    told = [(x.lane, x.begin, x.end) for x in accounts[who].cut(step)[0]]
+    told = [(('', x.lane), x.begin, x.end) for x in accounts[who].cut(step)[0]]
     read = reading.read(who, accounts[who].step, step)
     assert numbers(told) == numbers(read), who
 

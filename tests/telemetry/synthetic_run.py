@@ -205,6 +205,7 @@ SUMMARY = {
     'all_in': 4, 'empty': 1, 'grace_over': 1, 'quorum_timeout': 1,
   },
   'contributions': contributions(1133 * 300 + 1200 * 700, 500 * 300 + 200 * 700),
+  'sites': [], 'site_warnings': [],
   'faults': [
     {'t_s': 5.2, 'kind': 'death', 'target': 'island_1', 'back_s': 3.8,
      'first_merge_s': 7.3},

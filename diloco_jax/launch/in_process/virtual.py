@@ -212,7 +212,13 @@ class _Contents(array_backend.Arrays):
     return _Trainer(shared, task, shared.extra, shared.batch_rows)
 
   def evaluate_sites(
-    self, params: PyTree, step: int, now: float, *, final: bool, keeps: bool
+    self,
+    params: PyTree,
+    step: int,
+    now: float,
+    *,
+    final: bool = False,
+    keeps: bool = False,
   ) -> None:
     """Logs the held-out loss of each site's own data, if the run has sites."""
     run, losses = self._run, {}
@@ -513,9 +519,7 @@ def run_in_virtual_time(
   with opened as folder, reported(workdir):
     contents = _Contents(planned, task, folder)
     if evaluate:
-      contents.evaluate_sites(
-        contents.initial, 0, 0.0, final=False, keeps=False
-      )
+      contents.evaluate_sites(contents.initial, 0, 0.0)
     observer = _Folder(
       Milestones(planned.run, folder, planned.settings),
       folder,
@@ -543,8 +547,7 @@ def run_in_virtual_time(
     observer.close(world)
     own = [host.contents.params for host in world.islands.values()]
     whole = assembly.with_frozen(run, task, folder, params)
-    result = collect(folder, whole, own)
-    return _with_warnings(folder, result)
+    return _with_warnings(folder, collect(folder, whole, own))
 
 
 def _with_warnings(folder: pathlib.Path, result: RunResult) -> RunResult:

@@ -1,5 +1,6 @@
 """Real training with slow and faulty islands."""
 
+import dataclasses
 import functools
 import html
 import itertools
@@ -11,7 +12,9 @@ import optax
 import pytest
 
 import diloco_jax
+from diloco_jax import config as config_lib
 from diloco_jax import main
+from diloco_jax.launch.in_process import virtual
 from diloco_jax.status import dashboard
 from tests.island import optimizer_state_test as line
 
@@ -43,15 +46,15 @@ def test_all_islands_anneal_together(runtime, steps, more):
 @pytest.mark.parametrize('merge', ['rda', 'isotropic'])
 def test_four_equal_islands_train_exactly_as_in_revision_1(merge):
   more = {'inner.lr': 0.1, 'inner.warmup_steps': 10, 'sync.merge': merge}
-  old, new = (
+  old, *newer = (
     diloco_jax.run(
       Regression(),
       line.settings(80, islands=4, **more, **{'sync.revision': x}),
       'virtual',
     ).summary['params_digest']
-    for x in (1, 2)
+    for x in (1, 2, 3)
   )
-  assert old and new == old
+  assert old and newer == [old, old]
 
 
 def test_an_optax_schedule_follows_the_run():
@@ -120,11 +123,28 @@ def wrong_labels(batch, step, rng, since=0):
   'change',
   [noisy_gradients, wrong_labels, functools.partial(wrong_labels, since=150)],
 )
-def test_a_faulty_island_is_named_and_contained(change, islands):
-  summary = regress(Regression(change), islands).summary
+def test_revision_2_names_and_contains_a_faulty_island(change, islands):
+  summary = regress(Regression(change), islands, **{'sync.revision': 2}).summary
   assert summary['eval_loss'] < 1.15
   named = [x['island'] for x in summary['contributions'] if x['warnings']]
   assert named == [islands - 1]
+
+
+@pytest.mark.parametrize('islands', [2, 3])
+@pytest.mark.parametrize('is_shared', [False, True])
+def test_a_high_loss_only_warns_and_only_on_shared_data(is_shared, islands):
+  result = virtual.run_in_virtual_time(
+    Regression(wrong_labels),
+    config_lib.resolve(
+      line.settings(200, islands=islands, **{'inner.lr': 0.1})
+    ),
+    world_of=lambda x: dataclasses.replace(x, borrows=is_shared),
+  )
+  rows = result.summary['contributions']
+  assert [x['island'] for x in rows if x['warnings']] == [
+    islands - 1
+  ] * is_shared
+  assert rows[-1]['weight_share'] == pytest.approx(1 / islands, abs=0.02)
 
 
 def test_that_fault_harms_a_run_of_revision_1():

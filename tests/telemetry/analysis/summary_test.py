@@ -112,7 +112,7 @@ class SummaryTest(parameterized.TestCase):
     known = {
       'preset': 'decoupled_diloco', 'islands': 2, 'steps': 8,
       'eval_loss_reference': 2.25, 'refusals': {}, 'rounds_closed': {},
-      'contributions': [], 'faults': [],
+      'contributions': [], 'faults': [], 'sites': [], 'site_warnings': [],
     }  # fmt: skip
     self.assertSummary(made, {**dict.fromkeys(synthetic.SUMMARY), **known})
 
