@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 import io
+import os
 import sys
 from typing import NoReturn
 
@@ -15,6 +16,11 @@ from diloco_jax.launch import dependencies
 from diloco_jax.launch.roles import exiting
 
 INTERRUPTED = 130  # as a shell reports Ctrl-C
+# JAX would take a TPU, or most of a GPU, from the islands on the same machine.
+_ON_CPU = (
+  'syncer', 'invite', 'export', 'tokenize', 'replay', 'report', 'compare',
+  'status', 'simulate', 'goodput',
+)  # fmt: skip
 
 global_flags.define()
 
@@ -41,4 +47,10 @@ def run() -> NoReturn:
   ):
     # Samples and examples may hold characters that a terminal lacks.
     sys.stdout.reconfigure(errors='backslashreplace')
+  if (
+    sys.argv[1:2]
+    and sys.argv[1] in _ON_CPU
+    and not os.environ.get('JAX_PLATFORMS')
+  ):
+    os.environ['JAX_PLATFORMS'] = 'cpu'
   exiting.run(main)

@@ -126,7 +126,18 @@ def make_programs(
   no_state = jax.eval_shape(task.init, jax.random.key(0))[1]
   rules = getattr(task, 'sharding_rules', dict)()
   single = sharding.fit(shapes, mesh, rules, run.island_batch, 1)
-  stacked = jax.tree.map(lambda x: x.update(spec=P('island', *x.spec)), single)
+
+  def on_islands(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda x: x.update(spec=P('island', *x.spec)), tree)
+
+  stacked, layout = on_islands(single), assembly.layout(run, shapes).partition
+  parts = [layout.take(single, p) for p in range(len(layout.sizes))]
+
+  def placed_fragment(state: PyTree, part: PyTree) -> PyTree:
+    where = on_islands({k: part[k] for k in state.shift})
+    return state._replace(
+      shift=jax.lax.with_sharding_constraint(state.shift, where)
+    )
 
   def placed(params: PyTree, state: algorithm.DilocoState) -> PyTree:
     inner = sharding.like_params(state.inner, params, stacked, mesh)
@@ -136,7 +147,10 @@ def make_programs(
     params, theta, inner = jax.lax.with_sharding_constraint(
       (params, state.global_params, state.inner), (stacked, single, inner)
     )
-    return params, state._replace(global_params=theta, inner=inner)
+    fragments = tuple(map(placed_fragment, state.fragments, parts))
+    return params, state._replace(
+      global_params=theta, inner=inner, fragments=fragments
+    )
 
   def init(params: PyTree) -> PyTree:
     params = jax.tree.map(

@@ -35,7 +35,7 @@ def lines_of(name):
 
 
 class DiffTest(absltest.TestCase):
-  def test_three_lines_are_added_and_two_changed(self):
+  def test_four_lines_are_added_and_one_changed(self):
     diff = [
       line
       for line in difflib.ndiff(
@@ -44,8 +44,8 @@ class DiffTest(absltest.TestCase):
       if line[0] in '+-'
     ]
     changed = sum(line[0] == '-' for line in diff)
-    self.assertLessEqual(changed, 2)
-    self.assertLessEqual(len(diff) - 2 * changed, 3)
+    self.assertLessEqual(changed, 1)
+    self.assertLessEqual(len(diff) - 2 * changed, 4)
 
   def test_the_page_shows_the_difference_as_it_is(self):
     diff = difflib.unified_diff(

@@ -16,6 +16,8 @@ import time
 from absl import flags
 import pytest
 
+from diloco_jax.runtime import cgroups
+
 # Each worker has an XLA of its own, and some tests start several processes more.
 WORKERS_MAX = 4
 
@@ -78,7 +80,7 @@ def pytest_xdist_auto_num_workers(config):
     config.args_source is config.ArgsSource.TESTPATHS
     and config.option.markexpr == 'not slow'
   )
-  return min(os.cpu_count() or 1, WORKERS_MAX) if default else 0
+  return min(cgroups.cores(), WORKERS_MAX) if default else 0
 
 
 def pytest_collection_modifyitems(config, items):

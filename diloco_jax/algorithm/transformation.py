@@ -100,25 +100,18 @@ def diloco(
   Raises:
     ValueError: The settings do not fit together.
   """
-  for holds, rule in (
-    (
-      1 <= fragments <= period and not period % fragments,
-      'fragments must divide period',
-    ),
-    (0 <= overlap < period, 'overlap must be between 0 and period - 1'),
-    (
-      callable(merge) or merge in outer_lib.MERGE_RULES,
-      f'merge must be a function or one of {outer_lib.MERGE_RULES}',
-    ),
-    (adopt in ADOPTIONS, f'adopt must be one of {ADOPTIONS}'),
-    (
-      0 <= alpha <= (adopt == 'blend'),
-      "alpha needs adopt='blend' and lies in [0, 1]",
-    ),
-    (not compress.has_state(upload), 'upload must be a codec without state'),
-  ):
-    if not holds:
-      raise ValueError(rule)
+  if not 1 <= fragments <= period or period % fragments:
+    raise ValueError('fragments must divide period')
+  if not 0 <= overlap < period:
+    raise ValueError('overlap must be between 0 and period - 1')
+  if not callable(merge) and merge not in outer_lib.MERGE_RULES:
+    raise ValueError(f'merge must be a function or in {outer_lib.MERGE_RULES}')
+  if adopt not in ADOPTIONS:
+    raise ValueError(f'adopt must be one of {ADOPTIONS}')
+  if not 0 <= alpha <= (adopt == 'blend'):
+    raise ValueError("alpha needs adopt='blend' and lies in [0, 1]")
+  if compress.has_state(upload):
+    raise ValueError('upload must be a codec without state')
   adopt = 'overwrite' if adopt == 'blend' and not alpha else adopt
   optimizers = optax.with_extra_args_support(inner), outer_state.counted(outer)
   method = _Method(
@@ -151,21 +144,14 @@ class _Method:
     count, params = island_axis.size(params), island_axis.widened(params)
     theta = island_axis.first(params)
     layout, states = self._partition(island_axis.named(theta)), []
+    zero, work = jnp.int32(0), jnp.zeros((count, 2), jnp.float32)
+    waits = self.adopt == 'rebase' and self.overlap
     for p in range(self.fragments):
       outer = self.outer.init(layout.take(island_axis.named(theta), p))
-      waits = self.adopt == 'rebase' and self.overlap
-      shift = (
-        island_axis.take(layout, island_axis.named(params), p) if waits else {}
-      )
-      states.append(
-        FragmentState(
-          outer, jnp.zeros((count, 2), jnp.float32), jnp.int32(0), shift
-        )
-      )
+      shift = island_axis.take(layout, island_axis.named(params), p)
+      states.append(FragmentState(outer, work, zero, shift if waits else {}))
     inner = jax.vmap(self.inner.init)(params)
-    state = DilocoState(
-      jnp.int32(0), theta, inner, tuple(states), jnp.zeros(count, jnp.int32)
-    )
+    state = zero, theta, inner, tuple(states), jnp.zeros(count, jnp.int32)
     # Each array needs its own buffer, so that all of them can be donated.
     return DilocoState(*jax.tree.map(jnp.copy, state))
 
@@ -181,30 +167,19 @@ class _Method:
     drain: ArrayLike = False,
     **extra: PyTree,
   ) -> tuple[PyTree, DilocoState]:
-    count, step = (
-      island_axis.size(params, grads, state.global_params),
-      state.step + 1,
-    )
+    count = island_axis.size(params, grads, state.global_params)
+    step = state.step + 1
     is_masked = any(x is not None for x in (active, present, tokens))
     is_active = island_axis.vector('active', active, count) > 0
     is_present = island_axis.vector('present', present, count) > 0
-    work = jnp.stack(
-      [
-        island_axis.vector('tokens', tokens, count),
-        jnp.ones(count, jnp.float32),
-      ],
-      1,
-    )
+    tokens = island_axis.vector('tokens', tokens, count)
+    work = jnp.stack([tokens, jnp.ones_like(tokens)], 1)
 
     # 1. The inner step. Updates are added, so a NaN could never be undone.
     value = {'value': extra.pop('value')} if 'value' in extra else {}
-    inner_step = functools.partial(self.inner.update, **extra)
-    updates, inner = jax.vmap(inner_step)(
-      island_axis.widened(grads),
-      state.inner,
-      island_axis.widened(params),
-      **value,
-    )
+    inner_step = jax.vmap(functools.partial(self.inner.update, **extra))
+    grads, wide = island_axis.widened((grads, params))
+    updates, inner = inner_step(grads, state.inner, wide, **value)
     takes_step = is_active & island_axis.are_finite((grads, updates))
     inner = island_axis.where(takes_step, inner, state.inner)
     updates, work = island_axis.where(takes_step, (updates, work))
@@ -214,36 +189,27 @@ class _Method:
     )
     layout, states = self._partition(theta), []
     for p, old in enumerate(state.fragments):
-      own = island_axis.take(layout, local, p)
-      x = (
-        layout.take(theta, p),
-        island_axis.take(layout, updates, p),
-        old._replace(work=old.work + work),
-      )
+      own, change = (island_axis.take(layout, y, p) for y in (local, updates))
+      x = layout.take(theta, p), change, old._replace(work=old.work + work)
       if self.overlap:
         arrives = (old.arrival == step) | (drain & (old.arrival > 0))
-        x = jax.lax.cond(
-          arrives, functools.partial(self._adopt, own), lambda x: x, x
-        )
-      # The fragments take turns, and a round without any weight changes nothing.
-      is_due = (
-        step - (p + 1) * self.period // self.fragments
-      ) % self.period == 0
+        adopt = functools.partial(self._adopt, own)
+        x = jax.lax.cond(arrives, adopt, lambda x: x, x)
+      # The fragments take turns, and a round without weight changes nothing.
+      offset = (p + 1) * self.period // self.fragments
+      is_due = drain | ((step - offset) % self.period == 0)
       has_work = jnp.any(is_present & (x[2].work[:, 0] > 0))
       merge = functools.partial(
         self._merge, layout, own, is_present, is_masked, step
       )
-      x = jax.lax.cond((is_due | drain) & has_work, merge, lambda x: x, x)
-      theta, updates = (
-        layout.put(theta, p, x[0]),
-        island_axis.put(layout, updates, p, x[1]),
-      )
+      x = jax.lax.cond(is_due & has_work, merge, lambda x: x, x)
+      theta = layout.put(theta, p, x[0])
+      updates = island_axis.put(layout, updates, p, x[1])
       states.append(x[2])
     theta = island_axis.unnamed(theta, state.global_params)
     skipped = state.skipped + (is_active & ~takes_step)
-    return island_axis.unnamed(updates, params), DilocoState(
-      step, theta, inner, tuple(states), skipped
-    )
+    state = DilocoState(step, theta, inner, tuple(states), skipped)
+    return island_axis.unnamed(updates, params), state
 
   def _merge(
     self,

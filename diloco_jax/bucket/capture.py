@@ -18,12 +18,12 @@ from diloco_jax.run_dir import RunDir
 
 _RELATIVE = RunDir()
 _ATTEMPTS = 10
-# These belong to one machine. The token is stored apart, and code not at all.
+# These belong to one machine. Secrets are stored apart, and code not at all.
 _LOCAL = frozenset(
   str(x)
   for x in (
     _RELATIVE.runtime, _RELATIVE.cache, _RELATIVE.status_address,
-    _RELATIVE.token, _RELATIVE.code, _RELATIVE.modules,
+    _RELATIVE.token, _RELATIVE.private_key, _RELATIVE.code, _RELATIVE.modules,
   )
 )  # fmt: skip
 

@@ -30,6 +30,7 @@ _RELATIVE = RunDir()
 _OTHER_PART = re.compile(rf'island_[0-9]+|{EVALUATOR}')
 _SYNCER_LOG = re.compile(r'(shards/[0-9]+/)?tape/syncer\.')
 _ATTEMPTS = 4
+_KEY = str(_RELATIVE.private_key)  # Only a manifest of version 0.3.0 lists it.
 
 
 class Want(enum.Enum):
@@ -53,6 +54,8 @@ def _is_below(path: str, *folders: pathlib.Path) -> bool:
 def _is_needed(
   path: str, want: Want, step: int | str | None, main: Manifest
 ) -> bool:
+  if path == _KEY:
+    return False
   if want is ALL or _is_below(path, _RELATIVE.config, _RELATIVE.provenance):
     return True
   if want is CONFIG:
@@ -108,7 +111,7 @@ def synchronize(
       present.add(path)
     else:
       blocks.remove(folder / path)
-  if odd := [x for x in sources if not capture.is_copied(x)]:
+  if odd := [x for x in sources if not capture.is_copied(x) and x != _KEY]:
     raise DamagedError(f'the manifest lists {odd[0]!r}, which no run uploads')
   missing = [x for x in sources if x not in present and is_needed(x)]
   size = sum(sources[x][1].size for x in missing)

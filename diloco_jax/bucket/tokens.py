@@ -1,8 +1,8 @@
-"""The token of a run in a store, which is an object of its own: `URL/token`.
+"""The token and the TLS key of a run in a store, which are objects of their own.
 
-Islands must find the same token after the syncer's machine is replaced. It is
-in no manifest, so reading a run never downloads it, and an access policy can
-hide it from those who may only read the model.
+Islands must find the same ones after the syncer's machine is replaced. They are
+in no manifest, so reading a run never downloads them, and an access policy can
+hide them from those who may only read the model.
 """
 
 import pathlib
@@ -20,14 +20,17 @@ _BYTES_MAX = 4096
 
 
 def restore(store: Store, folder: pathlib.Path, create: bool) -> None:
-  """Copies the token into a run directory; `create` makes one if none exists."""
+  """Copies both into a run directory; `create` makes a token if none exists."""
   if create:
     store.create(_NAME, secrets.token_urlsafe(32).encode())
-  path = RunDir(folder).token
-  if token := store.read(_NAME, _BYTES_MAX):
-    path.touch(mode=0o600)
-    if path.read_bytes() != token:
-      path.write_bytes(token)
+  key = RunDir(folder).private_key
+  if key.exists():  # It may have come from an older manifest.
+    store.create(key.name, key.read_bytes())
+  for path in (RunDir(folder).token, key):
+    if secret := store.read(path.name, _BYTES_MAX):
+      path.touch(mode=0o600)
+      if path.read_bytes() != secret:
+        path.write_bytes(secret)
 
 
 def read(url: str) -> str:

@@ -168,6 +168,17 @@ def url_behind(folder: pathlib.Path) -> str | None:
   return background.mirror.url.rpartition('/')[0] if background else None
 
 
+def store_key(folder: pathlib.Path) -> None:
+  """Stores the TLS key beside the token, if `folder` stages a URL."""
+  if url := url_behind(folder):
+    key = RunDir(folder).private_key
+    try:
+      Store(url).write_all({key.name: key.read_bytes()})
+    except StoreError as e:
+      raise store_lib.refusal(url, e) from e
+    upload_soon(folder)
+
+
 def _take_over(
   url: str, part: str, has_token: bool, stack: contextlib.ExitStack
 ) -> _Background:

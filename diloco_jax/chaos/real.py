@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import pathlib
 import random
 import runpy
+import sys
 from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
@@ -100,6 +101,8 @@ def _problem(fault: Any, islands: int, kinds: Sequence[str]) -> str:
     return 'this kind has an island for its target'
   if fault.at < 0 or fault.lasts < 0 or fault.count < 0:
     return 'a negative number'
+  if fault.kind == plan.DISK_FULL and sys.platform != 'linux':
+    return 'a full disk, which can be injected only on Linux'
   return ''
 
 

@@ -23,6 +23,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runtime import cgroups
 
 
 def _parse(verb: str, words: Sequence[str]) -> flags.FlagValues:
@@ -56,7 +57,14 @@ def train(words: Sequence[str]) -> int:
 def syncer(words: Sequence[str]) -> int:
   args = _parse('syncer', words)
   more = {'advertise': args.advertise} if args.advertise else {}
-  return _start('syncer', args, functools.partial(launch.serve, **more))
+
+  def serve(run: RunConfig, folder: pathlib.Path) -> int:
+    # --advertise must not replace a flag that happens to equal its default.
+    named = {'launch.address', 'launch.port'} & parser.settings(args).keys()
+    run = dataclasses.replace(run, given=(*run.given, *named))
+    return launch.serve(run, folder, **more)
+
+  return _start('syncer', args, serve)
 
 
 def invite(words: Sequence[str]) -> int:
@@ -230,7 +238,7 @@ def simulate(words: Sequence[str]) -> int:
 
   if args.scenario is not None:
     return command.rerun(args.scenario)
-  jobs = args.jobs or os.cpu_count() or 1
+  jobs = args.jobs or cgroups.cores()
   return command.simulate(args.seeds, args.mode, jobs)
 
 

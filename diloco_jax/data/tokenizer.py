@@ -348,9 +348,18 @@ def digest(path: str) -> str:
 
 
 def check_vocabulary(path: str, vocab: int) -> None:
-  """Raises UserError where a model of `vocab` tokens does not know them all."""
-  size = load(path).size
-  if size > vocab:
+  """Raises UserError where a model of `vocab` tokens does not know them all.
+
+  Added tokens may lie beyond, as Gemma 3's image token does. Data that contains
+  one is refused when it is read.
+  """
+  known = load(path)
+  optional = set(getattr(known, 'added', {}).values()) - {
+    known.end,
+    *prefix(known),
+  }
+  size = known.size
+  if not optional.issuperset(range(vocab, size)):
     problem = Problem(
       'model.vocab', str(vocab),
       f'at least {size}: so many tokens has {path or "text in bytes"}',

@@ -182,8 +182,13 @@ class Island:
       self._connect()
     elif not self._loop.stopped.is_set():
       self.declare(m.RESTORING)
-    waited = 0.0
+    waited, wait = 0.0, logs.Wait()
     while not self._begun.wait(0.2):
+      has_model = all(x is not None for x in self._fragments.anchors)
+      self._explain(
+        wait,
+        'the other islands to be ready' if has_model else 'the model to arrive',
+      )
       waited += 0.2
       if self._loop.stopped.is_set():
         self._raise_if_failed()
@@ -201,6 +206,10 @@ class Island:
     self._inner.forget_first()
     self._unfinished.reset_clock()
     self._training = True
+
+  def _explain(self, wait: logs.Wait, what: str) -> None:
+    trouble = getattr(self._endpoint, 'trouble', '')
+    wait.explain(f'the syncer ({trouble})' if trouble else what)
 
   def watch(self, should_leave: Callable[[], str]) -> None:
     """Tells the syncer of a departure even while a long step blocks the loop.
@@ -379,8 +388,13 @@ class Island:
 
   def _wait(self, plan: a.StepPlan, *, last: bool = False) -> a.StepPlan:
     """Repeats a boundary, adopting and capturing, while its plan says wait."""
-    moved_at, moved = time.monotonic(), None
+    moved_at, moved, wait = time.monotonic(), None, logs.Wait()
+    merges = 'the last merges' if self._settings.mode == FREE else 'a merge'
     while plan.wait and not self._loop.stopped.is_set():
+      self._explain(
+        wait,
+        'the sites that have more data' if self.state == m.IDLE else merges,
+      )
       if last:
         traffic = self._endpoint.traffic()
         if moved != (traffic.bulk_in, traffic.bulk_out):

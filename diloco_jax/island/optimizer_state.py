@@ -230,7 +230,7 @@ def with_counts(
     if kind not in (*_SCHEDULES, *_INJECTED):
       return node  # The schedules within MultiSteps count other steps.
     inner = type(node)(*(with_counts(x, count) for x in node))
-    return inner._replace(count=count(node.count))
+    return inner._replace(count=jax.tree.map(count, node.count))
 
   return jax.tree.map(moved, state, is_leaf=stops)
 

@@ -267,7 +267,6 @@ class Trainer:
         receive its parameters can start from zeros, which compile much faster.
         It then calls `restart_optimizer` with the real ones.
     """
-
     params, self._state = self._init_model(jax.random.key(self._seed), random)
     self._opt_state = self._init_optimizer(params)
     return params

@@ -444,7 +444,14 @@ def _cudnn(
   causal: bool,
   window: int = 0,
 ) -> jax.Array:
-  mask = _visible(documents_BxL, q.shape[1], window)
+  # cuDNN's own window is causal. Documents need the L x L mask anyway.
+  is_native = window and causal and documents_BxL is None
   return jax.nn.dot_product_attention(
-    q, k, v, mask=mask, is_causal=causal, implementation='cudnn'
+    q,
+    k,
+    v,
+    mask=None if is_native else _visible(documents_BxL, q.shape[1], window),
+    is_causal=causal,
+    local_window_size=(window - 1, 0) if is_native else None,
+    implementation='cudnn',
   )

@@ -554,7 +554,7 @@ class Transformer(nnx.Module):
     # Looked up in f32, so that its gradient is: a frequent token sums many.
     shards = placement.row_shards(len(tokens_BxL))
     if shards == 1:
-      x_BxLxD = embed.astype(jnp.float32)[tokens_BxL]
+      x_BxLxD = jnp.asarray(embed, jnp.float32)[tokens_BxL]
     else:  # The devices then add up their gradients in the dtype of `embed`.
       tables = placement.copies_for_rows(embed, shards, 'tensor', None)
       x_BxLxD = jax.vmap(lambda table, tokens: table[tokens])(

@@ -23,10 +23,26 @@ CLASSES = {
   'smollm3': 'SmolLM3ForCausalLM',
   GEMMA: 'Gemma3ForCausalLM',
 }
-# The defaults of `transformers` where they are not Llama's.
+# The defaults of `transformers` that depend on the family.
 _DEFAULTS: dict[str, dict[str, object]] = {
-  'mistral': {'num_key_value_heads': 8},
+  'llama': {
+    'max_position_embeddings': 2048,
+    'bos_token_id': 1,
+    'eos_token_id': 2,
+  },
+  'mistral': {
+    'num_key_value_heads': 8,
+    'max_position_embeddings': 131_072,
+    'bos_token_id': 1,
+    'eos_token_id': 2,
+  },
+  'qwen2': {'max_position_embeddings': 32_768},
+  'qwen3': {'max_position_embeddings': 32_768},
   GEMMA: {
+    'max_position_embeddings': 131_072,
+    'bos_token_id': 2,
+    'eos_token_id': 1,
+    'pad_token_id': 0,
     'vocab_size': 262_208,
     'num_attention_heads': 8,
     'num_key_value_heads': 4,
@@ -37,6 +53,10 @@ _DEFAULTS: dict[str, dict[str, object]] = {
     'num_key_value_heads': 4,
     'tie_word_embeddings': True,
     'rope_theta': 2e6,
+    'max_position_embeddings': 32_768,
+    'bos_token_id': 128_000,
+    'eos_token_id': 128_001,
+    'pad_token_id': 128_004,
   },
 }
 # Options that the transformer lacks, with the values that turn them off.
@@ -53,6 +73,10 @@ _UNSUPPORTED: dict[str, tuple[object, ...]] = {
   'final_logit_softcapping': (None,),
   'use_bidirectional_attention': (False,),
 }
+# These families have no `attention_bias` option.
+_FIXED_BIAS = ('qwen2', 'mistral')
+# These keys affect only generation, and an export inherits them from its base.
+_CACHE_KEYS = ('use_cache', 'cache_implementation')
 _SIZES = {
   'vocab': 'vocab_size',
   'width': 'hidden_size',
@@ -129,8 +153,7 @@ def to_settings(config: Mapping[str, object], source: str) -> Settings:
     UserError: Names each unsupported architecture or option.
   """
   problems: list[Problem] = []
-  config = text_config(config)
-  config = {**_DEFAULTS.get(str(config.get('model_type')), {}), **config}
+  config = with_defaults(config)
   reader = _Reader(config, f'{source}: config.json: ', problems)
   family = reader.values.get('model_type')
   if not isinstance(family, str) or family not in CLASSES:
@@ -146,7 +169,7 @@ def to_settings(config: Mapping[str, object], source: str) -> Settings:
   if family not in ('llama', 'mistral', GEMMA):
     _refuse_sliding_window(reader, sizes['depth'])
   head = 128 if family == 'qwen3' else max(1, sizes['width'] // sizes['heads'])
-  bias = family not in ('qwen2', 'mistral') and reader.flag('attention_bias')
+  bias = family not in _FIXED_BIAS and reader.flag('attention_bias')
   settings = {
     **sizes,
     'kv_heads': reader.count('num_key_value_heads', sizes['heads']),
@@ -170,6 +193,12 @@ def to_settings(config: Mapping[str, object], source: str) -> Settings:
   if problems:
     raise UserError(problems)
   return settings
+
+
+def with_defaults(config: Mapping[str, object]) -> Mapping[str, object]:
+  """Returns the language model's configuration with the keys that it omits."""
+  config = text_config(config)
+  return {**_DEFAULTS.get(str(config.get('model_type')), {}), **config}
 
 
 def text_config(config: Mapping[str, object]) -> Mapping[str, object]:
@@ -377,10 +406,8 @@ def to_config(
   elif model['qkv_bias'] and not model['output_bias']:
     family = 'qwen2'
   own: dict[str, object] = {}
-  origin, interval = (
-    (base or {}).get('model_type'),
-    int(model.get('nope_interval', 0)),
-  )
+  base = text_config(base or {})
+  origin, interval = base.get('model_type'), int(model.get('nope_interval', 0))
   if interval and family != 'llama':
     expected = '0 with model.qk_norm or Qwen2 biases, which SmolLM3 lacks'
     raise UserError(
@@ -392,10 +419,11 @@ def to_config(
     own['no_rope_layer_interval'] = interval or model['depth'] + 1
   elif family == 'llama' and origin == 'mistral':
     family = 'mistral'
-    own['sliding_window'] = sliding_window(base or {}) or None
+    own['sliding_window'] = sliding_window(base) or None
   if family == 'llama' and model['width'] % model['heads']:
     expected = f'a divisor of model.width = {model["width"]}, as Llama requires'
     raise UserError([Problem('model.heads', str(model['heads']), expected, '')])
+  bias = {'attention_bias': model['output_bias']}
   scaling = None
   if model['rope_factor'] != 1:
     scaling = {
@@ -411,7 +439,8 @@ def to_config(
     'head_dim': model['head_size'],
     'rms_norm_eps': model['norm_eps'],
     'tie_word_embeddings': model['tie_embeddings'],
-    **({} if family == 'qwen2' else {'attention_bias': model['output_bias']}),
+    **({} if family in _FIXED_BIAS else bias),
+    **{key: base[key] for key in _CACHE_KEYS if key in base},
     # Both versions 4 and 5 of `transformers` read this spelling.
     'rope_theta': model['rope_theta'],
     'rope_scaling': scaling,

@@ -30,8 +30,7 @@ def _key(path: str, name: str) -> str:
 
 
 def is_adapter(source: str) -> bool:
-  folder = files.fetch(source, [CONFIG])
-  return (folder / CONFIG).is_file() and not (folder / files.CONFIG).exists()
+  return (files.fetch(source, [CONFIG]) / CONFIG).is_file()
 
 
 class Adapter:
@@ -71,6 +70,10 @@ class Adapter:
       str(self._config.get('base_model_name_or_path') or ''),
       self._config.get('revision'),
     )
+    if any(pathlib.Path(self._source).glob('model*.safetensors')):
+      got = 'an adapter beside weights that may already include it'
+      fix = f'to apply it, also give this folder as lora.adapter; otherwise move {CONFIG} away'
+      raise UserError([Problem(self._source, got, '', fix)])
     if os.path.isdir(name):
       return name
     if not name or name.startswith(('/', '.', '~')):

@@ -108,8 +108,10 @@ PREPARING = 'preparing'  # It receives the model, but cannot start yet.
 SAVING = 'saving'
 EVALUATING = 'evaluating'
 IDLE = 'idle'  # It takes part in rounds, but has no step to take yet.
+PAUSED = 'paused'  # A user's loop has not called for a while, and may hang.
 ISLAND_STATES = (
   TRAINING, WAITING, COMPILING, RESTORING, SAVING, EVALUATING, PREPARING, IDLE,
+  PAUSED,
 )  # fmt: skip
 
 ISLAND = 'island'

@@ -5,7 +5,8 @@ const POINTS_MAX = 2000, ROUNDS_MAX = 50, COLOURS = 8;
 const EVERY_MS = 1000, BEHIND_MS = 250, FAILED_MS = 3000;
 const SVG = 'http://www.w3.org/2000/svg';
 const DASHES = ['none', '6 3', '2 3', '8 3 2 3'];  // After COLOURS lines.
-const FAULTS = {death: 'crash', freeze: 'stall', cut: 'network partition'};
+const FAULTS = {death: 'crash', freeze: 'stall', cut: 'network partition',
+  preemption: 'preemption'};
 const at = id => document.getElementById(id);
 
 function element(name, attributes, ...children) {
@@ -139,7 +140,7 @@ function draw({run, figures, islands, faults, behind}) {
   const tiles = {
     'global step': `${run.global_step ?? 0} / ${run.steps ?? '–'}`,
     'time remaining': figures.status === 'running' ? duration(run.left_s) : '–',
-    'live islands': `${up.length} / ${run.islands ?? '–'}`,
+    'live islands': `${up.length} / ${Math.max(run.islands ?? 0, islands.length)}`,
     'held-out loss': fixed(figures.eval_loss, 4),
     'tokens/s': short(sum('tokens_per_s')),
     'goodput': fixed(figures.goodput, 3),

@@ -10,7 +10,6 @@ from concurrent import futures
 import functools
 import importlib
 import operator
-import os
 
 import jax
 import jax.numpy as jnp
@@ -23,6 +22,7 @@ from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
 from diloco_jax.algorithm.tensors import Tensor
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import cgroups
 from diloco_jax.runtime import xla
 
 Fragment = dict[str, jax.Array]
@@ -42,10 +42,7 @@ def _eigh(gram: jax.Array) -> tuple[jax.Array, jax.Array]:
   return squares, u.T
 
 
-def _cores() -> int:
-  if hasattr(os, 'sched_getaffinity'):
-    return len(os.sched_getaffinity(0))
-  return os.cpu_count() or 1
+_cores = functools.cache(cgroups.cores)
 
 
 def _merge_matrix(

@@ -128,16 +128,23 @@ class Store:
     self._told_pool = frames.Pool(keep=2)
     self._anchors: dict[int, Host] = {}  # taken, and not yet restored
     self._specs = [partition.specs(p) for p in range(len(partition.sizes))]
-    self._merges = merges or [self._make_merge(rule, x) for x in self._specs]
+    self._rule, self._shared_merges = rule, merges
     self._decoder = Decoder(
       [[x.shape for x in y.values()] for y in self._specs]
     )
     self._not_finite: Problem | None = None  # Once set, Θ is not given out.
 
+  @functools.cached_property
+  def _merges(self) -> Sequence[Callable[..., tuple[Fragment, PyTree]]]:
+    """They are made on first use, by the thread whose device merges."""
+    return self._shared_merges or [
+      self._make_merge(self._rule, x) for x in self._specs
+    ]
+
   def _make_merge(
     self, rule: str | A.MergeFn, specs: Mapping[str, jax.ShapeDtypeStruct]
   ) -> Callable[..., tuple[Fragment, PyTree]]:
-    partition, is_cpu = self.partition, jax.default_backend() == 'cpu'
+    partition, is_cpu = self.partition, self._is_on_host
     tensors = partition.tensors
     if rule == outer_lib.ISOTROPIC and tensors and is_cpu:
       large = {

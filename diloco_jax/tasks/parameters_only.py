@@ -14,14 +14,15 @@ from diloco_jax.pytrees import PyTree
 class ParametersOnly:
   """Gives a syncer its initial parameters. It has no loss and no data."""
 
-  def __init__(self, params: PyTree):
-    self.params = params
+  def __init__(self, params: PyTree, state: PyTree = None):
+    """`state` tells `diloco_jax.load` the structure of the model state."""
+    self.params, self._state = params, {} if state is None else state
 
   def init(self, key: jax.Array) -> tuple[PyTree, PyTree]:
     def value(x: PyTree) -> PyTree:
       return jnp.zeros_like(x) if isinstance(x, jax.ShapeDtypeStruct) else x
 
-    return jax.tree.map(value, self.params), {}
+    return jax.tree.map(value, self.params), jax.tree.map(value, self._state)
 
   def forget_values(self) -> None:
     """Keeps only the shapes, once the run has stored its initial parameters."""

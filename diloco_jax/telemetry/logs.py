@@ -2,9 +2,11 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 import datetime
+import functools
 import json
 import logging
 import sys
+import time
 from typing import Any, TextIO
 
 from diloco_jax.protocol import messages
@@ -64,7 +66,7 @@ def _pace_warning(line: Row) -> str:
   if overlap is not None:
     remedies.append(f'sync.overlap={overlap}')
   if stride is not None:
-    remedies.append(f'{stride} steps between rounds')
+    remedies.append(f'a sync.period of {stride} times sync.fragments')
   return f'{told}; try {", or ".join(remedies)}' if remedies else told
 
 
@@ -163,6 +165,14 @@ _ENDINGS: dict[object, str] = {
 }
 
 
+def _incarnation(line: Row) -> str:
+  """The numbers jump after a restore, and then no longer count the starts."""
+  number = line.get('incarnation') or 0
+  return (
+    'after a restore or a reboot' if number > 1000 else f'incarnation {number}'
+  )
+
+
 def _ending(reason: object) -> str:
   if reason in _ENDINGS:
     return f'finished: {_ENDINGS[reason]}'
@@ -170,19 +180,18 @@ def _ending(reason: object) -> str:
 
 
 SENTENCES: dict[str, Callable[[Row], str]] = {
-  'run_started': lambda x: (
-    f'syncer started (incarnation {x.get("incarnation")})'
-  ),
+  'run_started': lambda x: f'syncer started ({_incarnation(x)})',
   'started_without': lambda x: (
     f'warning: started without {x.get("missing")} of the islands'
   ),
   'joined': lambda x: (
-    f'{_who(x)} joined (incarnation {x.get("incarnation")}'
-    f'{_ENTRIES.get(x.get("entry"), "")})'
+    f'{_who(x)} joined ({_incarnation(x)}{_ENTRIES.get(x.get("entry"), "")})'
   ),
   'left': lambda x: f'{_who(x)} left: {x.get("reason")}',
   'lapsed': lambda x: (
-    f'{_who(x)} lapsed: no progress for {x.get("silent_s")} s'
+    f'{_who(x)} is absent: its connection has closed'
+    if x.get('disconnected')
+    else f'{_who(x)} lapsed: no progress for {x.get("silent_s")} s'
   ),
   'readmitted': lambda x: f'{_who(x)} rejoined',
   'samples_returned': lambda x: f'{_who(x)} is absent: its data is reassigned',
@@ -324,6 +333,20 @@ def tell(
 def remark(event: str, text: str) -> None:
   """Like `tell`, but keeps standard output free for a command's results."""
   tell(event, text, to=lambda line: sys.stderr.write(f'{line}\n'))
+
+
+class Wait:
+  """Says what a wait is for once it has lasted a while, and then every minute."""
+
+  FIRST_S = 12.0
+
+  def __init__(self) -> None:
+    self._due = time.monotonic() + self.FIRST_S
+
+  def explain(self, what: str, to: Callable[[str], None] | None = None) -> None:
+    if time.monotonic() >= self._due:
+      self._due = time.monotonic() + 60
+      (to or functools.partial(remark, 'waiting'))(f'waiting for {what}')
 
 
 def decide(line: Mapping[str, Any]) -> None:

@@ -13,7 +13,7 @@ from diloco_jax.telemetry.jsonl import Row
 class Participant(NamedTuple):
   """One invitation."""
 
-  island: int
+  island: int  # -1 revokes all earlier invitations with this name.
   serial: (
     int  # When it was invited, in milliseconds. An island's newest counts.
   )
@@ -39,7 +39,7 @@ def read(workdir: pathlib.Path) -> list[Participant]:
 def names(workdir: pathlib.Path) -> dict[int, str]:
   """Returns the name of each invited island, for display."""
   try:
-    return {x.island: x.name for x in read(workdir)}
+    return {x.island: x.name for x in read(workdir) if x.island >= 0}
   except UserError:
     return {}
 

@@ -16,7 +16,8 @@ _SAMPLES, _BUSY_MIN = 60, 45
 ADVICE = (
   'the link limits this run, and BBR congestion control is not permitted here. '
   'If the link loses packets, run `sudo modprobe tcp_bbr && sudo sysctl -w '
-  'net.ipv4.tcp_allowed_congestion_control="reno cubic bbr"` and restart'
+  'net.ipv4.tcp_allowed_congestion_control="reno cubic bbr"` on the host, '
+  'outside any container, and restart'
 )
 
 

@@ -21,6 +21,15 @@ from diloco_jax.transport.grpc_settings import STREAMS
 WATCH_EVERY_S = 1.0
 CLOSE_S = 5.0  # for a closing end, to wait for a server that takes nothing
 DETAILS_MAX = 200  # characters
+_UNTRUSTED = (
+  "a certificate that does not match: this is another run's invitation, the"
+  " syncer's certificate has expired, or a proxy inspects the connection"
+)
+_NO_AUTHORITY = (
+  'a certificate that this machine does not trust: it has expired, a proxy inspects'
+  ' the connection, or it is from a private authority, which an invitation includes'
+  ' only if the syncer has launch.transport.tls_ca'
+)
 
 
 class ClientEndpoint(base.Receiver):
@@ -79,8 +88,8 @@ class ClientEndpoint(base.Receiver):
     options = grpc_settings.channel_options(self._options, is_server=False)
     if self._credentials is None:
       return grpc.insecure_channel(address, options)
-    if self._trust and self._trust.server_name:
-      options.append(('grpc.ssl_target_name_override', self._trust.server_name))
+    if name := grpc_settings.server_name(self._options, self._trust, address):
+      options.append(('grpc.ssl_target_name_override', name))
     return grpc.secure_channel(address, self._credentials, options)
 
   def _connection(self) -> None:
@@ -204,7 +213,7 @@ class ClientEndpoint(base.Receiver):
       )
     is_stranger = 'CERTIFICATE_VERIFY_FAILED' in details
     if self._trust and is_stranger and not self._was_up:
-      return "another run's invitation, whose certificate does not match"
+      return _UNTRUSTED if self._trust.certificate else _NO_AUTHORITY
     return ''
 
   def _ended(
@@ -259,4 +268,6 @@ def _reason(error: Any) -> str:
   details = ' '.join((error.details() or '').split())[:DETAILS_MAX]
   if error.code() == grpc.StatusCode.ABORTED:
     return f'dropped by the peer: {details}'
+  if 'Connection refused' in details:
+    return 'connection lost: Connection refused, because nothing listens at that address'
   return f'connection lost: {error.code().name}: {details}'

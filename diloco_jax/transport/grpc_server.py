@@ -29,6 +29,7 @@ PROBE = 'of nobody'  # The token of a server that only checks its port.
 WATCH_EVERY_S = 1.0
 CLOSE_S = 5.0  # for a closing end, to wait for peers that take nothing
 CANCEL_S = 1.0  # for calls that are over to end by themselves
+_LOG = logging.getLogger(__name__)
 
 
 def holder_of(peer: str) -> int | None:
@@ -181,13 +182,18 @@ class ServerEndpoint(base.Receiver):
 
   def _admit(self, stream: str, context: Any) -> _Session:
     """Check the token; the two streams of a session make one peer."""
+    if self._token == PROBE.encode():  # A refusal would end a waiting island.
+      context.abort(grpc.StatusCode.UNAVAILABLE, 'the syncer is starting')
     metadata = dict(context.invocation_metadata())
     token = bytes(metadata.get(grpc_settings.TOKEN, b''))
     key = str(metadata.get(grpc_settings.SESSION, ''))
     try:
       suffix = self._identify(token)
     except ConnectionRefusedError as e:
-      logging.warning('%s showed a wrong token, or none: %s', context.peer(), e)
+      if stream == grpc_settings.CONTROL or 'invitation' not in str(e):
+        _LOG.warning(
+          'warning: refused a connection from %s: %s', context.peer(), e
+        )
       context.abort(grpc.StatusCode.UNAUTHENTICATED, str(e))
     if not 0 < len(key) <= SESSION_MAX:
       context.abort(grpc.StatusCode.INVALID_ARGUMENT, 'no session')
@@ -214,7 +220,7 @@ class ServerEndpoint(base.Receiver):
     if hmac.compare_digest(token, self._token):
       return ''
     if self._authorize is None:
-      raise ConnectionRefusedError('token refused')
+      raise ConnectionRefusedError('a wrong token, or none')
     return f'={self._authorize(token)}'
 
   def _revocation(self, peer: _Session) -> str:

@@ -1,5 +1,6 @@
 """What gRPC is told: sizes, times, certificates."""
 
+import contextlib
 import os
 import pathlib
 import re
@@ -23,6 +24,8 @@ STREAMS = (CONTROL, BULK)
 FRAME_BYTES_MAX = (1 << 24) + (1 << 20)  # the largest chunk, and room
 TLS = 'launch.transport.tls'  # where the files are named
 _PROXY = 'launch.transport.proxy'
+# A run's own certificate has this name too, so it stays valid when the syncer moves.
+SERVER_NAME = 'syncer.diloco-jax.invalid'
 
 
 def channel_options(
@@ -152,6 +155,30 @@ def server_credentials(options: base.TransportOptions) -> Any:
     [(files['key'], files['cert'])],
     root_certificates=files['ca'] if options.mutual_tls else None,
     require_client_auth=options.mutual_tls,
+  )
+
+
+def server_name(
+  options: base.TransportOptions, trust: base.Trust | None, address: str
+) -> str:
+  """Returns the name to verify if the run's certificate lacks the dialed host.
+
+  TLS relays route by this name, so it is replaced only when that is necessary.
+  """
+  from cryptography import x509
+
+  names: set[str] = set()
+  with contextlib.suppress(OSError, ValueError, x509.ExtensionNotFound):
+    trusted = trust.certificate.encode() if trust else b''
+    if options.tls_ca:
+      trusted = pathlib.Path(options.tls_ca).read_bytes()
+    extensions = x509.load_pem_x509_certificate(trusted).extensions
+    found = extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    names = {str(x.value) for x in found.value}
+  if address.rpartition(':')[0].strip('[]') in names:
+    return ''
+  return (
+    SERVER_NAME if SERVER_NAME in names else trust.server_name if trust else ''
   )
 
 

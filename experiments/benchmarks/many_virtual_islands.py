@@ -1,6 +1,6 @@
 """Prints the CPU time of a whole 72-step run of 64 islands in virtual time.
 
-  python -m experiments.benchmarks.many_virtual_islands
+python -m experiments.benchmarks.many_virtual_islands
 """
 
 import time

@@ -53,13 +53,14 @@ def train_step(params, opt_state, images, labels):
 
 def train(seed):
   params = Network().init(jax.random.key(0), np.zeros((1, 64)))
-  opt_state = tx.init(params)
   island = diloco_jax.connect(environ['SYNCER'], params, token=environ['TOKEN'])
+  params = island.params
+  opt_state = tx.init(params)
   for step, (x, y) in enumerate(batches(seed)):
     if island.should_stop:
       break
-    params, opt_state, loss = train_step(island.params, opt_state, x, y)
-    island.step(params, tokens=len(x), loss=loss)
+    params, opt_state, loss = train_step(params, opt_state, x, y)
+    params = island.step(params, tokens=len(x), loss=loss)
     if step % 100 == 0:
       print(f'step {step}, loss {loss:.3f}')
   return params

@@ -80,11 +80,11 @@ def main() -> None:
   params, opt = jax.jit(init, out_shardings=shardings)()
   address, token = environ['SYNCER'], environ['TOKEN']
   island = diloco_jax.connect(address, params, token=token, extra=opt)
-  params, opt = island.params, island.extra
   while not island.should_stop:
+    params, opt = island.params, island.extra
     tokens = jax.make_array_from_process_local_data(rows, sequences(rng))
     params, opt, loss = train_step(params, opt, tokens)
-    params = island.step(params, tokens=tokens.size, loss=loss, extra=opt)
+    island.step(params, tokens=tokens.size, loss=loss, extra=opt)
   print(f'training loss {loss:.3f}')
 
 

@@ -87,9 +87,9 @@ def main() -> None:
   )
   address, token = environ['SYNCER'], environ['TOKEN']
   island = diloco_jax.connect(address, params, token=token, extra=opt)
-  params, opt = island.params, island.extra
   step, done = 0, False
   while not done:
+    params, opt = island.params, island.extra
     x, y = stripes(rng, jax.local_device_count(), 32)
     params, stats, opt, loss = train_step(params, stats, opt, x, y)
     params = island.step(params, tokens=y.size, extra=opt, state=stats)

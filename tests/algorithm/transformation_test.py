@@ -237,7 +237,8 @@ def test_nnx_and_linen_train_alike():
 
   @jax.jit
   def linen_step(state):
-    loss = lambda p, x: jnp.mean(state.apply_fn({'params': p}, x) ** 2)
+    def loss(p, x):
+      return jnp.mean(state.apply_fn({'params': p}, x) ** 2)
     return state.apply_gradients(
       grads=jax.vmap(jax.grad(loss))(state.params, x)
     )

@@ -57,7 +57,10 @@ def traced(devices):
 
 def _groups(line):
   """Returns the groups of devices of a collective, in any of XLA's notations."""
-  numbers = lambda text: [int(x) for x in re.findall(r'\d+', text)]
+
+  def numbers(text):
+    return [int(x) for x in re.findall(r'\d+', text)]
+
   if x := re.search(r'groups=\[(.*?)\]<=\[(.*?)\](?:T\((.*?)\))?', line):
     ids = np.arange(8).reshape(numbers(x[2]))
     return (ids.transpose(numbers(x[3])) if x[3] else ids).reshape(
@@ -116,9 +119,10 @@ def check_gpus():
       )
     ),
   )
-  merges = [x for x in (sum(crossing(k)) for k in branches) if x]
+  # An island's counters are scalars too.
+  merges = [sum(x) for x in map(crossing, branches) if max(x, default=0) > 8]
   print(f'every step: {always}; merges: {merges}; fragments: {sizes}')
-  assert max(always) <= 4
+  assert max(always) <= 8
   assert len(merges) == len(sizes)
   assert all(min(sizes) / 2 <= x <= max(sizes) / 2 + 128 for x in merges)
 

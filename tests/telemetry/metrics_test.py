@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import pathlib
 import struct
 import threading
@@ -93,6 +94,8 @@ class MetricsWriterTest(absltest.TestCase):
     )
 
   def test_rows_lost_to_the_disk_are_counted_and_not_raised(self):
+    if not os.path.exists('/dev/full'):
+      self.skipTest('needs /dev/full')
     writer = metrics.MetricsWriter('/dev/full')
     with self.assertLogs(level='WARNING') as logs:
       writer.row(t_s=1.0)

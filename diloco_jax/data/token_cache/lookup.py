@@ -65,7 +65,8 @@ def prepare(
       made.max_token_at or f'data.path={options.path}',
       f'token {made.max_token}',
       f'an id below model.vocab={vocab}',
-      f'set model.vocab to at least {made.max_token + 1}',
+      f'set model.vocab to at least {made.max_token + 1}, or with init_from remove'
+      ' that token from the data',
     )
     raise UserError([problem])
   return made

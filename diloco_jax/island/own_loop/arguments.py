@@ -6,8 +6,8 @@ import numpy as np
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import optimizer_state
 from diloco_jax.island import validation
+from diloco_jax.island.own_loop import extra_state
 from diloco_jax.island.own_loop import placement
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
@@ -28,6 +28,8 @@ class Arguments:
     common = placement.common_sharding(params, count > 0, is_distributed)
     self.params = placement.Placement(params, common, count, all_replicas=True)
     self.extra = placement.Placement(extra, common, count)
+    self.copies = extra_state.Copies(params, extra)
+    self.params.before_adoption = self.copies.before_merge
     self.state = state  # The newest model state.
     self._has_state = bool(jax.tree.leaves(state))
 
@@ -70,11 +72,18 @@ class Arguments:
     leaves = map(merged, named.named(self.state).values())
     return jax.tree.unflatten(jax.tree.structure(self.state), leaves)
 
-  def first_extra(self, own: PyTree, of_peer: PyTree, step: int) -> PyTree:
-    """Returns the inner state to begin with, with its schedules at `step`."""
-    extra = own if of_peer is None else self.extra.from_host(of_peer, own)
+  def first_extra(
+    self, own: PyTree, of_peer: PyTree, step: int, params: PyTree = None
+  ) -> PyTree:
+    """Returns the inner state to begin with at `step`, and with these parameters."""
+    extra = own
+    if of_peer is not None:
+      extra = extra_state.with_own_streams(
+        self.extra.from_host(of_peer, own), own
+      )
+    extra = self.copies.begin(
+      extra, params, of_peer is None and params is not None
+    )
     if not step:
       return extra
-    return optimizer_state.with_counts(
-      extra, lambda x: jnp.asarray(x) * 0 + step
-    )
+    return extra_state.with_counts(extra, lambda x: jnp.asarray(x) * 0 + step)

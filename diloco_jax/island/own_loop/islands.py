@@ -18,6 +18,7 @@ from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.storage import structure
@@ -35,6 +36,7 @@ class LoopIsland(Island):
 
   _idle_since: float | None = None
   _reports = _is_closed = _has_stopped_peers = False
+  _is_extra_unread = _has_warned_of_extra = False
 
   def attach(
     self,
@@ -58,7 +60,7 @@ class LoopIsland(Island):
     self._share_status()
     group.begin(self._peers, self.start, of_peer, self._arguments.extra.shapes)
     self._inner.value = self._arguments.first_extra(
-      extra, of_peer, self.global_step
+      extra, of_peer, self.global_step, self.params
     )
     self.declare(m.COMPILING)  # The loop's first step is still to be compiled.
 
@@ -90,8 +92,27 @@ class LoopIsland(Island):
       if is_due and not self.should_stop:
         self._send_state()
     self._release_peers()
+    self._move_copies(extra)
     self._idle_since = None if self.should_stop else time.monotonic()
     return self.params
+
+  def _move_copies(self, extra: PyTree) -> None:
+    if self._is_extra_unread and not self._has_warned_of_extra:
+      self._has_warned_of_extra = True
+      logs.tell(
+        logs.WARNING,
+        'your optimizer keeps a copy of the parameters, and would undo'
+        ' merges; continue with island.extra after every step',
+      )
+    with jax.set_mesh(None):
+      self._inner.value = self._arguments.copies.moved(extra, self.params)
+    self._is_extra_unread = self._inner.value is not extra
+
+  @property
+  def extra(self) -> PyTree:
+    """The inner state to continue with, after joining and after each step."""
+    self._is_extra_unread = False
+    return self._inner.value
 
   def report(self, *, loss: SupportsFloat, **metrics: SupportsFloat) -> None:
     """Records held-out metrics of this island's model in the run."""
@@ -154,7 +175,9 @@ class LoopIsland(Island):
     patience_s = max(self._settings.limits.lease_s / 3, 2 * self.step_time_s)
     if since is not None and time.monotonic() - since > patience_s:
       self._idle_since = None
-      self.declare(m.EVALUATING)
+      self.declare(
+        m.PAUSED if self._settings.revision >= SITES else m.EVALUATING
+      )
 
   def _detached(self) -> PyTree:
     self._peers.order(DETACH)
@@ -201,7 +224,7 @@ class LoopFollower(Follower):
     """Waits until training starts. Raises UserError if process 0 has failed."""
     super().join()
     self.extra = self._arguments.first_extra(
-      self.extra, self.given, self.global_step
+      self.extra, self.given, self.global_step, self.params
     )
     self.given = None
 
@@ -234,7 +257,9 @@ class LoopFollower(Follower):
         if isinstance(loss, jax.Array)
         else jnp.ravel(first_part(params))[:1]
       )
-      return super().step(params, tokens=tokens, loss=done)
+      params = super().step(params, tokens=tokens, loss=done)
+      self.extra = self._arguments.copies.moved(extra, params)
+      return params
 
   def report(self, *, loss: SupportsFloat, **metrics: SupportsFloat) -> None:
     """Process 0 sends its own values."""

@@ -186,6 +186,10 @@ class Placement:
     """`count` is the result of `replicas`, and `common` of `common_sharding`."""
     leaves, self._structure = jax.tree.flatten(jax.tree.map(_numbers, tree))
     self._names = A.leaf_names(tree)
+    # It is called with the tree and the numbers of the leaves that will change.
+    self.before_adoption: Callable[[PyTree, Collection[int]], None] = (
+      lambda *_: None
+    )
     # Something like a random key for each device keeps its axis.
     self._has_axis = [
       bool(count)
@@ -202,6 +206,9 @@ class Placement:
   @property
   def shardings(self) -> PyTree:
     return jax.tree.map(lambda x: x.sharding, self.shapes)
+
+  def numbers(self, names: Collection[str]) -> set[int]:
+    return {k for k, x in enumerate(self._names) if x in names}
 
   def _inward(self, k: int, x: PyTree) -> PyTree:
     like, x = self._like[k], _numbers(x)
@@ -330,6 +337,8 @@ class PlacedBoundary(Boundary):
     operand: Device,
     *more: Device | None,
   ) -> PyTree:
+    changing = self._placement.numbers(set(self._tensors(fragment)))
+    self._placement.before_adoption(params, changing)
     return self._placement.updated(
       params,
       self._tensors(fragment),

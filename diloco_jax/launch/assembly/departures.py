@@ -20,12 +20,15 @@ from diloco_jax.telemetry.event_log import tape
 PERIOD_TOLERANCE = 1.1  # The syncer's own warning has the same.
 
 
-def tell_at_start(asked: RunConfig, planned: assembly.Layout) -> None:
+def tell_at_start(
+  asked: RunConfig, planned: assembly.Layout, is_resumed: bool = False
+) -> None:
   """Reports what the model's layout and a resumed run have decided.
 
   Args:
     asked: The configuration as the user has given it.
     planned: What the run uses.
+    is_resumed: Whether the run has trained before.
   """
   run, lines = planned.run, list(planned.messages)
   mine, used = schema.to_flat(asked), schema.to_flat(run)
@@ -41,7 +44,8 @@ def tell_at_start(asked: RunConfig, planned: assembly.Layout) -> None:
     if x not in told and mine[x] != used[x]
   ]
   if kept:
-    lines.append(f'the run keeps the defaults it began with: {", ".join(kept)}')
+    lead = 'keeps the defaults it began with' if is_resumed else 'uses'
+    lines.append(f'the run {lead}: {", ".join(kept)}')
   given = schema.as_given(asked)
   lines += [
     f'{x.path} is {json.dumps(used[x.path])}, because the shipped value '
@@ -49,7 +53,7 @@ def tell_at_start(asked: RunConfig, planned: assembly.Layout) -> None:
     for x in asked.revised
     if given[x.path] == x.earlier
   ]
-  if run.lanes > run.places:
+  if is_resumed and run.checkpoint.first_hash and run.lanes > run.places:
     lines.append(
       f'the run keeps its {run.lanes} data shards; islands also read those of '
       'absent islands, unless their task cannot switch shards'

@@ -67,7 +67,10 @@ def resolve(
     UserError: An object conflicts with a setting, or the factory fails.
   """
   objects = {k: x for k, x in objects.items() if x is not None}
-  if is_factory(task):
+  is_made = is_factory(task)
+  if (
+    is_made and task is not assembly.make_task
+  ):  # That one needs `config.task`.
     objects['task'] = task
   values = {k: _register(k, x) for k, x in objects.items()}
   run = _configured(config, values, workdir)
@@ -77,13 +80,11 @@ def resolve(
       problems += _unused_options(setting, run)
   if problems:
     raise UserError(problems)
-  run = settling.settled(
-    run, workdir, None if 'task' in objects else cast(Task, task)
-  )
+  run = settling.settled(run, workdir, None if is_made else cast(Task, task))
   stored = run if workdir is None else resume.resumed(run, workdir)
-  made = assembly.make_task(stored) if 'task' in objects else cast(Task, task)
+  made = assembly.make_task(stored) if is_made else cast(Task, task)
   made = with_reader_of(stored, made)
-  if 'task' not in objects and extensions.is_path(run.task):
+  if not is_made and extensions.is_path(run.task):
     _check_is_named(made, run)
   if 'inner.optimizer' in objects and hasattr(made, 'inner_optimizer'):
     got = 'an optimizer for a task that has the method inner_optimizer'
@@ -116,6 +117,8 @@ def is_factory(task: object) -> bool:
 
 def with_factory(run: RunConfig, factory: object) -> RunConfig:
   """Returns `run` with the given task factory."""
+  if factory is assembly.make_task:  # It makes the task that `run` names.
+    return run
   return dataclasses.replace(run, task=_register('task', factory))
 
 

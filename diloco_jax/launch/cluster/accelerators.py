@@ -12,6 +12,8 @@ import math
 import os
 import pathlib
 import re
+import shutil
+import subprocess
 
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
@@ -49,6 +51,11 @@ def _present(dev: pathlib.Path) -> tuple[str, ...]:
     return tuple(itertools.takewhile(_GPU_NAME.fullmatch, names))
   names = [x.name for x in dev.glob('nvidia*')]
   count = sum(re.fullmatch('nvidia[0-9]+', x) is not None for x in names)
+  if not count and (dev / 'dxg').exists():  # WSL has it for GPUs of any maker.
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+      program = shutil.which('nvidia-smi') or '/usr/lib/wsl/lib/nvidia-smi'
+      listed = subprocess.check_output([program, '-L'], text=True, timeout=30)
+      count = len(re.findall('^GPU [0-9]+:', listed, re.M))
   # CUDA counts those that are there, whatever numbers their files have.
   return tuple(map(str, range(count)))
 
@@ -118,14 +125,27 @@ def memory_share(share: float) -> dict[str, str]:
   return {hosts.MEMORY_VARIABLES[0]: f'{SHARED_MEMORY * share:.3f}'}
 
 
+def missing_extras(dev: pathlib.Path = DEV) -> Iterator[str]:
+  """Yields a warning for accelerators that the installed JAX cannot use."""
+  if os.environ.get('JAX_PLATFORMS') or expected_platform('', dev):
+    return
+  # VFIO also passes other devices through, so their maker has to be Google.
+  makers = dev.parent.glob('sys/bus/pci/drivers/vfio-pci/*/vendor')
+  has_tpus = any(dev.glob('accel[0-9]*')) or any(
+    x.read_bytes().strip() == b'0x1ae0' for x in makers
+  )
+  if has_tpus or _present(dev):
+    kind, extra = ('TPUs', 'tpu') if has_tpus else ('NVIDIA GPUs', 'cuda')
+    yield (
+      f'this machine has {kind}, but the run uses the CPU; install the '
+      f'extra `{extra}`, or set JAX_PLATFORMS=cpu'
+    )
+
+
 def warnings(run: RunConfig, dev: pathlib.Path = DEV) -> Iterator[str]:
   """Yields what a run on this machine would waste or overbook."""
   found, islands = gpus(dev), run.island_count
-  if not found and _present(dev) and not os.environ.get('JAX_PLATFORMS'):
-    yield (
-      'this machine has NVIDIA GPUs, but the run uses the CPU; install the '
-      'extra `cuda`, or set JAX_PLATFORMS=cpu'
-    )
+  yield from missing_extras(dev)
   is_threads = run.launch.runtime == 'threads'
   idle = len(found) % islands if len(found) >= islands else 0
   if idle:

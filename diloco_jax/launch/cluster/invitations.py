@@ -11,6 +11,7 @@ import hmac
 import json
 import os
 import pathlib
+import re
 from typing import NamedTuple
 
 from diloco_jax.errors import Problem
@@ -56,6 +57,12 @@ def write(path: pathlib.Path, access: Access) -> None:
     file.write(json.dumps(fields, indent=2) + '\n')
 
 
+def _unwrapped(data: bytes) -> str:
+  """Removes the line breaks that a mail program may have added to long lines."""
+  text = re.sub(r' *\r?\n *', '', data.decode(json.detect_encoding(data)))
+  return re.sub('(-BEGIN|-END)(CERTIFICATE-)', r'\1 \2', text)
+
+
 def read(
   path: str | os.PathLike[str], address: str = '', index: int = -1
 ) -> Access:
@@ -75,7 +82,7 @@ def read(
 
   try:
     with pathlib.Path(path).expanduser().open('rb') as file:
-      fields = json.loads(file.read(BYTES_MAX))
+      fields = json.loads(_unwrapped(file.read(BYTES_MAX)))
     if (number := int(fields['format'])) != FORMAT:
       got = f'format {number}, but this version reads format {FORMAT}'
       raise refusal(got, "install the syncer's version of diloco_jax")
@@ -129,12 +136,19 @@ def authorize(workdir: pathlib.Path, token: str, shown: bytes) -> int:
   """
   entry, _, signature = shown.rpartition(b'.')
   if not hmac.compare_digest(signature, _signature(token, entry)):
-    raise ConnectionRefusedError("an altered credential, or another run's")
+    raise ConnectionRefusedError(
+      "a wrong token, an altered credential, or another run's"
+    )
   island, serial, name = entry.decode().split('.')
   who = Participant(int(island), int(serial), bytes.fromhex(name).decode())
-  known = [x for x in participants.read(workdir) if x.island == who.island]
-  if known and known[-1] > who:  # It is revoked, or has a successor.
+  known = participants.read(workdir)
+  later = [x for x in known if x.serial >= who.serial]
+  if any(x.revoked and x.name == who.name for x in later):
     raise ConnectionRefusedError('a revoked invitation')
+  if any(x.island == who.island and x > who for x in later):
+    raise ConnectionRefusedError(
+      f'an invitation that was revoked by a later one for island {who.island}'
+    )
   if who not in known:
     with editing(workdir) as found:
       found.append(who)

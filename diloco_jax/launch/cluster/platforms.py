@@ -3,6 +3,7 @@
 If a plugin fails to start, JAX only logs that and goes on with the CPU.
 """
 
+import functools
 import logging
 import logging.handlers
 import os
@@ -12,6 +13,7 @@ import jax
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster import accelerators
+from diloco_jax.telemetry import logs
 
 _ADVICE = {
   accelerators.GPU: 'check `nvidia-smi`, and install the extra `cuda` or, for a '
@@ -19,6 +21,12 @@ _ADVICE = {
   accelerators.TPU: 'install the extra `tpu`, and end any other process that '
   'uses the chips',
 }
+
+
+@functools.cache
+def warn_of_missing_extras() -> None:
+  for text in accelerators.missing_extras():
+    logs.tell(logs.WARNING, text)
 
 
 def require() -> None:

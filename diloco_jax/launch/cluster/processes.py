@@ -54,7 +54,7 @@ _EXITS = {
   EXIT_UNHEALTHY: 'its loss or its parameters are not finite',
   EXIT_SUPERSEDED: 'another process has taken its place',
   EXIT_PEER_LOST: 'another process of the island has ended',
-  EXIT_AT_ONCE: "on a second SIGTERM, or on a syncer's first",
+  EXIT_AT_ONCE: 'it received SIGTERM',
   EXIT_RESTART: 'it has lost its syncer, or its settings are outdated',
   EXIT_HOST_LOST: 'its host is gone, or what started it there',
 }

@@ -30,6 +30,7 @@ from diloco_jax.pretrained import peft_format
 from diloco_jax.pretrained import weights
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.telemetry import logs
 
 
 def export(
@@ -82,6 +83,12 @@ def export(
     weights.write(out, _converted(merged, model, target), dtype)
     # It comes last, so that an interrupted export does not load.
     files.write_json(out / files.CONFIG, config | ids)
+  if dtype == 'float16' and task.model.gemma_layers:
+    logs.tell(
+      logs.WARNING,
+      "Gemma's activations overflow in float16, which gives empty"
+      ' answers; export with --dtype=bfloat16, or serve this in another type',
+    )
 
 
 def _export_adapter(
@@ -119,6 +126,12 @@ def _export_adapter(
       dtype=dtype,
       tokens=task.lora.token_ids,
       rows=_trained_rows(task, named),
+    )
+  if task.lora.token_ids:
+    logs.tell(
+      logs.WARNING,
+      'this adapter includes trained token embeddings, which PEFT loads'
+      f' but vLLM and llama.cpp refuse; for those, {fix}',
     )
 
 
@@ -187,11 +200,20 @@ def _write_tokenizer(
     'eos_token_id': known.end,
     'pad_token_id': None,
   }
-  base, file = provenance.base_config(kept), files.GENERATION_CONFIG
+  base = architecture.text_config(provenance.base_config(kept))
+  file = files.GENERATION_CONFIG
   generation = files.read_json(kept / file) if (kept / file).exists() else {}
   # The base model's special tokens hold unless the tokenizer is another one.
   is_own = run.init_from and provenance.tokenizer_path(kept) == run.init_from
   if is_own or known.end in _ends(base) + _ends(generation):
+    family = architecture.with_defaults(base)
+    # With another end token, the family's defaults are for another tokenizer.
+    if known.end in _ends(family):
+      size = task.model.vocab
+      base = {
+        **{k: x for k in ids if (x := family.get(k)) in range(size)},
+        **base,
+      }
     ids = {
       key: base.get(key, x if key == 'eos_token_id' else None)
       for key, x in ids.items()

@@ -2,10 +2,13 @@
 
 import collections
 import pathlib
+import secrets
 import shlex
 import time
 
+from diloco_jax.bucket import staging
 from diloco_jax.config import serialization
+from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -14,7 +17,9 @@ from diloco_jax.launch.cluster import invitations
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.sites import advertising
+from diloco_jax.launch.sites import restoring
 from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.participants import Participant
@@ -31,6 +36,14 @@ def _advertised(workdir: pathlib.Path) -> dict[str, str]:
   return found
 
 
+def _may_be_restored(workdir: pathlib.Path) -> bool:
+  return restoring.rollbacks(workdir) + staging.rollbacks(workdir) > 0
+
+
+def _next_serial(known: list[Participant]) -> int:
+  return max([time.time_ns() // 10**6, *(x.serial + 1 for x in known)])
+
+
 def _free_island(
   workdir: pathlib.Path, count: int, known: list[Participant]
 ) -> int:
@@ -44,6 +57,10 @@ def _free_island(
   taken |= {x.island for x in known if not x.revoked}
   used |= RunDir(workdir).island_metrics().keys()
   if free := set(range(count)) - taken:
+    unused = sorted(free - used)
+    if len(unused) > advertising.ROOM // 2 and _may_be_restored(workdir):
+      # Invitations that this copy has forgotten hold the lowest free indices.
+      return secrets.choice(unused[len(unused) // 2 :])
     return min(free, key=lambda k: (k in used, k))
   got = f'a run whose {count} islands are all taken'
   fix = 'revoke one, or restart the syncer with a larger sync.islands_max'
@@ -61,8 +78,9 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
     if any(x.name == name and not x.revoked for x in known):
       got, fix = f'{name}, who is invited already', 'revoke that one first'
       raise UserError([Problem('--name', got, '', fix)])
-    serial = max([time.time_ns() // 10**6, *(x.serial + 1 for x in known)])
-    who = Participant(_free_island(workdir, run.lanes, known), serial, name)
+    who = Participant(
+      _free_island(workdir, run.lanes, known), _next_serial(known), name
+    )
     access = invitations.Access(
       credential=invitations.credential(token, who),
       run_id=checkpoints.run_id(token),
@@ -80,17 +98,23 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
   words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
   if data_check.names_no_text(run):
     words.append('--config.data.path=THEIR_DATA')
-  return (
-    f'{name} is island {who.island}. Send them {out} privately; they run\n'
-    f'  diloco-jax island {" ".join(words)}'
-  )
+  how = f'diloco-jax island {" ".join(words)}'
+  if run.task == tasks.CONNECT:
+    how = f'island = diloco_jax.connect(params=params, invite={out.name!r})'
+  if who.island < advertising.ROOM // 2 and _may_be_restored(workdir):
+    logs.tell(
+      logs.WARNING,
+      'if this folder is an older copy, this replaces any invitation'
+      f' for island {who.island} that it has forgotten',
+    )
+  return f'{name} is island {who.island}. Send them {out} privately; they run\n  {how}'
 
 
 def listing(workdir: pathlib.Path) -> str:
   """Returns one line for each invitation. Raises UserError."""
   _advertised(workdir)
   lines = [
-    f'island {x.island}\t{"revoked" if x.revoked else "valid"}\t{x.name}'
+    f'island {"?" if x.island < 0 else x.island}\t{"revoked" if x.revoked else "valid"}\t{x.name}'
     for x in participants.read(workdir)
   ]
   return '\n'.join(lines) or 'nobody is invited'
@@ -100,7 +124,13 @@ def revoke(workdir: pathlib.Path, name: str) -> str:
   """Revokes an invitation, which ends its connections. Raises UserError."""
   _advertised(workdir)
   with invitations.editing(workdir) as known:
-    if all(x.name != name for x in known):
-      raise UserError([Problem('--revoke', name, 'a name from --list', '')])
+    is_known = any(x.name == name for x in known)
+    if all(x.name != name or x.revoked for x in known):
+      known.append(Participant(-1, _next_serial(known), name))
     known[:] = [x._replace(revoked=x.revoked or x.name == name) for x in known]
+  if not is_known:
+    return (
+      f'{name} is not in --list, so check the spelling; any invitation of'
+      ' that name that a restore has forgotten is now revoked'
+    )
   return f'revoked the invitation of {name}'

@@ -27,6 +27,7 @@ from diloco_jax.launch.assembly import regrouping
 from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import invitations
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import evaluator as evaluator_role
@@ -35,10 +36,14 @@ from diloco_jax.launch.roles import multihost
 from diloco_jax.launch.roles import process
 from diloco_jax.launch.roles import start_up
 from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import report
 from diloco_jax.launch.sites import connection
 from diloco_jax.launch.sites import local_files
+from diloco_jax.pretrained.files import is_hub
+from diloco_jax.pretrained.files import pin
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.tasks.base import Task
@@ -151,6 +156,18 @@ class _Participant(contextlib.ExitStack):
         local_files.supplied(run, dict(self._given), ask, workdir)
       )
 
+  def with_own_base(self, run: RunConfig) -> RunConfig:
+    """Makes an exported adapter name this machine's copy of a local base model."""
+    own = dict(self._given).get('init_from')
+    if (
+      not (own and run.lora.rank)
+      or run.checkpoint.base_model
+      or is_hub(run.init_from)
+    ):
+      return run
+    checkpoint = dataclasses.replace(run.checkpoint, base_model=pin(own))
+    return dataclasses.replace(run, checkpoint=checkpoint)
+
   def run_fingerprint(self, mine: Fingerprint) -> Fingerprint | None:
     with self._open(self._first) as endpoint:
       return client.ask_fingerprint(endpoint, self._first, mine, math.inf)
@@ -204,6 +221,7 @@ def join(
   """
   if not invite:  # An invitation names the index.
     _check_workdir(workdir, index)
+  platforms.warn_of_missing_extras()
   me = _Participant(address, token_file, invite, given, index)
   with process.ending_at_once(), me:
     code = _train(me, workdir, task, multihost.Seat(rank, 1, coordinator))
@@ -229,7 +247,7 @@ def _train(
     is_trusted = task is None or not extensions.is_path(run.task)
     if folder and is_local and saves and index >= 0 and is_trusted:
       keeps_model = local_files.record(
-        run, made, folder, files, me.access.run_id
+        me.with_own_base(run), made, folder, files, me.access.run_id
       )
     return island_role.Context(
       run=run,
@@ -285,6 +303,12 @@ def _lead(
     logs.tell(logs.WARNING, again[outcome.reason])
     outcome.params = None  # Frees the device for the next incarnation.
     outcome = island_role.run_with_restarts(renew(), renew)
+  if outcome.reason == start_up.SUPERSEDED:
+    logs.tell(
+      logs.WARNING,
+      'another process has joined with the same invitation or index, and'
+      ' replaces this one; each machine needs its own',
+    )
   logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
   return start_up.exit_code(outcome.reason, has_launcher=False)
 
@@ -370,6 +394,11 @@ def evaluate(
     evaluation.begin()
     code = _wait_for_end(evaluation, stop, run.sync.limits.alone_s)
     evaluation.finish(should_stop=lambda: stop or code)
+    if RunDir(
+      folder
+    ).summary.exists():  # The syncer wrote it before this result.
+      with contextlib.redirect_stdout(sys.stderr):
+        report.close_books(folder)
   me.raise_if_refused()
   return code
 

@@ -4,17 +4,14 @@ Islands join it from anywhere. One is this process; several are processes that
 this one starts, and starts again when they die.
 """
 
-from collections.abc import Iterator
 import contextlib
-import json
+import dataclasses
 import math
-import os
 import pathlib
 import re
 import shlex
 import signal
 import socket
-import threading
 from typing import Any
 
 import jax
@@ -23,6 +20,7 @@ from diloco_jax import extensions
 from diloco_jax.algorithm import tensors
 from diloco_jax.bucket import writing
 from diloco_jax.config import resume
+from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
@@ -42,24 +40,24 @@ from diloco_jax.launch.cluster.processes import Processes
 from diloco_jax.launch.cluster.supervisor import Supervisor
 from diloco_jax.launch.commands import first_model
 from diloco_jax.launch.commands import status
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.roles import main
 from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.launch.rundir import report
 from diloco_jax.launch.sites import advertising
+from diloco_jax.launch.sites import console
 from diloco_jax.launch.sites import restoring
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.parameters_only import ParametersOnly
-from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
 from diloco_jax.telemetry.process_table import ProcessTable
 
-_ABSENT_S = 3.0
 _PREEMPTED = 'preempted'  # The syncer has ended, and the run has not.
 
 
@@ -96,6 +94,11 @@ def serve(
   before = advertising.recorded(workdir).get('address', '').partition(',')[0]
   if advertise := advertise or before:
     run = advertising.listening(run, workdir, advertise)
+    has_reader = task is None or data_sets.reader(task)
+    if has_reader and not RunDir(workdir).config.exists():
+      run = advertising.with_room(run)
+  given = tuple(x for x in run.given if x not in advertising.LISTENING)
+  run = dataclasses.replace(run, given=given)
   if params is not None:
     params = _one_replica(resume.resumed(run, workdir), params, replicated)
   elif task is None and run.task == tasks.CONNECT:
@@ -130,7 +133,7 @@ def _serve(
     if not writing.url_behind(workdir):  # A bucket counts its own rollbacks.
       restoring.notice(workdir, is_resumed=prepared.again)
     process.choose_log(run, 'syncer', 0)
-    with tracking.uploading(run, workdir), _reporting_absence(run, workdir):
+    with tracking.uploading(run, workdir), console.reporting(run, workdir):
       if run.sync.shards > 1:
         status_told = _serve_shards(run, workdir, task)
       else:
@@ -164,6 +167,13 @@ def _with_model(
     got = 'init_from' if run.init_from else f'sync.revision={run.sync.revision}'
     fix = 'omit it; the first island sends the initial parameters'
     raise UserError([Problem('task=connect', got, '', fix)])
+  if RunDir(
+    workdir
+  ).config.exists():  # Invitations may have used its spare indices.
+    lanes = serialization.load(workdir).sync.data_shards
+    run = dataclasses.replace(
+      run, sync=dataclasses.replace(run.sync, data_shards=lanes)
+    )
   with prepare.without_model(run, workdir):
     if advertise:
       run = advertising.encrypted(run, workdir, advertise)
@@ -187,40 +197,11 @@ def _with_model(
   return run
 
 
-@contextlib.contextmanager
-def _reporting_absence(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
-  """Says how to finish the run whenever all of its islands have left."""
-  over = threading.Event()
-
-  def watch() -> None:
-    tail, is_told = jsonl.LineTail(RunDir(workdir).syncer_metrics), False
-    while not over.wait(_ABSENT_S):
-      with contextlib.suppress(OSError, ValueError, LookupError):
-        rows = [json.loads(x) for x in tail.poll()]
-        step, steps = rows[-1]['global_step'], rows[-1].get('steps', run.steps)
-        is_empty = all(
-          x['tokens'] and not (x['members'] or x['ending']) for x in rows
-        )
-        if is_empty and not is_told:
-          logs.tell(
-            'waiting',
-            f'waiting for islands at step {step} of {steps}; to finish now and'
-            f' export the model, press Ctrl-C or run `kill -INT {os.getpid()}`',
-          )
-        is_told = is_empty
-
-  threading.Thread(target=watch, name='absence', daemon=True).start()
-  try:
-    yield
-  finally:
-    over.set()
-
-
 def _invite(run: RunConfig, workdir: pathlib.Path, address: str) -> None:
   if public := advertising.recorded(workdir).get('address'):
     logs.tell(
       'listening',
-      f'syncer at {public}, with TLS; invite each participant with\n  diloco-jax '
+      f'syncer at {public}, with TLS, listening on {address}; invite each participant with\n  diloco-jax '
       f'invite --workdir={shlex.quote(str(workdir))} --name=NAME --out=FILE',
       {'address': public},
     )
@@ -278,6 +259,12 @@ def _tell(text: str) -> None:
   logs.tell('launcher', text)
 
 
+def _tell_decisions(view: RunView) -> None:
+  view.poll()
+  for line in view.take_decisions():
+    logs.decide(line)
+
+
 def _serve_shards(
   run: RunConfig, workdir: pathlib.Path, task: Any
 ) -> str | None:
@@ -309,7 +296,7 @@ def _serve_shards(
       supervision.supervise(
         supervisor,
         alone_s=math.inf,  # Its islands are started elsewhere.
-        after_check=view.poll,
+        after_check=lambda: _tell_decisions(view),
         should_stop=lambda: bool(stop),
       )
   finally:

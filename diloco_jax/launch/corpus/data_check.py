@@ -39,6 +39,8 @@ def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
   if recorded is None or mine.digest == recorded.digest:
     return
   text = f"{who} reads {mine}, which differs from the run's data, {recorded}"
+  if mine.explicit:
+    text = f"{who} reads its own data, {mine}, instead of the run's, {recorded}"
   if recorded.explicit:  # The run has no data besides that of its sites.
     text = f'{who} reads {mine}, and another site reads {recorded}'
   if mine.explicit:

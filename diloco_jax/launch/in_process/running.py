@@ -32,6 +32,7 @@ def run(
     runtime = 'virtual'
   if during is not None and runtime != 'threads':
     raise ValueError(f'during is for threads, not for {runtime}')
+  platforms.warn_of_missing_extras()
   platforms.require()
   with writing.staged(workdir, has_token=runtime == 'threads') as folder:
     task, resolved = user_objects.resolve(task, config, objects or {}, folder)

@@ -36,7 +36,9 @@ from diloco_jax.island.multihost import group
 from diloco_jax.island.own_loop import islands
 from diloco_jax.island.own_loop import placement
 from diloco_jax.island.own_loop.arguments import Arguments
+from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.cluster import invitations
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.roles import loop_processes
@@ -192,7 +194,10 @@ def _ask(
       return answer
     if endpoint.trouble and time.monotonic() > tell_at:
       tell_at = time.monotonic() + 60
-      text = f'waiting for the syncer at {address} ({endpoint.trouble})'
+      text = (
+        f'waiting for the syncer at {address} ({endpoint.trouble}); it may not'
+        ' have started yet, or its run may have ended'
+      )
       logs.remark('waiting', text)
   raise UserError(
     [
@@ -238,6 +243,12 @@ def _accept(
   paths = user_code.named(run, user_code.CODEC_SETTINGS)
   user_code.check_trusted(paths, lambda _: f'code={paths} to connect')
   user_code.load(paths)
+  if run.inner.optimizer != 'adamw':
+    logs.tell(
+      logs.WARNING,
+      f"the run's inner.optimizer={run.inner.optimizer} and its settings have"
+      ' no effect on your own loop',
+    )
   return run
 
 
@@ -335,6 +346,7 @@ def make_evaluator(
 
 
 def _check_params(params: PyTree) -> None:
+  platforms.warn_of_missing_extras()
   validation.check_params(params, 'connect, params')
   if text := validation.low_precision_warning(params):
     logs.tell(logs.WARNING, text)
@@ -461,13 +473,17 @@ def _loop_island(
   )
   peers.order('config', config=serialization.to_json(run))
   until = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+  wait = logs.Wait()
   try:
-    _offer(
-      functools.partial(sender.ask, access.island, until=until),
-      placed,
-      params,
-      peers,
-    )
+    with heartbeat.repeated(
+      lambda: wait.explain('the syncer to receive and load the model'), 1.0
+    ):
+      _offer(
+        functools.partial(sender.ask, access.island, until=until),
+        placed,
+        params,
+        peers,
+      )
   except TimeoutError as e:
     raise JoinError(f'could not join within {timeout_s:g} s') from e
   except ConnectionRefusedError as e:
@@ -554,6 +570,10 @@ def _warn_if_replaced(params: PyTree, island: Island, run: RunConfig) -> None:
     )
   else:
     which = 'the current ones of the run, which is already in progress'
+  if island.extra is None:
+    which += (
+      '. Create the optimizer state from island.params, or pass it as extra'
+    )
   logs.tell(logs.WARNING, f'connect has replaced your parameters with {which}')
 
 

@@ -36,14 +36,15 @@ class _AbandonedError(Exception):
 
 
 @contextlib.contextmanager
-def _tolerated() -> Iterator[None]:
+def _tolerated(is_alone: bool) -> Iterator[None]:
+  """Lets an island of one process train on after a failed evaluation."""
   try:
     yield
   except _AbandonedError:
     pass
-  except (
-    Exception
-  ) as error:  # Training goes on, as it would without an evaluator.
+  except Exception as error:
+    if not is_alone:  # The other processes would be in other collectives.
+      raise
     logs.tell(logs.WARNING, f'the evaluation failed: {error!r}')
 
 
@@ -56,7 +57,7 @@ def follow(
     if group.receive(link.orders)['abandons']:
       raise _AbandonedError
 
-  with _tolerated():
+  with _tolerated(is_alone=False):
     evaluator_role.measure(trainer, task, params, tokens, between=between)
 
 
@@ -164,7 +165,7 @@ class Schedule:
 
     self._advanced_at = time.monotonic()
     show()
-    with heartbeat.repeated(show, 2.0), _tolerated():
+    with heartbeat.repeated(show, 2.0), _tolerated(self._peers.is_alone):
       yield
     self._island.end_pause()
 

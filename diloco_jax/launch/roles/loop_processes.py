@@ -13,6 +13,7 @@ from diloco_jax.island.multihost import group
 from diloco_jax.island.own_loop import islands
 from diloco_jax.island.own_loop import placement
 from diloco_jax.island.own_loop.arguments import Arguments
+from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.roles import multihost
 from diloco_jax.pytrees import PyTree
@@ -46,10 +47,14 @@ def meet(
 
   is_needed = is_global or distributed or jax.process_index() > 0
   wait_s = (timeout_s or NEEDED_S) if is_needed else OPTIONAL_S
+  wait = logs.Wait()
   try:
-    ocp.multihost.get_barrier_sync_fn()(
-      key=f'diloco_jax_{next(_calls)}', timeout_ms=int(1000 * wait_s)
-    )
+    with heartbeat.repeated(
+      lambda: wait.explain('the other processes to call connect'), 1.0
+    ):
+      ocp.multihost.get_barrier_sync_fn()(
+        key=f'diloco_jax_{next(_calls)}', timeout_ms=int(1000 * wait_s)
+      )
   except (RuntimeError, TimeoutError) as e:
     got = f'not all {jax.process_count()} processes within {wait_s:g} s'
     if is_needed:

@@ -26,6 +26,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
 from diloco_jax.launch.cluster import accelerators
+from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.cluster import platforms
 from diloco_jax.runtime import sockets
 from diloco_jax.telemetry import logs
@@ -85,7 +86,11 @@ def gather(seat: Seat, token: str) -> group.Peers | group.Link:
   if seat.processes == 1:
     platforms.require()
     return group.ALONE
-  host = initialize(seat)
+  wait = logs.Wait()
+  with heartbeat.repeated(
+    lambda: wait.explain("this island's other processes"), 1.0
+  ):
+    host = initialize(seat)
   if jax.process_index() == 0:
     if not host:
       host = _own_host()
@@ -99,8 +104,7 @@ def link_running(
   token: str, on_lost: Callable[[int], None]
 ) -> group.Peers | group.Link:
   """Like `gather`, where the user has started `jax.distributed`."""
-  if jax.default_backend() == 'cpu':
-    _compile_identical_programs()
+  _compile_identical_programs()
   name = hashlib.sha256(socket.gethostname().encode()).digest()
   names = multihost_utils.process_allgather(np.frombuffer(name, np.uint8))
   return _link(

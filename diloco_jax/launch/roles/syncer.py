@@ -1,7 +1,7 @@
 """The syncer's role: from a configuration to the end of the run."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 import functools
 import pathlib
 import statistics
@@ -18,6 +18,7 @@ from diloco_jax.launch.roles.recorder import syncer_sealing_of
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.launch.saved_models.milestones import Milestones
+from diloco_jax.launch.sites import console
 from diloco_jax.launch.sites import restoring
 from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
@@ -234,7 +235,11 @@ class Syncer:
 
   def _row(self) -> None:
     state = self._loop.state
-    steps = [x.step for x in _live(state) if not x.lasting_limit]
+    steps = {
+      (x.id, x.incarnation): x.step for x in _live(state) if not x.lasting_limit
+    }
+    losses = [x.loss for x in _live(state) if x.loss is not None]
+    wait = console.waiting_for(state)
     traffic = self._endpoint.traffic()
     self._metrics.row(
       **metrics_row(state, self._clock.now()),
@@ -244,6 +249,8 @@ class Syncer:
         if k >= 0 and x.status not in (s.LAPSED, s.LEFT)
       ],
       **self._store.statistics.row(),
+      **({'loss': sum(losses) / len(losses)} if losses else {}),
+      **({'waiting_for': wait} if wait else {}),
       bytes_up=traffic.bytes_in,
       bytes_down=traffic.bytes_out,
       bulk_up=traffic.bulk_in,
@@ -305,14 +312,20 @@ class Pace:
 
   def __init__(self, fragments: int):
     self._fragments = fragments
-    self._seen: deque[tuple[int, float]] = deque(maxlen=32)
+    self._seen: deque[tuple[int, dict[Hashable, int]]] = deque(maxlen=32)
 
-  def update(self, merges: int, steps: list[int]) -> float | None:
+  def update(
+    self, merges: int, steps: list[int] | dict[Hashable, int]
+  ) -> float | None:
+    """Compares each island with itself, because a newcomer counts from 0."""
     if not steps:
       return None
-    self._seen.append((merges, statistics.median(steps)))
-    first = self._seen[0]
-    if merges - first[0] < self._fragments:
+    now = steps if isinstance(steps, dict) else dict(enumerate(steps))
+    self._seen.append((merges, now))
+    since, then = self._seen[0]
+    done = [now[k] - then[k] for k in now.keys() & then.keys()]
+    if merges - since < self._fragments or not done:
       return None
-    done = self._seen[-1][1] - first[1]
-    return round(done * self._fragments / (merges - first[0]), 2)
+    return round(
+      statistics.median(done) * self._fragments / (merges - since), 2
+    )

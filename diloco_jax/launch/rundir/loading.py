@@ -52,11 +52,18 @@ class Trained(_Pair):
     return jax.device_put(self._find_state())
 
 
+def _with_keys(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct | jax.Array:
+  """Random keys are stored as their data, and need an example to be restored."""
+  is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+  return jax.numpy.zeros(x.shape, x.dtype) if is_key else x
+
+
 def _state(
   folder: pathlib.Path, run: RunConfig, task: Task, params: PyTree
 ) -> PyTree:
   shapes, like = validation.init_shapes(task, jax.random.key(run.seed))
   reported = model_state.read_reported(folder)
+  like = jax.tree.map(_with_keys, like)
   if not jax.tree.leaves(like):
     return like if reported is None else reported
   if named.specs(reported) == named.specs(like):
@@ -148,7 +155,7 @@ def language_model(run: RunConfig, verb: str) -> LanguageModelTask:
 def context_length(workdir: pathlib.Path, task: LanguageModelTask) -> int:
   """Returns the longest sequence that the model or its base was trained for."""
   config = provenance.base_config(RunDir(workdir).provenance)
-  base = architecture.text_config(config).get('max_position_embeddings')
+  base = architecture.with_defaults(config).get('max_position_embeddings')
   return max(task.data.sequence, base if isinstance(base, int) else 0)
 
 

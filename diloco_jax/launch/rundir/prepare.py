@@ -162,7 +162,7 @@ def prepare(
   elif has_islands and not run.launch.ray_address:  # It is this machine.
     assembly.check_batch(run, task)
   unused_settings.warn(run, task)
-  departures.tell_at_start(asked, planned)
+  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
   if params is not None and frozen.split(task, whole)[1] is not None:
     got = 'initial parameters for a task with frozen ones'
     fix = 'the syncer sends no frozen parameters; load them in task.init'
@@ -228,7 +228,7 @@ def in_threads(
   warm_start.check(run, task, assembly.model_shapes(task, run.seed), workdir)
   assembly.warn_of_ignored_settings(run, task)
   unused_settings.warn(run, task)
-  departures.tell_at_start(asked, planned)
+  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
   data = _prepare_data(run, task, workdir)
   return _open(planned, task, workdir, True, run_id, params, data)
 

@@ -7,6 +7,7 @@ module only reads, so it is safe beside a run that is in progress.
 
 from collections.abc import Iterator
 import contextlib
+import math
 import pathlib
 from typing import NamedTuple
 
@@ -100,6 +101,19 @@ def _partition(run_dir: RunDir, shapes: PyTree) -> algorithm.Partition:
   return algorithm.partition(shapes, sync.fragments, **sync.partitioning)
 
 
+def _recency(path: pathlib.Path) -> tuple[float, ...]:
+  """Orders checkpoints by their model, because each island index counts its own."""
+  try:
+    versions = island_checkpoints.machine_of(Stored(path)).versions
+  except (OSError, ValueError):
+    return (math.inf,)  # It is tried first, so that its damage is reported.
+  return (
+    max(versions).incarnation,
+    sum(x.merges for x in versions),
+    int(path.name),
+  )
+
+
 def _from_island(run_dir: RunDir, shapes: PyTree) -> PyTree:
   """Returns the global parameters in an island's newest intact checkpoint."""
   partition = _partition(run_dir, shapes)
@@ -109,7 +123,7 @@ def _from_island(run_dir: RunDir, shapes: PyTree) -> PyTree:
   ]
   paths = (x for x in run_dir.checkpoints.glob('*/*') if x.name.isdecimal())
   failure: Exception = FileNotFoundError(run_dir.checkpoints)
-  for path in sorted(paths, key=lambda x: -int(x.name)):
+  for path in sorted(paths, key=_recency, reverse=True):
     try:
       stored = Stored(path)
       anchors = island_checkpoints.anchors_of(stored)
@@ -121,7 +135,10 @@ def _from_island(run_dir: RunDir, shapes: PyTree) -> PyTree:
       logs.tell(logs.WARNING, f'{path} is not used: {error}')
       failure = error
       continue
-    if step < (steps := serialization.load(run_dir.root).steps):
+    run = serialization.load(run_dir.root)
+    if run.counts_epochs:  # Only the syncer knows the length of such a run.
+      logs.remark('model', f'{path} is from global step {step}')
+    elif step < (steps := run.steps):
       logs.tell(logs.WARNING, f'{path} is from global step {step} of {steps}')
     params = partition.assemble(shapes, parts)
     return jax.tree.map(lambda x, y: np.asarray(x, y.dtype), params, shapes)

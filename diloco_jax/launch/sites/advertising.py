@@ -12,17 +12,24 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives import serialization as pem
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from diloco_jax.bucket import writing
+from diloco_jax.config import presets
 from diloco_jax.config import serialization
+from diloco_jax.config import tasks
+from diloco_jax.config.builtin import connect
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
+from diloco_jax.options import is_path
 from diloco_jax.pretrained import files
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.transport.grpc_server import LOOPBACK
+from diloco_jax.transport.grpc_settings import SERVER_NAME as SERVER_NAME
 
-# Invitations check this name, so they stay valid when the syncer moves.
-SERVER_NAME = 'syncer.diloco-jax.invalid'
+ROOM = 128  # An advertised run has this many island indices to spare.
+LISTENING = ('launch.address', 'launch.port')
 _ADDRESS = re.compile(r'([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5})')
 
 
@@ -44,13 +51,38 @@ def listening(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
     expected = 'HOST:PORT, as other machines reach this one'
     raise UserError([Problem('--advertise', address, expected, '')])
   host = run.launch.address
-  if host == '127.0.0.1':
+  if host == '127.0.0.1' and 'launch.address' not in run.given:
     everywhere = '[::]' if ':' in match[1] else '0.0.0.0'
     host = match[1] if match[1] in LOOPBACK else everywhere
   port = run.launch.port or int(match[2])
+  is_shipped = (
+    run.task == tasks.CONNECT and port == connect.get_config().launch.port
+  )
+  if is_shipped and 'launch.port' not in run.given:
+    port = int(match[2])
   launch = dataclasses.replace(run.launch, address=host, port=port)
   return _with_certificate(
     dataclasses.replace(run, launch=launch), RunDir(workdir)
+  )
+
+
+def with_room(run: RunConfig) -> RunConfig:
+  """Lets a new run invite more islands than it starts with.
+
+  A task that reads its own data divides it by the number of indices, so it gets none
+  to spare.
+  """
+  sync = run.sync
+  if (
+    sync.islands_max
+    or sync.revision < SITES
+    or is_path(run.task)
+    or run.preset == presets.DATA_PARALLEL
+  ):
+    return run
+  room = min(run.lanes + ROOM, sync.limits.islands_max)
+  return dataclasses.replace(
+    run, sync=dataclasses.replace(sync, data_shards=room)
   )
 
 
@@ -77,6 +109,7 @@ def encrypted(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
   if options.tls_cert == str(run_dir.certificate):
     server_name = SERVER_NAME
     run_dir.private_key.chmod(0o600)  # A copy may have lost its mode.
+    writing.store_key(workdir)
   each = (f'{host}:{int(port) + k}' for k in range(run.sync.shards))
   fields = {
     'address': ','.join(each),

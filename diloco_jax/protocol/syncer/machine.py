@@ -8,6 +8,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import admission
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import deviation
@@ -252,6 +253,8 @@ def _warn_of_pace(turn: Turn) -> None:
     return
   if round_s is None or state.merges < 2 * settings.fragments:
     return
+  if settings.revision >= SITES and state.phase != s.OPEN:
+    return  # The final rounds wait for everybody, whatever the period is.
   round_steps = round_s / step_s
   in_flight = pacing.rounds_max(turn)
   reached = schedule.round_period_steps(

@@ -8,6 +8,7 @@ from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import deviation
@@ -255,6 +256,7 @@ def _state_is_valid(
     m.PREPARING: limits.compiling_s + limits.restoring_s,
     m.SAVING: limits.saving_s,
     m.EVALUATING: limits.evaluating_s,
+    m.PAUSED: limits.evaluating_s,
   }.get(report.state, 0.0)
   return turn.now - since <= allowed
 
@@ -410,6 +412,11 @@ def tick(turn: Turn) -> None:
         island=key,
         incarnation=island.incarnation,
         silent_s=round(silent, 3),
+        **(
+          {'disconnected': True}
+          if turn.settings.revision >= SITES and not island.peer
+          else {}
+        ),
       )
       rounds.drop_from_open(turn, key, island.incarnation, 'lapsed')
     elif (

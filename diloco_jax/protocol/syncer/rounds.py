@@ -146,6 +146,10 @@ def _open_drain(turn: Turn) -> None:
 def _final_members(turn: Turn) -> list[int]:
   """A slow link would delay the end by many periods, and bring stale steps."""
   there = [x for x in turn.live() if x.id not in turn.state.unresponsive]
+  hung = {x.id for x in there if speeds.may_hang(turn, x)}
+  if 0 < len(hung) < len(there):
+    turn.set(unresponsive=turn.state.unresponsive | hung)
+    there = [x for x in there if x.id not in hung]
   fast = [x for x in there if not x.limit or x.lasting_limit not in s.LINKS]
   return [x.id for x in fast or there]
 

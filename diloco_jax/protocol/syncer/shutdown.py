@@ -15,6 +15,7 @@ from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import slots
+from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer import uploads
@@ -223,7 +224,9 @@ def maybe_stop(turn: Turn) -> None:
   here = [
     x
     for x in turn.islands.values()
-    if x.status not in gone and (x.peer or not x.is_evaluator)
+    if x.status not in gone
+    and (x.peer or not x.is_evaluator)
+    and not (x.id in state.unresponsive and speeds.may_hang(turn, x))
   ]
   if any(_evaluates(turn, x) for x in here):
     turn.set(ends_at=turn.now + turn.limits.leave_s)

@@ -5,6 +5,7 @@ import itertools
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -14,6 +15,7 @@ SAMPLES = 7  # Times are medians of this many measurements.
 PACE_SHARE = 0.4
 SLOWER = 1.5  # An island keeps the pace unless it is slower by this factor.
 MAJORITY = 0.55  # Just above a half, so that noise does not break a tie.
+HANG_S = 15.0  # The end of a run waits for a pause that is shorter so far.
 SLOW_UPLOAD_S = 0.25  # A busy host alone can cause shorter delays.
 
 
@@ -82,6 +84,28 @@ def working(turn: Turn) -> list[s.Island]:
     and x.usual_s
     and turn.now - x.stepped_at <= (steps + 3 * (x.call_steps - 1)) * x.usual_s
   ]
+
+
+def is_silent(turn: Turn, island: s.Island, least_s: float) -> bool:
+  """Returns whether an island's step has taken unusually long, and over `least_s`."""
+  if (
+    turn.settings.revision < SITES
+    or not turn.settings.pools
+    or island.state in (m.WAITING, m.IDLE)
+  ):
+    return False
+  since = max(island.stepped_at, island.since)
+  if island.state == m.TRAINING:
+    since = max(since, island.state_since)
+  step_s = max(island.step_time_s, island.interval_s) or turn.limits.lease_s
+  return turn.now - since > max(least_s, turn.limits.active_steps * step_s)
+
+
+def may_hang(turn: Turn, island: s.Island) -> bool:
+  """Returns whether an island has been silent for long, without giving a reason."""
+  return island.state in (m.TRAINING, m.PAUSED) and is_silent(
+    turn, island, HANG_S
+  )
 
 
 def have_credits(turn: Turn, active: Sequence[s.Island]) -> bool:

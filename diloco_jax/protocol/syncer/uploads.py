@@ -71,8 +71,13 @@ def members(turn: Turn, fragment: int) -> list[int]:
     for x in turn.live()
     if answers_promptly(turn, x) and fragment not in of(turn, x.id)
   ]
-  if 0 < turn.settings.quorum <= len(ready):
-    return ready
+  least_s = turn.limits.resend_floor_s
+  stepping = [
+    k for k in ready if not speeds.is_silent(turn, turn.islands[k], least_s)
+  ]
+  for chosen in (stepping, ready):
+    if 0 < turn.settings.quorum <= len(chosen):
+      return chosen
   return sorted({*ready, *(x.id for x in turn.pacers())})
 
 

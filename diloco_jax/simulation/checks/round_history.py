@@ -256,7 +256,9 @@ def pacers(state: s.SyncerState) -> list[s.Island]:
 
 def slowest_step_s(settings: Settings, state: s.SyncerState) -> float:
   """The slowest pacer's step, at most a factor of the median one."""
-  times = sorted(max(x.step_time_s, x.interval_s) for x in pacers(state) if x.step_time_s > 0)
+  times = sorted(
+    max(x.step_time_s, x.interval_s) for x in pacers(state) if x.step_time_s > 0
+  )
   if not times:
     return 0.0
   half = len(times) // 2

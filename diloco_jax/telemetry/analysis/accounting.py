@@ -140,11 +140,10 @@ def sizes_of(tape: Iterable[Row]) -> list[int]:
 
 
 def per_parameter(token_params: int | None, parameters: int) -> float | None:
-  """Tokens: the one division; an integer where it leaves no rest."""
+  """Returns the tokens per parameter, rounded to a whole number."""
   if token_params is None or not parameters:
     return None
-  whole, rest = divmod(token_params, parameters)
-  return token_params / parameters if rest else whole
+  return (2 * token_params + parameters) // (2 * parameters)
 
 
 def merged_token_params(

@@ -10,6 +10,7 @@ from diloco_jax.telemetry.analysis import reader
 
 DEATH = 'death'  # the process is gone
 FREEZE = 'freeze'  # silent and without a step, then back
+PREEMPTION = 'preemption'  # The syncer has shut down gracefully on SIGTERM.
 CUT = 'cut'  # silent to the syncer, but stepping
 
 # An island that says goodbye is no fault, unless it says one of these.
@@ -219,7 +220,11 @@ def _syncer_faults(
 ) -> list[Fault]:
   index = shard if run.shard_tapes else None
   seen = [
-    _Seen(row['ended_s'], DEATH, row['ended_s'])
+    _Seen(
+      row['ended_s'],
+      PREEMPTION if row['exit'] == str(process_table.EXIT_PREEMPTED) else DEATH,
+      row['ended_s'],
+    )
     for row in _died(run, 'syncer', index, end_s)
   ]
   tape = run.tapes[shard]
@@ -231,7 +236,10 @@ def _syncer_faults(
     known = [*ended, *(x.t_s for x in seen)]
     if not any(begun <= t <= again for t in known):
       last = max(x['t_s'] for x in tape if begun <= x['t_s'] < again)
-      seen.append(_Seen(last, DEATH, again))
+      is_graceful = any(
+        x['kind'] == 'preempted' and begun <= x['t_s'] < again for x in tape
+      )
+      seen.append(_Seen(last, PREEMPTION if is_graceful else DEATH, again))
   merges = [line['t_s'] for line in tape if line['kind'] == 'merge']
   target = f'syncer_{shard}' if shard else 'syncer'
   return [_fault(x, target, starts, merges) for x in seen]

@@ -98,6 +98,7 @@ class Progress:
     self._console = console
     self._live: live.Live | None = None
     self._limiter = _Limiter()
+    self._wait = logs.Wait()
     self._line_at: float | None = None
     self._drawn: str | None = None
 
@@ -114,6 +115,10 @@ class Progress:
     self._view.poll()
     now = self._clock()
     self._tell_decisions(now)
+    if wait := (self._view.syncer or {}).get('waiting_for'):
+      self._wait.explain(wait, self._write)
+    else:
+      self._wait = logs.Wait()
     if self._live is not None:
       self._live.update(self.render(), refresh=True)
     elif self._line_at is None:

@@ -32,6 +32,7 @@ SKIPPED_MAX = 200  # skipped steps listed one by one
 FAULT_NAMES = {
   faults_lib.DEATH: 'crash',
   faults_lib.FREEZE: 'stall',
+  faults_lib.PREEMPTION: 'preemption',
   faults_lib.CUT: 'network partition',
 }
 
@@ -40,7 +41,9 @@ FAULT_NAMES = {
 
 
 def _notices(run: reader.RunFolder, summary: Mapping[str, Any]) -> str:
-  items = [f'{name} is missing' for name in run.missing]
+  # A syncer that a user starts has no process table, and needs no evaluator.
+  optional = str(RunDir().processes), str(RunDir().evaluator_metrics)
+  items = [f'{name} is missing' for name in run.missing if name not in optional]
   items += [f'not readable: {problem}' for problem in run.problems]
   items += [
     f'token accounting is inconsistent: {problem}'
@@ -142,6 +145,21 @@ def _changes(run: reader.RunFolder) -> str:
   return page.section('Changes on resume', page.table(head, rows))
 
 
+def _run_steps(
+  run: reader.RunFolder, island: int, rows: Sequence[reader.Row]
+) -> list[int]:
+  """Counts an island's steps from the global step at which it joined."""
+  step, joined_at, offsets = 0, {}, {}
+  for line in run.kind('merge', 'joined'):
+    step = line.get('global_step', step)
+    if line.get('island') == island:
+      joined_at.setdefault(line['incarnation'], step)
+  for row in rows:
+    first, key = row['step'] - accounting.steps_of(row), row.get('incarnation')
+    offsets.setdefault(key, max(0, joined_at.get(key, 0) - first))
+  return [x['step'] + offsets[x.get('incarnation')] for x in rows]
+
+
 def _curves(run: reader.RunFolder, x: str, y: str) -> list[svg.Series]:
   """One line an island, of two fields of its rows."""
   curves = []
@@ -152,7 +170,9 @@ def _curves(run: reader.RunFolder, x: str, y: str) -> list[svg.Series]:
     curves.append(
       svg.Series(
         _label(run, island),
-        [row[x] for row in used],
+        _run_steps(run, island, used)
+        if x == 'step'
+        else [row[x] for row in used],
         [row.get(y) for row in used],
       )
     )

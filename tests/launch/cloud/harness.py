@@ -6,10 +6,13 @@ import os
 import pathlib
 import re
 import shlex
+import shutil
 import sys
 import threading
 from unittest import mock
 import zipfile
+
+import pytest
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -33,6 +36,9 @@ class Harness(gcloud_stand_in.Cloud):
   """A cloud, and a folder that looks like a clone of the repository."""
 
   def __init__(self, root, port):
+    for tool in ('flock', 'setsid'):
+      if not shutil.which(tool, path=os.defpath):
+        pytest.skip(f'the stand-in for systemd needs {tool} from util-linux')
     super().__init__(root / 'cloud')
     self.clone = root / 'clone'
     self.port = port

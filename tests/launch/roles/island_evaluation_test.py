@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import tiny
 from diloco_jax.launch import assembly
 from diloco_jax.launch.commands import inference
+from diloco_jax.launch.roles import island_evaluation
 from diloco_jax.telemetry.analysis import reader
 
 SETTINGS = {
@@ -119,3 +121,31 @@ def test_another_island_takes_over_after_a_kill(tmp_path):
     )
     assert run.wait(300) == 0
   assert {x['island'] for x in check(tmp_path)} == {1 - index}
+
+
+def test_a_failed_evaluation_ends_an_island_of_several_processes(monkeypatch):
+  monkeypatch.setattr(
+    island_evaluation.evaluator_role, 'measure', mock.Mock(side_effect=EOFError)
+  )
+  with pytest.raises(EOFError):
+    island_evaluation.follow(None, None, None, None, 0)
+  run, peers = config_lib.resolve(tiny.get_config()), mock.Mock(is_alone=True)
+  island, sender = (
+    mock.Mock(**{'global_model.side_effect': EOFError}),
+    mock.Mock(),
+  )
+  schedule = island_evaluation.Schedule(
+    run,
+    None,
+    None,
+    island,
+    sender=sender,
+    peers=peers,
+    on_progress=str,
+    should_leave=str,
+    site='a',
+  )
+  schedule.finish()
+  peers.is_alone = False
+  with pytest.raises(EOFError):
+    schedule.finish()

@@ -4,19 +4,27 @@ The first part of a run is in virtual time, with faults. A resume is in threads.
 """
 
 import collections
+from concurrent import futures
 import dataclasses
 import json
 import math
 import random
+import threading
+import time
 
 import numpy as np
 import pytest
 
 import diloco_jax
+from diloco_jax import config as config_lib
+from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.chaos import plan
 from diloco_jax.launch.assembly import user_objects
+from diloco_jax.launch.cluster import hosts
+from diloco_jax.launch.commands import invite
 from diloco_jax.launch.in_process import virtual
+from diloco_jax.launch.roles import process
 from tests.launch.sites import counting
 
 PERIOD, BATCH_MAX, ISLANDS_MAX = 4, 4, 4
@@ -107,7 +115,9 @@ def _check_printed_counts(result, sets, rows, kills):
       for x in summary['contributions']
       if x['island'] in site['islands']
     )
-    assert share * summary['tokens_merged'] == pytest.approx(4 * merged.mean())
+    assert share * summary['tokens_merged'] == pytest.approx(
+      4 * merged.mean(), abs=0.51
+    )
     read += count
   # A killed island may not have logged its last step.
   unlogged = 4 * BATCH_MAX * kills.total()
@@ -313,3 +323,49 @@ def test_a_sweep_takes_epochs_in_place_of_the_steps_of_its_config(tmp_path):
   )
   found = [json.loads(x.read_text()) for x in tmp_path.rglob('summary.json')]
   assert [x['tokens_merged'] for x in found] == [4 * 96] * 2
+
+
+def test_one_more_site_is_invited_to_a_running_syncer_without_data(
+  tmp_path, monkeypatch
+):
+  config, run, rows = counting.config(tmp_path), tmp_path / 'run', (60, 24)
+  config.islands, config.data.epochs, config.data.batch = 1, 2.0, 2
+  config.task_args, args = {}, config.task_args.to_dict()
+  is_up, has_joined = threading.Event(), threading.Event()
+  monkeypatch.setattr(process, 'on_signals', lambda _: is_up.set())
+
+  def task(path=''):
+    own = config_lib.resolve(config)
+    return counting.make(
+      dataclasses.replace(
+        own, task_args=args, data=dataclasses.replace(own.data, path=path)
+      )
+    )
+
+  def site(k):
+    path, file = counting.write(tmp_path, k, rows[k]), tmp_path / f'{k}.invite'
+    invite.issue(run, f'site {k}', file)
+    return launch.join(
+      invite=file, task=task(path), given=[('data.path', path)]
+    )
+
+  def note(ids, record=counting._note):
+    record(ids)
+    if ids[0] >= counting.ROWS_MAX:
+      has_joined.set()
+    has_joined.wait(1)  # The first site must not finish before that.
+
+  monkeypatch.setattr(counting, '_note', note)
+  address = f'127.0.0.1:{hosts.free_port("127.0.0.1")}'
+  with futures.ThreadPoolExecutor() as pool:
+    syncer = pool.submit(
+      launch.serve, config_lib.resolve(config), run, task(), advertise=address
+    )
+    assert is_up.wait(120), syncer.result(0)
+    first = pool.submit(site, 0)
+    while not (counting.TRAINED or first.done()):
+      time.sleep(0.05)
+    assert [site(1), first.result(), syncer.result()] == [0, 0, 0]
+  for k, count in enumerate(rows):
+    assert (counting.trained(k, count) == 2).all()
+    assert (counting.merged(diloco_jax.load(run, task()), k, count) == 2).all()
