@@ -125,7 +125,9 @@ def merge(
     merged = rule(list(deltas), weights)
   else:
     merged = jax.tree.map(jnp.zeros_like, theta)
-  merged = jax.tree.structure(tree).unflatten(scale * merged[x] for x in names)
+  merged = jax.tree.unflatten(
+    jax.tree.structure(tree), [scale * merged[x] for x in names]
+  )
   updates, outer_state = tx.update(merged, outer_state, tree)
   return optax.apply_updates(tree, updates), outer_state
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 import functools
 import numbers
 import operator
-from typing import Any
+from typing import Any, cast
 
 import jax
 from jax import lax
@@ -26,8 +26,8 @@ def token_weight(tokens: ArrayLike, steps: ArrayLike) -> ArrayLike:
 
   Reference: Decoupled DiLoCo (arXiv 2604.21428), section 3.2.
   """
-  if isinstance(tokens, numbers.Real) and isinstance(steps, numbers.Real):
-    return weights_lib.token_weight(tokens, steps)
+  if all(isinstance(x, numbers.Real) for x in (tokens, steps)):
+    return weights_lib.token_weight(cast(int, tokens), cast(int, steps))
   squares = jnp.square(jnp.asarray(tokens, jnp.float32))
   return squares / jnp.where(jnp.greater(steps, 0), steps, jnp.inf)
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from diloco_jax import run_dir
 from diloco_jax.protocol import messages
+from diloco_jax.protocol.syncer import speeds
 from diloco_jax.run_dir import RunDir
 from diloco_jax.status.fault_history import LEASE_S
 from diloco_jax.status.fault_history import Evidence
@@ -326,6 +327,9 @@ class Board:
     for island in sorted(rows.keys() | view.standing.keys()):
       row = rows.get(island, {})
       standing = view.standing.get(island, 'joining')
+      usual_s = (row.get('step_time_s') or 0) * (row.get('steps') or 1)
+      if usual_s and view.now_s - row['t_s'] > max(speeds.HANG_S, 3 * usual_s):
+        row = {**row, 'state': 'paused', 'tokens_per_s': None}
       age_s = row.get('anchors_age_s')
       if age_s is not None:  # it was that old when the row was written
         age_s = round(age_s + view.now_s - row['t_s'], 1)

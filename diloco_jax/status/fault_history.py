@@ -12,11 +12,12 @@ from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.event_log import tape_records
 
 Row = dict[str, Any]
 
 LINES_MAX = 20_000  # of the tape, and rows of an island; the oldest go first
-ABOUT = ('joined', 'readmitted', 'lapsed', 'left', 'finished')
+ABOUT = ('joined', 'readmitted', 'lapsed', 'left', 'finished', 'preempted')
 COST_SHARE = 0.005  # of a core, for reckoning again and again
 LEASE_S = 15.0  # where the configuration does not say
 
@@ -62,7 +63,10 @@ class Evidence:
       if self._waiting & inside:
         self._waiting -= inside
         self._keep(shard, line)
-    self._before[shard] = line
+    if (
+      kind != tape_records.MACHINE
+    ):  # A restarted syncer writes this line first.
+      self._before[shard] = line
 
   def _keep(self, shard: int, line: Row) -> None:
     self._tapes.setdefault(shard, deque(maxlen=LINES_MAX)).append(line)

@@ -1,7 +1,7 @@
 'use strict';
 // What is known so far: curves by name, and the newest rounds.
 const known = {cursor: '', curves: {}, rounds: [], config: null};
-const POINTS_MAX = 2000, ROUNDS_MAX = 50, COLOURS = 8;
+const POINTS_MAX = 2000, ROUNDS_MAX = 50, COLOURS = 8, NAMES_MAX = 16;
 const EVERY_MS = 1000, BEHIND_MS = 250, FAILED_MS = 3000;
 const SVG = 'http://www.w3.org/2000/svg';
 const DASHES = ['none', '6 3', '2 3', '8 3 2 3'];  // After COLOURS lines.
@@ -107,10 +107,13 @@ function chart(title, lines, unit, marks = [], fromZero = true) {
     }
     made.append(drawn('path', {class: 'series', style, d},
       drawn('title', {}, line.name)));
+    if (lines.length > NAMES_MAX && !line.strong) return;
     keys.append(element('span', {}, drawn('svg', {class: 'key',
       viewBox: '0 0 24 8', 'aria-hidden': 'true'}, drawn('line',
       {x1: 0, x2: 24, y1: 4, y2: 4, style})), line.name));
   });
+  if (lines.length > NAMES_MAX)
+    keys.append(`Point at one of the ${lines.length} lines to see its name.`);
   return element('div', {}, element('h3', {}, title), made, keys);
 }
 const points = (name, k = 1) =>
@@ -153,7 +156,11 @@ function draw({run, figures, islands, faults, behind}) {
   at('tiles').replaceChildren(...Object.entries(tiles).map(([name, value]) =>
     element('div', {class: 'tile'}, element('b', {}, String(value)),
       element('span', {}, name))));
-  at('islands').replaceChildren(table(islands, [
+  // A long table scrolls, so the islands that need attention come first.
+  const usual = x =>
+    islands.length > NAMES_MAX && ['training', 'left'].includes(x.state);
+  const listed = [...islands].sort((a, b) => usual(a) - usual(b));
+  at('islands').replaceChildren(table(listed, [
     ['island', x => x.island, 'n'],
     ...islands.some(x => x.name) ? [['name', x => x.name ?? '']] : [],
     ['state', x => x.up || figures.status !== 'running' ? x.state ?? '–' :
@@ -205,7 +212,8 @@ function draw({run, figures, islands, faults, behind}) {
       ['time', x => duration(x.t_s), 'n'], ['round', x => x.round.join('.'), 'n'],
       ['fragment', x => x.fragment, 'n'], ['close reason', x => x.reason],
       ['contributed', x => `${x.contributed} of ${x.members}`, 'n'],
-      ['excluded', x => x.left_out.map(y => `${y[0]}: ${y[1]}`).join(', ') ||
+      ['excluded', x => x.left_out.length > 8 ? `${x.left_out.length} islands` :
+        x.left_out.map(y => `${y[0]}: ${y[1]}`).join(', ') ||
         'none', 'wide-cell']], 'cards'));
   at('figures').replaceChildren(element('div', {class: 'pairs'},
     ...Object.entries(figures).map(([name, value]) => element('div', {},
@@ -238,7 +246,10 @@ async function look() {
     if (!reply.ok) throw new Error(await reply.text());
     const answer = await reply.json();
     take(answer);
+    const tables = () => [...document.querySelectorAll('.wide')];
+    const scrolled = tables().map(x => [x.scrollLeft, x.scrollTop]);
     draw(answer);
+    tables().forEach((x, k) => x.scrollTo(...scrolled[k] ?? [0, 0]));
     if (answer.whole) drawOnce(answer);
     if (answer.behind) wait = BEHIND_MS;
   } catch (error) {

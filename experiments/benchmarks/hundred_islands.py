@@ -148,9 +148,11 @@ class _Run(contextlib.ExitStack):
 
 
 def _command(*words: str) -> str:
-  return subprocess.check_output(
-    [sys.executable, '-m', 'diloco_jax', *words], text=True
-  )
+  # `plan` exits with 1, because it expects a process for each island.
+  command = [sys.executable, '-m', 'diloco_jax', *words]
+  return subprocess.run(
+    command, stdout=subprocess.PIPE, text=True, check=words[0] != 'plan'
+  ).stdout
 
 
 def measure(run: _Run) -> dict[str, object]:

@@ -1,6 +1,6 @@
 """Identifies the data that a built-in pipeline reads, for the syncer to divide."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
@@ -42,9 +42,11 @@ def batches(
   if shuffle is None or found is None:
     return iter(task.batches('train', lease))
   ordered = found.with_shuffle(shuffle)
-  if regroup := getattr(task, 'regroup', None):
-    return iter(regroup(ordered, lease))
-  return ordered.batches('train', lease)
+  regroup = getattr(task, 'regroup', None)
+  made: Iterable[PyTree] = (
+    regroup(ordered, lease) if regroup else ordered.batches('train', lease)
+  )
+  return iter(made)
 
 
 def probe(run: RunConfig, task: Task, sharing: int = 1) -> Iterator[PyTree]:

@@ -16,6 +16,7 @@ LEFT, RIGHT, TOP, BOTTOM = 52, 8, 8, 34
 POINTS_MAX = 200  # of a line; more are folded
 COLOURS = 8  # classes c0..c7 of the page's style
 DASHES = ('', '6 3', '2 3', '8 3 2 3')
+NAMES_MAX = 16  # More lines or rows than this are not all labeled.
 CELLS_MAX = 100  # columns of a grid
 
 
@@ -214,6 +215,9 @@ def line_chart(
       '<span><svg class="key" viewBox="0 0 24 8" aria-hidden="true"><line'
       f' x1="0" x2="24" y1="4" y2="4" {style}/></svg>{name}</span>'
     )
+  if len(keys) > NAMES_MAX:
+    keys = [x for x, (one, *_) in zip(keys, folded, strict=True) if one.strong]
+    keys.append(f'Point at one of the {len(folded)} lines to see its name.')
   parts.append('</svg>')
   return f'{"".join(parts)}<p class="legend">{"".join(keys)}</p>'
 
@@ -236,19 +240,20 @@ def share_grid(
   starts = np.arange(0, columns, size)
   counts = np.diff(np.append(starts, columns))
   shares = np.add.reduceat(happened, starts, axis=1) / counts
-  line = 14
+  line, gap, every = (14, 2, 1) if rows <= NAMES_MAX else (2, 0, 10)
   height = rows * line + 18
   width = (WIDTH - LEFT - RIGHT) / starts.size
   parts = [_open(title, height)]
   for row, name in enumerate(names):
     y = row * line
-    parts.append(
-      f'<text x="{LEFT - 5}" y="{y + 10}" text-anchor="end">'
-      f'{html.escape(name)}</text>'
-    )
+    if row % every == 0:
+      parts.append(
+        f'<text x="{LEFT - 5}" y="{y + 10}" text-anchor="end">'
+        f'{html.escape(name)}</text>'
+      )
     parts.extend(
       f'<rect class="cell" x="{LEFT + column * width:.1f}" y="{y + 1}"'
-      f' width="{width:.2f}" height="{line - 2}"'
+      f' width="{width:.2f}" height="{line - gap}"'
       f' fill-opacity="{share:.2f}"/>'
       for column, share in enumerate(shares[row])
     )

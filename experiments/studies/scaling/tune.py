@@ -37,7 +37,9 @@ TRIALS: dict[str, list[Settings]] = {
     {'inner.schedule': 'wsd', 'inner.decay_fraction': 0.8},
     {'inner.muon_lr': 0.025},
     {'inner.lr': 0.015},
-    {'inner.beta1': 0.7, 'inner.beta2': 0.99},
+    {'outer.lr': 0.7, 'outer.momentum': 0.85},
+    {'inner.muon_momentum': 0.95},
+    {'inner.weight_decay': 0.025, 'inner.beta2': 0.99},
   ],
   'data parallelism': [
     {
@@ -46,11 +48,13 @@ TRIALS: dict[str, list[Settings]] = {
       'sync.fragments': 1, 'sync.overlap': 0,
     },
     {'inner.weight_decay': 0.05},
-    {'inner.muon_momentum': 0.8},
+    {'inner.muon_momentum': 0.95},
     {'inner.schedule': 'wsd', 'inner.decay_fraction': 0.8},
     {'inner.muon_lr': 0.02},
     {'inner.lr': 0.012},
-    {'inner.beta1': 0.7, 'inner.beta2': 0.99},
+    {'inner.beta2': 0.99},
+    {'outer.lr': 0.7, 'outer.momentum': 0.6},
+    {'outer.lr': 0.5, 'outer.momentum': 0.5},
   ],
 }  # fmt: skip
 
