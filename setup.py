@@ -21,7 +21,7 @@ setuptools.setup(
   long_description_content_type='text/markdown',
   license='Apache-2.0',
   packages=setuptools.find_packages(include=['diloco_jax', 'diloco_jax.*']),
-  package_data={'': ['**/*.css', '**/*.html', '**/*.js']},
+  package_data={'': ['**/*.css', '**/*.html', '**/*.js', 'py.typed']},
   entry_points={'console_scripts': ['diloco-jax = diloco_jax.main:run']},
   python_requires='>=3.11',
   install_requires=[
@@ -80,6 +80,12 @@ setuptools.setup(
       'wandb>=0.19',  # as in `wandb`
     ],
     'colab': ['ipykernel', 'nbclient', 'nbformat'],
+    'docs': [
+      'myst-parser>=5',
+      'sphinx>=9',
+      'sphinx-book-theme>=1.4',
+      'sphinx-copybutton',
+    ],
     'tpu': ['jax[tpu]'],
     # 1.0 is another library under the same name: no training, other calls.
     'text': ['sentencepiece', 'tokenizers>=0.20,<1'],

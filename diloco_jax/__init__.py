@@ -1,38 +1,78 @@
-"""diloco_jax: training one model on many islands of accelerators in JAX.
+"""Fault-tolerant, low-communication training of one model on many islands.
 
-`diloco_jax.run` is a whole run in this process, `diloco_jax.connect` joins one
-from any training loop, `diloco_jax.load` gives the model of a run folder,
-`diloco_jax.sweep` compares many runs, and `diloco_jax.algorithm` has the
-mathematics on its own.
+`run` trains in this process, `connect` joins a run from your own training loop,
+and `sweep` compares many runs. `load`, `chat` and `export` use a trained model.
+
+The subpackage `config` creates a run's settings, `tasks` adapts Flax modules,
+and `algorithm` has the method as pure functions and as an Optax transformation.
+
+Each name is imported on first use, so importing the package does not import JAX.
 """
 
-from typing import Any
+import importlib
+from typing import TYPE_CHECKING
 
 from diloco_jax import moved
 
 __version__ = '0.3.0'
-__all__ = ['connect', 'load', 'run', 'sweep']
+__all__ = [
+  'chat',
+  'connect',
+  'export',
+  'load',
+  'make_task',
+  'run',
+  'show_examples',
+  'sweep',
+]
+
+_SUBMODULES = ('algorithm', 'config', 'errors', 'launch', 'tasks')
+# The module that defines each function, and its name there.
+_FUNCTIONS = {
+  'chat': ('launch.commands.inference', 'chat'),
+  'connect': ('launch.roles.client', 'connect'),
+  'export': ('launch.commands.export', 'export'),
+  'load': ('launch.rundir.loading', 'load'),
+  'make_task': ('launch.assembly', 'make_task'),
+  'run': ('launch', 'run'),
+  'show_examples': ('launch.commands.tokenize', 'show'),
+  'sweep': ('launch.commands.sweep', 'sweep'),
+}
+
+if TYPE_CHECKING:
+  from diloco_jax import algorithm as algorithm
+  from diloco_jax import config as config
+  from diloco_jax import errors as errors
+  from diloco_jax import launch as launch
+  from diloco_jax import tasks as tasks
+  from diloco_jax.launch import run
+  from diloco_jax.launch.assembly import make_task
+  from diloco_jax.launch.commands.export import export
+  from diloco_jax.launch.commands.inference import chat
+  from diloco_jax.launch.commands.sweep import sweep
+  from diloco_jax.launch.commands.tokenize import show as show_examples
+  from diloco_jax.launch.roles.client import connect
+  from diloco_jax.launch.rundir.loading import load
+else:  # A type checker that saw `__getattr__` would accept misspelled names.
+
+  def __getattr__(name: str) -> object:
+    if name in _SUBMODULES:
+      return importlib.import_module(f'{__name__}.{name}')
+    if name not in _FUNCTIONS:
+      raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
+    from diloco_jax.launch import dependencies
+    from diloco_jax.runtime import collector
+
+    module, function = _FUNCTIONS[name]
+    with dependencies.explained(), collector.paused():
+      if name == 'run':  # Otherwise it would import Flax outside this block.
+        importlib.import_module(f'{__name__}.launch.rundir.loading')
+      return getattr(importlib.import_module(f'{__name__}.{module}'), function)
 
 
-def __getattr__(name: str) -> Any:
-  # Importing a part of the package, such as `protocol`, imports no jax.
-  if name not in __all__:
-    raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
-  from diloco_jax.launch import dependencies
-  from diloco_jax.runtime import collector
-
-  with dependencies.explained(), collector.paused():
-    if name == 'connect':  # It needs neither Flax nor the data loaders.
-      from diloco_jax.launch.roles.client import connect
-
-      return connect
-    if name == 'sweep':
-      from diloco_jax.launch.commands.sweep import sweep
-
-      return sweep
-    from diloco_jax.launch import run
-    from diloco_jax.launch.rundir.loading import load
-  return {'load': load, 'run': run}[name]
+def __dir__() -> list[str]:
+  special = (name for name in globals() if name.startswith('__'))
+  return sorted({*__all__, *_SUBMODULES, *special})
 
 
 moved.install()

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/api.md, and compares its entries with the code."""
+"""Runs the examples of docs/api.md and of docstrings, and checks the names."""
 
 import ast
 from concurrent import futures
@@ -8,9 +8,12 @@ import functools
 import inspect
 import pathlib
 import pkgutil
+import pydoc
 import queue
 import re
 import signal
+import subprocess
+import sys
 import threading
 from unittest import mock
 
@@ -25,6 +28,7 @@ from diloco_jax.island.own_loop import islands
 from diloco_jax.launch.rundir import loading
 from diloco_jax.launch.rundir import results
 from diloco_jax.transport import grpc
+from tests.pretrained import tiny_models
 
 PAGE = pathlib.Path(__file__).parents[1] / 'docs' / 'api.md'
 TEXT = PAGE.read_text('utf-8')
@@ -142,7 +146,120 @@ class EntriesTest(absltest.TestCase):
         self.assertTrue(re.search(use, text), f'{link} does not use {name}')
 
 
+class NamesTest(absltest.TestCase):
+  def test_a_plain_import_is_lazy_and_lists_the_names(self):
+    code = (
+      'import sys, diloco_jax as d;'
+      ' assert {*d.__all__, "algorithm", "config", "tasks"} <= set(dir(d));'
+      ' assert d.config.resolve and "jax" not in sys.modules;'
+      ' assert d.algorithm.diloco'
+    )
+    subprocess.run([sys.executable, '-c', code], check=True)
+
+  def test_help_describes_every_function(self):
+    text = pydoc.render_doc(diloco_jax)
+    for name in diloco_jax.__all__:
+      self.assertIn(getattr(diloco_jax, name).__doc__.splitlines()[0], text)
+
+  def test_type_checkers_see_the_same_objects(self):
+    (block,) = (
+      x
+      for x in ast.parse(inspect.getsource(diloco_jax)).body
+      if isinstance(x, ast.If)
+    )
+    seen = {}
+    exec(ast.unparse(block.body), {}, seen)
+    public = [x for x in dir(diloco_jax) if not x.startswith('_')]
+    self.assertEqual(seen, {x: getattr(diloco_jax, x) for x in public})
+
+
 class ExamplesTest(absltest.TestCase):
+  def setUp(self):
+    super().setUp()
+    self.enter_context(contextlib.chdir(self.create_tempdir().full_path))
+    self.enter_context(np.printoptions())  # The page changes them.
+
+  def definitions(self):
+    """Returns the page's imports, config, task and functions, without a run."""
+    names = {'algorithm': algorithm}
+    for block in CODE_BLOCK.finditer(TEXT):
+      is_setup = block.start() < TEXT.index('## `run`')
+      is_function = block[2].startswith(('def run_syncer', 'def fine_tune'))
+      if block[1] == 'python' and (is_setup or is_function):
+        exec(block[2], names)
+    names['batches'] = names['task'].batches
+    return names
+
+  def start_syncer(self, names):
+    """Returns the future of the page's syncer, its address and its token."""
+    addresses, serve = queue.SimpleQueue(), grpc.serve
+
+    def serve_and_announce(*args, **kwargs):
+      endpoint = serve(*args, **kwargs)
+      addresses.put(endpoint.address)
+      return endpoint
+
+    self.enter_context(mock.patch.object(grpc, 'serve', serve_and_announce))
+    # Only the main thread can install signal handlers.
+    self.enter_context(mock.patch.object(signal, 'signal'))
+    syncer = start(names['run_syncer'])
+    address = addresses.get(timeout=TIMEOUT_S)
+    token = pathlib.Path('runs/second/token').read_text('utf-8').strip()
+    return syncer, address, token
+
+  def run_docstrings(self, objects, names):
+    """Returns the names of the objects that have examples."""
+    runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS)
+    found = []
+    for name, x in objects.items():
+      parser, report = doctest.DocTestParser(), []
+      test = parser.get_doctest(x.__doc__ or '', names, name, None, 0)
+      outcome = runner.run(test, out=report.append)
+      self.assertEqual(outcome.failed, 0, ''.join(report))
+      if outcome.attempted:
+        found.append(name)
+    return found
+
+  def test_the_docstrings(self):
+    objects = {x: getattr(p, x) for p in PACKAGES.values() for x in p.__all__}
+    del objects['connect']  # It needs a syncer.
+    found = self.run_docstrings(objects, self.definitions())
+    self.assertContainsSubset(['run', 'load', 'sweep', 'diloco'], found)
+
+  def test_the_docstring_of_connect(self):
+    names = self.definitions()
+    names['config'].islands = 1
+    names['run_config'] = config_lib.resolve(names['config'])
+    syncer, names['address'], names['token'] = self.start_syncer(names)
+    names['params'], _ = names['task'].init(None)
+    names['train_step'] = lambda params: {k: x + 1 for k, x in params.items()}
+    # A doctest runner would also capture what the syncer's thread prints.
+    code = doctest.script_from_examples(diloco_jax.connect.__doc__)
+    start(exec, code, names).result(TIMEOUT_S)
+    self.assertEqual(names['island'].stop_reason, 'finished')
+    self.assertEqual(syncer.result(TIMEOUT_S), 0)
+
+  def test_the_example_of_a_language_model(self):
+    base = tiny_models.write(pathlib.Path('base').absolute())
+    (base / 'chat_template.jinja').write_text(
+      '{% for x in messages %}{{ x.content }}{{ eos_token }}{% endfor %}'
+    )
+    pathlib.Path('text.txt').write_text('The sea carries every boat. ' * 200)
+    config = tiny_models.config(base, data__path='text.txt')
+    self.definitions()['fine_tune'](config, pathlib.Path('out'))
+    self.assertNotEmpty(tiny_models.read(pathlib.Path('out')))
+
+  def test_the_transformation_in_the_readme(self):
+    text = (PAGE.parents[1] / 'README.md').read_text('utf-8')
+    (code,) = (x for _, x in CODE_BLOCK.findall(text) if '.diloco(' in x)
+    names = {
+      'params': {k: np.zeros(4, np.float32) for k in 'wb'},
+      'batches': np.ones((24, 4), np.float32),
+      'loss': lambda params, x: (params['w'] * x + params['b'] - 1) ** 2,
+    }
+    exec(code, names)
+    self.assertGreater(min(names['model'].values()), 0)
+
   def run_examples(self, page=PAGE):
     """Runs a page from top to bottom, and returns the names it defines."""
     names, text = {}, page.read_text('utf-8')
@@ -166,8 +283,6 @@ class ExamplesTest(absltest.TestCase):
     self.assertIn('tx', self.run_examples(PAGE.with_name('transformation.md')))
 
   def test_the_examples_give_the_stated_output(self):
-    self.enter_context(contextlib.chdir(self.create_tempdir().full_path))
-    self.enter_context(np.printoptions())  # The page changes them.
     names = self.run_examples()
 
     # The examples of serve, join and connect form one run, here in threads.
@@ -176,19 +291,7 @@ class ExamplesTest(absltest.TestCase):
     config.preset, config.sync.fragments = 'diloco', 1
     config.outer.lr, config.outer.momentum = 1.0, 0.0
     names['run_config'] = config_lib.resolve(config)
-    addresses, serve = queue.SimpleQueue(), grpc.serve
-
-    def serve_and_announce(*args, **kwargs):
-      endpoint = serve(*args, **kwargs)
-      addresses.put(endpoint.address)
-      return endpoint
-
-    self.enter_context(mock.patch.object(grpc, 'serve', serve_and_announce))
-    # Only the main thread can install signal handlers.
-    self.enter_context(mock.patch.object(signal, 'signal'))
-    syncer = start(names['run_syncer'])
-    address = addresses.get(timeout=TIMEOUT_S)
-    token = pathlib.Path('runs/second/token').read_text('utf-8').strip()
+    syncer, address, token = self.start_syncer(names)
     island = start(names['run_island'], address)
     loop = start(names['train_island'], address, token)
     np.testing.assert_allclose(loop.result(TIMEOUT_S)['w'], [1, -2], atol=0.05)

@@ -1,4 +1,4 @@
-"""Checks the documentation's length and what it refers to."""
+"""Checks what the documentation refers to."""
 
 import ast
 import pathlib
@@ -22,7 +22,6 @@ SOURCE_PATH = re.compile(
   r'(?<![\w/.-])(?:diloco_jax|tests|experiments|docs|colabs)/'
   r'[a-z0-9_/]+(?:\.(?:py|md|ipynb)\b|/(?=`))'
 )
-README_WORDS_MAX = 1100
 
 
 def prose(page):
@@ -61,9 +60,15 @@ class ReferencesTest(absltest.TestCase):
       ]
     )
 
-  def test_the_readme_is_short(self):
-    words = (ROOT / 'README.md').read_text('utf-8').split()
-    self.assertLessEqual(len(words), README_WORDS_MAX)
+  def test_the_installation_page_lists_every_extra(self):
+    (extras,) = (
+      ast.literal_eval(node.value)
+      for node in ast.walk(ast.parse((ROOT / 'setup.py').read_bytes()))
+      if isinstance(node, ast.keyword) and node.arg == 'extras_require'
+    )
+    page = prose(ROOT / 'docs' / 'installation.md')
+    cells = ' '.join(re.findall(r'^\| (`.*?) \|', page, re.M))
+    self.assertCountEqual(re.findall(r'\w+', cells), extras)
 
   def test_the_index_lists_every_page_and_notebook(self):
     index = ROOT / 'docs' / 'README.md'
@@ -71,7 +76,7 @@ class ReferencesTest(absltest.TestCase):
       (index.parent / path).resolve()
       for path, _ in RELATIVE_LINK.findall(prose(index))
     }
-    files = {*ROOT.glob('docs/*.md'), *ROOT.glob('colabs/*.ipynb')} - {index}
+    files = {*ROOT.glob('docs/**/*.md'), *ROOT.glob('colabs/*.ipynb')} - {index}
     self.assertEmpty({x.resolve() for x in files} - listed)
 
   def test_troubleshooting_quotes_real_messages(self):

@@ -9,12 +9,14 @@ import numpy as np
 
 
 def adopt_overwrite(local: Any, theta: Any) -> Any:
-  """local <- Θ, in the dtypes of `local`. The paper's way (2604.21428)."""
+  """Returns `theta` in the dtypes of `local`, as in arXiv 2604.21428."""
   return jax.tree.map(lambda x, y: y.astype(x.dtype), local, theta)
 
 
 def adopt_blend(local: Any, theta: Any, alpha: float) -> Any:
-  """local <- α local + (1 - α) Θ, in f32, then in the dtypes of `local`.
+  """Returns `alpha * local + (1 - alpha) * theta` in the dtypes of `local`.
+
+  The sum is computed in float32.
 
   Reference: Streaming DiLoCo (arXiv 2501.18512), algorithm 2.
   """
@@ -29,16 +31,23 @@ def adopt_blend(local: Any, theta: Any, alpha: float) -> Any:
 def adopt_rebase(
   local: Any, theta: Any, anchor: Any, delta_c: Any = None
 ) -> Any:
-  """local <- Θ + (local - anchor) + Δ_c: no step since the anchor is lost.
+  """Returns `theta + (local - anchor) + delta_c`, which loses no local step.
 
   Args:
-    local: the fragment as trained.
-    theta: Θ, the received value.
-    anchor: the value received before.
-    delta_c: Δ that this island sent and that Θ includes; None: none does.
+    local: The island's current value of the fragment.
+    theta: The global value that it has just received.
+    anchor: The global value that it received before.
+    delta_c: The island's pseudo-gradient that `theta` includes, if any.
 
   Returns:
     The rebased fragment, in the dtypes of `local`.
+
+  Example:
+    An island went from 0 to 3, and the merged value 5 includes it up to 2.
+
+    >>> local, theta, anchor, delta = jnp.array([3.0, 5.0, 0.0, -2.0])
+    >>> print(algorithm.adopt_rebase(local, theta, anchor, delta))
+    6.0
   """
 
   def rebase(x: Any, y: Any, z: Any, *c: Any) -> Any:
@@ -56,7 +65,7 @@ def rebase_shift(
   anchor: Mapping[str, np.ndarray],
   delta_c: Mapping[str, np.ndarray] | None = None,
 ) -> dict[str, np.ndarray]:
-  """Θ - anchor + Δ_c, so that local + shift is `adopt_rebase` up to rounding.
+  """Returns what `adopt_rebase` adds to `local`, up to rounding.
 
   It does not depend on `local`: it is computed off the step's path, and only
   one tensor goes to the device.

@@ -20,7 +20,7 @@ Specs = Mapping[str, Any]  # name -> something with a shape
 
 
 class Codec(NamedTuple):
-  """One way to write a tensor as arrays."""
+  """The functions that encode a tensor as arrays and decode it again."""
 
   encode: Callable[[jax.Array], tuple[jax.Array, ...]]
   decode: Callable[[Sequence[jax.Array], tuple[int, ...]], jax.Array]
@@ -167,7 +167,7 @@ def custom_codec(name: str, codec: TensorCodec) -> Codec:
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Encoded:
-  """An encoded fragment: a pytree whose arrays are what travels."""
+  """An encoded fragment, as a pytree of the arrays that are sent."""
 
   arrays: tuple[Any, ...]
   codec: str | Codec = dataclasses.field(metadata={'static': True})
@@ -198,19 +198,24 @@ def codec_name(codec: str | Codec) -> str:
 
 
 def quantizes(codec: str | Codec) -> bool:
-  """Whether a codec is for differences only: parameters would suffer."""
+  """Returns whether a codec is so coarse that it suits only differences."""
   return _codec(codec).quantizes
 
 
 def encode(tree: Mapping[str, Any], codec: str | Codec) -> Encoded:
-  """Encode a fragment; f32 is not copied.
+  """Encodes a fragment. The codec 'f32' makes no copy.
 
   Args:
-    tree: name -> float array of any rank.
-    codec: one of CODECS, or the result of `custom_codec`.
+    tree: Floating-point arrays of any rank, by name.
+    codec: A name such as 'int8', or the result of `custom_codec`.
 
   Raises:
-    ValueError: an unknown codec.
+    ValueError: The codec is unknown.
+
+  Example:
+    >>> encoded = algorithm.encode({'w': jnp.array([1.0, 1.001])}, 'bf16')
+    >>> print(encoded.nbytes, algorithm.decode(encoded)['w'])
+    4 [1. 1.]
   """
   how = _codec(codec)
   names = tuple(sorted(tree))
@@ -251,7 +256,7 @@ def encode_with_state(
 
 
 def decode(encoded: Encoded) -> dict[str, Any]:
-  """The fragment, name -> f32 array; f32 on the host is not copied."""
+  """Returns float32 arrays by name; float32 on the host is not copied."""
   how = _codec(encoded.codec)
   tree = {}
   position = 0
@@ -288,10 +293,10 @@ def stepped(
   decoder: Callable[[Encoded], Mapping[str, jax.Array | np.ndarray]] = decode,
   out: Mapping[str, np.ndarray] | None = None,
 ) -> dict[str, np.ndarray]:
-  """value + decoded step, the same to the bit wherever it is computed.
+  """Adds an encoded difference, with identical bits on every host.
 
   Args:
-    value: Name -> f32 array.
+    value: The float32 arrays, by name.
     step: The encoded difference.
     decoder: Returns the same values as `decode`.
     out: Arrays for the result; by default, new ones.
@@ -317,7 +322,7 @@ def compile_codec(
 
 
 def encoded_spec(specs: Specs, codec: str | Codec) -> tuple[Spec, ...]:
-  """Shapes and dtypes of the arrays that an encoded fragment has."""
+  """Returns the shapes and dtypes of an encoded fragment's arrays."""
   how = _codec(codec)
   return tuple(
     spec for name in sorted(specs) for spec in how.spec(specs[name].shape)
@@ -325,7 +330,7 @@ def encoded_spec(specs: Specs, codec: str | Codec) -> tuple[Spec, ...]:
 
 
 def to_buffers(encoded: Encoded) -> tuple[np.ndarray, ...]:
-  """The bytes of each array; views where the array is on the host."""
+  """Returns the bytes of each array, as a view if it is on the host."""
   return tuple(
     np.ascontiguousarray(x).reshape(-1).view(np.uint8) for x in encoded.arrays
   )
@@ -334,15 +339,15 @@ def to_buffers(encoded: Encoded) -> tuple[np.ndarray, ...]:
 def from_buffers(
   specs: Specs, codec: str | Codec, buffers: Sequence[np.ndarray]
 ) -> Encoded:
-  """The inverse of `to_buffers`, for bytes that came from outside.
+  """Inverts `to_buffers`, and checks the lengths of the received bytes.
 
   Args:
-    specs: name -> shape, what the fragment must be.
-    codec: that it must be in.
-    buffers: [bytes] uint8 each.
+    specs: The expected shape of each tensor, by name.
+    codec: The expected codec.
+    buffers: One-dimensional uint8 arrays.
 
   Raises:
-    ValueError: a number of buffers or a length that does not fit.
+    ValueError: The number of buffers or the length of one is wrong.
   """
   expected = encoded_spec(specs, codec)
   if len(buffers) != len(expected):

@@ -9,10 +9,10 @@ import xxhash
 
 
 def tree_digest(tree: Mapping[str, Any]) -> str:
-  """Hex XXH3-128 over names, dtypes, shapes and bytes, by sorted name.
+  """Returns the XXH3-128 hash of a fragment's names, dtypes, shapes and bytes.
 
-  Equal digests on two participants mean equal values, bit for bit. It tells
-  errors apart, not forgeries.
+  The hash is hexadecimal, and does not depend on the order of the names. It
+  detects accidental differences, but not forgeries.
   """
   digest = xxhash.xxh3_128()
   for name in sorted(tree):

@@ -55,7 +55,7 @@ def _places(structure: Any) -> dict[str, int]:
 
 
 def leaf_names(tree: Any) -> tuple[str, ...]:
-  """The path of every leaf, in the order of the tree: 'layers/0/norm'."""
+  """Returns the path of every leaf, such as 'layers/0/norm', in tree order."""
   return _names_of(jax.tree.structure(tree))
 
 
@@ -68,23 +68,35 @@ def describe(params: PyTree, tensors: str = AUTO) -> dict[str, Tensor]:
 
   Raises:
     ValueError: A rule does not fit.
+
+  Example:
+    >>> algorithm.describe({'conv': {'weight': np.ones((8, 4, 3, 3))}})
+    {'conv/weight': Tensor(axes='oiii', role='hidden')}
   """
   return tensors_lib.described(_shapes(params), tensors)
 
 
 @dataclasses.dataclass(frozen=True)
 class Partition:
-  """Which tensor belongs to which fragment.
+  """The assignment of tensors to fragments.
 
   Attributes:
-    names: for each fragment, the sorted names of its tensors. A slice of a
+    names: For each fragment, the sorted names of its tensors. A slice of a
       larger tensor counts as a tensor with a name such as `embed[3::16,:]`.
-    shapes: of every tensor, by name.
-    dtypes: likewise, as strings.
-    is_embedding: whether a tensor is merged by the plain mean, by name.
+    shapes: The shape of every tensor, by name.
+    dtypes: The dtype of every tensor as a string, by name.
+    is_embedding: Whether a tensor is merged by the plain mean, by name.
     slices: The names that denote slices, and which elements each one has.
     stacked: The names whose first axis counts layers.
     tensors: The description of each name; empty under the legacy rules.
+
+  Example:
+    >>> params = {'w': np.ones(4), 'b': np.zeros(2)}
+    >>> parts = algorithm.partition(params, 2)
+    >>> parts.names
+    (('w',), ('b',))
+    >>> print(parts.take(params, 1)['b'])
+    [0. 0.]
   """
 
   names: tuple[tuple[str, ...], ...]
@@ -299,10 +311,10 @@ def fragments_max(
   tensors: str = AUTO,
   whole_matrices: bool = False,
 ) -> int:
-  """The largest number of fragments, none of which is empty.
+  """Returns the largest number of fragments, none of which is empty.
 
   Raises:
-    ValueError: an unknown strategy.
+    ValueError: The strategy is unknown.
   """
   names = leaf_names(params)
   placed = _places_of_layers(names, 1, strategy)
@@ -413,7 +425,7 @@ def partition(
   tensors: str = AUTO,
   whole_matrices: bool = False,
 ) -> Partition:
-  """Distribute tensors over fragments of nearly equal size.
+  """Distributes tensors over fragments of nearly equal size.
 
   Greedy bin packing: tensors by falling size, ties by name, each into the
   fragment with the smallest total so far, ties by index. The largest fragment
@@ -425,10 +437,10 @@ def partition(
   example, is packed as above. One fragment is the whole model.
 
   Args:
-    params: pytree of arrays or ShapeDtypeStructs.
-    num_fragments: P.
-    strategy: one of STRATEGIES.
-    is_embedding: tells by a tensor's path whether it is an embedding.
+    params: A pytree of arrays or ShapeDtypeStructs.
+    num_fragments: The number of fragments, P.
+    strategy: 'balanced', 'sequential' or 'strided'.
+    is_embedding: Returns whether the tensor at a path is an embedding.
     split: Whether to split large tensors into slices where that evens out the
       fragments, and to mark stacked layers; see `slices.stacked_tensors`.
     tensors: See `describe`.

@@ -32,10 +32,13 @@ MergeFn = Callable[[Sequence[PyTree], jax.Array], PyTree]
 def outer_optimizer(
   lr: float, momentum: float, nesterov: bool = True
 ) -> optax.GradientTransformation:
-  """SGD with (Nesterov) momentum, fed the merged pseudo-gradient Δ.
+  """Returns SGD with momentum, whose gradient is the merged pseudo-gradient Δ.
 
-  b <- μ b + Δ; Θ <- Θ - η (Δ + μ b), where η -> lr and μ -> momentum; without
-  Nesterov Θ <- Θ - η b. Apply with optax.apply_updates.
+  With the learning rate η and the momentum μ, the update is::
+
+    b ← μ b + Δ
+    Θ ← Θ - η (Δ + μ b)    with Nesterov momentum
+    Θ ← Θ - η b            otherwise
 
   Reference: DiLoCo (arXiv 2311.08105), section 3; Decoupled DiLoCo
   (arXiv 2604.21428), section 3.2.
@@ -58,11 +61,11 @@ RULES: dict[str, Callable[[OuterOptions], optax.GradientTransformation]] = {
 def from_options(
   options: OuterOptions, islands: int
 ) -> optax.GradientTransformation:
-  """The outer optimizer of a configuration.
+  """Returns the outer optimizer that the `outer` settings describe.
 
   Args:
-    options: its rule and numbers.
-    islands: of the run; the buffer where the options have 0.
+    options: The settings.
+    islands: The number of islands, which replaces a buffer size of 0.
   """
   full = dataclasses.replace(options, buffer=options.buffer or islands)
   tx = RULES[options.rule](full)
@@ -84,17 +87,17 @@ def merge(
   stacked: Set[str] = frozenset(),
   tensors: Mapping[str, Tensor] | None = None,
 ) -> tuple[Any, Any]:
-  """One outer step of one fragment.
+  """Merges pseudo-gradients, and applies one outer step to a fragment.
 
   Args:
-    theta: the fragment, a pytree of f32 arrays. Their paths are their names.
-    outer_state: of `tx` for this fragment.
-    deltas: a Δ of each island, in the order of their ids.
-    weights: [M] f32, of each island.
-    scale: factor of the merged Δ, whatever the weights add up to.
-    tx: the outer optimizer.
-    is_embedding: name -> whether the tensor is merged by the plain mean.
-    rule: of the other tensors: 'mean'; 'rda', tensor by tensor; 'rda_whole',
+    theta: The fragment, a pytree of f32 arrays. Their paths are their names.
+    outer_state: The state of `tx` for this fragment.
+    deltas: The pseudo-gradient of each island, in the order of their indices.
+    weights: [M] float32 weights of the islands.
+    scale: A factor for the merged Δ, whatever the weights add up to.
+    tx: The outer optimizer.
+    is_embedding: Whether each tensor is merged by the plain mean, by name.
+    rule: For the other tensors: 'mean'; 'rda', tensor by tensor; 'rda_whole',
       with one norm for all of them. 'isotropic' and a function merge all
       tensors, embeddings included. A function is not called without `deltas`.
     stacked: The names whose first axis counts layers. 'rda' takes their norms
@@ -169,11 +172,10 @@ def make_merge(
   compiler_options: dict[str, str | bool] | None = None,
   tensors: Mapping[str, Tensor] | None = None,
 ) -> Callable[..., tuple[Any, Any]]:
-  """`merge` as one fused jit that takes (theta, outer_state, deltas, weights,
-  scale).
+  """Returns `merge` compiled as one program.
 
-  Θ and the outer state are donated: the memory of the old ones is the new.
-  `compiler_options` are passed to `jax.jit`.
+  The result takes `(theta, outer_state, deltas, weights, scale)`, and donates
+  its first two arguments. `compiler_options` are passed to `jax.jit`.
   """
   return jax.jit(
     functools.partial(

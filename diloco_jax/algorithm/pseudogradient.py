@@ -111,16 +111,17 @@ def _radial_directional(trees: Sequence[Any], w: jax.Array) -> Any:
 
 
 def weighted_mean(deltas: Sequence[Any], weights: Sequence[float]) -> Any:
-  """Weighted mean of pytrees.
+  """Returns the weighted mean of pytrees in float32, or zeros without weight.
 
-  Δ = Σ w_m Δ_m / Σ w_m, where Δ_m -> deltas[m] and w_m -> weights[m]; zeros
-  where all weights are 0. Summed in f32 in the order given: pass the islands
-  by id.
-
-  Returns:
-    A pytree of f32 arrays.
+  The sum follows the given order, so pass the islands by index to get
+  reproducible results.
 
   Reference: Decoupled DiLoCo (arXiv 2604.21428), section 3.2.
+
+  Example:
+    >>> deltas = [jnp.array([1.0, 0.0]), jnp.array([0.0, 1.0])]
+    >>> print(algorithm.weighted_mean(deltas, jnp.array([3.0, 1.0])))
+    [0.75 0.25]
   """
   w = _normalized(weights)
   return jax.tree.map(lambda *x: _mean(x, w), *deltas)
@@ -129,22 +130,30 @@ def weighted_mean(deltas: Sequence[Any], weights: Sequence[float]) -> Any:
 def radial_directional_mean(
   deltas: Sequence[Any], weights: Sequence[float], *, whole: bool = False
 ) -> Any:
-  """Radial-directional averaging (RDA), tensor by tensor or all at once.
+  """Returns the mean direction of pytrees, scaled to their mean norm (RDA).
 
-  Δ = (Σ w_m |Δ_m| / Σ w_m) φ(Σ w_m φ(Δ_m) / Σ w_m), φ(x) = x / |x|, φ(0) = 0,
-  where Δ_m -> deltas[m] and w_m -> weights[m]. Keeps the norm of M orthogonal
-  pseudo-gradients, which the plain mean divides by sqrt(M). Where directions
-  cancel or leave f32, the weighted mean; zeros where all weights are 0.
+  With `φ(x) = x / |x|` and `φ(0) = 0`, the result is::
+
+    Δ = (Σ w_m |Δ_m| / Σ w_m) φ(Σ w_m φ(Δ_m) / Σ w_m)
+
+  This keeps the norm of M orthogonal pseudo-gradients, which the plain mean
+  divides by sqrt(M). If the directions cancel or leave the range of float32,
+  the result is the weighted mean. It is zero if all weights are 0.
 
   Args:
-    deltas: pytrees, in the order of their islands.
-    weights: [M], of each.
-    whole: |x| is the norm of the whole pytree instead of each tensor's.
+    deltas: The pytrees Δ_m, in the order of their islands.
+    weights: [M] weights w_m.
+    whole: Whether to take the norm of the whole pytree instead of each tensor.
 
   Returns:
-    A pytree of f32 arrays.
+    A pytree of float32 arrays.
 
   Reference: Decoupled DiLoCo (arXiv 2604.21428), section 3.2.
+
+  Example:
+    >>> deltas = [jnp.array([1.0, 0.0]), jnp.array([0.0, 1.0])]
+    >>> print(algorithm.radial_directional_mean(deltas, jnp.ones(2)))
+    [0.707... 0.707...]
   """
   w = _normalized(weights)
   if len(deltas) == 1:  # that contribution, to the last bit

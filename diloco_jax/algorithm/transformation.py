@@ -49,7 +49,7 @@ class FragmentState(NamedTuple):
 
 
 class DilocoState(NamedTuple):
-  """The state of `diloco`."""
+  """The state of `diloco`, whose `global_params` are the trained model."""
 
   step: jax.Array
   global_params: PyTree  # Θ in float32, without an island axis.
@@ -99,6 +99,15 @@ def diloco(
 
   Raises:
     ValueError: The settings do not fit together.
+
+  Example:
+    Two islands step to -1 and -3, and the global model moves to their mean.
+
+    >>> tx = algorithm.diloco(optax.sgd(1.0), optax.sgd(1.0), period=1)
+    >>> params, grads = jnp.zeros(2), jnp.array([1.0, 3.0])
+    >>> updates, state = tx.update(grads, tx.init(params), params)
+    >>> print(state.global_params, optax.apply_updates(params, updates))
+    -2.0 [-2. -2.]
   """
   if not 1 <= fragments <= period or period % fragments:
     raise ValueError('fragments must divide period')

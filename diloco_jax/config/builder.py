@@ -40,14 +40,19 @@ Section = dict[str, Any]  # setting by name
 
 
 def default_config(task: str = tasks.LANGUAGE_MODEL) -> ConfigDict:
-  """All settings with their defaults: every file starts from here.
+  """Returns all settings with their defaults, for a config file to change.
 
-  Not locked, so that `check` names all unknown keys of a file at once; the
-  command line locks it before the flags come in.
+  The result is not locked, so that `check` can name all unknown keys at once.
+  The command line locks it before it applies the flags.
 
   Args:
-    task: what is trained, a key of `tasks.OPTIONS` or `module:factory`; the
-      sections `model` and `data` are its own.
+    task: The name of a built-in task, or `module:factory`. It determines the
+      sections `model` and `data`.
+
+  Example:
+    >>> config = diloco_jax.config.default_config()
+    >>> config.preset, config.islands
+    ('decoupled_diloco', 4)
   """
   flat = {
     path: placeholder(x.kind) if x.default is None else x.default
@@ -58,7 +63,7 @@ def default_config(task: str = tasks.LANGUAGE_MODEL) -> ConfigDict:
 
 
 def leaf_types(config: ConfigDict, prefix: str = '') -> dict[str, type]:
-  """The type of every setting by its dotted path."""
+  """Returns the type of every setting by its dotted path."""
   types: dict[str, type] = {}
   for name in config:
     path = schema.join(prefix, name)
@@ -75,10 +80,12 @@ def check(
   async_mode: bool | None = None,
   workdir: pathlib.Path | None = None,
 ) -> tuple[Flat, tuple[str, ...]]:
-  """Every setting, and the paths of the preset settings that were given.
+  """Returns all settings, and the paths of the preset's that were given.
 
-  Imports no jax. For the arguments see `resolve`. Raises UserError with every
-  problem that can be found without devices.
+  It takes the arguments of `resolve`, and does not import JAX.
+
+  Raises:
+    UserError: Lists every problem that can be found without devices.
   """
   return _checked(config, flags, async_mode, workdir)[:2]
 
@@ -193,19 +200,25 @@ def resolve(
   async_mode: bool | None = None,
   workdir: pathlib.Path | None = None,
 ) -> RunConfig:
-  """The frozen configuration of a run. The code that it names becomes trusted.
+  """Validates and freezes a config. The code that it names becomes trusted.
 
   Args:
-    config: as made by a config file and its overrides.
-    flags: dotted paths that were set on the command line.
-    async_mode: False is short for the preset diloco: settings that a file
-      makes for its own preset do not count then, flags do. None: not given.
+    config: The result of a config file and its overrides.
+    flags: The dotted paths that were set on the command line.
+    async_mode: False selects the preset `diloco`. It discards the settings that
+      a file makes for its own preset, but keeps the flags.
     workdir: The run directory. A run that is resumed there keeps the checkpoint
       and tokenizer revisions that it has recorded.
 
   Raises:
-    UserError: every problem that can be found without devices and without
-      the model; `resolve_layout` and the mesh find the others.
+    UserError: Lists every problem that can be found without devices and without
+      the model. `resolve_layout` and the mesh find the others.
+
+  Example:
+    >>> config = diloco_jax.config.default_config()
+    >>> config.preset = 'streaming_diloco'
+    >>> diloco_jax.config.resolve(config).sync.fragments
+    8
   """
   flat, given, revised = _checked(config, flags, async_mode, workdir)
   run = serialization.build(schema.unflatten(flat), given)
@@ -238,14 +251,14 @@ def resolve_layout(
   allows; a P that the user gave is taken or refused.
 
   Args:
-    run: the configuration.
-    fragments_max: of the model, in this strategy.
+    run: The configuration.
+    fragments_max: The most fragments that the model and strategy allow.
 
   Returns:
     The configuration, and messages for the user about what was changed.
 
   Raises:
-    UserError: the given P is too large, or not to be shared by the shards.
+    UserError: The given P is too large, or the shards cannot divide it.
   """
   assert fragments_max >= 1
   wanted, period = run.sync.fragments, run.sync.period
@@ -289,12 +302,12 @@ def _units(run: RunConfig) -> str:
 def protocol_settings(
   run: RunConfig, sizes: tuple[int, ...], fingerprint: str
 ) -> settings.Settings:
-  """The protocol's view of a run whose layout is resolved.
+  """Returns the protocol's settings for a run.
 
   Args:
-    run: after `resolve_layout`.
-    sizes: parameters in each fragment.
-    fingerprint: of the fragment layout.
+    run: The configuration that `resolve_layout` has returned.
+    sizes: The number of parameters in each fragment.
+    fingerprint: The fingerprint of the fragment layout.
   """
   sync = run.sync
   assert len(sizes) == sync.fragments, (len(sizes), sync.fragments)

@@ -531,7 +531,7 @@ class Revised(typing.NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
-  """Everything about a run, checked. Made by `config.resolve` only."""
+  """The validated, frozen settings of a run, which `config.resolve` returns."""
 
   seed: int = setting(0, 'Seed of every random stream.', Range(0, 2**32 - 1))
   preset: str = setting(

@@ -157,11 +157,11 @@ def run(
   upload: 'TensorCodec | Callable[[], TensorCodec] | None' = None,
   download: 'TensorCodec | Callable[[], TensorCodec] | None' = None,
 ) -> Any:
-  """Trains in this process, and returns a `rundir.results.RunResult`.
+  """Trains in this process, and returns a `RunResult`.
 
   Args:
     task: A `tasks.base.Task`, or a function from the resolved config to one.
-    config: A ConfigDict as in experiments/configs/, or a resolved one.
+    config: A ConfigDict from `config.default_config`, or a resolved one.
     runtime: `threads` runs in real time. `virtual` simulates time and is
       bitwise reproducible; `launch.runtime=virtual` also selects it.
     workdir: The run directory or its URL; by default a temporary directory. In
@@ -180,6 +180,16 @@ def run(
     ValueError: The runtime is unknown, or `during` is given in virtual time.
     UserError: The configuration is invalid or conflicts with an object, or
       `workdir` holds a run that cannot be resumed.
+
+  Example:
+    Here `task` is a linear regression whose true weights are 1 and -2.
+
+    >>> config = diloco_jax.config.default_config()
+    >>> config.islands, config.steps, config.data.batch = 2, 40, 8
+    >>> config.sync.fragments, config.sync.period = 2, 4
+    >>> result = diloco_jax.run(task, config, 'virtual')
+    >>> print(result.summary['status'], result.params['w'].round(1))
+    ok [ 1. -2.]
   """
   from diloco_jax.launch.in_process import running
 

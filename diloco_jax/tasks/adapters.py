@@ -111,6 +111,16 @@ class NnxTask(_Adapter, Generic[M]):
 
   Every `nnx.Param` is a parameter. Other variables, such as BatchNorm
   statistics, are the model state. Random streams are reseeded at every step.
+
+  Example:
+    >>> def loss(model, batch):
+    ...   return jnp.mean((model(batch['x'])[:, 0] - batch['y']) ** 2)
+    >>> def make_model(rngs):
+    ...   return nnx.Linear(2, 1, rngs=rngs)
+    >>> task = tasks.NnxTask(make_model, loss, batches)
+    >>> params, state = task.init(jax.random.key(0))
+    >>> task.module(params, state)(jnp.ones((8, 2))).shape
+    (8, 1)
   """
 
   def __init__(
@@ -196,6 +206,14 @@ class LinenTask(_Adapter):
 
   The 'params' collection holds the parameters. Other collections, such as
   'batch_stats', are the model state; sown values last for one call of the loss.
+
+  Example:
+    >>> def loss(model, batch, train):
+    ...   return jnp.mean((model(batch['x'])[:, 0] - batch['y']) ** 2)
+    >>> task = tasks.LinenTask(linen.Dense(1), loss, batches)
+    >>> params, state = task.init(jax.random.key(0))
+    >>> task.module(params, state)(jnp.ones((8, 2))).shape
+    (8, 1)
   """
 
   def __init__(

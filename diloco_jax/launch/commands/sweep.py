@@ -109,6 +109,13 @@ def sweep(
 
   Raises:
     UserError: An arm is invalid, or `workdir` cannot be used.
+
+  Example:
+    >>> grid = {'outer.lr': [0.7]}
+    >>> rows = diloco_jax.sweep(config, 'runs/lr', grid=grid, task=task)
+    0 of 1 runs are finished...
+    >>> [row['arm'] for row in rows]
+    ['data parallelism', 'outer.lr=0.7']
   """
   if jobs > 1 and task is not None:
     fix = 'name the task in config.task'

@@ -389,22 +389,22 @@ def connect(
   replicated: bool | None = None,
   distributed: bool | None = None,
 ) -> islands.LoopIsland | islands.LoopFollower:
-  """Join a running syncer with any training loop's parameters.
+  """Joins a run from your own loop, and returns an island once training starts.
 
-  Blocks until training may start; then `island.params` are the run's, and
-  `island.extra` is what to go on with: a peer's where the run is under way.
+  >>> island = diloco_jax.connect(address, params, token=token)
+  >>> while not island.should_stop:
+  ...   params = island.step(train_step(island.params), tokens=8)
 
   Args:
-    address: HOST:PORT of the syncer.
-    params: Their values are used only if the run has no model yet.
-    token: of the run (DIR/token).
+    address: The syncer's HOST:PORT.
+    params: Your parameters. Continue with `island.params`, which are the run's.
+    token: The contents of DIR/token.
     invite: An invitation's file, in place of `address`, `token` and `index`.
-    extra: inner state, a pytree that is handed over at each `island.step` and
-      given to newcomers; None: this island starts without if it comes late.
-    config: what this island believes the run to be; None: the syncer's.
+    config: Settings that must match the syncer's; by default, the syncer's.
     code: The import paths of the run's own codecs, by setting.
-    index: wanted island index; -1: any free one.
-    timeout_s: for joining; None: no limit.
+    extra: Optimizer state. After a late join, `island.extra` is a peer's.
+    index: The island index; -1 takes any free one.
+    timeout_s: The time limit for joining; by default, there is none.
     workdir: Receives the island's metrics; None logs nothing.
     state: The model state, such as BatchNorm statistics, for `load`.
     replicated: Whether the arrays have a leading device axis, as for `pmap`.
@@ -412,7 +412,7 @@ def connect(
 
   Raises:
     UserError: An argument, the layout or the configuration does not fit.
-    JoinError: joining failed or took too long.
+    JoinError: Joining failed or took too long.
   """
   locations.require_local(workdir or '', 'workdir')
   _check_params(params)

@@ -84,20 +84,26 @@ def load(
   *,
   step: int | str | None = None,
 ) -> Trained:
-  """The task and the newest saved parameters of a run folder.
+  """Returns the task and the newest saved parameters of a run.
 
-  Of a run that is in progress or was killed, they are the syncer's last
+  If the run is in progress or was killed, they come from the syncer's last
   checkpoint, and a warning names its step.
 
   Args:
-    workdir: that `train` or `diloco_jax.run` has left.
+    workdir: The run directory or its URL.
     task: The task that was trained, or its factory. By default, the one that
       the run's configuration names.
-    step: selects a milestone of `checkpoint.keep_every` instead, or with
+    step: Selects a milestone of `checkpoint.keep_every` instead, or with
       'best' the model with the lowest held-out loss.
 
   Raises:
-    UserError: the folder holds no run, or one that has saved nothing.
+    UserError: The directory holds no run, or one that has saved nothing.
+
+  Example:
+    >>> _ = diloco_jax.run(task, config, 'virtual', 'runs/line')
+    >>> trained = diloco_jax.load('runs/line', task)
+    >>> print(trained.params['w'].round(1))
+    [ 1. -2.]
   """
   workdir = reading.local(workdir, reading.MODEL, step)
   folder = pathlib.Path(workdir).absolute()
