@@ -1,5 +1,5 @@
 # What the releases wrote must stay as it is.
-exclude: ^tests/compatibility/[^/]+/(run|bucket|cache|tokens|programs)/
+exclude: ^tests/compatibility/[^/]+/(programs/|runs\.tar\.xz$|arithmetic\.txt$)
 repos:
   - repo: https://github.com/pre-commit/pre-commit-hooks
     rev: v5.0.0

@@ -18,9 +18,10 @@ from diloco_jax.config.builtin import tiny
 from diloco_jax.launch import assembly
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc
+from tests.compatibility import archives
 
 ROOT = pathlib.Path(__file__).parents[2]
-RUN = pathlib.Path(__file__).parent / 'v0_1_0' / 'run'
+RUN = archives.shared('v0_1_0') / 'run'
 
 
 def old(path):
@@ -131,7 +132,7 @@ def test_goodput():
 
 
 def test_totals_of_a_stored_run():
-  folder = RUN.parents[1] / 'f1fb748' / 'run'
+  folder = archives.shared('f1fb748') / 'run'
   stored = json.loads((folder / 'summary.json').read_text('utf-8'))
   run = old('telemetry.analysis.reader').load(folder)
   steps = old('telemetry.analysis.summary').inner_steps(run)

@@ -18,7 +18,7 @@ from diloco_jax import presets
 from diloco_jax.status import server
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d')
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459')
 # The modules that run with `python -m` and take flags of their own.
 PROGRAMS = ('launch.ray_manifest', 'launch.role', 'launch.tpu_vm')
 # Commit 234ebf4 had no table of its flags.
@@ -127,10 +127,14 @@ def test_the_package_and_the_reference_run_as_modules():
 
 
 def test_the_wandb_upload_runs_as_a_module(tmp_path):
+  # This file also runs as a script with a release, which lacks the module.
+  from tests.compatibility import archives
+
+  run = archives.shared('v0_1_0') / 'run'
   (tmp_path / 'wandb.py').write_text(WANDB)
   (tmp_path / 'metrics').mkdir()
   for name in ('config.json', 'metrics/island_0.jsonl'):
-    (tmp_path / name).write_bytes((HERE / 'v0_1_0/run' / name).read_bytes())
+    (tmp_path / name).write_bytes((run / name).read_bytes())
   words = ('telemetry.wandb_upload', str(tmp_path), 'project')
   assert "'island_0/loss'" in run_module(*words, folder=tmp_path)
 

@@ -12,9 +12,11 @@ import os
 import pathlib
 import queue
 import re
+import runpy
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 import threading
 import types
@@ -29,6 +31,7 @@ import huggingface_hub
 import jax
 import numpy as np
 import orbax.checkpoint as ocp
+import portpicker
 import pyarrow.parquet
 import pytest
 
@@ -46,18 +49,20 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.commands import compare
 from diloco_jax.transport import grpc
 from tests import projects
+from tests.compatibility import archives
 from tests.compatibility.c79ef4d import write_runs
+from tests.compatibility.d643459 import write_runs as fourth_release
 from tests.data import object_store
 from tests.pretrained import tiny_models
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d')
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459')
 NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')
 TIMEOUT_S = 300
 # What a reader types for the placeholders whose form is checked.
 PLACEHOLDERS = {
   'TEXT': 'README.py', 'FILE': 'experiments/configs/tiny.py', 'K': '0', 'N': '2',
-  'PROJECT': 'project', 'ZONE': 'us-west4-a',
+  'PROJECT': 'project', 'ZONE': 'us-west4-a', 'CONFIG': 'quickstart',
 }  # fmt: skip
 SMALL_MODEL = {'model.width': 16, 'model.heads': 2}
 SHORT_RUN = {
@@ -263,6 +268,17 @@ class ConfigFilesTest(ProgramCase):
     self.assertEmpty(problems)
     self.assertIsNotNone(config_fleet.resolve(config))
 
+  def test_the_arms_of_the_headline_resolve(self):
+    self.check_out('d643459')
+    arms = execute_script('experiments/headline/arms.py')['get_arms']()
+    self.assertLen(arms, 5)
+    for name, settings in arms.items():
+      with self.subTest(name):
+        config, problems = command_line.load('experiments/headline/config.py')
+        self.assertEmpty(problems)
+        config.update_from_flattened_dict(settings)
+        self.assertEqual(config_lib.resolve(config).preset, config.preset)
+
   def test_the_fault_plans_load(self):
     plan = real.load(str(stored('v0_1_0/docs/chaos')), 3, 0)
     self.assertEqual([x.at for x in plan.faults], [30, 60, 90])
@@ -296,20 +312,21 @@ class UntimedProgramsTest(ProgramCase):
   def test_downloading_a_run(self):
     store = self.enter_context(object_store.serve('gs'))
     os.environ[locations.STAGING_VARIABLE] = str(self.folder)
-    url = store.upload(HERE / 'f1fb748' / 'bucket', 'run')
+    url = store.upload(archives.shared('f1fb748') / 'bucket', 'run')
     self.redirect(reading, 'local', 'gs://BUCKET/runs/first', url)
     execute('f1fb748/docs/buckets')
     printed = pathlib.Path(self.output.getvalue().strip())
     self.assertTrue((printed / 'model').is_dir())
 
-  def test_a_mixture(self):
+  @parameterized.parameters('f1fb748', 'd643459')
+  def test_a_mixture(self, release):
     for name in ('web', 'code'):
       os.mkdir(name)
     pathlib.Path('web/a.txt').write_text('w' * 4000)
     table = pyarrow.table({'content': ['c' * 100] * 100})
     pyarrow.parquet.write_table(table, 'code/a.parquet')
     config = short_config(**{'data.sequence': 16, 'data.batch': 64})
-    execute('f1fb748/docs/data', config=config)
+    execute(f'{release}/docs/data', config=config)
     task = assembly.make_task(config_lib.resolve(config))
     tokens = jax.tree.leaves(assembly.first_batch(task))[0]
     self.assertAlmostEqual(np.mean(tokens == ord('w')), 0.75, delta=0.1)
@@ -360,7 +377,7 @@ class UntimedProgramsTest(ProgramCase):
     self.command('evaluate', '--workdir=run')
     return float(re.findall(r'(?m)^loss: (.*)', self.output.getvalue())[-1])
 
-  @parameterized.parameters(*RELEASES[1:])
+  @parameterized.parameters('f1fb748', 'c79ef4d')
   def test_the_extensions(self, release):
     code = blocks(f'{release}/docs/extending')
     pathlib.Path('config.py').write_text(code.pop(1))
@@ -483,9 +500,49 @@ class TimedProgramsTest(ProgramCase):
     self.assertTrue(names['model'](tokens).logits.isfinite().all())
 
 
+@pytest.mark.slow
+@pytest.mark.extended
+class OwnLoopsTest(ProgramCase):
+  def train(self, name, steps, *processes):
+    """Runs an example as one island, and returns its globals and the model."""
+    path = stored(f'd643459/experiments/bring_your_own/{name}_island')
+    os.environ['PYTHONPATH'] = str(HERE.parents[1])
+    with fourth_release.running(
+      'syncer', '--config=connect', '--workdir=run', f'--config.steps={steps}',
+      '--config.islands=1', '--config.launch.port=0',
+      '--config.metrics.status_port=-1',
+    ) as syncer:  # fmt: skip
+      os.environ['SYNCER'] = fourth_release.wait_for_address(syncer, 'run')
+      os.environ['TOKEN'] = pathlib.Path('run/token').read_text('utf-8').strip()
+      children = []
+      for variables in processes:
+        child = subprocess.Popen(
+          [sys.executable, path], env=os.environ | variables
+        )
+        children.append(self.enter_context(child))
+        self.addCleanup(child.kill)
+      for child in children:
+        self.assertEqual(child.wait(TIMEOUT_S), 0)
+    return runpy.run_path(str(path)), diloco_jax.load('run')
+
+  def test_the_pmap_resnet(self):
+    names, model = self.train('pmap_resnet', 300, {'JAX_NUM_CPU_DEVICES': '2'})
+    metrics = names['evaluate'](model.params, model.state)
+    self.assertGreater(metrics['accuracy'], 0.9)
+
+  def test_the_fsdp_transformer(self):
+    os.environ['COORDINATOR'] = f'127.0.0.1:{portpicker.pick_unused_port()}'
+    ranks = {'RANK': '0'}, {'RANK': '1'}
+    names, model = self.train('fsdp_transformer', 100, *ranks)
+    tokens = names['sequences'](np.random.default_rng(9))
+    self.assertLess(names['loss_fn'](model.params, tokens), 0.1)
+
+
 @pytest.mark.extended
 class NotebooksTest(ProgramCase):
-  @parameterized.product(release=RELEASES[:2], name=NOTEBOOKS)
+  @parameterized.parameters(
+    *itertools.product(RELEASES[:2], NOTEBOOKS), ('d643459', 'quickstart')
+  )
   def test_it_runs(self, release, name):
     from matplotlib import pyplot
 

@@ -28,6 +28,7 @@ from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import serialization as serialization_lib
 from diloco_jax.telemetry.event_log import tape
+from tests.compatibility import archives
 from tests.data import object_store
 
 HERE = pathlib.Path(__file__).parent
@@ -58,9 +59,7 @@ def files(folder):
 
 def enter_copy(test, release):
   """Makes a copy of a release's files the working directory, and returns it."""
-  folder = pathlib.Path(test.create_tempdir().full_path)
-  ignore = shutil.ignore_patterns('programs')
-  shutil.copytree(HERE / release, folder, ignore=ignore, dirs_exist_ok=True)
+  folder = archives.unpack(release, test.create_tempdir().full_path)
   test.enter_context(contextlib.chdir(folder))  # data.path is relative
   return folder
 
@@ -82,8 +81,6 @@ class StoredRun:
 
   def place(self, folder):
     """Returns the value of --workdir for the run in a copy of the release."""
-    # Git does not keep modification times, and a run writes this file last.
-    (folder / 'run' / 'summary.json').touch()
     return 'run'
 
   @property
@@ -140,7 +137,10 @@ class StoredRun:
     self.command('report')
     summary = json.loads((workdir / 'summary.json').read_text('utf-8'))
     for key, stored in (self.stored_summary | dict(self.CORRECTED)).items():
-      if isinstance(stored, float):  # sum() rounds differently from Python 3.12
+      if key.startswith('tokens_') and key != 'tokens_per_s':
+        # The releases reported fractions of tokens.
+        self.assertEqual(summary[key], round(stored), key)
+      elif isinstance(stored, float):  # Python 3.12 changed how sum() rounds.
         self.assertAlmostEqual(summary[key], stored, msg=key)
       else:
         self.assertEqual(summary[key], stored, key)

@@ -6,7 +6,6 @@ import json
 import math
 import os
 import pathlib
-import shutil
 import subprocess
 import sys
 
@@ -19,6 +18,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.island import frozen
 from diloco_jax.protocol import serialization as serialization_lib
+from tests.compatibility import archives
 from tests.compatibility.c79ef4d import write_runs
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import digest
@@ -31,9 +31,7 @@ FINISHED = ('isoloco', 'sparseloco', 'lora')
 
 @pytest.fixture(autouse=True)
 def copy(tmp_path, monkeypatch):
-  shutil.copytree(HERE / 'c79ef4d', tmp_path, dirs_exist_ok=True)
-  for path in tmp_path.rglob('summary.json'):
-    path.touch()  # Git does not keep modification times.
+  archives.unpack('c79ef4d', tmp_path)
   monkeypatch.chdir(tmp_path)
   monkeypatch.setattr(constants, 'HF_HUB_CACHE', str(tmp_path / 'hub'))
   monkeypatch.setattr(constants, 'HF_HUB_OFFLINE', True)

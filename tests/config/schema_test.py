@@ -19,6 +19,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.models.options import ModelOptions
+from tests.compatibility import archives
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 LM = tasks.LANGUAGE_MODEL
@@ -69,7 +70,7 @@ def test_a_new_task_is_two_entries(monkeypatch, model):
 
 
 def test_exactly_the_settings_added_since_the_release_say_so():
-  path = ROOT / 'tests/compatibility/v0_1_0/run/config.json'
+  path = archives.shared('v0_1_0') / 'run/config.json'
   released = schema.flatten(json.loads(path.read_text('utf-8'))['config'])
   new = schema.declarations(LM).keys() - released.keys()
   assert new == history.added(LM).keys()

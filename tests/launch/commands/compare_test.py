@@ -13,9 +13,10 @@ from diloco_jax import main
 from diloco_jax.config import history
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import reader
+from tests.compatibility import archives
 from tests.telemetry import synthetic_run
 
-RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility/v0_1_0/run'
+RELEASED = archives.shared('v0_1_0') / 'run'
 
 
 class CompareTest(absltest.TestCase):

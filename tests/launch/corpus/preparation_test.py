@@ -35,8 +35,9 @@ from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.display.preparation import Bar
+from tests.compatibility import archives
 
-RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility' / 'v0_1_0'
+RELEASED = archives.shared('v0_1_0')
 
 
 def write(name, word, field='text'):

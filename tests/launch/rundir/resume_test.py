@@ -25,9 +25,10 @@ from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry.event_log import tape as tape_lib
+from tests.compatibility import archives
 
 STEPS = 16
-RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility' / 'v0_1_0'
+RELEASED = archives.shared('v0_1_0')
 
 
 class LineTask:

@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import json
-import pathlib
 import shutil
 import types
 
@@ -20,9 +19,10 @@ from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch.saved_models import warm_start
+from tests.compatibility import archives
 from tests.pretrained import tiny_models
 
-RELEASED = pathlib.Path(__file__).parents[2] / 'compatibility' / 'v0_1_0'
+RELEASED = archives.shared('v0_1_0')
 SETTINGS = dict(data__path='text.txt', inner__lr=1e-3)
 
 

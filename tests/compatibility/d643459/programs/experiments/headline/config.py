@@ -1,0 +1,30 @@
+r"""The studies' model on a 100 Mbit/s link, with the faults of faults.py.
+
+Command:
+  diloco-jax sweep --config=experiments/headline/config.py \
+    --arms=experiments/headline/arms.py --baseline=false --seeds=1:4 \
+    --workdir=runs/headline
+Expected time: About 45 minutes.
+Hardware: One CPU core.
+Result: See README.md.
+"""
+
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+
+
+def get_config() -> ConfigDict:
+  """A step takes about as long as it does on one CPU core."""
+  config = config_lib.default_config()
+  config.islands, config.steps = 4, 1500
+  config.data.sequence, config.data.batch = 64, 8
+  config.inner.lr = 1.2e-2
+  config.sync.fragments, config.sync.period = 12, 24
+  config.launch.step_floor_ms = 20.0
+  config.launch.latency_ms, config.launch.bandwidth_mbps = 1.0, 100.0
+  config.launch.all_reduce = 'overlapped_bf16'
+  config.chaos = 'experiments/headline/faults.py'
+  config.checkpoint.every_s = 2.0
+  config.metrics.tensorboard = False
+  return config
