@@ -269,5 +269,5 @@ def _reason(error: Any) -> str:
   if error.code() == grpc.StatusCode.ABORTED:
     return f'dropped by the peer: {details}'
   if 'Connection refused' in details:
-    return 'connection lost: Connection refused, because nothing listens at that address'
+    details = 'Connection refused, because nothing listens at that address'
   return f'connection lost: {error.code().name}: {details}'

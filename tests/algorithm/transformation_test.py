@@ -239,6 +239,7 @@ def test_nnx_and_linen_train_alike():
   def linen_step(state):
     def loss(p, x):
       return jnp.mean(state.apply_fn({'params': p}, x) ** 2)
+
     return state.apply_gradients(
       grads=jax.vmap(jax.grad(loss))(state.params, x)
     )

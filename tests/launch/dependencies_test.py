@@ -39,7 +39,7 @@ class PinsTest(absltest.TestCase):
   def test_the_pins_satisfy_setup_py(self):
     setup = declared()
     texts = list(setup['install_requires'])
-    for extra in ('test', 'hf', 'ray', 'reference'):
+    for extra in ('test', 'hf', 'ray', 'reference', 'docs'):
       texts += setup['extras_require'][extra]
     for needed in map(Requirement, texts):
       self.assertIn(PINS[canonicalize_name(needed.name)], needed.specifier)

@@ -25,7 +25,9 @@ def _run(*faults):
 def test_it_delays_no_round_and_not_the_end():
   world, lines = _run(plan.Fault(40.0, plan.NO_PROGRESS, 3, 400.0))
   assert not lines('lapsed') and not lines('pace_warning')
-  assert {x['reason'] for x in lines('round_closed') if x['t_s'] > 60} == {'all_in'}
+  assert {x['reason'] for x in lines('round_closed') if x['t_s'] > 60} == {
+    'all_in'
+  }
   assert lines('finished')[0]['t_s'] - lines('draining')[0]['t_s'] < 10
   world.run(500.0)
   assert world.islands[3].stopped == 'finished'

@@ -6,6 +6,8 @@ Two islands, two fragments of 300 and 700 parameters. Steps take a second and
 
 import json
 
+import pytest
+
 PARAMETERS = 1000
 
 CONFIG = {
@@ -49,10 +51,15 @@ def merge(t_s, number, fragment, inputs, steps, drain=False):
   )  # fmt: skip
 
 
-def contributions(first, second):
+def contributions(first, second, drained=True):
   """Returns the summary's rows, given each island's merged token-parameters."""
+  # Island 1's share of tokens² / steps in each merge, and the fragment's size.
+  merges = [(0.5, 300), (0, 700), (0, 300), (0, 700)]
+  merges += [(0.25, 700), (1e4 / (1e4 + 333**2 / 4), 300)] * drained
+  weight = sum(x * size for x, size in merges) / sum(size for _, size in merges)
   return [
     {'island': k, 'token_share': x / (first + second), 'merge_share': share,
+     'weight_share': pytest.approx(weight if k else 1 - weight),
      'effective_h': h, 'limited_by': None, 'warnings': []}
     for k, x, share, h in ((0, first, 1.0, 3.5), (1, second, 0.25, 4.0))
   ]  # fmt: skip
@@ -174,9 +181,9 @@ SUMMARY = {
   'inner_steps_total': 19,  # 10 + 2 + 5 + 2
   'steps_skipped': 0,
   'tokens_trained': 1900,
-  'tokens_merged': 1469.9,  # (1,179,900 + 120,000 + 170,000) / 1000
+  'tokens_merged': 1470,  # (1,179,900 + 120,000 + 170,000) / 1000
   'tokens_lost': 410,  # 20 + 10 overwritten, 380 died with island 1
-  'tokens_pending': 20.1,
+  'tokens_pending': 20,
   'tokens_repeated': None,
   'tokens_overlap_discarded': 30,
   'merges': 6,

@@ -53,7 +53,7 @@ def tell_at_start(
     for x in asked.revised
     if given[x.path] == x.earlier
   ]
-  if is_resumed and run.checkpoint.first_hash and run.lanes > run.places:
+  if run.checkpoint.first_hash and run.lanes > run.places:
     lines.append(
       f'the run keeps its {run.lanes} data shards; islands also read those of '
       'absent islands, unless their task cannot switch shards'

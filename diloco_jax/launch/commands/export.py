@@ -35,7 +35,7 @@ from diloco_jax.telemetry import logs
 
 def export(
   workdir: locations.Location,
-  out: pathlib.Path,
+  out: str | pathlib.Path,
   dtype: str = 'float32',
   *,
   step: int | str | None = None,
@@ -57,6 +57,7 @@ def export(
     expected = f'one of {", ".join(weights.DTYPES)}'
     raise UserError([Problem('--dtype', dtype, expected, '')])
   locations.require_local(out, '--out')
+  out = pathlib.Path(out)
   workdir = reading.local(workdir, reading.MODEL, step)
   run = loading.configuration(workdir)
   task = loading.language_model(run, 'export')

@@ -29,7 +29,7 @@ def waiting_for(state: s.SyncerState) -> str:
   ]
   limits = state.settings.limits
   if state.phase == s.SEEDING:
-    return 'the initial model to be loaded'
+    return 'the initial parameters'
   if state.phase == s.RECOVERING:
     return _RECOVERY
   if state.phase == s.EXPORTING:

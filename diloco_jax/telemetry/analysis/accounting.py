@@ -140,10 +140,11 @@ def sizes_of(tape: Iterable[Row]) -> list[int]:
 
 
 def per_parameter(token_params: int | None, parameters: int) -> float | None:
-  """Returns the tokens per parameter, rounded to a whole number."""
+  """Tokens: the one division; an integer where it leaves no rest."""
   if token_params is None or not parameters:
     return None
-  return (2 * token_params + parameters) // (2 * parameters)
+  whole, rest = divmod(token_params, parameters)
+  return token_params / parameters if rest else whole
 
 
 def merged_token_params(

@@ -158,12 +158,24 @@ class Totals:
     }
     return {
       'inner_steps_total': sum({**steps, **self._steps}.values()),
-      'tokens_trained': trained,
-      'tokens_merged': accounting.per_parameter(merged, parameters),
-      'tokens_lost': lost,
-      'tokens_pending': pending,
-      'tokens_overlap_discarded': discarded,
+      'tokens_trained': trained and round(trained),
+      **_whole(
+        tokens_merged=accounting.per_parameter(merged, parameters),
+        tokens_lost=lost,
+        tokens_pending=pending,
+      ),
+      'tokens_overlap_discarded': discarded and round(discarded),
     }
+
+
+def _whole(**parts: float | None) -> dict[str, int | None]:
+  """Rounds the parts of a total so that they still add up to it."""
+  total, rounded = 0.0, dict[str, int | None].fromkeys(parts)
+  for name, x in parts.items():
+    if x is not None:
+      rounded[name] = round(total + x) - round(total)
+      total += x
+  return rounded
 
 
 def status_of(finished: Row) -> str:

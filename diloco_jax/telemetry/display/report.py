@@ -42,7 +42,9 @@ FAULT_NAMES = {
 
 def _notices(run: reader.RunFolder, summary: Mapping[str, Any]) -> str:
   # A syncer that a user starts has no process table, and needs no evaluator.
-  optional = str(RunDir().processes), str(RunDir().evaluator_metrics)
+  optional = [str(RunDir().processes), str(RunDir().evaluator_metrics)]
+  if not set(optional).issuperset(run.missing):
+    optional = []  # The folder is incomplete, so they may have been lost too.
   items = [f'{name} is missing' for name in run.missing if name not in optional]
   items += [f'not readable: {problem}' for problem in run.problems]
   items += [

@@ -40,6 +40,9 @@ TRIALS: dict[str, list[Settings]] = {
     {'outer.lr': 0.7, 'outer.momentum': 0.85},
     {'inner.muon_momentum': 0.95},
     {'inner.weight_decay': 0.025, 'inner.beta2': 0.99},
+    {'sync.overlap': 1, 'inner.muon_momentum': 0.85},
+    {'inner.lr': 0.05, 'inner.beta1': 0.8},
+    {'sync.period': 6, 'sync.fragments': 6, 'outer.momentum': 0.7},
   ],
   'data parallelism': [
     {
@@ -55,6 +58,9 @@ TRIALS: dict[str, list[Settings]] = {
     {'inner.beta2': 0.99},
     {'outer.lr': 0.7, 'outer.momentum': 0.6},
     {'outer.lr': 0.5, 'outer.momentum': 0.5},
+    {'inner.muon_momentum': 0.85},
+    {'inner.lr': 0.04, 'inner.beta1': 0.8},
+    {'inner.weight_decay': 0.15},
   ],
 }  # fmt: skip
 

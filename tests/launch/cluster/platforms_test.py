@@ -124,7 +124,7 @@ def test_idle_gpus_are_reported(machine, monkeypatch):
   machine(8)
   assert not list(accelerators.warnings(resolve(4)))
   assert '3 of the 8 GPUs' in ''.join(accelerators.warnings(resolve(5)))
-  assert '7 of the 8' in ''.join(accelerators.warnings(resolve(9, 'threads')))
+  assert not list(accelerators.warnings(resolve(9, 'threads')))
   monkeypatch.setattr(accelerators, 'CUDA_PLUGINS', ())
   assert 'install the extra `cuda`' in ''.join(
     accelerators.warnings(resolve(4))

@@ -69,7 +69,7 @@ class CauseTest(parameterized.TestCase):
     (-9, 3, 3, 'SIGKILL, by somebody'),
     (-9, None, None, 'SIGKILL, by somebody or out of memory'),
     (-11, 3, 3, 'SIGSEGV'),
-    (143, 3, 3, 'a second SIGTERM'),
+    (143, 3, 3, 'received SIGTERM'),
     (3, 3, 3, 'not finite'),
     (1, 3, 3, 'exit code 1, last'),
   )

@@ -204,7 +204,7 @@ def test_islands_compare_their_data_through_a_syncer(capsys):
     finally:
       syncers[0].stop('interrupted')
       thread.join()
-  assert "differs from the run's data, text (fingerprint aaa)" in note
+  assert "instead of the run's, text (fingerprint aaa)" in note
   assert warning == role.logs.PREFIX + note
 
 

@@ -56,8 +56,10 @@ class Counting(LanguageModelTask):
 
   def inner_optimizer(self, options):
     cycle = optax.cosine_decay_schedule(0.05, self._args['cycle'], 1e-3)
+
     def rate(step):
       return cycle(step % self._args['cycle'])
+
     return optax.multi_transform(
       {
         'c': optax.sgd(1.0),

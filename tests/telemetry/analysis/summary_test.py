@@ -73,7 +73,7 @@ class SummaryTest(parameterized.TestCase):
       'rounds_closed': {
         'all_in': 2, 'empty': 1, 'grace_over': 1, 'quorum_timeout': 1,
       },
-      'contributions': synthetic.contributions(800 * 300 + 600 * 700, 400 * 300),
+      'contributions': synthetic.contributions(800 * 300 + 600 * 700, 400 * 300, False),
       'faults': [
         {**synthetic.SUMMARY['faults'][0], 'first_merge_s': None}
       ],
@@ -145,7 +145,7 @@ class SummaryTest(parameterized.TestCase):
     ):
       summary.summarize(self.workdir)
     made = summary.summarize(self.workdir, strict=False)
-    self.assertEqual(made['tokens_overlap_discarded'], 30.001)
+    self.assertEqual(made['tokens_overlap_discarded'], 30)
 
   def test_merges_that_no_total_knows_are_an_error(self):
     tape = synthetic.tape()

@@ -16,7 +16,7 @@ from tests.telemetry import synthetic_run as synthetic
 
 PACE_SENTENCE = (
   'warning: fragments are merged every 66.1 steps instead of every 24, because'
-  ' a round takes 5.5 steps; try sync.overlap=6, or 3 steps between rounds'
+  ' a round takes 5.5 steps; try sync.overlap=6, or a sync.period of 3 times sync.fragments'
 )
 INFO = progress.RunInfo(islands=2, steps=8, period=4, preset='decoupled_diloco')
 
