@@ -204,6 +204,7 @@ class FirstReleaseTest(StoredRun, absltest.TestCase):
     # The release reported 7.25: it also counted the intervals that the killed
     # island did not train through.
     ('effective_h', 8.5),
+    ('tokens_lost', 312),  # It is rounded up, so that the parts add up.
     # It also used one median step time for all islands: goodput was 0.8981.
     ('goodput', 0.89097942),
     ('train_s', 30.61890303),

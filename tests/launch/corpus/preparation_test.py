@@ -205,7 +205,9 @@ def test_islands_compare_their_data_through_a_syncer(capsys):
       syncers[0].stop('interrupted')
       thread.join()
   assert "instead of the run's, text (fingerprint aaa)" in note
-  assert warning == role.logs.PREFIX + note
+  assert not note.startswith(role.logs.PREFIX)
+  assert warning.startswith(role.logs.PREFIX)
+  assert "differs from the run's data, text (fingerprint aaa)" in warning
 
 
 def test_an_island_shows_a_heartbeat_while_it_tokenizes():

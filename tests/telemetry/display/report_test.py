@@ -87,7 +87,7 @@ class ReportTest(parameterized.TestCase):
     )  # fmt: skip
     cells = self.cells(page)
     for key, value in synthetic.SUMMARY.items():
-      if key in ('faults', 'contributions'):
+      if key in ('faults', 'contributions', 'sites', 'site_warnings'):
         continue
       shown = cells[cells.index(key) + 1]
       if isinstance(value, dict):
