@@ -58,7 +58,7 @@ class DilocoState(NamedTuple):
   skipped: jax.Array  # [M] inner steps that were not finite.
 
 
-# The global value of a fragment, the islands' updates of it, and its state.
+# The global value of a fragment, the islands' values of it, and its state.
 _Fragment = tuple[Tensors, Tensors, FragmentState]
 
 
@@ -187,52 +187,53 @@ class _Method:
     # 1. The inner step. Updates are added, so a NaN could never be undone.
     value = {'value': extra.pop('value')} if 'value' in extra else {}
     inner_step = jax.vmap(functools.partial(self.inner.update, **extra))
-    grads, wide = island_axis.widened((grads, params))
-    updates, inner = inner_step(grads, state.inner, wide, **value)
-    takes_step = is_active & island_axis.are_finite((grads, updates))
-    inner = island_axis.where(takes_step, inner, state.inner)
-    updates, work = island_axis.where(takes_step, (updates, work))
-
-    theta, local, updates = map(
-      island_axis.named, (state.global_params, params, updates)
+    grads, before = island_axis.widened((grads, params))
+    updates, inner = inner_step(grads, state.inner, before, **value)
+    local = optax.apply_updates(before, updates)
+    takes_step = is_active & island_axis.are_finite((grads, local))
+    local, inner = island_axis.where(
+      takes_step, (local, inner), (before, state.inner)
     )
+    work = island_axis.where(takes_step, work)
+
+    theta, local = map(island_axis.named, (state.global_params, local))
     layout, states = self._partition(theta), []
     for p, old in enumerate(state.fragments):
-      own, change = (island_axis.take(layout, y, p) for y in (local, updates))
-      x = layout.take(theta, p), change, old._replace(work=old.work + work)
+      x = layout.take(theta, p), island_axis.take(layout, local, p)
+      x = *x, old._replace(work=old.work + work)
       if self.overlap:
         arrives = (old.arrival == step) | (drain & (old.arrival > 0))
-        adopt = functools.partial(self._adopt, own)
-        x = jax.lax.cond(arrives, adopt, lambda x: x, x)
+        x = jax.lax.cond(arrives, self._adopt, lambda x: x, x)
       # The fragments take turns, and a round without weight changes nothing.
       offset = (p + 1) * self.period // self.fragments
       is_due = drain | ((step - offset) % self.period == 0)
       has_work = jnp.any(is_present & (x[2].work[:, 0] > 0))
+      like = island_axis.take(layout, island_axis.named(params), p)
       merge = functools.partial(
-        self._merge, layout, own, is_present, is_masked, step
+        self._merge, layout, like, is_present, is_masked, step
       )
       x = jax.lax.cond(is_due & has_work, merge, lambda x: x, x)
       theta = layout.put(theta, p, x[0])
-      updates = island_axis.put(layout, updates, p, x[1])
+      local = island_axis.put(layout, local, p, x[1])
       states.append(x[2])
     theta = island_axis.unnamed(theta, state.global_params)
     skipped = state.skipped + (is_active & ~takes_step)
     state = DilocoState(step, theta, inner, tuple(states), skipped)
-    return island_axis.unnamed(updates, params), state
+    return optax.tree.sub(island_axis.unnamed(local, params), before), state
 
   def _merge(
     self,
     layout: fragments_lib.Partition,
-    local: Tensors,
+    like: Tensors,
     present: jax.Array,
     is_masked: bool,
     step: jax.Array,
     fragment: _Fragment,
   ) -> _Fragment:
-    theta, updates, state = fragment
+    theta, local, state = fragment
     # 2. Δ_m = Θ - θ_m, where Θ is rounded as the islands have received it.
-    anchor = island_axis.widened(adopt_lib.adopt_overwrite(local, theta))
-    deltas = {k: anchor[k][None] - (local[k] + updates[k]) for k in theta}
+    anchor = island_axis.widened(adopt_lib.adopt_overwrite(like, theta))
+    deltas = {k: anchor[k][None] - local[k] for k in theta}
     deltas = jax.vmap(
       lambda x: compress.decode(compress.encode(x, self.upload))
     )(deltas)
@@ -259,22 +260,18 @@ class _Method:
         shift={k: (theta[k] - anchor[k])[None] + deltas[k] for k in theta}
       )
     if not self.overlap:
-      _, updates, state = self._adopt(local, (theta, updates, state))
+      _, local, state = self._adopt((theta, local, state))
       state = state._replace(shift={})
-    return theta, updates, state
+    return theta, local, state
 
-  def _adopt(self, local: Tensors, fragment: _Fragment) -> _Fragment:
-    theta, updates, state = fragment
+  def _adopt(self, fragment: _Fragment) -> _Fragment:
+    theta, local, state = fragment
     if self.adopt == 'rebase':
       # 6. θ_m ← Θ' + (θ_m - Θ) + Δ_m keeps every step that Θ' does not contain.
-      updates = optax.tree.add(updates, state.shift)
+      local = optax.tree.add(local, state.shift)
     else:
       # 6. θ_m ← α θ_m + (1 - α) Θ'. Overwriting has α = 0, and loses those steps.
-      blend = functools.partial(
-        adopt_lib.adopt_blend, theta=theta, alpha=self.alpha
-      )
-      updates = optax.tree.sub(
-        jax.vmap(blend)(optax.tree.add(local, updates)), local
-      )
+      blend = jax.vmap(adopt_lib.adopt_blend, (0, None, None))
+      local = blend(local, theta, self.alpha)
       state = state._replace(work=state.work * (self.adopt == 'blend'))
-    return theta, updates, state._replace(arrival=jnp.int32(0))
+    return theta, local, state._replace(arrival=jnp.int32(0))

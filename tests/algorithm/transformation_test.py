@@ -153,6 +153,15 @@ def test_a_step_that_is_not_finite_is_skipped_and_counted():
   )
 
 
+def test_an_update_that_is_not_finite_is_skipped_despite_finite_gradients():
+  inverse = optax.stateless(lambda grads, _: -1 / grads)
+  tx = A.diloco(optax.chain(optax.trace(0.5), inverse), optax.sgd(1.0), 1)
+  params, grads = jnp.ones(2), jnp.array([0.0, 2.0])
+  updates, state = tx.update(grads, tx.init(params), params)
+  assert state.skipped.tolist() == [1, 0]
+  assert optax.apply_updates(params, updates).tolist() == [0.5, 0.5]
+
+
 @pytest.mark.parametrize(
   'inner',
   [optax.contrib.muon(0.02), optax.contrib.schedule_free_adamw(0.05, 2)],
