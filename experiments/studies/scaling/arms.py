@@ -1,4 +1,4 @@
-"""The parity study's best recipe with 16 islands, and with a larger model."""
+"""The parity study's best recipe with a larger model."""
 
 ADAMW = {'preset': 'data_parallel'}
 MUON = {
@@ -27,8 +27,5 @@ def get_arms() -> dict[str, dict[str, object]]:
     '1 M, data parallelism, AdamW': ADAMW | LARGE | {'inner.lr': 0.006},
     '1 M, data parallelism, Muon': (
       ADAMW | MUON | LARGE | {'inner.muon_lr': 0.028, 'inner.lr': 0.012}
-    ),
-    '0.13 M, Muon, 16 islands': (
-      ISLANDS | {'islands': 16, 'data.batch': 2, 'steps': 1500}
     ),
   }
