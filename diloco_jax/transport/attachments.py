@@ -112,36 +112,27 @@ class Sender(base.Wrapper):
         lambda: not (self._pending and self._is_up), timeout_s
       )
 
-  def send(
-    self,
-    peer: str,
-    message: m.Message,
-    payload: base.Payload | None = None,
-    priority: int = 0,
-  ) -> bool:
-    return self._inner.send(peer, message, payload, priority)
+  def _on_receive(self, item: base.Incoming) -> base.Incoming | None:
+    match item:
+      case base.Delivery(message=m.Receipt(number, answer)):
+        self._on_receipt(number, answer)
+        return None
+      case base.PeerDown(base.SYNCER):
+        with self._changed:
+          self._is_up = False
+          self._changed.notify_all()
+      case base.PeerUp(base.SYNCER):
+        with self._changed:
+          self._is_up = True
+          for message, payload, _ in self._pending.values():
+            self.send(base.SYNCER, message, payload, 1)
+    return item
 
-  def receive(self, timeout_s: float | None) -> list[base.Incoming]:
-    items, passed = self._inner.receive(timeout_s), []
+  def _on_receipt(self, number: int, answer: str) -> None:
     with self._changed:
-      for item in items:
-        match item:
-          case base.Delivery(message=m.Receipt(number, answer)):
-            if pending := self._pending.pop(number, None):
-              pending[2].set_result(answer)
-            if (
-              pending
-              and pending[1].kind != SITE
-              and answer not in ('', SEND_VALUES, ASK_AGAIN)
-            ):
-              logging.warning('the syncer answers: %r', answer[:500])
-            continue
-          case base.PeerDown(base.SYNCER):
-            self._is_up = False
-          case base.PeerUp(base.SYNCER):
-            self._is_up = True
-            for message, payload, _ in self._pending.values():
-              self.send(base.SYNCER, message, payload, 1)
-        passed.append(item)
+      if pending := self._pending.pop(number, None):
+        _, payload, future = pending
+        future.set_result(answer)
+        if payload.kind != SITE and answer not in ('', SEND_VALUES, ASK_AGAIN):
+          logging.warning('the syncer answers: %r', answer[:500])
       self._changed.notify_all()
-    return passed

@@ -260,10 +260,32 @@ class Receiver:
 
 
 class Wrapper:
-  """An endpoint that passes to another whatever a subclass does not change."""
+  """An endpoint that shows another one's messages to a subclass's two handlers."""
 
   def __init__(self, inner: Endpoint) -> None:
     self._inner = inner
+
+  def _on_receive(self, item: Incoming) -> Incoming | None:
+    """Returns what the receiver gets in place of an item, or None to consume it."""
+    return item
+
+  def _on_send(self, peer: str, message: m.Message) -> m.Message:
+    """Returns what is sent in place of a message."""
+    return message
+
+  def receive(self, timeout_s: float | None) -> list[Incoming]:
+    items = map(self._on_receive, self._inner.receive(timeout_s))
+    return [x for x in items if x is not None]
+
+  def send(
+    self,
+    peer: str,
+    message: m.Message,
+    payload: Payload | None = None,
+    priority: int = 0,
+  ) -> bool:
+    message = self._on_send(peer, message)
+    return self._inner.send(peer, message, payload, priority)
 
   @property
   def trouble(self) -> str:

@@ -86,30 +86,20 @@ class AnsweringEndpoint(transport.Wrapper):
     self._workdir = workdir
     self._answers: dict[str, Fingerprint] = {}  # By connected peer.
 
-  def receive(self, timeout_s: float | None) -> list[transport.Incoming]:
-    items = self._inner.receive(timeout_s)
-    for item in items:
-      if isinstance(item, transport.PeerDown):
-        self._answers.pop(item.peer, None)
-      elif isinstance(item, transport.Delivery) and isinstance(
-        item.message, m.AskConfig
-      ):
-        offered = Fingerprint.parse(dict(item.message.given).get(KEY, ''))
+  def _on_receive(self, item: transport.Incoming) -> transport.Incoming:
+    match item:
+      case transport.PeerDown(peer):
+        self._answers.pop(peer, None)
+      case transport.Delivery(peer, m.AskConfig(given=given)):
+        offered = Fingerprint.parse(dict(given).get(KEY, ''))
         if offered and (recorded := of_run(self._workdir, offered)):
-          self._answers[item.peer] = recorded
+          self._answers[peer] = recorded
           compare('a joining island', offered, recorded)
-    return items
+    return item
 
-  def send(
-    self,
-    peer: str,
-    message: m.Message,
-    payload: transport.Payload | None = None,
-    priority: int = 0,
-  ) -> bool:
-    if isinstance(message, m.RunConfig) and (
-      recorded := self._answers.pop(peer, None)
-    ):
-      tree = json.loads(message.config_json) | {KEY: recorded.to_json()}
-      message = dataclasses.replace(message, config_json=json.dumps(tree))
-    return self._inner.send(peer, message, payload, priority)
+  def _on_send(self, peer: str, message: m.Message) -> m.Message:
+    if isinstance(message, m.RunConfig) and peer in self._answers:
+      tree = json.loads(message.config_json)
+      tree[KEY] = self._answers.pop(peer).to_json()
+      return dataclasses.replace(message, config_json=json.dumps(tree))
+    return message

@@ -93,41 +93,26 @@ class Collector(transport.Wrapper):
     self._on_line = on_line
     # The connection that evaluates for each site, or for the run under ''.
     self._chosen: dict[str, str] = {}
-    self._finished: set[str] = (
-      set()
-    )  # Sites that have evaluated the final model.
-    self._losses: dict[
-      str, float
-    ] = {}  # Since the best model was last decided.
+    # The sites that have evaluated the final model.
+    self._finished: set[str] = set()
+    # The losses that have arrived since the best model was last decided.
+    self._losses: dict[str, float] = {}
     self._step = 0  # Of the newest of those.
     self._sites = sites.read(workdir)
     self._candidates: dict[str, _Candidate] = {}  # At most one, by its sender.
     self._metrics: dict[str, MetricsWriter] = {}
     self._pool = futures.ThreadPoolExecutor(1, 'attachments')
 
-  def send(
-    self,
-    peer: str,
-    message: m.Message,
-    payload: transport.Payload | None = None,
-    priority: int = 0,
-  ) -> bool:
-    return self._inner.send(peer, message, payload, priority)
-
-  def receive(self, timeout_s: float | None) -> list[transport.Incoming]:
-    passed: list[transport.Incoming] = []
-    for item in self._inner.receive(timeout_s):
-      match item:
-        case transport.Delivery(
-          peer, m.Attachment() as x, transport.Payload() as payload
-        ):
-          self._pool.submit(self._answer, peer, x, payload)
-        case transport.PeerDown(peer):
-          self._pool.submit(self._forget, peer)
-          passed.append(item)
-        case _:
-          passed.append(item)
-    return passed
+  def _on_receive(self, item: transport.Incoming) -> transport.Incoming | None:
+    match item:
+      case transport.Delivery(
+        peer, m.Attachment() as x, transport.Payload() as payload
+      ):
+        self._pool.submit(self._answer, peer, x, payload)
+        return None
+      case transport.PeerDown(peer):
+        self._pool.submit(self._forget, peer)
+    return item
 
   def _forget(self, peer: str) -> None:
     self._chosen = {

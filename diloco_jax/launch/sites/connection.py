@@ -25,7 +25,7 @@ class Complete(transport.Wrapper):
     self._step_s = 0.0
 
   def receive(self, timeout_s: float | None) -> list[transport.Incoming]:
-    items = [x for x in self._inner.receive(timeout_s) if self._passes(x)]
+    items = super().receive(timeout_s)
     for peer, (item, ending) in list(self._endings.items()):
       pairs = zip(self._held[peer], ending.versions, strict=False)
       missing = sum(held < final for held, final in pairs)
@@ -46,29 +46,23 @@ class Complete(transport.Wrapper):
       self._moved = count, time.monotonic()
     return time.monotonic() - self._moved[1] < FINAL_IDLE_S + 2 * self._step_s
 
-  def _passes(self, item: transport.Incoming) -> bool:
+  def _on_receive(self, item: transport.Incoming) -> transport.Incoming | None:
     if isinstance(item, transport.Delivery) and isinstance(
       item.message, m.Finished
     ):
       waits = self._keeps_model and item.message.reason in tape_reader.DONE
       if waits and item.peer in self._held:
         self._endings[item.peer] = item, item.message
-        return False
-    return True
+        return None
+    return item
 
-  def send(
-    self,
-    peer: str,
-    message: m.Message,
-    payload: transport.Payload | None = None,
-    priority: int = 0,
-  ) -> bool:
+  def _on_send(self, peer: str, message: m.Message) -> m.Message:
     if isinstance(message, m.Report) and message.island >= 0:
       self._held[peer] = message.versions
       self._step_s = message.step_time_s or self._step_s
       if self._endings:
         self.wake()
-    return self._inner.send(peer, message, payload, priority)
+    return message
 
 
 class Watched(Complete):
@@ -97,10 +91,10 @@ class Watched(Complete):
     self._is_over = False
     self._shown = (-math.inf, 0)  # When progress was shown, and its tokens.
 
-  def _passes(self, item: transport.Incoming) -> bool:
+  def _on_receive(self, item: transport.Incoming) -> transport.Incoming | None:
     if isinstance(item, transport.TokenRefused) and self._on_refused:
       self._on_refused()
-      return False
+      return None
     if isinstance(item, transport.PeerDown) and not self._is_over:
       self._lost_at[item.peer] = time.monotonic()
       logs.remark(
@@ -114,22 +108,16 @@ class Watched(Complete):
       self._global_step = getattr(message, 'global_step', self._global_step)
       self._steps = getattr(message, 'steps', self._steps)
       self._is_over |= isinstance(message, m.Finished)
-    return super()._passes(item)
+    return super()._on_receive(item)
 
-  def send(
-    self,
-    peer: str,
-    message: m.Message,
-    payload: transport.Payload | None = None,
-    priority: int = 0,
-  ) -> bool:
+  def _on_send(self, peer: str, message: m.Message) -> m.Message:
     if (
       isinstance(message, m.Report)
       and message.loss is not None
       and not self._endings
     ):
       self._show(message)
-    return super().send(peer, message, payload, priority)
+    return super()._on_send(peer, message)
 
   def _show(self, report: m.Report) -> None:
     now, (then, tokens) = time.monotonic(), self._shown

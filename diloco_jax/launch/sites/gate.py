@@ -30,6 +30,7 @@ class Gate(transport.Wrapper):
     self._clock = clock
     self._supplier = supplies.Supplier(RunDir(workdir).provenance)
     self._evaluators: dict[int, int | None] = {}  # The holder of each.
+    self._given: set[int] = set()  # Islands that the state does not show yet.
     self._metrics: dict[int, reported_metrics.ReportedMetrics] = {}
 
   def open(self, state: Callable[[], s.SyncerState]) -> None:
@@ -38,19 +39,19 @@ class Gate(transport.Wrapper):
     self._lost = restoring.LostMerges(state())
 
   def receive(self, timeout_s: float | None) -> list[transport.Incoming]:
-    passed: list[transport.Incoming] = []
-    given: set[int] = set()  # Islands that the state does not show yet.
-    for item in self._inner.receive(timeout_s):
-      if not isinstance(item, transport.Delivery):
-        passed.append(item)
-      elif isinstance(item.message, m.Hello):
-        if hello := self._placed(item.peer, item.message, given):
-          given.add(hello.island)
-          self._lost.on_versions(hello.versions)
-          passed.append(item._replace(message=hello))
-      elif self._passes(item.peer, item.message):
-        passed.append(item)
-    return passed
+    self._given.clear()
+    return super().receive(timeout_s)
+
+  def _on_receive(self, item: transport.Incoming) -> transport.Incoming | None:
+    if not isinstance(item, transport.Delivery):
+      return item
+    if not isinstance(item.message, m.Hello):
+      return item if self._passes(item.peer, item.message) else None
+    if (hello := self._placed(item.peer, item.message)) is None:
+      return None
+    self._given.add(hello.island)
+    self._lost.on_versions(hello.versions)
+    return item._replace(message=hello)
 
   def _passes(self, peer: str, message: m.Message) -> bool:
     if isinstance(message, m.AskConfig):
@@ -75,9 +76,7 @@ class Gate(transport.Wrapper):
       return False
     return True
 
-  def _placed(
-    self, peer: str, hello: m.Hello, given: set[int]
-  ) -> m.Hello | None:
+  def _placed(self, peer: str, hello: m.Hello) -> m.Hello | None:
     """Returns the request with the island that its sender may have."""
     if hello.role != m.ISLAND:
       return hello
@@ -90,7 +89,7 @@ class Gate(transport.Wrapper):
     is_known = any(x.nonce == hello.nonce for x in state.islands.values())
     if hello.island >= 0 or not invited or is_known:
       return hello
-    if given:
+    if self._given:
       return None  # It asks again.
     for k in range(state.settings.lanes):
       known = state.islands.get(k)
@@ -110,20 +109,14 @@ class Gate(transport.Wrapper):
         self._metrics[k] = reported_metrics.ReportedMetrics(self._workdir, k)
       self._metrics[k].add(self._clock.now(), report)
 
-  def send(
-    self,
-    peer: str,
-    message: m.Message,
-    payload: transport.Payload | None = None,
-    priority: int = 0,
-  ) -> bool:
+  def _on_send(self, peer: str, message: m.Message) -> m.Message:
     if isinstance(message, m.Welcome) and message.island < 0:
       self._evaluators[message.island] = grpc_server.holder_of(peer)
     elif isinstance(message, m.RunConfig):
       message = dataclasses.replace(
         message, config_json=versions.named(message.config_json)
       )
-    return self._inner.send(peer, message, payload, priority)
+    return message
 
   def close(self) -> None:
     while self._metrics:
