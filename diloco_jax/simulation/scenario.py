@@ -112,7 +112,8 @@ def from_json(text: str) -> Scenario:
   settings = dict(plain['settings'])
   settings['sizes'] = tuple(settings['sizes'])
   compute = dict(plain['compute'])
-  compute['speeds'] = tuple(compute.get('speeds', ()))
+  for name in ('speeds', 'loss_slopes'):
+    compute[name] = tuple(compute.get(name, ()))
   network = dict(plain['network'])
   network['links'] = tuple(LinkSpeed(*x) for x in network.get('links', ()))
   return Scenario(

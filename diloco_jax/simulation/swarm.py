@@ -27,6 +27,7 @@ from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 
 FAULT_FREE = 0.03  # share of the seeds
+DEFAULT_RULES = 0.5  # This share of the seeds always gets the default rules.
 EVENTS_MIN = 3000  # of a run, so that there is something to check
 MERGES_MIN = 5  # of every fragment
 FAULTS_MIN = 5  # unless it is drawn without any
@@ -52,7 +53,8 @@ def draw(seed: int, length: int = 1) -> Scenario:
     length: so many times the steps and the faults.
   """
   rng = random.Random(f'swarm/{seed}')
-  settings = _settings(rng, length)
+  is_default = random.Random(f'default/{seed}').random() < DEFAULT_RULES
+  settings = _settings(rng, length, is_default)
   compute = ComputeSettings(
     step_cv=rng.choice([0.0, 0.1, 0.3]),
     speeds=tuple(
@@ -87,13 +89,24 @@ def draw(seed: int, length: int = 1) -> Scenario:
   )  # fmt: skip
   scenario = _with_wrong_fragments(_with_adaptive_settings(scenario))
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
-  return _with_sites(_with_pooling(_with_preparation(scenario)))
+  scenario = _with_pooling(_with_preparation(scenario), is_default)
+  return _with_losses(_with_sites(scenario, is_default))
 
 
-def _with_sites(scenario: Scenario) -> Scenario:
+def _with_losses(scenario: Scenario) -> Scenario:
+  """Lets islands report losses that fall, stay or rise, which only warrant warnings."""
+  if scenario.settings.revision < settings_lib.SITES:
+    return scenario
+  rng = random.Random(f'losses/{scenario.seed}')
+  slopes = rng.choices([-1.0, -1.0, -0.2, 0.0, 0.5], k=scenario.settings.lanes)
+  compute = dataclasses.replace(scenario.compute, loss_slopes=tuple(slopes))
+  return dataclasses.replace(scenario, compute=compute)
+
+
+def _with_sites(scenario: Scenario, always: bool) -> Scenario:
   """For most seeds, uses revision 3 with shared, private or mixed data."""
   rng = random.Random(f'sites/{scenario.seed}')
-  if rng.random() < 0.25:
+  if rng.random() < 0.25 and not always:
     return scenario
   settings = dataclasses.replace(scenario.settings, revision=settings_lib.SITES)
   if not scenario.borrows:
@@ -116,10 +129,12 @@ def _with_sites(scenario: Scenario) -> Scenario:
   )
 
 
-def _with_pooling(scenario: Scenario) -> Scenario:
-  """For half of the free-running seeds, pools slow chips and slow links."""
+def _with_pooling(scenario: Scenario, always: bool) -> Scenario:
+  """For most free-running seeds, pools slow chips and slow links."""
   rng = random.Random(f'pooling/{scenario.seed}')
-  if scenario.settings.mode != settings_lib.FREE or rng.random() < 0.5:
+  if scenario.settings.mode != settings_lib.FREE or (
+    rng.random() < 0.5 and not always
+  ):
     return scenario
   settings = dataclasses.replace(
     scenario.settings,
@@ -233,7 +248,7 @@ def _with_adaptive_settings(scenario: Scenario) -> Scenario:
   return dataclasses.replace(scenario, settings=settings, compute=compute)
 
 
-def _settings(rng: random.Random, length: int) -> Settings:
+def _settings(rng: random.Random, length: int, is_free: bool) -> Settings:
   islands = rng.choice([1, 2, 2, 3, 3, 4, 4, 5, 6, 8, 12, 16])
   # Large runs have few fragments and short periods: no seed takes very long.
   fragments = rng.choice(
@@ -248,6 +263,7 @@ def _settings(rng: random.Random, length: int) -> Settings:
   mode = rng.choice(
     [settings_lib.FREE] * 3 + [settings_lib.LOCK_STEP, settings_lib.EACH]
   )
+  mode = settings_lib.FREE if is_free else mode
   overlap = rng.randrange(0, min(4, period))
   if mode == settings_lib.FREE:
     overlap = rng.choice([0, 1, 2, 3, period])

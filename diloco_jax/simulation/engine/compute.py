@@ -20,6 +20,8 @@ class ComputeSettings:
   ahead: int = 0
   one_worker: bool = False  # An island encodes and stages one at a time.
   prepare_s: float = 0.0  # A restarted island compiles while it downloads.
+  # Without arrays, an island's loss is its step to this power, if it has one.
+  loss_slopes: tuple[float, ...] = ()
 
   def speed(self, index: int) -> float:
     return self.speeds[index] if index < len(self.speeds) else 1.0

@@ -5,6 +5,7 @@ two classes answer with small tuples: a value is known by its digest.
 """
 
 from collections.abc import Sequence
+import math
 from typing import Any, NamedTuple, Protocol
 
 from diloco_jax.protocol import actions as a
@@ -92,7 +93,13 @@ class TimingIsland:
   TOKENS = 100  # in a batch
   batch = 4
 
-  def __init__(self, fragments: int, saved: list[str] | None):
+  def __init__(
+    self,
+    fragments: int,
+    saved: list[str] | None,
+    loss_slope: float | None = None,
+  ):
+    self._slope = loss_slope
     self._digests = list(saved) if saved else [''] * fragments
     self._staged: dict[tuple[int, m.Version], str] = {}
 
@@ -106,7 +113,9 @@ class TimingIsland:
     pass
 
   def step(self, step: int) -> tuple[int, float | None]:
-    return self.TOKENS, None
+    return self.TOKENS, None if self._slope is None else math.pow(
+      step, self._slope
+    )
 
   def capture(self, fragment: int, capture: m.CaptureId) -> None:
     pass

@@ -43,14 +43,15 @@ class Contents(Protocol):
 class Timing:
   """Handles only."""
 
-  def __init__(self, fragments: int):
-    self._fragments = fragments
+  def __init__(self, fragments: int, loss_slopes: tuple[float, ...] = ()):
+    self._fragments, self._slopes = fragments, dict(enumerate(loss_slopes))
 
   def island(
     self, index: int, saved: Any | None
   ) -> symbolic_backend.IslandContents:
-    del index
-    return symbolic_backend.TimingIsland(self._fragments, saved)
+    return symbolic_backend.TimingIsland(
+      self._fragments, saved, self._slopes.get(index)
+    )
 
   def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents:
     return symbolic_backend.TimingSyncer(self._fragments, saved)
@@ -74,7 +75,9 @@ class World:
     self.kernel = Kernel(scenario.seed)
     self._rng = self.kernel.stream('delays')
     self._on_fault = on_fault
-    self._contents = contents or Timing(scenario.settings.fragments)
+    self._contents = contents or Timing(
+      scenario.settings.fragments, scenario.compute.loss_slopes
+    )
     self.network = Network(
       scenario.network, self.kernel, scenario.settings.sizes, self.fault
     )
