@@ -19,6 +19,7 @@ from unittest import mock
 
 from absl.testing import absltest
 import numpy as np
+import pytest
 
 import diloco_jax
 from diloco_jax import algorithm
@@ -147,6 +148,7 @@ class EntriesTest(absltest.TestCase):
 
 
 class NamesTest(absltest.TestCase):
+  @pytest.mark.integration
   def test_a_plain_import_is_lazy_and_lists_the_names(self):
     code = (
       'import sys, diloco_jax as d;'
@@ -220,6 +222,7 @@ class ExamplesTest(absltest.TestCase):
         found.append(name)
     return found
 
+  @pytest.mark.integration
   def test_the_docstrings(self):
     objects = {x: getattr(p, x) for p in PACKAGES.values() for x in p.__all__}
     del objects['connect']  # It needs a syncer.

@@ -10,6 +10,7 @@ from unittest import mock
 from absl.testing import absltest
 import jax
 import numpy as np
+import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.launch import assembly
@@ -19,6 +20,8 @@ from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import results
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc
+
+pytestmark = pytest.mark.integration
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 FOLDER = ROOT / 'experiments' / 'bring_your_own'

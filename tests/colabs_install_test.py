@@ -13,10 +13,11 @@ import venv
 from packaging.requirements import Requirement
 import pytest
 
+import diloco_jax
 from tests.launch import dependencies_test
 
 ROOT = pathlib.Path(__file__).parents[1]
-WHEEL = 'diloco_jax-0.3.0-py3-none-any.whl'
+WHEEL = f'diloco_jax-{diloco_jax.__version__}-py3-none-any.whl'
 # Records its arguments, installs diloco_jax and upgrades a package `old`.
 PIP = """
 import json, os, pathlib, sys

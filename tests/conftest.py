@@ -70,25 +70,32 @@ flags.FLAGS.mark_as_parsed()
 gc.set_threshold(20_000, 20, 20)
 
 
+def _names_no_files(config):
+  return config.args_source is config.ArgsSource.TESTPATHS
+
+
 def pytest_xdist_auto_num_workers(config):
-  """Only the whole default suite is spread over the cores.
+  """Only a whole tier without slow tests is spread over the cores.
 
   Slow tests use and time the whole machine, those of an accelerator own it,
   and whoever names files wants to see their output.
   """
-  default = (
-    config.args_source is config.ArgsSource.TESTPATHS
-    and config.option.markexpr == 'not slow'
-  )
-  return min(cgroups.cores(), WORKERS_MAX) if default else 0
+  is_tier = _names_no_files(config) and 'not slow' in config.option.markexpr
+  return min(cgroups.cores(), WORKERS_MAX) if is_tier else 0
 
 
 def pytest_collection_modifyitems(config, items):
-  """Extended tests run only if the marker expression names them."""
-  if 'extended' not in config.option.markexpr:
-    extended = [x for x in items if x.get_closest_marker('extended')]
-    config.hook.pytest_deselected(items=extended)
-    items[:] = [x for x in items if not x.get_closest_marker('extended')]
+  """Leaves out the tiers that the command has not asked for."""
+  left_out = set() if 'extended' in config.option.markexpr else {'extended'}
+  is_plain = config.option.markexpr == 'not slow' and not config.option.keyword
+  if is_plain and _names_no_files(config):
+    left_out.add('integration')
+  kept, deselected = [], []
+  for item in items:
+    is_wanted = left_out.isdisjoint(x.name for x in item.iter_markers())
+    (kept if is_wanted else deselected).append(item)
+  config.hook.pytest_deselected(items=deselected)
+  items[:] = kept
 
 
 def pytest_collection_finish():

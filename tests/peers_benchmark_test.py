@@ -88,16 +88,10 @@ class StatisticsTest(parameterized.TestCase):
     )
 
   @parameterized.parameters(
-    ((1, 2), 1.0, 'win'),
-    ((1, 10), 1.0, 'tie'),
-    ((19, 30), 1.0, 'tie'),
-    ((21, 30), 1.0, 'loss'),
-    ((0.1, 0.9), 0.1, 'win'),
-    ((1.5, 3), 0.1, 'tie'),
-    ((2.1, 3), 0.1, 'loss'),
+    ((1, 2), 'win'), ((1, 10), 'tie'), ((19, 30), 'tie'), ((21, 30), 'loss')
   )
-  def test_overlapping_intervals_are_a_tie(self, ours, factor, want):
-    got = analysis.verdict(interval(*ours), interval(10, 20), factor)
+  def test_overlapping_intervals_are_a_tie(self, ours, want):
+    got = analysis.verdict(interval(*ours), interval(10, 20))
     self.assertEqual(got, want)
 
   def test_the_metrics_of_a_trial(self):
@@ -160,7 +154,7 @@ class TrialTest(absltest.TestCase):
 
 
 class ReportTest(absltest.TestCase):
-  def test_the_tables_show_losses_failures_and_missed_targets(self):
+  def test_the_tables_show_losses_and_failures(self):
     text = report.tables(
       [
         result('diloco_jax', stall_s=interval(1, 1), rejoin_s=interval(7, 9)),
@@ -176,8 +170,6 @@ class ReportTest(absltest.TestCase):
       text,
     )
     self.assertIn('5.00 ± 1.00 (win)', text)
-    self.assertIn('≤ 1× | DDP, shortest timeouts | 2× (missed) |', text)
-    self.assertIn('≤ 0.15× | torchft, shortest timeouts | no result |', text)
     self.assertIn('| ddp, fp16 | 1M | no result | 3.00 ± 1.00 |', text)
     self.assertIn('failed: hung', text)
 

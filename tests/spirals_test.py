@@ -24,6 +24,8 @@ from tests.launch.cluster import ray_cluster_test
 from tests.launch.cluster.multihost_test import wait_until
 from tests.launch.commands import train_test
 
+pytestmark = pytest.mark.integration
+
 FILES = sorted(train_test.ROOT.glob('experiments/bring_your_own/spirals*.py'))
 STILL = 'import optax\n\ndef rule(options):\n  return optax.set_to_zero()\n'
 DIVERGING = """

@@ -48,6 +48,7 @@ def test_outer_steps_follow_the_equations():
       np.testing.assert_allclose(theta[name], wanted[name], atol=1e-4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('side_max', [0, 1000], ids=['iteration', 'svd'])
 @pytest.mark.parametrize('shape', [(48, 48), (200, 40), (1, 7)])
 def test_both_methods_at_any_scale(monkeypatch, side_max, shape):

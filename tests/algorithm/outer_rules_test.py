@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import outer
@@ -113,6 +114,7 @@ class EveryRuleTest(parameterized.TestCase):
   """What the syncer relies on, whatever the rule."""
 
   @parameterized.product(rule=list(outer.RULES), restart=[0, 2])
+  @pytest.mark.integration
   def test_contract(self, rule, restart):
     options = A.OuterOptions(
       rule=rule, lr=0.1, momentum=0.5, restart_every=restart

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.protocol import actions as a
@@ -63,6 +64,7 @@ class OuterStateTest(parameterized.TestCase):
     ('random', optax.chain(optax.add_noise(0.0, 0.5, key=0), optax.sgd(SCHEDULE))),
     ('by_hand', by_hand()),
   )  # fmt: skip
+  @pytest.mark.integration
   def test_the_schedule_continues_after_any_recovery(self, tx):
     store = make_store(tx)
     lengths = [step(store)]

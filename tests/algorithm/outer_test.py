@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 from diloco_jax import algorithm as A
 
@@ -73,6 +74,7 @@ class OuterOptimizerTest(parameterized.TestCase):
 
 class MergeTest(parameterized.TestCase):
   @parameterized.product(m=[1, 3, 8], rule=['rda', 'mean'], momentum=[0, 0.5])
+  @pytest.mark.integration
   def test_equals_the_oracle_over_rounds(self, m, rule, momentum):
     rng = np.random.default_rng(m)
     tx = A.outer_optimizer(0.8, momentum)
@@ -166,6 +168,7 @@ class MergeTest(parameterized.TestCase):
     self.assertEqual(merge._cache_size(), 2)
 
   @parameterized.parameters('rda', 'mean')
+  @pytest.mark.integration
   def test_absent_contributions_change_nothing(self, rule):
     rng = np.random.default_rng(0)
     tx = A.outer_optimizer(1.0, 0.5)

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax import algorithm as A
 
@@ -66,6 +67,7 @@ class MeansTest(parameterized.TestCase):
   @parameterized.product(
     m=[1, 2, 8], weights=['equal', 'unequal', 'one absent'], seed=[0, 1]
   )
+  @pytest.mark.integration
   def test_equals_the_oracle_tensor_by_tensor(self, m, weights, seed):
     deltas = random_deltas(m, seed)
     # Tensors of different size must not share a norm.

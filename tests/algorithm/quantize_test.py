@@ -10,6 +10,7 @@ from hypothesis.extra import numpy as st_np
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax import algorithm as A
 
@@ -49,6 +50,7 @@ def largest(value):
 
 class ErrorTest(parameterized.TestCase):
   @parameterized.parameters(*TOPS)
+  @pytest.mark.integration
   def test_integers_are_off_by_half_a_level(self, codec):
     @settings
     @hypothesis.given(tensors())
@@ -60,6 +62,7 @@ class ErrorTest(parameterized.TestCase):
 
     check()
 
+  @pytest.mark.integration
   def test_e3m0_is_off_by_a_third_or_half_of_the_smallest(self):
     @settings
     @hypothesis.given(tensors())
@@ -125,6 +128,7 @@ class ErrorTest(parameterized.TestCase):
 
 class BytesTest(parameterized.TestCase):
   @parameterized.product(codec=list(BITS), size=SIZES)
+  @pytest.mark.integration
   def test_packed_without_a_gap(self, codec, size):
     tree = {'x': np.ones(size, np.float32)}
     encoded = A.encode(tree, codec)

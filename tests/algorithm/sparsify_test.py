@@ -32,12 +32,14 @@ def normal(*shape):
   return np.asarray(np.random.default_rng(0).normal(size=shape), np.float32)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('k', [1, 32, 240, 4096])
 def test_it_equals_the_equations(k):
   x = normal(128, 192) ** 3
   np.testing.assert_allclose(round_trip(x, k), reference(x, k), atol=1e-4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   ('shape', 'count'),
   [((), 1), ((0, 4), 0), ((64,), 2), ((67, 3), 6), ((2, 64, 64), 256)],

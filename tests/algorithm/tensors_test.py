@@ -71,6 +71,7 @@ def test_layouts_are_inferred(name):
   }
 
 
+@pytest.mark.integration
 def test_an_override_reaches_all_three():
   w = np.random.default_rng(0).normal(size=(2, 16, 4)).astype('f')
   config = config_lib.default_config()

@@ -76,6 +76,7 @@ def test_a_name_means_the_same_as_its_file(words, module, function, tmp_path):
   assert by_name == by_file
 
 
+@pytest.mark.integration
 def test_remote_machines_get_the_name(capsys):
   words = '--config=lm_1b', '--config.model.depth=2'
   assert tpu_vm.main([*words, *TPU_VM]) == 0

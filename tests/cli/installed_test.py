@@ -1,8 +1,10 @@
 """The installed wheel runs on its own, without the source tree."""
 
+import contextlib
 import json
 import os
 import pathlib
+import re
 import shutil
 import site
 import subprocess
@@ -12,13 +14,23 @@ import venv
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
+def environment():
+  return {k: v for k, v in os.environ.items() if k != 'PYTHONPATH'}
+
+
 def run(*words, cwd):
-  environment = {k: v for k, v in os.environ.items() if k != 'PYTHONPATH'}
   done = subprocess.run(
-    words, cwd=cwd, env=environment, capture_output=True, text=True, check=False
+    words,
+    cwd=cwd,
+    env=environment(),
+    capture_output=True,
+    text=True,
+    check=False,
   )
   assert done.returncode == 0, done.stdout + done.stderr
   return done.stdout
@@ -77,3 +89,72 @@ def test_the_quickstart_runs_from_an_empty_directory(prefix, tmp_path):
   summary = json.loads((tmp_path / 'run/summary.json').read_text('utf-8'))
   assert summary['status'] == 'ok'
   assert (tmp_path / 'run/report.html').is_file()
+
+
+def blocks(page, language):
+  text = (ROOT / 'docs' / page).read_text('utf-8')
+  return re.findall(rf'^```{language}\n(.*?)^```', text, re.M | re.S)
+
+
+@pytest.fixture
+def activated(prefix, monkeypatch):
+  monkeypatch.setenv('PATH', str(prefix / 'bin'), prepend=os.pathsep)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.usefixtures('activated')
+def test_the_tutorial_of_the_first_run(tmp_path):
+  trained, evaluated, sampled = (
+    run('bash', '-ec', x, cwd=tmp_path)
+    for x in blocks('first_steps.md', 'bash')
+  )
+  assert 'status ok' in trained
+  assert float(re.search('^loss: (.*)', evaluated, re.M)[1]) == pytest.approx(
+    1.6, abs=0.1
+  )
+  assert sampled.startswith('def ')
+  (code,) = blocks('first_steps.md', 'python')
+  assert run('python', '-c', code, cwd=tmp_path).startswith('133440 parameters')
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.usefixtures('activated')
+def test_the_tutorial_of_the_transformation(tmp_path):
+  code = '\n'.join(blocks('transformation.md', 'py(?:thon|con)'))
+  expected = re.findall('^held-out MSE.*\n', code, re.M)
+  code = re.sub('^>>> |^held-out MSE.*', '', code, flags=re.M)
+  assert run('python', '-c', code, cwd=tmp_path) == ''.join(expected) != ''
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures('activated')
+def test_the_tutorial_of_two_sites(tmp_path):
+  data, serve, invite, *sites, evaluate = blocks('two_sites.md', 'bash')
+  run('bash', '-ec', data, cwd=tmp_path)
+  (config,) = blocks('two_sites.md', 'python')
+  (tmp_path / 'two_sites.py').write_text(config, 'utf-8')
+  with contextlib.ExitStack() as stack:
+
+    def terminal(command):
+      process = subprocess.Popen(
+        ['bash', '-c', f'exec {command}'], cwd=tmp_path, env=environment(),
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+      )  # fmt: skip
+      stack.enter_context(process)
+      stack.callback(process.kill)
+      return process
+
+    syncer = terminal(serve)
+    assert any('invite each participant' in x for x in syncer.stdout)
+    run('bash', '-ec', invite, cwd=tmp_path)
+    for process in [*map(terminal, sites), syncer]:
+      output = process.communicate(timeout=600)[0]
+      assert process.returncode == 0, output
+  for name in ('english', 'code'):
+    assert f'({name}): 2.00 epochs' in output
+  loss = re.search(
+    '^loss: (.*)', run('bash', '-ec', evaluate, cwd=tmp_path), re.M
+  )
+  assert float(loss[1]) < 3

@@ -12,6 +12,7 @@ from absl import flags
 from absl.testing import absltest
 from absl.testing import parameterized
 from ml_collections import config_flags
+import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
@@ -169,6 +170,7 @@ class VerbTest(parameterized.TestCase):
     expected = f'diloco-jax {diloco_jax.__version__}\n'
     self.assertEqual(self.printed(*words), expected)
 
+  @pytest.mark.integration
   def test_help_names_defaults_that_are_true(self):
     flat = config_lib.check(config_lib.default_config())[0]
     for path in flat:

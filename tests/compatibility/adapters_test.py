@@ -149,6 +149,7 @@ def test_helpers_of_the_token_cache(tmp_path):
   assert [is_url(path=x) for x in paths] == [True, True, False, False]
 
 
+@pytest.mark.integration
 def test_islands_of_run_island_and_make_island_train_together(tmp_path):
   run = config_lib.resolve(tiny.get_config())
   task = assembly.make_task(run)

@@ -216,6 +216,7 @@ def accepts_old_calls(old, new):
 
 
 class ApiTest(absltest.TestCase):
+  @pytest.mark.integration
   def test_released_names_accept_the_same_calls(self):
     broken = []
     for path, old in released_signatures():

@@ -115,6 +115,7 @@ def test_subcommands_flags_settings_and_routes_exist(release):
   assert not missing
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('path', PROGRAMS)
 def test_programs_run_as_modules_and_keep_their_flags(path):
   names = {x for release in RELEASES for x in released(release)[path]}

@@ -128,6 +128,7 @@ def test_the_model_state_of_own_loops_loads():
   assert diloco_jax.load('connect').state['mean'].tolist() == [7, 8]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('name', EVENT_LOGS)
 def test_it_replays(name, capsys):
   check_replay(name, capsys)
@@ -187,6 +188,7 @@ def test_invited_sites_resume_and_a_revoked_one_is_refused(capsys):
     check_replay(name, capsys)
 
 
+@pytest.mark.integration
 def test_the_chat_cache_is_found_and_gives_the_same_batch(monkeypatch):
   # The key depends on the path and time that the conversations had.
   os.utime('chat.jsonl', (write_runs.MODIFIED_S,) * 2)

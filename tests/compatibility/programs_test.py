@@ -55,6 +55,8 @@ from tests.compatibility.d643459 import write_runs as fourth_release
 from tests.data import object_store
 from tests.pretrained import tiny_models
 
+pytestmark = pytest.mark.integration
+
 HERE = pathlib.Path(__file__).parent
 RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459')
 NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')

@@ -31,6 +31,8 @@ from diloco_jax.telemetry.event_log import tape
 from tests.compatibility import archives
 from tests.data import object_store
 
+pytestmark = pytest.mark.integration
+
 HERE = pathlib.Path(__file__).parent
 TIMEOUT_S = 300
 

@@ -25,6 +25,8 @@ from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import files
 from tests.compatibility.stored_run_test import of_kind
 
+pytestmark = pytest.mark.integration
+
 HERE = pathlib.Path(__file__).parent
 FINISHED = ('isoloco', 'sparseloco', 'lora')
 

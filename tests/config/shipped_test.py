@@ -72,6 +72,7 @@ def train(tmp_path, monkeypatch):
   return command
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(('commit', 'name'), RUNS)
 def test_the_original_command_changes_nothing(commit, name, train, tmp_path):
   stored = store(commit, name, tmp_path)
@@ -112,6 +113,7 @@ def test_a_dropped_flag_is_not_taken_for_an_earlier_release(train, tmp_path):
   assert train('muloco').inner.lr == 0.03
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   ('name', 'settings', 'tensors', 'period', 'fragments'),
   [
@@ -140,6 +142,7 @@ def test_settings_that_a_release_accepted_still_start_and_resume(
   assert train(name, *flags) == run
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   ('launcher', 'flags'),
   [

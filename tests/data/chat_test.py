@@ -83,6 +83,7 @@ def shown(data):
   return [x for y in data.held_out('test') for x in examples.marked(known, y)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('form', FORMS)
 @pytest.mark.parametrize(
   'suffix', ['jsonl', 'jsonl.gz', 'json', 'csv', 'tsv', 'parquet', 'arrow']
@@ -129,6 +130,7 @@ def test_any_two_fields_can_be_named(tmp_path):
   assert set(shown(data)) == SHOWN
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('style', chat_styles.STYLES)
 def test_a_conversation_is_one_document_with_all_its_turns(tmp_path, style):
   chat_styles.write_tokenizer(tmp_path / 'model', style)

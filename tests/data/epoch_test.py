@@ -7,6 +7,7 @@ import collections
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.data import samples
@@ -17,6 +18,8 @@ from diloco_jax.simulation.engine.network import NetworkSettings
 from diloco_jax.simulation.engine.symbolic_backend import TimingIsland
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
+
+pytestmark = pytest.mark.integration
 
 SIZE = 2003  # samples; no multiple of islands or batch
 SOURCE = [{'x': k} for k in range(SIZE)]

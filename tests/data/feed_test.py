@@ -15,6 +15,8 @@ from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.data.samples import Lease
 
+pytestmark = pytest.mark.integration
+
 SIZE = 1000
 
 

@@ -13,6 +13,8 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import filesystems
 from tests.data import object_store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize('scheme', object_store.SCHEMES)
 def test_a_second_creation_is_declined(scheme):

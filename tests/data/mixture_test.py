@@ -148,6 +148,7 @@ def test_a_start_verifies_only_a_part_of_a_large_corpus(tmp_path, monkeypatch):
     assert verify.call_count == 20
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('limit', [2**14, 2**23])
 def test_the_fetch_bound_holds_with_eviction_and_background_prefetches(
   tmp_path, monkeypatch, limit
@@ -208,6 +209,7 @@ def bucket(request, tmp_path, monkeypatch):
     yield store, local, dataclasses.replace(local, root=url)
 
 
+@pytest.mark.integration
 def test_islands_fetch_little_more_than_they_train_on(bucket, tmp_path):
   store, local, distant = bucket
   for lane in range(2):

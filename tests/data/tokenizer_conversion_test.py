@@ -3,8 +3,12 @@
 import importlib
 import sys
 
+import pytest
+
 from diloco_jax.data import tokenizer_conversion
 from tests.pretrained import tiny_models
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_subprocess_gives_the_same_tokenizer(tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ import tempfile
 
 from absl.testing import absltest
 import numpy as np
+import pytest
 
 from diloco_jax.launch import assembly
 from diloco_jax.launch.in_process import threads
@@ -13,6 +14,8 @@ from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.equivalence import oracles
 from tests.equivalence import toy
+
+pytestmark = pytest.mark.integration
 
 # Relative to the largest value of each tensor: f32 against f64 over S inner
 # steps and as many adoptions, each of which rounds by 6e-8. S is some tens to

@@ -6,10 +6,13 @@ from unittest import mock
 from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
+import pytest
 
 from diloco_jax.syncer import store
 from tests.equivalence import oracles
 from tests.equivalence import toy
+
+pytestmark = pytest.mark.integration
 
 # Relative to the largest value of each tensor. A run computes in f32 and in
 # another order: each of its S inner steps, adoptions and merges may round by

@@ -23,6 +23,7 @@ def _assert_close(one, other):
     np.testing.assert_allclose(x, y, atol=1e-5, rtol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('preset', ['diloco', 'streaming_diloco'])
 def test_it_equals_virtual_time(preset):
   run = config_lib.resolve(companion.get_config(preset))

@@ -72,6 +72,7 @@ class VirtualTest(absltest.TestCase):
       lock_step_test.diloco_error(task, result), lock_step_test.TOLERANCE
     )
 
+  @pytest.mark.integration
   def test_data_parallel_is_plain_training_on_the_whole_batch(self):
     class Doubled(toy.ToyTask):
       def batch(self, lane, position):
@@ -91,6 +92,7 @@ class VirtualTest(absltest.TestCase):
       lock_step_test.TOLERANCE,
     )
 
+  @pytest.mark.integration
   def test_a_free_run_is_the_same_to_the_bit_and_can_be_replayed(self):
     sync = {'period': 4, 'fragments': 2}
     folder = pathlib.Path(self.create_tempdir().full_path) / 'run'
@@ -112,6 +114,7 @@ class VirtualTest(absltest.TestCase):
     with self.assertRaisesRegex(errors.UserError, 'no such directory'):
       diloco_jax.load(folder / 'typo')
 
+  @pytest.mark.integration
   def test_async_diloco_is_what_the_oracle_says(self):
     """The tape says who came when; the values must follow from that."""
     task = toy.ToyTask()
@@ -163,6 +166,7 @@ class VirtualTest(absltest.TestCase):
     each = [row['tokens'] / row['step'] for row in last]
     self.assertEqual(each, [64, 64, 32])
 
+  @pytest.mark.integration
   def test_evaluations_on_the_way_change_nothing(self):
     sync = {'period': 4, 'fragments': 2}
     run = toy.configured('decoupled_diloco', islands=2, steps=20, sync=sync)
@@ -179,6 +183,7 @@ class VirtualTest(absltest.TestCase):
       *(x.summary['params_digest'] for x in results), 'another Θ'
     )
 
+  @pytest.mark.integration
   def test_an_island_that_dies_comes_back_on_its_tape(self):
     folder = pathlib.Path(self.create_tempdir().full_path) / 'run'
     sync = {'period': 4, 'fragments': 2}
@@ -220,6 +225,7 @@ class VirtualTest(absltest.TestCase):
     self.assertEqual(tokens[-1], result.summary['tokens_trained'])
     replay.replay(folder, {'island_1'})
 
+  @pytest.mark.integration
   def test_what_died_with_everybody_is_trained_again(self):
     period, batch_tokens = 12, 24
     sync = {'period': period, 'fragments': 6}

@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
+import pytest
 
 from diloco_jax.island import checkpoints
 from diloco_jax.island import inner_state
@@ -102,6 +103,7 @@ class CopiesTest(parameterized.TestCase):
       self.assertLessEqual(count, 12 - written + 1)
 
   @parameterized.parameters(('tpu', 3), ('cpu', 0))
+  @pytest.mark.integration
   def test_a_donation_cancels_a_checkpoint_that_waits_for_the_disk(
     self, backend, copies_on_device
   ):

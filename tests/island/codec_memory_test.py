@@ -73,6 +73,7 @@ def run_round(store, islands, number, mode='rebase'):
   return told
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('mode', ['rebase', 'overwrite'])
 def test_rounds_follow_the_published_equations(mode):
   store = syncer()

@@ -14,6 +14,8 @@ from diloco_jax.island import device_codec
 from diloco_jax.launch.cluster import hosts
 from tests import companions
 
+pytestmark = pytest.mark.integration
+
 COMPANION = pathlib.Path(__file__).with_name('device_codec_companion.py')
 
 

@@ -9,6 +9,7 @@ from absl.testing import absltest
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax.island import hook
 from diloco_jax.island import inflight
@@ -149,6 +150,7 @@ class DispatchAheadTest(absltest.TestCase):
       self.first,
     )
 
+  @pytest.mark.integration
   def test_a_fixed_overlap_stretches_the_period_and_the_run(self):
     steps, period = self.train(self.start(overlap=2, stop='rounds'))
     self.assertGreater(steps, 1.4 * STEPS)

@@ -8,6 +8,7 @@ from absl.testing import parameterized
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.island.anchors import Fragments
@@ -107,6 +108,7 @@ def distance(one, two):
 
 
 class WarmUpTest(absltest.TestCase):
+  @pytest.mark.integration
   def test_a_round_compiles_nothing_on_the_island(self):
     pair = Pair(upload='int4', download='int8')
     pair.params = jax.device_put(pair.params, jax.devices()[0])
@@ -204,6 +206,7 @@ class UploadTest(parameterized.TestCase):
       np.testing.assert_array_equal(one[k], two[k])
 
   @parameterized.parameters(*LOSSY)
+  @pytest.mark.integration
   def test_no_number_is_seen_on_both_sides(self, codec):
     pair = Pair(upload=codec)
     pair.params['w'] = pair.params['w'].at[3, 4].set(jnp.nan)

@@ -5,6 +5,7 @@ import sys
 import time
 
 from absl.testing import absltest
+import pytest
 
 from diloco_jax.island import inflight
 
@@ -82,6 +83,7 @@ class UnfinishedTest(absltest.TestCase):
       pass
     self.assertGreaterEqual(steps.step_time_s(5001), 0.02)
 
+  @pytest.mark.integration
   def test_other_work_has_its_turn_on_one_core(self):
     if not sys.platform.startswith('linux'):
       self.skipTest('a process cannot be kept on one core here')

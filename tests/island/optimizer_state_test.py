@@ -13,6 +13,8 @@ from diloco_jax.data import sources
 from diloco_jax.errors import UserError
 from diloco_jax.island import optimizer_state
 
+pytestmark = pytest.mark.integration
+
 X = np.random.default_rng(0).normal(size=(4096, 4)).astype(np.float32)
 W = np.float32([3, -2, 1, 2])
 COPYING = {

@@ -8,6 +8,8 @@ import pytest
 
 from diloco_jax.island import inner_state
 
+pytestmark = pytest.mark.integration
+
 
 def state(seed):
   values = jax.random.normal(jax.random.key(seed), (2048, 1024))

@@ -6,8 +6,11 @@ import pathlib
 import subprocess
 
 from absl.testing import absltest
+import pytest
 
 from tests import companions
+
+pytestmark = pytest.mark.integration
 
 COMPANION = pathlib.Path(__file__).with_name('slices_companion.py')
 

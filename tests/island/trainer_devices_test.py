@@ -18,6 +18,7 @@ import subprocess
 
 from absl.testing import absltest
 import numpy as np
+import pytest
 
 from tests import companions
 
@@ -59,6 +60,7 @@ class DevicesTest(absltest.TestCase):
           result['evaluated'], self.one['evaluated'], rtol=5e-4
         )
 
+  @pytest.mark.integration
   def test_a_checkpoint_is_restored_on_other_devices_and_meshes(self):
     for name, losses in self.moved.items():
       with self.subTest(name):

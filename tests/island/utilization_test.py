@@ -12,6 +12,7 @@ from absl.testing import parameterized
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import launch
@@ -87,6 +88,7 @@ class ModelFlopsTest(parameterized.TestCase):
     ('splash', {'model__remat': True, 'model__scan': True,
                 'model__loss_chunk': 64, 'inner__accumulate': 2}),
   )  # fmt: skip
+  @pytest.mark.integration
   def test_the_transformer_has_the_flops_of_the_palm_formula(self, settings):
     config = configure(
       model__width=128,
@@ -136,6 +138,7 @@ class MeterTest(absltest.TestCase):
       self.assertEqual([meter(row), meter(row)], [{}, {}])
     counted.assert_called_once()
 
+  @pytest.mark.integration
   def test_a_run_logs_mfu_and_counts_on_the_metrics_thread(self):
     threads, model_flops = [], utilization.model_flops
 

@@ -8,6 +8,7 @@ from absl.testing import parameterized
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
@@ -144,6 +145,7 @@ class TaskTest(parameterized.TestCase):
       found[0], r'task.batches, x: got float32\[4, 2\]; .*a multiple of 3'
     )
 
+  @pytest.mark.integration
   def test_a_whole_run_ends_with_the_line(self):
     """Of a batch that is shorter at step 30, and of batches that end."""
 

@@ -8,6 +8,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 import yaml
 
 from diloco_jax import config as config_lib
@@ -15,6 +16,8 @@ from diloco_jax.launch import ray_manifest
 from diloco_jax.launch.cluster import ray_hosts
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.planner import sizing
+
+pytestmark = pytest.mark.integration
 
 IMAGE = '--image=REGION-docker.pkg.dev/PROJECT/REPOSITORY/diloco_jax:1'
 SIZES = ('--head_memory=1Gi', '--worker_memory=1Gi')

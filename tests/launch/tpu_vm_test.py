@@ -21,6 +21,7 @@ WORDS = (
 )
 
 
+@pytest.mark.integration
 def test_transcript(capsys):
   """To write it anew, run the command in its first line."""
   first, _, rest = TRANSCRIPT.read_text('utf-8').partition('\n')
@@ -73,6 +74,7 @@ def test_parse_returns_the_defaults_of_the_release():
   assert options.machine_type == 'n2-standard-8'
 
 
+@pytest.mark.integration
 def test_a_large_config_gets_its_slices_and_sizes(tmp_path):
   flags = [
     '--config=lm_moe',

@@ -20,6 +20,8 @@ from diloco_jax.tasks.language_model import LanguageModelTask
 from tests import companions
 from tests.models import meshes
 
+pytestmark = pytest.mark.integration
+
 MODEL = ModelOptions(width=256, heads=4, kv_heads=2)
 
 

@@ -12,6 +12,7 @@ FEATURES, HEAD = RNG.normal(size=(3, 7, 4)), RNG.normal(size=(4, 5))
 TARGETS, WEIGHTS = RNG.integers(0, 5, (3, 7)), RNG.random((3, 7))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('chunk', [-1, 0, 1, 4, 7, 21])
 def test_values_and_gradients(chunk):
   def total(features, head):

@@ -17,6 +17,8 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.models import transformer
 from diloco_jax.tasks.language_model import LanguageModelTask
 
+pytestmark = pytest.mark.integration
+
 PLAIN = transformer.ModelOptions(
   vocab=32, width=16, depth=2, heads=4, mlp_size=24
 )

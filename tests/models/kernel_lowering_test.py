@@ -25,6 +25,8 @@ from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.tasks.masked_language_model import MaskedLanguageModelTask
 from tests.models import meshes
 
+pytestmark = pytest.mark.integration
+
 MODEL = ModelOptions(width=512, depth=1, heads=4, kv_heads=2, loss_chunk=512)
 LENGTH = 4096
 BATCH = {'tokens': jax.ShapeDtypeStruct((2, LENGTH + 1), jnp.int32)}

@@ -9,9 +9,12 @@ from flax import nnx
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax.models import transformer
 from diloco_jax.models.transformer import ModelOptions
+
+pytestmark = pytest.mark.integration
 
 SMALL = ModelOptions(
   vocab=32, width=16, depth=2, heads=2, mlp_ratio=2.0, qk_norm=True

@@ -23,6 +23,8 @@ from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.pretrained import lora_test
 from tests.pretrained import tiny_models
 
+pytestmark = pytest.mark.integration
+
 END, TOKENS = (
   tiny_models.END,
   np.insert(tiny_models.TOKENS, 5, tiny_models.END, axis=1),

@@ -9,6 +9,8 @@ from diloco_jax.models import attention
 from diloco_jax.models import transformer
 from tests.pretrained import tiny_models
 
+pytestmark = pytest.mark.integration
+
 TOKENS = tiny_models.TOKENS
 
 

@@ -54,6 +54,7 @@ def resolved(init_from, flags=(), **settings):
   return config_lib.resolve(config, flags=flags)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('name', tiny_models.CONFIGS)
 def test_import_then_export(tmp_path, monkeypatch, name):
   source = tiny_models.write(tmp_path / 'source', name, shards=3)

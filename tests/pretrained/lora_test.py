@@ -21,6 +21,8 @@ from diloco_jax.launch.commands import export
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.pretrained import tiny_models
 
+pytestmark = pytest.mark.integration
+
 TEMPLATE = (
   '{{ bos_token }}{% for x in messages %}{{ x.role[0] }}:{{ x.content }}'
   '{{ eos_token }}{% endfor %}{% if add_generation_prompt %}a:{% endif %}'

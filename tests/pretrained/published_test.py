@@ -22,6 +22,8 @@ from diloco_jax.storage import parameters
 from tests.pretrained import published_configs
 from tests.pretrained import tiny_models
 
+pytestmark = pytest.mark.integration
+
 # These keys cannot change inference or serving.
 IGNORED = (
   '_name_or_path',  # It is the folder's name.

@@ -8,6 +8,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.protocol.island import adoption
 from diloco_jax.protocol.syncer import rounds
@@ -17,6 +18,8 @@ from tests.protocol import chaos_checks
 from tests.protocol import chaos_ledger
 from tests.protocol import chaos_plan
 from tests.protocol import chaos_world
+
+pytestmark = pytest.mark.integration
 
 
 def run_seed(seed, mode, adopt=None):

@@ -17,6 +17,8 @@ from diloco_jax.telemetry import samples
 from diloco_jax.telemetry.analysis import totals
 from tests.protocol import adaptive_test
 
+pytestmark = pytest.mark.integration
+
 SECONDS, PERIOD, BATCH = 480, 24, 4
 
 

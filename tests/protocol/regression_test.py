@@ -3,6 +3,7 @@
 import json
 
 from absl.testing import absltest
+import pytest
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -378,6 +379,7 @@ class HostileTest(absltest.TestCase):
     with self.assertRaises(serialization.MalformedError):
       serialization.message_from_plain(json.loads(text))
 
+  @pytest.mark.integration
   def test_restarts_do_not_pile_up(self):
     # Rule 13: a process that restarts for ever fills no memory.
     player, _ = syncer('syncer islands=1 sizes=4 period=2\nseeded')

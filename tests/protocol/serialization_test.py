@@ -10,6 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import hypothesis
 from hypothesis import strategies as st
+import pytest
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import immutable
@@ -79,6 +80,7 @@ REPORT = m.Report(
 
 
 class RoundTripTest(absltest.TestCase):
+  @pytest.mark.integration
   @SETTINGS
   @hypothesis.given(MESSAGES)
   def test_through_json(self, message):

@@ -4,6 +4,7 @@ import dataclasses
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -93,6 +94,7 @@ class TransfersTest(parameterized.TestCase):
     self.assertEqual(set(run.lines('recovered')[0]['sources']), {a.ANCHOR})
 
   @parameterized.parameters((False, 'parameters_only'), (True, 'peer_state'))
+  @pytest.mark.integration
   def test_a_slow_donor_is_kept(self, adaptive, entry):
     run = Run(adaptive).until(lambda state: state.merges >= 12)
     run.world.islands[1].die()
@@ -114,6 +116,7 @@ class TransfersTest(parameterized.TestCase):
     self.assertLessEqual(waited_s[1], waited_s[0] + LIMITS.tick_s)
 
   @parameterized.parameters('steps', 'rounds')
+  @pytest.mark.integration
   def test_final_merges_wait_for_slow_contributions(self, stop):
     # A contribution takes longer than `drain_timeout_s` and ten steps.
     slow = {'upload_ratio': 3.0, 'steps': 4, 'stop': stop}

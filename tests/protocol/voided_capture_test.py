@@ -2,6 +2,7 @@
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from tests.protocol import chaos_test
 from tests.protocol import transcript
@@ -61,6 +62,7 @@ class ClosedCaptureTest(parameterized.TestCase):
     self.assertEqual(player.state.boundary - player.state.held[0].step0, 3)
 
   @parameterized.parameters(3, 5, 27, 73)
+  @pytest.mark.integration
   def test_seed(self, seed):
     chaos_test.run_seed(seed, 'each')
 

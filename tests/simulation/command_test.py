@@ -6,6 +6,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax import errors
 from diloco_jax.chaos import plan
@@ -56,6 +57,7 @@ class SimulateTest(absltest.TestCase):
       code = command.simulate(seeds)
     return code, out.getvalue(), err.getvalue()
 
+  @pytest.mark.integration
   def test_what_was_exercised_is_a_table(self):
     code, out, err = self.simulate(range(2))
     self.assertEqual(code, 0)

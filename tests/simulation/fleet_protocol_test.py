@@ -8,6 +8,7 @@ steps, and is up to two points too good where a pause comes every few rounds.
 from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
+import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
@@ -18,6 +19,8 @@ from diloco_jax.simulation.fleet import model
 from diloco_jax.simulation.fleet import settings
 from diloco_jax.simulation.fleet import timelines
 from diloco_jax.simulation.scenario import Scenario
+
+pytestmark = pytest.mark.integration
 
 HORIZON_S, STEP_S = 3600.0, 5.0
 LATENCY_S = 0.05  # of each message, one way

@@ -8,6 +8,8 @@ from diloco_jax.simulation.checks import suite
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 
+pytestmark = pytest.mark.integration
+
 
 def _run(*faults):
   own = settings.Settings(

@@ -17,6 +17,8 @@ from diloco_jax.simulation.observer import CheckFailure
 from diloco_jax.simulation.observer import Watch
 from tests.simulation import watched_chaos
 
+pytestmark = pytest.mark.integration
+
 STUDY = (
   pathlib.Path(__file__).parents[2]
   / 'experiments'

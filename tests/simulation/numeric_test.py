@@ -18,6 +18,8 @@ from diloco_jax.simulation import swarm
 from diloco_jax.simulation.command import Trace
 from diloco_jax.simulation.scenario import Scenario
 
+pytestmark = pytest.mark.integration
+
 SEEDS = 10
 # Islands are sent steps of four bits, and the syncer goes back to a snapshot:
 # it must know what they hold, which is not Θ.

@@ -8,10 +8,13 @@ import pathlib
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.simulation import scenario
 from diloco_jax.simulation import swarm
 from tests.simulation import watched_chaos
+
+pytestmark = pytest.mark.integration
 
 FOLDER = pathlib.Path(__file__).parent / 'pinned'
 

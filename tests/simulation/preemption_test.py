@@ -30,6 +30,7 @@ def test_without_the_setting_a_preemption_strands_the_run():
   assert 'SIGTERM to the syncer has ended the run' in str(failure)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('mode', settings.MODES)
 @pytest.mark.parametrize('at_s', [0.05, 0.7, 10.0, 10.5, 11.0])
 def test_islands_outlive_a_preempted_syncer(mode, at_s):

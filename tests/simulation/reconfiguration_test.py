@@ -12,6 +12,8 @@ from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.telemetry import samples
 
+pytestmark = pytest.mark.integration
+
 STEPS = 120
 
 

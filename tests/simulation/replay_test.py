@@ -11,6 +11,7 @@ from unittest import mock
 from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
+import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
@@ -21,6 +22,8 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation import replay
 from tests.equivalence import toy
+
+pytestmark = pytest.mark.integration
 
 
 def configured(seed=0):

@@ -57,6 +57,7 @@ def run(mode, copied_s, crashes, rollbacks=1):
   return [x.stopped for x in world.islands.values()]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('mode', settings.MODES)
 @pytest.mark.parametrize('copied_s', [0.0, 20.0])
 @pytest.mark.parametrize('crashes', ['', 'island', 'syncer'])
@@ -97,6 +98,7 @@ def checked(mode, seed):
   return world, checkers
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('mode', settings.MODES)
 @pytest.mark.parametrize('seed', range(2))
 def test_a_rollback_passes_the_safety_checks(mode, seed):

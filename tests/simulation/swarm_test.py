@@ -9,13 +9,14 @@ from absl.testing import absltest
 import pytest
 
 from diloco_jax.chaos import plan
+from diloco_jax.protocol.settings import REVISION
 from diloco_jax.simulation import command
 from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import coverage
 from diloco_jax.simulation.command import Trace
 
-SEEDS = 200
+FIRST_SEEDS, SEEDS = 20, 200
 SLOW_SEEDS = 1000
 
 
@@ -26,14 +27,23 @@ def trace_of(seed):
 
 
 class SwarmTest(absltest.TestCase):
-  def test_seeds_pass_and_enough_happens(self):
+  def test_the_first_seeds_pass(self):
+    self.check_seeds(range(FIRST_SEEDS), jobs=1)
+
+  @pytest.mark.integration
+  def test_more_seeds_pass(self):
+    self.check_seeds(range(FIRST_SEEDS, SEEDS), jobs=os.cpu_count())
+
+  def check_seeds(self, wanted, jobs):
+    """They pass, and enough happens in each."""
     seeds = 0
-    for part in command.parts(command.TIMING, range(SEEDS), os.cpu_count()):
+    for part in command.parts(command.TIMING, wanted, jobs):
       self.assertEqual(part.failures, ())
       self.assertEqual(part.too_few, ())
       seeds += part.seeds
-    self.assertEqual(seeds, SEEDS)
+    self.assertLen(wanted, seeds)
 
+  @pytest.mark.integration
   def test_a_seed_is_one_run(self):
     for seed in (1, 2, 3):
       digest, outcome = trace_of(seed)
@@ -42,6 +52,7 @@ class SwarmTest(absltest.TestCase):
       self.assertGreaterEqual(outcome.events, swarm.EVENTS_MIN)
     self.assertNotEqual(trace_of(1)[0], trace_of(2)[0])
 
+  @pytest.mark.integration
   def test_hashes_of_strings_change_nothing(self):
     code = (
       'from tests.simulation import swarm_test;'
@@ -68,6 +79,14 @@ class SwarmTest(absltest.TestCase):
       kinds.update({x.kind for x in faults})
     self.assertBetween(free, 1, 100)
     self.assertSameElements(kinds, plan.KINDS)
+
+  def test_most_seeds_have_the_default_rules_and_report_losses(self):
+    drawn = [swarm.draw(seed) for seed in range(SEEDS)]
+    default = [
+      x for x in drawn if x.settings.pools and x.settings.revision == REVISION
+    ]
+    self.assertGreater(len(default), SEEDS / 2)
+    self.assertTrue(all(x.compute.loss_slopes for x in default))
 
   def test_a_scenario_survives_json(self):
     for seed in range(50):

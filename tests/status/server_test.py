@@ -110,6 +110,7 @@ class ServerTest(ServerTestCase):
     answer = self.send(b'GET /' + b'a' * server_lib.HEAD_BYTES_MAX)
     self.assertStartsWith(answer, b'HTTP/1.0 431')
 
+  @pytest.mark.integration
   def test_slow_senders_are_cut_off_and_few(self):
     """A byte now and then buys no more time, and the run's page is back."""
     self.enter_context(mock.patch.object(server_lib, 'DEADLINE_S', 0.3))

@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
+import pytest
 
 from diloco_jax.errors import UserError
 from diloco_jax.fs import folders
@@ -107,6 +108,7 @@ class RoundTripTest(parameterized.TestCase):
     return Checkpoints(folder, owner={}, keep=1, on_skip=self.fail)
 
   @parameterized.named_parameters(cases())
+  @pytest.mark.integration
   def test_model_snapshot_and_island_checkpoint(self, tree, directory):
     self.enter_context(mock.patch.object(arrays, 'CHUNK_BYTES', 100))
     folder = self.root / directory

@@ -85,6 +85,7 @@ def leaf(tree, name):
   return found
 
 
+@pytest.mark.integration
 @both
 def test_training_and_evaluation_modes(make):
   task = make()

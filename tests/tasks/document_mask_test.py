@@ -30,6 +30,7 @@ def loss_of_last(task, text, count=5):
   )
 
 
+@pytest.mark.integration
 def test_a_document_is_predicted_as_at_the_start_of_a_sequence():
   task = LanguageModelTask(MODEL, DATA, 0)
   alone = loss_of_last(task, b'second')

@@ -3,8 +3,11 @@
 from flax import nnx
 import jax
 import numpy as np
+import pytest
 
 from diloco_jax.tasks.flax_module import FlaxModule
+
+pytestmark = pytest.mark.integration
 
 
 class Drawn(nnx.Module):

@@ -9,6 +9,7 @@ from absl.testing import absltest
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.data import corpus
@@ -75,6 +76,7 @@ class LanguageModelTest(absltest.TestCase):
     )
     self.assertEqual(self.task.batch_tokens(train), 32)
 
+  @pytest.mark.integration
   def test_sampling_is_a_function_of_the_key(self):
     one, again, other = (
       self.task.sample(self.params, 24, jax.random.key(k)) for k in (0, 0, 1)

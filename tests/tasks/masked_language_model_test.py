@@ -4,6 +4,7 @@ from absl.testing import absltest
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.tasks.masked_language_model import MaskedDataOptions
@@ -51,6 +52,7 @@ class MaskedLanguageModelTest(absltest.TestCase):
     want = np.log(np.exp(logits).sum()) - logits[tokens[0, 4]]
     self.assertAlmostEqual(float(loss), want, places=4)
 
+  @pytest.mark.integration
   def test_the_batch_changes_nothing_in_an_evaluation(self):
     task = make_task(chosen=0.5)
     params, _ = jax.jit(task.init)(jax.random.key(0))

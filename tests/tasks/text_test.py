@@ -91,6 +91,7 @@ def test_token_files_need_no_tokenizer_but_a_large_enough_vocabulary(make):
     make(path='tokens.npy', vocab=999).prepare()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('scheme', object_store.SCHEMES)
 def test_a_bucket_gives_the_batches_of_a_local_copy(make, tmp_path, scheme):
   token_cache.prepare(make(path='lower.txt').data, out='prepared')

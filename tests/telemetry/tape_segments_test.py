@@ -26,6 +26,8 @@ from diloco_jax.telemetry.event_log import tape_recovery
 from diloco_jax.telemetry.event_log import tape_segments
 from tests.telemetry import synthetic_run
 
+pytestmark = pytest.mark.integration
+
 SMALL = tape_segments.Sealing(segment_bytes=200, replay_bytes=400)
 
 

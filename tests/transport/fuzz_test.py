@@ -21,6 +21,7 @@ from tests.transport import fuzz
 ROOT = pathlib.Path(__file__).parents[2]
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != 'linux', reason='The cap needs Linux.')
 @pytest.mark.parametrize(
   'inputs', [10_000, pytest.param(1_000_000, marks=pytest.mark.extended)]

@@ -13,6 +13,7 @@ from unittest import mock
 
 from absl.testing import absltest
 import grpc as grpc_library
+import pytest
 
 from diloco_jax.errors import UserError
 from diloco_jax.transport import base
@@ -105,6 +106,7 @@ class StrangeServerTest(GrpcCase):
     )
     over.set()
 
+  @pytest.mark.integration
   def test_one_that_reads_nothing_is_given_up(self):
     address, _, over = self.reads_no_bulk()
     client = self.connect(address, deadline_s=0.2)

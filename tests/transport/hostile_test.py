@@ -7,6 +7,7 @@ import threading
 from absl.testing import absltest
 from absl.testing import parameterized
 import grpc as grpc_library
+import pytest
 
 from diloco_jax.transport import base
 from diloco_jax.transport import frames
@@ -76,6 +77,7 @@ class HostileTest(GrpcCase):
     ),
     ('oversize_frame', 'bulk', b'x' * (20 << 20), 'connection lost'),
   )
+  @pytest.mark.integration
   def test_is_dropped_with_a_reason(self, stream, frame, reason):
     server = self.serve(message_bytes_max=1000)
     raw = self.raw(server)
@@ -127,6 +129,7 @@ class HostileTest(GrpcCase):
     )
 
   @parameterized.parameters('control', 'bulk')
+  @pytest.mark.integration
   def test_half_a_connection_is_none(self, stream):
     server = self.serve(connect_timeout_s=0.1)
     raw = self.raw(server, streams=(stream,))
@@ -135,6 +138,7 @@ class HostileTest(GrpcCase):
     self.assertEqual(server.receive(0), [])
     self.still_works(server)
 
+  @pytest.mark.integration
   def test_an_end_of_half_a_connection_is_the_end(self):
     server = self.serve(deadline_s=0.1)
     raw = self.raw(server)
@@ -150,6 +154,7 @@ class HostileTest(GrpcCase):
     raw.send('control', None)
     self.assertEqual(ends.one(server, base.PeerDown).reason, 'connection lost')
 
+  @pytest.mark.integration
   def test_one_who_reads_nothing_is_given_up(self):
     server = self.serve(deadline_s=0.2)
     self.raw(server)
@@ -182,6 +187,7 @@ class HostileTest(GrpcCase):
       self.assertEqual(call.code(), grpc_library.StatusCode.ABORTED)
       self.assertEqual(call.details(), down.reason)
 
+  @pytest.mark.integration
   def test_a_message_that_does_not_go_on(self):
     server = self.serve(deadline_s=0.2)
     raw = self.raw(server)

@@ -5,6 +5,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.errors import UserError
 from diloco_jax.transport import base
@@ -44,6 +45,7 @@ class DifferentEndsTest(GrpcCase):
       (item,) = ends.deliveries(end, 1)
       self.assertEqual(ends.as_bytes(item.payload), ends.as_bytes(payload))
 
+  @pytest.mark.integration
   def test_chunks_of_any_size(self):
     for there, here in ((1 << 16, 1 << 30), (1 << 30, 1 << 16)):
       server = self.serve(chunk_bytes=there)

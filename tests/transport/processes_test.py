@@ -8,9 +8,12 @@ import sys
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.transport import base
 from tests.transport import ends
+
+pytestmark = pytest.mark.integration
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 OPTIONS = base.TransportOptions(keepalive_s=0.5)

@@ -8,6 +8,7 @@ import types
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.chaos import proxy
 from diloco_jax.launch.corpus import data_check
@@ -24,6 +25,7 @@ SIZE = 64 << 20  # More than the buffers on the way hold.
 
 class ProgressTest(grpc_case.GrpcCase):
   @parameterized.parameters('up', 'down')
+  @pytest.mark.integration
   def test_a_transfer_is_reported_only_while_it_moves(self, way):
     server, link, proxies = self.serve(), proxy.Link(), proxy.Proxies()
     self.addCleanup(proxies.close)

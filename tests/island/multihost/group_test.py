@@ -17,8 +17,11 @@ import subprocess
 
 from absl.testing import absltest
 import numpy as np
+import pytest
 
 from tests import companions
+
+pytestmark = pytest.mark.integration
 
 COMPANION = pathlib.Path(__file__).with_name('gang_companion.py')
 ROOT = pathlib.Path(__file__).parents[3]

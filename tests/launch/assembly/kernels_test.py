@@ -15,6 +15,8 @@ from diloco_jax.models import attention
 from diloco_jax.models import kernel_check
 from diloco_jax.models.options import ModelOptions
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def as_on_a_gpu(monkeypatch):

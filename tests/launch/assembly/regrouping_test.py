@@ -148,6 +148,7 @@ def ledger(tape):
   return {x['island']: x['samples_per_step'] for x in admitted}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('runtime', ['virtual', 'threads'])
 def test_a_run_trains_and_records_unequal_batches(runtime):
   run = configured(unequal='1.data.batch=3')

@@ -62,6 +62,7 @@ def make_config(**changes):
   return config
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('runtime', ['threads', 'virtual'])
 def test_every_object_takes_effect(runtime, tmp_path):
   config = make_config(outer__lr=0.5)

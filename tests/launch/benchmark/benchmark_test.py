@@ -79,6 +79,7 @@ class FittingTest(parameterized.TestCase):
 
 
 class ComparisonTest(absltest.TestCase):
+  @pytest.mark.integration
   def test_a_kernel_without_its_causal_mask_disagrees(self):
     def unmasked(q, k, v, *args, **kwargs):
       return attention.plain(q, k, v, None)
@@ -106,6 +107,7 @@ class ComparisonTest(absltest.TestCase):
 
 
 class TimingTest(absltest.TestCase):
+  @pytest.mark.integration
   def test_a_part_reads_no_files_and_reports_consistent_figures(self):
     words = [
       '--config=tiny', '--part=chosen', '--config.mesh.peak_tflops=1',

@@ -40,6 +40,7 @@ def starts(cloud):
   return len(cloud.read('diloco-0', 'island.starts').split())
 
 
+@pytest.mark.integration
 def test_variables_reach_every_machine_and_nothing_else(
   cloud, capsys, monkeypatch
 ):
@@ -87,6 +88,7 @@ def test_a_missing_key_creates_nothing(cloud, capsys, flag, cause):
   assert not cloud.names()
 
 
+@pytest.mark.integration
 def test_an_outage_of_the_api_deletes_nothing(cloud, capsys):
   running(cloud)
   (cloud.root / 'outage').touch()
@@ -102,6 +104,7 @@ def test_an_outage_of_the_api_deletes_nothing(cloud, capsys):
   base.finish(cloud)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   ('question', 'true', 'false'),
   [
@@ -132,6 +135,7 @@ def test_one_wrong_reply_changes_nothing(cloud, question, true, false):
   assert all(map(base.QUERY.search, list(cloud.lines)))
 
 
+@pytest.mark.integration
 def test_an_expired_login_ends_the_launcher_and_keeps_the_run(cloud, capsys):
   def refuse(line):
     if 'instances' in line:
@@ -157,6 +161,7 @@ def test_a_lack_of_capacity_is_waited_out(cloud):
   assert not cloud.exit_code.done()
 
 
+@pytest.mark.integration
 def test_a_queued_resource_that_is_refused_is_given_up(cloud):
   def refuse(line):
     if cloud.get(REQUEST, 'a', 'diloco-0'):
@@ -194,6 +199,7 @@ def test_too_few_addresses_create_nothing(cloud, capsys):
   assert not cloud.exit_code.done()
 
 
+@pytest.mark.integration
 def test_an_unreachable_slice_is_replaced_once_it_stops_training(
   cloud, monkeypatch
 ):
@@ -206,6 +212,7 @@ def test_an_unreachable_slice_is_replaced_once_it_stops_training(
   cloud.until(lambda: cloud.count('tpu-vm create') == 2)
 
 
+@pytest.mark.integration
 def test_a_hung_island_is_restarted_and_at_last_given_up(
   cloud, capsys, monkeypatch
 ):

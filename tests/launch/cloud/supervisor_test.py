@@ -18,6 +18,8 @@ from tests.launch.cloud.gcloud_stand_in import NODE
 from tests.launch.cloud.gcloud_stand_in import REQUEST
 from tests.launch.cloud.harness import SYNCER
 
+pytestmark = pytest.mark.integration
+
 # It stands for `python -m diloco_jax VERB`. The file VERB.exit makes it exit.
 PROGRAM = """
 printf '%s\\n' "${@:4}" > $3.new && mv $3.new $3.arguments

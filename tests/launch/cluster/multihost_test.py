@@ -77,7 +77,7 @@ class GangTest(absltest.TestCase):
     """Two islands, the second of two processes with two devices each.
 
     The syncer has two shards: followers know nothing of them. A third place
-    stays empty.
+    stays empty, and owns no data.
     """
     flags = os.environ.get('XLA_FLAGS', '')
     flags += ' --xla_force_host_platform_device_count=2'
@@ -110,7 +110,10 @@ class GangTest(absltest.TestCase):
     (fault,) = run.summary()['faults']
     self.assertEqual((fault['kind'], fault['target']), ('death', 'island_1'))
     self.assertIsNotNone(fault['first_merge_s'])
-    self.assertIn(2, [x['lane'] for x in run.lines('samples_offered')])
+    (division,) = run.lines('data_divided')
+    self.assertEqual(division['owners'], [0, 1])
+    # The other island helps with the shard that has fallen behind.
+    self.assertIn(1, [x['lane'] for x in run.lines('samples_offered')])
     self.assertNotEmpty(run.lines('samples_taken'))
     # The other island went on all the while.
     steps = train_test.rows(run.workdir / 'metrics' / 'island_0.jsonl')

@@ -42,6 +42,7 @@ def environment(gpus, islands, role='island', **more):
   ).environment(order)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('runtime', ['processes', 'threads'])
 def test_train_exits_with_2_if_its_gpus_do_not_start(tmp_path, runtime):
   script = (

@@ -7,6 +7,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.launch.cluster import processes
 
@@ -26,6 +27,7 @@ sys.exit(role.main())
 """
 
 
+@pytest.mark.integration
 def test_a_held_island_ends_with_its_launcher(tmp_path):
   words = ['island', f'--workdir={tmp_path}', '--held']
   command = [sys.executable, '-m', 'diloco_jax.launch.role', *words]

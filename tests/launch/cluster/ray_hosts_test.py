@@ -8,6 +8,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
@@ -243,6 +244,7 @@ class MistakeTest(absltest.TestCase):
     (line,) = str(caught.exception).splitlines()
     self.assertIn('mesh.processes: got 1; expected 4', line)
 
+  @pytest.mark.integration
   def test_an_address_that_is_no_cluster(self):
     server = http.server.HTTPServer(('127.0.0.1', 0), Silent)
     self.addCleanup(server.server_close)
@@ -258,6 +260,7 @@ class MistakeTest(absltest.TestCase):
       (line,) = str(caught.exception).splitlines()
       self.assertIn(f'launch.ray_address: got {address}', line)
 
+  @pytest.mark.integration
   def test_no_ray_is_one_line_and_exit_code_2(self):
     folder = self.create_tempdir()
     folder.create_file('ray.py', 'raise ImportError("not here")')

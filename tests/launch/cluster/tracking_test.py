@@ -67,6 +67,7 @@ class TrackingTest(parameterized.TestCase):
     )
 
   @parameterized.parameters('virtual', 'threads')
+  @pytest.mark.integration
   def test_every_runtime_logs_the_metrics_of_the_right_step(self, runtime):
     self.config.metrics.tensorboard = True
     history = self.train(runtime).history

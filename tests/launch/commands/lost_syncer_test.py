@@ -3,6 +3,8 @@
 import threading
 from unittest import mock
 
+import pytest
+
 from diloco_jax import config as config_lib
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.launch import assembly
@@ -14,6 +16,8 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.telemetry.process_table import EXIT_RESTART
 from diloco_jax.transport import grpc
+
+pytestmark = pytest.mark.integration
 
 
 def test_an_evaluator_gives_up(tmp_path, monkeypatch):

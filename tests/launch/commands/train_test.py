@@ -137,6 +137,15 @@ FLAGS = (
 
 
 class TrainTest(parameterized.TestCase):
+  def test_a_tiny_run_trains_in_processes(self):
+    run = Running(self, *FLAGS, '--config.islands=2', '--config.steps=24')
+    code, output = run.finish()
+    self.assertEqual(code, 0, output)
+    merged = {x[0] for line in run.lines('merge') for x in line['inputs']}
+    self.assertEqual((run.summary()['status'], merged), ('ok', {0, 1}))
+    self.assertTrue((run.workdir / 'model').is_dir())
+
+  @pytest.mark.integration
   def test_one_is_killed_and_comes_back_another_joins_by_hand(self):
     # The restarted island must join before the others have used up the budget.
     # Longer steps leave it the cores, and unpinned it starts at full priority.
@@ -272,6 +281,7 @@ class TrainTest(parameterized.TestCase):
     self.assertEqual(code, 0, output)
     self.assertGreaterEqual(longer.lines('merge')[-1]['global_step'], 538)
 
+  @pytest.mark.integration
   def test_what_is_wrong_is_told_at_once_and_nothing_starts(self):
     with socket.create_server(('127.0.0.1', 0)) as taken:
       port = taken.getsockname()[1]

@@ -36,6 +36,8 @@ from diloco_jax.launch.rundir import prepare
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc
 
+pytestmark = pytest.mark.integration
+
 MARKED = """
 import pathlib
 

@@ -145,6 +145,7 @@ def test_plan_and_syncer_read_no_data():
   open_run(resolved(path='missing'), has_islands=False)
 
 
+@pytest.mark.integration
 def test_a_tokenized_mixture_trains_without_its_text(capsys, monkeypatch):
   mixture = '3 web.jsonl, 1 code.jsonl field=content'
   expected = assembly.make_task(resolved(mixture=mixture)).fingerprint()

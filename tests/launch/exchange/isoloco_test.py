@@ -18,6 +18,8 @@ from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import keeping_up
 from diloco_jax.launch.planner import sizing
 
+pytestmark = pytest.mark.integration
+
 
 def small():
   config = isoloco.get_config()

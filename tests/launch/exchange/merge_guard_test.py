@@ -4,10 +4,13 @@ import dataclasses
 
 from absl.testing import absltest
 import numpy as np
+import pytest
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.transport import base as transport
 from tests.launch.roles.stepping import SteppedRun
+
+pytestmark = pytest.mark.integration
 
 
 def with_fields(**fields):

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
@@ -79,6 +80,7 @@ def with_a_syncer_crash(calm):
 
 class MethodsTest(parameterized.TestCase):
   @parameterized.parameters('virtual', 'threads')
+  @pytest.mark.integration
   def test_set_to_zero_exports_the_initial_model(self, runtime):
     task = toy.ToyTask()
     objects = {
@@ -109,6 +111,7 @@ class MethodsTest(parameterized.TestCase):
     ),
     steps=(48, 50, 57),
   )
+  @pytest.mark.integration
   def test_total_merges_is_what_a_calm_run_makes(self, **settings):
     seen = []
 
@@ -147,6 +150,7 @@ class MethodsTest(parameterized.TestCase):
     (virtual.run_in_virtual_time, 'sync.merge', logarithm),
     (virtual.run_in_virtual_time, 'sync.download', Overflowing),
   )
+  @pytest.mark.integration
   def test_nan_during_the_run_is_an_error(self, train, setting, obj):
     workdir = pathlib.Path(self.create_tempdir().full_path)
     run = configured({setting: obj}, 'streaming_diloco', steps=24, overlap=1)

@@ -15,6 +15,8 @@ from diloco_jax.launch import assembly
 from tests.island import optimizer_state_test as line
 from tests.launch.exchange import methods_test
 
+pytestmark = pytest.mark.integration
+
 
 def test_islands_learn_with_a_fraction_of_the_traffic():
   config = sparseloco.get_config()

@@ -31,6 +31,7 @@ class PoisonedTask(LineTask):
     return samples.Batches(self.source, 8, lease, 0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('runtime', ['threads', 'virtual'])
 def test_the_batch_is_skipped_named_and_counted(runtime, tmp_path, capsys):
   config = make_config(steps=24, data__batch=8)

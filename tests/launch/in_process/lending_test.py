@@ -7,6 +7,7 @@ from absl.testing import parameterized
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
@@ -14,6 +15,8 @@ from diloco_jax.data import samples
 from diloco_jax.launch import assembly
 from diloco_jax.telemetry import samples as samples_read
 from tests.launch.in_process.threads_test import LineTask
+
+pytestmark = pytest.mark.integration
 
 SIZE, BATCH, LANES = 20_000, 4, 3
 SOURCE = [{'x': np.int32(k)} for k in range(SIZE)]

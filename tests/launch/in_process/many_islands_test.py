@@ -12,6 +12,8 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.sweeps import running
 
+pytestmark = pytest.mark.integration
+
 
 def test_islands_are_dealt_out_over_the_devices(monkeypatch):
   monkeypatch.setattr(jax, 'local_devices', lambda: list('abc'))

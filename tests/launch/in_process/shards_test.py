@@ -13,6 +13,8 @@ from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.status import dashboard
 
+pytestmark = pytest.mark.integration
+
 FRAGMENTS = 4
 
 

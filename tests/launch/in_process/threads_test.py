@@ -13,12 +13,15 @@ from absl.testing import absltest
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch.in_process import threads
+
+pytestmark = pytest.mark.integration
 
 ROOT = pathlib.Path(__file__).parents[3]
 

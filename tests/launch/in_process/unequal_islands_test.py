@@ -18,6 +18,8 @@ from diloco_jax.launch.in_process import virtual
 from diloco_jax.status import dashboard
 from tests.island import optimizer_state_test as line
 
+pytestmark = pytest.mark.integration
+
 SLOW = {'launch.unequal': '1.launch.speed=0.25'}
 TRUTH = np.random.default_rng(9).normal(size=(32, 8)).astype(np.float32)
 

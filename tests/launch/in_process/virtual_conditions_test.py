@@ -14,6 +14,8 @@ from diloco_jax.island import anchors
 from diloco_jax.launch.planner import device_memory
 from tests.island import optimizer_state_test as line
 
+pytestmark = pytest.mark.integration
+
 PARAMETERS = 5
 PLAN = """
 from diloco_jax.chaos import plan, real

@@ -82,6 +82,7 @@ def test_merges_move_master_weights_but_not_reference_weights():
   _assert_close(copies.moved(extra | {'master': stepped}, RUNS), [RUNS, OWN])
 
 
+@pytest.mark.integration
 def test_a_schedule_free_optimizer_follows_the_run(tmp_path, capsys):
   tx = contrib.schedule_free_adamw(1e-2)
   with _serving(tmp_path, RUNS):
@@ -149,6 +150,7 @@ def test_an_nnx_newcomer_gets_a_peers_statistics_and_keeps_its_random_key():
   assert model.dropout.rngs.count[...] == 1
 
 
+@pytest.mark.integration
 def test_an_nnx_model_is_loaded_with_its_state(tmp_path):
   model, loaded = Model(0), Model(2)
   optimizer = nnx.Optimizer(model, optax.adam(SCHEDULE), wrt=nnx.Param)

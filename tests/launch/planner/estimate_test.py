@@ -10,6 +10,7 @@ from unittest import mock
 from absl.testing import absltest
 import jax
 import jax.numpy as jnp
+import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
@@ -102,6 +103,7 @@ class PlanTest(absltest.TestCase):
     # The largest fragment is the embedding, which is split.
     self.assertEqual(there.host['waiting to be adopted'], 3 * 4 * 2**12 * 64)
 
+  @pytest.mark.integration
   def test_the_link_that_a_plan_asks_for_is_enough(self):
     for overlap in (1, 2, 5):
       plan = make_plan(sync__overlap=overlap)
@@ -133,6 +135,7 @@ class ReportTest(absltest.TestCase):
     self.assertEqual('DOES NOT FIT' in text, not report.fits(plan, compiled))
     return report.fits(plan, compiled)
 
+  @pytest.mark.integration
   def test_what_does_not_fit_is_told(self):
     step = tpu_compiler.Compiled(2**30, 2**29, 1e12, 1e9)
     self.assertTrue(self.verdict(step))
@@ -157,6 +160,7 @@ class JsonTest(absltest.TestCase):
       self.assertEqual([found[x] for x in keys], [size, reason, fits])
     self.assertIn('[tpu]', found['not_compiled'])
 
+  @pytest.mark.integration
   def test_stdout_has_only_json_with_the_kernel_of_the_slice(self):
     folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
     (folder / 'noisy.py').write_text(
@@ -202,6 +206,7 @@ class FootprintTest(absltest.TestCase):
     _, peaks = self.peaks(accelerators=1, model__attention='cudnn')
     self.assertEqual(peaks, self.peaks(accelerators=1)[1])
 
+  @pytest.mark.integration
   def test_a_run_that_does_not_fit_gets_a_warning(self):
     def warning(**paths):
       run = resolve(**paths)
@@ -222,6 +227,7 @@ class CommandTest(absltest.TestCase):
       code = launch.plan(resolve(**paths))
     return code, out.getvalue()
 
+  @pytest.mark.integration
   def test_for_this_machine(self):
     code, text = self.text(model__depth=1, sync__fragments=1)
     self.assertEqual(code, 0)

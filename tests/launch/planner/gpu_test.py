@@ -23,6 +23,8 @@ from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.runtime import xla
 
+pytestmark = pytest.mark.integration
+
 GIB = 2**30
 BENCHMARK = (
   pathlib.Path(__file__).parents[3] / 'experiments/benchmarks/accelerators.py'

@@ -14,6 +14,7 @@ CONFIGS = sorted(builtin.FILES.keys() - {'fleet', 'connect', 'smollm2_135m'})
 ON_SLICES = [x for x in CONFIGS if sizing.load(x, []).mesh.topology]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   'name',
   [

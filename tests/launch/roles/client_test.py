@@ -7,6 +7,7 @@ from absl.testing import absltest
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
@@ -83,6 +84,7 @@ class ConnectTest(absltest.TestCase):
       np.testing.assert_allclose(leaf, leaf.flat[0], atol=1e-4)
       self.assertBetween(leaf.flat[0], 0.25 * 12, 0.25 * steps + 1e-3)
 
+  @pytest.mark.integration
   def test_a_loop_logs_its_own_metrics(self):
     address, _, start = self.start_syncer(steps=12)
     folder = pathlib.Path(self.create_tempdir('own').full_path)
@@ -100,6 +102,7 @@ class ConnectTest(absltest.TestCase):
       self.assertEqual(row['train_count'], row['step'] - (row['steps'] - 1) / 2)
       self.assertEqual(row['learning_rate'], 0.5)
 
+  @pytest.mark.integration
   def test_a_parameter_that_is_no_number_ends_it(self):
     # The loss may not tell, where it does not depend on that parameter.
     address, _, start = self.start_syncer(steps=100_000)
@@ -114,6 +117,7 @@ class ConnectTest(absltest.TestCase):
       island.step(copied, tokens=1, loss=jnp.float32(1.0))
     self.assertEqual(island.stop_reason, 'unhealthy')
 
+  @pytest.mark.integration
   def test_a_loss_that_is_no_number_ends_it_only_with_the_parameters(self):
     address, _, start = self.start_syncer(steps=100_000)
     island = diloco_jax.connect(address, start, token=TOKEN, timeout_s=60)
@@ -125,6 +129,7 @@ class ConnectTest(absltest.TestCase):
     island.step(spoiled, tokens=1, loss=np.nan)
     self.assertEqual(island.stop_reason, 'unhealthy')
 
+  @pytest.mark.integration
   def test_one_that_gives_up_leaves_no_thread(self):
     address, _, start = self.start_syncer(steps=4, islands=2)
     ours = jax.tree.map(jnp.asarray, start)
@@ -133,6 +138,7 @@ class ConnectTest(absltest.TestCase):
     names = [x.name for x in threading.enumerate()]
     self.assertNotIn('island', names)
 
+  @pytest.mark.integration
   def test_another_layout_is_one_line(self):
     address, _, start = self.start_syncer(steps=4)
     other = jax.tree.map(lambda x: jnp.zeros((*x.shape, 2)), start)

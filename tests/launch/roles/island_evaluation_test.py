@@ -19,6 +19,8 @@ from diloco_jax.launch.commands import inference
 from diloco_jax.launch.roles import island_evaluation
 from diloco_jax.telemetry.analysis import reader
 
+pytestmark = pytest.mark.integration
+
 SETTINGS = {
   'islands': 2,
   'steps': 120,

@@ -6,12 +6,15 @@ from absl.testing import absltest
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.protocol import messages as m
 from diloco_jax.storage import named
 from tests.launch.roles.stepping import Process
 from tests.launch.roles.stepping import SteppedRun
+
+pytestmark = pytest.mark.integration
 
 
 def terminate(process):

@@ -84,6 +84,7 @@ def own_loop(tmp_path_factory):
     thread.join()
 
 
+@pytest.mark.integration
 def test_connect_imports_no_models_data_loaders_or_displays(own_loop):
   modules, folder = own_loop
   assert list(folder.glob('own/**/events.out.tfevents.*'))
@@ -96,6 +97,7 @@ def test_connect_caches_its_small_programs(own_loop):
   assert list((folder / 'cache').iterdir())
 
 
+@pytest.mark.integration
 def test_the_island_role_imports_nothing_for_reports_or_other_formats():
   modules = imported_by(ROLE)
   assert 'optax' in modules

@@ -16,6 +16,8 @@ from tests.launch.assembly.user_objects_test import make_config
 from tests.launch.in_process import lending_test
 from tests.simulation.reconfiguration_test import merged_samples
 
+pytestmark = pytest.mark.integration
+
 
 def injected(options):
   """Keeps its learning rate in the state that checkpoints hold."""

@@ -11,6 +11,7 @@ from absl.testing import parameterized
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
@@ -26,6 +27,8 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.compatibility import archives
+
+pytestmark = pytest.mark.integration
 
 STEPS = 16
 RELEASED = archives.shared('v0_1_0')

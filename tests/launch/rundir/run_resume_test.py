@@ -17,6 +17,8 @@ from tests.launch.assembly.user_objects_test import Ramp
 from tests.launch.assembly.user_objects_test import WithOptimizer
 from tests.launch.assembly.user_objects_test import make_config
 
+pytestmark = pytest.mark.integration
+
 # The nth merge has an outer learning rate of n, and a pseudo-gradient of -4.
 RISING = optax.sgd(lambda count: count + 1.0)
 

@@ -73,6 +73,7 @@ def base_run(tmp_path_factory):
   return folder, diloco_jax.run(make_task(), configured(), 'virtual', folder)
 
 
+@pytest.mark.integration
 def test_the_stored_state_gives_the_reported_metrics(base):
   folder, result = base
   task = make_task()
@@ -95,6 +96,7 @@ def test_the_state_of_an_older_model_is_not_used(base, tmp_path):
   np.testing.assert_allclose(mean, X.mean(0) + 1, rtol=1e-3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   'runtime', ['virtual', pytest.param('threads', marks=pytest.mark.slow)]
 )

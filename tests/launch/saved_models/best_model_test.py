@@ -8,6 +8,8 @@ import diloco_jax
 from diloco_jax.errors import UserError
 from tests.island import optimizer_state_test as line
 
+pytestmark = pytest.mark.integration
+
 
 def train(folder, steps, tx, **more):
   config = line.settings(steps, **{'launch.step_floor_ms': 3}, **more)

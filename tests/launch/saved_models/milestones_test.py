@@ -21,6 +21,8 @@ from diloco_jax.launch.saved_models import milestones
 from diloco_jax.run_dir import RunDir
 from tests.launch.commands import train_test
 
+pytestmark = pytest.mark.integration
+
 
 class Clock:
   """Every inner step adds 1 to every parameter."""

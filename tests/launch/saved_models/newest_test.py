@@ -10,6 +10,8 @@ from diloco_jax.launch.saved_models import newest
 from diloco_jax.run_dir import RunDir
 from tests.launch.rundir import resume_test as runs
 
+pytestmark = pytest.mark.integration
+
 
 def params_of(folder):
   return {

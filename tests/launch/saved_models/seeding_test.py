@@ -18,6 +18,8 @@ from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.tasks.parameters_only import ParametersOnly
 
+pytestmark = pytest.mark.integration
+
 PRETRAINED = {'base': np.float32([1, 2]), 'head': np.float32([3, 4, 5])}
 
 

@@ -22,6 +22,8 @@ from diloco_jax.launch.saved_models import warm_start
 from tests.compatibility import archives
 from tests.pretrained import tiny_models
 
+pytestmark = pytest.mark.integration
+
 RELEASED = archives.shared('v0_1_0')
 SETTINGS = dict(data__path='text.txt', inner__lr=1e-3)
 

@@ -151,6 +151,7 @@ def test_a_restore_keeps_forgotten_invitations_and_can_revoke_them(tmp_path):
     _island_of(copy, revoked)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('is_from_0_3', [False, True])
 def test_only_the_syncer_gets_the_key_from_a_bucket(
   tmp_path, monkeypatch, is_from_0_3
@@ -176,6 +177,7 @@ def test_only_the_syncer_gets_the_key_from_a_bucket(
         assert RunDir(folder).private_key.read_bytes() == key
 
 
+@pytest.mark.integration
 def test_the_console_and_the_report_of_a_healthy_run(
   tmp_path, capsys, monkeypatch
 ):
@@ -201,6 +203,7 @@ def test_a_newcomer_does_not_change_the_measured_period():
   assert pace.update(12, {0: 72, 1: 1}) == 12
 
 
+@pytest.mark.integration
 def test_a_folder_gives_its_newest_model_whatever_the_serial_numbers(tmp_path):
   config, run, site = tiny.get_config(), tmp_path / 'run', tmp_path / 'site'
   config.islands, config.checkpoint.every_s = 1, 60.0

@@ -10,6 +10,8 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.protocol import weights
 
+pytestmark = pytest.mark.integration
+
 TRUTH = np.random.default_rng(0).normal(size=(2, 32, 4)).astype('f')
 
 

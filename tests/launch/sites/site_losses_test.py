@@ -10,6 +10,8 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.status import dashboard
 
+pytestmark = pytest.mark.integration
+
 
 class Site:
   """Training moves the parameters from 1 to 0. The path is `TARGET:FLOOR`."""

@@ -203,6 +203,7 @@ def _check_seed(seed, folder):
   _check_printed_counts(result, sets[:count], rows, kills)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize('seed', range(4))
 def test_each_row_is_trained_as_often_as_asked(seed, tmp_path):
   _check_seed(seed, tmp_path)
@@ -224,6 +225,7 @@ def _two_sites(folder, rows=(200, 20), **settings):
   return config
 
 
+@pytest.mark.integration
 def test_a_small_site_is_spread_over_the_run_and_keeps_its_lease(tmp_path):
   result = _virtual(_two_sites(tmp_path, **{'sync.limits.lease_s': 4.0}), None)
   own = [
@@ -235,6 +237,7 @@ def test_a_small_site_is_spread_over_the_run_and_keeps_its_lease(tmp_path):
   assert result.summary['effective_h'] == pytest.approx(PERIOD, rel=0.1)
 
 
+@pytest.mark.integration
 def test_with_steps_a_repeating_site_is_named(tmp_path, capsys):
   result = _virtual(
     _two_sites(tmp_path, **{'data.epochs': 0.0, 'steps': 50}), None
@@ -247,6 +250,7 @@ def test_with_steps_a_repeating_site_is_named(tmp_path, capsys):
   assert '50 steps make 5.00 epochs on island 1' in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_a_run_without_a_site_names_its_rows_and_resumes_for_them(tmp_path):
   config = _two_sites(tmp_path, (120, 80))
   gone = plan.Fault(20.0, plan.CRASH_ISLAND, 1, how='never')
@@ -267,6 +271,7 @@ def test_a_run_without_a_site_names_its_rows_and_resumes_for_them(tmp_path):
   assert counting.TRAINED.total() == count
 
 
+@pytest.mark.integration
 def test_nearly_identical_copies_have_different_orders(tmp_path):
   config = _two_sites(tmp_path, (64, 64))
   (tmp_path / 'set1.txt').write_text((tmp_path / 'set0.txt').read_text() + '.')
@@ -275,6 +280,7 @@ def test_nearly_identical_copies_have_different_orders(tmp_path):
   assert len(set(map(tuple, counting.ORDER))) > 60
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   'settings', [{'sync.block': True}, {'sync.revision': 2}]
 )
@@ -288,6 +294,7 @@ def test_epochs_that_become_steps_hold_after_resumes(tmp_path, settings):
   assert result.summary['steps'] == 12 + 6 + 24
 
 
+@pytest.mark.integration
 def test_a_resumed_run_of_revision_2_gets_the_new_guards(tmp_path, capsys):
   config = _two_sites(
     tmp_path, **{'data.epochs': 0.0, 'steps': 8, 'sync.revision': 2}
@@ -305,6 +312,7 @@ def test_a_resumed_run_of_revision_2_gets_the_new_guards(tmp_path, capsys):
   assert main.main(['', 'replay', f'--workdir={tmp_path / "run"}']) == 0
 
 
+@pytest.mark.integration
 def test_a_sweep_takes_epochs_in_place_of_the_steps_of_its_config(tmp_path):
   path = counting.write(tmp_path, 0, 96)
   flags = [

@@ -67,6 +67,7 @@ def test_a_grid_with_seeds_and_baselines(tmp_path, capsys):
   assert [x for x, t in before.items() if x.stat().st_mtime_ns != t] == [lost]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
   'settings',
   [
@@ -84,6 +85,7 @@ def test_a_baseline_has_the_tokens_of_its_arm(tmp_path, settings):
   assert arm['gap'] == pytest.approx(arm['eval_loss'] / base['eval_loss'] - 1)
 
 
+@pytest.mark.integration
 def test_a_result_is_reused_only_for_the_same_work(
   tmp_path, monkeypatch, capsys
 ):
@@ -108,6 +110,7 @@ def test_a_result_is_reused_only_for_the_same_work(
   assert 'the model has changed' in says()
 
 
+@pytest.mark.integration
 def test_other_seeds_and_outer_optimizers_reuse_the_compiled_step(
   tmp_path, request
 ):
@@ -143,6 +146,7 @@ def test_a_quoted_value_may_contain_commas(text, values):
   assert grid == {'lora.targets': values}
 
 
+@pytest.mark.integration
 def test_a_failed_arm_and_a_tuned_baseline(tmp_path):
   arms = {'<bad>': {'outer.lr': 0.75}, 'good': {'inner.lr': 0.2}}
   rows = {x['arm']: x for x in sweep(tmp_path, arms=arms)}

@@ -5,6 +5,7 @@ from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import schedule
@@ -12,6 +13,8 @@ from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.network import NetworkSettings
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
+
+pytestmark = pytest.mark.integration
 
 PERIOD = 24
 

@@ -2,6 +2,7 @@
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.simulation import observer
@@ -89,11 +90,13 @@ class CheckersTest(parameterized.TestCase):
   @parameterized.product(
     seed=tuple(range(8)), mode=('free', 'lock_step', 'each')
   )
+  @pytest.mark.integration
   def test_nothing_is_found_in_the_protocol(self, seed, mode):
     watched_chaos.run_checked(seed, mode)
 
 
 class CoverageTest(absltest.TestCase):
+  @pytest.mark.integration
   def test_faults_are_told_by_what_goes_on(self):
     class Watched(observer.Watch):
       def __init__(self, settings, tally):

@@ -4,6 +4,7 @@ import dataclasses
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
@@ -44,6 +45,7 @@ class ManyIslandsTest(parameterized.TestCase):
     return world
 
   @parameterized.parameters(1, 50)
+  @pytest.mark.integration
   def test_killed_at_once(self, count):
     faults = tuple(
       plan.Fault(20.0, plan.CRASH_ISLAND, index, how='never')
