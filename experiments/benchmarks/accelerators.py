@@ -3,8 +3,8 @@
   python experiments/benchmarks/accelerators.py            # all cases
   python experiments/benchmarks/accelerators.py fragments  # one of them
 
-The GPU cases need the extra `cuda`, and no GPU. `fragments` needs Linux and a
-clone that has the baseline. experiments/benchmarks/README.md describes the method.
+The GPU cases need the extra `cuda`, and no GPU. `fragments` needs Linux.
+experiments/benchmarks/README.md describes the method.
 """
 
 import argparse
@@ -15,12 +15,10 @@ import re
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 
 HERE = pathlib.Path(__file__).resolve().parent
 RESULTS = HERE / 'results' / 'accelerators.jsonl'
-BASELINE = 'f1fb748'
 GIB = 2**30
 LONG = {'data.sequence': 32_768, 'data.end_token': 0}
 COMPILED = {
@@ -138,28 +136,18 @@ def host_seconds(devices, codec):
   return statistics.median(seconds[2:])
 
 
-def _child(source, *words):
-  environment = {**os.environ, 'PYTHONPATH': str(source)}
+def _child(*words):
+  environment = {**os.environ, 'PYTHONPATH': str(HERE.parents[1])}
   command = [sys.executable, __file__, '--host', *map(str, words)]
   return float(subprocess.check_output(command, env=environment))
 
 
 def fragments_case():
-  """Returns the host's CPU seconds per fragment, now and at the baseline."""
-  root = HERE.parents[1]
-  with tempfile.TemporaryDirectory() as old:
-    archive = subprocess.check_output(
-      ['git', 'archive', BASELINE, 'diloco_jax'], cwd=root
-    )
-    subprocess.run(['tar', '-x', '-C', old], input=archive, check=True)
-    before = _child(old, 8, 'int4')
-  now = _child(root, 8, 'int4')
+  """Returns the host's CPU seconds per fragment."""
   return {
-    'sharded_int4_s': now,
-    'baseline_s': before,
-    'ratio': now / before,
-    'one_device_int4_s': _child(root, 1, 'int4'),
-    'sharded_f32_s': _child(root, 8, 'f32'),
+    'sharded_int4_s': _child(8, 'int4'),
+    'one_device_int4_s': _child(1, 'int4'),
+    'sharded_f32_s': _child(8, 'f32'),
   }
 
 

@@ -1,6 +1,6 @@
 """Measures the time from `kill -9` of an island to its next merged work.
 
-  python experiments/benchmarks/rejoin.py --against=ab93057 \
+  python experiments/benchmarks/rejoin.py \
       --out=experiments/benchmarks/results/rejoin.jsonl
 
 Each case is a real `diloco-jax train` with default restart settings, whose
@@ -165,23 +165,11 @@ def training(tree: pathlib.Path, case: Case) -> Iterator[Run]:
       time.sleep(1.0)  # The children release their memory and their files.
 
 
-@contextlib.contextmanager
-def unpacked(commit: str) -> Iterator[pathlib.Path]:
-  """Yields the source tree of a commit; '' is the working tree."""
-  if not commit:
-    yield ROOT
-    return
-  archive = subprocess.check_output(['git', 'archive', commit], cwd=ROOT)
-  with tempfile.TemporaryDirectory() as tree:
-    subprocess.run(['tar', '-x', '-C', tree], input=archive, check=True)
-    yield pathlib.Path(tree)
-
-
 def table(rows: Sequence[results.Row]) -> str:
-  """Returns the median seconds, with one column per case and commit."""
+  """Returns the median seconds, with one column per case."""
   columns: dict[str, list[results.Row]] = {}
   for row in rows:
-    columns.setdefault(f'{row["case"]}, `{row["commit"]}`', []).append(row)
+    columns.setdefault(row['case'], []).append(row)
 
   def line(name: str, cell: Callable[[list[results.Row]], str]) -> list[str]:
     return [name, *map(cell, columns.values())]
@@ -206,20 +194,18 @@ def table(rows: Sequence[results.Row]) -> str:
 def main() -> None:
   parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
   parser.add_argument('--cases', nargs='+', choices=CASES, default=list(CASES))
-  parser.add_argument('--against', help='a commit to measure as well')
-  parser.add_argument('--kills', type=int, help='per case and commit')
+  parser.add_argument('--kills', type=int, help='per case')
   parser.add_argument('--out', type=pathlib.Path, help='a JSON line per kill')
   parser.add_argument('--page', type=pathlib.Path, default=HERE / 'rejoin.md')
   args, flags = parser.parse_known_args()  # The rest goes to `train`.
   rows = []
   for name in args.cases:
     case = CASES[name]._replace(flags=(*CASES[name].flags, *flags))
-    for commit in [args.against, ''] if args.against else ['']:
-      label = {'case': name, 'commit': commit or results.commit()}
-      with unpacked(commit) as tree, training(tree, case) as run:
-        for incarnation in range(1, (args.kills or case.kills) + 1):
-          rows.append(label | run.kill(incarnation, case.merges))
-          print(json.dumps(rows[-1]), flush=True)
+    label = {'case': name, 'commit': results.commit()}
+    with training(ROOT, case) as run:
+      for incarnation in range(1, (args.kills or case.kills) + 1):
+        rows.append(label | run.kill(incarnation, case.merges))
+        print(json.dumps(rows[-1]), flush=True)
   if args.out:
     args.out.write_text(''.join(json.dumps(row) + '\n' for row in rows))
     before, _, after = args.page.read_text().split(MARKER)

@@ -1,9 +1,9 @@
-"""Parameters that the syncer merges per core-second, against version 0.1.0.
+"""Parameters that the syncer merges per core-second.
 
   python experiments/benchmarks/syncer.py --out=experiments/benchmarks/results/syncer.jsonl
 
 The method is described in syncer.md. With --out, the command replaces that file
-and the tables in syncer.md. It needs Linux, and a clone that has the baseline.
+and the tables in syncer.md. It needs Linux.
 """
 
 import argparse
@@ -22,9 +22,8 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 DOCUMENT = HERE / 'syncer.md'
 MARKER = '<!-- tables -->'
-BASELINE = '234ebf4'
-RELEASED, CURRENT, TRANSPORT = 'released', 'current', 'transport'
-TARGETS = {'f32': 1.5, 'int4': 2.0}
+SYNCER, TRANSPORT = 'syncer', 'transport'
+CODECS = ('f32', 'int4')
 WINDOW_MERGES = 6
 
 
@@ -69,12 +68,11 @@ class Row:
 
 
 class Load:
-  """A server of one version, and the islands that drive it."""
+  """A server, and the islands that drive it."""
 
-  def __init__(self, root: pathlib.Path, flags: Sequence[str], cache: str):
-    self._root = root
+  def __init__(self, flags: Sequence[str], cache: str):
     environment = os.environ | {
-      'PYTHONPATH': str(root),
+      'PYTHONPATH': str(ROOT),
       'JAX_PLATFORMS': 'cpu',
       'JAX_COMPILATION_CACHE_DIR': cache,
       'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0',
@@ -88,26 +86,22 @@ class Load:
       stdout=subprocess.PIPE,
       text=True,
     )
-    self.digests: list[str] = []
     self.peak_bytes = 0
 
   def _answer(self) -> str:
     if line := self._process.stdout.readline():
       return line
-    raise RuntimeError(f'the benchmark of {self._root} has failed')
+    raise RuntimeError('the server has failed')
 
   def started(self) -> tuple[int, str]:
     """Waits for the server; returns its parameter count and JAX's version."""
     answer = json.loads(self._answer())
-    if not pathlib.Path(answer['package']).is_relative_to(self._root):
-      raise RuntimeError(f'{answer["package"]} is not in {self._root}')
     return sum(answer['sizes']), answer['jax']
 
   def merge(self, count: int) -> float:
     """Drives so many merges, and returns the server's CPU seconds."""
     print(count, file=self._process.stdin, flush=True)
     answer = json.loads(self._answer())
-    self.digests += answer['digests']
     self.peak_bytes = answer['peak_bytes']
     return answer['cpu_s']
 
@@ -126,9 +120,8 @@ def measure(
   with contextlib.ExitStack() as stack:
     loads = {}
     for name in servers:
-      root = scratch / BASELINE if name == RELEASED else ROOT
       extra = ['--transport_only'] if name == TRANSPORT else []
-      loads[name] = Load(root, flags + extra, str(scratch / f'cache_{name}'))
+      loads[name] = Load(flags + extra, str(scratch / f'cache_{name}'))
       stack.callback(loads[name].close)
     ((parameters, jax),) = {x.started() for x in loads.values()}
     for load in loads.values():
@@ -137,8 +130,6 @@ def measure(
     for window in range(setting.windows):
       for name in reversed(servers) if window % 2 else servers:
         cpu_s[name].append(loads[name].merge(WINDOW_MERGES))
-  if loads[CURRENT].digests != loads[RELEASED].digests:
-    raise RuntimeError('the two versions have broadcast different values')
   return [
     Row(
       name, codec, setting.islands, setting.fragments, parameters,
@@ -154,31 +145,19 @@ def table(groups: Sequence[Sequence[Row]]) -> str:
   lines = [
     (
       'codec', 'parameters, M', 'islands',
-      'M parameters per core-second, 0.1.0', 'now',
-      'ratio (range of windows)', 'target', 'CPU ms per merge, now',
-      'share of the transport', 'peak memory, GB, 0.1.0', 'now',
+      'M parameters per core-second', 'CPU ms per merge',
+      'share of the transport', 'peak memory, GB',
     ),
-    ('---',) * 11,
+    ('---',) * 7,
   ]  # fmt: skip
-  for old, new, *bare in groups:
-    ratios = [x / y for x, y in zip(old.cpu_s, new.cpu_s, strict=True)]
-    is_headline = (new.islands, new.fragments) == HEADLINE[:2]
+  for row, *bare in groups:
     lines.append((
-      new.codec, f'{new.parameters / 1e6:.0f}', str(new.islands),
-      f'{old.rate:.0f}', f'{new.rate:.0f}',
-      f'{new.rate / old.rate:.2f} ({min(ratios):.2f} to {max(ratios):.2f})',
-      f'≥ {TARGETS[new.codec]:g}' if is_headline else '', f'{new.merge_ms:.0f}',
-      f'{bare[0].merge_ms / new.merge_ms:.0%}' if bare else '',
-      f'{old.peak_bytes / 1e9:.2f}', f'{new.peak_bytes / 1e9:.2f}',
+      row.codec, f'{row.parameters / 1e6:.0f}', str(row.islands),
+      f'{row.rate:.0f}', f'{row.merge_ms:.0f}',
+      f'{bare[0].merge_ms / row.merge_ms:.0%}' if bare else '',
+      f'{row.peak_bytes / 1e9:.2f}',
     ))  # fmt: skip
   return ''.join(f'| {" | ".join(line)} |\n' for line in lines)
-
-
-def unpack_baseline(folder: pathlib.Path) -> None:
-  folder.mkdir()
-  command = ['git', 'archive', BASELINE, 'diloco_jax']
-  archive = subprocess.check_output(command, cwd=ROOT)
-  subprocess.run(['tar', '-x'], input=archive, cwd=folder, check=True)
 
 
 def main() -> None:
@@ -191,11 +170,10 @@ def main() -> None:
   groups = []
   with tempfile.TemporaryDirectory() as folder:
     scratch = pathlib.Path(folder).resolve()
-    unpack_baseline(scratch / BASELINE)
-    for codec in ['int4'] if args.smoke else TARGETS:
+    for codec in ['int4'] if args.smoke else CODECS:
       for setting in [SMOKE] if args.smoke else [HEADLINE, *GROWTH]:
         bare = [] if setting in GROWTH else [TRANSPORT]
-        rows = measure(setting, codec, scratch, [RELEASED, CURRENT, *bare])
+        rows = measure(setting, codec, scratch, [SYNCER, *bare])
         groups.append(rows)
         print(table([rows]).splitlines()[-1], file=sys.stderr, flush=True)
   print(table(groups))

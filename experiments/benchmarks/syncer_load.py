@@ -1,9 +1,7 @@
 """The processes that `syncer.py` starts: a server, and islands that load it.
 
-This file runs against whichever version of the package is on PYTHONPATH, so it
-uses the import paths of version 0.1.0. The islands' process starts the server.
-It then reads a number of merges from each line of its input, drives that many,
-and answers with a line of JSON.
+The islands' process starts the server. It then reads a number of merges from each
+line of its input, drives that many, and answers with a line of JSON.
 """
 
 import argparse
@@ -28,7 +26,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-import diloco_jax
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax import config_json
@@ -108,7 +105,7 @@ def serve_syncer(args: argparse.Namespace) -> None:
 
 def serve_transport(args: argparse.Namespace) -> None:
   """Receives and sends a syncer's payloads, and computes nothing."""
-  from diloco_jax.runtime import allocator  # Version 0.1.0 has none.
+  from diloco_jax.runtime import allocator
 
   run = config_json.load(args.workdir)
   sizes = map(math.prod, layer_shapes(args.width).values())
@@ -302,7 +299,7 @@ def load(args: argparse.Namespace) -> None:
         raise RuntimeError(f'an island did not start: {event}')
     before = settled_cpu_s(pid)
     started = {
-      'package': diloco_jax.__file__, 'pid': pid, 'jax': jax.__version__,
+      'pid': pid, 'jax': jax.__version__,
       'sizes': planned.partition.sizes, 'start_cpu_s': before,
     }  # fmt: skip
     print(json.dumps(started), flush=True)

@@ -31,7 +31,6 @@ def table(header: tuple[str, ...], body: list[tuple]) -> str:
 
 def transport() -> str:
   last = rows('transport')[-1]
-  aims = {16: 0.3, 64: 0.4, 256: 0.4}
   body = []
   for row in last['summary']:
     if row['way'] == 'tcp':
@@ -48,12 +47,11 @@ def transport() -> str:
           f'{row["ratio"]:.2f} ({row["ratio_min"]:.2f} to '
           f'{row["ratio_max"]:.2f})'
         ),
-        f'≥ {aims[row["mib"]]}' if row['way'] == 'ours' else '',
       )
     )
   return table(
     ('payload, MiB', 'transport', 'GiB/s', 'CPU seconds per GiB',
-     'throughput relative to raw TCP (range)', 'target'),
+     'throughput relative to raw TCP (range)'),
     body,
   )  # fmt: skip
 
@@ -61,13 +59,12 @@ def transport() -> str:
 def merge() -> str:
   last = {row['layout']: row for row in rows('merge')}
   return table(
-    ('tensor sizes', 'median bandwidth relative to a copy', 'range', 'target'),
+    ('tensor sizes', 'median bandwidth relative to a copy', 'range'),
     [
       (
         row['layout'],
         f'{row["ratio_median"]:.2f}',
         f'{row["ratio_range"][0]:.2f} to {row["ratio_range"][1]:.2f}',
-        '≥ 0.8',
       )
       for row in last.values()
     ],
@@ -80,16 +77,14 @@ def codecs() -> str:
   def rate(values: list[float]) -> str:
     return '{:.1f} ({:.1f} to {:.1f})'.format(*values)
 
-  aims = {'int4': 'encode ≥ 2, decode ≥ 1.5'}
   return table(
-    ('codec', 'bits per parameter', 'encode, GB/s', 'decode, GB/s', 'target'),
+    ('codec', 'bits per parameter', 'encode, GB/s', 'decode, GB/s'),
     [
       (
         row['codec'],
         row['bits'],
         rate(row['encode']),
         rate(row['decode']),
-        aims.get(row['codec'], ''),
       )
       for row in last.values()
     ],

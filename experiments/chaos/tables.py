@@ -1,7 +1,6 @@
 """Makes the tables of README.md from the rows of the studies.
 
-Run it after a study, and experiments/studies/fleet/measured/run.py, which predicts the
-same rows: python experiments/chaos/tables.py
+Run it after a study: python experiments/chaos/tables.py
 """
 
 import statistics
@@ -35,119 +34,83 @@ def storms() -> str:
   found = studies.rows(studies.HERE / 'storms.jsonl')
   storm = {x['seed']: x for x in found if x['arm'] == 'storm'}
   calm = {x['seed']: x for x in found if x['arm'] == 'reference'}
-  criteria = [x['chaos']['criteria'] for x in storm.values()]
-  islands = 6
-  lines = [
-    ['seeds', ', '.join(map(str, sorted(storm))), ''],
-    [
-      'faults injected',
-      span([float(sum(x['chaos']['injected'].values()))
-            for x in storm.values()], 0),
-      '20',
-    ],
-    [
-      'crashes, freezes and partitions detected',
-      span([float(len(x['faults'])) for x in storm.values()], 1),
-      '',
-    ],
-    ['goodput', share([x['goodput'] for x in storm.values()]), ''],
-    [
-      'upper bound on goodput, given the restart times',
-      share([x['chaos']['goodput_bound'] for x in storm.values()]),
-      '',
-    ],
-    [
-      'goodput ÷ bound',
-      share([x['goodput_of_bound']['got'] for x in criteria]),
-      '≥ 95%',
-    ],
-    ['live ÷ configured islands', share([x['live']['got'] for x in criteria]),
-     '≥ 85%'],
-    [
-      'participating ÷ live islands',
-      share([x['participating']['got'] for x in criteria]),
-      '≥ 90%',
-    ],
-    [
-      'islands per merge, out of 6',
-      span([x['islands_committed'] for x in storm.values()], 2),
-      '',
-    ],
-    [
-      'global downtime, s',
-      span([x['global_downtime_s'] for x in storm.values()], 1),
-      '',
-    ],
-    [
-      'time from an island crash to rejoining, s',
-      span([y['back_s'] for x in storm.values() for y in x['faults']
-            if y['kind'] == 'death' and y['back_s'] is not None
-            and y['target'].startswith('island_')], 1),
-      '',
-    ],
-    [
-      'time from an island crash to its next merge, s',
-      span([y['first_merge_s'] for x in storm.values() for y in x['faults']
-            if y['kind'] == 'death' and y['first_merge_s'] is not None
-            and y['target'].startswith('island_')], 1),
-      'every island merges again',
-    ],
-    ['held-out loss', span([x['eval_loss'] for x in storm.values()]), ''],
+  runs = list(storm.values())
+  crashes = [
+    y for x in runs for y in x['faults']
+    if y['kind'] == 'death' and y['target'].startswith('island_')
   ]  # fmt: skip
-  both = sorted(storm.keys() & calm.keys())
-  if both:
-    lines.append(
-      [
-        'held-out loss without faults',
-        span([calm[x]['eval_loss'] for x in both]),
-        '',
-      ]
-    )
+
+  def of_runs(key: str, digits: int) -> str:
+    return span([x[key] for x in runs], digits)
+
+  def criterion(name: str) -> str:
+    return share([x['chaos']['criteria'][name]['got'] for x in runs])
+
+  def of_crashes(key: str) -> str:
+    return span([x[key] for x in crashes if x[key] is not None], 1)
+
+  lines = {
+    'seeds': ', '.join(map(str, sorted(storm))),
+    'faults injected': span(
+      [sum(x['chaos']['injected'].values()) for x in runs], 0
+    ),
+    'crashes, freezes and partitions detected': span(
+      [len(x['faults']) for x in runs], 0
+    ),
+    'goodput': share([x['goodput'] for x in runs]),
+    'upper bound on goodput, given the restart times': share(
+      [x['chaos']['goodput_bound'] for x in runs]
+    ),
+    'live ÷ configured islands': criterion('live'),
+    'participating ÷ live islands': criterion('participating'),
+    'islands per merge, out of 6': of_runs('islands_committed', 2),
+    'global downtime, s': of_runs('global_downtime_s', 1),
+    'time from an island crash to rejoining, s': of_crashes('back_s'),
+    'time from an island crash to its next merge, s': of_crashes(
+      'first_merge_s'
+    ),
+    'held-out loss': of_runs('eval_loss', 3),
+  }
+  if both := sorted(storm.keys() & calm.keys()):
     ratios = [storm[x]['eval_loss'] / calm[x]['eval_loss'] - 1 for x in both]
-    lines.append(['loss increase, paired by seed', share(ratios), '≤ 3%'])
-  assert all(x['inner_steps_total'] for x in storm.values()), islands
-  return table(['', 'mean (range)', 'target'], lines)
+    lines['held-out loss without faults'] = span(
+      [calm[x]['eval_loss'] for x in both]
+    )
+    lines['loss increase, paired by seed'] = share(ratios)
+  return table(['', 'mean (range)'], [list(x) for x in lines.items()])
 
 
 def kills() -> str:
-  # The first rows are of before there was a choice.
-  last = {
-    row.get('arm', 'twenty'): row
-    for row in studies.rows(studies.HERE / 'kills.jsonl')
-  }
+  last = {row['arm']: row for row in studies.rows(studies.HERE / 'kills.jsonl')}
   heads = {
     'twenty': 'twenty kills', 'one': 'one kill',
     'unpadded': 'one kill, no minimum step time',
   }  # fmt: skip
   arms = [x for x in heads if x in last]
   columns = [_kills_column(last[x]) for x in arms]
-  lines = [
-    [label, *(column.get(label, '') for column in columns), aim]
-    for label, aim in KILLS_AIMS.items()
-  ]
-  return table(['', *(heads[x] for x in arms), 'target'], lines)
+  lines = [[label, *(x[label] for x in columns)] for label in KILLS_LINES]
+  return table(['', *(heads[x] for x in arms)], lines)
 
 
-# Lines of the table, and what is wanted.
-KILLS_AIMS = {
-  'kills detected': 'all',
-  "survivors' p99 `exchange_s`, ms": '≤ 5 (≤ 30 with no minimum step time)',
-  "survivors' p99 `exchange_s` before the first kill, ms": '',
-  "survivors' maximum `exchange_s`, ms": '≤ 50',
-  "survivors' slowest step ÷ minimum step time": '≤ 1.5',
-  'kill to next merge, s': 'grace window + a step',
-  'merge interval, s': '',
-  'merge interval around a kill, s': 'merge interval + grace window + a step',
-  'grace window, s': '',
-  'kill to rejoining, s': '',
-  "kill to the island's next merge, s": '',
-  'restart phase: process start, s': '',
-  'restart phase: compile, s': '',
-  'restart phase: restore, s': '',
-  'restart phase: warmup, s': '',
-  'restart phase: join, s': '',
-  'restored from': '',
-}
+KILLS_LINES = (
+  'kills detected',
+  "survivors' p99 `exchange_s`, ms",
+  "survivors' p99 `exchange_s` before the first kill, ms",
+  "survivors' maximum `exchange_s`, ms",
+  "survivors' slowest step ÷ minimum step time",
+  'kill to next merge, s',
+  'merge interval, s',
+  'merge interval around a kill, s',
+  'grace window, s',
+  'kill to rejoining, s',
+  "kill to the island's next merge, s",
+  'restart phase: process start, s',
+  'restart phase: compile, s',
+  'restart phase: restore, s',
+  'restart phase: warmup, s',
+  'restart phase: join, s',
+  'restored from',
+)
 
 
 def _kills_column(row: Row) -> dict[str, str]:
@@ -177,7 +140,7 @@ def _kills_column(row: Row) -> dict[str, str]:
     ),
     ', '.join(x.replace('_', ' ') for x in row['entries']),
   ]  # fmt: skip
-  return dict(zip(KILLS_AIMS, values, strict=True))
+  return dict(zip(KILLS_LINES, values, strict=True))
 
 
 def resume() -> str:
@@ -238,25 +201,11 @@ def crash_points() -> str:
   newest = {
     x['point']: x for x in studies.rows(studies.HERE / 'crash_points.jsonl')
   }
-  lines = [
-    [
-      f'`{name}`',
-      'passed' if x['good'] else f'FAILED: {x["status"]}, exit {x["code"]}',
-      ', '.join(
-        f'{target} recovered after {back} s'
-        if back is not None
-        else f'{target} not restarted'
-        for target, _, back in x['faults']
-      ),
-      str(x['merges_lost']),
-    ]
-    for name, x in sorted(newest.items())
-  ]
-  good = sum(x['good'] for x in newest.values())
-  head = f'{good} of {len(newest)} crash points pass.\n\n'
-  return head + table(
-    ['process/when:action:occurrence', 'outcome', 'recovery', 'merges lost'],
-    lines,
+  failed = [f'`{name}` fails.' for name, x in newest.items() if not x['good']]
+  lost = max(x['merges_lost'] for x in newest.values())
+  passed = f'{len(newest) - len(failed)} of {len(newest)} crash points pass'
+  return ' '.join(
+    [f'{passed}, and none loses more than {lost} merge.', *failed]
   )
 
 

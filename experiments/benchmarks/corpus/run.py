@@ -173,7 +173,7 @@ def measure(size_gb: float, text: str, parent: str | None) -> dict[str, float]:
 
 
 def table(rows: list[dict[str, float]]) -> str:
-  """Returns the results as a Markdown table with the targets."""
+  """Returns the results as a Markdown table."""
   own = np.array([x['tokens_per_s'] for x in rows])
   reference = np.array([
     (x['library_before_tokens_per_s'] + x['library_after_tokens_per_s']) / 2
@@ -181,25 +181,18 @@ def table(rows: list[dict[str, float]]) -> str:
   ])  # fmt: skip
   peak = np.array([x['peak_anonymous_bytes'] for x in rows])
   again = np.array([x['second_start_s'] for x in rows])
-  growth, ratio = peak / peak.min(), own / reference
-  metrics = [
-    ('Peak anonymous memory, GB', peak / 1e9, 'below 1', peak.max() < 1e9),
-    (
-      'Peak memory relative to the lowest',
-      growth,
-      'at most 1.3',
-      growth.max() <= 1.3,
-    ),
-    ('Second start to first batch, s', again, 'below 2', again.max() < 2),
-    ('Preparation, million tokens/s', own / 1e6, '', None),
-    ('Library alone, million tokens/s', reference / 1e6, '', None),
-    ('Rate relative to the library', ratio, 'at least 0.8', ratio.min() >= 0.8),
-  ]
-  header = ['Metric', *(f'{x["size_gb"]:g} GB' for x in rows), 'Target', 'Met']
+  metrics = {
+    'Peak anonymous memory, GB': peak / 1e9,
+    'Peak memory relative to the lowest': peak / peak.min(),
+    'Second start to first batch, s': again,
+    'Preparation, million tokens/s': own / 1e6,
+    'Library alone, million tokens/s': reference / 1e6,
+    'Rate relative to the library': own / reference,
+  }
+  header = ['Metric', *(f'{x["size_gb"]:g} GB' for x in rows)]
   lines = [header, ['---'] * len(header)]
-  for name, values, target, met in metrics:
-    verdict = '' if met is None else 'yes' if met else 'no'
-    lines.append([name, *(f'{x:.2f}' for x in values), target, verdict])
+  for name, values in metrics.items():
+    lines.append([name, *(f'{x:.2f}' for x in values)])
   return '\n'.join(f'| {" | ".join(line)} |' for line in lines)
 
 

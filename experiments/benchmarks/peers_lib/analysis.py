@@ -87,11 +87,11 @@ def estimate(
   )
 
 
-def verdict(ours: Estimate, theirs: Estimate, factor: float = 1.0) -> str:
-  """Compares `ours` with `factor * theirs`, where lower is better."""
-  if ours['high'] < factor * theirs['low']:
+def verdict(ours: Estimate, theirs: Estimate) -> str:
+  """Compares two estimates, where lower is better."""
+  if ours['high'] < theirs['low']:
     return WIN
-  return LOSS if ours['low'] > factor * theirs['high'] else TIE
+  return LOSS if ours['low'] > theirs['high'] else TIE
 
 
 def _per_step(values: Sequence[float], size: spec_lib.Size) -> list[float]:

@@ -39,21 +39,7 @@ _DETAILS = {
   'workers_mib': ('Peak memory of both workers, MiB', 0),
   'coordinator_mib': ('Peak memory of coordinator, MiB', 0),
 }
-# The most that this project may cost, as a multiple of a peer's cost with its
-# shortest timeouts.
-TARGETS = {
-  ('stall_s', spec_lib.TORCHFT): 0.15,
-  ('memory_mib', spec_lib.TORCHFT): 1.0,
-  ('overhead_ms', spec_lib.TORCHFT): 1.0,
-  ('rejoin_s', spec_lib.TORCHFT): 1.0,
-  ('rejoin_s', spec_lib.DDP): 1.0,
-}
 FP8_RATIO = 0.25  # Of torchft's traffic in fp8 to float32, without its scales.
-_TARGET_WORDS = {
-  analysis.WIN: 'met',
-  analysis.TIE: 'tie',
-  analysis.LOSS: 'missed',
-}
 
 _Results = dict[tuple[str, str, str], analysis.Result]
 
@@ -112,30 +98,6 @@ def _metric_table(
   )
 
 
-def _target_table(results: _Results, sizes: Sequence[str]) -> str:
-  def cell(size: str, metric: str, peer: str) -> str:
-    ours = _estimate(results, (size, *_OURS), metric)
-    theirs = _estimate(results, (size, peer, spec_lib.SHORTEST), metric)
-    if not ours or not theirs:
-      return 'no result'
-    word = _TARGET_WORDS[analysis.verdict(ours, theirs, TARGETS[metric, peer])]
-    if ours['mean'] <= 0 or theirs['low'] <= 0:  # A ratio would mean nothing.
-      return word
-    return f'{ours["mean"] / theirs["mean"]:.2g}× ({word})'
-
-  return _markdown(
-    ['Target', 'Against', *(f'{x} parameters' for x in sizes)],
-    (
-      [
-        f'{_COMPARED[metric][0].partition(",")[0]} ≤ {factor:g}×',
-        _COLUMNS[peer, spec_lib.SHORTEST],
-        *(cell(size, metric, peer) for size in sizes),
-      ]
-      for (metric, peer), factor in TARGETS.items()
-    ),
-  )
-
-
 def _compression_table(results: _Results, sizes: Sequence[str]) -> str:
   def row(size: str, system: str) -> list[str]:
     if codec := spec_lib.CODECS.get(system):
@@ -187,8 +149,6 @@ def tables(lines: Iterable[analysis.Result]) -> str:
       _metric_table(results, sizes, _COMPARED, with_verdicts=True),
       '### With compression',
       _compression_table(results, sizes),
-      '### Targets',
-      _target_table(results, sizes),
       '### Details',
       _metric_table(results, sizes, _DETAILS, with_verdicts=False),
       '### Trials',

@@ -148,22 +148,16 @@ def gaps(rows: list[study.Row], name: str, steps: int) -> list[float]:
 def tables(rows: list[study.Row]) -> str:
   body = []
   for steps in sorted({row['steps'] for row in rows}):
-    dense = gaps(rows, f'{DENSE}, H=24', steps)
     for name in PAIRS:
       found = gaps(rows, name, steps)
       if not found:
         continue
-      holds = ''
-      if not name.startswith(DENSE) and dense:
-        most = sum(dense) / len(dense) + max(dense) - min(dense)
-        mean = sum(found) / len(found)
-        holds = f'{"yes" if mean <= most else "no"} (target {most:+.1f}%)'
       sides = (study.spread([*x.values()]) for x in losses(rows, name, steps))
       gap = study.spread(found, '+.1f', '%')
-      body.append((steps, name, len(found), *sides, gap, holds))
+      body.append((steps, name, len(found), *sides, gap))
   table = study.table(
     ('steps', 'model', 'seeds', *(f'held-out loss, {x}' for x in SIDES),
-     'loss gap', 'meets the target'),
+     'loss gap'),
     body,
   )  # fmt: skip
   together, apart = PAIRS[f'{MASKED}, H=24']

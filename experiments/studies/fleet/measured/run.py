@@ -4,7 +4,7 @@ Question: does the model say what real runs under faults did?
 
   python experiments/studies/fleet/measured/run.py [--out=FILE]
 
-Each run of experiments/chaos is predicted from what was known before it: its
+The rows beside this file come from experiments/chaos. Each run is predicted from what was known before it: its
 configuration, its plan of faults, and the restart times of the other runs of
 its kind. Nothing of the run itself is used.
 """
@@ -40,7 +40,7 @@ KINDS = {
 
 
 def lines(name: str) -> list[dict]:
-  text = (CHAOS / name).read_text('utf-8')
+  text = pathlib.Path(__file__).with_name(name).read_text('utf-8')
   return [json.loads(x) for x in text.splitlines()]
 
 
