@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 import io
+import logging
 import os
 import sys
 from typing import NoReturn
@@ -53,4 +54,6 @@ def run() -> NoReturn:
     and not os.environ.get('JAX_PLATFORMS')
   ):
     os.environ['JAX_PLATFORMS'] = 'cpu'
+  # The first library that logs would otherwise add `WARNING:name:` to every line.
+  logging.basicConfig(format='%(message)s')
   exiting.run(main)

@@ -20,6 +20,8 @@ MIB = 1 << 20
 RUNTIME_BYTES = 330 * MIB
 ISLAND_BYTES_PER_TENSOR = 2 * MIB
 OTHER_BYTES_PER_TENSOR = 1 * MIB
+# The syncer's compiled merges take each tensor of each island as an argument.
+MERGE_BYTES_PER_ARGUMENT = MIB // 4
 
 
 class Peaks(NamedTuple):
@@ -43,9 +45,11 @@ def peaks(plan: estimate.Plan, temporary_bytes: int | None = None) -> Peaks:
     step = plan.activations if temporary_bytes is None else temporary_bytes
     island += plan.local_chips * (sum(plan.chip.values()) + step)
   other = RUNTIME_BYTES + plan.tensors * OTHER_BYTES_PER_TENSOR
+  merges = plan.islands * plan.tensors * MERGE_BYTES_PER_ARGUMENT
   return Peaks(
     island=island + RUNTIME_BYTES + plan.tensors * ISLAND_BYTES_PER_TENSOR,
-    syncer=other + math.ceil(sum(plan.syncer.values()) / plan.shards),
+    syncer=other
+    + math.ceil((sum(plan.syncer.values()) + merges) / plan.shards),
     evaluator=other + sum(plan.evaluator.values()) if plan.evaluator else 0,
   )
 

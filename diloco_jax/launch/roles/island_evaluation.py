@@ -94,6 +94,8 @@ class Schedule:
     metrics, island, cost_s = self._metrics, self._island, self._cost_s
     if every := metrics.eval_every_steps:
       return island.global_step // every > self._step // every
+    if island.global_step == self._step:  # The run has made no progress since.
+      return False
     if cost_s is None:  # A token takes about as long as in training.
       steps = (
         metrics.eval_tokens

@@ -119,7 +119,8 @@ def _is_gone(turn: Turn, island: s.Island) -> bool:
   if island.status == s.LAPSED:
     # It may be training behind a cut, and must be able to go on elsewhere.
     away_s = turn.now - max(island.since, island.lease_until)
-    if away_s <= turn.limits.abandon_s or not borrows:
+    is_needed = all(_is_stranded(turn, x) for x in others)
+    if away_s <= (0 if is_needed else turn.limits.abandon_s) or not borrows:
       return False
     # Where all were cut off, the first one back says nothing of the rest.
     others = [x for x in others if turn.now - x.since > turn.limits.lease_s]
@@ -127,6 +128,14 @@ def _is_gone(turn: Turn, island: s.Island) -> bool:
     member.island == island.id and member.contribution is not None
     for rnd in turn.rounds.values()
     for member in rnd.members
+  )
+
+
+def _is_stranded(turn: Turn, island: s.Island) -> bool:
+  """Returns whether an island has no lane, and has read all that it was lent."""
+  account = turn.state.ledger.accounts[island.id]
+  return sample_ranges.NO_LANE in account.ranges and not account.steps_left(
+    counted_step(turn, island), turn.settings.epochs
   )
 
 

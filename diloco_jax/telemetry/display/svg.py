@@ -89,7 +89,7 @@ class _Frame:
   ) -> None:
     if x_high <= x_low:
       x_high = x_low + 1.0
-    if y_high <= y_low:
+    if y_high - y_low <= 1e-4 * abs(y_high):  # The labels would all be equal.
       y_low, y_high = y_low - 0.5, y_high + 0.5
     self.x_range = x_low, x_high
     self.y_range = y_low, y_high

@@ -1,6 +1,7 @@
 """WSL, TPU VMs without their extra, containers and commands for the CPU."""
 
 import os
+import subprocess
 import sys
 from unittest import mock
 
@@ -87,3 +88,14 @@ def test_nested_limits_and_their_usage_count(tmp_path, monkeypatch, files):
   monkeypatch.setattr(cgroups, '_ROOT', tmp_path)
   monkeypatch.setattr(cgroups, '_MEMBERSHIP', tmp_path / 'own')
   assert (host_memory.available_bytes(), cgroups.cores()) == (600, 1)
+
+
+def test_a_logged_warning_has_no_prefix_of_the_logging_module():
+  code = (
+    'import logging; from diloco_jax import main;'
+    ' main.main = lambda: logging.warning("warning: refused") or 0; main.run()'
+  )
+  done = subprocess.run(
+    [sys.executable, '-c', code], capture_output=True, text=True, check=True
+  )
+  assert done.stderr == 'warning: refused\n'

@@ -197,6 +197,12 @@ class FootprintTest(absltest.TestCase):
     self.assertAlmostEqual((donating.syncer - plain.syncer) / size, 8, places=2)
     self.assertEqual(saving.syncer, plain.syncer)
 
+  def test_the_compiled_merges_grow_with_the_islands(self):
+    size, few = self.peaks(islands=10)
+    _, many = self.peaks(islands=100)
+    # Contributions explain less than two copies of the model for each island.
+    self.assertGreater(many.syncer - few.syncer, 90 * (8 * size + 2**20))
+
   def test_what_is_on_an_accelerator_is_not_resident(self):
     size, on_cpu = self.peaks()
     _, on_gpu = self.peaks(accelerators=1)

@@ -55,6 +55,21 @@ def test_only_a_large_model_is_evaluated_on_an_island():
   ] == [False, True]
 
 
+def test_the_same_model_is_not_evaluated_again_while_a_run_waits():
+  config, sender = tiny.get_config(), mock.Mock()
+  config.metrics.eval_every_s = 1e-9
+  island = mock.Mock(
+    global_step=5, finished_step=0, finished_tokens=0, step_time_s=0.0
+  )
+  schedule = island_evaluation.Schedule(
+    config_lib.resolve(config), None, None, island,
+    sender=sender, peers=None, on_progress=str, should_leave=str,
+  )  # fmt: skip
+  for island.global_step, claims in (5, 0), (6, 1):
+    schedule.after_step()
+    assert sender.post.call_count == claims
+
+
 def test_one_island_evaluates_in_threads(tmp_path):
   config = tiny.get_config()
   config.update_from_flattened_dict(SETTINGS)

@@ -272,6 +272,23 @@ def test_a_run_without_a_site_names_its_rows_and_resumes_for_them(tmp_path):
 
 
 @pytest.mark.integration
+def test_a_newcomer_does_not_idle_for_minutes_after_the_owner_has_crashed(
+  tmp_path,
+):
+  config = counting.config(tmp_path)
+  config.islands, config.sync.islands_max, config.data.epochs = 1, 2, 1.0
+  config.data.path, config.data.batch = counting.write(tmp_path, 0, 120), 2
+  faults = [
+    plan.Fault(20.0, plan.CRASH_ISLAND, 0, how='never'),
+    plan.Fault(0.0, plan.JOIN_LATE, 1, 15.0),
+  ]
+  result = _virtual(config, None, faults)
+  (returned,) = [x for x in result.tape if x['kind'] == 'samples_returned']
+  assert returned['t_s'] < 20 + config.sync.limits.abandon_s / 2
+  assert set(counting.merged(result, 0, 120).max(0)) == {1}
+
+
+@pytest.mark.integration
 def test_nearly_identical_copies_have_different_orders(tmp_path):
   config = _two_sites(tmp_path, (64, 64))
   (tmp_path / 'set1.txt').write_text((tmp_path / 'set0.txt').read_text() + '.')

@@ -98,6 +98,10 @@ class SvgTest(parameterized.TestCase):
       self.assertIn('class="series"', chart)
       self.assertNotIn('nan', chart)
 
+  def test_rounding_noise_is_not_stretched_over_the_axis(self):
+    low, high = svg._Frame(0, 1, 1 - 1e-7, 1).y_range
+    self.assertAlmostEqual(high - low, 1, places=5)
+
   def test_names_are_escaped_and_the_picture_is_xml(self):
     chart = svg.line_chart(
       '<t>&"',
