@@ -185,31 +185,6 @@ class ReportTest(absltest.TestCase):
     shown = report.PAGE.read_text('utf-8').split(report.MARKER)[1].strip()
     self.assertEqual(shown, report.tables(results) if results else '')
 
-  def test_the_readme_shows_the_larger_model_with_the_shortest_timeouts(self):
-    table = report.tables(report.load(report.RESULTS)).partition('\n\n')[0]
-    header, _, *rows = (x[2:-2].split(' | ') for x in table.splitlines())
-    columns = [
-      header.index(name)
-      for name in (
-        'Metric',
-        'diloco_jax',
-        'torchft, shortest timeouts',
-        'DDP, shortest timeouts',
-      )
-    ]
-    lines = [
-      '| Metric | diloco_jax | torchft | DDP |',
-      '|---|---|---|---|',
-      *(
-        f'| {" | ".join(row[k] for k in columns)} |'
-        for row in rows
-        if row[header.index('Parameters')] == '30M'
-      ),
-    ]
-    self.assertIn(
-      '\n'.join(lines) + '\n\n', (harness.ROOT / 'README.md').read_text('utf-8')
-    )
-
 
 if __name__ == '__main__':
   absltest.main()

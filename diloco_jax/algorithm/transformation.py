@@ -199,8 +199,8 @@ class _Method:
     theta, local = map(island_axis.named, (state.global_params, local))
     layout, states = self._partition(theta), []
     for p, old in enumerate(state.fragments):
-      x = layout.take(theta, p), island_axis.take(layout, local, p)
-      x = *x, old._replace(work=old.work + work)
+      own = island_axis.take(layout, local, p)
+      x = layout.take(theta, p), own, old._replace(work=old.work + work)
       if self.overlap:
         arrives = (old.arrival == step) | (drain & (old.arrival > 0))
         x = jax.lax.cond(arrives, self._adopt, lambda x: x, x)
@@ -224,7 +224,7 @@ class _Method:
   def _merge(
     self,
     layout: fragments_lib.Partition,
-    like: Tensors,
+    like: Tensors,  # The islands' own arrays, for their dtypes.
     present: jax.Array,
     is_masked: bool,
     step: jax.Array,
