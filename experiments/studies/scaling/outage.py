@@ -3,6 +3,7 @@
   python -m experiments.studies.scaling.outage
 
 Four islands train with Decoupled DiLoCo's settings, and one misses 120 steps.
+It prints the lines of outage.jsonl.
 """
 
 import dataclasses
