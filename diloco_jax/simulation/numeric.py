@@ -103,7 +103,8 @@ class ToyTrainer:
 
 def draw(seed: int) -> Scenario:
   """As the timing seed, for the toy model and fewer islands."""
-  scenario = swarm.draw(seed)
+  # Regression tests name numeric seeds, whose scenarios must not change.
+  scenario = swarm.draw(seed, default_share=0.0)
   rng = random.Random(f'numeric/{seed}')
   count = rng.choice(FRAGMENTS)
   old = scenario.settings

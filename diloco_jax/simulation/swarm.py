@@ -27,7 +27,6 @@ from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 
 FAULT_FREE = 0.03  # share of the seeds
-DEFAULT_RULES = 0.5  # This share of the seeds always gets the default rules.
 EVENTS_MIN = 3000  # of a run, so that there is something to check
 MERGES_MIN = 5  # of every fragment
 FAULTS_MIN = 5  # unless it is drawn without any
@@ -45,15 +44,16 @@ LIMITS = Limits(
 )  # fmt: skip
 
 
-def draw(seed: int, length: int = 1) -> Scenario:
+def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   """The scenario of a seed: everything, from islands to fault rates.
 
   Args:
     seed: the only source of chance.
     length: so many times the steps and the faults.
+    default_share: The share of the seeds that always get the default rules.
   """
   rng = random.Random(f'swarm/{seed}')
-  is_default = random.Random(f'default/{seed}').random() < DEFAULT_RULES
+  is_default = random.Random(f'default/{seed}').random() < default_share
   settings = _settings(rng, length, is_default)
   compute = ComputeSettings(
     step_cv=rng.choice([0.0, 0.1, 0.3]),

@@ -83,7 +83,7 @@ def main() -> None:
     )
   del gaps[BASELINE]
   curves = {'muloco_scaled': dict(sorted(gaps.items()))}
-  label = 'held-out loss above Muon data parallelism, %'
+  label = 'gap in held-out loss, %'
   plots.draw(HERE / 'islands.png', curves, 'islands', label)
 
 
