@@ -137,7 +137,9 @@ def test_packed_documents_on_gpus_need_no_matrix_and_keep_their_output():
 def shipped_transformers():
   for name in builtin.FILES:
     # These have no transformer, or would download one.
-    if not name.startswith(('fleet', 'connect', 'smollm', 'lora', 'resnet')):
+    if not name.startswith(
+      ('fleet', 'connect', 'smollm', 'lora', 'sites', 'resnet')
+    ):
       marks = [pytest.mark.slow, pytest.mark.untimed] * (name != 'lm_1b')
       yield pytest.param(name, marks=marks)
 
