@@ -22,6 +22,8 @@ import pytest
 
 from tests import companions
 
+pytestmark = pytest.mark.integration
+
 COMPANION = pathlib.Path(__file__).with_name('devices_companion.py')
 ROOT = pathlib.Path(__file__).parents[2]
 
@@ -60,7 +62,6 @@ class DevicesTest(absltest.TestCase):
           result['evaluated'], self.one['evaluated'], rtol=5e-4
         )
 
-  @pytest.mark.integration
   def test_a_checkpoint_is_restored_on_other_devices_and_meshes(self):
     for name, losses in self.moved.items():
       with self.subTest(name):
