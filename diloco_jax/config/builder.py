@@ -341,6 +341,12 @@ def protocol_settings(
     reconnect_s=sync.reconnect_s,
     revision=sync.revision,
     guards=sync.guards,
+    compressible=tuple(
+      way
+      for way in ('upload', 'download')
+      if getattr(sync, way) in ('f32', 'bf16', 'int8')
+      and sync.revision >= settings.CATCH_UP
+    ),
     epochs=getattr(run.data, 'epochs', 0.0) if run.counts_epochs else 0.0,
     averages=sync.revision >= settings.POOLING
     and sync.merge in ('mean', 'isotropic'),

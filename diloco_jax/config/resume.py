@@ -72,8 +72,9 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   flat['checkpoint.first_hash'] = there.checkpoint.first_hash
   flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest
   flat['checkpoint.base_model'] = there.checkpoint.base_model
-  if 'sync.revision' not in run.given and there.sync.revision < SITES:
-    flat['sync.revision'] = min(flat['sync.revision'], SITES - 1)
+  if 'sync.revision' not in run.given:
+    newest = max(there.sync.revision, SITES - 1)
+    flat['sync.revision'] = min(flat['sync.revision'], newest)
   if run.lora.tokens == 'auto':
     flat['lora.tokens'] = there.lora.tokens
   run = serialization.build(schema.unflatten(flat), run.given)

@@ -341,6 +341,13 @@ class LaunchOptions:
     released=0.0,
     needs='launch.runtime=virtual',
   )
+  syncer_mbps: float = setting(
+    0.0,
+    "Mbit/s of the syncer's link in each direction in virtual time, which all "
+    'islands share; 0 means unlimited.',
+    released=0.0,
+    needs='launch.runtime=virtual',
+  )
   all_reduce: str = setting(
     'f32',
     'The all-reduce of data parallelism in virtual time. It follows each step, '

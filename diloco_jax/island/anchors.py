@@ -19,12 +19,14 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import host_decoding
 from diloco_jax.island import codec_memory
 from diloco_jax.island.codec_memory import Memory
 from diloco_jax.island.device_ops import MODES
 from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.device_ops import Device
 from diloco_jax.island.device_ops import on_host
+from diloco_jax.island.initial_parameters import InitialParameters
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
@@ -138,6 +140,8 @@ class Fragments:
     self.partition = partition
     self.upload = upload
     self.download = download
+    # This stands in for missing anchors, until all of them have arrived.
+    self.initial: InitialParameters | None = None
     self._feeds_back = error_feedback
     self._decay = error_decay
     self._is_rejoining = False
@@ -212,7 +216,7 @@ class Fragments:
       params = self._put_in_place(
         params, fragment, staged.mode, staged.operand, staged.ticket
       )
-    self.anchors[fragment] = staged.theta
+    self._set_anchor(fragment, staged.theta)
     self._is_rejoining |= version.merges > 0
     if staged.memory is not None:
       self.memories[fragment] = staged.memory
@@ -221,6 +225,11 @@ class Fragments:
     ):
       self._unsure.add(fragment)  # A later version may include that capture.
     return params
+
+  def _set_anchor(self, fragment: int, value: Anchor) -> None:
+    self.anchors[fragment] = value
+    if self.initial and all(x is not None for x in self.anchors):
+      self.initial = None
 
   def _put_in_place(
     self, params: Any, fragment: int, mode: str, operand: Device, ticket: int
@@ -385,9 +394,9 @@ class Fragments:
     payload: transport.Payload,
   ) -> Callable[[], bool]:
     """Dispatches the device's part of `stage`; the result does the rest."""
-    decoded = self._received(fragment, payload)
+    value = self._start_decoding(fragment, payload)
     sent = None
-    if decoded is not None and mode == REBASE and capture is not None:
+    if mode == REBASE and capture is not None:
       # The residual keeps what was not sent, so the parameters must not.
       sent = (
         self.pending[capture][1]
@@ -396,7 +405,7 @@ class Fragments:
       )
 
     def finish() -> bool:
-      theta = decoded and self._value(fragment, decoded, payload.kind)
+      theta = value()
       if theta is None or A.tree_digest(theta) != digest:
         return False
       self._stage(fragment, version, mode, capture, theta, sent)
@@ -450,6 +459,40 @@ class Fragments:
       return None
     return memory.unsent(on_host(anchor), theta)
 
+  def _start_decoding(
+    self, fragment: int, payload: transport.Payload
+  ) -> Callable[[], Host | None]:
+    """Returns a function that gives a broadcast's value, or None for a bad one."""
+    if payload.kind == transport.DIFFERENCES:
+      return lambda: self._caught_up(fragment, payload.buffers)
+    decoded = self._received(fragment, payload)
+    return lambda: decoded and self._value(fragment, decoded, payload.kind)
+
+  def _base(self, fragment: int) -> Host | None:
+    """Returns the value to which a broadcast's differences are added."""
+    initial = self.initial
+    if (anchor := self.anchors[fragment]) is not None:
+      return on_host(anchor)
+    whole = 'f32' if A.quantizes(self.download) else self.download
+    return initial.fragment(fragment, whole) if initial else None
+
+  def _caught_up(
+    self, fragment: int, buffers: Sequence[np.ndarray]
+  ) -> Host | None:
+    """Adds differences one by one, so that they round as they did on the syncer."""
+    value = self._base(fragment)
+    if value is None:
+      return None
+    specs = self.partition.specs(fragment)
+    each = len(A.encoded_spec(specs, self.download))
+    try:
+      for k in range(0, len(buffers), each):
+        step = A.from_buffers(specs, self.download, buffers[k : k + each])
+        value = host_decoding.stepped(value, step)
+    except ValueError:
+      return None
+    return value
+
   def _received(
     self, fragment: int, payload: transport.Payload
   ) -> Device | None:
@@ -470,13 +513,11 @@ class Fragments:
     if kind == 'f32' or not A.quantizes(self.download):
       # Copied, because the transport takes its receive buffers back.
       return {name: np.array(x, np.float32) for name, x in decoded.items()}
-    anchor = self.anchors[fragment]
-    if anchor is None:
+    base = self._base(fragment)
+    if base is None:
       return None
     # NumPy adds, as in `A.stepped`, so that the bits are the syncer's.
-    return {
-      name: x + np.asarray(decoded[name]) for name, x in on_host(anchor).items()
-    }
+    return {name: x + np.asarray(decoded[name]) for name, x in base.items()}
 
   def forget(self, capture: m.CaptureId) -> None:
     """A capture is resolved."""

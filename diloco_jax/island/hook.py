@@ -30,6 +30,7 @@ from diloco_jax.island import codec_memory
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.download_progress import DownloadProgress
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import Journal
 from diloco_jax.island.driver import NoJournal
@@ -38,6 +39,7 @@ from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.inner_state import without_moments
 from diloco_jax.island.timeouts import GOODBYE_S
 from diloco_jax.island.timeouts import LAST_SAVE_S
 from diloco_jax.protocol import actions as a
@@ -81,7 +83,7 @@ class Island:
   _left_early = False  # It told the syncer during a step, and has yet to save.
   _has_warned = False  # That metrics are not logged.
   _unhealthy = False
-  _owes_state = False  # To a newcomer.
+  _owed: a.StepPlan | None = None  # The plan that asks for a newcomer's state.
   _is_checked = False  # what `step` is called with
 
   def __init__(
@@ -183,12 +185,10 @@ class Island:
     elif not self._loop.stopped.is_set():
       self.declare(m.RESTORING)
     waited, wait = 0.0, logs.Wait()
+    value_bytes = 2 if self._fragments.download == 'bf16' else 4
+    download = DownloadProgress([value_bytes * x for x in self._settings.sizes])
     while not self._begun.wait(0.2):
-      has_model = all(x is not None for x in self._fragments.anchors)
-      self._explain(
-        wait,
-        'the other islands to be ready' if has_model else 'the model to arrive',
-      )
+      self._explain(wait, self._awaited(download))
       waited += 0.2
       if self._loop.stopped.is_set():
         self._raise_if_failed()
@@ -204,8 +204,27 @@ class Island:
     if not self._restored:
       self.params = self._put(self._fragments.assembled(self.params))
     self._inner.forget_first()
+    if self.start.entry and (
+      self._inner.lacks_moments or not self._inner.is_donated
+    ):
+      logs.remark(
+        'moments_skipped', logs.moments_skipped(self.index, self.entry)
+      )
     self._unfinished.reset_clock()
     self._training = True
+
+  def _awaited(self, download: DownloadProgress) -> str:
+    """Returns what a joining island is waiting for."""
+    received = self._endpoint.traffic().bulk_in
+    if text := download.describe(
+      self._loop.state.held, received, time.monotonic()
+    ):
+      return text
+    if self._loop.state.entry == m.PEER_STATE and not self._inner.is_donated:
+      return (
+        f"a peer's optimizer state ({received / 1e6:,.0f} MB received in all)"
+      )
+    return 'the other islands to be ready'
 
   def _explain(self, wait: logs.Wait, what: str) -> None:
     trouble = getattr(self._endpoint, 'trouble', '')
@@ -616,7 +635,9 @@ class Island:
   def entry(self) -> str:
     """How it got its state: one of `messages.ENTRIES`; '' before joining."""
     entry = self._loop.state.entry
-    if entry == m.PEER_STATE and not self._inner.is_donated:
+    if self._inner.is_donated:
+      return m.PEER_STATE
+    if entry == m.PEER_STATE:
       return m.PARAMETERS_ONLY  # no peer was there in the end
     return entry
 
@@ -647,10 +668,12 @@ class Island:
     if plan.adopt:
       self.adopted_at = time.monotonic()
     # A later boundary gives the state if the memory for it is not ready yet.
-    self._owes_state |= plan.donate
-    if self._owes_state and self._inner.can_copy(waits=plan.wait or plan.stop):
-      self._owes_state = False
-      self._driver.give_inner_state(plan.step, self._inner.copied())
+    self._owed = plan if plan.donate else self._owed
+    if self._owed and self._inner.can_copy(waits=plan.wait or plan.stop):
+      select = without_moments if self._owed.without_moments else dict
+      self._owed = None
+      copied = self._inner.copied()
+      self._driver.give_inner_state(plan.step, lambda: select(copied()))
     if plan.save:
       number = plan.save
       self._save(

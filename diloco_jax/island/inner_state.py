@@ -4,11 +4,13 @@ It is what belongs to training besides the parameters: optimizer state, model
 state, random keys; as named arrays, see `storage.named`.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import collections
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent import futures
 import logging
 import math
 import re
+import threading
 from typing import Any
 import weakref
 
@@ -21,6 +23,7 @@ from diloco_jax.island import sharding
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import priority
@@ -31,6 +34,15 @@ KIND = 'inner'  # of a payload
 # Adam's moments in Optax. They are another island's estimates, so they need no
 # more than bfloat16. Everything else arrives exactly.
 _MOMENT = re.compile(r'(^|/)(mu|nu)(/|$)')
+# The fields of Optax states that hold only moments and their bias correction.
+_MOMENT_STATES = (
+  {'count', 'mu', 'nu'},  # Adam and its variants
+  {'count', 'mu', 'nu', 'nu_max'},  # AMSGrad
+  {'count', 'mu', 'ns_coeffs'},  # Muon
+  {'count', 'mu'},  # Lion
+  {'count', 'nu'},  # Schedule-free AdamW
+  {'trace'},  # SGD with momentum
+)
 _NARROWED_MIN = 1 << 16  # Elements.
 _PREPARED_MIN = 1 << 22  # Elements; a smaller copy takes milliseconds.
 _BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
@@ -46,6 +58,28 @@ def _narrowed(specs: Mapping[str, named.Spec]) -> dict[str, named.Spec]:
     else x
     for name, x in specs.items()
   }
+
+
+def moments(names: Iterable[str]) -> set[str]:
+  """Returns the names of the recognized moments and of their step counts."""
+  fields = collections.defaultdict(set)
+  leaves = collections.defaultdict(list)
+  for name in names:
+    path = tuple(name.split('/'))
+    for k, field in enumerate(path):
+      fields[path[:k]].add(field)
+      leaves[path[:k]].append(name)
+  return {
+    name
+    for node, found in fields.items()
+    if found in _MOMENT_STATES
+    for name in leaves[node]
+  }
+
+
+def without_moments(values: Host) -> Host:
+  skipped = moments(values)
+  return {name: x for name, x in values.items() if name not in skipped}
 
 
 def _touched(specs: Mapping[str, named.Spec]) -> Host:
@@ -112,6 +146,8 @@ class InnerState:
     """
     self.value = value
     self.is_donated = False  # the value is a peer's
+    self.lacks_moments = False  # That value has zeros in their place.
+    self._taking = threading.Lock()
     self._like = named.abstract(value)
     self._donated: Callable[[], object] = lambda: None  # the copy, if alive
     self._may_cancel = False  # the last checkpoint that was started
@@ -141,6 +177,19 @@ class InnerState:
   def _sent_specs(self, tree: PyTree) -> dict[str, named.Spec]:
     specs = named.specs(tree)
     return _narrowed(specs) if self._narrows else specs
+
+  def size(self, *, can_restart: bool) -> m.StateSize:
+    """Returns what a peer would send.
+
+    Args:
+      can_restart: Whether the training loop can make all of the state itself.
+    """
+    sizes = {
+      name: math.ceil(math.prod(x.shape) * x.dtype.itemsize / 4)
+      for name, x in self._sent_specs(self._like).items()
+    }
+    essential = () if can_restart else sizes.keys() - moments(sizes)
+    return m.StateSize(sum(sizes.values()), sum(sizes[x] for x in essential))
 
   def can_copy(self, *, waits: bool) -> bool:
     """Returns whether `copied` is quick now, and otherwise prepares for it.
@@ -220,11 +269,18 @@ class InnerState:
 
   def take(self, digest: str, payload: transport.Payload) -> bool:
     """A peer's inner state, checked; it counts from the next step on."""
-    if self._like is None:
-      return False
+    with self._taking:
+      return self._like is not None and self._take(digest, payload)
+
+  def _take(self, digest: str, payload: transport.Payload) -> bool:
+    sent = self._sent_specs(self._like)
+    skipped = moments(sent) if len(payload.buffers) < len(sent) else set()
+    sent = {name: x for name, x in sent.items() if name not in skipped}
     try:
-      values = from_payload(self._sent_specs(self._like), digest, payload)
+      values = from_payload(sent, digest, payload)
       for name, spec in named.specs(self._like).items():
+        if name in skipped:
+          values[name] = np.zeros(*spec)
         values[name] = values[name].astype(spec.dtype, copy=False)
       for name, like in named.leaves_by_name(self._like).items():
         if not named.is_placed(like):  # A view would keep the payload alive.
@@ -234,11 +290,13 @@ class InnerState:
       logging.warning('a donated inner state is refused: %s', error)
       return False
     self.is_donated = True
+    self.lacks_moments = bool(skipped)
     return True
 
   def forget_first(self) -> None:
     """Training begins: a peer's state is no longer taken."""
-    self._like = None
+    with self._taking:
+      self._like = None
 
   def place(self, like: Any) -> None:
     """Put the value where the arrays of `like` are, as fresh buffers."""

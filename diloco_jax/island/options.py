@@ -95,7 +95,8 @@ class InnerOptions:
   )
   rewarm: int = setting(
     0,
-    'Warm-up steps of an island that joins without optimizer state.',
+    'Warm-up steps of an island that joins without optimizer state. With 0, '
+    "it takes ten if a peer's state was too large for its link; 1 means none.",
     scope=ADJUSTABLE,
   )
   relative_state: bool = setting(

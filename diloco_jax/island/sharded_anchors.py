@@ -150,7 +150,7 @@ class ShardedFragments(Fragments):
       params = self._apply(
         params, fragment, staged.mode, staged.operand, staged.captured
       )
-    self.anchors[fragment] = staged.theta
+    self._set_anchor(fragment, staged.theta)
     return params
 
   def warm_up(self, params: PyTree, modes: Collection[str] = MODES) -> None:
@@ -205,12 +205,10 @@ class ShardedFragments(Fragments):
   ) -> tuple[Host, Host] | None:
     """Returns Θ and what the devices need of it, or None for a bad payload."""
     is_step = payload.kind == A.codec_name(self.download)
-    if not (is_step and A.quantizes(self.download)):
-      decoded = self._received(fragment, payload)
-      theta = self._value(fragment, decoded, payload.kind) if decoded else None
+    has_anchor = self.anchors[fragment] is not None
+    if not (is_step and has_anchor and A.quantizes(self.download)):
+      theta = self._start_decoding(fragment, payload)()
       return None if theta is None else (theta, theta)
-    if self.anchors[fragment] is None:
-      return None
     specs = self.partition.specs(fragment)
     try:
       step = A.from_buffers(specs, self.download, payload.buffers)

@@ -105,6 +105,8 @@ class Merged:
   digest: str  # of the decoded broadcast
   handle: int  # the encoded broadcast
   merge_s: float
+  # The size of the broadcast as a difference, relative to the whole fragment.
+  ratio: float = added(1.0)
 
 
 @frozen
@@ -423,6 +425,7 @@ class StepPlan:
   save: int = 0  # write checkpoint number `save`. Ends in CheckpointSaved
   samples: m.SampleRange | None = None  # the next step turns to these
   progress: m.Progress | None = added(None)
+  without_moments: bool = added(False)  # Applies to `donate`.
 
 
 @frozen

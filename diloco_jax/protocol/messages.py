@@ -61,6 +61,13 @@ class DataSet(NamedTuple):
   is_own: bool  # The island has named it, instead of using the run's source.
 
 
+class StateSize(NamedTuple):
+  """The size of an island's inner state on the wire, in float32 values."""
+
+  whole: int
+  essential: int  # The part that only a peer can provide.
+
+
 class Taken(NamedTuple):
   """The newest offer of samples that an island has taken."""
 
@@ -167,6 +174,8 @@ class Hello:
   keeps_inner_state: bool = True  # a peer's is of use to it
   borrows: bool = False  # it can turn to any sample of any lane
   data: DataSet | None = added(None)  # None: its task reads its own data.
+  makes_start: bool = added(False)  # It may have the initial parameters.
+  state_size: StateSize | None = added(None)
 
 
 @frozen
@@ -213,6 +222,8 @@ class Start:
   progress: Progress | None = added(None)
   shuffle: int | None = added(None)  # Selects the order of its data set.
   idle: bool = added(False)  # In `Begin`: it has no samples for a first step.
+  # Replaces the entry of the Welcome if a peer's state would take too long.
+  entry: str = added('')
 
 
 # While training.
@@ -246,6 +257,8 @@ class Report:
   draining: bool = added(False)  # It was told to stop stepping.
   closing: bool = added(False)  # Its loop has ended; it leaves once merged.
   call_steps: int = added(1)  # Inner steps from one boundary to the next.
+  arrived: tuple[int, ...] = added(())  # Fragments that await adoption.
+  rejected: tuple[int, ...] = added(())  # Fragments with a wrong digest.
 
 
 @frozen
@@ -504,6 +517,7 @@ class AskDonation:
   incarnation: int
   recipient: int
   recipient_incarnation: int
+  without_moments: bool = added(False)
 
 
 @frozen

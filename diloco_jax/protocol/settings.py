@@ -38,7 +38,8 @@ LEASE_STEPS = 3  # that an island may at least take to finish one
 FAST_REJOIN = 1  # Islands download while they compile; moments go in bfloat16.
 POOLING = 2  # Unequal islands and links; see `Settings.pools`.
 SITES = 3  # Each data set has its own shards, and guards allow for other data.
-REVISION = SITES
+CATCH_UP = 4  # An island downloads only what it lacks (rule 20).
+REVISION = CATCH_UP
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -141,7 +142,9 @@ class Limits:
   )
   answer_s: float = setting(5.0, 'Fewest seconds to wait for an anchor.')
   donation_s: float = setting(
-    30.0, 'Fewest seconds to wait for a peer state transfer.'
+    30.0,
+    "Seconds that an island may wait for a peer's optimizer state, or three "
+    'periods if that is longer.',
   )
   donation_params_max: int = setting(
     2 * 10**9, 'Most model parameters for which peer state is transferred.'
@@ -203,6 +206,8 @@ class Settings:
   )  # If not, no finite update is judged or reweighted.
   # If set, the run ends after this many passes over each data set (rule 19).
   epochs: float = added(0.0)
+  # Which of 'upload' and 'download' int4 would shrink. It only serves advice.
+  compressible: tuple[str, ...] = added(())
 
   @property
   def pools(self) -> bool:

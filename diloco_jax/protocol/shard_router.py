@@ -271,6 +271,7 @@ class _Turn:
       stop=stop,
       wait=waits,
       donate=any(x.donate for x in plans),
+      without_moments=plans[0].without_moments,
       save=max(x.save for x in plans),
       samples=plans[0].samples,
       progress=plans[0].progress,

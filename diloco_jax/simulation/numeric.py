@@ -177,6 +177,7 @@ class ToyContents(array_backend.Contents):
       merges=merges,
       islands=4,
       start=start_params,
+      revision=scenario.settings.revision,
     )
 
   def trainer(self, index: int, life: int) -> ToyTrainer:

@@ -7,6 +7,8 @@ from typing import Any
 from diloco_jax.chaos import plan
 from diloco_jax.chaos.plan import Fault
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation.checks import liveness
@@ -39,6 +41,19 @@ class Scenario:
     int, ...
   ] = ()  # The islands to which `borrows` does not apply.
   data: tuple[m.DataSet | None, ...] = ()  # By island, where it is known.
+  makes_start: bool = False  # Islands make the initial parameters themselves.
+
+  @property
+  def difference_ratio(self) -> float:
+    """What the syncer's driver reports as `Merged.ratio`."""
+    if self.settings.revision < CATCH_UP:
+      return 1.0
+    return self.network.download_ratio / self.network.whole_ratio
+
+  @property
+  def history(self) -> int:
+    """The number of differences that the syncer keeps of each fragment."""
+    return payload_sizes.history_length(self.difference_ratio)
 
   def data_of(self, index: int) -> m.DataSet | None:
     return self.data[index] if index < len(self.data) else None
@@ -54,7 +69,8 @@ class Scenario:
     net, compute, disk = self.network, self.compute, self.disk
     links = [net.speed(k) for k in range(self.settings.lanes)]
     transfer_s = 2 * max(x.latency_s for x in links)
-    if rates := [rate for x in links for rate in (x.up, x.down) if rate]:
+    share = net.syncer_bandwidth / self.settings.lanes
+    if rates := [rate for x in links for rate in (x.up, x.down, share) if rate]:
       transfer_s += 2 * sum(self.settings.sizes) / min(rates)
     exchange_s = (
       10 * transfer_s
@@ -86,6 +102,7 @@ def to_json(scenario: Scenario) -> str:
     'loop_steps': scenario.loop_steps,
     'own_data': scenario.own_data,
     'data': scenario.data,
+    'makes_start': scenario.makes_start,
     'clocks_differ_s': scenario.clocks_differ_s,
     'settings': _changed(scenario.settings, ('limits',)),
     'limits': _changed(scenario.settings.limits),
@@ -111,6 +128,7 @@ def from_json(text: str) -> Scenario:
   plain = json.loads(text)
   settings = dict(plain['settings'])
   settings['sizes'] = tuple(settings['sizes'])
+  settings['compressible'] = tuple(settings.get('compressible', ()))
   compute = dict(plain['compute'])
   for name in ('speeds', 'loss_slopes'):
     compute[name] = tuple(compute.get(name, ()))
@@ -126,6 +144,7 @@ def from_json(text: str) -> Scenario:
     jitter=plain['jitter'],
     has_task=plain['has_task'],
     borrows=plain.get('borrows', False),
+    makes_start=plain.get('makes_start', False),
     loop_steps=plain.get('loop_steps', 0),
     own_data=tuple(plain.get('own_data', ())),
     data=tuple(x and m.DataSet(*x) for x in plain.get('data', ())),

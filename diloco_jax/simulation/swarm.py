@@ -15,6 +15,7 @@ from diloco_jax.protocol.invariants import InvariantError
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation import observer
+from diloco_jax.simulation.checks.catching_up import IslandsCatchUp
 from diloco_jax.simulation.checks.coverage import Tally
 from diloco_jax.simulation.checks.liveness import EveryFragmentAdvances
 from diloco_jax.simulation.checks.step_history import Books
@@ -90,7 +91,27 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   scenario = _with_wrong_fragments(_with_adaptive_settings(scenario))
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
   scenario = _with_pooling(_with_preparation(scenario), is_default)
-  return _with_losses(_with_sites(scenario, is_default))
+  return _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
+
+
+def _with_catch_up(scenario: Scenario) -> Scenario:
+  """Moves most seeds of revision 3 to revision 4, some on a shared link."""
+  rng = random.Random(f'catch up/{scenario.seed}')
+  if scenario.settings.revision < settings_lib.SITES or rng.random() < 0.2:
+    return scenario
+  settings = dataclasses.replace(
+    scenario.settings, revision=settings_lib.CATCH_UP
+  )
+  network = scenario.network
+  if network.queued:
+    shared = rng.choice([0.0, 0.7]) * settings.islands * network.bandwidth
+    network = dataclasses.replace(network, syncer_bandwidth=shared)
+  else:
+    ratio = rng.choice([1.0, 0.25, 0.125])
+    network = dataclasses.replace(network, download_ratio=ratio)
+  return dataclasses.replace(
+    scenario, settings=settings, network=network, makes_start=rng.random() < 0.5
+  )
 
 
 def _with_losses(scenario: Scenario) -> Scenario:
@@ -390,7 +411,10 @@ def run(
   """One scenario with all checkers; what is wrong is returned, not raised."""
   alive = EveryFragmentAdvances(scenario.settings, scenario.bound_s)
   alive.heal(scenario.healed_s)
-  checkers = Checkers(scenario.settings, alive, tally=tally)
+  liveness = [alive]
+  if scenario.settings.revision >= settings_lib.CATCH_UP:
+    liveness.append(IslandsCatchUp(scenario))
+  checkers = Checkers(scenario.settings, *liveness, tally=tally)
   watches = (*observers, checkers)
   if watch is not None:
     watches = (*watches, watch(checkers.books))

@@ -210,7 +210,7 @@ class SyncerDriver:
   def _send(self, action: a.Send) -> None:
     message, payload = outgoing(action, self._handles)
     if isinstance(message, m.Broadcast):
-      payload = payload.for_base(message.base)
+      payload = payload.payload(message)
     # At a bound, or where the peer is gone, it is not: the protocol repeats it.
     self._endpoint.send(action.peer, message, payload, priority=action.priority)
 
@@ -286,6 +286,7 @@ class SyncerDriver:
         digest=told.digest,
         handle=self._handles.add(told),
         merge_s=time.monotonic() - began,
+        ratio=told.ratio,
       )
     )
     # Afterwards, so that the broadcast does not wait for it.

@@ -28,6 +28,8 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
 from diloco_jax.storage import named
@@ -66,6 +68,20 @@ class Broadcast(NamedTuple):
   base: m.Version | None
   digest_f32: str  # of Θ
   digest: str  # of what an island has afterwards
+  history: tuple[transport.Payload, ...] = ()  # The last steps, oldest first.
+  ratio: float = 1.0  # See `actions.Merged`.
+
+  def payload(self, message: m.Broadcast) -> transport.Payload:
+    """Returns the smallest form for the version that the receiver holds."""
+    kept = len(self.history)
+    count = payload_sizes.differences(message.base, message.version, kept)
+    if count is None or count == 1:
+      return self.for_base(message.base)
+    missed = self.history[kept - count :]
+    buffers = tuple(x for step in missed for x in step.buffers)
+    if len(buffers) > transport.BUFFERS_MAX:
+      return self.whole
+    return transport.Payload(transport.DIFFERENCES, buffers)
 
   def for_base(self, held: m.Version | None) -> transport.Payload:
     """The smallest form for an island that holds a version."""
@@ -100,6 +116,7 @@ class Store:
     upload: str | A.Codec,
     download: str | A.Codec,
     merges: Sequence[Any] | None = None,
+    revision: int = 0,
   ):
     """Holds nothing yet.
 
@@ -112,6 +129,7 @@ class Store:
       upload: codec of contributions.
       download: codec of broadcasts.
       merges: compiled merges of the fragments, where many stores share them.
+      revision: The run's `sync.revision`.
     """
     self.partition = partition
     self.upload = upload
@@ -125,6 +143,8 @@ class Store:
     # What islands were sent last, by fragment; kept where steps are sent.
     self._told: dict[int, Host] = {}
     self._codec_states: dict[int, Fragment] = {}  # Of the download codec.
+    self._revision = revision
+    self._history: dict[int, tuple[transport.Payload, ...]] = {}
     self._told_pool = frames.Pool(keep=2)
     self._anchors: dict[int, Host] = {}  # taken, and not yet restored
     self._specs = [partition.specs(p) for p in range(len(partition.sizes))]
@@ -344,9 +364,16 @@ class Store:
         self._check_finite('sync.download', fragment, told)
     self._told[fragment] = told
     whole = _payload(A.encode(told, 'f32'))
-    return Broadcast(
+    made = Broadcast(
       whole, step, base, A.tree_digest(theta), A.tree_digest(told)
     )
+    earlier = self._history.pop(fragment, ())
+    if step is None or self._revision < CATCH_UP:
+      return made
+    ratio = step.nbytes / whole.nbytes
+    history = (*earlier, step)[-payload_sizes.history_length(ratio) :]
+    self._history[fragment] = history
+    return made._replace(history=history, ratio=ratio)
 
   def told_digest(self, fragment: int) -> str:
     """Of the value that islands have after the newest broadcast."""

@@ -1,6 +1,6 @@
 """Writes log lines as text or JSON, and describes the syncer's decisions."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import datetime
 import functools
 import json
@@ -120,10 +120,8 @@ _WARNINGS = {
   ' and its hardware',
   'worse': 'has a training loss far above that of islands with the same data. Its'
   ' updates keep their weight; check its learning rate and its hardware',
-  'uplink': 'takes part in fewer merges because its uplink is too slow; try'
-  ' sync.upload=int4 or a longer sync.period',
-  'downlink': 'takes part in fewer merges because its downlink is too slow; try'
-  ' sync.download=int4 or a longer sync.period',
+  'uplink': 'takes part in fewer merges because its uplink is too slow',
+  'downlink': 'takes part in fewer merges because its downlink is too slow',
   'left_out': 'trains but is left out of the merges',
   'updates': 'sends much larger updates than its peers, so they get less weight;'
   ' check its learning rate and its hardware',
@@ -134,19 +132,36 @@ _WARNINGS = {
 }
 
 
+def _less_traffic(line: Row, ways: Sequence[str]) -> str:
+  """Advises the codecs that the run lacks, as far as the line says."""
+  codecs = [f'sync.{x}=int4' for x in ways if x in line.get('compressible', ())]
+  return f'try {", ".join(codecs) or "a faster link"} or a longer sync.period'
+
+
+def moments_skipped(island: int, entry: str) -> str:
+  """Returns the sentence for an island that does without a peer's moments."""
+  which = 'fresh optimizer moments'
+  if entry == messages.OWN_CHECKPOINT:
+    which = 'the optimizer state of its old checkpoint'
+  return (
+    f"island {island} starts with {which}, because a peer's would take too long"
+    ' to arrive; sync.limits.donation_s allows more time'
+  )
+
+
 def warning_of(line: Row) -> str:
   """Returns the sentence for an `island_warning` of the syncer."""
   cause, refusal = line.get('cause', ''), line.get('refusal')
   text = f'{_who(line)} {_WARNINGS.get(cause, cause)}'
+  if way := {'uplink': 'upload', 'downlink': 'download'}.get(cause):
+    return f'{text}; {_less_traffic(line, [way])}'
   if cause != 'left_out':
     return text
   if refusal == 'stale':
     return f'{text}; raise sync.staleness_max'
   if refusal and refusal not in messages.UNJUDGED:
     return f'{text}, because its updates are rejected: {refusal}'
-  return (
-    f'{text}; try sync.upload=int4, sync.download=int4 or a longer sync.period'
-  )
+  return f'{text}; {_less_traffic(line, ["upload", "download"])}'
 
 
 def is_routine(line: Row) -> bool:
@@ -193,6 +208,7 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     if x.get('disconnected')
     else f'{_who(x)} lapsed: no progress for {x.get("silent_s")} s'
   ),
+  'moments_skipped': lambda x: moments_skipped(x.get('island'), x.get('entry')),
   'readmitted': lambda x: f'{_who(x)} rejoined',
   'samples_returned': lambda x: f'{_who(x)} is absent: its data is reassigned',
   'quarantined': lambda x: f'{_who(x)} quarantined after repeated rejections',

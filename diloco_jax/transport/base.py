@@ -17,6 +17,8 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.transport.options import TransportOptions as TransportOptions
 
 SYNCER = 'syncer'  # the only peer of a client
+# A payload of this kind has the buffers of any number of differences in turn.
+DIFFERENCES = 'differences'
 KIND_MAX = 32  # characters in the name of a codec
 BUFFERS_MAX = 1 << 16  # of a payload
 
@@ -56,7 +58,7 @@ def check_payload(message: m.Message, payload: Payload | None) -> None:
 # What tells one bulk message from another.
 _IDENTITY = (
   'island', 'incarnation', 'recipient', 'recipient_incarnation', 'round',
-  'fragment', 'capture', 'version', 'number',
+  'fragment', 'capture', 'version', 'number', 'digest',
 )  # fmt: skip
 
 

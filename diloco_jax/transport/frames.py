@@ -32,6 +32,7 @@ from diloco_jax.transport.base import Payload
 MAGIC = b'DiLo'
 WIRE_VERSION = 1
 CONTROL, HEAD, CHUNK, END = 1, 2, 3, 4
+HEARTBEAT = 5  # Sent only to a peer that has asked for heartbeats.
 # magic, wire version, kind, spare, message number, body length, checksum
 HEADER = struct.Struct('<4sBBHIIQ')
 CONTROL_BYTES_MAX = 1 << 20
@@ -122,6 +123,18 @@ def cut(payload: Payload, chunk_bytes: int) -> Iterator[list[memoryview]]:
 def end_frame() -> bytes:
   """Nothing comes after it."""
   return _frame(END, 0)
+
+
+def heartbeat_frame(received: int) -> bytes:
+  """Returns a heartbeat with the number of payload bytes received so far."""
+  return _frame(HEARTBEAT, received % (1 << 32))
+
+
+def is_heartbeat(frame: bytes) -> bool:
+  if len(frame) != HEADER.size:
+    return False
+  *_, received, _, _ = HEADER.unpack(frame)
+  return frame == heartbeat_frame(received)
 
 
 def _refuse_constant(name: str) -> Any:

@@ -52,6 +52,7 @@ class ClientEndpoint(base.Receiver):
     self._trust = trust
     self._congestion = congestion.Control()
     self._was_up = False
+    self._has_heartbeats = True  # Whether the syncer had them last time.
     self._changed = threading.Condition()  # of all that follows
     self._peer: grpc_peer.Peer | None = None  # the connection that is up
     self._traffic_gone = base.Traffic(0, 0)
@@ -85,7 +86,9 @@ class ClientEndpoint(base.Receiver):
       backoff = min(2 * backoff, self._options.backoff_max_s)
 
   def _channel(self, address: str) -> Any:
-    options = grpc_settings.channel_options(self._options, is_server=False)
+    options = grpc_settings.channel_options(
+      self._options, is_server=False, heartbeats=self._has_heartbeats
+    )
     if self._credentials is None:
       return grpc.insecure_channel(address, options)
     if name := grpc_settings.server_name(self._options, self._trust, address):
@@ -102,6 +105,7 @@ class ClientEndpoint(base.Receiver):
     metadata = (
       (grpc_settings.TOKEN, self._token.encode()),
       (grpc_settings.SESSION, uuid.uuid4().hex),
+      grpc_settings.keepalive_metadata(self._options),
     )
     calls = {}
     readers = []
@@ -138,6 +142,9 @@ class ClientEndpoint(base.Receiver):
       )
       if not is_up() or peer.over or self._closing:
         return False
+      if self._has_heartbeats != peer.has_heartbeats:
+        self._has_heartbeats = peer.has_heartbeats
+        return False  # The next attempt has the ping timeout that suits it.
       self._inbox.put(base.PeerUp(base.SYNCER))
       self._peer = peer
       self._changed.notify_all()
@@ -181,6 +188,9 @@ class ClientEndpoint(base.Receiver):
       if grpc_settings.ACCEPTED not in map(tuple, call.initial_metadata()):
         call.code()  # in the end there is one
         raise call
+      peer.begin_heartbeats(
+        stream, grpc_settings.keepalive_of(call.initial_metadata())
+      )
       with self._changed:
         peer.open.add(stream)
         self._changed.notify_all()

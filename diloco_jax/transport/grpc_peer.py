@@ -1,5 +1,6 @@
 """What both ends keep of one connection."""
 
+import math
 import threading
 import time
 
@@ -37,6 +38,33 @@ class Peer:
     # Since when the rest of a message that has begun is waited for.
     self._amid_since: dict[str, float | None] = dict.fromkeys(STREAMS)
     self._options = options
+    self.has_heartbeats = False
+    self._last_beat = dict.fromkeys(STREAMS, frames.heartbeat_frame(0))
+    self._payload_at = 0.0  # When the last frame of a payload arrived.
+    # This is infinite while the stream is not being read.
+    self._silent_since = dict.fromkeys(STREAMS, math.inf)
+
+  def begin_heartbeats(self, stream: str, their_keepalive_s: float) -> None:
+    """Starts to send and to expect heartbeats, if the peer has asked for them.
+
+    gRPC's own pings would wait behind the payloads that a slow link has buffered.
+    """
+    if their_keepalive_s:
+      self.has_heartbeats = True
+      self._silent_since[stream] = time.monotonic()
+      received = self.bytes_in
+      self.outboxes[stream].beat(
+        their_keepalive_s / 2, lambda: frames.heartbeat_frame(received[BULK])
+      )
+
+  def _is_silent(self) -> bool:
+    if not self.has_heartbeats:
+      return False
+    # A tunnel may queue the control stream behind a payload.
+    since = max(self._silent_since[CONTROL], self._payload_at)
+    if self._amid_since[BULK] is None:  # Otherwise, `deadline_s` applies.
+      since = min(since, self._silent_since[BULK])
+    return time.monotonic() - since > 2 * self._options.keepalive_s
 
   def send(
     self, message: m.Message, payload: base.Payload | None, priority: int
@@ -65,6 +93,21 @@ class Peer:
     inbox: base.Inbox,
   ) -> None:
     """Take one frame. Raises FrameError."""
+    self._silent_since[stream] = math.inf
+    if not frames.is_heartbeat(frame):
+      self._read(stream, frame, parser, inbox)
+      if stream == BULK:
+        self._payload_at = time.monotonic()
+    elif frame != self._last_beat[stream]:
+      self._last_beat[stream] = frame
+      for outbox in self.outboxes.values():
+        outbox.note_progress()
+    if not parser.is_ended:
+      self._silent_since[stream] = time.monotonic()
+
+  def _read(
+    self, stream: str, frame: bytes, parser: frames.Parser, inbox: base.Inbox
+  ) -> None:
     self.heard_at = time.monotonic()
     self._amid_since[stream] = None
     delivery = parser.feed(frame)
@@ -92,6 +135,8 @@ class Peer:
 
   def trouble(self) -> str:
     """Why this connection should be given up now, or ''."""
+    if self._is_silent():
+      return 'connection lost: no heartbeat'
     limit_s = self._options.deadline_s
     if max(x.stalled_s() for x in self.outboxes.values()) > limit_s:
       return 'does not take what is sent'

@@ -113,7 +113,9 @@ class ServerEndpoint(base.Receiver):
     self._threads = _Threads()
     self._server = grpc.server(
       self._threads,
-      options=grpc_settings.channel_options(options, is_server=True),
+      options=grpc_settings.channel_options(
+        options, is_server=True, heartbeats=True
+      ),
       maximum_concurrent_rpcs=2 * PEERS_MAX,
     )
     handlers = {stream: self._handler(stream) for stream in STREAMS}
@@ -212,7 +214,9 @@ class ServerEndpoint(base.Receiver):
 
     if not context.add_callback(on_end):
       on_end()
-    context.send_initial_metadata((grpc_settings.ACCEPTED,))
+    peer.begin_heartbeats(stream, grpc_settings.keepalive_of(metadata.items()))
+    keepalive = grpc_settings.keepalive_metadata(self._options)
+    context.send_initial_metadata((grpc_settings.ACCEPTED, keepalive))
     return peer
 
   def _identify(self, token: bytes) -> str:

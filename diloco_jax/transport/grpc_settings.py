@@ -1,5 +1,6 @@
 """What gRPC is told: sizes, times, certificates."""
 
+from collections.abc import Iterable
 import contextlib
 import os
 import pathlib
@@ -18,6 +19,11 @@ SERVICE = 'diloco_jax.Exchange'
 TOKEN = 'token-bin'
 SESSION = 'session'
 ACCEPTED = ('accepted', '1')  # from the server, once it has taken the token
+# Asks for heartbeats, and gives the sender's `keepalive_s` in milliseconds.
+KEEPALIVE = 'keepalive-ms'
+_KEEPALIVE_MIN_S = 0.04
+# With heartbeats, pings only clear away connections that lack them.
+_PING_TIMEOUT_MS = 30 * 60 * 1000
 CONTROL = 'control'
 BULK = 'bulk'
 STREAMS = (CONTROL, BULK)
@@ -28,19 +34,32 @@ _PROXY = 'launch.transport.proxy'
 SERVER_NAME = 'syncer.diloco-jax.invalid'
 
 
+def keepalive_metadata(options: base.TransportOptions) -> tuple[str, str]:
+  return KEEPALIVE, str(int(min(options.keepalive_s, 1e5) * 1000))
+
+
+def keepalive_of(metadata: Iterable[tuple[str, str | bytes]]) -> float:
+  """Returns a peer's `keepalive_s`, or 0 if it is too old for heartbeats."""
+  text = str(dict(metadata).get(KEEPALIVE, ''))
+  if not re.fullmatch('[0-9]{1,9}', text):
+    return 0.0
+  return max(_KEEPALIVE_MIN_S, int(text) / 1000)
+
+
 def channel_options(
-  options: base.TransportOptions, *, is_server: bool
+  options: base.TransportOptions, *, is_server: bool, heartbeats: bool = False
 ) -> list[tuple[str, Any]]:
   """The settings of a channel or of a server."""
   keepalive_ms = max(1, int(options.keepalive_s * 1000))
+  timeout_ms = _PING_TIMEOUT_MS if heartbeats else keepalive_ms
   settings: list[tuple[str, Any]] = [
     # The same at both ends, whatever the size of their own chunks.
     ('grpc.max_send_message_length', FRAME_BYTES_MAX),
     ('grpc.max_receive_message_length', FRAME_BYTES_MAX),
     ('grpc.keepalive_time_ms', keepalive_ms),
-    ('grpc.keepalive_timeout_ms', keepalive_ms),
+    ('grpc.keepalive_timeout_ms', timeout_ms),
     # Without it, an answer is waited for a minute, whatever the former says.
-    ('grpc.http2.ping_timeout_ms', keepalive_ms),
+    ('grpc.http2.ping_timeout_ms', timeout_ms),
     ('grpc.keepalive_permit_without_calls', 1),
     ('grpc.http2.max_pings_without_data', 0),
     ('grpc.http2.max_frame_size', 1 << 20),

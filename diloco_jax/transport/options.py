@@ -35,7 +35,9 @@ class TransportOptions:
     5.0, 'Most seconds between reconnects.', POSITIVE
   )
   keepalive_s: float = setting(
-    10.0, 'Seconds of silence before a keepalive ping.', POSITIVE
+    10.0,
+    'A connection is closed after twice this many seconds of silence.',
+    POSITIVE,
   )
   tls_cert: str = setting(
     '', 'PEM certificate file. Any of the TLS files enables TLS.'

@@ -1,6 +1,6 @@
 """What waits to be sent on one stream to one peer."""
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 import heapq
 import itertools
 import threading
@@ -27,6 +27,27 @@ class Outbox:
     self._closed = False
     self._moved_at = time.monotonic()
     self.bytes_out = 0
+    self._heartbeat: Callable[[], bytes] = bytes
+    self._beat_every_s: float | None = None
+    self._beat_at = 0.0
+
+  def beat(self, every_s: float, heartbeat: Callable[[], bytes]) -> None:
+    """Puts a heartbeat between the frames at this interval. It is not counted."""
+    with self._changed:
+      self._heartbeat = heartbeat
+      self._beat_every_s = every_s
+      self._beat_at = time.monotonic()
+      self._changed.notify_all()
+
+  def _until_heartbeat_s(self) -> float | None:
+    if self._beat_every_s is None:
+      return None
+    return max(0.0, self._beat_at + self._beat_every_s - time.monotonic())
+
+  def note_progress(self) -> None:
+    """Notes that earlier frames, which are buffered on the way, still arrive."""
+    with self._changed:
+      self._moved_at = time.monotonic()
 
   def next_number(self) -> int:
     """A number for a message, of which chunks will speak."""
@@ -68,8 +89,14 @@ class Outbox:
   def __next__(self) -> bytes:
     while True:
       with self._changed:
-        while not self._heap and not self._ending and not self._closed:
-          self._changed.wait()
+        while not self._ending and not self._closed:
+          wait_s = self._until_heartbeat_s()
+          if wait_s == 0:
+            self._beat_at = time.monotonic()
+            return self._heartbeat()
+          if self._heap:
+            break
+          self._changed.wait(wait_s)
         if self._last and not self._heap and not self._closed:
           last, self._last = self._last, b''
           return last

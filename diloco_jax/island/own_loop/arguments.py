@@ -73,7 +73,12 @@ class Arguments:
     return jax.tree.unflatten(jax.tree.structure(self.state), leaves)
 
   def first_extra(
-    self, own: PyTree, of_peer: PyTree, step: int, params: PyTree = None
+    self,
+    own: PyTree,
+    of_peer: PyTree,
+    step: int,
+    params: PyTree = None,
+    lacks_moments: bool = False,
   ) -> PyTree:
     """Returns the inner state to begin with at `step`, and with these parameters."""
     extra = own
@@ -81,6 +86,8 @@ class Arguments:
       extra = extra_state.with_own_streams(
         self.extra.from_host(of_peer, own), own
       )
+      if lacks_moments:
+        extra = extra_state.with_own_moments(extra, own)
     extra = self.copies.begin(
       extra, params, of_peer is None and params is not None
     )

@@ -11,8 +11,10 @@ import jax
 import jax.numpy as jnp
 
 from diloco_jax.algorithm import island_axis
+from diloco_jax.island import inner_state
 from diloco_jax.island import optimizer_state
 from diloco_jax.pytrees import PyTree
+from diloco_jax.storage import named
 
 _Path = tuple[str, ...]
 # The fields in which Optax keeps the parameters, each with a field beside it.
@@ -67,6 +69,14 @@ def with_own_streams(of_peer: PyTree, own: PyTree) -> PyTree:
   return jax.tree.map(
     lambda x, y: y if is_key(y) else x, of_peer, own, is_leaf=is_key
   )
+
+
+def with_own_moments(of_peer: PyTree, own: PyTree) -> PyTree:
+  """Keeps the loop's own moments, and the counts that correct their bias."""
+  leaves = named.leaves_by_name(of_peer)
+  own_leaves = named.leaves_by_name(own)
+  leaves |= {x: own_leaves[x] for x in inner_state.moments(leaves)}
+  return jax.tree.unflatten(jax.tree.structure(of_peer), leaves.values())
 
 
 @jax.jit

@@ -28,7 +28,13 @@ from diloco_jax.transport import attachments
 
 # Orders to the other processes, beyond those of `group`.
 SHOW_PARAMS, SHOW_STATE, DETACH, STATUS = 'params', 'state', 'detach', 'status'
-_SHARED = ('global_step', 'progress', 'steps_skipped', 'entry')
+_SHARED = (
+  'global_step',
+  'progress',
+  'steps_skipped',
+  'entry',
+  '_lacks_moments',
+)
 
 
 class LoopIsland(Island):
@@ -36,6 +42,7 @@ class LoopIsland(Island):
 
   _idle_since: float | None = None
   _reports = _is_closed = _has_stopped_peers = False
+  _lacks_moments = False
   _is_extra_unread = _has_warned_of_extra = False
 
   def attach(
@@ -57,10 +64,11 @@ class LoopIsland(Island):
       self._release_peers()
       return
     of_peer = self._inner.value if self._inner.is_donated else None
+    self._lacks_moments = self._inner.lacks_moments
     self._share_status()
     group.begin(self._peers, self.start, of_peer, self._arguments.extra.shapes)
     self._inner.value = self._arguments.first_extra(
-      extra, of_peer, self.global_step, self.params
+      extra, of_peer, self.global_step, self.params, self._lacks_moments
     )
     self.declare(m.COMPILING)  # The loop's first step is still to be compiled.
 
@@ -216,6 +224,7 @@ class LoopFollower(Follower):
   """Offers the documented members of `LoopIsland` in every other process."""
 
   global_step, progress, steps_skipped, entry = 0, 0.0, 0, ''
+  _lacks_moments = False
 
   def attach(self, arguments: Arguments, extra: PyTree) -> None:
     self._arguments, self.extra = arguments, extra
@@ -224,7 +233,7 @@ class LoopFollower(Follower):
     """Waits until training starts. Raises UserError if process 0 has failed."""
     super().join()
     self.extra = self._arguments.first_extra(
-      self.extra, self.given, self.global_step, self.params
+      self.extra, self.given, self.global_step, self.params, self._lacks_moments
     )
     self.given = None
 

@@ -348,7 +348,17 @@ def make_store(planned: Layout, task: Task | None = None) -> Store:
     islands=run.island_count,
     upload=methods.upload(run),
     download=methods.download(run),
+    revision=run.sync.revision,
   )
+
+
+def makes_start(planned: Layout) -> bool:
+  """Returns whether islands try to make the initial parameters themselves.
+
+  A small model arrives sooner than its initialization compiles.
+  """
+  is_remote = planned.run.launch.runtime != 'threads'
+  return is_remote and sum(planned.partition.sizes) > _SMALL_MODEL
 
 
 def start_params(task: Any, seed: int) -> Any:

@@ -33,6 +33,7 @@ from diloco_jax.launch.cluster.processes import wait_for
 from diloco_jax.launch.cluster.write_watch import WriteWatch
 from diloco_jax.protocol.island.state import RUN_STOPPED
 from diloco_jax.protocol.settings import LEASE_STEPS
+from diloco_jax.protocol.settings import Limits
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.telemetry.analysis.live_reader import RunView
@@ -42,6 +43,7 @@ from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
 
 FINISHED = 'finished'  # why an island leaves when the run is over
 _OVER = (FINISHED, RUN_STOPPED)
+_DOUBLINGS_MAX = 4
 EVALUATION_TIMEOUT_S = 1800.0  # Without a heartbeat of the final evaluation.
 
 
@@ -71,6 +73,7 @@ class Place:
   reads: heartbeat.Watch | None = None  # of the child, while it starts
   refusal: str = ''  # Its last line, if it has exited with code 2.
   is_held: bool = False  # Its process waits to be released.
+  slow_starts: int = 0  # Its processes that were replaced before they joined.
 
   @property
   def name(self) -> str:
@@ -119,6 +122,11 @@ class Supervisor:
     only_syncers: bool = False,
   ):
     self._options = run.launch.restart
+    self._join_timeout_s = self._options.start_timeout_s
+    if run.sync.limits.compiling_s > Limits().compiling_s:
+      self._join_timeout_s = max(
+        self._join_timeout_s, run.sync.limits.compiling_s
+      )
     self._workdir = workdir
     self._processes = processes
     self._view = view
@@ -450,11 +458,24 @@ class Supervisor:
     if not what or place.child is None:
       return
     pid = place.child.process.pid
-    self._tell(f'{place.name} (pid {pid}) {what}; it is replaced')
+    text = f'{place.name} (pid {pid}) {what}; it is replaced'
+    if place.role == ISLAND and not self._has_joined(place):
+      place.slow_starts += 1
+      text += (
+        f', and gets {self._start_timeout_s(place):.0f} s next time. If it was'
+        ' compiling, raise launch.restart.start_timeout_s'
+      )
+    self._tell(text)
     # SIGKILL: a stopped process takes no other signal.
     self._processes.kill(place.child, EXIT_REPLACED)
     self._processes.end_together(place.child)
     self._on_ended(place.child)
+
+  def _start_timeout_s(self, place: Place) -> float:
+    """An island's limit doubles, so that a long compilation succeeds in the end."""
+    if place.role != ISLAND:
+      return self._options.start_timeout_s
+    return self._join_timeout_s * 2.0 ** min(place.slow_starts, _DOUBLINGS_MAX)
 
   def _longest_steps_s(self) -> float:
     """How long islands take for some steps; the very first may take long."""
@@ -474,7 +495,7 @@ class Supervisor:
     if not self._works(place) and place.is_restoring(options.start_timeout_s):
       return ''
     if age_s is None:
-      if up_s > options.start_timeout_s:
+      if up_s > self._start_timeout_s(place):
         return f'has not come up in {up_s:.0f} s'
       return ''
     silent = age_s > options.freeze_s and up_s > options.freeze_s
@@ -485,7 +506,7 @@ class Supervisor:
       return f'shows no sign of life for {age_s:.0f} s' if silent else ''
     if not self._has_joined(place):  # nobody waits for its steps
       # Whatever has come of the parameters is a sign of life too.
-      late = age_s > options.start_timeout_s
+      late = age_s > self._start_timeout_s(place)
       return f'has not joined in {up_s:.0f} s' if late else ''
     standing = self._view.standing.get(place.index)
     if standing == 'left' and not place.is_saving(LAST_SAVE_S):

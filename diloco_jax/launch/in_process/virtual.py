@@ -26,6 +26,7 @@ from diloco_jax.data.feed import Feed
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
@@ -164,6 +165,9 @@ class _Contents(array_backend.Arrays):
     start = self.initial = assembly.initial_params(run, task, workdir)
     narrows = run.sync.revision >= FAST_REJOIN
     super().__init__(planned.partition, lambda: start, narrows)
+    _, extra = island_role.state_shapes(self._shared)
+    inner = InnerState(extra, None, narrows=narrows)
+    self.state_size = inner.size(can_restart=True).whole
     self._sites = sites.Sites()
     where = island_role.devices_text(self._shared)
     # Standard output belongs to the calling program.
@@ -459,7 +463,10 @@ def scenario_of(planned: assembly.Layout) -> Scenario:
 
 
 def _configured(
-  planned: assembly.Layout, task: Task, faults: tuple[Fault, ...]
+  planned: assembly.Layout,
+  task: Task,
+  faults: tuple[Fault, ...],
+  state_size: int,
 ) -> Scenario:
   """Returns the world that the configuration describes."""
   run = planned.run
@@ -470,8 +477,12 @@ def _configured(
   )
   islands = assembly.island_tasks(run, task) if data_sets.reader(task) else []
   islands += [(run, task)] * (run.places - len(islands))
+  scenario = virtual_conditions.applied(scenario_of(planned), planned)
+  state_ratio = state_size / sum(planned.partition.sizes)
   return dataclasses.replace(
-    virtual_conditions.applied(scenario_of(planned), planned),
+    scenario,
+    network=dataclasses.replace(scenario.network, state_ratio=state_ratio),
+    makes_start=assembly.makes_start(planned),
     borrows=assembly.borrows(run, task),
     own_data=own_data if planned.settings.pools else (),
     data=tuple(data_sets.describe(*x) for x in islands),
@@ -534,7 +545,7 @@ def run_in_virtual_time(
       run.metrics.tensorboard and workdir is not None,
       recorder.sealing_of(run),
     )
-    scenario = world_of(_configured(planned, task, faults))
+    scenario = world_of(_configured(planned, task, faults, contents.state_size))
     assert scenario.settings == planned.settings
     world = World(scenario, (observer,), contents=contents)
     world.run_to_end()

@@ -23,6 +23,7 @@ KINDS = (
   plan.PARTITION, plan.JOIN_LATE,
 )  # fmt: skip
 _VALUE_BYTES = 4  # The simulator measures sizes in float32 values.
+_PER_MBIT = 1e6 / 8 / _VALUE_BYTES
 
 
 def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
@@ -64,11 +65,10 @@ def _simulated(fault: plan.Fault) -> plan.Fault:
 
 
 def _link(launch: LaunchOptions, default_s: float) -> LinkSpeed:
-  per_mbit = 1e6 / 8 / _VALUE_BYTES
   return LinkSpeed(
     latency_s=launch.latency_ms / 1000 or default_s,
-    up=(launch.uplink_mbps or launch.bandwidth_mbps) * per_mbit,
-    down=launch.bandwidth_mbps * per_mbit,
+    up=(launch.uplink_mbps or launch.bandwidth_mbps) * _PER_MBIT,
+    down=launch.bandwidth_mbps * _PER_MBIT,
   )
 
 
@@ -88,6 +88,7 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
     calm.network,
     upload_ratio=_ratio(partition, methods.upload(run)),
     download_ratio=_ratio(partition, methods.download(run)),
+    whole_ratio=0.5 if run.sync.download == 'bf16' else 1.0,
   )
   compute = calm.compute
   own = [overrides.of_island(run, k).launch for k in range(run.places)]
@@ -108,7 +109,8 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
       network,
       latency_s=common.latency_s,
       bandwidth=common.down,
-      queued=any(x.up for x in links),
+      queued=any(x.up for x in links) or run.launch.syncer_mbps > 0,
+      syncer_bandwidth=run.launch.syncer_mbps * _PER_MBIT,
       links=tuple(links) if set(links) != {plain} else (),
     )
   return dataclasses.replace(calm, network=network, compute=compute)

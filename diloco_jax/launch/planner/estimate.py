@@ -17,6 +17,7 @@ from diloco_jax.island import topologies
 from diloco_jax.island import utilization
 from diloco_jax.island import validation
 from diloco_jax.island.flops import count as flops
+from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import kernels
@@ -34,6 +35,8 @@ from diloco_jax.models import attention as attention_lib
 from diloco_jax.models import cross_entropy
 from diloco_jax.models.attention import Choice
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.protocol import payload_sizes
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 
@@ -88,6 +91,10 @@ class Plan:
   merge_serial_flops: int = 0  # The part that more cores cannot shorten.
   sparse_broadcast: bool = False
   advice: str = ''  # If it does not fit.
+  whole_download: int = 0  # The bytes of the model for an island that has none.
+  peer_state: int = 0  # The bytes of a peer's state on the wire.
+  peer_state_s: float = 0.0  # How long an island may at least wait for it.
+  makes_start: bool = False  # Islands make the initial parameters themselves.
 
   @property
   def stride(self) -> int:
@@ -96,7 +103,7 @@ class Plan:
 
   @property
   def link_bits_per_s(self) -> float:
-    """What an island's link must carry, so that no merge is late.
+    """The payload rate that an island needs while nothing fails.
 
     The mean of either direction, and enough that the largest fragment is there
     and back within the overlap.
@@ -241,7 +248,7 @@ def make_plan(
   kernel, reason = island.attention or (None, None)
   peak = _chip_flops(run, trainer)
   up, down = _wire_bytes(run, partition)
-  return Plan(
+  plan = Plan(
     parameters=sum(partition.sizes),
     islands=run.island_count,
     steps=run.steps,
@@ -281,9 +288,27 @@ def make_plan(
     advice=device_memory.advice(run, trainer, limit),
     sharing=shared,
     codes_on_devices=device_memory.codes_on_devices(run, trainer),
-    merge_flops=_merge_flops(run, partition),
-    merge_serial_flops=_merge_serial_flops(run, partition),
+  )
+  return _with_exchange(plan, planned, trainer)
+
+
+def _with_exchange(
+  plan: Plan, planned: assembly.Layout, trainer: Trainer
+) -> Plan:
+  """Adds the costs of merging and of joining."""
+  run = planned.run
+  state = InnerState(trainer.carry[1:], None, narrows=True)
+  state_bytes = 4 * state.size(can_restart=True).whole
+  sends_differences = A.quantizes(methods.download(run))
+  return dataclasses.replace(
+    plan,
+    merge_flops=_merge_flops(run, planned.partition),
+    merge_serial_flops=_merge_serial_flops(run, planned.partition),
     sparse_broadcast=run.sync.download == compress.TOPK,
+    whole_download=4 * plan.parameters if sends_differences else plan.download,
+    peer_state=state_bytes if _donation(run, trainer) else 0,
+    peer_state_s=run.sync.limits.donation_s,
+    makes_start=assembly.makes_start(planned),
   )
 
 
@@ -527,7 +552,9 @@ def _syncer_parts(
   outer = _bytes([jax.eval_shape(tx.init, specs) for specs in every])
   rounds = device_memory.rounds(run)
   if A.quantizes(methods.download(run)):
-    download += _bytes(every)  # whole, for those that missed a version
+    if run.sync.revision >= CATCH_UP:
+      download *= payload_sizes.history_length(download / _bytes(every))
+    download += _bytes(every)  # whole, for those that are far behind
   elif run.sync.download == 'f32':
     download = 0  # They are views of the parameters.
   # Quantized contributions are decoded only for their merge.

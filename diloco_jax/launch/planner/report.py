@@ -12,6 +12,7 @@ from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.planner import hardware
 from diloco_jax.launch.planner import keeping_up
+from diloco_jax.launch.planner import links as links_lib
 from diloco_jax.launch.planner import sizing
 from diloco_jax.launch.planner.estimate import LINKS_BITS_PER_S
 from diloco_jax.launch.planner.estimate import UTILISATION
@@ -70,15 +71,39 @@ def _exchange(plan: Plan) -> Iterator[str]:
     f' {count(8 * down / plan.step_s, "bit/s")} down;'
     f' {plan.islands} times that at the syncer'
   )
+  yield from _links(plan)
+  yield from _keeping_up(plan)
+
+
+def _links(plan: Plan) -> Iterator[str]:
+  links = links_lib.advised(plan)
   yield (
-    f'  overlap {plan.overlap} needs a link of'
-    f' {count(plan.link_bits_per_s, "bit/s")} for each island'
+    f'use links of {count(links.island, "bit/s")} for each island and'
+    f' {count(links.syncer, "bit/s")} for the syncer, which leave room for'
+    ' TCP and for recovery'
+  )
+  events = {
+    'start': 'the start',
+    'rejoin': 'a rejoin without a checkpoint, until the island is up to date',
+    'syncer_restart': 'a restart of the syncer',
+  }
+  if plan.makes_start:
+    events['start'] += (
+      ', only if the islands cannot make the initial parameters'
+    )
+  for name, cost in links_lib.recoveries(plan, links).items():
+    yield f'  {cost.seconds:>8,.0f} s  {count(cost.bytes, "B"):>8}  {events[name]}'
+  yield (
+    f'other links of an island; overlap {plan.overlap} needs a link of'
+    f' {count(links_lib.TCP_OVERHEAD * plan.link_bits_per_s, "bit/s")} while nothing fails'
   )
   for link in LINKS_BITS_PER_S:
-    overlap = plan.overlap_for(link)
-    wanted = 'too slow' if overlap is None else f'overlap {overlap}'
-    yield f'  {count(link, "bit/s"):>10}: {wanted}'
-  yield from _keeping_up(plan)
+    overlap = plan.overlap_for(link / links_lib.TCP_OVERHEAD)
+    rejoin = links_lib.rejoin(plan, links_lib.Links(link, math.inf))
+    verdict = 'too slow'
+    if overlap is not None and rejoin is not None:
+      verdict = f'overlap {overlap}, and {rejoin.seconds:,.0f} s for a rejoin'
+    yield f'  {count(link, "bit/s"):>10}: {verdict}'
 
 
 def _keeping_up(plan: Plan) -> Iterator[str]:
@@ -274,8 +299,18 @@ def as_json(plan: Plan, compiled: Compiled | None) -> str:
     'peak_resident_bytes': footprint.peaks(plan, temporary_bytes)._asdict(),
     'hosts': sizing.needs(plan)._asdict() if is_tpu else None,
     'link_bits_per_s': plan.link_bits_per_s if plan.step_s else None,
-    'overlaps': {f'{link:.0f}': plan.overlap_for(link) for link in links},
+    'overlaps': {
+      f'{link:.0f}': plan.overlap_for(link / links_lib.TCP_OVERHEAD)
+      for link in links
+    },
+    'advised_bits_per_s': None,
+    'recoveries': None,
   }
+  if plan.step_s:
+    advised = links_lib.advised(plan)
+    costs = links_lib.recoveries(plan, advised)
+    fields['advised_bits_per_s'] = advised._asdict()
+    fields['recoveries'] = {name: x._asdict() for name, x in costs.items()}
   return json.dumps(fields, allow_nan=False)
 
 

@@ -31,6 +31,7 @@ from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.hook import Island
 from diloco_jax.island.hook import JoinError
+from diloco_jax.island.initial_parameters import InitialParameters
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
 from diloco_jax.island.own_loop import islands
@@ -265,6 +266,7 @@ class Setup:
   journal: Recorder | None = None
   peers: group.Peers = group.ALONE  # The island's other processes.
   placed: placement.Placement | None = None  # Of a user's loop.
+  initial: Callable[[], PyTree] | None = None  # Makes the run's first model.
 
 
 def new_island(
@@ -295,14 +297,18 @@ def new_island(
   inner = setup.inner or InnerState(None, None, setup.peers)
   own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
   own |= {'samples_per_step': setup.samples_per_step, 'data': setup.data}
+  own['state_size'] = inner.size(can_restart=setup.placed is None)
   fragments = layout.make_fragments(planned, shardings, setup.peers)
   if placed := setup.placed:
     fragments.wrap(lambda x: placement.PlacedBoundary(x, placed), placed.shapes)
   if restored is None:
+    if setup.initial is not None:
+      fragments.initial = InitialParameters(planned.partition, setup.initial)
     state = island_state.initial(
       planned.settings,
       island=index,
       seeds_state=setup.seeds_state,
+      makes_start=setup.initial is not None,
       keeps_inner_state=inner.value is not None,
       **own,
     )
@@ -492,6 +498,9 @@ def _loop_island(
   def put(host: PyTree) -> PyTree:
     return placed.from_host(host, island.params)
 
+  def initial() -> PyTree:
+    return jax.device_get(placed.inward(params))
+
   inner = InnerState(
     given.extra.shapes,
     None,
@@ -507,7 +516,12 @@ def _loop_island(
     shardings=placed.shardings,
     index=access.island,
     clock=RealClock(),
-    setup=Setup(inner=inner, peers=peers, placed=placed),
+    setup=Setup(
+      inner=inner,
+      peers=peers,
+      placed=placed,
+      initial=initial if peers.is_alone else None,
+    ),
   )
   assert isinstance(island, islands.LoopIsland)
   island.attach(given, peers, sender, run.checkpoint.every_s)

@@ -39,6 +39,7 @@ from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.roles.recorder import sealing_of
 from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.launch.sites import connection
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
@@ -368,6 +369,11 @@ def _made(
     peers,
     narrows=context.run.sync.revision >= FAST_REJOIN,
   )
+
+  def initial() -> PyTree:
+    run = warm_start.located(context.run)
+    return assembly.initial_params(run, context.task, workdir)
+
   island = client.new_island(
     planned,
     context.endpoint,
@@ -383,6 +389,7 @@ def _made(
       inner=inner,
       restored=restored,
       journal=recorder,
+      initial=initial if assembly.makes_start(planned) else None,
       peers=peers,
     ),
   )

@@ -97,9 +97,10 @@ def tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:
   """Prints the main results of a run, and its warnings."""
   shown = (
     'status', 'merges', 'effective_h', 'eval_loss', 'tokens_trained',
-    'goodput', 'wall_s',
+    'goodput', 'timely_share', 'wall_s',
     *(x for x in summary if x.startswith(scalars.EVAL + scalars.SOURCE_LOSS)),
   )  # fmt: skip
+  shown = [x for x in shown if summary.get(x) is not None]
   parts = []
   for key in shown:
     value = summary[key]

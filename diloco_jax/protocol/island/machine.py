@@ -75,8 +75,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
 def _hello(turn: Turn) -> None:
   state = turn.state
   settings = turn.settings
-  anchors = [x for x in turn.held if x.anchor is not None]
-  complete = len(anchors) == len(turn.held)
+  versions, digests = turn.anchors()
   turn.send(
     m.Hello(
       protocol_version=m.PROTOCOL_VERSION,
@@ -87,10 +86,8 @@ def _hello(turn: Turn) -> None:
       config_hash=settings.config_hash,
       step=state.step,
       tokens=state.step_tokens,
-      versions=tuple(
-        x.anchor for x in anchors if complete and x.anchor is not None
-      ),
-      digests=tuple(x.digest for x in anchors if complete),
+      versions=versions,
+      digests=digests,
       has_inner_state=state.has_inner_state,
       seeds_state=state.seeds_state,
       global_step=state.saved_global_step,
@@ -99,6 +96,8 @@ def _hello(turn: Turn) -> None:
       data=state.data,
       given=state.given,
       keeps_inner_state=state.keeps_inner_state,
+      makes_start=state.makes_start,
+      state_size=state.state_size,
     )
   )
   turn.act(a.SetTimer('hello', turn.now + turn.limits.hello_retry_s))
@@ -155,6 +154,8 @@ def _on_welcome(turn: Turn, message: m.Welcome) -> None:
     incarnation=message.incarnation,
     entry=message.entry,
   )
+  for p, version in enumerate(message.versions):
+    turn.fragment(p, announced=version)
   if message.seed_wanted:
     turn.act(a.GiveSeeds())
   if message.from_anchors:
@@ -196,6 +197,7 @@ def _on_start(turn: Turn, message: m.Start) -> None:
   turn.set(
     phase=i.TRAINING,
     starts=message.seq,
+    entry=message.entry or state.entry,
     lapsed=False,
     # The first step may be compiled first; it ends this state.
     state=m.COMPILING

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.immutable import Record
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import Settings
 
 # Phases.
@@ -69,6 +70,7 @@ class Held(Record):
   incoming: Incoming | None = None
   pull: m.Pull | None = None
   pull_at: float = 0.0
+  announced: m.Version = m.NO_VERSION  # The newest one at the Welcome.
 
 
 class IslandState(Record):
@@ -147,6 +149,9 @@ class IslandState(Record):
   data: m.DataSet | None = None
   boundary_at: float = 0.0  # When the training loop last asked for a plan.
   stepped_at: float = 0.0  # When it was last told to take a step.
+  makes_start: bool = False  # This and `state_size` are as in `messages.Hello`.
+  state_size: m.StateSize | None = None
+  rejected: frozenset[int] = frozenset()  # See `messages.Report`.
 
   @property
   def epochs(self) -> float:
@@ -197,6 +202,7 @@ def restored(
   samples_per_step: int = 0,
   borrows: bool = False,
   data: m.DataSet | None = None,
+  state_size: m.StateSize | None = None,
 ) -> IslandState:
   """The state of an island that comes back from its own checkpoint."""
   state = initial(
@@ -209,6 +215,7 @@ def restored(
     samples_per_step=samples_per_step,
     borrows=borrows,
     data=data,
+    state_size=state_size,
   )
   held = tuple(
     Held(anchor=version, digest=digest, step0=step0, tokens0=tokens0)
@@ -233,6 +240,8 @@ def initial(
   borrows: bool = False,
   keeps_inner_state: bool = True,
   data: m.DataSet | None = None,
+  makes_start: bool = False,
+  state_size: m.StateSize | None = None,
 ) -> IslandState:
   """The state before anything has happened."""
   return IslandState(
@@ -251,5 +260,7 @@ def initial(
     samples_per_step=samples_per_step,
     borrows=borrows,
     keeps_inner_state=keeps_inner_state,
+    makes_start=makes_start and settings.revision >= CATCH_UP,
+    state_size=state_size if settings.revision >= CATCH_UP else None,
     data=data,
   )

@@ -6,6 +6,7 @@ newcomer (rule 10).
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.island.turn import Turn
 
@@ -22,16 +23,14 @@ def on_ask_anchors(turn: Turn, message: m.AskAnchors) -> None:
       if held.incoming is not None:
         turn.release(held.incoming.handle)
       turn.fragment(p, incoming=None, pull=None)
-  complete = all(x.anchor is not None for x in turn.held)
+  versions, digests = turn.anchors()
   turn.send(
     m.Anchors(
       island=state.island,
       incarnation=state.incarnation,
       syncer_incarnation=message.syncer_incarnation,
-      versions=tuple(
-        x.anchor for x in turn.held if complete and x.anchor is not None
-      ),
-      digests=tuple(x.digest for x in turn.held if complete),
+      versions=versions,
+      digests=digests,
       step=state.step,
       tokens=state.step_tokens,
       training=state.phase == i.TRAINING,
@@ -62,7 +61,11 @@ def take_donation(turn: Turn) -> bool:
   state = turn.state
   if not state.donations or state.donating:
     return False
-  turn.set(donating=state.donations, donations=())
+  kind = state.donations[0].without_moments
+  turn.set(
+    donating=tuple(x for x in state.donations if x.without_moments == kind),
+    donations=tuple(x for x in state.donations if x.without_moments != kind),
+  )
   return True
 
 
@@ -120,6 +123,8 @@ def _send_donation(turn: Turn, event: a.Donated) -> None:
         digest=event.digest,
         payload=event.handle,
       ),
-      priority=1,
+      priority=payload_sizes.state_priority(
+        turn.settings, state.state_size, asked.without_moments
+      ),
     )
   turn.release(event.handle)

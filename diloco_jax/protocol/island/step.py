@@ -145,6 +145,7 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
       capture=capture,
       wait=wait or idles,
       donate=donate,
+      without_moments=donate and turn.state.donating[0].without_moments,
       save=save,
       samples=samples,
       progress=progress.advance(turn),

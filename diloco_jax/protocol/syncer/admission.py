@@ -209,6 +209,9 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
     has_inner_state=hello.has_inner_state
     and entry in (m.FRESH, m.OWN_CHECKPOINT),
     seeds_state=hello.seeds_state,
+    makes_start=hello.makes_start,
+    state_size=hello.state_size,
+    has_old_state=hello.has_inner_state,
   )
   turn.put_island(new)
   # The old incarnation's work leaves the open rounds before the new one is

@@ -116,7 +116,12 @@ def warn_of_absence(turn: Turn) -> None:
   settings = turn.settings
   for island in speeds.working(turn):
     lasted = turn.state.merges - island.limit_since
-    if island.limit in s.LINKS and lasted > PERIODS * settings.fragments:
+    is_lasting = lasted > PERIODS * settings.fragments
+    if (
+      island.limit in s.LINKS
+      and is_lasting
+      and not speeds.is_recovering(turn, island)
+    ):
       _warn(turn, island, island.limit)
     merges, step = island.merged_at
     if (
@@ -129,6 +134,11 @@ def warn_of_absence(turn: Turn) -> None:
 def _warn(turn: Turn, island: s.Island, cause: str) -> None:
   if cause not in island.warned:
     turn.island(island.id, warned=(*island.warned, cause))
+    ways = turn.settings.compressible
     turn.note(
-      'island_warning', island=island.id, cause=cause, refusal=island.refusal
+      'island_warning',
+      island=island.id,
+      cause=cause,
+      refusal=island.refusal,
+      **({'compressible': ways} if ways else {}),
     )

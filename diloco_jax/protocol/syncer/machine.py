@@ -304,7 +304,7 @@ def _on_seeded(turn: Turn, event: a.Seeded) -> None:
   assert len(event.digests) == turn.settings.fragments
   first = m.Version(turn.state.incarnation, 0)
   turn.fragments = tuple(
-    s.Fragment(version=first, digest=digest, handle=handle)
+    s.Fragment(version=first, digest=digest, handle=handle, first=first)
     for digest, handle in zip(event.digests, event.handles, strict=True)
   )
   for handle in turn.state.seeds.values():

@@ -5,11 +5,13 @@ import operator
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import epochs
@@ -62,6 +64,11 @@ def offer_newest(turn: Turn, index: int) -> None:
   # Not all of them may be sent at once.
   if turn.settings.adaptive_timeouts or turn.settings.pools:
     fragments.sort(key=versions.__getitem__)
+  island = turn.islands[index]
+  has_choice = len(fragments) > 1 and turn.is_catching_up(island)
+  # A link that cannot keep up would never get to the expensive fragments.
+  if has_choice and turn.keeps_up(island):
+    fragments.sort(key=lambda p: catch_up.cost(turn.fragments[p], island, p))
   for fragment in fragments:
     island = turn.islands[index]
     if versions[fragment] < turn.wanted(island, fragment):
@@ -89,6 +96,8 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
   before, island = island, _record(turn, peer, island, report)
   if turn.settings.pools:
     _measure(turn, before, report)
+  if turn.settings.revision >= CATCH_UP:
+    _follow_downloads(turn, before, report)
   judges = turn.settings.pools or turn.state.allows_for_data
   if judges and report.loss is not None and progress:
     deviation.on_loss(turn, turn.islands[island.id], report.loss)
@@ -101,7 +110,7 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
         readmit(turn, island.id)
     else:
       turn.island(island.id, status=s.ENTERING, since=turn.now)
-  state_transfer.attend(turn, island.id)
+  _attend_newcomer(turn, turn.islands[island.id])
   island = turn.islands[island.id]
   if island.status == s.ENTERING and _may_start(turn, island):
     turn.island(
@@ -136,6 +145,35 @@ def _measure(turn: Turn, before: s.Island, report: m.Report) -> None:
     }
     times = (*island.adopted_at, *[merges] * adopted)[-len(turn.fragments) :]
     turn.island(island.id, sent={**island.sent, **renewed}, adopted_at=times)
+
+
+def _follow_downloads(turn: Turn, before: s.Island, report: m.Report) -> None:
+  """Takes note of the broadcasts that have arrived or were rejected."""
+  if not before.sent and report.rejected == before.rejected:
+    return
+  island = turn.islands[before.id]
+  sent = {
+    p: (version, turn.now if p in report.arrived else sent_at)
+    for p, (version, sent_at) in island.sent.items()
+    if p in before.rejected or p not in report.rejected
+  }
+  island = turn.island(
+    island.id,
+    sent=sent,
+    rejected=report.rejected,
+    makes_start=island.makes_start and not report.rejected,
+  )
+  horizon = catch_up.steady_size(turn.fragments, turn.settings.sizes)
+  downlink = catch_up.after_report(before, island, report, horizon)
+  turn.island(island.id, downlink=downlink)
+
+
+def _attend_newcomer(turn: Turn, island: s.Island) -> None:
+  """Notes since when an island has lacked only a peer's state, and asks for it."""
+  is_joining = island.status == s.ENTERING and island.state != m.PREPARING
+  if is_joining and _holds_all(turn, island):
+    turn.island(island.id, delayed_since=min(island.delayed_since, turn.now))
+  state_transfer.attend(turn, island.id)
 
 
 def lease(turn: Turn, step_time_s: float = 0.0) -> float:
@@ -324,6 +362,9 @@ def _send_start(turn: Turn, index: int) -> None:
   state = turn.state
   island = turn.island(index, started_at=turn.now)
   needs_rewarm = island.entry == m.PARAMETERS_ONLY and island.trained == 0
+  rewarm_steps = settings.rewarm_steps
+  if island.skips_moments and not rewarm_steps:
+    rewarm_steps = state_transfer.REWARM_STEPS
   own = m.SampleRange(index, settings.lanes, island.begin, -1)
   account = state.ledger.accounts.get(index, sample_ranges.Account())
   if division := state.ledger.divisions.get(account.key):
@@ -334,7 +375,8 @@ def _send_start(turn: Turn, index: int) -> None:
       island=index,
       incarnation=island.incarnation,
       global_step=state.global_step,
-      rewarm_steps=settings.rewarm_steps if needs_rewarm else 0,
+      rewarm_steps=rewarm_steps if needs_rewarm else 0,
+      entry=island.entry if island.skips_moments else '',
       next_slot=slots.next_slot_for(turn, island),
       stop_step=-1 if settings.mode == FREE else settings.steps,
       samples=own,

@@ -113,6 +113,8 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
 def on_merged(turn: Turn, event: a.Merged) -> None:
   rnd = turn.rounds[event.round]
   assert rnd.phase == s.MERGING and rnd.version is not None
+  if event.ratio != turn.fragments[rnd.fragment].ratio:
+    turn.fragment(rnd.fragment, ratio=event.ratio)
   old = turn.state.estimates
   turn.set(
     estimates=old._replace(

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import membership
@@ -473,6 +474,12 @@ def reopen(turn: Turn) -> None:
       slot=made[-1].slot,
       included=made[-1].included,
       steps=made[-1].steps,
+      first=made[-1].version,
+      same_as_first=frozenset(
+        x.version
+        for x in made
+        if x.digest == made[-1].digest and turn.settings.revision >= CATCH_UP
+      ),
     )
     for made, handle in zip(memory.history, state.restored.handles, strict=True)
   )

@@ -5,7 +5,9 @@ import itertools
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import SITES
+from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -154,10 +156,26 @@ def _link_limit(
   return s.DOWNLINK if turn.is_behind(island) and not has_long_steps else ''
 
 
+def is_recovering(turn: Turn, island: s.Island) -> bool:
+  """Returns whether an island is behind on a link that will let it catch up."""
+  if (
+    island.limit != s.DOWNLINK
+    or not turn.has_history
+    or not turn.keeps_up(island)
+  ):
+    return False
+  # With a tenth of the link to spare, catching up takes less time than this.
+  history = max(payload_sizes.history_length(x.ratio) for x in turn.fragments)
+  periods = (turn.state.merges - island.limit_since) / turn.settings.fragments
+  return periods <= catch_up.OVERDUE * history
+
+
 def _report(turn: Turn, island: s.Island) -> None:
   """Logs a limit once it has lasted for a period."""
   is_silent = turn.now - island.stepped_at > 3 * island.usual_s
   if island.limit == s.DOWNLINK and is_silent:  # It may be a network partition.
+    return
+  if is_recovering(turn, island):
     return
   if turn.state.merges - island.limit_since > turn.settings.fragments:
     turn.island(island.id, lasting_limit=island.limit)

@@ -79,6 +79,21 @@ class Peak(NamedTuple):
   merges: int = 0  # The number of updates that it is the largest of.
 
 
+class Downlink(Record):
+  """The broadcasts to one island. Sizes count the parameters of whole fragments."""
+
+  in_flight: Mapping[int, float] = {}  # Sizes, for fragments in `Island.sent`.
+  busy_since: float = 0.0  # The last arrival, or the end of an idle time.
+  # These are decaying sums over the recent arrivals.
+  carried: float = 0.0
+  busy_s: float = 0.0
+
+  @property
+  def rate(self) -> float:
+    """A lower bound of the parameters per second, or 0 if it is unknown."""
+    return self.carried / self.busy_s if self.busy_s else 0.0
+
+
 class Fragment(Record):
   """What the syncer knows of one fragment."""
 
@@ -93,6 +108,10 @@ class Fragment(Record):
   norms: tuple[tuple[float, int], ...] = ()
   declined: Mapping[int, tuple[int, ...]] = {}  # counts without its steps
   peaks: Mapping[int, Peak] = {}  # By island.
+  # This syncer's first version, and the earlier ones with the same digest.
+  first: m.Version = m.NO_VERSION
+  same_as_first: frozenset[m.Version] = frozenset()
+  ratio: float = 1.0  # See `actions.Merged`.
 
 
 class Island(Record):
@@ -173,6 +192,14 @@ class Island(Record):
   )
   busy_s: float = 0.0  # The part of `usual_s` in which it does not idle.
   interval_s: float = 0.0  # See `messages.Pace`.
+  # The remaining fields are used from revision 4.
+  downlink: Downlink = Downlink()
+  rejected: tuple[int, ...] = ()  # See `messages.Report`.
+  makes_start: bool = False  # This and `state_size` are from its Hello.
+  state_size: m.StateSize | None = None
+  has_old_state: bool = False  # It has restored an outdated optimizer state.
+  skips_moments: bool = False  # Those of a peer would take too long.
+  delayed_since: float = NEVER  # It has lacked only a peer's state since then.
 
   @property
   def is_evaluator(self) -> bool:

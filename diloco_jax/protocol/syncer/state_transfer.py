@@ -5,8 +5,11 @@ live is replaced; after `donors_max` of them the newcomer starts without.
 """
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
+
+REWARM_STEPS = 10  # For skipped moments, unless the run sets a warm-up.
 
 
 def may_donate(turn: Turn, island: s.Island) -> bool:
@@ -44,6 +47,46 @@ def _patience_s(turn: Turn) -> float:
   return turn.limits.donation_s + max(transfers_s, handling_s)
 
 
+def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
+  """Skips a peer's moments if they would delay an island for too long.
+
+  The island's download of the model measures its link. The deadline covers what
+  that cannot predict, such as a slow uplink of the peer.
+
+  Returns:
+    Whether a peer may be asked for its state now.
+  """
+  limit_s = max(
+    turn.limits.donation_s, payload_sizes.STATE_PERIODS * turn.period_s()
+  )
+  has_model = newcomer.delayed_since != s.NEVER
+  rate = newcomer.downlink.rate * turn.settings.shards
+  if newcomer.donors:
+    delay_s = turn.now - newcomer.delayed_since
+  elif rate:
+    delay_s = 2 * size.whole / rate  # To the syncer, and from it.
+  else:
+    return has_model
+  if delay_s <= limit_s:
+    return True
+  if not has_model:
+    return False
+  entry = m.OWN_CHECKPOINT if newcomer.has_old_state else m.PARAMETERS_ONLY
+  if size.essential:
+    entry = m.PEER_STATE
+  turn.island(
+    newcomer.id, entry=entry, skips_moments=True, donors=(), is_relayed=False
+  )
+  turn.note(
+    'moments_skipped',
+    island=newcomer.id,
+    incarnation=newcomer.incarnation,
+    entry=entry,
+    limit_s=round(limit_s, 1),
+  )
+  return entry == m.PEER_STATE
+
+
 def attend(turn: Turn, index: int) -> None:
   """Ask the next donor if the last one is late, gone or not fit."""
   newcomer = turn.islands[index]
@@ -53,6 +96,11 @@ def attend(turn: Turn, index: int) -> None:
     return
   if turn.settings.adaptive_timeouts and not newcomer.admitted:
     return  # It would drop a state that arrives before its Welcome.
+  size = newcomer.state_size
+  if size and size.essential < size.whole and not newcomer.skips_moments:
+    if not _weigh_moments(turn, newcomer, size):
+      return
+    newcomer = turn.islands[index]
   if newcomer.donors:
     donor = turn.islands.get(newcomer.donors[-1])
     late = turn.now - newcomer.donor_asked_at > _patience_s(turn)
@@ -84,6 +132,7 @@ def attend(turn: Turn, index: int) -> None:
       incarnation=donor.incarnation,
       recipient=index,
       recipient_incarnation=newcomer.incarnation,
+      without_moments=newcomer.skips_moments,
     ),
   )
 
@@ -103,7 +152,10 @@ def on_donation(turn: Turn, donation: m.Donation) -> None:
     and newcomer.donors[-1:] == (donor.id,)
   )
   if wanted and newcomer is not None:
-    turn.send(newcomer.peer, donation, priority=1)
+    priority = payload_sizes.state_priority(
+      turn.settings, newcomer.state_size, newcomer.skips_moments
+    )
+    turn.send(newcomer.peer, donation, priority)
     if turn.settings.adaptive_timeouts:
       turn.island(newcomer.id, is_relayed=True, donor_asked_at=turn.now)
     turn.note(

@@ -10,8 +10,10 @@ from typing import Any
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.immutable import replaced
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 
@@ -235,6 +237,62 @@ class Turn:
       (len(sizes) + 1) * WHOLE_COST * transfer_s > window_s
     )
 
+  def period_s(self) -> float:
+    return self.settings.period * self.slowest_step_s()
+
+  @property
+  def has_history(self) -> bool:
+    """Whether missed versions travel as differences, and so differ in cost."""
+    return any(x.ratio < 1 for x in self.fragments)
+
+  def is_catching_up(self, island: s.Island) -> bool:
+    """Returns whether rule 20 schedules the broadcasts to an island."""
+    settings = self.settings
+    if not (
+      settings.mode == FREE and settings.adaptive_timeouts and self.has_history
+    ):
+      return False
+    return not island.versions or any(
+      held < x.first or x.version.merges - held.merges > 1
+      for x, held in zip(self.fragments, island.versions, strict=True)
+    )
+
+  def keeps_up(self, island: s.Island) -> bool:
+    """Returns whether an island's link carries the steady broadcasts."""
+    steady = catch_up.steady_size(self.fragments, self.settings.sizes)
+    carried = island.downlink.rate * self.period_s()
+    return carried >= catch_up.HEADROOM_MIN * steady
+
+  def _may_send(self, island: s.Island, fragment: int) -> bool:
+    """Returns whether an island's link has room for a broadcast."""
+    piece = self.fragments[fragment]
+    cost = catch_up.cost(piece, island, fragment)
+    if self.settings.revision >= CATCH_UP and not cost:
+      return True
+    if not self.is_catching_up(island):
+      return not (
+        self._must_wait(island, fragment)
+        or self._downlink_is_full(island, fragment)
+      )
+    if fragment in island.sent:  # A resend takes the same place.
+      return True
+    if not catch_up.is_urgent(piece, island, fragment):
+      if any(
+        p not in island.sent and catch_up.is_urgent(x, island, p)
+        for p, x in enumerate(self.fragments)
+      ):
+        return False
+      if cost <= piece.ratio and self.keeps_up(island):
+        return True
+      if island.awaits_relayed_state:
+        return False
+    # The link stays busy until the next arrival is reported, but no longer: a
+    # version ages while it is queued.
+    report_s = min(self.limits.report_every_s, island.step_time_s or s.NEVER)
+    window_s = 2 * report_s + (self.state.estimates.transfer_s or 0.0)
+    queued = sum(catch_up.in_flight(island).values())
+    return queued <= island.downlink.rate * window_s
+
   def wanted(self, island: s.Island, fragment: int) -> m.Version:
     """The version that the island should hold.
 
@@ -292,11 +350,10 @@ class Turn:
     if in_flight is not None:
       # One at a time: a newer one follows the report that it has arrived.
       handling_s = self.handling_s(self.settings.sizes[fragment])
+      handling_s += catch_up.buffered_s(island)
       if self.now - in_flight[1] < self.patience_s(island) + handling_s:
         return
-    if self._must_wait(island, fragment) or self._downlink_is_full(
-      island, fragment
-    ):
+    if not self._may_send(island, fragment):
       return
     if not island.peer or self.state.phase == s.SEEDING:
       return  # Θ(0) is not durable before it is open
@@ -324,7 +381,7 @@ class Turn:
         slot=slot,
         digest=piece.digest,
         named=named,
-        base=_held(island, fragment),
+        base=catch_up.base(piece, island, fragment),
         stride=self.stride_of(island) if self.settings.dylu_min else 0,
         global_step=state.global_step,
         payload=piece.handle,
@@ -336,6 +393,12 @@ class Turn:
       sent={**sent, fragment: (piece.version, self.now)},
       repeats=island.repeats + (in_flight is not None),
     )
+    if self.settings.revision >= CATCH_UP:
+      size = self.settings.sizes[fragment] * catch_up.cost(
+        piece, island, fragment
+      )
+      downlink = catch_up.after_sending(island, fragment, size, self.now)
+      self.island(island.id, downlink=downlink)
 
   def refuse(self, reason: str) -> None:
     """Count a refusal."""

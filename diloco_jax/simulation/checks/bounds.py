@@ -71,13 +71,14 @@ class Bounds(WorkChecker):
 
   def syncer_gets_report(self, at: Moment, report: m.Report) -> None:
     mine = self._sent.get((report.island, report.incarnation))
-    if not mine or not report.versions:
+    if not mine:
       return
     known = at.old.islands.get(report.island)
     if known is None or report.seq <= known.seq:
       return
     for p in list(mine):
-      if report.versions[p] >= mine[p][0]:
+      is_rejected = p in report.rejected and p not in known.rejected
+      if is_rejected or (report.versions and report.versions[p] >= mine[p][0]):
         del mine[p]
 
   def _forget(self, island: s.Island) -> None:

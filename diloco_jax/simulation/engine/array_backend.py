@@ -16,6 +16,7 @@ from diloco_jax import algorithm as A
 from diloco_jax.island import codec_memory
 from diloco_jax.island import inner_state
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.initial_parameters import InitialParameters
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -23,6 +24,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.simulation.engine.symbolic_backend import Theta
 from diloco_jax.storage import named
 from diloco_jax.syncer import inspection
+from diloco_jax.syncer.store import Broadcast
 from diloco_jax.syncer.store import Fragment
 from diloco_jax.syncer.store import Store
 from diloco_jax.transport import base as transport
@@ -120,7 +122,7 @@ class Contents(Arrays):
     merges: Sequence[Any] | None, islands: int,
     start: Callable[[], Any], shardings: Any = None,
     error_feedback: bool = False, offload: bool = False,
-    error_decay: float = 1.0,
+    error_decay: float = 1.0, revision: int = 0,
   ):  # fmt: skip
     super().__init__(partition, start)
     # What islands have encoded, and the largest value of the anchor behind it.
@@ -136,7 +138,7 @@ class Contents(Arrays):
     )  # fmt: skip
     self._store = functools.partial(
       Store, partition, tx, rule=rule, islands=islands, upload=upload,
-      download=download, merges=merges,
+      download=download, merges=merges, revision=revision,
     )  # fmt: skip
 
   def make_fragments(self, index: int) -> Fragments:
@@ -170,6 +172,7 @@ class ArrayIsland:
     self.trainer = trainer
     self.batch = trainer.batch
     self.params: Any = None
+    fragments.initial = InitialParameters(world.partition, world.start)
     if saved is not None:
       self.params = trainer.put(saved.params)
       trainer.extra = saved.extra
@@ -321,6 +324,11 @@ class ArraySyncer:
 
   def for_base(self, value: Any, base: m.Version | None) -> Any:
     return value.for_base(base)
+
+  def payload(
+    self, value: Broadcast, message: m.Broadcast
+  ) -> transport.Payload:
+    return value.payload(message)
 
   def take_anchor(self, action: a.TakeAnchor, value: Any) -> bool:
     if not isinstance(value, transport.Payload):

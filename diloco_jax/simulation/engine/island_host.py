@@ -90,13 +90,20 @@ class IslandHost(Host):
       'nonce': f'n{self.life}',
       'samples_per_step': self.contents.batch,
       'borrows': scenario.borrows and self.index not in scenario.own_data,
+      'state_size': m.StateSize(
+        round(scenario.network.state_ratio * sum(settings.sizes)), 0
+      ),
     }
     if data := scenario.data_of(self.index):
       own |= {'data': data, 'borrows': True}
     if saved is not None:
       return i.restored(settings, saved.machine, **own)
     return i.initial(
-      settings, island=self.index, seeds_state=not scenario.has_task, **own
+      settings,
+      island=self.index,
+      seeds_state=not scenario.has_task,
+      makes_start=scenario.makes_start,
+      **own,
     )
 
   # The connection.

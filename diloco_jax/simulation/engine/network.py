@@ -11,10 +11,12 @@ from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 from diloco_jax.simulation.engine.compute import noisy
 from diloco_jax.simulation.engine.kernel import Kernel
 from diloco_jax.simulation.engine.send_queue import Payload
 from diloco_jax.simulation.engine.send_queue import SendQueue
+from diloco_jax.simulation.engine.shared_link import SharedLink
 
 UP, DOWN = 'up', 'down'
 BULK = frozenset(m.BULK)
@@ -46,6 +48,10 @@ class NetworkSettings:
   upload_ratio: float = 1.0  # The size of a contribution relative to float32.
   download_ratio: float = 1.0  # The same for a version sent as a difference.
   links: tuple[LinkSpeed, ...] = ()  # By island, in place of the common link.
+  # Each way of the syncer's link, which the queued transfers share; 0: any.
+  syncer_bandwidth: float = 0.0
+  whole_ratio: float = 1.0  # The size of a version that is sent whole.
+  state_ratio: float = 2.0  # The size of a peer's state relative to the model.
 
   def speed(self, index: int) -> LinkSpeed:
     if index < len(self.links):
@@ -87,10 +93,17 @@ class Network:
     kernel: Kernel,
     sizes: tuple[int, ...],
     on_fault: Callable[[str], None],
+    history: int = 1,
   ):
     self.settings = settings
     self._kernel = kernel
     self._sizes = sizes
+    self._history = history  # The differences that the syncer keeps.
+    self._shared = {
+      way: SharedLink(kernel, settings.syncer_bandwidth)
+      for way in (UP, DOWN)
+      if settings.syncer_bandwidth
+    }
     self._on_fault = on_fault
     self._rng = kernel.stream('network')
     self.links: dict[int, Link] = {}
@@ -200,7 +213,7 @@ class Network:
           self._travel(connection, way, message, value, 2 * delay, bulk)
         else:
           delay += self.uniform(self.settings.late_s)
-    if bulk and (rate := getattr(speed, way)):
+    if bulk and (rate := getattr(speed, way) or self.settings.syncer_bandwidth):
       if self.settings.queued and self.settings.streams:
         self._enqueue(connection, way, message, value, delay)
         return
@@ -223,7 +236,9 @@ class Network:
     if way not in connection.queues:
       connection.queues[way] = SendQueue(
         self._kernel,
-        bandwidth=getattr(self.settings.speed(connection.index), way),
+        bandwidth=getattr(self.settings.speed(connection.index), way)
+        or self.settings.syncer_bandwidth,
+        shared=self._shared.get(way),
         capacity=self.settings.queue_max,
         is_cut=lambda: link.cuts[way] > 0,
         on_progress=lambda moving: self.on_progress(connection, moving),
@@ -245,12 +260,14 @@ class Network:
       case m.Contribution(fragment=p):
         return self._sizes[p % len(self._sizes)] * self.settings.upload_ratio
       case m.Broadcast(fragment=p, version=new):
-        is_next = message.base == (new.incarnation, new.merges - 1)
-        return self._sizes[p] * (self.settings.download_ratio if is_next else 1)
+        count = payload_sizes.differences(message.base, new, self._history)
+        if count is None:
+          return self._sizes[p] * self.settings.whole_ratio
+        return self._sizes[p] * self.settings.download_ratio * count
       case m.AnchorValue(fragment=p) | m.Seed(fragment=p):
         return self._sizes[p]
-      case _:  # The two moments of Adam.
-        return 2 * sum(self._sizes)
+      case _:
+        return self.settings.state_ratio * sum(self._sizes)
 
   def _faults_of(self, link: Link, bulk: bool) -> list[str]:
     """What strikes this message."""

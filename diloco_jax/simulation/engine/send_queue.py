@@ -2,9 +2,11 @@
 
 from collections.abc import Callable
 import dataclasses
+import functools
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.simulation.engine.kernel import Kernel
+from diloco_jax.simulation.engine.shared_link import SharedLink
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import progress
 
@@ -35,6 +37,7 @@ class SendQueue:
     capacity: float,
     is_cut: Callable[[], bool],
     on_progress: Callable[[m.Message], None],
+    shared: SharedLink | None = None,
   ):
     """Creates an empty queue.
 
@@ -44,11 +47,13 @@ class SendQueue:
       capacity: The most float32 values in the queue, or 0 for no limit.
       is_cut: Returns whether the link carries nothing at the moment.
       on_progress: Called regularly with a message that is partly sent.
+      shared: The syncer's link, if it has a limit.
     """
     self._kernel = kernel
     self._bandwidth = bandwidth
     self._capacity = capacity or float('inf')
     self._is_cut = is_cut
+    self._shared = shared
     self._on_progress = on_progress
     self._queue: list[Payload] = []
 
@@ -68,24 +73,29 @@ class SendQueue:
 
   def _send_next(self) -> None:
     payload = min(self._queue, key=lambda x: x.priority)
-    left_s = (payload.size - payload.sent) / self._bandwidth
-    is_last = left_s <= progress.EVERY_S
-    self._kernel.after(
-      min(left_s, progress.EVERY_S), lambda: self._advance(payload, is_last)
-    )
+    rate = self._bandwidth
+    if self._shared is not None:
+      rate = min(rate, self._shared.least_rate())
+    left = payload.size - payload.sent
+    size = min(left, progress.EVERY_S * rate)
+    advance = functools.partial(self._advance, payload, size, size == left)
+    if self._shared is None:
+      self._kernel.after(size / rate, advance)
+    else:
+      self._shared.send(size, self._bandwidth, advance)
 
-  def _advance(self, payload: Payload, is_last: bool) -> None:
+  def _advance(self, payload: Payload, size: float, is_last: bool) -> None:
     if not self._queue:
       return
     if self._is_cut():
       self._kernel.after(
-        progress.EVERY_S, lambda: self._advance(payload, is_last)
+        progress.EVERY_S, lambda: self._advance(payload, size, is_last)
       )
       return
     if is_last:
       self._queue = [x for x in self._queue if x is not payload]
     else:
-      payload.sent += progress.EVERY_S * self._bandwidth
+      payload.sent += size
     if self._queue:
       self._send_next()
     if is_last:

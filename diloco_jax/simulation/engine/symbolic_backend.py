@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 
 # Θ(0) of a fragment in timing mode.
 _START = 'd{}'
@@ -77,6 +78,9 @@ class SyncerContents(Protocol):
   def for_base(self, value: Any, base: m.Version | None) -> Any:
     """A broadcast as it goes to an island that holds a version."""
 
+  def payload(self, value: Any, message: m.Broadcast) -> object:
+    """Returns the smallest form of a broadcast for the message's base."""
+
   def take_anchor(self, action: a.TakeAnchor, value: Any) -> bool: ...
 
   def restore(self, orders: Sequence[a.RestoreOrder]) -> list[Theta]: ...
@@ -133,7 +137,8 @@ class TimingIsland:
     pass
 
   def stage(self, action: a.Stage, value: Any) -> bool:
-    step = 'step', self._digests[action.fragment], action.digest
+    held = self._digests[action.fragment] or _START.format(action.fragment)
+    step = 'step', held, action.digest
     if value not in (('theta', action.digest), step):
       return False
     self._staged[action.fragment, action.version] = action.digest
@@ -158,8 +163,12 @@ class TimingIsland:
 class TimingSyncer:
   """A syncer of which only digests are known."""
 
-  def __init__(self, fragments: int, saved: tuple[str, ...] | None):
+  def __init__(
+    self, fragments: int, saved: tuple[str, ...] | None, history: int = 1
+  ):
     self._saved = saved
+    self._history = history
+    self._earlier: dict[tuple[int, m.Version | None], str] = {}  # Digests.
     self._digests = [_START.format(p) for p in range(fragments)]
     self._aside: dict[int, str] = {}
 
@@ -187,6 +196,7 @@ class TimingSyncer:
     before = self._digests[action.fragment]
     digest = f'd{action.fragment}-{version.incarnation}-{version.merges}'
     self._digests[action.fragment] = digest
+    self._earlier[action.fragment, action.parent] = before
     step = 'step', before, digest
     return Theta(digest, digest, ('theta', digest, action.parent, step))
 
@@ -196,6 +206,16 @@ class TimingSyncer:
     if len(value) > 2 and base == value[2]:
       return value[3]
     return value[:2]
+
+  def payload(self, value: tuple[str, ...], message: m.Broadcast) -> object:
+    count = payload_sizes.differences(
+      message.base, message.version, self._history
+    )
+    if count is None:
+      return value[:2]
+    _, digest, *_ = value
+    before = self._earlier[message.fragment, message.base] if count else digest
+    return 'step', before, digest
 
   def take_anchor(self, action: a.TakeAnchor, value: Any) -> bool:
     if value != ('theta', action.digest):

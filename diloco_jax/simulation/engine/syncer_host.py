@@ -98,7 +98,7 @@ class SyncerHost(Host):
     if type(message) in network.BULK:
       value = self.values[message.payload]
       if isinstance(message, m.Broadcast):
-        value = self.contents.for_base(value, message.base)
+        value = self.contents.payload(value, message)
     net = self.world.network
     net.send(
       net.connections.get(action.peer), network.DOWN, message, value
@@ -175,7 +175,7 @@ class SyncerHost(Host):
       self.feed(
         a.Merged(
           self.now(), action.round, made.digest_f32, made.digest,
-          self.keep(made.value), took,
+          self.keep(made.value), took, self.world.scenario.difference_ratio,
         )
       )  # fmt: skip
 

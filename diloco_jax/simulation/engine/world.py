@@ -43,7 +43,10 @@ class Contents(Protocol):
 class Timing:
   """Handles only."""
 
-  def __init__(self, fragments: int, loss_slopes: tuple[float, ...] = ()):
+  def __init__(
+    self, fragments: int, loss_slopes: tuple[float, ...] = (), history: int = 1
+  ):
+    self._history = history
     self._fragments, self._slopes = fragments, dict(enumerate(loss_slopes))
 
   def island(
@@ -54,7 +57,7 @@ class Timing:
     )
 
   def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents:
-    return symbolic_backend.TimingSyncer(self._fragments, saved)
+    return symbolic_backend.TimingSyncer(self._fragments, saved, self._history)
 
 
 class World:
@@ -76,10 +79,16 @@ class World:
     self._rng = self.kernel.stream('delays')
     self._on_fault = on_fault
     self._contents = contents or Timing(
-      scenario.settings.fragments, scenario.compute.loss_slopes
+      scenario.settings.fragments,
+      scenario.compute.loss_slopes,
+      scenario.history,
     )
     self.network = Network(
-      scenario.network, self.kernel, scenario.settings.sizes, self.fault
+      scenario.network,
+      self.kernel,
+      scenario.settings.sizes,
+      self.fault,
+      scenario.history,
     )
     self.network.tell_syncer = self._tell_syncer
     self.network.on_progress = lambda *args: self.syncer.on_progress(*args)

@@ -89,7 +89,8 @@ class Contributions:
 def _warnings(index: int, island: _Island) -> Iterator[str]:
   yield from (x for cause, x in island.warnings.items() if cause not in s.LINKS)
   if island.usual_limit in s.LINKS:
-    yield logs.warning_of({'island': index, 'cause': island.usual_limit})
+    line = {'island': index, 'cause': island.usual_limit}
+    yield island.warnings.get(island.usual_limit) or logs.warning_of(line)
   is_left_out = island.missed >= max(_MISSED_MIN, 9 * island.merges)
   if is_left_out and deviation.LEFT_OUT not in island.warnings:
     yield logs.warning_of({'island': index, 'cause': deviation.LEFT_OUT})

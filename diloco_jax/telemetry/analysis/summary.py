@@ -87,6 +87,7 @@ def summary_of(
     'divergence': divergence.describe(run, closing),
     'wall_s': _wall_s(run),
     **_time(run, totals, work['tokens_trained']),
+    'timely_share': totals.timely_share(work['inner_steps_total']),
     **{
       name: _traffic(run, name)
       for name in ('bytes_up', 'bytes_down', 'bulk_up', 'bulk_down')

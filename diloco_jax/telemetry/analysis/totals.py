@@ -14,6 +14,7 @@ from diloco_jax.telemetry.event_log import shards
 Row = dict[str, Any]
 
 BOOKS = ('run_started', 'island_total', 'lapsed', 'readmitted')
+TIMELY_PERIODS = 2  # A contribution with more steps than this is late.
 
 
 class Mean:
@@ -43,6 +44,8 @@ class Totals:
     self._live, self._participating = Mean(), Mean()
     self._committed = Mean()
     self._merged = 0  # token_params
+    self._timely = 0  # Steps times parameters.
+    self._period = 0
     self._books: dict[int, list[Row]] = {}  # of each shard
     self._steps: dict[tuple[int, Any], int] = {}
     self._tokens: dict[int, int] = {}
@@ -65,6 +68,9 @@ class Totals:
       tokens = sum(x[4] for x in line['inputs'])
       size = self._sizes[shard][line['fragment']]
       self._merged += tokens * size
+      most = TIMELY_PERIODS * self._period
+      lengths = (steps for _, _, _, steps, *_ in line['inputs'])
+      self._timely += size * sum(x for x in lengths if x <= most)
       self.contributions.on_merge(line, size)
     elif kind == 'round_closed':
       _count(self.rounds_closed, line['reason'])
@@ -78,6 +84,7 @@ class Totals:
       self._books.setdefault(shard, []).append(line)
       if kind == 'run_started':
         self._sizes[shard] = line['sizes']
+        self._period = line.get('period', 0)
         if not shard:
           self._finished = None  # it is taken up again
 
@@ -134,6 +141,14 @@ class Totals:
   def steps(self) -> int:
     """The inner steps in the rows of all islands."""
     return sum(self._steps.values())
+
+  def timely_share(self, steps: int | None) -> float | None:
+    """Returns the share of the run's inner steps that was merged on time."""
+    parameters = sum(sum(sizes) for sizes in self._sizes.values())
+    if not steps or not parameters:
+      return None
+    # Steps are merged a second time if a crash has lost their first merge.
+    return min(1.0, self._timely / parameters / steps)
 
   def work(self) -> dict[str, Any]:
     """Returns the steps and the tokens, including those that were repeated."""

@@ -69,6 +69,7 @@ def _headline(summary: reader.Row) -> str:
     ('tokens trained', 'tokens_trained', '{:,.0f}'.format),
     ('duration', 'wall_s', duration_text),
     ('goodput', 'goodput', '{:.1%}'.format),
+    ('merged on time', 'timely_share', '{:.1%}'.format),
     ('effective H', 'effective_h', '{:.1f}'.format),
   )
   shown = {

@@ -88,6 +88,8 @@ def island_fields(
       'borrows': state.borrows,
       'keeps_inner_state': state.keeps_inner_state,
       **({'data': list(state.data)} if state.data else {}),
+      **({'makes_start': True} if state.makes_start else {}),
+      **({'state_size': list(state.state_size)} if state.state_size else {}),
     },
   }
 
@@ -97,6 +99,8 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
   settings, given = settings_of(line), line['given']
   if 'data' in given:
     given = {**given, 'data': m.DataSet(*given['data'])}
+  if 'state_size' in given:
+    given = {**given, 'state_size': m.StateSize(*given['state_size'])}
   if line['restored'] is None:
     return island_state.initial(settings, **given)
   return island_state.restored(
@@ -106,6 +110,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     samples_per_step=given['samples_per_step'],
     borrows=given['borrows'],
     data=given.get('data'),
+    state_size=given.get('state_size'),
   )
 
 

@@ -1,9 +1,9 @@
-"""Simulates `lm_12b` on the link that `plan` advises, with and without faults.
+"""Simulates `lm_12b` with and without the deadlines that follow transfers.
 
   python experiments/benchmarks/simulation/large_model.py
 
-Prints the table in experiments/benchmarks/simulation/README.md. Fragment sizes, payload sizes, the step
-time and the link come from the plan. The times of host work are assumptions.
+Fragment sizes, payload sizes, the step time and the slowest possible link come
+from the plan. The times of host work are assumptions.
 """
 
 import dataclasses
@@ -22,6 +22,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.planner import estimate
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.simulation.checks import catching_up
 from diloco_jax.simulation.checks.suite import Checkers
 from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.disk import DiskSettings
@@ -55,13 +56,18 @@ class Result(NamedTuple):
 @functools.cache
 def planned() -> Scenario:
   """Returns a run of `lm_12b` without faults."""
-  run = config_lib.resolve(lm_12b.get_config())
+  _, scenario = plan_and_scenario(lm_12b.get_config())
+  return scenario
+
+
+def plan_and_scenario(config) -> tuple[estimate.Plan, Scenario]:
+  run = config_lib.resolve(config)
   island = estimate.make_island(run, topologies.find(run.mesh.topology).chips)
   plan = estimate.make_plan(run, island)
   assert plan.step_s is not None
   whole = 4 * plan.parameters
   host_s = max(plan.fragments) / HOST_PARAMS_PER_S
-  return Scenario(
+  return plan, Scenario(
     seed=0,
     settings=assembly.layout(run, island.trainer.param_shapes).settings,
     compute=ComputeSettings(
@@ -74,12 +80,14 @@ def planned() -> Scenario:
       queue_max=run.launch.transport.inflight_bytes_max / 4,
       upload_ratio=plan.upload / whole,
       download_ratio=plan.download / whole,
+      state_ratio=plan.peer_state / whole,
     ),
     disk=DiskSettings(
       snapshot_s=2 * whole / DISK_BYTES_PER_S,
       checkpoint_s=4 * whole / DISK_BYTES_PER_S,
     ),
     borrows=True,
+    makes_start=plan.makes_start,
   )  # fmt: skip
 
 
@@ -88,10 +96,7 @@ def _is_up_to_date(state: s.SyncerState) -> bool:
   return state.phase == s.OPEN and all(
     island.status == s.LIVE
     and island.peer
-    and all(
-      held >= m.Version(state.incarnation, newest.version.merges - 1)
-      for held, newest in zip(island.versions, state.fragments, strict=True)
-    )
+    and catching_up.is_up_to_date(state, island)
     for island in state.islands.values()
   )
 

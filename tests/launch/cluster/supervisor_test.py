@@ -82,6 +82,29 @@ class SupervisionTest(parameterized.TestCase):
     self.assertEqual(any('it is replaced' in x for x in told), expected, told)
     self.assertEqual(place.due_s is not None, expected)
 
+  @parameterized.parameters((600.0, 2), (3600.0, 0))
+  def test_a_long_compilation_gets_more_time(self, compiling_s, kills):
+    workdir = RunDir(self.create_tempdir().full_path)
+    workdir.runtime.mkdir()
+    config = config_lib.default_config()
+    config.islands = 1
+    config.sync.limits.compiling_s = compiling_s
+    view = mock.Mock(incarnations={}, standing={}, syncer_incarnation=1)
+    told = []
+    supervisor = supervisor_lib.Supervisor(
+      config_lib.resolve(config),
+      workdir.runtime.parent,
+      Processes(),
+      view,
+      told.append,
+    )
+    (place,) = supervisor.islands
+    for _ in range(4):
+      supervisor.start(place)
+      place.started_s -= 2000
+      supervisor.attend()
+    self.assertLen([x for x in told if 'start_timeout_s' in x], kills)
+
   def test_held_islands_are_released_in_turn_and_never_taken_for_hung(self):
     workdir = RunDir(self.create_tempdir().full_path)
     workdir.runtime.mkdir()
