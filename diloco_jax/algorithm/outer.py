@@ -108,10 +108,8 @@ def merge(
   Returns:
     The new fragment and state.
   """
-  tree, names = theta, fragments.leaf_names(theta)
-  theta, *deltas = (
-    dict(zip(names, jax.tree.leaves(x), strict=True)) for x in (theta, *deltas)
-  )
+  tree = theta
+  theta, *deltas = map(_by_key, (theta, *deltas))
   if rule == ISOTROPIC:
     mean = pseudogradient.weighted_mean(deltas, weights)
     if tensors is None:
@@ -129,10 +127,19 @@ def merge(
   else:
     merged = jax.tree.map(jnp.zeros_like, theta)
   merged = jax.tree.unflatten(
-    jax.tree.structure(tree), [scale * merged[x] for x in names]
+    jax.tree.structure(tree), [scale * merged[x] for x in theta]
   )
   updates, outer_state = tx.update(merged, outer_state, tree)
   return optax.apply_updates(tree, updates), outer_state
+
+
+def _by_key(tree: PyTree) -> PyTree:
+  """Returns the leaves by their keys, or by their paths in a nested tree."""
+  pairs = jax.tree.leaves_with_path(tree)
+  if isinstance(tree, dict) and all(len(path) == 1 for path, _ in pairs):
+    return {entry.key: leaf for (entry,), leaf in pairs}
+  names = fragments.leaf_names(tree)
+  return dict(zip(names, jax.tree.leaves(tree), strict=True))
 
 
 def _merged(

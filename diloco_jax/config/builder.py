@@ -334,6 +334,7 @@ def protocol_settings(
     rewarm_steps=run.inner.rewarm,
     islands_max=max(sync.islands_max, sync.data_shards),
     shards=sync.shards,
+    spare=sync.spare_islands,
     adaptive_overlap=sync.adaptive_overlap,
     adaptive_grace=sync.adaptive_grace,
     stop=sync.stop,

@@ -16,6 +16,7 @@ from diloco_jax.run_dir import RunDir
 # A resume fills these in, so they are not reported as the user's changes.
 BOOKKEEPING = (
   'sync.data_shards',
+  'sync.spare_islands',
   'data.first_shards',
   'checkpoint.first_hash',
   'checkpoint.frozen_digest',
@@ -106,6 +107,7 @@ def _data_shards(run: RunConfig, there: RunConfig) -> dict[str, int]:
   grown_from = there.lanes if lanes > there.lanes else 0
   return {
     'sync.data_shards': lanes if is_changed else 0,
+    'sync.spare_islands': max(run.sync.spare_islands, there.sync.spare_islands),
     'data.first_shards': there.data.first_shards or grown_from,
   }
 

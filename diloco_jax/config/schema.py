@@ -235,6 +235,13 @@ class SyncOptions:
     scope=ADJUSTABLE,
     released=0,
   )
+  spare_islands: int = setting(
+    0,
+    'Island indices for further invitations, which add no data shards. A new '
+    'advertised run sets it.',
+    scope=ADJUSTABLE,
+    released=0,
+  )
   topk: int = setting(
     128,
     'Values of every 4,096 that an island sends with the codec topk.',

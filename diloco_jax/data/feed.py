@@ -5,7 +5,7 @@ begins at the batch that is due: what comes out does not depend on who made it.
 No other island has to do with it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 import contextlib
 import json
 import logging
@@ -22,6 +22,7 @@ from diloco_jax.data.worker import Made
 from diloco_jax.data.worker import Order
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.pytrees import PyTree
 
 AHEAD = 2  # batches of each worker that wait in the island's process
 START_S = 60.0  # a new worker's first batch may take so much longer
@@ -170,6 +171,29 @@ class WorkerFeed(Feed):
         number = due.number + ahead + workers
 
     return _Worker(self._batches, orders())
+
+
+class Reopened(Iterator[PyTree]):
+  """Lets batches that cannot seek go on elsewhere, by asking for them again."""
+
+  def __init__(
+    self,
+    first: Iterator[PyTree],
+    reopen: Callable[[int, int], Iterator[PyTree]],
+    lane: int,
+  ) -> None:
+    self.lane = lane
+    self.position: int | None = (
+      None  # Where the next batch begins, once it is set.
+    )
+    self._batches = first
+    self._reopen = reopen
+
+  def __next__(self) -> PyTree:
+    if self.position is not None:
+      self._batches = self._reopen(self.lane, self.position)
+      self.position = None
+    return next(self._batches)
 
 
 def can_turn(batches: Any, lanes: int) -> bool:

@@ -139,13 +139,14 @@ class TrainingBatches(samples.Batches):
     options: DataOptions,
     lease: samples.Lease,
     seed: int,
+    earlier: order.Mixtures = (),
   ):
     """Raises UserError if a source has too few windows for the lanes."""
     # The base class's constructor would build the global shuffle.
     self._set_lease(options.batch, lease)
     self._parts = parts
-    self._arguments = (parts, options, lease, seed)
-    self._interleaving = order.Interleaving([x.weight for x in parts])
+    self._arguments = (parts, options, lease, seed, earlier)
+    self._interleaving = order.Interleaving([x.weight for x in parts], earlier)
     self._first_lanes = lanes = options.first_shards or lease.lanes
     needed = lanes * (options.batch if len(parts) == 1 else 1)
     orders = []

@@ -27,6 +27,9 @@ GROUP_BLOCKS = 64
 _TABLE_MAX = 2**16
 _DENOMINATOR_MAX = 10**12  # of a weight as a fraction
 
+# Earlier weights of the sources, each with the position at which they ended.
+Mixtures = Sequence[tuple[int, Sequence[float]]]
+
 
 @functools.lru_cache(maxsize=256)
 def _table(count: int, digest: bytes) -> NDArray[np.uint16]:
@@ -130,7 +133,15 @@ class Interleaving:
   exact share by less than the number of sources.
   """
 
-  def __init__(self, weights: Sequence[float]):
+  def __init__(self, weights: Sequence[float], earlier: Mixtures = ()):
+    """Mixes by `weights`, from the end of the earlier mixtures on."""
+    self._begin = 0
+    self._before: Interleaving | None = None
+    self._offsets = [0] * len(weights)
+    if earlier:
+      self._begin, old = earlier[-1]
+      self._before = Interleaving(old, earlier[:-1])
+      self._offsets = self._before.counts(self._begin)
     exact = [fractions.Fraction(x) for x in weights]
     self._shares = [
       (x / sum(exact[k:])).limit_denominator(_DENOMINATOR_MAX)
@@ -139,12 +150,15 @@ class Interleaving:
 
   def counts(self, position: int) -> list[int]:
     """Returns how many samples of each source precede a position."""
+    if self._before is not None and position < self._begin:
+      return self._before.counts(position)
+    position -= self._begin
     counts = []
     for share in self._shares:
       top, bottom = share.as_integer_ratio()
       counts.append((position * top + bottom // 2) // bottom)
       position -= counts[-1]
-    return counts
+    return [x + y for x, y in zip(self._offsets, counts, strict=True)]
 
   def locate(self, position: int) -> tuple[int, int]:
     """Returns the source at a position, and the position within the source."""

@@ -8,6 +8,7 @@ i % lanes == m, so islands never train on the same sample in one epoch.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+import hashlib
 import itertools
 import math
 import mmap
@@ -28,6 +29,37 @@ class Lease(NamedTuple):
   lanes: int
   begin: int
   end: int  # -1: open ended
+
+
+class Description(NamedTuple):
+  """What a task's `describe_data` returns."""
+
+  key: (
+    str  # Islands with the same key must have the same rows in the same order.
+  )
+  rows: int  # The training samples in one epoch.
+
+
+_DESCRIBED_ROWS = 1024
+
+
+def describe(source: grain.RandomAccessDataSource) -> Description:
+  """Describes a source of `Batches` by its length and 1,024 of its samples.
+
+  Sources that differ only in other samples need keys of your own.
+  """
+  count = len(source)
+  digest = hashlib.sha256(str(count).encode())
+  for k in np.linspace(0, count - 1, min(count, _DESCRIBED_ROWS)):
+    row = source[round(k)]
+    named = row if isinstance(row, Mapping) else {'': row}
+    for name in sorted(named):
+      array = np.asarray(named[name])
+      # The bytes of an array of objects would be their addresses.
+      digest.update(
+        repr(named[name]).encode() if array.dtype.hasobject else array.tobytes()
+      )
+  return Description(digest.hexdigest(), count)
 
 
 def reseeded(seed: int, shuffle: int) -> int:

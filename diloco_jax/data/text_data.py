@@ -9,6 +9,7 @@ from diloco_jax.data import corpus
 from diloco_jax.data import corpus_v1
 from diloco_jax.data import mixture
 from diloco_jax.data import options as options_lib
+from diloco_jax.data import order
 from diloco_jax.data import remote
 from diloco_jax.data import samples
 from diloco_jax.data import token_cache
@@ -72,6 +73,17 @@ class TextData:
     ]
     return hashlib.sha256(' '.join(parts).encode()).hexdigest()
 
+  def training_key(self) -> str:
+    """Returns a hash of the stored training tokens alone."""
+    if self._is_whole:
+      return self.fingerprint()
+    manifests = [self._manifest(x) for x in self._sources]
+    shards = [
+      [(x.checksum or made.location(x), x.tokens) for x in made.train]
+      for made in manifests
+    ]
+    return hashlib.sha256(repr(shards).encode()).hexdigest()
+
   @property
   def has_chat(self) -> bool:
     """Whether one of the sources that have been prepared is chat data."""
@@ -131,11 +143,13 @@ class TextData:
     kinds = {x.tokenizer for x in self._manifests.values()}
     return not self.options.tokenizer and bool(kinds - {'bytes'})
 
-  def training(self, lease: samples.Lease, seed: int) -> samples.Batches:
+  def training(
+    self, lease: samples.Lease, seed: int, earlier: order.Mixtures = ()
+  ) -> samples.Batches:
     if self._is_whole:
       return samples.Samples(self._whole().train, self.options, lease, seed)
     parts = [self._part(x, TRAIN) for x in self._sources]
-    return mixture.TrainingBatches(parts, self.options, lease, seed)
+    return mixture.TrainingBatches(parts, self.options, lease, seed, earlier)
 
   def held_out(self, split: str) -> Iterator[mixture.Batch]:
     """Returns the batches of 'test' or of one of `held_out_splits`."""

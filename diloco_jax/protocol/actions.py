@@ -75,6 +75,14 @@ class GuardsUpgraded:
 
 
 @frozen
+class Revoked:
+  """These islands have no valid invitation, so their data is not awaited."""
+
+  now: float
+  islands: tuple[int, ...]
+
+
+@frozen
 class Seeded:
   """Θ(0) of every fragment is there."""
 
@@ -493,7 +501,7 @@ Event = (
   | Inspected | Merged | TapeWritten | Exported | AnchorTaken | Restored
   | SnapshotSaved | StepsFinished | Boundary | Encoded | Staged | SeedsReady
   | StateDeclared | AnchorReady | Donated | DonationTaken | CheckpointSaved
-  | Transferring | GuardsUpgraded
+  | Transferring | GuardsUpgraded | Revoked
 )  # fmt: skip
 Action = (
   Send | SetTimer | Release | Note | Stop | Inspect | Merge | WriteTape

@@ -61,6 +61,20 @@ class DataSet(NamedTuple):
   is_own: bool  # The island has named it, instead of using the run's source.
 
 
+class Sources(NamedTuple):
+  """What a data set trains on, whatever it holds out."""
+
+  key: str  # Of the training rows of all sources.
+  weights: tuple[float, ...]
+
+
+class Mixture(NamedTuple):
+  """The weights of the sources before a position of every lane."""
+
+  until: int
+  weights: tuple[float, ...]
+
+
 class StateSize(NamedTuple):
   """The size of an island's inner state on the wire, in float32 values."""
 
@@ -176,6 +190,7 @@ class Hello:
   data: DataSet | None = added(None)  # None: its task reads its own data.
   makes_start: bool = added(False)  # It may have the initial parameters.
   state_size: StateSize | None = added(None)
+  sources: Sources | None = added(None)
 
 
 @frozen
@@ -221,9 +236,10 @@ class Start:
   seq: int = 1  # grows with each new one; a repeat changes nothing
   progress: Progress | None = added(None)
   shuffle: int | None = added(None)  # Selects the order of its data set.
-  idle: bool = added(False)  # In `Begin`: it has no samples for a first step.
+  idle: bool = added(False)  # It may not take its first step yet.
   # Replaces the entry of the Welcome if a peer's state would take too long.
   entry: str = added('')
+  mixtures: tuple[Mixture, ...] = added(())  # Those that it no longer has.
 
 
 # While training.
@@ -290,6 +306,7 @@ class Pace:
   steps: int  # The length of the run, which a resume can raise.
   epochs: float = added(0.0)  # A resume can change these too.
   interval_s: float = added(0.0)  # The least time from one step to the next.
+  holds: bool = added(False)  # It is to take no step until further notice.
 
 
 @frozen

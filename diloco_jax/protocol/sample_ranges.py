@@ -40,6 +40,11 @@ def batches_in(x: m.SampleRange, batch: int, total: int) -> int:
   return count if x.is_open else min(count, (x.end - x.begin) // batch)
 
 
+def spent(unspent: Iterable[m.SampleRange]) -> int:
+  """Returns how many samples of a data set are in none of these ranges."""
+  return sum(x.begin if x.is_open else x.begin - x.end for x in unspent)
+
+
 def cut(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
   """The first `count` samples of ranges that are read in order; the rest."""
   for place, x in enumerate(ranges):
@@ -142,6 +147,13 @@ class Division(NamedTuple):
   pool: Ranges
 
 
+class Origin(NamedTuple):
+  """The sources of a data set, and how they were mixed before."""
+
+  sources: m.Sources
+  earlier: tuple[m.Mixture, ...] = ()
+
+
 class Ledger(NamedTuple):
   """Every sample that is not spent."""
 
@@ -149,6 +161,7 @@ class Ledger(NamedTuple):
   accounts: Mapping[int, Account] = {}  # of each island's newest incarnation
   stints: tuple[Stint, ...] = ()
   divisions: Mapping[str, Division] = {}  # By the key of the data set.
+  origins: Mapping[str, Origin] = {}  # Likewise.
 
   def pool_of(self, key: str) -> Ranges:
     if not key:
@@ -170,9 +183,9 @@ class Ledger(NamedTuple):
 
   def lane_for(self, island: int, key: str) -> m.SampleRange:
     """Returns the rest of a free lane, preferably that with the island's index."""
-    if not key:
-      return self.rest_of(island)
-    free = (x for x in self.pool_of(key) if x.is_open)
+    free = [x for x in self.pool_of(key) if x.is_open]
+    if not key:  # A spare index has no lane.
+      free = [x for x in free if x.lane == island]
     return min(free, key=lambda x: x.lane != island, default=NO_LANE)
 
   def rest_of(self, lane: int) -> m.SampleRange:
@@ -267,6 +280,13 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     batch, step = int(line['samples_per_step']), int(line['first_step'])
     account = Account(batch, step, (own,), bool(line['borrows']), since=step)
     account = account._replace(incarnation=int(line['incarnation']), data=data)
+    if 'origin' in line:
+      (key, weights), earlier = line['origin']
+      origin = Origin(
+        m.Sources(key, tuple(weights)),
+        tuple(m.Mixture(until, tuple(x)) for until, x in earlier),
+      )
+      ledger = ledger._replace(origins={**ledger.origins, account.key: origin})
   else:
     account = ledger.accounts[island]
     pool = ledger.pool_of(account.key)

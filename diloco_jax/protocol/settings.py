@@ -38,7 +38,7 @@ LEASE_STEPS = 3  # that an island may at least take to finish one
 FAST_REJOIN = 1  # Islands download while they compile; moments go in bfloat16.
 POOLING = 2  # Unequal islands and links; see `Settings.pools`.
 SITES = 3  # Each data set has its own shards, and guards allow for other data.
-CATCH_UP = 4  # An island downloads only what it lacks (rule 20).
+CATCH_UP = 4  # An island downloads only what it lacks; fairer rules for sites.
 REVISION = CATCH_UP
 
 
@@ -208,6 +208,7 @@ class Settings:
   epochs: float = added(0.0)
   # Which of 'upload' and 'download' int4 would shrink. It only serves advice.
   compressible: tuple[str, ...] = added(())
+  spare: int = added(0)  # Island indices beyond the lanes.
 
   @property
   def pools(self) -> bool:
@@ -228,6 +229,11 @@ class Settings:
   def lanes(self) -> int:
     """Places for islands, each with a lane of the samples."""
     return max(self.islands_max, self.islands)
+
+  @property
+  def indices(self) -> int:
+    """The number of island indices."""
+    return self.lanes + self.spare
 
   @property
   def stride(self) -> int:

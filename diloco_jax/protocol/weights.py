@@ -76,3 +76,21 @@ def by_site(weights: Sequence[float], sites: Sequence[str]) -> list[float]:
     (largest / totals[x]) ** (1 - SITE_POWER) if totals[x] else 1.0
     for x in sites
   ]
+
+
+def boosted(
+  weights: Sequence[float], boosts: Sequence[float], norms: Sequence[float]
+) -> tuple[list[float], float]:
+  """Applies the factors of `by_site` to the direction of a merge only.
+
+  Returns:
+    The weights, and the factor for the merged pseudo-gradient that restores the
+    weighted mean of the norms.
+  """
+
+  def mean_norm(weights: Sequence[float]) -> float:
+    total = sum(w * x for w, x in zip(weights, norms, strict=True))
+    return total / sum(weights) if total else 1.0
+
+  raised = [w * x for w, x in zip(weights, boosts, strict=True)]
+  return raised, mean_norm(weights) / mean_norm(raised)

@@ -42,6 +42,7 @@ class Scenario:
   ] = ()  # The islands to which `borrows` does not apply.
   data: tuple[m.DataSet | None, ...] = ()  # By island, where it is known.
   makes_start: bool = False  # Islands make the initial parameters themselves.
+  sources: tuple[m.Sources | None, ...] = ()  # Of `data`.
 
   @property
   def difference_ratio(self) -> float:
@@ -102,6 +103,7 @@ def to_json(scenario: Scenario) -> str:
     'loop_steps': scenario.loop_steps,
     'own_data': scenario.own_data,
     'data': scenario.data,
+    'sources': scenario.sources,
     'makes_start': scenario.makes_start,
     'clocks_differ_s': scenario.clocks_differ_s,
     'settings': _changed(scenario.settings, ('limits',)),
@@ -121,6 +123,10 @@ def _changed(part: Any, without: tuple[str, ...] = ()) -> dict[str, Any]:
     if field.name not in without
     and (value := getattr(part, field.name)) != field.default
   }
+
+
+def _sources(key: str, weights: list[float]) -> m.Sources:
+  return m.Sources(key, tuple(weights))
 
 
 def from_json(text: str) -> Scenario:
@@ -145,6 +151,7 @@ def from_json(text: str) -> Scenario:
     has_task=plain['has_task'],
     borrows=plain.get('borrows', False),
     makes_start=plain.get('makes_start', False),
+    sources=tuple(x and _sources(*x) for x in plain.get('sources', ())),
     loop_steps=plain.get('loop_steps', 0),
     own_data=tuple(plain.get('own_data', ())),
     data=tuple(x and m.DataSet(*x) for x in plain.get('data', ())),

@@ -59,6 +59,7 @@ class _Adapter:
     batch_tokens: Callable[[PyTree], int] | None,
     sharding_rules: Rules | None,
     axis_rules: AxisRules,
+    describe_data: Callable[[], tuple[str, int]] | None,
   ):
     expected = 'a function of (split, lease) that returns the batches'
     _require(callable(batches), 'batches', type(batches).__name__, expected)
@@ -79,6 +80,8 @@ class _Adapter:
       self.is_frozen = frozen
     if batch_tokens is not None:
       self.batch_tokens = batch_tokens
+    if describe_data is not None:
+      self.describe_data = describe_data
 
   def batches(self, split: str, lease: Lease | None) -> Iterator[PyTree]:
     """Returns the batches of a lease of 'train', or all those of 'test'."""
@@ -133,6 +136,7 @@ class NnxTask(_Adapter, Generic[M]):
     batch_tokens: Callable[[PyTree], int] | None = None,
     sharding_rules: Rules | None = None,
     axis_rules: AxisRules = (),
+    describe_data: Callable[[], tuple[str, int]] | None = None,
   ):
     """Allocates nothing.
 
@@ -147,11 +151,14 @@ class NnxTask(_Adapter, Generic[M]):
       batch_tokens: Counts the tokens in a batch. By default, rows are counted.
       sharding_rules: Maps patterns of paths to a mesh axis for each dimension.
       axis_rules: Maps the names in partitioning annotations to mesh axes.
+      describe_data: Returns the data's key and its rows; see `base.Task`.
 
     Raises:
       UserError: An argument is not of the kind described here.
     """
-    super().__init__(batches, frozen, batch_tokens, sharding_rules, axis_rules)
+    super().__init__(
+      batches, frozen, batch_tokens, sharding_rules, axis_rules, describe_data
+    )
     if isinstance(make_model, nnx.Module):
       expected = 'a function that creates the module from an nnx.Rngs'
       raise UserError([Problem('make_model', 'a module', expected, '')])
@@ -227,6 +234,7 @@ class LinenTask(_Adapter):
     batch_tokens: Callable[[PyTree], int] | None = None,
     sharding_rules: Rules | None = None,
     axis_rules: AxisRules = (),
+    describe_data: Callable[[], tuple[str, int]] | None = None,
   ):
     """Allocates nothing and reads no data.
 
@@ -243,11 +251,14 @@ class LinenTask(_Adapter):
       batch_tokens: Counts the tokens in a batch. By default, rows are counted.
       sharding_rules: Maps patterns of paths to a mesh axis for each dimension.
       axis_rules: Maps the names in partitioning annotations to mesh axes.
+      describe_data: Returns the data's key and its rows; see `base.Task`.
 
     Raises:
       UserError: An argument is not of the kind described here.
     """
-    super().__init__(batches, frozen, batch_tokens, sharding_rules, axis_rules)
+    super().__init__(
+      batches, frozen, batch_tokens, sharding_rules, axis_rules, describe_data
+    )
     expected = 'an instance of a flax.linen.Module'
     _require(isinstance(module, linen.Module), 'module', repr(module), expected)
     self._module = module

@@ -25,6 +25,9 @@ class Task(Protocol):
       training loss, where `batch_tokens` cannot know it.
     is_frozen(path) -> bool: whether the parameter at this path is left out of
       training and of rounds.
+    describe_data() -> (key, rows): identifies the training data and counts its
+      samples, as `samples.describe` does. Only islands with the same key divide
+      their data, and `data.epochs` needs it.
     sample(params, count, key) -> str
   """
 

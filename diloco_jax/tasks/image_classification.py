@@ -69,6 +69,12 @@ class ImageClassificationTask:
     """Returns the images in one epoch, under the name of their only source."""
     return {'': len(images.load(self.data.path, self.data.fold)[0].labels)}
 
+  def describe_data(self) -> samples.Description:
+    """Returns the key and the number of training rows; see `base.Task`."""
+    return samples.Description(
+      self.fingerprint(), sum(self.training_rows().values())
+    )
+
   def with_shuffle(self, shuffle: int) -> 'ImageClassificationTask':
     """Returns the task with another order of its training images."""
     task = copy.copy(self)

@@ -13,6 +13,7 @@ from jax.typing import DTypeLike
 import numpy as np
 
 from diloco_jax.data import corpus
+from diloco_jax.data import order
 from diloco_jax.data import samples
 from diloco_jax.data import text_data
 from diloco_jax.data import token_cache
@@ -42,6 +43,7 @@ class TextTask:
   places_itself = True
   lora = LoraOptions()
   _text_data: text_data.TextData | None = None
+  _earlier: order.Mixtures = ()
 
   def __init__(
     self,
@@ -176,10 +178,23 @@ class TextTask:
     """Returns the sequences in one epoch of each source, by name."""
     return self._current_text_data().rows()
 
-  def with_shuffle(self, shuffle: int) -> 'TextTask':
+  def describe_data(self) -> samples.Description:
+    """Returns the key and the number of training rows; see `base.Task`."""
+    return samples.Description(
+      self.fingerprint(), sum(self.training_rows().values())
+    )
+
+  def training_key(self) -> str:
+    """Like `fingerprint`, without the held-out data and the mixture's weights."""
+    return self._current_text_data().training_key()
+
+  def with_shuffle(
+    self, shuffle: int, earlier: order.Mixtures = ()
+  ) -> 'TextTask':
     """Returns the task with another order, for a fixed number of data shards."""
     task = copy.copy(self)
     task._seed = samples.reseeded(self._seed, shuffle)
+    task._earlier = earlier
     task.data = dataclasses.replace(self.data, first_shards=0)
     return task
 
@@ -198,7 +213,7 @@ class TextTask:
     if split != corpus.TRAIN:
       return self._current_text_data().held_out(split)
     assert lease is not None
-    return self._current_text_data().training(lease, self._seed)
+    return self._current_text_data().training(lease, self._seed, self._earlier)
 
   def batch_tokens(self, batch: Any) -> int:
     """Those that are predicted."""

@@ -118,6 +118,8 @@ _WARNINGS = {
   'large_updates': 'sends much larger updates than its peers. They keep their'
   ' weight, because it may have more to learn; if not, check its learning rate'
   ' and its hardware',
+  'risen': 'sends much larger updates than it did before, unlike its peers. They'
+  ' keep their weight; check its data and its hardware',
   'worse': 'has a training loss far above that of islands with the same data. Its'
   ' updates keep their weight; check its learning rate and its hardware',
   'uplink': 'takes part in fewer merges because its uplink is too slow',
@@ -223,7 +225,18 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
   'data_plan': _data_plan,
   'waiting_for_data': lambda x: (
     f'waiting up to {duration_text(x.get("wait_s"))} for'
-    f' {islands_text(x.get("islands", ()))}, whose data is not read yet'
+    f' {islands_text(x.get("islands", ()))}, whose data is not read yet; much smaller'
+    ' sites pause meanwhile. Revoking an invitation ends the wait for it'
+  ),
+  'data_changed': lambda x: (
+    f'{PREFIX}the training data of {_who(x)} has changed after'
+    f' {x.get("epochs", 0):.2f} epochs. Its {x.get("rows", 0):,} rows are read from'
+    ' the start, including those that it has trained on'
+  ),
+  'shard_shared': lambda x: (
+    f'{PREFIX}{_who(x)} gets the same data shard as island {x.get("lane")},'
+    ' because it does not declare its data; if they have the same data, raise'
+    ' sync.islands_max'
   ),
   'guards_upgraded': lambda x: (
     'from now on, the guards allow for sites with different data'
@@ -384,6 +397,8 @@ def decide_warnings(line: Mapping[str, Any]) -> None:
   if line['kind'] in (
     'pace_warning',
     'quorum_warning',
+    'data_changed',
+    'waiting_for_data',
     'started_without',
     'island_warning',
   ):

@@ -44,6 +44,15 @@ def names(workdir: pathlib.Path) -> dict[int, str]:
     return {}
 
 
+def revoked(workdir: pathlib.Path) -> frozenset[int]:
+  """Returns the islands whose newest invitation is revoked."""
+  try:
+    newest = {x.island: x.revoked for x in read(workdir) if x.island >= 0}
+  except UserError:
+    return frozenset()
+  return frozenset(k for k, is_revoked in newest.items() if is_revoked)
+
+
 def named(rows: list[Row], workdir: pathlib.Path) -> list[Row]:
   """Adds a `name` to each row whose `island` was invited."""
   known = names(workdir)

@@ -15,6 +15,7 @@ from diloco_jax.transport import base
 
 TENSORS, VALUE, STATE, METRICS = 'tensors', 'value', 'state', 'metrics'
 CLAIM = 'claim'  # Asks to be the island that evaluates.
+SITE_STATE = 'site_state'  # Like STATE, but kept only if the run has no data.
 SITE = 'site'  # Names an island's site. The answer is its first loss, if any.
 # Answers other than these and '' are errors.
 SEND_VALUES, ASK_AGAIN = 'send the values', 'ask again'

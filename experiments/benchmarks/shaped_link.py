@@ -98,19 +98,22 @@ def presence(lines) -> list[bool]:
   return [any(island == FAR for island, *_ in x['inputs']) for x in merges]
 
 
-def recovery(present: list[bool]) -> dict[str, object]:
-  """An island has recovered when it begins to be in every merge of a period."""
+def by_period(present: list[bool]) -> list[int]:
+  return [sum(present[k : k + PERIOD]) for k in range(0, END, PERIOD)]
 
-  def periods(begin: int, end: int) -> float | None:
-    for k in range(begin, end - PERIOD):
-      if all(present[k : k + PERIOD]):
-        return round((k - begin) / PERIOD, 1)
-    return None
+
+def recovery(merges: list[int]) -> dict[str, object]:
+  """An island has recovered after the last period in which it misses a merge."""
+
+  def periods(begin: int, end: int) -> int:
+    counts = merges[begin // PERIOD : end // PERIOD]
+    return max(k for k, count in enumerate(counts, 1) if count < PERIOD)
 
   return {
-    'periods_after_joining': periods(JOIN, CUT),
+    # The partition also hits the rounds that are open when it begins.
+    'periods_after_joining': periods(JOIN, CUT - PERIOD),
     'periods_after_healing': periods(HEAL, END),
-    'merges': [sum(present[k : k + PERIOD]) for k in range(0, END, PERIOD)],
+    'merges': merges,
   }
 
 
@@ -154,8 +157,10 @@ def conduct(run: config_lib.RunConfig, workdir: pathlib.Path) -> None:
   set_queues(1)  # No packet fits.
   wait_for(HEAL)
   set_queues(150_000)
-  real = recovery(wait_for(END))
-  text = json.dumps({'real': real, 'simulated': recovery(simulated(run))})
+  real = recovery(by_period(wait_for(END)))
+  text = json.dumps(
+    {'real': real, 'simulated': recovery(by_period(simulated(run)))}
+  )
   pathlib.Path(__file__).with_suffix('.json').write_text(text + '\n')
   print(text, flush=True)
   os.kill(os.getpid(), signal.SIGINT)

@@ -3,12 +3,12 @@
 import contextlib
 import math
 
-import ends
 import pytest
 
 from diloco_jax.chaos import proxy
 from diloco_jax.transport import base
 from diloco_jax.transport import grpc_settings
+from tests.transport import ends
 
 OPTIONS = base.TransportOptions(keepalive_s=1.5, chunk_bytes=1 << 16)
 

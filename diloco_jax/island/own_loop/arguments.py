@@ -1,5 +1,7 @@
 """The values that a loop hands over, as every one of its processes reads them."""
 
+from collections.abc import Collection
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -23,12 +25,13 @@ class Arguments:
     state: PyTree,
     replicated: bool | None,
     is_distributed: bool,
+    fixed: Collection[str] | None = None,
   ):
     count = self._replicas = placement.replicas(params, replicated)
     common = placement.common_sharding(params, count > 0, is_distributed)
     self.params = placement.Placement(params, common, count, all_replicas=True)
     self.extra = placement.Placement(extra, common, count)
-    self.copies = extra_state.Copies(params, extra)
+    self.copies = extra_state.Copies(params, extra, fixed)
     self.params.before_adoption = self.copies.before_merge
     self.state = state  # The newest model state.
     self._has_state = bool(jax.tree.leaves(state))

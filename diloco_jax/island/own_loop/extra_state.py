@@ -11,10 +11,13 @@ import jax
 import jax.numpy as jnp
 
 from diloco_jax.algorithm import island_axis
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.island import inner_state
 from diloco_jax.island import optimizer_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
+from diloco_jax.telemetry import logs
 
 _Path = tuple[str, ...]
 # The fields in which Optax keeps the parameters, each with a field beside it.
@@ -26,6 +29,8 @@ _COPIES = (
   ('init_params', 'estim_sq_dist'),  # DoWG
   ('init_particles', 'reward'),  # COCOB
 )
+# A copy that stays the same for this many steps does not follow the join.
+_WATCHED_STEPS = 100
 
 
 def _paths(tree: PyTree) -> list[_Path]:
@@ -90,13 +95,75 @@ def _checksum(x: jax.Array) -> jax.Array:
   return x.astype(jnp.float32).view(jnp.int32).sum()
 
 
+@jax.jit
+def _dot(x: jax.Array, y: jax.Array) -> jax.Array:
+  return jnp.sum(x.astype(jnp.float32) * y)
+
+
+def _like(new: jax.Array, old: jax.Array) -> jax.Array:
+  new = new.astype(old.dtype)
+  if getattr(old, 'committed', False):
+    new = jax.device_put(new, old.sharding)
+  return new
+
+
+def _below(paths: list[_Path], fixed: Collection[str]) -> set[int]:
+  """Returns the leaves at or below these paths. Raises UserError for a wrong one."""
+  found: set[int] = set()
+  for name in [fixed] if isinstance(fixed, str) else fixed:
+    prefix = tuple(name.split('/'))
+    leaves = {k for k, x in enumerate(paths) if x[: len(prefix)] == prefix}
+    if not leaves:
+      known = ', '.join(sorted({'/'.join(x[:1]) for x in paths}))
+      expected = f'a path in extra, which has {known or "nothing"}'
+      raise UserError([Problem('connect, fixed', name, expected, '')])
+    found |= leaves
+  return found
+
+
+class _Join:
+  """The change of the parameters on joining, by their numbers."""
+
+  def __init__(
+    self, before: dict[int, jax.Array], now: list[jax.Array]
+  ) -> None:
+    self._shifts = {
+      j: now[j].astype(jnp.float32) - x for j, x in before.items()
+    }
+    self._reached = {j: float(_dot(now[j], x)) for j, x in self._shifts.items()}
+    self._squares = {j: float(_dot(x, x)) for j, x in self._shifts.items()}
+    self.steps_left = _WATCHED_STEPS if any(self._squares.values()) else 0
+
+  def complete(self, leaves: list[jax.Array], part: dict[int, int]) -> bool:
+    """Adds the share of the change that some leaves lack; returns whether any.
+
+    Master weights lack all of it, and a copy of the new parameters none. The
+    share is rounded, so that a step's own progress is not taken for a lag.
+    """
+    lag = sum(
+      self._reached[j] - float(_dot(leaves[k], self._shifts[j]))
+      for k, j in part.items()
+    )
+    whole = sum(self._squares[j] for j in part.values())
+    if not whole or not lag > whole / 4:
+      return False
+    share = 0.5 if lag < 3 * whole / 4 else 1.0
+    for k, j in part.items():
+      leaves[k] = _like(leaves[k] + share * self._shifts[j], leaves[k])
+    return True
+
+
 class Copies:
   """Moves copies of the parameters along when the run changes the parameters.
 
-  An optimizer would otherwise pull the parameters back to its copy.
+  An optimizer would otherwise pull the parameters back to its copy. Reference
+  weights look like a copy but must stay, so an unknown copy moves only once a
+  step has changed it or has taken the parameters from it.
   """
 
-  def __init__(self, params: PyTree, extra: PyTree):
+  def __init__(
+    self, params: PyTree, extra: PyTree, fixed: Collection[str] | None = None
+  ):
     own, leaves, paths = (
       jax.tree.leaves(params),
       jax.tree.leaves(extra),
@@ -108,16 +175,18 @@ class Copies:
     )
     # Each part of `extra` that is shaped like the parameters, by its path.
     parts: dict[_Path, dict[int, int]] = collections.defaultdict(dict)
+    references = _below(paths, fixed or ())
     for k, path in enumerate(paths):
       j = next((j for j in range(len(path) + 1) if path[j:] in numbers), -1)
       if (
         j >= 0
+        and k not in references
         and jnp.shape(leaves[k]) == (x := own[numbers[path[j:]]]).shape
         and x.size
       ):
         parts[path[:j]][k] = numbers[path[j:]]
     self._sources: dict[int, int] = {}  # The parameter of each leaf of `extra`.
-    self._unknown: set[int] = set()  # These may be fixed reference weights.
+    self._unknown: dict[str, dict[int, int]] = {}  # These may be references.
     for path, part in parts.items():
       if not any(
         path[-1:] == (x,) and y in fields[path[:-1]] for x, y in _COPIES
@@ -128,26 +197,92 @@ class Copies:
           and any(_compare(*x) > 1 for x in pairs)
         ):
           continue
-        self._unknown |= part.keys()
+        if fixed is None and 'master' not in '/'.join(path):
+          self._unknown['/'.join(path)] = part
       self._sources |= part
     self._before = {j: own[j] for j in self._sources.values()}
     self._checksums: dict[int, int] = {}
+    self._join: _Join | None = None
+    self._aliases: dict[
+      int, int
+    ] = {}  # Leaves that are the parameters themselves.
 
   def begin(self, extra: PyTree, params: PyTree, is_own: bool) -> PyTree:
     """Returns the first state. That of a peer already fits the run's parameters."""
     if not is_own:
       self._before = {}
-    extra = self.moved(extra, params)
     leaves = jax.tree.leaves(extra)
-    self._checksums = {
-      k: int(_checksum(leaves[k])) for k in sorted(self._unknown)
+    unknown = {k: j for part in self._unknown.values() for k, j in part.items()}
+    self._checksums = {k: int(_checksum(leaves[k])) for k in unknown}
+    if self._before and unknown:
+      before = {j: self._before[j] for j in unknown.values()}
+      self._join = _Join(before, jax.tree.leaves(params))
+    return self.moved(extra, params)
+
+  def after_step(self, extra: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
+    """Returns `extra` and the parameters, once late copies follow the join."""
+    if extra is None:
+      return extra, params
+    leaves, structure = jax.tree.flatten(extra)
+    own, own_structure = jax.tree.flatten(params)
+    numbers = {id(x): j for j, x in enumerate(own)}
+    self._aliases = {
+      k: numbers[id(x)] for k, x in enumerate(leaves) if id(x) in numbers
     }
-    return extra
+    join = self._join
+    if join is None or not join.steps_left or not self._unknown:
+      self._join = None
+      return extra, params
+    join.steps_left -= 1
+    sources: dict[int, int] = {}
+    for name in self._in_use(leaves, own, join):
+      part = self._unknown.pop(name)
+      if join.complete(leaves, part):
+        sources |= {j: j for j in part.values()}
+        logs.remark(
+          'extra',
+          f"{name or 'extra'} now follows the run's parameters; if it holds"
+          f' reference weights, pass fixed=[{name!r}] to connect',
+        )
+    if not sources:
+      return extra, params
+    join.complete(own, sources)
+    return jax.tree.unflatten(structure, leaves), jax.tree.unflatten(
+      own_structure, own
+    )
+
+  def _in_use(
+    self, leaves: list[jax.Array], params: list[jax.Array], join: _Join
+  ) -> list[str]:
+    """Returns the unknown copies that a step has changed or gone back to."""
+    changed = [
+      name
+      for name, part in self._unknown.items()
+      if any(self._checksums.get(k) != int(_checksum(leaves[k])) for k in part)
+    ]
+    if changed or join.steps_left < _WATCHED_STEPS - 1:
+      return changed
+    # A first step with a learning rate of zero leaves master weights unchanged.
+    return [
+      name
+      for name, part in self._unknown.items()
+      if all(_compare(params[j], leaves[k]) for k, j in part.items())
+    ]
+
+  def refreshed(self, extra: PyTree, params: PyTree) -> PyTree:
+    """Replaces the parameters within `extra`, which an adoption has donated."""
+    if not self._aliases or extra is None:
+      return extra
+    leaves, structure = jax.tree.flatten(extra)
+    now = jax.tree.leaves(params)
+    for k, j in self._aliases.items():
+      leaves[k] = now[j]
+    return jax.tree.unflatten(structure, leaves)
 
   def before_merge(self, params: PyTree, numbers: Collection[int]) -> None:
     leaves = jax.tree.leaves(params) if self._sources else []
-    for j in self._sources.values():
-      if j in numbers and j not in self._before:
+    for k, j in self._sources.items():
+      if k not in self._aliases and j in numbers and j not in self._before:
         self._before[j] = jnp.copy(leaves[j])
 
   def moved(self, extra: PyTree, params: PyTree) -> PyTree:
@@ -162,16 +297,13 @@ class Copies:
     )
     for k, j in self._sources.items():
       old = leaves[k]
-      if j not in before or (
-        k in self._checksums and self._checksums[k] == int(_checksum(old))
+      if (
+        j not in before
+        or k in self._aliases
+        or (k in self._checksums and self._checksums[k] == int(_checksum(old)))
       ):
         continue
       self._checksums.pop(k, None)
-      new = (old.astype(jnp.float32) - before[j] + now[j]).astype(old.dtype)
-      leaves[k] = (
-        jax.device_put(new, old.sharding)
-        if getattr(old, 'committed', False)
-        else new
-      )
+      leaves[k] = _like(old.astype(jnp.float32) - before[j] + now[j], old)
       has_moved = True
     return jax.tree.unflatten(structure, leaves) if has_moved else extra

@@ -88,11 +88,12 @@ class LoopIsland(Island):
     self._arguments.on_step(state, steps)
     with jax.set_mesh(None):
       loss, metrics = self._arguments.scalars((loss, metrics))
+      followed, params = self._arguments.copies.after_step(extra, params)
       super().step(
         params,
         tokens=tokens,
         loss=loss,
-        extra=extra,
+        extra=followed,
         metrics=metrics,
         steps=int(steps),
       )
@@ -100,11 +101,11 @@ class LoopIsland(Island):
       if is_due and not self.should_stop:
         self._send_state()
     self._release_peers()
-    self._move_copies(extra)
+    self._move_copies(followed, extra)
     self._idle_since = None if self.should_stop else time.monotonic()
     return self.params
 
-  def _move_copies(self, extra: PyTree) -> None:
+  def _move_copies(self, extra: PyTree, given: PyTree) -> None:
     if self._is_extra_unread and not self._has_warned_of_extra:
       self._has_warned_of_extra = True
       logs.tell(
@@ -113,8 +114,9 @@ class LoopIsland(Island):
         ' merges; continue with island.extra after every step',
       )
     with jax.set_mesh(None):
-      self._inner.value = self._arguments.copies.moved(extra, self.params)
-    self._is_extra_unread = self._inner.value is not extra
+      extra = self._arguments.copies.moved(extra, self.params)
+    self._is_extra_unread = extra is not given
+    self._inner.value = self._arguments.copies.refreshed(extra, self.params)
 
   @property
   def extra(self) -> PyTree:
@@ -266,8 +268,10 @@ class LoopFollower(Follower):
         if isinstance(loss, jax.Array)
         else jnp.ravel(first_part(params))[:1]
       )
+      copies = self._arguments.copies
+      self.extra, params = copies.after_step(extra, params)
       params = super().step(params, tokens=tokens, loss=done)
-      self.extra = self._arguments.copies.moved(extra, params)
+      self.extra = copies.refreshed(copies.moved(self.extra, params), params)
       return params
 
   def report(self, *, loss: SupportsFloat, **metrics: SupportsFloat) -> None:
@@ -280,7 +284,8 @@ class LoopFollower(Follower):
         self._obey()
 
   def _copyable(self, params: bool) -> PyTree:
-    return None if params else self._arguments.extra.inward(self.extra)
+    extra = self._arguments.copies.refreshed(self.extra, self.params)
+    return None if params else self._arguments.extra.inward(extra)
 
   def _other(self, order: group.Message) -> None:
     what, number = order['do'], order['number']

@@ -21,7 +21,6 @@ from diloco_jax.config import overrides
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -33,7 +32,6 @@ from diloco_jax.island.multihost import local_shards
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch.assembly import regrouping
 from diloco_jax.launch.assembly import task_factory
-from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.exchange import methods
@@ -44,7 +42,6 @@ from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.protocol.settings import POOLING
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime import allocator
@@ -137,10 +134,7 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
 
 def borrows(run: RunConfig, task: Any) -> bool:
   """Whether an island can read the samples of those that are not there."""
-  if run.sync.revision >= SITES and data_sets.reader(task):
-    return True
-  batches = iter(task.batches('train', Lease(0, run.lanes, 0, -1)))
-  return feed.can_turn(batches, run.lanes)
+  return data_sets.can_switch(run, task)
 
 
 def island_tasks(run: RunConfig, task: Task) -> list[tuple[RunConfig, Task]]:
@@ -191,12 +185,7 @@ def model_shapes(task: Task, seed: int) -> PyTree:
 
 def has_only_sites(run: RunConfig) -> bool:
   """Returns whether an evaluator would read text that no island trains on."""
-  islands = (overrides.of_island(run, k) for k in range(run.island_count))
-  return (
-    run.sync.revision >= SITES
-    and data_check.names_no_text(run)
-    and not any(map(data_check.names_no_text, islands))
-  )
+  return data_sets.has_only_sites(run)
 
 
 def evaluates_on_island(run: RunConfig, task: Task) -> bool:
@@ -209,7 +198,7 @@ def evaluates_on_island(run: RunConfig, task: Task) -> bool:
     )
   if run.metrics.eval_on != 'auto' or run.sync.revision < POOLING:
     return run.metrics.eval_on == 'island'
-  return has_only_sites(run) or (
+  return data_sets.has_only_sites(run, task) or (
     sum(x.size for x in jax.tree.leaves(model_shapes(task, run.seed)))
     >= _LARGE_MODEL
   )

@@ -18,6 +18,7 @@ from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pretrained import untrained
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
@@ -54,7 +55,7 @@ def settled(
   is_counted = (resume.resumed(run, workdir) if workdir else run).counts_epochs
   try:
     corpora = _corpora(run, made)
-  except UserError:
+  except (UserError, OSError):
     if has_islands or not is_counted:
       raise
     return run  # Only the islands have the files.
@@ -64,12 +65,14 @@ def settled(
     return _with_length(
       run, _fixed_steps(run, corpora, None if is_new else workdir)
     )
-  if is_counted and not has_islands and preparation.text_task(made):
+  if is_counted and not has_islands and data_sets.declarer(made):
     return run
   got = f'{_epochs(run):g}, without text data on this machine to count'
-  raise UserError(
-    [Problem('data.epochs', got, '', 'set data.path, or pass --config.steps')]
-  )
+  fix = 'set data.path, or pass --config.steps'
+  if data_sets.declarer(made) is None:
+    got = f'{_epochs(run):g}, for a task that makes its own batches'
+    fix = 'give it the method describe_data, or pass --config.steps'
+  raise UserError([Problem('data.epochs', got, '', fix)])
 
 
 def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
@@ -111,30 +114,33 @@ def _rows_per_step(run: RunConfig) -> int:
 
 
 class _Corpus(NamedTuple):
-  """The text that some of the configured islands share."""
+  """The data that some of the configured islands share."""
 
-  task: TextTask
+  rows: int
+  text: TextTask | None
   batches: dict[int, int]  # By island.
-
-  @property
-  def rows(self) -> int:
-    return sum(self.task.training_rows().values())
 
 
 def _corpora(run: RunConfig, task: Task) -> list[_Corpus]:
-  """Tokenizes the islands' text. Returns nothing if one of them names none."""
-  found: dict[str, _Corpus] = {}
-  if preparation.text_task(task) is None:
+  """Prepares the islands' data. Returns nothing if one of them declares none."""
+  found: dict[object, _Corpus] = {}
+  if data_sets.declarer(task) is None or not hasattr(run.data, 'epochs'):
     return []
   for index, (own, made) in enumerate(assembly.island_tasks(run, task)):
-    text = data_sets.reader(made)
-    if not isinstance(text, TextTask) or not (
-      text.data.path or text.data.mixture
-    ):
+    if data_sets.reads_demo(made):
       return []
-    with preparation.progress_bar() as show:
-      text.prepare(show)
-    corpus = found.setdefault(text.fingerprint(), _Corpus(text, {}))
+    reader = data_sets.reader(made)
+    text = reader if isinstance(reader, TextTask) else None
+    if text is not None:
+      with preparation.progress_bar() as show:
+        text.prepare(show)
+    described = data_sets.declared(made)
+    if described is None:
+      return []
+    key: object = described.key
+    if run.sync.revision >= CATCH_UP:
+      key = data_sets.of_island(own, made).sources
+    corpus = found.setdefault(key, _Corpus(described.rows, text, {}))
     corpus.batches[index] = own.island_batch
   return list(found.values())
 
@@ -179,21 +185,20 @@ def tell_epochs(run: RunConfig, task: Task) -> None:
   """Says how often a new run reads its prepared data."""
   corpora = _corpora(run, task)
   for corpus in corpora:
-    rows, read = (
-      corpus.task.training_rows(),
-      run.steps * sum(corpus.batches.values()),
-    )
+    steps = run.steps
+    read = steps * sum(corpus.batches.values())
     if run.counts_epochs:
       read = math.ceil(_epochs(run) * corpus.rows)
-    each = (
-      f'{x.weight * read / rows[x.name]:,.2f} epochs'
-      + (x.name and f' of {x.name}')
-      for x in options.sources(corpus.task.data)
-    )
-    where = f' on {logs.islands_text(corpus.batches)}' * (len(corpora) > 1)
-    preparation.say(
-      f'length: {run.steps:,} steps make {", ".join(each)}{where}'
-    )
+      steps = math.ceil(read / sum(corpus.batches.values()))
+    each = [f'{read / corpus.rows:,.2f} epochs']
+    if corpus.text is not None and corpus.text.data.mixture:
+      rows = corpus.text.training_rows()
+      each = [
+        f'{x.weight * read / rows[x.name]:,.2f} epochs of {x.name}'
+        for x in options.sources(corpus.text.data)
+      ]
+    where = f' on {logs.islands_text(corpus.batches)}' if corpora[1:] else ''
+    preparation.say(f'length: {steps:,} steps make {", ".join(each)}{where}')
   if run.counts_epochs and len(corpora) > 1:
     preparation.say(
       'sites with less data idle between steps instead of repeating it'

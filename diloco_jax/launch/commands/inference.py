@@ -28,6 +28,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.rundir import loading
@@ -82,6 +83,7 @@ def evaluate(
     # One process measures; data_parallel would multiply its batch by `islands`.
     run = dataclasses.replace(run, islands=1)
   task = assembly.make_task(run)
+  data_sets.refuse_demo(workdir, task, 'to evaluate on', 'pass --data')
   trained = loading.load(workdir, task, step=step)
   found = preparation.prepare(task)
   if found is not None and data is None and field is None:

@@ -79,7 +79,9 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
       got, fix = f'{name}, who is invited already', 'revoke that one first'
       raise UserError([Problem('--name', got, '', fix)])
     who = Participant(
-      _free_island(workdir, run.lanes, known), _next_serial(known), name
+      _free_island(workdir, run.lanes + run.sync.spare_islands, known),
+      _next_serial(known),
+      name,
     )
     access = invitations.Access(
       credential=invitations.credential(token, who),
@@ -96,7 +98,7 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
     known.append(who)
   code = user_code.flags(user_code.named(run, user_code.ISLAND_SETTINGS))
   words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
-  if data_check.names_no_text(run):
+  if data_check.names_no_data(run):
     words.append('--config.data.path=THEIR_DATA')
   how = f'diloco-jax island {" ".join(words)}'
   if run.task == tasks.CONNECT:

@@ -94,8 +94,8 @@ def serve(
   before = advertising.recorded(workdir).get('address', '').partition(',')[0]
   if advertise := advertise or before:
     run = advertising.listening(run, workdir, advertise)
-    has_reader = task is None or data_sets.reader(task)
-    if has_reader and not RunDir(workdir).config.exists():
+    may_declare = task is None or data_sets.declarer(task)
+    if may_declare and not RunDir(workdir).config.exists():
       run = advertising.with_room(run)
   given = tuple(x for x in run.given if x not in advertising.LISTENING)
   run = dataclasses.replace(run, given=given)

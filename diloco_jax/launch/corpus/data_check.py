@@ -17,6 +17,7 @@ from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape
 from diloco_jax.transport import base as transport
 
 KEY = 'data_fingerprint'
@@ -30,8 +31,25 @@ def is_explicit(run: RunConfig) -> bool:
 
 def names_no_text(run: RunConfig) -> bool:
   """Returns whether a built-in text task would read the demonstration corpus."""
-  is_text = run.task in (tasks.LANGUAGE_MODEL, tasks.MASKED_LANGUAGE_MODEL)
-  return is_text and not (run.data.path or getattr(run.data, 'mixture', ''))
+  return run.task != tasks.IMAGE_CLASSIFICATION and names_no_data(run)
+
+
+def names_no_data(run: RunConfig) -> bool:
+  """Returns whether a built-in task would read its demonstration data."""
+  is_built_in = run.task in (
+    tasks.LANGUAGE_MODEL,
+    tasks.MASKED_LANGUAGE_MODEL,
+    tasks.IMAGE_CLASSIFICATION,
+  )
+  return is_built_in and not (run.data.path or getattr(run.data, 'mixture', ''))
+
+
+def trained_only_at_sites(workdir: pathlib.Path) -> bool:
+  """Returns whether every island of a run has named its own data."""
+  path = RunDir(workdir).syncer_tape
+  lines = tape.iterate_tape(path, events=False) if path.exists() else ()
+  named = [x.get('data') for x in lines if x['kind'] == 'admitted']
+  return bool(named) and all(x and m.DataSet(*x).is_own for x in named)
 
 
 def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
@@ -43,6 +61,8 @@ def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
     text = f"{who} reads its own data, {mine}, instead of the run's, {recorded}"
   if recorded.explicit:  # The run has no data besides that of its sites.
     text = f'{who} reads {mine}, and another site reads {recorded}'
+  if mine.explicit and recorded.explicit:
+    text = f'{who} reads its own data, {mine}'
   if mine.explicit:
     logs.remark('data', text)
   else:
@@ -57,8 +77,8 @@ def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
     logs.tell(
       logs.WARNING,
       f'the data has changed since this run last trained: it was {recorded} '
-      f'and is now {mine}. Samples '
-      'may be repeated or skipped, and held-out losses are not comparable',
+      f'and is now {mine}. Held-out losses are not comparable, and if the '
+      'training rows differ, samples may be repeated or skipped',
     )
   provenance.record_fingerprint(folder, mine)
 

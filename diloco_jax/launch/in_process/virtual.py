@@ -30,7 +30,6 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
-from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.in_process import virtual_conditions
@@ -106,7 +105,9 @@ class _Trainer:
     self._start, self.progress = start, start.progress
     self._island, self._unread = start.island, start.samples
     self._feed = Feed(
-      data_sets.batches(self._task, start.samples, start.shuffle)
+      data_sets.batches(
+        self._task, start.samples, start.shuffle, start.mixtures
+      )
     )
     self._batches = validation.endless(self._feed)
 
@@ -226,7 +227,7 @@ class _Contents(array_backend.Arrays):
   ) -> None:
     """Logs the held-out loss of each site's own data, if the run has sites."""
     run, losses = self._run, {}
-    if not data_sets.has_sites(run) or run.metrics.eval_on == 'evaluator':
+    if not data_sets.is_site(run):
       return
     writer = recorder.open_metrics(self._workdir, SITES)
     for index, (own, task) in enumerate(assembly.island_tasks(run, self._task)):
@@ -237,6 +238,8 @@ class _Contents(array_backend.Arrays):
       measure = functools.partial(
         evaluator_role.measure, trainer, task, trainer.put(params)
       )
+      if final and not losses and data_sets.has_only_sites(run, self._task):
+        evaluator_role.export_state(trainer, trainer.put(params), self._workdir)
       found = evaluator_role.measure_site(measure, run.metrics, final)
       row = {'t_s': round(now, 3), 'global_step': step, 'final': final}
       row |= {'island': index, 'site': key, **evaluator_role.columns(found)}
@@ -259,7 +262,7 @@ class _Contents(array_backend.Arrays):
     self.evaluate_sites(
       params, step, now, final=export_to is not None, keeps=keeps
     )
-    if self._sites.losses and assembly.has_only_sites(self._run):
+    if self._sites.losses and data_sets.has_only_sites(self._run, self._task):
       return {}
     placed = self._shared.put(params)
     state = None
@@ -470,22 +473,21 @@ def _configured(
 ) -> Scenario:
   """Returns the world that the configuration describes."""
   run = planned.run
-  own_data = tuple(
-    k
-    for k in range(run.places)
-    if data_check.is_explicit(overrides.of_island(run, k))
-  )
-  islands = assembly.island_tasks(run, task) if data_sets.reader(task) else []
+  islands = assembly.island_tasks(run, task)
   islands += [(run, task)] * (run.places - len(islands))
+  distinct = {(x.data, x.given): (x, own) for x, own in islands}
+  by_data = {key: data_sets.of_island(*x) for key, x in distinct.items()}
+  records = [by_data[x.data, x.given] for x, _ in islands]
   scenario = virtual_conditions.applied(scenario_of(planned), planned)
   state_ratio = state_size / sum(planned.partition.sizes)
   return dataclasses.replace(
     scenario,
     network=dataclasses.replace(scenario.network, state_ratio=state_ratio),
     makes_start=assembly.makes_start(planned),
-    borrows=assembly.borrows(run, task),
-    own_data=own_data if planned.settings.pools else (),
-    data=tuple(data_sets.describe(*x) for x in islands),
+    borrows=any(x.borrows for x in records),
+    own_data=tuple(k for k, x in enumerate(records) if not x.borrows),
+    data=tuple(x.data for x in records),
+    sources=tuple(x.sources for x in records),
     faults=faults,
   )
 

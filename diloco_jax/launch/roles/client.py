@@ -260,6 +260,7 @@ class Setup:
   samples_per_step: int = 0
   borrows: bool = False  # The loop reads where `Island.turns_to` says.
   data: m.DataSet | None = None
+  sources: m.Sources | None = None
   seeds_state: bool = False  # It can provide the initial parameters.
   inner: InnerState | None = None  # None: the loop hands over no inner state.
   restored: Restored | None = None  # The checkpoint that it resumes from.
@@ -297,6 +298,7 @@ def new_island(
   inner = setup.inner or InnerState(None, None, setup.peers)
   own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
   own |= {'samples_per_step': setup.samples_per_step, 'data': setup.data}
+  own['sources'] = setup.sources
   own['state_size'] = inner.size(can_restart=setup.placed is None)
   fragments = layout.make_fragments(planned, shardings, setup.peers)
   if placed := setup.placed:
@@ -394,6 +396,7 @@ def connect(
   state: PyTree = None,
   replicated: bool | None = None,
   distributed: bool | None = None,
+  fixed: Sequence[str] | None = None,
 ) -> islands.LoopIsland | islands.LoopFollower:
   """Joins a run from your own loop, and returns an island once training starts.
 
@@ -415,6 +418,7 @@ def connect(
     state: The model state, such as BatchNorm statistics, for `load`.
     replicated: Whether the arrays have a leading device axis, as for `pmap`.
     distributed: Whether all processes of `jax.distributed` are this island.
+    fixed: Paths in `extra` of copies of the parameters that must never move.
 
   Raises:
     UserError: An argument, the layout or the configuration does not fit.
@@ -430,9 +434,8 @@ def connect(
     peers = loop_processes.meet(
       params, distributed, access.credential, timeout_s, lost.append
     )
-    given = Arguments(
-      params, extra, state, replicated, peers is not group.ALONE
-    )
+    is_group = peers is not group.ALONE
+    given = Arguments(params, extra, state, replicated, is_group, fixed)
     if isinstance(peers, group.Link):
       return loop_processes.follow(peers, given, params, extra, accept)
     with _undoing(peers) as undoing:
@@ -506,7 +509,7 @@ def _loop_island(
     None,
     peers,
     run.sync.revision >= FAST_REJOIN,
-    given.extra.inward,
+    lambda x: given.extra.inward(given.copies.refreshed(x, island.params)),
   )
   island: Island = new_island(
     layout.layout(run, placed.shapes),

@@ -45,7 +45,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import FAST_REJOIN
 from diloco_jax.protocol.settings import RECONFIGURED
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -99,10 +98,17 @@ class Context:
   @property
   def is_site(self) -> bool:
     """Whether the island reports the held-out loss of its own data."""
-    run = self.run
-    if run.sync.revision < SITES or run.metrics.eval_on == 'evaluator':
-      return False
-    return self.is_invited or data_sets.has_sites(run)
+    return data_sets.is_site(self.run, self.is_invited)
+
+  @functools.cached_property
+  def data(self) -> data_sets.IslandData:
+    """The record of this island's data."""
+    return data_sets.of_island(
+      self.run,
+      self.task,
+      is_invited=self.is_invited,
+      has_own_data=self.has_own_data,
+    )
 
 
 @dataclasses.dataclass
@@ -188,6 +194,7 @@ def run_incarnation(context: Context) -> Outcome:
       aside(begin) if context.shares_core else begin()
     )
   context.on_ready(trainer)
+  _warn_of_old_sharding(context)
   _tell_stage(context, 'joining the run')
   island.watch(context.should_leave)
   client.join(island, None, _arriving(context))
@@ -273,7 +280,7 @@ def checked_trainer(
   before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> Trainer:
   """Returns a compiled trainer whose kernel works and whose run will fit."""
-  if run.sync.revision >= SITES and data_sets.reader(task):
+  if data_sets.is_divided(run, task):
     batch = next(data_sets.probe(run, task))
   else:
     batch = assembly.first_batch(task)
@@ -384,8 +391,9 @@ def _made(
     clock=context.clock,
     setup=client.Setup(
       samples_per_step=trainer.batch_rows,
-      borrows=_shares_data(context, planned),
-      data=data_sets.describe(context.run, context.task),
+      borrows=context.data.borrows,
+      data=context.data.data,
+      sources=context.data.sources,
       inner=inner,
       restored=restored,
       journal=recorder,
@@ -400,25 +408,20 @@ def _made(
   return island, inner, found
 
 
-def _shares_data(context: Context, planned: assembly.Layout) -> bool:
-  """Returns whether the island and its peers can read each other's samples."""
+def _warn_of_old_sharding(context: Context) -> None:
+  run = context.run
   is_own = context.has_own_data
   if is_own is None:
-    is_own = data_check.is_explicit(context.run)
-  if data_sets.reader(context.task):
-    if context.run.sync.revision >= SITES:
-      return True
-    if is_own and context.run.lanes > 1:
-      logs.tell(
-        logs.WARNING,
-        f'{_name(context.index)} skips some of its rows and repeats others, because'
-        f' a run of sync.revision={context.run.sync.revision} divides all data into'
-        f' {context.run.lanes} shards. To read every row, start a new run with'
-        ' init_from set to this one',
-      )
-  if is_own and planned.settings.pools:
-    return False
-  return assembly.borrows(context.run, context.task)
+    is_own = data_check.is_explicit(run)
+  is_undivided = data_sets.declarer(context.task) and context.data.data is None
+  if is_undivided and is_own and run.lanes > 1:
+    logs.tell(
+      logs.WARNING,
+      f'{_name(context.index)} skips some of its rows and repeats others, because'
+      f' a run of sync.revision={run.sync.revision} divides all data into'
+      f' {run.lanes} shards. To read every row, start a new run with'
+      ' init_from set to this one',
+    )
 
 
 class Stopwatch:
@@ -488,7 +491,7 @@ def _evaluation(
   """Returns what evaluates the global model after a step, if that is due."""
   if not isinstance(context.endpoint, attachments.Sender):
     return lambda: None
-  data = data_sets.describe(context.run, context.task)
+  key = data_sets.site_key(context.run, context.data.data, island.index)
   schedule = island_evaluation.Schedule(
     context.run,
     context.task,
@@ -498,7 +501,7 @@ def _evaluation(
     peers=context.peers,
     on_progress=context.on_step,
     should_leave=context.should_leave,
-    site=data_sets.site_key(context.run, data, island.index) * context.is_site,
+    site=key if context.data.is_site else '',
   )
   island.on_complete = schedule.finish
   schedule.begin()
@@ -641,7 +644,7 @@ def _take_steps(
   start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
   batches = feed.start(
-    data_sets.batches(task, start.samples, start.shuffle),
+    data_sets.batches(task, start.samples, start.shuffle, start.mixtures),
     run.data.workers,
     run.data.stall_s,
   )

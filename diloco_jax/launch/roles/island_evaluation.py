@@ -25,6 +25,7 @@ from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
+from diloco_jax.storage import structure
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import sites
@@ -141,6 +142,19 @@ class Schedule:
       ):
         self._evaluate(final=True)
         self._wait_for_sending()
+        self._send_model_state()
+
+  def _send_model_state(self) -> None:
+    """Sends statistics such as BatchNorm's, which only a site's data can give."""
+    trainer = self._trainer
+    _, _, shapes = trainer.carry
+    if not (self._site and self._peers.is_alone and jax.tree.leaves(shapes)):
+      return
+    _, model = self._island.global_model()
+    values = named.named(trainer.state_for(trainer.put(model), self._between))
+    state = jax.tree.unflatten(jax.tree.structure(shapes), values.values())
+    arrays = map(np.array, values.values())
+    self._ask(attachments.SITE_STATE, structure.to_json(state), *arrays)
 
   def _wait_for_sending(self) -> None:
     while self._sending.is_alive() and not self._should_leave():

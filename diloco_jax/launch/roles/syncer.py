@@ -23,6 +23,7 @@ from diloco_jax.launch.sites import restoring
 from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
@@ -38,6 +39,7 @@ from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.store import NotFiniteError
 from diloco_jax.syncer.store import Store
+from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.event_log import tape_records
 from diloco_jax.telemetry.jsonl import Row
 from diloco_jax.transport import base as transport
@@ -148,6 +150,13 @@ class Syncer:
     """End the run early, from any thread: Θ is exported as it stands."""
     self._loop.post(a.StopRequested(self._clock.now(), reason))
 
+  def _follow_revocations(self) -> None:
+    settings = self.state.settings
+    if settings.epochs and settings.revision >= CATCH_UP:
+      revoked = participants.revoked(self._workdir)
+      if revoked != self.state.revoked:
+        self._loop.post(a.Revoked(self._clock.now(), tuple(sorted(revoked))))
+
   def run(self) -> str:
     """Until the run is over; returns why it ended.
 
@@ -179,6 +188,7 @@ class Syncer:
       if alive is not None:
         alive.show()
       if self._clock.now() >= row_at:
+        self._follow_revocations()
         self._row()
         row_at = self._clock.now() + ROW_EVERY_S
     self._row()

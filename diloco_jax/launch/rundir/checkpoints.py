@@ -55,7 +55,7 @@ def check(planned: assembly.Layout, workdir: pathlib.Path, run: str) -> None:
   """
   if _saves(planned):
     check_folder(RunDir(workdir).checkpoints)
-  for who in (island_name(k) for k in range(planned.run.lanes)):
+  for who in (island_name(k) for k in range(planned.settings.indices)):
     _check_owners(planned, workdir, who, run)
   for shard in range(planned.settings.shards):
     below = RunDir(workdir).shard(shard).root

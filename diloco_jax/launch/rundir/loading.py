@@ -18,6 +18,7 @@ from diloco_jax.island import frozen
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import user_objects
+from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.rundir import code
 from diloco_jax.launch.rundir import task_object
 from diloco_jax.launch.saved_models import model_state
@@ -74,6 +75,8 @@ def _state(
   )
   if stored is not None:
     return stored
+  fix = "load a site's own folder, or pass a task that has data"
+  data_sets.refuse_demo(folder, task, 'to estimate the model state from', fix)
   trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
   return jax.device_get(trainer.state_for(trainer.put(params)))
 

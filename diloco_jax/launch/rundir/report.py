@@ -20,7 +20,7 @@ from diloco_jax.telemetry.event_log import tape as tape_lib
 OK = 'ok'
 INTERRUPTED = 'interrupted'
 FAILED = 'failed'
-EXIT_CODES = {OK: 0, FAILED: 1, INTERRUPTED: 130}
+EXIT_CODES = {OK: 0, FAILED: 1, summary_lib.INCOMPLETE: 1, INTERRUPTED: 130}
 
 
 def is_done(run: RunConfig, workdir: pathlib.Path) -> str:

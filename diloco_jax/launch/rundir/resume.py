@@ -170,7 +170,7 @@ class Resume:
       has_islands: False if islands come from elsewhere, with what they hold.
     """
     self._check_tape_is_whole()
-    best = self._best(range(self._whole.run.lanes))
+    best = self._best(range(self._whole.settings.indices))
     is_untrained = any(
       self._history[p][-1].version.merges
       and not (p in best and best[p].version.merges)
@@ -343,7 +343,9 @@ class Resume:
       for stored in self._snapshots.manifests():
         found.append([version for version, _ in snapshots.held_by(stored)])
     count = self._whole.settings.shards
-    for checkpoints in self._island_checkpoints(range(self._whole.run.lanes)):
+    for checkpoints in self._island_checkpoints(
+      range(self._whole.settings.indices)
+    ):
       for stored in checkpoints.manifests():
         found.append(
           island_checkpoints.machine_of(stored).versions[self._shard :: count]

@@ -168,6 +168,9 @@ def check(
     provenance.check_tokenizer(RunDir(workdir).provenance, _tokenizer(run))
   elif source := pretrained_config.source_run(run.init_from):
     _read_source(task, shapes, *source)
+    _say(
+      f'only the model comes from {run.init_from}; the data is read from its start'
+    )
   elif run.init_from:
     checkpoint, _ = open_base(run, task, shapes)
     is_narrow = run.lora.rank and run.lora.base_dtype == 'bfloat16'

@@ -21,7 +21,6 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
-from diloco_jax.options import is_path
 from diloco_jax.pretrained import files
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
@@ -67,22 +66,18 @@ def listening(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
 
 
 def with_room(run: RunConfig) -> RunConfig:
-  """Lets a new run invite more islands than it starts with.
-
-  A task that reads its own data divides it by the number of indices, so it gets none
-  to spare.
-  """
+  """Lets a new run invite more islands than it starts with."""
   sync = run.sync
   if (
     sync.islands_max
     or sync.revision < SITES
-    or is_path(run.task)
+    or sync.spare_islands
     or run.preset == presets.DATA_PARALLEL
   ):
     return run
-  room = min(run.lanes + ROOM, sync.limits.islands_max)
+  room = min(ROOM, sync.limits.islands_max - run.lanes)
   return dataclasses.replace(
-    run, sync=dataclasses.replace(sync, data_shards=room)
+    run, sync=dataclasses.replace(sync, spare_islands=room)
   )
 
 

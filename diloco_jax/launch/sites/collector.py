@@ -11,6 +11,8 @@ import shutil
 import jax
 import numpy as np
 
+from diloco_jax.config import serialization
+from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.saved_models import best_model
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.protocol import messages as m
@@ -130,6 +132,10 @@ class Collector(transport.Wrapper):
         answer = structure.mismatch(structure.from_json(text)[0], self._shapes)
       elif kind == attachments.STATE:
         self._keep_state(text, arrays)
+      elif kind == attachments.SITE_STATE:
+        has_data = serialization.load(self._workdir).data.path
+        if not has_data and data_check.trained_only_at_sites(self._workdir):
+          self._keep_state(text, arrays)
       elif kind == attachments.METRICS:
         answer = self._compare(
           peer, self._record(message.island, json.loads(text))

@@ -91,7 +91,7 @@ class Gate(transport.Wrapper):
       return hello
     if self._given:
       return None  # It asks again.
-    for k in range(state.settings.lanes):
+    for k in range(state.settings.indices):
       known = state.islands.get(k)
       if k not in invited and (not known or known.status in (s.LEFT, s.LAPSED)):
         return dataclasses.replace(hello, island=k)

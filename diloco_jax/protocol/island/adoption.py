@@ -46,7 +46,7 @@ def on_broadcast(turn: Turn, message: m.Broadcast) -> None:
   )
   _stage(turn, message.fragment, incoming)
   state = turn.state
-  if turn.settings.lanes > 1 and message.global_step != state.global_step:
+  if turn.settings.indices > 1 and message.global_step != state.global_step:
     turn.expect_budget(message.global_step)
   turn.set(
     syncer_incarnation=max(

@@ -98,6 +98,7 @@ def _hello(turn: Turn) -> None:
       keeps_inner_state=state.keeps_inner_state,
       makes_start=state.makes_start,
       state_size=state.state_size,
+      sources=state.sources,
     )
   )
   turn.act(a.SetTimer('hello', turn.now + turn.limits.hello_retry_s))
@@ -213,7 +214,7 @@ def _on_start(turn: Turn, message: m.Start) -> None:
   if not again:
     turn.expect_budget(message.global_step)
     if message.progress is not None:
-      progress.on_start(turn, message.progress)
+      progress.on_start(turn, message.progress, message.idle)
     # What a checkpoint held as pending, and no newer value has replaced.
     turn.set(
       carried=sum(

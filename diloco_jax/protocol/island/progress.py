@@ -4,7 +4,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.turn import Turn
 
 
-def on_start(turn: Turn, progress: m.Progress) -> None:
+def on_start(turn: Turn, progress: m.Progress, holds: bool = False) -> None:
   """Assumes equal islands until the syncer has measured them."""
   state, steps = turn.state, turn.settings.steps
   if turn.settings.epochs and progress.fraction:
@@ -18,6 +18,7 @@ def on_start(turn: Turn, progress: m.Progress) -> None:
     per_step=m.Progress(1.0, 1 / steps),
     steps=steps,
     epochs=turn.settings.epochs,
+    holds=holds,
   )
   turn.set(pace=pace, progress=progress)
 

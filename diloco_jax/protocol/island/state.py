@@ -149,8 +149,9 @@ class IslandState(Record):
   data: m.DataSet | None = None
   boundary_at: float = 0.0  # When the training loop last asked for a plan.
   stepped_at: float = 0.0  # When it was last told to take a step.
-  makes_start: bool = False  # This and `state_size` are as in `messages.Hello`.
+  makes_start: bool = False  # This and the next two are as in `messages.Hello`.
   state_size: m.StateSize | None = None
+  sources: m.Sources | None = None
   rejected: frozenset[int] = frozenset()  # See `messages.Report`.
 
   @property
@@ -203,6 +204,7 @@ def restored(
   borrows: bool = False,
   data: m.DataSet | None = None,
   state_size: m.StateSize | None = None,
+  sources: m.Sources | None = None,
 ) -> IslandState:
   """The state of an island that comes back from its own checkpoint."""
   state = initial(
@@ -216,6 +218,7 @@ def restored(
     borrows=borrows,
     data=data,
     state_size=state_size,
+    sources=sources,
   )
   held = tuple(
     Held(anchor=version, digest=digest, step0=step0, tokens0=tokens0)
@@ -242,6 +245,7 @@ def initial(
   data: m.DataSet | None = None,
   makes_start: bool = False,
   state_size: m.StateSize | None = None,
+  sources: m.Sources | None = None,
 ) -> IslandState:
   """The state before anything has happened."""
   return IslandState(
@@ -262,5 +266,6 @@ def initial(
     keeps_inner_state=keeps_inner_state,
     makes_start=makes_start and settings.revision >= CATCH_UP,
     state_size=state_size if settings.revision >= CATCH_UP else None,
+    sources=sources if settings.revision >= CATCH_UP else None,
     data=data,
   )

@@ -25,7 +25,7 @@ def begin(turn: Turn, start: m.Start) -> m.Start:
   )
   first = own[0] if own[0].lane >= 0 else start.samples._replace(lane=0)
   return dataclasses.replace(
-    start, samples=first, idle=_lacks_samples(turn.state)
+    start, samples=first, idle=start.idle or _lacks_samples(turn.state)
   )
 
 
@@ -39,6 +39,9 @@ def _idles(turn: Turn) -> bool:
   """Returns whether the next step has to wait for its samples or for its time."""
   state = turn.state
   if _lacks_samples(state):
+    return True
+  if state.pace and state.pace.holds:
+    turn.set(stepped_at=turn.now)  # Its interval begins when the wait ends.
     return True
   due_at = state.stepped_at + (state.pace.interval_s if state.pace else 0.0)
   if turn.now < due_at - 1e-6:
@@ -181,7 +184,9 @@ def _is_alone(turn: Turn) -> bool:
   state = turn.state
   away_s = 0.0 if state.peer else turn.now - state.lost_at
   made = state.boundary >= turn.settings.steps and not state.epochs
-  made |= state.state == m.IDLE and _lacks_samples(state)
+  made |= state.state == m.IDLE and (
+    _lacks_samples(state) or bool(state.pace and state.pace.holds)
+  )
   made |= turn.settings.stops_by_steps and state.state == m.WAITING
   return made and away_s > turn.limits.alone_s
 

@@ -5,6 +5,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import SITES
+from diloco_jax.protocol.syncer import data_changes
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rollback
@@ -71,7 +72,7 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
     return 'finished', 'the run is at its end'
   if hello.data and not _is_usable(turn, hello, hello.data):
     return 'data', 'an invalid description of its data'
-  limit = settings.lanes
+  limit = settings.indices
   count = settings.fragments
   if len(hello.versions) not in (0, count) or len(hello.digests) != len(
     hello.versions
@@ -96,6 +97,7 @@ def _is_usable(turn: Turn, hello: m.Hello, data: m.DataSet) -> bool:
     and data.rows > 0
     and data.key.isalnum()
     and len(data.key) <= 64
+    and (hello.sources is None or all(x > 0 for x in hello.sources.weights))
   )
 
 
@@ -111,7 +113,7 @@ def _index(turn: Turn, hello: m.Hello) -> int | None:
     return hello.island
   # Whoever lapsed or left may be about to come back to its place.
   for status in (None, s.LEFT, s.LAPSED):
-    for index in range(turn.settings.lanes):
+    for index in range(turn.settings.indices):
       known = turn.islands.get(index)
       if (known.status if known is not None else None) == status:
         return index
@@ -173,7 +175,7 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
     fix = 'room for more is made at its start: sync.islands_max'
     if turn.settings.elastic:  # Stored event logs hold the other text.
       fix = 'restart its syncer with a larger `islands` or sync.islands_max'
-    detail = f'all {turn.settings.lanes} places in this run are taken; {fix}'
+    detail = f'all {turn.settings.indices} places in this run are taken; {fix}'
     _refuse_hello(turn, peer, 'full', detail)
     return
   incarnations = dict(turn.state.incarnations)
@@ -247,7 +249,13 @@ def _write_down(
   """An incarnation and its samples are durable before it hears of them."""
   spent_step = -1 if old is None else samples.spent_step(turn, old)
   known = sample_ranges.returned(turn.state.ledger, island.id, spent_step)
-  own = known.lane_for(island.id, hello.data.key if hello.data else '')
+  data, origin = data_changes.identify(turn, island.id, hello, known)
+  own = known.lane_for(island.id, data.key if data else '')
+  shares_lane = not data and island.id >= turn.settings.lanes
+  if shares_lane and not turn.settings.shard:
+    turn.note(
+      'shard_shared', island=island.id, lane=island.id % turn.settings.lanes
+    )
   island = turn.island(island.id, begin=own.begin)
   line = samples.enter(
     turn,
@@ -259,9 +267,13 @@ def _write_down(
     first_step=island.first_step,
     samples_per_step=max(0, hello.samples_per_step),
     from_anchors=island.from_anchors,
-    borrows=hello.borrows and 0 < hello.samples_per_step <= samples.BATCH_MAX,
+    borrows=hello.borrows
+    and not shares_lane
+    and 0 < hello.samples_per_step <= samples.BATCH_MAX,
     spent_step=spent_step,
-    **({'data': hello.data, 'lane': own.lane} if hello.data else {}),
+    **({'data': data} if data else {}),
+    **({'lane': own.lane} if data or shares_lane else {}),
+    **({'origin': origin} if origin else {}),
   )
   key = f'{sample_ranges.ADMITTED}:{island.id}:{island.incarnation}'
   turn.act(a.WriteTape(key=key, fields=line))

@@ -27,7 +27,7 @@ def divide(turn: Turn, index: int) -> None:
   if data is None or data.key in ledger.divisions:
     return
   owners = []
-  for k in range(turn.settings.lanes):
+  for k in range(turn.settings.indices):
     if k in accounts:
       if accounts[k].key == data.key and accounts[k].ranges:
         owners.append(k)
@@ -57,9 +57,14 @@ def are_alike(turn: Turn, one: int, other: int) -> bool:
   return x.borrows and y.borrows and x.key == y.key
 
 
+def usual_step_s(turn: Turn) -> float:
+  """Returns the step time to assume for an island that has made no step."""
+  known = [x.busy_s for x in turn.islands.values() if x.busy_s]
+  return statistics.median(known or [1.0])
+
+
 def speeds(turn: Turn, islands: Sequence[s.Island]) -> list[float]:
   """Returns the samples per second that islands read if they never idle."""
-  known = [x.busy_s for x in turn.islands.values() if x.busy_s]
-  usual_s = statistics.median(known or [1.0])
+  usual_s = 0.0 if all(x.busy_s for x in islands) else usual_step_s(turn)
   accounts = turn.state.ledger.accounts
   return [accounts[x.id].batch / (x.busy_s or usual_s) for x in islands]

@@ -15,6 +15,7 @@ from diloco_jax.protocol.syncer.turn import Turn
 # The causes of the warning `island_warning`, besides `state.LINKS`.
 UPDATES, DIVERGED, HIGH_LOSS = 'updates', 'diverged', 'high_loss'
 LEFT_OUT, LARGE_UPDATES, WORSE = 'left_out', 'large_updates', 'worse'
+RISEN = 'risen'
 
 NORM_FACTOR = (
   3.0  # An update this much longer than its peers' keeps its weight.

@@ -4,11 +4,12 @@ All data sets are to end together. The one that needs the most time is read at
 full speed, and the islands with the others idle between their steps.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 import math
 from typing import NamedTuple
 
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s
@@ -16,6 +17,10 @@ from diloco_jax.protocol.syncer.turn import Turn
 
 # Islands aim to end earlier by this factor, so that noise delays no run.
 MARGIN = 1.1
+# A site waits for an absent one that has this many times its rows, and that
+# needs this many times as long for the rest of them.
+MUCH_LARGER = 3.0
+MUCH_LONGER = 2.0
 
 
 class Usage(NamedTuple):
@@ -34,6 +39,16 @@ class _Work(NamedTuple):
   readers: Sequence[s.Island]
   steps: int
   seconds: float
+  rows: int
+  total_s: float  # The time for all of its epochs.
+
+  @property
+  def is_absent(self) -> bool:
+    return all(map(_is_absent, self.readers))
+
+  def dwarfs(self, other: '_Work') -> bool:
+    is_larger = self.rows >= MUCH_LARGER * other.rows
+    return is_larger and self.seconds > MUCH_LONGER * other.seconds > 0
 
 
 def _is_absent(island: s.Island) -> bool:
@@ -59,22 +74,84 @@ def _unread(turn: Turn, islands: Sequence[s.Island], batch: int) -> int:
   return count
 
 
-def _work(turn: Turn) -> Iterator[_Work]:
-  """Leaves out the data sets whose islands have all been absent for too long."""
-  accounts, since = turn.state.ledger.accounts, turn.now - turn.limits.abandon_s
+def _work_of(
+  turn: Turn, islands: Sequence[s.Island], readers: Sequence[s.Island]
+) -> _Work:
+  accounts = [turn.state.ledger.accounts[x.id] for x in readers]
+  data = accounts[0].data
+  assert data is not None
+  batches = [x.batch for x in accounts]
+  unread = _unread(turn, islands, min(batches))
+  speed = sum(data_sets.speeds(turn, readers))
+  return _Work(
+    readers=readers,
+    steps=math.ceil(unread * len(batches) / sum(batches)),
+    seconds=unread / speed,
+    rows=data.rows,
+    total_s=data.rows * turn.settings.epochs / speed,
+  )
+
+
+def _work(turn: Turn) -> list[_Work]:
+  """Leaves out the data sets whose islands have all been absent for too long.
+
+  A site that much smaller ones depend on may be away for as long as its own
+  epochs take.
+  """
+  since = turn.now - turn.limits.abandon_s
+  work = []
+  overdue = []
   for islands in data_sets.holders(turn).values():
+    invited = [x for x in islands if x.id not in turn.state.revoked]
     readers = [x for x in islands if not _is_absent(x)]
-    readers = readers or [x for x in islands if x.since >= since]
-    if readers:
-      batches = [accounts[x.id].batch for x in readers]
-      unread = _unread(turn, islands, min(batches))
-      steps = math.ceil(unread * len(batches) / sum(batches))
-      yield _Work(readers, steps, unread / sum(data_sets.speeds(turn, readers)))
+    if readers := readers or [x for x in invited if x.since >= since]:
+      work.append(_work_of(turn, islands, readers))
+    elif invited:
+      overdue.append(_work_of(turn, islands, invited))
+  return work + [
+    each
+    for each in overdue
+    if _holds_up(turn, each, work)
+    and any(turn.now - x.since <= each.total_s for x in each.readers)
+  ]
+
+
+def _holds_up(turn: Turn, site: _Work, work: Sequence[_Work]) -> bool:
+  """Returns whether smaller sites wait for this one to return."""
+  if turn.settings.revision < CATCH_UP or not site.is_absent:
+    return False
+  return any(site.dwarfs(x) for x in work if not x.is_absent)
+
+
+def _own_work(work: Sequence[_Work], island: s.Island) -> _Work | None:
+  own = (x for x in work if any(y.id == island.id for y in x.readers))
+  return next(own, None)
+
+
+def _much_larger(turn: Turn, island: s.Island) -> list[_Work]:
+  if turn.settings.revision < CATCH_UP or not turn.settings.epochs:
+    return []
+  work = _work(turn)
+  own = _own_work(work, island)
+  return [x for x in work if own and x.dwarfs(own)]
+
+
+def mostly_idles(turn: Turn, island: s.Island) -> bool:
+  """Returns whether even an island's first step has to wait for its time."""
+  return bool(_much_larger(turn, island))
+
+
+def holds(turn: Turn, island: s.Island) -> bool:
+  """Returns whether a much larger site is away, or has not begun to train."""
+  return any(
+    each.is_absent or not any(x.busy_s for x in each.readers)
+    for each in _much_larger(turn, island)
+  )
 
 
 def count(turn: Turn) -> None:
   """Updates the number of inner steps that the remaining data makes."""
-  work = list(_work(turn))
+  work = _work(turn)
   if not work or all(_is_absent(x) for each in work for x in each.readers):
     if turn.state.steps_left is not None or not work:
       return  # A run that everybody has left waits for them.
@@ -82,21 +159,26 @@ def count(turn: Turn) -> None:
   needed = [x for each in work if each.steps for x in each.readers]
   is_waiting = turn.live() and all(map(_is_absent, needed))
   awaited = tuple(x.id for x in needed) if is_waiting else ()
+  large = [x for x in work if _holds_up(turn, x, work)]
+  awaited = awaited or tuple(x.id for each in large for x in each.readers)
   if awaited and awaited != turn.state.awaited:
-    turn.note('waiting_for_data', islands=awaited, wait_s=turn.limits.abandon_s)
+    wait_s = max([turn.limits.abandon_s, *(x.total_s for x in large)])
+    turn.note('waiting_for_data', islands=awaited, wait_s=wait_s)
   turn.set(steps_left=left, awaited=awaited)
 
 
 def interval_s(turn: Turn, island: s.Island) -> float:
   """Returns the time between steps with which an island's data lasts."""
-  work = list(_work(turn))
-  own_s = sum(
-    x.seconds for x in work if any(y.id == island.id for y in x.readers)
-  )
-  if not own_s:
+  work = _work(turn)
+  own = _own_work(work, island)
+  if own is None or not own.seconds:
     return 0.0
-  stretch = max(x.seconds for x in work) / (MARGIN * own_s)
-  return stretch * island.busy_s if stretch > 1 else 0.0
+  busy_s = island.busy_s
+  if turn.settings.revision >= CATCH_UP:
+    work = [x for x in work if not x.is_absent]
+    busy_s = busy_s or data_sets.usual_step_s(turn)
+  stretch = max(x.seconds for x in work) / (MARGIN * own.seconds)
+  return stretch * busy_s if stretch > 1 else 0.0
 
 
 def _read(turn: Turn, key: str, islands: Sequence[s.Island]) -> int:
@@ -105,7 +187,7 @@ def _read(turn: Turn, key: str, islands: Sequence[s.Island]) -> int:
   unspent = list(ledger.pool_of(key))
   for x in islands:
     unspent += ledger.accounts[x.id].after(samples.spent_step(turn, x)).held
-  return sum(x.begin if x.is_open else x.begin - x.end for x in unspent)
+  return sample_ranges.spent(unspent)
 
 
 def usage(turn: Turn) -> tuple[Usage, ...]:
@@ -149,6 +231,19 @@ def never_joined(turn: Turn) -> int:
   has_sites = any(x.data and x.data.is_own for x in accounts.values())
   missing = max(0, turn.settings.islands - len(accounts))
   return missing if has_sites and turn.settings.epochs else 0
+
+
+def is_mostly_unread(turn: Turn) -> bool:
+  """Returns whether most rows are unread, apart from those of revoked sites."""
+  if turn.settings.revision < CATCH_UP:
+    return False
+  revoked = turn.state.revoked
+  wanted = [x for x in usage(turn) if not revoked.issuperset(x.islands)]
+  read = sum(x.read for x in wanted)
+  unread = sum(x.unread for x in wanted)
+  # A site that never joined is taken to be of average size.
+  missing = never_joined(turn) - len(revoked - turn.islands.keys())
+  return unread + max(0, missing) * (read + unread) / max(1, len(wanted)) > read
 
 
 def finished_and_absent(turn: Turn) -> int:

@@ -100,6 +100,8 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.GuardsUpgraded():
       turn.set(guards_upgraded=True)
       turn.note('guards_upgraded')
+    case a.Revoked():
+      turn.set(revoked=frozenset(event.islands))
     case a.StopRequested():
       shutdown.interrupt(turn, event.reason)
     case _:

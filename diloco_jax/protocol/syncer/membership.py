@@ -367,6 +367,10 @@ def _send_start(turn: Turn, index: int) -> None:
     rewarm_steps = state_transfer.REWARM_STEPS
   own = m.SampleRange(index, settings.lanes, island.begin, -1)
   account = state.ledger.accounts.get(index, sample_ranges.Account())
+  if index >= settings.lanes:  # Without declared data, it shares a lane.
+    begin = island.first_step * account.batch
+    own = own._replace(lane=index % settings.lanes, begin=begin)
+  origin = state.ledger.origins.get(account.key)
   if division := state.ledger.divisions.get(account.key):
     own = account.ranges[-1]._replace(lanes=division.lanes)
   turn.send(
@@ -382,6 +386,8 @@ def _send_start(turn: Turn, index: int) -> None:
       samples=own,
       shuffle=division.shuffle if division else None,
       seq=island.starts,
+      mixtures=origin.earlier if origin else (),
+      idle=epochs.mostly_idles(turn, island),
       progress=progress_lib.current(turn) if settings.pools else None,
     ),
   )

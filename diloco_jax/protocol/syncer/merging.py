@@ -4,12 +4,14 @@ import statistics
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.tape_reader import Inclusion
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.weights import boosted
 from diloco_jax.protocol.weights import by_length
 from diloco_jax.protocol.weights import by_site
 from diloco_jax.protocol.weights import token_weight
@@ -84,8 +86,11 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
   Reference: Asynchronous Local-SGD (arXiv 2401.09135), polynomial weighting.
   """
   given = _given(rnd)
+  keeps_length = turn.settings.revision >= CATCH_UP
   weights = [
-    token_weight(c.c_tokens, c.c_steps) * x.trust * x.boost
+    token_weight(c.c_tokens, c.c_steps)
+    * x.trust
+    * (1.0 if keeps_length else x.boost)
     for c, x in zip(given, rnd.contributed, strict=True)
   ]
   scale = 1.0
@@ -96,6 +101,12 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
       averages=turn.settings.averages,
       continuous=turn.settings.revision >= SITES,
     )
+  if keeps_length:
+    boosts = [x.boost for x in rnd.contributed]
+    weights, factor = boosted(
+      weights, boosts, [x.norm for x in rnd.contributed]
+    )
+    scale *= factor
   if turn.state.allows_for_data and all(x.trust < 1 for x in rnd.contributed):
     scale = 0.0  # A lower weight has no effect without a healthy contribution.
   power = turn.settings.staleness_power

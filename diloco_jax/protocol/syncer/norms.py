@@ -1,7 +1,8 @@
 """Limits the updates of broken islands, and spares those with other data (rule 5).
 
 Updates are compared with the largest ones so far instead of with recent ones.
-Peers that have converged and a decayed learning rate then tighten no limit.
+Peers that have converged and a decayed learning rate then tighten no limit. Recent
+updates only serve a warning.
 """
 
 from collections.abc import Sequence
@@ -9,14 +10,18 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import guard
+from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
 HISTORY_MIN = 4  # After this many merges, an island's own peak is a reference.
 SURGE_MAX = 1e4  # No change of the learning rate explains a larger factor.
+RISE = 2.5  # A norm has risen at this multiple of the island's recent ones.
+RECENT_DECAY = 0.25
 
 
 def _scaled(peak: s.Peak, steps: int) -> float:
@@ -120,6 +125,32 @@ def _is_broken(
   return _growth(piece, member) > deviation.NORM_FACTOR * common
 
 
+def _rise(piece: s.Fragment, member: s.Member) -> float:
+  """Returns a norm relative to the island's recent ones, or 1 without enough."""
+  recent = piece.recent.get(member.island, s.Peak())
+  if recent.merges < HISTORY_MIN or not recent.norm:
+    return 1.0
+  return member.norm / _scaled(recent, _update(member).steps)
+
+
+def _has_risen(
+  piece: s.Fragment, member: s.Member, peers: Sequence[s.Member]
+) -> bool:
+  """Returns whether a norm has risen much more than those of the peers."""
+  rise = _rise(piece, member)
+  if rise <= RISE or not peers:
+    return False
+  return rise > RISE * statistics.median_high(_rise(piece, x) for x in peers)
+
+
+def _averaged(recent: s.Peak, member: s.Member) -> s.Peak:
+  """Returns the moving average of the norm, for the steps of the new update."""
+  update = _update(member)
+  old = recent.norm * math.sqrt(update.steps / recent.steps)
+  norm = schedule.moving(old or None, update.norm, RECENT_DECAY)
+  return s.Peak(norm, update.steps, recent.merges + 1)
+
+
 def judge(turn: Turn, rnd: s.Round) -> s.Round:
   """Sets the trust in each contribution of a round that closes."""
   if not turn.settings.guards:
@@ -128,6 +159,7 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
     return deviation.judge(turn, rnd) if turn.settings.pools else rnd
   piece, given = turn.fragments[rnd.fragment], rnd.contributed
   peaks = dict(piece.peaks)
+  recent = dict(piece.recent)
   for member in given:
     peers, island = (
       [x for x in given if x is not member],
@@ -151,6 +183,10 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
       peaks[member.island] = max(old, _update(member))._replace(
         merges=old.merges + 1
       )
+    if _has_risen(piece, member, peers):
+      cause = cause or deviation.RISEN
+    elif turn.settings.revision >= CATCH_UP:
+      recent[island.id] = _averaged(recent.get(island.id, s.Peak()), member)
     deviation.observe(turn, island, cause)
-  turn.fragment(rnd.fragment, peaks=peaks)
+  turn.fragment(rnd.fragment, peaks=peaks, recent=recent)
   return rnd

@@ -52,7 +52,7 @@ def on_report(turn: Turn, index: int) -> None:
     return
   if settings.epochs:
     interval_s = epochs.interval_s(turn, island)
-    usual_s = max(island.busy_s, interval_s)
+    usual_s = max(island.busy_s, interval_s) if island.busy_s else 0.0
     island = turn.island(index, interval_s=interval_s, usual_s=usual_s)
   turn.island(index, paced_step=island.step)
   per_step = m.Progress(1.0, 1 / turn.state.length)
@@ -68,5 +68,6 @@ def on_report(turn: Turn, index: int) -> None:
       steps=turn.state.length,
       epochs=settings.epochs,
       interval_s=island.interval_s,
+      holds=epochs.holds(turn, island),
     ),
   )

@@ -172,6 +172,8 @@ def on_exported(turn: Turn, digest: str) -> None:
   is_short = state.end_reason == 'steps' and (
     missing or any(x.unread for x in usage)
   )
+  if is_short and epochs.is_mostly_unread(turn):
+    turn.note('data_mostly_unread')
   completed = 0.0 if is_short else turn.settings.epochs
   turn.act(
     a.WriteTape(

@@ -108,6 +108,7 @@ class Fragment(Record):
   norms: tuple[tuple[float, int], ...] = ()
   declined: Mapping[int, tuple[int, ...]] = {}  # counts without its steps
   peaks: Mapping[int, Peak] = {}  # By island.
+  recent: Mapping[int, Peak] = {}  # Moving averages, by island.
   # This syncer's first version, and the earlier ones with the same digest.
   first: m.Version = m.NO_VERSION
   same_as_first: frozenset[m.Version] = frozenset()
@@ -377,7 +378,10 @@ class SyncerState(Record):
   guards_upgraded: bool = False
   dividing: frozenset[str] = frozenset()  # Data sets, until that is logged.
   steps_left: int | None = None  # Inner steps, if the data ends the run.
-  awaited: tuple[int, ...] = ()  # Absent islands whose data alone is left.
+  awaited: tuple[
+    int, ...
+  ] = ()  # Absent islands whose data the others wait for.
+  revoked: frozenset[int] = frozenset()
 
   @property
   def allows_for_data(self) -> bool:

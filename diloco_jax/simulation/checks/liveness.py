@@ -4,6 +4,7 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.observer import LIVENESS
@@ -61,6 +62,7 @@ class EveryFragmentAdvances(Checker):
     self._moved_at = [0.0] * settings.fragments
     self._phase = s.SEEDING
     self._phase_at = 0.0
+    self._waits_until = 0.0  # By the syncer's clock.
     self._reverted_at: dict[int, float] = {}  # by life
 
   def heal(self, now: float) -> None:
@@ -77,7 +79,19 @@ class EveryFragmentAdvances(Checker):
       return
     if at.new.phase != self._phase:
       self._phase, self._phase_at = at.new.phase, at.world.kernel.now
+    if at.new.awaited and self.settings.revision >= CATCH_UP:
+      self._excuse_waiting(at.world.kernel.now, at.new)
     self.check(at.world, at.new)
+
+  def syncer_notes_waiting_for_data(
+    self, at: Moment, note: dict[str, float]
+  ) -> None:
+    self._waits_until = at.now + note['wait_s']
+
+  def _excuse_waiting(self, now: float, state: s.SyncerState) -> None:
+    """Small sites may idle for as long as the syncer has announced."""
+    if state.now <= self._waits_until:
+      self._moved_at = [now] * self.settings.fragments
 
   def island_notes_reverted(self, at: Moment, note: dict[str, Any]) -> None:
     del note

@@ -96,6 +96,8 @@ class IslandHost(Host):
     }
     if data := scenario.data_of(self.index):
       own |= {'data': data, 'borrows': True}
+    if self.index < len(scenario.sources):
+      own['sources'] = scenario.sources[self.index]
     if saved is not None:
       return i.restored(settings, saved.machine, **own)
     return i.initial(

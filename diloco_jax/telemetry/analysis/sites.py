@@ -43,10 +43,17 @@ class Sites:
     self.losses: dict[str, Losses] = {}
     self._line: Row = {}  # The newest `data_plan` or `data_total`.
     self._is_complete = False
+    self.is_mostly_unread = False
+    self._changes: dict[str, Row] = {}  # The `data_changed` of each new key.
 
   def on_tape(self, line: Row) -> None:
     if line['kind'] in ('data_plan', 'data_total'):
       self._line, self._is_complete = line, False
+      self.is_mostly_unread = False
+    elif line['kind'] == 'data_mostly_unread':
+      self.is_mostly_unread = True
+    elif line['kind'] == 'data_changed':
+      self._changes[line['data']] = line
     elif line['kind'] == 'exported':
       self._is_complete = line.get('reason') == 'steps'
 
@@ -55,13 +62,48 @@ class Sites:
     old = self.losses.get(row['site'], Losses((), row[LOSS], row))
     islands = tuple(sorted({*old.islands, row['island']}))
     self.losses[row['site']] = Losses(islands, old.first, row)
+    for key, other in list(self.losses.items()):
+      if key != row['site'] and row['island'] in other.islands:
+        # The island has other data now, or another site has taken its index.
+        rest = tuple(x for x in other.islands if x != row['island'])
+        self.losses[key] = other._replace(islands=rest)
 
   def first_loss(self, site: str) -> float:
     return self.losses[site].first if site in self.losses else math.nan
 
+  def _evaluated(self) -> list[Losses]:
+    """Returns the sites that have evaluated the final model, or else all."""
+    present = [x for x in self.losses.values() if x.islands]
+    step = max((x.last['global_step'] for x in present), default=0)
+    final = [
+      x for x in present if x.last['final'] and x.last['global_step'] == step
+    ]
+    return final or present
+
+  def _losses_by_data(self) -> dict[str, Losses]:
+    """Returns the losses under the keys of the data that their islands read."""
+    data_of = {k: x.key for x in self._usage().values() for k in x.islands}
+    present = {key: x for key, x in self.losses.items() if x.islands}
+    found: dict[str, Losses] = {}
+    for key, losses in present.items():
+      data = data_of.get(losses.islands[0], key)
+      found[key if data in found or data in present else data] = losses
+    return found
+
+  def _earlier_epochs(self, key: str) -> float:
+    """Returns the epochs of the data that a site had before it changed."""
+    changes = dict(self._changes)
+    epochs = 0.0
+    while (line := changes.pop(key, None)) and line[
+      'before'
+    ] not in self._usage():
+      epochs += line['epochs']
+      key = line['before']
+    return epochs
+
   def evaluation(self) -> Row:
     """Returns the means over the sites' newest evaluations, or {}."""
-    rows = [x.last for x in self.losses.values()]
+    rows = [x.last for x in self._evaluated()]
     if not rows:
       return {}
     newest = max(rows, key=lambda x: (x['global_step'], x['final']))
@@ -79,9 +121,10 @@ class Sites:
   def rows(self, workdir: pathlib.Path) -> list[Row]:
     """Returns a row for each site; docs/metrics.md defines the columns."""
     usage, names, found = self._usage(), participants.names(workdir), []
-    for key in usage | self.losses:
-      data, loss = usage.get(key), self.losses.get(key)
-      islands = (data or self.losses[key]).islands
+    losses = self._losses_by_data()
+    for key in usage | losses:
+      data, loss = usage.get(key), losses.get(key)
+      islands = (data or losses[key]).islands
       total = data if self._line.get('kind') == 'data_total' else None
       found.append(
         {
@@ -89,7 +132,8 @@ class Sites:
           'name': logs.islands_text(islands, names),
           'islands': list(islands),
           'rows': data and data.rows,
-          'epochs': total and total.read / total.rows,
+          'epochs': total
+          and total.read / total.rows + self._earlier_epochs(key),
           'unread_rows': total and total.unread,
           'first_eval_loss': loss and loss.first,
           'eval_loss': loss and loss.last[LOSS],
@@ -114,6 +158,12 @@ class Sites:
           None,
           [worsening(row['name'], row['first_eval_loss'], row['eval_loss'])],
         )
+    evaluated = {
+      k for x in self._evaluated() if x.last['final'] for k in x.islands
+    }
+    for row in self.rows(workdir) if evaluated else ():
+      if evaluated.isdisjoint(row['islands']):
+        yield f'{row["name"]} has not evaluated the final model, so its held-out loss is left out'
     if (count := self._line.get('never_joined')) and self._is_complete:
       yield f'{count} of the sites never joined, so their data is unread; {again}'
 

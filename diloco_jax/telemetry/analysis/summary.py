@@ -24,6 +24,7 @@ from diloco_jax.telemetry.analysis import totals as totals_lib
 OK = 'ok'
 INTERRUPTED = 'interrupted'
 FAILED = 'failed'
+INCOMPLETE = 'incomplete'  # It has ended with most of its data unread.
 
 
 class AccountingError(Exception):
@@ -66,8 +67,11 @@ def summary_of(
   closing = totals.evaluation
   by_island = participants.named(totals.contributions.rows(), run.workdir)
   slow = contributions.slow_islands(by_island)
+  status = status or _status(run)
+  if status == OK and totals.sites.is_mostly_unread:
+    status = INCOMPLETE
   return {
-    'status': FAILED if has_diverged(run) else status or _status(run),
+    'status': FAILED if has_diverged(run) else status,
     'preset': run.setting('preset'),
     'islands': run.setting('islands'),
     'steps': (run.syncer or [{}])[-1].get('steps', run.setting('steps')),

@@ -135,6 +135,8 @@ class Totals:
   @property
   def status(self) -> str:
     """`running` until the tape says how it ended."""
+    if self._finished and self.sites.is_mostly_unread:
+      return 'incomplete'
     return status_of(self._finished) if self._finished else 'running'
 
   @property

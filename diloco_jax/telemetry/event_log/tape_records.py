@@ -90,6 +90,7 @@ def island_fields(
       **({'data': list(state.data)} if state.data else {}),
       **({'makes_start': True} if state.makes_start else {}),
       **({'state_size': list(state.state_size)} if state.state_size else {}),
+      **({'sources': list(state.sources)} if state.sources else {}),
     },
   }
 
@@ -101,6 +102,9 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     given = {**given, 'data': m.DataSet(*given['data'])}
   if 'state_size' in given:
     given = {**given, 'state_size': m.StateSize(*given['state_size'])}
+  if 'sources' in given:
+    key, weights = given['sources']
+    given = {**given, 'sources': m.Sources(key, tuple(weights))}
   if line['restored'] is None:
     return island_state.initial(settings, **given)
   return island_state.restored(
@@ -110,6 +114,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     samples_per_step=given['samples_per_step'],
     borrows=given['borrows'],
     data=given.get('data'),
+    sources=given.get('sources'),
     state_size=given.get('state_size'),
   )
 
