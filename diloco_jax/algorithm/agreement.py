@@ -44,10 +44,7 @@ def norm(delta: Delta) -> float:
 
 
 def measure(deltas: Sequence[Delta], norms: Sequence[float]) -> Measured:
-  """Measures pseudo-gradients of known norms, reading each of them once.
-
-  The cosines of all pairs of n unit vectors u add up to (|Σ u|² - n) / 2.
-  """
+  """Measures pseudo-gradients of known norms, reading each of them once."""
   mean = sum(norms) / len(norms)
   # A zero has no direction, nor does a vector that f32 cannot normalize.
   least = pseudogradient.NORM_MIN
@@ -62,5 +59,13 @@ def measure(deltas: Sequence[Delta], norms: Sequence[float]) -> Measured:
     for block, inverse in zip(blocks[1:], inverses[1:], strict=True):
       total += np.multiply(block, inverse, out=scratch[: block.size])
     squares += _square_sum(total)
+  return Measured(mean, mean_cosine(squares, count))
+
+
+def mean_cosine(squares: float, count: int) -> float:
+  """Returns the mean cosine of n unit vectors u, given |Σ u|².
+
+  The cosines of all pairs add up to (|Σ u|² - n) / 2.
+  """
   cosine = (squares - count) / (count * (count - 1))
-  return Measured(mean, max(-1.0, min(cosine, 1.0)))
+  return max(-1.0, min(cosine, 1.0))

@@ -83,6 +83,14 @@ class Revoked:
 
 
 @frozen
+class EndedElsewhere:
+  """Another shard has completed the run, so no island will join this one."""
+
+  now: float
+  reason: str
+
+
+@frozen
 class Seeded:
   """Θ(0) of every fragment is there."""
 
@@ -501,7 +509,7 @@ Event = (
   | Inspected | Merged | TapeWritten | Exported | AnchorTaken | Restored
   | SnapshotSaved | StepsFinished | Boundary | Encoded | Staged | SeedsReady
   | StateDeclared | AnchorReady | Donated | DonationTaken | CheckpointSaved
-  | Transferring | GuardsUpgraded | Revoked
+  | Transferring | GuardsUpgraded | Revoked | EndedElsewhere
 )  # fmt: skip
 Action = (
   Send | SetTimer | Release | Note | Stop | Inspect | Merge | WriteTape

@@ -1,7 +1,7 @@
 """Replays a run's decisions and merges from its event logs."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 import json
 import os
 import pathlib
@@ -63,6 +63,7 @@ class Told(NamedTuple):
   gaps: tuple[tuple[float, float], ...] = ()
   # Each file of the log, after the number of lines in the files before it.
   files: tuple[tuple[int, pathlib.Path], ...] = ()
+  shards: Mapping[int, int] = {}  # The sender of each of `heard`, by its line.
 
   def place(self, number: int) -> tuple[pathlib.Path, int]:
     """Returns the file and the line for a line number of the whole log."""
@@ -176,7 +177,7 @@ class _Replay:
   """
 
   def __init__(self, path: pathlib.Path):
-    self._told = Told(path, 0, 0, False, {}, [], {}, [], set())
+    self._told = Told(path, 0, 0, False, {}, [], {}, [], set(), shards={})
     self._events = self._decisions = self._lines = 0
     self._machine: _Machine | None = None
     self._before: list[jsonl.Row] = []  # The decisions of all machines so far.
@@ -296,6 +297,7 @@ def _collect(
   if isinstance(event, a.Received):
     if isinstance(event.message, m.Broadcast):
       told.heard.append((number, event.message))
+      told.shards[number] = island_machine.shard_of(event.peer)
     elif isinstance(event.message, m.Contribution):
       told.got.append((number, event.message))
   for action in actions:
@@ -346,10 +348,14 @@ def compare(syncer: Told, islands: list[Told]) -> None:
 
 
 def tapes(workdir: pathlib.Path) -> Iterator[pathlib.Path]:
-  """The syncer's first."""
+  """Those of the syncer's shards come first, in order."""
   run_dir = RunDir(workdir)
   if run_dir.syncer_tape.exists():
     yield run_dir.syncer_tape
+  shard = 1
+  while (path := run_dir.shard(shard).syncer_tape).exists():
+    yield path
+    shard += 1
   yield from run_dir.island_tapes()
 
 
@@ -369,10 +375,22 @@ def replay(workdir: pathlib.Path, may_end: set[str]) -> list[Told]:
   for one in told:
     if not one.ended and one.path.stem not in may_end:
       raise DifferenceError(*one.place(one.lines + 1), 'the end', 'more lines')
-  syncers = [x for x in told if x.path.stem == tape_records.SYNCER]
-  if syncers:
-    compare(syncers[0], [x for x in told if x is not syncers[0]])
+  for syncer, islands in _by_shard(told):
+    compare(syncer, islands)
   return told
+
+
+def _by_shard(told: list[Told]) -> Iterator[tuple[Told, list[Told]]]:
+  """Yields each shard, and the islands with only its broadcasts."""
+  syncers = [x for x in told if x.path.stem == tape_records.SYNCER]
+  for shard, syncer in enumerate(syncers):
+    islands = [
+      x._replace(
+        heard=[(k, sent) for k, sent in x.heard if x.shards[k] == shard]
+      )
+      for x in told[len(syncers) :]
+    ]
+    yield syncer, islands
 
 
 DIFFERENT = 1
@@ -412,15 +430,6 @@ def main(
         )
       ]
     )  # fmt: skip
-  if RunDir(workdir).shards.exists():
-    raise UserError(
-      [
-        Problem(
-          f'--workdir={workdir}', 'a run whose syncer is in several shards',
-          'a run with one syncer', 'only those with sync.shards=1 are replayed',
-        )
-      ]
-    )  # fmt: skip
   began = time.monotonic()
   try:
     told = replay(workdir, killed(workdir))
@@ -429,17 +438,23 @@ def main(
     print(f'DIFFERENT {e}')  # noqa: T201
     return DIFFERENT
   for one in told:
+    is_shard = one.path.is_relative_to(RunDir(workdir).shards)
+    name = one.path.relative_to(workdir) if is_shard else one.path.name
     end = '' if one.ended else ', ends where its process was killed'
     print(  # noqa: T201
-      f'{one.path.name}: {one.events} events and {one.decisions} decisions, '
+      f'{name}: {one.events} events and {one.decisions} decisions, '
       f'the same{end}'
     )
     for begin_s, end_s in one.gaps:
       print(  # noqa: T201
-        f'{one.path.name}: NOT VERIFIED from {begin_s:.1f} s to {end_s:.1f} s, '
+        f'{name}: NOT VERIFIED from {begin_s:.1f} s to {end_s:.1f} s, '
         'because events beyond metrics.tape_replay_mb were dropped'
       )
-  lost = sum(len(_lost_broadcasts(told[0], x)) for x in told[1:])
+  lost = sum(
+    len(_lost_broadcasts(syncer, x))
+    for syncer, islands in _by_shard(told)
+    for x in islands
+  )
   if lost:
     print(  # noqa: T201
       f'NOT VERIFIED: {lost} broadcasts, whose merges were lost with the '

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 START = 'start'  # Θ(0), a member for each fragment
+PACKED = '_packed'  # Follows the name of a merge, for its quantized inputs.
 
 
 def of_merge(incarnation: int, number: int) -> str:

@@ -10,6 +10,7 @@ import time
 from typing import Any, NamedTuple, Protocol
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import compress
 from diloco_jax.algorithm.agreement import Delta
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -23,6 +24,7 @@ from diloco_jax.runtime.ports import received
 from diloco_jax.storage import named
 from diloco_jax.storage import payloads
 from diloco_jax.syncer import inspection
+from diloco_jax.syncer.piecewise import Contribution
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.syncer.store import Store
@@ -45,7 +47,7 @@ class Journal(Protocol):
 class _Accepted(NamedTuple):
   """A contribution that has passed its inspection."""
 
-  value: transport.Payload | Delta
+  value: transport.Payload | Delta | Contribution
   norm: float
 
 
@@ -252,7 +254,8 @@ class SyncerDriver:
     reason, norm, delta = inspection.inspect(
       self._store, action.fragment, payload
     )
-    if delta is not None and not A.quantizes(self._store.upload):
+    is_compact = self._store.mergers or not A.quantizes(self._store.upload)
+    if delta is not None and is_compact:
       self._handles.replace(action.handle, _Accepted(delta, norm))
     elif delta is not None:
       # A quantized one waits for its merge encoded, at a fraction of the size.
@@ -273,7 +276,7 @@ class SyncerDriver:
       if isinstance(x, transport.Payload):
         deltas[k] = self._store.unpack(action.fragment, x, self._store.upload)
     if self._keep is not None:
-      self._keep(payloads.of_merge(*action.round), deltas)
+      self._keep_inputs(action, deltas)
     weights = [x.weight for x in action.inputs]
     self._store.merge(action.fragment, deltas, weights, action.scale)
     self._versions[action.fragment] = action.version
@@ -291,7 +294,18 @@ class SyncerDriver:
     )
     # Afterwards, so that the broadcast does not wait for it.
     norms = [x.norm for x in inputs]
-    self._store.statistics.add(action.fragment, deltas, weights, norms)
+    self._store.measure(action.fragment, deltas, weights, norms)
+
+  def _keep_inputs(
+    self, action: a.Merge, deltas: Sequence[Delta | Contribution]
+  ) -> None:
+    """Stores the pseudo-gradients, and their codes if those are what is merged."""
+    name = payloads.of_merge(*action.round)
+    if self._store.mergers:
+      if self._store.upload in compress.BLOCKWISE:
+        self._keep(name + payloads.PACKED, [x.to_arrays() for x in deltas])
+      deltas = map(self._store.mergers[action.fragment].decoded, deltas)
+    self._keep(name, list(deltas))
 
   # A syncer that came back.
 

@@ -1,9 +1,13 @@
 """Checks a contribution's arrays, in real and in simulated runs alike."""
 
 from collections.abc import Callable
+import math
 from typing import NamedTuple
 
+import numpy as np
+
 from diloco_jax import algorithm as A
+from diloco_jax.syncer.piecewise import Contribution
 from diloco_jax.syncer.store import Fragment
 from diloco_jax.syncer.store import Store
 from diloco_jax.transport.base import Payload
@@ -14,20 +18,33 @@ class Inspection(NamedTuple):
 
   reason: str
   norm: float = 0.0
-  delta: Fragment | None = None
+  delta: Fragment | Contribution | None = None
 
 
 def inspect(
   store: Store,
   fragment: int,
   payload: Payload,
-  corrupt: Callable[[Fragment], Fragment] = lambda delta: delta,
+  corrupt: Callable[[Fragment], Fragment] | None = None,
 ) -> Inspection:
   """Decodes and checks a payload. A simulation injects faults by `corrupt`."""
   try:
-    delta = corrupt(store.unpack(fragment, payload, store.upload))
+    if store.mergers and corrupt is None:
+      return _without_decoding(store, fragment, payload)
+    delta = store.unpack(fragment, payload, store.upload)
+    delta = corrupt(delta) if corrupt else delta
   except ValueError:
     is_expected = payload.kind == A.codec_name(store.upload)
     return Inspection('shape' if is_expected else 'dtype')
   finite, norm = store.look(delta)
   return Inspection('', norm, delta) if finite else Inspection('nonfinite')
+
+
+def _without_decoding(
+  store: Store, fragment: int, payload: Payload
+) -> Inspection:
+  encoded = store.encoded(fragment, payload, store.upload)
+  found = store.mergers[fragment].inspect(encoded)
+  if not math.isfinite(found.norm):
+    return Inspection('nonfinite')
+  return Inspection('', min(found.norm, float(np.finfo(np.float32).max)), found)

@@ -35,6 +35,9 @@ class Statistics:
         [deltas[k] for k in trained], [norms[k] for k in trained]
       )
 
+  def put(self, fragment: int, measured: agreement.Measured) -> None:
+    self._newest[fragment] = measured
+
   def row(self) -> dict[str, float]:
     """Returns the metrics of the whole model, once every fragment has some."""
     newest = self._newest.copy()

@@ -23,6 +23,7 @@ from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer as outer_lib
+from diloco_jax.algorithm import packed
 from diloco_jax.algorithm.outer_state import CountedState
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -32,8 +33,11 @@ from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
+from diloco_jax.runtime.threads import parallel_map
 from diloco_jax.storage import named
+from diloco_jax.syncer import differences
 from diloco_jax.syncer import parallel_isotropic
+from diloco_jax.syncer import piecewise
 from diloco_jax.syncer.decoding import Decoder
 from diloco_jax.syncer.statistics import Statistics
 from diloco_jax.transport import base as transport
@@ -157,9 +161,19 @@ class Store:
   @functools.cached_property
   def _merges(self) -> Sequence[Callable[..., tuple[Fragment, PyTree]]]:
     """They are made on first use, by the thread whose device merges."""
+    rule = self._rule
+    if self.mergers and rule != outer_lib.ISOTROPIC:
+      rule = outer_lib.MEAN  # It is given one pseudo-gradient, which is merged.
     return self._shared_merges or [
-      self._make_merge(self._rule, x) for x in self._specs
+      self._make_merge(rule, x) for x in self._specs
     ]
+
+  @functools.cached_property
+  def mergers(self) -> list[piecewise.Merger]:
+    """One for each fragment, or none if whole contributions are merged at once."""
+    if self._revision < CATCH_UP or not self._pads or not self._is_on_host:
+      return []
+    return piecewise.mergers(self.partition, self._rule, self.islands)
 
   def _make_merge(
     self, rule: str | A.MergeFn, specs: Mapping[str, jax.ShapeDtypeStruct]
@@ -211,6 +225,7 @@ class Store:
   def warm_up(self, contributions: int) -> None:
     """Compile every fragment's merge before the first round needs it."""
     size = bucket(contributions, self.islands) if self._pads else contributions
+    size = 1 if self.mergers else size
     for p, theta in enumerate(self._theta):
       copies = jax.tree.map(jnp.copy, (theta, self._outer[p]))
       weights = jnp.zeros(size, jnp.float32)
@@ -219,11 +234,24 @@ class Store:
       )
     shapes = [x.shape for theta in self._theta for x in theta.values()]
     for codec in {self.upload, self.download}:
-      if self._reuses_memory(codec):
+      if self._reuses_memory(codec) and self.mergers:
+        self._warm_up_pieces(codec, contributions)
+      elif self._reuses_memory(codec):
         for theta in self._theta:
           self._decoder(A.encode(_on_host(theta), codec))
       else:
         A.compile_codec(shapes, codec)
+
+  def _warm_up_pieces(self, codec: str, contributions: int) -> None:
+    specs = self._specs[0]
+    zeros = [np.zeros(*x).view(np.uint8) for x in A.encoded_spec(specs, codec)]
+    if codec == self.upload:
+      one = self.mergers[0].inspect(A.from_buffers(specs, codec, zeros))
+      count = min(contributions, sum(packed.GROUPS))
+      self.mergers[0].combine([one] * count, [1.0] * count)
+    if codec == self.download:
+      sizes = {x.size for own in self._specs for x in own.values()}
+      A.compile_codec(differences.shapes(sizes), codec)
 
   @functools.cached_property
   def _is_on_host(self) -> bool:
@@ -252,13 +280,43 @@ class Store:
     Raises:
       ValueError: it is not what this fragment in this codec looks like.
     """
-    kind = A.codec_name(codec)
-    if payload.kind != kind:
-      raise ValueError(f'codec {payload.kind!r}, expected {kind!r}')
-    encoded = A.from_buffers(self._specs[fragment], codec, payload.buffers)
+    encoded = self.encoded(fragment, payload, codec)
     decoded = A.decode_received(encoded, self._decoded)
     as_array = np.asarray if self._is_on_host else jnp.asarray
     return {name: as_array(x, np.float32) for name, x in decoded.items()}
+
+  def encoded(
+    self, fragment: int, payload: transport.Payload, codec: str | A.Codec
+  ) -> A.Encoded:
+    """Returns a payload's arrays. Raises ValueError if they do not fit."""
+    kind = A.codec_name(codec)
+    if payload.kind != kind:
+      raise ValueError(f'codec {payload.kind!r}, expected {kind!r}')
+    return A.from_buffers(self._specs[fragment], codec, payload.buffers)
+
+  def _inspected(
+    self, fragment: int, deltas: Sequence[Fragment | piecewise.Contribution]
+  ) -> list[piecewise.Contribution]:
+    return [
+      x
+      if isinstance(x, piecewise.Contribution)
+      else self.mergers[fragment].inspect(A.encode(x, 'f32'))
+      for x in deltas
+    ]
+
+  def measure(
+    self,
+    fragment: int,
+    deltas: Sequence[Fragment | piecewise.Contribution],
+    weights: Sequence[float],
+    norms: Sequence[float] = (),
+  ) -> None:
+    """Adds a merge to the statistics."""
+    if not self.mergers:
+      self.statistics.add(fragment, deltas, weights, norms)
+    elif trained := [x for x, w in zip(deltas, weights, strict=True) if w > 0]:
+      given = self._inspected(fragment, trained)
+      self.statistics.put(fragment, self.mergers[fragment].measure(given))
 
   def look(self, delta: Fragment) -> tuple[bool, float]:
     """Whether every value is finite, and the norm."""
@@ -268,7 +326,7 @@ class Store:
   def merge(
     self,
     fragment: int,
-    deltas: Sequence[Fragment],
+    deltas: Sequence[Fragment | piecewise.Contribution],
     weights: Sequence[float],
     scale: float = 1.0,
   ) -> None:
@@ -280,7 +338,11 @@ class Store:
     # Weights are tokens squared by steps: scaled, so that f32 is enough.
     top = max(weights) or 1.0
     scaled = [w / top for w in weights]
-    if self._pads:
+    if self.mergers:
+      given = self._inspected(fragment, deltas)
+      deltas = [self.mergers[fragment].combine(given, scaled)]
+      scaled = [1.0]
+    elif self._pads:
       missing = bucket(len(deltas), self.islands) - len(deltas)
       deltas = (*deltas, *(deltas[0],) * missing)
       scaled += [0.0] * missing
@@ -347,6 +409,12 @@ class Store:
     step = None
     if told is None:
       told, base = theta, None
+    elif (
+      base is not None and self.mergers and self._reuses_memory(self.download)
+    ):
+      memory = _empty_like(theta, self._told_pool)
+      step = _payload(differences.encode(theta, told, self.download, memory))
+      told = memory
     elif base is not None:
       # It holds the difference, and then the new value.
       memory = _empty_like(theta, self._told_pool)
@@ -365,7 +433,7 @@ class Store:
     self._told[fragment] = told
     whole = _payload(A.encode(told, 'f32'))
     made = Broadcast(
-      whole, step, base, A.tree_digest(theta), A.tree_digest(told)
+      whole, step, base, *parallel_map(A.tree_digest, (theta, told))
     )
     earlier = self._history.pop(fragment, ())
     if step is None or self._revision < CATCH_UP:

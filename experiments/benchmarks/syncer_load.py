@@ -1,12 +1,13 @@
 """The processes that `syncer.py` starts: a server, and islands that load it.
 
 The islands' process starts the server. It then reads a number of merges from each
-line of its input, drives that many, and answers with a line of JSON.
+line of its input, drives that many, and answers with a line of JSON. A line
+`restart` kills the syncer after its next snapshot, and starts another.
 """
 
 import argparse
 import collections
-from collections.abc import Iterator
+from collections.abc import Callable
 import contextlib
 import ctypes
 import dataclasses
@@ -29,12 +30,15 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax import config_json
+from diloco_jax.config.builtin import lm_1b
 from diloco_jax.launch import assembly
 from diloco_jax.launch import meeting
 from diloco_jax.launch import results
 from diloco_jax.launch.roles import main as role
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_config import RunConfig
+from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc
 
@@ -73,17 +77,43 @@ class Layers:
 
 
 def make_run(args: argparse.Namespace) -> RunConfig:
-  config = config_lib.default_config()
+  if args.depth:
+    config = lm_1b.get_config()
+    config.model.depth = args.depth
+    config.checkpoint.keep = 1
+  else:
+    config = config_lib.default_config()
+    config.sync.strategy = 'sequential'
   config.islands = args.islands
   config.steps = 10**9
   config.sync.fragments = config.sync.period = args.fragments
-  config.sync.strategy = 'sequential'
   config.sync.quorum = 0
   config.sync.upload = config.sync.download = args.codec
   config.sync.limits.lease_s = STEP_S
-  config.checkpoint.every_s = 0.0
+  config.checkpoint.every_s = args.snapshot_s
+  config.checkpoint.time_share = 0.0
   config.metrics.tensorboard = False
   return config_lib.resolve(config)
+
+
+def make_task(run: RunConfig, args: argparse.Namespace):
+  return (
+    assembly.make_task(run)
+    if args.depth
+    else Layers(args.fragments, args.width)
+  )
+
+
+def random_payload(specs, codec: str) -> transport.Payload:
+  """Returns random codes with small scales, without encoding a large fragment."""
+  rng = np.random.default_rng(0)
+  arrays = [
+    rng.integers(0, 256, shape, dtype)
+    if dtype == np.uint8
+    else np.full(shape, 1e-4, dtype)
+    for shape, dtype in A.encoded_spec(specs, codec)
+  ]
+  return transport.Payload(codec, tuple(x.view(np.uint8) for x in arrays))
 
 
 def payload_of(island: int, args: argparse.Namespace) -> transport.Payload:
@@ -99,7 +129,7 @@ def payload_of(island: int, args: argparse.Namespace) -> transport.Payload:
 
 def serve_syncer(args: argparse.Namespace) -> None:
   run = config_json.load(args.workdir)
-  task = Layers(args.fragments, args.width)
+  task = make_task(run, args)
   role.run_syncer(run, task, args.workdir, meeting.listen(run, args.workdir))
 
 
@@ -144,13 +174,16 @@ class Island:
     index: int,
     args: argparse.Namespace,
     planned: assembly.Layout,
-    address: str,
+    address: Callable[[], str],
+    payloads: list[transport.Payload],
   ):
     self.events: queue.SimpleQueue[object] = queue.SimpleQueue()
     self._index = index
     self._is_bare = args.transport_only
     self._settings = planned.settings
-    self._payload = payload_of(index, args)
+    self._payloads = payloads
+    self._digests = [''] * args.fragments
+    self._has_joined = False
     self._versions = [m.Version(1, 0)] * args.fragments
     self._steps = self._reports = self._captures = 0
     self._lock = threading.Lock()
@@ -171,9 +204,20 @@ class Island:
     event = self.events.get(timeout=TIMEOUT_S)
     if not isinstance(event, transport.Delivery):
       raise RuntimeError(f'island {self._index} got {event}')
-    if event.message.named is None or event.payload != self._payload.nbytes:
+    size = self._payloads[event.message.fragment].nbytes
+    if event.message.named is None or event.payload != size:
       raise RuntimeError(f'not a merge with island {self._index}: {event}')
     return event.message.digest
+
+  def recovered(self) -> int:
+    """Waits for a new syncer's versions, and returns the bytes that they took."""
+    assert isinstance(self.events.get(timeout=TIMEOUT_S), transport.PeerDown)
+    size = sum(
+      self.events.get(timeout=TIMEOUT_S).payload for _ in self._versions
+    )
+    with self._lock:
+      self._report()
+    return size
 
   def _receive(self) -> None:
     while True:
@@ -184,16 +228,30 @@ class Island:
   def _handle(self, item: transport.Incoming) -> None:
     match item:
       case transport.PeerUp() if not self._is_bare:
-        self._hello()
+        self._report() if self._has_joined else self._hello()
+      case transport.Delivery(message=m.AskAnchors() as asked):
+        anchors = m.Anchors(
+          self._index,
+          1,
+          asked.syncer_incarnation,
+          tuple(self._versions),
+          tuple(self._digests),
+          self._steps,
+          self._steps,
+          step_time_s=STEP_S,
+        )
+        self._endpoint.send(transport.SYNCER, anchors)
       case transport.Delivery(message=m.Welcome()):
         self._report()
       case transport.Delivery(message=m.Start()):
+        self._has_joined = True
         self._report()
         self.events.put(item.message)
       case transport.Delivery(message=m.Pull() as pull):
         self._contribute(pull.round, pull.fragment)
       case transport.Delivery(message=m.Broadcast() as broadcast):
-        if broadcast.round is not None:
+        if broadcast.version > self._versions[broadcast.fragment]:
+          self._digests[broadcast.fragment] = broadcast.digest
           self._versions[broadcast.fragment] = broadcast.version
           self.events.put(item._replace(payload=item.payload.nbytes))
       case transport.Delivery(message=m.Refused() | m.Refusal() | m.Lapsed()):
@@ -227,7 +285,9 @@ class Island:
       c_steps=1, c_tokens=1, held_s=0.0, encode_s=0.0,
       fingerprint=self._settings.fingerprint,
     )  # fmt: skip
-    self._endpoint.send(transport.SYNCER, contribution, self._payload)
+    self._endpoint.send(
+      transport.SYNCER, contribution, self._payloads[fragment]
+    )
 
 
 def cpu_s(pid: int) -> float:
@@ -265,45 +325,91 @@ def drive(islands: list[Island], merges: int) -> list[str]:
   return digests
 
 
-@contextlib.contextmanager
-def server(planned: assembly.Layout) -> Iterator[tuple[int, str]]:
-  """Starts the server, and yields its process ID and its address."""
-  with tempfile.TemporaryDirectory() as folder:
-    workdir = pathlib.Path(folder)
-    results.make_folder(planned.run, workdir)
+class Server:
+  """The server's process."""
+
+  def __init__(self, run: RunConfig, workdir: pathlib.Path):
+    self._workdir = workdir
+    results.make_folder(run, workdir)
     (workdir / meeting.TOKEN_FILE).write_text(TOKEN, encoding='utf-8')
-    address = meeting.address_path(workdir)
     (workdir / 'run').mkdir()
-    command = [sys.executable, '-P', *sys.argv, f'--workdir={workdir}']
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-      try:
-        deadline = time.monotonic() + TIMEOUT_S
-        while not address.exists():
-          if process.poll() is not None or time.monotonic() > deadline:
-            raise RuntimeError('the server did not start')
-          time.sleep(0.05)
-        yield process.pid, address.read_text(encoding='utf-8')
-      finally:
-        process.kill()
+    self._start()
+    while not meeting.address_path(workdir).exists():
+      if self.process.poll() is not None:
+        raise RuntimeError('the server did not start')
+      time.sleep(0.05)
+
+  def _start(self) -> None:
+    command = [sys.executable, '-P', *sys.argv, f'--workdir={self._workdir}']
+    self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+
+  def address(self) -> str:
+    return meeting.address_path(self._workdir).read_text(encoding='utf-8')
+
+  def lines(self, kind: str) -> list[dict]:
+    lines = tape.iterate_tape(RunDir(self._workdir).syncer_tape, events=False)
+    return [x for x in lines if x['kind'] == kind]
+
+  def restart(self, islands: list[Island]) -> dict[str, float]:
+    """Stand-ins hold no anchors, so this first waits for a complete snapshot."""
+    merges = len(self.lines('merge'))
+    while not any(
+      sum(n for _, n in x['versions']) == merges for x in self.lines('snapshot')
+    ):
+      time.sleep(1)
+    self.close()
+    began = time.monotonic()
+    self._start()
+    sent = sum(x.recovered() for x in islands)
+    (line,) = self.lines('recovered')
+    return {
+      'seconds': time.monotonic() - began,
+      'bytes_down': sent,
+      'merges_lost': line['merges_lost'],
+      'has_momentum': all(line['momentum']),
+      'peak_bytes': peak_bytes(self.process.pid),
+    }
+
+  def close(self) -> None:
+    self.process.kill()
+    self.process.wait()
 
 
 def load(args: argparse.Namespace) -> None:
   run = make_run(args)
-  shapes = assembly.param_shapes(Layers(args.fragments, args.width), run.seed)
-  planned = assembly.layout(run, shapes)
-  with server(planned) as (pid, address):
-    islands = [Island(k, args, planned, address) for k in range(args.islands)]
+  planned = assembly.layout(
+    run, assembly.param_shapes(make_task(run, args), run.seed)
+  )
+  specs = map(planned.partition.specs, range(args.fragments))
+  shared = args.depth and [random_payload(x, args.codec) for x in specs]
+  payloads = [
+    shared or [payload_of(k, args)] * args.fragments
+    for k in range(args.islands)
+  ]
+  with (
+    tempfile.TemporaryDirectory() as folder,
+    contextlib.closing(Server(planned.run, pathlib.Path(folder))) as server,
+  ):
+    islands = [
+      Island(k, args, planned, server.address, own)
+      for k, own in enumerate(payloads)
+    ]
     for island in islands:
       event = island.events.get(timeout=TIMEOUT_S)
       if not isinstance(event, m.Start | transport.PeerUp):
         raise RuntimeError(f'an island did not start: {event}')
-    before = settled_cpu_s(pid)
     started = {
-      'pid': pid, 'jax': jax.__version__,
-      'sizes': planned.partition.sizes, 'start_cpu_s': before,
-    }  # fmt: skip
+      'pid': server.process.pid,
+      'jax': jax.__version__,
+      'sizes': planned.partition.sizes,
+      'start_cpu_s': settled_cpu_s(server.process.pid),
+    }
     print(json.dumps(started), flush=True)
     for line in sys.stdin:
+      if line.strip() == 'restart':
+        print(json.dumps(server.restart(islands)), flush=True)
+        continue
+      pid = server.process.pid
       before = cpu_s(pid)
       digests = drive(islands, int(line))
       window = {
@@ -319,6 +425,10 @@ def main() -> None:
   for name in ('islands', 'fragments', 'width'):
     parser.add_argument(f'--{name}', type=int, required=True)
   parser.add_argument('--codec', required=True)
+  parser.add_argument(
+    '--depth', type=int, help='Use lm_1b with so many layers.'
+  )
+  parser.add_argument('--snapshot_s', type=float, default=0.0)
   parser.add_argument('--transport_only', action='store_true')
   parser.add_argument('--workdir', type=pathlib.Path, help='Be the server.')
   args = parser.parse_args()

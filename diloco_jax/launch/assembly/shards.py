@@ -8,9 +8,11 @@ from diloco_jax import algorithm as A
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import shard_router as protocol
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry.event_log import shards as telemetry
+from diloco_jax.telemetry.event_log import tape
 
 
 def of(planned: assembly.Layout, shard: int) -> assembly.Layout:
@@ -49,6 +51,22 @@ def model_folder(
   folder = RunDir(workdir).shard_model(shard)
   folder.parent.mkdir(parents=True, exist_ok=True)
   return folder
+
+
+def ended_elsewhere(planned: assembly.Layout, workdir: pathlib.Path) -> str:
+  """Returns why another shard has completed the run, or '' if none has."""
+  run_dir = RunDir(workdir)
+  for shard in set(range(planned.settings.shards)) - {planned.settings.shard}:
+    if not run_dir.shard_model(shard).exists():
+      continue
+    last = {}
+    for line in tape.iterate_recent(run_dir.shard(shard).syncer_tape):
+      if line['kind'] in ('exported', 'recovering'):
+        last = line
+    is_done = last.get('reason') in tape_reader.DONE
+    if is_done and last['steps'] >= planned.settings.steps:
+      return str(last['reason'])
+  return ''
 
 
 def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:

@@ -34,6 +34,7 @@ from diloco_jax.launch.cluster.write_watch import WriteWatch
 from diloco_jax.protocol.island.state import RUN_STOPPED
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import Limits
+from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.telemetry.analysis.live_reader import RunView
@@ -291,7 +292,10 @@ class Supervisor:
 
   @property
   def has_islands(self) -> bool:
-    """Whether an island runs or will."""
+    """Whether an island runs or will, or the remaining shards need none."""
+    ended = self._view.finished if any(x.done for x in self.syncers) else None
+    if ended is not None and ended['reason'] in tape_reader.DONE:
+      return True
     return any(x.child is not None or x.due_s is not None for x in self.islands)
 
   def dismiss_newcomers(self) -> None:

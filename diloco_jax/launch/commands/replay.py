@@ -2,6 +2,7 @@
 
 import pathlib
 
+from diloco_jax.algorithm import compress
 from diloco_jax.config import serialization
 from diloco_jax.config import user_code
 from diloco_jax.launch import assembly
@@ -10,6 +11,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation.replay import DifferenceError
 from diloco_jax.storage import named
 from diloco_jax.storage import payloads
+from diloco_jax.syncer.piecewise import Contribution
 from diloco_jax.telemetry.event_log import tape
 
 
@@ -78,7 +80,11 @@ def _restart(
 
 def _merged(folder: pathlib.Path, store: assembly.Store, line: dict) -> str:
   name = payloads.of_merge(*line['round'])
-  deltas = payloads.read(folder, name)
+  if store.mergers and store.upload in compress.BLOCKWISE:
+    kept = payloads.read(folder, name + payloads.PACKED)
+    deltas = [Contribution.from_arrays(x, store.upload) for x in kept]
+  else:
+    deltas = payloads.read(folder, name)
   weights = [x[5] for x in line['inputs']]
   if len(deltas) != len(weights):
     raise ValueError(f'{name}: {len(deltas)} members, not {len(weights)}')

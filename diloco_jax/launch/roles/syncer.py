@@ -157,6 +157,12 @@ class Syncer:
       if revoked != self.state.revoked:
         self._loop.post(a.Revoked(self._clock.now(), tuple(sorted(revoked))))
 
+  def _follow_other_shards(self) -> None:
+    state = self.state
+    if not (state.is_ending or state.ended_elsewhere or _live(state)):
+      if reason := shards.ended_elsewhere(self._planned, self._workdir):
+        self._loop.post(a.EndedElsewhere(self._clock.now(), reason))
+
   def run(self) -> str:
     """Until the run is over; returns why it ended.
 
@@ -189,6 +195,7 @@ class Syncer:
         alive.show()
       if self._clock.now() >= row_at:
         self._follow_revocations()
+        self._follow_other_shards()
         self._row()
         row_at = self._clock.now() + ROW_EVERY_S
     self._row()

@@ -102,6 +102,8 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       turn.note('guards_upgraded')
     case a.Revoked():
       turn.set(revoked=frozenset(event.islands))
+    case a.EndedElsewhere():
+      turn.set(ended_elsewhere=event.reason)
     case a.StopRequested():
       shutdown.interrupt(turn, event.reason)
     case _:

@@ -219,7 +219,8 @@ def _complete(turn: Turn) -> bool:
   coming = [x for x in away if x.peer and turn.now - x.since <= limits.answer_s]
   if coming and waited_s <= limits.recovery_leases_max * limits.lease_s:
     return False
-  return waited_s > limits.lease_s and bool(state.answers)
+  may_decide = state.answers or turn.state.ended_elsewhere
+  return waited_s > limits.lease_s and bool(may_decide)
 
 
 class _Choice(NamedTuple):
@@ -441,6 +442,8 @@ def on_restored(turn: Turn, event: a.Restored) -> None:
     sum(x.is_merge for x in tape_reader.after(made, parent))
     for made, parent in zip(state.memory.history, parents, strict=True)
   )
+  if lost and turn.state.ended_elsewhere:
+    turn.note('final_merges_lost', merges=lost)
   turn.act(
     a.WriteTape(
       key=f'recovered:{turn.state.incarnation}',

@@ -25,6 +25,9 @@ from diloco_jax.protocol.syncer.turn import Turn
 def maybe_drain(turn: Turn) -> None:
   """At the last global step or the token budget: ask everyone once more."""
   state, settings = turn.state, turn.settings
+  if state.phase == s.OPEN and state.ended_elsewhere and not turn.live():
+    _drain(turn, state.ended_elsewhere)
+    return
   if state.phase != s.OPEN or not state.started:
     return
   if settings.mode == FREE and (state is turn.before or settings.shard):

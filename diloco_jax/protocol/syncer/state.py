@@ -381,6 +381,7 @@ class SyncerState(Record):
   awaited: tuple[
     int, ...
   ] = ()  # Absent islands whose data the others wait for.
+  ended_elsewhere: str = ''  # See `actions.EndedElsewhere`.
   revoked: frozenset[int] = frozenset()
 
   @property

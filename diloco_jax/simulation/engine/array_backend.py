@@ -307,7 +307,10 @@ class ArraySyncer:
     return self._all()
 
   def inspect(self, fragment: int, value: Any) -> tuple[str, float]:
-    found = inspection.inspect(self.store, fragment, *_with_fault(value))
+    given = (
+      (value,) if isinstance(value, transport.Payload) else _with_fault(value)
+    )
+    found = inspection.inspect(self.store, fragment, *given)
     return found.reason, found.norm
 
   def _decoded(self, fragment: int, value: Any) -> Any:
@@ -316,10 +319,14 @@ class ArraySyncer:
 
   def merge(self, action: a.Merge, values: Sequence[Any]) -> Theta:
     p = action.fragment
-    deltas = [self._decoded(p, x) for x in values]
+    is_intact = all(isinstance(x, transport.Payload) for x in values)
+    if self.store.mergers and is_intact:
+      deltas = [inspection.inspect(self.store, p, x).delta for x in values]
+    else:
+      deltas = [self._decoded(p, x) for x in values]
     weights = [x.weight for x in action.inputs]
     self.store.merge(p, deltas, weights, action.scale)
-    self.store.statistics.add(p, deltas, weights)
+    self.store.measure(p, deltas, weights)
     return self._theta(p, action.parent)
 
   def for_base(self, value: Any, base: m.Version | None) -> Any:

@@ -67,6 +67,12 @@ def summary_of(
   closing = totals.evaluation
   by_island = participants.named(totals.contributions.rows(), run.workdir)
   slow = contributions.slow_islands(by_island)
+  lost = sum(
+    x['merges']
+    for lines in run.tapes
+    for x in lines
+    if x['kind'] == 'final_merges_lost'
+  )
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
     status = INCOMPLETE
@@ -102,6 +108,7 @@ def summary_of(
     'site_warnings': list(totals.sites.warnings(run.workdir)),
     'faults': [fault._asdict() for fault in faults.find(run)],
     'params_digest': finished.get('params_digest') or None,
+    **({'final_merges_lost': lost} if lost else {}),
     **({'changes': list(run.changes)} if run.changes else {}),
   }
 
@@ -144,6 +151,11 @@ def caveats(summary: Mapping[str, Any]) -> list[str]:
     texts.append(
       f'{count} of the inner steps were skipped, because the loss or the'
       ' gradient was not finite'
+    )
+  if count := summary.get('final_merges_lost'):
+    texts.append(
+      f'{count} merges are missing from the model, because a shard was killed'
+      ' after another had completed the run; raise steps to train further'
     )
   evaluated, reached = summary['evaluated_step'], summary['global_step']
   if evaluated is not None and summary['eval_loss'] is None:
