@@ -14,7 +14,8 @@ MARKER = '<!-- table -->'
 ORDER = (
   'headline',
   *(f'studies/{x}' for x in (
-    'parity', 'scaling', 'ablation', 'unequal', 'sites', 'finetune', 'chat', 'vision',
+    'parity', 'scaling', 'ablation', 'quality', 'sites', 'recovery',
+    'finetune', 'chat', 'vision',
     'language', 'fleet/table1', 'fleet/table4', 'fleet/heterogeneous',
     'fleet/scavenging', 'fleet/claims', 'fleet/measured',
   )),

@@ -20,7 +20,7 @@ MAIN = (
 # A run records these for itself, so they are not choices.
 RECORDED = (
   'checkpoint.first_hash', 'checkpoint.frozen_digest', 'data.first_shards',
-  'sync.data_shards', 'sync.limits.checkpoint_every_s',
+  'sync.data_shards', 'sync.spare_islands', 'sync.limits.checkpoint_every_s',
   'sync.limits.snapshot_every_s', 'checkpoint.base_model',
 )  # fmt: skip
 _APPENDIX = ('sync.limits', 'launch.transport', 'launch.restart')

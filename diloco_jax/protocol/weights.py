@@ -5,6 +5,7 @@ import math
 
 UNEQUAL = 1.5  # Lengths within this factor of the usual one are not corrected.
 SITE_POWER = 0.3  # See `by_site`.
+EXTRA_MAX = 0.25  # See `boosted`.
 SCALE_MAX = 1.3  # A larger outer step risks divergence with momentum.
 
 
@@ -79,18 +80,34 @@ def by_site(weights: Sequence[float], sites: Sequence[str]) -> list[float]:
 
 
 def boosted(
-  weights: Sequence[float], boosts: Sequence[float], norms: Sequence[float]
+  weights: Sequence[float],
+  boosts: Sequence[float],
+  norms: Sequence[float],
+  lengths: Sequence[float],
 ) -> tuple[list[float], float]:
   """Applies the factors of `by_site` to the direction of a merge only.
 
+  All small sites together gain at most `EXTRA_MAX` of the total weight, so that
+  many of them cannot outweigh a large one. The norm does not depend on the
+  factors. It follows the sites that train all the time, because a site that
+  mostly idles would otherwise shorten the outer step by joining.
+
+  Args:
+    weights: The weight of each contribution.
+    boosts: Its factor.
+    norms: Its norm.
+    lengths: Its steps, relative to those of the islands that set the pace.
+
   Returns:
-    The weights, and the factor for the merged pseudo-gradient that restores the
-    weighted mean of the norms.
+    The weights, and a factor for the merged pseudo-gradient.
   """
 
   def mean_norm(weights: Sequence[float]) -> float:
     total = sum(w * x for w, x in zip(weights, norms, strict=True))
     return total / sum(weights) if total else 1.0
 
-  raised = [w * x for w, x in zip(weights, boosts, strict=True)]
-  return raised, mean_norm(weights) / mean_norm(raised)
+  extra = [w * (x - 1) for w, x in zip(weights, boosts, strict=True)]
+  share = min(1.0, EXTRA_MAX * sum(weights) / sum(extra)) if any(extra) else 0.0
+  raised = [w + share * x for w, x in zip(weights, extra, strict=True)]
+  busy = [w * min(1.0, x) for w, x in zip(weights, lengths, strict=True)]
+  return raised, mean_norm(busy) / mean_norm(raised)

@@ -1,15 +1,16 @@
 """Parameters that the syncer merges per core-second.
 
-  python experiments/benchmarks/syncer.py --out=experiments/benchmarks/results/syncer.jsonl
+  python experiments/benchmarks/syncer.py --baseline=../release --out=FILE
 
-The method is described in syncer.md. With --out, the command replaces that file
-and the tables in syncer.md. It needs Linux.
+The method and the other parts are described in syncer.md. With --out, the default
+part also replaces the table in that page. It needs Linux.
 """
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import pathlib
@@ -22,8 +23,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 DOCUMENT = HERE / 'syncer.md'
 MARKER = '<!-- tables -->'
-SYNCER, TRANSPORT = 'syncer', 'transport'
-CODECS = ('f32', 'int4')
+SYNCER, TRANSPORT, BASELINE = 'syncer', 'transport', 'baseline'
 WINDOW_MERGES = 6
 
 
@@ -35,9 +35,17 @@ class Setting(NamedTuple):
   windows: int
   width: int = 512
 
+  def flags(self, codec: str = 'int4') -> list[str]:
+    return [
+      f'--islands={self.islands}', f'--fragments={self.fragments}',
+      f'--width={self.width}', f'--codec={codec}',
+    ]  # fmt: skip
 
-HEADLINE = Setting(islands=8, fragments=24, windows=4)
-GROWTH = (Setting(8, 3, 2), Setting(2, 6, 2), Setting(16, 6, 2))
+
+SETTINGS = {
+  'int4': (Setting(2, 6, 6), Setting(8, 6, 4), Setting(100, 6, 2)),
+  'f32': (Setting(2, 6, 6), Setting(8, 6, 4)),
+}
 SMOKE = Setting(islands=2, fragments=2, windows=1, width=16)
 
 
@@ -70,9 +78,11 @@ class Row:
 class Load:
   """A server, and the islands that drive it."""
 
-  def __init__(self, flags: Sequence[str], cache: str):
+  def __init__(
+    self, flags: Sequence[str], cache: str, root: pathlib.Path = ROOT
+  ):
     environment = os.environ | {
-      'PYTHONPATH': str(ROOT),
+      'PYTHONPATH': str(root),
       'JAX_PLATFORMS': 'cpu',
       'JAX_COMPILATION_CACHE_DIR': cache,
       'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0',
@@ -87,6 +97,7 @@ class Load:
       text=True,
     )
     self.peak_bytes = 0
+    self.start_cpu_s = 0.0
 
   def _answer(self) -> str:
     if line := self._process.stdout.readline():
@@ -96,12 +107,16 @@ class Load:
   def started(self) -> tuple[int, str]:
     """Waits for the server; returns its parameter count and JAX's version."""
     answer = json.loads(self._answer())
+    self.start_cpu_s = answer['start_cpu_s']
     return sum(answer['sizes']), answer['jax']
+
+  def ask(self, request: object) -> dict:
+    print(request, file=self._process.stdin, flush=True)
+    return json.loads(self._answer())
 
   def merge(self, count: int) -> float:
     """Drives so many merges, and returns the server's CPU seconds."""
-    print(count, file=self._process.stdin, flush=True)
-    answer = json.loads(self._answer())
+    answer = self.ask(count)
     self.peak_bytes = answer['peak_bytes']
     return answer['cpu_s']
 
@@ -110,18 +125,19 @@ class Load:
 
 
 def measure(
-  setting: Setting, codec: str, scratch: pathlib.Path, servers: Sequence[str]
+  setting: Setting,
+  codec: str,
+  scratch: pathlib.Path,
+  servers: Mapping[str, pathlib.Path],
 ) -> list[Row]:
   """Starts all servers, and then loads one at a time, in alternation."""
-  flags = [
-    f'--islands={setting.islands}', f'--fragments={setting.fragments}',
-    f'--width={setting.width}', f'--codec={codec}',
-  ]  # fmt: skip
   with contextlib.ExitStack() as stack:
     loads = {}
-    for name in servers:
+    for name, root in servers.items():
       extra = ['--transport_only'] if name == TRANSPORT else []
-      loads[name] = Load(flags + extra, str(scratch / f'cache_{name}'))
+      loads[name] = Load(
+        setting.flags(codec) + extra, str(scratch / f'cache_{name}'), root
+      )
       stack.callback(loads[name].close)
     ((parameters, jax),) = {x.started() for x in loads.values()}
     for load in loads.values():
@@ -144,47 +160,104 @@ def table(groups: Sequence[Sequence[Row]]) -> str:
   """Returns a table with a line for each result of `measure`."""
   lines = [
     (
-      'codec', 'parameters, M', 'islands',
-      'M parameters per core-second', 'CPU ms per merge',
-      'share of the transport', 'peak memory, GB',
+      'Codec', 'Islands', 'M parameters per core-second', 'CPU ms per merge',
+      'Relative to the baseline', 'Share of the transport', 'Peak memory, GB',
+      "The baseline's",
     ),
-    ('---',) * 7,
+    ('---',) * 8,
   ]  # fmt: skip
-  for row, *bare in groups:
+  for row, bare, *old in groups:
     lines.append((
-      row.codec, f'{row.parameters / 1e6:.0f}', str(row.islands),
-      f'{row.rate:.0f}', f'{row.merge_ms:.0f}',
-      f'{bare[0].merge_ms / row.merge_ms:.0%}' if bare else '',
-      f'{row.peak_bytes / 1e9:.2f}',
+      row.codec, str(row.islands), f'{row.rate:.0f}', f'{row.merge_ms:.0f}',
+      f'{row.merge_ms / old[0].merge_ms:.2f}' if old else '',
+      f'{bare.merge_ms / row.merge_ms:.0%}', f'{row.peak_bytes / 1e9:.2f}',
+      f'{old[0].peak_bytes / 1e9:.2f}' if old else '',
     ))  # fmt: skip
   return ''.join(f'| {" | ".join(line)} |\n' for line in lines)
 
 
+def merges(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
+  """Measures the CPU time and the memory of merges."""
+  servers = {SYNCER: ROOT, TRANSPORT: ROOT}
+  if args.baseline:
+    servers[BASELINE] = args.baseline.resolve()
+  groups = []
+  for codec, settings in (
+    {'int4': [SMOKE]} if args.smoke else SETTINGS
+  ).items():
+    for setting in settings:
+      groups.append(measure(setting, codec, scratch, servers))
+      yield from map(dataclasses.asdict, groups[-1])
+  print(table(groups))
+  if args.out and not args.smoke:
+    before, _, after = DOCUMENT.read_text(encoding='utf-8').split(MARKER)
+    parts = before, f'\n\n{table(groups)}\n', after
+    DOCUMENT.write_text(MARKER.join(parts), 'utf-8')
+
+
+def start(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
+  """Measures the start with 306 tensors and an empty compilation cache."""
+  servers = {SYNCER: ROOT}
+  if args.baseline:
+    servers[BASELINE] = args.baseline.resolve()
+  for (name, root), islands in itertools.product(servers.items(), (4, 100)):
+    flags = Setting(islands, 34, 0, width=64).flags()
+    cache = str(scratch / f'{name}_{islands}')
+    with contextlib.closing(Load(flags, cache, root)) as load:
+      load.started()
+      cpu_s = load.start_cpu_s + load.merge(1)
+    yield {'server': name, 'islands': islands, 'cpu_s': cpu_s}
+
+
+def cores(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
+  """Measures the wall time of merges on one core and on two."""
+  del args
+  allowed = sorted(os.sched_getaffinity(0))
+  flags = Setting(16, 3, 0, width=1024).flags()
+  for count in (1, 2):
+    os.sched_setaffinity(0, allowed[:count])  # Both processes inherit this.
+    with contextlib.closing(Load(flags, str(scratch))) as load:
+      load.started()
+      load.merge(24)  # This fills the history of broadcasts.
+      window = load.ask(24)
+    yield {'cores': count} | {x: window[x] for x in ('wall_s', 'cpu_s')}
+
+
+def large(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
+  """Runs the syncer of lm_1b until its history is full, and kills it."""
+  setting = Setting(islands=16, fragments=args.depth + 2, windows=8)
+  flags = [*setting.flags(), f'--depth={args.depth}', '--snapshot_s=90']
+  with contextlib.closing(Load(flags, str(scratch))) as load:
+    parameters, _ = load.started()
+    yield {'depth': args.depth, 'parameters': parameters} | load.ask('plan')
+    for period in range(setting.windows + 1):
+      if period == setting.windows:
+        yield {'restart': load.ask('restart')}
+      cpu_s = load.merge(setting.fragments)
+      yield {'period': period, 'cpu_s': cpu_s, 'peak_bytes': load.peak_bytes}
+
+
 def main() -> None:
+  parts = {x.__name__: x for x in (merges, start, cores, large)}
   parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+  parser.add_argument('--part', choices=parts, default='merges')
   parser.add_argument('--out', type=pathlib.Path, help='A file of JSON lines.')
+  parser.add_argument(
+    '--baseline', type=pathlib.Path, help='A checkout to compare with.'
+  )
+  parser.add_argument('--depth', type=int, default=9, help='For --part=large.')
   parser.add_argument(
     '--smoke', action='store_true', help='One tiny setting; keeps syncer.md.'
   )
   args = parser.parse_args()
-  groups = []
+  lines = []
   with tempfile.TemporaryDirectory() as folder:
-    scratch = pathlib.Path(folder).resolve()
-    for codec in ['int4'] if args.smoke else CODECS:
-      for setting in [SMOKE] if args.smoke else [HEADLINE, *GROWTH]:
-        bare = [] if setting in GROWTH else [TRANSPORT]
-        rows = measure(setting, codec, scratch, [SYNCER, *bare])
-        groups.append(rows)
-        print(table([rows]).splitlines()[-1], file=sys.stderr, flush=True)
-  print(table(groups))
-  if args.out is None:
-    return
-  args.out.parent.mkdir(parents=True, exist_ok=True)
-  lines = [json.dumps(dataclasses.asdict(x)) for rows in groups for x in rows]
-  args.out.write_text('\n'.join(lines) + '\n', encoding='utf-8')
-  if not args.smoke:
-    method = DOCUMENT.read_text(encoding='utf-8').partition(MARKER)[0]
-    DOCUMENT.write_text(f'{method}{MARKER}\n\n{table(groups)}', 'utf-8')
+    for row in parts[args.part](args, pathlib.Path(folder).resolve()):
+      lines.append(json.dumps(row))
+      print(lines[-1], file=sys.stderr, flush=True)
+  if args.out:
+    args.out.parent.mkdir(parents=True, exist_ok=True)
+    args.out.write_text('\n'.join(lines) + '\n', encoding='utf-8')
 
 
 if __name__ == '__main__':

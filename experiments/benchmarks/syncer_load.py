@@ -2,7 +2,8 @@
 
 The islands' process starts the server. It then reads a number of merges from each
 line of its input, drives that many, and answers with a line of JSON. A line
-`restart` kills the syncer after its next snapshot, and starts another.
+`restart` kills the syncer after its next snapshot, and starts another, and
+`plan` asks for the planner's predictions.
 """
 
 import argparse
@@ -34,6 +35,9 @@ from diloco_jax.config.builtin import lm_1b
 from diloco_jax.launch import assembly
 from diloco_jax.launch import meeting
 from diloco_jax.launch import results
+from diloco_jax.launch.planner import estimate
+from diloco_jax.launch.planner import footprint
+from diloco_jax.launch.planner import keeping_up
 from diloco_jax.launch.roles import main as role
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_config import RunConfig
@@ -81,6 +85,7 @@ def make_run(args: argparse.Namespace) -> RunConfig:
     config = lm_1b.get_config()
     config.model.depth = args.depth
     config.checkpoint.keep = 1
+    config.sync.limits.donors_max = 0  # Stand-ins have no optimizer state.
   else:
     config = config_lib.default_config()
     config.sync.strategy = 'sequential'
@@ -330,6 +335,7 @@ class Server:
 
   def __init__(self, run: RunConfig, workdir: pathlib.Path):
     self._workdir = workdir
+    self._address = ''
     results.make_folder(run, workdir)
     (workdir / meeting.TOKEN_FILE).write_text(TOKEN, encoding='utf-8')
     (workdir / 'run').mkdir()
@@ -344,7 +350,9 @@ class Server:
     self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
 
   def address(self) -> str:
-    return meeting.address_path(self._workdir).read_text(encoding='utf-8')
+    with contextlib.suppress(FileNotFoundError):  # While no server is running.
+      self._address = meeting.address_path(self._workdir).read_text('utf-8')
+    return self._address
 
   def lines(self, kind: str) -> list[dict]:
     lines = tape.iterate_tape(RunDir(self._workdir).syncer_tape, events=False)
@@ -373,6 +381,16 @@ class Server:
   def close(self) -> None:
     self.process.kill()
     self.process.wait()
+
+
+def predicted(run: RunConfig) -> dict[str, float]:
+  """Returns the syncer's peak memory and CPU time per period, by `plan`."""
+  plan = estimate.slice_plan(run, assembly.make_task(run), 16)
+  one_second = dataclasses.replace(plan, step_s=1 / plan.period)
+  return {
+    'planned_peak_bytes': footprint.peaks(plan).syncer,
+    'planned_cpu_s': keeping_up.load(one_second).merging,
+  }
 
 
 def load(args: argparse.Namespace) -> None:
@@ -409,10 +427,14 @@ def load(args: argparse.Namespace) -> None:
       if line.strip() == 'restart':
         print(json.dumps(server.restart(islands)), flush=True)
         continue
+      if line.strip() == 'plan':
+        print(json.dumps(predicted(run)), flush=True)
+        continue
       pid = server.process.pid
-      before = cpu_s(pid)
+      before, began = cpu_s(pid), time.monotonic()
       digests = drive(islands, int(line))
       window = {
+        'wall_s': time.monotonic() - began,
         'cpu_s': settled_cpu_s(pid) - before,
         'digests': digests,
         'peak_bytes': peak_bytes(pid),

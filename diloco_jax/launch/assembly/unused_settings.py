@@ -1,6 +1,7 @@
 """Warns about settings that cannot take effect, also with the user's task."""
 
 from diloco_jax import extensions
+from diloco_jax.config import recipes
 from diloco_jax.config import schema
 from diloco_jax.config import unused
 from diloco_jax.config.schema import RunConfig
@@ -9,9 +10,11 @@ from diloco_jax.telemetry import logs
 
 
 def warn(run: RunConfig, task: Task) -> None:
-  """Logs a warning for each group of settings that has no effect."""
+  """Warns of settings without effect, and of islands that add little."""
   for line in (*unused.warnings(run), *_task_warnings(run, task)):
     logs.tell(logs.WARNING, line)
+  if hint := recipes.advice(run):
+    logs.tell(logs.WARNING, hint)
 
 
 def _task_warnings(run: RunConfig, task: Task) -> list[str]:

@@ -47,6 +47,9 @@ Parts = dict[str, int]  # bytes by what they are for
 UTILISATION = 0.4
 # Inner steps that a request waits for the next step boundary, on average.
 BOUNDARY_STEPS = 0.5
+# Of a fragment: the sum, its stacked layers, and the new parameters, outer state
+# and broadcast.
+MERGE_COPIES = 5
 ISOTROPIC_COPIES = 8  # Of a fragment, if all its matrices are merged at once.
 _TIMED_PARAMETERS_MIN = 20_000_000  # A smaller model's syncer needs few cores.
 LINKS_BITS_PER_S = (1e8, 1e9, 1e10, 1e11)
@@ -95,6 +98,8 @@ class Plan:
   peer_state: int = 0  # The bytes of a peer's state on the wire.
   peer_state_s: float = 0.0  # How long an island may at least wait for it.
   makes_start: bool = False  # Islands make the initial parameters themselves.
+  merges_in_pieces: bool = False  # Otherwise a merge decodes all its inputs.
+  merges_packed: bool = False  # It does not even decode them one by one.
 
   @property
   def stride(self) -> int:
@@ -309,7 +314,17 @@ def _with_exchange(
     peer_state=state_bytes if _donation(run, trainer) else 0,
     peer_state_s=run.sync.limits.donation_s,
     makes_start=assembly.makes_start(planned),
+    merges_in_pieces=_merges_in_pieces(run),
+    merges_packed=_merges_packed(run),
   )
+
+
+def _merges_in_pieces(run: RunConfig) -> bool:
+  return run.sync.revision >= CATCH_UP and run.sync.merge in outer.MERGE_RULES
+
+
+def _merges_packed(run: RunConfig) -> bool:
+  return _merges_in_pieces(run) and run.sync.upload in compress.BLOCKWISE
 
 
 def _merge_flops(run: RunConfig, partition: A.Partition) -> int:
@@ -560,13 +575,18 @@ def _syncer_parts(
   # Quantized contributions are decoded only for their merge.
   decoded = max(map(_bytes, every))
   contributions = rounds * decoded
-  if A.quantizes(methods.upload(run)):
+  working = {}
+  if _merges_packed(run):
+    contributions = (rounds + 1) * upload  # One more is being laid out.
+    working = {'merges in progress': run.sync.shards * MERGE_COPIES * decoded}
+  elif A.quantizes(methods.upload(run)):
     contributions = rounds * upload + decoded
   is_isotropic = run.sync.merge == 'isotropic'
   return {
     'parameters': _bytes(every),
     'outer optimizer': outer,
     **({'isotropic merge': ISOTROPIC_COPIES * decoded} if is_isotropic else {}),
+    **working,
     'newest broadcasts': download,
     'contributions': run.island_count * contributions,
     'optimizer state for a newcomer': donation,

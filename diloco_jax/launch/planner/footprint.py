@@ -20,7 +20,8 @@ MIB = 1 << 20
 RUNTIME_BYTES = 330 * MIB
 ISLAND_BYTES_PER_TENSOR = 2 * MIB
 OTHER_BYTES_PER_TENSOR = 1 * MIB
-# The syncer's compiled merges take each tensor of each island as an argument.
+CONNECTION_BYTES = 4 * MIB  # The buffers and threads of an island at a shard.
+# Unless they go piece by piece, merges take each tensor of each island as an argument.
 MERGE_BYTES_PER_ARGUMENT = MIB // 4
 
 
@@ -46,6 +47,8 @@ def peaks(plan: estimate.Plan, temporary_bytes: int | None = None) -> Peaks:
     island += plan.local_chips * (sum(plan.chip.values()) + step)
   other = RUNTIME_BYTES + plan.tensors * OTHER_BYTES_PER_TENSOR
   merges = plan.islands * plan.tensors * MERGE_BYTES_PER_ARGUMENT
+  if plan.merges_in_pieces:
+    merges = plan.islands * plan.shards * CONNECTION_BYTES
   return Peaks(
     island=island + RUNTIME_BYTES + plan.tensors * ISLAND_BYTES_PER_TENSOR,
     syncer=other

@@ -1,5 +1,6 @@
 """Whether the hosts encode and merge fragments as fast as they become due."""
 
+import dataclasses
 import math
 from typing import NamedTuple
 
@@ -10,12 +11,18 @@ from diloco_jax.launch.planner.estimate import Plan
 ISLAND_ON_DEVICES = 2.6e8
 ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
 SYNCER = {False: 9.6e7, True: 2.05e8}
+# With packed merges, from the rows of syncer.py with 2 and 8 islands: the rate
+# for each contribution, and that of the outer step and the broadcast.
+PACKED_CONTRIBUTION = 5e8
+PACKED_OUTER_STEP = 1e8
+PACKED_SERIAL_SHARE = 0.2  # From `syncer.py --part=cores`.
 MERGE_FLOPS_PER_S = (
   8e10  # Of one core, from experiments/benchmarks/isotropic.py.
 )
 SPARSE_BROADCAST = 1.1e7  # Encoding and decoding, from codecs.py.
 SERIAL_SHARE = 0.5  # Of the syncer's other work, from isotropic.py.
 CORES_MAX = 32  # Beyond this, a longer period is the better advice.
+MACHINE_CORES_MAX = 125  # The largest N2 machine has three more.
 
 
 class Load(NamedTuple):
@@ -28,12 +35,17 @@ class Load(NamedTuple):
 def _merging(plan: Plan, period_s: float) -> tuple[float, float]:
   """Returns a shard's load, and the part that more cores cannot shorten."""
   quantizes = plan.upload < 2 * plan.parameters
+  each_s = plan.islands / SYNCER[quantizes]
+  serial_share = SERIAL_SHARE
+  if plan.merges_packed:
+    each_s = plan.islands / PACKED_CONTRIBUTION + 1 / PACKED_OUTER_STEP
+    serial_share = PACKED_SERIAL_SHARE
   passes_s = plan.parameters * (
-    plan.islands / SYNCER[quantizes] + plan.sparse_broadcast / SPARSE_BROADCAST
+    each_s + plan.sparse_broadcast / SPARSE_BROADCAST
   )
   whole_s = passes_s + plan.merge_flops / MERGE_FLOPS_PER_S
   serial_s = (
-    SERIAL_SHARE * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
+    serial_share * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
   )
   return whole_s / period_s / plan.shards, serial_s / period_s / plan.shards
 
@@ -60,6 +72,16 @@ def syncer_cores(plan: Plan) -> int | None:
   if serial + (whole - serial) / CORES_MAX > 1:
     return None
   return plan.shards * max(1, math.ceil((whole - serial) / (1 - serial)))
+
+
+def with_enough_shards(plan: Plan) -> Plan | None:
+  """Returns the plan with the fewest shards that keep up on one machine."""
+  for shards in range(1, len(plan.fragments) + 1):
+    if len(plan.fragments) % shards == 0:
+      other = dataclasses.replace(plan, shards=shards)
+      if 0 < (syncer_cores(other) or 0) <= MACHINE_CORES_MAX:
+        return other
+  return None
 
 
 def shortest_period(plan: Plan) -> int:

@@ -22,6 +22,10 @@ from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.models.attention import Choice
 
 _PREFIXES = ((1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k'))
+_SHARDS_DISABLE = (
+  'shards rule out virtual time, metrics.tape_payloads, async_diloco and exact'
+  ' data.epochs at each site'
+)
 _GPU_CAVEAT = (
   "the compiler cannot know cuDNN's workspace, NCCL's buffers, the effect of "
   'autotuning, fragmentation, or whether the kernel runs on this GPU; '
@@ -122,9 +126,24 @@ def _keeping_up(plan: Plan) -> Iterator[str]:
   else:
     verdict = (
       f'MAY NOT KEEP UP with {keeping_up.CORES_MAX} cores; use '
-      f'sync.period={keeping_up.shortest_period(plan)} or more sync.shards'
+      f'sync.period={keeping_up.shortest_period(plan)}'
     )
   yield f'  {load.merging:>10.0%}  merging on the syncer: {verdict}'
+  if not cores and (sharded := keeping_up.with_enough_shards(plan)):
+    yield (
+      f'  or keep the period with sync.shards={sharded.shards} and'
+      f' {keeping_up.syncer_cores(sharded)} cores of one machine'
+    )
+  if not cores or plan.shards > 1:
+    yield f'  {_SHARDS_DISABLE}'
+  if not plan.merges_packed and load.merging > 1:
+    packed = keeping_up.load(dataclasses.replace(plan, merges_packed=True))
+    assert packed is not None
+    yield (
+      f'  {packed.merging:>10.0%}  if the syncer need not decode: with a built-in'
+      ' sync.merge, 4-bit uploads and sync.revision 4'
+    )
+  yield '  the rates were measured on two cores and loopback, and are extrapolated'
 
 
 def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
@@ -305,12 +324,15 @@ def as_json(plan: Plan, compiled: Compiled | None) -> str:
     },
     'advised_bits_per_s': None,
     'recoveries': None,
+    'advised_shards': None,
   }
   if plan.step_s:
     advised = links_lib.advised(plan)
     costs = links_lib.recoveries(plan, advised)
     fields['advised_bits_per_s'] = advised._asdict()
     fields['recoveries'] = {name: x._asdict() for name, x in costs.items()}
+  if sharded := keeping_up.with_enough_shards(plan):
+    fields['advised_shards'] = sharded.shards
   return json.dumps(fields, allow_nan=False)
 
 

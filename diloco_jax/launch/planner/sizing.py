@@ -61,7 +61,9 @@ def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
   models = plan.milestones + (4 if plan.checkpoints else 2)
   stored = plan.checkpoints * checkpoint + models * model
   cores = keeping_up.syncer_cores(plan) or (
-    keeping_up.CORES_MAX if plan.step_s else 1
+    min(plan.shards * keeping_up.CORES_MAX, keeping_up.MACHINE_CORES_MAX)
+    if plan.step_s
+    else plan.shards
   )
   return Needs(
     island_gib=padded(peaks.island) + SYSTEM_GIB + TPU_RUNTIME_GIB,

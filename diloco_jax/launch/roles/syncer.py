@@ -159,9 +159,12 @@ class Syncer:
 
   def _follow_other_shards(self) -> None:
     state = self.state
-    if not (state.is_ending or state.ended_elsewhere or _live(state)):
-      if reason := shards.ended_elsewhere(self._planned, self._workdir):
-        self._loop.post(a.EndedElsewhere(self._clock.now(), reason))
+    if state.is_ending or (_live(state) and not state.ended_elsewhere):
+      return
+    # The other shard reopens the run if it is resumed with a larger budget.
+    reason = shards.ended_elsewhere(self._planned, self._workdir)
+    if reason != state.ended_elsewhere:
+      self._loop.post(a.EndedElsewhere(self._clock.now(), reason))
 
   def run(self) -> str:
     """Until the run is over; returns why it ended.

@@ -7,6 +7,7 @@ starts a run (rule 8), and discounts time in which the syncer itself was paused.
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import admission
@@ -108,9 +109,17 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       shutdown.interrupt(turn, event.reason)
     case _:
       raise TypeError(f'not an event of the syncer: {event!r}')
+  # A transfer's progress only postpones deadlines, and it is a frequent event.
+  if not isinstance(event, a.Transferring) or turn.settings.revision < CATCH_UP:
+    _proceed(turn, event)
+  return turn.close()
+
+
+def _proceed(turn: Turn, event: a.Event) -> None:
+  """Does whatever an event has made due."""
   if turn.state.phase == s.RECOVERING:
     recovery.proceed(turn)
-    return turn.close()
+    return
   quarantine.begin(turn)
   if turn.state.phase in (s.OPEN, s.DRAINING):
     budget.count(turn)
@@ -124,7 +133,6 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
   if turn.state.phase != s.OPEN:
     shutdown.maybe_export(turn)
     shutdown.maybe_stop(turn)
-  return turn.close()
 
 
 def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:

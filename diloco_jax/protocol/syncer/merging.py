@@ -86,7 +86,8 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
   Reference: Asynchronous Local-SGD (arXiv 2401.09135), polynomial weighting.
   """
   given = _given(rnd)
-  keeps_length = turn.settings.revision >= CATCH_UP
+  boosts = [x.boost for x in rnd.contributed]
+  keeps_length = turn.settings.revision >= CATCH_UP and max(boosts) > 1
   weights = [
     token_weight(c.c_tokens, c.c_steps)
     * x.trust
@@ -98,15 +99,14 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
     weights, scale = by_length(
       weights,
       [c.c_steps / rnd.usual_steps for c in given],
-      averages=turn.settings.averages,
+      averages=turn.settings.averages and not keeps_length,
       continuous=turn.settings.revision >= SITES,
     )
   if keeps_length:
-    boosts = [x.boost for x in rnd.contributed]
-    weights, factor = boosted(
-      weights, boosts, [x.norm for x in rnd.contributed]
-    )
-    scale *= factor
+    usual = rnd.usual_steps or turn.settings.period
+    norms = [x.norm for x in rnd.contributed]
+    lengths = [c.c_steps / usual for c in given]
+    weights, scale = boosted(weights, boosts, norms, lengths)
   if turn.state.allows_for_data and all(x.trust < 1 for x in rnd.contributed):
     scale = 0.0  # A lower weight has no effect without a healthy contribution.
   power = turn.settings.staleness_power

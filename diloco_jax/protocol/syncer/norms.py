@@ -160,12 +160,16 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
   piece, given = turn.fragments[rnd.fragment], rnd.contributed
   peaks = dict(piece.peaks)
   recent = dict(piece.recent)
+  # No smaller norm is in excess, which saves comparing all pairs of islands.
+  ordinary = deviation.NORM_FACTOR * statistics.median_low(
+    [x.norm for x in given] or [0.0]
+  )
   for member in given:
     peers, island = (
       [x for x in given if x is not member],
       turn.islands[member.island],
     )
-    excess = _excess(piece, member, peers)
+    excess = _excess(piece, member, peers) if member.norm > ordinary else 0.0
     if not peers and island.was_limited:
       common = _common_surge(turn, island.id, island.surge)
       excess = island.surge / (deviation.NORM_FACTOR * common)

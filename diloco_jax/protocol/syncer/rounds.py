@@ -99,6 +99,8 @@ def _may_open(
       done or slots.at_its_end(turn, x)
       for done, x in zip(captured, members, strict=True)
     )
+  if not paid and max(x.credits for x in members) < settings.stride:
+    return False  # This answers most events without a look at the speeds.
   active = [x for x in turn.pacers() if pacing.is_active(turn, x)]
   if paid or not active:  # it was charged when it was opened first
     return bool(active)

@@ -1,6 +1,7 @@
 """Nothing is merged twice, nothing is forgotten, and the counts say so."""
 
 import math
+import statistics
 from typing import Any
 
 from diloco_jax.protocol import actions as a
@@ -116,22 +117,47 @@ class MergesAreWhatWasGiven(WorkChecker):
     given = sorted(rnd.having(round_history.IN))
     if sorted(islands) != given:
       self.fail(f'{merge.round} merges {islands}; {given} contributed')
-    fresh = reached = 0.0
-    for x in merge.inputs:
+    weights, scale = self._weights(at.new, rnd, islands)
+    for x, weight in zip(merge.inputs, weights, strict=True):
       c = rnd.members[x.island].contribution
       assert c is not None
-      weight = c.c_tokens**2 / c.c_steps
-      factor, length = self._correction(at.new.rounds[rnd.id], rnd, c)
-      weight *= factor * self._boost(at.new, rnd, x.island)
-      fresh += weight
-      reached += weight * length
       weight /= self._staleness(merge.parent, c.base)
       if x.handle != c.payload or not math.isclose(x.weight, weight):
         self.fail(f'{merge.round}: {x} is not the contribution of {x.island}')
-    scale = sum(x.weight for x in merge.inputs) / fresh
-    scale *= min(1.3, (fresh / reached) ** 0.5)
+    scale *= sum(x.weight for x in merge.inputs) / sum(weights)
     if not math.isclose(merge.scale, scale):
       self.fail(f'{merge.round} is scaled by {merge.scale}, not {scale}')
+
+  def _weights(
+    self, state: s.SyncerState, seen: round_history.Round, islands: list[int]
+  ) -> tuple[list[float], float]:
+    """Returns the weights and the scale of a merge, apart from staleness."""
+    said = state.rounds[seen.id]
+    boosts = [self._boost(state, seen, k) for k in islands]
+    by_norms = self.settings.revision >= 4 and max(boosts) > 1
+    averages = self.settings.averages and not by_norms
+    plain, lengths, busy = [], [], []
+    for k in islands:
+      c = seen.members[k].contribution
+      assert c is not None
+      factor, length = self._correction(said, seen, c, averages)
+      plain.append(factor * c.c_tokens**2 / c.c_steps)
+      lengths.append(length)
+      usual = said.usual_steps or self.settings.period
+      busy.append(plain[-1] * min(c.c_steps, usual))
+    weights = [w * x for w, x in zip(plain, boosts, strict=True)]
+    if not by_norms:
+      return weights, min(1.3, statistics.fmean(lengths, weights) ** -0.5)
+    excess = max(1.0, (sum(weights) / sum(plain) - 1) / 0.25)
+    weights = [
+      w + (x - w) / excess for w, x in zip(plain, weights, strict=True)
+    ]
+    norms = [seen.members[k].norm for k in islands]
+    if not any(norms):
+      return weights, 1.0
+    return weights, statistics.fmean(norms, busy) / statistics.fmean(
+      norms, weights
+    )
 
   def _boost(
     self, state: s.SyncerState, seen: round_history.Round, island: int
@@ -147,7 +173,11 @@ class MergesAreWhatWasGiven(WorkChecker):
     return float(share**0.3 / share)
 
   def _correction(
-    self, said: s.Round, seen: round_history.Round, c: m.Contribution
+    self,
+    said: s.Round,
+    seen: round_history.Round,
+    c: m.Contribution,
+    averages: bool,
   ) -> tuple[float, float]:
     """Returns a factor of the weight, and the length that the scale makes up."""
     given = [seen.members[x] for x in seen.having(round_history.IN)]
@@ -167,15 +197,11 @@ class MergesAreWhatWasGiven(WorkChecker):
     length = c.c_steps / said.usual_steps
     if self.settings.revision >= 3 and 1.5 < length < 2.25:
       return trust * (1.5 / length) ** 4, 1.0
-    if (
-      self.settings.revision >= 3
-      and self.settings.averages
-      and 1.5 < 1 / length < 2.25
-    ):
+    if self.settings.revision >= 3 and averages and 1.5 < 1 / length < 2.25:
       return trust / (1.5 * length), (1.5 * length) ** 2
     if length > 1.5:
       return trust / length**2, 1.0
-    if 1.5 * length < 1 and self.settings.averages:
+    if 1.5 * length < 1 and averages:
       return trust / length**0.5, length
     return trust, 1.0
 

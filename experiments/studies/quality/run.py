@@ -181,7 +181,8 @@ def verdict(case: s.Situation, rows: list[results.Row]) -> tuple[str, bool]:
   loss = mean(rows, 'loss')
   if case.criterion == s.AS_BEFORE:
     (change,) = loss / mean(rows, 'control') - 1
-    return f'{change:+.1%} against revision 3', change <= 0
+    # The two revisions round their merges differently.
+    return f'{change:+.2%} against revision 3', change <= 1e-4
   if case.criterion == s.NO_HARM:
     (change,) = loss / mean(rows, 'alone') - 1
     return f'{change:+.1%} against the large site alone', change <= 0.03

@@ -1,12 +1,9 @@
-"""Three sites fine-tune a small model on three kinds of text.
+"""Prepares three kinds of text and a small pretrained model for faults.py.
 
-  python -m experiments.studies.sites.texts --workdir=runs/sites
-
-It writes texts.jsonl. The texts come from installed packages, so their versions
+The texts come from installed packages, so their versions
 must be those of constraints.txt to reproduce the figures exactly.
 """
 
-import argparse
 from collections.abc import Mapping
 import importlib.metadata
 import json
@@ -19,10 +16,6 @@ import numpy as np
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.config.builtin import sites
-from diloco_jax.launch import assembly
-from diloco_jax.launch.roles import evaluator
-from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.language_model import LanguageModelTask
 from experiments.configs import study
 
@@ -108,49 +101,3 @@ def configured(
     if k < config.islands and config.islands > 1
   )
   return config
-
-
-def losses(folder: pathlib.Path, params: PyTree) -> dict[str, float]:
-  """Returns the held-out loss on each site's text."""
-  config, found = configured(config_lib.default_config(), folder, {}), {}
-  run = config_lib.resolve(config)
-  trainer = assembly.make_trainer(run, make_task(run))
-  for name in DOCUMENTS:
-    config.data.eval_path = str(folder / f'{name}_test.jsonl')
-    task = make_task(config_lib.resolve(config))
-    found[name] = round(
-      evaluator.measure(trainer, task, trainer.put(params), 0)['loss'], 4
-    )
-  return found
-
-
-def main() -> None:
-  parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-  parser.add_argument('--workdir', type=pathlib.Path, required=True)
-  folder = parser.parse_args().workdir.absolute()
-  prepare(folder)
-  arms = {
-    'pooled': (config_lib.default_config, {'islands': 1, 'data.batch': 16}),
-    'defaults': (config_lib.default_config, {}),
-    'sites': (sites.get_config, {}),
-  }
-  rows = [
-    {'arm': 'base', **losses(folder, diloco_jax.load(folder / 'base').params)}
-  ]
-  for seed in range(1, 4):
-    for arm, (get_config, settings) in arms.items():
-      config = configured(get_config(), folder, {'seed': seed, **settings})
-      result = diloco_jax.run(make_task, config, 'virtual')
-      row = {
-        'arm': arm,
-        'seed': seed,
-        'tokens': result.summary['tokens_merged'],
-      }
-      rows.append(row | losses(folder, result.params))
-  pathlib.Path(__file__).with_suffix('.jsonl').write_text(
-    ''.join(json.dumps(x) + '\n' for x in rows), 'utf-8'
-  )
-
-
-if __name__ == '__main__':
-  main()

@@ -1,6 +1,8 @@
 """A syncer in several shards: the same run, with its fragments shared out."""
 
+import json
 import pathlib
+import shutil
 
 from absl.testing import absltest
 import jax
@@ -11,6 +13,8 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import errors
+from diloco_jax import main
+from diloco_jax.run_dir import RunDir
 from diloco_jax.status import dashboard
 
 pytestmark = pytest.mark.integration
@@ -104,6 +108,33 @@ class LockStepTest(absltest.TestCase):
   def test_virtual_time_has_one_syncer(self):
     with self.assertRaisesRegex(errors.UserError, 'sync.shards: got 2'):
       lock_step(2, 'virtual')
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('shard', [0, 1])
+def test_a_kill_between_two_exports_is_completed_and_replays(tmp_path, shard):
+  config = make_config(
+    2,
+    checkpoint__every_s=0.2,
+    sync__limits__lease_s=4.0,
+    launch__step_floor_ms=50.0,
+  )
+  run_dir = RunDir(tmp_path)
+  diloco_jax.run(CurveTask(), config, 'threads', tmp_path)
+  # This leaves what the run directory held just before that shard's export.
+  path = run_dir.shard(shard).syncer_tape
+  lines = path.read_text().splitlines(keepends=True)
+  last = max(k for k, x in enumerate(lines) if json.loads(x)['kind'] == 'merge')
+  path.write_text(''.join(lines[: last + 1]))
+  shutil.rmtree(run_dir.shard_model(shard))
+  shutil.rmtree(tmp_path / 'model')
+  (tmp_path / 'summary.json').unlink()
+  result = diloco_jax.run(CurveTask(), config, 'threads', tmp_path)
+  assert result.summary['status'] == 'ok'
+  start, _ = CurveTask().init(None)
+  for name, value in diloco_jax.load(tmp_path, CurveTask()).params.items():
+    assert not np.allclose(value, start[name])
+  assert main.main(['', 'replay', f'--workdir={tmp_path}']) == 0
 
 
 if __name__ == '__main__':

@@ -7,6 +7,7 @@ import time
 from unittest import mock
 
 from flax import nnx
+from flax.training import train_state
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -179,3 +180,39 @@ def test_an_nnx_model_is_loaded_with_its_state(tmp_path):
   _assert_close(
     (loaded(jnp.eye(4)), loaded.norm.var), (model(jnp.eye(4)), model.norm.var)
   )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('fixed', [None, ['reference']])
+def test_joining_moves_master_weights_but_never_a_reference(tmp_path, fixed):
+  extra = jax.tree.map(jnp.array, {'master': OWN, 'reference': OWN})
+  with _serving(tmp_path, RUNS):
+    island = loop.connect(tmp_path, OWN, extra=extra, fixed=fixed)
+    while not island.should_stop:
+      master = jax.tree.map(lambda x: x + 0.01, island.extra['master'])
+      extra = island.extra | {'master': master}
+      island.step(jax.tree.map(jnp.array, master), tokens=1, extra=extra)
+      _assert_close(island.extra, [island.params, OWN])
+      assert 5 <= island.params['v'][0] < 6
+      time.sleep(0.01)
+    island.close()
+
+
+@pytest.mark.integration
+def test_a_whole_train_state_can_be_the_extra_state(tmp_path):
+  state = train_state.TrainState.create(
+    apply_fn=None, params=jax.tree.map(jnp.array, OWN), tx=optax.adam(0.1)
+  )
+  step = jax.jit(lambda x: x.apply_gradients(grads=x.params))
+  with _serving(tmp_path, RUNS):
+    island = loop.connect(tmp_path, state.params, extra=state)
+    state = island.extra.replace(params=island.params)
+    while not island.should_stop:
+      state = step(state)
+      state = state.replace(
+        params=island.step(state.params, tokens=1, extra=state)
+      )
+      time.sleep(0.01)
+    island.close()
+  assert state.step >= 40
+  assert 0.5 < state.params['v'][0] < 4.5

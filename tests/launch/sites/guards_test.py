@@ -148,3 +148,14 @@ def test_weights_are_continuous_in_the_length():
 
 def test_islands_with_the_same_data_count_as_one_site():
   assert weights.by_site([6, 4, 1], 'aab') == pytest.approx([1, 1, 10**0.7])
+
+
+def test_an_island_whose_norm_rises_is_named():
+  def scale(lane, step):
+    return 4.0 if lane == 1 and step > 120 else 1.0
+
+  result, _, _ = _run(Regression(optax.sgd(0.1), scale=scale))
+  named = [
+    x['island'] for x in result.summary['contributions'] if x['warnings']
+  ]
+  assert named == [1]

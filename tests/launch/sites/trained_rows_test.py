@@ -6,6 +6,7 @@ The first part of a run is in virtual time, with faults. A resume is in threads.
 import collections
 from concurrent import futures
 import dataclasses
+import itertools
 import json
 import math
 import random
@@ -394,3 +395,91 @@ def test_one_more_site_is_invited_to_a_running_syncer_without_data(
   for k, count in enumerate(rows):
     assert (counting.trained(k, count) == 2).all()
     assert (counting.merged(diloco_jax.load(run, task()), k, count) == 2).all()
+
+
+def _resumed(config, folder):
+  config.launch.step_floor_ms = 10.0
+  return diloco_jax.run(counting.make, config, 'threads', folder / 'run')
+
+
+@pytest.mark.integration
+def test_other_held_out_data_keeps_the_positions(tmp_path):
+  config = _two_sites(tmp_path, (40, 40), **{'data.epochs': 0.5})
+  _virtual(config, tmp_path / 'run')
+  config.data.epochs = 1.0
+  config.data.eval_path = counting.write(tmp_path, 2, 12)
+  assert len(_resumed(config, tmp_path).summary['sites']) == 2
+  assert set(counting.trained(0, 40)) == set(counting.trained(1, 40)) == {1}
+
+
+@pytest.mark.integration
+def test_other_mixture_weights_neither_repeat_nor_skip_rows(tmp_path):
+  config = counting.config(tmp_path)
+  held_out = config.data.eval_path
+  first, second = (counting.write(tmp_path, k, 110) for k in range(2))
+  config.islands, config.data.batch, config.data.eval_path = 1, 2, ''
+  mixture = (
+    f'{{}} {first} eval_path={held_out}, {{}} {second} eval_path={held_out}'
+  )
+  config.data.mixture, config.steps = mixture.format(50, 50), 20
+  _virtual(config, tmp_path / 'run')
+  config.data.mixture, config.steps = mixture.format(90, 10), 72
+  _resumed(config, tmp_path)
+  rows = [x for batch in counting.ORDER for x in batch if x < counting.ROWS_MAX]
+  assert sorted(rows[:110]) == list(range(110))
+  assert counting.trained(1, 110).max() == 1
+  assert counting.trained(1, 110).sum() == pytest.approx(31, abs=2)
+
+
+@pytest.mark.integration
+def test_a_site_with_changed_data_is_still_that_site(tmp_path, capsys):
+  config = _two_sites(tmp_path, (40, 40), **{'data.epochs': 0.5})
+  _virtual(config, tmp_path / 'run')
+  config.data.epochs = 1.0
+  counting.write(tmp_path, 1, 42)
+  summary = _resumed(config, tmp_path).summary
+  assert 'island 1 has changed after 0.50 epochs' in capsys.readouterr().err
+  assert [x['epochs'] for x in summary['sites']] == pytest.approx(
+    [1.0, counting.trained(1, 42).mean()], abs=0.03
+  )
+  assert summary['eval_loss'] == pytest.approx(
+    np.mean([x['eval_loss'] for x in summary['sites']])
+  )
+
+
+def _turns_of_the_second_site():
+  return [k for k, x in enumerate(counting.ORDER) if x[0] >= counting.ROWS_MAX]
+
+
+@pytest.mark.integration
+def test_the_only_step_of_a_site_falls_in_the_middle_of_the_run(tmp_path):
+  _virtual(_two_sites(tmp_path, (80, 2)), None)
+  (turn,) = _turns_of_the_second_site()
+  assert 8 < turn < 32
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(('rows', 'waits'), [(20, True), (160, False)])
+def test_only_a_much_smaller_site_waits_for_an_absent_one(
+  tmp_path, rows, waits
+):
+  config = _two_sites(tmp_path, (200, rows), **{'sync.limits.abandon_s': 10.0})
+  outage = plan.Fault(15.0, plan.CRASH_ISLAND, 0, 50.0)
+  result = _virtual(config, None, [outage])
+  assert result.summary['status'] == 'ok'
+  assert any(x['kind'] == 'waiting_for_data' for x in result.tape) == waits
+  alone = max(
+    len(list(steps))
+    for is_second, steps in itertools.groupby(
+      x[0] >= counting.ROWS_MAX for x in counting.ORDER
+    )
+    if is_second
+  )
+  assert alone <= 2 if waits else alone >= 40
+
+
+@pytest.mark.integration
+def test_a_run_with_most_rows_unread_is_incomplete(tmp_path):
+  gone = plan.Fault(15.0, plan.CRASH_ISLAND, 0, how='never')
+  result = _virtual(_two_sites(tmp_path), None, [gone])
+  assert result.summary['status'] == 'incomplete'
