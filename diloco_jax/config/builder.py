@@ -342,6 +342,8 @@ def protocol_settings(
     reconnect_s=sync.reconnect_s,
     revision=sync.revision,
     guards=sync.guards,
+    own_merge=sync.revision >= settings.CATCH_UP
+    and extensions.is_path(sync.merge),
     compressible=tuple(
       way
       for way in ('upload', 'download')

@@ -208,6 +208,8 @@ class Settings:
   epochs: float = added(0.0)
   # Which of 'upload' and 'download' int4 would shrink. It only serves advice.
   compressible: tuple[str, ...] = added(())
+  # The merge rule is the user's, so the weights say nothing of its norm.
+  own_merge: bool = added(False)
   spare: int = added(0)  # Island indices beyond the lanes.
 
   @property

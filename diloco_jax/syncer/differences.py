@@ -5,6 +5,7 @@ Blocks are independent, so the bits are those of encoding the whole tensors.
 
 from collections.abc import Mapping, Set
 
+import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
@@ -40,7 +41,7 @@ def encode(
     new, old, result = (
       x[name].reshape(-1)[begin : begin + PIECE] for x in (theta, told, out)
     )
-    encoded = how.encode(np.subtract(new, old, out=result))
+    encoded = how.encode(jnp.asarray(np.subtract(new, old, out=result)))
     np.add(old, np.asarray(how.decode(encoded, old.shape)), out=result)
     for whole, part, each in zip(
       arrays[name], encoded, (per_byte, BLOCK), strict=True

@@ -126,10 +126,16 @@ class ClientEndpoint(base.Receiver):
     self._drop(peer)
     for call in calls.values():
       call.cancel()
-    for reader in readers:
-      reader.join()
-    for channel in channels.values():
-      channel.close()
+
+    def release() -> None:
+      for reader in readers:
+        reader.join()
+      for channel in channels.values():
+        channel.close()
+
+    # gRPC cannot cancel a write to a silent peer before its ping times out, and
+    # the next connection must not wait for that.
+    grpc_peer.start('transport release', release).join(CLOSE_S)
 
   def _wait_until_up(self, peer: grpc_peer.Peer) -> bool:
     def is_up() -> bool:

@@ -387,7 +387,8 @@ class ServerEndpoint(base.Receiver):
       with self._changed:
         self._changed.wait_for(lambda: not self._peers, CLOSE_S)
       before, sent = sent, self.traffic().bytes_out
-    self._server.stop(CANCEL_S).wait()
+    # gRPC cannot cancel a write to a silent peer before its ping times out.
+    self._server.stop(CANCEL_S).wait(CANCEL_S + CLOSE_S)
     for peer in peers:
       self._drop(peer, 'closed here')
     self._inbox.close()

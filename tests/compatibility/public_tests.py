@@ -17,10 +17,12 @@ def imported(path):
 
 
 def main(checkout):
-  public = set()
+  public = {'diloco_jax.main'}
   for listing in HERE.glob('*/api.json'):
-    for module, names in json.loads(listing.read_text('utf-8')).items():
-      public |= {module, *(f'{module}.{x}' for x in names)}
+    for key in json.loads(listing.read_text('utf-8')):
+      module, _, name = key.partition(':')
+      module = f'diloco_jax.{module}'.rstrip('.')
+      public |= {module, f'{module}.{name}'}
   for path in sorted(checkout.glob('tests/*/**/*_test.py')):
     own = {x for x in imported(path) if x.startswith('diloco_jax')}
     if own and own <= public and 'compatibility' not in path.parts:

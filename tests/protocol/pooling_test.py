@@ -103,7 +103,7 @@ def test_a_quorum_of_all_waits_for_slow_islands():
   ],
 )
 def test_a_slow_link_carries_what_it_can(link, limit, setting, fragments):
-  pool = Pool((1, 1, 1), link, fragments)
+  pool = Pool((1, 1, 1), link, fragments, compressible=('upload', 'download'))
   fast, _, slow = pool.rows
   assert fast['effective_h'] == pytest.approx(PERIOD, rel=0.05)
   assert pool.round_s < 1.2

@@ -200,6 +200,7 @@ SUMMARY = {
   'tokens_per_s': 1900 / 12,
   'goodput': 19 / 24,
   'global_downtime_s': 0.0,
+  'timely_share': (17 * 0.3 + 14 * 0.7) / 19,
   'bytes_up': 350,
   'bytes_down': 25,
   'bulk_up': 315,

@@ -52,3 +52,21 @@ def test_a_syncer_without_heartbeats_is_pinged(monkeypatch):
     link.cut_until = math.inf
     assert 'UNAVAILABLE' in ends.one(client, base.PeerDown).reason
     link.cut_until = 0.0
+
+
+@pytest.mark.slow
+def test_a_blocked_upload_does_not_delay_the_next_connection():
+  link = proxy.Link()
+  with contextlib.ExitStack() as stack:
+    server = stack.enter_context(contextlib.closing(ends.Grpc(OPTIONS).server))
+    proxies = stack.enter_context(contextlib.closing(proxy.Proxies()))
+    addresses = [proxies.open(link, lambda: server.address)]
+    client = ends.connect(lambda: addresses[-1], options=OPTIONS)
+    stack.callback(client.close)
+    ends.one(client, base.PeerUp)
+    link.cut_until = math.inf
+    addresses.append(server.address)
+    client.send(base.SYNCER, ends.contribution(), ends.payload(64 << 20))
+    assert 'no heartbeat' in ends.one(client, base.PeerDown).reason
+    ends.one(client, base.PeerUp)
+    link.cut_until = 0.0

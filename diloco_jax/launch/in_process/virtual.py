@@ -479,13 +479,16 @@ def _configured(
   by_data = {key: data_sets.of_island(*x) for key, x in distinct.items()}
   records = [by_data[x.data, x.given] for x, _ in islands]
   scenario = virtual_conditions.applied(scenario_of(planned), planned)
+  borrows = any(x.borrows for x in records)
   state_ratio = state_size / sum(planned.partition.sizes)
   return dataclasses.replace(
     scenario,
     network=dataclasses.replace(scenario.network, state_ratio=state_ratio),
     makes_start=assembly.makes_start(planned),
-    borrows=any(x.borrows for x in records),
-    own_data=tuple(k for k, x in enumerate(records) if not x.borrows),
+    borrows=borrows,
+    own_data=tuple(
+      k for k, x in enumerate(records) if borrows and not x.borrows
+    ),
     data=tuple(x.data for x in records),
     sources=tuple(x.sources for x in records),
     faults=faults,

@@ -353,6 +353,13 @@ def make_evaluator(
   )
 
 
+def _check_arguments(
+  params: PyTree, workdir: str | os.PathLike[str] | None
+) -> None:
+  locations.require_local(workdir or '', 'workdir')
+  _check_params(params)
+
+
 def _check_params(params: PyTree) -> None:
   platforms.warn_of_missing_extras()
   validation.check_params(params, 'connect, params')
@@ -424,8 +431,7 @@ def connect(
     UserError: An argument, the layout or the configuration does not fit.
     JoinError: Joining failed or took too long.
   """
-  locations.require_local(workdir or '', 'workdir')
-  _check_params(params)
+  _check_arguments(params, workdir)
   access = _access(address, token, invite, index)
   accept = functools.partial(_accept, config=config, code=code or {})
   lost: list[int] = []

@@ -154,6 +154,14 @@ def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
     _on_newcomer(turn, peer, hello)
 
 
+def _refuse_as_full(turn: Turn, peer: str) -> None:
+  fix = 'room for more is made at its start: sync.islands_max'
+  if turn.settings.elastic:  # Stored event logs hold the other text.
+    fix = 'restart its syncer with a larger `islands` or sync.islands_max'
+  detail = f'all {turn.settings.indices} places in this run are taken; {fix}'
+  _refuse_hello(turn, peer, 'full', detail)
+
+
 def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
   if hello.role == m.ISLAND and shutdown.is_stopped(turn):
     return  # The run is not finished. The island asks again when it resumes.
@@ -172,11 +180,7 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
     known = turn.live() if hello.role == m.ISLAND else ()
     if any(membership.must_reconnect(turn, x) for x in known):
       return  # Its index may be free by the newcomer's next hello.
-    fix = 'room for more is made at its start: sync.islands_max'
-    if turn.settings.elastic:  # Stored event logs hold the other text.
-      fix = 'restart its syncer with a larger `islands` or sync.islands_max'
-    detail = f'all {turn.settings.indices} places in this run are taken; {fix}'
-    _refuse_hello(turn, peer, 'full', detail)
+    _refuse_as_full(turn, peer)
     return
   incarnations = dict(turn.state.incarnations)
   incarnation = hello.given or rollback.next_incarnation(turn, index)

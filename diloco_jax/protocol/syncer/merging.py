@@ -107,6 +107,8 @@ def _weights(turn: Turn, rnd: s.Round) -> tuple[list[float], float]:
     norms = [x.norm for x in rnd.contributed]
     lengths = [c.c_steps / usual for c in given]
     weights, scale = boosted(weights, boosts, norms, lengths)
+    if turn.settings.own_merge:
+      scale = 1.0
   if turn.state.allows_for_data and all(x.trust < 1 for x in rnd.contributed):
     scale = 0.0  # A lower weight has no effect without a healthy contribution.
   power = turn.settings.staleness_power

@@ -153,7 +153,7 @@ class MergesAreWhatWasGiven(WorkChecker):
       w + (x - w) / excess for w, x in zip(plain, weights, strict=True)
     ]
     norms = [seen.members[k].norm for k in islands]
-    if not any(norms):
+    if self.settings.own_merge or not any(norms):
       return weights, 1.0
     return weights, statistics.fmean(norms, busy) / statistics.fmean(
       norms, weights

@@ -63,7 +63,7 @@ def _config(islands, **settings):
   return config
 
 
-def _collaborate(config, tasks, folder, monkeypatch):
+def _collaborate(config, tasks, folder, monkeypatch, syncers_task=None):
   is_up = threading.Event()
   monkeypatch.setattr(process, 'on_signals', lambda _: is_up.set())
   with futures.ThreadPoolExecutor() as pool:
@@ -71,6 +71,7 @@ def _collaborate(config, tasks, folder, monkeypatch):
       launch.serve,
       config_lib.resolve(config),
       folder / 'run',
+      syncers_task,
       params={'w': np.zeros(4, np.float32)},
       advertise=f'127.0.0.1:{hosts.free_port("127.0.0.1")}',
     )
@@ -93,7 +94,8 @@ def test_spare_invitations_take_no_rows(tmp_path, monkeypatch):
 
 def test_declared_sites_read_their_epochs_and_evaluate(tmp_path, monkeypatch):
   tasks = [DeclaredRows(0, 40), DeclaredRows(40, 64)]
-  _collaborate(_config(2, **{'data.epochs': 2.0}), tasks, tmp_path, monkeypatch)
+  config = _config(2, **{'data.epochs': 2.0})
+  _collaborate(config, tasks, tmp_path, monkeypatch, DeclaredRows(0, 0))
   assert tasks[0].trained + tasks[1].trained == dict.fromkeys(range(64), 2)
   sites = json.loads((tmp_path / 'run/summary.json').read_text())['sites']
   assert [x['rows'] for x in sites] == [40, 24]

@@ -78,4 +78,5 @@ def test_the_best_model_improves_after_the_easy_site_has_left(tmp_path):
   result, best = _run(tmp_path, 'threads', '0:1', '0:9', leave)
   assert best['global_step'] == 80
   assert not result.summary['divergence']
-  assert not result.summary['site_warnings']
+  (warning,) = result.summary['site_warnings']
+  assert 'island 0 has not evaluated the final model' in warning

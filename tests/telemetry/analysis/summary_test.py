@@ -58,6 +58,7 @@ class SummaryTest(parameterized.TestCase):
       'status': 'interrupted',
       # Merge lines until 12 s: f0 (400 + 400 + 400), f1 (300 + 300).
       'tokens_merged': (1200 * 300 + 600 * 700) / 1000,
+      'timely_share': (12 * 0.3 + 6 * 0.7) / 19,
       'tokens_lost': None,
       'tokens_pending': None,
       'tokens_overlap_discarded': None,
