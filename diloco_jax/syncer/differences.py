@@ -5,7 +5,6 @@ Blocks are independent, so the bits are those of encoding the whole tensors.
 
 from collections.abc import Mapping, Set
 
-import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
@@ -41,7 +40,8 @@ def encode(
     new, old, result = (
       x[name].reshape(-1)[begin : begin + PIECE] for x in (theta, told, out)
     )
-    encoded = how.encode(jnp.asarray(np.subtract(new, old, out=result)))
+    np.subtract(new, old, out=result)
+    encoded = how.encode(result)  # type: ignore[arg-type]  # This saves a copy.
     np.add(old, np.asarray(how.decode(encoded, old.shape)), out=result)
     for whole, part, each in zip(
       arrays[name], encoded, (per_byte, BLOCK), strict=True

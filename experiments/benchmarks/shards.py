@@ -284,6 +284,9 @@ def main() -> int:
   parser.add_argument('--out', type=pathlib.Path)
   parser.add_argument('--seconds', type=float, default=4.0, help='of a setting')
   parser.add_argument('--mebibytes', type=int, help=argparse.SUPPRESS)
+  parser.add_argument(
+    '--short', action='store_true', help='Only compare one shard with two.'
+  )
   parser.add_argument('--note', default='', help='kept in the row')
   parser.add_argument(
     '--smoke', action='store_true', help='one small setting, to see it run'
@@ -295,6 +298,8 @@ def main() -> int:
     serve(args.workdir, args.serve, args.mebibytes)
     return 0
   settings, counts, seconds = SETTINGS, SHARDS, args.seconds
+  if args.short:
+    settings, counts = ((8, 4, 48),), (1, 2)
   if args.smoke:
     settings, counts, seconds = ((2, 4, 1),), (2,), 0.5
   print('islands fragments  MiB shards   MB/s   MB per core second')

@@ -43,7 +43,7 @@ class Setting(NamedTuple):
 
 
 SETTINGS = {
-  'int4': (Setting(2, 6, 6), Setting(8, 6, 4), Setting(100, 6, 2)),
+  'int4': (Setting(2, 6, 6), Setting(8, 6, 4), Setting(100, 2, 1)),
   'f32': (Setting(2, 6, 6), Setting(8, 6, 4)),
 }
 SMOKE = Setting(islands=2, fragments=2, windows=1, width=16)
@@ -218,8 +218,8 @@ def cores(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
     os.sched_setaffinity(0, allowed[:count])  # Both processes inherit this.
     with contextlib.closing(Load(flags, str(scratch))) as load:
       load.started()
-      load.merge(24)  # This fills the history of broadcasts.
-      window = load.ask(24)
+      load.merge(3)
+      window = load.ask(12)
     yield {'cores': count} | {x: window[x] for x in ('wall_s', 'cpu_s')}
 
 

@@ -284,8 +284,10 @@ class LoopFollower(Follower):
         self._obey()
 
   def _copyable(self, params: bool) -> PyTree:
+    if params:
+      return None
     extra = self._arguments.copies.refreshed(self.extra, self.params)
-    return None if params else self._arguments.extra.inward(extra)
+    return self._arguments.extra.inward(extra)
 
   def _other(self, order: group.Message) -> None:
     what, number = order['do'], order['number']

@@ -11,11 +11,7 @@ from diloco_jax.launch.planner.estimate import Plan
 ISLAND_ON_DEVICES = 2.6e8
 ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
 SYNCER = {False: 9.6e7, True: 2.05e8}
-# With packed merges, from the rows of syncer.py with 2 and 8 islands: the rate
-# for each contribution, and that of the outer step and the broadcast.
-PACKED_CONTRIBUTION = 5e8
-PACKED_OUTER_STEP = 1e8
-PACKED_SERIAL_SHARE = 0.2  # From `syncer.py --part=cores`.
+SYNCER_PACKED = 2.5e8  # From `syncer.py --part=cores`, on one core.
 MERGE_FLOPS_PER_S = (
   8e10  # Of one core, from experiments/benchmarks/isotropic.py.
 )
@@ -35,17 +31,13 @@ class Load(NamedTuple):
 def _merging(plan: Plan, period_s: float) -> tuple[float, float]:
   """Returns a shard's load, and the part that more cores cannot shorten."""
   quantizes = plan.upload < 2 * plan.parameters
-  each_s = plan.islands / SYNCER[quantizes]
-  serial_share = SERIAL_SHARE
-  if plan.merges_packed:
-    each_s = plan.islands / PACKED_CONTRIBUTION + 1 / PACKED_OUTER_STEP
-    serial_share = PACKED_SERIAL_SHARE
+  rate = SYNCER_PACKED if plan.merges_packed else SYNCER[quantizes]
   passes_s = plan.parameters * (
-    each_s + plan.sparse_broadcast / SPARSE_BROADCAST
+    plan.islands / rate + plan.sparse_broadcast / SPARSE_BROADCAST
   )
   whole_s = passes_s + plan.merge_flops / MERGE_FLOPS_PER_S
   serial_s = (
-    serial_share * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
+    SERIAL_SHARE * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
   )
   return whole_s / period_s / plan.shards, serial_s / period_s / plan.shards
 

@@ -188,13 +188,16 @@ def verdict(case: s.Situation, rows: list[results.Row]) -> tuple[str, bool]:
     return f'{change:+.1%} against the large site alone', change <= 0.03
   start = mean(rows, 'start')
   is_pooled = case.criterion == s.NEAR_POOLED
-  shares = (start - loss) / (
-    start - mean(rows, 'pooled' if is_pooled else 'control')
+  gains = start - loss
+  others = start - mean(rows, 'pooled' if is_pooled else 'control')
+  # A share of an increase has no meaning. The site must then not become worse.
+  text = ', '.join(
+    f'{x / y:.0%}' if y > 0 else 'n/a'
+    for x, y in zip(gains, others, strict=True)
   )
-  text = ', '.join(f'{x:.0%}' for x in shares)
-  if is_pooled:
-    return f'{text} of the pooled reduction', all(shares >= (0.85, 0.85, 0.65))
-  return f'{text} of the reduction without the fault', all(shares >= 0.8)
+  wanted = np.maximum(0, others) * ((0.85, 0.85, 0.65) if is_pooled else 0.8)
+  what = 'pooled reduction' if is_pooled else 'reduction without the fault'
+  return f'{text} of the {what}', all(gains >= wanted)
 
 
 def main() -> int:
