@@ -39,7 +39,7 @@ class LargeModelTest(absltest.TestCase):
   def test_rejoin_restart_and_final_merges(self):  # One test traces one step.
     with self.subTest('rejoin'):
       released, adaptive = simulate('Rejoin')
-      self.assertIsNone(released.caught_up_s)
+      self.assertIsNotNone(released.caught_up_s)  # Revision 4 suffices.
       self.assertIsNotNone(adaptive.caught_up_s)
       self.assertEqual(adaptive.final, adaptive.pairs)
     with self.subTest('restart'):
