@@ -85,7 +85,8 @@ def test_a_large_config_gets_its_slices_and_sizes(tmp_path):
   found = job.make(tpu_vm.parse([*WORDS, *flags]))
   assert (found.slice.name, found.slice.hosts) == ('v5litepod-64', 16)
   # 6.8 G parameters take 25.5 GiB, and a checkpoint has outer momentum too.
-  assert found.machine_type == 'n2-highmem-16'
+  # The broadcasts and their history take two more models in memory.
+  assert found.machine_type == 'n2-highmem-32'
   assert found.disk_gb > 4 * 2 * 25.5
   assert found.extras == ('gcs', 'text')
   start = tpu_vm.Machines(found.options).island(0)
