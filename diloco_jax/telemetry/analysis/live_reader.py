@@ -39,7 +39,7 @@ STANDINGS = {
 TOLD = (
   *STANDINGS, 'run_started', 'started_without', 'refused', 'hello_refused',
   'pace_warning', 'quorum_warning', 'draining', 'reopened', 'preempted',
-  'finished', 'island_warning', 'data_plan', 'waiting_for_data',
+  'finished', 'island_warning', 'data_plan', 'waiting_for_data', 'data_changed',
   'guards_upgraded',
 )  # fmt: skip
 
