@@ -25,6 +25,15 @@ Floats = npt.NDArray[np.float32]
 PIECE_BLOCKS = 4096
 GROUPS = (8, 2, 1)  # One call adds this many contributions.
 _LANES = 16
+# Pieces run side by side, so XLA should not divide each among its own threads.
+_jit_serial = functools.partial(
+  jax.jit,
+  static_argnames='codec',
+  compiler_options={
+    'xla_cpu_multi_thread_eigen': False,
+    'xla_disable_hlo_passes': 'cpu-parallel-task-assigner',
+  },
+)
 
 
 class Segment(NamedTuple):
@@ -115,7 +124,7 @@ def _levels(codes: jax.Array, codec: str) -> list[jax.Array]:
   return [words << 32 - bits - k >> 32 - bits for k in range(0, 8, bits)]
 
 
-@functools.partial(jax.jit, static_argnames='codec')
+@_jit_serial
 def square_sums(codes: jax.Array, codec: str) -> jax.Array:
   """Returns the sum of the squared levels of each row.
 
@@ -128,7 +137,7 @@ def square_sums(codes: jax.Array, codec: str) -> jax.Array:
   return jnp.dot(jnp.asarray(total, jnp.float32), ones, precision='highest')
 
 
-@functools.partial(jax.jit, static_argnames='codec', donate_argnums=0)
+@functools.partial(_jit_serial, donate_argnums=0)
 def _added(
   total: jax.Array,
   is_first: jax.Array,

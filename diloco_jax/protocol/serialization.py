@@ -27,6 +27,7 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import Settings
 
 LENGTH_MAX = 1 << 20  # items in a tuple, characters in a string
+_SCALARS = frozenset({bool, int, float, str})
 _SURROGATE = re.compile('[\ud800-\udfff]')
 
 
@@ -48,6 +49,8 @@ def _added(cls: type) -> dict[str, object]:
 
 def to_plain(value: Any) -> Any:
   """Dataclasses become {'_': class name, ...}, tuples become lists."""
+  if type(value) in _SCALARS:
+    return value
   if dataclasses.is_dataclass(value) and not isinstance(value, type):
     return {name: to_plain(x) for name, x in _shallow(value).items()}
   if isinstance(value, (tuple, list)):
@@ -92,6 +95,8 @@ def to_text(value: Any) -> str:
 
 
 def _checked(hint: Any, value: Any, where: str) -> Any:
+  if type(hint) is type and hint in _SCALARS:
+    return _checked_scalar(hint, value, where)
   origin = typing.get_origin(hint)
   if origin in (typing.Union, types.UnionType):
     options = typing.get_args(hint)

@@ -50,7 +50,7 @@ def encode(
 
   places = [(x, k) for x in names for k in range(0, theta[x].size, PIECE)]
   if len(places) > len(names):
-    parallel_map(encode_piece, places)
+    parallel_map(encode_piece, places, batch=4)
   else:  # Threads would cost more than small tensors do.
     for place in places:
       encode_piece(place)

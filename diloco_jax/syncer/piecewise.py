@@ -28,6 +28,7 @@ T = TypeVar('T')
 
 _CHUNK = 1 << 16  # Decoded values at a time, which fit the CPU's cache.
 _DECODED_MAX = 8  # Contributions of other codecs that are decoded at once.
+_NORM_PIECES = 8  # Their norms take a few milliseconds.
 _FLOAT_MAX = float(np.finfo(np.float32).max)
 
 
@@ -59,15 +60,15 @@ class Contribution(NamedTuple):
 class Memory:
   """The buffers that the fragments of one syncer use in turn."""
 
-  def __init__(self, sizes: Sequence[int], islands: int) -> None:
+  def __init__(self, sizes: Sequence[int]) -> None:
     rows = max(1, *sizes)
     self.piece = math.ceil(rows / math.ceil(rows / packed.PIECE_BLOCKS))
-    self.codes = frames.Pool(keep=islands)
+    self.codes = frames.contribution_pool()
     self.sums = frames.Pool(keep=2)
     self.accumulators = threading.local()
 
 
-def mergers(partition: A.Partition, rule: str, islands: int) -> list['Merger']:
+def mergers(partition: A.Partition, rule: str) -> list['Merger']:
   """Returns a merger for each fragment."""
   stacked = partition.stacked if rule == outer.RDA else frozenset()
   shapes = [
@@ -75,7 +76,7 @@ def mergers(partition: A.Partition, rule: str, islands: int) -> list['Merger']:
     for p in range(len(partition.sizes))
   ]
   parts = [packed.segments(x, stacked) for x in shapes]
-  memory = Memory([x[-1].rows.stop if x else 0 for x in parts], islands)
+  memory = Memory([x[-1].rows.stop if x else 0 for x in parts])
   return [
     Merger(
       own, segments, _directions(segments, partition.is_embedding, rule), memory
@@ -163,6 +164,7 @@ class Merger:
     sums = parallel_map(
       lambda rows: np.asarray(packed.square_sums(codes[rows], codec)),
       self._pieces,
+      batch=_NORM_PIECES,
     )
     with np.errstate(invalid='ignore'):
       squares = np.concatenate(sums) * np.square(scales, dtype=np.float64)
@@ -222,7 +224,10 @@ class Merger:
     total = memory.view(np.float32).reshape(-1, BLOCK)
 
     def add_piece(rows: slice) -> None:
-      own = factors[:, self._segment_of[rows]]
+      segments = self._segment_of[rows]
+      own = factors[
+        :, segments[:1] if segments[0] == segments[-1] else segments
+      ]
       total[rows] = self._sum_of_rows(given, rows, own)
 
     if given[0].encoded.codec in compress.BLOCKWISE and self._segments:
@@ -241,7 +246,8 @@ class Merger:
     factors: Doubles,
   ) -> Floats:
     codes, scales = zip(*(x.encoded.arrays for x in given), strict=True)
-    products = (factors * [x[rows] for x in scales]).astype(np.float32)
+    products = np.array([x[rows] for x in scales])
+    products *= factors
     codec = compress.codec_name(given[0].encoded.codec)
     own = vars(self._memory.accumulators)
     own[codec] = packed.weighted_sum(

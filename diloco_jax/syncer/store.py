@@ -173,7 +173,7 @@ class Store:
     """One for each fragment, or none if whole contributions are merged at once."""
     if self._revision < CATCH_UP or not self._pads or not self._is_on_host:
       return []
-    return piecewise.mergers(self.partition, self._rule, self.islands)
+    return piecewise.mergers(self.partition, self._rule)
 
   def _make_merge(
     self, rule: str | A.MergeFn, specs: Mapping[str, jax.ShapeDtypeStruct]

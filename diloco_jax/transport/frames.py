@@ -176,7 +176,7 @@ class Pool:
   used again do not.
   """
 
-  def __init__(self, keep: int = 8):
+  def __init__(self, keep: int | None = 8):
     _keep_freed_memory()
     # Any thread may append, without the lock, when it drops the last view.
     self._unused: deque[np.ndarray] = deque(maxlen=keep)
@@ -187,7 +187,8 @@ class Pool:
     with self._lock:
       memory = self._free(nbytes + ALIGNMENT)
       if memory is None:
-        memory = np.empty(nbytes + ALIGNMENT, np.uint8)
+        # The spare pages cost nothing until a slightly larger buffer uses them.
+        memory = np.empty(nbytes + nbytes // 8 + ALIGNMENT, np.uint8)
       begin = -memory.ctypes.data % ALIGNMENT
       taken = np.frombuffer(memoryview(memory), np.uint8, nbytes, begin)
       # All that derives from `taken` keeps it alive: slices, `np.frombuffer`,
@@ -207,6 +208,18 @@ class Pool:
     return None
 
 
+_POOLS = weakref.WeakValueDictionary[type, Pool]()
+
+
+def contribution_pool() -> Pool:
+  """Returns the pool of all contributions in this process, while it has a user.
+
+  It keeps as many buffers as were once in use at the same time. The syncer copies
+  each contribution as it arrives, into the buffer that the previous one has left.
+  """
+  return _POOLS.setdefault(m.Contribution, Pool(keep=None))
+
+
 class _Partial:
   """A bulk message that is arriving."""
 
@@ -223,8 +236,9 @@ class _Partial:
       stop = start + length
       self._spans.append((start, stop))
     # A pool would keep the memory of a donation long after its only use.
-    own = Pool(keep=0) if isinstance(message, m.Donation) else pool
-    self._memory = own.take(stop)
+    if isinstance(message, m.Donation):
+      pool = Pool(keep=0)
+    self._memory = _POOLS.get(type(message), pool).take(stop)
     self._unfilled = self._spans[::-1]
 
   def fill(self, body: memoryview) -> None:

@@ -43,7 +43,12 @@ class Setting(NamedTuple):
 
 
 SETTINGS = {
-  'int4': (Setting(2, 6, 6), Setting(8, 6, 4), Setting(100, 2, 1)),
+  'int4': (
+    Setting(2, 6, 6),
+    Setting(8, 6, 4),
+    Setting(100, 2, 2),
+    Setting(100, 2, 1, width=1024),
+  ),
   'f32': (Setting(2, 6, 6), Setting(8, 6, 4)),
 }
 SMOKE = Setting(islands=2, fragments=2, windows=1, width=16)
@@ -160,15 +165,17 @@ def table(groups: Sequence[Sequence[Row]]) -> str:
   """Returns a table with a line for each result of `measure`."""
   lines = [
     (
-      'Codec', 'Islands', 'M parameters per core-second', 'CPU ms per merge',
+      'Codec', 'Islands', 'M parameters per fragment',
+      'M parameters per core-second', 'CPU ms per merge',
       'Relative to the baseline', 'Share of the transport', 'Peak memory, GB',
       "The baseline's",
     ),
-    ('---',) * 8,
+    ('---',) * 9,
   ]  # fmt: skip
   for row, bare, *old in groups:
     lines.append((
-      row.codec, str(row.islands), f'{row.rate:.0f}', f'{row.merge_ms:.0f}',
+      row.codec, str(row.islands), f'{row.parameters / row.fragments / 1e6:.0f}',
+      f'{row.rate:.0f}', f'{row.merge_ms:.0f}',
       f'{row.merge_ms / old[0].merge_ms:.2f}' if old else '',
       f'{bare.merge_ms / row.merge_ms:.0%}', f'{row.peak_bytes / 1e9:.2f}',
       f'{old[0].peak_bytes / 1e9:.2f}' if old else '',
@@ -210,17 +217,22 @@ def start(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
 
 
 def cores(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
-  """Measures the wall time of merges on one core and on two."""
+  """Measures the rates and the serial share that `plan` uses."""
   del args
   allowed = sorted(os.sched_getaffinity(0))
-  flags = Setting(16, 3, 0, width=1024).flags()
-  for count in (1, 2):
+  for islands, count in ((2, 2), (24, 2), (24, 1)):
+    flags = Setting(islands, 3, 0, width=1536).flags()
     os.sched_setaffinity(0, allowed[:count])  # Both processes inherit this.
     with contextlib.closing(Load(flags, str(scratch))) as load:
-      load.started()
+      parameters, _ = load.started()
       load.merge(3)
-      window = load.ask(12)
-    yield {'cores': count} | {x: window[x] for x in ('wall_s', 'cpu_s')}
+      window = load.ask(9)
+    del window['digests']
+    yield {
+      'islands': islands,
+      'cores': count,
+      'merged': 3 * parameters,
+    } | window
 
 
 def large(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:

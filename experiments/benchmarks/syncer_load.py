@@ -44,6 +44,7 @@ from diloco_jax.run_config import RunConfig
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.transport import base as transport
+from diloco_jax.transport import frames
 from diloco_jax.transport import grpc
 
 TOKEN = 'of a benchmark on loopback'
@@ -109,9 +110,9 @@ def make_task(run: RunConfig, args: argparse.Namespace):
   )
 
 
-def random_payload(specs, codec: str) -> transport.Payload:
+def random_payload(specs, codec: str, seed: int = 0) -> transport.Payload:
   """Returns random codes with small scales, without encoding a large fragment."""
-  rng = np.random.default_rng(0)
+  rng = np.random.default_rng(seed)
   arrays = [
     rng.integers(0, 256, shape, dtype)
     if dtype == np.uint8
@@ -123,6 +124,12 @@ def random_payload(specs, codec: str) -> transport.Payload:
 
 def payload_of(island: int, args: argparse.Namespace) -> transport.Payload:
   """Returns the pseudo-gradient that an island sends for every fragment."""
+  if A.quantizes(args.codec):
+    specs = {
+      name: jax.ShapeDtypeStruct(shape, np.float32)
+      for name, shape in layer_shapes(args.width).items()
+    }
+    return random_payload(specs, args.codec, island)
   rng = np.random.default_rng(island)
   delta = {
     name: 1e-3 * rng.standard_normal(shape, np.float32)
@@ -141,11 +148,14 @@ def serve_syncer(args: argparse.Namespace) -> None:
 def serve_transport(args: argparse.Namespace) -> None:
   """Receives and sends a syncer's payloads, and computes nothing."""
   from diloco_jax.runtime import allocator
+  from diloco_jax.runtime import threads
 
   run = config_json.load(args.workdir)
   sizes = map(math.prod, layer_shapes(args.width).values())
   allocator.configure(args.fragments * sum(sizes))
   allocator.serve_islands()
+  threads.serve_peers(args.islands)
+  _pool = frames.contribution_pool()
   payload = payload_of(0, args)
   endpoint = meeting.listen(run, args.workdir)
   written = args.workdir / 'address'
@@ -394,6 +404,7 @@ def predicted(run: RunConfig) -> dict[str, float]:
 
 
 def load(args: argparse.Namespace) -> None:
+  sys.setswitchinterval(0.05)  # The stand-ins have hundreds of threads too.
   run = make_run(args)
   planned = assembly.layout(
     run, assembly.param_shapes(make_task(run, args), run.seed)

@@ -120,6 +120,9 @@ def run_syncer(
   from diloco_jax.launch.roles.syncer import Syncer
   from diloco_jax.launch.rundir import checkpoints
   from diloco_jax.launch.sites.gate import Gate
+  from diloco_jax.runtime import threads
+
+  threads.serve_peers(run.island_count)
 
   def on_line(line: Row) -> None:
     if 'island' in line:
