@@ -11,7 +11,10 @@ from diloco_jax.launch.planner.estimate import Plan
 ISLAND_ON_DEVICES = 2.6e8
 ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
 SYNCER = {False: 9.6e7, True: 2.05e8}
-SYNCER_PACKED = 2.5e8  # From `syncer.py --part=cores`, on one core.
+# These three are from `syncer.py --part=cores`.
+SYNCER_PACKED = 7.3e8
+OUTER_STEP = 1.1e8  # With its digests and broadcast, once for all islands.
+PACKED_SERIAL_SHARE = 0.25
 MERGE_FLOPS_PER_S = (
   8e10  # Of one core, from experiments/benchmarks/isotropic.py.
 )
@@ -31,14 +34,15 @@ class Load(NamedTuple):
 def _merging(plan: Plan, period_s: float) -> tuple[float, float]:
   """Returns a shard's load, and the part that more cores cannot shorten."""
   quantizes = plan.upload < 2 * plan.parameters
-  rate = SYNCER_PACKED if plan.merges_packed else SYNCER[quantizes]
+  each_s, share = plan.islands / SYNCER[quantizes], SERIAL_SHARE
+  if plan.merges_packed:
+    each_s = plan.islands / SYNCER_PACKED + 1 / OUTER_STEP
+    share = PACKED_SERIAL_SHARE
   passes_s = plan.parameters * (
-    plan.islands / rate + plan.sparse_broadcast / SPARSE_BROADCAST
+    each_s + plan.sparse_broadcast / SPARSE_BROADCAST
   )
   whole_s = passes_s + plan.merge_flops / MERGE_FLOPS_PER_S
-  serial_s = (
-    SERIAL_SHARE * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
-  )
+  serial_s = share * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
   return whole_s / period_s / plan.shards, serial_s / period_s / plan.shards
 
 
