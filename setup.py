@@ -43,7 +43,7 @@ setuptools.setup(
     'optax>=0.2.7',
     # storage/arrays.py reads Orbax's private metadata file.
     'orbax-checkpoint>=0.11.30,<0.13',
-    'psutil>=6',
+    'psutil>=5.9.5',  # Colab has imported this version before the first cell.
     'pyarrow>=17',
     'pyyaml>=6',
     'rich>=13',

@@ -6,6 +6,7 @@ import re
 
 SYNCER = 'syncer'
 EVALUATOR = 'evaluator'
+PROGRAM = 'program'  # The owner of the checkpoints of `one_program`.
 SITES = 'eval_sites'  # The metrics of sites on their own held-out data.
 BEST = 'best'  # In place of a step, it selects `RunDir.best`.
 _CHECKPOINT = r'(shards/[0-9]+/)?checkpoints/[^/]+/[0-9]+'
@@ -175,7 +176,21 @@ class RunDir:
       self.participants, self.advertised,
     )  # fmt: skip
 
+  @property
+  def script_metadata(self) -> pathlib.Path:
+    """The config of `experiments/one_program.py` in version 0.4.0."""
+    return self.root / 'metadata' / '_ROOT_METADATA'
+
   # These list the files that exist.
+
+  def script_checkpoints(self) -> list[pathlib.Path]:
+    """Returns the checkpoints of that script, newest first."""
+    is_script = self.script_metadata.exists() and not self.config.exists()
+    return _newest_first(self.root) if is_script else []
+
+  def newest_checkpoints(self, who: str) -> list[pathlib.Path]:
+    """Returns the checkpoints of a participant, newest first."""
+    return _newest_first(self.checkpoints_of(who))
 
   def milestone_steps(self) -> list[int]:
     names = (x.name for x in self.milestones.glob('*'))
@@ -200,3 +215,8 @@ class RunDir:
       if (match := re.fullmatch(r'island_(\d+)', path.stem))
     }
     return dict(sorted(found.items()))
+
+
+def _newest_first(folder: pathlib.Path) -> list[pathlib.Path]:
+  numbered = (x for x in folder.glob('*') if x.name.isdecimal())
+  return sorted(numbered, key=lambda x: -int(x.name))

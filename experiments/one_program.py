@@ -1,34 +1,35 @@
-r"""Trains a config's task with `algorithm.diloco`, as one sharded JAX program.
+r"""Calls `diloco-jax train --config.launch.runtime=one_program`.
 
   python experiments/one_program.py --config=experiments/configs/diloco.py \
     --workdir=runs/one_program
 
-The same command resumes the run. See docs/transformation.md.
+Its functions expose the same program to studies that pass their own masks. They
+also continue the Orbax folders of version 0.4.0. See docs/one_program.md.
 """
 
 from collections.abc import Callable, Sequence
-import math
+import contextlib
+import dataclasses
+import json
 import os
-import re
 import sys
 
 from absl import app
 from absl import flags
+from etils import epath
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 from ml_collections import config_flags
 import numpy as np
 import optax
 import orbax.checkpoint as ocp
 
-from diloco_jax import algorithm
 from diloco_jax import config as config_lib
+from diloco_jax.bucket import reading
+from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import inner_optimizer
@@ -36,46 +37,29 @@ from diloco_jax.island import sharding
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import settling
+from diloco_jax.launch.assembly import unused_settings
+from diloco_jax.launch.commands import train_program
 from diloco_jax.launch.corpus import held_out
-from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.one_program import hosts as hosts_lib
+from diloco_jax.launch.one_program import method
+from diloco_jax.launch.one_program.batches import Batches
+from diloco_jax.launch.one_program.program import Carry
+from diloco_jax.launch.one_program.program import Program
+from diloco_jax.launch.roles.multihost import Seat
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
-
-# Any other setting must have its default.
-_HONORED = re.compile(
-  r'seed|islands|steps|task.*|init_from|model\..*|outer\..*|data\.(?!workers|stall_s).*'
-  r'|inner\.(?!accumulate|rewarm).*|mesh\.(data|fsdp|tensor|expert)|checkpoint\.(keep|base_model)'
-  r'|sync\.(period|fragments|overlap|merge|adopt|alpha|upload|topk.*)'
-  r'|metrics\.(final_eval_tokens|reference)'
-)
-# These turn off what this script lacks anyway.
-_OFF = {
-  'checkpoint.every_s': 0,
-  'metrics.tensorboard': False,
-  'metrics.eval_every_s': 0,
-}
 
 
 def check(run: config_lib.RunConfig, task: Task) -> None:
-  """Raises UserError for each setting that needs real islands."""
-  plain = config_lib.default_config()
-  plain.preset = 'diloco' if run.preset == 'async_diloco' else run.preset
-  defaults = schema.as_given(config_lib.resolve(plain))
-  problems = [
-    Problem(path, repr(x), repr(defaults[path]), 'or use `diloco-jax train`')
-    for path, x in schema.as_given(run).items()
-    if not _HONORED.fullmatch(path)
-    and x not in (None, defaults[path], _OFF.get(path))
-  ]
+  """Raises UserError for what the functions of this file cannot train."""
+  method.check(run)
   state = jax.eval_shape(task.init, jax.random.key(0))[1]
   if jax.tree.leaves(state) or getattr(task, 'is_frozen', None):
-    problems.append(
-      Problem(
-        'task', 'model state or frozen parameters', '', 'use `diloco-jax train`'
-      )
-    )
-  if problems:
-    raise UserError(problems)
+    got = 'model state or frozen parameters'
+    raise UserError([Problem('task', got, '', 'use `diloco-jax train`')])
+  launch = dataclasses.replace(run.launch, runtime=schema.ONE_PROGRAM)
+  unused_settings.warn(dataclasses.replace(run, launch=launch), task)
 
 
 def make_inner(
@@ -87,32 +71,22 @@ def make_inner(
     [*map(inner_optimizer.schedule(run.inner), range(run.steps))]
   )
   schedule = optax.scale_by_schedule(lambda k: jnp.take(rates, k, mode='clip'))
-  return optax.chain(inner_optimizer.inner_optimizer(run.inner), schedule)
+  return optax.chain(
+    inner_optimizer.inner_optimizer(run.inner, run.sync.tensors), schedule
+  )
 
 
 def make_tx(
   run: config_lib.RunConfig, task: Task
 ) -> optax.GradientTransformationExtraArgs:
   run = assembly.layout(run, assembly.param_shapes(task, run.seed)).run
-  names = 'period', 'fragments', 'overlap', 'adopt', 'alpha'
-  try:
-    return algorithm.diloco(
-      make_inner(run, task),
-      methods.outer_optimizer(run),
-      merge=methods.merge_rule(run),
-      upload=methods.upload(run),
-      **{x: getattr(run.sync, x) for x in names},
-    )
-  except ValueError as e:
-    raise UserError([Problem('sync', str(e), '', '')]) from e
+  made = method.make(run, make_inner(run, task), measures=False)
+  return optax.GradientTransformationExtraArgs(made.init, made.update)
 
 
 def make_mesh(run: config_lib.RunConfig, devices: Sequence[jax.Device]) -> Mesh:
   """Spreads the islands over the devices that `config.mesh` leaves."""
-  fixed = math.prod(x for x in run.mesh.sizes if x > 0)
-  ways = math.gcd(run.island_count, max(1, len(devices) // fixed))
-  sizes = sharding.axis_sizes(run.mesh, len(devices) // ways)
-  return Mesh(np.reshape(devices, (ways, *sizes)), ('island', *sharding.AXES))
+  return sharding.make_program_mesh(run.mesh, run.island_count, devices)
 
 
 def make_programs(
@@ -121,90 +95,28 @@ def make_programs(
   tx: optax.GradientTransformationExtraArgs,
   mesh: Mesh,
 ) -> tuple[jax.stages.Wrapped, jax.stages.Wrapped]:
-  """Returns the initialization and the step, to be called with the mesh set."""
-  shapes, count = assembly.param_shapes(task, run.seed), run.island_count
-  no_state = jax.eval_shape(task.init, jax.random.key(0))[1]
-  rules = getattr(task, 'sharding_rules', dict)()
-  single = sharding.fit(shapes, mesh, rules, run.island_batch, 1)
+  """Returns the initialization and the step of `(params, state)`."""
+  return _jitted(Program(run, task, mesh, tx=tx))
 
-  def on_islands(tree: PyTree) -> PyTree:
-    return jax.tree.map(lambda x: x.update(spec=P('island', *x.spec)), tree)
 
-  stacked, layout = on_islands(single), assembly.layout(run, shapes).partition
-  parts = [layout.take(single, p) for p in range(len(layout.sizes))]
-
-  def placed_fragment(state: PyTree, part: PyTree) -> PyTree:
-    where = on_islands({k: part[k] for k in state.shift})
-    return state._replace(
-      shift=jax.lax.with_sharding_constraint(state.shift, where)
-    )
-
-  def placed(params: PyTree, state: algorithm.DilocoState) -> PyTree:
-    inner = sharding.like_params(state.inner, params, stacked, mesh)
-    inner = jax.tree.map(
-      lambda x: x.update(spec=P('island', *x.spec[1:])), inner
-    )
-    params, theta, inner = jax.lax.with_sharding_constraint(
-      (params, state.global_params, state.inner), (stacked, single, inner)
-    )
-    fragments = tuple(map(placed_fragment, state.fragments, parts))
-    return params, state._replace(
-      global_params=theta, inner=inner, fragments=fragments
-    )
-
-  def init(params: PyTree) -> PyTree:
-    params = jax.tree.map(
-      lambda x: jnp.broadcast_to(x, (count, *x.shape)).astype(jnp.float32),
-      params,
-    )
-    params = jax.lax.with_sharding_constraint(params, stacked)
-    return placed(params, tx.init(params))
-
-  def loss(params: PyTree, batch: PyTree, key: jax.Array) -> jax.Array:
-    params = jax.tree.map(
-      lambda x, y: x.astype(jnp.bfloat16 if run.inner.bf16 else y.dtype),
-      params,
-      shapes,
-    )
-    return task.loss(params, no_state, batch, key, True)[0]
+def _jitted(program: Program) -> tuple[jax.stages.Wrapped, jax.stages.Wrapped]:
+  no_state, run = program.shapes.model_state, program.run
+  equal = np.ones((run.island_count, run.inner.accumulate), np.float32)
 
   def step(
-    carry: PyTree, batches: PyTree, key: jax.Array, **extra: PyTree
+    carry: PyTree,
+    batches: PyTree,
+    key: jax.Array,
+    counts: PyTree = equal,
+    **extra: PyTree,
   ) -> PyTree:
-    params, state = carry
-    keys = jax.random.split(jax.random.fold_in(key, state.step), count)
-    losses, grads = jax.vmap(jax.value_and_grad(loss), spmd_axis_name='island')(
-      params, batches, keys
+    after, losses, _ = program.advance(
+      Carry(*carry, no_state), None, batches, counts, key, **extra
     )
-    updates, state = tx.update(grads, state, params, value=losses, **extra)
-    return placed(optax.apply_updates(params, updates), state), losses.mean()
+    return (after.params, after.state), losses.mean()
 
-  return jax.jit(init), jax.jit(step, donate_argnums=0)
-
-
-def _restored(
-  run: config_lib.RunConfig, saved: ocp.CheckpointManager, carry: PyTree
-) -> PyTree:
-  before = serialization.from_json(saved.metadata().custom_metadata['config'])
-  changed = [*schema.differing_keys(run, before)]
-  changed += [
-    x
-    for x in ('islands', 'island_batch')
-    if getattr(run, x) != getattr(before, x)
-  ]
-  if changed:
-    raise UserError(
-      [
-        Problem(
-          '--workdir',
-          f'a run with other {", ".join(changed)}',
-          '',
-          'name a new one',
-        )
-      ]
-    )
-  return saved.restore(
-    saved.latest_step(), args=ocp.args.StandardRestore(carry)
+  return jax.jit(lambda params: program.start(params, no_state)[:2]), jax.jit(
+    step, donate_argnums=0
   )
 
 
@@ -227,83 +139,131 @@ def evaluate(
   return float(np.average(losses, weights=tokens))
 
 
+def _as_saved(
+  run: config_lib.RunConfig, saved: ocp.CheckpointManager
+) -> config_lib.RunConfig:
+  """Returns the config for Orbax checkpoints, whose copies never follow merges."""
+  if saved.latest_step():
+    text = saved.metadata().custom_metadata['config']
+    before = serialization.from_stored(json.loads(text))
+    run = resume.continued(run, before)
+    changed = [*schema.differing_keys(run, before)]
+    changed += [
+      x
+      for x in ('islands', 'island_batch')
+      if getattr(run, x) != getattr(before, x)
+    ]
+    if changed:
+      got = f'a run with other {", ".join(changed)}'
+      raise UserError([Problem('--workdir', got, '', 'name a new one')])
+    if run.data.path != before.data.path:
+      print(f'warning: the data has changed from {before.data.path!r}')
+  return dataclasses.replace(
+    run, inner=dataclasses.replace(run.inner, relative_state=False)
+  )
+
+
+def _print_loss(step: int, losses: PyTree) -> None:
+  if step % 100 == 0:
+    print(f'step {step}: training loss {np.mean(losses):.4f}', flush=True)
+
+
 def train(
   run: config_lib.RunConfig,
   saved: ocp.CheckpointManager | None = None,
   masks: Callable[[int], dict[str, np.ndarray]] = lambda _: {},
 ) -> tuple[PyTree, float]:
-  """Returns the final global model and its held-out loss."""
-  task, count = assembly.make_task(run), run.island_count
+  """Returns the final global model and its held-out loss, without a run directory."""
+  run = run if saved is None else _as_saved(run, saved)
+  task, mesh = assembly.make_task(run), make_mesh(run, jax.devices())
   check(run, task)
-  mesh = make_mesh(run, jax.devices())
-  init, step = make_programs(run, task, make_tx(run, task), mesh)
-  initial, key = assembly.initial_params(run, task), jax.random.key(run.seed)
-  rows = NamedSharding(mesh, P('island', *sharding.batch_sharding(mesh).spec))
-  with jax.set_mesh(mesh):
-    carry = init(initial)
+  program = Program(run, task, mesh, tx=make_tx(run, task))
+  program.expect(assembly.first_batch(task))
+  init, step = _jitted(program)
+  carry, key = (
+    init(assembly.initial_params(run, task)),
+    jax.random.key(run.seed),
+  )
   if saved is not None and saved.latest_step():
-    carry = _restored(run, saved, carry)
-  first = int(carry[1].step)
-  data = [
-    iter(task.batches('train', Lease(m, count, first * run.island_batch, -1)))
-    for m in range(count)
-  ]
-  for k in range(first + 1, run.steps + 1):
-    batches = [next(x) for x in data]
-    tokens = np.float32([validation.batch_tokens(task, x) for x in batches])
-    placed = jax.tree.map(
-      lambda *x: jax.make_array_from_callback(
-        (count, *x[0].shape), rows, np.stack(x).__getitem__
-      ),
-      *batches,
+    carry = saved.restore(
+      saved.latest_step(), args=ocp.args.StandardRestore(carry)
     )
-    with jax.set_mesh(mesh):
+  first = int(carry[1].step)
+  with (
+    contextlib.closing(hosts_lib.join(Seat(0, 1, ''))) as hosts,
+    contextlib.closing(Batches(program, first)) as data,
+  ):
+    for k in range(first + 1, run.steps + 1):
+      batches, tokens = data.take()
+      counts = data.total(hosts.gather(tokens))
       carry, loss = step(
-        carry, placed, key, tokens=tokens, drain=k == run.steps, **masks(k)
+        carry,
+        batches,
+        key,
+        counts,
+        tokens=counts.sum(1),
+        drain=k == run.steps,
+        **masks(k),
       )
-    if jax.default_backend() == 'cpu':  # Its collectives must not overlap.
-      loss.block_until_ready()
-    if k % 100 == 0:
-      print(f'step {k}: training loss {float(loss):.4f}', flush=True)
-    if saved is not None:
-      saved.save(k, args=ocp.args.StandardSave(carry), force=k == run.steps)
+      if jax.default_backend() == 'cpu':  # Its collectives must not overlap.
+        loss.block_until_ready()
+      _print_loss(k, loss)
+      if saved is not None:
+        saved.save(k, args=ocp.args.StandardSave(carry), force=k == run.steps)
   if skipped := int(carry[1].skipped.sum()):
     print(f'warning: {skipped} inner steps were not finite, and were skipped')
+  theta = program.model(Carry(*carry, None))
   with jax.set_mesh(mesh):
-    theta = carry[1].global_params
     return theta, evaluate(run, task, theta, sharding.batch_parts(mesh))
 
 
+def _train_by_flags(args: flags.FlagValues) -> int:
+  args.config.launch.runtime = schema.ONE_PROGRAM
+  given = config_flags.get_override_values(args['config'])
+  folder = (
+    args.workdir if '://' in args.workdir else os.path.abspath(args.workdir)
+  )
+  path = epath.Path(folder)
+  if (path / RunDir().script_metadata).exists() and ocp.utils.checkpoint_steps(
+    path
+  ):
+    run = settling.settled(config_lib.resolve(args.config, flags=given), None)
+    options = ocp.CheckpointManagerOptions(
+      save_interval_steps=args.save_every, max_to_keep=run.checkpoint.keep
+    )
+    with ocp.CheckpointManager(folder, options=options) as saved:
+      print(f'held-out loss {train(run, saved)[1]:.6f}')
+    return 0
+  saves = args['save_every'].present or args.config.checkpoint.every_s != 0
+  code = train_program.train(
+    lambda local: config_lib.resolve(args.config, flags=given, workdir=local),
+    folder,
+    Seat(0, args.config.mesh.processes, ''),
+    save_every=args.save_every if saves else sys.maxsize,
+    on_step=_print_loss,
+  )
+  if code == 0 and jax.process_index() == 0:
+    summary = RunDir(reading.local(folder, reading.RECORDS)).summary
+    loss = json.loads(summary.read_bytes())['eval_loss']
+    print(f'held-out loss {np.float64(loss):.6f}')
+  return code
+
+
 def main(argv: Sequence[str]) -> int:
-  args = flags.FLAGS
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments: {argv[1:]}', 2)
-  if args.distributed:
+  if flags.FLAGS.distributed:
     jax.distributed.initialize()
   try:
-    given = config_flags.get_override_values(args['config'])
-    run = settling.settled(config_lib.resolve(args.config, flags=given), None)
-    check(run, assembly.make_task(run))
-    folder = (
-      args.workdir if '://' in args.workdir else os.path.abspath(args.workdir)
-    )
-    every = args.save_every if run.checkpoint.every_s else run.steps
-    options = ocp.CheckpointManagerOptions(
-      save_interval_steps=every, max_to_keep=run.checkpoint.keep
-    )
-    with ocp.CheckpointManager(
-      folder, options=options, metadata={'config': serialization.to_json(run)}
-    ) as saved:
-      print(f'held-out loss {train(run, saved)[1]:.6f}')
+    return _train_by_flags(flags.FLAGS)
   except UserError as error:
     print(error, file=sys.stderr)
     return 2
-  return 0
 
 
 def define_flags() -> None:
   config_flags.DEFINE_config_file('config', help_string='The config file.')
-  flags.DEFINE_string('workdir', None, 'The folder or URL for checkpoints.')
+  flags.DEFINE_string('workdir', None, 'The run directory or its URL.')
   flags.DEFINE_integer('save_every', 500, 'Steps between checkpoints.', 1)
   flags.DEFINE_bool(
     'distributed', False, 'Join the other hosts of a TPU slice or Slurm job.'

@@ -220,11 +220,13 @@ def test_a_real_installation_from_a_wheel_and_from_git(tmp_path):
   call(
     sys.executable, '-m', 'pip', 'wheel', '--no-deps', '-w', runtime.folder, '.'
   )
-  call(*pip, 'install', 'jax==0.7.2')  # Colab comes with an old one.
+  colab = dependencies_test.COLAB | {'jax': '0.7.2'}
+  call(*pip, 'install', *(f'{name}=={x}' for name, x in colab.items()))
 
-  code, output = runtime.run(before='import jax')
+  # Only JAX, which Colab's kernel does not import by itself, needs a restart.
+  code, output = runtime.run(before=f'import {", ".join(colab)}')
   assert code == 1
-  assert 'old versions of jax, jaxlib' in output
+  assert 'old versions of jax, jaxlib are' in output
   train = (
     'import diloco_jax\n'
     'from diloco_jax.config import resolve\n'

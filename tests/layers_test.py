@@ -57,6 +57,7 @@ LAUNCH_LEVELS = {
   'sites': 4,
   'roles': 5,
   'cloud': 5,
+  'one_program': 5.5,
   'in_process': 6,
   'benchmark': 6,
   'sweeps': 7,

@@ -268,6 +268,19 @@ def decode(encoded: Encoded) -> dict[str, Any]:
   return tree
 
 
+def rounded(
+  tree: Mapping[str, jax.Array], codec: str | Codec
+) -> dict[str, jax.Array]:
+  """Returns a fragment as its receiver would decode it, within one program.
+
+  Without the barrier, the GPU and TPU compilers remove a cast to a narrower float
+  and back.
+  """
+  if codec == 'f32':
+    return dict(tree)
+  return decode(jax.lax.optimization_barrier(encode(tree, codec)))
+
+
 def decode_received(
   encoded: Encoded,
   decoder: Callable[[Encoded], dict[str, jax.Array]] = decode,

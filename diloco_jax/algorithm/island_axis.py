@@ -4,6 +4,7 @@ The merges here reduce over that axis, which becomes an all-reduce if it is
 sharded. The syncer sums island by island instead, so that it can be replayed.
 """
 
+from collections.abc import Iterator
 import functools
 
 import jax
@@ -70,8 +71,47 @@ def vector(name: str, value: ArrayLike | None, count: int) -> jax.Array:
   return found
 
 
+def _is_narrow(x: ArrayLike) -> bool:
+  dtype = jnp.result_type(x)
+  return jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
+
+
 def widened(tree: PyTree) -> PyTree:
-  return jax.tree.map(lambda x: jnp.asarray(x, jnp.float32), tree)
+  """Returns float32 values that keep the rounding of a narrower type."""
+
+  def widen(x: jax.Array) -> jax.Array:
+    # An accelerator's compiler would remove a narrowing cast and its inverse.
+    kept = jax.lax.optimization_barrier(x) if _is_narrow(x) else x
+    return jnp.asarray(kept, jnp.float32)
+
+  return jax.tree.map(widen, tree)
+
+
+def start_warnings(params: PyTree) -> Iterator[str]:
+  """Yields what would spoil training. It cannot check the values of tracers."""
+  tensors = named(params)
+  if narrow := [name for name, x in tensors.items() if _is_narrow(x)]:
+    yield (
+      f'the parameter {narrow[0]!r} is {tensors[narrow[0]].dtype}, so small inner'
+      ' steps are rounded away. Keep the parameters in float32, and cast them'
+      ' inside the loss'
+    )
+  for name, x in tensors.items():
+    if isinstance(x, jax.core.Tracer):
+      continue
+    with jax.ensure_compile_time_eval():
+      is_finite = bool(jnp.isfinite(x).all())
+      is_equal = bool((x.max(0) == x.min(0)).all())
+    if not is_finite:
+      yield f'the parameter {name!r} is not finite, so it will become NaN'
+      return
+    if not is_equal:
+      yield (
+        f'the islands start with different values of {name!r}, and the outer'
+        ' optimizer will take their distance for progress. Initialize the model'
+        ' once, and stack copies of it'
+      )
+      return
 
 
 def _along(values: jax.Array, x: jax.Array) -> jax.Array:
@@ -96,6 +136,17 @@ def are_finite(tree: PyTree) -> jax.Array:
   return jnp.isfinite(jax.vmap(optax.tree.norm)(widened(tree)))
 
 
+def sources(
+  layout: fragments.Partition, tensors: Tensors, fragment: int
+) -> Tensors:
+  """Returns the whole tensors of which a fragment has a part."""
+  slices = layout.slices
+  names = (
+    slices[x].tensor if x in slices else x for x in layout.names[fragment]
+  )
+  return {name: tensors[name] for name in names}
+
+
 def take(
   layout: fragments.Partition, tensors: Tensors, fragment: int
 ) -> Tensors:
@@ -108,14 +159,16 @@ def put(
   return jax.vmap(lambda x, y: layout.put(x, fragment, y))(tensors, values)
 
 
-def _sum(deltas: PyTree, weights: jax.Array) -> PyTree:
+def weighted_sum(deltas: PyTree, weights: jax.Array) -> PyTree:
   return jax.tree.map(lambda x: jnp.sum(_along(weights, x) * x, 0), deltas)
 
 
 def _radial_directional(deltas: PyTree, weights: jax.Array) -> PyTree:
   """Like `radial_directional_mean`, but directions that cancel give zero."""
   norms = jax.vmap(optax.tree.norm)(deltas)
-  direction = _sum(deltas, weights / jnp.where(norms > 0, norms, jnp.inf))
+  direction = weighted_sum(
+    deltas, weights / jnp.where(norms > 0, norms, jnp.inf)
+  )
   length = optax.tree.norm(direction)
   length = jnp.where(length > pseudogradient.DIRECTION_MIN, length, jnp.inf)
   return optax.tree.scale(jnp.sum(weights * norms) / length, direction)
@@ -130,7 +183,7 @@ def merge(
   radial = {
     k: x for k, x in deltas.items() if is_rda and not layout.is_embedding[k]
   }
-  merged: Tensors = _sum(
+  merged: Tensors = weighted_sum(
     {k: x for k, x in deltas.items() if k not in radial}, weights
   )
   rda = functools.partial(_radial_directional, weights=weights)

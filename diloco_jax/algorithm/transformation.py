@@ -15,24 +15,29 @@ adds fragments and the overlap τ. Decoupled DiLoCo (arXiv 2604.21428, section 3
 merges whichever islands are present, with these weights and with RDA.
 
 Here all islands are one JAX program, so failures can be simulated but not
-survived. `diloco_jax.run` and `diloco-jax train` run them as separate programs.
+survived. `launch.runtime=one_program` trains in this way, and the other runtimes
+run the islands as separate programs.
 """
 
+from collections.abc import Callable
 import dataclasses
 import functools
 from typing import NamedTuple
+import warnings
 
 import jax
 import jax.numpy as jnp
 from jax.typing import ArrayLike
 import optax
 
-from diloco_jax.algorithm import adopt as adopt_lib
 from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import control_flow
 from diloco_jax.algorithm import fragments as fragments_lib
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import outer as outer_lib
 from diloco_jax.algorithm import outer_state
+from diloco_jax.algorithm import parameter_copies
+from diloco_jax.algorithm import slice_labels
 from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.pseudogradient import token_weight
 from diloco_jax.protocol.settings import ADOPTIONS
@@ -58,8 +63,21 @@ class DilocoState(NamedTuple):
   skipped: jax.Array  # [M] inner steps that were not finite.
 
 
-# The global value of a fragment, the islands' values of it, and its state.
-_Fragment = tuple[Tensors, Tensors, FragmentState]
+class _Fragment(NamedTuple):
+  """What a merge and an adoption change."""
+
+  theta: Tensors  # Θ
+  local: Tensors  # θ_m
+  state: FragmentState
+
+
+class _Step(NamedTuple):
+  """What all fragments share in one call of `update`."""
+
+  number: jax.Array
+  present: jax.Array
+  is_masked: bool  # Whether a merge may lack some of the islands.
+  drain: ArrayLike
 
 
 def diloco(
@@ -73,17 +91,22 @@ def diloco(
   adopt: str = 'overwrite',
   alpha: float = 0.0,
   upload: str | compress.Codec = 'f32',
+  relative_state: bool = False,
+  split: bool = True,
+  tensors: str = 'auto',
 ) -> optax.GradientTransformationExtraArgs:
   """Returns DiLoCo for parameters and gradients with a leading island axis.
 
-  The global model, `state.global_params`, starts as the first island's. `update`
-  takes these optional arguments, and passes any others to the inner optimizer:
+  All islands must start with the same float32 parameters, which become the global
+  model, `state.global_params`. `init` warns otherwise, but under `jax.jit` it can
+  check only their type. `update` takes these optional arguments, and passes any
+  others to the inner optimizer:
 
   - `active`: [M] booleans, the islands that take this step.
   - `present`: [M] booleans, the islands that contribute if this step has a merge.
     The others still receive its result.
   - `tokens`: [M] tokens in each island's batch. By default, they are equal.
-  - `drain`: Whether to merge every fragment now, as at the end of a run.
+  - `drain`: Whether to merge and adopt every fragment now, as at the end of a run.
 
   Args:
     inner: The optimizer of each island.
@@ -96,6 +119,10 @@ def diloco(
     adopt: 'overwrite', 'blend' or 'rebase'.
     alpha: The share of the local value that 'blend' keeps.
     upload: The codec whose rounding errors the pseudo-gradients get.
+    relative_state: Whether copies of the parameters in the inner optimizer's
+      state follow the adoptions, as they do on real islands.
+    split: Whether fragments may share a large tensor.
+    tensors: Overrides how the axes of tensors are read, as `sync.tensors` does.
 
   Raises:
     ValueError: The settings do not fit together.
@@ -109,32 +136,25 @@ def diloco(
     >>> print(state.global_params, optax.apply_updates(params, updates))
     -2.0 [-2. -2.]
   """
-  if not 1 <= fragments <= period or period % fragments:
-    raise ValueError('fragments must divide period')
-  if not 0 <= overlap < period:
-    raise ValueError('overlap must be between 0 and period - 1')
-  if not callable(merge) and merge not in outer_lib.MERGE_RULES:
-    raise ValueError(f'merge must be a function or in {outer_lib.MERGE_RULES}')
-  if adopt not in ADOPTIONS:
-    raise ValueError(f'adopt must be one of {ADOPTIONS}')
-  if not 0 <= alpha <= (adopt == 'blend'):
-    raise ValueError("alpha needs adopt='blend' and lies in [0, 1]")
-  if compress.has_state(upload):
-    raise ValueError('upload must be a codec without state')
-  adopt = 'overwrite' if adopt == 'blend' and not alpha else adopt
-  optimizers = optax.with_extra_args_support(inner), outer_state.counted(outer)
-  method = _Method(
-    *optimizers, period, fragments, overlap, merge, adopt, alpha, upload
-  )
+  method = Method(
+    inner=optax.with_extra_args_support(inner),
+    outer=optax.with_extra_args_support(
+      outer_state.counted(slice_labels.by_path(outer))
+    ),
+    period=period, fragments=fragments, overlap=overlap, merge=merge,
+    adopt=adopt, alpha=alpha, upload=upload, relative_state=relative_state,
+    split=split, tensors=tensors,
+  )  # fmt: skip
   return optax.GradientTransformationExtraArgs(method.init, method.update)
 
 
-@dataclasses.dataclass(frozen=True)
-class _Method:
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Method:
   """The arguments of `diloco`, and the six steps."""
 
   inner: optax.GradientTransformationExtraArgs
-  outer: optax.GradientTransformation
+  # Its `update` also gets the islands' `deltas` and `work`.
+  outer: optax.GradientTransformationExtraArgs
   period: int
   fragments: int
   overlap: int
@@ -142,25 +162,58 @@ class _Method:
   adopt: str
   alpha: float
   upload: str | compress.Codec
+  relative_state: bool
+  split: bool
+  tensors: str
+  strategy: str = 'balanced'
+  fixed_references: bool = True
 
-  def _partition(self, theta: Tensors) -> fragments_lib.Partition:
-    whole = self.merge == 'isotropic'
+  def __post_init__(self) -> None:
+    if not 1 <= self.fragments <= self.period or self.period % self.fragments:
+      raise ValueError('fragments must divide period')
+    if not 0 <= self.overlap < self.period:
+      raise ValueError('overlap must be between 0 and period - 1')
+    if not callable(self.merge) and self.merge not in outer_lib.MERGE_RULES:
+      raise ValueError(
+        f'merge must be a function or in {outer_lib.MERGE_RULES}'
+      )
+    if self.adopt not in ADOPTIONS:
+      raise ValueError(f'adopt must be one of {ADOPTIONS}')
+    if not 0 <= self.alpha <= (self.adopt == 'blend'):
+      raise ValueError("alpha needs adopt='blend' and lies in [0, 1]")
+    if compress.has_state(self.upload):
+      raise ValueError('upload must be a codec without state')
+
+  def partition(self, theta: Tensors) -> fragments_lib.Partition:
     return fragments_lib.partition(
-      theta, self.fragments, split=True, whole_matrices=whole
+      theta,
+      self.fragments,
+      self.strategy,
+      split=self.split,
+      tensors=self.tensors,
+      whole_matrices=self.merge == 'isotropic',
     )
 
   def init(self, params: PyTree) -> DilocoState:
-    count, params = island_axis.size(params), island_axis.widened(params)
+    count = island_axis.size(params)
+    for text in island_axis.start_warnings(params):
+      warnings.warn(text, stacklevel=2)
+    params = island_axis.widened(params)
     theta = island_axis.first(params)
-    layout, states = self._partition(island_axis.named(theta)), []
-    zero, work = jnp.int32(0), jnp.zeros((count, 2), jnp.float32)
+    layout = self.partition(island_axis.named(theta))
     waits = self.adopt == 'rebase' and self.overlap
-    for p in range(self.fragments):
-      outer = self.outer.init(layout.take(island_axis.named(theta), p))
-      shift = island_axis.take(layout, island_axis.named(params), p)
-      states.append(FragmentState(outer, work, zero, shift if waits else {}))
+    local = island_axis.named(params)
+    fragments = tuple(
+      FragmentState(
+        outer=self.outer.init(layout.take(island_axis.named(theta), p)),
+        work=jnp.zeros((count, 2), jnp.float32),
+        arrival=jnp.int32(0),
+        shift=island_axis.take(layout, local, p) if waits else {},
+      )
+      for p in range(self.fragments)
+    )
     inner = jax.vmap(self.inner.init)(params)
-    state = zero, theta, inner, tuple(states), jnp.zeros(count, jnp.int32)
+    state = jnp.int32(0), theta, inner, fragments, jnp.zeros(count, jnp.int32)
     # Each array needs its own buffer, so that all of them can be donated.
     return DilocoState(*jax.tree.map(jnp.copy, state))
 
@@ -169,7 +222,18 @@ class _Method:
     grads: PyTree,
     state: DilocoState,
     params: PyTree = None,
-    *,
+    **extra: PyTree,
+  ) -> tuple[PyTree, DilocoState]:
+    arguments = {'grads': grads, 'state': state, 'params': params, **extra}
+    return control_flow.with_automatic_sharding(
+      lambda given: self._update(**given), arguments, like=(params, state)
+    )
+
+  def _update(
+    self,
+    grads: PyTree,
+    state: DilocoState,
+    params: PyTree,
     active: ArrayLike | None = None,
     present: ArrayLike | None = None,
     tokens: ArrayLike | None = None,
@@ -177,92 +241,144 @@ class _Method:
     **extra: PyTree,
   ) -> tuple[PyTree, DilocoState]:
     count = island_axis.size(params, grads, state.global_params)
-    step = state.step + 1
     is_masked = any(x is not None for x in (active, present, tokens))
     is_active = island_axis.vector('active', active, count) > 0
     is_present = island_axis.vector('present', present, count) > 0
     tokens = island_axis.vector('tokens', tokens, count)
-    work = jnp.stack([tokens, jnp.ones_like(tokens)], 1)
+    copies = self._copies(state.global_params, extra)
 
     # 1. The inner step. Updates are added, so a NaN could never be undone.
     value = {'value': extra.pop('value')} if 'value' in extra else {}
     inner_step = jax.vmap(functools.partial(self.inner.update, **extra))
-    grads, before = island_axis.widened((grads, params))
+    grads = island_axis.widened(grads)
+    before = island_axis.widened(params)
     updates, inner = inner_step(grads, state.inner, before, **value)
-    local = optax.apply_updates(before, updates)
-    takes_step = is_active & island_axis.are_finite((grads, local))
-    local, inner = island_axis.where(
-      takes_step, (local, inner), (before, state.inner)
-    )
+    takes_step = is_active & island_axis.are_finite((grads, updates))
+    if value:
+      takes_step &= island_axis.are_finite(value)
+    stepped = optax.apply_updates(before, updates)
+    stepped = island_axis.where(takes_step, stepped, before)
+    inner = island_axis.where(takes_step, inner, state.inner)
+    work = jnp.stack([tokens, jnp.ones_like(tokens)], 1)
     work = island_axis.where(takes_step, work)
 
-    theta, local = map(island_axis.named, (state.global_params, local))
-    layout, states = self._partition(theta), []
+    step = _Step(state.step + 1, is_present, is_masked, drain)
+    theta = island_axis.named(state.global_params)
+    local = island_axis.named(stepped)
+    # The layout also records the types in which the islands hold their tensors.
+    single = jax.eval_shape(island_axis.first, params)
+    layout = self.partition(island_axis.named(single))
+    fragments = []
     for p, old in enumerate(state.fragments):
-      own = island_axis.take(layout, local, p)
-      x = layout.take(theta, p), own, old._replace(work=old.work + work)
-      if self.overlap:
-        arrives = (old.arrival == step) | (drain & (old.arrival > 0))
-        x = jax.lax.cond(arrives, self._adopt, lambda x: x, x)
-      # The fragments take turns, and a round without weight changes nothing.
-      offset = (p + 1) * self.period // self.fragments
-      is_due = drain | ((step - offset) % self.period == 0)
-      has_work = jnp.any(is_present & (x[2].work[:, 0] > 0))
-      like = island_axis.take(layout, island_axis.named(params), p)
-      merge = functools.partial(
-        self._merge, layout, like, is_present, is_masked, step
+      whole = _Fragment(
+        island_axis.sources(layout, theta, p),
+        island_axis.sources(layout, local, p),
+        old._replace(work=old.work + work),
       )
-      x = jax.lax.cond(is_due & has_work, merge, lambda x: x, x)
-      theta = layout.put(theta, p, x[0])
-      local = island_axis.put(layout, local, p, x[1])
-      states.append(x[2])
-    theta = island_axis.unnamed(theta, state.global_params)
-    skipped = state.skipped + (is_active & ~takes_step)
-    state = DilocoState(step, theta, inner, tuple(states), skipped)
-    return optax.tree.sub(island_axis.unnamed(local, params), before), state
+      whole = self._exchange(layout, p, step, whole)
+      theta |= whole.theta
+      local |= whole.local
+      fragments.append(whole.state)
+
+    after = island_axis.unnamed(local, params)
+    if copies:
+      adopted = optax.tree.sub(after, stepped)
+      inner = parameter_copies.moved(inner, copies, adopted)
+    return optax.tree.sub(after, before), DilocoState(
+      step=step.number,
+      global_params=island_axis.unnamed(theta, state.global_params),
+      inner=inner,
+      fragments=tuple(fragments),
+      skipped=state.skipped + (is_active & ~takes_step),
+    )
+
+  def _copies(self, theta: PyTree, extra: dict[str, PyTree]) -> dict[int, int]:
+    """Returns the leaves of the inner state that follow the adoptions."""
+    copies = (
+      parameter_copies.find(self.inner, theta) if self.relative_state else {}
+    )
+    if not copies or not self.fixed_references:
+      return copies
+    if 'value' in extra:
+      extra = extra | {'value': jnp.float32(0)}
+    fixed = parameter_copies.references(self.inner, theta, extra)
+    return {k: source for k, source in copies.items() if k not in fixed}
+
+  def _exchange(
+    self, layout: fragments_lib.Partition, p: int, step: _Step, whole: _Fragment
+  ) -> _Fragment:
+    """Adopts and merges fragment p if that is due, within its whole tensors."""
+
+    def apply(
+      change: Callable[[_Fragment], _Fragment], whole: _Fragment
+    ) -> _Fragment:
+      theta = layout.take(whole.theta, p)
+      local = island_axis.take(layout, whole.local, p)
+      new = change(_Fragment(theta, local, whole.state))
+      if new.theta is not theta:
+        whole = whole._replace(theta=layout.put(whole.theta, p, new.theta))
+      if new.local is not local:
+        local = island_axis.put(layout, whole.local, p, new.local)
+        whole = whole._replace(local=local)
+      return whole._replace(state=new.state)
+
+    if self.overlap:
+      arrival = whole.state.arrival
+      arrives = (arrival == step.number) | jnp.logical_and(step.drain, arrival)
+      adopt = functools.partial(apply, self._adopt)
+      whole = control_flow.when(arrives, adopt, whole)
+    # The fragments take turns, and a round without weight changes nothing.
+    offset = (p + 1) * self.period // self.fragments
+    has_turn = (step.number - offset) % self.period == 0
+    tokens, _ = whole.state.work.T
+    has_work = jnp.any(step.present & (tokens > 0))
+    is_due = jnp.logical_or(step.drain, has_turn) & has_work
+    merge = functools.partial(self._merge, layout, step)
+    return control_flow.when(is_due, functools.partial(apply, merge), whole)
 
   def _merge(
-    self,
-    layout: fragments_lib.Partition,
-    like: Tensors,  # The islands' own arrays, for their dtypes.
-    present: jax.Array,
-    is_masked: bool,
-    step: jax.Array,
-    fragment: _Fragment,
+    self, layout: fragments_lib.Partition, step: _Step, fragment: _Fragment
   ) -> _Fragment:
     theta, local, state = fragment
     # 2. Δ_m = Θ - θ_m, where Θ is rounded as the islands have received it.
-    anchor = island_axis.widened(adopt_lib.adopt_overwrite(like, theta))
+    received = {k: theta[k].astype(layout.dtypes[k]) for k in theta}
+    anchor = island_axis.widened(received)
     deltas = {k: anchor[k][None] - local[k] for k in theta}
-    deltas = jax.vmap(
-      lambda x: compress.decode(compress.encode(x, self.upload))
-    )(deltas)
+    deltas = jax.vmap(lambda x: compress.rounded(x, self.upload))(deltas)
 
     # 3. w_m = tokens_m² / steps_m.
-    weights = jnp.where(present, token_weight(*state.work.T), 0)
-    deltas = island_axis.where(weights > 0, deltas)
+    tokens, steps = state.work.T
+    weights = jnp.where(step.present, token_weight(tokens, steps), 0)
+    deltas, work = island_axis.where(weights > 0, (deltas, state.work))
 
     # 4. The mean is Δ = Σ w_m Δ_m, with Σ w_m = 1. RDA averages the norms and the
     # directions separately: Δ = (Σ w_m |Δ_m|) φ(Σ w_m φ(Δ_m)), with φ(x) = x / |x|.
     if callable(self.merge):
-      merged = island_axis.apply_rule(self.merge, deltas, weights, is_masked)
+      merged = island_axis.apply_rule(
+        self.merge, deltas, weights, step.is_masked
+      )
     else:
       merged = island_axis.merge(self.merge, deltas, weights, layout)
 
     # 5. With Nesterov momentum, b ← μ b + Δ and Θ' = Θ - η (Δ + μ b).
-    change, outer = self.outer.update(merged, state.outer, theta)
+    change, outer = self.outer.update(
+      merged, state.outer, theta, deltas=deltas, work=work
+    )
     theta = optax.apply_updates(theta, change)
 
-    work = island_axis.where(weights == 0, state.work)
-    state = FragmentState(outer, work, step + self.overlap, {})
+    shift = {}
     if self.adopt == 'rebase':
-      state = state._replace(
-        shift={k: (theta[k] - anchor[k])[None] + deltas[k] for k in theta}
-      )
+      shift = {k: (theta[k] - anchor[k])[None] + deltas[k] for k in theta}
+    arrival = step.number + self.overlap
+    state = FragmentState(outer, state.work - work, arrival, shift)
+    waiting = _Fragment(theta, local, state)
+    adopted = self._adopt(waiting)
     if not self.overlap:
-      _, local, state = self._adopt((theta, local, state))
-      state = state._replace(shift={})
-    return theta, local, state
+      return adopted._replace(state=adopted.state._replace(shift={}))
+    if step.drain is False:
+      return waiting
+    # After a drain, the next merge may come before the overlap has passed.
+    return _Fragment(*optax.tree.where(step.drain, adopted, waiting))
 
   def _adopt(self, fragment: _Fragment) -> _Fragment:
     theta, local, state = fragment
@@ -270,8 +386,10 @@ class _Method:
       # 6. θ_m ← Θ' + (θ_m - Θ) + Δ_m keeps every step that Θ' does not contain.
       local = optax.tree.add(local, state.shift)
     else:
-      # 6. θ_m ← α θ_m + (1 - α) Θ'. Overwriting has α = 0, and loses those steps.
-      blend = jax.vmap(adopt_lib.adopt_blend, (0, None, None))
-      local = blend(local, theta, self.alpha)
-      state = state._replace(work=state.work * (self.adopt == 'blend'))
-    return theta, local, state._replace(arrival=jnp.int32(0))
+      # 6. θ_m ← Θ' + α (θ_m - Θ'). Overwriting has α = 0, and loses those steps.
+      local = {
+        k: x[None] + self.alpha * (local[k] - x[None]) for k, x in theta.items()
+      }
+      if not self.alpha:
+        state = state._replace(work=jnp.zeros_like(state.work))
+    return _Fragment(theta, local, state._replace(arrival=jnp.int32(0)))

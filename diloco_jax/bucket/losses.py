@@ -7,6 +7,7 @@ import os
 import pathlib
 
 from diloco_jax.bucket.manifest import Manifest
+from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
@@ -30,9 +31,7 @@ def _held(run_dir: RunDir) -> set[tuple[int, int, str]]:
   """Returns the merged fragments of the newest snapshot: index, count, digest."""
   from diloco_jax.storage.checkpoints import Stored  # It imports JAX.
 
-  found = run_dir.checkpoints_of(SYNCER).glob('*')
-  numbered = (x for x in found if x.name.isdecimal())
-  for path in sorted(numbered, key=lambda x: -int(x.name)):
+  for path in run_dir.newest_checkpoints(SYNCER):
     with contextlib.suppress(ValueError):
       held = enumerate(Stored(path).document['held'])
       return {(p, merges, digest) for p, (_, merges, digest) in held if merges}
@@ -42,14 +41,17 @@ def _held(run_dir: RunDir) -> set[tuple[int, int, str]]:
 def saved_step(folder: pathlib.Path) -> int:
   """Returns the global step of the newest snapshot or model in the folder."""
   run_dir = RunDir(folder)
-  held, path, saved = _held(run_dir), run_dir.syncer_tape, 0
+  held, path = _held(run_dir), run_dir.syncer_tape
+  saved = max(
+    (int(x.name) for x in run_dir.newest_checkpoints(PROGRAM)), default=0
+  )
   # The whole log is read only if its newest segment does not tell.
   for lines in tape.iterate_recent(path), tape.iterate_tape(path, events=False):
     with contextlib.suppress(OSError, ValueError):  # A resume reports these.
       for line in lines:
         if line['kind'] == 'exported' and run_dir.model.exists():
           saved = max(saved, line['global_step'])
-        elif line['kind'] == 'merge':
+        elif line['kind'] == 'merge' and held:
           key = line['fragment'], line['version'][1], line['digest']
           if key in held:
             held.remove(key)

@@ -22,6 +22,7 @@ from diloco_jax.fs import disk
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 
@@ -67,7 +68,8 @@ def _is_needed(
     kept = _RELATIVE.best if step == BEST else _RELATIVE.milestones / str(step)
     return _is_below(path, kept, _RELATIVE.frozen, _RELATIVE.model_state)
   if want is MODEL and RunDir.is_sealed(path):
-    if '/syncer/' in path or _is_below(path, _RELATIVE.shards):
+    program = _RELATIVE.checkpoints_of(PROGRAM)
+    if '/syncer/' in path or _is_below(path, _RELATIVE.shards, program):
       return not _ended_with_model(main)
     unused = _RELATIVE.checkpoints, _RELATIVE.milestones, _RELATIVE.initial
     return not _is_below(path, *unused, _RELATIVE.best)

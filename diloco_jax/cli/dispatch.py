@@ -18,6 +18,7 @@ from diloco_jax.cli import output
 from diloco_jax.cli import parser
 from diloco_jax.config import serialization
 from diloco_jax.config import user_code
+from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -51,7 +52,31 @@ def _start(
 
 
 def train(words: Sequence[str]) -> int:
-  return _start('train', _parse('train', words), launch.train)
+  args = _parse('train', words)
+  if args.config and args.workdir and args.config.launch.runtime == ONE_PROGRAM:
+    return _train_program(args)
+  if args.rank or args.coordinator:
+    expected = f'none without launch.runtime={ONE_PROGRAM}'
+    raise UserError([Problem('--rank, --coordinator', 'a value', expected, '')])
+  return _start('train', args, launch.train)
+
+
+def _train_program(args: flags.FlagValues) -> int:
+  """The processes meet first, because only one may restore a stored run."""
+  config, overrides, async_mode, workdir = parser.run_arguments('train', args)
+  from diloco_jax.launch.commands import train_program
+  from diloco_jax.launch.roles.multihost import Seat
+
+  def resolve(folder: pathlib.Path | None) -> RunConfig:
+    if folder is None:
+      return parser.planned_run(config, overrides, async_mode, None)
+    return parser.new_run(config, overrides, async_mode, folder)
+
+  seat = Seat(args.rank, max(1, config.mesh.processes), args.coordinator or '')
+  given = ' '.join(
+    f'--config.{k}={x}' for k, x in sorted(parser.settings(args).items())
+  )
+  return train_program.train(resolve, workdir, seat, flags=given)
 
 
 def syncer(words: Sequence[str]) -> int:
@@ -119,9 +144,17 @@ def plan(words: Sequence[str]) -> int:
     run = parser.planned_run(*parser.run_arguments('plan', args))
     from diloco_jax.launch.planner import retargeting
 
-    run = retargeting.for_plan(run, own, parser.settings(args))
+    if not run.is_one_program:
+      run = retargeting.for_plan(run, own, parser.settings(args))
   if not args.json:
     return launch.plan(run)
+  if run.is_one_program:
+    from diloco_jax.launch.one_program import planning
+
+    with output.diverted():
+      program = planning.make(run)
+    print(program.as_json())  # noqa: T201
+    return 0 if program.fits else 1
   with output.diverted():
     from diloco_jax.launch.planner import estimate
     from diloco_jax.launch.planner import report as report_lib
@@ -262,6 +295,12 @@ def replay(words: Sequence[str]) -> int:
   from diloco_jax.simulation import replay as simulation_replay
 
   workdir = reading.local(args.workdir, reading.EVENT_LOGS)
+  if (
+    RunDir(workdir).config.is_file()
+    and serialization.load(workdir).is_one_program
+  ):
+    got = f'a run of {ONE_PROGRAM}, which has no protocol to replay'
+    raise UserError([Problem(f'--workdir={args.workdir}', got, '', '')])
   if (given := parser.settings(args)) and RunDir(workdir).config.is_file():
     user_code.trust_given(serialization.load(workdir), given)
   reproduce = None
@@ -309,9 +348,11 @@ def sweep(words: Sequence[str]) -> int:
     for x in ('config', 'workdir')
     if args[x].value is None
   ]
-  if given.get('launch.runtime', 'virtual') != 'virtual':
+  if given.get('launch.runtime', 'virtual') not in ('virtual', ONE_PROGRAM):
     got = given['launch.runtime']
-    problems.append(Problem('--config.launch.runtime', got, 'virtual', ''))
+    problems.append(
+      Problem('--config.launch.runtime', got, f'virtual or {ONE_PROGRAM}', '')
+    )
   if 'seed' in given and args.seeds:
     problems.append(
       Problem('--config.seed, --seeds', 'both', 'one of them', '')

@@ -145,7 +145,12 @@ _CONNECTION = (
   ),
 )  # fmt: skip
 _PROCESS = (
-  flag('rank', _COUNT, "This process's index within the island.", '0'),
+  flag(
+    'rank',
+    _COUNT,
+    "This process's index within the island or the one program.",
+    '0',
+  ),
   flag('coordinator', _ADDRESS, 'A free port on the host of rank 0.'),
 )
 _JSON = flags.BooleanFlag(
@@ -195,7 +200,8 @@ class Subcommand:
 SUBCOMMANDS = {
   'train': Subcommand(
     'Train a model on several islands.',
-    (*_NEW_RUN, _ENV), ('config', 'workdir'), 'Overrides a setting listed below.',
+    (*_NEW_RUN, _ENV, *_PROCESS), ('config', 'workdir'),
+    'Overrides a setting listed below.',
     'Each island is a separate JAX program, and a syncer merges fragments of '
     'their parameters. Islands may crash, stall and rejoin. The run directory '
     'receives the model, checkpoints, metrics, summary.json and report.html.',

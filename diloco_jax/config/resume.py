@@ -4,6 +4,7 @@ import json
 import pathlib
 
 from diloco_jax.config import data as data_config
+from diloco_jax.config import one_program
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
@@ -124,6 +125,15 @@ def _refused_keys(run: RunConfig, there: RunConfig) -> tuple[str, ...]:
   )
 
 
+def _fixed_by_runtime(run: RunConfig, there: RunConfig) -> list[str]:
+  if run.is_one_program != there.is_one_program:
+    return ['launch.runtime']
+  mine, theirs = schema.to_flat(run), schema.to_flat(there)
+  return [
+    x for x in one_program.FIXED if run.is_one_program and mine[x] != theirs[x]
+  ]
+
+
 def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError where this run cannot begin or go on in this folder."""
   check_folder(workdir)
@@ -142,6 +152,8 @@ def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
     run = resumed(run, workdir)
     data_config.check(run.data)  # The run may have an older reader.
     keys = _refused_keys(run, there)
+    if RunDir(workdir).syncer_tape.exists():
+      keys += tuple(x for x in _fixed_by_runtime(run, there) if x not in keys)
     if not keys:
       return
     got = _compared(run, there, keys)
@@ -162,6 +174,10 @@ def _check_is_free(workdir: pathlib.Path) -> None:
 
   Empty folders are what a start that failed leaves behind.
   """
+  if RunDir(workdir).script_checkpoints():
+    got = 'Orbax checkpoints without a run directory'
+    fix = 'if experiments/one_program.py wrote them, it also resumes them'
+    raise UserError([Problem(f'--workdir={workdir}', got, '', fix)])
   taken = [x.name for x in RunDir(workdir).outputs() if _holds_files(x)]
   if taken:
     raise UserError(

@@ -49,6 +49,7 @@ from diloco_jax.transport.options import TransportOptions
 Flat = dict[str, Any]  # setting by dotted path
 
 CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2', 'topk')
+ONE_PROGRAM = 'one_program'
 TIME_SHARE = 0.05  # The default for both checkpoints and evaluations.
 
 
@@ -326,8 +327,9 @@ class LaunchOptions:
 
   runtime: str = setting(
     'processes',
-    'What islands run in; virtual is one process with a simulated clock.',
-    ('processes', 'threads', 'ray', 'virtual'),
+    'What islands run in; virtual is one process with a simulated clock, '
+    'and one_program is one sharded JAX program.',
+    ('processes', 'threads', 'ray', 'virtual', ONE_PROGRAM),
   )
   latency_ms: float = setting(
     0.0,
@@ -603,6 +605,11 @@ class RunConfig:
   def island_count(self) -> int:
     """Islands started: data_parallel is one island."""
     return 1 if self.preset == presets.DATA_PARALLEL else self.islands
+
+  @property
+  def is_one_program(self) -> bool:
+    """Whether all islands are one JAX program, which has no syncer."""
+    return self.launch.runtime == ONE_PROGRAM
 
   @property
   def lanes(self) -> int:

@@ -200,13 +200,17 @@ def load(folder: pathlib.Path) -> RunConfig:
   path = RunDir(folder).config
   try:
     config = json.loads(path.read_text(encoding='utf-8'))['config']
-    flat = history.completed(schema.flatten(config))
-    config = schema.unflatten(flat)
+    return from_stored(config)
   except (ValueError, KeyError, TypeError, AttributeError) as e:
     raise errors.UserError(
       [errors.Problem(str(path), '', 'JSON as written by a run', '')]
     ) from e
-  return from_json(json.dumps(config))
+
+
+def from_stored(tree: Mapping[str, object]) -> RunConfig:
+  """Returns a configuration that any release has written. Raises UserError."""
+  flat = history.completed(schema.flatten(tree))
+  return from_json(json.dumps(schema.unflatten(flat)))
 
 
 def load_changes(folder: pathlib.Path) -> list[Change]:

@@ -6,6 +6,7 @@ combinations, so only those of the inner optimizer are errors.
 
 from collections.abc import Iterable, Mapping
 
+from diloco_jax.config import one_program
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options as data_options
@@ -131,10 +132,18 @@ def warnings(run: RunConfig) -> list[str]:
   """Returns a warning for each group of settings that cannot take effect."""
   flat, undeclared = schema.to_flat(run), _undeclared(run)
   groups: dict[str, list[str]] = {}
+  unapplied = []
   for path in changed(run):
-    if needs := undeclared.get(path) or _unmet(path, flat):
+    if run.is_one_program and not one_program.is_applied(path):
+      unapplied.append(path)
+    elif needs := undeclared.get(path) or _unmet(path, flat):
       groups.setdefault(needs, []).append(path)
-  return _clamped(run) + [
+  first = (
+    warning(unapplied, one_program.WITH_IT)
+    if run.is_one_program
+    else _clamped(run)
+  )
+  return first + [
     line
     for needs, paths in groups.items()
     for line in warning(paths, f'without {needs}')

@@ -167,7 +167,7 @@ class TrainingBatches(samples.Batches):
     ]
 
   def __reduce__(self) -> tuple[object, ...]:
-    state = {'lane': self.lane, 'position': self.position}
+    state = {'lane': self.lane, 'position': self.position, 'rows': self.rows}
     return TrainingBatches, self._arguments, state
 
   def _resharded(self, positions: range) -> list[Tokens]:

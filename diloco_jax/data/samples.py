@@ -163,17 +163,25 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self.batch = batch
     self.lane, self.lanes = lease.lane, lease.lanes
     self._end = lease.end
+    self.rows: Sequence[
+      range
+    ] = ()  # If any, only these rows of a batch are read.
     self.position = lease.begin  # next sample of the lane
 
   def __reduce__(self) -> Any:
     state = {'lane': self.lane, 'position': self.position, '_form': self._form}
-    return Batches, self._made_of, state
+    return Batches, self._made_of, state | {'rows': self.rows}
 
   def __next__(self) -> dict[str, np.ndarray]:
     stop = self.position + self.batch
     if 0 <= self._end < stop:
       raise StopIteration
-    batch = self._batch_at(range(self.position, stop))
+    positions = range(self.position, stop)
+    if self.rows:
+      parts = [self._batch_at(positions[x.start : x.stop]) for x in self.rows]
+      batch = {k: np.concatenate([x[k] for x in parts]) for k in parts[0]}
+    else:
+      batch = self._batch_at(positions)
     self.position = stop
     return batch
 

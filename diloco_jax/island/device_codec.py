@@ -133,6 +133,8 @@ class _Programs:
     arrays = A.encode(self._named(delta), self._upload).arrays
     if not self._feeds_back:
       return arrays, finite, ()
+    # An accelerator's compiler would remove a narrowing cast and its inverse.
+    arrays = jax.lax.optimization_barrier(arrays)
     sent = self._decode(arrays, self._upload)
     return arrays, finite, jax.tree.map(jnp.subtract, delta, sent)
 

@@ -5,16 +5,15 @@ through merges, and which may join in the middle of a run.
 from collections.abc import Callable, Collection, Sequence
 
 import jax
-from jax.extend import core
 import jax.numpy as jnp
 import optax
 
 from diloco_jax import extensions
+from diloco_jax.algorithm import parameter_copies
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 
-_COPYING = ('copy', 'copy_p', 'convert_element_type')
 # These states hold nothing but the position of a schedule.
 _SCHEDULES = (
   'ScaleByScheduleState',
@@ -31,8 +30,6 @@ _RESTARTING = {
   'MomoState': 'MoMo',
   'MomoAdamState': 'MoMo',
 }
-# These set their step size by how far their own steps have gone.
-_DISTANCES = ('ProdigyState', 'DoGState', 'DoWGState', 'COCOBState')
 _REFUSED = {
   'LookaheadState': 'optax.lookahead, which needs two sets of parameters; the '
   'outer optimizer does the same job',
@@ -47,70 +44,13 @@ def _nodes(state: PyTree) -> list[str]:
   return names
 
 
-def _common(*sources: int | None) -> int | None:
-  return sources[0] if len(set(sources)) == 1 else None
-
-
-def _sources(
-  jaxpr: core.Jaxpr, inputs: Sequence[int | None]
-) -> list[int | None]:
-  """Returns for each output the input of which it is a plain copy, if any."""
-  known: dict[core.Var, int | None] = dict(
-    zip(jaxpr.invars, inputs, strict=True)
-  )
-
-  def source(x: object) -> int | None:
-    return known.get(x) if isinstance(x, core.Var) else None
-
-  for equation in jaxpr.eqns:
-    given = [source(x) for x in equation.invars]
-    if equation.primitive.name in _COPYING:
-      known[equation.outvars[0]] = given[0]
-    elif equation.primitive.name in ('jit', 'pjit'):
-      inner = equation.params['jaxpr']
-      found = _sources(getattr(inner, 'jaxpr', inner), given)
-      known |= zip(equation.outvars, found, strict=True)
-    elif equation.primitive.name == 'select_n':
-      known[equation.outvars[0]] = _common(*given[1:])
-    elif equation.primitive.name == 'cond':
-      each = [
-        _sources(getattr(x, 'jaxpr', x), given[1:])
-        for x in equation.params['branches']
-      ]
-      known |= zip(equation.outvars, map(_common, *each), strict=True)
-  return [source(x) for x in jaxpr.outvars]
-
-
-def _copies(function: Callable[..., PyTree], *args: PyTree) -> list[int | None]:
-  traced = jax.make_jaxpr(function)(*args).jaxpr
-  return _sources(traced, range(len(traced.invars)))
-
-
 def references(
   tx: optax.GradientTransformationExtraArgs,
   params: PyTree,
   extra: Sequence[str],
 ) -> dict[int, int]:
   """Maps each leaf of the state that stays the initial parameter to that one."""
-  state = jax.eval_shape(tx.init, params)
-
-  def update(state: PyTree, params: PyTree) -> PyTree:
-    return tx.update(params, state, params, **_examples(extra))[1]
-
-  def measures_distance(node: object) -> bool:
-    return type(node).__name__ in _DISTANCES
-
-  is_exempt = [
-    measures_distance(node)
-    for node in jax.tree.leaves(state, is_leaf=measures_distance)
-    for _ in jax.tree.leaves(node)
-  ]
-  after = _copies(update, state, params)
-  return {
-    k: source
-    for k, source in enumerate(_copies(tx.init, params))
-    if source is not None and after[k : k + 1] == [k] and not is_exempt[k]
-  }
+  return parameter_copies.references(tx, params, _examples(extra))
 
 
 def _examples(names: Sequence[str]) -> dict[str, jax.Array]:
@@ -128,10 +68,8 @@ def relative(
   pull the parameters back to it after a merge. An offset moves with them. The
   leaves numbered in `fixed` are left as they are.
   """
-  sources = [
-    None if k in fixed else x for k, x in enumerate(_copies(tx.init, params))
-  ]
-  if all(x is None for x in sources):
+  sources = parameter_copies.find(tx, params, fixed)
+  if not sources:
     return tx
 
   def shifted(
@@ -140,18 +78,16 @@ def relative(
     """Adds `sign * by` to the copies, in float32 or in the types of `like`."""
     leaves, structure = jax.tree.flatten(state)
     offsets, types = jax.tree.leaves(by), jax.tree.leaves(like)
-    for k, source in enumerate(sources):
-      if source is not None:
-        value = leaves[k] + sign * offsets[source]
-        leaves[k] = value.astype(types[k].dtype) if types else value
+    for k, source in sources.items():
+      value = leaves[k] + sign * offsets[source]
+      leaves[k] = value.astype(types[k].dtype) if types else value
     return jax.tree.unflatten(structure, leaves)
 
   def init(params: PyTree) -> PyTree:
     leaves, structure = jax.tree.flatten(tx.init(params))
-    pairs = zip(leaves, sources, strict=True)
-    return jax.tree.unflatten(
-      structure, [x if k is None else jnp.zeros_like(x) for x, k in pairs]
-    )
+    for k in sources:
+      leaves[k] = jnp.zeros_like(leaves[k])
+    return jax.tree.unflatten(structure, leaves)
 
   def update(
     grads: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree

@@ -101,8 +101,8 @@ class InnerOptions:
   )
   relative_state: bool = setting(
     False,
-    'Store any copy of the parameters in the optimizer state as an offset from '
-    'them, so that it follows merges. Only older runs resume without this.',
+    'Let any copy of the parameters in the optimizer state follow the merges. '
+    'A drift correction needs false.',
     fallback=True,
     released=False,
   )
@@ -130,11 +130,14 @@ class MeshOptions:
   topology: str = setting(
     '',
     'Devices of an island, for `plan` and the launchers: a TPU slice, or GPUs '
-    'as KIND:COUNT or KIND:HOSTSxCOUNT.',
+    'as KIND:COUNT or KIND:HOSTSxCOUNT. With one_program, those of all islands.',
     topologies.Allowed(),
   )
   processes: int = setting(
-    1, 'Processes per island, each with equally many devices.', COUNT
+    1,
+    'Processes per island, each with equally many devices. With one_program, '
+    'those of all islands.',
+    COUNT,
   )
   offload: bool = setting(
     False, 'Keep anchors and pending updates in pinned host memory.'

@@ -24,6 +24,7 @@ from diloco_jax.island.multihost import local_shards
 from diloco_jax.island.options import MeshOptions as MeshOptions
 
 AXES = ('data', 'fsdp', 'tensor', 'expert')
+ISLAND = 'island'  # The additional axis of `one_program`.
 BATCH_AXES = ('data', 'fsdp', 'expert')
 HOST_MEMORY = 'pinned_host'  # JAX's word for what devices read by themselves
 
@@ -87,30 +88,52 @@ def _abstract_device(topology: str) -> AbstractDevice:
 
 
 def make_mesh(
-  options: MeshOptions, devices: Sequence[Any] | int | None = None
+  options: MeshOptions,
+  devices: Sequence[Any] | int | Mesh | AbstractMesh | None = None,
 ) -> Mesh | AbstractMesh:
   """The mesh of one island. Raises UserError where the options do not fit.
 
   Args:
     options: size of each axis.
     devices: of the island; None: all there are; a number: a mesh for shapes
-      alone, on which nothing runs.
+      alone, on which nothing runs. A mesh is returned as it is.
   """
-  types = (AxisType.Auto,) * len(AXES)
+  if isinstance(devices, Mesh | AbstractMesh):
+    return devices
+  devices = jax.devices() if devices is None else devices
+  if options.offload and not isinstance(devices, int):
+    check_offload(devices)
+  count = devices if isinstance(devices, int) else len(devices)
+  return _mesh(options, devices, axis_sizes(options, count), AXES)
+
+
+def make_program_mesh(
+  options: MeshOptions, islands: int, devices: Sequence[jax.Device] | int
+) -> Mesh | AbstractMesh:
+  """Spreads all islands over the devices that `options` leaves. Raises UserError."""
+  count = devices if isinstance(devices, int) else len(devices)
+  fixed = math.prod(x for x in options.sizes if x > 0)
+  ways = 1 if count % fixed else math.gcd(islands, count // fixed)
+  sizes = ways, *axis_sizes(options, count // ways)
+  return _mesh(options, devices, sizes, (ISLAND, *AXES))
+
+
+def _mesh(
+  options: MeshOptions,
+  devices: Sequence[jax.Device] | int,
+  sizes: tuple[int, ...],
+  axes: tuple[str, ...],
+) -> Mesh | AbstractMesh:
+  types = (AxisType.Auto,) * len(axes)
   if isinstance(devices, int):
     # A model chooses its kernels by the device.
     device = _abstract_device(options.topology) if options.topology else None
-    sizes = axis_sizes(options, devices)
-    return AbstractMesh(sizes, AXES, axis_types=types, abstract_device=device)
-  chosen = list(devices) if devices is not None else jax.devices()
-  if options.offload:
-    check_offload(chosen)
-  sizes = axis_sizes(options, len(chosen))
+    return AbstractMesh(sizes, axes, axis_types=types, abstract_device=device)
   # In the order in which the devices are wired, where that is known.
   wired = mesh_utils.create_device_mesh(
-    sizes, chosen, allow_split_physical_axes=True
+    sizes, list(devices), allow_split_physical_axes=True
   )
-  return Mesh(wired, AXES, axis_types=types)
+  return Mesh(wired, axes, axis_types=types)
 
 
 def _rule_problems(names: Sequence[str], rules: Rules) -> list[Problem]:

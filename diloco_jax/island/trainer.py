@@ -66,7 +66,7 @@ def _cast(tree: PyTree, like: PyTree) -> PyTree:
   return jax.tree.map(lambda x, y: x.astype(y.dtype), tree, like)
 
 
-def _with_task_metrics(
+def with_task_metrics(
   own: dict[str, PyTree], of_task: dict[str, PyTree]
 ) -> dict[str, PyTree]:
   """Returns both; a task's metric whose name is taken becomes `task_NAME`."""
@@ -149,6 +149,7 @@ class Trainer:
     key = jax.random.key(seed)
     self._plan_parameters(key, batch_size)
     validation.check_tensors(self.param_shapes, tensors)
+    self._plain_tx = self._tx
     self._adapt_optimizer()
     self._counts = microbatches.TokenCounts(task, inner.accumulate)
     self._plan_state()
@@ -214,6 +215,7 @@ class Trainer:
 
   def _adapt_optimizer(self) -> None:
     self._extra_arguments: tuple[str, ...] = ('index',)
+    self.moves_copies = False  # Whether `inner.relative_state` has an effect.
     if self._is_built_in:
       return
     where = f'inner.optimizer={self._inner.optimizer}'
@@ -231,6 +233,40 @@ class Trainer:
       self._tx = optimizer_state.relative(
         self._tx, self._masters, self._references
       )
+      self.moves_copies = self._tx is not self._plain_tx
+
+  def scheduled_optimizer(self) -> optax.GradientTransformationExtraArgs:
+    """Returns the optimizer for a caller that handles `relative_state` itself.
+
+    Its `update` needs `rate`, `index`, `value` and `progress`.
+    """
+    tx = self._plain_tx
+    return optax.GradientTransformationExtraArgs(
+      tx.init, functools.partial(self._update, tx)
+    )
+
+  def _update(
+    self,
+    tx: optax.GradientTransformationExtraArgs,
+    grads: PyTree,
+    opt_state: PyTree,
+    params: PyTree,
+    *,
+    rate: jax.Array,
+    **known: jax.Array,
+  ) -> tuple[PyTree, PyTree]:
+    updates, opt_state = tx.update(
+      grads, opt_state, params, **{x: known[x] for x in self._extra_arguments}
+    )
+    return jax.tree.map(lambda x: rate * x, updates), opt_state
+
+  def rate_metrics(self, rate: jax.Array, opt_state: PyTree) -> Metrics:
+    """Returns the `learning_rate` of a step, if it is known."""
+    if self._is_built_in:
+      return {'learning_rate': rate}
+    if (injected := _injected_rate(opt_state)) is not None:
+      return {'learning_rate': rate * injected.astype(jnp.float32)}
+    return {}
 
   @functools.cached_property
   def _frozen(self) -> PyTree:
@@ -252,6 +288,11 @@ class Trainer:
       return values
     return sharding.put(values, self.frozen_shapes, self._frozen_shardings)
 
+  @property
+  def frozen(self) -> PyTree:
+    """The frozen parameters on the mesh, or None."""
+    return self._frozen
+
   def whole(self, params: PyTree) -> PyTree:
     """Returns all parameters, frozen ones included, in the task's dtypes."""
     return frozen_lib.join(_cast(params, self.param_shapes), self._frozen)
@@ -267,9 +308,13 @@ class Trainer:
         receive its parameters can start from zeros, which compile much faster.
         It then calls `restart_optimizer` with the real ones.
     """
-    params, self._state = self._init_model(jax.random.key(self._seed), random)
+    params, self._state = self.init_model(random=random)
     self._opt_state = self._init_optimizer(params)
     return params
+
+  def init_model(self, *, random: bool) -> tuple[PyTree, PyTree]:
+    """Returns the parameters from the seed, or zeros, and the model state."""
+    return self._init_model(jax.random.key(self._seed), random)
 
   @functools.cached_property
   def _init_model(self) -> Callable[[jax.Array, bool], tuple[PyTree, PyTree]]:
@@ -560,22 +605,9 @@ class Trainer:
     (lane, index, global_step), (rate, fraction) = place, schedule
     use = jax.random.fold_in(jax.random.wrap_key_data(key), lane)
     use = jax.random.fold_in(use, index)
-
-    def compute(state: PyTree, part: PyTree, key: jax.Array) -> PyTree:
-      (loss, (state, metrics)), grads = jax.value_and_grad(
-        self._train_loss, has_aux=True
-      )(params, state, part, key, frozen)
-      return (grads, loss, metrics), state
-
-    if self._inner.accumulate == 1:
-      means, state = compute(state, batch, use)
-    else:
-      weigh = getattr(self._task, 'microbatch_weight', None)
-      means, state = microbatches.accumulate(
-        compute, state, batch, use, counts, weigh
-      )
-    grads, loss, metrics = means
-    grads = jax.lax.with_sharding_constraint(grads, self.param_shardings)
+    (grads, loss, metrics), state = self.gradients(
+      params, state, batch, use, counts, frozen
+    )
     own = {'grad_norm': optax.tree.norm(grads).astype(jnp.float32)}
 
     def update(carry: PyTree) -> PyTree:
@@ -585,10 +617,9 @@ class Trainer:
       known = {'index': step, 'value': loss, 'progress': fraction}
       if not self._is_built_in:
         opt_state = optimizer_state.following(opt_state, global_step)
-      updates, opt_state = self._tx.update(
-        grads, opt_state, params, **{x: known[x] for x in self._extra_arguments}
+      updates, opt_state = self._update(
+        self._tx, grads, opt_state, params, rate=rate, **known
       )
-      updates = jax.tree.map(lambda x: rate * x, updates)
       return optax.apply_updates(params, updates), opt_state, state
 
     is_finite = jnp.isfinite(loss) & jnp.isfinite(own['grad_norm'])
@@ -600,12 +631,37 @@ class Trainer:
       carry = jax.tree.map(
         lambda new, old: jnp.where(is_finite, new, old), update(carry), carry
       )
-    if self._is_built_in:
-      own['learning_rate'] = rate
-    elif (injected := _injected_rate(carry[1])) is not None:
-      own['learning_rate'] = rate * injected.astype(jnp.float32)
+    own |= self.rate_metrics(rate, carry[1])
     loss = jnp.where(is_finite, loss, jnp.nan)
-    return carry, loss, _with_task_metrics(own, metrics)
+    return carry, loss, with_task_metrics(own, metrics)
+
+  def gradients(
+    self,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    key: jax.Array,
+    counts: jax.Array,
+    frozen: PyTree,
+  ) -> tuple[tuple[PyTree, jax.Array, Metrics], PyTree]:
+    """Returns the gradients, loss and metrics of a batch, and the new state."""
+
+    def compute(state: PyTree, part: PyTree, key: jax.Array) -> PyTree:
+      (loss, (state, metrics)), grads = jax.value_and_grad(
+        self._train_loss, has_aux=True
+      )(params, state, part, key, frozen)
+      return (grads, loss, metrics), state
+
+    if self._inner.accumulate == 1:
+      means, state = compute(state, batch, key)
+    else:
+      weigh = getattr(self._task, 'microbatch_weight', None)
+      means, state = microbatches.accumulate(
+        compute, state, batch, key, counts, weigh
+      )
+    grads, loss, metrics = means
+    grads = jax.lax.with_sharding_constraint(grads, self.param_shardings)
+    return (grads, loss, metrics), state
 
   def loss(
     self,
@@ -724,7 +780,7 @@ class Trainer:
     if skipped:
       own[scalars.SKIPPED_BATCHES] = len(skipped)
       self._report_held_out(set(skipped))
-    return _with_task_metrics(own, {k: x / total for k, x in sums.items()})
+    return with_task_metrics(own, {k: x / total for k, x in sums.items()})
 
   def _report_held_out(self, skipped: set[int]) -> None:
     if new := sorted(skipped - self._reported_batches):

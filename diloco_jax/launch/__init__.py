@@ -30,6 +30,13 @@ def train(run: RunConfig, workdir: locations.Location) -> int:
     from diloco_jax.bucket import writing
     from diloco_jax.launch.commands import train as train_lib
 
+  if run.is_one_program:
+    from diloco_jax.launch.commands import train_program
+    from diloco_jax.launch.roles.multihost import Seat
+
+    return train_program.train(
+      lambda _: run, workdir, Seat(0, run.mesh.processes, '')
+    )
   with writing.staged(workdir) as folder:
     return train_lib.train(run, folder.absolute())
 
@@ -120,8 +127,11 @@ def evaluate(
 
 def plan(run: RunConfig) -> int:
   """`plan` from the command line; returns the exit code."""
+  from diloco_jax.launch.one_program import planning
   from diloco_jax.launch.planner import report as report_lib
 
+  if run.is_one_program:
+    return planning.main(run)
   return report_lib.main(run)
 
 
@@ -163,9 +173,10 @@ def run(
     task: A `tasks.base.Task`, or a function from the resolved config to one.
     config: A ConfigDict from `config.default_config`, or a resolved one.
     runtime: `threads` runs in real time. `virtual` simulates time and is
-      bitwise reproducible; `launch.runtime=virtual` also selects it.
-    workdir: The run directory or its URL; by default a temporary directory. In
-      threads, a run that it already holds is resumed.
+      bitwise reproducible. `one_program` compiles all islands together.
+      `launch.runtime` also selects the last two.
+    workdir: The run directory or its URL; by default a temporary directory.
+      Except in virtual time, a run that it already holds is resumed.
     during: Called beside a run in threads, with a `ThreadRun`
       that can be asked for its step, and stop and start islands.
     params: The initial parameters, in place of those of `task.init`.
@@ -177,7 +188,7 @@ def run(
     download: Replaces `sync.download` in the same way.
 
   Raises:
-    ValueError: The runtime is unknown, or `during` is given in virtual time.
+    ValueError: The runtime is unknown, or `during` is given without threads.
     UserError: The configuration is invalid or conflicts with an object, or
       `workdir` holds a run that cannot be resumed.
 

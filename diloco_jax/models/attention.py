@@ -446,11 +446,17 @@ def _cudnn(
 ) -> jax.Array:
   # cuDNN's own window is causal. Documents need the L x L mask anyway.
   is_native = window and causal and documents_BxL is None
+  rows, length, heads, _ = q.shape
+  mask = None if is_native else _visible(documents_BxL, length, window)
+  is_mapped = placement.ISLAND in jax.sharding.get_abstract_mesh().axis_names
+  if mask is not None and documents_BxL is not None and is_mapped:
+    # JAX cannot vmap the kernel over a mask that the heads share.
+    mask = jnp.broadcast_to(mask, (rows, heads, length, length))
   return jax.nn.dot_product_attention(
     q,
     k,
     v,
-    mask=None if is_native else _visible(documents_BxL, q.shape[1], window),
+    mask=mask,
     is_causal=causal,
     local_window_size=(window - 1, 0) if is_native else None,
     implementation='cudnn',

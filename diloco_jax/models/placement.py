@@ -12,6 +12,8 @@ from jax.sharding import PartitionSpec
 
 # Axes that split a batch by rows.
 ROWS = ('data', 'fsdp', 'expert')
+# A program that holds all islands maps the model over this axis.
+ISLAND = 'island'
 
 
 def rows(x: jax.Array) -> jax.Array:

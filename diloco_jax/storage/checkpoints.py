@@ -231,6 +231,7 @@ class Checkpoints:
     draft: Draft,
     document: Mapping[str, Any],
     write: Callable[[arrays_lib.Folder], Sequence[Mapping[str, Digests]]],
+    at_least: int = 1,
   ) -> int:
     """Like `save`, for arrays that several hosts may write together.
 
@@ -238,8 +239,9 @@ class Checkpoints:
       draft: The arrays.
       document: JSON values that are stored with them.
       write: Has every host write its shards, and returns their digests.
+      at_least: The lowest number that the checkpoint may get.
     """
-    number = max(self.numbers, default=0) + 1
+    number = max(at_least, max(self.numbers, default=0) + 1)
     unfinished = self.folder / f'{number}{_UNFINISHED}'
     try:
       shutil.rmtree(unfinished, ignore_errors=True)

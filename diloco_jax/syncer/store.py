@@ -24,6 +24,7 @@ from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer as outer_lib
 from diloco_jax.algorithm import packed
+from diloco_jax.algorithm import slice_labels
 from diloco_jax.algorithm.outer_state import CountedState
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -523,7 +524,9 @@ class Store:
     # Anew, because an optimizer's initial state may depend on the parameters.
     self._outer[p] = self._tx.init(self._theta[p])
     if order.momentum:
-      self.put_back(p, None, snapshot[p].outer)
+      fresh = named.named(self._outer[p])
+      stored = snapshot[p].outer
+      self.put_back(p, None, stored and slice_labels.completed(stored, fresh))
       self._outer[p] = hyperparameters.reset(
         self._tx, self._outer[p], self._theta[p]
       )

@@ -197,7 +197,9 @@ def _ending(reason: object) -> str:
 
 
 SENTENCES: dict[str, Callable[[Row], str]] = {
-  'run_started': lambda x: f'syncer started ({_incarnation(x)})',
+  'run_started': lambda x: (
+    f'{"training" if x.get("one_program") else "syncer"} started ({_incarnation(x)})'
+  ),
   'started_without': lambda x: (
     f'warning: started without {x.get("missing")} of the islands'
   ),

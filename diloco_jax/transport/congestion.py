@@ -38,7 +38,12 @@ class Control:
     if host == '127.0.0.1' or not hasattr(socket, 'TCP_CONGESTION'):
       return
     with contextlib.suppress(psutil.Error, OSError):
-      for x in psutil.Process().net_connections('tcp'):
+      process = psutil.Process()
+      # The method has been renamed in psutil 6.
+      connections = (
+        getattr(process, 'net_connections', None) or process.connections
+      )
+      for x in connections('tcp'):
         if not x.raddr or _is_loopback(x.raddr.ip):
           continue
         if str((x.laddr if is_server else x.raddr).port) == port:

@@ -136,6 +136,9 @@ def measure(
   servers: Mapping[str, pathlib.Path],
 ) -> list[Row]:
   """Starts all servers, and then loads one at a time, in alternation."""
+  if setting.width > 512 and len(servers) > 1:  # They would not fit together.
+    alone = ({name: root} for name, root in servers.items())
+    return [measure(setting, codec, scratch, x)[0] for x in alone]
   with contextlib.ExitStack() as stack:
     loads = {}
     for name, root in servers.items():

@@ -197,7 +197,8 @@ def test_the_global_model_keeps_what_bfloat16_rounds_away(adopt):
     A.diloco(optax.sgd(1.0), optax.sgd(1.0), 1, adopt=adopt),
     jnp.ones((M, 2), jnp.bfloat16),
   )
-  state, update = tx.init(params), jax.jit(tx.update)
+  with pytest.warns(UserWarning, match='bfloat16.*float32'):
+    state, update = tx.init(params), jax.jit(tx.update)
   for _ in range(64):
     updates, state = update(jnp.full_like(params, 2**-12), state, params)
     params = optax.apply_updates(params, updates)
@@ -302,3 +303,67 @@ def test_merge_takes_nested_pytrees_and_token_weight_is_traced():
     theta, tx.init(theta), [theta] * 2, weights, tx=tx, is_embedding={}
   )
   _assert_close(new['a'][0], np.full(2, 0.5))
+
+
+def _descend(tx, params, steps, extra=lambda step: {}):
+  """Returns the state after steps with a gradient of 1."""
+
+  def step(carry, k):
+    params, state = carry
+    updates, state = tx.update(
+      optax.tree.ones_like(params), state, params, **extra(k)
+    )
+    return (optax.apply_updates(params, updates), state), None
+
+  (_, state), _ = jax.lax.scan(
+    step, (params, tx.init(params)), np.arange(1, steps + 1)
+  )
+  return state
+
+
+def test_a_drain_at_any_step_loses_and_repeats_nothing():
+  tx = A.diloco(optax.sgd(1.0), optax.sgd(0.5), 8, overlap=2, adopt='rebase')
+  final = jax.jit(
+    lambda at: _descend(tx, jnp.zeros(M), 16, lambda k: {'drain': k == at})
+  )
+  assert {float(final(at).global_params) for at in range(16)} == {-8}
+
+
+def test_islands_that_differ_at_the_start_get_a_warning():
+  with pytest.warns(UserWarning, match='islands start with different values'):
+    A.diloco(optax.sgd(1.0), OUTER, H).init(TARGETS[0])
+
+
+def test_a_huge_frozen_constant_skips_no_step():
+  params = _stacked({'w': np.zeros(2), 'mask': np.array([0, -1e30])})
+  inner = optax.partition(
+    {'w': optax.sgd(0.5), 'mask': optax.set_to_zero()}, {x: x for x in params}
+  )
+  state = _descend(A.diloco(inner, optax.sgd(1.0), H), params, 8)
+  assert state.skipped.tolist() == [0] * M
+  _assert_close(state.global_params, {'w': -4, 'mask': params['mask'][0]})
+
+
+@pytest.mark.parametrize('frozen', ['layers/kernel', 'layers/kernel[0::2,:,:]'])
+def test_outer_labels_reach_slices_by_path_or_by_name(frozen):
+  rules = {True: optax.set_to_zero(), False: optax.sgd(1.0)}
+  outer = optax.partition(rules, lambda tree: {k: k == frozen for k in tree})
+  params = _stacked(
+    {'layers': {'kernel': np.zeros((4, 32, 32)), 'bias': np.zeros((4, 32))}}
+  )
+  state = _descend(A.diloco(optax.sgd(1.0), outer, H, fragments=2), params, H)
+  layers = state.global_params['layers']
+  assert layers['bias'].all()
+  assert layers['kernel'].any((1, 2)).tolist() == [False, '[' in frozen] * 2
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+  'settings', [{'merge': median}, {'merge': 'isotropic', 'upload': 'fp4_e3m0'}]
+)
+def test_a_mesh_with_explicit_axes_changes_nothing(settings):
+  tx = A.diloco(optax.sgd(0.1), OUTER, 2, **settings)
+  expected = _descend(tx, _stacked(START), 4).global_params
+  with jax.set_mesh(jax.make_mesh((1, 1), ('island', 'fsdp'))):
+    params = jax.device_put(_stacked(START), jax.P('island', 'fsdp'))
+    _assert_close(_descend(tx, params, 4).global_params, expected)

@@ -5,6 +5,11 @@ import math
 import pathlib
 import re
 import sys
+import types
+
+import optax
+
+from diloco_jax import algorithm
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2]))
 
@@ -55,6 +60,12 @@ def traced(devices):
   return made, assembly.layout(run, shapes).partition.sizes
 
 
+def _computations(text):
+  return dict(
+    re.findall(r'^(?:ENTRY )?%(\S+) [^\n]*\{\n(.*?)^\}', text, re.M | re.S)
+  )
+
+
 def _groups(line):
   """Returns the groups of devices of a collective, in any of XLA's notations."""
 
@@ -82,7 +93,7 @@ def _groups(line):
   ]
 
 
-def check_gpus():
+def sends_only_the_due_fragment():
   """Checks what crosses the island axis, in each branch and outside of them."""
   from diloco_jax.launch.planner import gpu_compiler
 
@@ -90,9 +101,7 @@ def check_gpus():
   with gpu_compiler.as_if_on('h100:8'):
     step, sizes = traced(devices)
     text = step.lower().compile({'xla_gpu_autotune_level': 0}).as_text()
-  bodies = dict(
-    re.findall(r'^(?:ENTRY )?%(\S+) [^\n]*\{\n(.*?)^\}', text, re.M | re.S)
-  )
+  bodies = _computations(text)
 
   def crossing(name):
     found = []
@@ -106,19 +115,12 @@ def check_gpus():
           math.prod(map(int, re.findall(r'\d+', y)))
           for y in re.findall(r'\[(.*?)\]', x[1])
         ]
-      for called in re.findall(r'(?:calls|body|to_apply)=%([\w.-]+)', line):
+      for called in re.findall(r'(?:calls|to_apply)=%([\w.-]+)', line):
         found += crossing(called)
     return found
 
   always = crossing(re.search(r'^ENTRY %(\S+)', text, re.M)[1])
-  branches = re.findall(
-    r'%([\w.-]+)',
-    ' '.join(
-      re.findall(
-        r'branch_computations=\{.*?\}|(?:true|false)_computation=\S+', text
-      )
-    ),
-  )
+  branches = re.findall(r'body=%([\w.-]+)', text)
   # An island's counters are scalars too.
   merges = [sum(x) for x in map(crossing, branches) if max(x, default=0) > 8]
   print(f'every step: {always}; merges: {merges}; fragments: {sizes}')
@@ -127,9 +129,75 @@ def check_gpus():
   assert all(min(sizes) / 2 <= x <= max(sizes) / 2 + 128 for x in merges)
 
 
+def _compiled_update(params, inner, **settings):
+  from diloco_jax.launch.planner import gpu_compiler
+
+  (device,) = gpu_compiler.devices('h100:1')
+  tx = algorithm.diloco(inner, optax.sgd(0.7, 0.9), 8, **settings)
+
+  def step(grads, state, params):
+    updates, state = tx.update(grads, state, params)
+    return state, optax.apply_updates(params, updates)
+
+  wide = jax.tree.map(lambda x: x.update(dtype='float32'), params)
+  arguments = jax.tree.map(
+    lambda x: x.update(sharding=jax.sharding.SingleDeviceSharding(device)),
+    (params, jax.eval_shape(tx.init, wide), params),
+  )
+  return jax.jit(step, donate_argnums=(1, 2)).lower(*arguments).compile()
+
+
+def copies_the_model_at_most_once():
+  """Counts the copies outside of merges and adoptions, which are loops."""
+  params = {
+    k: jax.ShapeDtypeStruct((4, 512, 512), 'float32') for k in 'abcdefgh'
+  }
+  size = sum(x.size for x in params.values())
+  for settings in {}, {'fragments': 4, 'overlap': 2, 'adopt': 'rebase'}:
+    compiled = _compiled_update(params, optax.adamw(0.1), **settings)
+    text = compiled.as_text()
+    bodies = _computations(text)
+    entry = bodies[re.search(r'^ENTRY %(\S+)', text, re.M)[1]]
+    entry += ''.join(bodies[x] for x in re.findall(r'calls=%([\w.-]+)', entry))
+    shapes = re.findall(r'= \w+\[([\d,]+)\]\S* copy\(', entry)
+    copied = sum(math.prod(map(int, x.split(','))) for x in shapes) / size
+    temporary = compiled.memory_analysis().temp_size_in_bytes / 4 / size
+    print(f'{settings}: {copied:.2f} copies, {temporary:.2f} temporary models')
+    assert 'conditional(' not in text
+    assert copied <= 1.001
+
+
+def keeps_the_rounding():
+  def casting(dtype):
+    codec = types.SimpleNamespace(
+      encode=lambda x: (x.astype(dtype),),
+      decode=lambda arrays, shape: arrays[0].astype('float32'),
+    )
+    return algorithm.custom_codec(f'as {dtype}', codec)
+
+  for dtype, upload, cast in (
+    ('bfloat16', 'f32', 'bf16[64]'),
+    ('float32', 'bf16', 'bf16[2,64]'),
+    ('float32', casting('float16'), 'f16[2,64]'),
+    ('float32', casting('float8_e4m3fn'), 'f8e4m3fn[2,64]'),
+  ):
+    params = jax.ShapeDtypeStruct((2, 64), dtype)
+    text = _compiled_update(params, optax.sgd(1.0), upload=upload).as_text()
+    assert re.search(rf'= {re.escape(cast)}\S* convert\(', text), cast
+
+
+GPU_CHECKS = {
+  x.__name__: x
+  for x in (
+    sends_only_the_due_fragment,
+    copies_the_model_at_most_once,
+    keeps_the_rounding,
+  )
+}
+
 if __name__ == '__main__':
-  if sys.argv[1] == 'gpus':
-    check_gpus()
+  if sys.argv[1] in GPU_CHECKS:
+    GPU_CHECKS[sys.argv[1]]()
   else:
     address, rank = sys.argv[1:3]
     jax.config.update('jax_num_cpu_devices', 4)

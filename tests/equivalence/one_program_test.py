@@ -5,7 +5,6 @@ import subprocess
 
 import jax
 import numpy as np
-import orbax.checkpoint as ocp
 import pytest
 
 import diloco_jax
@@ -35,19 +34,18 @@ def test_it_equals_virtual_time(preset):
 
 def test_settings_that_need_real_islands_are_refused():
   config = companion.get_config('async_diloco')
-  config.sync.download, config.launch.unequal = 'int8', '1.launch.speed=0.5'
+  config.launch.unequal = '1.launch.speed=0.5'
   with pytest.raises(UserError) as caught:
     one_program.train(config_lib.resolve(config))
   assert {x.where for x in caught.value.problems} == {
-    'preset',
-    'sync.download',
+    'sync.round_members',
     'launch.unequal',
   }
 
 
 def test_it_lowers_for_tpus():
   step, _ = companion.traced(jax.devices()[:1])
-  assert 'stablehlo.case' in step.lower(lowering_platforms=('tpu',)).as_text()
+  assert 'stablehlo.while' in step.lower(lowering_platforms=('tpu',)).as_text()
 
 
 @pytest.mark.slow
@@ -55,7 +53,7 @@ def test_eight_devices_in_two_processes_resume_and_equal_one_device(tmp_path):
   def train():
     with socket.create_server(('127.0.0.1', 0)) as free:
       address = f'127.0.0.1:{free.getsockname()[1]}'
-    flags = f'--config={companion.__file__} --workdir={tmp_path} --save_every=9 --distributed --config.mesh.data=1 --config.mesh.fsdp=2'
+    flags = f'--config={companion.__file__} --workdir={tmp_path}/run --save_every=9 --distributed --config.mesh.data=1 --config.mesh.fsdp=2'
     both = [
       subprocess.Popen(
         companions.command(companion.__file__, address, k, *flags.split())
@@ -69,18 +67,23 @@ def test_eight_devices_in_two_processes_resume_and_equal_one_device(tmp_path):
         x.kill()
 
   train()
-  (tmp_path / '14').rename(tmp_path / 'uninterrupted')
-  written = (tmp_path / '9').stat().st_mtime_ns
+  saved = tmp_path / 'run/checkpoints/program'
+  (saved / '14').rename(tmp_path / 'uninterrupted')
+  (tmp_path / 'run/summary.json').unlink()
+  written = (saved / '9').stat().st_mtime_ns
   train()
-  assert (tmp_path / '9').stat().st_mtime_ns == written
+  assert (saved / '9').stat().st_mtime_ns == written
+  assert (saved / '14').exists()
   run = config_lib.resolve(companion.get_config())
-  with ocp.CheckpointManager(tmp_path) as saved:
-    _assert_close(one_program.train(run, saved)[0], one_program.train(run)[0])
+  _assert_close(
+    diloco_jax.load(tmp_path / 'run').params, one_program.train(run)[0]
+  )
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(
   not gpu_compiler.is_installed(), reason='needs the extra cuda'
 )
-def test_the_gpu_compiler_sends_only_the_due_fragment():
-  subprocess.run(companions.command(companion.__file__, 'gpus'), check=True)
+@pytest.mark.parametrize('check', companion.GPU_CHECKS)
+def test_the_gpu_compiler(check):
+  subprocess.run(companions.command(companion.__file__, check), check=True)

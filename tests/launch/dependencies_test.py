@@ -35,7 +35,23 @@ def declared():
   return setuptools.setup.call_args.kwargs
 
 
+# What Colab's kernel has imported before the first cell, as of August 2026.
+COLAB = {
+  'psutil': '5.9.5',
+  'ipykernel': '6.17.1',
+  'numpy': '2.1.3',
+  'matplotlib': '3.10.0',
+}
+
+
 class PinsTest(absltest.TestCase):
+  def test_nothing_that_colab_has_imported_needs_an_upgrade(self):
+    setup = declared()
+    texts = setup['install_requires'] + setup['extras_require']['colab']
+    allowed = {x.name: x.specifier for x in map(Requirement, texts)}
+    for name, version in COLAB.items():
+      self.assertIn(version, allowed[name], name)
+
   def test_the_pins_satisfy_setup_py(self):
     setup = declared()
     texts = list(setup['install_requires'])

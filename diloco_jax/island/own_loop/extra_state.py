@@ -87,7 +87,9 @@ def with_own_moments(of_peer: PyTree, own: PyTree) -> PyTree:
 @jax.jit
 def _compare(copy: jax.Array, x: jax.Array) -> jax.Array:
   """Returns 0 if they differ, 1 if they are the same constant, and otherwise 2."""
-  return jnp.all(copy == x.astype(copy.dtype)) * (1 + (x.min() < x.max()))
+  # An accelerator's compiler could otherwise compare without rounding.
+  rounded = jax.lax.optimization_barrier(x.astype(copy.dtype))
+  return jnp.all(copy == rounded) * (1 + (x.min() < x.max()))
 
 
 @jax.jit

@@ -274,7 +274,10 @@ def trainer_on(
 
 def check_mesh(run: RunConfig, task: Any) -> None:
   """Raises UserError where mesh or batch do not fit an island on this host."""
-  if run.launch.runtime == 'threads':  # each has its part of the devices
+  if run.is_one_program:
+    mesh = sharding.make_program_mesh(run.mesh, run.island_count, jax.devices())
+    make_trainer(run, task, mesh)
+  elif run.launch.runtime == 'threads':  # each has its part of the devices
     make_trainer(run, task, device_parts(run.island_count)[0])
   else:
     make_measurer(run, task, beside=False)

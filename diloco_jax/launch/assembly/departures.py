@@ -11,6 +11,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
+from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.protocol import settings
 from diloco_jax.run_dir import RunDir
@@ -60,6 +61,17 @@ def tell_at_start(
     )
   for line in lines:
     logs.tell('departure', line, to=functools.partial(print, file=sys.stderr))
+
+
+def warn_of_copies(run: RunConfig, trainer: Trainer) -> None:
+  """Warns if `inner.relative_state` acts although the user has not chosen it."""
+  if trainer.moves_copies and 'inner.relative_state' not in run.given:
+    logs.tell(
+      logs.WARNING,
+      'the inner optimizer keeps a copy of the parameters, which will follow'
+      ' every merge. This cancels a drift correction, which needs'
+      ' inner.relative_state=false; set it to true to confirm the default',
+    )
 
 
 def warn_of_period(

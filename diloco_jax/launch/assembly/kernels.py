@@ -1,6 +1,7 @@
 """Finds and checks the attention kernel with which an island will train."""
 
 from collections.abc import Callable
+from typing import Protocol, TypeVar
 
 import jax
 from jax.experimental import multihost_utils
@@ -13,7 +14,6 @@ import numpy as np
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island.trainer import Trainer
 from diloco_jax.models import attention as attention_lib
 from diloco_jax.models import kernel_check
 from diloco_jax.models.attention import Choice
@@ -22,6 +22,20 @@ from diloco_jax.models.options import XLA
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+
+
+class Step(Protocol):
+  """The training step of one island, or of all of them."""
+
+  @property
+  def mesh(self) -> Mesh | AbstractMesh: ...
+
+  def expect(self, batch: PyTree) -> None: ...
+
+  def compile(self, batch: PyTree) -> jax.stages.Compiled: ...
+
+
+_Step = TypeVar('_Step', bound=Step)
 
 
 def attention(
@@ -42,10 +56,10 @@ def attention(
 def compile_step(
   run: RunConfig,
   task: Task,
-  make: Callable[[], Trainer],
+  make: Callable[[], _Step],
   batch: PyTree,
-  before_compiling: Callable[[Trainer], None] = lambda _: None,
-) -> tuple[Trainer, jax.stages.Compiled]:
+  before_compiling: Callable[[_Step], None] = lambda _: None,
+) -> tuple[_Step, jax.stages.Compiled]:
   """Compiles an island's step with a kernel that works on its devices.
 
   With `model.attention=auto`, a fused kernel that fails to compile or disagrees
@@ -87,7 +101,7 @@ def compile_step(
     )
 
 
-def _check(run: RunConfig, task: Task, trainer: Trainer, choice: Choice) -> str:
+def _check(run: RunConfig, task: Task, trainer: Step, choice: Choice) -> str:
   """Returns how the kernel fails on a small input, or '' if it does not."""
   measure = getattr(task, 'attention_error', None)
   if measure is None:

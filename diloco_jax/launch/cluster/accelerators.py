@@ -161,19 +161,31 @@ def warnings(run: RunConfig, dev: pathlib.Path = DEV) -> Iterator[str]:
     )
 
 
+def slice_hosts() -> int:
+  """Returns the hosts of this TPU slice, or 0 if the environment does not say."""
+  for name in 'TPU_PROCESS_BOUNDS', 'TPU_HOST_BOUNDS':
+    if bounds := re.findall('[0-9]+', os.environ.get(name, '')):
+      return math.prod(map(int, bounds))
+  return len(re.findall('[^,]+', os.environ.get('TPU_WORKER_HOSTNAMES', '')))
+
+
+def slice_advice() -> str:
+  """Says how to train on a TPU slice that has several hosts."""
+  return (
+    'start `diloco-jax train` on every host, with --config.launch.runtime=one_program'
+    f' --config.mesh.processes={slice_hosts() or "HOSTS"}; see docs/tpu_vm.md'
+  )
+
+
 def check_tpus(dev: pathlib.Path = DEV) -> None:
   """Raises UserError where there are TPUs: one process has all of a host's."""
-  if _has_tpus(dev):
-    raise UserError(
-      [
-        Problem(
-          'launch.runtime',
-          'processes',
-          'threads, on a machine with TPUs: one process has all of its chips',
-          'add --config.launch.runtime=threads, or JAX_PLATFORMS=cpu before it',
-        )
-      ]
-    )
+  if not _has_tpus(dev):
+    return
+  expected = 'one_program or threads, on a machine with TPUs: one process has all of its chips'
+  fix = 'add --config.launch.runtime=threads or one_program, or JAX_PLATFORMS=cpu before it'
+  if slice_hosts() > 1:
+    expected, fix = 'one_program, on a TPU slice', slice_advice()
+  raise UserError([Problem('launch.runtime', 'processes', expected, fix)])
 
 
 class GpuHost(hosts.ThisHost):

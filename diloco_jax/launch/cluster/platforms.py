@@ -3,10 +3,13 @@
 If a plugin fails to start, JAX only logs that and goes on with the CPU.
 """
 
+from collections.abc import Iterator
+import contextlib
 import functools
 import logging
 import logging.handlers
 import os
+import threading
 
 import jax
 
@@ -15,6 +18,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.telemetry import logs
 
+_SLOW_START_S = 30.0
 _ADVICE = {
   accelerators.GPU: 'check `nvidia-smi`, and install the extra `cuda` or, for a '
   'driver older than 580, `cuda12`',
@@ -29,6 +33,32 @@ def warn_of_missing_extras() -> None:
     logs.tell(logs.WARNING, text)
 
 
+@contextlib.contextmanager
+def _alone_on(platform: str) -> Iterator[None]:
+  """A TPU backend waits forever for the other hosts of its slice (JAX issue 19971)."""
+  hosts = accelerators.slice_hosts()
+  if (
+    platform != accelerators.TPU
+    or hosts == 1
+    or jax.distributed.is_initialized()
+  ):
+    yield
+    return
+  advice = accelerators.slice_advice()
+  if hosts:
+    got = f'one process for {hosts} hosts, which would wait for the others'
+    raise UserError([Problem('this TPU slice', got, '', advice)])
+  text = (
+    f'the TPU has not started yet; if its slice has several hosts, {advice}'
+  )
+  timer = threading.Timer(_SLOW_START_S, logs.tell, (logs.WARNING, text))
+  timer.start()
+  try:
+    yield
+  finally:
+    timer.cancel()
+
+
 def require() -> None:
   """Starts JAX's backends. Raises UserError if the expected one is missing."""
   expected = accelerators.expected_platform(
@@ -40,7 +70,7 @@ def require() -> None:
   logged.setLevel(logging.WARNING)
   logging.getLogger('jax').addHandler(logged)
   try:
-    with accelerators.most_memory():
+    with accelerators.most_memory(), _alone_on(expected):
       if jax.default_backend() != 'cpu':
         return
     cause = 'JAX found no such device'

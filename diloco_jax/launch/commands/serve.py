@@ -85,6 +85,11 @@ def serve(
   Raises:
     UserError: the configuration, the folder or the port cannot be used.
   """
+  if run.is_one_program:
+    got = f'{run.launch.runtime}, which has no syncer'
+    raise UserError(
+      [Problem('launch.runtime', got, '', 'use `diloco-jax train`')]
+    )
   if task is not None and run.sync.shards > 1:
     expected = '1 with a task that is an object'
     fix = 'name it in the configuration: other processes must find it'

@@ -61,7 +61,7 @@ LONG_EVALUATION_FLOPS = 1e13
 ROOM_BYTES = 1 << 16  # with less than that, a disk is full
 
 
-def _follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
+def follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
   """Returns a view of the run and a display of its progress from now on."""
   view = RunView(workdir, shards=run.sync.shards)
   view.catch_up()
@@ -90,7 +90,7 @@ class TrainingRun:
     self._workdir = workdir
     self._clock = discovery.clock(workdir)
     self._table = ProcessTable(RunDir(workdir).processes, self._clock.now)
-    self._view, self._progress = _follow(run, workdir)
+    self._view, self._progress = follow(run, workdir)
     self._processes = processes.Processes(
       run, workdir, self._table, self._progress.note, hosts
     )
@@ -352,6 +352,20 @@ def _hosts(run: RunConfig) -> hosts_lib.Hosts:
   return ray_hosts.connect(run) if by_ray else accelerators.GpuHost(gpus, run)
 
 
+def cache_programs(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Keeps compiled programs in the run directory, unless the user has a cache."""
+  if jax.config.jax_compilation_cache_dir:
+    return
+  # A TPU may halt on a cached program for chips without chip 0 (JAX issue 38004).
+  divides_tpus = (
+    run.launch.runtime == 'threads'
+    and jax.default_backend() == 'tpu'
+    and min(run.island_count, jax.local_device_count()) > 1
+  )
+  if not divides_tpus:
+    jax.config.update('jax_compilation_cache_dir', str(RunDir(workdir).cache))
+
+
 def train_on(
   run: RunConfig,
   workdir: pathlib.Path,
@@ -372,8 +386,7 @@ def train_on(
     logs.tell('resumed', f'resuming the run in {workdir}')
   if too_large := footprint.warning(run, task, hosts):
     logs.tell(logs.WARNING, too_large)
-  if not jax.config.jax_compilation_cache_dir:  # as the environment has it
-    jax.config.update('jax_compilation_cache_dir', str(RunDir(workdir).cache))
+  cache_programs(run, workdir)
   with tracking.uploading(run, workdir), status_lib.serving(run, workdir):
     if run.launch.runtime == 'threads':
       status = _train_in_threads(run, task, workdir)
@@ -407,7 +420,7 @@ def train_on(
 
 def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:
   token = discovery.read_token(RunDir(workdir).token)
-  _, progress = _follow(run, workdir)
+  _, progress = follow(run, workdir)
   with threads.short_switches():
     try:
       training = threads.ThreadRun(

@@ -18,6 +18,7 @@ import optax
 from diloco_jax import algorithm as A
 from diloco_jax import extensions
 from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import slice_labels
 from diloco_jax.algorithm import sparsify
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -86,6 +87,8 @@ def outer_optimizer(
   if not extensions.is_optimizer(tx):
     got = f'a result of type {type(tx).__name__}'
     raise _error('outer.rule', outer.rule, got, 'optax.GradientTransformation')
+  if run.sync.revision >= settings.CATCH_UP:
+    tx = slice_labels.by_path(tx)
   return A.counted(tx, outer.restart_every)
 
 

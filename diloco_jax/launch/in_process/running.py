@@ -1,14 +1,16 @@
-"""Starts a run in this process, in threads or in virtual time."""
+"""Starts a run in this process, with any of its runtimes."""
 
 from collections.abc import Callable, Mapping
 
 from ml_collections import ConfigDict
 
 from diloco_jax.bucket import writing
+from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import locations
 from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.cluster import platforms
+from diloco_jax.launch.in_process import program
 from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.in_process import virtual
 from diloco_jax.launch.rundir.results import RunResult
@@ -26,16 +28,21 @@ def run(
   objects: Mapping[str, object] | None = None,
 ) -> RunResult:
   """Implements `diloco_jax.run`. `objects` replace the settings they name."""
-  if runtime not in ('threads', 'virtual'):
-    raise ValueError(f'runtime {runtime!r}, expected threads or virtual')
-  if getattr(getattr(config, 'launch', None), 'runtime', '') == 'virtual':
-    runtime = 'virtual'
+  if runtime not in ('threads', 'virtual', ONE_PROGRAM):
+    raise ValueError(
+      f'runtime {runtime!r}, expected threads or virtual, or {ONE_PROGRAM}'
+    )
+  configured = getattr(getattr(config, 'launch', None), 'runtime', '')
+  if runtime == 'threads' and configured in ('virtual', ONE_PROGRAM):
+    runtime = configured
   if during is not None and runtime != 'threads':
     raise ValueError(f'during is for threads, not for {runtime}')
   platforms.warn_of_missing_extras()
   platforms.require()
-  with writing.staged(workdir, has_token=runtime == 'threads') as folder:
+  with writing.staged(workdir, has_token=runtime != 'virtual') as folder:
     task, resolved = user_objects.resolve(task, config, objects or {}, folder)
+    if runtime == ONE_PROGRAM:
+      return program.run_as_program(task, resolved, folder, params)
     if runtime == 'virtual':
       return virtual.run_in_virtual_time(task, resolved, folder, params=params)
     return threads.run_in_threads(

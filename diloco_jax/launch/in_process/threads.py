@@ -323,7 +323,7 @@ def run_in_threads(
     if prepared.again and report.is_done(run, folder):
       text = f'the run in {folder} is complete; raise config.steps to continue'
       logs.tell('complete', text)
-      return results.stored(folder, _exported(run, task, folder))
+      return results.stored(folder, exported(run, task, folder))
     if prepared.again:
       logs.tell('resumed', f'resuming the run in {folder}')
     with tracking.uploading(run, folder), results.reported(workdir):
@@ -344,7 +344,7 @@ def run_in_threads(
       return result
 
 
-def _exported(run: RunConfig, task: Task, folder: pathlib.Path) -> PyTree:
+def exported(run: RunConfig, task: Task, folder: pathlib.Path) -> PyTree:
   """Returns the parameters that a finished run has returned."""
   shapes = jax.tree.map(
     lambda x: jax.ShapeDtypeStruct(x.shape, 'float32'),

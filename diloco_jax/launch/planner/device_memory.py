@@ -163,6 +163,8 @@ def advice(run: RunConfig, trainer: Trainer, most: int) -> str:
   }
   has_replicas = trainer.mesh.shape['data'] > 1
   helps = (of_a_step if held < most else {}) | {
+    'use fewer islands': run.is_one_program
+    and run.island_count > trainer.mesh.shape.get(sharding.ISLAND, 1),
     'set lora.rank': run.init_from and remat is not None and not run.lora.rank,
     'set lora.base_dtype=bfloat16': run.lora.base_dtype == 'float32',
     'raise mesh.fsdp'
@@ -198,6 +200,12 @@ def check(
       step = step._replace(evaluation_bytes=evaluated.bytes)
     run, partition, *_ = assembly.layout(run, trainer.param_shapes)
     found = moments(parts(run, trainer, partition, on_cpu=False), step, shared)
+  require(run, trainer, found)
+
+
+def require(run: RunConfig, trainer: Trainer, found: Parts) -> None:
+  """Raises UserError unless the bytes of each moment fit on a device."""
+  most = limit(trainer)
   worst = max(found, key=found.__getitem__)
   if 0 < most < found[worst]:
     fix = f'{advice(run, trainer, most)}; `diloco-jax plan` lists what takes the memory'

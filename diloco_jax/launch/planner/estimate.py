@@ -222,7 +222,7 @@ def _step_s(run: RunConfig, task: Task, devices: int) -> float | None:
       step = trainer.trace(_batch(task)[0])
   except UserError:  # The real devices may be of another kind.
     return None
-  peak = _chip_flops(run, trainer)
+  peak = chip_flops(run, trainer)
   assert peak
   return flops(step.jaxpr.jaxpr) / (devices * peak * UTILISATION)
 
@@ -249,9 +249,9 @@ def make_plan(
   on_cpu = not accelerated and jax.default_backend() == 'cpu'
   saves, keep_every = run.checkpoint.every_s > 0, run.checkpoint.keep_every
   state = _bytes(trainer.carry) + 4 * sum(partition.sizes)  # with the anchors
-  shared, limit = _sharing(run, island.task), _chip_limit(run, trainer)
+  shared, limit = _sharing(run, island.task), chip_limit(run, trainer)
   kernel, reason = island.attention or (None, None)
-  peak = _chip_flops(run, trainer)
+  peak = chip_flops(run, trainer)
   up, down = _wire_bytes(run, partition)
   plan = Plan(
     parameters=sum(partition.sizes),
@@ -351,7 +351,7 @@ def _merge_serial_flops(run: RunConfig, partition: A.Partition) -> int:
   )
 
 
-def _chip_flops(run: RunConfig, trainer: Trainer) -> float | None:
+def chip_flops(run: RunConfig, trainer: Trainer) -> float | None:
   """Returns the peak FLOP/s of one chip, if it is known."""
   if run.mesh.topology and not run.mesh.peak_tflops:
     return topologies.find(run.mesh.topology).chip.flops_per_s
@@ -360,7 +360,7 @@ def _chip_flops(run: RunConfig, trainer: Trainer) -> float | None:
   return utilization.device_peak(kind, run.mesh.peak_tflops)
 
 
-def _chip_limit(run: RunConfig, trainer: Trainer) -> int:
+def chip_limit(run: RunConfig, trainer: Trainer) -> int:
   if run.mesh.topology:
     chip = topologies.find(run.mesh.topology).chip
     pool = accelerators.memory_fraction() if chip.gpu else 1
@@ -390,6 +390,14 @@ def local_devices(run: RunConfig) -> list[jax.Device]:
   return jax.devices()
 
 
+def devices_of(topology: str) -> list[jax.Device] | int:
+  """Returns devices to compile for, or only their number without the compiler."""
+  compiler = tpu_compiler if topologies.tpu(topology) else gpu_compiler
+  if compiler.is_installed():
+    return compiler.devices(topology)
+  return topologies.find(topology).chips
+
+
 def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
   """The plan of a run, and its step compiled where the compiler is there.
 
@@ -398,14 +406,8 @@ def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
       the settings name cannot be used.
   """
   name = run.mesh.topology
-  compiler = tpu_compiler if topologies.tpu(name) else gpu_compiler
-  can_compile = not name or compiler.is_installed()
-  if not name:
-    devices = local_devices(run)
-  else:
-    devices = (
-      compiler.devices(name) if can_compile else topologies.find(name).chips
-    )
+  devices = devices_of(name) if name else local_devices(run)
+  can_compile = not isinstance(devices, int)
   user_code.load(user_code.named(run))
   with gpu_compiler.as_if_on(name):
     island = make_island(run, devices)

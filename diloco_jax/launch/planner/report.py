@@ -46,14 +46,12 @@ def gib(size: float) -> str:
   return f'{size / 2**30:.3f}'
 
 
-def _not_compiled(plan: Plan) -> str:
-  kind, extra = (
-    ('TPU', 'tpu') if topologies.tpu(plan.topology) else ('GPU', 'cuda')
-  )
+def missing_compiler(topology: str) -> str:
+  kind, extra = ('TPU', 'tpu') if topologies.tpu(topology) else ('GPU', 'cuda')
   return f'the {kind} compiler is missing; install the extra [{extra}]'
 
 
-def _table(title: str, parts: Parts) -> Iterator[str]:
+def table(title: str, parts: Parts) -> Iterator[str]:
   yield f'{title}, GiB'
   for name, size in {**parts, 'together': sum(parts.values())}.items():
     yield f'  {gib(size):>10}  {name}'
@@ -162,13 +160,13 @@ def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   if plan.attention:
     yield str(Choice(plan.attention, plan.attention_reason or ''))
   yield ''
-  yield from _table('each chip, besides what a step needs', plan.chip)
+  yield from table('each chip, besides what a step needs', plan.chip)
   yield from _compiled(plan, compiled)
   yield ''
-  yield from _table("an island's host", plan.host)
-  yield from _table('the syncer', plan.syncer)
+  yield from table("an island's host", plan.host)
+  yield from table('the syncer', plan.syncer)
   if plan.evaluator:
-    yield from _table('the evaluator', plan.evaluator)
+    yield from table('the evaluator', plan.evaluator)
   else:
     yield 'an island evaluates the global model, so there is no evaluator'
   yield ''
@@ -227,7 +225,7 @@ def _on_this_machine(plan: Plan, compiled: Compiled | None) -> tuple[int, int]:
 def _compiled(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   if compiled is None:
     yield f'  {gib(plan.activations):>10}  activations, about'
-    yield f'  not compiled: {_not_compiled(plan)}'
+    yield f'  not compiled: {missing_compiler(plan.topology)}'
   elif not compiled.too_large:
     yield f'  {gib(compiled.temporary_bytes):>10}  only while a step runs'
     if compiled.flops:
@@ -300,7 +298,9 @@ def fits(plan: Plan, compiled: Compiled | None) -> bool:
 
 def as_json(plan: Plan, compiled: Compiled | None) -> str:
   """Returns the plan as one JSON object, which docs/planning.md describes."""
-  reason = _not_compiled(plan) if compiled is None else compiled.too_large
+  reason = (
+    missing_compiler(plan.topology) if compiled is None else compiled.too_large
+  )
   step = None if reason else compiled
   temporary_bytes = step.temporary_bytes if step else None
   links = LINKS_BITS_PER_S if plan.step_s else ()

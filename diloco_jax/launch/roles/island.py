@@ -26,6 +26,7 @@ from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.profiling import Profile
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
+from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import kernels
 from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.corpus import data_check
@@ -288,6 +289,7 @@ def checked_trainer(
     run, task, make, batch, before_compiling
   )
   device_memory.check(run, task, trainer, compiled)
+  departures.warn_of_copies(run, trainer)
   return trainer
 
 

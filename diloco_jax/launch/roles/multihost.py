@@ -11,6 +11,7 @@ import ipaddress
 from multiprocessing import connection
 import os
 import queue
+import secrets
 import socket
 import struct
 import sys
@@ -86,6 +87,11 @@ def gather(seat: Seat, token: str) -> group.Peers | group.Link:
   if seat.processes == 1:
     platforms.require()
     return group.ALONE
+  return _link(meet(seat), token, on_lost)
+
+
+def meet(seat: Seat) -> str:
+  """Starts `jax.distributed`, and returns the host on which process 0 listens."""
   wait = logs.Wait()
   with heartbeat.repeated(
     lambda: wait.explain("this island's other processes"), 1.0
@@ -97,32 +103,43 @@ def gather(seat: Seat, token: str) -> group.Peers | group.Link:
     elif seat.rank:
       # A TPU numbers its processes by their chips, whatever their ranks are.
       host = _address_towards(host)
-  return _link(host, token, on_lost)
+  return host
 
 
 def link_running(
   token: str, on_lost: Callable[[int], None]
 ) -> group.Peers | group.Link:
   """Like `gather`, where the user has started `jax.distributed`."""
+  return _link(meet_running(), token, on_lost)
+
+
+def meet_running() -> str:
+  """Like `meet`, if `jax.distributed` is running already."""
   _compile_identical_programs()
   name = hashlib.sha256(socket.gethostname().encode()).digest()
   names = multihost_utils.process_allgather(np.frombuffer(name, np.uint8))
-  return _link(
-    '127.0.0.1' if (names == names[0]).all() else _own_host(), token, on_lost
-  )
+  return '127.0.0.1' if (names == names[0]).all() else _own_host()
 
 
 def _link(
   host: str, token: str, on_lost: Callable[[int], None]
 ) -> group.Peers | group.Link:
+  links = connect(host, token)
+  return links[0] if jax.process_index() else group.Leader(links, on_lost)
+
+
+def connect(host: str, token: str | None = None) -> list[group.Link]:
+  """Links process 0 with each other one. By default, it makes up the token."""
+  if token is None:
+    token = _tell_all(secrets.token_hex())
   key = hashlib.sha256(f'island of {token}'.encode()).digest()
   if jax.process_index() == 0:
     others = jax.process_count() - 1
     with sockets.listen(host, backlog=2 * others) as server:
       _tell_all(_join(host, str(server.getsockname()[1])))
-      return group.Leader(accept_links(server, key, others), on_lost)
+      return accept_links(server, key, others)
   host, port = _split(_tell_all(''))
-  return link_to((host, int(port)), key, jax.process_index())
+  return [link_to((host, int(port)), key, jax.process_index())]
 
 
 def _split(address: str) -> tuple[str, str]:

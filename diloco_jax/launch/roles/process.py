@@ -5,6 +5,7 @@ import contextlib
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 from typing import Any
@@ -38,6 +39,25 @@ def on_signals(stop: Callable[[str], None]) -> None:
   signal.signal(signal.SIGINT, on_term)
   # A process inherits blocked signals, and Ray's workers block SIGINT.
   signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGINT})
+
+
+@contextlib.contextmanager
+def catching_signals(stop: Callable[[str], None]) -> Iterator[None]:
+  """Turns the first signal into a call of `stop`; a second one interrupts."""
+  asked: list[float] = []
+
+  def on_signal(number: int, _: object) -> None:
+    asked.append(time.monotonic())
+    if asked[-1] - asked[0] > SAME_SIGNAL_S:
+      raise KeyboardInterrupt
+    stop(INTERRUPTED if number == signal.SIGINT else TERMINATED)
+
+  with contextlib.ExitStack() as undoing:
+    if threading.current_thread() is threading.main_thread():
+      for number in signal.SIGTERM, signal.SIGINT:
+        before = signal.signal(number, on_signal) or signal.SIG_DFL
+        undoing.callback(signal.signal, number, before)
+    yield
 
 
 def choose_log(run: Any, role: str, index: int) -> None:

@@ -12,6 +12,7 @@ from diloco_jax.config.serialization import Change
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.rundir import resume as resume_lib
+from diloco_jax.launch.saved_models import newest
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.telemetry import logs
 
@@ -44,6 +45,12 @@ def _position(
   planned: assembly.Layout, workdir: pathlib.Path
 ) -> tuple[int, int]:
   """Returns the last syncer's incarnation and the step at which it ended."""
+  if planned.run.is_one_program:
+    last = newest.last_decisions(workdir)
+    steps = (x.get('global_step', 0) for x in last.values())
+    return last.get('run_started', {}).get('incarnation', 0), max(
+      steps, default=0
+    )
   settings = shards.of(planned, 0).settings
   memory = resume_lib.read_past(workdir, settings).memory
   if memory is None:

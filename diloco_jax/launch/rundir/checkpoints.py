@@ -7,6 +7,7 @@ from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import shards
+from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -86,6 +87,13 @@ def open_snapshots(
   if not _saves(planned):
     return None
   return Snapshots(_open(planned, workdir, SYNCER, run))
+
+
+def open_program(
+  planned: assembly.Layout, workdir: pathlib.Path, run: str
+) -> Checkpoints:
+  """Opens the checkpoints of `one_program`. Raises UserError."""
+  return _open(planned, workdir, PROGRAM, run)
 
 
 def open_keeper(

@@ -22,6 +22,7 @@ from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.rundir import code
 from diloco_jax.launch.rundir import task_object
 from diloco_jax.launch.saved_models import model_state
+from diloco_jax.launch.saved_models import script_checkpoints
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pretrained import architecture
 from diloco_jax.pytrees import PyTree
@@ -134,6 +135,10 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
   if not folder.exists():
     got = 'no such directory'
     raise UserError([Problem(str(workdir), got, 'a run directory', '')])
+  if RunDir(folder).script_checkpoints():
+    run = script_checkpoints.configuration(RunDir(folder))
+    code.trust(run, folder)
+    return run
   if not RunDir(folder).config.is_file():
     problem = Problem(
       str(workdir),

@@ -130,7 +130,8 @@ def prepare(
   """
   asked, run = run, resume.resumed(run, workdir)
   paths = user_code.named(run)
-  if run.launch.runtime != 'threads' if has_islands else run.sync.shards > 1:
+  is_in_process = run.launch.runtime == 'threads' or run.is_one_program
+  if not is_in_process if has_islands else run.sync.shards > 1:
     user_code.check_importable(paths)
   user_code.load(paths)
   run = settling.settled(run, workdir, task, has_islands=has_islands)
@@ -147,11 +148,11 @@ def prepare(
   ]
   if run.chaos:
     checks.append(lambda: real.load(run.chaos, run.island_count, run.seed))
-  if run.launch.runtime not in ('ray', 'threads'):
-    checks.append(lambda: discovery.check_ports(run))
-  if has_islands:
-    checks.append(lambda: assembly.check_gangs(run, task, devices_each))
   by_ray = run.launch.runtime == 'ray'
+  if not by_ray and not is_in_process:
+    checks.append(lambda: discovery.check_ports(run))
+  if has_islands and not run.is_one_program:
+    checks.append(lambda: assembly.check_gangs(run, task, devices_each))
   if has_islands and not by_ray and not devices_each:
     checks.append(lambda: assembly.check_mesh(run, task))
   _check_before_data(checks, task if has_islands and not by_ray else None)
@@ -265,10 +266,10 @@ def _open(
     identity = read_id(workdir) if again else checkpoints.run_id('')
     parameters.check_location(workdir)
     checkpoints.check(planned, workdir, identity)
-    if again:
-      resume_lib.check(planned, task, workdir, identity, has_islands)
-    else:
+    if not again:
       _write_token(workdir)
+    elif not planned.run.is_one_program:
+      resume_lib.check(planned, task, workdir, identity, has_islands)
     if params is not None:
       (seeding.check_same if again else seeding.store)(workdir, params)
     if again and planned.run.checkpoint.every_s:

@@ -5,7 +5,6 @@ after it was killed, its newest parameters are in the syncer's snapshots. This
 module only reads, so it is safe beside a run that is in progress.
 """
 
-from collections.abc import Iterator
 import contextlib
 import math
 import pathlib
@@ -18,15 +17,19 @@ import numpy.typing as npt
 from diloco_jax import algorithm
 from diloco_jax.config import serialization
 from diloco_jax.island import checkpoints as island_checkpoints
+from diloco_jax.launch.saved_models import script_checkpoints
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
+from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Stored
 from diloco_jax.syncer import snapshots
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.jsonl import MalformedLineError
+from diloco_jax.telemetry.jsonl import Row
 
 _Values = dict[str, npt.NDArray[np.generic]]
 _Specs = dict[str, jax.ShapeDtypeStruct]
@@ -55,6 +58,14 @@ def _progress(shard: RunDir) -> _Progress:
   return _Progress(exported, merged, merges)
 
 
+def last_decisions(workdir: pathlib.Path) -> dict[str, Row]:
+  """Returns the last line of each kind in a run's event log, if it has one."""
+  path = RunDir(workdir).syncer_tape
+  return (
+    {x['kind']: x for x in tape.iterate_recent(path)} if path.exists() else {}
+  )
+
+
 def has_ended(workdir: pathlib.Path) -> bool:
   """Returns whether the run has exported, and has merged nothing since."""
   last = ''
@@ -65,18 +76,32 @@ def has_ended(workdir: pathlib.Path) -> bool:
   return last == 'exported'
 
 
-def _snapshots(shard: RunDir) -> Iterator[pathlib.Path]:
-  found = [
-    x for x in shard.checkpoints_of(SYNCER).glob('*') if x.name.isdecimal()
-  ]
-  return iter(sorted(found, key=lambda x: -int(x.name)))
+def _from_program(
+  run_dir: RunDir, progress: _Progress, shapes: PyTree
+) -> tuple[PyTree, list[int]] | None:
+  """Returns the model in one program's newest checkpoint since its export."""
+  like = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(x.shape, np.float32), shapes
+  )
+  for path in run_dir.newest_checkpoints(PROGRAM):
+    try:
+      stored = Stored(path)
+      if (step := stored.document['step']) <= (progress.exported or 0):
+        break
+      params = named.restored(like, stored.open('model'))
+      return jax.tree.map(
+        lambda x, y: np.asarray(x, y.dtype), params, shapes
+      ), [step]
+    except (OSError, ValueError) as error:
+      logs.tell(logs.WARNING, f'{path} is not used: {error}')
+  return None
 
 
 def _from_snapshot(
   shard: RunDir, progress: _Progress, like: _Specs
 ) -> tuple[_Values, int] | None:
   """Returns the newest intact snapshot since the export, and its step."""
-  for path in _snapshots(shard):
+  for path in shard.newest_checkpoints(SYNCER):
     try:
       stored = Stored(path)
       held = enumerate(snapshots.held_by(stored))
@@ -190,6 +215,8 @@ def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
   run_dir = RunDir(workdir)
   if run_dir.joined.exists():
     return _from_island(run_dir, shapes)
+  if run_dir.script_checkpoints():
+    return script_checkpoints.read(run_dir, shapes)
   progress = [_progress(run_dir)]
   if run_dir.shards.is_dir():
     count = serialization.load(workdir).sync.shards
@@ -198,7 +225,9 @@ def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
     (x.merged for x in progress if x.merged is not None), default=-1
   )
   found = None
-  if reached >= 0 or _is_ungathered(run_dir):
+  if run_dir.checkpoints_of(PROGRAM).exists():
+    found = _from_program(run_dir, progress[0], shapes)
+  elif reached >= 0 or _is_ungathered(run_dir):
     found = _from_shards(run_dir, progress, shapes)
   if found is None:
     params = parameters.load(run_dir.model, shapes)
@@ -214,6 +243,6 @@ def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
     logs.tell(
       logs.WARNING,
       f'{source} is from step {step}, and is loaded; the run has reached step'
-      f' {reached}, and exports its model when it ends or is stopped',
+      f' {max(reached, step)}, and exports its model when it ends or is stopped',
     )
   return params

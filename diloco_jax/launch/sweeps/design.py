@@ -13,6 +13,7 @@ from typing import NamedTuple
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import one_program
 from diloco_jax.config import overrides
 from diloco_jax.config import presets
 from diloco_jax.config import resume
@@ -43,7 +44,7 @@ _VERSIONED = (
   'inner.fixed_references',
   'data.skip_unusable',
 )
-_OWN = {'seed': 'use seeds', 'launch.runtime': 'a sweep runs in virtual time'}
+_OWN = {'seed': 'use seeds', 'launch.runtime': 'all runs of a sweep share it'}
 
 
 class Run(NamedTuple):
@@ -75,10 +76,16 @@ def choose_length(config: ConfigDict, settings: Settings) -> None:
 def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
   config = copy.deepcopy(base)
   types = config_lib.leaf_types(config)
+  is_one_program = config.launch.runtime == schema.ONE_PROGRAM
   for path, value in settings.items():
     where = f'{path} in the arm {arm}'
     if path in _OWN:
       raise UserError([Problem(where, repr(value), 'no value', _OWN[path])])
+    if is_one_program and path in types and not one_program.is_applied(path):
+      expected = f'no value, because it has no effect {one_program.WITH_IT}'
+      raise UserError(
+        [Problem(where, repr(value), expected, 'use virtual time')]
+      )
     if path not in types:
       problem = validation.unknown_key(where, path, list(types), 'train --help')
       raise UserError([problem])
@@ -88,17 +95,21 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
       expected = f'a value of type {types[path].__name__}'
       raise UserError([Problem(where, repr(value), expected, '')]) from e
   choose_length(config, settings)
-  config.seed, config.launch.runtime = seed, 'virtual'
+  config.seed = seed
+  if not is_one_program:
+    config.launch.runtime = 'virtual'
   if not config.metrics.eval_every_steps:
     config.metrics.eval_every_steps = max(1, config.steps // EVALUATIONS)
   try:
-    text = serialization.to_json(config_lib.resolve(config))
+    run = config_lib.resolve(config)
+    if is_one_program:
+      one_program.check(run)
   except UserError as e:
     named = [
       x._replace(where=f'{x.where} in the arm {arm}') for x in e.problems
     ]
     raise UserError(named) from e
-  digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+  digest = hashlib.sha256(serialization.to_json(run).encode()).hexdigest()[:12]
   return Run(arm, seed, settings, config, f'seed{seed}_{digest}')
 
 

@@ -25,7 +25,7 @@ _KEYS = (
 )  # fmt: skip
 _HEAD = (
   'arm', 'seeds', 'held-out loss', 'gap to baseline, %', 'effective H',
-  'simulated s', 'MB sent', 'traffic',
+  '{clock} s', 'MB sent', 'traffic',
 )  # fmt: skip
 
 
@@ -71,9 +71,11 @@ def _arms(rows: Sequence[reader.Row]) -> comparison.Table:
   return table
 
 
-def _notes(rows: Sequence[reader.Row], grid: design.Grid) -> Iterator[str]:
+def _notes(
+  rows: Sequence[reader.Row], grid: design.Grid, clock: str
+) -> Iterator[str]:
   yield (
-    'The clock is simulated. Values are means over the seeds, with their range. '
+    f'The clock is {clock}. Values are means over the seeds, with their range. '
     'The traffic of data parallelism is computed for a ring all-reduce.'
   )
   on_grid = [x for x in rows if not x['arm'].startswith(design.BASELINE)]
@@ -111,7 +113,9 @@ def _draw(
 
 
 def _charts(
-  curves: Mapping[str, Sequence[comparison.Curve]], workdir: pathlib.Path
+  curves: Mapping[str, Sequence[comparison.Curve]],
+  workdir: pathlib.Path,
+  clock: str,
 ) -> str:
   """Writes a figure for each x axis, and returns the same charts as HTML."""
   by_time, by_tokens = [], []
@@ -125,7 +129,7 @@ def _charts(
       by_tokens.append(svg.Series(arm, tokens, losses))
   charts = []
   for name, lines, x_label in (
-    ('time', by_time, 'simulated time (s)'),
+    ('time', by_time, f'{clock} time (s)'),
     ('tokens', by_tokens, 'tokens'),
   ):
     _draw(workdir / f'loss_by_{name}.png', lines, x_label)
@@ -174,14 +178,16 @@ def write(
   writer.writeheader()
   writer.writerows(rows)
   disk.write_atomic(workdir / TABLE, text.getvalue())
-  arms, notes = _arms(rows), list(_notes(rows, grid))
+  clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
+  head = [x.format(clock=clock) for x in _HEAD]
+  arms, notes = _arms(rows), list(_notes(rows, grid, clock))
   sections = (
-    page.section('Held-out loss', _charts(curves, workdir)),
+    page.section('Held-out loss', _charts(curves, workdir, clock)),
     page.section(
       'Results',
-      page.table(_HEAD, arms),
+      page.table(head, arms),
       *(f'<p>{html.escape(x)}</p>' for x in notes),
     ),
   )
   disk.write_atomic(workdir / PAGE, page.document('Sweep', sections))
-  return rows, '\n'.join([comparison.as_text(_HEAD, arms), '', *notes])
+  return rows, '\n'.join([comparison.as_text(head, arms), '', *notes])

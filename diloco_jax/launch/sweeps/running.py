@@ -82,7 +82,7 @@ def _train(
   with _sharing_programs(RunDir(root.parent).cache):
     made, resolved, digests = _prepared(task, run)
     shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
-    running.run(made, resolved, 'virtual', folder)
+    running.run(made, resolved, resolved.launch.runtime, folder)
   inputs.record(folder, digests)
 
 

@@ -321,6 +321,9 @@ class RunView:
           self.incarnations[line['island']] = line['incarnation']
     elif kind == 'run_started':
       self.syncer_incarnation = line['incarnation']
+      if line.get('one_program'):  # Its islands never join or leave.
+        self.standing = dict.fromkeys(range(line['islands']), 'live')
+        self.incarnations = dict.fromkeys(self.standing, line['incarnation'])
     elif kind == 'finished':
       self.finished = line
     if kind in TOLD and not logs.is_routine(line):

@@ -1,0 +1,50 @@
+"""What the settings mean when all islands are one JAX program."""
+
+import re
+
+from diloco_jax.config import schema
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+
+WITH_IT = f'with launch.runtime={schema.ONE_PROGRAM}'
+# They determine the shapes of the state, or each island's position in its data.
+FIXED = ('islands', 'data.batch', 'sync.download', 'sync.overlap')
+
+_NOT_APPLIED = re.compile(
+  r'sync\.(quorum|block|stop|guards|preemptible|reconnect_s|islands_max'
+  r'|spare_islands|data_shards|(grace_|staleness_|adaptive_|limits\.).*)'
+  r'|launch\.(?!runtime$).*|inner\.rewarm|mesh\.offload'
+  r'|metrics\.(tape_payloads|tape_replay_mb|eval_on|profile_island)'
+)
+# Any other value would be another experiment than the one that is trained.
+_REQUIRED = {
+  'chaos': '',
+  'launch.unequal': '',
+  'sync.round_members': 'all',
+  'sync.error_feedback': False,
+  'sync.token_budget': -1,
+  'sync.shards': 1,
+}
+
+
+def is_applied(path: str) -> bool:
+  """Returns False for the settings of links, processes and failures."""
+  return not _NOT_APPLIED.fullmatch(path)
+
+
+def check(run: RunConfig) -> None:
+  """Raises UserError for each setting that needs separate islands."""
+  flat, fix = schema.to_flat(run), 'or use launch.runtime=virtual or processes'
+  problems = [
+    Problem(path, repr(flat[path]), f'{x!r} {WITH_IT}', fix)
+    for path, x in _REQUIRED.items()
+    if flat[path] != x
+  ]
+  if run.sync.overlap >= run.sync.period and 'sync.overlap' in run.given:
+    expected = f'fewer steps than sync.period {WITH_IT}'
+    problems.append(
+      Problem('sync.overlap', str(run.sync.overlap), expected, '')
+    )
+  if problems:
+    raise UserError(problems)

@@ -1,0 +1,1 @@
+"""Runs all islands as one sharded JAX program, without a syncer."""

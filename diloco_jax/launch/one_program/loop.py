@@ -1,0 +1,270 @@
+"""The training loop, which every process of a program runs."""
+
+import collections
+from collections.abc import Callable
+import contextlib
+import dataclasses
+import functools
+import itertools
+import math
+import pathlib
+import time
+
+import jax
+
+from diloco_jax.config import metrics as metrics_lib
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import inflight
+from diloco_jax.island import sharding
+from diloco_jax.island import skipping
+from diloco_jax.island.profiling import Profile
+from diloco_jax.launch import assembly
+from diloco_jax.launch.assembly import departures
+from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.one_program import saving
+from diloco_jax.launch.one_program.batches import Batches
+from diloco_jax.launch.one_program.hosts import Hosts
+from diloco_jax.launch.one_program.program import Program
+from diloco_jax.launch.one_program.program import Report
+from diloco_jax.launch.one_program.records import Records
+from diloco_jax.launch.planner import device_memory
+from diloco_jax.launch.planner import tpu_compiler
+from diloco_jax.launch.roles import evaluator
+from diloco_jax.launch.roles import island as island_role
+from diloco_jax.launch.roles import process
+from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import model_state
+from diloco_jax.protocol import messages
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
+
+COMPLETE = 'steps'
+OnStep = Callable[[int, list[float]], None]  # It gets the step and the losses.
+
+
+@dataclasses.dataclass
+class _Interval:
+  """When something recurs: by steps if they are given, and otherwise by time."""
+
+  steps: int
+  seconds: float
+  time_share: float
+  _last_s: float = dataclasses.field(default_factory=time.monotonic)
+  _cost_s: float = 0.0
+
+  def is_due(self, step: int) -> bool:
+    if self.steps:
+      return step % self.steps == 0
+    pause_s = self._cost_s * (1 / self.time_share - 1) if self.time_share else 0
+    return self.seconds > 0 and time.monotonic() - self._last_s >= max(
+      self.seconds, pause_s
+    )
+
+  def run(self, work: Callable[[], None]) -> None:
+    began = time.monotonic()
+    work()
+    self._last_s = time.monotonic()
+    self._cost_s = self._last_s - began
+
+
+def _compiled(
+  run: RunConfig, task: Task, workdir: pathlib.Path | None
+) -> Program:
+  mesh = sharding.make_program_mesh(run.mesh, run.island_count, jax.devices())
+
+  def make() -> Program:
+    program = Program(run, task, mesh, workdir)
+    devices = island_role.devices_text(program.trainer)
+    logs.remark('starting', f'compiling all islands for {devices}')
+    if choice := kernels.attention(run, task, mesh):
+      logs.remark('starting', str(choice))
+    return program
+
+  program, compiled = kernels.compile_step(
+    run, task, make, assembly.first_batch(task, run.island_count)
+  )
+  device_memory.require(
+    run, program.trainer, {'step': tpu_compiler.describe(compiled).bytes}
+  )
+  departures.warn_of_copies(run, program.trainer)
+  return program
+
+
+class Loop:
+  """Trains, evaluates and saves. The processes agree on each of these."""
+
+  def __init__(
+    self, run: RunConfig, task: Task, hosts: Hosts, workdir: pathlib.Path | None
+  ):
+    """Compiles and restores. `workdir` is None if this process cannot see it."""
+    self._run, self._hosts = run, hosts
+    self._workdir = workdir if hosts.is_first else None
+    self._program = _compiled(run, assembly.own_task(run, task), workdir)
+    self._saver = saving.Saver(self._program, hosts, workdir)
+    self.carry, self._position = self._saver.restore()
+    self._records: Records | None = None
+    self._unfinished: collections.deque[tuple[saving.Position, Report]] = (
+      collections.deque()
+    )
+    self._skips = [skipping.Skips() for _ in range(run.island_count)]
+    self._stop_reason = ''
+
+  def stop(self, reason: str) -> None:
+    """Makes all processes save and end before their next step."""
+    self._stop_reason = reason
+
+  def train(
+    self, on_step: OnStep = lambda *_: None, save_every: int = 0
+  ) -> str:
+    """Returns COMPLETE, or the reason why it was stopped.
+
+    Raises:
+      DivergedError: An island has skipped too many steps in a row.
+    """
+    run, first = self._run, self._position.step
+    self._on_step = on_step
+    with contextlib.ExitStack() as stack:
+      self._batches = Batches(self._program, first)
+      stack.callback(self._batches.close)
+      profile = None
+      if self._workdir is not None:
+        self._records = Records(self._program, self._workdir, self._position)
+        stack.callback(self._records.close)
+        if steps := metrics_lib.steps_of(run.metrics.profile_steps):
+          profile = Profile(steps, RunDir(self._workdir).profile(0), first)
+          stack.callback(profile.close)
+      with process.catching_signals(self.stop):
+        reason = self._take_steps(save_every, profile)
+        self._wait(0)
+        is_wanted = (
+          save_every or run.checkpoint.every_s or self._saver.saved_step
+        )
+        if is_wanted or reason != COMPLETE:
+          self._save()
+        self._export(reason)
+      if reason == COMPLETE:
+        self._evaluate(final=True)
+    return reason
+
+  def _take_steps(self, save_every: int, profile: Profile | None) -> str:
+    run, first, ahead = self._run, self._position.step, inflight.ahead_max()
+    saves = _Interval(
+      save_every, run.checkpoint.every_s, run.checkpoint.time_share
+    )
+    evaluations = _Interval(
+      run.metrics.eval_every_steps,
+      run.metrics.eval_every_s,
+      run.metrics.eval_time_share,
+    )
+    # A resume from this step's checkpoint would not repeat its evaluation.
+    chores = (evaluations, self._evaluate), (saves, self._save)
+    self._finished_at = time.monotonic()
+    for done in range(first, run.steps):
+      batches, own_tokens = self._batches.take()
+      due = [done > first and x.is_due(done) for x, _ in chores]
+      reasons, (due, *_), tokens = zip(
+        *self._hosts.gather((self._stop_reason, due, own_tokens)), strict=True
+      )
+      if reason := max(reasons):
+        return str(reason)
+      self._wait(0 if any(due) else ahead)
+      for interval, work in itertools.compress(chores, due):
+        interval.run(work)
+        self._finished_at = time.monotonic()
+      if profile is not None:
+        profile.before_step(done - len(self._unfinished))
+      counts = self._batches.total(tokens)
+      self.carry, report = self._program.step(self.carry, batches, counts, done)
+      trained = zip(self._position.tokens, counts.sum(1).tolist(), strict=True)
+      self._position = saving.Position(
+        done + 1, [x + round(y) for x, y in trained]
+      )
+      self._unfinished.append((self._position, report))
+      if (
+        run.checkpoint.keep_every
+        and (done + 1) % run.checkpoint.keep_every == 0
+      ):
+        self._keep_milestone()
+    return COMPLETE
+
+  def _wait(self, unfinished: int) -> None:
+    """Records the oldest steps, until at most so many are left on the devices."""
+    rows, count = self._program.trainer.batch_rows, self._run.island_count
+    while len(self._unfinished) > unfinished:
+      position, report = self._unfinished.popleft()
+      step, losses = (
+        position.step,
+        jax.block_until_ready(report.losses).tolist(),
+      )
+      before, self._finished_at = self._finished_at, time.monotonic()
+      for m, loss in enumerate(losses):
+        if math.isfinite(loss):
+          self._skips[m].applied()
+          continue
+        samples = messages.SampleRange(m, count, (step - 1) * rows, step * rows)
+        if self._records is not None:
+          self._records.skip(m, step, samples)
+        self._skips[m].skipped(skipping.describe(m, step, [samples]))
+      if self._records is not None:
+        self._records.step(
+          position, report, self._finished_at - before, self._batches.times()
+        )
+      self._on_step(step, losses)
+
+  def _save(self) -> None:
+    self._saver.save(self.carry, self._position)
+
+  def _collected_model(self) -> PyTree:
+    return jax.tree.map(self._hosts.collect, self._program.model(self.carry))
+
+  def _keep_milestone(self) -> None:
+    self._wait(0)
+    params = self._collected_model()
+    if self._records is not None:
+      self._records.milestone(self._position.step, params)
+    self._finished_at = time.monotonic()
+
+  def _export(self, reason: str) -> None:
+    if not all(
+      self._hosts.gather(skipping.are_finite(self.carry.state.global_params))
+    ):
+      raise skipping.DivergedError(
+        'the global model is not finite; check outer.lr and the merge rule'
+      )
+    params = self._collected_model()
+    with self._hosts.failing_together():
+      if self._records is not None:
+        self._records.export(self._position.step, params, reason)
+
+  def _evaluate(self, final: bool = False) -> None:
+    program, options, step = (
+      self._program,
+      self._run.metrics,
+      self._position.step,
+    )
+    params = program.model(self.carry)
+    state = program.trainer.state_for(params)
+    tokens = options.final_eval_tokens if final else options.eval_tokens
+    progress = functools.partial(logs.remark, 'evaluation')
+    measured = evaluator.measure(
+      program.trainer, program.task, params, tokens, progress, state
+    )
+    is_best = False
+    if self._records is not None:
+      self._records.evaluation(step, measured, final=final)
+      is_best = measured['loss'] < best_model.kept_loss(self._records.workdir)
+    is_best = self._hosts.share(is_best and self._run.checkpoint.every_s > 0)
+    has_state = final and jax.tree.leaves(state)
+    if is_best or has_state:
+      params = jax.tree.map(self._hosts.collect, params)
+    if self._workdir is not None and is_best:
+      best_model.offer(self._workdir, params, step, measured['loss'])
+    if self._workdir is not None and has_state:
+      model_state.save(
+        self._workdir,
+        jax.device_get(state),
+        params,
+        program.trainer.param_shapes,
+      )

@@ -1,0 +1,142 @@
+"""`plan` for a run whose islands are one program."""
+
+from collections.abc import Iterator
+import dataclasses
+import json
+
+import jax
+
+from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import flops
+from diloco_jax.island import sharding
+from diloco_jax.launch import assembly
+from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.assembly import unused_settings
+from diloco_jax.launch.cluster import platforms
+from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.one_program.program import Program
+from diloco_jax.launch.planner import device_memory
+from diloco_jax.launch.planner import estimate
+from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.launch.planner import report
+from diloco_jax.launch.planner import tpu_compiler
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Plan:
+  """The figures of a program, in bytes and seconds."""
+
+  parameters: int
+  islands: int
+  topology: str
+  mesh: dict[str, int]
+  attention: str | None
+  chip: dict[str, int]  # What each chip holds, by purpose.
+  chip_limit: int  # 0 if it is unknown.
+  checkpoint: int
+  step_s: float | None
+  not_compiled: str | None
+  fits: bool
+  advice: str
+
+  def as_json(self) -> str:
+    return json.dumps(dataclasses.asdict(self))
+
+  def lines(self) -> Iterator[str]:
+    mesh = ' x '.join(f'{axis}={size}' for axis, size in self.mesh.items())
+    yield (
+      f'{report.count(self.parameters)} parameters; {self.islands} islands in one'
+      f' program on {self.topology or "this machine"}, with {mesh}'
+    )
+    if self.attention:
+      yield f'attention: {self.attention}'
+    yield from report.table('each chip', self.chip)
+    if self.not_compiled:
+      yield f"not compiled, so a step's own memory is unknown: {self.not_compiled}"
+    if not self.fits:
+      yield f'DOES NOT FIT into {report.gib(self.chip_limit)} GiB; {self.advice}'
+    elif self.chip_limit:
+      yield f'it {"may fit" if self.not_compiled else "fits"} into {report.gib(self.chip_limit)} GiB'
+    yield f'a checkpoint takes {report.gib(self.checkpoint)} GiB of disk'
+    if self.step_s:
+      yield f"a step takes {self.step_s:.3g} s at {estimate.UTILISATION:.0%} of the chips' peak"
+
+
+def traced(run: RunConfig) -> tuple[Program, jax.stages.Traced]:
+  """Returns the step for `mesh.topology`, within `gpu_compiler.as_if_on`."""
+  if not run.mesh.topology:
+    platforms.require()
+  devices = (
+    estimate.devices_of(run.mesh.topology)
+    if run.mesh.topology
+    else jax.devices()
+  )
+  user_code.load(user_code.named(run))
+  task = assembly.make_task(run)
+  assembly.check_batch(run, task)
+  assembly.check_extensions(run, assembly.param_shapes(task, run.seed))
+  unused_settings.warn(run, task)
+  program = Program(
+    run, task, sharding.make_program_mesh(run.mesh, run.island_count, devices)
+  )
+  return program, program.trace(
+    preparation.blank_batch(task) or assembly.first_batch(task)
+  )
+
+
+def _held(program: Program) -> dict[str, int]:
+  params, state, model_state = program.shapes
+  parts = {
+    "the islands' parameters": (params, model_state),
+    'inner optimizer': state.inner,
+    'global model': state.global_params,
+    'outer optimizer and pending merges': state.fragments,
+    'frozen parameters': program.trainer.frozen_shapes,
+  }
+  return {
+    name: sharding.device_bytes(x) for name, x in parts.items() if x is not None
+  }
+
+
+def make(run: RunConfig) -> Plan:
+  """Compiles the step if the compiler is installed. Raises UserError."""
+  name = run.mesh.topology
+  with gpu_compiler.as_if_on(name):
+    program, step = traced(run)
+    attention = kernels.attention(run, program.task, program.mesh)
+    can_compile = isinstance(program.mesh, jax.sharding.Mesh)
+    compiled = tpu_compiler.compile_step(step) if can_compile else None
+    peak = estimate.chip_flops(run, program.trainer)
+    of_one = program.trainer.trace(program.trainer.batch_shapes)
+  chip, limit = _held(program), estimate.chip_limit(run, program.trainer)
+  too_large = compiled.too_large if compiled else ''
+  if compiled and not too_large:
+    chip['only while a step runs'] = compiled.bytes - sum(chip.values())
+  saved = jax.tree.leaves((program.shapes, program.shapes.state.global_params))
+  per_chip = (
+    run.island_count * flops.count(of_one.jaxpr.jaxpr) / program.mesh.size
+  )
+  return Plan(
+    parameters=sum(program.layout.sizes),
+    islands=run.island_count,
+    topology=name,
+    mesh=dict(program.mesh.shape),
+    attention=attention.kernel if attention else None,
+    chip=chip,
+    chip_limit=limit,
+    checkpoint=sum(x.size * x.dtype.itemsize for x in saved),
+    step_s=per_chip / (peak * estimate.UTILISATION) if peak else None,
+    not_compiled=(too_large or None)
+    if compiled
+    else report.missing_compiler(name),
+    fits=not too_large and not 0 < limit < sum(chip.values()),
+    advice=device_memory.advice(run, program.trainer, limit),
+  )
+
+
+def main(run: RunConfig) -> int:
+  """Prints the plan, and returns 1 if it does not fit."""
+  plan = make(run)
+  print('\n'.join(plan.lines()))  # noqa: T201
+  return 0 if plan.fits else 1

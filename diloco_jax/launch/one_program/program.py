@@ -1,0 +1,281 @@
+"""The training step of all islands, on a mesh with an island axis."""
+
+import functools
+import pathlib
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import AbstractMesh
+from jax.sharding import Mesh
+import numpy as np
+import optax
+
+from diloco_jax import algorithm
+from diloco_jax.algorithm import hyperparameters
+from diloco_jax.algorithm import island_axis
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island import optimizer_state
+from diloco_jax.island import sharding
+from diloco_jax.island import trainer as trainer_lib
+from diloco_jax.island.microbatches import Counts
+from diloco_jax.launch import assembly
+from diloco_jax.launch.one_program import method
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import xla
+from diloco_jax.tasks.base import Task
+
+
+class Carry(NamedTuple):
+  """Everything that one step hands to the next."""
+
+  params: PyTree  # With an island axis.
+  state: algorithm.DilocoState
+  model_state: PyTree  # With an island axis.
+
+
+class Report(NamedTuple):
+  """The results of one step, which every process can read."""
+
+  losses: jax.Array  # [M], with NaN for a step that was skipped.
+  metrics: dict[str, jax.Array]  # [M] each.
+  merged: jax.Array  # [P] booleans.
+  merges: method.Merge  # With a leading axis of fragments.
+
+
+def _on_islands(shardings: PyTree) -> PyTree:
+  return jax.tree.map(
+    lambda x: x.update(spec=jax.P(sharding.ISLAND, *x.spec)), shardings
+  )
+
+
+def _placed(shapes: PyTree, shardings: PyTree) -> PyTree:
+  return jax.tree.map(
+    lambda x, where: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where),
+    shapes,
+    shardings,
+  )
+
+
+class Program:
+  """Maps an island's trainer over all islands, and applies the method.
+
+  Attributes:
+    trainer: That of one island, which also evaluates the global model.
+    shapes: The carry as shapes with shardings.
+  """
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Task,
+    mesh: Mesh | AbstractMesh,
+    workdir: pathlib.Path | None = None,
+    tx: optax.GradientTransformationExtraArgs | None = None,
+  ):
+    """Plans the shardings, and allocates nothing. Raises UserError.
+
+    Args:
+      run: The configuration.
+      task: What each island trains.
+      mesh: From `sharding.make_program_mesh`.
+      workdir: The run directory, if this process can read it.
+      tx: Replaces the method for `start` and `advance`.
+    """
+    self.task, self.mesh = task, mesh
+    self.trainer = trainer = assembly.make_trainer(run, task, mesh, workdir)
+    self.planned = assembly.layout(run, trainer.param_shapes)
+    self.run = self.planned.run
+    configured = method.make(self.run, trainer.scheduled_optimizer())
+    self._tx = tx or optax.GradientTransformationExtraArgs(
+      configured.init, configured.update
+    )
+    self.layout = configured.partition(island_axis.named(trainer.param_shapes))
+    self.batch_sharding = _on_islands(sharding.batch_sharding(mesh))
+    self._replicated = jax.NamedSharding(mesh, jax.P())
+    params, _, model_state = trainer.carry
+    shapes = jax.eval_shape(self._start, params, model_state)
+    self._shardings = self._shard(shapes)
+    self.shapes: Carry = _placed(shapes, self._shardings)
+    self._key = np.asarray(jax.random.key_data(jax.random.key(run.seed)))
+
+  def _shard(self, shapes: Carry) -> Carry:
+    """Shards every tensor of the state as its parameter is sharded."""
+    single, theta = self.trainer.param_shardings, shapes.state.global_params
+    whole: Carry = jax.tree.map(lambda _: self._replicated, shapes)
+    fragments = []
+    for p, fragment in enumerate(shapes.state.fragments):
+      part = self.layout.take(island_axis.named(single), p)
+      outer = sharding.like_params(
+        fragment.outer, self.layout.specs(p), part, self.mesh
+      )
+      shift = _on_islands({name: part[name] for name in fragment.shift})
+      fragments.append(
+        whole.state.fragments[p]._replace(outer=outer, shift=shift)
+      )
+    of_one = jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), shapes.state.inner
+    )
+    inner = sharding.like_params(of_one, theta, single, self.mesh)
+    state = whole.state._replace(
+      global_params=single, inner=_on_islands(inner), fragments=tuple(fragments)
+    )
+    return Carry(_on_islands(single), state, _on_islands(whole.model_state))
+
+  def _start(self, params: PyTree, model_state: PyTree) -> Carry:
+    params, model_state = jax.tree.map(
+      lambda x: jnp.broadcast_to(x, (self.run.island_count, *x.shape)),
+      (island_axis.widened(params), model_state),
+    )
+    params = jax.lax.with_sharding_constraint(
+      params, _on_islands(self.trainer.param_shardings)
+    )
+    state: PyTree = self._tx.init(params)
+    return Carry(params, state, model_state)
+
+  def start(self, params: PyTree, model_state: PyTree, step: int = 0) -> Carry:
+    """Returns islands with one model and new optimizer states, under `jax.jit`."""
+    carry = self._start(params, model_state)
+    inner = optimizer_state.with_counts(carry.state.inner, lambda x: x + step)
+    state = carry.state._replace(step=jnp.int32(step), inner=inner)
+    return self._constrained(carry._replace(state=state))
+
+  def _constrained(self, carry: Carry) -> Carry:
+    return Carry(*jax.lax.with_sharding_constraint(carry, self._shardings))
+
+  def init(self, params: PyTree = None, step: int = 0) -> Carry:
+    """Returns the first carry, from sharded parameters or else from the seed."""
+    drawn, model_state = self.trainer.init_model(random=params is None)
+    start = jax.jit(
+      functools.partial(self.start, step=step), out_shardings=self._shardings
+    )
+    return Carry(*start(drawn if params is None else params, model_state))
+
+  def with_hyperparameters(self, restored: Carry) -> Carry:
+    """Replaces those in the optimizer states by the configured ones."""
+    state = hyperparameters.reset(
+      self._tx, restored.state, self.shapes.params, self._replicated
+    )
+    return restored._replace(state=jax.device_put(state, self._shardings.state))
+
+  def advance(
+    self,
+    carry: Carry,
+    frozen: PyTree,
+    batches: PyTree,
+    counts: jax.Array,
+    key: jax.Array,
+    **extra: PyTree,
+  ) -> tuple[Carry, jax.Array, trainer_lib.Metrics]:
+    """Returns the next carry, the losses and the metrics, under `jax.jit`."""
+    params, before, model_state = carry
+    keys = jax.random.split(
+      jax.random.fold_in(key, before.step), self.run.island_count
+    )
+    gradients = functools.partial(self.trainer.gradients, frozen=frozen)
+    (grads, losses, metrics), updated = jax.vmap(
+      gradients, spmd_axis_name=sharding.ISLAND
+    )(params, model_state, batches, keys, counts)
+    state: PyTree
+    updates, state = self._tx.update(
+      grads, before, params, value=losses, **extra
+    )
+    is_applied = state.skipped == before.skipped
+    own = {'grad_norm': jax.vmap(optax.tree.norm)(grads)}
+    carry = Carry(
+      optax.apply_updates(params, updates),
+      state,
+      island_axis.where(is_applied, updated, model_state),
+    )
+    losses = jnp.where(is_applied, losses, jnp.nan)
+    return (
+      self._constrained(carry),
+      losses,
+      trainer_lib.with_task_metrics(own, metrics),
+    )
+
+  def _step(
+    self,
+    carry: Carry,
+    frozen: PyTree,
+    batches: PyTree,
+    counts: jax.Array,
+    key: jax.Array,
+    schedule: jax.Array,
+  ) -> tuple[Carry, Report]:
+    rate, progress, is_last = schedule
+    after, losses, metrics = self.advance(
+      carry, frozen, batches, counts, jax.random.wrap_key_data(key),
+      tokens=counts.sum(1), drain=is_last > 0,
+      rate=rate, index=carry.state.step, progress=progress,
+    )  # fmt: skip
+    rates = jax.vmap(self.trainer.rate_metrics)(
+      jnp.full_like(losses, rate), after.state.inner
+    )
+    old: PyTree = [x.outer for x in carry.state.fragments]
+    new: PyTree = [x.outer for x in after.state.fragments]
+    merged = [
+      x.optimizer.merges < y.optimizer.merges
+      for x, y in zip(old, new, strict=True)
+    ]
+    merges = jax.tree.map(lambda *x: jnp.stack(x), *(x.last for x in new))
+    metrics = trainer_lib.with_task_metrics(rates, metrics)
+    return after, Report(losses, metrics, jnp.stack(merged), merges)
+
+  def expect(self, batch: PyTree) -> None:
+    """Notes the shapes of one island's batch. Raises UserError."""
+    self.trainer.expect(batch)
+
+  def trace(self, batch: PyTree) -> jax.stages.Traced:
+    """Returns the step as a program, given the batch of one island."""
+    self.expect(batch)
+    count = self.run.island_count
+    batches = jax.tree.map(
+      lambda x: x.update(shape=(count, *x.shape), sharding=self.batch_sharding),
+      self.trainer.batch_shapes,
+    )
+    small = (
+      np.ones((count, self.run.inner.accumulate), np.float32),
+      self._key,
+      np.zeros(3, np.float32),
+    )
+    step = jax.jit(
+      self._step,
+      out_shardings=(self._shardings, self._replicated),
+      donate_argnums=0,
+      compiler_options=xla.step_options(self.mesh),
+    )
+    return step.trace(
+      self.shapes,
+      self.trainer.frozen_shapes,
+      batches,
+      *(_placed(x, self._replicated) for x in small),
+    )
+
+  def compile(self, batch: PyTree) -> jax.stages.Compiled:
+    self._compiled = self.trace(batch).lower().compile()
+    return self._compiled
+
+  def step(
+    self, carry: Carry, batches: PyTree, counts: Counts, done: int
+  ) -> tuple[Carry, Report]:
+    """Enqueues the compiled step that follows `done` steps, and donates `carry`."""
+    self.trainer.index, steps = done, self.run.steps
+    schedule = np.array(
+      [self.trainer.rate(), done / steps, done + 1 == steps], np.float32
+    )
+    carry, report = self._compiled(
+      carry, self.trainer.frozen, batches, counts, self._key, schedule
+    )
+    return carry, report
+
+  @functools.cached_property
+  def _global_model(self) -> jax.stages.Wrapped:
+    exact = functools.partial(method.global_model, self.layout)
+    return jax.jit(exact, out_shardings=self.trainer.param_shardings)
+
+  def model(self, carry: Carry) -> PyTree:
+    """Returns the sharded global model, which is valid until the next step."""
+    if self.run.sync.download == 'f32':
+      return carry.state.global_params
+    return self._global_model(carry.state)

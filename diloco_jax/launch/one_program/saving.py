@@ -1,0 +1,238 @@
+"""Saves and restores the state of all islands, with or without a shared disk.
+
+If all processes see the run directory, each writes and reads its own shards.
+Otherwise the first does so for all, one tensor at a time.
+"""
+
+import contextlib
+import functools
+import pathlib
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.launch import assembly
+from diloco_jax.launch.one_program.hosts import Hosts
+from diloco_jax.launch.one_program.program import Carry
+from diloco_jax.launch.one_program.program import Program
+from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.rundir import prepare
+from diloco_jax.launch.saved_models import newest
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.storage import arrays
+from diloco_jax.storage import named
+from diloco_jax.storage import parameters
+from diloco_jax.storage.checkpoints import Checkpoints
+from diloco_jax.storage.checkpoints import Draft
+from diloco_jax.storage.checkpoints import Stored
+from diloco_jax.telemetry import logs
+
+_MODEL, _STATE = 'model', 'state'
+_RESUMABLE = 'an intact checkpoint or model to resume from'
+_RESTORE = 'restore one, or start a new run in another folder'
+_Written = dict[str, arrays.Digests]
+
+
+class Position(NamedTuple):
+  """How far the islands have trained."""
+
+  step: int
+  tokens: list[int]  # Of each island.
+
+
+def _is_key(like: jax.ShapeDtypeStruct) -> bool:
+  return bool(jnp.issubdtype(like.dtype, jax.dtypes.prng_key))
+
+
+def _as_stored(like: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+  if not _is_key(like):
+    return like
+  data = jax.eval_shape(jax.random.key_data, like)
+  return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=like.sharding)
+
+
+def _as_used(like: jax.ShapeDtypeStruct, x: jax.Array) -> PyTree:
+  if not _is_key(like):
+    return x
+  return jax.random.wrap_key_data(
+    x, impl=jax.random.key_impl(jnp.zeros((), like.dtype))
+  )
+
+
+class Saver:
+  """The checkpoints of a program. All of its processes make the same calls."""
+
+  def __init__(
+    self, program: Program, hosts: Hosts, workdir: pathlib.Path | None
+  ):
+    """Takes the run directory, or None in a process that cannot see it."""
+    self._program, self._hosts = program, hosts
+    self._is_shared = all(hosts.gather(workdir is not None))
+    self._workdir = workdir if hosts.is_first else None
+    self._checkpoints: Checkpoints | None = None
+    with hosts.failing_together():
+      if folder := self._workdir:
+        self._checkpoints = checkpoints.open_program(
+          program.planned, folder, prepare.run_id(folder)
+        )
+    self.saved_step = 0  # Of the checkpoint that was last written or restored.
+
+  def save(self, carry: Carry, position: Position) -> None:
+    """Writes a checkpoint, or warns that it could not."""
+    if position.step == self.saved_step:
+      return
+    groups = {
+      _MODEL: named.named(self._program.model(carry)),
+      _STATE: named.named(carry),
+    }
+    draft = Draft(groups, finite=[_MODEL])
+    is_saved = False
+    if self._checkpoints is None:
+      while path := self._hosts.share(''):
+        with contextlib.suppress(OSError, ValueError):  # The first reports it.
+          self._write(draft, arrays.Folder(pathlib.Path(path), packed=False))
+    else:
+      is_saved = self._commit(self._checkpoints, draft, position)
+      self._hosts.share('')
+    if self._hosts.share(is_saved):
+      self.saved_step = position.step
+
+  def _commit(
+    self, kept: Checkpoints, draft: Draft, position: Position
+  ) -> bool:
+    def write(folder: arrays.Folder) -> list[_Written]:
+      self._hosts.share(str(folder.path))
+      return self._write(draft, folder)
+
+    try:
+      kept.commit(draft, position._asdict(), write, at_least=position.step)
+    except arrays.NotFiniteError as error:
+      logs.tell(logs.WARNING, f'step {position.step} is not saved: {error}')
+    except (OSError, ValueError):
+      pass  # `commit` has reported it, and the earlier checkpoints are intact.
+    else:
+      return True
+    return False
+
+  def _write(self, draft: Draft, folder: arrays.Folder) -> list[_Written]:
+    hosts, written = self._hosts, {}
+    if self._is_shared:
+      with hosts.failing_together():
+        written = folder.write(draft.sources, draft.finite)
+      return hosts.gather(written)
+    for key, x in draft.sources.items():
+      assert isinstance(x, jax.Array)
+      whole = hosts.collect(x)
+      with hosts.failing_together():
+        if whole is not None:
+          written |= folder.write({key: whole}, draft.finite)
+    return [written]
+
+  def restore(self) -> tuple[Carry, Position]:
+    """Returns the newest intact state, or the first one. Raises UserError."""
+    hosts, found = self._hosts, []
+    with hosts.failing_together():
+      if self._checkpoints is not None:
+        found = [
+          (str(x.path), x.document)
+          for x in self._checkpoints.usable(lambda x: x)
+        ]
+    for path, document in hosts.share(found):
+      try:
+        carry = self._read(pathlib.Path(path))
+      except (OSError, ValueError) as error:
+        logs.tell(logs.WARNING, f'checkpoint {path} is passed over: {error}')
+        continue
+      self.saved_step = document['step']
+      logs.tell(
+        'began', f'resuming from the checkpoint of step {self.saved_step}'
+      )
+      return self._program.with_hyperparameters(carry), Position(**document)
+    return self._from_model()
+
+  def _read(self, path: pathlib.Path) -> Carry:
+    hosts, shapes = self._hosts, self._program.shapes
+    like = named.leaves_by_name(jax.tree.map(_as_stored, shapes))
+    stored: dict[str, arrays.StoredArray] = {}
+    with hosts.failing_together():
+      if self._is_shared or hosts.is_first:
+        stored = Stored(path).open(_STATE)
+        if {k: (x.shape, x.dtype) for k, x in stored.items()} != named.specs(
+          like
+        ):
+          raise ValueError('it holds the state of another model or optimizer')
+      if self._is_shared:
+        leaves = [stored[k].place(x.sharding) for k, x in like.items()]
+
+    def read(name: str, region: arrays.Region) -> arrays.Host:
+      return stored[name].read(region)
+
+    if not self._is_shared:
+      leaves = [
+        hosts.distribute(functools.partial(read, k), x) for k, x in like.items()
+      ]
+    return Carry(
+      *jax.tree.map(
+        _as_used, shapes, jax.tree.unflatten(jax.tree.structure(shapes), leaves)
+      )
+    )
+
+  def _from_model(self) -> tuple[Carry, Position]:
+    """Starts from the exported model, the initial parameters or the seed."""
+    program, hosts = self._program, self._hosts
+    params, step = None, 0
+    with hosts.failing_together():
+      if self._workdir is not None:
+        params, step = self._find_model(self._workdir)
+    has_params, step = hosts.share((params is not None, step))
+    if has_params:
+      values = jax.tree.leaves(params)
+      like, structure = jax.tree.flatten(program.shapes.state.global_params)
+
+      def read(k: int, region: arrays.Region) -> arrays.Host:
+        return np.asarray(np.asarray(values[k])[region], np.float32)
+
+      params = structure.unflatten(
+        hosts.distribute(functools.partial(read, k), x)
+        for k, x in enumerate(like)
+      )
+    return program.init(params, step), Position(
+      step, [0] * program.run.island_count
+    )
+
+  def _find_model(self, workdir: pathlib.Path) -> tuple[PyTree, int]:
+    run, task = self._program.run, self._program.task
+    if exported := newest.last_decisions(workdir).get('exported'):
+      step, folder = exported['global_step'], RunDir(workdir).model
+      like = jax.tree.map(
+        lambda x: x.update(sharding=None),
+        self._program.shapes.state.global_params,
+      )
+      try:
+        params = parameters.load(folder, like)
+      except (OSError, ValueError) as e:
+        raise UserError(
+          [Problem(str(folder), str(e)[:300], _RESUMABLE, _RESTORE)]
+        ) from e
+      logs.tell(
+        logs.WARNING,
+        f'no checkpoint is usable, so the run resumes from its model of step {step},'
+        ' and the optimizer states start again',
+      )
+      return params, step
+    if self._checkpoints is not None and self._checkpoints.numbers:
+      raise UserError(
+        [
+          Problem(
+            str(workdir), 'only damaged checkpoints', _RESUMABLE, _RESTORE
+          )
+        ]
+      )
+    if run.init_from or RunDir(workdir).initial.exists():
+      return assembly.initial_params(run, task, workdir), 0
+    return None, 0
