@@ -2,7 +2,7 @@
 
   python experiments/studies/parity/run.py
 
-Every method has the same number of trials at seed 0, at full length. A trial
+Every method has at least four trials at seed 0, at full length. A trial
 changes the best settings so far, and the best trial is then run with three
 other seeds.
 """
@@ -155,6 +155,7 @@ WHOLE_MUON = Method(
     *({'inner.muon_lr': x} for x in (0.04, 0.02, 0.028)),
     {'inner.lr': 0.024},
     TO_ZERO,
+    *({'inner.weight_decay': x} for x in (0.05, 0.15, 0.025)),
   ],
 )
 METHODS = (

@@ -22,7 +22,7 @@ from experiments.configs import study
 HERE = pathlib.Path(__file__).parent
 ROWS = HERE / 'islands.jsonl'
 GLOBAL_BATCH, BASELINE = 32, 0  # The baseline is listed as zero islands.
-SEEDS = {BASELINE: (1, 2, 3), 16: (1, 2, 3), 4: (1,), 32: (1,), 1: (1,)}
+SEEDS = {BASELINE: (1, 2, 3), 16: (1, 2, 3), 4: (1, 2, 3), 32: (1,), 1: (1,)}
 # These are the best settings that tune.py has found for data parallelism.
 DATA_PARALLEL = {
   'preset': 'data_parallel',
