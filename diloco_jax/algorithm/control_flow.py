@@ -42,7 +42,9 @@ def when(condition: jax.Array, change: Callable[[T], T], value: T) -> T:
     return jax.lax.cond(condition, changed, lambda _, x: x, constants, leaves)
 
   loop.defjvp(lambda primals, tangents: jax.jvp(branch, primals, tangents))
-  result: T = structure.unflatten(loop(condition, traced.consts, leaves))
+  result: T = jax.tree.unflatten(
+    structure, loop(condition, traced.consts, leaves)
+  )
   return result
 
 
@@ -64,7 +66,7 @@ def with_automatic_sharding(
 
   def of_arrays(arrays: dict[int, jax.Array]) -> T:
     filled = (arrays.get(k, x) for k, x in enumerate(leaves))
-    return function(structure.unflatten(filled))
+    return function(jax.tree.unflatten(structure, filled))
 
   @jax.jit
   def automatic(arrays: dict[int, jax.Array]) -> PyTree:

@@ -231,7 +231,9 @@ def param_shardings(shapes: Any, mesh: Mesh, rules: Rules) -> Any:
   return chosen
 
 
-def like_params(tree: Any, params: Any, shardings: Any, mesh: Mesh) -> Any:
+def like_params(
+  tree: Any, params: Any, shardings: Any, mesh: Mesh | AbstractMesh
+) -> Any:
   """Shardings of an optimizer's state: moments as their parameters.
 
   A leaf whose path ends in the path of a parameter of the same shape is
@@ -314,7 +316,7 @@ def put(values: Any, shapes: Any, shardings: Any) -> Any:
   return jax.tree.map(place, values, shapes, shardings)
 
 
-def batch_sharding(mesh: Mesh) -> NamedSharding:
+def batch_sharding(mesh: Mesh | AbstractMesh) -> NamedSharding:
   """The leading dimension over the data axes."""
   return NamedSharding(mesh, PartitionSpec(BATCH_AXES))
 

@@ -86,6 +86,8 @@ def measure(args: argparse.Namespace, folder: str) -> None:
   """Runs the chosen trials, and stores each result as soon as it is known."""
   for size in args.sizes:
     for system in args.systems:
+      if system == spec_lib.DDP and spec_lib.SIZES[size].link_mbps:
+        continue  # Its workers share one torchrun, and so one link.
       default = spec_lib.Spec(
         system=system,
         size=size,

@@ -42,6 +42,7 @@ from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import SITES as SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runtime import allocator

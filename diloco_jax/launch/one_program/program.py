@@ -253,7 +253,7 @@ class Program:
     )
 
   def compile(self, batch: PyTree) -> jax.stages.Compiled:
-    self._compiled = self.trace(batch).lower().compile()
+    self._compiled: jax.stages.Compiled = self.trace(batch).lower().compile()
     return self._compiled
 
   def step(

@@ -197,9 +197,12 @@ class Saver:
       def read(k: int, region: arrays.Region) -> arrays.Host:
         return np.asarray(np.asarray(values[k])[region], np.float32)
 
-      params = structure.unflatten(
-        hosts.distribute(functools.partial(read, k), x)
-        for k, x in enumerate(like)
+      params = jax.tree.unflatten(
+        structure,
+        [
+          hosts.distribute(functools.partial(read, k), x)
+          for k, x in enumerate(like)
+        ],
       )
     return program.init(params, step), Position(
       step, [0] * program.run.island_count

@@ -30,7 +30,7 @@ def configuration(run_dir: RunDir) -> RunConfig:
 
 
 def _global_params(folder: arrays.Folder, shapes: PyTree) -> PyTree:
-  def read_leaf(path: jax.tree_util.KeyPath, like: PyTree) -> PyTree:
+  def read_leaf(path: tuple[object, ...], like: PyTree) -> PyTree:
     name = jax.tree_util.keystr(path, simple=True, separator='.')
     stored = folder.open(f'1.global_params.{name}'.rstrip('.'))
     if stored.shape != like.shape:

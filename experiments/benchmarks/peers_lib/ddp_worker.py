@@ -25,7 +25,7 @@ def _init_process_group(rank: int) -> None:
     ),
   )
   distributed.init_process_group(
-    'gloo', store=store, rank=rank, world_size=spec_lib.WORKERS
+    'gloo', store=store, rank=rank, world_size=int(os.environ['WORLD_SIZE'])
   )
 
 

@@ -11,7 +11,7 @@ from experiments.benchmarks.peers_lib import workload
 def main() -> None:
   spec = spec_lib.Spec.load(sys.argv[1])
   config = config_lib.default_config()
-  config.islands = spec_lib.WORKERS
+  config.islands = spec.shape.workers
   config.steps = 1_000_000  # The trial ends the run.
   config.data.batch = spec_lib.BATCH
   config.sync.fragments = spec_lib.LAYERS
@@ -19,7 +19,7 @@ def main() -> None:
   config.outer.lr = spec_lib.OUTER_LR
   config.outer.momentum = spec_lib.OUTER_MOMENTUM
   config.sync.upload = config.sync.download = spec.codec or 'f32'
-  config.launch.address = spec_lib.HOST
+  config.launch.address = spec.host()
   config.launch.port = spec_lib.PORT
   launch.serve(
     config_lib.resolve(config),

@@ -55,7 +55,7 @@ def main(spec: spec_lib.Spec, index: int) -> None:
   worker.measure_bare_loop(bare_step)
   worker.log('built')
   island = connect(
-    f'{spec_lib.HOST}:{spec_lib.PORT}',
+    f'{spec.host()}:{spec_lib.PORT}',
     params,
     token=spec.path('run/token').read_text().strip(),
     extra=opt_state,

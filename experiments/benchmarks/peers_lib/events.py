@@ -64,7 +64,7 @@ class Follower:
   """
 
   def __init__(self, spec: spec_lib.Spec):
-    workers = range(spec_lib.WORKERS)
+    workers = range(spec.shape.workers)
     self.events: list[list[Event]] = [[] for _ in workers]
     self._logs = [_Tail(spec.path(f'events_{k}.jsonl')) for k in workers]
     self._syncer_log = _Tail(spec.path('run/tape/syncer.jsonl'))

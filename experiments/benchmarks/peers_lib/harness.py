@@ -40,7 +40,7 @@ def _environment(system: str) -> dict[str, str]:
 
 def run_trial(spec: spec_lib.Spec) -> analysis.Result:
   """Runs a trial in a new directory inside `spec.folder`, which keeps its logs."""
-  prefix = f'{spec.system}_{spec.size}_'
+  prefix = f'{spec.system}_{spec.shape.width}_'
   folder = tempfile.mkdtemp(prefix=prefix, dir=spec.folder)
   spec = dataclasses.replace(spec, folder=folder)
   spec.save()

@@ -10,7 +10,6 @@ DILOCO_JAX, TORCHFT, DDP = SYSTEMS = ('diloco_jax', 'torchft', 'ddp')
 CODECS = {DILOCO_JAX: 'int4', DDP: 'fp16'}
 DEFAULT, SHORTEST = TIMEOUTS = ('default', 'shortest')
 
-WORKERS = 2
 LAYERS = 8  # Each layer is one fragment.
 BATCH = 8
 PERIOD = 24
@@ -24,6 +23,7 @@ OUTER_MOMENTUM = 0.9
 # A trial has its own network namespace, so the ports are always free.
 HOST = '127.0.0.1'
 PORT = 29400
+SUBNET = '10.0.0'  # Of shaped links.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,12 +35,16 @@ class Size:
     step_s: The step time of the bare loop.
     block: The steps in one sample of the step time; a multiple of `CYCLE`.
     blocks: The samples of the step time, with and without synchronization.
+    workers: The number of workers.
+    link_mbps: The rate of each worker's link, or 0 for loopback.
   """
 
   width: int
   step_s: float
   block: int
   blocks: int
+  workers: int = 2
+  link_mbps: int = 0
 
   @property
   def parameters(self) -> int:
@@ -50,6 +54,9 @@ class Size:
 SIZES = {
   '1M': Size(width=352, step_s=0.1, block=6, blocks=8),
   '30M': Size(width=1936, step_s=0.4, block=3, blocks=8),
+  '8M, shaped': Size(
+    width=1000, step_s=0.4, block=3, blocks=8, workers=4, link_mbps=100
+  ),
 }
 
 
@@ -80,6 +87,12 @@ class Spec:
   @property
   def shape(self) -> Size:
     return SIZES[self.size]
+
+  def host(self, worker: int | None = None) -> str:
+    """Returns the address of a worker, or else that of the coordinator."""
+    if not self.shape.link_mbps:
+      return HOST
+    return f'{SUBNET}.{1 if worker is None else 10 + worker}'
 
   def path(self, name: str) -> pathlib.Path:
     return pathlib.Path(self.folder, name)

@@ -24,7 +24,7 @@ LADDERS: dict[str, list[dict[str, float]]] = {
 
 def coordinator(spec: spec_lib.Spec) -> list[str]:
   """Returns the command of the syncer, the lighthouse or torchrun."""
-  address = f'{spec_lib.HOST}:{spec_lib.PORT}'
+  address = f'{spec.host()}:{spec_lib.PORT}'
   if spec.system == spec_lib.DILOCO_JAX:
     return [
       sys.executable,
@@ -46,10 +46,10 @@ def coordinator(spec: spec_lib.Spec) -> list[str]:
   return [
     f'{spec.torch_env}/bin/torchrun',
     '--nnodes=1',
-    f'--nproc_per_node={spec_lib.WORKERS}',
+    f'--nproc_per_node={spec.shape.workers}',
     '--rdzv_backend=c10d',
     f'--rdzv_endpoint={address}',
-    f'--local_addr={spec_lib.HOST}',
+    f'--local_addr={spec.host()}',
     '--max_restarts=100',
     *(f'--{name}={value}' for name, value in spec.timeouts.items()),
     '--module',

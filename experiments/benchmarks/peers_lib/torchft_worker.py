@@ -37,11 +37,11 @@ def _manager(
     use_async_quorum=False,  # DiLoCo requires this.
     rank=0,
     world_size=1,
-    store_addr=spec_lib.HOST,
+    store_addr=worker.spec.host(worker.index),
     store_port=store.port,
-    lighthouse_addr=f'http://{spec_lib.HOST}:{spec_lib.PORT}',
+    lighthouse_addr=f'http://{worker.spec.host()}:{spec_lib.PORT}',
     replica_id=f'replica_{worker.index}',
-    hostname=spec_lib.HOST,
+    hostname=worker.spec.host(worker.index),
     **durations('timeout', 'heartbeat_interval'),
   )
 
@@ -55,7 +55,7 @@ def main(spec: spec_lib.Spec, index: int) -> None:
   worker.log('built')
   # torchrun would provide this store, and add its own start-up to a rejoin.
   store = distributed.TCPStore(
-    spec_lib.HOST, 0, is_master=True, wait_for_workers=False
+    spec.host(index), 0, is_master=True, wait_for_workers=False
   )
   manager = _manager(worker, store, {'model': model, 'inner': inner})
   outer = [

@@ -19,6 +19,7 @@ import psutil
 
 from experiments.benchmarks.peers_lib import events as events_lib
 from experiments.benchmarks.peers_lib import isolation
+from experiments.benchmarks.peers_lib import links
 from experiments.benchmarks.peers_lib import spec as spec_lib
 from experiments.benchmarks.peers_lib import systems
 
@@ -59,15 +60,15 @@ class Trial:
 
   def __init__(self, spec: spec_lib.Spec):
     self._spec = spec
+    self._prefixes = links.set_up(spec)
     self._follower = events_lib.Follower(spec)
     self._events = self._follower.events
     self._processes: dict[str, subprocess.Popen[bytes]] = {}
     self._steady: tuple[float, float] | None = None
     self._kills: list[Kill] = []
     self._failure = ''
-    self._healthy_since = (
-      math.inf
-    )  # Both workers have been training since then.
+    # All workers have been training since then.
+    self._healthy_since = math.inf
 
   def run(self) -> None:
     """Runs the schedule and writes `record.json`, even after a failure."""
@@ -92,6 +93,12 @@ class Trial:
         self._processes[name] = subprocess.Popen(
           command, stdout=log, stderr=subprocess.STDOUT
         )
+
+  def _start_worker(self, index: int) -> None:
+    command = systems.worker(self._spec, index)
+    self._spawn(
+      f'worker_{index}', command and [*self._prefixes[index], *command]
+    )
 
   def _wait(self, what: str, is_done: Callable[[], object]) -> None:
     deadline = time.monotonic() + self._spec.patience_s
@@ -124,15 +131,15 @@ class Trial:
         and coordinator.cpu_percent(interval=0.3) < 20
       ),
     )
-    for index in range(spec_lib.WORKERS):
-      self._spawn(f'worker_{index}', systems.worker(self._spec, index))
+    for index in range(self._spec.shape.workers):
+      self._start_worker(index)
     self._wait(
       'the bare loop', lambda: events_lib.times(self._events[0], 'bare')
     )
     self._wait(
       'the first joint sync',
       lambda: all(
-        any(x.get('workers') == spec_lib.WORKERS for x in events)
+        any(x.get('workers') == self._spec.shape.workers for x in events)
         for events in self._events
       ),
     )
@@ -150,7 +157,7 @@ class Trial:
   def _check_membership(self) -> None:
     """Rejects shortened timeouts that exclude a worker that is alive."""
     if self._spec.timeouts and any(
-      x['workers'] < spec_lib.WORKERS
+      x['workers'] < self._spec.shape.workers
       for events in self._events
       for x in events
       if x['kind'] == 'sync' and x['t'] >= self._healthy_since
@@ -172,7 +179,7 @@ class Trial:
     self._healthy_since = math.inf
     if name in self._processes:
       self._processes[name].wait()
-    self._spawn(name, systems.worker(spec, victim))
+    self._start_worker(victim)
     self._wait(
       f'the rejoin after kill {number + 1}',
       lambda: events_lib.rejoined_at(events, kill.at),
@@ -180,7 +187,7 @@ class Trial:
     self._healthy_since = events_lib.rejoined_at(events, kill.at)
     self._wait_for_steps(1 - victim, SETTLE_STEPS)
     kill.workers_mib = sum(
-      _take_peak_mib(self._pid(k)) for k in range(spec_lib.WORKERS)
+      _take_peak_mib(self._pid(k)) for k in range(self._spec.shape.workers)
     )
     kill.coordinator_mib = _take_peak_mib(self._processes['coordinator'].pid)
     kill.ended_at = time.monotonic()

@@ -27,13 +27,15 @@ def initial_layers(width: int) -> list[dict[str, np.ndarray]]:
   return layers
 
 
-def _loopback_bytes() -> int:
-  """Returns the bytes sent so far in this trial's network namespace."""
-  for line in pathlib.Path('/proc/self/net/dev').read_text().splitlines():
+def _sent_bytes() -> int:
+  """Returns the bytes that all processes of this trial have sent so far."""
+  total = 0
+  for line in pathlib.Path('/proc/1/net/dev').read_text().splitlines()[2:]:
     name, _, counters = line.partition(':')
-    if name.strip() == 'lo':
-      return int(counters.split()[8])
-  raise OSError('there is no loopback interface')
+    received, sent = map(int, counters.split()[::8])
+    # A port of the switch receives what its worker sends.
+    total += received if 'port' in name else sent
+  return total
 
 
 class Worker:
@@ -84,7 +86,7 @@ class Worker:
     self.log('calibrated', wait_s=wait_s)
     for _ in range(shape.block * shape.blocks + 1):
       step(wait_s)
-      self.log('bare', bytes=_loopback_bytes())
+      self.log('bare', bytes=_sent_bytes())
 
   def train(self, step: Step) -> None:
     """Takes steps until the process is killed."""
@@ -92,4 +94,4 @@ class Worker:
     self.log('ready')
     while True:
       step(wait_s)
-      self.log('step', bytes=_loopback_bytes())
+      self.log('step', bytes=_sent_bytes())
