@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import tempfile
 
-NAMES = ('chromium', 'chromium-browser', 'google-chrome')
+NAMES = ('google-chrome', 'chromium', 'chromium-browser')
 LOADED_MS = 4000  # of the page's own time, until it is looked at
 TIMEOUT_S = 60
 

@@ -36,7 +36,7 @@ _DETAILS = {
   'sync_gap_s': ("Survivor's longest time between syncs, s", 2),
   'imported_s': ('Kill to end of imports, s', 1),
   'ready_s': ('Kill to start of first step, s', 1),
-  'workers_mib': ('Peak memory of all workers, MiB', 0),
+  'workers_mib': ('Peak memory of both workers, MiB', 0),
   'coordinator_mib': ('Peak memory of coordinator, MiB', 0),
 }
 FP8_RATIO = 0.25  # Of torchft's traffic in fp8 to float32, without its scales.
