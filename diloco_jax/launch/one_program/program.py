@@ -253,8 +253,9 @@ class Program:
     )
 
   def compile(self, batch: PyTree) -> jax.stages.Compiled:
-    self._compiled: jax.stages.Compiled = self.trace(batch).lower().compile()
-    return self._compiled
+    compiled: jax.stages.Compiled = self.trace(batch).lower().compile()
+    self._compiled = compiled
+    return compiled
 
   def step(
     self, carry: Carry, batches: PyTree, counts: Counts, done: int

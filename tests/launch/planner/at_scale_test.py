@@ -1,5 +1,6 @@
 """The plan of lm_1b advises links, shards and a recipe for many islands."""
 
+import dataclasses
 import functools
 import math
 
@@ -43,7 +44,8 @@ def test_an_island_catches_up_on_the_advised_link_but_not_on_a_full_one():
 
 
 def test_the_advised_shards_keep_up_and_get_their_cores():
-  plan = _plan()
+  assert keeping_up.with_enough_shards(_plan()).shards <= 4
+  plan = dataclasses.replace(_plan(), islands=200)
   assert keeping_up.syncer_cores(plan) is None
   sharded = keeping_up.with_enough_shards(plan)
   assert sizing.needs(sharded).head_cores > keeping_up.syncer_cores(sharded)
