@@ -82,7 +82,7 @@ def test_a_shipped_config_keeps_up_on_32_cores(name, rule):
   assert load.encoding < 1 and load.merging <= cores
   assert cores < sizing.needs(plan).head_cores <= 32
 
-  hurried = dataclasses.replace(plan, step_s=plan.step_s / 100)
+  hurried = dataclasses.replace(plan, step_s=plan.step_s / 20)
   assert keeping_up.syncer_cores(hurried) is None
   period = keeping_up.shortest_period(hurried)
   assert keeping_up.syncer_cores(dataclasses.replace(hurried, period=period))
