@@ -568,7 +568,10 @@ def _syncer_parts(
   tx = methods.outer_optimizer(run)
   outer = _bytes([jax.eval_shape(tx.init, specs) for specs in every])
   rounds = device_memory.rounds(run)
+  # A snapshot keeps the values that merges replace while it is being written.
+  snapshot = _bytes(every) + outer
   if A.quantizes(methods.download(run)):
+    snapshot += _bytes(every)
     if run.sync.revision >= CATCH_UP:
       download *= payload_sizes.history_length(download / _bytes(every))
     download += _bytes(every)  # whole, for those that are far behind
@@ -583,6 +586,8 @@ def _syncer_parts(
     working = {'merges in progress': run.sync.shards * MERGE_COPIES * decoded}
   elif A.quantizes(methods.upload(run)):
     contributions = rounds * upload + decoded
+  if run.checkpoint.every_s > 0:
+    working['snapshot in progress'] = snapshot
   is_isotropic = run.sync.merge == 'isotropic'
   return {
     'parameters': _bytes(every),

@@ -194,8 +194,17 @@ class FootprintTest(absltest.TestCase):
     _, donating = self.peaks()
     # Parameters and both Adam moments; then the moments alone.
     self.assertAlmostEqual((saving.island - plain.island) / size, 12, places=2)
-    self.assertAlmostEqual((donating.syncer - plain.syncer) / size, 8, places=2)
-    self.assertEqual(saving.syncer, plain.syncer)
+    self.assertAlmostEqual(
+      (donating.syncer - saving.syncer) / size, 8, places=2
+    )
+
+  def test_a_snapshot_keeps_all_that_the_merges_replace(self):
+    large = {'outer__momentum': 0.9, 'sync__download': 'int4'}
+    for settings, copies in ({}, 1), (large, 3):
+      size, plain = self.peaks(checkpoint__every_s=0.0, **settings)
+      _, saving = self.peaks(**settings)
+      added = (saving.syncer - plain.syncer) / size
+      self.assertAlmostEqual(added, 4 * copies, places=2)
 
   def test_the_compiled_merges_grow_with_the_islands(self):
     size, few = self.peaks(islands=10)
