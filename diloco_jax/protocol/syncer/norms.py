@@ -5,7 +5,7 @@ Peers that have converged and a decayed learning rate then tighten no limit. Rec
 updates only serve a warning.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 import math
 import statistics
 
@@ -99,9 +99,9 @@ def _excess(
   return member.norm / bound if bound else 0.0
 
 
-def _growth(piece: s.Fragment, member: s.Member) -> float:
-  """Returns a norm relative to the island's own peak, or 1 without a history."""
-  peak = piece.peaks.get(member.island, s.Peak())
+def _growth(history: Mapping[int, s.Peak], member: s.Member) -> float:
+  """Returns a norm relative to the island's history, or 1 if that is short."""
+  peak = history.get(member.island, s.Peak())
   if peak.merges < HISTORY_MIN or not peak.norm:
     return 1.0
   return member.norm / _scaled(peak, _update(member).steps)
@@ -121,26 +121,22 @@ def _is_broken(
     return _excess(piece, member, alike) > 1
   if member.island not in known:
     return _has_diverged(turn.islands[member.island])
-  common = max(1.0, statistics.median_high(_growth(piece, x) for x in peers))
-  return _growth(piece, member) > deviation.NORM_FACTOR * common
-
-
-def _rise(piece: s.Fragment, member: s.Member) -> float:
-  """Returns a norm relative to the island's recent ones, or 1 without enough."""
-  recent = piece.recent.get(member.island, s.Peak())
-  if recent.merges < HISTORY_MIN or not recent.norm:
-    return 1.0
-  return member.norm / _scaled(recent, _update(member).steps)
+  common = max(
+    1.0, statistics.median_high(_growth(piece.peaks, x) for x in peers)
+  )
+  return _growth(piece.peaks, member) > deviation.NORM_FACTOR * common
 
 
 def _has_risen(
   piece: s.Fragment, member: s.Member, peers: Sequence[s.Member]
 ) -> bool:
   """Returns whether a norm has risen much more than those of the peers."""
-  rise = _rise(piece, member)
+  rise = _growth(piece.recent, member)
   if rise <= RISE or not peers:
     return False
-  return rise > RISE * statistics.median_high(_rise(piece, x) for x in peers)
+  return rise > RISE * statistics.median_high(
+    _growth(piece.recent, x) for x in peers
+  )
 
 
 def _averaged(recent: s.Peak, member: s.Member) -> s.Peak:
