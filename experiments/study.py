@@ -34,30 +34,6 @@ SMOKE_STEPS = 24
 Row = results.Row
 
 
-# The language and vision studies were measured with these earlier defaults.
-MEASURED_WITH = {
-  'sync.split': False,
-  'sync.adaptive_overlap': False,
-  'sync.adaptive_grace': False,
-  'sync.adaptive_timeouts': False,
-  'sync.reconnect_s': 0.0,
-  'sync.stop': 'rounds',
-  'sync.revision': 1,
-  'checkpoint.time_share': 0.0,
-  'metrics.final_eval_tokens': 0,
-}
-MEASURED_WITH_FLAGS = tuple(
-  f'--config.{path}={value}' for path, value in MEASURED_WITH.items()
-)
-# Column headers of result keys; any other key is its own header.
-HEADERS = {
-  'effective_h': 'effective H',
-  'inner_steps_total': 'total inner steps',
-  'islands_committed': 'islands per merge',
-  'virtual_s': 'virtual time, s',
-}
-
-
 def usual() -> Any:
   """The configuration of most studies."""
   from experiments.configs import study
@@ -73,15 +49,11 @@ class Arm:
     name: in the tables.
     config: dotted path -> value, beside the study's configuration.
     start: makes the configuration that `config` changes.
-    pinned: Earlier defaults that the arm was measured with.
   """
 
   name: str
   config: Mapping[str, Any] = dataclasses.field(default_factory=dict)
   start: Callable[[], Any] = usual
-  pinned: Mapping[str, object] = dataclasses.field(
-    default_factory=MEASURED_WITH.copy
-  )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -146,7 +118,7 @@ def run_one(run: Run) -> Row:
   config = run.arm.start()
   config.seed = run.seed
   config.steps = run.steps
-  config.update_from_flattened_dict({**run.arm.pinned, **run.arm.config})
+  config.update_from_flattened_dict(dict(run.arm.config))
   resolved = config_lib.resolve(config)
 
   began = time.monotonic()
@@ -206,69 +178,7 @@ def do(study: Study, args: argparse.Namespace) -> None:
       sys.exit(f'these runs failed: {failed}')
 
 
-# What is wanted.
-
-
-def narrowing(
-  arms: Iterable[Arm], always: Sequence[str], best: int = 2
-) -> Callable[..., list[Run]]:
-  """Every arm with one seed; then the best, and those named, with all."""
-  chosen = {arm.name: arm for arm in arms}
-
-  def runs(steps: int, seeds: Sequence[int], rows: list[Row]) -> list[Run]:
-    first = {
-      row['arm']: row['eval_loss']
-      for row in rows
-      if (row['seed'], row['steps']) == (seeds[0], steps)
-      and row['arm'] in chosen
-    }
-    wanted = [Run(arm, seeds[0], steps) for arm in chosen.values()]
-    if len(first) == len(chosen):
-      names = dict.fromkeys(
-        (*sorted(first, key=first.__getitem__)[:best], *always)
-      )
-      wanted += [Run(chosen[x], seed, steps) for x in names for seed in seeds]
-    return wanted
-
-  return runs
-
-
 # Tables.
-
-
-def arms_table(
-  rows: list[Row], arms: Iterable[Arm], reference: str, *more: str
-) -> str:
-  """Held-out loss of each arm and its difference from one of them.
-
-  Args:
-    rows: all lines.
-    arms: in order.
-    reference: the name of the arm that the others are compared with.
-    *more: further keys of the lines, as columns.
-  """
-  lengths = sorted({row['steps'] for row in rows})
-  body = []
-  for steps in lengths:
-    for arm in arms:
-      found = [x for x in rows if (x['arm'], x['steps']) == (arm.name, steps)]
-      if not found:
-        continue
-      body.append(
-        (
-          steps,
-          arm.name,
-          len(found),
-          spread([x['eval_loss'] for x in found]),
-          against(rows, arm.name, reference, steps),
-          *(spread([x[key] for x in found], '.2f') for key in more),
-        )
-      )
-  return table(
-    ('steps', 'arm', 'seeds', 'held-out loss, nats per byte',
-     f'loss vs. {reference}', *(HEADERS.get(x, x) for x in more)),
-    body,
-  )  # fmt: skip
 
 
 def table(header: Sequence[str], body: Iterable[Sequence[Any]]) -> str:
@@ -292,15 +202,6 @@ def losses(rows: Iterable[Row], arm: str, steps: int) -> dict[int, float]:
     for row in rows
     if row['arm'] == arm and row['steps'] == steps
   }
-
-
-def against(rows: list[Row], arm: str, other: str, steps: int) -> str:
-  """By how many percent an arm is worse than another, seed by seed."""
-  one, two = losses(rows, arm, steps), losses(rows, other, steps)
-  both = sorted(one.keys() & two.keys())
-  if not both or arm == other:
-    return ''
-  return spread([100 * (one[x] / two[x] - 1) for x in both], '+.1f', '%')
 
 
 def _draw(study: Study, rows: list[Row]) -> str:

@@ -16,8 +16,8 @@ ORDER = (
   *(f'studies/{x}' for x in (
     'parity', 'scaling', 'ablation', 'quality', 'sites', 'recovery',
     'finetune', 'chat', 'vision',
-    'language', 'fleet/table1', 'fleet/table4', 'fleet/heterogeneous',
-    'fleet/scavenging', 'fleet/claims', 'fleet/measured',
+    'fleet/table1', 'fleet/table4', 'fleet/heterogeneous',
+    'fleet/scavenging', 'fleet/claims',
   )),
 )  # fmt: skip
 

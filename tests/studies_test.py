@@ -29,7 +29,6 @@ STUDIES = sorted(
 FLEETS = sorted(
   path.parent.name for path in ROOT.glob('experiments/studies/fleet/*/run.py')
 )
-REAL = 'measured'  # made of the rows of experiments/chaos
 
 
 @pytest.mark.parametrize(
@@ -137,15 +136,9 @@ class ShardsBenchTest(absltest.TestCase):
 
 
 class FleetTest(parameterized.TestCase):
-  def test_real_runs_are_predicted_from_their_newest_rows(self):
-    self.assertComesOutAgain(REAL)
-
-  @parameterized.parameters(*(x for x in FLEETS if x != REAL))
+  @parameterized.parameters(*FLEETS)
   @pytest.mark.extended
   def test_the_committed_lines_come_out_again(self, name):
-    self.assertComesOutAgain(name)
-
-  def assertComesOutAgain(self, name):
     folder = ROOT / 'experiments' / 'studies' / 'fleet' / name
     out = pathlib.Path(self.create_tempdir().full_path) / 'again.csv'
     subprocess.run(

@@ -4,7 +4,7 @@ Command:
   diloco-jax train --config=bert_tiny --workdir=runs/bert_tiny
 Expected time: Several minutes.
 Hardware: Two CPU cores.
-Result: See experiments/studies/language/README.md.
+Result: None is published.
 """
 
 from ml_collections import ConfigDict

@@ -36,7 +36,7 @@ _DETAILS = {
   'sync_gap_s': ("Survivor's longest time between syncs, s", 2),
   'imported_s': ('Kill to end of imports, s', 1),
   'ready_s': ('Kill to start of first step, s', 1),
-  'workers_mib': ('Peak memory of both workers, MiB', 0),
+  'workers_mib': ('Peak memory of all workers, MiB', 0),
   'coordinator_mib': ('Peak memory of coordinator, MiB', 0),
 }
 FP8_RATIO = 0.25  # Of torchft's traffic in fp8 to float32, without its scales.
@@ -117,7 +117,12 @@ def _compression_table(results: _Results, sizes: Sequence[str]) -> str:
 
   return _markdown(
     ['System', 'Parameters', *(label for label, _ in _COMPARED.values())],
-    (row(size, system) for size in sizes for system in spec_lib.SYSTEMS),
+    (
+      row(size, system)
+      for size in sizes
+      for system in spec_lib.SYSTEMS
+      if any(key[:2] == (size, system) for key in results)
+    ),
   )
 
 

@@ -194,9 +194,7 @@ METHODS = (
 
 def arm(method: Method, tuned: Settings) -> study.Arm:
   named = ', '.join(f'{_SHORT[k]} {x}' for k, x in tuned.items())
-  return study.Arm(
-    f'{method.name}: {named}', {**method.fixed, **tuned}, pinned={}
-  )
+  return study.Arm(f'{method.name}: {named}', {**method.fixed, **tuned})
 
 
 def search(

@@ -46,10 +46,6 @@ ARMS = {
 VICTIM = 1
 KILLS = (0.2, 0.6)  # of the global steps
 STEPS = 192
-DIGITS = 1437  # trained on; the other fifth is held out
-LIMIT = 0.95  # accuracy that is claimed
-APART = 0.015  # of data-parallel training, at most
-EPOCHS = 20  # at most
 KEPT = (
   'eval_accuracy', 'eval_loss', 'merges', 'effective_h', 'islands_committed',
   'inner_steps_total', 'tokens_trained', 'tokens_merged', 'tokens_lost',
@@ -125,8 +121,7 @@ def run_one(
       '--config=experiments/configs/resnet18_digits.py',
       f'--workdir={workdir}', f'--config.seed={seed}',
       f'--config.data.fold={seed}', f'--config.steps={steps}',
-      '--config.metrics.tensorboard=False', *study.MEASURED_WITH_FLAGS,
-      *ARMS[arm], *flags,
+      '--config.metrics.tensorboard=False', *ARMS[arm], *flags,
     ]  # fmt: skip
     log = pathlib.Path(folder) / 'log'
     with log.open('w') as out:
@@ -181,53 +176,6 @@ def pooled(rows: list[dict]) -> float:
   return hits / sum(row['images'] for row in rows)
 
 
-def judged(rows: list[dict], steps: int) -> str:
-  """The claims, each with what was found."""
-  arms = {
-    arm: {
-      row['seed']: row
-      for row in rows
-      if (row['arm'], row['steps']) == (arm, steps)
-    }
-    for arm in ARMS
-  }
-  both = set.intersection(*(set(x) for x in arms.values()))
-  if not both:
-    return ''
-  share = {arm: pooled([x[k] for k in both]) for arm, x in arms.items()}
-  body = []
-  deaths = [len(x['deaths']) for x in arms[KILLED].values()]
-  kills = ', '.join(map(str, deaths))
-  body.append(
-    (
-      f'{KILLED}: {len(KILLS)} crashes in each run',
-      kills,
-      'yes' if set(deaths) == {len(KILLS)} else 'no',
-    )
-  )
-  for arm in (ISLANDS, KILLED):
-    apart = share[DATA_PARALLEL] - share[arm]
-    epochs = max(x['tokens_trained'] for x in arms[arm].values()) / DIGITS
-    body += [
-      (
-        f'{arm}: at most {EPOCHS} epochs',
-        f'{epochs:.1f}',
-        'yes' if epochs <= EPOCHS else 'no',
-      ),
-      (
-        f'{arm}: accuracy at least {100 * LIMIT:.0f}%',
-        f'{100 * share[arm]:.2f}%',
-        'yes' if share[arm] >= LIMIT else 'no',
-      ),
-      (
-        f'{arm}: accuracy at most {100 * APART:.1f} points below data-parallel',
-        f'{abs(100 * apart):.2f} points {"below" if apart > 0 else "above"}',
-        'yes' if apart <= APART else 'no',
-      ),
-    ]
-  return study.table(('criterion', 'result', 'met'), body)
-
-
 def tables() -> str:
   """All tables, and the picture, from the raw lines."""
   rows = results.read(HERE)
@@ -240,7 +188,6 @@ def tables() -> str:
     if not found:
       continue
     points[arm] = [100 * x['eval_accuracy'] for x in found]
-    back = [x[1] for row in found for x in row['deaths'] if x[1]]
     body.append(
       (
         arm,
@@ -249,21 +196,17 @@ def tables() -> str:
         f'{100 * pooled(found):.2f}%',
         study.spread(points[arm], '.1f'),
         study.spread([x['tokens_trained'] for x in found], '.0f'),
-        study.spread([x['goodput'] for x in found], '.2f'),
-        study.spread([x['first_step_s'] for x in found], '.0f'),
-        study.spread(back, '.0f') if back else '',
+        sum(len(x['deaths']) for x in found),
       )
     )
   plots.draw(HERE / 'results.png', {'': points}, label='accuracy, %')
   header = (
     'run', 'seeds', 'held-out images', 'pooled accuracy',
-    'accuracy per seed, %', 'training images', 'goodput',
-    'time to first step, s', 'time to rejoin, s',
+    'accuracy per seed, %', 'training images', 'kills',
   )  # fmt: skip
   return '\n\n'.join(
     (
       study.table(header, body),
-      judged(rows, steps),
       f'![accuracy after {steps} steps](results.png)',
     )
   )
