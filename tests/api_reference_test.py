@@ -36,7 +36,7 @@ TEXT = PAGE.read_text('utf-8')
 CODE_BLOCK = re.compile(r'^```(python|pycon)\n(.*?)^```', re.M | re.S)
 # The examples of the last section are on the pages that it links to.
 OWN, _, LINKED = CODE_BLOCK.sub('', TEXT).partition('## Other modules')
-ENTRY = re.compile(r'`(\w+(?:\.\w+)+)(\([^`]*\))?`')
+ENTRY = re.compile(r'`(\w+(?:\.\w+)+)`')
 # The public packages, by the names under which the page imports them.
 PACKAGES = {
   'diloco_jax': diloco_jax,
@@ -63,11 +63,11 @@ def example_nodes():
 
 
 def entries(text):
-  """Returns the stated signature, or '', of each name that begins an entry."""
+  """Returns each name that begins an entry."""
   heads = re.findall(r'^`[^`]+`', text, re.M)
   for table in re.findall(r'^\| Name \|.*?\n\n', f'{text}\n', re.M | re.S):
     heads += re.findall(r'^\| (.*?) \|', table, re.M)
-  return dict(ENTRY.findall(' '.join(heads)))
+  return set(ENTRY.findall(' '.join(heads)))
 
 
 def own_object(name):
@@ -76,17 +76,6 @@ def own_object(name):
     exec(CODE_BLOCK.search(TEXT)[2], owners)  # The page's imports.
   owner, *path = name.split('.')
   return functools.reduce(getattr, path, owners[owner])
-
-
-def signature(function):
-  """Returns a signature without annotations, as the page writes it."""
-  parameters = [
-    x.replace(annotation=x.empty)
-    for x in inspect.signature(function).parameters.values()
-    if x.name != 'self'
-  ]
-  text = str(inspect.Signature(parameters))
-  return re.sub(r'<function (\w+) at \w+>', r'\1', text)
 
 
 def start(function, *args):
@@ -104,37 +93,29 @@ def start(function, *args):
 
 
 class EntriesTest(absltest.TestCase):
-  def test_every_public_name_is_described_and_has_an_example(self):
+  def test_every_public_name_has_an_example(self):
     names = {f'{k}.{x}' for k in PACKAGES for x in PACKAGES[k].__all__}
     names |= {f'result.{x}' for x in results.RunResult._fields}
-    self.assertEmpty(names - dict(ENTRY.findall(OWN)).keys())
     used = {
       ast.unparse(x).replace('resumed.', 'result.')
       for x in example_nodes()
       if isinstance(x, ast.Attribute)
     }
-    self.assertEmpty((names | entries(OWN).keys()) - used)
+    self.assertEmpty((names | entries(OWN)) - used)
 
-  def test_every_exported_function_has_a_signature(self):
-    functions = {
-      f'{alias}.{name}'
-      for alias, package in PACKAGES.items()
-      for name in package.__all__
-      if inspect.isfunction(getattr(package, name))
-    }
-    self.assertIn('A.merge', functions)
-    self.assertEmpty([x for x in functions if not entries(OWN).get(x)])
-
-  def test_the_signatures_are_the_real_ones(self):
-    stated = entries(OWN) | entries(LINKED)
-    objects = {x: own_object(x) for x in entries(OWN) if stated[x]}
-    for name in entries(LINKED):
-      objects[name] = pkgutil.resolve_name(f'diloco_jax.{name}')
-    self.assertIn('island.step', objects)
-    self.assertEqual(
-      {x: stated[x] for x in objects if stated[x]},
-      {x: signature(objects[x]) for x in objects if stated[x]},
-    )
+  def test_the_reference_describes_every_function_and_class(self):
+    text = (PAGE.parent / 'reference' / 'api.rst').read_text('utf-8')
+    described = []
+    for name in re.findall(r'^\.\. auto\w+:: (diloco_jax[\w.]*)', text, re.M):
+      found = pkgutil.resolve_name(name)
+      described += [getattr(found, x) for x in getattr(found, '__all__', ())]
+      described.append(found)
+    names = {f'{k}.{x}' for k in PACKAGES for x in PACKAGES[k].__all__}
+    names |= {x for x in entries(OWN) if x.partition('.')[0] not in RETURNED}
+    self.assertIn('samples.Batches', names)
+    for name in names:
+      self.assertIn(own_object(name), described, name)
+      self.assertTrue(own_object(name).__doc__, name)
 
   def test_the_linked_pages_have_the_other_examples(self):
     rows = re.findall(r'^\| (`.*`) \| \[.*\]\(([^)#]+)', LINKED, re.M)
@@ -142,7 +123,8 @@ class EntriesTest(absltest.TestCase):
     self.assertNotEmpty(rows)
     for names, link in rows:
       text = (PAGE.parent / link).read_text('utf-8')
-      for name, _ in ENTRY.findall(names):
+      for name in ENTRY.findall(names):
+        pkgutil.resolve_name(f'diloco_jax.{name}')
         use = rf'\b{name.rpartition(".")[2]}(\(| import )'
         self.assertTrue(re.search(use, text), f'{link} does not use {name}')
 

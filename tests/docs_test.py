@@ -6,6 +6,8 @@ import re
 
 from absl.testing import absltest
 
+from diloco_jax.cli import usage
+
 ROOT = pathlib.Path(__file__).parents[1]
 PAGES = [
   *ROOT.glob('*.md'),
@@ -69,6 +71,16 @@ class ReferencesTest(absltest.TestCase):
     page = prose(ROOT / 'docs' / 'installation.md')
     cells = ' '.join(re.findall(r'^\| (`.*?) \|', page, re.M))
     self.assertCountEqual(re.findall(r'\w+', cells), extras)
+
+  def test_the_page_of_commands_lists_every_subcommand_and_config(self):
+    _, commands, configs = (
+      re.findall(r'`(\w+)`', ' '.join(re.findall(r'^\| (`.*?) \|', x, re.M)))
+      for x in prose(ROOT / 'docs' / 'commands.md').split('\n## ')
+    )
+    listed = usage.text().partition('Subcommands:')[2]
+    self.assertCountEqual(commands, re.findall(r'^  (\w+) ', listed, re.M))
+    files = ROOT.glob('diloco_jax/config/builtin/[!_]*.py')
+    self.assertCountEqual(configs, [x.stem for x in files])
 
   def test_the_index_lists_every_page_and_notebook(self):
     index = ROOT / 'docs' / 'README.md'

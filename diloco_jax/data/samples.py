@@ -23,12 +23,19 @@ from diloco_jax.errors import UserError
 
 
 class Lease(NamedTuple):
-  """Samples begin <= k < end of a lane: k counts within the lane."""
+  """A range of the samples of one data shard.
+
+  Attributes:
+    lane: The index of the data shard.
+    lanes: The number of data shards.
+    begin: The first sample, counted within the shard.
+    end: The sample after the last one, or -1 for no limit.
+  """
 
   lane: int
   lanes: int
   begin: int
-  end: int  # -1: open ended
+  end: int
 
 
 class Description(NamedTuple):

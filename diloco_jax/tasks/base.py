@@ -7,28 +7,31 @@ import jax
 
 
 class Task(Protocol):
-  """What is trained.
+  """The model, the loss and the data of a run.
 
-  Optional, looked up by name where a task has them:
-    inner_optimizer(inner_options) -> optax.GradientTransformation: takes the
-      place of the default one whole. Its rate is its own; the trainer passes
-      the cumulative inner step to `update` as `index`, which a transformation
-      with extra arguments may use.
-    sharding_rules() -> {pattern of a parameter's path: mesh axis, one of
-      'data' 'fsdp' 'tensor' 'expert' or None, of each dimension}; without a
-      rule a parameter is whole on every device.
-    places_itself: True where `loss` says how activations lie on the mesh, which
-      is in JAX's context then; else parameters that are split along fsdp are
-      gathered before it is called.
-    batch_tokens(batch) -> int; else the leading dimension counts.
-    microbatch_weight(batch, key) -> scalar: the traced number of terms in the
-      training loss, where `batch_tokens` cannot know it.
-    is_frozen(path) -> bool: whether the parameter at this path is left out of
-      training and of rounds.
-    describe_data() -> (key, rows): identifies the training data and counts its
-      samples, as `samples.describe` does. Only islands with the same key divide
-      their data, and `data.epochs` needs it.
-    sample(params, count, key) -> str
+  A task may also have these members:
+
+  `inner_optimizer(inner_options)`
+    Returns an Optax transformation that replaces the default one, including its
+    learning rate. Its `update` may take the inner step as the argument `index`.
+  `sharding_rules()`
+    Maps patterns of parameter paths to a mesh axis for each dimension: 'data',
+    'fsdp', 'tensor', 'expert' or None. A parameter without a rule is replicated.
+  `places_itself`
+    Is true if `loss` shards its own activations on the mesh in JAX's context.
+    Otherwise, parameters are gathered along 'fsdp' before it is called.
+  `batch_tokens(batch)`
+    Returns the number of tokens. The default is the leading dimension.
+  `microbatch_weight(batch, key)`
+    Returns the traced number of terms in the training loss, where `batch_tokens`
+    cannot know it.
+  `is_frozen(path)`
+    Returns whether a parameter is left out of training and merging.
+  `describe_data()`
+    Returns a key and the number of rows, as `samples.describe` does. Only islands
+    with the same key divide their data, and `data.epochs` needs it.
+  `sample(params, count, key)`
+    Returns generated text.
   """
 
   def init(self, key: jax.Array) -> tuple[Any, Any]:

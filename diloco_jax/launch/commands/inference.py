@@ -172,6 +172,15 @@ def chat(
 ) -> Iterator[str]:
   """Yields the answer of a run's model to each question of one conversation.
 
+  Args:
+    workdir: The run directory or its URL.
+    questions: The user's messages, in order.
+    tokens: The largest number of tokens in an answer.
+    temperature: The sampling temperature; 0 takes the most likely token.
+    seed: The seed of the sampling.
+    step: A milestone or 'best'. The default is the newest model.
+    system: The system message, if any.
+
   Raises:
     UserError: The run holds no causal language model with a chat template.
   """
