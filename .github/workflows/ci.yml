@@ -25,3 +25,7 @@ jobs:
             3.13
             3.11
       - run: .ci/run
+        env:
+          # The runner has 14 GB of disk, too little for PyTorch's CUDA build.
+          TORCH_INDEX: https://download.pytorch.org/whl/cpu
+          PIP_NO_CACHE_DIR: "1"
