@@ -8,6 +8,7 @@ import pytest
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.simulation import observer
 from diloco_jax.simulation.checks import catching_up
 from diloco_jax.simulation.checks.suite import Checkers
@@ -118,6 +119,23 @@ def test_other_codecs_fragments_and_links(seed):
   # It may still be one version behind then, and so miss one more merge.
   world = run(base, caught_up_at + 4 * PERIOD)
   assert share(world, 1, since=caught_up_at + PERIOD) == 1
+
+
+def test_a_new_island_starts_as_soon_as_its_link_has_carried_the_model():
+  base = scenario(REPLACED)
+  (joined,) = lines(run(base, 280), 'joined', 120)
+  earliest = 120 + REPLACED.lasts + MODEL / base.network.bandwidth
+  assert earliest <= joined['t_s'] < earliest + PERIOD / 2
+
+
+def test_a_fragment_is_urgent_once_it_is_three_histories_behind():
+  state = run(scenario(), 30).syncer.state
+  island = state.islands[1]
+  held = island.versions[0]
+  for missed, is_urgent in (21, False), (22, True):
+    version = held._replace(merges=held.merges + missed)
+    piece = state.fragments[0]._replace(version=version)
+    assert catch_up.is_urgent(piece, island, 0) == is_urgent
 
 
 def test_newcomers_leave_the_others_their_share_of_the_syncers_link():
