@@ -56,7 +56,7 @@ def _write_data(folder: pathlib.Path) -> None:
 def _train(folder: pathlib.Path) -> None:
   """Runs the README's commands, with their placeholders filled in."""
   readme = (chat.ROOT / 'README.md').read_text('utf-8')
-  syncer, invite, island = re.findall(
+  syncer, _, invite, island = re.findall(
     r'^diloco-jax ((?:syncer|invite|island) .*)$', readme, re.M
   )
   with socket.create_server(('127.0.0.1', 0)) as free:
