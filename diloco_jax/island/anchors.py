@@ -8,19 +8,18 @@ what was sent is kept.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent import futures
 import dataclasses
-import functools
 import threading
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import host_decoding
 from diloco_jax.island import codec_memory
+from diloco_jax.island import codec_programs
 from diloco_jax.island.codec_memory import Memory
 from diloco_jax.island.device_ops import MODES
 from diloco_jax.island.device_ops import Boundary
@@ -71,35 +70,6 @@ def _is_whole(values: Device) -> bool:
     hasattr(x, 'sharding') and x.sharding.is_fully_replicated
     for x in values.values()
   )
-
-
-# One program for a whole fragment, not one for each tensor: a device queues only
-# a few dozen programs, and a dispatch beyond that waits for the running step.
-_encode = jax.jit(compress.encode_with_state, static_argnames='codec')
-_decode = jax.jit(A.decode)
-
-
-@functools.partial(jax.jit, static_argnames=('codec', 'keeps_delta'))
-def _encode_difference(
-  anchor: Device,
-  local: Device,
-  lost: Host,
-  codec: str | A.Codec,
-  keeps_delta: bool,
-  state: Host,
-) -> tuple[A.Encoded, Device, jax.Array, Device]:
-  """Returns Δ encoded, the codec's state, whether Δ is finite, and Δ if kept."""
-  delta = {
-    name: anchor[name] - x.astype(jnp.float32) for name, x in local.items()
-  }
-  finite = jnp.stack([jnp.isfinite(x).all() for x in delta.values()]).all()
-  total = delta | {name: delta[name] + x for name, x in lost.items()}
-  encoded, after = compress.encode_with_state(total, codec, state)
-  return encoded, after, finite, delta if keeps_delta else {}
-
-
-def _decoded(encoded: A.Encoded) -> Device:
-  return (_decode if A.quantizes(encoded.codec) else A.decode)(encoded)
 
 
 class Fragments:
@@ -264,30 +234,27 @@ class Fragments:
         lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding),
         params if self._shapes is None else self._shapes,
       )
-      with placing.on_host():  # As on the threads that use the codecs.
+      # The caller's JAX contexts, even `set_mesh(None)`, would become part of the
+      # cache key, and the driver's threads would compile everything again.
+      with futures.ThreadPoolExecutor(1) as thread:
         for p in range(len(self.partition.sizes)):
           if not self._is_rejoining:  # Fragments may be arriving meanwhile.
-            self._compile_codecs(p, self.partition.take(like, p))
+            shapes = self.partition.take(like, p)
+            thread.submit(self._compile_codecs, p, shapes).result()
 
   def _compile_codecs(
     self, fragment: int, like: Mapping[str, jax.ShapeDtypeStruct]
   ) -> None:
     specs = self.partition.specs(fragment)
-    for codec in filter(A.quantizes, {self.upload, self.download}):
-      encoded, _ = _encode.eval_shape(specs, codec=codec, state={})
-      _decode.lower(encoded).compile()
-    if self._encodes_on_device(like):
-      anchor = {name: x.update(dtype=np.float32) for name, x in like.items()}
-      _encode_difference.lower(
-        anchor,
-        like,
-        {},
-        codec=self.upload,
-        keeps_delta=self._feeds_back,
-        state={},
-      ).compile()
-    elif A.quantizes(self.upload):
-      _encode.lower(specs, codec=self.upload, state={}).compile()
+    with placing.on_host():  # As on the threads that use the codecs.
+      for codec in filter(A.quantizes, {self.upload, self.download}):
+        codec_programs.compile_decode(specs, codec)
+      if self._encodes_on_device(like):
+        codec_programs.compile_encode_difference(
+          like, self.upload, self._feeds_back
+        )
+      elif A.quantizes(self.upload):
+        codec_programs.compile_encode(specs, self.upload)
 
   def _encodes_on_device(self, local: Device) -> bool:
     return (
@@ -309,7 +276,7 @@ class Fragments:
     lost = memory.decayed(self._decay)
     if self._encodes_on_device(local):
       # Where the capture is, so that few bits and not many leave the device.
-      encoded, state, finite, kept = _encode_difference(
+      encoded, state, finite, kept = codec_programs.encode_difference(
         self._boundary.place(fragment, anchor),
         local,
         lost,
@@ -330,10 +297,7 @@ class Fragments:
       }
       healthy = all(bool(np.isfinite(x).all()) for x in delta.values())
       total = delta | {name: delta[name] + x for name, x in lost.items()}
-      encode = (
-        _encode if A.quantizes(self.upload) else compress.encode_with_state
-      )
-      encoded, state = encode(total, codec=self.upload, state=memory.state)
+      encoded, state = codec_programs.encode(total, self.upload, memory.state)
       return self._payload(capture, encoded, state, delta, lost), healthy
 
     return finish
@@ -349,7 +313,7 @@ class Fragments:
     # Δ_c is what the syncer will decode, not what was meant.
     sent = self._sent[capture] = jax.tree.map(np.asarray, encoded)
     if self._feeds_back:
-      whole, decoded = on_host(delta), on_host(_decoded(sent))
+      whole, decoded = on_host(delta), on_host(codec_programs.decode(sent))
       residual = {
         name: x + lost.get(name, 0) - decoded[name] for name, x in whole.items()
       }
@@ -401,7 +365,7 @@ class Fragments:
       sent = (
         self.pending[capture][1]
         if self._feeds_back
-        else _decoded(self._sent[capture])
+        else codec_programs.decode(self._sent[capture])
       )
 
     def finish() -> bool:
@@ -504,7 +468,7 @@ class Fragments:
     specs = self.partition.specs(fragment)
     try:
       encoded = A.from_buffers(specs, codecs[payload.kind], payload.buffers)
-      return A.decode_received(encoded, _decoded)
+      return A.decode_received(encoded, codec_programs.decode)
     except ValueError:
       return None
 

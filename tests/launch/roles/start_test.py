@@ -134,6 +134,26 @@ def test_a_restored_island_does_not_wait_for_its_codecs(is_restored):
   assert compile_codecs.called != is_restored
 
 
+def test_equal_fragments_compile_their_codecs_once_and_before_training(caplog):
+  host = {name: np.ones(517, np.float32) for name in 'abc'}
+  params = jax.device_put(host, jax.devices()[0])
+  parts = A.partition(host, 3)
+  shardings = jax.tree.map(lambda x: x.sharding, params)
+  fragments = Fragments(
+    parts, alpha=0.0, upload='int4', download='int4', shardings=shardings
+  )
+  caplog.set_level('DEBUG', 'jax._src.dispatch')
+  message = 'XLA compilation of jit(_encode_difference)'
+  with jax.set_mesh(None):  # As in `connect`.
+    fragments.warm_up(params, ['overwrite'])
+  assert caplog.text.count(message) == 1
+  fragments.take_up([parts.take(host, p) for p in range(3)])
+  for p in range(3):
+    fragments.capture(params, p, p)
+    fragments.delta(p)
+  assert caplog.text.count(message) == 1
+
+
 def test_the_collector_resumes_only_if_it_was_running():
   with collector.paused():
     with collector.paused():
