@@ -110,7 +110,7 @@ def _compression_table(results: _Results, sizes: Sequence[str]) -> str:
       ]
       return [f'{system}, {codec}', size, *cells]
     metric = 'megabytes_per_step'
-    plain = _estimate(results, (size, system, spec_lib.SHORTEST), metric)
+    plain = _estimate(results, (size, system, spec_lib.DEFAULT), metric)
     computed = f'{FP8_RATIO * plain["mean"]:.2f} (computed)' if plain else ''
     cells = [computed if x == metric else '' for x in _COMPARED]
     return [f'{system}, fp8', size, *cells]

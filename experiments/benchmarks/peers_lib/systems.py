@@ -16,7 +16,14 @@ LADDERS: dict[str, list[dict[str, float]]] = {
       'quorum_tick': 0.01,
       'timeout': operation_s,
     }
-    for heartbeat_s, operation_s in ((0.025, 2), (0.025, 5), (0.1, 5), (1, 10))
+    for heartbeat_s, operation_s in (
+      (0.025, 2),
+      (0.025, 5),
+      (0.1, 5),
+      (1, 10),
+      (1, 20),
+      (1, 30),
+    )
   ],
   spec_lib.DDP: [{'monitor_interval': x} for x in (0.01, 0.03)],
 }
