@@ -12,17 +12,18 @@ LADDERS: dict[str, list[dict[str, float]]] = {
     {
       'heartbeat_timeout': heartbeat_s,
       'heartbeat_interval': min(heartbeat_s / 5, 0.1),
-      'join_timeout': heartbeat_s,
+      'join_timeout': join_s,
       'quorum_tick': 0.01,
       'timeout': operation_s,
     }
-    for heartbeat_s, operation_s in (
-      (0.025, 2),
-      (0.025, 5),
-      (0.1, 5),
-      (1, 10),
-      (1, 20),
-      (1, 30),
+    # On a shaped link, the quorum has to wait while a worker receives its state.
+    for heartbeat_s, join_s, operation_s in (
+      (0.025, 0.025, 2),
+      (0.025, 0.025, 5),
+      (0.1, 0.1, 5),
+      (1, 1, 10),
+      (1, 20, 20),
+      (1, 40, 40),
     )
   ],
   spec_lib.DDP: [{'monitor_interval': x} for x in (0.01, 0.03)],

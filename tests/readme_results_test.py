@@ -1,0 +1,150 @@
+"""Each figure in the README's table of results follows from its data file."""
+
+import csv
+import json
+import pathlib
+import re
+
+import numpy as np
+import pytest
+
+ROOT = pathlib.Path(__file__).parents[1]
+NUMBER = re.compile(r'(?<![\w.])\d+(?:\.\d+)?')
+
+
+def read(name, **wanted):
+  """Returns the rows of a data file that have these values."""
+  lines = (ROOT / 'experiments' / name).read_text('utf-8').splitlines()
+  if name.endswith('.csv'):
+    rows = csv.DictReader(lines)
+  else:
+    rows = map(json.loads, lines)
+  return [x for x in rows if wanted.items() <= x.items()]
+
+
+def column(rows, key):
+  return np.array([x[key] for x in rows], float)
+
+
+def mean(rows, key):
+  return column(rows, key).mean(axis=0)
+
+
+def gap(rows, baseline):
+  """Returns the mean excess of the held-out loss in percent, paired by seed."""
+  losses = {x['seed']: float(x['eval_loss']) for x in baseline}
+  ratios = column(rows, 'eval_loss') / [losses[x['seed']] for x in rows]
+  return 100 * (ratios.mean() - 1)
+
+
+# Each function returns the seeds of a row, and the numbers in its result.
+
+
+def scaling():
+  baseline, four, sixteen = (
+    read('studies/scaling/islands.jsonl', islands=x) for x in (0, 4, 16)
+  )
+  assert len(four) == len(sixteen)
+  return len(four), [gap(four, baseline), 4, gap(sixteen, baseline), 16]
+
+
+def slow_link():
+  islands, baseline = (
+    read('headline/results.csv', arm=x)
+    for x in ('Decoupled DiLoCo, Muon, int4', 'Data parallelism, Muon')
+  )
+  time = mean(islands, 'wall_s') / mean(baseline, 'wall_s')
+  return len(islands), [time, gap(islands, baseline)]
+
+
+def sites():
+  rows = read('studies/quality/results.jsonl', situation='Three kinds, H = 8')
+  start, loss, pooled = (mean(rows, x) for x in ('start', 'loss', 'pooled'))
+  return len(rows), 100 * (start - loss) / (start - pooled)
+
+
+def fine_tune():
+  path = ROOT / 'experiments/studies/finetune/results.json'
+  loss = json.loads(path.read_text('utf-8'))['measure']['held_out_loss']
+  return 1, [loss[x] for x in ('original', 'islands', 'data_parallel')]
+
+
+def torchft():
+  ours, theirs = (
+    read(
+      'benchmarks/results/peers.jsonl',
+      size='30M',
+      system=x,
+      timeouts=timeouts,
+    )
+    for x, timeouts in (('diloco_jax', 'default'), ('torchft', 'shortest'))
+  )
+  return len(ours), [
+    x['metrics'][metric]['mean']
+    for metric in ('stall_s', 'megabytes_per_step')
+    for x in ours + theirs
+  ]
+
+
+def recovery():
+  rows = read(
+    'benchmarks/simulation/recovery.jsonl',
+    island_mbps=117,
+    fault='One is replaced',
+  )
+  return len(rows), [117, mean(rows, 'up_to_date_s')]
+
+
+def storm():
+  rows = read('chaos/storms.jsonl', arm='storm')
+  faults = np.mean([sum(x['chaos']['injected'].values()) for x in rows])
+  return len(rows), [
+    faults,
+    mean(rows, 'train_s') / 60,
+    100 * mean(rows, 'goodput'),
+  ]
+
+
+def hundred_islands():
+  rows = read('benchmarks/results/hundred_islands.jsonl', islands=100)
+  return len(rows), [100 * mean(rows, 'least_step_rate')]
+
+
+FIGURES = {
+  'studies/scaling/README.md': scaling,
+  'headline/README.md': slow_link,
+  'studies/quality/README.md': sites,
+  'studies/finetune/README.md': fine_tune,
+  'benchmarks/peers.md': torchft,
+  'benchmarks/simulation/README.md': recovery,
+  'chaos/README.md': storm,
+  'benchmarks/README.md': hundred_islands,
+}
+
+
+def table():
+  """Returns the page that each row links to, and the row's other cells."""
+  text = (ROOT / 'README.md').read_text('utf-8').partition('\n## Results')[2]
+  _, *rows = re.findall(r'^\| (.*?) \| (.*) \|$', text, re.M)
+  return [
+    (re.search(r'\(experiments/([^)#]+)', name)[1], cells.split(' | '))
+    for name, cells in rows
+  ]
+
+
+def test_every_row_is_checked():
+  assert [page for page, _ in table()] == list(FIGURES)
+
+
+@pytest.mark.parametrize('page', FIGURES)
+def test_a_row_agrees_with_its_data(page):
+  parameters, seeds, simulated, result = dict(table())[page]
+  count, values = FIGURES[page]()
+  assert re.fullmatch(r'[\d.]+ [MB]', parameters)
+  assert simulated
+  assert int(seeds) == count
+  printed = NUMBER.findall(result)
+  assert printed == [
+    f'{value:.{len(text.partition(".")[2])}f}'
+    for text, value in zip(printed, values, strict=True)
+  ]
