@@ -114,8 +114,11 @@ class EntriesTest(absltest.TestCase):
     names |= {x for x in entries(OWN) if x.partition('.')[0] not in RETURNED}
     self.assertIn('samples.Batches', names)
     for name in names:
-      self.assertIn(own_object(name), described, name)
-      self.assertTrue(own_object(name).__doc__, name)
+      found = own_object(name)
+      self.assertIn(found, described, name)
+      # The page itself describes type aliases, which have no docstring.
+      alias = f'.. type:: {name.rpartition(".")[2]}\n'
+      self.assertTrue(found.__doc__ or alias in text, name)
 
   def test_the_linked_pages_have_the_other_examples(self):
     rows = re.findall(r'^\| (`.*`) \| \[.*\]\(([^)#]+)', LINKED, re.M)

@@ -103,7 +103,12 @@ def encode_difference(
     codec=codec,
     keeps_delta=keeps_delta,
   )
-  return named.encoded(encoded), named.state(after), finite, named.tensors(delta)
+  return (
+    named.encoded(encoded),
+    named.state(after),
+    finite,
+    named.tensors(delta),
+  )
 
 
 def decode(encoded: A.Encoded) -> Device:
