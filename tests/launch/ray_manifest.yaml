@@ -20,10 +20,10 @@ spec:
             resources:
               requests:
                 cpu: '4'
-                memory: 48Gi
+                memory: 51Gi
               limits:
                 cpu: '4'
-                memory: 48Gi
+                memory: 51Gi
             volumeMounts:
             - name: runs
               mountPath: /runs
