@@ -68,6 +68,14 @@ class Transferring:
 
 
 @frozen
+class Undelivered:
+  """The transport holds these broadcasts, or a relay may be buffering them."""
+
+  now: float
+  broadcasts: tuple[tuple[str, m.Broadcast], ...]  # Each with its peer.
+
+
+@frozen
 class GuardsUpgraded:
   """From now on, a run of revision 2 uses the guards of revision 3."""
 
@@ -509,7 +517,7 @@ Event = (
   | Inspected | Merged | TapeWritten | Exported | AnchorTaken | Restored
   | SnapshotSaved | StepsFinished | Boundary | Encoded | Staged | SeedsReady
   | StateDeclared | AnchorReady | Donated | DonationTaken | CheckpointSaved
-  | Transferring | GuardsUpgraded | Revoked | EndedElsewhere
+  | Transferring | Undelivered | GuardsUpgraded | Revoked | EndedElsewhere
 )  # fmt: skip
 Action = (
   Send | SetTimer | Release | Note | Stop | Inspect | Merge | WriteTape

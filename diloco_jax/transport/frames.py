@@ -130,11 +130,16 @@ def heartbeat_frame(received: int) -> bytes:
   return _frame(HEARTBEAT, received % (1 << 32))
 
 
+def acknowledged(heartbeat: bytes) -> int:
+  """Returns the number of bytes in a heartbeat, which is modulo 2**32."""
+  *_, received, _, _ = HEADER.unpack(heartbeat)
+  return int(received)
+
+
 def is_heartbeat(frame: bytes) -> bool:
   if len(frame) != HEADER.size:
     return False
-  *_, received, _, _ = HEADER.unpack(frame)
-  return frame == heartbeat_frame(received)
+  return frame == heartbeat_frame(acknowledged(frame))
 
 
 def _refuse_constant(name: str) -> Any:

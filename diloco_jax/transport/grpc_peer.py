@@ -34,6 +34,7 @@ class Peer:
     self.reason = ''  # why it ended; a failure counts more than an end
     self.bytes_in = dict.fromkeys(STREAMS, 0)  # each by its own thread
     self.meter = progress.Meter()
+    self._broadcasts: dict[int, m.Broadcast] = {}  # The last of each fragment.
     self.heard_at = time.monotonic()
     # Since when the rest of a message that has begun is waited for.
     self._amid_since: dict[str, float | None] = dict.fromkeys(STREAMS)
@@ -77,6 +78,7 @@ class Peer:
     outbox = self.outboxes[BULK]
     chunk_bytes = self._options.chunk_bytes
     if isinstance(message, m.Broadcast):
+      self._broadcasts[message.fragment] = message
       pieces = _BROADCASTS.bulk_frames(message, payload, chunk_bytes, priority)
     else:
       number = outbox.next_number()
@@ -84,6 +86,14 @@ class Peer:
     pieces = self.meter.sending(message, pieces)
     key = base.identity(message)
     return outbox.put(pieces, payload.nbytes, priority, key)
+
+  def undelivered(self) -> list[m.Broadcast]:
+    """Returns the broadcasts that were accepted and are not acknowledged."""
+    return [
+      message
+      for message in list(self._broadcasts.values())
+      if self.outboxes[BULK].is_undelivered(base.identity(message))
+    ]
 
   def read(
     self,
@@ -98,12 +108,17 @@ class Peer:
       self._read(stream, frame, parser, inbox)
       if stream == BULK:
         self._payload_at = time.monotonic()
-    elif frame != self._last_beat[stream]:
+    else:
+      self._on_heartbeat(stream, frame)
+    if not parser.is_ended:
+      self._silent_since[stream] = time.monotonic()
+
+  def _on_heartbeat(self, stream: str, frame: bytes) -> None:
+    self.outboxes[BULK].acknowledge(frames.acknowledged(frame))
+    if frame != self._last_beat[stream]:
       self._last_beat[stream] = frame
       for outbox in self.outboxes.values():
         outbox.note_progress()
-    if not parser.is_ended:
-      self._silent_since[stream] = time.monotonic()
 
   def _read(
     self, stream: str, frame: bytes, parser: frames.Parser, inbox: base.Inbox

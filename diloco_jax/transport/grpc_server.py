@@ -366,6 +366,12 @@ class ServerEndpoint(base.Receiver):
       peers = list(self._peers.values())
     return [(x.name, message) for x in peers for message in x.meter.take()]
 
+  def undelivered(self) -> list[tuple[str, m.Broadcast]]:
+    """Returns the peer and message of each broadcast that may be on its way."""
+    with self._lock:
+      peers = list(self._peers.values())
+    return [(x.name, message) for x in peers for message in x.undelivered()]
+
   def traffic(self) -> base.Traffic:
     with self._lock:
       total = self._traffic_gone

@@ -30,6 +30,9 @@ class Outbox:
     self._heartbeat: Callable[[], bytes] = bytes
     self._beat_every_s: float | None = None
     self._beat_at = 0.0
+    # The value of `bytes_out` after each message that has been sent, but that
+    # no heartbeat has acknowledged.
+    self._unacknowledged: dict[Hashable, int] = {}
 
   def beat(self, every_s: float, heartbeat: Callable[[], bytes]) -> None:
     """Puts a heartbeat between the frames at this interval. It is not counted."""
@@ -48,6 +51,20 @@ class Outbox:
     """Notes that earlier frames, which are buffered on the way, still arrive."""
     with self._changed:
       self._moved_at = time.monotonic()
+
+  def acknowledge(self, received: int) -> None:
+    """Notes how many bytes the peer has received, modulo 2**32."""
+    with self._changed:
+      sent = self.bytes_out
+      total = sent - (sent - received) % (1 << 32)
+      self._unacknowledged = {
+        key: end for key, end in self._unacknowledged.items() if end > total
+      }
+
+  def is_undelivered(self, key: Hashable) -> bool:
+    """Returns whether a message is queued, or may be buffered on its way."""
+    with self._changed:
+      return key in self._keys or key in self._unacknowledged
 
   def next_number(self) -> int:
     """A number for a message, of which chunks will speak."""
@@ -114,6 +131,8 @@ class Outbox:
       with self._changed:
         self._queued_bytes -= nbytes
         self._keys.discard(key)
+        if key is not None and self._beat_every_s is not None:
+          self._unacknowledged[key] = self.bytes_out
         if self._heap and self._heap[0][1] == order:
           heapq.heappop(self._heap)
         else:  # passed by one of a higher priority, or closed meanwhile

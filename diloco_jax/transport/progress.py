@@ -13,9 +13,12 @@ class Poller:
   """Turns the progress of an endpoint into events, at a bounded rate."""
 
   def __init__(self, endpoint: object):
-    # Only an endpoint whose transfers take time has this method.
+    # Only an endpoint whose transfers take time has these methods.
     self._moving: Callable[[], list[tuple[str, m.Message]]] = getattr(
       endpoint, 'moving', list
+    )
+    self._undelivered: Callable[[], list[tuple[str, m.Broadcast]]] = getattr(
+      endpoint, 'undelivered', list
     )
     self._due_at = -math.inf
 
@@ -23,7 +26,10 @@ class Poller:
     if now < self._due_at:
       return []
     self._due_at = now + EVERY_S
-    return [a.Transferring(now, *x) for x in self._moving()]
+    events: list[a.Event] = [a.Transferring(now, *x) for x in self._moving()]
+    if broadcasts := self._undelivered():
+      events.append(a.Undelivered(now, tuple(broadcasts)))
+    return events
 
 
 class Meter:

@@ -17,6 +17,7 @@ from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import norms
+from diloco_jax.protocol.syncer import transfers
 from diloco_jax.simulation import observer
 from tests.launch.sites import guards_test as guards
 from tests.launch.sites import trained_rows_test as rows
@@ -105,6 +106,11 @@ MUTATIONS = {
     (payload_sizes, 'history_length', always(1)),
     links.test_an_island_catches_up_from_revision_4,
     {'fault': links.REPLACED},
+  ),
+  'a buffered broadcast is resent': (
+    (transfers, 'on_undelivered', always(None)),
+    links.test_a_model_that_a_relay_buffers_is_sent_once,
+    {},
   ),
   'every fragment is urgent': (
     (catch_up, 'is_urgent', always(True)),

@@ -105,6 +105,16 @@ def test_an_island_catches_up_from_revision_4(fault):
   assert not lines(world, 'island_warning')
 
 
+def test_a_model_that_a_relay_buffers_is_sent_once():
+  # Without a queue, a payload leaves the syncer at once and then travels.
+  base = with_network(scenario(islands=1), queued=False, bandwidth=MODEL / 60)
+  world = World(dataclasses.replace(base, makes_start=False), [])
+  world.run(65.0)
+  assert lines(world, 'joined')
+  assert world.network.delivered['down'] == MODEL
+  assert world.network.link(0).busy['down'] < 65
+
+
 @pytest.mark.parametrize('seed', range(6))
 def test_other_codecs_fragments_and_links(seed):
   rng = random.Random(seed)

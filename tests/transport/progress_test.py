@@ -69,7 +69,11 @@ class ProgressTest(grpc_case.GrpcCase):
     else:
       ends.one(client, base.Delivery)
     driver.poll(0.0)
-    self.assertEmpty(driver.poll(0.0))
+    for event in driver.poll(0.0):  # The next heartbeat ends this report.
+      self.assertEqual(way, 'down')
+      self.assertEqual(event, a.Undelivered(event.now, ((peer, message),)))
+      plain = serialization.to_plain(event)
+      self.assertEqual(serialization.event_from_plain(plain), event)
 
   def test_a_stalled_transfer_is_not_reported(self):
     meter = progress.Meter()

@@ -16,9 +16,6 @@ from diloco_jax.protocol.syncer import state as s
 HEADROOM_MIN = 0.9
 # A fragment goes first once it is this many history lengths behind.
 OVERDUE = 3
-# Sockets and relays may hold this many parameters that the transport has sent.
-BUFFERED_MAX = 1 << 23
-UNKNOWN_RATE = 1 << 16  # Parameters per second; 2 Mbit/s.
 
 
 def _held(island: s.Island, fragment: int) -> m.Version:
@@ -69,12 +66,6 @@ def in_flight(island: s.Island) -> dict[int, float]:
   """Returns the size of each broadcast that has not arrived yet."""
   sizes = island.downlink.in_flight
   return {p: size for p, size in sizes.items() if p in island.sent}
-
-
-def buffered_s(island: s.Island) -> float:
-  """Returns how long broadcasts may travel after the transport has sent them."""
-  size = min(BUFFERED_MAX, sum(in_flight(island).values()))
-  return 2 * size / (island.downlink.rate or UNKNOWN_RATE)
 
 
 def after_sending(

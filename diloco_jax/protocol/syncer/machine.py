@@ -80,6 +80,9 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       _on_timer(turn, event.name)
     case a.Transferring():
       transfers.on_transferring(turn, event.peer, event.message)
+    case a.Undelivered():
+      transfers.on_undelivered(turn, event)
+      return turn.close()
     case a.PeerLost():
       membership.on_peer_lost(turn, event.peer)
     case a.Seeded():

@@ -1,6 +1,8 @@
 """Extends the deadlines that wait for a payload while it moves (rule 15)."""
 
+from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rounds
@@ -32,6 +34,20 @@ def on_transferring(turn: Turn, peer: str, message: m.Message) -> None:
     _on_broadcast(turn, island, message)
   elif isinstance(message, m.Donation):
     _on_donation(turn, island, message)
+
+
+def on_undelivered(turn: Turn, event: a.Undelivered) -> None:
+  """Postpones the resends of broadcasts that are still on their way."""
+  if turn.settings.revision < CATCH_UP:
+    return
+  for peer, message in event.broadcasts:
+    island = turn.islands.get(message.island)
+    if island is None or island.peer != peer:
+      continue
+    version, _ = island.sent.get(message.fragment, (None, 0.0))
+    if version == message.version:
+      renewed = {message.fragment: (message.version, turn.now)}
+      turn.island(island.id, sent={**island.sent, **renewed})
 
 
 def _patience_s(turn: Turn) -> float:

@@ -350,7 +350,6 @@ class Turn:
     if in_flight is not None:
       # One at a time: a newer one follows the report that it has arrived.
       handling_s = self.handling_s(self.settings.sizes[fragment])
-      handling_s += catch_up.buffered_s(island)
       if self.now - in_flight[1] < self.patience_s(island) + handling_s:
         return
     if not self._may_send(island, fragment):

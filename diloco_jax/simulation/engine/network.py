@@ -17,6 +17,7 @@ from diloco_jax.simulation.engine.kernel import Kernel
 from diloco_jax.simulation.engine.send_queue import Payload
 from diloco_jax.simulation.engine.send_queue import SendQueue
 from diloco_jax.simulation.engine.shared_link import SharedLink
+from diloco_jax.transport import progress
 
 UP, DOWN = 'up', 'down'
 BULK = frozenset(m.BULK)
@@ -113,6 +114,7 @@ class Network:
     self.to_syncer: Callable[[Connection, m.Message, Any], None]
     self.tell_syncer: Callable[[Connection], None]
     self.on_progress: Callable[[Connection, m.Message], None]
+    self.on_undelivered: Callable[[Connection, m.Broadcast], None] | None = None
 
   def link(self, index: int) -> Link:
     if index not in self.links:
@@ -290,6 +292,13 @@ class Network:
       at = connection.order[channel] = max(at, connection.order.get(channel, 0))
 
     self._kernel.at(at, self._arrive, connection, way, message, value)
+    is_acknowledged = self.settings.streams and type(message) is m.Broadcast
+    if is_acknowledged and self.on_undelivered:
+      poll_at = self._kernel.now + progress.EVERY_S
+      acknowledged_at = at + self.settings.speed(connection.index).latency_s
+      while poll_at < acknowledged_at:
+        self._kernel.at(poll_at, self.on_undelivered, connection, message)
+        poll_at += progress.EVERY_S
 
   def _arrive(
     self, connection: Connection, way: str, message: m.Message, value: Any

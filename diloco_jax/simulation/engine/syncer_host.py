@@ -93,6 +93,13 @@ class SyncerHost(Host):
     if not self.stands:  # A process that stands still polls nothing.
       self.do(self.feed, a.Transferring(self.now(), connection.name, message))
 
+  def on_undelivered(
+    self, connection: network.Connection, message: m.Broadcast
+  ) -> None:
+    if connection.open and not self.stands:
+      event = a.Undelivered(self.now(), ((connection.name, message),))
+      self.do(self.feed, event)
+
   def _send(self, action: a.Send) -> None:
     message, value = action.message, None
     if type(message) in network.BULK:
