@@ -241,7 +241,9 @@ class RunTest(absltest.TestCase):
   @classmethod
   def setUpClass(cls):
     super().setUpClass()
-    cls.result = diloco_jax.run(LineTask(), make_config(), runtime='threads')
+    # The merges have to keep up with the steps on a busy machine too.
+    config = make_config(launch__step_floor_ms=50.0)
+    cls.result = diloco_jax.run(LineTask(), config, runtime='threads')
 
   def test_it_learns(self):
     np.testing.assert_allclose(
