@@ -31,7 +31,7 @@ class Outbox:
     self._beat_every_s: float | None = None
     self._beat_at = 0.0
     # The value of `bytes_out` after each message that has been sent, but that
-    # no heartbeat has acknowledged.
+    # no heartbeat has acknowledged. Only the newest `queue_max` are kept.
     self._unacknowledged: dict[Hashable, int] = {}
 
   def beat(self, every_s: float, heartbeat: Callable[[], bytes]) -> None:
@@ -133,6 +133,8 @@ class Outbox:
         self._keys.discard(key)
         if key is not None and self._beat_every_s is not None:
           self._unacknowledged[key] = self.bytes_out
+        if len(self._unacknowledged) > self._queue_max:
+          del self._unacknowledged[next(iter(self._unacknowledged))]
         if self._heap and self._heap[0][1] == order:
           heapq.heappop(self._heap)
         else:  # passed by one of a higher priority, or closed meanwhile

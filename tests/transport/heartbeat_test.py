@@ -82,6 +82,17 @@ def test_acknowledgments_count_bytes_modulo_32_bits(before):
     assert ''.join(filter(outbox.is_undelivered, 'abc')) == left
 
 
+def test_a_peer_that_never_acknowledges_takes_bounded_memory():
+  outbox = Outbox(queue_max=2, bytes_max=100)
+  outbox.beat(3600.0, bytes)
+  for key in 'abcde':
+    assert outbox.put(iter([b'12345']), 5, 0, key)
+    next(outbox)
+  outbox.end()
+  assert not list(outbox)
+  assert ''.join(filter(outbox.is_undelivered, 'abcde')) == 'de'
+
+
 @pytest.mark.slow
 def test_a_syncer_without_heartbeats_is_pinged(monkeypatch):
   monkeypatch.setattr(grpc_settings, 'keepalive_metadata', lambda _: ('a', 'b'))

@@ -74,6 +74,10 @@ class ProgressTest(grpc_case.GrpcCase):
       self.assertEqual(event, a.Undelivered(event.now, ((peer, message),)))
       plain = serialization.to_plain(event)
       self.assertEqual(serialization.event_from_plain(plain), event)
+    deadline = time.monotonic() + ends.TIMEOUT_S
+    while server.undelivered() and time.monotonic() < deadline:
+      time.sleep(0.02)
+    self.assertEmpty(driver.poll(0.0))
 
   def test_a_stalled_transfer_is_not_reported(self):
     meter = progress.Meter()

@@ -82,7 +82,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       transfers.on_transferring(turn, event.peer, event.message)
     case a.Undelivered():
       transfers.on_undelivered(turn, event)
-      return turn.close()
+      return turn.close()  # This event makes nothing due.
     case a.PeerLost():
       membership.on_peer_lost(turn, event.peer)
     case a.Seeded():
