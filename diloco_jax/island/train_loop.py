@@ -82,6 +82,7 @@ def train(
   following = take()
   while not island.should_stop:
     count, batch = following
+    trainer.progress = island.run_progress
     params, loss = trainer.step(params, batch)
     following = take()  # while the device computes
     rhythm.finish(loss)
@@ -92,7 +93,6 @@ def train(
       extra=trainer.extra,
       metrics=trainer.metrics,
     )
-    trainer.progress = island.run_progress
     if on_step is not None:
       on_step(island)
     if island.turns_to is not None:

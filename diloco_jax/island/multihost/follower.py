@@ -212,6 +212,7 @@ class Follower:
     start = serialization.message_from_plain(order['start'])
     assert isinstance(start, m.Start)
     self.start, self.is_fresh = start, order['fresh']
+    self.run_progress = start.progress
     if order['inner']:
       self.given = _like(self._extra, self._kept.pop(order['inner']))
     self._extra = None  # Every step hands it over anew.

@@ -7,7 +7,7 @@ default all of them run. Each one adds its figures to the results file.
 """
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 import contextlib
 import json
 import pathlib
@@ -117,6 +117,7 @@ def score(
   model: 'transformers.PreTrainedModel',
   folder: pathlib.Path,
   rows: list[dict[str, str]],
+  history: Sequence[dict[str, str]] = (),
 ) -> Figures:
   """Answers greedily, with the folder's own template and stop tokens."""
   import transformers
@@ -124,7 +125,7 @@ def score(
   tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
   tokenizer.padding_side = 'left'
   inputs = tokenizer.apply_chat_template(
-    [[{'role': 'user', 'content': x['prompt']}] for x in rows],
+    [[*history, {'role': 'user', 'content': x['prompt']}] for x in rows],
     add_generation_prompt=True,
     padding=True,
     return_tensors='pt',

@@ -108,9 +108,15 @@ def main() -> None:
     k: summary[k] for k in ('status', 'sites', 'contributions', 'site_warnings')
   }
   for name in CONVERSATIONS:
-    rows = (folder / name / 'test.jsonl').read_text().splitlines()
-    found[name] = chat.score(
-      model, folder / 'adapter', [json.loads(x) for x in rows]
+    lines = (folder / name / 'test.jsonl').read_text().splitlines()
+    rows = [json.loads(x) for x in lines]
+    found[name] = chat.score(model, folder / 'adapter', rows)
+    history = [
+      {'role': 'user', 'content': rows[0]['prompt']},
+      {'role': 'assistant', 'content': rows[0]['completion']},
+    ]
+    found[f'{name}_second_turn'] = chat.score(
+      model, folder / 'adapter', rows[1:], history
     )
   pathlib.Path(__file__).with_suffix('.json').write_text(
     json.dumps(found, indent=1) + '\n'

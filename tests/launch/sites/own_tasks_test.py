@@ -102,6 +102,26 @@ def test_declared_sites_read_their_epochs_and_evaluate(tmp_path, monkeypatch):
   assert all(x['eval_loss'] < x['first_eval_loss'] for x in sites)
 
 
+def test_a_site_that_has_waited_starts_at_the_current_learning_rate(
+  tmp_path, monkeypatch
+):
+  small = DeclaredRows(160, 168)
+  positions = []
+
+  def update(grads, state, params, *, progress, **_):
+    jax.debug.callback(lambda x: positions.append(float(x)), progress)
+    return jax.tree.map(lambda x: -0.1 * x, grads), state
+
+  small.inner_optimizer = lambda _: optax.GradientTransformationExtraArgs(
+    lambda _: (), update
+  )
+  config = _config(2, **{'data.epochs': 1.0, 'launch.step_floor_ms': 50.0})
+  tasks = [DeclaredRows(0, 160), small]
+  _collaborate(config, tasks, tmp_path, monkeypatch, DeclaredRows(0, 0))
+  first, second = positions[-2:]  # Compilation may run the step too.
+  assert 0 < first <= second
+
+
 def test_islands_divide_the_data_that_both_declare():
   task = DeclaredRows(0, 48)
   diloco_jax.run(task, _config(2, **{'data.epochs': 1.0}), 'virtual')
