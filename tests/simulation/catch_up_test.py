@@ -105,6 +105,16 @@ def test_an_island_catches_up_from_revision_4(fault):
   assert not lines(world, 'island_warning')
 
 
+@pytest.mark.parametrize('at_s', [120.0, 122.3, 124.5, 126.8, 129.0, 131.3])
+def test_an_island_rejoins_within_a_period_after_a_partition(at_s):
+  # The partition may hide a merge that has the island's last contribution.
+  fault = plan.Fault(at_s, plan.PARTITION, 1, lasts=3.0 * PERIOD)
+  base = scenario(fault, fragments=12, limits={'lease_s': 10.0})
+  world = run(base, 280.0)
+  (joined,) = lines(world, 'joined', at_s)
+  assert joined['t_s'] < at_s + fault.lasts + PERIOD
+
+
 def test_a_model_that_a_relay_buffers_is_sent_once():
   # Without a queue, a payload leaves the syncer at once and then travels.
   base = with_network(scenario(islands=1), queued=False, bandwidth=MODEL / 60)

@@ -56,8 +56,9 @@ def is_urgent(piece: s.Fragment, island: s.Island, fragment: int) -> bool:
   if held < piece.first:
     return True
   own = piece.included.get(island.id)
-  if own and own.incarnation != island.incarnation and held < own.version:
-    return True
+  if own and held < own.version:
+    if island.status != s.LIVE or own.incarnation != island.incarnation:
+      return True
   missed = piece.version.merges - held.merges
   return missed > OVERDUE * payload_sizes.history_length(piece.ratio)
 
