@@ -15,7 +15,7 @@ from absl.testing import absltest
 import pytest
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758')
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249')
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (
   'flax.linen', 'flax.nnx', 'grain', 'grpc', 'matplotlib.figure',
