@@ -255,6 +255,8 @@ class Processes:
   def tell(self, child: Child, command: str) -> None:
     """A line to a child's stdin. Raises OSError where it has just ended."""
     assert child.process.stdin is not None
+    if child in self.ended:
+      raise BrokenPipeError(f'{child.name} has ended')
     child.process.stdin.write(f'{command}\n'.encode())
     child.process.stdin.flush()
 
@@ -268,6 +270,9 @@ class Processes:
 
   def _end_row(self, child: Child, exit_: str) -> None:
     self._table.end(child.process.pid, exit_, child.host)
+    if pipe := getattr(child.process, 'stdin', None):
+      with contextlib.suppress(OSError):  # A last command may be unsent.
+        pipe.close()
 
   def end_together(self, child: Child) -> None:
     """End what is left of an island that has lost a process."""

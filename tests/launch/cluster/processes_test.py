@@ -39,6 +39,16 @@ def test_a_held_island_ends_with_its_launcher(tmp_path):
   assert codes[0] == 0 and codes[1] != 0
 
 
+def test_a_child_that_has_ended_leaves_no_descriptor_open():
+  process = subprocess.Popen(['cat'], stdin=subprocess.PIPE)
+  child = processes.Child('island', 0, process, ROOT)
+  watched = processes.Processes(None, ROOT, mock.Mock(), print, None)
+  watched.kill(child, 'killed')
+  assert process.stdin.closed
+  with pytest.raises(BrokenPipeError):
+    watched.tell(child, '')
+
+
 class ImportTest(absltest.TestCase):
   def test_starting_processes_needs_no_jax(self):
     code = (
