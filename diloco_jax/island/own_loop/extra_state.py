@@ -31,6 +31,8 @@ _COPIES = (
 )
 # A copy that stays the same for this many steps does not follow the join.
 _WATCHED_STEPS = 100
+# Up to this share of the change on joining is taken for a step's own progress.
+_OWN_SHARE = 0.01
 
 
 def _paths(tree: PyTree) -> list[_Path]:
@@ -139,17 +141,17 @@ class _Join:
   def complete(self, leaves: list[jax.Array], part: dict[int, int]) -> bool:
     """Adds the share of the change that some leaves lack; returns whether any.
 
-    Master weights lack all of it, and a copy of the new parameters none. The
-    share is rounded, so that a step's own progress is not taken for a lag.
+    Master weights lack all of it, a copy of the new parameters lacks none, and
+    an average of both, such as Lookahead's slow weights, lacks any share.
     """
     lag = sum(
       self._reached[j] - float(_dot(leaves[k], self._shifts[j]))
       for k, j in part.items()
     )
     whole = sum(self._squares[j] for j in part.values())
-    if not whole or not lag > whole / 4:
+    if not whole or not lag > _OWN_SHARE * whole:
       return False
-    share = 0.5 if lag < 3 * whole / 4 else 1.0
+    share = lag / whole if lag < (1 - _OWN_SHARE) * whole else 1.0
     for k, j in part.items():
       leaves[k] = _like(leaves[k] + share * self._shifts[j], leaves[k])
     return True
@@ -205,6 +207,8 @@ class Copies:
     self._before = {j: own[j] for j in self._sources.values()}
     self._checksums: dict[int, int] = {}
     self._join: _Join | None = None
+    # The copies that were taken for references, and did not follow the join.
+    self._left_behind: dict[str, dict[int, int]] = {}
     self._aliases: dict[
       int, int
     ] = {}  # Leaves that are the parameters themselves.
@@ -246,6 +250,8 @@ class Copies:
           f"{name or 'extra'} now follows the run's parameters; if it holds"
           f' reference weights, pass fixed=[{name!r}] to connect',
         )
+    if not join.steps_left:
+      self._left_behind = dict(self._unknown)
     if not sources:
       return extra, params
     join.complete(own, sources)
@@ -270,6 +276,16 @@ class Copies:
       for name, part in self._unknown.items()
       if all(_compare(params[j], leaves[k]) for k, j in part.items())
     ]
+
+  def _warn_if_left_behind(self, leaf: int) -> None:
+    for name in [k for k, part in self._left_behind.items() if leaf in part]:
+      del self._left_behind[name]
+      logs.tell(
+        logs.WARNING,
+        f'{name or "extra"} first changed more than {_WATCHED_STEPS} steps after'
+        " joining, so it still held your loop's initial parameters and may have"
+        ' undone training; pass fixed= to connect, even if it is empty',
+      )
 
   def refreshed(self, extra: PyTree, params: PyTree) -> PyTree:
     """Replaces the parameters within `extra`, which an adoption has donated."""
@@ -306,6 +322,7 @@ class Copies:
       ):
         continue
       self._checksums.pop(k, None)
+      self._warn_if_left_behind(k)
       leaves[k] = _like(old.astype(jnp.float32) - before[j] + now[j], old)
       has_moved = True
     return jax.tree.unflatten(structure, leaves) if has_moved else extra

@@ -74,6 +74,33 @@ def test_the_state_is_as_if_it_had_been_made_after_joining(init):
   _assert_close(given.first_extra(init(OWN), None, 0, RUNS), init(RUNS))
 
 
+def _lookahead(step_size, every):
+  """Returns the parameters after one synchronization without a gradient."""
+  extra = {'slow': OWN}
+  copies = extra_state.Copies(OWN, extra)
+  extra = copies.begin(extra, RUNS, True)
+  for _ in range(every - 1):
+    extra, _ = copies.after_step(extra, RUNS)
+  slow = optax.incremental_update(RUNS, extra['slow'], step_size)
+  extra, params = copies.after_step(
+    {'slow': slow}, jax.tree.map(jnp.copy, slow)
+  )
+  copies.before_merge(params, [0, 1])
+  _assert_close(copies.moved(extra, params), params)
+  return params
+
+
+@pytest.mark.parametrize('step_size', [0.05, 0.3, 0.5, 0.8, 0.95, 1.0])
+def test_slow_weights_do_not_undo_the_join(step_size, capsys):
+  _assert_close(_lookahead(step_size, 5), RUNS)
+  assert 'warning' not in capsys.readouterr().err
+
+
+def test_a_copy_that_changes_too_late_is_reported(capsys):
+  _lookahead(0.5, 120)
+  assert capsys.readouterr().err.count('may have undone training') == 1
+
+
 def test_merges_move_master_weights_but_not_reference_weights():
   extra = {'master': OWN, 'reference': OWN}
   copies = extra_state.Copies(OWN, extra)
