@@ -18,6 +18,8 @@ import pytest
 
 from diloco_jax.runtime import cgroups
 
+pytest.register_assert_rewrite('tests.conformance.programs')
+
 # Each worker has an XLA of its own, and some tests start several processes more.
 WORKERS_MAX = 4
 

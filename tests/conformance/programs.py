@@ -1,0 +1,474 @@
+"""The rows of the conformance table. See README.md.
+
+A program trains all of its stages before it asserts anything, so that a release
+with a fault still leaves complete results.
+"""
+
+import collections
+import dataclasses
+import pathlib
+import shutil
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import diloco_jax
+from diloco_jax import launch
+from diloco_jax.config import serialization
+from diloco_jax.errors import UserError
+from tests.conformance import tasks
+from tests.conformance import trial as trial_lib
+from tests.conformance.tasks import rows_of
+from tests.conformance.trial import INVITATIONS
+from tests.conformance.trial import ONE_PROGRAM
+from tests.conformance.trial import PROCESSES
+from tests.conformance.trial import RUN
+from tests.conformance.trial import THREADS
+from tests.conformance.trial import VIRTUAL
+from tests.conformance.trial import Absence
+from tests.conformance.trial import repeats
+
+ISLANDS = (THREADS, VIRTUAL)
+EVERYWHERE = (*ISLANDS, ONE_PROGRAM)
+TABLE = {}  # Each program, by its name and runtime.
+UNTRAINED = (
+  7.0  # The held-out loss of a regression with zero weights is higher.
+)
+
+
+def on(*runtimes):
+  def register(program):
+    TABLE.update({(program.__name__, x): program for x in runtimes})
+    return program
+
+  return register
+
+
+def assert_trained(trial, rows):
+  """All stages have succeeded, and together have trained on exactly these rows."""
+  assert {x.status for x in trial.stages} == {'ok'}
+  assert sorted(row for x in trial.stages for row in x.rows) == sorted(rows)
+
+
+def assert_trained_in_lock_step(trial, rows):
+  """An island that resumes without a checkpoint may add up to one period."""
+  if trial.runtime != VIRTUAL:
+    assert_trained(trial, rows)
+    return
+  assert {x.status for x in trial.stages} == {'ok'}
+  steps = [batch for x in trial.stages for batch, _ in x.steps]
+  trained = collections.Counter(row for batch in steps for row in batch)
+  assert trained >= collections.Counter(rows)
+  assert len(steps) <= len(rows) / len(steps[0]) + 2 * 4
+
+
+def assert_learned(trial):
+  """In real time, a busy machine merges later, which costs some of the gain."""
+  assert {x.status for x in trial.stages} == {'ok'}
+  assert trial.stages[-1].loss < (0.2 if trial.is_reproducible else UNTRAINED)
+
+
+def mixtures(trial, sizes, *stages, **settings):
+  """Trains on each mixture in turn, until the number of epochs beside it."""
+  settings |= tasks.write_texts(*sizes)
+  for mixture, epochs in stages:
+    trial.train(
+      tasks.text, settings | {'data.mixture': mixture, 'data.epochs': epochs}
+    )
+
+
+def sites(*sizes):
+  paths = ','.join(f'{k}.data.path={k}.txt' for k in range(len(sizes)))
+  return tasks.write_texts(*sizes) | {
+    'islands': len(sizes),
+    'launch.unequal': paths,
+    'data.epochs': 1.0,
+  }
+
+
+# Built-in text.
+
+
+@on(*EVERYWHERE)
+def text_resumed_with_other_settings(trial):
+  settings = tasks.write_texts(192, 8) | {'data.path': '0.txt'}
+  trial.train(tasks.text, settings | {'data.epochs': 0.5})
+  changes = {'data.epochs': 2.0, 'inner.lr': 0.1, 'data.eval_path': '1.txt'}
+  last = trial.train(tasks.text, settings | changes)
+  assert_trained(trial, 2 * rows_of(0, 192))
+  assert last.loss < np.log(256)
+
+
+@on(*EVERYWHERE)
+def chat(trial):
+  trial.train(tasks.chat, tasks.write_chats(64) | {'data.epochs': 1.0})
+  assert_trained(trial, range(64))
+
+
+@on(*EVERYWHERE)
+def text_subclass_with_its_own_data(trial):
+  trial.train(tasks.own_text, {'data.epochs': 1.0})
+  assert_trained(trial, range(96))
+
+
+@on(*EVERYWHERE)
+def other_mixture_weights(trial):
+  mixtures(
+    trial, (96, 96), ('3 0.txt, 1 1.txt', 0.5), ('1 0.txt, 3 1.txt', 1.0)
+  )
+  assert_trained(trial, rows_of(0, 96) + rows_of(1, 96))
+
+
+@on(*EVERYWHERE, PROCESSES)
+def source_added_and_others_reordered(trial):
+  mixtures(
+    trial,
+    (96, 96, 48),
+    ('1 0.txt, 1 1.txt', 0.5),
+    ('1 2.txt, 1 1.txt, 1 0.txt', 1.0),
+  )
+  assert_trained(trial, rows_of(0, 96) + rows_of(1, 96) + rows_of(2, 48))
+  assert trial.stages[-1].summary['tokens_repeated'] in (0, None)
+
+
+@on(*EVERYWHERE)
+def source_removed_and_restored(trial):
+  both = '1 0.txt, 1 1.txt'
+  mixtures(trial, (64, 128), (both, 0.25), ('1 1.txt', 88 / 128), (both, 1.0))
+  assert_trained(trial, rows_of(0, 64) + rows_of(1, 128))
+
+
+@on(*EVERYWHERE)
+def source_with_weight_zero(trial):
+  mixtures(
+    trial,
+    (48, 96, 16),
+    ('0 0.txt eval_path=2.txt, 1 1.txt', 0.5),
+    ('1 0.txt, 1 1.txt', 1.0),
+  )
+  assert_trained(trial, rows_of(0, 48) + rows_of(1, 96))
+  first = trial.stages[0]
+  assert min(first.rows) >= tasks.SOURCE
+  assert first.summary['eval_loss'] == first.summary['eval_loss/1']
+  assert 0 < first.summary['eval_loss/0'] != first.summary['eval_loss']
+
+
+@on(*EVERYWHERE)
+def source_added_without_checkpoints(trial):
+  mixtures(trial, (128, 32), ('1 0.txt', 0.5), ('2 0.txt, 1 1.txt', 0.7))
+  shutil.rmtree(RUN / 'checkpoints')
+  mixtures(trial, (128, 32), ('2 0.txt, 1 1.txt', 1.0))
+  assert_trained(trial, rows_of(0, 128) + rows_of(1, 32))
+
+
+@on(*ISLANDS)
+def source_added_with_fewer_and_unequal_islands(trial):
+  unequal = {'islands': 3, 'launch.unequal': '1.launch.speed=0.25'}
+  mixtures(trial, (384, 192), ('1 0.txt', 0.5), **unequal)
+  mixtures(trial, (384, 192), ('1 1.txt, 1 0.txt', 1.0))
+  assert_trained(trial, rows_of(0, 384) + rows_of(1, 192))
+  (site,) = trial.stages[-1].summary['sites']
+  assert (site['epochs'], site['unread_rows']) == (1, 0)
+
+
+@on(*EVERYWHERE)
+def new_smaller_data_in_lock_step(trial):
+  mixtures(
+    trial, (192, 64), ('1 0.txt', 1.0), ('1 1.txt', 2.0), preset='diloco'
+  )
+  assert_trained_in_lock_step(trial, rows_of(0, 192) + 2 * rows_of(1, 64))
+  assert trial.stages[-1].warns('read from the start')
+
+
+# The user's own data.
+
+
+@on(*EVERYWHERE)
+def undeclared_generator_resumed(trial):
+  for steps in 24, 48:
+    trial.train(tasks.Generator(), {'steps': steps})
+  assert_learned(trial)
+  assert repeats(*trial.stages) == 0
+
+
+@on(*EVERYWHERE)
+def subclass_of_batches(trial):
+  stage = trial.train(tasks.OwnBatches(), {'steps': 40})
+  assert_learned(trial)
+  assert repeats(stage) == 0
+  assert stage.summary['tokens_trained'] == len(stage.rows)
+
+
+@on(*EVERYWHERE)
+def declared_data_with_its_own_batch_size(trial):
+  task = tasks.Declared(range(512), batch=32)
+  for epochs in 1.0, 2.0:
+    trial.train(
+      task, {'preset': 'diloco', 'data.epochs': epochs, 'data.batch': 8}
+    )
+  assert_trained_in_lock_step(trial, 2 * rows_of(0, 512))
+  assert '8 steps make 1.00 epochs' in trial.stages[0].output
+
+
+@on(*EVERYWHERE)
+def declared_data_with_data_parallelism(trial):
+  settings = {
+    'preset': 'data_parallel',
+    'sync.period': None,
+    'sync.fragments': None,
+  }
+  trial.train(tasks.Declared(range(256)), settings | {'data.epochs': 1.0})
+  assert_trained(trial, range(256))
+
+
+@on(*EVERYWHERE)
+def augmented_data_resumed(trial):
+  task = tasks.Declared(range(192))
+  task.source = tasks.Augmented(task.source)
+  for epochs in 0.5, 1.0:
+    trial.train(task, {'data.epochs': epochs})
+  assert_trained(trial, range(192))
+  assert not trial.stages[0].warns('describe')
+
+
+# Errors.
+
+
+@on(*EVERYWHERE)
+def error_in_the_training_data(trial):
+  task = tasks.Generator()
+  task.steps = 30
+  stage = trial.train(task, {'steps': 40, 'sync.block': True})
+  assert stage.status == 'OSError'
+  assert stage.loss < UNTRAINED / 2
+
+
+@on(*EVERYWHERE)
+def error_in_the_held_out_data(trial):
+  settings = {'steps': 40, 'metrics.eval_every_steps': 16}
+  stage = trial.train(tasks.UnreadableHeldOut(), settings)
+  assert_learned(trial)
+  assert stage.warns('the second held-out file cannot be read')
+
+
+@on(*EVERYWHERE)
+def nan_batches_on_one_island(trial):
+  task = tasks.Generator()
+  task.corrupt = range(8, 20)
+  stage = trial.train(task, {'steps': 48})
+  assert_learned(trial)
+  assert stage.warns('not finite') or tasks.SOURCE + 8 * 4 not in stage.rows
+  assert stage.summary['steps_skipped'] == 12 or not trial.is_reproducible
+
+
+# Model state and optimizers.
+
+
+@on(*EVERYWHERE)
+def running_statistics(trial):
+  stage = trial.train(tasks.Statistics(), {'steps': 40})
+  assert_learned(trial)
+  np.testing.assert_allclose(stage.model.state['mean'], 5, atol=0.2)
+
+
+@on(*EVERYWHERE, PROCESSES, INVITATIONS)
+def learned_state(trial):
+  stage = trial.train(tasks.learned, {'steps': 100})
+  assert stage.model.state['bias'] == 1
+  assert stage.summary['eval_loss'] == pytest.approx(stage.loss, abs=1e-4)
+  assert_learned(trial)
+
+
+@on(*EVERYWHERE)
+def learned_state_resumed_without_checkpoints(trial):
+  trial.train(tasks.learned, {'steps': 40})
+  shutil.rmtree(RUN / 'checkpoints', ignore_errors=True)
+  stage = trial.train(tasks.learned, {'steps': 64})
+  assert min(bias for _, bias in stage.steps) > 0.39
+
+
+@on(PROCESSES)
+def learned_state_on_several_hosts(trial):
+  settings = {'islands': 1, 'mesh.processes': 2, 'metrics.eval_on': 'island'}
+  trial.train(tasks.learned, settings | {'steps': 40})
+  shutil.rmtree(RUN / 'checkpoints')
+  stage = trial.train(tasks.learned, settings | {'steps': 64})
+  assert min(bias for _, bias in stage.steps) > 0.39
+  assert stage.model.state['bias'] == 1
+  assert stage.summary['eval_loss'] == pytest.approx(stage.loss, abs=1e-4)
+
+
+@on(VIRTUAL)
+def learned_state_of_a_late_island_on_a_slow_link(trial):
+  settings = {
+    'islands': 1,
+    'sync.islands_max': 2,
+    'steps': 240,
+    'sync.period': 8,
+    'sync.upload': 'int4',
+    'sync.download': 'int4',
+    'launch.bandwidth_mbps': 0.006,
+  }
+  stage = trial.train(tasks.learned, settings, Absence(0, 120))
+  late = [bias for rows, bias in stage.steps if rows[0] >= tasks.SOURCE]
+  assert late[0] == 1
+
+
+@on(*EVERYWHERE)
+def schedule_free_optimizer_from_given_parameters(trial):
+  for steps in 20, 40:
+    trial.train(
+      tasks.Line(),
+      {'steps': steps},
+      params={'w': tasks.TRUTH / 2},
+      inner_optimizer=tasks.schedule_free,
+    )
+  assert_learned(trial)
+
+
+@on(*EVERYWHERE)
+def reference_weights_resumed_without_checkpoints(trial):
+  trial.train(tasks.Anchored(), {'steps': 24, 'sync.block': True})
+  shutil.rmtree(RUN / 'checkpoints', ignore_errors=True)
+  stage = trial.train(tasks.Anchored(), {'steps': 48, 'sync.block': True})
+  np.testing.assert_allclose(
+    stage.model.params['w'], tasks.TRUTH / 2, atol=0.01
+  )
+
+
+@on(*EVERYWHERE)
+def frozen_parameters_resumed(trial):
+  for steps in 32, 64:
+    trial.train(tasks.FrozenFeatures(), {'steps': steps})
+  assert_learned(trial)
+
+
+# Islands that come and go.
+
+
+def _with_absence(trial, absence):
+  settings = {'data.epochs': 1.0, 'sync.limits.start_timeout_s': 2.0}
+  stage = trial.train(tasks.Declared(range(512)), settings, absence)
+  assert_learned(trial)
+  assert set(stage.rows) == set(range(512))
+  assert max(collections.Counter(stage.rows).values()) <= 2
+  assert repeats(stage) <= 2 * 4 * tasks.BATCH or not trial.is_reproducible
+
+
+@on(*ISLANDS)
+def late_island(trial):
+  _with_absence(trial, Absence(0, 16))
+
+
+@on(*ISLANDS)
+def replaced_island(trial):
+  _with_absence(trial, Absence(14, 24))
+
+
+@on(*ISLANDS)
+def lost_island(trial):
+  _with_absence(trial, Absence(14, None))
+
+
+@on(VIRTUAL)
+def lost_large_site(trial):
+  settings = sites(640, 640, 128) | {'sync.limits.abandon_s': 12.0}
+  stage = trial.train(tasks.text, settings, Absence(55, None))
+  assert set(stage.rows) >= {*rows_of(0, 640), *rows_of(2, 128)}
+  assert stage.summary['wall_s'] <= 1.1 * 640 / tasks.BATCH
+
+
+@on(VIRTUAL)
+def outage_during_the_warm_up(trial):
+  settings = {
+    'islands': 3,
+    'steps': 220,
+    'inner.lr': 3e-3,
+    'inner.warmup_steps': 160,
+  }
+  stage = trial.train(tasks.Generator(), settings, Absence(24, 180))
+  assert stage.status == 'ok'
+  assert not stage.warns('larger updates')
+
+
+@on(VIRTUAL)
+def quorum_with_an_idle_site(trial):
+  stage = trial.train(tasks.text, sites(256, 32) | {'sync.quorum': 2})
+  assert_trained(trial, rows_of(0, 256) + rows_of(1, 32))
+  assert stage.warns('lower sync.quorum')
+
+
+@on(INVITATIONS)
+def reissued_invitation(trial):
+  stage = trial.train(
+    tasks.generator, {'steps': 24, 'sync.block': True}, reissues=True
+  )
+  assert_trained(trial, rows_of(0, 96) + rows_of(1, 96))
+  assert not stage.warns('data shard')
+
+
+@on(INVITATIONS)
+def island_with_other_frozen_parameters(trial):
+  config = trial_lib.configured({'islands': 1, 'steps': 8})
+  with trial_lib.serving(config, tasks.FrozenFeatures()) as syncer:
+    invitation = trial_lib.invite('site')
+    with (
+      jax.threefry_partitionable(False),
+      pytest.raises(UserError, match='frozen'),
+    ):
+      launch.join(invite=invitation, task=tasks.FrozenFeatures())
+    assert launch.join(invite=invitation, task=tasks.FrozenFeatures()) == 0
+    assert syncer.result() == 0
+
+
+# Own loops and sweeps.
+
+
+@on('connect')
+def lookahead_joins_a_trained_model(trial):
+  config = trial_lib.configured({'islands': 1, 'steps': 20})
+  with trial_lib.serving(config, params={'w': tasks.TRUTH + 10}) as syncer:
+    island = diloco_jax.connect(
+      params={'w': jnp.array(tasks.TRUTH)},
+      extra={'slow': {'w': jnp.array(tasks.TRUTH)}},
+      invite=trial_lib.invite('loop'),
+    )
+    step = 0
+    while not island.should_stop:
+      step += 1
+      fast = island.params['w']
+      slow = island.extra['slow']['w']
+      if step % 5 == 0:
+        fast = slow = slow + 0.8 * (fast - slow)
+      island.step({'w': fast + 0}, tokens=1, extra={'slow': {'w': slow}})
+    island.close()
+    assert syncer.result() == 0
+  np.testing.assert_allclose(
+    diloco_jax.load(RUN).params['w'], tasks.TRUTH + 10, atol=1e-3
+  )
+
+
+@on('sweep')
+def sweep_of_an_earlier_revision_is_extended(trial):
+  def sweep(*rates):
+    tasks.LOG.write_text('')
+    config = trial_lib.configured({'data.epochs': 1.0})
+    task = tasks.Declared(range(64))
+    diloco_jax.sweep(
+      config, 'sweep', grid={'outer.lr': rates}, baseline=False, task=task
+    )
+    return len(tasks.LOG.read_text().splitlines()) * tasks.BATCH
+
+  sweep(0.5)
+  # Version 0.4.0 had another default revision, and so other names for its runs.
+  (folder,) = pathlib.Path('sweep/runs').iterdir()
+  run = serialization.load(folder)
+  sync = dataclasses.replace(run.sync, revision=3)
+  serialization.save(dataclasses.replace(run, sync=sync), folder)
+  folder.rename(folder.with_name('seed0_earlier'))
+  assert [sweep(0.5, 0.7), sweep(0.5, 0.7)] == [64, 0]
+  assert {
+    serialization.load(x).sync.revision for x in folder.parent.iterdir()
+  } == {3}

@@ -1,0 +1,49 @@
+"""Each program is right on every runtime, and behaves as in earlier releases."""
+
+import pytest
+
+from tests.conformance import differences
+from tests.conformance import programs
+from tests.conformance import record
+from tests.conformance import trial as trial_lib
+
+# The runtimes whose results each release has.
+RELEASES = {
+  '6b95758': (trial_lib.VIRTUAL,),
+  '25ae3249': trial_lib.REPRODUCIBLE,
+}
+EXTENDED = {'learned_state_on_several_hosts'}
+ROWS = [
+  pytest.param(*x, marks=[pytest.mark.extended] if x[0] in EXTENDED else [])
+  for x in programs.TABLE
+]
+
+
+def _changed(old, new):
+  def is_same(name):
+    if name.endswith('.loss') and old.get(name):  # CPUs round differently.
+      return new.get(name) == pytest.approx(old[name], rel=2e-3, abs=1e-5)
+    return old.get(name) == new.get(name)
+
+  return {x for x in (old.keys() | new.keys()) - {'passes'} if not is_same(x)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(('name', 'runtime'), ROWS)
+def test_program(name, runtime, tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  monkeypatch.setenv('PYTHONPATH', str(record.ROOT))
+  trial = trial_lib.Trial(runtime)
+  programs.TABLE[name, runtime](trial)
+  row = f'{name}/{runtime}'
+  new = trial.results()
+  old = {k: record.stored(k)[row] for k, x in RELEASES.items() if runtime in x}
+  changed = {release: _changed(x, new) for release, x in old.items()}
+  intended = {release: differences.intended(release, row) for release in old}
+  assert changed == intended, f'{old} became {new}'
+
+
+def test_every_listed_difference_belongs_to_a_recorded_row():
+  for reason, listed in differences.INTENDED.items():
+    for release, row, _ in listed:
+      assert row in record.stored(release), reason
