@@ -163,6 +163,7 @@ MOVED: dict[str, str] = {
   'launch.layout': 'launch.exchange.layout',
   'launch.methods': 'launch.exchange.methods',
   'launch.preparation': 'launch.corpus.preparation',
+  'launch.corpus.data_sets': 'compat.data_sets',
   'launch.data_check': 'launch.corpus.data_check',
   'launch.roles.held_out': 'launch.corpus.held_out',
   'launch.exiting': 'launch.roles.exiting',
@@ -199,11 +200,14 @@ MOVED: dict[str, str] = {
 ADAPTERS = {
   'cli': ('command_help', 'command_line', 'main', 'plain_verbs'),
   'config': ('config_check', 'config_metrics', 'config_tasks', 'run_config'),
+  'data_sets': (
+    'launch.assembly', 'launch.corpus.data_check', 'launch.corpus.preparation',
+  ),
   'island': ('launch.connecting', 'launch.islanding'),
   'moved_names': (
     'data.token_cache.folders', 'data.token_cache.manifest', 'launch.role',
     'launch.unused_settings', 'telemetry.jsonl', 'launch.cluster.accelerators',
-    'launch.planner.device_memory',
+    'launch.planner.device_memory', 'launch.sweeps.design',
   ),
   'run_dir': (
     'config_workdir', 'launch.heartbeat', 'launch.injection', 'launch.meeting',

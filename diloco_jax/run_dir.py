@@ -11,7 +11,7 @@ SITES = 'eval_sites'  # The metrics of sites on their own held-out data.
 BEST = 'best'  # In place of a step, it selects `RunDir.best`.
 _CHECKPOINT = r'(shards/[0-9]+/)?checkpoints/[^/]+/[0-9]+'
 _PARAMETERS = (
-  r'(model|best|model_state|frozen|initial|shards/model_[0-9]+'
+  r'(model|best|model_state|island_state|frozen|initial|shards/model_[0-9]+'
   r'|milestones/[0-9]+/shard_[0-9]+)(\.superseded)?(\.previous)?'
 )
 
@@ -76,6 +76,7 @@ class RunDir:
   model = _Entry('model')
   best = _Entry('best')  # The model with the lowest held-out loss.
   model_state = _Entry('model_state')
+  island_state = _Entry('island_state')  # One island's trained model state.
   frozen = _Entry('frozen')  # The parameters that are not trained.
   milestones = _Entry('milestones')
   initial = _Entry('initial')  # The parameters that `params=` gave.
@@ -173,7 +174,7 @@ class RunDir:
       self.processes, self.summary, self.report, self.provenance,
       self.milestones, self.initial, self.best,
       self.model_state, self.frozen, self.wandb,
-      self.participants, self.advertised,
+      self.participants, self.advertised, self.island_state,
     )  # fmt: skip
 
   @property

@@ -86,6 +86,15 @@ PURE_MAY_NOT = {
 # Code from the wire or from a file, and flags below the command line.
 NOBODY_MAY = {'pickle', 'cloudpickle', 'dill', 'marshal', 'shelve'}
 
+# What only `Reader` may do within `launch`: the released predicates about a task's
+# data, the inspection that they were made of, and opening training batches.
+READER = PACKAGE / 'launch/corpus/reader.py'
+READER_ONLY = re.compile(
+  r'\b(data_sets|text_task|is_explicit|names_no_(data|text)|has_only_sites)\b'
+  r"|assembly\.borrows|\.declarer|__func__|['.]describe_data\b|\.with_shuffle"
+  r"""|\.batches\(\s*(['"]train|[\w.]*TRAIN)"""
+)
+
 FUNCTION_LINES_MAX = 70
 # 'path:function' -> lines, each with its reason.
 LONG_FUNCTIONS: dict[str, int] = {}
@@ -256,6 +265,14 @@ class LayersTest(absltest.TestCase):
       and re.search(r"fcntl|'://' in|os\.replace", path.read_text('utf-8'))
     )
 
+  def test_only_the_reader_inspects_and_opens_training_data(self):
+    self.assertNoProblems(
+      f'{path.relative_to(ROOT)}: {found[0]}'
+      for path in python_files(PACKAGE / 'launch')
+      for found in READER_ONLY.finditer(path.read_text('utf-8'))
+      if path != READER
+    )
+
   def test_protocol_and_algorithm_stay_pure(self):
     self.assertNoProblems(
       problem
@@ -386,6 +403,16 @@ class RulesCanFailTest(absltest.TestCase):
     for module, code in bad:
       with self.subTest(code):
         self.assertLen(list(pure_problems(module, ast.parse(code))), 1)
+
+  def test_other_readers_of_training_data_are_found(self):
+    for code in (
+      "task.batches(\n  'train', lease)",
+      'task.batches(corpus.TRAIN, lease)',
+      'data_sets.declarer(task)',
+      "hasattr(task, 'describe_data')",
+    ):
+      self.assertRegex(code, READER_ONLY)
+    self.assertNotRegex("task.batches('test', None)", READER_ONLY)
 
   def test_long_functions_are_found(self):
     code = 'def f():\n' + '  x = 1\n' * 400

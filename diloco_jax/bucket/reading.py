@@ -66,7 +66,13 @@ def _is_needed(
     return bool(_OTHER_PART.fullmatch(name))
   if want is MODEL and step is not None:
     kept = _RELATIVE.best if step == BEST else _RELATIVE.milestones / str(step)
-    return _is_below(path, kept, _RELATIVE.frozen, _RELATIVE.model_state)
+    return _is_below(
+      path,
+      kept,
+      _RELATIVE.frozen,
+      _RELATIVE.model_state,
+      _RELATIVE.island_state,
+    )
   if want is MODEL and RunDir.is_sealed(path):
     program = _RELATIVE.checkpoints_of(PROGRAM)
     if '/syncer/' in path or _is_below(path, _RELATIVE.shards, program):

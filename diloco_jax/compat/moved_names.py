@@ -1,4 +1,4 @@
-"""Functions of commit f1fb748 that have moved to another module."""
+"""Functions of earlier releases that have moved to another module."""
 
 from typing import TypeVar
 
@@ -6,6 +6,7 @@ from diloco_jax.fs import disk
 from diloco_jax.launch.cluster import processes
 from diloco_jax.launch.roles import main
 from diloco_jax.launch.roles import process
+from diloco_jax.launch.sweeps import earlier_runs
 
 NAMES: dict[str, dict[str, object]] = {
   'launch.cluster.accelerators': {'DEFAULT_MEMORY': 0.75},
@@ -27,6 +28,7 @@ NAMES: dict[str, dict[str, object]] = {
     'run_syncer': main.run_syncer,
     'told': process.told,
   },
+  'launch.sweeps.design': {'continued': earlier_runs.continued},
   'launch.unused_settings': {'T': TypeVar('T')},
   'telemetry.jsonl': {
     'replacing': disk.replacing,

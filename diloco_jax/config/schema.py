@@ -440,8 +440,8 @@ class CheckpointOptions:
   )
   frozen_digest: str = setting(
     '',
-    'Set at the start of a run: the digest of the frozen parameters from '
-    'init_from, with which every island compares its own.',
+    'Set at the start of a run: a digest of the frozen parameters, '
+    'with which every island compares its own.',
     released='',
   )
   base_model: str = setting(
@@ -607,6 +607,16 @@ class RunConfig:
     return 1 if self.preset == presets.DATA_PARALLEL else self.islands
 
   @property
+  def data_source(self) -> str:
+    """The mixture or path of the training data, or '' if none is named."""
+    return getattr(self.data, 'mixture', '') or self.data.path
+
+  @property
+  def names_own_data(self) -> bool:
+    """Whether an island was given a data source of its own."""
+    return 'data.path' in self.given or 'data.mixture' in self.given
+
+  @property
   def is_one_program(self) -> bool:
     """Whether all islands are one JAX program, which has no syncer."""
     return self.launch.runtime == ONE_PROGRAM
@@ -627,6 +637,7 @@ class RunConfig:
     sync = self.sync
     return (
       bool(getattr(self.data, 'epochs', 0))
+      and not self.is_one_program
       and sync.revision >= settings.SITES
       and (sync.mode, sync.adopt, sync.stop, sync.shards)
       == (settings.FREE, settings.REBASE, settings.STOP_STEPS, 1)

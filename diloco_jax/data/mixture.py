@@ -1,6 +1,7 @@
 """Training and held-out batches from one or more weighted token streams."""
 
 from collections.abc import Iterator, Sequence
+import functools
 import itertools
 import logging
 from typing import NamedTuple
@@ -49,6 +50,14 @@ class Part(NamedTuple):
     where = f'data.mixture, source {self.name}' if self.name else 'data.path'
     fix = 'use more text, or a smaller data.sequence or data.batch'
     return UserError([Problem(where, got, expected, fix)])
+
+
+class Start(NamedTuple):
+  """Where a source continues that a run has read in another mixture."""
+
+  seed: int
+  number: int  # Together with the seed, it determines the order.
+  counts: Sequence[int]  # The rows that were read in each lane.
 
 
 class _Reader:
@@ -140,34 +149,43 @@ class TrainingBatches(samples.Batches):
     lease: samples.Lease,
     seed: int,
     earlier: order.Mixtures = (),
+    starts: Sequence[Start] = (),
   ):
     """Raises UserError if a source has too few windows for the lanes."""
     # The base class's constructor would build the global shuffle.
     self._set_lease(options.batch, lease)
     self._parts = parts
-    self._arguments = (parts, options, lease, seed, earlier)
-    self._interleaving = order.Interleaving([x.weight for x in parts], earlier)
+    self._arguments = (parts, options, lease, seed, earlier, starts)
     self._first_lanes = lanes = options.first_shards or lease.lanes
-    needed = lanes * (options.batch if len(parts) == 1 else 1)
+    needed = lanes * (options.batch if len(parts) == 1 and not starts else 1)
+    starts = starts or [Start(seed, k, [0] * lanes) for k in range(len(parts))]
+    weights = [x.weight for x in parts]
+    self._interleaving_of = functools.cache(
+      lambda lane: order.Interleaving(
+        weights, earlier, [x.counts[lane % lanes] for x in starts]
+      )
+    )
     orders = []
-    for k, part in enumerate(parts):
+    for part, start in zip(parts, starts, strict=True):
       windows = max(0, (len(part.stream) - 1) // options.sequence)
       if windows < needed:
         raise part.too_small(
           f'text for {windows} windows', f'at least {needed}'
         )
       orders.append(
-        order.BlockOrder(windows, options.sequence, lanes, f'{seed}/{k}')
+        order.BlockOrder(
+          windows, options.sequence, lanes, f'{start.seed}/{start.number}'
+        )
       )
     fits = _groups_fit(parts, orders, options)
-    begins = self._interleaving.counts(lease.begin)
+    begins = self._interleaving_of(lease.lane).counts(lease.begin)
     self._readers = [
       _Reader(part.stream, each, options.sequence, lease.lane, begin, fits)
       for part, each, begin in zip(parts, orders, begins, strict=True)
     ]
 
   def __reduce__(self) -> tuple[object, ...]:
-    state = {'lane': self.lane, 'position': self.position, 'rows': self.rows}
+    state = {'lane': self.lane, 'position': self.position}
     return TrainingBatches, self._arguments, state
 
   def _resharded(self, positions: range) -> list[Tokens]:
@@ -177,7 +195,7 @@ class TrainingBatches(samples.Batches):
       # With a fixed turn, a lane could get only one source of a mixture.
       turn = (self.lane + zlib.crc32(str(k).encode())) % self.lanes
       position, lane = divmod(k * self.lanes + turn, self._first_lanes)
-      source, within = self._interleaving.locate(position)
+      source, within = self._interleaving_of(lane).locate(position)
       sources.append(source)
       places[source].append((lane, within))
     rows = [
@@ -194,13 +212,14 @@ class TrainingBatches(samples.Batches):
   def _batch_at(self, positions: range) -> Batch:
     if self.lanes != self._first_lanes:
       return self._stacked(self._resharded(positions))
-    begins = self._interleaving.counts(positions.start)
-    ends = self._interleaving.counts(positions.stop)
+    interleaving = self._interleaving_of(self.lane)
+    begins = interleaving.counts(positions.start)
+    ends = interleaving.counts(positions.stop)
     rows = [
       iter(reader.read(self.lane, range(begin, end)))
       for reader, begin, end in zip(self._readers, begins, ends, strict=True)
     ]
-    sources = [self._interleaving.locate(k)[0] for k in positions]
+    sources = [interleaving.locate(k)[0] for k in positions]
     return self._stacked(
       [self._parts[k].flagged(next(rows[k])) for k in sources]
     )
@@ -264,3 +283,22 @@ def held_out(parts: Sequence[Part], options: DataOptions) -> Iterator[Batch]:
 def _repeated_spans(length: int, sequence: int) -> Iterator[range]:
   while True:
     yield from samples.held_out_spans(length, sequence)
+
+
+class Pieces(Iterator[Batch]):
+  """Reads only some rows of each batch, for a host that trains on those."""
+
+  def __init__(self, batches: samples.Batches, rows: Sequence[range]):
+    self._batches = batches
+    self._rows = rows
+    self.batch = batches.batch
+    self.position = batches.position
+
+  def __next__(self) -> Batch:
+    parts = []
+    for rows in self._rows:
+      self._batches.position = self.position + rows.start
+      self._batches.batch = len(rows)
+      parts.append(next(self._batches))
+    self.position += self.batch
+    return {k: np.concatenate([x[k] for x in parts]) for k in parts[0]}

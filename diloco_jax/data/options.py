@@ -172,7 +172,8 @@ class Source(NamedTuple):
   """One source of training text."""
 
   name: str  # Unique within a mixture; empty without a mixture.
-  weight: float  # The share of the samples. The weights sum to 1.
+  # The share of the samples. The weights sum to 1, and 0 only evaluates.
+  weight: float
   options: DataOptions  # The options of this source alone, without a mixture.
 
 
@@ -192,6 +193,8 @@ def sources(data: DataOptions) -> tuple[Source, ...]:
     found = [_source(words, data) for words in _entries(data.mixture)]
     if not found:
       raise ValueError('no source')
+    if not any(x.weight for x in found):
+      raise ValueError('weights whose sum is not a positive number')
     names = [x.name for x in found]
     if repeated := sorted({x for x in names if names.count(x) > 1}):
       raise ValueError(f'two sources named {repeated[0]}; set name= for one')
@@ -241,8 +244,8 @@ def _source(words: list[str], data: DataOptions) -> Source:
     weight, path = float(words[0]), words[1]
   except (ValueError, IndexError):
     raise ValueError(f'{entry}, which is not a weight and a path') from None
-  if not POSITIVE.holds(weight):
-    raise ValueError(f'{entry}, whose weight is not a positive number')
+  if weight and not POSITIVE.holds(weight):
+    raise ValueError(f'{entry}, whose weight is not a positive number or 0')
   own = {key: str(getattr(data, key)) for key in SOURCE_SETTINGS}
   own['name'] = _default_name(path)
   for word in words[2:]:

@@ -9,8 +9,7 @@ Stored positions refer to this order, so a change to it, including its
 constants, needs a new value of `data.reader`.
 """
 
-from collections.abc import Iterator, Sequence
-import fractions
+from collections.abc import Iterator
 import functools
 import hashlib
 from typing import NamedTuple
@@ -19,16 +18,15 @@ from grain import experimental as grain_experimental
 import numpy as np
 from numpy.typing import NDArray
 
+from diloco_jax.protocol.mixing import Interleaving as Interleaving
+from diloco_jax.protocol.mixing import Mixtures as Mixtures
+
 BLOCK_TOKENS = 2**16
 # A small corpus has smaller blocks, so that it is shuffled as thoroughly.
 BLOCKS_MIN = 4096
 GROUP_BLOCKS = 64
 # Grain's index shuffle is slow for fewer elements, so these are tabulated.
 _TABLE_MAX = 2**16
-_DENOMINATOR_MAX = 10**12  # of a weight as a fraction
-
-# Earlier weights of the sources, each with the position at which they ended.
-Mixtures = Sequence[tuple[int, Sequence[float]]]
 
 
 @functools.lru_cache(maxsize=256)
@@ -123,44 +121,3 @@ class BlockOrder:
     # An incomplete last block stays in the last slot.
     block = shuffled(slot, whole, self._seed, epoch) if slot < whole else slot
     return block * self.block_size
-
-
-class Interleaving:
-  """Assigns the positions of a lane to weighted sources, without randomness.
-
-  Each source takes its share of the positions that the sources before it leave,
-  at even intervals. In any prefix of a lane, a source's count differs from its
-  exact share by less than the number of sources.
-  """
-
-  def __init__(self, weights: Sequence[float], earlier: Mixtures = ()):
-    """Mixes by `weights`, from the end of the earlier mixtures on."""
-    self._begin = 0
-    self._before: Interleaving | None = None
-    self._offsets = [0] * len(weights)
-    if earlier:
-      self._begin, old = earlier[-1]
-      self._before = Interleaving(old, earlier[:-1])
-      self._offsets = self._before.counts(self._begin)
-    exact = [fractions.Fraction(x) for x in weights]
-    self._shares = [
-      (x / sum(exact[k:])).limit_denominator(_DENOMINATOR_MAX)
-      for k, x in enumerate(exact)
-    ]
-
-  def counts(self, position: int) -> list[int]:
-    """Returns how many samples of each source precede a position."""
-    if self._before is not None and position < self._begin:
-      return self._before.counts(position)
-    position -= self._begin
-    counts = []
-    for share in self._shares:
-      top, bottom = share.as_integer_ratio()
-      counts.append((position * top + bottom // 2) // bottom)
-      position -= counts[-1]
-    return [x + y for x, y in zip(self._offsets, counts, strict=True)]
-
-  def locate(self, position: int) -> tuple[int, int]:
-    """Returns the source at a position, and the position within the source."""
-    pairs = zip(self.counts(position), self.counts(position + 1), strict=True)
-    return next((k, a) for k, (a, b) in enumerate(pairs) if b > a)

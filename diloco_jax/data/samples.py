@@ -8,7 +8,6 @@ i % lanes == m, so islands never train on the same sample in one epoch.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-import hashlib
 import itertools
 import math
 import mmap
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple
 from grain import python as grain
 import numpy as np
 
+from diloco_jax.data import source_key
 from diloco_jax.data.options import DataOptions as DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -47,26 +47,14 @@ class Description(NamedTuple):
   rows: int  # The training samples in one epoch.
 
 
-_DESCRIBED_ROWS = 1024
-
-
 def describe(source: grain.RandomAccessDataSource) -> Description:
   """Describes a source of `Batches` by its length and 1,024 of its samples.
 
-  Sources that differ only in other samples need keys of your own.
+  What random augmentation changes is left out, with a warning if nothing else
+  identifies the data. Sources that differ only in other samples need keys of
+  your own.
   """
-  count = len(source)
-  digest = hashlib.sha256(str(count).encode())
-  for k in np.linspace(0, count - 1, min(count, _DESCRIBED_ROWS)):
-    row = source[round(k)]
-    named = row if isinstance(row, Mapping) else {'': row}
-    for name in sorted(named):
-      array = np.asarray(named[name])
-      # The bytes of an array of objects would be their addresses.
-      digest.update(
-        repr(named[name]).encode() if array.dtype.hasobject else array.tobytes()
-      )
-  return Description(digest.hexdigest(), count)
+  return Description(source_key.of(source), len(source))
 
 
 def reseeded(seed: int, shuffle: int) -> int:
@@ -170,25 +158,17 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self.batch = batch
     self.lane, self.lanes = lease.lane, lease.lanes
     self._end = lease.end
-    self.rows: Sequence[
-      range
-    ] = ()  # If any, only these rows of a batch are read.
     self.position = lease.begin  # next sample of the lane
 
   def __reduce__(self) -> Any:
     state = {'lane': self.lane, 'position': self.position, '_form': self._form}
-    return Batches, self._made_of, state | {'rows': self.rows}
+    return Batches, self._made_of, state
 
   def __next__(self) -> dict[str, np.ndarray]:
     stop = self.position + self.batch
     if 0 <= self._end < stop:
       raise StopIteration
-    positions = range(self.position, stop)
-    if self.rows:
-      parts = [self._batch_at(positions[x.start : x.stop]) for x in self.rows]
-      batch = {k: np.concatenate([x[k] for x in parts]) for k in parts[0]}
-    else:
-      batch = self._batch_at(positions)
+    batch = self._batch_at(range(self.position, stop))
     self.position = stop
     return batch
 

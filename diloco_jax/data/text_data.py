@@ -1,6 +1,7 @@
 """The batches of the text tasks, from the sources that `DataOptions` names."""
 
-from collections.abc import Callable, Iterator
+import collections
+from collections.abc import Callable, Iterator, Sequence
 import hashlib
 
 import numpy as np
@@ -38,6 +39,7 @@ class TextData:
     self.options = options
     self._vocab = vocab
     self._sources = options_lib.sources(options)
+    self._trained = [x for x in self._sources if x.weight]
     self._is_whole = options.reader == 1 or not (
       options.path or options.mixture
     )
@@ -75,9 +77,23 @@ class TextData:
 
   def training_key(self) -> str:
     """Returns a hash of the stored training tokens alone."""
+    return self._key_of(self._trained)
+
+  def source_keys(self) -> list[str]:
+    """Returns the `training_key` of each source that is trained on."""
+    keys = []
+    seen: collections.Counter[str] = collections.Counter()
+    for source in self._trained:
+      key = self._key_of([source])
+      seen[key] += 1
+      # A source that is listed twice has two positions.
+      keys.append(self._key_of([source] * seen[key]))
+    return keys
+
+  def _key_of(self, sources: Sequence[options_lib.Source]) -> str:
     if self._is_whole:
       return self.fingerprint()
-    manifests = [self._manifest(x) for x in self._sources]
+    manifests = [self._manifest(x) for x in sources]
     shards = [
       [(x.checksum or made.location(x), x.tokens) for x in made.train]
       for made in manifests
@@ -131,7 +147,7 @@ class TextData:
       return {'': max(1, (self._whole().train.size - 1) // length)}
     return {
       x.name: max(1, (len(self._part(x, TRAIN).stream) - 1) // length)
-      for x in self._sources
+      for x in self._trained
     }
 
   def held_out_splits(self) -> dict[str, str]:
@@ -144,16 +160,25 @@ class TextData:
     return not self.options.tokenizer and bool(kinds - {'bytes'})
 
   def training(
-    self, lease: samples.Lease, seed: int, earlier: order.Mixtures = ()
+    self,
+    lease: samples.Lease,
+    seed: int,
+    earlier: order.Mixtures = (),
+    starts: Sequence[mixture.Start] = (),
   ) -> samples.Batches:
     if self._is_whole:
       return samples.Samples(self._whole().train, self.options, lease, seed)
-    parts = [self._part(x, TRAIN) for x in self._sources]
-    return mixture.TrainingBatches(parts, self.options, lease, seed, earlier)
+    parts = [self._part(x, TRAIN) for x in self._trained]
+    return mixture.TrainingBatches(
+      parts, self.options, lease, seed, earlier, starts
+    )
 
   def held_out(self, split: str) -> Iterator[mixture.Batch]:
     """Returns the batches of 'test' or of one of `held_out_splits`."""
-    chosen = [x for x in self._sources if split in (TEST, f'{TEST}/{x.name}')]
+    chosen = self._trained
+    if split != TEST:
+      named = (x for x in self._sources if split == f'{TEST}/{x.name}')
+      chosen = [x._replace(weight=1.0) for x in named]
     if not chosen:
       raise KeyError(split)
     if self._is_whole:

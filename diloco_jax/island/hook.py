@@ -39,7 +39,6 @@ from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.inner_state import without_moments
 from diloco_jax.island.timeouts import GOODBYE_S
 from diloco_jax.island.timeouts import LAST_SAVE_S
 from diloco_jax.protocol import actions as a
@@ -670,7 +669,7 @@ class Island:
     # A later boundary gives the state if the memory for it is not ready yet.
     self._owed = plan if plan.donate else self._owed
     if self._owed and self._inner.can_copy(waits=plan.wait or plan.stop):
-      select = without_moments if self._owed.without_moments else dict
+      select = self._inner.essential if self._owed.without_moments else dict
       self._owed = None
       copied = self._inner.copied()
       self._driver.give_inner_state(plan.step, lambda: select(copied()))

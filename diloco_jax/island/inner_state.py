@@ -11,7 +11,7 @@ import logging
 import math
 import re
 import threading
-from typing import Any
+from typing import Any, TypeVar
 import weakref
 
 import jax
@@ -29,6 +29,8 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import priority
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
+
+T = TypeVar('T')
 
 KIND = 'inner'  # of a payload
 # Adam's moments in Optax. They are another island's estimates, so they need no
@@ -77,9 +79,14 @@ def moments(names: Iterable[str]) -> set[str]:
   }
 
 
-def without_moments(values: Host) -> Host:
+def without_moments(values: Mapping[str, T]) -> dict[str, T]:
   skipped = moments(values)
   return {name: x for name, x in values.items() if name not in skipped}
+
+
+def _is_model_state(name: str) -> bool:
+  """Returns whether an array of `Trainer.extra` belongs to the model state."""
+  return name.partition('/')[0] == 'state'
 
 
 def _touched(specs: Mapping[str, named.Spec]) -> Host:
@@ -134,6 +141,7 @@ class InnerState:
     peers: group.Peers = group.ALONE,
     narrows: bool = False,
     view: Callable[[PyTree], PyTree] = lambda x: x,
+    needs_model_state: bool = False,
   ):
     """Takes the structure from the first value.
 
@@ -143,10 +151,14 @@ class InnerState:
       peers: the other processes of the island.
       narrows: Whether large moments travel in bfloat16.
       view: Converts later values to the form of the first.
+      needs_model_state: The value is a `Trainer.extra`, of which a peer sends
+        only the model state if the whole would take too long.
     """
     self.value = value
     self.is_donated = False  # the value is a peer's
     self.lacks_moments = False  # That value has zeros in their place.
+    self.model_state: PyTree = None  # A peer's, if it has sent nothing else.
+    self._needs_model_state = needs_model_state
     self._taking = threading.Lock()
     self._like = named.abstract(value)
     self._donated: Callable[[], object] = lambda: None  # the copy, if alive
@@ -182,14 +194,21 @@ class InnerState:
     """Returns what a peer would send.
 
     Args:
-      can_restart: Whether the training loop can make all of the state itself.
+      can_restart: Whether the training loop can make its optimizer state itself.
     """
     sizes = {
       name: math.ceil(math.prod(x.shape) * x.dtype.itemsize / 4)
       for name, x in self._sent_specs(self._like).items()
     }
-    essential = () if can_restart else sizes.keys() - moments(sizes)
-    return m.StateSize(sum(sizes.values()), sum(sizes[x] for x in essential))
+    needs_peer = self._needs_model_state or not can_restart
+    essential = self.essential(sizes) if needs_peer else {}
+    return m.StateSize(sum(sizes.values()), sum(essential.values()))
+
+  def essential(self, values: Mapping[str, T]) -> dict[str, T]:
+    """Returns the part of a state that is sent when the moments are skipped."""
+    if self._needs_model_state:
+      return {name: x for name, x in values.items() if _is_model_state(name)}
+    return without_moments(values)
 
   def can_copy(self, *, waits: bool) -> bool:
     """Returns whether `copied` is quick now, and otherwise prepares for it.
@@ -274,23 +293,30 @@ class InnerState:
 
   def _take(self, digest: str, payload: transport.Payload) -> bool:
     sent = self._sent_specs(self._like)
-    skipped = moments(sent) if len(payload.buffers) < len(sent) else set()
-    sent = {name: x for name, x in sent.items() if name not in skipped}
+    is_partial = len(payload.buffers) < len(sent)
+    sent = self.essential(sent) if is_partial else sent
+    like = self._like
+    if is_partial and self._needs_model_state:
+      like = {'state': like.get('state')}
     try:
       values = from_payload(sent, digest, payload)
-      for name, spec in named.specs(self._like).items():
-        if name in skipped:
+      for name, spec in named.specs(like).items():
+        if name not in sent:
           values[name] = np.zeros(*spec)
         values[name] = values[name].astype(spec.dtype, copy=False)
-      for name, like in named.leaves_by_name(self._like).items():
-        if not named.is_placed(like):  # A view would keep the payload alive.
+      for name, leaf in named.leaves_by_name(like).items():
+        if not named.is_placed(leaf):  # A view would keep the payload alive.
           values[name] = values[name].copy()
-      self.value = named.restored(self._like, values)
+      value = named.restored(like, values)
     except ValueError as error:
       logging.warning('a donated inner state is refused: %s', error)
       return False
-    self.is_donated = True
-    self.lacks_moments = bool(skipped)
+    if like is self._like:
+      self.value = value
+      self.is_donated = True
+      self.lacks_moments = is_partial
+    else:
+      self.model_state = value['state']
     return True
 
   def forget_first(self) -> None:

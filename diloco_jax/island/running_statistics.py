@@ -4,10 +4,14 @@ After n batches, a moving average with momentum m still holds m**n of its
 initial value: 95% after 50 batches at m = 0.999. Instead of waiting for that to
 decay, this module measures m and removes the remainder, as Adam's bias
 correction does.
+
+Other state is learned, such as the codebook of a VQ-VAE. The parameters were
+trained for it, so it continues from an island's trained state.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 import itertools
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -15,6 +19,7 @@ import numpy.typing as npt
 
 from diloco_jax.island import validation
 from diloco_jax.pytrees import PyTree
+from diloco_jax.storage import named
 
 # A first estimate after this many batches keeps the rounding errors of the
 # second correction small.
@@ -24,6 +29,15 @@ _TOLERANCE = 1e-6
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
 _Step = Callable[[PyTree], PyTree]
+
+
+class Trained(NamedTuple):
+  """An island's model state, and the forward pass that shows how it is used."""
+
+  state: PyTree
+  forward: Callable[
+    [PyTree, PyTree], tuple[jax.Array, PyTree]
+  ]  # With the loss.
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -80,7 +94,45 @@ def _spoils(state: PyTree, new: PyTree) -> bool:
   )
 
 
-def settled(update: Update, state: PyTree, batches: Iterable[PyTree]) -> PyTree:
+def _mixed(state: PyTree, other: PyTree, leaves: Collection[int]) -> PyTree:
+  """Returns `state` with some leaves of `other`."""
+  flat, structure = jax.tree.flatten(state)
+  others = jax.tree.leaves(other)
+  return jax.tree.unflatten(
+    structure, [others[k] if k in leaves else x for k, x in enumerate(flat)]
+  )
+
+
+def _statistics(
+  trained: Trained, initial: PyTree, batch: PyTree, averages: Collection[int]
+) -> list[int]:
+  """Returns the averages on which neither the loss nor other state depends."""
+
+  def results(state: PyTree) -> list[PyTree]:
+    loss, new = trained.forward(state, batch)
+    return [*named.named(new).values(), loss]
+
+  expected = results(trained.state)
+
+  def are_unused(leaves: Collection[int]) -> bool:
+    found = results(_mixed(trained.state, initial, leaves))
+    return all(
+      k in leaves
+      or np.asarray(x).tobytes() == np.asarray(expected[k]).tobytes()
+      for k, x in enumerate(found)
+    )
+
+  if are_unused(averages):
+    return list(averages)
+  return [k for k in averages if are_unused([k])]
+
+
+def settled(
+  update: Update,
+  state: PyTree,
+  batches: Iterable[PyTree],
+  trained: Trained | None = None,
+) -> PyTree:
   """Returns the state after `batches`, with no trace of its initial averages.
 
   Leaves that are not moving averages, such as counters, are only updated.
@@ -90,14 +142,19 @@ def settled(update: Update, state: PyTree, batches: Iterable[PyTree]) -> PyTree:
     update: A forward pass in training mode, which returns the new state.
     state: The initial state, on devices.
     batches: Training batches.
+    trained: Replaces all of the initial state except for mere statistics.
   """
   batches = itertools.dropwhile(
     lambda batch: _spoils(state, update(state, batch)), batches
   )
   first = list(itertools.islice(batches, 1))
   if not first:
-    return state
+    return trained.state if trained else state
   momenta = _momenta(lambda state: update(state, first[0]), state)
+  if trained is not None:
+    statistics = _statistics(trained, state, first[0], momenta)
+    momenta = {k: momenta[k] for k in statistics}
+    state = _mixed(trained.state, state, statistics)
   batches = itertools.chain(first, batches)
   for stage in (itertools.islice(batches, FIRST_BATCHES), batches):
     start, count = _on_host(state, momenta), 0

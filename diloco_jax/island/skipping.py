@@ -91,3 +91,28 @@ class Skips:
         f'{where}: the loss or the gradient is not finite, so the update was'
         f' skipped ({self.count} so far)',
       )
+
+
+class SharedSkips:
+  """The skipped steps of islands that cannot be restarted one by one.
+
+  While any of them applies its steps, the model has not diverged, and the others
+  only have corrupt batches.
+  """
+
+  def __init__(self) -> None:
+    self._islands: dict[int, Skips] = {}
+    self._has_applied = False
+
+  def applied(self) -> None:
+    self._has_applied = True
+    for skips in self._islands.values():
+      skips.applied()
+
+  def skipped(self, island: int, step: int, samples: m.SampleRange) -> None:
+    """Reports a skipped step. Raises DivergedError if no island gets on."""
+    if island not in self._islands:
+      self._islands[island] = Skips()
+      if self._has_applied:
+        self._islands[island].applied()
+    self._islands[island].skipped(describe(island, step, [samples]))

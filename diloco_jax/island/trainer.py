@@ -103,7 +103,11 @@ class Trainer:
     metrics: The f32 device scalars of the last step: the task's metrics,
       `grad_norm` before clipping, and `learning_rate` where it is known. Each
       step makes a new dictionary, and never donates or waits for it.
+    find_model_state: Returns an island's trained model state, or None, for a
+      trainer that only evaluates. Without it, `state_for` uses its own.
   """
+
+  find_model_state: Callable[[], PyTree] | None = None
 
   def __init__(
     self,
@@ -182,7 +186,7 @@ class Trainer:
       lambda key: task.init(key)[1], out_shardings=self._state_shardings
     )
     self._follow = jax.jit(
-      lambda *args: self.loss(*args)[1], out_shardings=self._state_shardings
+      self.loss, out_shardings=(replicated, self._state_shardings)
     )
 
   def _plan_parameters(self, key: jax.Array, batch_size: int) -> None:
@@ -216,6 +220,8 @@ class Trainer:
   def _adapt_optimizer(self) -> None:
     self._extra_arguments: tuple[str, ...] = ('index',)
     self.moves_copies = False  # Whether `inner.relative_state` has an effect.
+    # The parameter that each leaf of reference weights in the state copies.
+    self._references: dict[int, int] = {}
     if self._is_built_in:
       return
     where = f'inner.optimizer={self._inner.optimizer}'
@@ -224,7 +230,6 @@ class Trainer:
     self._extra_arguments = optimizer_state.extra_arguments(
       self._tx, self._masters, where
     )
-    self._references: dict[int, int] = {}
     if self._inner.fixed_references:
       self._references = optimizer_state.references(
         self._tx, self._masters, self._extra_arguments
@@ -336,8 +341,12 @@ class Trainer:
       return
     self._opt_state = None  # Frees the old one first.
     self._opt_state = self._init_optimizer(params)
-    if step and self._references and self._read_initial:
-      self._restore_references(self._read_initial)
+    if step and (initial := self.reference_weights()) is not None:
+      self._opt_state = self.with_references(
+        self._opt_state,
+        initial,
+        lambda x, old: sharding.fresh(x, old.sharding, old.dtype),
+      )
     if step and (part := optimizer_state.restarting(self._opt_state)):
       logs.tell(
         logs.WARNING,
@@ -345,21 +354,31 @@ class Trainer:
         f'schedule within {part} starts again',
       )
 
-  def _restore_references(self, read: Callable[[], PyTree]) -> None:
+  def reference_weights(self) -> PyTree:
+    """Returns the run's initial parameters if the optimizer needs them, or None."""
+    if not (self._references and self._read_initial):
+      return None
     try:
-      initial = jax.tree.leaves(read())
+      return self._read_initial()
     except UserError as error:
       text = (
         f"the optimizer's reference weights are now the current ones: {error}"
       )
       logs.tell(logs.WARNING, text)
-      return
-    leaves, structure = jax.tree.flatten(self._opt_state)
+      return None
+
+  def with_references(
+    self,
+    opt_state: PyTree,
+    initial: PyTree,
+    place: Callable[[jax.Array, jax.Array], jax.Array],
+  ) -> PyTree:
+    """Sets each reference in an optimizer state to `place(parameter, leaf)`."""
+    leaves, structure = jax.tree.flatten(opt_state)
+    params = jax.tree.leaves(initial)
     for k, source in self._references.items():
-      leaves[k] = sharding.fresh(
-        initial[source], leaves[k].sharding, leaves[k].dtype
-      )
-    self._opt_state = jax.tree.unflatten(structure, leaves)
+      leaves[k] = place(params[source], leaves[k])
+    return jax.tree.unflatten(structure, leaves)
 
   def begin(self, start: m.Start, params: PyTree, *, is_fresh: bool) -> None:
     """Prepares for an island's first step.
@@ -422,13 +441,17 @@ class Trainer:
     self._opt_state = sharding.put(
       value['optimizer'], self._opt_shapes, self._opt_shardings
     )
-    self._state = sharding.put(
-      value['state'], self._state_shapes, self._state_shardings
-    )
+    self.set_model_state(value['state'])
     self._key = np.asarray(value['key'])
     self.index = int(value['index'])
     first, steps = value['ramp']
     self._ramp = (int(first), int(steps))
+
+  def set_model_state(self, state: PyTree) -> None:
+    self._state = self._placed_state(state)
+
+  def _placed_state(self, state: PyTree) -> PyTree:
+    return sharding.put(state, self._state_shapes, self._state_shardings)
 
   def exchange(self, value: dict[str, Any]) -> None:
     """As setting `extra`, of values that are on the mesh: nothing is copied.
@@ -725,23 +748,29 @@ class Trainer:
     """Estimates the model state of parameters that belong to no one island.
 
     Running statistics are not merged, so they come from training batches.
+    Learned state continues from an island's; see `find_model_state`.
     `between` is called before each batch, and may raise to stop the estimate.
     """
     if not jax.tree.leaves(self._state_shapes):
       return self._state_shapes
     batches = self._task.batches('train', Lease(0, 1, 0, -1))
 
-    def update(state: PyTree, numbered: tuple[int, PyTree]) -> PyTree:
+    def forward(state: PyTree, numbered: tuple[int, PyTree]) -> PyTree:
       between()
       number, batch = numbered
       placed = sharding.place_batch(batch, self._batch_sharding)
       key = jax.random.key(number)
       return self._follow(params, state, placed, key, self._frozen)
 
+    trained = None
+    found = self.find_model_state() if self.find_model_state else self._state
+    if found is not None:
+      trained = running_statistics.Trained(self._placed_state(found), forward)
     return running_statistics.settled(
-      update,
+      lambda state, batch: forward(state, batch)[1],
       self._fresh_state(jax.random.key(self._seed)),
       enumerate(itertools.islice(batches, STATE_BATCHES)),
+      trained,
     )
 
   def evaluate(

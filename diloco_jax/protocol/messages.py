@@ -75,6 +75,15 @@ class Mixture(NamedTuple):
   weights: tuple[float, ...]
 
 
+class SourcePosition(NamedTuple):
+  """How far one source has been read, and in which order."""
+
+  key: str  # Of its training rows.
+  shuffle: int  # That of the first data set that had this source.
+  number: int  # Its index in that data set, which also seeds its order.
+  counts: tuple[int, ...]  # The rows that were read in each data shard.
+
+
 class StateSize(NamedTuple):
   """The size of an island's inner state on the wire, in float32 values."""
 
@@ -191,6 +200,7 @@ class Hello:
   makes_start: bool = added(False)  # It may have the initial parameters.
   state_size: StateSize | None = added(None)
   sources: Sources | None = added(None)
+  source_keys: tuple[str, ...] = added(())  # One for each weight of `sources`.
 
 
 @frozen
@@ -240,6 +250,8 @@ class Start:
   # Replaces the entry of the Welcome if a peer's state would take too long.
   entry: str = added('')
   mixtures: tuple[Mixture, ...] = added(())  # Those that it no longer has.
+  # Where each source begins, if any continues from an earlier data set.
+  sources: tuple[SourcePosition, ...] = added(())
 
 
 # While training.
@@ -548,6 +560,7 @@ class Donation:
   step: int
   digest: str
   payload: int = 0
+  without_moments: bool = added(False)
 
 
 # The state machines never see these two; see `transport.attachments`.

@@ -10,6 +10,8 @@ import math
 from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import mixing
+from diloco_jax.protocol.mixing import Origin as Origin
 
 Ranges = tuple[m.SampleRange, ...]
 
@@ -43,6 +45,11 @@ def batches_in(x: m.SampleRange, batch: int, total: int) -> int:
 def spent(unspent: Iterable[m.SampleRange]) -> int:
   """Returns how many samples of a data set are in none of these ranges."""
   return sum(x.begin if x.is_open else x.begin - x.end for x in unspent)
+
+
+def frontiers(unspent: Iterable[m.SampleRange]) -> list[int]:
+  """Returns for each lane the sample from which on nothing is spent."""
+  return [x.begin for x in sorted(_pooled(unspent)) if x.is_open]
 
 
 def cut(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
@@ -147,13 +154,6 @@ class Division(NamedTuple):
   pool: Ranges
 
 
-class Origin(NamedTuple):
-  """The sources of a data set, and how they were mixed before."""
-
-  sources: m.Sources
-  earlier: tuple[m.Mixture, ...] = ()
-
-
 class Ledger(NamedTuple):
   """Every sample that is not spent."""
 
@@ -181,11 +181,21 @@ class Ledger(NamedTuple):
       return new._replace(divisions={**self.divisions, key: division})
     return new if key else new._replace(pool=pool)
 
+  def with_origin(self, data: m.DataSet, origin: Origin) -> 'Ledger':
+    """Records the sources of a data set. Those that it carries divide it."""
+    new = self._replace(origins={**self.origins, data.key: origin})
+    if data.key in self.divisions or not origin.carried:
+      return new
+    begins = mixing.first_samples(origin.carried)
+    pool = _pooled(
+      m.SampleRange(lane, len(begins), x, -1) for lane, x in enumerate(begins)
+    )
+    division = Division(data.rows, len(begins), len(self.divisions), pool)
+    return new._replace(divisions={**self.divisions, data.key: division})
+
   def lane_for(self, island: int, key: str) -> m.SampleRange:
     """Returns the rest of a free lane, preferably that with the island's index."""
     free = [x for x in self.pool_of(key) if x.is_open]
-    if not key:  # A spare index has no lane.
-      free = [x for x in free if x.lane == island]
     return min(free, key=lambda x: x.lane != island, default=NO_LANE)
 
   def rest_of(self, lane: int) -> m.SampleRange:
@@ -275,18 +285,20 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     ledger = returned(ledger, island, int(line['spent_step']))
   if kind == ADMITTED:
     data = m.DataSet(*line['data']) if 'data' in line else None
+    if data and 'origin' in line:
+      (key, weights), earlier = line['origin']
+      origin = Origin(
+        m.Sources(key, tuple(weights)),
+        tuple(m.Mixture(until, tuple(x)) for until, x in earlier),
+        tuple(line.get('source_keys', ())),
+        mixing.from_json(line.get('carried', ())),
+      )
+      ledger = ledger.with_origin(data, origin)
     pool = ledger.pool_of(data.key if data else '')
     pool, own = _drawn(pool, line.get('lane', island), int(line['begin']), -1)
     batch, step = int(line['samples_per_step']), int(line['first_step'])
     account = Account(batch, step, (own,), bool(line['borrows']), since=step)
     account = account._replace(incarnation=int(line['incarnation']), data=data)
-    if 'origin' in line:
-      (key, weights), earlier = line['origin']
-      origin = Origin(
-        m.Sources(key, tuple(weights)),
-        tuple(m.Mixture(until, tuple(x)) for until, x in earlier),
-      )
-      ledger = ledger._replace(origins={**ledger.origins, account.key: origin})
   else:
     account = ledger.accounts[island]
     pool = ledger.pool_of(account.key)
@@ -299,6 +311,9 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     account = account.after(int(line['spent_step']))._replace(
       offers=int(line['number']), offered=samples, skips=skips
     )
+  elif line.get('displaced'):
+    since = max(account.since, int(line['spent_step']))
+    account = account._replace(ranges=(NO_LANE,), borrows=False, since=since)
   elif kind == TAKEN:
     if account.offered is None or line['number'] != account.offers:
       raise ValueError(f'offer {line["number"]} is not open')

@@ -39,7 +39,10 @@ FAST_REJOIN = 1  # Islands download while they compile; moments go in bfloat16.
 POOLING = 2  # Unequal islands and links; see `Settings.pools`.
 SITES = 3  # Each data set has its own shards, and guards allow for other data.
 CATCH_UP = 4  # An island downloads only what it lacks; fairer rules for sites.
-REVISION = CATCH_UP
+POSITIONS = (
+  5  # Each source keeps its position, and free data shards are reused.
+)
+REVISION = POSITIONS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

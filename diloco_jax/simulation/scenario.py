@@ -43,6 +43,7 @@ class Scenario:
   data: tuple[m.DataSet | None, ...] = ()  # By island, where it is known.
   makes_start: bool = False  # Islands make the initial parameters themselves.
   sources: tuple[m.Sources | None, ...] = ()  # Of `data`.
+  source_keys: tuple[tuple[str, ...], ...] = ()  # Likewise.
 
   @property
   def difference_ratio(self) -> float:
@@ -104,6 +105,7 @@ def to_json(scenario: Scenario) -> str:
     'own_data': scenario.own_data,
     'data': scenario.data,
     'sources': scenario.sources,
+    'source_keys': scenario.source_keys,
     'makes_start': scenario.makes_start,
     'clocks_differ_s': scenario.clocks_differ_s,
     'settings': _changed(scenario.settings, ('limits',)),
@@ -152,6 +154,7 @@ def from_json(text: str) -> Scenario:
     borrows=plain.get('borrows', False),
     makes_start=plain.get('makes_start', False),
     sources=tuple(x and _sources(*x) for x in plain.get('sources', ())),
+    source_keys=tuple(map(tuple, plain.get('source_keys', ()))),
     loop_steps=plain.get('loop_steps', 0),
     own_data=tuple(plain.get('own_data', ())),
     data=tuple(x and m.DataSet(*x) for x in plain.get('data', ())),

@@ -91,7 +91,26 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   scenario = _with_wrong_fragments(_with_adaptive_settings(scenario))
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
   scenario = _with_pooling(_with_preparation(scenario), is_default)
-  return _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
+  scenario = _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
+  return _with_positions(scenario)
+
+
+def _with_positions(scenario: Scenario) -> Scenario:
+  """Moves the seeds of revision 4 to revision 5, some with model state."""
+  rng = random.Random(f'positions/{scenario.seed}')
+  if scenario.settings.revision < settings_lib.CATCH_UP:
+    return scenario
+  return dataclasses.replace(
+    scenario,
+    settings=dataclasses.replace(
+      scenario.settings, revision=settings_lib.POSITIONS
+    ),
+    network=dataclasses.replace(
+      scenario.network, model_state_size=rng.choice([0, 1])
+    ),
+    sources=tuple(m.Sources(x.key, (1.0,)) for x in scenario.data),
+    source_keys=tuple((x.key,) for x in scenario.data),
+  )
 
 
 def _with_catch_up(scenario: Scenario) -> Scenario:

@@ -13,6 +13,7 @@ from jax.typing import DTypeLike
 import numpy as np
 
 from diloco_jax.data import corpus
+from diloco_jax.data import mixture
 from diloco_jax.data import order
 from diloco_jax.data import samples
 from diloco_jax.data import text_data
@@ -26,6 +27,7 @@ from diloco_jax.models import lora as lora_lib
 from diloco_jax.models import transformer
 from diloco_jax.models.options import LORA_SUFFIX
 from diloco_jax.models.options import LoraOptions
+from diloco_jax.protocol import mixing
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.flax_module import FlaxModule
 
@@ -44,6 +46,8 @@ class TextTask:
   lora = LoraOptions()
   _text_data: text_data.TextData | None = None
   _earlier: order.Mixtures = ()
+  # The mangled name cannot collide with an attribute of a user's subclass.
+  __starts: tuple[mixture.Start, ...] = ()
 
   def __init__(
     self,
@@ -188,6 +192,19 @@ class TextTask:
     """Like `fingerprint`, without the held-out data and the mixture's weights."""
     return self._current_text_data().training_key()
 
+  def source_keys(self) -> list[str]:
+    """Returns the `training_key` of each source that is trained on."""
+    return self._current_text_data().source_keys()
+
+  def with_sources_at(self, positions: mixing.Positions) -> 'TextTask':
+    """Returns the task whose sources continue from these positions."""
+    task = copy.copy(self)
+    task.__starts = tuple(
+      mixture.Start(samples.reseeded(self._seed, x.shuffle), x.number, x.counts)
+      for x in positions
+    )
+    return task
+
   def with_shuffle(
     self, shuffle: int, earlier: order.Mixtures = ()
   ) -> 'TextTask':
@@ -213,7 +230,9 @@ class TextTask:
     if split != corpus.TRAIN:
       return self._current_text_data().held_out(split)
     assert lease is not None
-    return self._current_text_data().training(lease, self._seed, self._earlier)
+    return self._current_text_data().training(
+      lease, self._seed, self._earlier, self.__starts
+    )
 
   def batch_tokens(self, batch: Any) -> int:
     """Those that are predicted."""

@@ -122,6 +122,9 @@ _WARNINGS = {
   ' keep their weight; check its data and its hardware',
   'worse': 'has a training loss far above that of islands with the same data. Its'
   ' updates keep their weight; check its learning rate and its hardware',
+  'idle_in_quorum': 'idles between its steps so that its data lasts, and rounds'
+  ' wait for it to reach their quorum; lower sync.quorum to the number of large'
+  ' sites',
   'uplink': 'takes part in fewer merges because its uplink is too slow',
   'downlink': 'takes part in fewer merges because its downlink is too slow',
   'left_out': 'trains but is left out of the merges',
@@ -236,7 +239,7 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     ' the start, including those that it has trained on'
   ),
   'shard_shared': lambda x: (
-    f'{PREFIX}{_who(x)} gets the same data shard as island {x.get("lane")},'
+    f'{PREFIX}{_who(x)} shares data shard {x.get("lane")} with another island,'
     ' because it does not declare its data; if they have the same data, raise'
     ' sync.islands_max'
   ),

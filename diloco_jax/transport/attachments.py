@@ -16,6 +16,9 @@ from diloco_jax.transport import base
 TENSORS, VALUE, STATE, METRICS = 'tensors', 'value', 'state', 'metrics'
 CLAIM = 'claim'  # Asks to be the island that evaluates.
 SITE_STATE = 'site_state'  # Like STATE, but kept only if the run has no data.
+# An island offers the model state that it trains with, and sends it if asked.
+STATE_OFFER = 'state_offer'
+TRAINED_STATE = 'trained_state'
 SITE = 'site'  # Names an island's site. The answer is its first loss, if any.
 # Answers other than these and '' are errors.
 SEND_VALUES, ASK_AGAIN = 'send the values', 'ask again'

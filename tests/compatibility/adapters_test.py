@@ -19,6 +19,8 @@ from diloco_jax.launch import assembly
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.transport import grpc
 from tests.compatibility import archives
+from tests.conformance import programs
+from tests.conformance import trial
 
 ROOT = pathlib.Path(__file__).parents[2]
 RUN = archives.shared('v0_1_0') / 'run'
@@ -222,3 +224,29 @@ def test_global_flags_are_refused_where_they_have_no_effect(flag, capsys):
 def test_a_codec_unpacks_into_its_released_fields():
   _, _, _, quantizes, name = old('algorithm.compress').CODECS['int8']
   assert (quantizes, name) == (True, '')
+
+
+def test_the_predicates_about_data(tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  data_sets = old('launch.corpus.data_sets')
+  run = old('config').resolve(trial.configured(programs.sites(8, 12)))
+  site = old('config.overrides').of_island(run, 1)
+  task = old('launch.assembly').make_task(site)
+  data, sources, borrows, is_site = data_sets.of_island(site, task)
+  assert (data.rows, sources.weights, borrows, is_site) == (
+    12,
+    (1,),
+    True,
+    True,
+  )
+  assert (
+    old('launch.preparation').text_task(task)
+    is data_sets.declarer(task)
+    is task
+  )
+  assert old('launch.data_check').is_explicit(site)
+  assert old('launch.data_check').names_no_text(run)
+  assert old('launch.assembly').has_only_sites(run)
+  assert data_sets.has_sites(run) and data_sets.is_site(run)
+  assert data_sets.site_key(site, None, 1) == 'island1'
+  assert next(data_sets.probe(site, task))['tokens'].shape == (4, 5)

@@ -78,11 +78,11 @@ def test_the_sharded_run_evaluates_to_the_same_loss(capsys):
   )
 
 
-def check_resumed(name, capsys):
+def check_resumed(name, capsys, revision=3):
   (recovered,) = of_kind(decisions(pathlib.Path(name)), 'recovered')
   assert recovered['merges_lost'] == 0
   assert all(recovered['momentum'])
-  assert serialization.load(name).sync.revision == 3
+  assert serialization.load(name).sync.revision == revision
   summary = read(name, 'summary.json')
   assert summary['status'] == 'ok'
   assert summary['global_step'] >= fourth_release_test.STEPS
@@ -99,6 +99,10 @@ def test_the_sharded_run_resumes(capsys):
 @pytest.mark.slow
 @pytest.mark.extended
 def test_the_sites_resume(capsys):
+  check_sites_resume(capsys, 3)
+
+
+def check_sites_resume(capsys, revision):
   before = [
     x['first_eval_loss'] for x in read('sites', 'summary.json')['sites']
   ]
@@ -114,7 +118,7 @@ def test_the_sites_resume(capsys):
       processes.enter_context(
         sites.running(*sites.island_command(name), *words)
       )
-  check_resumed('sites', capsys)
+  check_resumed('sites', capsys, revision)
   assert len(before) == 2
   assert [
     x['first_eval_loss'] for x in read('sites', 'summary.json')['sites']

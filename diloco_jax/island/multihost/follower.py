@@ -49,6 +49,7 @@ class Follower:
     self.start: m.Start | None = None
     self.turns_to: m.SampleRange | None = None
     self.run_progress: m.Progress | None = None
+    self.model_state: PyTree = None  # It replaces that of the inner state.
     self.given: Any = None  # inner state to begin with; None: the trainer's
     self.is_fresh = False  # It begins without an optimizer state.
     self.evaluate: Callable[[PyTree, int], None] | None = None
@@ -157,6 +158,9 @@ class Follower:
           self._initialize(order['params'])
         case group.RESUME:
           self._resume(order['accepted'])
+        case group.MODEL_STATE:
+          values = self._kept.pop(order['given'])
+          self.model_state = _like(self._extra['state'], values)
         case group.BEGIN:
           self._begin(order)
           return

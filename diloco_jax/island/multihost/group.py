@@ -24,6 +24,7 @@ import numpy as np
 from diloco_jax.island.multihost import local_shards
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
+from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 
 Host = dict[str, np.ndarray]
@@ -42,6 +43,7 @@ CANCEL = 'cancel'  # give up the checkpoint that is being written
 INIT = 'init'  # initialize the inner state, and the parameters if asked
 RESUME = 'resume'  # go on with the checkpoint that was read
 EVALUATE = 'evaluate'  # evaluate parameters that were given
+MODEL_STATE = 'model_state'
 BEGIN = 'begin'  # training begins
 GO_ON = 'go_on'  # dispatch the next step
 STOP = 'stop'  # there is no next step
@@ -155,16 +157,24 @@ def begin(
   """
   if peers.is_alone:
     return
-  given = 0
-  if inner is not None:
-    shardings = {
-      name: x.sharding if named.is_placed(x) else None
-      for name, x in named.named(like).items()
-    }
-    given = peers.give(named.named(inner), shardings)
+  given = 0 if inner is None else _give(peers, inner, like)
   peers.order(
     BEGIN, start=serialization.to_plain(start), inner=given, fresh=fresh
   )
+
+
+def give_model_state(peers: Peers, state: PyTree, like: PyTree) -> None:
+  """Has the others begin with this model state in place of their own."""
+  if not peers.is_alone:
+    peers.order(MODEL_STATE, given=_give(peers, state, like))
+
+
+def _give(peers: Peers, values: PyTree, like: PyTree) -> int:
+  shardings = {
+    name: x.sharding if named.is_placed(x) else None
+    for name, x in named.named(like).items()
+  }
+  return peers.give(named.named(values), shardings)
 
 
 class Link(NamedTuple):

@@ -21,7 +21,6 @@ from diloco_jax.config import overrides
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import frozen
@@ -30,18 +29,22 @@ from diloco_jax.island import topologies
 from diloco_jax.island import validation
 from diloco_jax.island.multihost import local_shards
 from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch.assembly import frozen_sketch
 from diloco_jax.launch.assembly import regrouping
 from diloco_jax.launch.assembly import task_factory
-from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.island_data import IslandData
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.exchange.layout import Layout as Layout
 from diloco_jax.launch.exchange.layout import layout as layout
 from diloco_jax.launch.exchange.layout import make_fragments as make_fragments
+from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import SITES as SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -115,7 +118,7 @@ def warn_of_ignored_settings(run: RunConfig, task: Task) -> None:
 
 def first_batch(task: Any, lanes: int = 1) -> Any:
   """A batch as training has them. Raises UserError where there is none."""
-  return next(validation.endless(task.batches('train', Lease(0, lanes, 0, -1))))
+  return Reader(task).first_batch(lanes)
 
 
 def check_batch(run: RunConfig, task: Task) -> None:
@@ -131,11 +134,6 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
   user_code.load(user_code.named(run))
   planned = layout(run, shapes)
   methods.check(planned.run, planned.partition)
-
-
-def borrows(run: RunConfig, task: Any) -> bool:
-  """Whether an island can read the samples of those that are not there."""
-  return data_sets.can_switch(run, task)
 
 
 def island_tasks(run: RunConfig, task: Task) -> list[tuple[RunConfig, Task]]:
@@ -159,14 +157,10 @@ def check_data(run: RunConfig, task: Any) -> None:
   """
   check_batch(run, task)
   islands = island_tasks(run, task)
-  sources = [(x.data.path, getattr(x.data, 'mixture', '')) for x, _ in islands]
+  sources = [x.data_source for x, _ in islands]
   for k in {x.data: k for k, (x, _) in enumerate(islands)}.values():
     check_batch(*islands[k])
-    next(
-      validation.endless(
-        data_sets.probe(*islands[k], sources.count(sources[k]))
-      )
-    )
+    IslandData(*islands[k]).first_batch(sources.count(sources[k]))
 
 
 def param_shapes(task: Any, seed: int) -> Any:
@@ -184,11 +178,6 @@ def model_shapes(task: Task, seed: int) -> PyTree:
   return params
 
 
-def has_only_sites(run: RunConfig) -> bool:
-  """Returns whether an evaluator would read text that no island trains on."""
-  return data_sets.has_only_sites(run)
-
-
 def evaluates_on_island(run: RunConfig, task: Task) -> bool:
   """Returns whether an island evaluates the global model, in place of an evaluator."""
   if run.launch.runtime == 'virtual':
@@ -199,7 +188,7 @@ def evaluates_on_island(run: RunConfig, task: Task) -> bool:
     )
   if run.metrics.eval_on != 'auto' or run.sync.revision < POOLING:
     return run.metrics.eval_on == 'island'
-  return data_sets.has_only_sites(run, task) or (
+  return IslandData(run, task).is_unused or (
     sum(x.size for x in jax.tree.leaves(model_shapes(task, run.seed)))
     >= _LARGE_MODEL
   )
@@ -258,8 +247,13 @@ def make_measurer(
     workdir: see `frozen_params`.
   """
   if run.mesh.processes == 1 and not beside:
-    return make_trainer(run, task, workdir=workdir)
-  return trainer_on(run, task, jax.local_devices()[0], workdir)
+    trainer = make_trainer(run, task, workdir=workdir)
+  else:
+    trainer = trainer_on(run, task, jax.local_devices()[0], workdir)
+  if workdir is not None:
+    _, _, shapes = trainer.carry
+    trainer.find_model_state = lambda: model_state.read_trained(workdir, shapes)
+  return trainer
 
 
 def trainer_on(
@@ -474,7 +468,10 @@ def _digest(params: PyTree) -> str:
 
 def _verified(run: RunConfig, values: PyTree, source: str) -> str:
   """Reads frozen parameters, and returns their digest if they are the run's."""
-  wanted, got = run.checkpoint.frozen_digest, _digest(values)
+  wanted = run.checkpoint.frozen_digest
+  if not run.init_from:
+    return frozen_sketch.verified(values, wanted, source)
+  got = _digest(values)
   if wanted and got != wanted:
     problem = Problem(
       f'the frozen parameters in {source}',
@@ -492,15 +489,16 @@ def store_frozen(
   """Writes the frozen parameters of a new run, if it has any.
 
   Returns:
-    `run`, with their digest if they come from a checkpoint. Those from the seed
-    may differ in their last bits between platforms.
+    `run`, with their digest. Those from the seed get a sketch instead, because
+    they may differ in their last bits between platforms.
   """
   with _frozen_sources(run, task, workdir) as (values, source):
     if values is None:
       return run
     digest = _verified(run, values, source)
   parameters.save(RunDir(workdir).frozen, values)
-  if not run.init_from:
+  is_compared = run.init_from or run.sync.revision >= POSITIONS
+  if run.checkpoint.frozen_digest or not is_compared:
     return run
   checkpoint = dataclasses.replace(run.checkpoint, frozen_digest=digest)
   return dataclasses.replace(run, checkpoint=checkpoint)

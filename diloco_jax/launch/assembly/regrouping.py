@@ -14,7 +14,10 @@ import numpy as np
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.samples import Lease
 from diloco_jax.island import validation
-from diloco_jax.launch.corpus import data_sets
+from diloco_jax.launch.corpus.island_data import IslandData
+from diloco_jax.launch.corpus.positions import Position
+from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 
@@ -46,7 +49,7 @@ class Regrouped(Iterator[PyTree]):
       begin=lease.begin - lease.begin % rows,
       end=lease.end if lease.end < 0 else lease.end + -lease.end % rows,
     )
-    self._source = iter(task.batches('train', whole))
+    self._source = Reader(task).open(Position(m.SampleRange(*whole)))
 
   def __next__(self) -> PyTree:
     if 0 <= self._end < self._position + self.batch:
@@ -126,8 +129,7 @@ class _RegroupedTask:
 
 def _rows(run: RunConfig, task: Task) -> int:
   """Returns the task's batch size, or 0 if its arrays do not agree on one."""
-  batches = data_sets.probe(run, task)
-  leaves = jax.tree.leaves(next(validation.endless(batches)))
+  leaves = jax.tree.leaves(IslandData(run, task).first_batch())
   sizes = {np.shape(x)[0] if np.ndim(x) else 0 for x in leaves}
   return sizes.pop() if len(sizes) == 1 else 0
 

@@ -14,16 +14,18 @@ from diloco_jax.data import options
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
-from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pretrained import untrained
+from diloco_jax.protocol import mixing
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.jsonl import Row
 
 
 def settled(
@@ -54,7 +56,7 @@ def settled(
   made = task or assembly.make_task(run)
   is_counted = (resume.resumed(run, workdir) if workdir else run).counts_epochs
   try:
-    corpora = _corpora(run, made)
+    corpora = _corpora(run, made, has_islands)
   except (UserError, OSError):
     if has_islands or not is_counted:
       raise
@@ -65,11 +67,12 @@ def settled(
     return _with_length(
       run, _fixed_steps(run, corpora, None if is_new else workdir)
     )
-  if is_counted and not has_islands and data_sets.declarer(made):
+  is_declared = Reader(made).is_declared
+  if is_counted and not has_islands and is_declared:
     return run
   got = f'{_epochs(run):g}, without text data on this machine to count'
   fix = 'set data.path, or pass --config.steps'
-  if data_sets.declarer(made) is None:
+  if not is_declared:
     got = f'{_epochs(run):g}, for a task that makes its own batches'
     fix = 'give it the method describe_data, or pass --config.steps'
   raise UserError([Problem('data.epochs', got, '', fix)])
@@ -107,7 +110,7 @@ def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
   )
 
 
-def _rows_per_step(run: RunConfig) -> int:
+def _configured_rows(run: RunConfig) -> int:
   return sum(
     overrides.of_island(run, k).island_batch for k in range(run.island_count)
   )
@@ -118,30 +121,41 @@ class _Corpus(NamedTuple):
 
   rows: int
   text: TextTask | None
+  keys: tuple[str, ...]  # Of its sources.
   batches: dict[int, int]  # By island.
 
 
-def _corpora(run: RunConfig, task: Task) -> list[_Corpus]:
+def _corpora(
+  run: RunConfig, task: Task, has_islands: bool = True
+) -> list[_Corpus]:
   """Prepares the islands' data. Returns nothing if one of them declares none."""
   found: dict[object, _Corpus] = {}
-  if data_sets.declarer(task) is None or not hasattr(run.data, 'epochs'):
+  if not Reader(task).is_declared or not hasattr(run.data, 'epochs'):
     return []
+  readers: dict[int, Reader] = {}
   for index, (own, made) in enumerate(assembly.island_tasks(run, task)):
-    if data_sets.reads_demo(made):
+    reader = readers.setdefault(id(made), Reader(made))
+    if reader.is_demo:
       return []
-    reader = data_sets.reader(made)
-    text = reader if isinstance(reader, TextTask) else None
+    text = reader.pipeline if isinstance(reader.pipeline, TextTask) else None
     if text is not None:
       with preparation.progress_bar() as show:
         text.prepare(show)
-    described = data_sets.declared(made)
-    if described is None:
+    described = reader.description
+    if described is None or reader.origin is None:
       return []
     key: object = described.key
     if run.sync.revision >= CATCH_UP:
-      key = data_sets.of_island(own, made).sources
-    corpus = found.setdefault(key, _Corpus(described.rows, text, {}))
-    corpus.batches[index] = own.island_batch
+      key = reader.origin.sources
+    corpus = found.setdefault(
+      key, _Corpus(described.rows, text, reader.origin.keys, {})
+    )
+    try:
+      corpus.batches[index] = reader.batch_rows
+    except Exception:  # A syncer's task may declare rows that it cannot read.
+      if has_islands:
+        raise
+      corpus.batches[index] = own.island_batch
   return list(found.values())
 
 
@@ -162,15 +176,28 @@ def _fixed_steps(
 ) -> int:
   """Returns the length at which islands that never idle complete the epochs."""
   rows, step, read = sum(x.rows for x in corpora), 0, 0.0
+  per_step = sum(sum(x.batches.values()) for x in corpora)
   if resumed is not None and RunDir(resumed).syncer_tape.exists():
     before = serialization.load(resumed)
+    saved: Row = {}
     for line in tape.iterate_recent(RunDir(resumed).syncer_tape):
       step = line.get('global_step') or step
-    read = step * _rows_per_step(before)
-    planned = before.steps * _rows_per_step(before)
-    if _epochs(before) and serialization.load_changes(resumed):
-      read += _epochs(before) * rows - planned  # Earlier steps had other sizes.
-  left = round((_epochs(run) * rows - read) / _rows_per_step(run), 6)
+      if line['kind'] == mixing.ROWS_READ:
+        saved = line
+    earlier: float = _configured_rows(before)
+    if per_step != _configured_rows(run):  # The task chooses its batch size.
+      earlier = per_step * before.islands / run.islands
+    read = step * earlier
+    keys = {key for x in corpora for key in x.keys}
+    # Removed sources no longer count. A program logs this with each checkpoint.
+    if saved and (run.is_one_program or keys != set(saved['keys'])):
+      step = saved['global_step']
+      positions = mixing.from_json(saved['positions'])
+      read = sum(sum(x.counts) for x in positions if x.key in keys)
+    elif _epochs(before) and serialization.load_changes(resumed):
+      # Earlier steps had other sizes.
+      read += _epochs(before) * rows - before.steps * earlier
+  left = round((_epochs(run) * rows - read) / per_step, 6)
   return max(1, step + math.ceil(left))
 
 
@@ -196,6 +223,7 @@ def tell_epochs(run: RunConfig, task: Task) -> None:
       each = [
         f'{x.weight * read / rows[x.name]:,.2f} epochs of {x.name}'
         for x in options.sources(corpus.text.data)
+        if x.weight
       ]
     where = f' on {logs.islands_text(corpus.batches)}' if corpora[1:] else ''
     preparation.say(f'length: {steps:,} steps make {", ".join(each)}{where}')

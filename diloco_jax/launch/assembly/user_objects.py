@@ -20,6 +20,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config import tasks
+from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -54,6 +55,8 @@ def resolve(
   config: ConfigDict | RunConfig,
   objects: Mapping[str, object],
   workdir: pathlib.Path | None,
+  *,
+  as_one_program: bool = False,
 ) -> tuple[Task, RunConfig]:
   """Returns the task, and a configuration that names the objects.
 
@@ -62,6 +65,7 @@ def resolve(
     config: The configuration, which is not modified.
     objects: The objects by the setting that they replace; None is skipped.
     workdir: The run directory, if there is one.
+    as_one_program: Selects that runtime, on which the run's length depends.
 
   Raises:
     UserError: An object conflicts with a setting, or the factory fails.
@@ -80,6 +84,9 @@ def resolve(
       problems += _unused_options(setting, run)
   if problems:
     raise UserError(problems)
+  if as_one_program:
+    launch = dataclasses.replace(run.launch, runtime=ONE_PROGRAM)
+    run = dataclasses.replace(run, launch=launch)
   run = settling.settled(run, workdir, None if is_made else cast(Task, task))
   stored = run if workdir is None else resume.resumed(run, workdir)
   made = assembly.make_task(stored) if is_made else cast(Task, task)

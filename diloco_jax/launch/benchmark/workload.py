@@ -12,6 +12,7 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import kernels
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.models.attention import Choice
@@ -49,7 +50,7 @@ def make(run: RunConfig) -> Workload:
 def _batch(task: Task, seed: int) -> PyTree:
   """Returns random tokens or images, or the first batch of a user's own data."""
   rng = np.random.default_rng(seed)
-  if text := preparation.text_task(task):
+  if text := Reader(task).text:
     batch = preparation.blank_batch(task)
     shape = batch['tokens'].shape
     tokens = rng.integers(text.model.vocab, size=shape, dtype=np.int32)

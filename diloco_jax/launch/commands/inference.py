@@ -28,8 +28,9 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import data_check
-from diloco_jax.launch.corpus import data_sets
+from diloco_jax.launch.corpus import island_data
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.rundir import loading
 from diloco_jax.run_dir import RunDir
@@ -83,7 +84,7 @@ def evaluate(
     # One process measures; data_parallel would multiply its batch by `islands`.
     run = dataclasses.replace(run, islands=1)
   task = assembly.make_task(run)
-  data_sets.refuse_demo(workdir, task, 'to evaluate on', 'pass --data')
+  island_data.refuse_demo(workdir, task, 'to evaluate on', 'pass --data')
   trained = loading.load(workdir, task, step=step)
   found = preparation.prepare(task)
   if found is not None and data is None and field is None:
@@ -105,7 +106,7 @@ def _is_unseen(
   run: RunConfig, trained_on: DataOptions, workdir: pathlib.Path
 ) -> bool:
   """Returns whether `run.data` is text that the run has not trained on."""
-  text = preparation.text_task(assembly.make_task(run))
+  text = Reader(assembly.make_task(run)).text
   paths = {
     os.path.realpath(x.options.path) for x in data_options.sources(trained_on)
   }

@@ -6,6 +6,7 @@ import secrets
 import shlex
 import time
 
+from diloco_jax import extensions
 from diloco_jax.bucket import staging
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
@@ -14,7 +15,6 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import invitations
-from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.sites import advertising
 from diloco_jax.launch.sites import restoring
@@ -98,7 +98,8 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
     known.append(who)
   code = user_code.flags(user_code.named(run, user_code.ISLAND_SETTINGS))
   words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
-  if data_check.names_no_data(run):
+  is_built_in = run.task != tasks.CONNECT and not extensions.is_path(run.task)
+  if is_built_in and not run.data_source:
     words.append('--config.data.path=THEIR_DATA')
   how = f'diloco-jax island {" ".join(words)}'
   if run.task == tasks.CONNECT:

@@ -28,7 +28,7 @@ from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import invitations
 from diloco_jax.launch.cluster import platforms
-from diloco_jax.launch.corpus import data_check
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
@@ -318,13 +318,14 @@ def _prepare_data(
 ) -> bool | None:
   """Tokenizes this host's data, and returns whether it differs from the run's."""
   user_code.load(_needed_code(run, task))
-  if me.access.name and task is None and data_check.names_no_text(run):
+  own = user_objects.with_reader_of(run, task or assembly.make_task(run))
+  reader = Reader(own)
+  if me.access.name and task is None and reader.text and reader.is_demo:
     logs.tell(
       logs.WARNING,
       "without --config.data.path, this island's data is Python's standard library,"
       ' which is only meant for demonstrations',
     )
-  own = user_objects.with_reader_of(run, task or assembly.make_task(run))
   return start_up.prepare_data(run, own, 'this island', me.run_fingerprint)
 
 

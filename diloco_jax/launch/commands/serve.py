@@ -40,7 +40,7 @@ from diloco_jax.launch.cluster.processes import Processes
 from diloco_jax.launch.cluster.supervisor import Supervisor
 from diloco_jax.launch.commands import first_model
 from diloco_jax.launch.commands import status
-from diloco_jax.launch.corpus import data_sets
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.roles import main
 from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import prepare
@@ -99,7 +99,7 @@ def serve(
   before = advertising.recorded(workdir).get('address', '').partition(',')[0]
   if advertise := advertise or before:
     run = advertising.listening(run, workdir, advertise)
-    may_declare = task is None or data_sets.declarer(task)
+    may_declare = task is None or Reader(task).is_declared
     if may_declare and not RunDir(workdir).config.exists():
       run = advertising.with_room(run)
   given = tuple(x for x in run.given if x not in advertising.LISTENING)

@@ -18,6 +18,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.launch.rundir.prepare import Lock
 from diloco_jax.launch.sweeps import design
+from diloco_jax.launch.sweeps import earlier_runs
 from diloco_jax.launch.sweeps import results
 from diloco_jax.launch.sweeps import running
 from diloco_jax.run_dir import RunDir
@@ -76,6 +77,24 @@ def load_arms(path: pathlib.Path) -> Mapping[str, design.Settings]:
   if not found:
     raise UserError([Problem(f'--arms={path}', 'no arms', expected, '')])
   return found
+
+
+def _train(
+  runs: list[design.Run],
+  root: pathlib.Path,
+  jobs: int,
+  task: 'Task | running.Factory | None',
+) -> tuple[list[design.Run], dict[str, str]]:
+  """Trains the arms and then their baselines; returns both, and the errors."""
+  runs = earlier_runs.continued(runs, root)
+  errors = running.train_all(
+    [x for x in runs if not x.is_added], root, jobs, task
+  )
+  runs = design.with_equal_tokens(runs, root, errors)
+  runs = earlier_runs.continued(runs, root)  # Some baselines are new.
+  if baselines := [x for x in runs if x.is_added]:
+    errors |= running.train_all(baselines, root, jobs, task, 'baselines')
+  return runs, errors
 
 
 def sweep(
@@ -137,14 +156,7 @@ def sweep(
         str(folder), e.strerror or str(e), 'a writable directory', ''
       )
       raise UserError([problem]) from e
-    root = folder / results.RUNS
-    runs = design.continued(runs, root)
-    errors = running.train_all(
-      [x for x in runs if not x.is_added], root, jobs, task
-    )
-    runs = design.with_equal_tokens(runs, root, errors)
-    if baselines := [x for x in runs if x.is_added]:
-      errors |= running.train_all(baselines, root, jobs, task, 'baselines')
+    runs, errors = _train(runs, folder / results.RUNS, jobs, task)
     rows, text = results.write(runs, grid or {}, folder, errors)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
   return rows

@@ -20,8 +20,8 @@ from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.commands import status as status_lib
 from diloco_jax.launch.commands import train as train_lib
-from diloco_jax.launch.corpus import data_sets
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.one_program import hosts as hosts_lib
 from diloco_jax.launch.one_program import loop as loop_lib
 from diloco_jax.launch.one_program import method
@@ -72,7 +72,7 @@ def _open(
       user_code.load(user_code.named(run))
       task = assembly.make_task(run)
       preparation.prepare(task)
-    data = data_sets.declared(task)
+    data = Reader(task).description
   described = f'{data.rows:,} rows with the digest {data.key}' if data else ''
   hosts.require_same('the data', described, 'give every host the same files')
   return _Opened(run, task, folder)
@@ -132,8 +132,13 @@ def _train(
     missing_ok=True
   )  # It would mark the run as complete.
   with tracking.uploading(run, own), status_lib.serving(run, own):
-    with _showing_progress(run, own, on_step) as show:
-      status = _status(loop, show, save_every)
+    try:
+      with _showing_progress(run, own, on_step) as show:
+        status = _status(loop, show, save_every)
+    except Exception:
+      with contextlib.suppress(Exception):  # It must not hide the cause.
+        report.close_books(own, report.FAILED)
+      raise
     return report.close_books(own, status)
 
 

@@ -10,8 +10,6 @@ import dataclasses
 import json
 import pathlib
 
-from diloco_jax.config import tasks
-from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.protocol import messages as m
@@ -22,26 +20,6 @@ from diloco_jax.transport import base as transport
 
 KEY = 'data_fingerprint'
 DEFAULT_CORPUS = 'the default corpus'
-
-
-def is_explicit(run: RunConfig) -> bool:
-  """Returns whether a participant was given a data source of its own."""
-  return 'data.path' in run.given or 'data.mixture' in run.given
-
-
-def names_no_text(run: RunConfig) -> bool:
-  """Returns whether a built-in text task would read the demonstration corpus."""
-  return run.task != tasks.IMAGE_CLASSIFICATION and names_no_data(run)
-
-
-def names_no_data(run: RunConfig) -> bool:
-  """Returns whether a built-in task would read its demonstration data."""
-  is_built_in = run.task in (
-    tasks.LANGUAGE_MODEL,
-    tasks.MASKED_LANGUAGE_MODEL,
-    tasks.IMAGE_CLASSIFICATION,
-  )
-  return is_built_in and not (run.data.path or getattr(run.data, 'mixture', ''))
 
 
 def trained_only_at_sites(workdir: pathlib.Path) -> bool:
@@ -77,8 +55,8 @@ def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
     logs.tell(
       logs.WARNING,
       f'the data has changed since this run last trained: it was {recorded} '
-      f'and is now {mine}. Held-out losses are not comparable, and if the '
-      'training rows differ, samples may be repeated or skipped',
+      f'and is now {mine}. Held-out losses are not comparable, and a source '
+      'with other training rows is read from its start',
     )
   provenance.record_fingerprint(folder, mine)
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from diloco_jax.data import options
 from diloco_jax.island import validation
-from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
@@ -35,17 +35,9 @@ def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
   return parts * next(n for n in range(most, 0, -1) if each % n == 0)
 
 
-def _is_built_in_text(task: Task) -> bool:
-  """Returns whether the batches are those of `data.samples.held_out`.
-
-  Their rows are independent, and any prefix of them is a fair sample.
-  """
-  return getattr(task.batches, '__func__', None) is TextTask.batches
-
-
 def _all_batches(task: Task, parts: int, split: str) -> Iterator[PyTree]:
   batches = task.batches(split, None)
-  if not (isinstance(task, TextTask) and _is_built_in_text(task)):
+  if not (isinstance(task, TextTask) and Reader(task).text):
     yield from batches
     return
   data = task.data
@@ -95,8 +87,9 @@ def choose(
   """
   if tokens_max <= 0:
     return Sample(task, parts, None, None, split)
+  # Any prefix of the built-in text is a fair sample.
   # Other tasks may sort their examples, so the sample is spread over the set.
-  spread = not _is_built_in_text(task)
+  spread = Reader(task).text is None
   sizes: list[int] = []
   total = 0
   for batch in _all_batches(task, parts, split):
@@ -139,8 +132,9 @@ class Selection(NamedTuple):
     """Returns the weighted means of the sources' results, and `loss/NAME`."""
     if '' in measured:
       return measured['']
+    weights = {name: x for name, x in self.weights.items() if x}
     means = {
-      key: sum(self.weights[name] * x[key] for name, x in measured.items())
+      key: sum(x * measured[name][key] for name, x in weights.items())
       for key in next(iter(measured.values()))
       if key != scalars.SKIPPED_BATCHES
     }
@@ -156,7 +150,7 @@ class Selection(NamedTuple):
 
 def select(task: Task, tokens_max: int, parts: int = 1) -> Selection:
   """Like `choose`, but gives each source an equal share of `tokens_max`."""
-  text = preparation.text_task(task)
+  text = Reader(task).text
   if text is None or not text.data.mixture:
     return Selection({'': choose(task, tokens_max, parts)}, {'': 1.0})
   splits = text.held_out_splits()

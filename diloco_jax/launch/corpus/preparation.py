@@ -19,20 +19,15 @@ if TYPE_CHECKING:  # The `tokenize` subcommand does not import JAX.
   from diloco_jax.tasks.text import TextTask
 
 
-def text_task(task: 'Task') -> 'TextTask | None':
-  """Returns the text task that provides the batches of `task`, if any."""
-  from diloco_jax.tasks.text import TextTask
+def _text(task: 'Task') -> 'TextTask | None':
+  from diloco_jax.launch.corpus.reader import Reader
 
-  batches = getattr(task, 'batches', None)
-  if getattr(batches, '__func__', None) is not TextTask.batches:
-    return None
-  owner: TextTask | None = getattr(batches, '__self__', None)
-  return owner
+  return Reader(task).text
 
 
 def blank_batch(task: 'Task') -> PyTree:
   """Returns zeros like a text task's batch, without reading; else None."""
-  text = text_task(task)
+  text = _text(task)
   if text is None:
     return None
   shape = (text.data.batch, text.data.sequence + 1)
@@ -56,7 +51,7 @@ def check_inputs(task: 'Task') -> None:
   def stop(state: token_cache.Progress) -> None:
     raise _TokenizingError(state.source)
 
-  if text := text_task(task):
+  if text := _text(task):
     with contextlib.suppress(_TokenizingError):
       text.prepare(stop)
 
@@ -94,7 +89,7 @@ def prepare(
   Raises:
     UserError: The data cannot be used.
   """
-  text = text_task(task)
+  text = _text(task)
   if text is None:
     return None
   with progress_bar(on_progress) as show:

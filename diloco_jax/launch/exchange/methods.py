@@ -69,12 +69,10 @@ def outer_optimizer(
     return A.from_options(run.outer, run.island_count)
   step_tokens = 0
   if task is not None and run.sync.token_budget >= 0:
-    from diloco_jax.data.samples import Lease
     from diloco_jax.launch.corpus import preparation
+    from diloco_jax.launch.corpus.reader import Reader
 
-    batch = preparation.blank_batch(task) or next(
-      validation.endless(task.batches('train', Lease(0, run.lanes, 0, -1)))
-    )
+    batch = preparation.blank_batch(task) or Reader(task).first_batch(run.lanes)
     step_tokens = validation.batch_tokens(task, batch)
   outer = dataclasses.replace(
     run.outer, buffer=run.outer.buffer or run.island_count

@@ -40,7 +40,9 @@ def run(
   platforms.warn_of_missing_extras()
   platforms.require()
   with writing.staged(workdir, has_token=runtime != 'virtual') as folder:
-    task, resolved = user_objects.resolve(task, config, objects or {}, folder)
+    task, resolved = user_objects.resolve(
+      task, config, objects or {}, folder, as_one_program=runtime == ONE_PROGRAM
+    )
     if runtime == ONE_PROGRAM:
       return program.run_as_program(task, resolved, folder, params)
     if runtime == 'virtual':

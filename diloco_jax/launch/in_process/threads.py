@@ -221,8 +221,7 @@ class ThreadRun:
         evaluation.finish(self.final_parameters())
       except Exception as error:
         # The model is trained and saved; only its figure is missing.
-        cause = error.__cause__ or error
-        logs.tell(logs.WARNING, f'the evaluation failed: {cause!r}')
+        evaluator_role.warn_of_failure(error.__cause__ or error)
 
   def final_parameters(self) -> Any:
     """Θ as a whole, after `train` has returned."""

@@ -7,6 +7,7 @@ compiled step.
 """
 
 from collections.abc import Callable, Iterator
+import contextlib
 import dataclasses
 import functools
 import math
@@ -30,8 +31,9 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
-from diloco_jax.launch.corpus import data_sets
-from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.island_data import IslandData
+from diloco_jax.launch.corpus.positions import Position
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
@@ -42,11 +44,13 @@ from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
 from diloco_jax.launch.rundir.results import reported
 from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models.milestones import Milestones
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
@@ -81,9 +85,14 @@ class _Trainer:
   """One island's inner training, on the step that all islands share."""
 
   def __init__(
-    self, shared: Trainer, task: Any, fresh: dict[str, Any], batch: int
+    self,
+    shared: Trainer,
+    task: Any,
+    fresh: dict[str, Any],
+    skips: skipping.SharedSkips,
   ):
-    self.batch = batch
+    self.batch = shared.batch_rows
+    self.applied_step = 0  # The number of its last step with a finite loss.
     self._shared = shared
     self._task = task
     self.extra = self._fresh = fresh
@@ -92,7 +101,7 @@ class _Trainer:
     self.metrics: dict[str, Any] = {}  # Of its last step.
     # The skipped steps that are not logged yet, each with its samples.
     self.skipped: list[tuple[int, m.SampleRange]] = []
-    self._skips = skipping.Skips()
+    self._skips = skips
     self._island = 0
     self._unread = m.SampleRange(0, 1, 0, -1)
     self._feed = Feed(iter(()))
@@ -104,11 +113,7 @@ class _Trainer:
   def begin(self, start: m.Start) -> None:
     self._start, self.progress = start, start.progress
     self._island, self._unread = start.island, start.samples
-    self._feed = Feed(
-      data_sets.batches(
-        self._task, start.samples, start.shuffle, start.mixtures
-      )
-    )
+    self._feed = Feed(Reader(self._task).open(Position.of(start)))
     self._batches = validation.endless(self._feed)
 
   def turn_to(self, samples: m.SampleRange) -> None:
@@ -131,11 +136,21 @@ class _Trainer:
     self._unread = self._unread._replace(begin=read.end)
     if math.isfinite(loss):
       self._skips.applied()
+      self.applied_step = step
       return params, tokens, float(loss)
     self.metrics = {}
     self.skipped.append((step, read))
-    self._skips.skipped(skipping.describe(self._island, step, [read]))
+    self._skips.skipped(self._island, step, read)
     return params, tokens, None
+
+
+@contextlib.contextmanager
+def _only_warning() -> Iterator[None]:
+  """Lets a run go on after a failed evaluation."""
+  try:
+    yield
+  except Exception as error:  # The task's code may raise anything.
+    evaluator_role.warn_of_failure(error)
 
 
 def _devices(run: RunConfig) -> list[jax.Device]:
@@ -160,6 +175,9 @@ class _Contents(array_backend.Arrays):
     self._task = task
     self._run = run
     self._planned = planned
+    self._data = IslandData(run, task)
+    self._islands: dict[int, _Trainer] = {}
+    self._skips = skipping.SharedSkips()
     # Islands with the same settings share one compiled step.
     self._trainers: dict[RunConfig, Trainer] = {}
     self._shared = self._trainer_of(run)
@@ -167,8 +185,13 @@ class _Contents(array_backend.Arrays):
     narrows = run.sync.revision >= FAST_REJOIN
     super().__init__(planned.partition, lambda: start, narrows)
     _, extra = island_role.state_shapes(self._shared)
-    inner = InnerState(extra, None, narrows=narrows)
-    self.state_size = inner.size(can_restart=True).whole
+    inner = InnerState(
+      extra,
+      None,
+      narrows=narrows,
+      needs_model_state=run.sync.revision >= POSITIONS,
+    )
+    self.state_size = inner.size(can_restart=True)
     self._sites = sites.Sites()
     where = island_role.devices_text(self._shared)
     # Standard output belongs to the calling program.
@@ -182,7 +205,7 @@ class _Contents(array_backend.Arrays):
     # An island's speed and link change nothing in its steps.
     key = dataclasses.replace(run, launch=self._run.launch)
     if run.task in assembly.TASKS and (
-      text := preparation.text_task(assembly.own_task(run, self._task))
+      text := Reader(assembly.own_task(run, self._task)).text
     ):
       # Nor does its text, as long as the batches have the same form.
       text.prepare()
@@ -198,6 +221,7 @@ class _Contents(array_backend.Arrays):
         task,
         lambda: assembly.make_trainer(run, task, _devices(run), self._workdir),
       )
+      self._trainers[key].find_model_state = self.trained_state
     return self._trainers[key]
 
   def make_fragments(self, index: int) -> Fragments:
@@ -214,7 +238,22 @@ class _Contents(array_backend.Arrays):
     shared = self._trainer_of(run)
     shared.init(random=False)
     task = assembly.own_task(run, self._task)
-    return _Trainer(shared, task, shared.extra, shared.batch_rows)
+    self._islands[index] = _Trainer(shared, task, shared.extra, self._skips)
+    return self._islands[index]
+
+  def trained_state(self) -> PyTree:
+    """Returns the model state of the island with the most steps, or None."""
+    trained = [x for x in self._islands.values() if x.applied_step]
+    if not trained:
+      return None
+    return max(trained, key=lambda x: x.applied_step).extra['state']
+
+  def save(self, store: Store) -> PyTree:
+    """Writes the global model and an island's model state; returns the former."""
+    params = store.parameters(self._shared.param_shapes)
+    parameters.save(RunDir(self._workdir).model, params)
+    model_state.save_trained(self._workdir, self.trained_state())
+    return params
 
   def evaluate_sites(
     self,
@@ -227,26 +266,26 @@ class _Contents(array_backend.Arrays):
   ) -> None:
     """Logs the held-out loss of each site's own data, if the run has sites."""
     run, losses = self._run, {}
-    if not data_sets.is_site(run):
+    if not self._data.is_site:
       return
-    writer = recorder.open_metrics(self._workdir, SITES)
     for index, (own, task) in enumerate(assembly.island_tasks(run, self._task)):
-      key = data_sets.site_key(own, data_sets.describe(own, task), index)
+      key = IslandData(own, task).site_key(index)
       if key in losses:
         continue
       trainer = self._trainer_of(own)
       measure = functools.partial(
         evaluator_role.measure, trainer, task, trainer.put(params)
       )
-      if final and not losses and data_sets.has_only_sites(run, self._task):
+      if final and not losses and self._data.is_unused:
         evaluator_role.export_state(trainer, trainer.put(params), self._workdir)
       found = evaluator_role.measure_site(measure, run.metrics, final)
       row = {'t_s': round(now, 3), 'global_step': step, 'final': final}
       row |= {'island': index, 'site': key, **evaluator_role.columns(found)}
-      writer.row(**row)
+      writer = recorder.open_metrics(self._workdir, SITES)
+      with contextlib.closing(writer):
+        writer.row(**row)
       self._sites.on_evaluation(row)
       losses[key] = row[sites.LOSS]
-    writer.close()
     if keeps and run.checkpoint.every_s:
       if best_model.suits_sites(self._workdir, losses, self._sites):
         best_model.keep(self._workdir, params, step, losses)
@@ -262,7 +301,7 @@ class _Contents(array_backend.Arrays):
     self.evaluate_sites(
       params, step, now, final=export_to is not None, keeps=keeps
     )
-    if self._sites.losses and data_sets.has_only_sites(self._run, self._task):
+    if self._sites.losses and self._data.is_unused:
       return {}
     placed = self._shared.put(params)
     state = None
@@ -418,7 +457,9 @@ class _Folder(Observer):
   def evaluate(self, world: World, *, final: bool) -> None:
     """Evaluate Θ as it is now; no virtual time passes."""
     global_step = world.syncer.state.global_step
-    found = self._evaluate(world.syncer.contents.store, final)
+    found = {}
+    with _only_warning():
+      found = self._evaluate(world.syncer.contents.store, final)
     self._evaluated_step = global_step
     if not found:
       return
@@ -469,21 +510,25 @@ def _configured(
   planned: assembly.Layout,
   task: Task,
   faults: tuple[Fault, ...],
-  state_size: int,
+  state_size: m.StateSize,
 ) -> Scenario:
   """Returns the world that the configuration describes."""
   run = planned.run
   islands = assembly.island_tasks(run, task)
   islands += [(run, task)] * (run.places - len(islands))
   distinct = {(x.data, x.given): (x, own) for x, own in islands}
-  by_data = {key: data_sets.of_island(*x) for key, x in distinct.items()}
+  by_data = {key: IslandData(*x) for key, x in distinct.items()}
   records = [by_data[x.data, x.given] for x, _ in islands]
   scenario = virtual_conditions.applied(scenario_of(planned), planned)
   borrows = any(x.borrows for x in records)
-  state_ratio = state_size / sum(planned.partition.sizes)
+  network = dataclasses.replace(
+    scenario.network,
+    state_ratio=state_size.whole / sum(planned.partition.sizes),
+    model_state_size=state_size.essential,
+  )
   return dataclasses.replace(
     scenario,
-    network=dataclasses.replace(scenario.network, state_ratio=state_ratio),
+    network=network,
     makes_start=assembly.makes_start(planned),
     borrows=borrows,
     own_data=tuple(
@@ -491,6 +536,7 @@ def _configured(
     ),
     data=tuple(x.data for x in records),
     sources=tuple(x.sources for x in records),
+    source_keys=tuple(x.source_keys for x in records),
     faults=faults,
   )
 
@@ -535,7 +581,8 @@ def run_in_virtual_time(
   with opened as folder, reported(workdir):
     contents = _Contents(planned, task, folder)
     if evaluate:
-      contents.evaluate_sites(contents.initial, 0, 0.0)
+      with _only_warning():
+        contents.evaluate_sites(contents.initial, 0, 0.0)
     observer = _Folder(
       Milestones(planned.run, folder, planned.settings),
       folder,
@@ -553,17 +600,29 @@ def run_in_virtual_time(
     scenario = world_of(_configured(planned, task, faults, contents.state_size))
     assert scenario.settings == planned.settings
     world = World(scenario, (observer,), contents=contents)
-    world.run_to_end()
-    if not world.finished:
-      raise StalledError(f'the run stands still: {world.syncer.state.phase}')
-    params = world.syncer.contents.store.parameters(params_like)
-    parameters.save(RunDir(folder).model, params)
+    params = _train(world, contents, observer)
     if evaluate:
       observer.evaluate(world, final=True)
     observer.close(world)
     own = [host.contents.params for host in world.islands.values()]
     whole = assembly.with_frozen(run, task, folder, params)
     return _with_warnings(folder, collect(folder, whole, own))
+
+
+def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
+  """Returns the final model. After an error in the data, it saves what it has."""
+  try:
+    world.run_to_end()
+  except Exception as error:
+    is_intact = not isinstance(error, skipping.DivergedError)
+    if is_intact and world.syncer.state.merges:
+      with contextlib.suppress(Exception):  # It must not hide the cause.
+        observer.close(world)
+        contents.save(world.syncer.contents.store)
+    raise
+  if not world.finished:
+    raise StalledError(f'the run stands still: {world.syncer.state.phase}')
+  return contents.save(world.syncer.contents.store)
 
 
 def _with_warnings(folder: pathlib.Path, result: RunResult) -> RunResult:

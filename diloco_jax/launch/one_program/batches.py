@@ -7,12 +7,14 @@ import jax
 import numpy as np
 
 from diloco_jax.data import feed
+from diloco_jax.data import mixture
 from diloco_jax.data import samples
 from diloco_jax.island import validation
 from diloco_jax.island.microbatches import Counts
 from diloco_jax.island.microbatches import TokenCounts
 from diloco_jax.island.multihost import local_shards
-from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.positions import CommonPosition
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.one_program.program import Program
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry.metrics import DataTimes
@@ -32,14 +34,17 @@ class Batches:
   makes whole batches.
   """
 
-  def __init__(self, program: Program, step: int):
+  def __init__(
+    self, program: Program, step: int, position: CommonPosition | None = None
+  ):
+    """Begins after `step`, by default as if the data had never changed."""
     self._program = program
     self._step = step
     run, task, rows = program.run, program.task, program.trainer.batch_rows
     self._counter = TokenCounts(task, run.inner.accumulate)
-    is_divided = (
-      jax.process_count() > 1 and preparation.text_task(task) is not None
-    )
+    reader = Reader(task)
+    position = position or CommonPosition(step * rows)
+    is_divided = jax.process_count() > 1 and reader.text is not None
     self._pieces: dict[int, list[range]] = {}  # The rows to read, by island.
     shape = run.island_count, rows
     for islands, part in sorted(
@@ -53,11 +58,12 @@ class Batches:
     self._feeds: dict[int, feed.Feed] = {}
     with contextlib.ExitStack() as opened:
       for m, pieces in self._pieces.items():
-        lease = samples.Lease(m, run.island_count, step * rows, -1)
-        batches = iter(task.batches('train', lease))
+        batches = reader.open(
+          position.of_island(m, run.island_count), seeks=False
+        )
         if is_divided:
           assert isinstance(batches, samples.Batches)
-          batches.rows = pieces
+          batches = mixture.Pieces(batches, pieces)
         self._feeds[m] = feed.start(batches, run.data.workers, run.data.stall_s)
         opened.callback(self._feeds[m].close)
       self.close = opened.pop_all().close

@@ -67,6 +67,10 @@ def _receive_parts(
     )
 
 
+class PeerError(RuntimeError):
+  """Another process of the program has had an error."""
+
+
 class Hosts:
   """All processes. The first one owns the run directory."""
 
@@ -114,6 +118,24 @@ class Hosts:
             for where, *rest in failure
           ]
         )
+
+  def check(self) -> None:
+    """Raises PeerError if another process has failed within `checking`."""
+    for process, failure in enumerate(self.gather('')):
+      if failure:
+        raise PeerError(f'process {process}: {failure}')
+
+  @contextlib.contextmanager
+  def checking(self) -> Iterator[None]:
+    """Passes any error on to the other processes, at their next `check`."""
+    try:
+      yield
+    except PeerError:
+      raise
+    except Exception as error:
+      self.gather(repr(error))
+      raise
+    self.check()
 
   def require_same(self, what: str, value: str, fix: str) -> None:
     """Raises UserError unless all processes pass the same value."""

@@ -23,7 +23,9 @@ from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import kernels
 from diloco_jax.launch.one_program import saving
 from diloco_jax.launch.one_program.batches import Batches
+from diloco_jax.launch.one_program.batches import Tokens
 from diloco_jax.launch.one_program.hosts import Hosts
+from diloco_jax.launch.one_program.hosts import PeerError
 from diloco_jax.launch.one_program.program import Program
 from diloco_jax.launch.one_program.program import Report
 from diloco_jax.launch.one_program.records import Records
@@ -41,6 +43,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
 COMPLETE = 'steps'
+_FAILED = 'failed'
 OnStep = Callable[[int, list[float]], None]  # It gets the step and the losses.
 
 
@@ -108,7 +111,8 @@ class Loop:
     self._unfinished: collections.deque[tuple[saving.Position, Report]] = (
       collections.deque()
     )
-    self._skips = [skipping.Skips() for _ in range(run.island_count)]
+    self._skips = skipping.SharedSkips()
+    self._data_error: Exception | None = None
     self._stop_reason = ''
 
   def stop(self, reason: str) -> None:
@@ -121,12 +125,13 @@ class Loop:
     """Returns COMPLETE, or the reason why it was stopped.
 
     Raises:
-      DivergedError: An island has skipped too many steps in a row.
+      DivergedError: All islands have skipped too many steps in a row.
+      Exception: The data could not be read. All earlier steps are saved.
     """
     run, first = self._run, self._position.step
     self._on_step = on_step
     with contextlib.ExitStack() as stack:
-      self._batches = Batches(self._program, first)
+      self._batches = Batches(self._program, first, self._position.data)
       stack.callback(self._batches.close)
       profile = None
       if self._workdir is not None:
@@ -144,6 +149,10 @@ class Loop:
         if is_wanted or reason != COMPLETE:
           self._save()
         self._export(reason)
+      if reason == _FAILED:
+        raise self._data_error or PeerError(
+          'another process could not read its data'
+        )
       if reason == COMPLETE:
         self._evaluate(final=True)
     return reason
@@ -162,7 +171,7 @@ class Loop:
     chores = (evaluations, self._evaluate), (saves, self._save)
     self._finished_at = time.monotonic()
     for done in range(first, run.steps):
-      batches, own_tokens = self._batches.take()
+      batches, own_tokens = self._next_batches()
       due = [done > first and x.is_due(done) for x, _ in chores]
       reasons, (due, *_), tokens = zip(
         *self._hosts.gather((self._stop_reason, due, own_tokens)), strict=True
@@ -178,8 +187,12 @@ class Loop:
       counts = self._batches.total(tokens)
       self.carry, report = self._program.step(self.carry, batches, counts, done)
       trained = zip(self._position.tokens, counts.sum(1).tolist(), strict=True)
+      data = self._position.data
+      data = data._replace(
+        sample=data.sample + self._program.trainer.batch_rows
+      )
       self._position = saving.Position(
-        done + 1, [x + round(y) for x, y in trained]
+        done + 1, [x + round(y) for x, y in trained], data
       )
       self._unfinished.append((self._position, report))
       if (
@@ -188,6 +201,15 @@ class Loop:
       ):
         self._keep_milestone()
     return COMPLETE
+
+  def _next_batches(self) -> tuple[PyTree, Tokens]:
+    """An error stops all processes like a signal, so that they save first."""
+    try:
+      return self._batches.take()
+    except Exception as error:  # The task's code may raise anything.
+      self._data_error = error
+      self.stop(_FAILED)
+      return None, {}
 
   def _wait(self, unfinished: int) -> None:
     """Records the oldest steps, until at most so many are left on the devices."""
@@ -201,12 +223,13 @@ class Loop:
       before, self._finished_at = self._finished_at, time.monotonic()
       for m, loss in enumerate(losses):
         if math.isfinite(loss):
-          self._skips[m].applied()
+          self._skips.applied()
           continue
-        samples = messages.SampleRange(m, count, (step - 1) * rows, step * rows)
+        end = position.data.sample
+        samples = messages.SampleRange(m, count, end - rows, end)
         if self._records is not None:
           self._records.skip(m, step, samples)
-        self._skips[m].skipped(skipping.describe(m, step, [samples]))
+        self._skips.skipped(m, step, samples)
       if self._records is not None:
         self._records.step(
           position, report, self._finished_at - before, self._batches.times()
@@ -215,6 +238,13 @@ class Loop:
 
   def _save(self) -> None:
     self._saver.save(self.carry, self._position)
+    if self._saver.saved_step == self._position.step:
+      self._record_saved()
+
+  def _record_saved(self) -> None:
+    state = self._program.trained_state(self.carry)
+    if self._records is not None:
+      self._records.saved(self._position, state)
 
   def _collected_model(self) -> PyTree:
     return jax.tree.map(self._hosts.collect, self._program.model(self.carry))
@@ -234,9 +264,13 @@ class Loop:
         'the global model is not finite; check outer.lr and the merge rule'
       )
     params = self._collected_model()
+    if self._saver.saved_step != self._position.step:
+      self._record_saved()
     with self._hosts.failing_together():
       if self._records is not None:
-        self._records.export(self._position.step, params, reason)
+        self._records.export(
+          self._position.step, params, reason, self._position.data
+        )
 
   def _evaluate(self, final: bool = False) -> None:
     program, options, step = (
@@ -245,12 +279,20 @@ class Loop:
       self._position.step,
     )
     params = program.model(self.carry)
-    state = program.trainer.state_for(params)
     tokens = options.final_eval_tokens if final else options.eval_tokens
     progress = functools.partial(logs.remark, 'evaluation')
-    measured = evaluator.measure(
-      program.trainer, program.task, params, tokens, progress, state
-    )
+    trained = program.trained_state(self.carry)
+    program.trainer.find_model_state = lambda: trained
+    check = self._hosts.check
+    try:
+      with self._hosts.checking():
+        state = program.trainer.state_for(params, check)
+        measured = evaluator.measure(
+          program.trainer, program.task, params, tokens, progress, state, check
+        )
+    except Exception as error:  # The task's code may raise anything.
+      evaluator.warn_of_failure(error)
+      return
     is_best = False
     if self._records is not None:
       self._records.evaluation(step, measured, final=final)

@@ -57,6 +57,10 @@ def _placed(shapes: PyTree, shardings: PyTree) -> PyTree:
   )
 
 
+def _least_skipped(states: PyTree, skipped: jax.Array) -> PyTree:
+  return jax.tree.map(lambda x: x[jnp.argmin(skipped)], states)
+
+
 class Program:
   """Maps an island's trainer over all islands, and applies the method.
 
@@ -143,13 +147,39 @@ class Program:
   def _constrained(self, carry: Carry) -> Carry:
     return Carry(*jax.lax.with_sharding_constraint(carry, self._shardings))
 
-  def init(self, params: PyTree = None, step: int = 0) -> Carry:
-    """Returns the first carry, from sharded parameters or else from the seed."""
-    drawn, model_state = self.trainer.init_model(random=params is None)
-    start = jax.jit(
-      functools.partial(self.start, step=step), out_shardings=self._shardings
-    )
-    return Carry(*start(drawn if params is None else params, model_state))
+  def init(
+    self,
+    params: PyTree = None,
+    step: int = 0,
+    *,
+    initial: PyTree = None,
+    model_state: PyTree = None,
+  ) -> Carry:
+    """Returns the first carry, from sharded parameters or else from the seed.
+
+    Args:
+      params: The global model.
+      step: The steps that it has been trained for.
+      initial: The parameters of step 0, for the optimizer's reference weights.
+      model_state: A trained model state, in place of the initial one.
+    """
+
+    def start(params: PyTree, model_state: PyTree, initial: PyTree) -> Carry:
+      carry = self.start(params, model_state, step)
+      if initial is None:
+        return carry
+      inner = self.trainer.with_references(
+        carry.state.inner,
+        initial,
+        lambda x, old: jnp.broadcast_to(x, old.shape).astype(old.dtype),
+      )
+      return carry._replace(state=carry.state._replace(inner=inner))
+
+    drawn, first_state = self.trainer.init_model(random=params is None)
+    params = drawn if params is None else params
+    model_state = first_state if model_state is None else model_state
+    compiled = jax.jit(start, out_shardings=self._shardings)
+    return Carry(*compiled(params, model_state, initial))
 
   def with_hyperparameters(self, restored: Carry) -> Carry:
     """Replaces those in the optimizer states by the configured ones."""
@@ -280,3 +310,10 @@ class Program:
     if self.run.sync.download == 'f32':
       return carry.state.global_params
     return self._global_model(carry.state)
+
+  def trained_state(self, carry: Carry) -> PyTree:
+    """Returns the model state of the island that has skipped the fewest steps."""
+    if not jax.tree.leaves(carry.model_state):
+      return carry.model_state
+    select = jax.jit(_least_skipped, out_shardings=self._replicated)
+    return select(carry.model_state, carry.state.skipped)

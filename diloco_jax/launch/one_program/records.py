@@ -12,13 +12,16 @@ from diloco_jax import algorithm
 from diloco_jax.algorithm import agreement
 from diloco_jax.island import utilization
 from diloco_jax.launch.cluster import discovery
+from diloco_jax.launch.corpus.positions import CommonPosition
 from diloco_jax.launch.one_program.program import Program
 from diloco_jax.launch.one_program.program import Report
 from diloco_jax.launch.one_program.saving import Position
 from diloco_jax.launch.roles import evaluator
 from diloco_jax.launch.roles import recorder
+from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import newest
 from diloco_jax.protocol import messages
+from diloco_jax.protocol import mixing
 from diloco_jax.protocol import settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
@@ -191,7 +194,25 @@ class Records:
         f'the milestone of step {step} could not be written: {error}',
       )
 
-  def export(self, step: int, params: PyTree, reason: str) -> None:
+  def saved(self, position: Position, trained_state: PyTree) -> None:
+    """Records what others need to know of a checkpoint or an exported model."""
+    model_state.save_trained(self.workdir, trained_state)
+    with contextlib.suppress(OSError):  # The metrics warn of a full disk.
+      if position.data.keys:
+        self._log(
+          mixing.ROWS_READ,
+          global_step=position.step,
+          keys=position.data.keys,
+          positions=list(position.data.by_source().values()),
+        )
+
+  def export(
+    self,
+    step: int,
+    params: PyTree,
+    reason: str,
+    data: CommonPosition | None = None,
+  ) -> None:
     """Writes the global model, and records why training has ended."""
     run = self._program.run
     parameters.save(RunDir(self.workdir).model, params)
@@ -205,6 +226,7 @@ class Records:
       'exported',
       steps=run.steps,
       epochs=getattr(run.data, 'epochs', 0),
+      data=data._asdict() if data else None,
       **shared,
     )
     self._log('finished', merges=self._merges, **shared)

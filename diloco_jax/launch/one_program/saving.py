@@ -16,11 +16,14 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
+from diloco_jax.launch.corpus.positions import CommonPosition
+from diloco_jax.launch.one_program import data_position
 from diloco_jax.launch.one_program.hosts import Hosts
 from diloco_jax.launch.one_program.program import Carry
 from diloco_jax.launch.one_program.program import Program
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import prepare
+from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import newest
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -31,6 +34,7 @@ from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.storage.checkpoints import Draft
 from diloco_jax.storage.checkpoints import Stored
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.jsonl import Row
 
 _MODEL, _STATE = 'model', 'state'
 _RESUMABLE = 'an intact checkpoint or model to resume from'
@@ -43,6 +47,7 @@ class Position(NamedTuple):
 
   step: int
   tokens: list[int]  # Of each island.
+  data: CommonPosition = CommonPosition()
 
 
 def _is_key(like: jax.ShapeDtypeStruct) -> bool:
@@ -109,8 +114,9 @@ class Saver:
       self._hosts.share(str(folder.path))
       return self._write(draft, folder)
 
+    document = position._asdict() | {'data': position.data._asdict()}
     try:
-      kept.commit(draft, position._asdict(), write, at_least=position.step)
+      kept.commit(draft, document, write, at_least=position.step)
     except arrays.NotFiniteError as error:
       logs.tell(logs.WARNING, f'step {position.step} is not saved: {error}')
     except (OSError, ValueError):
@@ -152,8 +158,21 @@ class Saver:
       logs.tell(
         'began', f'resuming from the checkpoint of step {self.saved_step}'
       )
-      return self._program.with_hyperparameters(carry), Position(**document)
+      return self._program.with_hyperparameters(carry), self._position(
+        **document
+      )
     return self._from_model()
+
+  def _position(
+    self, step: int, tokens: list[int], data: Row | None = None
+  ) -> Position:
+    """Returns a stored position, as it applies to today's data."""
+    found = CommonPosition()
+    with self._hosts.failing_together():
+      if self._workdir is not None:
+        found = data_position.resumed(self._program, self._workdir, step, data)
+    shared = self._hosts.share(found._asdict())
+    return Position(step, tokens, CommonPosition.from_json(shared))
 
   def _read(self, path: pathlib.Path) -> Carry:
     hosts, shapes = self._hosts, self._program.shapes
@@ -185,28 +204,41 @@ class Saver:
   def _from_model(self) -> tuple[Carry, Position]:
     """Starts from the exported model, the initial parameters or the seed."""
     program, hosts = self._program, self._hosts
-    params, step = None, 0
+    _, _, state_shapes = program.trainer.carry
+    step = 0
+    params = initial = state = data = None
     with hosts.failing_together():
       if self._workdir is not None:
         params, step = self._find_model(self._workdir)
-    has_params, step = hosts.share((params is not None, step))
-    if has_params:
-      values = jax.tree.leaves(params)
-      like, structure = jax.tree.flatten(program.shapes.state.global_params)
-
-      def read(k: int, region: arrays.Region) -> arrays.Host:
-        return np.asarray(np.asarray(values[k])[region], np.float32)
-
-      params = jax.tree.unflatten(
-        structure,
-        [
-          hosts.distribute(functools.partial(read, k), x)
-          for k, x in enumerate(like)
-        ],
-      )
-    return program.init(params, step), Position(
-      step, [0] * program.run.island_count
+      if self._workdir is not None and step:
+        initial = program.trainer.reference_weights()
+        state = model_state.read_trained(self._workdir, state_shapes)
+        data = newest.last_decisions(self._workdir)['exported'].get('data')
+    step = hosts.share(step)
+    shapes = program.shapes.state.global_params
+    carry = program.init(
+      self._distributed(params, shapes),
+      step,
+      initial=self._distributed(initial, shapes),
+      model_state=self._distributed(state, state_shapes),
     )
+    return carry, self._position(step, [0] * program.run.island_count, data)
+
+  def _distributed(self, tree: PyTree, shapes: PyTree) -> PyTree:
+    """Returns the first process's arrays on the mesh, or None if it has none."""
+    if self._hosts.share(tree is None):
+      return None
+    values = list(named.named(tree).values())
+    like, structure = jax.tree.flatten(jax.tree.map(_as_stored, shapes))
+
+    def read(k: int, region: arrays.Region) -> arrays.Host:
+      return np.asarray(np.asarray(values[k])[region], like[k].dtype)
+
+    leaves = [
+      self._hosts.distribute(functools.partial(read, k), x)
+      for k, x in enumerate(like)
+    ]
+    return jax.tree.map(_as_used, shapes, jax.tree.unflatten(structure, leaves))
 
   def _find_model(self, workdir: pathlib.Path) -> tuple[PyTree, int]:
     run, task = self._program.run, self._program.task

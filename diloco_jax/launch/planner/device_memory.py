@@ -17,7 +17,7 @@ from diloco_jax.island import sharding
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import held_out
-from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.planner import tpu_compiler
@@ -134,7 +134,7 @@ def evaluation(
     run, task
   ):
     trainer = assembly.trainer_on(run, task, trainer.mesh.devices.flat[0])
-  if (text := preparation.text_task(task)) is not None:
+  if (text := Reader(task).text) is not None:
     length, shards = text.data.sequence, sharding.batch_parts(trainer.mesh)
     rows = held_out.text_rows(text.data.batch, length, text.model.vocab, shards)
     batch = {'mask': jax.ShapeDtypeStruct((rows, length), np.bool_)} | {

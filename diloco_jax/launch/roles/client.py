@@ -261,6 +261,7 @@ class Setup:
   borrows: bool = False  # The loop reads where `Island.turns_to` says.
   data: m.DataSet | None = None
   sources: m.Sources | None = None
+  source_keys: tuple[str, ...] = ()
   seeds_state: bool = False  # It can provide the initial parameters.
   inner: InnerState | None = None  # None: the loop hands over no inner state.
   restored: Restored | None = None  # The checkpoint that it resumes from.
@@ -299,6 +300,7 @@ def new_island(
   own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
   own |= {'samples_per_step': setup.samples_per_step, 'data': setup.data}
   own['sources'] = setup.sources
+  own['source_keys'] = setup.source_keys
   own['state_size'] = inner.size(can_restart=setup.placed is None)
   fragments = layout.make_fragments(planned, shardings, setup.peers)
   if placed := setup.placed:

@@ -98,8 +98,7 @@ class _Meter:
     for batch in sample.batches():
       if self._count == 1:
         self._first = (self._now(), self.tokens)
-      if self._count >= 1:
-        between()
+      between()
       yield batch
       self._count += 1
       self.tokens += validation.batch_tokens(sample.task, batch)
@@ -155,7 +154,9 @@ def measure(
   def report() -> None:
     nonlocal reported_at
     between()
-    if progress is None or time.monotonic() - reported_at < PROGRESS_EVERY_S:
+    if progress is None or not meter.tokens:
+      return
+    if time.monotonic() - reported_at < PROGRESS_EVERY_S:
       return
     reported_at = time.monotonic()
     if sample.tokens is None:
@@ -235,6 +236,10 @@ def has_final(workdir: pathlib.Path) -> bool:
 def _say(text: str) -> None:
   # The `evaluator` subcommand prints its rows on stdout.
   logs.tell('evaluation', text, to=lambda x: print(x, file=sys.stderr))  # noqa: T201
+
+
+def warn_of_failure(error: BaseException) -> None:
+  logs.tell(logs.WARNING, f'the evaluation failed: {error!r}')
 
 
 class _AbandonedError(Exception):
@@ -396,9 +401,9 @@ class Evaluation:
         continue
       try:
         wait_s = self._evaluate_periodically(evaluator)
-      except Exception as error:
-        self._failure = error
-        return
+      except Exception as error:  # The next evaluation may succeed.
+        warn_of_failure(error)
+        wait_s = every
       due = self._clock.now() + wait_s
 
   def _evaluate_periodically(self, evaluator: Evaluator) -> float:

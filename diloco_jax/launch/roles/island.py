@@ -29,8 +29,9 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import kernels
 from diloco_jax.launch.cluster.backoff import Restarts
-from diloco_jax.launch.corpus import data_check
-from diloco_jax.launch.corpus import data_sets
+from diloco_jax.launch.corpus.island_data import IslandData
+from diloco_jax.launch.corpus.positions import Position
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.roles import client
@@ -40,11 +41,15 @@ from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.roles.recorder import sealing_of
 from diloco_jax.launch.rundir import checkpoints
+from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.launch.sites import connection
+from diloco_jax.launch.sites import trained_state
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -99,12 +104,12 @@ class Context:
   @property
   def is_site(self) -> bool:
     """Whether the island reports the held-out loss of its own data."""
-    return data_sets.is_site(self.run, self.is_invited)
+    return self.data.is_site
 
   @functools.cached_property
-  def data(self) -> data_sets.IslandData:
+  def data(self) -> IslandData:
     """The record of this island's data."""
-    return data_sets.of_island(
+    return IslandData(
       self.run,
       self.task,
       is_invited=self.is_invited,
@@ -177,12 +182,12 @@ def run_incarnation(context: Context) -> Outcome:
   Raises:
     UserError: the syncer refuses it, or its checkpoints are another run's.
   """
-  if context.may_evaluate and (
-    context.is_site or assembly.evaluates_on_island(context.run, context.task)
-  ):
-    complete = connection.Complete(context.endpoint, keeps_model=True)
+  endpoint = context.endpoint
+  if _evaluates(context):
+    endpoint = connection.Complete(endpoint, keeps_model=True)
+  if endpoint is not context.endpoint or _offers_model_state(context):
     context = dataclasses.replace(
-      context, endpoint=attachments.Sender(complete, is_supported=True)
+      context, endpoint=attachments.Sender(endpoint, is_supported=True)
     )
 
   def begin() -> tuple[Trainer, Island, InnerState, Found | None]:
@@ -205,7 +210,7 @@ def run_incarnation(context: Context) -> Outcome:
   island.log_to(_metrics(context, trainer))
   with _profiled(context.run, island, context.workdir) as profile:
     if not island.should_stop:
-      is_fresh = _take_inner_state(trainer, island, inner, found, context.peers)
+      is_fresh = _take_inner_state(trainer, island, inner, found, context)
       _train(context, trainer, island, found, profile, is_fresh)
   context.peers.order(group.STOP, reason=island.stop_reason)
   # They would keep the trainer's memory alive.
@@ -214,6 +219,18 @@ def run_incarnation(context: Context) -> Outcome:
   if recorder is not None:
     recorder.close()
   return Outcome(island.stop_reason, island.finished_step, island.params)
+
+
+def _evaluates(context: Context) -> bool:
+  return context.may_evaluate and (
+    context.is_site or assembly.evaluates_on_island(context.run, context.task)
+  )
+
+
+def _offers_model_state(context: Context) -> bool:
+  run = context.run
+  _, state = validation.init_shapes(context.task, jax.random.key(run.seed))
+  return run.sync.revision >= POOLING and bool(jax.tree.leaves(state))
 
 
 def _prepared(
@@ -281,10 +298,8 @@ def checked_trainer(
   before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> Trainer:
   """Returns a compiled trainer whose kernel works and whose run will fit."""
-  if data_sets.is_divided(run, task):
-    batch = next(data_sets.probe(run, task))
-  else:
-    batch = assembly.first_batch(task)
+  data = IslandData(run, task)
+  batch = data.first_batch() if data.is_divided else data.reader.first_batch()
   trainer, compiled = kernels.compile_step(
     run, task, make, batch, before_compiling
   )
@@ -377,6 +392,7 @@ def _made(
     keeper,
     peers,
     narrows=context.run.sync.revision >= FAST_REJOIN,
+    needs_model_state=context.run.sync.revision >= POSITIONS,
   )
 
   def initial() -> PyTree:
@@ -396,6 +412,7 @@ def _made(
       borrows=context.data.borrows,
       data=context.data.data,
       sources=context.data.sources,
+      source_keys=context.data.source_keys,
       inner=inner,
       restored=restored,
       journal=recorder,
@@ -412,11 +429,9 @@ def _made(
 
 def _warn_of_old_sharding(context: Context) -> None:
   run = context.run
-  is_own = context.has_own_data
-  if is_own is None:
-    is_own = data_check.is_explicit(run)
-  is_undivided = data_sets.declarer(context.task) and context.data.data is None
-  if is_undivided and is_own and run.lanes > 1:
+  data = context.data
+  is_undivided = data.reader.is_declared and not data.is_divided
+  if is_undivided and data.is_own and run.lanes > 1:
     logs.tell(
       logs.WARNING,
       f'{_name(context.index)} skips some of its rows and repeats others, because'
@@ -487,27 +502,36 @@ def _profiled(
     profile.close()
 
 
-def _evaluation(
-  context: Context, trainer: Trainer, island: Island
-) -> Callable[[], None]:
-  """Returns what evaluates the global model after a step, if that is due."""
-  if not isinstance(context.endpoint, attachments.Sender):
-    return lambda: None
-  key = data_sets.site_key(context.run, context.data.data, island.index)
-  schedule = island_evaluation.Schedule(
-    context.run,
-    context.task,
-    trainer,
-    island,
-    sender=context.endpoint,
-    peers=context.peers,
-    on_progress=context.on_step,
-    should_leave=context.should_leave,
-    site=key if context.data.is_site else '',
-  )
-  island.on_complete = schedule.finish
-  schedule.begin()
-  return schedule.after_step
+_Chore = trained_state.Offers | island_evaluation.Schedule
+
+
+def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
+  """Returns what the island does for the run between steps and at the end."""
+  sender = context.endpoint
+  if not isinstance(sender, attachments.Sender):
+    return []
+  chores: list[_Chore] = []
+  if _offers_model_state(context):
+    chores.append(
+      trained_state.Offers(
+        context.run, trainer, island, sender, context.workdir
+      )
+    )
+  if _evaluates(context):
+    schedule = island_evaluation.Schedule(
+      context.run,
+      context.task,
+      trainer,
+      island,
+      sender=sender,
+      peers=context.peers,
+      on_progress=context.on_step,
+      should_leave=context.should_leave,
+      site=context.data.site_key(island.index) if context.is_site else '',
+    )
+    schedule.begin()
+    chores.append(schedule)
+  return chores
 
 
 def _release(context: Context, island: Island) -> None:
@@ -564,17 +588,24 @@ def _take_inner_state(
   island: Island,
   inner: InnerState,
   found: Found | None,
-  peers: group.Peers,
+  context: Context,
 ) -> bool:
   """Gives the trainer its inner state, and returns whether that is fresh."""
   assert island.start is not None
   _, like = state_shapes(trainer)
   is_placed = found is not None and found.on_devices
   is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
+  is_fresh = not is_own and island.entry != m.PEER_STATE
+  peers = context.peers
+  state = None if inner.is_donated else inner.model_state
+  if is_fresh and state is None and context.workdir is not None:
+    state = model_state.read_trained(context.workdir, like['state'])
+  if state is not None:
+    group.give_model_state(peers, state, like['state'])
   if is_own and is_placed:
     group.begin(peers, island.start, None, like)
     trainer.exchange(inner.value)
-  elif is_own or island.entry == m.PEER_STATE:
+  elif not is_fresh:
     trainer.exchange(like)  # Frees the initial one first.
     group.begin(peers, island.start, inner.value, like)
     trainer.extra = inner.value
@@ -584,9 +615,11 @@ def _take_inner_state(
       peers.order(group.INIT, params=False)
       trainer.init(random=False)
     group.begin(peers, island.start, None, like, fresh=True)
-    return True
-  inner.value = trainer.extra
-  return False
+  if state is not None:
+    trainer.set_model_state(state)
+  if not is_fresh:
+    inner.value = trainer.extra
+  return is_fresh
 
 
 def _train(
@@ -601,8 +634,12 @@ def _train(
 
   def between_steps() -> None:
     context.on_step()
-    if not island.should_stop:
-      evaluate()
+    for chore in () if island.should_stop else chores:
+      chore.after_step()
+
+  def finish() -> None:
+    for chore in chores:
+      chore.finish()
 
   def after_step(island: Island, _: feed.Feed) -> None:
     if profile is not None:
@@ -612,7 +649,8 @@ def _train(
 
   try:
     trainer.begin(island.start, island.params, is_fresh=is_fresh)
-    evaluate = _evaluation(context, trainer, island)
+    chores = _chores(context, trainer, island)
+    island.on_complete = finish
     island.on_idle = between_steps
     island.wait_for_samples(trainer.extra)
     _release(context, island)
@@ -646,7 +684,7 @@ def _take_steps(
   start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
   batches = feed.start(
-    data_sets.batches(task, start.samples, start.shuffle, start.mixtures),
+    Reader(task).open(Position.of(start)),
     run.data.workers,
     run.data.stall_s,
   )
@@ -714,6 +752,8 @@ def follow(
     if follower.given is not None:
       trainer.exchange(state_shapes(trainer)[1])  # Frees the old one.
       trainer.extra, follower.given = follower.given, None
+    if follower.model_state is not None:
+      trainer.set_model_state(follower.model_state)
     trainer.begin(follower.start, follower.params, is_fresh=follower.is_fresh)
     follower.wait_for_samples(trainer.extra)
     _take_steps(run, task, trainer, follower)

@@ -46,7 +46,7 @@ def _tolerated(is_alone: bool) -> Iterator[None]:
   except Exception as error:
     if not is_alone:  # The other processes would be in other collectives.
       raise
-    logs.tell(logs.WARNING, f'the evaluation failed: {error!r}')
+    evaluator_role.warn_of_failure(error)
 
 
 def follow(

@@ -65,7 +65,7 @@ def prepare_data(
     raise UserError(
       [Problem('data.path', 'nothing, in a run with data.epochs', '', fix)]
     )
-  mine = mine._replace(explicit=data_check.is_explicit(run))
+  mine = mine._replace(explicit=run.names_own_data)
   theirs = recorded(mine)
   data_check.compare(who, mine, theirs)
   if theirs is None:  # It is the first, so nobody is known to have its files.

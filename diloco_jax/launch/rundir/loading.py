@@ -18,7 +18,7 @@ from diloco_jax.island import frozen
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import user_objects
-from diloco_jax.launch.corpus import data_sets
+from diloco_jax.launch.corpus import island_data
 from diloco_jax.launch.rundir import code
 from diloco_jax.launch.rundir import task_object
 from diloco_jax.launch.saved_models import model_state
@@ -54,18 +54,12 @@ class Trained(_Pair):
     return jax.device_put(self._find_state())
 
 
-def _with_keys(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct | jax.Array:
-  """Random keys are stored as their data, and need an example to be restored."""
-  is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-  return jax.numpy.zeros(x.shape, x.dtype) if is_key else x
-
-
 def _state(
   folder: pathlib.Path, run: RunConfig, task: Task, params: PyTree
 ) -> PyTree:
   shapes, like = validation.init_shapes(task, jax.random.key(run.seed))
   reported = model_state.read_reported(folder)
-  like = jax.tree.map(_with_keys, like)
+  like = model_state.with_keys(like)
   if not jax.tree.leaves(like):
     return like if reported is None else reported
   if named.specs(reported) == named.specs(like):
@@ -77,7 +71,7 @@ def _state(
   if stored is not None:
     return stored
   fix = "load a site's own folder, or pass a task that has data"
-  data_sets.refuse_demo(folder, task, 'to estimate the model state from', fix)
+  island_data.refuse_demo(folder, task, 'to estimate the model state from', fix)
   trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
   return jax.device_get(trainer.state_for(trainer.put(params)))
 

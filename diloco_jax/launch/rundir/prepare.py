@@ -201,7 +201,7 @@ def _prepare_data(
   data = preparation.prepare(task)
   if is_remade or extensions.is_path(run.task):
     islands = (overrides.of_island(run, k) for k in range(run.island_count))
-    distinct = {x.data: x for x in islands if data_check.is_explicit(x)}
+    distinct = {x.data: x for x in islands if x.names_own_data}
     for own in distinct.values():
       preparation.prepare(assembly.make_task(own))
   if not RunDir(

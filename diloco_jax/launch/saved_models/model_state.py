@@ -1,7 +1,8 @@
 """The model state, such as BatchNorm statistics, of a run's exported model.
 
 It is stored with a digest of its parameters, because a run that is resumed may
-export a newer model without evaluating it.
+export a newer model without evaluating it. Its estimate starts from the trained
+state of one island, of which the run keeps the newest copy.
 """
 
 import pathlib
@@ -52,7 +53,51 @@ def save_reported(workdir: pathlib.Path, state: PyTree) -> None:
 
 def read_reported(workdir: pathlib.Path) -> PyTree:
   """Returns the newest state that a loop has sent, or None. Raises UserError."""
-  folder = folders.locate(RunDir(workdir).model_state)
+  return _read_described(RunDir(workdir).model_state)
+
+
+def with_keys(shapes: PyTree) -> PyTree:
+  """Random keys are stored as their data, and need an example to be restored."""
+
+  def example(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct | jax.Array:
+    is_key = jax.numpy.issubdtype(x.dtype, jax.dtypes.prng_key)
+    return jax.numpy.zeros(x.shape, x.dtype) if is_key else x
+
+  return jax.tree.map(example, shapes)
+
+
+def on_host(state: PyTree) -> dict[str, np.ndarray]:
+  """Returns copies of a replicated state's arrays, sorted by name."""
+  return {name: np.array(x) for name, x in sorted(named.named(state).items())}
+
+
+def save_trained(workdir: pathlib.Path, state: PyTree) -> None:
+  """Stores an island's model state, if the model has any."""
+  values = on_host(state)
+  if not values:
+    return
+  notes = {_REPORTED: structure.to_json(values)}
+  try:
+    parameters.save(RunDir(workdir).island_state, values, notes)
+  except (OSError, ValueError) as error:
+    logs.tell(logs.WARNING, f"an island's model state was not stored: {error}")
+
+
+def read_trained(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
+  """Returns what `save_trained` has stored, or None."""
+  for is_last in (False, True):  # The syncer may be replacing it.
+    try:
+      values = _read_described(RunDir(workdir).island_state)
+      return named.restored(with_keys(shapes), values) if values else None
+    except (UserError, ValueError) as error:
+      if is_last:
+        text = f"the islands' trained model state cannot be used: {error}"
+        logs.tell(logs.WARNING, text)
+  return None
+
+
+def _read_described(path: pathlib.Path) -> PyTree:
+  folder = folders.locate(path)
   if folder is None or not (folder / _REPORTED).exists():
     return None
   try:

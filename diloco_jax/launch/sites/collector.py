@@ -15,6 +15,7 @@ from diloco_jax.config import serialization
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.saved_models import best_model
 from diloco_jax.launch.saved_models import model_state
+from diloco_jax.launch.sites import trained_state
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
@@ -39,6 +40,13 @@ def unpacked(buffer: np.ndarray, like: jax.ShapeDtypeStruct) -> np.ndarray:
   if np.isnan(x).any():
     raise ValueError('an array with NaN')
   return x
+
+
+def _tree(text: str, arrays: Sequence[np.ndarray]) -> PyTree:
+  shapes, positions = structure.from_json(text)
+  leaves, tree = jax.tree.flatten(shapes)
+  values = map(unpacked, (arrays[k] for k in positions), leaves)
+  return jax.tree.unflatten(tree, values)
 
 
 class _Candidate:
@@ -103,6 +111,7 @@ class Collector(transport.Wrapper):
     self._sites = sites.read(workdir)
     self._candidates: dict[str, _Candidate] = {}  # At most one, by its sender.
     self._metrics: dict[str, MetricsWriter] = {}
+    self._state_choice = trained_state.Choice()
     self._pool = futures.ThreadPoolExecutor(1, 'attachments')
 
   def _on_receive(self, item: transport.Incoming) -> transport.Incoming | None:
@@ -121,6 +130,7 @@ class Collector(transport.Wrapper):
       k: x for k, x in self._chosen.items() if x != peer or k in self._finished
     }
     self._candidates.pop(peer, None)
+    self._state_choice.forget(peer)
 
   def _answer(
     self, peer: str, message: m.Attachment, payload: transport.Payload
@@ -136,6 +146,11 @@ class Collector(transport.Wrapper):
         has_data = serialization.load(self._workdir).data.path
         if not has_data and data_check.trained_only_at_sites(self._workdir):
           self._keep_state(text, arrays)
+      elif kind == attachments.STATE_OFFER:
+        answer = self._state_choice.answer(peer, text)
+      elif kind == attachments.TRAINED_STATE:
+        if peer == self._state_choice.peer:
+          model_state.save_trained(self._workdir, _tree(text, arrays))
       elif kind == attachments.METRICS:
         answer = self._compare(
           peer, self._record(message.island, json.loads(text))
@@ -196,10 +211,7 @@ class Collector(transport.Wrapper):
         best_model.keep(self._workdir, None, self._step, losses)
 
   def _keep_state(self, text: str, arrays: Sequence[np.ndarray]) -> None:
-    shapes, positions = structure.from_json(text)
-    leaves, tree = jax.tree.flatten(shapes)
-    values = map(unpacked, (arrays[k] for k in positions), leaves)
-    model_state.save_reported(self._workdir, jax.tree.unflatten(tree, values))
+    model_state.save_reported(self._workdir, _tree(text, arrays))
 
   def _record(self, island: int, sent: PyTree) -> jsonl.Row:
     step = min(abs(int(sent['global_step'])), 2**53)

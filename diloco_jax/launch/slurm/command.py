@@ -16,6 +16,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import footprint
 from diloco_jax.launch.planner import sizing
@@ -47,8 +48,8 @@ def _sizes(
   user_code.load(user_code.named(run))
   task, gpus = assembly.make_task(run), options.gpu_count * options.nodes
   preparation.check_inputs(task)
-  text = preparation.text_task(task)
-  if gpus and text is not None and not (text.data.path or text.data.mixture):
+  reader = Reader(task)
+  if gpus and reader.text is not None and reader.is_demo:
     logs.tell(
       logs.WARNING,
       'data.path is not set, so the GPUs would train on the source code of '

@@ -1,7 +1,6 @@
 """Turns a grid and named arms into the checked runs of a sweep."""
 
 from collections.abc import Container, Mapping, Sequence
-import contextlib
 import copy
 import hashlib
 import itertools
@@ -16,10 +15,8 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import one_program
 from diloco_jax.config import overrides
 from diloco_jax.config import presets
-from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.config import shipped
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -38,12 +35,6 @@ EVALUATIONS = 12  # Of a run that does not set metrics.eval_every_steps.
 # that islands make while the last fragments are merged.
 _TOKENS_TOLERANCE, _DRAIN_STEPS = 0.01, 4
 _METHOD = ('preset', 'sync.', 'outer.', 'launch.unequal')
-_VERSIONED = (
-  'sync.revision',
-  'sync.tensors',
-  'inner.fixed_references',
-  'data.skip_unusable',
-)
 _OWN = {'seed': 'use seeds', 'launch.runtime': 'all runs of a sweep share it'}
 
 
@@ -224,43 +215,4 @@ def runs(
   return [
     *(x for x in baselines.values() if x.folder not in named),
     *found.values(),
-  ]
-
-
-def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
-  """Lets the sweep of an earlier release keep its runs and its defaults."""
-  older = {}
-  for folder in sorted(root.iterdir()):
-    with contextlib.suppress(UserError, OSError):
-      there = serialization.load(folder)
-      if there.sync.tensors == 'legacy':
-        older[folder.name] = there
-  names, is_old = {}, any('sync.tensors' not in x.given for x in older.values())
-  for run in planned if is_old else ():
-    given, first = (
-      config_lib.resolve(run.config).given,
-      schema.to_flat(older[min(older)]),
-    )
-    run.config.update_from_flattened_dict(
-      {x: first[x] for x in _VERSIONED if x in first and x not in given}
-    )
-    # Sweeps are newer than revision 0, so they never had its values.
-    run.config.update_from_flattened_dict(
-      {
-        x.path: x.earlier if x.revision else x.current
-        for x in shipped.revised(run.config)
-      }
-    )
-    asked = config_lib.resolve(run.config)
-    for name, there in older.items():
-      if there.seed == run.seed and schema.to_flat(
-        resume.continued(asked, there)
-      ) == schema.to_flat(there):
-        names[run.folder] = name
-  return [
-    x._replace(
-      folder=names.get(x.folder, x.folder),
-      baseline=names.get(x.baseline, x.baseline),
-    )
-    for x in planned
   ]

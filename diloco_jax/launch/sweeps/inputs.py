@@ -15,10 +15,10 @@ from diloco_jax import extensions
 from diloco_jax.config import overrides
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data.samples import Lease
 from diloco_jax.fs import disk
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 
@@ -43,14 +43,15 @@ def _source(setting: str, path: str) -> bytes:
 
 
 def _data(run: RunConfig, task: Task) -> Iterator[bytes]:
-  if text := preparation.text_task(task):
+  if text := Reader(task).text:
     with preparation.progress_bar() as show:
       text.prepare(show)
     yield text.fingerprint().encode()
     return
-  for split, lease in ('train', Lease(0, run.lanes, 0, -1)), ('test', None):
-    for leaf in jax.tree.leaves(next(iter(task.batches(split, lease)), None)):
-      yield np.asarray(leaf).tobytes()
+  for leaf in jax.tree.leaves(Reader(task).first_batch(run.lanes)):
+    yield np.asarray(leaf).tobytes()
+  for leaf in jax.tree.leaves(next(iter(task.batches('test', None)), None)):
+    yield np.asarray(leaf).tobytes()
 
 
 def _model(run: RunConfig, task: Task) -> Iterator[bytes]:
@@ -58,7 +59,7 @@ def _model(run: RunConfig, task: Task) -> Iterator[bytes]:
   if type(task) in assembly.TASKS.values():
     return
   key = jax.random.key(0)
-  batch = next(iter(task.batches('train', Lease(0, run.lanes, 0, -1))))
+  batch = Reader(task).first_batch(run.lanes)
 
   def program(key: jax.Array, batch: object) -> object:
     return task.loss(*task.init(key), batch, key, True)
@@ -86,7 +87,7 @@ def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
   data = list(_data(run, task))
   for k in () if is_given else range(run.places):
     own = overrides.of_island(run, k)
-    if 'data.path' in own.given or 'data.mixture' in own.given:
+    if own.names_own_data:
       data += _data(own, assembly.make_task(own))
   parts = {
     'the data': data,

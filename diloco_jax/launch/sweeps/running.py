@@ -82,7 +82,13 @@ def _train(
   with _sharing_programs(RunDir(root.parent).cache):
     made, resolved, digests = _prepared(task, run)
     shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
-    running.run(made, resolved, resolved.launch.runtime, folder)
+    result = running.run(made, resolved, resolved.launch.runtime, folder)
+  if (
+    result.summary['status'] == summary.OK
+    and result.summary['eval_loss'] is None
+  ):
+    RunDir(folder).summary.unlink()  # The same command then tries it again.
+    raise RuntimeError('its evaluation failed, so it has no held-out loss')
   inputs.record(folder, digests)
 
 

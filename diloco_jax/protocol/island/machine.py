@@ -99,6 +99,7 @@ def _hello(turn: Turn) -> None:
       makes_start=state.makes_start,
       state_size=state.state_size,
       sources=state.sources,
+      source_keys=state.source_keys,
     )
   )
   turn.act(a.SetTimer('hello', turn.now + turn.limits.hello_retry_s))

@@ -7,6 +7,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.immutable import Record
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import Settings
 
 # Phases.
@@ -152,6 +153,7 @@ class IslandState(Record):
   makes_start: bool = False  # This and the next two are as in `messages.Hello`.
   state_size: m.StateSize | None = None
   sources: m.Sources | None = None
+  source_keys: tuple[str, ...] = ()
   rejected: frozenset[int] = frozenset()  # See `messages.Report`.
 
   @property
@@ -205,6 +207,7 @@ def restored(
   data: m.DataSet | None = None,
   state_size: m.StateSize | None = None,
   sources: m.Sources | None = None,
+  source_keys: tuple[str, ...] = (),
 ) -> IslandState:
   """The state of an island that comes back from its own checkpoint."""
   state = initial(
@@ -219,6 +222,7 @@ def restored(
     data=data,
     state_size=state_size,
     sources=sources,
+    source_keys=source_keys,
   )
   held = tuple(
     Held(anchor=version, digest=digest, step0=step0, tokens0=tokens0)
@@ -246,6 +250,7 @@ def initial(
   makes_start: bool = False,
   state_size: m.StateSize | None = None,
   sources: m.Sources | None = None,
+  source_keys: tuple[str, ...] = (),
 ) -> IslandState:
   """The state before anything has happened."""
   return IslandState(
@@ -267,5 +272,6 @@ def initial(
     makes_start=makes_start and settings.revision >= CATCH_UP,
     state_size=state_size if settings.revision >= CATCH_UP else None,
     sources=sources if settings.revision >= CATCH_UP else None,
+    source_keys=source_keys if settings.revision >= POSITIONS else (),
     data=data,
   )

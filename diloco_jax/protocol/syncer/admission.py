@@ -3,6 +3,7 @@
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import data_changes
@@ -90,6 +91,7 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
 
 
 def _is_usable(turn: Turn, hello: m.Hello, data: m.DataSet) -> bool:
+  keys = hello.source_keys
   return (
     turn.settings.revision >= SITES
     and hello.borrows
@@ -98,6 +100,8 @@ def _is_usable(turn: Turn, hello: m.Hello, data: m.DataSet) -> bool:
     and data.key.isalnum()
     and len(data.key) <= 64
     and (hello.sources is None or all(x > 0 for x in hello.sources.weights))
+    and len(set(keys)) == len(keys)
+    and len(keys) in (0, len(hello.sources.weights) if hello.sources else 0)
   )
 
 
@@ -252,11 +256,20 @@ def _write_down(
 ) -> None:
   """An incarnation and its samples are durable before it hears of them."""
   spent_step = -1 if old is None else samples.spent_step(turn, old)
+  takes_any_shard = turn.settings.revision >= POSITIONS
+  if takes_any_shard and not hello.data:
+    samples.free_a_shard(turn, island.id)
   known = sample_ranges.returned(turn.state.ledger, island.id, spent_step)
   data, origin = data_changes.identify(turn, island.id, hello, known)
+  sources: dict[str, object] = {}
+  if data and origin:
+    sources = data_changes.logged(origin, known.origins.get(data.key))
+    known = known.with_origin(data, origin)
   own = known.lane_for(island.id, data.key if data else '')
-  shares_lane = not data and island.id >= turn.settings.lanes
-  if shares_lane and not turn.settings.shard:
+  if not (data or takes_any_shard or own.lane == island.id):
+    own = sample_ranges.NO_LANE
+  shares_lane = not data and own == sample_ranges.NO_LANE
+  if shares_lane and not (takes_any_shard or turn.settings.shard):
     turn.note(
       'shard_shared', island=island.id, lane=island.id % turn.settings.lanes
     )
@@ -276,8 +289,8 @@ def _write_down(
     and 0 < hello.samples_per_step <= samples.BATCH_MAX,
     spent_step=spent_step,
     **({'data': data} if data else {}),
-    **({'lane': own.lane} if data or shares_lane else {}),
-    **({'origin': origin} if origin else {}),
+    **({'lane': own.lane} if data or own.lane != island.id else {}),
+    **sources,
   )
   key = f'{sample_ranges.ADMITTED}:{island.id}:{island.incarnation}'
   turn.act(a.WriteTape(key=key, fields=line))

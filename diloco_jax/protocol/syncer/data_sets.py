@@ -41,6 +41,49 @@ def divide(turn: Turn, index: int) -> None:
   turn.act(a.WriteTape(f'{sample_ranges.DIVIDED}:{data.key}', fields))
 
 
+def vacant(
+  turn: Turn, ledger: sample_ranges.Ledger, joining: int = -1
+) -> list[str]:
+  """Returns the data sets that no island besides `joining` needs, oldest first.
+
+  An absent island comes back to data that it has named itself. Otherwise, it
+  comes back to whatever the run names by then.
+  """
+  needed = {
+    x.key
+    for k, x in ledger.accounts.items()
+    if k != joining
+    and x.data
+    and (x.data.is_own or turn.islands[k].status not in (s.LEFT, s.LAPSED))
+  }
+  return [
+    x for x in ledger.divisions if x in ledger.origins and x not in needed
+  ]
+
+
+def replaced(
+  turn: Turn, ledger: sample_ranges.Ledger, joining: int = -1
+) -> set[str]:
+  """Returns the data sets that the run has left for others with their sources."""
+  if not any(x.carried for x in ledger.origins.values()):
+    return set()
+  unneeded = vacant(turn, ledger, joining)
+  # A site that takes up a source of the run does not replace the run's data.
+  successors = {
+    x.key
+    for k, x in ledger.accounts.items()
+    if x.data and (k == joining or not x.data.is_own)
+  }
+  found = set()
+  carried: set[str] = set()  # By the later data sets.
+  for key, origin in reversed(list(ledger.origins.items())):
+    if key in unneeded and not carried.isdisjoint(origin.keys):
+      found.add(key)
+    if key in unneeded or key in successors:
+      carried.update(x.key for x in origin.carried)
+  return found
+
+
 def holders(turn: Turn) -> dict[str, list[s.Island]]:
   """Returns the islands that have each data set, including absent ones."""
   found: dict[str, list[s.Island]] = {}
@@ -48,6 +91,8 @@ def holders(turn: Turn) -> dict[str, list[s.Island]]:
     account = turn.state.ledger.accounts.get(index)
     if account is not None and account.key:
       found.setdefault(account.key, []).append(island)
+  for key in replaced(turn, turn.state.ledger):
+    found.pop(key, None)
   return found
 
 

@@ -7,7 +7,9 @@ revisions use `norms.judge`.
 from collections.abc import Sequence
 import statistics
 
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
+from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -16,6 +18,7 @@ from diloco_jax.protocol.syncer.turn import Turn
 UPDATES, DIVERGED, HIGH_LOSS = 'updates', 'diverged', 'high_loss'
 LEFT_OUT, LARGE_UPDATES, WORSE = 'left_out', 'large_updates', 'worse'
 RISEN = 'risen'
+IDLE_IN_QUORUM = 'idle_in_quorum'
 
 NORM_FACTOR = (
   3.0  # An update this much longer than its peers' keeps its weight.
@@ -130,6 +133,21 @@ def warn_of_absence(turn: Turn) -> None:
       and turn.state.merges - merges > LEFT_OUT_PERIODS * settings.fragments
     ):
       _warn(turn, island, LEFT_OUT)
+
+
+def warn_of_quorum(turn: Turn, island: s.Island) -> None:
+  """Names an island that mostly idles, if the quorum cannot do without it."""
+  settings = turn.settings
+  if settings.revision < POSITIONS or settings.quorum == 1:
+    return
+  idle = epochs.with_little_data(turn)
+  present = sum(
+    x.status not in (s.LEFT, s.LAPSED)
+    for x in turn.islands.values()
+    if not x.is_evaluator
+  )
+  if island.id in idle and present - len(idle) < (settings.quorum or present):
+    _warn(turn, island, IDLE_IN_QUORUM)
 
 
 def _warn(turn: Turn, island: s.Island, cause: str) -> None:

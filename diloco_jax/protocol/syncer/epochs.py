@@ -10,8 +10,10 @@ from typing import NamedTuple
 
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -21,6 +23,8 @@ MARGIN = 1.1
 # needs this many times as long for the rest of them.
 MUCH_LARGER = 3.0
 MUCH_LONGER = 2.0
+# While another large site trains, they wait for this share of its training time.
+SHORT_WAIT = 0.25
 
 
 class Usage(NamedTuple):
@@ -116,11 +120,42 @@ def _work(turn: Turn) -> list[_Work]:
   ]
 
 
+def _has_peer(turn: Turn, site: _Work, work: Sequence[_Work]) -> bool:
+  """Returns whether the run goes on with another site of about this size."""
+  return turn.settings.revision >= POSITIONS and any(
+    site.rows < MUCH_LARGER * x.rows for x in work if not x.is_absent
+  )
+
+
+def _away_s(turn: Turn, site: _Work) -> float:
+  return (
+    turn.now - max(x.since for x in site.readers) if site.is_absent else 0.0
+  )
+
+
+def _wait_s(turn: Turn, site: _Work, work: Sequence[_Work]) -> float:
+  """Returns how long much smaller sites wait for an absent one."""
+  share = SHORT_WAIT if _has_peer(turn, site, work) else 1.0
+  return max(turn.limits.abandon_s, share * site.total_s)
+
+
+def _waits_for(
+  turn: Turn, own: _Work, site: _Work, work: Sequence[_Work]
+) -> bool:
+  """Returns whether one site waits for an absent one. It never delays a third."""
+  if not site.dwarfs(own):
+    return False
+  if not _has_peer(turn, site, work):
+    return True
+  can_catch_up = any(x.dwarfs(own) for x in work if not x.is_absent)
+  return can_catch_up and _away_s(turn, site) <= _wait_s(turn, site, work)
+
+
 def _holds_up(turn: Turn, site: _Work, work: Sequence[_Work]) -> bool:
   """Returns whether smaller sites wait for this one to return."""
   if turn.settings.revision < CATCH_UP or not site.is_absent:
     return False
-  return any(site.dwarfs(x) for x in work if not x.is_absent)
+  return any(_waits_for(turn, x, site, work) for x in work if not x.is_absent)
 
 
 def _own_work(work: Sequence[_Work], island: s.Island) -> _Work | None:
@@ -133,12 +168,31 @@ def _much_larger(turn: Turn, island: s.Island) -> list[_Work]:
     return []
   work = _work(turn)
   own = _own_work(work, island)
-  return [x for x in work if own and x.dwarfs(own)]
+  return [
+    x
+    for x in work
+    if own
+    and (_waits_for(turn, own, x, work) if x.is_absent else x.dwarfs(own))
+  ]
 
 
 def mostly_idles(turn: Turn, island: s.Island) -> bool:
   """Returns whether even an island's first step has to wait for its time."""
   return bool(_much_larger(turn, island))
+
+
+def with_little_data(turn: Turn) -> set[int]:
+  """Returns the islands whose data lasts for less than half of the run."""
+  work = [x for x in _work(turn) if not x.is_absent]
+  # The first steps of a site may include a compilation.
+  measured = [
+    x
+    for x in work
+    if all(len(y.step_times) >= speeds.SAMPLES for y in x.readers)
+  ]
+  longest_s = max((x.total_s for x in measured), default=0.0)
+  short = (x for x in work if MUCH_LONGER * x.total_s < longest_s)
+  return {island.id for x in short for island in x.readers}
 
 
 def holds(turn: Turn, island: s.Island) -> bool:
@@ -155,14 +209,21 @@ def count(turn: Turn) -> None:
   if not work or all(_is_absent(x) for each in work for x in each.readers):
     if turn.state.steps_left is not None or not work:
       return  # A run that everybody has left waits for them.
-  left = sum(x.steps for x in work)
+  # The learning rate of a site that trains on must decay in time.
+  left = sum(
+    x.steps
+    for x in work
+    if _away_s(turn, x) <= turn.limits.abandon_s or not _has_peer(turn, x, work)
+  )
   needed = [x for each in work if each.steps for x in each.readers]
   is_waiting = turn.live() and all(map(_is_absent, needed))
   awaited = tuple(x.id for x in needed) if is_waiting else ()
   large = [x for x in work if _holds_up(turn, x, work)]
   awaited = awaited or tuple(x.id for each in large for x in each.readers)
   if awaited and awaited != turn.state.awaited:
-    wait_s = max([turn.limits.abandon_s, *(x.total_s for x in large)])
+    wait_s = max(
+      [turn.limits.abandon_s, *(_wait_s(turn, x, work) for x in large)]
+    )
     turn.note('waiting_for_data', islands=awaited, wait_s=wait_s)
   turn.set(steps_left=left, awaited=awaited)
 

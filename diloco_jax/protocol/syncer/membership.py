@@ -4,11 +4,13 @@ import itertools
 import operator
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import catch_up
@@ -343,6 +345,11 @@ def on_divided(turn: Turn, key: str) -> None:
 
 
 def _start(turn: Turn, index: int) -> None:
+  account = turn.state.ledger.accounts.get(index)
+  settings = turn.settings
+  shares_lane = account and not account.key and not account.held
+  if shares_lane and settings.revision >= POSITIONS and not settings.shard:
+    turn.note('shard_shared', island=index, lane=index % settings.lanes)
   turn.island(
     index,
     status=s.LIVE,
@@ -361,18 +368,27 @@ def _send_start(turn: Turn, index: int) -> None:
   settings = turn.settings
   state = turn.state
   island = turn.island(index, started_at=turn.now)
-  needs_rewarm = island.entry == m.PARAMETERS_ONLY and island.trained == 0
+  entry = island.entry
+  if island.skips_moments and settings.revision >= POSITIONS:
+    entry = state_transfer.entry_without_moments(island)
+  needs_rewarm = entry == m.PARAMETERS_ONLY and island.trained == 0
   rewarm_steps = settings.rewarm_steps
   if island.skips_moments and not rewarm_steps:
     rewarm_steps = state_transfer.REWARM_STEPS
-  own = m.SampleRange(index, settings.lanes, island.begin, -1)
   account = state.ledger.accounts.get(index, sample_ranges.Account())
-  if index >= settings.lanes:  # Without declared data, it shares a lane.
+  lane = account.ranges[-1].lane if account.ranges else index
+  own = m.SampleRange(lane, settings.lanes, island.begin, -1)
+  if not 0 <= lane < settings.lanes:  # Without declared data, it shares a lane.
     begin = island.first_step * account.batch
     own = own._replace(lane=index % settings.lanes, begin=begin)
   origin = state.ledger.origins.get(account.key)
+  sources: mixing.Positions = ()
   if division := state.ledger.divisions.get(account.key):
     own = account.ranges[-1]._replace(lanes=division.lanes)
+    if origin and origin.carried:
+      sources = mixing.first_positions(
+        origin.keys, origin.carried, division.shuffle, division.lanes
+      )
   turn.send(
     island.peer,
     m.Start(
@@ -380,13 +396,14 @@ def _send_start(turn: Turn, index: int) -> None:
       incarnation=island.incarnation,
       global_step=state.global_step,
       rewarm_steps=rewarm_steps if needs_rewarm else 0,
-      entry=island.entry if island.skips_moments else '',
+      entry=entry if island.skips_moments else '',
       next_slot=slots.next_slot_for(turn, island),
       stop_step=-1 if settings.mode == FREE else settings.steps,
       samples=own,
       shuffle=division.shuffle if division else None,
       seq=island.starts,
       mixtures=origin.earlier if origin else (),
+      sources=sources,
       idle=epochs.mostly_idles(turn, island),
       progress=progress_lib.current(turn) if settings.pools else None,
     ),

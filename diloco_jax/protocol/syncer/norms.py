@@ -11,6 +11,7 @@ import statistics
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import guard
@@ -147,6 +148,27 @@ def _averaged(recent: s.Peak, member: s.Member) -> s.Peak:
   return s.Peak(norm, update.steps, recent.merges + 1)
 
 
+def _age_history(
+  turn: Turn,
+  rnd: s.Round,
+  peaks: dict[int, s.Peak],
+  recent: dict[int, s.Peak],
+) -> None:
+  """Updates the norms of absent islands, which may miss a rising learning rate.
+
+  Their recent norms expire, and their peaks grow as those of the others do.
+  """
+  before = turn.fragments[rnd.fragment].peaks
+  known = [x.island for x in rnd.contributed if x.island in before]
+  growth = statistics.median_high(
+    [peaks[k].norm / before[k].norm for k in known if before[k].norm] or [1.0]
+  )
+  for k, peak in before.items():
+    if turn.islands[k].status not in (s.LIVE, s.QUARANTINED):
+      peaks[k] = max(peaks[k], peak._replace(norm=growth * peak.norm))
+      recent.pop(k, None)
+
+
 def judge(turn: Turn, rnd: s.Round) -> s.Round:
   """Sets the trust in each contribution of a round that closes."""
   if not turn.settings.guards:
@@ -188,5 +210,7 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
     elif turn.settings.revision >= CATCH_UP:
       recent[island.id] = _averaged(recent.get(island.id, s.Peak()), member)
     deviation.observe(turn, island, cause)
+  if turn.settings.revision >= POSITIONS:
+    _age_history(turn, rnd, peaks, recent)
   turn.fragment(rnd.fragment, peaks=peaks, recent=recent)
   return rnd

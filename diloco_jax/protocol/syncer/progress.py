@@ -1,6 +1,7 @@
 """Tells islands how far the run is, for their learning rates (rule 17)."""
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
@@ -54,6 +55,8 @@ def on_report(turn: Turn, index: int) -> None:
     interval_s = epochs.interval_s(turn, island)
     usual_s = max(island.busy_s, interval_s) if island.busy_s else 0.0
     island = turn.island(index, interval_s=interval_s, usual_s=usual_s)
+    if interval_s:
+      deviation.warn_of_quorum(turn, island)
   turn.island(index, paced_step=island.step)
   per_step = m.Progress(1.0, 1 / turn.state.length)
   turn.send(

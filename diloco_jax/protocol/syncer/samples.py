@@ -131,6 +131,33 @@ def _is_gone(turn: Turn, island: s.Island) -> bool:
   )
 
 
+def _displace(turn: Turn, island: s.Island) -> None:
+  """Frees an island's data shard. If it trains again, it shares that shard."""
+  line = enter(
+    turn,
+    sample_ranges.RETURNED,
+    island,
+    spent_step=spent_step(turn, island),
+    displaced=True,
+  )
+  turn.act(a.Note(sample_ranges.RETURNED, line))
+
+
+def free_a_shard(turn: Turn, newcomer: int) -> None:
+  """Frees an absent island's shard of undeclared data, if the newcomer has none."""
+  ledger = turn.state.ledger
+  owners = [
+    turn.islands[k]
+    for k, x in ledger.accounts.items()
+    if not x.key and any(y.is_open for y in x.held)
+  ]
+  if len(owners) < turn.settings.lanes or any(x.id == newcomer for x in owners):
+    return
+  absent = [x for x in owners if x.status in (s.LEFT, s.LAPSED) or not x.peer]
+  if absent:
+    _displace(turn, min(absent, key=lambda x: (x.reported_at, x.id)))
+
+
 def _is_stranded(turn: Turn, island: s.Island) -> bool:
   """Returns whether an island has no lane, and has read all that it was lent."""
   account = turn.state.ledger.accounts[island.id]
@@ -175,7 +202,11 @@ def attend(turn: Turn, island: s.Island) -> None:
       say(turn, island.id, island.incarnation, account.offers)
   elif not account.ranges:
     if island.status == s.ENTERING:  # it was given up, and is back
-      _offer(turn, island, known.lane_for(island.id, account.key))
+      lane = known.lane_for(island.id, account.key)
+      if account.key or lane != sample_ranges.NO_LANE:
+        _offer(turn, island, lane)
+      else:
+        _displace(turn, island)
   elif island.status == s.LIVE:
     if account.key and _supply(turn, island):
       return

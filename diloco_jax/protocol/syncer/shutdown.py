@@ -11,6 +11,7 @@ from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import data_changes
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import pacing
@@ -172,6 +173,7 @@ def on_exported(turn: Turn, digest: str) -> None:
   usage, missing = epochs.usage(turn), epochs.never_joined(turn)
   if usage:
     turn.note('data_total', data=usage, never_joined=missing)
+    data_changes.note_rows_read(turn)
   is_short = state.end_reason == 'steps' and (
     missing or any(x.unread for x in usage)
   )

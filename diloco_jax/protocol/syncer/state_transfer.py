@@ -47,6 +47,11 @@ def _patience_s(turn: Turn) -> float:
   return turn.limits.donation_s + max(transfers_s, handling_s)
 
 
+def entry_without_moments(newcomer: s.Island) -> str:
+  """Returns where an island's optimizer state comes from, if not from a peer."""
+  return m.OWN_CHECKPOINT if newcomer.has_old_state else m.PARAMETERS_ONLY
+
+
 def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
   """Skips a peer's moments if they would delay an island for too long.
 
@@ -71,9 +76,7 @@ def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
     return True
   if not has_model:
     return False
-  entry = m.OWN_CHECKPOINT if newcomer.has_old_state else m.PARAMETERS_ONLY
-  if size.essential:
-    entry = m.PEER_STATE
+  entry = m.PEER_STATE if size.essential else entry_without_moments(newcomer)
   turn.island(
     newcomer.id, entry=entry, skips_moments=True, donors=(), is_relayed=False
   )

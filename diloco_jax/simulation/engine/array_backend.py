@@ -175,7 +175,7 @@ class ArrayIsland:
     fragments.initial = InitialParameters(world.partition, world.start)
     if saved is not None:
       self.params = trainer.put(saved.params)
-      trainer.extra = saved.extra
+      trainer.extra = dict(saved.extra)
       fragments.take_up(saved.anchors, saved.memory)
 
   def begin(self, start: m.Start) -> None:
@@ -236,10 +236,14 @@ class ArrayIsland:
 
   def _inner_state(self) -> inner_state.InnerState:
     narrows = self._world.narrows
-    return inner_state.InnerState(self.trainer.extra, None, narrows=narrows)
+    return inner_state.InnerState(
+      self.trainer.extra, None, narrows=narrows, needs_model_state=True
+    )
 
-  def donation(self) -> tuple[str, Any]:
-    return inner_state.to_payload(self._inner_state().copied()())
+  def donation(self, without_moments: bool = False) -> tuple[str, Any]:
+    inner = self._inner_state()
+    select = inner.essential if without_moments else dict
+    return inner_state.to_payload(select(inner.copied()()))
 
   def take_donation(self, digest: str, value: Any) -> bool:
     inner = self._inner_state()
@@ -247,7 +251,10 @@ class ArrayIsland:
       digest, value
     ):
       return False
-    self.trainer.extra = inner.value
+    if inner.is_donated:
+      self.trainer.extra = inner.value
+    else:
+      self.trainer.extra['state'] = inner.model_state
     return True
 
   def save(self) -> SavedIsland:

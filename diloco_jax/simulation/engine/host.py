@@ -6,6 +6,7 @@ and later if it stands still.
 """
 
 from collections.abc import Callable, Mapping
+import dataclasses
 import functools
 import operator
 from typing import Any, Protocol
@@ -155,6 +156,8 @@ class Host:
     if value is None:
       return message
     cls = type(message)
+    if cls is m.Donation:  # Its payload is not its last field.
+      return dataclasses.replace(message, payload=self.keep(value))
     return cls(*_but_payload(cls)(message), self.keep(value))
 
   def keep(self, value: Any) -> int:

@@ -91,13 +91,16 @@ class IslandHost(Host):
       'samples_per_step': self.contents.batch,
       'borrows': scenario.borrows and self.index not in scenario.own_data,
       'state_size': m.StateSize(
-        round(scenario.network.state_ratio * sum(settings.sizes)), 0
+        round(scenario.network.state_ratio * sum(settings.sizes)),
+        scenario.network.model_state_size,
       ),
     }
     if data := scenario.data_of(self.index):
       own |= {'data': data, 'borrows': True}
     if self.index < len(scenario.sources):
       own['sources'] = scenario.sources[self.index]
+    if self.index < len(scenario.source_keys):
+      own['source_keys'] = scenario.source_keys[self.index]
     if saved is not None:
       return i.restored(settings, saved.machine, **own)
     return i.initial(
@@ -222,7 +225,7 @@ class IslandHost(Host):
     if action.progress is not None:
       self.contents.follow(action.progress)
     if action.donate:
-      self._donate(action.step)
+      self._donate(action.step, action.without_moments)
     if action.save:
       self._save(action.save)
     self._plan = action
@@ -396,8 +399,8 @@ class IslandHost(Host):
       lambda: self.feed(a.AnchorReady(self.now(), *told, self.keep(value))),
     )
 
-  def _donate(self, step: int) -> None:
-    digest, value = self.contents.donation()
+  def _donate(self, step: int, without_moments: bool) -> None:
+    digest, value = self.contents.donation(without_moments)
 
     def donated() -> None:
       self.feed(a.Donated(self.now(), step, digest, self.keep(value)))

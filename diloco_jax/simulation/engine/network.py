@@ -53,6 +53,7 @@ class NetworkSettings:
   syncer_bandwidth: float = 0.0
   whole_ratio: float = 1.0  # The size of a version that is sent whole.
   state_ratio: float = 2.0  # The size of a peer's state relative to the model.
+  model_state_size: int = 0  # The float32 values of it that are model state.
 
   def speed(self, index: int) -> LinkSpeed:
     if index < len(self.links):
@@ -249,7 +250,9 @@ class Network:
       Payload(
         message,
         self._size(message),
-        priority=int(isinstance(message, m.Donation)),
+        priority=int(
+          isinstance(message, m.Donation) and not message.without_moments
+        ),
         on_sent=lambda: self._travel(
           connection, way, message, value, delay, True
         ),
@@ -268,6 +271,8 @@ class Network:
         return self._sizes[p] * self.settings.download_ratio * count
       case m.AnchorValue(fragment=p) | m.Seed(fragment=p):
         return self._sizes[p]
+      case m.Donation(without_moments=True):
+        return self.settings.model_state_size
       case _:
         return self.settings.state_ratio * sum(self._sizes)
 

@@ -50,7 +50,7 @@ class IslandContents(Protocol):
 
   def anchor(self, fragment: int) -> Any: ...
 
-  def donation(self) -> tuple[str, Any]: ...
+  def donation(self, without_moments: bool = False) -> tuple[str, Any]: ...
 
   def take_donation(self, digest: str, value: Any) -> bool: ...
 
@@ -150,7 +150,7 @@ class TimingIsland:
   def anchor(self, fragment: int) -> Any:
     return 'theta', self._digests[fragment]
 
-  def donation(self) -> tuple[str, Any]:
+  def donation(self, without_moments: bool = False) -> tuple[str, Any]:
     return 'inner', ('inner', 'inner')
 
   def take_donation(self, digest: str, value: Any) -> bool:

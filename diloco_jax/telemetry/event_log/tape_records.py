@@ -91,6 +91,7 @@ def island_fields(
       **({'makes_start': True} if state.makes_start else {}),
       **({'state_size': list(state.state_size)} if state.state_size else {}),
       **({'sources': list(state.sources)} if state.sources else {}),
+      **({'source_keys': state.source_keys} if state.source_keys else {}),
     },
   }
 
@@ -105,6 +106,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
   if 'sources' in given:
     key, weights = given['sources']
     given = {**given, 'sources': m.Sources(key, tuple(weights))}
+  given = {**given, 'source_keys': tuple(given.get('source_keys', ()))}
   if line['restored'] is None:
     return island_state.initial(settings, **given)
   return island_state.restored(
@@ -115,6 +117,7 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
     borrows=given['borrows'],
     data=given.get('data'),
     sources=given.get('sources'),
+    source_keys=given['source_keys'],
     state_size=given.get('state_size'),
   )
 

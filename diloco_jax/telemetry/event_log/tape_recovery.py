@@ -11,6 +11,7 @@ import sys
 
 from diloco_jax import run_dir
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import tape_reader
@@ -20,7 +21,7 @@ from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_segments
 
 _CACHE = state_cache.StateCache(
-  m, sample_ranges, tape_reader, sys.modules[__name__]
+  m, mixing, sample_ranges, tape_reader, sys.modules[__name__]
 )
 
 

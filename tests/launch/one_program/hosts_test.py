@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import pathlib
+import shutil
 import subprocess
 
 import numpy as np
@@ -10,6 +12,7 @@ import pytest
 
 import diloco_jax
 from tests.cli import installed_test
+from tests.conformance import tasks
 from tests.pretrained import reference_test
 from tests.pretrained import tiny_models
 
@@ -153,3 +156,44 @@ def test_an_error_of_one_ends_both_and_the_folder_stays_usable(train):
   assert all('data.batch' in x for x in said)
   assert train('--workdir=run', {'STOP_AT': '2'}, devices=1)[0] == [130]
   assert train('--workdir=run', {}, devices=1)[0] == [0]
+
+
+FAILING = f"""
+import os
+import sys
+
+sys.path.append({str(pathlib.Path(__file__).parents[3])!r})
+from diloco_jax.launch.one_program import hosts
+from tests.conformance import tasks
+from tests.conformance import trial
+
+hosts.Hosts.visible = lambda self, folder: None
+tasks.recorded = lambda loss, *_: loss
+
+def make(config):
+  task = tasks.Learned()
+  if 'BROKEN' in os.environ:
+    task.steps = 60
+    task.held_out = tasks.UnreadableHeldOut().held_out
+  return task
+
+def get_config():
+  return trial.configured({{
+    'task': 'config:make', 'launch.runtime': 'one_program', 'steps': 64,
+    'metrics.eval_every_steps': 40,
+  }})
+"""
+
+
+def test_the_errors_of_one_host_lose_no_training(train, tmp_path):
+  (tmp_path / 'config.py').write_text(FAILING)
+  codes, said = train('--workdir=run', {}, {'BROKEN': '1'}, devices=1)
+  assert 0 not in codes
+  assert all('the second held-out file cannot be read' in x for x in said)
+  assert 'the next training file cannot be read' in said[1]
+  assert (tmp_path / 'run/checkpoints/program/60').exists()
+  shutil.rmtree(tmp_path / 'run/checkpoints')
+  codes, said = train('--workdir=run', {}, {}, devices=1)
+  assert codes == [0, 0]
+  assert 'from its model of step 60' in said[0]
+  assert diloco_jax.load(tmp_path / 'run', tasks.Learned()).state['bias'] == 1

@@ -30,6 +30,7 @@ class Regression:
 
   signal_at = None
   corrupt = ()
+  corrupt_lanes = (1,)
 
   def init(self, key):
     return {'w': jax.random.normal(key, (8, 8)), 'b': jnp.zeros(8)}, {
@@ -57,7 +58,7 @@ class Regression:
       if (lease.lane, step) == (1, self.signal_at):
         signal.raise_signal(signal.SIGTERM)
       batch = self.batch(lease.lane, step)
-      if lease.lane == 1 and step in self.corrupt:
+      if lease.lane in self.corrupt_lanes and step in self.corrupt:
         batch['x'] *= np.nan
       yield batch
 
@@ -200,7 +201,8 @@ def test_bad_batches_are_skipped_and_a_failed_run_loads(tmp_path, capsys):
     'tokens_merged'
   ] == task.batch_tokens(task.batch(1, 5))
   task.corrupt = range(2, 14)
-  with pytest.raises(skipping.DivergedError, match='island 1, step 12'):
+  task.corrupt_lanes = range(3)
+  with pytest.raises(skipping.DivergedError, match='island 0, step 12'):
     diloco_jax.run(
       task, configured(checkpoint__every_s=1e-9), 'one_program', tmp_path
     )

@@ -9,6 +9,7 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.protocol import weights
+from tests.conformance.trial import Absence
 
 pytestmark = pytest.mark.integration
 
@@ -95,6 +96,20 @@ def test_healthy_islands_keep_their_weight(name, islands):
   assert not [x for x in result.tape if x['kind'] == 'quarantined']
   assert result.summary['tokens_merged'] == result.summary['tokens_trained']
   assert shares == pytest.approx([1 / islands] * islands, abs=0.02)
+
+
+@pytest.mark.parametrize(('revision', 'is_limited'), [(4, True), (5, False)])
+def test_a_site_with_harder_data_may_miss_the_warm_up(
+  revision, is_limited, tmp_path
+):
+  task = Regression(
+    optax.sgd(optax.linear_schedule(0, 2e-3, 160)),
+    scale=lambda lane, _: 1 if lane == 1 else 0.1,
+  )
+  (tmp_path / 'plan.py').write_text(Absence(30, 230).plan())
+  settings = {'sync.revision': revision, 'chaos': str(tmp_path / 'plan.py')}
+  result, _, _ = _run(task, **settings)
+  assert any('lowered' in x for x in result.tape) == is_limited
 
 
 def _broken(factor):

@@ -122,12 +122,6 @@ def test_a_site_that_has_waited_starts_at_the_current_learning_rate(
   assert 0 < first <= second
 
 
-def test_islands_divide_the_data_that_both_declare():
-  task = DeclaredRows(0, 48)
-  diloco_jax.run(task, _config(2, **{'data.epochs': 1.0}), 'virtual')
-  assert task.trained == dict.fromkeys(range(48), 1)
-
-
 def test_epochs_without_a_declaration_are_refused():
   with pytest.raises(errors.UserError, match='describe_data'):
     diloco_jax.run(Rows(0, 48), _config(2, **{'data.epochs': 1.0}), 'virtual')

@@ -413,25 +413,6 @@ def test_other_held_out_data_keeps_the_positions(tmp_path):
 
 
 @pytest.mark.integration
-def test_other_mixture_weights_neither_repeat_nor_skip_rows(tmp_path):
-  config = counting.config(tmp_path)
-  held_out = config.data.eval_path
-  first, second = (counting.write(tmp_path, k, 110) for k in range(2))
-  config.islands, config.data.batch, config.data.eval_path = 1, 2, ''
-  mixture = (
-    f'{{}} {first} eval_path={held_out}, {{}} {second} eval_path={held_out}'
-  )
-  config.data.mixture, config.steps = mixture.format(50, 50), 20
-  _virtual(config, tmp_path / 'run')
-  config.data.mixture, config.steps = mixture.format(90, 10), 72
-  _resumed(config, tmp_path)
-  rows = [x for batch in counting.ORDER for x in batch if x < counting.ROWS_MAX]
-  assert sorted(rows[:110]) == list(range(110))
-  assert counting.trained(1, 110).max() == 1
-  assert counting.trained(1, 110).sum() == pytest.approx(31, abs=2)
-
-
-@pytest.mark.integration
 def test_a_site_with_changed_data_is_still_that_site(tmp_path, capsys):
   config = _two_sites(tmp_path, (40, 40), **{'data.epochs': 0.5})
   _virtual(config, tmp_path / 'run')

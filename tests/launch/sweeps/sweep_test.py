@@ -16,6 +16,8 @@ from diloco_jax.data import sources
 from diloco_jax.errors import UserError
 from diloco_jax.launch.commands import sweep as sweep_lib
 from diloco_jax.launch.sweeps import design
+from tests.conformance import tasks
+from tests.conformance import trial
 from tests.island import optimizer_state_test as line
 
 
@@ -230,3 +232,16 @@ def test_an_older_sweep_keeps_its_runs_and_defaults(tmp_path):
   done, missing = design.continued(planned, tmp_path)
   assert (done.folder, missing.folder) == ('stored', planned[1].folder)
   assert config_lib.resolve(missing.config).sync == sync
+
+
+@pytest.mark.integration
+def test_a_run_whose_evaluation_failed_is_tried_again(tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  config = trial.configured({'steps': 4})
+  for task, status in (
+    (tasks.UnreadableHeldOut(), 'failed'),
+    (tasks.Line(), 'ok'),
+  ):
+    (row,) = diloco_jax.sweep(config, 'sweep', task=task, baseline=False)
+    assert row['status'] == status
+  assert row['eval_loss'] > 0
