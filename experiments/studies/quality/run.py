@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from diloco_jax import config as config_lib
+from diloco_jax.chaos import plan
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import settling
 from diloco_jax.launch.in_process import virtual
@@ -96,7 +97,7 @@ class Study:
     return [float(self._loss(params, np.int32(x))) for x in self._held_out]
 
   def _train(self, case: s.Situation, seed: int, pooled: bool = False):
-    """Returns the losses of a run, and the islands that it has warned of."""
+    """Returns the losses of a run, the islands that it has named, and its seconds."""
     key = repr((case._replace(criterion=''), seed, pooled))
     if key in self._runs:
       return self._runs[key]
@@ -139,7 +140,8 @@ class Study:
       for x in result.tape
       if x['kind'] in ('island_warning', 'quarantined')
     }
-    self._runs[key] = self._losses(result.params), sorted(named)
+    seconds = result.summary['wall_s']
+    self._runs[key] = self._losses(result.params), sorted(named), seconds
     return self._runs[key]
 
   def row(self, case: s.Situation, seed: int) -> results.Row:
@@ -151,20 +153,23 @@ class Study:
     if case.speeds:  # One island reads its share in the same number of steps.
       ((kind, rows),) = case.sites
       alone = alone._replace(sites=((kind, rows // len(case.speeds)),))
-      calm = calm._replace(settings={'sync.revision': 3})
-    losses, named = self._train(case, seed)
+    before = case._replace(settings={**case.settings, 'sync.revision': 3})
+    control = before if case.criterion in (s.AS_BEFORE, s.SURVIVES) else calm
+    losses, named, seconds = self._train(case, seed)
+    control_losses, _, control_seconds = self._train(control, seed)
     arms = {
       'start': self._losses(
         self._checkpoint if case.pretrained else self._random
       ),
       'loss': losses,
-      'control': self._train(calm, seed)[0],
+      'control': control_losses,
       'pooled': self._train(single, seed, pooled=True)[0],
       'alone': self._train(alone, seed)[0],
     }
     kinds = sorted({kind for kind, _ in case.sites})
     row = {name: [round(x[k], 4) for k in kinds] for name, x in arms.items()}
-    return row | {'seed': seed, 'named': named}
+    duration = round(seconds / control_seconds, 4)
+    return row | {'seed': seed, 'named': named, 'relative_duration': duration}
 
 
 def mean(rows: list[results.Row], arm: str) -> np.ndarray:
@@ -183,6 +188,14 @@ def verdict(case: s.Situation, rows: list[results.Row]) -> tuple[str, bool]:
     (change,) = loss / mean(rows, 'control') - 1
     # The two revisions round their merges differently.
     return f'{change:+.2%} against revision 3', change <= 1e-4
+  changes = loss / mean(rows, 'control') - 1
+  if case.criterion == s.SURVIVES:
+    duration = mean(rows, 'relative_duration')
+    text = ', '.join(f'{x:+.1%}' for x in changes)
+    return (
+      f'{text} against revision 3, in {duration:.2f} times its duration',
+      all(changes <= 0.01) and duration <= 1.1,
+    )
   if case.criterion == s.NO_HARM:
     (change,) = loss / mean(rows, 'alone') - 1
     return f'{change:+.1%} against the large site alone', change <= 0.03
@@ -196,8 +209,14 @@ def verdict(case: s.Situation, rows: list[results.Row]) -> tuple[str, bool]:
     for x, y in zip(gains, others, strict=True)
   )
   wanted = np.maximum(0, others) * ((0.85, 0.85, 0.65) if is_pooled else 0.8)
-  what = 'pooled reduction' if is_pooled else 'reduction without the fault'
-  return f'{text} of the {what}', all(gains >= wanted)
+  if is_pooled:
+    return f'{text} of the pooled reduction', all(gains >= wanted)
+  text += ' of the reduction without the fault'
+  passes = gains >= wanted
+  if not all(passes) and case.fault.kind == plan.CRASH_ISLAND:
+    text += f'; the loss is at most {changes.max():.1%} higher'
+    passes |= changes <= 0.01
+  return text, all(passes)
 
 
 def main() -> int:

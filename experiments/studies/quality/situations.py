@@ -16,6 +16,7 @@ NO_HARM = 'no harm'
 NEAR_POOLED = 'near pooled'
 KEEPS_GAIN = 'keeps gain'
 NAMED = 'named'
+SURVIVES = 'survives'
 
 
 class Situation(NamedTuple):
@@ -36,6 +37,7 @@ UNLIKE = ((A, LARGE), (B, LARGE), (C, 160))
 TWO = ((A, LARGE), (C, 320))
 MUON = {'inner.optimizer': 'muon', 'sync.merge': 'mean'}
 MOMENTUM = {'outer.lr': 0.7, 'outer.momentum': 0.9}
+LOST = plan.Fault(700.0, plan.CRASH_ISLAND, 1, how='never')
 
 
 def _outage(island: int) -> plan.Fault:
@@ -74,6 +76,20 @@ SITUATIONS = {
   'Outage of the small site': Situation(KEEPS_GAIN, TWO, fault=_outage(1)),
   'Outage of one of two large sites': Situation(
     KEEPS_GAIN, UNLIKE, 8, True, fault=_outage(1)
+  ),
+  'Outage during the warm-up': Situation(
+    KEEPS_GAIN,
+    ((A, 3200),),
+    4,
+    settings={'inner.warmup_steps': 100},
+    speeds=(1, 1, 1),
+    fault=plan.Fault(180.0, plan.CRASH_ISLAND, 1, 900.0),
+  ),
+  'One of two large sites never returns': Situation(
+    SURVIVES, UNLIKE, fault=LOST
+  ),
+  'One of two large sites never returns, from a checkpoint': Situation(
+    SURVIVES, UNLIKE, 8, True, fault=LOST
   ),
   'Late start of the large site': Situation(KEEPS_GAIN, TWO, fault=_late(0)),
   'Late start of the small site': Situation(KEEPS_GAIN, TWO, fault=_late(1)),
