@@ -216,6 +216,7 @@ ADAPTERS = {
     'telemetry.report', 'telemetry.shards', 'telemetry.summary',
   ),
   'shipped': ('config.files', 'config.shipped'),
+  'status': ('status.dashboard', 'status.fault_history'),
   'telemetry': (
     'status.board', 'status.figures', 'status.page', 'telemetry.accounting',
     'telemetry.analysis.accounting', 'telemetry.analysis.summary',

@@ -14,6 +14,11 @@ _PARAMETERS = (
   r'(model|best|model_state|island_state|frozen|initial|shards/model_[0-9]+'
   r'|milestones/[0-9]+/shard_[0-9]+)(\.superseded)?(\.previous)?'
 )
+_ARCHIVED = (
+  r'milestones/[0-9]+/shard_[0-9]+|profiles/.+|.+\.earlier|(shards/[0-9]+/)?'
+  r'(tape/[^/]+\.sealed/[0-9]+\.jsonl\.gz|tape/payloads/.+|metrics/tensorboard/.+)'
+)
+_LOG = r'(shards/[0-9]+/)?metrics/.+\.jsonl|logs/[^/]+\.log'
 
 
 def island_name(index: int) -> str:
@@ -89,7 +94,7 @@ class RunDir:
   tapes = _Entry('tape')
   syncer_tape = _Entry('tape/syncer.jsonl')
   chaos_tape = _Entry('tape/chaos.jsonl')
-  progress = _Entry('tape/progress.json.gz')  # The launcher's cached totals.
+  progress = _Entry('tape/progress.json.gz')  # The cached history.
   payloads = _Entry('tape/payloads')
   metrics = _Entry('metrics')
   reported = _Entry('metrics/reported')  # Of islands with another disk.
@@ -104,6 +109,7 @@ class RunDir:
   edit_lock = _Entry('run/edit.lock')
   presence = _Entry('run/present.lock')
   slurm = _Entry('slurm')  # The logs and exit codes of Slurm jobs.
+  deferred = _Entry('run/deferred.json')  # What was left in the bucket.
   uploads = _Entry('run/uploads.json')  # Only in the staging folder of a URL.
 
   def __init__(self, root: str | os.PathLike[str] = '') -> None:
@@ -117,6 +123,16 @@ class RunDir:
   def is_sealed(relative: str) -> bool:
     """Returns whether a folder appears by a rename and then never changes."""
     return bool(re.fullmatch(f'{_CHECKPOINT}|{_PARAMETERS}', relative))
+
+  @staticmethod
+  def is_archived(relative: str) -> bool:
+    """Returns whether a resumed run neither reads nor changes a path."""
+    return bool(re.fullmatch(_ARCHIVED, relative))
+
+  @staticmethod
+  def is_log(relative: str) -> bool:
+    """Returns whether a file of lines only grows, and a resume needs only its end."""
+    return bool(re.fullmatch(_LOG, relative))
 
   def shard(self, shard: int) -> 'RunDir':
     """Returns the directory of a syncer shard; shard 0 uses the run's own."""

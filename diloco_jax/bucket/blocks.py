@@ -1,7 +1,9 @@
 """Turns files and folders into checksummed blocks in a store, and back."""
 
+import bisect
 from collections.abc import Callable, Iterator, Sequence
 import hashlib
+import itertools
 import os
 import pathlib
 import shutil
@@ -15,10 +17,14 @@ from diloco_jax.bucket.manifest import Block
 from diloco_jax.bucket.manifest import DamagedError
 from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.store import Store
+from diloco_jax.fs import deferred
 
 _CONCURRENT = 4  # Blocks that are in memory and in transfer at once.
 _MERGED_BYTES = 4 << 20  # The small blocks of a log are merged up to this size.
 _BUFFER_BYTES = 1 << 20
+_END_BYTES = (
+  1 << 16
+)  # The end of a log, which a resume downloads, is kept small.
 
 
 def _sha256(data: bytes) -> str:
@@ -47,7 +53,12 @@ class Uploader:
     return Entry(True, item.mtime_ns, self._finish())
 
   def file(
-    self, path: pathlib.Path, item: Item, old: Entry | None, is_same: bool
+    self,
+    path: pathlib.Path,
+    item: Item,
+    old: Entry | None,
+    is_same: bool,
+    is_log: bool = False,
   ) -> Entry:
     """Uploads the part of a file that `old` does not hold.
 
@@ -57,17 +68,27 @@ class Uploader:
       old: What was uploaded under its name before.
       is_same: Whether `old` came from this very file, which can only have grown
         or have lost a torn last line.
+      is_log: Whether it may begin with a hole, whose blocks are then kept.
     """
-    with path.open('rb') as source:
-      kept = _prefix(source, item.size, old.blocks if old else (), is_same)
+    # A buffer could hold the bytes of a hole that has been filled since.
+    with path.open('rb', buffering=0) as source:
+      kept = _prefix(
+        source, item.size, old.blocks if old else (), is_same, is_log
+      )
       rest = item.size - sum(x.size for x in kept)
       # As in a binary counter, each byte is uploaded again only a few times.
       while kept and kept[-1].size < min(2 * rest, _MERGED_BYTES - rest):
+        if is_log and deferred.is_hole(
+          source, item.size - rest - kept[-1].size
+        ):
+          break
         rest += kept.pop().size
       source.seek(item.size - rest)
-      while data := source.read(min(rest, _BUFFER_BYTES)):
-        rest -= self.write(data)
-    return Entry(False, item.mtime_ns, (*kept, *self._finish()))
+      for left in (_END_BYTES, 0) if is_log and rest > 2 * _END_BYTES else (0,):
+        while data := source.read(min(rest - left, _BUFFER_BYTES)):
+          rest -= self.write(data)
+        kept += self._finish()
+    return Entry(False, item.mtime_ns, tuple(kept))
 
   def write(self, data: bytes) -> int:
     """Appends to the current entry."""
@@ -98,25 +119,30 @@ class Uploader:
 
 
 def _prefix(
-  source: IO[bytes], size: int, blocks: Sequence[Block], is_same: bool
+  source: IO[bytes],
+  size: int,
+  blocks: Sequence[Block],
+  is_same: bool,
+  has_holes: bool = False,
 ) -> list[Block]:
   """Returns the leading blocks that the first `size` bytes of a file match."""
-  offset = 0
+  ends = list(itertools.accumulate(x.size for x in blocks))
+  blocks = blocks[: bisect.bisect_right(ends, size)]
   for index, block in enumerate(blocks):
-    if offset + block.size > size:
-      return list(blocks[:index])
+    offset = ends[index] - block.size
     # The first block is always compared, because inode numbers are reused.
-    if not is_same or index in (0, len(blocks) - 1):
+    is_compared = not is_same or index in (0, len(blocks) - 1)
+    if is_compared and not (has_holes and deferred.is_hole(source, offset)):
       source.seek(offset)
       if _sha256(source.read(block.size)) != block.sha256:
         if is_same and index:
-          return _prefix(source, size, blocks, is_same=False)
+          return _prefix(source, size, blocks, False, has_holes)
         return list(blocks[:index])
-    offset += block.size
   return list(blocks)
 
 
-def _verified(store: Store, blocks: Sequence[Block]) -> Iterator[bytes]:
+def verified(store: Store, blocks: Sequence[Block]) -> Iterator[bytes]:
+  """Yields the contents of blocks. Raises DamagedError."""
   for start in range(0, len(blocks), _CONCURRENT):
     batch = blocks[start : start + _CONCURRENT]
     found = store.read_all((f'{BLOCKS}/{x.name}', x.size) for x in batch)
@@ -174,7 +200,7 @@ def download(store: Store, entry: Entry, target: pathlib.Path) -> None:
   target.parent.mkdir(parents=True, exist_ok=True)
   partial = target.with_name(f'.{target.name}.download')
   remove(partial)
-  pieces = _verified(store, entry.blocks)
+  pieces = verified(store, entry.blocks)
   try:
     if entry.is_folder:
       _extract(cast(IO[bytes], _Stream(pieces)), partial)
@@ -187,3 +213,23 @@ def download(store: Store, entry: Entry, target: pathlib.Path) -> None:
     partial.rename(target)
   finally:
     remove(partial)
+
+
+def extend(store: Store, entry: Entry, target: pathlib.Path) -> None:
+  """Downloads what the local copy of a growing file lacks.
+
+  Raises:
+    DamagedError: A block is missing or altered. Those before it are kept.
+  """
+  kept = []
+  if target.is_file():
+    with target.open('rb') as source:
+      kept = _prefix(source, target.stat().st_size, entry.blocks, is_same=True)
+  if not kept:  # Whoever is reading the old file keeps it.
+    kept = list(entry.blocks[:1])
+    download(store, entry._replace(blocks=tuple(kept)), target)
+  with target.open('r+b') as file:
+    file.seek(sum(x.size for x in kept))
+    file.writelines(verified(store, entry.blocks[len(kept) :]))
+    file.truncate()
+  os.utime(target, ns=(entry.mtime_ns, entry.mtime_ns))

@@ -2,40 +2,33 @@
 
 import contextlib
 import datetime
-import json
-import os
 import pathlib
 
 from diloco_jax.bucket.manifest import Manifest
 from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape
-
-_TAIL_BYTES = 1 << 16
 
 
 def global_step(folder: pathlib.Path) -> int | None:
   """Returns the global step in the syncer's newest row of metrics, if any."""
-  with (
-    contextlib.suppress(OSError, ValueError, LookupError, TypeError),
-    RunDir(folder).syncer_metrics.open('rb') as file,
-  ):
-    file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
-    return int(json.loads(file.read().split(b'\n')[-2])['global_step'])
+  with contextlib.suppress(ValueError, LookupError, TypeError):
+    return int(jsonl.last_rows(RunDir(folder).syncer_metrics)[0]['global_step'])
   return None
 
 
-def _held(run_dir: RunDir) -> set[tuple[int, int, str]]:
-  """Returns the merged fragments of the newest snapshot: index, count, digest."""
+def _held(run_dir: RunDir) -> dict[int, tuple[int, str]]:
+  """Returns the merge count and digest of each fragment in the newest snapshot."""
   from diloco_jax.storage.checkpoints import Stored  # It imports JAX.
 
   for path in run_dir.newest_checkpoints(SYNCER):
     with contextlib.suppress(ValueError):
       held = enumerate(Stored(path).document['held'])
-      return {(p, merges, digest) for p, (_, merges, digest) in held if merges}
-  return set()
+      return {p: (merges, digest) for p, (_, merges, digest) in held}
+  return {}
 
 
 def saved_step(folder: pathlib.Path) -> int:
@@ -45,19 +38,11 @@ def saved_step(folder: pathlib.Path) -> int:
   saved = max(
     (int(x.name) for x in run_dir.newest_checkpoints(PROGRAM)), default=0
   )
-  # The whole log is read only if its newest segment does not tell.
-  for lines in tape.iterate_recent(path), tape.iterate_tape(path, events=False):
-    with contextlib.suppress(OSError, ValueError):  # A resume reports these.
-      for line in lines:
-        if line['kind'] == 'exported' and run_dir.model.exists():
-          saved = max(saved, line['global_step'])
-        elif line['kind'] == 'merge' and held:
-          key = line['fragment'], line['version'][1], line['digest']
-          if key in held:
-            held.remove(key)
-            saved = max(saved, line['global_step'])
-    if not held:
-      break
+  with contextlib.suppress(OSError, ValueError):  # A resume reports these.
+    for line in tape.iterate_recent(path):
+      if line['kind'] == 'exported' and run_dir.model.exists():
+        saved = max(saved, line['global_step'])
+    saved = max(saved, tape.step_of(tape.iterate_backwards(path), held) or 0)
   return saved
 
 

@@ -4,6 +4,7 @@ import shutil
 import time
 import uuid
 
+from diloco_jax.bucket import archive
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
 from diloco_jax.bucket import losses
@@ -12,7 +13,12 @@ from diloco_jax.bucket import reading
 from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
+
+
+def _is_needed_whole(path: str) -> bool:
+  return not (RunDir.is_archived(path) or RunDir.is_log(path))
 
 
 class Mirror:
@@ -44,9 +50,11 @@ class Mirror:
     self._entries = dict(self.owner.head.entries)
     self._inodes: dict[str, int] = {}  # Of the files that `_entries` came from.
     self._pending = uuid.uuid4().hex
+    # The leading bytes of each entry that were not downloaded.
+    self._deferred: dict[str, int] = {}
 
   def restore(self) -> None:
-    """Gives the staging folder the newest state, wherever that is."""
+    """Gives the staging folder what training needs of the newest state."""
     head, staging = self.owner.head, self._staging
     shutil.rmtree(staging.links.parent, ignore_errors=True)
     if self._is_ahead:
@@ -55,10 +63,17 @@ class Mirror:
     else:
       staging.make_way(head)
       sources = {k: (self.owner.store, x) for k, x in head.entries.items()}
-      for path in reading.synchronize(self.folder, sources):
+      for path in reading.synchronize(self.folder, sources, _is_needed_whole):
         del self._entries[path]
-      if self._before is not None and head.entries:
-        losses.report(self.url, self.folder, self._before, self._last_step)
+    for path in filter(RunDir.is_log, self._entries):
+      if not (self.folder / path).exists():
+        archive.download_end(
+          self.owner.store, self._entries[path], self.folder / path
+        )
+      self._inodes[path] = (self.folder / path).stat().st_ino
+    self._deferred = archive.record(self.folder, self.url, self._entries)
+    if not self._is_ahead and self._before is not None and head.entries:
+      losses.report(self.url, self.folder, self._before, self._last_step)
     staging.record(
       owner=head.owner,
       rollbacks=head.rollbacks,
@@ -114,6 +129,21 @@ class Mirror:
       else:
         is_same = self._inodes.get(path) == item.inode
         old = self._entries.get(path)
-        entries[path] = uploader.file(links / path, item, old, is_same)
+        entries[path] = uploader.file(
+          links / path, item, old, is_same, RunDir.is_log(path)
+        )
     uploader.flush()
+    self._keep_deferred(entries)
     return entries, {path: item.inode for path, item in changed.items()}
+
+  def _keep_deferred(self, entries: dict[str, Entry]) -> None:
+    """Adds what the folder lacks because it was never downloaded."""
+    for path, size in list(self._deferred.items()):
+      if (old := self._entries.get(path)) is None:
+        continue
+      new = entries.setdefault(path, old)
+      if RunDir.is_log(path) and new.size < size <= old.size:
+        # Somebody has cut or replaced the local log.
+        aside = f'{path}.{old.mtime_ns}.earlier'
+        entries[aside] = old
+        self._deferred[aside] = old.size

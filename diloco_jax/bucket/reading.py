@@ -7,6 +7,7 @@ import pathlib
 import re
 import sys
 
+from diloco_jax.bucket import archive
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
 from diloco_jax.bucket import manifest as manifest_lib
@@ -30,8 +31,12 @@ Sources = Mapping[str, tuple[Store, Entry]]  # By path in the run directory.
 _RELATIVE = RunDir()
 _OTHER_PART = re.compile(rf'island_[0-9]+|{EVALUATOR}')
 _SYNCER_LOG = re.compile(r'(shards/[0-9]+/)?tape/syncer\.')
-_ATTEMPTS = 4
+_ATTEMPTS = 6
+_CACHE = str(_RELATIVE.progress)
 _KEY = str(_RELATIVE.private_key)  # Only a manifest of version 0.3.0 lists it.
+
+
+archive.install()
 
 
 class Want(enum.Enum):
@@ -73,6 +78,10 @@ def _is_needed(
       _RELATIVE.model_state,
       _RELATIVE.island_state,
     )
+  if want is MODEL and RunDir.is_archived(path):
+    return False
+  if path == _CACHE:
+    return want is not MODEL
   if want is MODEL and RunDir.is_sealed(path):
     program = _RELATIVE.checkpoints_of(PROGRAM)
     if '/syncer/' in path or _is_below(path, _RELATIVE.shards, program):
@@ -98,12 +107,25 @@ def _ended_with_model(main: Manifest) -> bool:
   return main.released and model.mtime_ns >= started.mtime_ns
 
 
+def _grows(path: str) -> bool:
+  return path.endswith(('.jsonl', '.log')) or 'tfevents' in path
+
+
 def synchronize(
   folder: pathlib.Path,
   sources: Sources,
   is_needed: Callable[[str], bool] = lambda path: True,
+  *,
+  is_reader: bool = False,
 ) -> set[str]:
   """Removes what is not in `sources`, and downloads what is needed of them.
+
+  Args:
+    folder: The local run directory.
+    sources: What the store holds.
+    is_needed: Selects the paths to download.
+    is_reader: Whether to keep the local cache of the history, and outdated logs
+      so that only their new lines are downloaded.
 
   Returns:
     The checkpoints that were skipped with a warning because they are damaged.
@@ -114,28 +136,40 @@ def synchronize(
   """
   folder.mkdir(parents=True, exist_ok=True)
   present = set()
+  reused = {}
   for path, item in capture.scan(folder).items():
-    if path in sources and item.matches(sources[path][1]):
+    is_current = path in sources and item.matches(sources[path][1])
+    if is_current or (is_reader and path == _CACHE):
       present.add(path)
+    elif is_reader and path in sources and _grows(path):
+      reused[path] = item.size
     else:
       blocks.remove(folder / path)
   if odd := [x for x in sources if not capture.is_copied(x) and x != _KEY]:
     raise DamagedError(f'the manifest lists {odd[0]!r}, which no run uploads')
   missing = [x for x in sources if x not in present and is_needed(x)]
-  size = sum(sources[x][1].size for x in missing)
+  size = sum(sources[x][1].size - reused.get(x, 0) for x in missing)
   if size > manifest_lib.BLOCK_BYTES:
     _say(f'downloading {logs.bytes_text(size)} to {folder}')
   damaged: dict[str, DamagedError] = {}
-  # Files come first, because a live run soon replaces their last blocks.
-  for path in sorted(missing, key=lambda x: sources[x][1].is_folder):
+  # Files come first, because a live run soon replaces their last blocks. After a
+  # failure the others still follow, so that little is left for the next attempt.
+  for path in sorted(
+    missing, key=lambda x: (sources[x][1].is_folder, RunDir.is_archived(x))
+  ):
+    store, entry = sources[path]
+    is_extended = is_reader and _grows(path) and not entry.is_folder
     try:
-      blocks.download(*sources[path], folder / path)
+      (blocks.extend if is_extended else blocks.download)(
+        store, entry, folder / path
+      )
     except DamagedError as e:
-      if not RunDir.is_checkpoint(path):
-        raise DamagedError(f'{path} cannot be read: {e}') from e
       damaged[path] = e
   for path, error in damaged.items():
-    if not any((folder / path).parent.glob('[0-9]*')):
+    has_other = RunDir.is_checkpoint(path) and any(
+      (folder / path).parent.glob('[0-9]*')
+    )
+    if not has_other and path != _CACHE:
       raise DamagedError(f'{path} cannot be read: {error}')
     logs.tell(logs.WARNING, f'{path} is skipped: {error}')
   return set(damaged)
@@ -199,7 +233,10 @@ def _fetch(
   with (folder.parent / '.lock').open('a') as lock:
     disk.lock_if_possible(lock.fileno())
     sources = _sources(store, main)
-    synchronize(folder, sources, lambda x: _is_needed(x, want, step, main))
+    synchronize(
+      folder, sources, lambda x: _is_needed(x, want, step, main), is_reader=True
+    )
+    archive.record(folder, store.below(locations.MAIN).url, main.entries)
   return folder
 
 

@@ -298,6 +298,9 @@ class SyncOptions:
     return settings.LOCK_STEP if self.block else settings.FREE
 
 
+_TRIES = 8
+
+
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RestartOptions:
   """How the launcher restarts processes."""
@@ -311,7 +314,10 @@ class RestartOptions:
     60.0, 'Seconds of uptime that reset the crash count.'
   )
   tries_max: int = setting(
-    8, 'Consecutive crashes before restarts stop; 0 means no limit.'
+    _TRIES,
+    'Consecutive crashes before restarts stop; 0 means no limit. Unless it is '
+    'set, an island that has trained is then retried every few minutes.',
+    fallback=_TRIES,
   )
   start_timeout_s: float = setting(
     600.0, 'Most seconds that a starting process may make no progress.'
@@ -610,6 +616,15 @@ class RunConfig:
   def data_source(self) -> str:
     """The mixture or path of the training data, or '' if none is named."""
     return getattr(self.data, 'mixture', '') or self.data.path
+
+  @property
+  def limits_restarts(self) -> bool:
+    """Whether the user has said when a failing island is given up."""
+    restart = self.launch.restart
+    is_given = (
+      'launch.restart.tries_max' in self.given or restart.tries_max != _TRIES
+    )
+    return not restart.enabled or (is_given and restart.tries_max > 0)
 
   @property
   def names_own_data(self) -> bool:

@@ -162,6 +162,7 @@ class Ledger(NamedTuple):
   stints: tuple[Stint, ...] = ()
   divisions: Mapping[str, Division] = {}  # By the key of the data set.
   origins: Mapping[str, Origin] = {}  # Likewise.
+  stint_steps: int = 0  # The sum over `stints`, which every event needs.
 
   def pool_of(self, key: str) -> Ranges:
     if not key:
@@ -213,10 +214,13 @@ def returned(ledger: Ledger, island: int, spent_step: int) -> Ledger:
   if island not in ledger.accounts:
     return ledger
   account = ledger.accounts[island].after(spent_step)
-  stints = ledger.stints
   if account.ranges and spent_step > account.since:
-    stints += (Stint(island, account.incarnation, account.since, spent_step),)
-  return ledger._replace(stints=stints).with_account(
+    stint = Stint(island, account.incarnation, account.since, spent_step)
+    ledger = ledger._replace(
+      stints=(*ledger.stints, stint),
+      stint_steps=ledger.stint_steps + stint.until - stint.since,
+    )
+  return ledger.with_account(
     island,
     account._replace(ranges=(), offered=None),
     _pooled((*ledger.pool_of(account.key), *account.held)),
@@ -271,7 +275,10 @@ def rolled_back(ledger: Ledger, kept: Mapping[tuple[int, int], int]) -> Ledger:
     x._replace(until=min(x.until, kept.get((x.island, x.incarnation), x.until)))
     for x in ledger.stints
   )
-  return ledger._replace(stints=tuple(x for x in stints if x.until > x.since))
+  left = tuple(x for x in stints if x.until > x.since)
+  return ledger._replace(
+    stints=left, stint_steps=sum(x.until - x.since for x in left)
+  )
 
 
 def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:

@@ -1,8 +1,6 @@
 """The data behind the status page: islands, rounds and curves."""
 
-from collections import deque
-from collections.abc import Callable, Mapping
-import itertools
+from collections.abc import Callable, Iterator, Mapping
 import json
 import pathlib
 import secrets
@@ -11,101 +9,27 @@ import threading
 import time
 from typing import Any
 
-from diloco_jax import run_dir
-from diloco_jax.protocol import messages
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.run_dir import RunDir
-from diloco_jax.status.fault_history import LEASE_S
 from diloco_jax.status.fault_history import Evidence
-from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import participants
-from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.analysis.history import History
 from diloco_jax.telemetry.analysis.live_reader import RunView
-from diloco_jax.telemetry.event_log import shards
-
-POINTS_MAX = 400  # kept; then two become one
-Values = tuple[float | None, ...]
-
-
-class Curve:
-  """Values over time, one point for each slot of time.
-
-  When there are too many points, neighbours are put together and slots become
-  twice as long. Points are numbered, so that a reader can ask for new ones.
-  """
-
-  def __init__(self, *, keeps_last: bool = False) -> None:
-    """`keeps_last`: a slot has its last values, for totals; else the means."""
-    self._keeps_last = keeps_last
-    self._slot_s = 1.0
-    self._until_s = -1.0  # end of the open slot
-    self._open: list[tuple[float, Values]] = []
-    self._points: list[tuple[int, float, Values]] = []
-
-  def add(self, t_s: float, *values: float | None, number: int) -> None:
-    """One more reading.
-
-    Args:
-      t_s: seconds since the run's start.
-      values: as many as before; None where unknown.
-      number: of the point that this reading may complete; it only grows.
-    """
-    if self._open and t_s >= self._until_s:
-      self.close_slot(number)
-    if not self._open:
-      self._until_s = t_s + self._slot_s
-    self._open.append((t_s, values))
-
-  def close_slot(self, number: int) -> None:
-    """Make a point of what is there: nothing more may come."""
-    if not self._open:
-      return
-    times, values = zip(*self._open, strict=True)
-    self._points.append((number, times[-1], self._folded(values)))
-    self._open = []
-    if len(self._points) > POINTS_MAX:
-      self._halve()
-
-  def since(self, number: int) -> list[list[Any]]:
-    """[t_s, *values] of every point with a larger number."""
-    first = len(self._points)
-    while first and self._points[first - 1][0] > number:
-      first -= 1
-    return [[round(t_s, 2), *values] for _, t_s, values in self._points[first:]]
-
-  def _folded(self, readings: tuple[Values, ...]) -> Values:
-    if self._keeps_last:
-      return readings[-1]
-    columns = zip(*readings, strict=True)
-    return tuple(_mean([x for x in column if x is not None])
-                 for column in columns)  # fmt: skip
-
-  def _halve(self) -> None:
-    self._slot_s *= 2
-    halves = itertools.zip_longest(self._points[::2], self._points[1::2])
-    self._points = [
-      one if two is None else (*two[:2], self._folded((one[2], two[2])))
-      for one, two in halves
-    ]
-
-
-def _mean(values: list[float]) -> float | None:
-  if not values:
-    return None
-  return float(f'{sum(values) / len(values):.6g}')  # no more is drawn
-
 
 Row = dict[str, Any]
 
 ROUNDS_MAX = 50  # told one by one
 FAULTS_MAX = 50
-PIECE_BYTES = 1 << 19  # of each file, at most, for one answer
+PIECE_BYTES = 1 << 19  # of each file, at a time
 FRESH_S = 0.4  # readers that come sooner get what was read for another one
 
-# Events that the page shows beside the island that they concern.
-_BLAMED = (*live_reader.STANDINGS, 'refused')
+_OF_A_ROUND = (
+  't_s', 'round', 'fragment', 'reason', 'contributed', 'members', 'left_out',
+  'duration_s',
+)  # fmt: skip
 
 
 class Board:
@@ -120,6 +44,8 @@ class Board:
     workdir: pathlib.Path,
     look: Callable[[], Mapping[int, Row]] | None = None,
     name: str = '',
+    *,
+    may_rebuild: bool = True,
   ) -> None:
     """Opens nothing yet.
 
@@ -128,20 +54,19 @@ class Board:
       look: newest rows by island, from whoever knows islands that write their
         metrics elsewhere.
       name: what people call the folder; '': its path.
+      may_rebuild: Whether to read long logs that the cache lacks. Otherwise the
+        totals are left out until another process has rebuilt the cache.
     """
     self._workdir = workdir
     self._name = name or str(workdir)
     self._look = look
     self._lock = threading.Lock()
     self._epoch = secrets.token_hex(4)  # cursors of other boards are void
-    self._number = 0  # of the newest poll
+    self._may_rebuild = may_rebuild
     self._polled_at = -FRESH_S
     self._config: Row | None = None
     self._view: RunView | None = None
-    self._behind = False
-    self._reasons: dict[int, tuple[float, str]] = {}
-    self._rounds: deque[tuple[int, Row]] = deque(maxlen=ROUNDS_MAX)
-    self._curves: dict[str, Curve] = {}
+    self._evidence = Evidence(workdir)
 
   def read(self, cursor: str = '') -> Row:
     """What there is to say, as JSON values.
@@ -156,16 +81,19 @@ class Board:
       # No cursor of ours is longer, and huge numbers take long to read.
       whole = epoch != self._epoch or not number[:16].isdecimal()
       since = -1 if whole else int(number[:16])
+      assert self._view is not None
+      history = self._view.history
+      rounds = list(history.rounds.newest)[-ROUNDS_MAX:]
       answer |= {
-        'cursor': f'{self._epoch}.{self._number}',
+        'cursor': f'{self._epoch}.{history.lines}',
         'whole': whole,
         'faults': [x._asdict() for x in self._evidence.faults[-FAULTS_MAX:]],
-        'rounds': [row for number, row in self._rounds if number > since],
-        'curves': {
-          name: points
-          for name, curve in sorted(self._curves.items())
-          if (points := curve.since(since))
-        },
+        'rounds': [
+          {k: x.get(k) for k in _OF_A_ROUND}
+          for x in rounds
+          if x['line'] > since
+        ],
+        'curves': dict(sorted(_curves(history, since))),
       }
       if whole:
         answer['config'] = self._config
@@ -178,97 +106,35 @@ class Board:
 
   def _latest(self) -> Row:
     self._poll()
-    return {
-      'behind': self._behind,
-      'run': self._run(),
-      'figures': self._figures_now(),
-      'islands': self._islands(),
-    }
-
-  # Reading.
-
-  def _begin(self) -> None:
-    self._config = _read_config(self._workdir)
-    lease_s = self._setting('sync.limits.lease_s') or LEASE_S
-    self._evidence = Evidence(self._workdir, lease_s)
-    self._view = RunView(
-      self._workdir,
-      on_line=self._on_line,
-      piece_bytes=PIECE_BYTES,
-      shards=self._setting('sync.shards') or 1,
+    assert self._view is not None
+    return jsonl.finite(
+      {
+        'behind': self._view.is_partial,
+        'run': self._run(),
+        'figures': self._figures_now(),
+        'islands': self._islands(),
+      }
     )
 
   def _poll(self) -> None:
-    if time.monotonic() - self._polled_at < FRESH_S and not self._behind:
+    if time.monotonic() - self._polled_at < FRESH_S:
       return
     if self._view is None:
-      self._begin()
-    assert self._view is not None
-    self._number += 1
-    self._view.poll()
-    self._behind = self._view.is_behind
-    if self._view.totals.status != 'running' and not self._behind:
-      for curve in self._curves.values():
-        curve.close_slot(self._number)
+      self._config = _read_config(self._workdir)
+      shards = self._setting('sync.shards') or 1
+      self._view = RunView(
+        self._workdir, piece_bytes=PIECE_BYTES, shards=shards
+      )
+    if self._may_rebuild:
+      self._view.catch_up(saves=False)
+    else:
+      self._view.keep_up()
+    if self._evidence.finder is not self._view.history.faults:
+      # The view has started again, and so must the pages that follow it.
+      self._epoch = secrets.token_hex(4)
+      self._evidence.finder = self._view.history.faults
     self._evidence.poll()
     self._polled_at = time.monotonic()
-
-  def _on_line(self, source: str, line: Row) -> None:
-    t_s = line['t_s']
-    if source == live_reader.TAPE:
-      self._on_tape(line)
-    elif source == run_dir.SYNCER:
-      view = self._view
-      assert view is not None
-      self._add('traffic', t_s, view.bytes_up, view.bytes_down, last=True)
-      self._add('counts', t_s, line.get('live'), line.get('participating'))
-    elif 'site' in line:
-      name = f'site/{line["island"]}'
-      self._add(name, t_s, line.get(sites.LOSS))
-      self._curves[name].close_slot(self._number)
-    elif source == run_dir.EVALUATOR:
-      self._add('held_out', t_s, line.get('eval_loss'))
-    else:
-      island = int(source)
-      self._evidence.on_row(island, line)
-      if line.get('loss') is not None:
-        self._add(f'loss/{island}', t_s, line['loss'])
-
-  def _on_tape(self, line: Row) -> None:
-    self._evidence.on_tape(line)
-    kind, t_s, shard = line['kind'], line['t_s'], line.get('shard', 0)
-    if shard and kind not in shards.OF_FRAGMENTS:
-      return  # who is in the run, the first one tells
-    if kind in _BLAMED and not logs.is_routine(line):
-      event = logs.SENTENCES[kind](line).removeprefix(
-        f'island {line["island"]}'
-      )
-      self._blame(line['island'], t_s, event.lstrip(': '))
-    elif kind == 'merge':
-      self._add('committed', t_s, len(line['inputs']))
-    elif kind == 'round_closed':
-      for island, why in line['left_out']:
-        if why not in (*messages.UNJUDGED, 'no_steps'):
-          self._blame(island, t_s, f'excluded from a round: {why}')
-      row = {
-        key: line.get(key)
-        for key in ('t_s', 'round', 'fragment', 'reason', 'contributed',
-                    'members', 'left_out', 'duration_s')
-      }  # fmt: skip
-      row = shards.in_whole(row, shard, self._setting('sync.shards') or 1)
-      self._rounds.append((self._number, row))
-
-  def _blame(self, island: int, t_s: float, reason: str) -> None:
-    """The newest reason is kept, whichever shard's file is read first."""
-    if t_s >= self._reasons.get(island, (t_s, ''))[0]:
-      self._reasons[island] = (t_s, reason)
-
-  def _add(
-    self, name: str, t_s: float, *values: float | None, last: bool = False
-  ) -> None:
-    if name not in self._curves:
-      self._curves[name] = Curve(keeps_last=last)
-    self._curves[name].add(t_s, *values, number=self._number)
 
   # Telling.
 
@@ -304,7 +170,7 @@ class Board:
   def _figures_now(self) -> Row:
     assert self._view is not None
     figures = self._view.totals.values()
-    return {
+    figures = {
       **figures,
       **self._view.timing.totals()._asdict(),
       'status': summary_lib.stored_value(self._workdir, 'status')
@@ -313,6 +179,10 @@ class Board:
       'bytes_down': self._view.bytes_down,
       'faults': len(self._evidence.faults),
     }
+    if self._view.is_partial:
+      kept = ('status', 'refusals', 'rounds_closed')
+      return {k: x if k in kept else None for k, x in figures.items()}
+    return figures
 
   def _islands(self) -> list[Row]:
     assert self._view is not None
@@ -327,13 +197,15 @@ class Board:
     for island in sorted(rows.keys() | view.standing.keys()):
       row = rows.get(island, {})
       standing = view.standing.get(island, 'joining')
+      reason_s, reason = view.history.events.get(island, (None, ''))
+      if standing == 'live' and _is_unlisted(view.syncer, island, reason_s):
+        standing = 'lapsed'
       usual_s = (row.get('step_time_s') or 0) * (row.get('steps') or 1)
       if usual_s and view.now_s - row['t_s'] > max(speeds.HANG_S, 3 * usual_s):
         row = {**row, 'state': 'paused', 'tokens_per_s': None}
       age_s = row.get('anchors_age_s')
       if age_s is not None:  # it was that old when the row was written
         age_s = round(age_s + view.now_s - row['t_s'], 1)
-      reason_s, reason = self._reasons.get(island, (None, ''))
       told.append(
         {
           'island': island,
@@ -351,6 +223,40 @@ class Board:
         }
       )
     return participants.named(told, view.workdir)
+
+
+def _is_unlisted(
+  syncer: Row | None, island: int, event_s: float | None
+) -> bool:
+  """No line says that an island has lapsed if it crashed with the syncer."""
+  if syncer is None or syncer['t_s'] <= (event_s or 0.0):
+    return False
+  return island not in syncer.get('members', (island,))
+
+
+def _curves(
+  history: History, since: int
+) -> Iterator[tuple[str, list[list[float | None]]]]:
+  """Yields the time and the values of each point after line `since`."""
+  by_site = history.evaluations.by_site.values()
+  for name, curves, *fields in (
+    ('traffic', history.syncers[0], 'bytes_up', 'bytes_down'),
+    ('counts', history.syncers[0], 'live', 'participating'),
+    ('committed', history.rounds.merges, 'merged'),
+    ('held_out', history.evaluations.curves, 'eval_loss'),
+    *((f'site/{x.last["island"]}', x, sites.LOSS) for x in by_site),
+    *((f'loss/{k}', x.curves, 'loss') for k, x in history.islands.items()),
+  ):
+    if curves.last.get('line', -1) <= since:
+      continue
+    only_full = since >= 0 and not history.ending
+    points = [
+      [round(x['t_s'], 2), *(x[k] and float(f'{x[k]:.6g}') for k in fields)]
+      for x in curves.rows('line', 't_s', *fields, only_full=only_full)
+      if x['line'] > since and x[fields[0]] is not None
+    ]
+    if points:
+      yield name, points
 
 
 def _read_config(workdir: pathlib.Path) -> Row:

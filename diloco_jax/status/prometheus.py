@@ -19,6 +19,12 @@ class Metric(NamedTuple):
 
 
 OF_RUN = (Metric('global_step', 'gauge', 'global_step', 'Global steps done.'),)
+_REBUILDING = Metric(
+  'summary_rebuilding',
+  'gauge',
+  'behind',
+  '1 while totals are left out because their cache is being rebuilt.',
+)
 OF_FIGURES = (
   Metric('merges_total', 'counter', 'merges', 'Merges.'),
   Metric('inner_steps_total', 'counter', 'inner_steps_total',
@@ -83,6 +89,7 @@ def text(told: Row) -> str:
   ):
     for metric in metrics:
       lines += _family(metric, [('', values[metric.source])])
+  lines += _family(_REBUILDING, [('', int(told.get('behind', False)))])
   for metric in OF_REASON:
     counts = told['figures'][metric.source]
     lines += _family(

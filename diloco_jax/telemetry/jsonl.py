@@ -5,6 +5,7 @@ line break is torn: readers leave it out, and the next writer removes it.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+import contextlib
 import json
 import math
 import os
@@ -13,6 +14,8 @@ import threading
 from typing import IO, Any
 
 import numpy as np
+
+from diloco_jax.fs import deferred
 
 LINE_BYTES_MAX = 64 << 20  # of one line; a longer one is malformed
 POLL_BYTES_MAX = 8 << 20  # read by one poll of one file
@@ -38,6 +41,10 @@ def _scalar(value: Any) -> Any:
 
 def finite(value: Any) -> Any:
   """The same JSON value with null in the place of every NaN and infinity."""
+  if type(value) in (int, str) or (
+    type(value) is float and math.isfinite(value)
+  ):
+    return value
   if isinstance(value, np.generic):
     value = value.item()
   if isinstance(value, float) and not math.isfinite(value):
@@ -61,8 +68,17 @@ def encode_line(fields: Mapping[str, Any]) -> bytes:
   return text.encode() + b'\n'
 
 
+def _text(raw: bytes | str) -> str:
+  if isinstance(raw, str):
+    return raw
+  return raw.decode('utf-8', 'surrogatepass').removeprefix('\ufeff')
+
+
 def _refuse_constant(name: str) -> Any:
   raise ValueError(f'{name} is not JSON')
+
+
+_DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def decode_line(
@@ -70,7 +86,7 @@ def decode_line(
 ) -> dict[str, Any]:
   """The object of one line. Raises MalformedLineError."""
   try:
-    fields = json.loads(raw, parse_constant=_refuse_constant)
+    fields = _DECODER.decode(_text(raw))
   except (ValueError, RecursionError) as e:
     raise MalformedLineError(path, line, f'not JSON: {e}') from e
   if not isinstance(fields, dict):
@@ -133,16 +149,31 @@ class LineFile:
 
 def _cut_torn_line(fd: int) -> None:
   """Removes what a killed writer left after the last line break."""
-  end = size = os.fstat(fd).st_size
-  while end:
-    begin = max(0, end - (1 << 16))
-    at = os.pread(fd, end - begin, begin).rfind(b'\n')
-    if at >= 0:
-      end = begin + at + 1
-      break
-    end = begin
-  if end < size:
+  size = os.fstat(fd).st_size
+  if (end := _line_start(fd, size)) < size:
     os.ftruncate(fd, end)
+
+
+def _line_start(fd: int, end: int) -> int:
+  """Returns the offset after the last line break before `end`, or 0."""
+  while end > 0:
+    begin = max(0, end - (1 << 12))
+    if (at := os.pread(fd, end - begin, begin).rfind(b'\n')) >= 0:
+      return begin + at + 1
+    end = begin
+  return 0
+
+
+def last_rows(path: pathlib.Path, count: int = 1) -> list[Row]:
+  """Returns the readable ones of a file's last lines, or [] without a file."""
+  tail = LineTail(path)
+  rows = []
+  with contextlib.suppress(OSError):
+    tail.skip(keep=count)
+    for raw in tail.poll():
+      with contextlib.suppress(MalformedLineError):
+        rows.append(decode_line(raw, path, 0))
+  return rows[-count:]
 
 
 def read_lines(
@@ -157,6 +188,7 @@ def read_lines(
   Raises:
     MalformedLineError: with file and line, for anything but a torn last line.
   """
+  deferred.require(pathlib.Path(path))
   with open(path, 'rb') as file:
     for number, raw in whole_lines(file, path):
       if keep is None or keep(raw):
@@ -204,8 +236,10 @@ class LineTail:
   def read(self, file: IO[bytes]) -> list[bytes]:
     """Does what `poll` does, with the file already open."""
     most = self._piece_bytes or POLL_BYTES_MAX
-    file.seek(self.offset)
-    data = file.read(most)
+    data = self._bytes(file, self.offset, most)
+    while len(data) == most < POLL_BYTES_MAX and b'\n' not in data:
+      most *= 2
+      data = self._bytes(file, self.offset, most)
     self.is_behind = len(data) == most
     # Only whole lines are consumed, so that a torn tail that the next writer
     # removes was never counted.
@@ -216,6 +250,26 @@ class LineTail:
     self._last = data[max(0, end - 256) : end] or self._last
     return data[:end].splitlines(keepends=True)
 
+  def _bytes(self, file: IO[bytes], offset: int, size: int) -> bytes:
+    file.seek(offset)
+    data = file.read(size)
+    if b'\0' in data and deferred.require(self.path, offset):
+      return os.pread(file.fileno(), size, offset)
+    return data
+
+  def unread_bytes(self) -> int:
+    try:
+      return max(0, self.path.stat().st_size - self.offset)
+    except OSError:
+      return 0
+
+  def skip(self, keep: int = 0) -> None:
+    """Continues with the last `keep` whole lines, without reading the others."""
+    with contextlib.suppress(FileNotFoundError), open(self.path, 'rb') as file:
+      self.offset = file.seek(0, os.SEEK_END) + 1
+      for _ in range(keep + 1):
+        self.offset = _line_start(file.fileno(), self.offset - 1)
+
   def position(self) -> Position:
     return self.offset, self._last.hex()
 
@@ -225,5 +279,5 @@ class LineTail:
     if not self.offset:
       return True
     with open(self.path, 'rb') as file:
-      file.seek(self.offset - len(self._last))
-      return file.read(len(self._last)) == self._last
+      size = len(self._last)
+      return self._bytes(file, self.offset - size, size) == self._last

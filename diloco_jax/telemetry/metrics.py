@@ -7,6 +7,7 @@ row; a small thread writes that row within a second even if no step follows.
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+import contextlib
 import logging
 import math
 import os
@@ -23,6 +24,7 @@ STEPS_MAX = 10  # steps in a row
 AGE_MAX_S = 0.2
 QUEUE_MAX = 64  # rows waiting to be written
 TENSORBOARD_FLUSH_S = 5.0
+_REOPEN_S = 60.0  # After a failure to write an event file.
 
 # The axes and the identity of a row are no curves of their own.
 _NOT_SCALARS = ('t_s', 'step', 'steps', 'global_step', 'incarnation')
@@ -69,6 +71,8 @@ class MetricsWriter:
     self._tensorboard = (
       _TensorBoard(tensorboard_dir) if tensorboard_dir else None
     )
+    self._tensorboard_dir = tensorboard_dir
+    self._reopen_at = math.inf
     self.rows_lost = 0
     # Returns further fields for a row, on the thread that writes it.
     self.derived: Callable[[Mapping[str, object]], dict[str, float]] | None
@@ -89,12 +93,20 @@ class MetricsWriter:
       self.rows_lost += 1
       if self.rows_lost == 1:
         logging.warning('metrics rows are lost: %s: %s', self._path, e)
-    if self._tensorboard is not None:
-      try:
+    try:
+      if self._tensorboard_dir and time.monotonic() >= self._reopen_at:
+        self._reopen_at = math.inf
+        self._tensorboard = _TensorBoard(self._tensorboard_dir)
+      if self._tensorboard is not None:
         self._tensorboard.row(fields)
-      except OSError as e:
-        logging.warning('no more TensorBoard scalars: %s: %s', self._path, e)
-        self._tensorboard = None
+    except OSError as e:
+      logging.warning('TensorBoard scalars are lost: %s: %s', self._path, e)
+      if self._tensorboard is not None:
+        with contextlib.suppress(OSError):
+          self._tensorboard.close()
+      # Readers stop at a torn record, so later ones need a new file.
+      self._tensorboard = None
+      self._reopen_at = time.monotonic() + _REOPEN_S
 
   def close(self) -> None:
     self._file.close()

@@ -133,11 +133,16 @@ class ProcessTable:
 
   def _save(self) -> None:
     """A full disk may not end whoever watches over the run."""
-    text = json.dumps(self._rows, indent=1) + '\n'
+    text = as_text(self._rows)
     self._is_saved = False
     with contextlib.suppress(OSError):
       disk.write_atomic(self._path, text)
       self._is_saved = True
+
+
+def as_text(rows: list[jsonl.Row]) -> str:
+  """Returns the table with a line for each process; `indent` is much slower."""
+  return json.dumps(rows).replace('}, {"role"', '},\n {"role"') + '\n'
 
 
 def read_processes(path: str | os.PathLike) -> list[dict[str, Any]]:

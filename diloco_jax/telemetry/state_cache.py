@@ -5,9 +5,12 @@ damaged, has another key, or was written by another version of the reader's
 code. It is compressed JSON, from which only the listed classes are built.
 """
 
+import base64
 import collections
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+import contextlib
 import functools
+import gc
 import gzip
 import inspect
 import json
@@ -18,6 +21,7 @@ import types
 from typing import Any
 import zlib
 
+import numpy as np
 import xxhash
 
 from diloco_jax.fs import disk
@@ -34,13 +38,38 @@ _CONTAINERS: dict[str, Callable[[list[Any]], object]] = {
     dict(zip(x[::2], x[1::2], strict=True))
   ),
   'deque': lambda x: collections.deque(x[1:], maxlen=x[0]),
+  'ndarray': lambda x: (
+    np.frombuffer(base64.b64decode(x[0]), '<f8').reshape(x[1:]).copy()
+  ),
   _INTEGERS: lambda x: set().union(*map(range, x[::2], x[1::2])),
 }
+
+
+_SCALARS = frozenset((int, float, str, bool, type(None)))
+
+
+def _is_flat(value: dict[object, object]) -> bool:
+  """Returns whether JSON holds a dict as it is, which is much faster."""
+  return {str}.issuperset(map(type, value)) and _SCALARS.issuperset(
+    map(type, value.values())
+  )
 
 
 def _ranges(integers: set[int]) -> list[int]:
   """Returns the start and the stop of each run of consecutive integers."""
   return sorted(integers ^ {x + 1 for x in integers})
+
+
+@contextlib.contextmanager
+def _without_collections() -> Iterator[None]:
+  """Many new containers would make the garbage collector scan the whole heap."""
+  was_enabled = gc.isenabled()
+  gc.disable()
+  try:
+    yield
+  finally:
+    if was_enabled:
+      gc.enable()
 
 
 class StateCache:
@@ -75,6 +104,11 @@ class StateCache:
   def _encode(self, value: object) -> object:
     if value is None or isinstance(value, (int, float, str)):
       return value
+    if isinstance(value, np.ndarray):  # Arrays are of float64.
+      data = base64.b64encode(value.astype('<f8').tobytes())
+      return ['ndarray', data.decode(), *value.shape]
+    if type(value) is dict and _is_flat(value):
+      return value
     name = self._names.get(type(value), type(value).__name__)
     items: Iterable[object]
     if type(value) in self._names:
@@ -89,7 +123,10 @@ class StateCache:
       items = [value.maxlen, *value]
     else:
       items = value
-    return [name, *map(self._encode, items)]
+    return [
+      name,
+      *[x if type(x) in _SCALARS else self._encode(x) for x in items],
+    ]
 
   def _decode(self, plain: list[Any]) -> object:
     name = plain[0]
@@ -103,23 +140,27 @@ class StateCache:
     vars(value).update(*items)
     return value
 
+  @_without_collections()
   def save(self, path: pathlib.Path, key: str, state: jsonl.Row) -> None:
     """Replaces the cache. A failure to write it is only logged."""
     document = {'code': self._code, 'key': key, 'state': self._encode(state)}
-    text = json.dumps(document, separators=(',', ':'))
+    text = json.dumps(document, separators=(',', ':'), check_circular=False)
     try:
       with disk.replacing(path) as file:
-        file.write(gzip.compress(text.encode(), compresslevel=3, mtime=0))
+        file.write(gzip.compress(text.encode(), compresslevel=1, mtime=0))
     except OSError as error:
       logging.warning('Could not write %s: %s', path, error)
 
+  @_without_collections()
   def load(self, path: pathlib.Path, key: str) -> jsonl.Row | None:
     """Returns the state that was saved with this key, or None."""
     try:
       document = json.loads(gzip.decompress(path.read_bytes()))
       if (document['code'], document['key']) != (self._code, key):
         return None
-      state = self._decode(document['state'])
+      state = document['state']
+      if isinstance(state, list):
+        state = self._decode(state)
     except (OSError, EOFError, zlib.error, ValueError, LookupError, TypeError):
       return None
     return state if isinstance(state, dict) else None

@@ -16,6 +16,7 @@ import sys
 import wandb
 
 from diloco_jax import run_dir
+from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
 from diloco_jax.telemetry import jsonl
 
@@ -78,7 +79,11 @@ class Upload:
     """Logs the rows that are new, and returns whether there were any."""
     found = False
     for who, path in self._files():
-      for line in self._tail(who, path).poll():
+      try:
+        lines = self._tail(who, path).poll()
+      except deferred.UnavailableError:  # The launcher is about to fetch them.
+        continue
+      for line in lines:
         found = True
         with contextlib.suppress(jsonl.MalformedLineError):
           row = jsonl.decode_line(line, path, 0)

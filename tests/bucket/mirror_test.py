@@ -28,6 +28,7 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from tests.data import object_store
 
@@ -95,6 +96,53 @@ class BucketCase(parameterized.TestCase):
 
   def said(self):
     return '\n'.join(x.args[1] for x in self.told.call_args_list)
+
+
+class ArchiveTest(BucketCase):
+  LOG = 'metrics/island_0.jsonl'
+  MILESTONE = 'milestones/5/shard_0/x'
+
+  def setUp(self):
+    super().setUp()
+    self.enter_context(mock.patch.object(blocks, '_END_BYTES', 400))
+    self.lines = b''.join(b'{"t_s":%d}\n' % k for k in range(300))
+    self.first = self.started_run()
+    write(self.first.folder, {self.LOG: self.lines, self.MILESTONE: b'five'})
+    self.first.upload()
+
+  def test_what_was_not_downloaded_survives_restarts_and_long_appends(self):
+    for machine in 'bbc':
+      mirror = self.start(machine)
+      self.assertStartsWith(contents(mirror.folder)[self.LOG], b'\0')
+      self.assertNotIn(self.MILESTONE, contents(mirror.folder))
+      append(mirror.folder / self.LOG, self.lines)
+      mirror.upload()
+      mirror.owner.sweep()
+    self.assertEqual(self.stored()[self.LOG], 4 * self.lines)
+    self.assertEqual(self.stored()[self.MILESTONE], b'five')
+    tail = jsonl.LineTail(mirror.folder / self.LOG, offset=len(self.lines))
+    with mock.patch.object(Store, 'read_all', side_effect=StoreError('down')):
+      self.assertRaisesRegex(OSError, 'cannot be fetched.*down', tail.poll)
+    self.assertEqual(b''.join(tail.poll()), 3 * self.lines)
+
+  def test_a_local_log_that_is_deleted_or_replaced_stays_in_the_store(self):
+    mirror = self.start('b')
+    (mirror.folder / self.LOG).unlink()
+    for new in ({}, {self.LOG: b'{}\n'}, {}):
+      write(mirror.folder, new)
+      mirror.upload()
+      self.assertIn(self.lines, self.stored().values())
+
+  def test_a_reader_downloads_only_new_lines(self):
+    self.stored()
+    self.stored(reading.CONFIG)
+    append(self.first.folder / self.LOG, b'{}\n')
+    self.first.upload()
+    with mock.patch.object(blocks, 'verified', wraps=blocks.verified) as read:
+      self.assertEqual(self.stored()[self.LOG], self.lines + b'{}\n')
+    self.assertEqual(
+      sum(y.size for x in read.call_args_list for y in x.args[1]), 3
+    )
 
 
 class MirrorTest(BucketCase):

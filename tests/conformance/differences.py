@@ -220,6 +220,18 @@ INTENDED = {
       '1.duration 1.loss 1.order 1.rows 1.status',
     ),
   ],
+  'A run warns of a disk that is nearly full.': [
+    (
+      release,
+      f'history_is_cached_and_a_low_disk_is_reported/{runtime}',
+      '1.warnings',
+    )
+    for release, runtime in (
+      ('6b95758', 'virtual'),
+      ('25ae3249', 'virtual'),
+      ('25ae3249', 'one_program'),
+    )
+  ],
 }
 
 

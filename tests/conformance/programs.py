@@ -5,9 +5,11 @@ with a fault still leaves complete results.
 """
 
 import collections
+import contextlib
 import dataclasses
 import pathlib
 import shutil
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +20,8 @@ import diloco_jax
 from diloco_jax import launch
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary
 from tests.conformance import tasks
 from tests.conformance import trial as trial_lib
 from tests.conformance.tasks import rows_of
@@ -472,3 +476,34 @@ def sweep_of_an_earlier_revision_is_extended(trial):
   assert {
     serialization.load(x).sync.revision for x in folder.parent.iterdir()
   } == {3}
+
+
+@on(*EVERYWHERE, PROCESSES, INVITATIONS)
+def history_is_cached_and_a_low_disk_is_reported(trial):
+  with contextlib.ExitStack() as stack:
+    with contextlib.suppress(ImportError, AttributeError):  # In older releases.
+      for name, value in {
+        'monitoring.DISK_EVERY_S': 0.05,
+        'monitoring.SUMMARY_EVERY_S': 0.1,
+        'summarizer.EVERY_BYTES': 1,
+        'disk_space._RESERVE_BYTES': 1 << 60,
+        # A run as short as this one could end before the first update.
+        'summarizer.Summarizer.close': _finish_update,
+      }.items():
+        stack.enter_context(
+          mock.patch(f'diloco_jax.launch.cluster.{name}', value)
+        )
+    stage = trial.train(tasks.generator, {'steps': 40})
+  assert stage.status == 'ok' and stage.warns('has only')
+  assert (RUN / 'tape/progress.json.gz').exists()
+  cached = summary.summarize(RUN)
+  assert cached == summary.summary_of(reader.load(RUN))
+  if trial.runtime != INVITATIONS:  # Their rows begin at the first report.
+    assert cached['inner_steps_total'] == len(stage.steps)
+
+
+def _finish_update(summarizer):
+  if summarizer._process is not None:
+    with summarizer._process:
+      assert summarizer._process.wait() == 0
+      summarizer._relay.join()

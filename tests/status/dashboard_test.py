@@ -131,6 +131,12 @@ class BoardTest(parameterized.TestCase):
     os.utime(tape, (written, written + 2))
     self.assertEqual(board.read()['figures']['status'], 'running')
 
+  def test_an_island_that_crashed_with_the_syncer_is_not_up(self):
+    synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:3])
+    self.append('metrics/syncer.jsonl', {'t_s': 20.0, 'members': [1]})
+    islands = dashboard.Board(self.workdir).read()['islands']
+    self.assertEqual([x['up'] for x in islands], [0, 1])
+
   def test_nothing_is_there_yet(self):
     told = dashboard.Board(self.workdir).read()
     self.assertEqual(told['figures']['status'], 'running')

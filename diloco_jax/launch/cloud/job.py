@@ -47,6 +47,19 @@ class Job:
   warnings: tuple[str, ...] = ()
   problems: tuple[Problem, ...] = ()  # Reasons to create no machine.
 
+  @property
+  def limits_restarts(self) -> bool:
+    """Whether the user has asked that a failing island is given up."""
+    is_off = str(self.values.get('launch.restart.enabled')).lower() in (
+      'false',
+      '0',
+    )
+    return is_off or self.values.get('launch.restart.tries_max') not in (
+      None,
+      0,
+      '0',
+    )
+
 
 def make(options: argparse.Namespace, *, measure: bool = False) -> Job:
   """Loads and plans the run; `measure` also lists a corpus in a bucket.

@@ -10,11 +10,13 @@ from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
+from diloco_jax.launch.cluster import backoff
 
 # The states in which a slice, or a queued resource, does not recover by itself.
 GONE = ('PREEMPTED', 'TERMINATED', 'STOPPED', 'UNKNOWN')
 REQUEST_GONE = ('FAILED', 'SUSPENDED')
 SILENT_S = 600.0  # Until an unreachable slice or a hung island is replaced.
+RETRY_MAX_S = 6 * 3600.0  # The longest wait of a slice that keeps crashing.
 
 
 class Slice:
@@ -24,7 +26,7 @@ class Slice:
     host: Its hosts, in the zone where it is or will be requested next.
     activity: What it is doing, for the status line.
     is_ready: Whether it is allocated, and therefore billed.
-    is_given_up: Whether its island is no longer started.
+    is_given_up: Whether its island is not started, for now or for good.
   """
 
   def __init__(
@@ -51,6 +53,12 @@ class Slice:
     self._has_joined = False  # Since its last start.
     self._restarts = 0  # By systemd.
     self._revivals = 0  # Since the island last held a lease.
+    self._has_trained = False
+    self._others_train = False
+    self._present = failures.Streak()
+    self._retry_at: float | None = None
+    self._retries = 0  # Since the island last trained for a while.
+    self._crash_wait_s = backoff.RETRY_S
     self.host = commands.slice(index, project.zones[0])
     self.activity = 'waiting for the syncer'
     self.is_ready = False
@@ -70,7 +78,8 @@ class Slice:
       members: The islands that held a lease then, if known.
     """
     found = self._find()
-    if self.is_given_up:
+    self._others_train = bool((members or frozenset()) - {self._index})
+    if self.is_given_up and not self._resume():
       self._retire()
       return
     # Only a new answer of the syncer shows that the island is not training.
@@ -80,6 +89,8 @@ class Slice:
     )
     if is_absent is False:
       self._has_joined, self._revivals = True, 0
+    if is_absent is not None:
+      self._note_presence(not is_absent)
     if found is not None and self._settle(found):
       return
     if not self.is_ready:
@@ -99,7 +110,7 @@ class Slice:
       ).lasts(SILENT_S):
         self._replace_silent()
     if self._failures.is_crash_loop and not self.is_given_up:
-      self._give_up('keeps failing')
+      self._pause('keeps failing', has_crashed=True)
       self._shell(self.host.ssh(services.stop(services.UNIT)))
       self._retire()
 
@@ -122,7 +133,7 @@ class Slice:
     self._silent.add(False)
     self._absent.add(False)
     if self._revivals >= failures.CHECKS:
-      self._give_up(f'{what} again')
+      self._pause(f'{what} again', has_crashed=True)
     else:
       say(f'{self.host.name} {what}, and its island is not training.')
     return not self.is_given_up
@@ -138,11 +149,11 @@ class Slice:
     self.is_ready = False
 
   def _note_refusal(self, zone: str, error: str) -> None:
-    """Gives the island up if no zone will ever create its slice."""
+    """Pauses the island if every zone keeps refusing to create its slice."""
     is_permanent = gcloud.is_permanent(error)
     self._refusals[zone] = self._refusals[zone] + 1 if is_permanent else 0
     if min(self._refusals.values()) >= failures.CHECKS:
-      self._give_up(f'is refused in every zone ({error})')
+      self._pause(f'is refused in every zone ({error})', has_crashed=False)
       self.activity = 'given up'
 
   def _find(self) -> gcloud.Resource | None:
@@ -260,13 +271,66 @@ class Slice:
       self._absent.add(False)
       self._shell(self._commands.start_island(self.host, self._index))
 
+  def _note_presence(self, is_present: bool) -> None:
+    """A restart ends the streak, because an island in a crash loop joins too."""
+    streak = self._present.add(is_present and 1 + self._restarts)
+    self._has_trained |= streak.lasts(0)
+    if streak.lasts(failures.STABLE_S):
+      self._retries = 0
+      self._crash_wait_s = backoff.RETRY_S
+
+  @property
+  def is_expected(self) -> bool:
+    """All slices may share an outage, so the run waits for their first retry."""
+    if self.is_given_up:
+      return (
+        self._has_trained and self._retry_at is not None and self._retries <= 1
+      )
+    return True
+
+  def _pause(self, reason: str, *, has_crashed: bool) -> None:
+    """Schedules another attempt, unless the run has never been seen to work."""
+    if self._commands.job.limits_restarts or not (
+      self._has_trained or self._others_train
+    ):
+      self._give_up(reason)
+      return
+    wait_s = backoff.RETRY_S
+    if has_crashed:
+      wait_s = self._crash_wait_s
+      self._crash_wait_s = min(4 * wait_s, RETRY_MAX_S)
+    self.is_given_up = True
+    self._retries += 1
+    self._retry_at = time.monotonic() + wait_s
+    what = 'deleted, and requested' if has_crashed else 'requested'
+    say(
+      f'{self.host.name} {reason}, so it is {what} again in {wait_s / 60:.0f} minutes.'
+    )
+
+  def _resume(self) -> bool:
+    """Ends a pause that is over, and returns whether it did."""
+    if self._retry_at is None or time.monotonic() < self._retry_at:
+      return False
+    if not (self._others_train or self.is_expected):
+      return False
+    self.is_given_up = False
+    self._retry_at = None
+    self._revivals = 0
+    self._failures = failures.Failures(self._shell, f'Island {self._index}')
+    return True
+
   def _give_up(self, reason: str) -> None:
     say(f'{self.host.name} {reason}, so its island is not started again.')
     self.activity = 'IDLE AND BILLED'
     self.is_given_up = True
 
   def _retire(self) -> None:
-    """Deletes a slice that was given up, if the user has asked for that."""
+    """Deletes a slice that is paused, or given up with --auto_delete."""
+    if self._retry_at is not None:
+      if self.is_ready:
+        self._delete()
+      self.activity = 'FAILED, and waiting for its next attempt'
+      return
     self.activity = 'IDLE AND BILLED' if self.is_ready else 'given up'
     if self.is_ready and self._commands.job.options.auto_delete:
       self._delete()

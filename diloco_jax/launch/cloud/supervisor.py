@@ -77,7 +77,7 @@ class Supervisor:
 
   @property
   def has_islands(self) -> bool:
-    return not all(x.is_given_up for x in self._slices)
+    return any(x.is_expected for x in self._slices)
 
   def attend(self) -> None:
     """Checks the syncer, and then all slices at once."""

@@ -4,6 +4,9 @@ from typing import NamedTuple
 
 from diloco_jax.config.schema import RestartOptions
 
+RETRY_S = 180.0  # Between the attempts that follow the quick restarts.
+_DOUBLINGS_MAX = 100  # A float overflows after 1,023.
+
 
 class Planned(NamedTuple):
   """What is to be done after a death."""
@@ -38,5 +41,7 @@ class Restarts:
     over = 0 < options.tries_max < self._deaths
     if over or not options.enabled:
       return Planned(self._deaths, None)
-    wait = options.backoff_first_s * 2.0 ** (self._deaths - 1)
+    wait = options.backoff_first_s * 2.0 ** min(
+      self._deaths - 1, _DOUBLINGS_MAX
+    )
     return Planned(self._deaths, now + min(wait, options.backoff_max_s))

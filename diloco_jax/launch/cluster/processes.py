@@ -49,6 +49,7 @@ _SHOWN = (
   'final evaluation: ',
   'periodic evaluation: ',
 )
+_LOG_END_BYTES = 1 << 16
 SPOIL = 'spoil'  # a line on stdin: the next contributions are NaN
 _EXITS = {
   EXIT_UNHEALTHY: 'its loss or its parameters are not finite',
@@ -177,13 +178,12 @@ class Processes:
       words.append(f'--address={self.addresses[index]}')
     if log.name not in self._logs:
       self._logs[log.name] = jsonl.LineTail(log)
-      while self._logs[log.name].poll():  # of a run that is taken up
-        pass
+      self._logs[log.name].skip()  # These lines are from before a resume.
     environment = self._compilation_cache()
     order = hosts_lib.Order(kind, index, rank, tuple(words), log, environment)
     process, host = self.hosts.start(order._replace(on_island=on_island))
     child = Child(kind, index, process, log, rank, host)
-    self.children.append(child)
+    self.children = [*(x for x in self.children if x not in self.ended), child]
     # Which incarnation it is, the syncer's tape tells.
     self._table.start(kind, index, None, process.pid, host)
     return child
@@ -337,7 +337,9 @@ def cause(
 def last_lines(log: pathlib.Path, count: int = 5) -> str:
   """The end of a log, for a message."""
   try:
-    text = log.read_text(encoding='utf-8', errors='replace')
+    with log.open('rb') as file:
+      file.seek(max(0, log.stat().st_size - _LOG_END_BYTES))
+      text = file.read().lstrip(b'\0').decode(errors='replace')
   except OSError:
     return ''
   written = [logs.plain(x) for x in text.splitlines() if x.strip()]

@@ -16,6 +16,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.timeouts import LAST_SAVE_S
+from diloco_jax.launch.cluster import backoff
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.launch.cluster.backoff import Restarts
@@ -37,10 +38,12 @@ from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import EXIT_REPLACED
 from diloco_jax.telemetry.process_table import EXIT_STOPPED
 from diloco_jax.telemetry.process_table import EXIT_SUPERSEDED
+from diloco_jax.telemetry.process_table import EXIT_UNHEALTHY
 
 FINISHED = 'finished'  # why an island leaves when the run is over
 _OVER = (FINISHED, RUN_STOPPED)
@@ -75,6 +78,7 @@ class Place:
   refusal: str = ''  # Its last line, if it has exited with code 2.
   is_held: bool = False  # Its process waits to be released.
   slow_starts: int = 0  # Its processes that were replaced before they joined.
+  retries: int = 0  # Its attempts since the quick restarts were used up.
 
   @property
   def name(self) -> str:
@@ -123,6 +127,7 @@ class Supervisor:
     only_syncers: bool = False,
   ):
     self._options = run.launch.restart
+    self._retries = not run.limits_restarts
     self._join_timeout_s = self._options.start_timeout_s
     if run.sync.limits.compiling_s > Limits().compiling_s:
       self._join_timeout_s = max(
@@ -269,6 +274,7 @@ class Supervisor:
       if place.child is not None and place.due_s is None:
         if self._works(place):
           place.restarts.works(time.monotonic())
+          place.refusal = ''
         self._replace_if_hung(place)
 
   def wait(self) -> None:
@@ -296,7 +302,13 @@ class Supervisor:
     ended = self._view.finished if any(x.done for x in self.syncers) else None
     if ended is not None and ended['reason'] in tape_reader.DONE:
       return True
-    return any(x.child is not None or x.due_s is not None for x in self.islands)
+    return any(map(self._is_expected, self.islands))
+
+  def _is_expected(self, place: Place) -> bool:
+    """All islands may share an outage, so the run waits for their first retry."""
+    if place.retries > 1 or place.refusal:
+      return place.child is not None and self._has_joined(place)
+    return place.child is not None or place.due_s is not None
 
   def dismiss_newcomers(self) -> None:
     """The run is over: who has not joined yet finds nobody to tell it so."""
@@ -411,21 +423,25 @@ class Supervisor:
       return  # it was asked for the last figures
     self._processes.end_together(child)
     if code in (UserError.EXIT_CODE, EXIT_SUPERSEDED):
-      # Nothing changes by trying again.
-      self._give_up(place)
       if code == UserError.EXIT_CODE:
         place.refusal = last_lines(child.log, 1) or 'exit code 2'
-      self._tell(f'{place.name} is not started again:\n{last_lines(child.log)}')
+      if not self._retry_later(place, child):
+        self._give_up(place)
+        self._tell(
+          f'{place.name} is not started again:\n{last_lines(child.log)}'
+        )
       return
     planned = place.restarts.died(time.monotonic())
     place.due_s = planned.at_s
     if planned.at_s is None:
-      self._give_up(place)
-      self._tell(
-        f'{place.name} is given up after {planned.deaths} deaths in a row:\n'
-        f'{last_lines(child.log)}'
-      )
+      if not self._retry_later(place, child):
+        self._give_up(place)
+        self._tell(
+          f'{place.name} is given up after {planned.deaths} deaths in a row:\n'
+          f'{last_lines(child.log)}'
+        )
       return
+    place.retries = 0
     wait = planned.at_s - time.monotonic()
     reason = self._reason(place)
     why = f' ({reason})' if code >= 0 and reason else ''
@@ -433,6 +449,23 @@ class Supervisor:
       f'{place.name}{why} is started again in {wait:.1f} s, death '
       f'{planned.deaths} in a row'
     )
+
+  def _retry_later(self, place: Place, child: Child) -> bool:
+    """Schedules an island that has trained, because an outage may pass."""
+    if place.role != ISLAND or not self._retries:
+      return False
+    is_final = self._processes.ended[child] in (EXIT_SUPERSEDED, EXIT_UNHEALTHY)
+    has_trained = self._view.has_trained(place.index)
+    if is_final or not has_trained:
+      return False
+    place.retries += 1
+    place.due_s = time.monotonic() + backoff.RETRY_S
+    self._tell(
+      f'{logs.PREFIX}{place.name} cannot run now; it is retried every'
+      f' {logs.duration_text(backoff.RETRY_S)} while other islands train:\n'
+      f'{last_lines(child.log)}'
+    )
+    return True
 
   def _may_be_follower(self, child: Child, place: Place) -> bool:
     """Returns whether the leader of a process's island may still be running.

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 import contextlib
 import importlib.util
+import json
 import pathlib
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from diloco_jax.bucket import writing
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import locations
 from diloco_jax.launch.cluster import heartbeat
 from diloco_jax.run_dir import RunDir
@@ -36,6 +38,22 @@ def check(run: RunConfig) -> None:
     raise UserError([Problem('metrics.wandb_project', got, '', fix)])
 
 
+def _fetch_unsent(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Downloads the rows that an earlier machine has written but not sent."""
+  run_dir = RunDir(workdir)
+  sent = {}
+  with contextlib.suppress(FileNotFoundError):
+    stored = json.loads(run_dir.wandb.read_bytes())
+    if stored['project'] == run.metrics.wandb_project:
+      sent = stored['sent']
+  shards = {
+    f'syncer_{k}': run_dir.shard(k).syncer_metrics
+    for k in range(1, run.sync.shards)
+  }
+  for who, path in (run_dir.metrics_files() | shards).items():
+    deferred.require(path, sent.get(who, 0))
+
+
 def _warn_if_failed(
   process: subprocess.Popen[bytes], log: pathlib.Path
 ) -> None:
@@ -57,7 +75,8 @@ def uploading(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
 
   def fetch() -> None:
     if url:
-      with contextlib.suppress(UserError):  # The next attempt may succeed.
+      with contextlib.suppress(UserError, OSError):  # It is tried again.
+        _fetch_unsent(run, workdir)
         reading.local(url, reading.Want.METRICS)
 
   with log.open('ab') as stream:

@@ -14,16 +14,18 @@ from diloco_jax.fs import disk
 from diloco_jax.fs import locations
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
 
 
 def _load(folders: Sequence[pathlib.Path]) -> list[reader.RunFolder]:
-  runs, problems = [], []
+  runs: list[reader.RunFolder] = []
+  problems = []
   for folder in folders:
     try:
-      run = reader.load(folder, strict=False)
+      run = overview.load(folder, strict=False, saves=False)
     except (UserError, AttributeError):  # Or another program's config.json.
       run = None
     if run is None or not run.config_hash:

@@ -1,6 +1,5 @@
 """`invite`: issues, lists and revokes invitations, also while a run trains."""
 
-import collections
 import pathlib
 import secrets
 import shlex
@@ -19,9 +18,9 @@ from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.sites import advertising
 from diloco_jax.launch.sites import restoring
 from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.participants import Participant
 
 NAME_MAX = 64
@@ -48,10 +47,7 @@ def _free_island(
   workdir: pathlib.Path, count: int, known: list[Participant]
 ) -> int:
   """Prefers an island that nobody has had, and spares those with the token."""
-  path = RunDir(workdir).syncer_metrics
-  rows = collections.deque(
-    reader.iterate_rows(path) if path.exists() else (), 1
-  )
+  rows = jsonl.last_rows(RunDir(workdir).syncer_metrics)
   used = {x.island for x in known}
   taken = {k for row in rows for k in row.get('members', ())} - used
   taken |= {x.island for x in known if not x.revoked}

@@ -27,6 +27,7 @@ from diloco_jax.launch.assembly import regrouping
 from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import invitations
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.roles import client
@@ -277,7 +278,10 @@ def _train(
   if isinstance(peers, group.Link):
     endpoint.close()  # Only the first process talks to the syncer.
     return start_up.follow(run, _task(run, task), peers)
-  with writing.staged(workdir, island_name(index)) as folder:
+  with (
+    writing.staged(workdir, island_name(index)) as folder,
+    monitoring.watching_disk(folder),
+  ):
     _warn_of_ignored_settings(run, task, index)
     return _lead(context(endpoint, run), renew, waits=bool(me.access.name))
 

@@ -32,8 +32,8 @@ from diloco_jax.island.own_loop import placement
 from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import hosts
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.cluster import supervision
-from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.cluster.processes import STOP_TIMEOUT_S
 from diloco_jax.launch.cluster.processes import SYNCER
 from diloco_jax.launch.cluster.processes import Processes
@@ -138,12 +138,14 @@ def _serve(
     if not writing.url_behind(workdir):  # A bucket counts its own rollbacks.
       restoring.notice(workdir, is_resumed=prepared.again)
     process.choose_log(run, 'syncer', 0)
-    with tracking.uploading(run, workdir), console.reporting(run, workdir):
+    with monitoring.running(run, workdir), console.reporting(run, workdir):
       if run.sync.shards > 1:
         status_told = _serve_shards(run, workdir, task)
       else:
         status_told = _serve_alone(run, workdir, task)
       if status_told == _PREEMPTED:
+        if not run.metrics.wandb_project:  # Two uploads would repeat rows.
+          prepared.lock.release()
         report.close_books(workdir, report.INTERRUPTED)
         return EXIT_PREEMPTED
       return report.close_books(workdir, status_told)
@@ -287,7 +289,8 @@ def _serve_shards(
     _Tied(),
   )
   view = RunView(workdir, shards=run.sync.shards)
-  view.catch_up()
+  view.keep_up()
+  view.take_decisions()  # A resumed run does not repeat its earlier events.
   supervisor = Supervisor(
     run, workdir, processes, view, _tell, only_syncers=True
   )

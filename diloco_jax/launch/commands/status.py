@@ -83,7 +83,7 @@ def serving(
     yield
     return
   server = open_server(
-    Board(workdir, look, shown(workdir)),
+    Board(workdir, look, shown(workdir), may_rebuild=False),
     workdir,
     metrics.status_address,
     metrics.status_port,
@@ -149,6 +149,7 @@ def serve_folder(workdir: pathlib.Path, host: str, port: int) -> int:
       ]
     )
   board = Board(workdir, name=shown(workdir.absolute()))
+  board.latest()  # A missing cache is rebuilt here, with a progress bar.
   server = open_server(board, workdir, host, port, '--port')
   print(address_text(server, host), flush=True)  # noqa: T201
   try:

@@ -27,11 +27,11 @@ from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import fault_injection
 from diloco_jax.launch.cluster import hosts as hosts_lib
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.cluster import processes
 from diloco_jax.launch.cluster import ray_hosts
 from diloco_jax.launch.cluster import supervision
-from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.cluster.supervisor import Supervisor
 from diloco_jax.launch.commands import status as status_lib
 from diloco_jax.launch.in_process import threads
@@ -64,7 +64,7 @@ ROOM_BYTES = 1 << 16  # with less than that, a disk is full
 def follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
   """Returns a view of the run and a display of its progress from now on."""
   view = RunView(workdir, shards=run.sync.shards)
-  view.catch_up()
+  view.keep_up()
   view.take_decisions()  # A resumed run does not repeat its earlier events.
   info = RunInfo(
     islands=run.island_count,
@@ -387,7 +387,7 @@ def train_on(
   if too_large := footprint.warning(run, task, hosts):
     logs.tell(logs.WARNING, too_large)
   cache_programs(run, workdir)
-  with tracking.uploading(run, workdir), status_lib.serving(run, workdir):
+  with monitoring.running(run, workdir), status_lib.serving(run, workdir):
     if run.launch.runtime == 'threads':
       status = _train_in_threads(run, task, workdir)
     else:

@@ -16,8 +16,8 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import locations
 from diloco_jax.island import skipping
 from diloco_jax.launch import assembly
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.cluster import platforms
-from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.commands import status as status_lib
 from diloco_jax.launch.commands import train as train_lib
 from diloco_jax.launch.corpus import preparation
@@ -131,7 +131,7 @@ def _train(
   RunDir(own).summary.unlink(
     missing_ok=True
   )  # It would mark the run as complete.
-  with tracking.uploading(run, own), status_lib.serving(run, own):
+  with monitoring.running(run, own), status_lib.serving(run, own):
     try:
       with _showing_progress(run, own, on_step) as show:
         status = _status(loop, show, save_every)

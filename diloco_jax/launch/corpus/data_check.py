@@ -7,6 +7,7 @@ the recorded one to its answer. The protocol's state machine sees neither.
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import pathlib
 
@@ -25,9 +26,18 @@ DEFAULT_CORPUS = 'the default corpus'
 def trained_only_at_sites(workdir: pathlib.Path) -> bool:
   """Returns whether every island of a run has named its own data."""
   path = RunDir(workdir).syncer_tape
-  lines = tape.iterate_tape(path, events=False) if path.exists() else ()
-  named = [x.get('data') for x in lines if x['kind'] == 'admitted']
-  return bool(named) and all(x and m.DataSet(*x).is_own for x in named)
+  if not path.exists():
+    return False
+  has_site = False
+  # In a run without sites, the recent lines settle the question.
+  for line in itertools.chain(
+    tape.iterate_recent(path), tape.iterate_tape(path, events=False)
+  ):
+    if line['kind'] == 'admitted':
+      if not (line.get('data') and m.DataSet(*line['data']).is_own):
+        return False
+      has_site = True
+  return has_site
 
 
 def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 from diloco_jax.config import schema
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch.cluster import tracking
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.one_program import loop as loop_lib
 from diloco_jax.launch.one_program import method
@@ -48,7 +48,7 @@ def run_as_program(
     if done := report.is_done(run, folder):
       logs.tell('complete', done)
       return results.stored(folder, threads.exported(run, task, folder))
-    with tracking.uploading(run, folder), results.reported(workdir):
+    with monitoring.running(run, folder), results.reported(workdir):
       loop = loop_lib.Loop(run, task, Hosts(), folder)
       if loop.train() != loop_lib.COMPLETE:
         raise KeyboardInterrupt

@@ -25,7 +25,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.cluster import discovery
-from diloco_jax.launch.cluster import tracking
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles.syncer import Syncer
@@ -325,7 +325,7 @@ def run_in_threads(
       return results.stored(folder, exported(run, task, folder))
     if prepared.again:
       logs.tell('resumed', f'resuming the run in {folder}')
-    with tracking.uploading(run, folder), results.reported(workdir):
+    with monitoring.running(run, folder), results.reported(workdir):
       threads = ThreadRun(
         run, task, folder, evaluate=evaluate, run_id=prepare.run_id(folder)
       )

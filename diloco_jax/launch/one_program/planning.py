@@ -19,6 +19,7 @@ from diloco_jax.launch.one_program.program import Program
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.launch.planner import log_sizes
 from diloco_jax.launch.planner import report
 from diloco_jax.launch.planner import tpu_compiler
 
@@ -39,6 +40,8 @@ class Plan:
   not_compiled: str | None
   fits: bool
   advice: str
+  milestones: int = 0  # Of the whole run, like `logs`.
+  logs: int = 0
 
   def as_json(self) -> str:
     return json.dumps(dataclasses.asdict(self))
@@ -59,6 +62,10 @@ class Plan:
     elif self.chip_limit:
       yield f'it {"may fit" if self.not_compiled else "fits"} into {report.gib(self.chip_limit)} GiB'
     yield f'a checkpoint takes {report.gib(self.checkpoint)} GiB of disk'
+    yield (
+      f'the milestones of the whole run take {report.gib(self.milestones)} GiB,'
+      f' and its logs {report.gib(self.logs)} GiB'
+    )
     if self.step_s:
       yield f"a step takes {self.step_s:.3g} s at {estimate.UTILISATION:.0%} of the chips' peak"
 
@@ -117,8 +124,12 @@ def make(run: RunConfig) -> Plan:
   per_chip = (
     run.island_count * flops.count(of_one.jaxpr.jaxpr) / program.mesh.size
   )
+  parameters = sum(program.layout.sizes)
+  every = run.checkpoint.keep_every
   return Plan(
-    parameters=sum(program.layout.sizes),
+    parameters=parameters,
+    milestones=4 * parameters * (run.steps // every) if every else 0,
+    logs=log_sizes.total(run, parameters, None),
     islands=run.island_count,
     topology=name,
     mesh=dict(program.mesh.shape),

@@ -29,6 +29,7 @@ from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.launch.planner import log_sizes
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.models import attention as attention_lib
@@ -100,6 +101,7 @@ class Plan:
   makes_start: bool = False  # Islands make the initial parameters themselves.
   merges_in_pieces: bool = False  # Otherwise a merge decodes all its inputs.
   merges_packed: bool = False  # It does not even decode them one by one.
+  logs: int = 0  # The bytes of all logs at the end of the run.
 
   @property
   def stride(self) -> int:
@@ -294,7 +296,12 @@ def make_plan(
     sharing=shared,
     codes_on_devices=device_memory.codes_on_devices(run, trainer),
   )
-  return _with_exchange(plan, planned, trainer)
+  return _with_exchange(_with_logs(plan, run), planned, trainer)
+
+
+def _with_logs(plan: Plan, run: RunConfig) -> Plan:
+  logs = log_sizes.total(run, sum(plan.fragments), plan.step_s)
+  return dataclasses.replace(plan, logs=logs)
 
 
 def _with_exchange(

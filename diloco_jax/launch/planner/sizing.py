@@ -25,7 +25,7 @@ GIB = 1 << 30
 HEADROOM = 1.2  # For the error of the predicted peaks.
 SYSTEM_GIB = 4  # For the operating system, or Ray, and the data pipeline.
 TPU_RUNTIME_GIB = 28  # An allowance for libtpu and its compiler; not measured.
-SYSTEM_DISK_GIB = 50  # For the system, the packages and the logs.
+SYSTEM_DISK_GIB = 50  # For the system and the packages.
 HEAD_CORES = 4  # At least. All but one are for transfers and evaluation.
 # The files that these name may exist only on the remote machines.
 _DATA_SETTINGS = ('path', 'mixture', 'tokenizer')
@@ -59,7 +59,7 @@ def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
   checkpoint = model + plan.syncer['outer optimizer']
   # A new final or best model is written before the previous one is removed.
   models = plan.milestones + (4 if plan.checkpoints else 2)
-  stored = plan.checkpoints * checkpoint + models * model
+  stored = plan.checkpoints * checkpoint + models * model + plan.logs
   cores = keeping_up.syncer_cores(plan) or (
     min(plan.shards * keeping_up.CORES_MAX, keeping_up.MACHINE_CORES_MAX)
     if plan.step_s

@@ -15,6 +15,7 @@ import jax
 from diloco_jax import extensions
 from diloco_jax.config.schema import MetricsOptions
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import deferred
 from diloco_jax.island import sharding
 from diloco_jax.island import validation
 from diloco_jax.island.evaluator import Evaluator
@@ -227,8 +228,10 @@ def exported_step(workdir: pathlib.Path) -> int | None:
 def has_final(workdir: pathlib.Path) -> bool:
   """Returns whether the newest export has its final evaluation."""
   with contextlib.suppress(OSError, jsonl.MalformedLineError):
-    rows = jsonl.read_lines(RunDir(workdir).evaluator_metrics)
-    steps = [x['global_step'] for _, x in rows if x.get('final')]
+    rows = jsonl.last_rows(
+      RunDir(workdir).evaluator_metrics, deferred.LAST_LINES
+    )
+    steps = [x['global_step'] for x in rows if x.get('final')]
     return max(steps, default=-1) >= (exported_step(workdir) or 0)
   return False
 

@@ -287,7 +287,7 @@ def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
   """Returns the metrics that follow from the state, in any runtime."""
   live = _live(state)
   # An island's own `tokens` would count again what its checkpoint held.
-  token_params = sum(
+  token_params = state.forgotten_token_params + sum(
     x.trained - x.carried for x in (*state.past, *state.islands.values())
   )
   return {

@@ -29,6 +29,7 @@ from diloco_jax.launch.assembly import settling
 from diloco_jax.launch.assembly import unused_settings
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.cluster import heartbeat
+from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.corpus import preparation
@@ -337,7 +338,7 @@ def new_run(
         serialization.save(assembly.store_frozen(run, task, folder), folder)
         task_object.record(run, task, folder)
         tensor_list.record(run, assembly.param_shapes(task, run.seed), folder)
-      with tracking.uploading(run, folder):
+      with monitoring.running(run, folder):
         yield folder
 
 
@@ -478,7 +479,7 @@ def _take_up(workdir: pathlib.Path) -> None:
     if row['ended_s'] is None:
       row['ended_s'], row['exit'] = round(newest, 3), EXIT_LOST
   if rows:
-    text = json.dumps(rows, indent=1) + '\n'
+    text = process_table.as_text(rows)
     disk.write_atomic(RunDir(workdir).processes, text)
   for path in RunDir(workdir).ready_markers():
     path.unlink()

@@ -7,11 +7,13 @@ from typing import Any
 from diloco_jax.bucket import writing
 from diloco_jax.chaos import real
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import disk
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.cluster import fault_injection
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import report
@@ -66,7 +68,20 @@ def close_books(
   writing.upload_soon(workdir)  # A preempted machine has only seconds left.
   before = _last_summary(workdir) if status is None else {}
   status = status or before.get('status')
-  summary = summary_lib.summarize(workdir, status, strict=status == OK)
+  try:
+    run = overview.load(
+      workdir, status == OK, may_rebuild=bool(before) or status != INTERRUPTED
+    )
+  except overview.FarBehindError:
+    logs.tell(
+      'summary',
+      'the summary is left out, so that the run can resume at once;'
+      ' `diloco-jax report` writes it',
+    )
+    return EXIT_CODES[INTERRUPTED]
+  if status == OK:
+    summary_lib.check_accounting(run)
+  summary = summary_lib.summary_of(run, status)
   if 'chaos' in before:
     summary['chaos'] = before['chaos']
   if plan is not None:
@@ -74,7 +89,8 @@ def close_books(
       workdir, summary, plan.criteria, islands
     )
   summary_lib.write_summary(workdir, summary)
-  report.write_report(workdir)
+  shown = {k: x for k, x in summary.items() if k != 'chaos'}
+  disk.write_atomic(RunDir(workdir).report, report.render(run, shown))
   departures.warn_of_period(workdir, summary)
   tell(workdir, summary)
   code = EXIT_CODES.get(summary['status'], EXIT_CODES[FAILED])

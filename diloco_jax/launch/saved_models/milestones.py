@@ -17,6 +17,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
@@ -72,7 +73,8 @@ class Milestones:
     if latest <= self._passed:
       return 0
     self._passed = latest
-    return 0 if self._folder(latest).exists() else latest
+    folder = self._folder(latest)
+    return 0 if folder.name in deferred.names(folder.parent) else latest
 
   def keep(self, step: int, store: Store) -> None:
     """Takes views of the fragments between two merges; a thread writes them.

@@ -6,6 +6,7 @@ module only reads, so it is safe beside a run that is in progress.
 """
 
 import contextlib
+import itertools
 import math
 import pathlib
 from typing import NamedTuple
@@ -40,22 +41,17 @@ class _Progress(NamedTuple):
 
   exported: int | None  # The global step of the last export.
   merged: int | None  # That of the last merge, if it came after the export.
-  # The step of each of those merges, by fragment, merge count and digest.
-  merges: dict[tuple[int, int, str], int]
 
 
 def _progress(shard: RunDir) -> _Progress:
   exported = merged = None
-  merges: dict[tuple[int, int, str], int] = {}
   with contextlib.suppress(OSError, MalformedLineError):
-    for line in tape.iterate_tape(shard.syncer_tape, events=False):
+    for line in tape.iterate_recent(shard.syncer_tape):
       if line['kind'] == 'exported':
-        exported, merged, merges = line['global_step'], None, {}
+        exported, merged = line['global_step'], None
       elif line['kind'] == 'merge':
         merged = line['global_step']
-        if 'version' in line:
-          merges[line['fragment'], line['version'][1], line['digest']] = merged
-  return _Progress(exported, merged, merges)
+  return _Progress(exported, merged)
 
 
 def last_decisions(workdir: pathlib.Path) -> dict[str, Row]:
@@ -97,23 +93,26 @@ def _from_program(
   return None
 
 
-def _from_snapshot(
-  shard: RunDir, progress: _Progress, like: _Specs
-) -> tuple[_Values, int] | None:
+def _from_snapshot(shard: RunDir, like: _Specs) -> tuple[_Values, int] | None:
   """Returns the newest intact snapshot since the export, and its step."""
   for path in shard.newest_checkpoints(SYNCER):
     try:
       stored = Stored(path)
       held = enumerate(snapshots.held_by(stored))
-      keys = [(p, version.merges, digest) for p, (version, digest) in held]
-      steps = [progress.merges[x] for x in keys if x in progress.merges]
-      if not steps:
+      lines = itertools.takewhile(
+        lambda x: x['kind'] != 'exported',
+        tape.iterate_backwards(shard.syncer_tape),
+      )
+      step = tape.step_of(
+        lines, {p: (x.merges, digest) for p, (x, digest) in held}
+      )
+      if step is None:
         continue
       arrays = {k.partition('/')[2]: x for k, x in stored.open('theta').items()}
       shapes = {name: x.shape for name, x in arrays.items()}
       if shapes != {name: x.shape for name, x in like.items()}:
         raise ValueError('it holds other parameters')
-      return {name: x.read() for name, x in arrays.items()}, max(steps)
+      return {name: x.read() for name, x in arrays.items()}, step
     except (OSError, ValueError) as error:  # A running syncer may delete it.
       logs.tell(logs.WARNING, f'{path} is not used: {error}')
   return None
@@ -183,7 +182,7 @@ def _from_shards(
       for p in range(shard, sync.fragments, sync.shards)
       for name, spec in partition.specs(p).items()
     }
-    found = _from_snapshot(run_dir.shard(shard), own, like)
+    found = _from_snapshot(run_dir.shard(shard), like)
     export = run_dir.shard_model(shard)
     if found is None and own.exported is not None and export.is_dir():
       found = jax.device_get(parameters.load(export, like)), own.exported

@@ -27,6 +27,7 @@ from diloco_jax.storage import structure
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import sites
+from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.transport import attachments
 from diloco_jax.transport import base as transport
@@ -47,6 +48,11 @@ def _tree(text: str, arrays: Sequence[np.ndarray]) -> PyTree:
   leaves, tree = jax.tree.flatten(shapes)
   values = map(unpacked, (arrays[k] for k in positions), leaves)
   return jax.tree.unflatten(tree, values)
+
+
+def _site_losses(workdir: pathlib.Path) -> sites.Sites:
+  shards = 1 + len(list(RunDir(workdir).shards.glob('[0-9]*')))
+  return RunView(workdir, shards=shards).site_losses()
 
 
 class _Candidate:
@@ -108,7 +114,7 @@ class Collector(transport.Wrapper):
     # The losses that have arrived since the best model was last decided.
     self._losses: dict[str, float] = {}
     self._step = 0  # Of the newest of those.
-    self._sites = sites.read(workdir)
+    self._sites = _site_losses(workdir)
     self._candidates: dict[str, _Candidate] = {}  # At most one, by its sender.
     self._metrics: dict[str, MetricsWriter] = {}
     self._state_choice = trained_state.Choice()

@@ -68,8 +68,7 @@ class _Console:
     self._steps = run.steps
     self._tail = jsonl.LineTail(RunDir(workdir).syncer_metrics)
     with contextlib.suppress(OSError):
-      while self._tail.poll():  # These rows are from before a resume.
-        pass
+      self._tail.skip()  # These rows are from before a resume.
     self._step, self._step_at, self._wait = 0, -math.inf, ''
 
   def look(self) -> None:

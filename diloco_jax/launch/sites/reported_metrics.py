@@ -19,10 +19,7 @@ class ReportedMetrics:
     self._own = RunDir(workdir).metrics_of(island_name(island))
     self._path = RunDir(workdir).reported / self._own.name
     self._writer: MetricsWriter | None = None
-    self._written: jsonl.Row = {}
-    with contextlib.suppress(OSError, jsonl.MalformedLineError):
-      for _, row in jsonl.read_lines(self._path):
-        self._written = row
+    self._written: jsonl.Row = (jsonl.last_rows(self._path) or [{}])[0]
     self._newest = self._written
     self._busy_s = 0.0  # Since the written row.
 

@@ -21,9 +21,8 @@ from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import comparison
-from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import overview
 
 Settings = Mapping[str, object]
 Grid = Mapping[str, Sequence[object]]
@@ -124,10 +123,10 @@ def _summed_batch(arm: RunConfig) -> Settings:
 
 def _equivalent_steps(folder: pathlib.Path, batch: int) -> tuple[int, float]:
   """Returns a run's `steps`, and its merged tokens in steps with this batch."""
-  run, found = serialization.load(folder), reader.load(folder)
+  run, found = serialization.load(folder), overview.load(folder)
   samples = sum(
-    overrides.of_island(run, k).data.batch * sum(map(accounting.steps_of, rows))
-    for k, rows in found.islands.items()
+    overrides.of_island(run, k).data.batch * x.steps
+    for k, x in found.history.islands.items()
   )
   totals = comparison.totals(found)
   if not totals['tokens_trained']:

@@ -12,6 +12,7 @@ import numpy as np
 from diloco_jax.fs import disk
 from diloco_jax.launch.sweeps import design
 from diloco_jax.telemetry.analysis import comparison
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.display import page
@@ -146,7 +147,7 @@ def _read(
   for run in runs:
     found: reader.Row = {'status': summary.FAILED}
     if run.folder not in errors:
-      folder = reader.load(workdir / RUNS / run.folder)
+      folder = overview.load(workdir / RUNS / run.folder)
       found = comparison.totals(folder)
       curves.setdefault(run.arm, []).append(comparison.held_out_curve(folder))
     rows.append({

@@ -354,6 +354,10 @@ def _end_incarnation(turn: Turn, old: s.Island) -> None:
     **membership.books(old),
   )
   past = (*turn.state.past, old._replace(status=s.LEFT))
-  for island in past[: -turn.limits.past_max]:
-    membership.note_total(turn, island)
-  turn.set(past=past[-turn.limits.past_max :])
+  oldest = past[: -turn.limits.past_max]
+  membership.note_totals(turn, oldest)
+  turn.set(
+    past=past[-turn.limits.past_max :],
+    forgotten_token_params=turn.state.forgotten_token_params
+    + sum(x.trained - x.carried for x in oldest),
+  )

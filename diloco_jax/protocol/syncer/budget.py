@@ -21,7 +21,7 @@ def count(turn: Turn) -> None:
   if not turn.settings.stops_by_steps:
     return
   known = turn.state.ledger
-  steps = turn.state.step_offset + sum(x.until - x.since for x in known.stints)
+  steps = turn.state.step_offset + known.stint_steps
   for index, account in known.accounts.items():
     if not account.ranges:  # Its steps are in a stint.
       continue

@@ -1,5 +1,6 @@
 """Joining, leases, reports, leaving (rule 7)."""
 
+from collections.abc import Sequence
 import itertools
 import operator
 
@@ -528,15 +529,21 @@ def note_total(turn: Turn, island: s.Island) -> None:
 
   What its successor restored from a checkpoint is in the successor's books.
   """
+  note_totals(turn, [island])
+
+
+def note_totals(turn: Turn, islands: Sequence[s.Island]) -> None:
+  """Does `note_total` for several incarnations, in linear time."""
+  heirs = (*turn.state.past, *turn.islands.values())
+  carried = {(x.id, x.incarnation - 1): x.carried for x in heirs}
+  for x in islands:
+    _note_total(turn, x, carried.get((x.id, x.incarnation), 0))
+
+
+def _note_total(turn: Turn, island: s.Island, carried: int) -> None:
   lost = island.lost
   # An island that died may have given steps that it had not reported yet.
   trained = max(island.trained, island.merged + lost)
-  heirs = (*turn.state.past, *turn.islands.values())
-  carried = sum(
-    x.carried
-    for x in heirs
-    if (x.id, x.incarnation) == (island.id, island.incarnation + 1)
-  )
   carried = min(carried, trained - island.merged - lost)
   turn.note(
     'island_total',

@@ -8,6 +8,7 @@ from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s
@@ -70,7 +71,33 @@ def remember(turn: Turn) -> None:
     if last is not None:
       island = _with_books(island, last)
     turn.put_island(island)
-  turn.set(past=tuple(_ended(memory)))
+  settled = _settled(memory) if turn.settings.revision >= POSITIONS else set()
+  turn.set(
+    past=tuple(_ended(memory, settled)),
+    forgotten_token_params=sum(
+      x.trained - x.carried for key, x in known.items() if key in settled
+    ),
+  )
+
+
+def _settled(memory: tape_reader.Memory) -> set[tuple[int, int]]:
+  """Returns the incarnations whose logged totals can no longer change."""
+  # This recovery may discard any merge in the history.
+  recent = {
+    x[:2] for own in memory.history for made in own for x in made.shares
+  }
+  settled = set()
+  unsettled = set()
+  for key in sorted({x[:2] for x in memory.ended} | memory.merged.keys()):
+    is_final = key not in recent and memory.totals.get(
+      key
+    ) == memory.merged.get(key, 0)
+    # The total of an incarnation depends on what its successor has restored.
+    if is_final and (key[0], key[1] - 1) not in unsettled:
+      settled.add(key)
+    else:
+      unsettled.add(key)
+  return settled
 
 
 def _with_books(island: s.Island, last: tape_reader.Ended) -> s.Island:
@@ -81,12 +108,14 @@ def _with_books(island: s.Island, last: tape_reader.Ended) -> s.Island:
   )  # fmt: skip
 
 
-def _ended(memory: tape_reader.Memory) -> list[s.Island]:
+def _ended(
+  memory: tape_reader.Memory, settled: set[tuple[int, int]]
+) -> list[s.Island]:
   """The books of incarnations that are over."""
   known = {(x.island, x.incarnation): x for x in memory.ended}
   newest = {(x, member.incarnation) for x, member in memory.members.items()}
   islands = []
-  for key in sorted((known.keys() | memory.merged.keys()) - newest):
+  for key in sorted((known.keys() | memory.merged.keys()) - newest - settled):
     last = known.get(key)
     island = s.Island(
       id=key[0], incarnation=key[1], nonce='', peer='', status=s.LEFT,
@@ -469,6 +498,7 @@ def reopen(turn: Turn) -> None:
     state.memory, incarnation, parents, state.restored.digests
   )
   kept = tape_reader.steps_kept(state.memory, parents)
+  done = tape_reader.Slots(memory.slots)
   turn.fragments = tuple(
     s.Fragment(
       version=made[-1].version,
@@ -494,7 +524,9 @@ def reopen(turn: Turn) -> None:
     merged_token_params=sum(memory.merged.values()),
     slots_done=len(memory.slots),
     next_slot=memory.next_slot,
-    retries=tuple(x for x in range(memory.next_slot) if x not in memory.slots),
+    retries=tuple(
+      x for x in range(done.first_gap, memory.next_slot) if x not in done
+    ),
     past=tuple(
       x._replace(merged=memory.merged.get((x.id, x.incarnation), 0))
       for x in turn.state.past

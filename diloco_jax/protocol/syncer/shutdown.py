@@ -239,9 +239,8 @@ def maybe_stop(turn: Turn) -> None:
     turn.set(ends_at=turn.now + turn.limits.leave_s)
   if here and turn.now < turn.state.ends_at:
     return
-  for island in (*state.past, *(turn.islands[k] for k in sorted(turn.islands))):
-    if not island.is_evaluator:
-      membership.note_total(turn, island)
+  everyone = (*state.past, *(turn.islands[k] for k in sorted(turn.islands)))
+  membership.note_totals(turn, [x for x in everyone if not x.is_evaluator])
   turn.set(phase=s.FINISHED)
   turn.note(
     'finished',

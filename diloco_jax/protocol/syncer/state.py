@@ -383,6 +383,7 @@ class SyncerState(Record):
   ] = ()  # Absent islands whose data the others wait for.
   ended_elsewhere: str = ''  # See `actions.EndedElsewhere`.
   revoked: frozenset[int] = frozenset()
+  forgotten_token_params: int = 0  # Trained by incarnations older than `past`.
 
   @property
   def allows_for_data(self) -> bool:

@@ -5,7 +5,15 @@ versions of each fragment were made, by whom, along one ancestry, and who was
 in the run. Lines of other kinds are for people and are skipped.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import (
+  Callable,
+  Iterable,
+  Iterator,
+  Mapping,
+  MutableSet,
+  Sequence,
+)
+from collections.abc import Set as AbstractSet
 from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
@@ -104,6 +112,42 @@ class Exported(NamedTuple):
     return self.reason in DONE and settings.steps <= self.steps
 
 
+class Slots(MutableSet[int]):
+  """A set of slots that stays small while it has few gaps."""
+
+  def __init__(self, slots: Iterable[int] = ()) -> None:
+    self.first_gap: int = 0  # All slots from 0 up to this one are in the set.
+    self._others: set[int] = set()
+    if isinstance(slots, Slots):
+      self.first_gap = slots.first_gap
+      slots = slots._others
+    for slot in slots:
+      self.add(slot)
+
+  def __contains__(self, slot: object) -> bool:
+    return slot in range(self.first_gap) or slot in self._others
+
+  def __iter__(self) -> Iterator[int]:
+    yield from range(self.first_gap)
+    yield from self._others
+
+  def __len__(self) -> int:
+    return self.first_gap + len(self._others)
+
+  def add(self, value: int) -> None:
+    if value not in self:
+      self._others.add(value)
+    while self.first_gap in self._others:
+      self._others.remove(self.first_gap)
+      self.first_gap += 1
+
+  def discard(self, value: int) -> None:
+    if value in range(self.first_gap):
+      self._others.update(range(value, self.first_gap))
+      self.first_gap = value
+    self._others.discard(value)
+
+
 class Memory(NamedTuple):
   """All that a new incarnation of the syncer needs of the older ones."""
 
@@ -114,7 +158,7 @@ class Memory(NamedTuple):
   ended: tuple[Ended, ...] = ()
   merged: Mapping[tuple[int, int], int] = {}  # token_params, per incarnation
   merges: int = 0
-  slots: frozenset[int] = frozenset()  # merged or skipped
+  slots: AbstractSet[int] = frozenset()  # merged or skipped
   next_slot: int = 0
   own_slots: Mapping[int, int] = {}  # `each`: newest merged slot per island
   steps_done: float = 0.0
@@ -124,6 +168,8 @@ class Memory(NamedTuple):
   lanes: int = 0
   step_offset: int = 0  # Added to the inner steps that count for the budget.
   config_hashes: tuple[str, ...] = ()  # Of all incarnations, the newest last.
+  # The merged token_params in the logged totals of ended incarnations.
+  totals: Mapping[tuple[int, int], int] = {}
 
 
 def read_tape(settings: Settings, lines: Iterable[Mapping[str, Any]]) -> Memory:
@@ -160,7 +206,8 @@ class Reader:
     self.members: dict[int, Membership] = {}
     self.ended: dict[tuple[int, int], Ended] = {}
     self.merged: dict[tuple[int, int], int] = {}
-    self.slots: set[int] = set()
+    self.totals: dict[tuple[int, int], int] = {}
+    self.slots = Slots()
     self.own_slots: dict[int, int] = {}
     self.next_slot = 0
     self.floor: tuple[m.Version, ...] = ()  # of the newest snapshot
@@ -184,7 +231,8 @@ class Reader:
       members=self.members,
       ended=tuple(self.ended.values()),
       merged=self.merged,
-      slots=frozenset(self.slots),
+      totals=self.totals,
+      slots=Slots(self.slots),
       next_slot=self.next_slot,
       own_slots=self.own_slots,
     )
@@ -259,6 +307,13 @@ class Reader:
   def end(self, line: Mapping[str, Any]) -> None:
     ended = Ended(*(int(line[name]) for name in Ended._fields))
     self.ended[ended.island, ended.incarnation] = ended
+
+  def total(self, line: Mapping[str, int]) -> None:
+    member = self.members.get(line['island'])
+    if member is None or line['incarnation'] < member.incarnation:
+      self.totals[line['island'], line['incarnation']] = line[
+        'merged_token_params'
+      ]
 
   def exported(self, line: Mapping[str, Any]) -> None:
     self.fields['exported'] = Exported(
@@ -346,7 +401,7 @@ class Reader:
       [str(x) for x in line['digests']],
     )
     self.history = [list(x) for x in memory.history]
-    self.merged, self.slots = dict(memory.merged), set(memory.slots)
+    self.merged, self.slots = dict(memory.merged), Slots(memory.slots)
     self.fields['merges'] = memory.merges
 
 
@@ -363,7 +418,7 @@ def resized(memory: Memory, islands: int, lanes: int) -> Memory:
     own = (made[-1].included.get(island) for made in memory.history)
     steps = (x.step for x in own if x and x.incarnation == account.incarnation)
     closed = sample_ranges.returned(closed, island, max(steps, default=-1))
-  made = sum(x.until - x.since for x in closed.stints)
+  made = closed.stint_steps
   scaled = -(-(made + memory.step_offset) * islands // (memory.islands or 1))
   ledger = memory.ledger
   if lanes != memory.lanes:
@@ -387,7 +442,7 @@ def taken_back(
   Raises:
     ValueError: a version is not in the history.
   """
-  merged, slots = dict(memory.merged), set(memory.slots)
+  merged, slots = dict(memory.merged), Slots(memory.slots)
   merges = memory.merges
   history = []
   for made, parent, digest in zip(
@@ -410,7 +465,7 @@ def taken_back(
     )
     history.append((*kept, again))
   return memory._replace(
-    history=tuple(history), merged=merged, slots=frozenset(slots), merges=merges
+    history=tuple(history), merged=merged, slots=slots, merges=merges
   )
 
 
@@ -443,7 +498,7 @@ def after(made: Sequence[Made], version: m.Version) -> list[Made]:
   raise ValueError(f'{version} is not on the tape')
 
 
-_TAKERS = {
+_TAKERS: dict[str, Callable[..., None]] = {
   'run_started': Reader.incarnation,
   'seeded': Reader.seeded,
   'snapshot': Reader.snapshot,
@@ -454,6 +509,7 @@ _TAKERS = {
   sample_ranges.DIVIDED: Reader.divided,
   'left': Reader.left,
   'ended': Reader.end,
+  'island_total': Reader.total,
   'slot_skipped': Reader.skipped,
   'merge': Reader.merge,
   'recovered': Reader.recovered,

@@ -5,13 +5,14 @@ Functions of tape lines and metrics rows. Sums of tokens stay exact integers
 division by the number of parameters.
 """
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 import statistics
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from diloco_jax.telemetry import samples
+from diloco_jax.telemetry.event_log import shards
 
 Row = Mapping[str, Any]
 _Row = TypeVar('_Row', bound=Row)
@@ -82,39 +83,59 @@ def effective_h(
     each: every round is one island's own; its own merges count.
     slow: Islands that are left out, because they have not set the pace.
   """
-  before: dict[int, dict[int, int]] = {}
-  rises: dict[int, dict[int, list[int]]] = {}
-  # A dead island is listed until its lease lapses, with a step that stands
-  # still. These are the fragments of each island's spans since it contributed.
-  unconfirmed: dict[int, list[int]] = {}
+  periods = Periods(each)
   for line in tape:
+    periods.on_tape(line)
+  return periods.median(slow)
+
+
+class Periods:
+  """Accumulates what `effective_h` returns."""
+
+  def __init__(self, each: bool = False) -> None:
+    self.each = each
+    self._before: dict[int, dict[int, int]] = {}  # By fragment and island.
+    # The sum and the number of the rises, by island and fragment.
+    self._rises: dict[int, dict[int, tuple[int, int]]] = {}
+    # A crashed island is listed until its lease lapses, with a constant step.
+    # These were its sums when it last contributed, where they have changed.
+    self._confirmed: dict[int, dict[int, tuple[int, int]]] = {}
+
+  def on_tape(self, line: Row) -> None:
     if line['kind'] in ('admitted', 'lapsed'):
-      for steps in before.values():
+      for steps in self._before.values():
         steps.pop(line['island'], None)
-      for fragment in unconfirmed.pop(line['island'], ()):
-        rises[line['island']][fragment].pop()
+      if confirmed := self._confirmed.pop(line['island'], None):
+        self._rises[line['island']].update(confirmed)
     if line['kind'] != 'merge' or line.get('drain'):
-      continue
+      return
     fragment = line['fragment']
     steps = dict(line['steps'])
     own = {contribution[0] for contribution in line['inputs']}
-    if each:
+    if self.each:
       steps = {key: step for key, step in steps.items() if key in own}
-    last = before.get(fragment, {})
+    last = self._before.get(fragment, {})
     for island, step in steps.items():
       if island in last and step >= last[island]:
-        of_island = rises.setdefault(island, {})
-        of_island.setdefault(fragment, []).append(step - last[island])
-        unconfirmed.setdefault(island, []).append(fragment)
-    for island in own:
-      unconfirmed.pop(island, None)
-    before[fragment] = {**last, **steps} if each else steps
-  means = [
-    statistics.fmean(statistics.fmean(x) for x in of_island.values() if x)
-    for island, of_island in rises.items()
-    if island not in slow and any(of_island.values())
-  ]
-  return statistics.median(means) if means else None
+        rises = self._rises.setdefault(island, {})
+        total, count = rises.get(fragment, (0, 0))
+        rises[fragment] = total + step - last[island], count + 1
+        if island not in own:
+          self._confirmed.setdefault(island, {}).setdefault(
+            fragment, (total, count)
+          )
+    for island in own & self._confirmed.keys():
+      del self._confirmed[island]
+    self._before[fragment] = {**last, **steps} if self.each else steps
+
+  def median(self, slow: Container[int] = ()) -> float | None:
+    by_island = (
+      [total / count for total, count in rises.values() if count]
+      for island, rises in self._rises.items()
+      if island not in slow
+    )
+    means = [statistics.fmean(x) for x in by_island if x]
+    return statistics.median(means) if means else None
 
 
 # Tokens.
@@ -151,17 +172,7 @@ def merged_token_params(
   tape: Iterable[Row],
 ) -> dict[tuple[int, int], int]:
   """(island, incarnation) -> token_params in merges, from the merge lines."""
-  merged: dict[tuple[int, int], int] = {}
-  sizes: list[int] = []
-  for line in tape:
-    if line['kind'] == 'run_started':
-      sizes = line['sizes']
-    elif line['kind'] == 'merge':
-      for island, incarnation, _, _, c_tokens, *_ in line['inputs']:
-        key = (island, incarnation)
-        amount = c_tokens * sizes[line['fragment']]
-        merged[key] = merged.get(key, 0) + amount
-  return merged
+  return Accounts(tape).merged
 
 
 def island_totals(tape: Iterable[Row]) -> dict[tuple[int, int], Row]:
@@ -173,20 +184,10 @@ def island_totals(tape: Iterable[Row]) -> dict[tuple[int, int], Row]:
   }
 
 
-def _is_closed(tape: Sequence[Row]) -> bool:
-  """Whether there are totals of the last syncer: older ones miss its work."""
-  for line in reversed(tape):
-    if line['kind'] == 'island_total':
-      return True
-    if line['kind'] == 'run_started':
-      break
-  return False
-
-
 def token_params(tape: Sequence[Row]) -> TokenParams | None:
   """The books of a finished run; None before the tape has them."""
   totals = island_totals(tape)
-  if not _is_closed(tape):
+  if not shards.is_closed(tape):
     return None
   trained = merged = lost = pending = discarded = 0
   for line in totals.values():
@@ -235,67 +236,107 @@ def tokens_repeated(
     tape: the syncer's.
     islands: metrics rows by island, for what was not reported.
   """
-  totals = island_totals(tape)
-  accounts = samples.accounts(tape)
-  if not _is_closed(tape) or not accounts:
-    return None
-  last = {
-    (island, row.get('incarnation')): row
+  read = samples.Reading()
+  for line in tape:
+    read.on_tape(line)
+  reached = {
+    (island, row.get('incarnation')): (row.get('step', 0), row.get('tokens', 0))
     for island, rows in islands.items()
     for row in rows
   }
-  read, all_samples, all_tokens = {}, 0, 0
-  for key, account in accounts.items():
+  return repeated(tape, read, reached)
+
+
+def repeated(
+  tape: Sequence[Row],
+  read: samples.Reading,
+  reached: Mapping[tuple[int, int | None], tuple[int, int]],
+) -> int | None:
+  """Like `tokens_repeated`, given each incarnation's last step and tokens."""
+  if not shards.is_closed(tape) or not read.accounts:
+    return None
+  totals = island_totals(tape)
+  steps = {}
+  all_samples = all_tokens = 0
+  for key, account in read.accounts.items():
     # Both count from the first incarnation on.
-    step, tokens = account.step, 0
+    step, tokens = read.first_steps.get(key, account.step), 0
     if key in totals:
       step, tokens = totals[key]['steps'] + step, totals[key]['tokens']
-    if key in last and last[key]['step'] > step:
-      step, tokens = last[key]['step'], last[key]['tokens']
-    read.setdefault(account.key, []).extend(
-      x for x in account.cut(step)[0] if x.lane >= 0
-    )
+    if key in reached and reached[key][0] > step:
+      step, tokens = reached[key]
+    steps[key] = step
     if tokens and account.batch:
       all_samples += step * account.batch
       all_tokens += tokens
-  repeats = sum(map(samples.repeats, read.values()))
-  return round(repeats * all_tokens / max(1, all_samples))
+  return round(read.repeats(steps) * all_tokens / max(1, all_samples))
 
 
 def accounting_problems(tape: Sequence[Row]) -> tuple[str, ...]:
   """Where the books do not add up, a sentence each; () is what should be."""
-  problems = []
-  from_merges = merged_token_params(tape)
-  totals = island_totals(tape)
-  recovered = len(
-    {x['incarnation'] for x in tape if x['kind'] == 'run_started'}
-  )
-  for (island, incarnation), line in sorted(totals.items()):
-    who = f'island {island}, incarnation {incarnation}'
-    trained, merged, lost, pending = (
-      line[f'{name}_token_params']
-      for name in ('trained', 'merged', 'lost', 'pending')
-    )
-    if trained != merged + lost + pending:
-      problems.append(
-        f'{who}: trained {trained} is not merged {merged} + lost {lost}'
-        f' + pending {pending} token_params'
+  return tuple(Accounts(tape).problems())
+
+
+class Accounts:
+  """The token accounting of one syncer shard, by island and incarnation."""
+
+  def __init__(self, tape: Iterable[Row] = ()) -> None:
+    self.merged: dict[tuple[int, int], int] = {}  # According to the merges.
+    self._totals: dict[tuple[int, int], Row] = {}
+    self._started: Row = {}
+    self._syncers: set[int | None] = set()
+    self._state = shards.OPEN
+    for line in tape:
+      self.on_tape(line)
+
+  def on_tape(self, line: Row) -> None:
+    kind = line['kind']
+    self._state = shards.accounting_after(self._state, kind)
+    if kind == 'merge':
+      size = self._started['sizes'][line['fragment']]
+      for x in line['inputs']:
+        key = x[0], x[1]
+        self.merged[key] = self.merged.get(key, 0) + x[4] * size
+    elif kind == 'island_total':
+      self._totals[line['island'], line['incarnation']] = line
+    elif kind == 'run_started':
+      self._started = line
+      self._syncers.add(line.get('incarnation'))
+
+  def lines(self) -> list[Row]:
+    """Returns the shortest event log with the same totals."""
+    started = [self._started] if self._started else []
+    if self._state == shards.CLOSED:
+      return [*started, *self._totals.values()]
+    return [*self._totals.values(), *started]
+
+  def problems(self) -> Iterator[str]:
+    """Yields a sentence for each inconsistency."""
+    for (island, incarnation), line in sorted(self._totals.items()):
+      who = f'island {island}, incarnation {incarnation}'
+      trained, merged, lost, pending = (
+        line[f'{name}_token_params']
+        for name in ('trained', 'merged', 'lost', 'pending')
       )
-    if min(merged, lost, pending) < 0:
-      problems.append(f'{who}: merged, lost or pending is negative')
-    on_tape = from_merges.pop((island, incarnation), 0)
-    # A restarted syncer may have had to give up merges that are on the tape.
-    if merged > on_tape or (merged < on_tape and recovered <= 1):
-      problems.append(
-        f'{who}: merged {merged} token_params, its merges on the tape hold'
-        f' {on_tape}'
-      )
-  if totals:
-    problems.extend(
-      f'island {island}, incarnation {incarnation}: merges, but no total'
-      for island, incarnation in sorted(from_merges)
-    )
-  return tuple(problems)
+      if trained != merged + lost + pending:
+        yield (
+          f'{who}: trained {trained} is not merged {merged} + lost {lost}'
+          f' + pending {pending} token_params'
+        )
+      if min(merged, lost, pending) < 0:
+        yield f'{who}: merged, lost or pending is negative'
+      on_tape = self.merged.get((island, incarnation), 0)
+      # A restarted syncer may have had to give up merges that are on the tape.
+      if merged > on_tape or (merged < on_tape and len(self._syncers) <= 1):
+        yield (
+          f'{who}: merged {merged} token_params, its merges on the tape hold'
+          f' {on_tape}'
+        )
+    if self._state == shards.CLOSED:
+      for island, incarnation in sorted(
+        self.merged.keys() - self._totals.keys()
+      ):
+        yield f'island {island}, incarnation {incarnation}: merges, but no total'
 
 
 # Traffic.

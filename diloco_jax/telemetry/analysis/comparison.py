@@ -7,10 +7,9 @@ from typing import NamedTuple
 import numpy as np
 
 from diloco_jax.telemetry import scalars
-from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
-from diloco_jax.telemetry.event_log import tape_records
 
 Values = Mapping[str, object]
 Table = list[tuple[object, ...]]  # Rows of a name and one value per run.
@@ -38,16 +37,15 @@ def differing(settings: Sequence[Values]) -> Table:
   return [row for row in rows if any(x != row[1] for x in row[2:])]
 
 
-def _all_reduce_bytes(run: reader.RunFolder, steps: int | None) -> int | None:
+def _all_reduce_bytes(run: overview.Overview, steps: int | None) -> int | None:
   """Returns what all `islands` would send to average their gradients.
 
   In a ring all-reduce, each of M workers sends and receives 2 (M - 1) / M times
   the gradient at every step.
   """
-  machines = run.kind(tape_records.MACHINE)
-  if not machines or steps is None or len(run.shard_rows) > 1:
+  parameters = run.history.parameters
+  if parameters is None or steps is None or len(run.shard_rows) > 1:
     return None
-  parameters: int = sum(machines[0]['settings']['sizes'])
   islands: int = run.setting('islands')
   size = 2 if run.setting('launch.all_reduce') == 'overlapped_bf16' else 4
   return steps * 2 * (islands - 1) * size * parameters
@@ -55,6 +53,7 @@ def _all_reduce_bytes(run: reader.RunFolder, steps: int | None) -> int | None:
 
 def totals(run: reader.RunFolder) -> reader.Row:
   """Returns the summary of a run, with traffic that methods can be compared by."""
+  run = overview.of(run)
   status = summary_lib.stored_value(run.workdir, 'status')
   found = summary_lib.summary_of(
     run, status if isinstance(status, str) else None
@@ -130,28 +129,32 @@ def as_text(head: Sequence[str], rows: Table) -> str:
   return '\n'.join(lines)
 
 
-def _steps(run: reader.RunFolder) -> list[reader.Row]:
-  rows = filter(accounting.steps_of, run.rows)
-  return sorted(rows, key=lambda row: row['t_s'])
+def _steps(run: overview.Overview) -> list[reader.Row]:
+  return sorted(run.rows, key=lambda row: row['t_s'])
 
 
-def _tokens_at(run: reader.RunFolder, seconds: list[float]) -> list[float]:
+def _tokens_at(run: overview.Overview, seconds: list[float]) -> list[float]:
   """Interpolates the islands' rows, or the syncer's if some are elsewhere."""
-  joined = {x['island'] for x in run.kind('joined') if x['island'] >= 0}
-  if joined <= run.islands.keys():
-    rows = _steps(run)
-    totals = np.cumsum([row.get('row_tokens') or 0 for row in rows])
+  are_here = {k for k, _ in run.history.joined_at} <= run.islands.keys()
+  if not are_here:
+    parts = [run.syncer]
+  elif any(x.curves.is_thinned for x in run.history.islands.values()):
+    parts = list(run.islands.values())  # Their bins overlap in time.
   else:
-    rows = run.syncer
-    totals = np.array([row.get('tokens') or 0 for row in rows])
-  if not rows:
-    return [0.0] * len(seconds)
-  times = [row['t_s'] for row in rows]
-  return [float(x) for x in np.interp(seconds, times, totals, left=0)]
+    parts = [_steps(run)]
+  tokens = np.zeros(len(seconds))
+  for rows in filter(None, parts):
+    counts = [x.get('row_tokens' if are_here else 'tokens') or 0 for x in rows]
+    times = [x['t_s'] for x in rows]
+    tokens += np.interp(
+      seconds, times, np.cumsum(counts) if are_here else counts, left=0
+    )
+  return [float(x) for x in tokens]
 
 
 def training_curve(run: reader.RunFolder) -> Curve:
   """Returns the training loss of all islands, in order of time."""
+  run = overview.of(run)
   rows = _steps(run)
   seconds = [row['t_s'] for row in rows]
   return Curve(seconds, _tokens_at(run, seconds), [x.get('loss') for x in rows])
@@ -162,10 +165,17 @@ def held_out_curve(run: reader.RunFolder) -> Curve:
 
   An evaluation's own row is later than that, by the evaluation's duration.
   """
-  merges = run.kind('merge')  # Each has the global step before the merge.
+  run = overview.of(run)
+  # Each has the global step before the merge.
+  merges = run.history.rounds.merges.rows('t_s', 'global_step')
   seconds = []
   for row in run.evaluator:
-    step = row.get('global_step', 0)
+    step = row.get('global_step') or 0
+    if run.history.rounds.merges.is_thinned and not row.get('final'):
+      steps = np.maximum.accumulate([0, *(x['global_step'] for x in merges)])
+      t_s = np.interp(step, steps, [0, *(x['t_s'] for x in merges)])
+      seconds.append(min(row['t_s'], float(t_s)))
+      continue
     times = [
       x['t_s']
       for x in merges

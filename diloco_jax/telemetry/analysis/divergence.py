@@ -1,10 +1,12 @@
 """Finds a run whose loss ends far above its best value or its start."""
 
+from collections.abc import Iterable
 import statistics
 
 import numpy as np
 
 from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
 
@@ -12,19 +14,14 @@ from diloco_jax.telemetry.analysis import sites
 # and may come from other data.
 HELD_OUT_RISE, TRAINING_RISE = 0.25, 1.0
 RISE_MIN = 0.02  # Keeps losses near zero from counting.
-_ROWS = 3  # Of each island, whose median is its loss at the start or the end.
 
 
 def _is_far_above(loss: float, reference: float, rise: float) -> bool:
   return loss - reference > max(rise * abs(reference), RISE_MIN)
 
 
-def _training_loss(run: reader.RunFolder, rows: slice) -> float | None:
-  losses = [
-    loss
-    for own in run.islands.values()
-    for loss in [x['loss'] for x in own if x.get('loss') is not None][rows]
-  ]
+def _training_loss(by_island: Iterable[Iterable[float]]) -> float | None:
+  losses = [loss for own in by_island for loss in own]
   return statistics.median(losses) if losses else None
 
 
@@ -37,7 +34,9 @@ def _mean_over_sites(run: reader.RunFolder) -> list[reader.Row]:
   curves: dict[str, dict[int, float]] = {}
   for row in run.sites:
     if row[sites.LOSS] is not None:
-      curves.setdefault(row['site'], {})[row['global_step']] = row[sites.LOSS]
+      curves.setdefault(row['site'], {})[int(row['global_step'])] = row[
+        sites.LOSS
+      ]
   steps = sorted({step for x in curves.values() for step in x})
   losses = [
     np.interp(steps, sorted(x), [x[k] for k in sorted(x)])
@@ -52,7 +51,9 @@ def _mean_over_sites(run: reader.RunFolder) -> list[reader.Row]:
 def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
   """Returns a warning for a run whose last evaluation is `closing`, if any."""
   final = closing.get('eval_loss')
-  rows = [x for x in run.evaluator if x.get('eval_loss') is not None]
+  run = overview.of(run)
+  islands = run.history.islands.values()
+  rows = [x for x in [run.history.evaluations.best] if x]
   if means := _mean_over_sites(run):
     rows, final = means, means[-1]['eval_loss']
   best = min(rows, key=lambda x: x['eval_loss'], default=None)
@@ -65,10 +66,10 @@ def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
     )
   if means:  # They begin with the initial model, so they suffice.
     return None
-  start = _training_loss(run, slice(_ROWS))
+  start = _training_loss(x.first_losses for x in islands)
   ends = {
     'held-out': final,
-    'training': _training_loss(run, slice(-_ROWS, None)),
+    'training': _training_loss(x.last_losses for x in islands),
   }
   for name, end in ends.items():
     if start is not None and end and _is_far_above(end, start, TRAINING_RISE):

@@ -1,7 +1,9 @@
 """A whole run folder, read into memory."""
 
-from collections.abc import Callable, Iterable, Iterator
+import collections
+from collections.abc import Callable, Container, Iterable, Iterator
 import dataclasses
+import heapq
 import json
 import os
 import pathlib
@@ -13,6 +15,7 @@ from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry.event_log import shards
 from diloco_jax.telemetry.event_log import tape as tape_lib
+from diloco_jax.telemetry.event_log import tape_segments
 
 Row = dict[str, Any]
 
@@ -42,6 +45,14 @@ class RunFolder:
   def tapes(self) -> tuple[list[Row], ...]:
     """What each syncer has written: one, or every shard."""
     return self.shard_tapes or (self.tape,)
+
+  def decisions(self) -> Iterator[Row]:
+    """Yields all shards' lines by time. Beyond the first, they have `shard`."""
+    tapes = (
+      [x | {'shard': k} for x in tape] if k else tape
+      for k, tape in enumerate(self.tapes)
+    )
+    yield from heapq.merge(*tapes, key=lambda x: x['t_s'])
 
   def kind(self, *kinds: str) -> list[Row]:
     """The tape's lines of these kinds, in order."""
@@ -88,6 +99,29 @@ class _Reader:
     return rows
 
 
+class _Checker(_Reader):
+  """Keeps no line of a log, and reads one only to locate known damage."""
+
+  def __init__(
+    self, workdir: pathlib.Path, strict: bool, damaged: Container[str]
+  ) -> None:
+    super().__init__(workdir, strict)
+    self._damaged = damaged
+
+  def read(
+    self, path: pathlib.Path, reader: Callable[[pathlib.Path], Iterable[Row]]
+  ) -> list[Row]:
+    def check(path: pathlib.Path) -> Iterable[Row]:
+      path.stat()
+      if reader is _read_tape:
+        with tape_segments.open_current(path) as current:
+          tape_segments.check_complete(current)
+      is_damaged = str(path.relative_to(self.workdir)) in self._damaged
+      return collections.deque(reader(path) if is_damaged else (), maxlen=0)
+
+    return super().read(path, check if path.suffix == '.jsonl' else reader)
+
+
 def _read_config(path: pathlib.Path) -> list[Row]:
   try:
     document = json.loads(path.read_text(encoding='utf-8'))
@@ -127,9 +161,19 @@ def load(workdir: str | os.PathLike, strict: bool = True) -> RunFolder:
     UserError: it is not the folder of a run.
     MalformedLineError: with file and line.
   """
-  workdir = pathlib.Path(workdir)
+  return _load(_Reader(pathlib.Path(workdir), strict))
+
+
+def without_logs(
+  workdir: pathlib.Path, strict: bool, damaged: Container[str] = ()
+) -> RunFolder:
+  """Like `load`, with empty logs. `damaged` names those with a malformed line."""
+  return _load(_Checker(workdir, strict, damaged))
+
+
+def _load(reader: _Reader) -> RunFolder:
+  workdir = reader.workdir
   paths = RunDir(workdir)
-  reader = _Reader(workdir, strict)
   document = (reader.read(paths.config, _read_config) or [{}])[0]
   tape = reader.read(paths.syncer_tape, _read_tape)
   config = document.get('config') or {}

@@ -1,25 +1,24 @@
 """summary.json: the totals of a run, from its folder alone."""
 
 from collections.abc import Mapping
-import functools
 import json
 import os
 import pathlib
 from typing import Any
-
-import numpy as np
 
 from diloco_jax.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import scalars
-from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import divergence
-from diloco_jax.telemetry.analysis import faults
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import totals as totals_lib
+from diloco_jax.telemetry.analysis.history import TRAFFIC
+from diloco_jax.telemetry.analysis.history import History
+from diloco_jax.telemetry.event_log import shards
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -48,31 +47,31 @@ def summarize(
       differ.
     MalformedLineError: with file and line.
   """
-  run = reader.load(workdir, strict)
-  problems = [
-    x for tape in run.tapes for x in accounting.accounting_problems(tape)
-  ]
-  if strict and problems:
-    raise AccountingError('\n'.join(problems))
+  run = overview.load(workdir, strict)
+  if strict:
+    check_accounting(run)
   return summary_of(run, status)
+
+
+def check_accounting(run: overview.Overview) -> None:
+  """Raises AccountingError if the token counts of a run do not add up."""
+  if problems := run.history.accounting_problems():
+    raise AccountingError('\n'.join(problems))
 
 
 def summary_of(
   run: reader.RunFolder, status: str | None = None
 ) -> dict[str, Any]:
   """The same of a folder that has been read, without checks."""
-  totals = totals_lib.of(run)
-  work = _work(run, totals)
+  run = overview.of(run)
+  history = run.history
+  totals = history.totals
+  work = _work(history)
   finished = ending(run)
   closing = totals.evaluation
   by_island = participants.named(totals.contributions.rows(), run.workdir)
   slow = contributions.slow_islands(by_island)
-  lost = sum(
-    x['merges']
-    for lines in run.tapes
-    for x in lines
-    if x['kind'] == 'final_merges_lost'
-  )
+  lost = history.final_merges_lost
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
     status = INCOMPLETE
@@ -80,11 +79,11 @@ def summary_of(
     'status': FAILED if has_diverged(run) else status,
     'preset': run.setting('preset'),
     'islands': run.setting('islands'),
-    'steps': (run.syncer or [{}])[-1].get('steps', run.setting('steps')),
-    'global_step': _global_step(run),
+    'steps': history.syncers[0].last.get('steps', run.setting('steps')),
+    'global_step': history.global_step,
     **work,
-    'merges': totals.merges if run.tape else None,
-    'effective_h': accounting.effective_h(run.tape, _is_each(run), slow),
+    'merges': totals.merges if totals.accounts else None,
+    'effective_h': history.periods.median(slow),
     'evaluated_step': closing.get('global_step'),
     'eval_loss': closing.get('eval_loss'),
     'eval_loss_reference': run.setting('metrics.reference'),
@@ -96,17 +95,17 @@ def summary_of(
     },
     'divergence': divergence.describe(run, closing),
     'wall_s': _wall_s(run),
-    **_time(run, totals, work['tokens_trained']),
+    **_time(history, work['tokens_trained']),
     'timely_share': totals.timely_share(work['inner_steps_total']),
-    **{
-      name: _traffic(run, name)
-      for name in ('bytes_up', 'bytes_down', 'bulk_up', 'bulk_down')
-    },
+    **{name: history.traffic(name) for name in TRAFFIC},
     **totals.rounds(),
     'contributions': by_island,
     'sites': totals.sites.rows(run.workdir),
     'site_warnings': list(totals.sites.warnings(run.workdir)),
-    'faults': [fault._asdict() for fault in faults.find(run)],
+    'faults': [
+      fault._asdict()
+      for fault in history.faults.find(run.processes, len(run.tapes))
+    ],
     'params_digest': finished.get('params_digest') or None,
     **({'final_merges_lost': lost} if lost else {}),
     **({'changes': list(run.changes)} if run.changes else {}),
@@ -115,32 +114,26 @@ def summary_of(
 
 def ending(run: reader.RunFolder) -> reader.Row:
   """Returns the `finished` line, or {} if the run has resumed since."""
-  lines = run.kind('finished')
-  for line in reversed(run.tapes[0]):
-    if line['kind'] in ('finished', 'recovered', 'merge'):
-      return lines[-1] if line['kind'] == 'finished' and lines else {}
-  return {}
-
-
-def _global_step(run: reader.RunFolder) -> int | None:
-  """A syncer that is stopped before it has recovered finishes at step 0."""
-  steps = [
-    x.get('global_step') for x in run.kind('merge', 'exported', 'finished')
-  ]
-  return next(filter(None, reversed(steps)), None)
+  history = overview.of(run).history
+  if not (history.ending and run.shard_tapes):
+    return history.ending
+  digest = shards.read_digest(run.workdir)
+  return history.ending | {
+    'merges': history.totals.merges,
+    'params_digest': digest,
+  }
 
 
 def has_diverged(run: reader.RunFolder) -> bool:
   """Returns whether a run diverged too late for its islands to give up."""
-  closing = _last_evaluation(run)
+  history = overview.of(run).history
+  closing = history.evaluations.last
   if not closing.get('final') or closing['eval_loss'] is not None:
     return False
-  last = [[*filter(accounting.steps_of, x)][-1:] for x in run.islands.values()]
   return any(
-    skipped['step'] == row['step']
-    for rows in last
-    for row in rows
-    for skipped in row.get('skipped', ())
+    skipped['step'] == x.last_step['step']
+    for x in history.islands.values()
+    for skipped in x.last_step.get('skipped', ())
   )
 
 
@@ -177,16 +170,6 @@ def island_warnings(summary: reader.Row) -> list[str]:
   ]
 
 
-def _traffic(run: reader.RunFolder, name: str) -> int | float | None:
-  """Bytes of all syncers."""
-  totals = [
-    accounting.counter_total(row.get(name) for row in rows)
-    for rows in run.shard_rows or (run.syncer,)
-  ]
-  known = [x for x in totals if x is not None]
-  return sum(known) if known else None
-
-
 def _status(run: reader.RunFolder) -> str | None:
   if finished := ending(run):
     return totals_lib.status_of(finished)
@@ -196,49 +179,29 @@ def _status(run: reader.RunFolder) -> str | None:
   return None
 
 
-def _is_each(run: reader.RunFolder) -> bool:
-  return any(line['mode'] == 'each' for line in run.kind('run_started'))
-
-
-def _last_evaluation(run: reader.RunFolder) -> reader.Row:
-  return functools.reduce(
-    accounting.newer_evaluation, run.evaluator or run.sites, {}
-  )
-
-
-def _work(run: reader.RunFolder, totals: totals_lib.Totals) -> dict[str, Any]:
+def _work(history: History) -> dict[str, Any]:
   """Returns the steps and tokens; None where no file has a record of them."""
-  work = totals.work()
-  skipped = sum(row.get('steps_skipped', 0) for row in run.rows)
-  if not run.rows:
+  work = history.totals.work()
+  skipped = sum(x.steps_skipped for x in history.islands.values())
+  if not history.islands:
     work |= {
       x: work[x] or None for x in ('inner_steps_total', 'tokens_trained')
     }
   discarded = work.pop('tokens_overlap_discarded')
   return {
     'inner_steps_total': work.pop('inner_steps_total'),
-    'steps_skipped': skipped if run.rows else None,
+    'steps_skipped': skipped if history.islands else None,
     **work,
-    'tokens_repeated': accounting.tokens_repeated(run.tape, run.islands),
+    'tokens_repeated': history.tokens_repeated(),
     'tokens_overlap_discarded': discarded,
   }
 
 
-def _time(
-  run: reader.RunFolder, all_totals: totals_lib.Totals, tokens: float | None
-) -> dict[str, Any]:
+def _time(history: History, tokens: float | None) -> dict[str, Any]:
   """Training time and what it was used for; None without metrics rows."""
-  totals = all_totals.timing.totals()
-  median_s = accounting.median_step_s(run.rows)
-  finished_s = np.sort(
-    np.concatenate(
-      [
-        np.zeros(0),
-        *(accounting.finish_times_s(rows) for rows in run.islands.values()),
-      ]
-    )
-  )
-  if median_s is None or totals.train_s is None:
+  totals = history.totals.timing.totals()
+  downtime_s = history.downtime_s()
+  if downtime_s is None or totals.train_s is None:
     return dict.fromkeys(
       ('train_s', 'tokens_per_s', 'goodput', 'global_downtime_s')
     )
@@ -246,16 +209,14 @@ def _time(
     'train_s': totals.train_s,
     'tokens_per_s': None if tokens is None else tokens / totals.train_s,
     'goodput': totals.goodput,
-    'global_downtime_s': accounting.downtime_s(finished_s, median_s),
+    'global_downtime_s': downtime_s,
   }
 
 
-def _wall_s(run: reader.RunFolder) -> float | None:
+def _wall_s(run: overview.Overview) -> float | None:
   """From the run's start to the last thing known of it."""
-  times = [x['t_s'] for x in (*run.tape, *run.rows, *run.syncer)]
-  times += [x['t_s'] for x in run.evaluator]
-  times += [x['ended_s'] for x in run.processes if x['ended_s'] is not None]
-  return max(times) if times else None
+  times = [run.history.wall_s, *(x['ended_s'] for x in run.processes)]
+  return max((x for x in times if x is not None), default=None)
 
 
 def write_summary(

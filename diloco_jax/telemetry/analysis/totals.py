@@ -1,5 +1,6 @@
 """The totals of a run, for the summary, the status page and the terminal."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from diloco_jax.protocol.syncer import tape_reader
@@ -46,7 +47,7 @@ class Totals:
     self._merged = 0  # token_params
     self._timely = 0  # Steps times parameters.
     self._period = 0
-    self._books: dict[int, list[Row]] = {}  # of each shard
+    self.accounts: dict[int, accounting.Accounts] = {}  # of each shard
     self._steps: dict[tuple[int, Any], int] = {}
     self._tokens: dict[int, int] = {}
     self._evaluation: Row = {}
@@ -80,13 +81,14 @@ class Totals:
       _count(self.refusals, line['reason'])
     elif kind == 'finished' and not shard:
       self._finished = line
-    elif kind in BOOKS:
-      self._books.setdefault(shard, []).append(line)
-      if kind == 'run_started':
-        self._sizes[shard] = line['sizes']
-        self._period = line.get('period', 0)
-        if not shard:
-          self._finished = None  # it is taken up again
+    elif kind == 'run_started':
+      self._sizes[shard] = line['sizes']
+      self._period = line.get('period', 0)
+      if not shard:
+        self._finished = None  # it is taken up again
+    if shard not in self.accounts:
+      self.accounts[shard] = accounting.Accounts()
+    self.accounts[shard].on_tape(line)
 
   def on_row(self, island: int, row: Row) -> None:
     """A metrics row of an island."""
@@ -152,14 +154,20 @@ class Totals:
     # Steps are merged a second time if a crash has lost their first merge.
     return min(1.0, self._timely / parameters / steps)
 
+  def accounting_lines(self) -> Sequence[accounting.Row]:
+    """Returns a short event log with the totals of all shards."""
+    lines = [self.accounts[k].lines() for k in sorted(self.accounts)] or [[]]
+    if len(lines) == 1:
+      return lines[0]
+    return shards.combined([[dict(x) for x in own] for own in lines])
+
   def work(self) -> dict[str, Any]:
     """Returns the steps and the tokens, including those that were repeated."""
     parameters = sum(sum(sizes) for sizes in self._sizes.values())
     trained: float | None = sum(self._tokens.values())
     merged = self._merged
     lost = pending = discarded = None
-    lines = [self._books[k] for k in sorted(self._books)] or [[]]
-    whole = lines[0] if len(lines) == 1 else shards.combined(lines)
+    whole = self.accounting_lines()
     books = accounting.token_params(whole)
     if books is not None:
       rows = {k: [{'row_tokens': x}] for k, x in self._tokens.items()}

@@ -4,7 +4,6 @@ It works on the folder of a run that was interrupted: what is missing is said,
 and left out.
 """
 
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 import html
 import os
@@ -17,8 +16,8 @@ from diloco_jax.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import scalars
-from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults as faults_lib
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
@@ -29,6 +28,7 @@ from diloco_jax.telemetry.logs import number_text
 
 ROUNDS_MAX = 200  # rounds listed one by one
 SKIPPED_MAX = 200  # skipped steps listed one by one
+_FAULTS_MAX = 200  # The newest faults and processes that are shown.
 FAULT_NAMES = {
   faults_lib.DEATH: 'crash',
   faults_lib.FREEZE: 'stall',
@@ -40,7 +40,7 @@ FAULT_NAMES = {
 # Sections.
 
 
-def _notices(run: reader.RunFolder, summary: Mapping[str, Any]) -> str:
+def _notices(run: overview.Overview, summary: Mapping[str, Any]) -> str:
   # A syncer that a user starts has no process table, and needs no evaluator.
   optional = [str(RunDir().processes), str(RunDir().evaluator_metrics)]
   if not set(optional).issuperset(run.missing):
@@ -49,7 +49,7 @@ def _notices(run: reader.RunFolder, summary: Mapping[str, Any]) -> str:
   items += [f'not readable: {problem}' for problem in run.problems]
   items += [
     f'token accounting is inconsistent: {problem}'
-    for problem in accounting.accounting_problems(run.tape)
+    for problem in run.history.accounting_problems()
   ]
   if not summary_lib.ending(run):
     items.append('the run has not finished, or was interrupted')
@@ -148,34 +148,15 @@ def _changes(run: reader.RunFolder) -> str:
   return page.section('Changes on resume', page.table(head, rows))
 
 
-def _run_steps(
-  run: reader.RunFolder, island: int, rows: Sequence[reader.Row]
-) -> list[int]:
-  """Counts an island's steps from the global step at which it joined."""
-  step, joined_at, offsets = 0, {}, {}
-  for line in run.kind('merge', 'joined'):
-    step = line.get('global_step', step)
-    if line.get('island') == island:
-      joined_at.setdefault(line['incarnation'], step)
-  for row in rows:
-    first, key = row['step'] - accounting.steps_of(row), row.get('incarnation')
-    offsets.setdefault(key, max(0, joined_at.get(key, 0) - first))
-  return [x['step'] + offsets[x.get('incarnation')] for x in rows]
-
-
 def _curves(run: reader.RunFolder, x: str, y: str) -> list[svg.Series]:
   """One line an island, of two fields of its rows."""
   curves = []
   for island, rows in run.islands.items():
-    used = [
-      row for row in rows if row.get(x) is not None and accounting.steps_of(row)
-    ]
+    used = [row for row in rows if row.get(x) is not None]
     curves.append(
       svg.Series(
         _label(run, island),
-        _run_steps(run, island, used)
-        if x == 'step'
-        else [row[x] for row in used],
+        [row[x] for row in used],
         [row.get(y) for row in used],
       )
     )
@@ -270,7 +251,7 @@ def _of_syncers(run: reader.RunFolder, key: str) -> list[svg.Series]:
   """Returns a line for each syncer shard, through its rows that have `key`."""
   curves = []
   for shard, rows in enumerate(run.shard_rows or (run.syncer,)):
-    used = [row for row in rows if key in row]
+    used = [row for row in rows if row.get(key) is not None]
     name = f'shard {shard}' if run.shard_rows else 'syncer'
     steps = [row['global_step'] for row in used]
     curves.append(svg.Series(name, steps, [row[key] for row in used]))
@@ -291,13 +272,12 @@ def _optimization(run: reader.RunFolder) -> str:
   return page.section('Optimization', charts) if charts else ''
 
 
-def _skipped(run: reader.RunFolder) -> str:
+def _skipped(run: overview.Overview) -> str:
   """Returns the steps whose loss or gradient was not finite."""
   rows = [
     (island, x['step'], *samples)
-    for island, of_island in run.islands.items()
-    for row in of_island
-    for x in row.get('skipped', ())
+    for island, own in sorted(run.history.islands.items())
+    for x in own.skipped
     for samples in x['samples'] or [(None,) * 4]
   ]
   head = ('island', 'step', 'lane', 'lanes', 'begin', 'end')
@@ -310,24 +290,23 @@ def _skipped(run: reader.RunFolder) -> str:
   return page.section('Skipped steps', note, table) if rows else ''
 
 
-def _sample(run: reader.RunFolder) -> str:
+def _sample(run: overview.Overview) -> str:
   """Returns the newest text sample, which only language models generate."""
-  rows = [row for row in run.evaluator if row.get('sample')]
-  if not rows:
+  row = run.history.evaluations.sample
+  if not row:
     return ''
   # Browsers drop one newline after <pre>, which must not be the sample's.
-  text = html.escape(str(rows[-1]['sample']))
-  step = html.escape(str(rows[-1].get('global_step')))
+  text = html.escape(str(row['sample']))
+  step = html.escape(str(row.get('global_step')))
   note = f'<p>The model of step {step} wrote this text.</p>'
   return page.section('Text sample', note, f'<pre>\n{text}</pre>')
 
 
-def _rounds(run: reader.RunFolder) -> str:
-  closed = run.kind('round_closed')
-  reasons = Counter(line['reason'] for line in closed)
-  left_out = Counter(
-    (island, why) for line in closed for island, why in line['left_out']
-  )
+def _rounds(run: overview.Overview) -> str:
+  rounds = run.history.rounds
+  closed = rounds.closed.rows()
+  merges = rounds.merges.rows('t_s', 'merged')
+  reasons = run.history.totals.rounds_closed
   return page.section(
     'Rounds and merges',
     _contributions(run),
@@ -337,8 +316,8 @@ def _rounds(run: reader.RunFolder) -> str:
         [
           svg.Series(
             'in the merge',
-            [line['t_s'] for line in run.kind('merge')],
-            [len(line['inputs']) for line in run.kind('merge')],
+            [line['t_s'] for line in merges],
+            [line['merged'] for line in merges],
           ),
           *(
             svg.Series(
@@ -378,26 +357,21 @@ def _rounds(run: reader.RunFolder) -> str:
     page.headed(
       'Islands excluded from rounds',
       ('island', 'reason', 'rounds'),
-      [(*key, count) for key, count in sorted(left_out.items())],
+      [(*key, count) for key, count in sorted(rounds.left_out.items())],
     ),
     page.folded(
-      f'The last {min(len(closed), ROUNDS_MAX)} rounds of {len(closed)}',
-      _round_table(run, closed[-ROUNDS_MAX:]),
+      f'The last {min(rounds.closed.count, ROUNDS_MAX)} rounds of {rounds.closed.count}',
+      _round_table(list(rounds.newest)[-ROUNDS_MAX:]),
     ),
   )
 
 
-def _contributions(run: reader.RunFolder) -> str:
+def _contributions(run: overview.Overview) -> str:
   """Who is in which merge, as a grid."""
-  merges = run.kind('merge')
-  inside = [{x[0] for x in line['inputs']} for line in merges]
-  islands = sorted(
-    set().union(*inside) | {line['island'] for line in run.kind('joined')}
-  )
-  islands = [island for island in islands if island >= 0]
-  happened = np.array(
-    [[float(island in one) for one in inside] for island in islands]
-  ).reshape(len(islands), len(inside))
+  rounds = run.history.rounds
+  islands = sorted(int(x.removeprefix('island_')) for x in rounds.members)
+  shares = [rounds.merges.column(f'island_{k}', spikes=False) for k in islands]
+  happened = np.nan_to_num(np.array(shares, ndmin=2))
   grid = svg.share_grid(
     'Which merges each island contributed to',
     [_label(run, island) for island in islands],
@@ -407,20 +381,16 @@ def _contributions(run: reader.RunFolder) -> str:
   return f'<h3>Contributions</h3>{grid}' if grid else ''
 
 
-def _round_table(
-  run: reader.RunFolder, closed: Sequence[Mapping[str, Any]]
-) -> str:
-  inputs = {tuple(line['round']): line['inputs'] for line in run.kind('merge')}
+def _round_table(closed: Sequence[Mapping[str, Any]]) -> str:
   rows = []
   for line in closed:
-    merged = inputs.get(tuple(line['round']), ())
     rows.append(
       (
         round(line['t_s'], 2),
         '.'.join(str(part) for part in line['round']),
         line['fragment'],
         line['reason'],
-        ' '.join(str(x[0]) for x in merged),
+        ' '.join(map(str, line.get('islands', ()))),
         ', '.join(f'{island}: {why}' for island, why in line['left_out']),
         line.get('duration_s'),
         line.get('grace_s'),
@@ -436,11 +406,7 @@ def _round_table(
 def _traffic(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
   curves = []
   for name, label in (('bytes_up', 'up'), ('bytes_down', 'down')):
-    counter = accounting.Counter()
-    totals = []
-    for row in run.syncer:
-      counter.add(row.get(name))
-      totals.append(counter.total)
+    totals = [row.get(name) for row in run.syncer]
     curves.append(svg.Series(label, [row['t_s'] for row in run.syncer], totals))
   return page.section(
     'Traffic',
@@ -458,24 +424,15 @@ def _traffic(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
   )
 
 
-def _throughput(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
+def _throughput(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
   rows = []
-  for island, of_island in run.islands.items():
-    times = accounting.step_times_s(of_island)
-    exchange = [
-      row['exchange_s']
-      for row in of_island
-      if row.get('exchange_s') is not None
-    ]
-    rows.append(
-      (
-        island,
-        sum(accounting.steps_of(row) for row in of_island),
-        1e3 * float(np.median(times)) if times.size else None,
-        1e3 * float(np.percentile(exchange, 99)) if exchange else None,
-        1e3 * max(exchange) if exchange else None,
-      )
+  for island, own in sorted(run.history.islands.items()):
+    times = (
+      own.step_times.at(0.5),
+      own.exchange_times.at(0.99),
+      own.longest_exchange_s,
     )
+    rows.append((island, own.steps, *(x and 1e3 * x for x in times)))
   return page.section(
     'Throughput',
     page.charts(
@@ -516,23 +473,27 @@ def _throughput(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
 def _faults(run: reader.RunFolder, faults: Sequence[Mapping[str, Any]]) -> str:
   return page.section(
     'Faults',
+    f'<p>These are the last {_FAULTS_MAX} of {len(faults):,} faults. '
+    'All are in summary.json.</p>'
+    * (len(faults) > _FAULTS_MAX),
     page.table(
       ('time (s)', 'fault', 'target', 'rejoined after (s)', 'first merge after (s)'),
       [
         (x['t_s'], FAULT_NAMES[x['kind']], x['target'], x['back_s'],
          x['first_merge_s'])
-        for x in faults
+        for x in faults[-_FAULTS_MAX:]
       ],
     )
     or '<p>No faults were detected.</p>',
     page.folded(
-      'Processes',
+      'Processes' + f' (the last {_FAULTS_MAX})'
+      * (len(run.processes) > _FAULTS_MAX),
       page.table(
         ('role', 'index', 'incarnation', 'started (s)', 'ended (s)', 'exit'),
         [
           (x.get('role'), x.get('index'), x.get('incarnation'),
            x.get('started_s'), x.get('ended_s'), x.get('exit'))
-          for x in run.processes
+          for x in run.processes[-_FAULTS_MAX:]
         ],
       ),
     ),
@@ -549,12 +510,13 @@ def _settings(tree: Any, prefix: str = '') -> list[tuple[str, Any]]:
   return found
 
 
-def render(run: reader.RunFolder) -> str:
+def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
   """The page of a folder that has been read."""
-  summary = summary_lib.summary_of(run)
+  run = overview.of(run)
+  summary = summary or summary_lib.summary_of(run)
   marks = [
     svg.Mark(x['t_s'], f'{x["target"]}: {FAULT_NAMES[x["kind"]]}')
-    for x in summary['faults']
+    for x in summary['faults'][-_FAULTS_MAX:]
   ]
   flat = {
     key: value
@@ -604,5 +566,5 @@ def write_report(workdir: str | os.PathLike) -> pathlib.Path:
     UserError: it is not the folder of a run.
   """
   path = RunDir(workdir).report
-  disk.write_atomic(path, render(reader.load(workdir, strict=False)))
+  disk.write_atomic(path, render(overview.load(workdir, strict=False)))
   return path

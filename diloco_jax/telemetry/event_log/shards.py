@@ -6,6 +6,7 @@ and means i N + s.
 """
 
 from collections.abc import Sequence
+import functools
 import heapq
 import json
 import operator
@@ -18,6 +19,28 @@ Row = dict[str, Any]
 
 OF_FRAGMENTS = ('merge', 'round_closed', 'refused')
 BOOKS = ('island_total',)
+
+
+# A syncer logs all totals when a run ends. It also logs those of its oldest
+# incarnations right after an `ended` line, in order to forget them.
+OPEN, _ENDED, _EVICTING, CLOSED = range(4)
+
+
+def accounting_after(state: int, kind: str) -> int:
+  """Returns the state after a line, which is CLOSED once totals are final."""
+  if kind == 'run_started':
+    return OPEN
+  if state == CLOSED or (state == _EVICTING and kind == 'finished'):
+    return CLOSED
+  if kind in BOOKS:
+    return CLOSED if state == OPEN else _EVICTING
+  return _ENDED if kind == 'ended' else OPEN
+
+
+def is_closed(tape: Sequence[Row]) -> bool:
+  """Returns whether the last syncer has logged the final totals."""
+  kinds = (line['kind'] for line in tape)
+  return functools.reduce(accounting_after, kinds, OPEN) == CLOSED
 
 
 def in_whole(line: Row, shard: int, count: int) -> Row:
@@ -58,8 +81,7 @@ def combined(tapes: Sequence[Sequence[Row]], digest: str = '') -> list[Row]:
     elif line['kind'] == 'finished':
       merges = sum(x['kind'] == 'merge' for x in lines)
       lines[place] = {**line, 'merges': merges, 'params_digest': digest}
-  marks = [x['kind'] for x in tapes[0] if x['kind'] in ('run_started', *BOOKS)]
-  closed = marks and marks[-1] in BOOKS  # and not by an older syncer alone
+  closed = is_closed(tapes[0])
   return lines + _totals(tapes) if closed else _totals(tapes) + lines
 
 

@@ -4,8 +4,9 @@ Every line is `{"t_s": seconds since the run's start, "kind": ..., fields}`.
 `tape_segments` describes how a long log is split into files.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 import os
+import pathlib
 from typing import Any
 
 from diloco_jax.telemetry import jsonl
@@ -98,6 +99,48 @@ def iterate_recent(path: str | os.PathLike) -> Iterator[jsonl.Row]:
       yield check_line(line, path, 1)
     for _, line in parse(current, events=False):
       yield line
+
+
+def iterate_backwards(path: pathlib.Path) -> Iterator[jsonl.Row]:
+  """Yields the decisions, newest first. Raises as `iterate_tape` does."""
+
+  def backwards(segment: tape_segments.Segment) -> Iterator[jsonl.Row]:
+    for number, raw in reversed(list(segment.lines(events=False))):
+      yield check_line(
+        jsonl.decode_line(raw, segment.path, number), segment.path, number
+      )
+
+  with tape_segments.open_current(path) as current:
+    yield from backwards(current)
+  for number in range(current.header.number - 1, 0, -1):
+    with tape_segments.open_sealed(path, number) as segment:
+      yield from backwards(segment)
+
+
+def step_of(
+  lines: Iterable[jsonl.Row], held: Mapping[int, tuple[int, str]]
+) -> int | None:
+  """Returns the global step of a snapshot's newest merge, if the lines have it.
+
+  Args:
+    lines: Decisions, newest first. They are read only as far as needed.
+    held: The merge count and the digest of each fragment in the snapshot.
+  """
+  wanted = {p: x for p, x in held.items() if x[0]}
+  for line in lines:
+    if not wanted:
+      break
+    if (
+      line['kind'] == 'merge'
+      and 'version' in line
+      and line['fragment'] in wanted
+    ):
+      merges, digest = wanted[line['fragment']]
+      if (line['version'][1], line['digest']) == (merges, digest):
+        return int(line['global_step'])
+      if line['version'][1] < merges:
+        del wanted[line['fragment']]
+  return None
 
 
 def iterate_tape(

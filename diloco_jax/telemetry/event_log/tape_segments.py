@@ -27,6 +27,7 @@ import zlib
 import xxhash
 
 from diloco_jax import run_dir
+from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
 from diloco_jax.telemetry import jsonl
 
@@ -117,6 +118,7 @@ def open_current(path: str | os.PathLike[str]) -> Iterator[Segment]:
 def open_sealed(log: pathlib.Path, number: int) -> Iterator[Segment]:
   """Opens a sealed segment. Raises MalformedLineError if it is missing."""
   path = run_dir.sealed_segment(log, number)
+  deferred.require(path)
   with contextlib.ExitStack() as stack:
     try:
       file = stack.enter_context(io.BufferedReader(gzip.GzipFile(path)))
@@ -137,8 +139,11 @@ def sealed_before(current: Segment) -> Iterator[Segment]:
 
 def check_complete(current: Segment) -> None:
   """Raises MalformedLineError if a sealed segment is missing."""
+  present = deferred.names(run_dir.sealed_folder(current.path))
   for number in range(1, current.header.number):
-    if not (path := run_dir.sealed_segment(current.path, number)).exists():
+    if (
+      path := run_dir.sealed_segment(current.path, number)
+    ).name not in present:
       raise _damaged(path, 'it is missing')
 
 
@@ -334,15 +339,35 @@ class Tail(jsonl.LineTail):
       self._number, self._decisions = self._number + 1, 0
     return lines
 
+  def unread_bytes(self) -> int:
+    try:
+      with open_current(self.path) as current:
+        header = current.header
+        size = os.fstat(current.file.fileno()).st_size
+    except (OSError, jsonl.MalformedLineError):
+      return 0
+    each = header.bytes_before // max(1, header.number - 1)
+    return max(0, each * (header.number - self._number) + size - self.offset)
+
+  def skip(self, keep: int = 0) -> None:
+    """Continues in the current file, at its start unless it is very long."""
+    with open_current(self.path) as current:
+      self._number = current.header.number
+    if self.unread_bytes() > 2 * jsonl.POLL_BYTES_MAX:
+      super().skip(keep)
+
   def position(self) -> jsonl.Position:
     return (*super().position(), self._number, self._decisions)
 
   def seek(self, position: jsonl.Position) -> bool:
     *in_file, number, decisions = position
+    if position == self.position():  # The log may not exist yet.
+      return True
     with open_current(self.path) as current:
       newest = current.header.number
     self._number, self._decisions = int(number), int(decisions)
     # Decisions without an offset were read from a sealed segment.
     if self._number == newest and (in_file[0] or not decisions):
       return super().seek(tuple(in_file))
+    self.offset = int(in_file[0])
     return self._number < newest

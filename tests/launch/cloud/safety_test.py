@@ -213,11 +213,11 @@ def test_an_unreachable_slice_is_replaced_once_it_stops_training(
 
 
 @pytest.mark.integration
-def test_a_hung_island_is_restarted_and_at_last_given_up(
+def test_a_hung_island_is_restarted_and_given_up_with_an_explicit_limit(
   cloud, capsys, monkeypatch
 ):
   monkeypatch.setattr(slices, 'SILENT_S', 0.0)
-  running(cloud, '--stall_s=0')
+  running(cloud, '--stall_s=0', '--config.launch.restart.tries_max=8')
   assert starts(cloud) == 1
   base.write_metrics(cloud, members=[1, 10], ending=0)
   assert cloud.wait() == 1

@@ -188,7 +188,7 @@ class ReportTest(parameterized.TestCase):
         self.assertEqual(page.open, [])
         self.assertGreaterEqual(len(page.texts['li']), 5)
 
-  def test_a_malformed_file_is_named_and_read_as_far_as_it_goes(self):
+  def test_a_malformed_file_is_named_and_its_other_lines_count(self):
     tape = synthetic.tape()
     synthetic.write_run(self.workdir, tape_lines=tape[:9])
     path = self.workdir / 'tape' / 'syncer.jsonl'
@@ -201,7 +201,7 @@ class ReportTest(parameterized.TestCase):
       page.texts['li'][0], r'not readable: .*syncer\.jsonl:10: not JSON'
     )
     cells = self.cells(page)
-    self.assertEqual(cells[cells.index('merges') + 1], '2')
+    self.assertEqual(cells[cells.index('merges') + 1], '6')
 
   def test_books_that_do_not_add_up_are_told(self):
     tape = synthetic.tape()

@@ -1,0 +1,112 @@
+"""Leaves a run's milestones and old logs in the store, and fetches them on demand.
+
+`fs.deferred` describes the local files. A hole is filled from its end, and the
+first byte of each block is written last. The file itself therefore tells which
+blocks it lacks, also after a crash.
+"""
+
+from collections.abc import Iterator, Mapping
+import contextlib
+import functools
+import os
+import pathlib
+
+from diloco_jax.bucket import blocks
+from diloco_jax.bucket import manifest
+from diloco_jax.bucket.manifest import Block
+from diloco_jax.bucket.manifest import DamagedError
+from diloco_jax.bucket.manifest import Entry
+from diloco_jax.bucket.store import Store
+from diloco_jax.bucket.store import StoreError
+from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
+from diloco_jax.fs import disk
+from diloco_jax.run_dir import RunDir
+
+
+def _backwards(entry: Entry) -> Iterator[tuple[int, Block]]:
+  offset = entry.size
+  for block in reversed(entry.blocks):
+    offset -= block.size
+    yield offset, block
+
+
+def download_end(store: Store, entry: Entry, target: pathlib.Path) -> None:
+  """Writes the last blocks of a log, after a hole. Raises DamagedError."""
+  lines = 0
+  with disk.replacing(target) as file:
+    for offset, block in _backwards(entry):
+      (data,) = blocks.verified(store, [block])
+      file.seek(offset)
+      file.write(data)
+      lines += data.count(b'\n')
+      if lines > deferred.LAST_LINES:
+        break
+  os.utime(target, ns=(entry.mtime_ns, entry.mtime_ns))
+
+
+def record(
+  folder: pathlib.Path, url: str, entries: Mapping[str, Entry]
+) -> dict[str, int]:
+  """Records and returns how many leading bytes of each entry are left out."""
+  sizes = {}
+  for path, entry in entries.items():
+    if RunDir.is_archived(path) and not (folder / path).exists():
+      sizes[path] = entry.size
+    elif RunDir.is_log(path):
+      with (
+        contextlib.suppress(FileNotFoundError),
+        (folder / path).open('rb') as file,
+      ):
+        ends = (
+          k + x.size for k, x in _backwards(entry) if deferred.is_hole(file, k)
+        )
+        if size := next(ends, 0):
+          sizes[path] = size
+  deferred.save(deferred.Record(folder, url, sizes))
+  return sizes
+
+
+@functools.lru_cache(maxsize=1)
+def _entries(url: str, version: int) -> Mapping[str, Entry]:
+  """The blocks that a record leaves out never change, so one manifest will do."""
+  del version  # It is only a key of the cache.
+  head = manifest.newest(Store(url))
+  return head.entries if head else {}
+
+
+def _fill(
+  store: Store, entry: Entry, target: pathlib.Path, wanted: range
+) -> None:
+  with target.open('r+b') as file:
+    for offset, block in _backwards(entry):
+      is_wanted = wanted.start - block.size < offset < wanted.stop
+      if is_wanted and deferred.is_hole(file, offset):
+        (data,) = blocks.verified(store, [block])
+        file.seek(offset + 1)
+        file.write(data[1 : wanted.stop - offset])
+        file.flush()
+        os.fsync(file.fileno())
+        os.pwrite(file.fileno(), data[:1], offset)
+
+
+def _fetch(known: deferred.Record, path: str, offset: int) -> None:
+  try:
+    with RunDir(known.root).deferred.open('r+b') as lock:
+      disk.lock_if_possible(lock.fileno())
+      entry = _entries(known.url, os.fstat(lock.fileno()).st_mtime_ns)[path]
+      target = known.root / path
+      if RunDir.is_log(path):
+        _fill(Store(known.url), entry, target, range(offset, known.sizes[path]))
+      elif not target.exists():
+        blocks.download(Store(known.url), entry, target)
+  except (StoreError, DamagedError, UserError, KeyError, OSError) as e:
+    _entries.cache_clear()
+    raise deferred.UnavailableError(
+      f'{path} cannot be fetched from {known.url}: {e}'
+    ) from e
+
+
+def install() -> None:
+  """Lets the readers of logs in this process fetch what they lack."""
+  deferred.fetch = _fetch
