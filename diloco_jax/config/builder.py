@@ -142,7 +142,11 @@ def _checked(
   if problems:
     raise UserError(problems)
   flat |= schema.flatten(args, task_args.NAME)
-  return flat, tuple(sorted(given)), revised
+  return (
+    flat,
+    tuple(sorted({*given, *given_flags & {schema.TRIES_PATH}})),
+    revised,
+  )
 
 
 def _completed(flat: Flat, task: str) -> tuple[Flat, Flat, list[Problem]]:

@@ -298,6 +298,7 @@ class SyncOptions:
     return settings.LOCK_STEP if self.block else settings.FREE
 
 
+TRIES_PATH = 'launch.restart.tries_max'
 _TRIES = 8
 
 
@@ -315,9 +316,8 @@ class RestartOptions:
   )
   tries_max: int = setting(
     _TRIES,
-    'Consecutive crashes before restarts stop; 0 means no limit. Unless it is '
-    'set, an island that has trained is then retried every few minutes.',
-    fallback=_TRIES,
+    'Consecutive crashes before restarts stop; 0 means no limit. By default, '
+    'an island that has trained is then retried every few minutes.',
   )
   start_timeout_s: float = setting(
     600.0, 'Most seconds that a starting process may make no progress.'
@@ -601,7 +601,9 @@ class RunConfig:
   )
   lora: LoraOptions = setting(LoraOptions(), 'Low-rank adapters.')
   task_args: task_args_lib.TaskArgs = task_args_lib.TaskArgs()
-  given: tuple[str, ...] = ()  # of GIVEN_PATHS, what the user set
+  given: tuple[
+    str, ...
+  ] = ()  # of GIVEN_PATHS and TRIES_PATH, what the user set
   # See `config.shipped`. It matters only before a run starts, and is not stored.
   revised: tuple[Revised, ...] = dataclasses.field(
     default=(), compare=False, repr=False
@@ -621,9 +623,7 @@ class RunConfig:
   def limits_restarts(self) -> bool:
     """Whether the user has said when a failing island is given up."""
     restart = self.launch.restart
-    is_given = (
-      'launch.restart.tries_max' in self.given or restart.tries_max != _TRIES
-    )
+    is_given = TRIES_PATH in self.given or restart.tries_max != _TRIES
     return not restart.enabled or (is_given and restart.tries_max > 0)
 
   @property

@@ -130,7 +130,10 @@ def from_json(text: str) -> RunConfig:
     if not isinstance(tree, dict):
       raise ValueError('not an object')
     given = tree.pop('given')
-    if not isinstance(given, list) or not set(given) <= set(schema.GIVEN_PATHS):
+    if not isinstance(given, list) or not set(given) <= {
+      *schema.GIVEN_PATHS,
+      schema.TRIES_PATH,
+    }:
       raise ValueError('given: not a list of settings')
     if not isinstance(tree.get('task', ''), str):
       raise ValueError('task: not a name')

@@ -7,6 +7,7 @@ import math
 import pathlib
 
 from diloco_jax import extensions
+from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
@@ -54,11 +55,9 @@ class Job:
       'false',
       '0',
     )
-    return is_off or self.values.get('launch.restart.tries_max') not in (
-      None,
-      0,
-      '0',
-    )
+    # A flag's value is text, so it counts even if it equals the default.
+    unlimited = None, 0, '0', schema.RestartOptions().tries_max
+    return is_off or self.values.get(schema.TRIES_PATH) not in unlimited
 
 
 def make(options: argparse.Namespace, *, measure: bool = False) -> Job:

@@ -455,8 +455,7 @@ class Supervisor:
     if place.role != ISLAND or not self._retries:
       return False
     is_final = self._processes.ended[child] in (EXIT_SUPERSEDED, EXIT_UNHEALTHY)
-    has_trained = self._view.has_trained(place.index)
-    if is_final or not has_trained:
+    if is_final or not self._view.has_trained(place.index):
       return False
     place.retries += 1
     place.due_s = time.monotonic() + backoff.RETRY_S

@@ -5,6 +5,7 @@ restart loads that state and reads only the current file.
 """
 
 import contextlib
+import copy
 import functools
 import pathlib
 import sys
@@ -75,6 +76,7 @@ class Recovery:
 
   def _forget_old_versions(self) -> None:
     self.has_all_versions = False
+    self.versions = list(self.versions)  # A copy may share the list.
     for p, made in enumerate(self._reader.history):
       oldest = made[0].version.merges
       kept: dict[str, set[m.Version]] = {}
@@ -128,6 +130,8 @@ def read(
     if digest and (whole or not recovery.load(log, digest)):
       for segment in tape_segments.sealed_before(current):
         recovery.add_segment(segment)
+      if not whole:  # A resume reads the log more than once.
+        copy.copy(recovery).save(log, digest)
     recovery.add_segment(current)
   return recovery
 

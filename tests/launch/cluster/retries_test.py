@@ -23,7 +23,11 @@ def outage(tmp_path, code, seconds, *, has_trained=True, islands=2, **restart):
   )
   told = []
   supervisor = supervisor_lib.Supervisor(
-    config_lib.resolve(config), tmp_path, processes, view, told.append
+    config_lib.resolve(config, flags=[f'launch.restart.{x}' for x in restart]),
+    tmp_path,
+    processes,
+    view,
+    told.append,
   )
   place = supervisor.islands[0]
   with mock.patch.object(supervisor_lib, 'time') as clock:
