@@ -220,7 +220,7 @@ ADAPTERS = {
   'telemetry': (
     'status.board', 'status.figures', 'status.page', 'telemetry.accounting',
     'telemetry.analysis.accounting', 'telemetry.analysis.summary',
-    'telemetry.svg',
+    'telemetry.analysis.sites', 'telemetry.svg',
   ),
 }  # fmt: skip
 _ADAPTER_OF = {old: name for name, paths in ADAPTERS.items() for old in paths}

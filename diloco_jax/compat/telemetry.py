@@ -7,6 +7,7 @@ import re
 from typing import NamedTuple
 
 from diloco_jax import run_dir
+from diloco_jax.compat import whole_logs
 from diloco_jax.status import page
 from diloco_jax.telemetry.analysis import totals
 
@@ -86,11 +87,17 @@ NAMES: dict[str, dict[str, object]] = {
   },
   'status.figures': {'BIN': BIN, 'Figures': Figures, 'Median': Median},
   'status.page': {'BODY': _BODY},
-  'telemetry.accounting': {'goodput': goodput, 'train_s': train_s},
+  'telemetry.accounting': {
+    **whole_logs.ACCOUNTING,
+    'goodput': goodput,
+    'train_s': train_s,
+  },
   'telemetry.analysis.accounting': {
+    **whole_logs.ACCOUNTING,
     'Participation': Participation,
     'participation': participation,
   },
+  'telemetry.analysis.sites': {'read': whole_logs.read},
   'telemetry.analysis.summary': {
     'inner_steps': lambda run: (
       totals.of(run).work()['inner_steps_total'] or None

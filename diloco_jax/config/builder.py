@@ -142,11 +142,11 @@ def _checked(
   if problems:
     raise UserError(problems)
   flat |= schema.flatten(args, task_args.NAME)
-  return (
-    flat,
-    tuple(sorted({*given, *given_flags & {schema.TRIES_PATH}})),
-    revised,
-  )
+  # Any other limit shows by its value, and older islands would refuse the path.
+  is_default = flat[schema.TRIES_PATH] == template[schema.TRIES_PATH][1]
+  if is_default and schema.TRIES_PATH in given_flags:
+    given = given | {schema.TRIES_PATH: flat[schema.TRIES_PATH]}
+  return flat, tuple(sorted(given)), revised
 
 
 def _completed(flat: Flat, task: str) -> tuple[Flat, Flat, list[Problem]]:

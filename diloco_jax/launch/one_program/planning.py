@@ -129,7 +129,7 @@ def make(run: RunConfig) -> Plan:
   return Plan(
     parameters=parameters,
     milestones=4 * parameters * (run.steps // every) if every else 0,
-    logs=log_sizes.total(run, parameters, None),
+    logs=log_sizes.total(program.run, parameters, None),
     islands=run.island_count,
     topology=name,
     mesh=dict(program.mesh.shape),

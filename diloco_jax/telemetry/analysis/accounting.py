@@ -9,8 +9,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 import statistics
 from typing import Any, NamedTuple, TypeVar
 
-import numpy as np
-
 from diloco_jax.telemetry import samples
 from diloco_jax.telemetry.event_log import shards
 
@@ -26,45 +24,6 @@ GAP_STEPS = 10  # median steps without a step anywhere before it is downtime
 def steps_of(row: Row) -> int:
   """Inner steps that a metrics row covers."""
   return int(row.get('steps') or 0)
-
-
-def step_times_s(rows: Iterable[Row]) -> np.ndarray:
-  """The time of every inner step, f64[steps], in seconds."""
-  timed = [row for row in rows if steps_of(row) and row.get('step_time_s')]
-  return np.repeat(
-    np.array([row['step_time_s'] for row in timed], np.float64),
-    np.array([steps_of(row) for row in timed], np.int64),
-  )
-
-
-def median_step_s(rows: Iterable[Row]) -> float | None:
-  """Median time of an inner step, over the steps of all islands."""
-  times = step_times_s(rows)
-  return float(np.median(times)) if times.size else None
-
-
-def finish_times_s(rows: Sequence[Row]) -> np.ndarray:
-  """When one island's steps finished, f64[steps], ascending.
-
-  A row says when its last step finished; the others are placed one mean step
-  time apart, never before the row before it.
-  """
-  times = [np.zeros(0)]
-  before = -np.inf
-  for row in rows:
-    steps = steps_of(row)
-    if not steps:
-      continue
-    back = np.arange(steps - 1, -1, -1) * (row.get('step_time_s') or 0.0)
-    times.append(np.maximum(row['t_s'] - back, min(before, row['t_s'])))
-    before = row['t_s']
-  return np.concatenate(times)
-
-
-def downtime_s(finished_s: np.ndarray, step_s: float) -> float:
-  """Seconds beyond 10 median steps in gaps in which no island finished one."""
-  beyond = np.diff(finished_s) - GAP_STEPS * step_s
-  return float(beyond[beyond > 0].sum())
 
 
 def effective_h(
@@ -168,13 +127,6 @@ def per_parameter(token_params: int | None, parameters: int) -> float | None:
   return token_params / parameters if rest else whole
 
 
-def merged_token_params(
-  tape: Iterable[Row],
-) -> dict[tuple[int, int], int]:
-  """(island, incarnation) -> token_params in merges, from the merge lines."""
-  return Accounts(tape).merged
-
-
 def island_totals(tape: Iterable[Row]) -> dict[tuple[int, int], Row]:
   """The newest island_total line of each (island, incarnation)."""
   return {
@@ -224,35 +176,18 @@ def unreported_tokens(
   return missing
 
 
-def tokens_repeated(
-  tape: Sequence[Row], islands: Mapping[int, Sequence[Row]]
-) -> int | None:
-  """Tokens of samples that were trained on more than once.
-
-  What an island had trained on and not merged when it went is read again, by
-  its successor or by others. None before the tape has the books.
-
-  Args:
-    tape: the syncer's.
-    islands: metrics rows by island, for what was not reported.
-  """
-  read = samples.Reading()
-  for line in tape:
-    read.on_tape(line)
-  reached = {
-    (island, row.get('incarnation')): (row.get('step', 0), row.get('tokens', 0))
-    for island, rows in islands.items()
-    for row in rows
-  }
-  return repeated(tape, read, reached)
-
-
 def repeated(
   tape: Sequence[Row],
   read: samples.Reading,
   reached: Mapping[tuple[int, int | None], tuple[int, int]],
 ) -> int | None:
-  """Like `tokens_repeated`, given each incarnation's last step and tokens."""
+  """Returns the tokens of samples that were trained on more than once.
+
+  Args:
+    tape: The lines with the totals. The result is None until they are final.
+    read: The samples of each incarnation.
+    reached: The step and the tokens in each incarnation's last metrics row.
+  """
   if not shards.is_closed(tape) or not read.accounts:
     return None
   totals = island_totals(tape)
@@ -363,13 +298,6 @@ class Counter:
       return None
     total = self._before + self._last
     return int(total) if total == int(total) else total
-
-
-def counter_total(values: Iterable[float | None]) -> int | float | None:
-  counter = Counter()
-  for value in values:
-    counter.add(value)
-  return counter.total
 
 
 # Evaluations.

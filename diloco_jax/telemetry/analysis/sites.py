@@ -1,15 +1,12 @@
 """How often each site's data was read, and what the model has gained on it."""
 
 from collections.abc import Iterator
-import contextlib
 import math
 import pathlib
 import statistics
 from typing import NamedTuple
 
 from diloco_jax.protocol.syncer.epochs import Usage
-from diloco_jax.run_dir import RunDir
-from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.jsonl import Row
@@ -178,12 +175,3 @@ def describe(row: Row) -> str:
       f'held-out loss from {row["first_eval_loss"]:.4f} to {row["eval_loss"]:.4f}'
     )
   return f'{row["name"]}: {", ".join(parts) or "no results"}'
-
-
-def read(workdir: pathlib.Path) -> Sites:
-  """Returns the evaluations that a run has logged so far."""
-  sites = Sites()
-  with contextlib.suppress(OSError, jsonl.MalformedLineError, KeyError):
-    for _, row in jsonl.read_lines(RunDir(workdir).site_metrics):
-      sites.on_evaluation(row)
-  return sites

@@ -475,7 +475,7 @@ def forget_the_steps_of_earlier_incarnations():
   real = sample_ranges.returned
 
   def wrong(*args):
-    return real(*args)._replace(stints=())
+    return real(*args)._replace(stints=(), stint_steps=0)
 
   with (
     replace(sample_ranges, 'returned', wrong),
