@@ -21,7 +21,9 @@ setuptools.setup(
   long_description_content_type='text/markdown',
   license='Apache-2.0',
   packages=setuptools.find_packages(include=['diloco_jax', 'diloco_jax.*']),
-  package_data={'': ['**/*.css', '**/*.html', '**/*.js', 'py.typed']},
+  package_data={
+    '': ['**/*.css', '**/*.html', '**/*.js', '**/*.yml', 'py.typed']
+  },
   entry_points={'console_scripts': ['diloco-jax = diloco_jax.main:run']},
   python_requires='>=3.11',
   install_requires=[

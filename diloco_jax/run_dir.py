@@ -10,12 +10,15 @@ PROGRAM = 'program'  # The owner of the checkpoints of `one_program`.
 SITES = 'eval_sites'  # The metrics of sites on their own held-out data.
 BEST = 'best'  # In place of a step, it selects `RunDir.best`.
 _CHECKPOINT = r'(shards/[0-9]+/)?checkpoints/[^/]+/[0-9]+'
+_ABANDONED = '-abandoned-'  # It is between a milestone's step and a number.
+_LABEL = rf'[0-9]+({_ABANDONED}[0-9]+)?'
+_KEPT = rf'milestones/{_LABEL}/((shard|outer)_[0-9]+|model_state)|branch/(model|outer)'
 _PARAMETERS = (
-  r'(model|best|model_state|island_state|frozen|initial|shards/model_[0-9]+'
-  r'|milestones/[0-9]+/shard_[0-9]+)(\.superseded)?(\.previous)?'
+  r'(model|best|model_state|island_state|outer|frozen|initial|shards/model_[0-9]+'
+  rf'|{_KEPT})(\.superseded)?(\.previous)?'
 )
 _ARCHIVED = (
-  r'milestones/[0-9]+/shard_[0-9]+|profiles/.+|.+\.earlier|(shards/[0-9]+/)?'
+  rf'{_KEPT}|profiles/.+|.+\.earlier|(shards/[0-9]+/)?'
   r'(tape/[^/]+\.sealed/[0-9]+\.jsonl\.gz|tape/payloads/.+|metrics/tensorboard/.+)'
 )
 _LOG = r'(shards/[0-9]+/)?metrics/.+\.jsonl|logs/[^/]+\.log'
@@ -24,6 +27,23 @@ _LOG = r'(shards/[0-9]+/)?metrics/.+\.jsonl|logs/[^/]+\.log'
 def island_name(index: int) -> str:
   """Returns the name under which an island stores its files."""
   return f'island_{index}'
+
+
+def parse_step(text: str) -> int | str | None:
+  """Returns a step, BEST or the label of an abandoned milestone, or else None."""
+  if text.isdecimal():
+    return int(text)
+  return text if text == BEST or re.fullmatch(_LABEL, text) else None
+
+
+def abandoned_label(step: int, attempt: int) -> str:
+  """Returns the name of a milestone whose steps a resume has trained again."""
+  return f'{step}{_ABANDONED}{attempt}'
+
+
+def step_of(label: int | str) -> int:
+  """Returns the step of a milestone, which may have been abandoned."""
+  return int(str(label).partition(_ABANDONED)[0])
 
 
 # These take the path of an event log.
@@ -84,6 +104,11 @@ class RunDir:
   island_state = _Entry('island_state')  # One island's trained model state.
   frozen = _Entry('frozen')  # The parameters that are not trained.
   milestones = _Entry('milestones')
+  outer = _Entry('outer')  # The outer optimizer's last state in virtual time.
+  branch = _Entry('branch')  # What a branch has copied from its parent.
+  branch_source = _Entry('branch/parent.txt')
+  branch_model = _Entry('branch/model')
+  branch_outer = _Entry('branch/outer')
   initial = _Entry('initial')  # The parameters that `params=` gave.
   own_task = _Entry('provenance/task_object')  # The task object's class.
   tensors = _Entry('provenance/tensors.json')
@@ -141,8 +166,18 @@ class RunDir:
   def shard_model(self, shard: int) -> pathlib.Path:
     return self.shards / f'model_{shard}'
 
-  def milestone(self, step: int, shard: int) -> pathlib.Path:
+  def milestone(self, step: int | str, shard: int) -> pathlib.Path:
     return self.milestones / str(step) / f'shard_{shard}'
+
+  def milestone_outer(self, step: int | str, shard: int) -> pathlib.Path:
+    return self.milestones / str(step) / f'outer_{shard}'
+
+  def milestone_state(self, step: int | str) -> pathlib.Path:
+    return self.milestones / str(step) / 'model_state'
+
+  def followed(self, identity: str) -> pathlib.Path:
+    """Returns the folder of an island that has followed its run to a branch."""
+    return self.root / 'branches' / identity
 
   # `who` is SYNCER, EVALUATOR or an `island_name`.
 
@@ -190,7 +225,7 @@ class RunDir:
       self.processes, self.summary, self.report, self.provenance,
       self.milestones, self.initial, self.best,
       self.model_state, self.frozen, self.wandb,
-      self.participants, self.advertised, self.island_state,
+      self.participants, self.advertised, self.island_state, self.outer,
     )  # fmt: skip
 
   @property

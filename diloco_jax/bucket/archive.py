@@ -46,7 +46,10 @@ def download_end(store: Store, entry: Entry, target: pathlib.Path) -> None:
 
 
 def record(
-  folder: pathlib.Path, url: str, entries: Mapping[str, Entry]
+  folder: pathlib.Path,
+  url: str,
+  entries: Mapping[str, Entry],
+  moved: Mapping[str, str] | None = None,
 ) -> dict[str, int]:
   """Records and returns how many leading bytes of each entry are left out."""
   sizes = {}
@@ -63,7 +66,7 @@ def record(
         )
         if size := next(ends, 0):
           sizes[path] = size
-  deferred.save(deferred.Record(folder, url, sizes))
+  deferred.save(deferred.Record(folder, url, sizes, moved or {}))
   return sizes
 
 

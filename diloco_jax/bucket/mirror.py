@@ -1,5 +1,6 @@
 """Keeps the copy of one part of a run in a store up to date."""
 
+from collections.abc import Mapping
 import shutil
 import time
 import uuid
@@ -13,6 +14,7 @@ from diloco_jax.bucket import reading
 from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
+from diloco_jax.fs import deferred
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 
@@ -71,11 +73,14 @@ class Mirror:
           self.owner.store, self._entries[path], self.folder / path
         )
       self._inodes[path] = (self.folder / path).stat().st_ino
-    self._deferred = archive.record(self.folder, self.url, self._entries)
+    moved = deferred.moves(self.folder) if self._is_ahead else {}
+    self._rename(moved)
+    self._deferred = archive.record(self.folder, self.url, self._entries, moved)
     if not self._is_ahead and self._before is not None and head.entries:
       losses.report(self.url, self.folder, self._before, self._last_step)
     staging.record(
       owner=head.owner,
+      url=self.url.rpartition('/')[0],
       rollbacks=head.rollbacks,
       base=head.version,
       pending=self._pending,
@@ -122,6 +127,7 @@ class Mirror:
     links = self._staging.links
     entries, changed = capture.capture(self.folder, links, self._entries)
     self._staging.check_exists()
+    self._rename(deferred.moves(self.folder))
     uploader = blocks.Uploader(self.owner.store, self.owner.new_block_name)
     for path, item in changed.items():
       if item.is_folder:
@@ -135,6 +141,14 @@ class Mirror:
     uploader.flush()
     self._keep_deferred(entries)
     return entries, {path: item.inode for path, item in changed.items()}
+
+  def _rename(self, moved: Mapping[str, str]) -> None:
+    """Gives entries that were never downloaded their new paths."""
+    for old, new in moved.items():
+      if old in self._entries and new not in self._entries:
+        self._entries[new] = self._entries.pop(old)
+        self._deferred[new] = self._entries[new].size
+        self._deferred.pop(old, None)
 
   def _keep_deferred(self, entries: dict[str, Entry]) -> None:
     """Adds what the folder lacks because it was never downloaded."""

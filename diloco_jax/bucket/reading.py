@@ -48,9 +48,11 @@ class Want(enum.Enum):
   EVENT_LOGS = enum.auto()  # Those of all participants, with their payloads.
   ALL = enum.auto()
   METRICS = enum.auto()  # Those of the islands and the evaluator.
+  # What a branch copies. Milestones are fetched on demand.
+  BRANCH = enum.auto()
 
 
-CONFIG, MODEL, RECORDS, EVENT_LOGS, ALL, METRICS = Want
+CONFIG, MODEL, RECORDS, EVENT_LOGS, ALL, METRICS, BRANCH = Want
 
 
 def _is_below(path: str, *folders: pathlib.Path) -> bool:
@@ -66,12 +68,14 @@ def _is_needed(
     return True
   if want is CONFIG:
     return False
+  if want is BRANCH:
+    return _is_needed_by_branch(path, step, main)
   if want is METRICS:
     name = path.removeprefix(f'{_RELATIVE.metrics}/').removesuffix('.jsonl')
     return bool(_OTHER_PART.fullmatch(name))
   if want is MODEL and step is not None:
     kept = _RELATIVE.best if step == BEST else _RELATIVE.milestones / str(step)
-    return _is_below(
+    return '/outer_' not in path and _is_below(
       path,
       kept,
       _RELATIVE.frozen,
@@ -96,6 +100,22 @@ def _is_needed(
   return path.endswith(('.json', '.jsonl')) and (
     want is RECORDS or not is_metrics
   )
+
+
+def _is_needed_by_branch(
+  path: str, step: int | str | None, main: Manifest
+) -> bool:
+  if RunDir.is_archived(path):
+    return False
+  if _is_below(
+    path, _RELATIVE.frozen, _RELATIVE.initial, _RELATIVE.island_state
+  ):
+    return True
+  if not RunDir.is_sealed(path):
+    return '/' not in path or bool(_SYNCER_LOG.match(path))
+  is_milestone = step and str(_RELATIVE.milestone(step, 0)) in main.entries
+  is_unused = _is_below(path, _RELATIVE.best) or '/island_' in path
+  return not (is_milestone or is_unused)
 
 
 def _ended_with_model(main: Manifest) -> bool:
@@ -218,6 +238,7 @@ def _sources(store: Store, main: Manifest) -> Sources:
 def _check_milestone(url: str, main: Manifest, step: int) -> None:
   paths = [x for x in main.entries if _is_below(x, _RELATIVE.milestones)]
   steps = {x.split('/')[1] for x in paths if RunDir.is_sealed(x)}
+  steps = set(filter(str.isdecimal, steps))
   if steps and str(step) not in steps:
     expected = f'one of the kept steps: {", ".join(sorted(steps, key=int))}'
     raise UserError([Problem(url, f'step {step}', expected, '')])
@@ -226,7 +247,7 @@ def _check_milestone(url: str, main: Manifest, step: int) -> None:
 def _fetch(
   store: Store, main: Manifest, want: Want, step: int | str | None
 ) -> pathlib.Path:
-  if isinstance(step, int):
+  if isinstance(step, int) and want is not BRANCH:
     _check_milestone(store.url, main, step)
   folder = locations.download(store.url)
   folder.parent.mkdir(parents=True, exist_ok=True)
@@ -248,7 +269,7 @@ def local(
   Args:
     workdir: A URL, or a local path, which is returned as it is.
     want: What to download. What an earlier call has downloaded is reused.
-    step: With `MODEL`, selects a milestone.
+    step: With `MODEL` or `BRANCH`, selects a milestone.
 
   Raises:
     UserError: The URL holds no run, or the run cannot be read.

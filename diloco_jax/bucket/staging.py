@@ -29,6 +29,11 @@ def _read_record(folder: pathlib.Path) -> dict[str, object]:
   return {}
 
 
+def location(folder: pathlib.Path) -> str:
+  """Returns the URL that a folder stages, or else its path, in any process."""
+  return str(_read_record(folder).get('url', folder))
+
+
 def rollbacks(folder: pathlib.Path) -> int:
   """Returns how often a run may have lost its last files; 0 for a local run."""
   count = _read_record(folder).get('rollbacks')
@@ -73,7 +78,8 @@ class Staging:
     Args:
       **fields: Any of `owner`, the last process that worked here;
         `base`, the version that the folder continues; `pending`, the version
-        that it may have published since; `is_uploaded`; and `rollbacks`.
+        that it may have published since; `is_uploaded`; `rollbacks`; and the
+        run's `url`.
     """
     self._record |= fields
     disk.write_atomic(self._path, json.dumps(self._record))

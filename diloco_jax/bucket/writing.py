@@ -169,11 +169,13 @@ def url_behind(folder: pathlib.Path) -> str | None:
 
 
 def store_key(folder: pathlib.Path) -> None:
-  """Stores the TLS key beside the token, if `folder` stages a URL."""
+  """Stores the TLS key and the token, if `folder` stages a URL."""
   if url := url_behind(folder):
-    key = RunDir(folder).private_key
+    paths = RunDir(folder).private_key, RunDir(folder).token
     try:
-      Store(url).write_all({key.name: key.read_bytes()})
+      Store(url).write_all(
+        {x.name: x.read_bytes() for x in paths if x.exists()}
+      )
     except StoreError as e:
       raise store_lib.refusal(url, e) from e
     upload_soon(folder)

@@ -11,6 +11,7 @@ from absl import flags
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.run_dir import parse_step
 
 if TYPE_CHECKING:
   from diloco_jax.simulation.scenario import Scenario
@@ -162,7 +163,7 @@ _STEP = flag(
   Kind(
     'N|best',
     'a step or best',
-    lambda x: x if x == 'best' else _COUNT.convert(x),
+    lambda x: x if isinstance(parse_step(x), str) else _COUNT.convert(x),
   ),
   'Use the model that checkpoint.keep_every kept at this global step, or the '
   'one with the lowest held-out loss. The default is the newest saved model.',

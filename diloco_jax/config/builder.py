@@ -20,6 +20,7 @@ from diloco_jax.config import metrics
 from diloco_jax.config import overrides
 from diloco_jax.config import presets
 from diloco_jax.config import pretrained as pretrained_config
+from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import shards
@@ -34,6 +35,7 @@ from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import settings
+from diloco_jax.protocol.syncer import state_transfer
 
 Flat = dict[str, Any]  # setting by dotted path
 Section = dict[str, Any]  # setting by name
@@ -226,6 +228,8 @@ def resolve(
   """
   flat, given, revised = _checked(config, flags, async_mode, workdir)
   run = serialization.build(schema.unflatten(flat), given)
+  if run.branch_from and not (workdir and pretrained_config.is_run(workdir)):
+    run = resume.as_branch(run)
   run = dataclasses.replace(run, revised=revised)
   data_config.check(run.data)
   overrides.check(run)
@@ -303,6 +307,13 @@ def _units(run: RunConfig) -> str:
   return 'layers and tensors outside them'
 
 
+def rewarm_steps(run: RunConfig) -> int:
+  """Returns the warm-up without moments, which no island of a new branch has."""
+  return run.inner.rewarm or (
+    state_transfer.REWARM_STEPS if run.branch_from else 0
+  )
+
+
 def protocol_settings(
   run: RunConfig, sizes: tuple[int, ...], fingerprint: str
 ) -> settings.Settings:
@@ -335,7 +346,10 @@ def protocol_settings(
     staleness_power=sync.staleness_power,
     dylu_min=sync.dylu_min if sync.mode == settings.EACH else 0,
     token_budget=sync.token_budget,
-    rewarm_steps=run.inner.rewarm,
+    rewarm_steps=rewarm_steps(run),
+    branch_point=run.checkpoint.branch_point if run.branch.step else '',
+    first_step=run.branch.step,
+    first_tokens=run.branch.tokens,
     islands_max=max(sync.islands_max, sync.data_shards),
     shards=sync.shards,
     spare=sync.spare_islands,

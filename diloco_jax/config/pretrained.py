@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 
 from diloco_jax.config import history
 from diloco_jax.config import lora
+from diloco_jax.config import parent
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.data import provenance
@@ -19,8 +20,8 @@ from diloco_jax.options import Value
 from diloco_jax.options import is_path
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
-from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import parse_step
 
 # These choose how a model is computed and never come from a checkpoint.
 NOT_INHERITED = (
@@ -31,8 +32,8 @@ NOT_INHERITED = (
   'loss_chunk',
   'splash_block',
 )
-# These only affect training, so they may differ from the checkpoint's.
-OVERRIDABLE = ('balance', 'capacity')
+# These change no parameter, so they may differ from the checkpoint's.
+OVERRIDABLE = ('balance', 'capacity', 'rope_theta')
 # A larger vocabulary cannot have been meant for raw bytes.
 _BYTE_LEVEL_VOCAB_MAX = 1024
 _CHATML = 'chatml'
@@ -76,6 +77,8 @@ def apply(
   if workdir is not None and is_run(workdir):
     recorded = _stored_settings(workdir)
   try:
+    if flat['branch_from']:
+      return _apply_parent(flat, flags, workdir if recorded else None)
     if workdir is not None and recorded:
       provenance.fall_back_on(RunDir(workdir).provenance)
     _pin_tokenizer(flat, str(recorded.get('data.tokenizer', '')))
@@ -105,12 +108,42 @@ def apply(
   problems = _inherit(flat, flags, origin) + lora.inherit(
     flat, {**origin.lora, **adapters}
   )
-  if 0 < origin.window < cast(int, flat.get('data.sequence', 0)):
-    expected = f'at most {origin.window}, the sliding window of {origin.source}'
-    problems.append(
-      Problem('data.sequence', str(flat['data.sequence']), expected, '')
-    )
-  return problems
+  return problems + _check_window(flat, origin)
+
+
+def _check_window(flat: Mapping[str, Value], origin: _Origin) -> list[Problem]:
+  if not 0 < origin.window < cast(int, flat.get('data.sequence', 0)):
+    return []
+  expected = f'at most {origin.window}, the sliding window of {origin.source}'
+  return [Problem('data.sequence', str(flat['data.sequence']), expected, '')]
+
+
+def _apply_parent(
+  flat: dict[str, Value], flags: frozenset[str], resumed: pathlib.Path | None
+) -> list[Problem]:
+  """Like `apply` for a branch. One that resumes does not need its parent."""
+  source = parent.Parent.of(str(flat['branch_from']))
+  folder = resumed or source.folder()
+  if not is_run(folder) or RunDir(folder).joined.exists():
+    got = 'a folder without a run' if folder.exists() else 'no such folder'
+    fix = 'for the weights of any other model, use init_from'
+    return [Problem(f'branch_from={source}', got, 'a run directory', fix)]
+  flat['branch_from'] = str(source)
+  stored = _stored_settings(folder)
+  provenance.fall_back_on(RunDir(folder).provenance)
+  parent.inherit(flat, flags, schema.declarations(str(flat['task'])), stored)
+  base = provenance.base_config(RunDir(folder).provenance)
+  origin = _recorded_origin(str(source), stored)._replace(
+    window=architecture.sliding_window(base)
+  )
+  if origin.task == tasks.CONNECT:
+    origin = origin._replace(task=tasks.closest(stored))
+  _read_chat_template(flat, origin.chat_template)
+  _fill_in_chatml(flat)
+  if flat.get('data.chat_template') == '':
+    flat['data.chat_template'] = origin.chat_template
+  problems = _inherit(flat, flags, origin, 'branch_from')
+  return problems + _check_window(flat, origin)
 
 
 def is_run(folder: pathlib.Path) -> bool:
@@ -133,7 +166,7 @@ def source_run(
   If `DIR` is a URL, its model is downloaded only `with_model`.
   """
   name, _, text = source.rpartition('@')
-  step = int(text) if text.isdecimal() else BEST if text == BEST else None
+  step = parse_step(text)
   if locations.is_url(source):
     from diloco_jax.bucket import reading  # It imports NumPy.
 
@@ -286,7 +319,10 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
 
 
 def _inherit(
-  flat: dict[str, Value], flags: frozenset[str], origin: _Origin
+  flat: dict[str, Value],
+  flags: frozenset[str],
+  origin: _Origin,
+  setting: str = 'init_from',
 ) -> list[Problem]:
   """Copies the model settings, and reports those that the user set otherwise."""
   sections = tasks.OPTIONS.get(origin.task)
@@ -296,7 +332,7 @@ def _inherit(
   }:
     got = f'a model for the task {origin.task}'
     fix = f'start from default_config({origin.task!r})'
-    where = f'init_from={origin.source}'
+    where = f'{setting}={origin.source}'
     return [Problem(where, got, f'one for {flat["task"]}', fix)]
   theirs = {**defaults, **origin.model}
   accepted = {name: [value] for name, value in theirs.items()}
@@ -318,7 +354,7 @@ def _inherit(
       continue
     if is_set and flat[path] not in accepted[name]:
       expected = f'{accepted[name][-1]}, as in {origin.source}'
-      fix = 'remove the setting; the model comes from init_from'
+      fix = f'remove the setting; the model comes from {setting}'
       problems.append(Problem(path, str(flat[path]), expected, fix))
     flat[path] = theirs[name]
   return problems

@@ -22,6 +22,7 @@ RECORDED = (
   'checkpoint.first_hash', 'checkpoint.frozen_digest', 'data.first_shards',
   'sync.data_shards', 'sync.spare_islands', 'sync.limits.checkpoint_every_s',
   'sync.limits.snapshot_every_s', 'checkpoint.base_model',
+  'checkpoint.branch_point',
 )  # fmt: skip
 _APPENDIX = ('sync.limits', 'launch.transport', 'launch.restart')
 # The settings of those sections that the page lists. `--helpfull` has them all.

@@ -2,9 +2,12 @@
 
 import json
 import pathlib
+import shlex
 
 from diloco_jax.config import data as data_config
 from diloco_jax.config import one_program
+from diloco_jax.config import parent
+from diloco_jax.config import pretrained
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
@@ -22,6 +25,7 @@ BOOKKEEPING = (
   'checkpoint.first_hash',
   'checkpoint.frozen_digest',
   'checkpoint.base_model',
+  'checkpoint.branch_point',
   'lora.tokens',
 )
 # At 0, the optimizer has another state, which a checkpoint would not fit.
@@ -74,6 +78,7 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   flat['checkpoint.first_hash'] = there.checkpoint.first_hash
   flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest
   flat['checkpoint.base_model'] = there.checkpoint.base_model
+  flat['checkpoint.branch_point'] = there.checkpoint.branch_point
   if 'sync.revision' not in run.given:
     newest = max(there.sync.revision, SITES - 1)
     flat['sync.revision'] = min(flat['sync.revision'], newest)
@@ -84,6 +89,16 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   if there.checkpoint.first_hash or not is_changed:
     return run
   flat['checkpoint.first_hash'] = schema.config_hash(there)
+  return serialization.build(schema.unflatten(flat), run.given)
+
+
+def as_branch(run: RunConfig) -> RunConfig:
+  """Returns a new branch's configuration with the data shards of its parent."""
+  there = serialization.load(parent.Parent.of(run.branch_from).folder())
+  flat = schema.to_flat(run) | _data_shards(run, there)
+  if there.sync.revision < SITES and 'sync.revision' not in run.given:
+    flat['sync.revision'] = SITES - 1  # Later ones divide the data otherwise.
+  flat['checkpoint.branch_point'] = ''
   return serialization.build(schema.unflatten(flat), run.given)
 
 
@@ -142,8 +157,10 @@ def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
     got = "an island's folder"
     raise UserError([Problem(f'--workdir={workdir}', got, '', fix)])
   if not RunDir(workdir).config.exists():
-    _check_is_free(workdir)
+    if not (run.branch_from and RunDir(workdir).branch.exists()):
+      _check_is_free(workdir)  # Otherwise, the branch repeats its start.
     return
+  fix = 'name another folder, or set these keys as they are there'
   try:
     there = serialization.load(workdir)
   except (UserError, OSError):
@@ -157,15 +174,35 @@ def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
     if not keys:
       return
     got = _compared(run, there, keys)
+    if RunDir(workdir).syncer_tape.exists() and all(map(_can_branch, keys)):
+      fix += f'; to continue with them, add {branch_flags(workdir)}'
   raise UserError(
     [
       Problem(
         f'--workdir={workdir}',
         got,
         'an empty folder, or this run, which then goes on',
-        'name another folder, or set these keys as they are there',
+        fix,
       )
     ]
+  )
+
+
+def _can_branch(path: str) -> bool:
+  if path.startswith('model.'):
+    name = path.removeprefix('model.')
+    return name in (*pretrained.NOT_INHERITED, *pretrained.OVERRIDABLE)
+  return not parent.is_kept(path) and path not in ('task', 'branch_from')
+
+
+def branch_flags(workdir: pathlib.Path, step: int | None = None) -> str:
+  """Returns the flags that make a run's command start a branch of it."""
+  from diloco_jax.bucket import staging  # It imports NumPy.
+
+  name = staging.location(workdir)
+  source = shlex.quote(str(parent.Parent(name, step)))
+  return (
+    f'--workdir={shlex.quote(f"{name}-branch")} --config.branch_from={source}'
   )
 
 

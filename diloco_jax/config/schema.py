@@ -43,6 +43,7 @@ from diloco_jax.options import Setting
 from diloco_jax.options import Value
 from diloco_jax.options import setting
 from diloco_jax.options.outer import OuterOptions
+from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import settings
 from diloco_jax.transport.options import TransportOptions
 
@@ -50,6 +51,7 @@ Flat = dict[str, Any]  # setting by dotted path
 
 CODECS = ('f32', 'bf16', 'int8', 'int4', 'fp4_e3m0', 'int2', 'topk')
 ONE_PROGRAM = 'one_program'
+_parsed_point = functools.lru_cache(maxsize=4)(branch_point.from_json)
 TIME_SHARE = 0.05  # The default for both checkpoints and evaluations.
 
 
@@ -135,7 +137,10 @@ class SyncOptions:
     derived=PRESET,
   )
   token_budget: int = setting(
-    -1, 'Merged tokens that end the run; -1 means no limit.', OFF_OR_COUNT
+    -1,
+    'Merged tokens that end the run; -1 means no limit.',
+    OFF_OR_COUNT,
+    scope=ADJUSTABLE,
   )
   block: bool = setting(
     REQUIRED, 'Make islands wait for each merge.', derived=PRESET
@@ -456,6 +461,11 @@ class CheckpointOptions:
     'exported adapter names, or none.',
     released='',
   )
+  branch_point: str = setting(
+    '',
+    "Set at the start of a branch: its parent's step, counts and data positions.",
+    released='',
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -599,6 +609,12 @@ class RunConfig:
     'random.',
     released='',
   )
+  branch_from: str = setting(
+    '',
+    'Continue another run in this directory: DIR for its newest saved state, or '
+    'DIR@STEP for a milestone or a kept checkpoint. DIR may be a URL.',
+    released='',
+  )
   lora: LoraOptions = setting(LoraOptions(), 'Low-rank adapters.')
   task_args: task_args_lib.TaskArgs = task_args_lib.TaskArgs()
   given: tuple[
@@ -613,6 +629,12 @@ class RunConfig:
   def island_count(self) -> int:
     """Islands started: data_parallel is one island."""
     return 1 if self.preset == presets.DATA_PARALLEL else self.islands
+
+  @property
+  def branch(self) -> branch_point.Point:
+    """Where the run has left its parent. Without one, all its counts are 0."""
+    text = self.checkpoint.branch_point if self.branch_from else ''
+    return _parsed_point(text) if text else branch_point.Point()
 
   @property
   def data_source(self) -> str:

@@ -24,6 +24,7 @@ APPLIED = (
   'data.first_shards',
   'data.epochs',
   'data.skip_unusable',
+  'data.skip_steps',
 )
 # The setting that may name the user's function for each section.
 _READERS = {
@@ -134,6 +135,8 @@ def warnings(run: RunConfig) -> list[str]:
   groups: dict[str, list[str]] = {}
   unapplied = []
   for path in changed(run):
+    if run.branch_from and path in ('sync.data_shards', 'sync.spare_islands'):
+      continue  # A branch records those of its parent.
     if run.is_one_program and not one_program.is_applied(path):
       unapplied.append(path)
     elif needs := undeclared.get(path) or _unmet(path, flat):

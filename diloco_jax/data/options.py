@@ -25,6 +25,10 @@ EVERYTHING = ':all'
 _CORPUS = 'data.path or data.mixture, and data.reader=2'
 _TOKEN_DTYPES = ('', 'uint8', 'uint16', 'uint32', 'int32', 'int64')
 
+_SKIP_STEPS = (
+  'A branch leaves out the rows that its parent trained on in this many global '
+  'steps after the branch point.'
+)
 _FIRST_SHARDS = (
   'Set by a resume that adds data shards: their number at the start of the '
   'run, which determines the order of the samples.'
@@ -133,6 +137,7 @@ class DataOptions:
     needs='data.workers',
   )
   first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
+  skip_steps: int = setting(0, _SKIP_STEPS, released=0, needs='branch_from')
   mask_documents: bool = setting(
     False,
     'Keep tokens from attending to other documents in their sequence.',
@@ -323,3 +328,4 @@ class ImageOptions:
     needs='data.workers',
   )
   first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
+  skip_steps: int = setting(0, _SKIP_STEPS, released=0, needs='branch_from')

@@ -29,6 +29,7 @@ class Record(NamedTuple):
   root: pathlib.Path
   url: str
   sizes: Mapping[str, int]  # The leading bytes that were left out, by path.
+  moved: Mapping[str, str] = {}  # New paths that the bucket may not know yet.
 
 
 # `bucket.archive` sets this function, which takes a path and an offset.
@@ -38,9 +39,8 @@ fetch: Callable[[Record, str, int], None] | None = None
 def save(record: Record) -> None:
   path = RunDir(record.root).deferred
   if record.sizes:
-    disk.write_atomic(
-      path, json.dumps({'url': record.url, 'sizes': record.sizes})
-    )
+    fields = {k: x for k, x in record._asdict().items() if k != 'root'}
+    disk.write_atomic(path, json.dumps(fields))
   else:
     path.unlink(missing_ok=True)
 
@@ -72,9 +72,27 @@ def names(folder: pathlib.Path) -> set[str]:
   found = {x.name for x in folder.glob('*')}
   if located := _find(folder):
     record, relative = located
-    paths = (x.rpartition('/') for x in record.sizes)
-    found |= {name for parent, _, name in paths if parent == relative}
+    below = (x for x in record.sizes if x.startswith(f'{relative}/'))
+    found |= {x[len(relative) + 1 :].partition('/')[0] for x in below}
   return found
+
+
+def move(path: pathlib.Path, target: pathlib.Path) -> None:
+  """Renames an archived path, if it exists here or in the bucket."""
+  if (located := _find(path)) and located[1] in located[0].sizes:
+    record, old = located
+    new = str(target.absolute().relative_to(record.root))
+    sizes = {new if k == old else k: x for k, x in record.sizes.items()}
+    save(record._replace(sizes=sizes, moved={**record.moved, old: new}))
+  if path.exists():
+    target.parent.mkdir(exist_ok=True)
+    path.rename(target)
+
+
+def moves(root: pathlib.Path) -> Mapping[str, str]:
+  """Returns the new path of everything that `move` has renamed in the bucket."""
+  located = _find(RunDir(root).config)
+  return located[0].moved if located else {}
 
 
 def require(path: pathlib.Path, offset: int = 0) -> bool:

@@ -14,12 +14,19 @@ from diloco_jax.island import muon
 from diloco_jax.island.options import InnerOptions as InnerOptions
 
 
-def schedule(options: InnerOptions) -> optax.Schedule:
+def schedule(
+  options: InnerOptions, branched: tuple[int, float] = (0, 0.0)
+) -> optax.Schedule:
   """The learning rate of AdamW by inner step; Muon's is proportional to it.
 
   On the host, in plain floats: asking a device for the rate would wait for
   the steps that it has not finished. It is 1 for a user's optimizer, which has
   its own learning rate.
+
+  Args:
+    options: The settings.
+    branched: The step at which a branch began, and its parent's learning rate
+      there. A WSD schedule that would already be decaying decays from these.
   """
   if extensions.is_path(options.optimizer):
     return lambda index: 1.0
@@ -29,16 +36,21 @@ def schedule(options: InnerOptions) -> optax.Schedule:
     start = max(
       start, round(options.total_steps * (1 - options.decay_fraction))
     )
+  high = options.lr
+  if options.schedule == 'wsd' and start < branched[0]:
+    start = branched[0]
+    high = min(high, branched[1])
+    low = min(low, high)
   decay = max(1, options.total_steps - start)
 
   def rate(index: int) -> float:
     if index < options.warmup_steps:
       return options.lr * index / options.warmup_steps
     if options.schedule == 'constant' or index < start:
-      return options.lr
+      return high
     done = min(1.0, (index - start) / decay)
     if options.schedule == 'wsd':
-      return low + (options.lr - low) * (1 - done)
+      return low + (high - low) * (1 - done)
     return low + (options.lr - low) * (1 + math.cos(math.pi * done)) / 2
 
   return rate

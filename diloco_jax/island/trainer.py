@@ -123,12 +123,14 @@ class Trainer:
     tensors: str = AUTO,
     initial: Callable[[], PyTree] | None = None,
     steps_may_change: bool = False,
+    branched: tuple[int, float] = (0, 0.0),
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
     `frozen` returns the frozen parameters; by default they come from the seed.
     `initial` returns the trainable ones that the run began with.
     A schedule that is as long as the run, `steps`, ends with the run's budget.
+    `branched` is passed on to `schedule`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -144,7 +146,8 @@ class Trainer:
       if own is not None
       else inner_optimizer(inner, tensors)
     )
-    self._schedule = schedule if own is None else lambda _: lambda index: 1.0
+    built_in = functools.partial(schedule, branched=branched)
+    self._schedule = built_in if own is None else lambda _: lambda index: 1.0
     # A user's optimizer, named by its import path, has its own learning rate.
     self._is_built_in = own is None and ':' not in inner.optimizer
     self.metrics: Metrics = {}

@@ -244,7 +244,9 @@ def divided(ledger: Ledger, owners: Iterable[int]) -> Ledger:
   )
 
 
-def resharded(ledger: Ledger, before: int, lanes: int) -> Ledger:
+def resharded(
+  ledger: Ledger, before: int, lanes: int, can_seek: bool = True
+) -> Ledger:
   """Returns a ledger of more lanes that begin after every spent sample.
 
   Unspent samples of the lanes that were behind are skipped.
@@ -253,9 +255,10 @@ def resharded(ledger: Ledger, before: int, lanes: int) -> Ledger:
     ledger: A ledger whose accounts are all returned.
     before: Its number of lanes.
     lanes: The new number.
+    can_seek: False if an island without an account could not borrow samples.
   """
   begin = max(x.begin for x in ledger.pool if x.is_open)
-  if all(x.borrows for x in ledger.accounts.values()):
+  if can_seek and all(x.borrows for x in ledger.accounts.values()):
     # Position k of lane m is sample k * lanes + m. Of any other task, only the
     # positions that no lane has reached are known to be new.
     begin = -(-begin * before // lanes)

@@ -214,6 +214,10 @@ class Settings:
   # The merge rule is the user's, so the weights say nothing of its norm.
   own_merge: bool = added(False)
   spare: int = added(0)  # Island indices beyond the lanes.
+  # A branch has its `branch_point.Point` as JSON, and that point's counts.
+  branch_point: str = added('')
+  first_step: int = added(0)
+  first_tokens: int = added(0)
 
   @property
   def pools(self) -> bool:
@@ -254,6 +258,11 @@ class Settings:
   def budget(self) -> int:
     """Inner steps of all islands together."""
     return self.steps * self.islands
+
+  @property
+  def own_steps(self) -> int:
+    """The global steps that this run trains itself, without a parent's."""
+    return self.steps - self.first_step
 
   @property
   def is_adaptive(self) -> bool:

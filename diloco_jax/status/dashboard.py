@@ -1,10 +1,12 @@
 """The data behind the status page: islands, rounds and curves."""
 
 from collections.abc import Callable, Iterator, Mapping
+import contextlib
 import json
 import pathlib
 import secrets
 import shlex
+import shutil
 import threading
 import time
 from typing import Any
@@ -18,6 +20,7 @@ from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.analysis.history import History
 from diloco_jax.telemetry.analysis.live_reader import RunView
+from diloco_jax.telemetry.checkpoint_files import CheckpointFiles
 
 Row = dict[str, Any]
 
@@ -67,6 +70,7 @@ class Board:
     self._config: Row | None = None
     self._view: RunView | None = None
     self._evidence = Evidence(workdir)
+    self._checkpoints = CheckpointFiles(workdir)
 
   def read(self, cursor: str = '') -> Row:
     """What there is to say, as JSON values.
@@ -103,6 +107,30 @@ class Board:
     """What stands now: the run, its figures and its islands."""
     with self._lock:
       return self._latest()
+
+  def health(self) -> Row:
+    """Returns what the alert rules need besides `latest`, which must precede it."""
+    with self._lock:
+      assert self._view is not None
+      view = self._view
+      found: Row = {
+        'running': int(view.totals.status == 'running'),
+        'islands': 1
+        if self._setting('preset') == 'data_parallel'
+        else self._setting('islands'),
+        'spikes': None if view.is_partial else view.history.spike_count,
+      }
+      paths = RunDir(self._workdir)
+      # The download of a run in a bucket says nothing about its machine's disk.
+      with contextlib.suppress(OSError):
+        if paths.lock.exists():
+          found['disk_free'] = shutil.disk_usage(paths.root).free
+          found['checkpoint_size'] = self._checkpoints.size()
+          if self._setting('checkpoint.every_s'):
+            found['checkpoint_age_s'] = round(
+              time.time() - self._checkpoints.saved_at()
+            )
+      return found
 
   def _latest(self) -> Row:
     self._poll()
@@ -250,9 +278,14 @@ def _curves(
     if curves.last.get('line', -1) <= since:
       continue
     only_full = since >= 0 and not history.ending
+    rows = curves.rows(
+      'line', 't_s', 'global_step', *fields, only_full=only_full
+    )
+    if fields[0] in ('eval_loss', sites.LOSS):
+      rows = history.evaluations.current(rows)
     points = [
       [round(x['t_s'], 2), *(x[k] and float(f'{x[k]:.6g}') for k in fields)]
-      for x in curves.rows('line', 't_s', *fields, only_full=only_full)
+      for x in rows
       if x['line'] > since and x[fields[0]] is not None
     ]
     if points:

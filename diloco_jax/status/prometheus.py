@@ -43,6 +43,17 @@ OF_FIGURES = (
          "Fraction of the islands' time that went into training steps."),
   Metric('eval_loss', 'gauge', 'eval_loss', 'Held-out loss, nats per token.'),
 )  # fmt: skip
+_OF_HEALTH = (
+  Metric('running', 'gauge', 'running', '1 until the run ends or is stopped.'),
+  Metric('islands_configured', 'gauge', 'islands', 'The islands that should train.'),
+  Metric('loss_spikes_total', 'counter', 'spikes', 'Detected loss spikes.'),
+  Metric('checkpoint_age_seconds', 'gauge', 'checkpoint_age_s',
+         'Time since the global model was last saved.'),
+  Metric('checkpoint_bytes', 'gauge', 'checkpoint_size',
+         'Size of one checkpoint of all participants on this disk.'),
+  Metric('disk_free_bytes', 'gauge', 'disk_free',
+         "Free space on the run directory's disk."),
+)  # fmt: skip
 OF_ISLAND = (
   Metric('island_up', 'gauge', 'up', '1 while the island holds a lease.'),
   Metric('island_step', 'gauge', 'step', 'Inner steps of the island.'),
@@ -80,8 +91,8 @@ def _label(name: str, value: Any) -> str:
   return f'{{{name}="{text.replace(chr(10), chr(92) + "n")}"}}'
 
 
-def text(told: Row) -> str:
-  """The exposition of what `Board.latest` tells."""
+def text(told: Row, health: Row | None = None) -> str:
+  """The exposition of what `Board.latest` and `Board.health` tell."""
   lines = []
   for metrics, values in (
     (OF_RUN, told['run']),
@@ -90,6 +101,8 @@ def text(told: Row) -> str:
     for metric in metrics:
       lines += _family(metric, [('', values[metric.source])])
   lines += _family(_REBUILDING, [('', int(told.get('behind', False)))])
+  for metric in _OF_HEALTH:
+    lines += _family(metric, [('', (health or {}).get(metric.source))])
   for metric in OF_REASON:
     counts = told['figures'][metric.source]
     lines += _family(

@@ -68,7 +68,9 @@ def _status(board: Board, query: dict[str, str]) -> Answer:
 
 def _metrics(board: Board, query: dict[str, str]) -> Answer:
   del query
-  return Answer(prometheus.MIME, prometheus.text(board.latest()).encode())
+  return Answer(
+    prometheus.MIME, prometheus.text(board.latest(), board.health()).encode()
+  )
 
 
 PATHS: dict[str, Callable[[Board, dict[str, str]], Answer]] = {

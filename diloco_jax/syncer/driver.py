@@ -68,6 +68,7 @@ class SyncerDriver:
     start: Callable[[], list[dict[str, Any]]] | None = None,
     snapshots: Snapshots | None = None,
     snapshot: Snapshot | None = None,
+    point: Callable[[], str] = str,
   ):
     """Starts the workers.
 
@@ -83,6 +84,7 @@ class SyncerDriver:
       start: makes Θ(0); None: an island gives it.
       snapshots: where they are written; None: none are.
       snapshot: that was found when this syncer came back.
+      point: Returns the run's branch point as JSON, on the loop's thread.
     """
     allocator.serve_islands()
     self._keep = keep
@@ -90,6 +92,7 @@ class SyncerDriver:
     self._start = start
     self._snapshots = snapshots
     self._snapshot = snapshot
+    self._point = point
     self._writer = Worker('snapshot', on_failure)
     self._versions: dict[int, m.Version] = {}  # merged or restored here
     self._decoded: dict[int, Delta] = {}  # By handle, until the next merge.
@@ -149,9 +152,9 @@ class SyncerDriver:
       case a.Restore():
         self._worker.submit(self._restore, action)
       case a.SaveSnapshot():
-        self._worker.submit(self._save_snapshot, action)
+        self._worker.submit(self._save_snapshot, action, self._point())
       case a.Export():
-        self._worker.submit(self._export_now, action.global_step)
+        self._worker.submit(self._export_now, action.global_step, self._point())
       case a.Stop():
         pass
       case _:
@@ -319,7 +322,9 @@ class SyncerDriver:
 
   def _restore(self, action: a.Restore) -> None:
     anew = self._start and any(x.source == a.START for x in action.orders)
-    self._store.seed(self._start() if anew else self._store.zeros())
+    values = self._start() if anew else self._store.zeros()
+    self._store.seed(values, is_start=False)
+    del values
     pieces = self._snapshot.pieces if self._snapshot else ()
     for order in action.orders:
       self._store.restore(order, pieces)
@@ -337,7 +342,7 @@ class SyncerDriver:
 
   # Snapshots and the end.
 
-  def _save_snapshot(self, action: a.SaveSnapshot) -> None:
+  def _save_snapshot(self, action: a.SaveSnapshot, point: str) -> None:
     """Takes views now, between two merges; the disk is another thread's."""
     # A merge may be done whose line is not durable yet: it is in there too.
     versions = tuple(
@@ -348,16 +353,20 @@ class SyncerDriver:
       (version, self._store.told_digest(p))
       for p, version in enumerate(versions)
     )
-    self._writer.submit(self._write_snapshot, action.number, held, copies)
+    self._writer.submit(
+      self._write_snapshot, action.number, held, copies, point
+    )
 
   def _write_snapshot(
-    self, number: int, held: Any, copies: Sequence[Any]
+    self, number: int, held: Any, copies: Sequence[Any], point: str
   ) -> None:
-    ok = self._snapshots is not None and self._snapshots.save(held, copies)
+    ok = self._snapshots is not None and self._snapshots.save(
+      held, copies, point
+    )
     versions = tuple(version for version, _ in held) if ok else ()
     self.post(a.SnapshotSaved(self._clock.now(), number, ok, versions))
 
-  def _export_now(self, global_step: int) -> None:
+  def _export_now(self, global_step: int, point: str) -> None:
     digest = self._export(self._store, global_step)
     if self._snapshots is not None and self._versions:
       # Whoever takes the run up again finds everything that was merged.
@@ -365,5 +374,7 @@ class SyncerDriver:
         (self._versions[p], self._store.told_digest(p))
         for p in sorted(self._versions)
       )
-      self._writer.submit(self._snapshots.save, held, self._store.copies())
+      self._writer.submit(
+        self._snapshots.save, held, self._store.copies(), point
+      )
     self.post(a.Exported(self._clock.now(), digest))

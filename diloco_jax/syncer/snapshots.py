@@ -11,6 +11,7 @@ from diloco_jax.storage.checkpoints import Stored
 from diloco_jax.syncer.store import Piece
 
 Held = tuple[tuple[m.Version, str], ...]  # version and digest, by fragment
+POINT = 'branch_point'  # In the document of a checkpoint.
 
 
 class Snapshot(NamedTuple):
@@ -69,12 +70,13 @@ class Snapshots:
   def __init__(self, checkpoints: Checkpoints):
     self._checkpoints = checkpoints
 
-  def save(self, held: Held, copies: Sequence[Piece]) -> bool:
+  def save(self, held: Held, copies: Sequence[Piece], point: str = '') -> bool:
     """Write a snapshot; whether it is on disk.
 
     Args:
       held: version and digest of each fragment.
       copies: each fragment; its arrays must not change until this returns.
+      point: The run's `branch_point.Point` as JSON.
     """
     groups: dict[str, dict[str, Any]] = {group: {} for group in Piece._fields}
     for p, piece in enumerate(copies):
@@ -82,7 +84,11 @@ class Snapshots:
       for group, members in by_name._asdict().items():
         for name, x in members.items():
           groups[group][f'{p}/{name}'] = x
-    document = {'held': [[*version, digest] for version, digest in held]}
+    document: dict[str, object] = {
+      'held': [[*version, digest] for version, digest in held]
+    }
+    if point:
+      document[POINT] = point
     try:
       self._checkpoints.save(groups, document)
     except Exception:  # whatever it was, the run goes on; the last one stays

@@ -122,6 +122,8 @@ class Store:
     download: str | A.Codec,
     merges: Sequence[Any] | None = None,
     revision: int = 0,
+    first_outer: Callable[[int], Host | None] = lambda fragment: None,
+    first_merges: int = 0,
   ):
     """Holds nothing yet.
 
@@ -135,6 +137,8 @@ class Store:
       download: codec of broadcasts.
       merges: compiled merges of the fragments, where many stores share them.
       revision: The run's `sync.revision`.
+      first_outer: Returns the outer state, by name, that a branch continues.
+      first_merges: The merges of each fragment before the branch point.
     """
     self.partition = partition
     self.upload = upload
@@ -149,6 +153,8 @@ class Store:
     self._told: dict[int, Host] = {}
     self._codec_states: dict[int, Fragment] = {}  # Of the download codec.
     self._revision = revision
+    self._first_outer = first_outer
+    self._first_merges = first_merges
     self._history: dict[int, tuple[transport.Payload, ...]] = {}
     self._told_pool = frames.Pool(keep=2)
     self._anchors: dict[int, Host] = {}  # taken, and not yet restored
@@ -202,8 +208,15 @@ class Store:
   def has_values(self) -> bool:
     return bool(self._theta)
 
-  def seed(self, fragments: Sequence[Mapping[str, Any]]) -> None:
-    """Θ(0): copies, since merges donate what is here."""
+  def seed(
+    self, fragments: Sequence[Mapping[str, Any]], *, is_start: bool = True
+  ) -> None:
+    """Θ(0): copies, since merges donate what is here.
+
+    Args:
+      fragments: The values.
+      is_start: False if `restore` follows for each fragment.
+    """
     assert len(fragments) == len(self.partition.sizes)
     self._told.clear()
     self._codec_states.clear()
@@ -212,6 +225,8 @@ class Store:
       for fragment in fragments
     ]
     self._outer = [self._tx.init(theta) for theta in self._theta]
+    for p in range(len(fragments)) if is_start else ():
+      self._continue_outer(p, self._first_outer(p), 0)
 
   def zeros(self) -> list[dict[str, np.ndarray]]:
     """Fragments of that layout without a value, to be put back into."""
@@ -523,15 +538,23 @@ class Store:
     self.put_back(p, theta, None, told)
     # Anew, because an optimizer's initial state may depend on the parameters.
     self._outer[p] = self._tx.init(self._theta[p])
+    stored = None
     if order.momentum:
-      fresh = named.named(self._outer[p])
       stored = snapshot[p].outer
+    elif not order.version.merges:
+      stored = self._first_outer(p)
+    self._continue_outer(p, stored, order.version.merges)
+
+  def _continue_outer(self, p: int, stored: Host | None, merges: int) -> None:
+    """Replaces a fresh outer state by a stored one, at this many own merges."""
+    if stored is not None:
+      fresh = named.named(self._outer[p])
       self.put_back(p, None, stored and slice_labels.completed(stored, fresh))
       self._outer[p] = hyperparameters.reset(
         self._tx, self._outer[p], self._theta[p]
       )
     self._outer[p] = A.caught_up(
-      self._tx, self._outer[p], self._theta[p], order.version.merges
+      self._tx, self._outer[p], self._theta[p], self._first_merges + merges
     )
 
   def parameters(self, params_like: Any) -> Any:

@@ -4,6 +4,17 @@ An entry names the release, the row and the results that differ. `2.loss` is the
 held-out loss after the second start of the run.
 """
 
+
+def _in_all_releases(name, results, virtual='', one_program=''):
+  """Returns a row's entries. The last two arguments add to one runtime's."""
+  return [
+    ('6b95758', f'{name}/virtual', f'{results} {virtual}'),
+    ('25ae3249', f'{name}/virtual', f'{results} {virtual}'),
+    ('25ae3249', f'{name}/one_program', f'{results} {one_program}'),
+  ]
+
+
+_BRANCH = '2.loss 2.order 2.rows 2.status'
 INTENDED = {
   'Version 0.4.0 had no declared data, and so refused data.epochs for these tasks.': [
     (
@@ -116,6 +127,7 @@ INTENDED = {
       '1.loss 2.loss',
     ),
     ('25ae3249', 'learned_state_resumed_without_checkpoints/virtual', '1.loss'),
+    *_in_all_releases('branch_keeps_learned_state', '1.loss'),
   ],
   'A small site waits briefly for a lost large one, and delays no other.': [
     ('6b95758', 'lost_large_site/virtual', '1.duration 1.loss 1.order'),
@@ -220,17 +232,35 @@ INTENDED = {
       '1.duration 1.loss 1.order 1.rows 1.status',
     ),
   ],
-  'A run warns of a disk that is nearly full.': [
-    (
-      release,
-      f'history_is_cached_and_a_low_disk_is_reported/{runtime}',
-      '1.warnings',
-    )
-    for release, runtime in (
-      ('6b95758', 'virtual'),
-      ('25ae3249', 'virtual'),
-      ('25ae3249', 'one_program'),
-    )
+  'A run warns of a disk that is nearly full.': _in_all_releases(
+    'history_is_cached_and_a_low_disk_is_reported', '1.warnings'
+  ),
+  'A run warns of a loss spike.': _in_all_releases(
+    'loss_spike_is_reported', '1.warnings'
+  ),
+  'Earlier versions refused branch_from as an unknown setting.': [
+    *_in_all_releases(
+      'branch_from_a_milestone', f'{_BRANCH} 2.repeats', '2.duration'
+    ),
+    *_in_all_releases(
+      'branch_with_more_islands_and_a_new_source',
+      f'{_BRANCH} 2.warnings',
+      '2.duration',
+    ),
+    *_in_all_releases(
+      'branch_on_another_runtime',
+      f'{_BRANCH} 2.repeats',
+      one_program='2.duration',
+    ),
+    *_in_all_releases('branch_keeps_learned_state', _BRANCH, '2.duration'),
+    *_in_all_releases('branch_keeps_reference_weights', _BRANCH, '2.duration'),
+    *_in_all_releases(
+      'branch_skips_data_once',
+      f'{_BRANCH} 2.repeats 3.loss 3.order 3.repeats 3.rows 3.status 3.warnings',
+      '2.duration 3.duration',
+    ),
+    ('6b95758', 'branch_of_data_parallelism/virtual', f'{_BRANCH} 2.duration'),
+    ('25ae3249', 'branch_of_data_parallelism/virtual', f'{_BRANCH} 2.duration'),
   ],
 }
 

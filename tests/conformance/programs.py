@@ -5,21 +5,27 @@ with a fault still leaves complete results.
 """
 
 import collections
+from concurrent import futures
 import contextlib
 import dataclasses
+import os
 import pathlib
 import shutil
+import time
 from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import portpicker
 import pytest
 
 import diloco_jax
+from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
+from diloco_jax.launch.roles import process
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from tests.conformance import tasks
@@ -507,3 +513,210 @@ def _finish_update(summarizer):
     with summarizer._process:
       assert summarizer._process.wait() == 0
       summarizer._relay.join()
+
+
+# Branches.
+
+KEPT = {'checkpoint.keep_every': 8, 'sync.fragments': 1}
+
+
+def assert_continues(parent, branch, step, skipped=0):
+  """The branch reads what followed `step`, to within one period's rows."""
+  assert branch.status == 'ok' and branch.summary['branch_step'] == step
+  assert not repeats(branch)
+  period = 4 * 2 * tasks.BATCH
+  before = set(parent.rows[: (step + skipped) * 2 * tasks.BATCH])
+  if parent.runtime not in trial_lib.REPRODUCIBLE:
+    # Late merges leave more steps out of a milestone, whose rows are read again.
+    merged = serialization.load(RUN).branch.tokens
+    share = merged / parent.summary['tokens_trained']
+    assert (
+      len(set(parent.rows) - set(branch.rows))
+      >= share * len(parent.rows) - period
+    )
+    return
+  assert len(before & set(branch.rows)) <= period
+  following = parent.rows[len(before) :][: len(branch.rows) // 4]
+  assert len(set(following) - set(branch.rows)) <= period
+
+
+@on(*EVERYWHERE, PROCESSES, INVITATIONS)
+def branch_from_a_milestone(trial):
+  settings = KEPT | tasks.write_texts(512) | {'data.path': '0.txt', 'steps': 32}
+  parent = trial.train(tasks.text, settings)
+  branch = trial.branch(tasks.text, settings | {'steps': 48}, step=16)
+  assert_continues(parent, branch, 16)
+  assert branch.summary['global_step'] == 48
+  assert 'steps from 32 to 48' in branch.output
+  if trial.is_reproducible:
+    assert branch.summary['tokens_trained'] == pytest.approx(
+      48 * 32, abs=4 * 32
+    )
+    assert branch.loss < parent.loss
+
+
+@on(*EVERYWHERE)
+def branch_with_more_islands_and_a_new_source(trial):
+  settings = tasks.write_texts(384, 192) | {'islands': 4, 'data.path': '0.txt'}
+  trial.train(tasks.text, settings | {'data.epochs': 0.5})
+  changes = {
+    'islands': 6,
+    'data.path': '',
+    'data.mixture': '1 0.txt, 1 1.txt',
+    'data.epochs': 1.0,
+    'sync.period': 8,
+    'sync.upload': 'int8',
+  }
+  trial.branch(tasks.text, settings | changes)
+  assert {x.status for x in trial.stages} == {'ok'}
+  trained = {row for x in trial.stages for row in x.rows}
+  period = 4 * 4 * tasks.BATCH
+  assert repeats(*trial.stages) <= period
+  assert len({*rows_of(0, 384), *rows_of(1, 192)} - trained) <= period
+
+
+@on(*EVERYWHERE)
+def branch_on_another_runtime(trial):
+  settings = KEPT | tasks.write_texts(512) | {'data.path': '0.txt', 'steps': 32}
+  parent = trial.train(tasks.text, settings)
+  other = VIRTUAL if trial.runtime == ONE_PROGRAM else ONE_PROGRAM
+  branch = trial.branch(tasks.text, settings, step=16, runtime=other)
+  assert_continues(parent, branch, 16)
+
+
+@on(*ISLANDS)
+def branch_of_data_parallelism(trial):
+  settings = KEPT | tasks.write_texts(768) | {'data.path': '0.txt', 'steps': 32}
+  changes = {'preset': 'data_parallel', 'checkpoint.keep_every': 0}
+  parent = trial.train(tasks.text, settings | changes)
+  branch = trial.branch(tasks.text, settings | {'steps': 64})
+  assert branch.status == 'ok' and len(branch.rows) >= 32 * 8
+  assert repeats(parent, branch) <= 4 * 2 * tasks.BATCH
+
+
+@on(*EVERYWHERE)
+def branch_skips_data_once(trial):
+  settings = KEPT | {'steps': 40}
+  parent = trial.train(tasks.generator, settings)
+  settings |= {'data.skip_steps': 16}
+  branch = trial.branch(tasks.generator, settings | {'steps': 24}, step=8)
+  assert_continues(parent, branch, 8, skipped=16)
+  assert min(branch.rows) >= 8 * tasks.BATCH
+  further = trial.branch(tasks.generator, KEPT | {'steps': 40})
+  rows = sorted(x for x in branch.rows + further.rows if x < tasks.SOURCE)
+  assert len(set(range(rows[0], rows[-1])) - set(rows)) <= 4 * tasks.BATCH
+
+
+@on(*EVERYWHERE, INVITATIONS)
+def branch_keeps_learned_state(trial):
+  trial.train(tasks.learned, {'steps': 40})
+  branch = trial.branch(tasks.learned, {'steps': 48})
+  assert branch.status == 'ok'
+  assert min(bias for _, bias in branch.steps) > 0.35
+
+
+@on(*EVERYWHERE)
+def branch_keeps_reference_weights(trial):
+  trial.train(tasks.Anchored(), {'steps': 40})
+  branch = trial.branch(tasks.Anchored(), {'steps': 120})
+  np.testing.assert_allclose(
+    branch.model.params['w'], tasks.TRUTH / 2, atol=0.1
+  )
+
+
+@on(*EVERYWHERE, PROCESSES)
+def loss_spike_is_reported(trial):
+  settings = KEPT | {
+    'steps': 96,
+    'inner.lr': 0.05,
+    'inner.schedule': 'constant',
+  }
+  stage = trial.train(tasks.spiking, settings)
+  assert stage.status == 'ok'
+  spike = stage.summary['spikes'][0]
+  assert abs(spike['first_step'] - 69) <= (1 if trial.is_reproducible else 20)
+  if trial.runtime != PROCESSES:  # Its launcher prints from another thread.
+    assert stage.warns('loss spike') and stage.warns('--config.branch_from=')
+
+
+def _wait_for(condition, *jobs):
+  deadline = time.monotonic() + 300
+  while not condition():
+    assert time.monotonic() < deadline and not any(x.done() for x in jobs), [
+      x.exception() for x in jobs if x.done()
+    ]
+    time.sleep(0.05)
+
+
+@on(INVITATIONS)
+def invited_islands_follow_a_branch_past_corrupt_data(trial):
+  settings = {
+    'steps': 240,
+    'inner.lr': 0.1,
+    'data.batch': tasks.Noisy.BATCH,
+    'checkpoint.keep_every': 16,
+  }
+  paced = settings | {
+    'launch.step_floor_ms': 40.0,
+    'sync.limits.lease_s': 600.0,
+  }
+  healing = trial_lib.configured(
+    paced | {'branch_from': f'{RUN}@32', 'data.skip_steps': 128}
+  )
+  clean = diloco_jax.run(tasks.Noisy(), trial_lib.configured(settings), VIRTUAL)
+  address = f'127.0.0.1:{portpicker.pick_unused_port()}'
+  task = tasks.Noisy(corrupt=range(64, 112))
+  metrics = RUN / 'metrics/syncer.jsonl'
+  stops = []
+
+  def serve(workdir, config):
+    run = config_lib.resolve(config)
+    return pool.submit(launch.serve, run, workdir, task, advertise=address)
+
+  def is_ruined():
+    return any(x > 80 for x in map(int, os.listdir(RUN / 'milestones')))
+
+  def files():
+    folders = RUN, pathlib.Path('site0/checkpoints')
+    return {
+      x: x.read_bytes() for k in folders for x in k.rglob('*') if x.is_file()
+    }
+
+  with (
+    mock.patch.object(process, 'on_signals', stops.append),
+    futures.ThreadPoolExecutor(8) as pool,
+  ):
+    try:
+      parent = serve(RUN, trial_lib.configured(paced))
+      _wait_for(lambda: stops, parent)
+      invitations = [trial_lib.invite(f'site{k}') for k in range(2)]
+      islands = [
+        pool.submit(
+          launch.join,
+          invite=x,
+          workdir=pathlib.Path(x).with_suffix(''),
+          task=task,
+        )
+        for x in invitations
+      ]
+      _wait_for(lambda: '"spike"' in metrics.read_text(), parent, *islands)
+      _wait_for(is_ruined, parent, *islands)
+      stops[0]('terminated')
+      assert parent.result() == 143
+      before = {k: x for k, x in files().items() if k.is_relative_to(RUN)}
+      branch = serve(pathlib.Path('branch'), healing)
+      assert [x.result(300) for x in (branch, *islands)] == [0, 0, 0]
+    except BaseException:
+      for stop in stops:
+        with contextlib.suppress(SystemExit):
+          stop('interrupted')
+      raise
+  assert before.items() <= files().items()
+  assert any(pathlib.Path('site0/checkpoints/island_0').iterdir())
+  assert any(pathlib.Path('site0/branches').glob('*/checkpoints/island_0/*'))
+  ruined, healed = (
+    task.held_out_loss(diloco_jax.load(x, task).params) for x in (RUN, 'branch')
+  )
+  assert ruined > 1.5 * healed
+  assert healed == pytest.approx(task.held_out_loss(clean.params), rel=0.02)
+  assert 'spikes' not in summary.summarize('branch')

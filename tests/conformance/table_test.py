@@ -35,6 +35,8 @@ def test_program(name, runtime, tmp_path, monkeypatch):
   monkeypatch.setenv('PYTHONPATH', str(record.ROOT))
   trial = trial_lib.Trial(runtime)
   programs.TABLE[name, runtime](trial)
+  if name != 'loss_spike_is_reported':
+    assert not any(x.summary.get('spikes') for x in trial.stages)
   row = f'{name}/{runtime}'
   new = trial.results()
   old = {k: record.stored(k)[row] for k, x in RELEASES.items() if runtime in x}

@@ -92,6 +92,46 @@ class Generator(Line):
       yield batch
 
 
+class Spiking(Generator):
+  """The targets of steps 69 to 76 are wrong."""
+
+  def training(self, lease):
+    for k, batch in enumerate(super().training(lease), lease.begin // BATCH):
+      yield batch | {'y': batch['y'] + 10 * (68 <= k < 76)}
+
+
+class Noisy:
+  """A regression whose loss cannot fall below 1. Some steps may be corrupt."""
+
+  BATCH = 64
+
+  def __init__(self, corrupt=()):
+    self.corrupt = corrupt
+
+  def init(self, key):
+    return {'w': jnp.zeros(4)}, {}
+
+  def loss(self, params, state, batch, key, train):
+    return jnp.mean((batch['x'] @ params['w'] - batch['y']) ** 2), (state, {})
+
+  def held_out_loss(self, params):
+    return float(
+      self.loss(params, {}, self._batch(-1, 0, 4096), None, False)[0]
+    )
+
+  def _batch(self, step, lane, rows):
+    rng = np.random.default_rng([step + 1, lane])
+    x = np.float32(rng.normal(size=(rows, 4)))
+    sign = -3 if step in self.corrupt else 1
+    return {'x': x, 'y': np.float32(sign * x @ TRUTH + rng.normal(size=rows))}
+
+  def batches(self, split, lease):
+    if split != 'train':
+      return iter([self._batch(-1, 0, self.BATCH)])
+    steps = itertools.count(lease.begin // self.BATCH)
+    return (self._batch(k, lease.lane, self.BATCH) for k in steps)
+
+
 class UnreadableHeldOut(Line):
   def held_out(self):
     yield from super().held_out()
@@ -238,6 +278,10 @@ def own_text(config):
 
 def learned(config):
   return Learned()
+
+
+def spiking(config):
+  return Spiking()
 
 
 def generator(config):

@@ -207,6 +207,7 @@ class Trial:
   def __init__(self, runtime):
     self.runtime = runtime
     self.stages = []
+    self._is_new = True
 
   @property
   def is_reproducible(self):
@@ -214,7 +215,8 @@ class Trial:
 
   def train(self, task, settings, absence=None, reissues=False, **objects):
     runtime = self.runtime
-    if runtime == VIRTUAL and self.stages:
+    is_new, self._is_new = self._is_new, False
+    if runtime == VIRTUAL and not is_new:
       runtime = THREADS  # Only threads resume a run of virtual time.
     config = configured(settings)
     if runtime != ONE_PROGRAM and absence is None:
@@ -256,6 +258,16 @@ class Trial:
     )
     return self.stages[-1]
 
+  def branch(self, task, settings, step=None, runtime=None, **arguments):
+    """Moves the run aside, and trains a branch of it in its place."""
+    parent = RUN.rename(f'parent{len(self.stages)}')
+    for folder in pathlib.Path().glob('site*'):
+      folder.rename(parent.with_name(f'{parent}_{folder}'))
+    self.runtime = runtime or self.runtime
+    self._is_new = True
+    source = f'{parent}@{step}' if step else str(parent)
+    return self.train(task, settings | {'branch_from': source}, **arguments)
+
   def results(self):
     """Returns what must not change between releases, by 'STAGE.NAME'."""
     found = {}
@@ -264,7 +276,7 @@ class Trial:
         break
       batches = [rows for rows, _ in stage.steps]
       if stage.runtime == ONE_PROGRAM:  # Its islands take their steps at once.
-        count = SETTINGS['islands']
+        count = stage.summary.get('islands', SETTINGS['islands'])
         batches = [
           sorted(batches[j : j + count]) for j in range(0, len(batches), count)
         ]

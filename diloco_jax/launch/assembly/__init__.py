@@ -39,7 +39,9 @@ from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.exchange.layout import Layout as Layout
 from diloco_jax.launch.exchange.layout import layout as layout
 from diloco_jax.launch.exchange.layout import make_fragments as make_fragments
+from diloco_jax.launch.saved_models import branch_start
 from diloco_jax.launch.saved_models import model_state
+from diloco_jax.launch.saved_models import progress
 from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
@@ -214,6 +216,7 @@ def make_trainer(
     steps_may_change=run.counts_epochs and 'inner.total_steps' not in run.given,
     tensors=run.sync.tensors,
     initial=lambda: initial_params(warm_start.located(run), task, workdir),
+    branched=progress.branched(run),
   )
   placed.append(trainer.frozen_shapes)
   return trainer
@@ -324,9 +327,19 @@ def _too_few(devices: int, processes: int) -> Problem:
   )
 
 
-def make_store(planned: Layout, task: Task | None = None) -> Store:
-  """The syncer's Θ and outer optimizer."""
-  run = planned.run
+def make_store(
+  planned: Layout, task: Task | None = None, workdir: pathlib.Path | None = None
+) -> Store:
+  """The syncer's Θ and outer optimizer. A branch needs its run directory."""
+  run, settings = planned.run, planned.settings
+
+  def first_outer(fragment: int) -> dict[str, np.ndarray] | None:
+    if not run.branch_from or workdir is None:
+      return None
+    return branch_start.outer_state(
+      workdir, fragment * settings.shards + settings.shard
+    )
+
   allocator.configure(sum(planned.partition.sizes))
   return Store(
     planned.partition,
@@ -336,6 +349,8 @@ def make_store(planned: Layout, task: Task | None = None) -> Store:
     upload=methods.upload(run),
     download=methods.download(run),
     revision=run.sync.revision,
+    first_outer=first_outer,
+    first_merges=run.branch.merges,
   )
 
 
@@ -345,7 +360,8 @@ def makes_start(planned: Layout) -> bool:
   A small model arrives sooner than its initialization compiles.
   """
   is_remote = planned.run.launch.runtime != 'threads'
-  return is_remote and sum(planned.partition.sizes) > _SMALL_MODEL
+  is_large = sum(planned.partition.sizes) > _SMALL_MODEL
+  return is_remote and is_large and not planned.run.branch_from
 
 
 def start_params(task: Any, seed: int) -> Any:
@@ -389,7 +405,7 @@ def initial_params(
   """Returns the trainable parameters that a run starts from, on the host.
 
   They come from `workdir` if the run was given `params`, and otherwise from
-  `init_from` or the seed.
+  `init_from` or the seed. Those of a branch are its parent's.
   """
   is_seeded = workdir is not None and RunDir(workdir).initial.exists()
   if run.lora.adapter and not is_seeded:
@@ -397,6 +413,15 @@ def initial_params(
   if run.lora.rank and not is_seeded and not warm_start.is_from_run(run):
     return _drawn_trainable(task, run.seed)  # The syncer never reads the base.
   return frozen.split(task, _initial_model(run, task, workdir))[0]
+
+
+def first_global_params(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> PyTree:
+  """Like `initial_params`, but a branch starts from its branch point."""
+  if run.branch_from:
+    return branch_start.params(workdir, param_shapes(task, run.seed))
+  return initial_params(run, task, workdir)
 
 
 def frozen_params(

@@ -16,8 +16,10 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.launch.saved_models import branch_start
 from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.pretrained import untrained
+from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.run_dir import RunDir
@@ -35,7 +37,7 @@ def settled(
   *,
   has_islands: bool = True,
 ) -> RunConfig:
-  """Returns `run` with its length and its trained token rows.
+  """Returns `run` with its branch point, its length and its trained token rows.
 
   Args:
     run: The configuration.
@@ -43,9 +45,11 @@ def settled(
     task: A task object, which cannot be given more rows.
     has_islands: False for a syncer, whose islands may bring the data.
   """
+  run = branch_start.pinned(run, workdir)
   is_new = workdir is None or not RunDir(workdir).config.exists()
   if (
     is_new
+    and not run.branch_from
     and run.lora.rank
     and run.lora.tokens == 'auto'
     and not warm_start.is_from_run(run)
@@ -175,7 +179,10 @@ def _fixed_steps(
   run: RunConfig, corpora: list[_Corpus], resumed: pathlib.Path | None
 ) -> int:
   """Returns the length at which islands that never idle complete the epochs."""
-  rows, step, read = sum(x.rows for x in corpora), 0, 0.0
+  rows, step = sum(x.rows for x in corpora), run.branch.step
+  keys = {key for x in corpora for key in x.keys}
+  carried = branch_point.positions(run.branch.ledger).values()
+  read: float = sum(sum(x.counts) for x in carried if x.key in keys)
   per_step = sum(sum(x.batches.values()) for x in corpora)
   if resumed is not None and RunDir(resumed).syncer_tape.exists():
     before = serialization.load(resumed)
@@ -187,8 +194,7 @@ def _fixed_steps(
     earlier: float = _configured_rows(before)
     if per_step != _configured_rows(run):  # The task chooses its batch size.
       earlier = per_step * before.islands / run.islands
-    read = step * earlier
-    keys = {key for x in corpora for key in x.keys}
+    read += (step - run.branch.step) * earlier
     # Removed sources no longer count. A program logs this with each checkpoint.
     if saved and (run.is_one_program or keys != set(saved['keys'])):
       step = saved['global_step']
@@ -196,7 +202,7 @@ def _fixed_steps(
       read = sum(sum(x.counts) for x in positions if x.key in keys)
     elif _epochs(before) and serialization.load_changes(resumed):
       # Earlier steps had other sizes.
-      read += _epochs(before) * rows - before.steps * earlier
+      read = _epochs(before) * rows - (before.steps - step) * earlier
   left = round((_epochs(run) * rows - read) / per_step, 6)
   return max(1, step + math.ceil(left))
 
@@ -210,7 +216,7 @@ def _with_length(run: RunConfig, steps: int) -> RunConfig:
 
 def tell_epochs(run: RunConfig, task: Task) -> None:
   """Says how often a new run reads its prepared data."""
-  corpora = _corpora(run, task)
+  corpora = [] if run.branch_from else _corpora(run, task)
   for corpus in corpora:
     steps = run.steps
     read = steps * sum(corpus.batches.values())

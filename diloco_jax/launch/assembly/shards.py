@@ -7,6 +7,7 @@ from typing import Any
 from diloco_jax import algorithm as A
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch import assembly
+from diloco_jax.launch.saved_models import progress
 from diloco_jax.protocol import shard_router as protocol
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.run_dir import RunDir
@@ -60,10 +61,16 @@ def ended_elsewhere(planned: assembly.Layout, workdir: pathlib.Path) -> str:
     if not run_dir.shard_model(shard).exists():
       continue
     last = {}
+    config_hash = ''
     for line in tape.iterate_recent(run_dir.shard(shard).syncer_tape):
       if line['kind'] in ('exported', 'recovering'):
         last = line
+      elif line['kind'] == 'run_started':
+        config_hash = line['config_hash']
     is_done = last.get('reason') in tape_reader.DONE
+    if is_done and last['global_step'] < last['steps']:
+      # A resume may have raised the token budget that ended it.
+      is_done = config_hash == planned.settings.config_hash
     if is_done and last['steps'] >= planned.settings.steps:
       return str(last['reason'])
   return ''
@@ -87,6 +94,8 @@ def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:
     flat.update(parameters.load(folder, _by_name(own)))
   flat = planned.partition.join([flat])
   parameters.save(
-    RunDir(workdir).model, planned.partition.assemble(params, [flat])
+    RunDir(workdir).model,
+    planned.partition.assemble(params, [flat]),
+    progress.notes(progress.read(model_folder(planned, workdir, 0))),
   )
   telemetry.write_digest(workdir, A.tree_digest(flat))

@@ -7,6 +7,7 @@ import time
 
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.checkpoint_files import CheckpointFiles
 
 CHECKPOINTS = 3  # The warning comes once fewer fit, so two still do.
 _RESERVE_BYTES = 16 << 20  # For the logs between two checks.
@@ -18,23 +19,12 @@ class DiskWatch:
 
   def __init__(self, workdir: pathlib.Path) -> None:
     self._run_dir = RunDir(workdir)
-    self._sizes: dict[pathlib.Path, int] = {}  # Of the newest checkpoints.
+    self._checkpoints = CheckpointFiles(workdir)
     self._warned_at = -math.inf
-
-  def _checkpoint_bytes(self) -> int:
-    shards = map(RunDir, self._run_dir.shards.glob('[0-9]*'))
-    self._sizes = {
-      path: self._sizes.get(path)
-      or sum(x.stat().st_size for x in path.rglob('*'))
-      for run_dir in (self._run_dir, *shards)
-      for folder in run_dir.checkpoints.glob('*')
-      for path in run_dir.newest_checkpoints(folder.name)[:1]
-    }
-    return sum(self._sizes.values())
 
   def check(self) -> None:
     """Warns every few minutes while space is low. Raises OSError."""
-    size = self._checkpoint_bytes()
+    size = self._checkpoints.size()
     free = shutil.disk_usage(self._run_dir.root).free
     is_low = free < CHECKPOINTS * size + _RESERVE_BYTES
     if is_low and time.monotonic() - self._warned_at >= _REPEAT_S:

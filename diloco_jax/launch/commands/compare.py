@@ -44,7 +44,9 @@ def _settings(run: reader.RunFolder) -> dict[str, object]:
   flat = schema.flatten(run.config)
   flat.pop('given', None)
   task = str(flat.get('task'))
-  return {**(history.added(task) if task in tasks.OPTIONS else {}), **flat}
+  flat = {**(history.added(task) if task in tasks.OPTIONS else {}), **flat}
+  flat.pop('checkpoint.branch_point', None)
+  return flat
 
 
 def _names(folders: Sequence[locations.Location]) -> list[str]:
@@ -53,14 +55,21 @@ def _names(folders: Sequence[locations.Location]) -> list[str]:
 
 
 def _plots(
-  title: str, names: Sequence[str], curves: Sequence[comparison.Curve]
+  title: str,
+  names: Sequence[str],
+  curves: Sequence[comparison.Curve],
+  marks: Sequence[tuple[float, float, str]],
 ) -> str:
   named = list(zip(names, curves, strict=True))
   by_tokens = [svg.Series(name, x.tokens, x.losses) for name, x in named]
   by_time = [svg.Series(name, x.seconds, x.losses) for name, x in named]
+  at_tokens = [svg.Mark(x, text) for _, x, text in marks]
+  at_times = [svg.Mark(x, text) for x, _, text in marks]
   charts = page.charts(
-    svg.line_chart(f'{title} by tokens', by_tokens, 'tokens', 'loss'),
-    svg.line_chart(f'{title} by time', by_time, 'time (s)', 'loss'),
+    svg.line_chart(
+      f'{title} by tokens', by_tokens, 'tokens', 'loss', at_tokens, zoom=True
+    ),
+    svg.line_chart(f'{title} by time', by_time, 'time (s)', 'loss', at_times),
   )
   return page.section(title, charts)
 
@@ -102,6 +111,11 @@ def compare(folders: Sequence[locations.Location], out: pathlib.Path) -> str:
   groups = comparison.over_seeds(names, own, results)
   head = 'runs that differ only in their seed', 'held-out loss'
   same = 'No settings differ.'
+  marks = [
+    (seconds, tokens, f'{name}, {text}')
+    for name, run in zip(names, runs, strict=True)
+    for seconds, tokens, text in comparison.marks(run)
+  ]
   sections = (
     page.section(
       'Differing settings',
@@ -112,8 +126,12 @@ def compare(folders: Sequence[locations.Location], out: pathlib.Path) -> str:
       page.table(('result', *names), results),
       page.table(head, groups),
     ),
-    _plots('Held-out loss', names, [*map(comparison.held_out_curve, runs)]),
-    _plots('Training loss', names, [*map(comparison.training_curve, runs)]),
+    _plots(
+      'Held-out loss', names, [*map(comparison.held_out_curve, runs)], marks
+    ),
+    _plots(
+      'Training loss', names, [*map(comparison.training_curve, runs)], marks
+    ),
   )
   _write(out, page.document('Comparison of runs', sections), local)
   tables = (

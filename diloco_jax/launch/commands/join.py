@@ -39,6 +39,7 @@ from diloco_jax.launch.roles import start_up
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import report
 from diloco_jax.launch.sites import connection
+from diloco_jax.launch.sites import following
 from diloco_jax.launch.sites import local_files
 from diloco_jax.pretrained.files import is_hub
 from diloco_jax.pretrained.files import pin
@@ -99,6 +100,7 @@ class _Participant(contextlib.ExitStack):
       run_id = checkpoints.run_id(token)
       self.access = invitations.Access(address, token, run_id, index)
     self.leave: list[str] = []  # Reasons to leave the run.
+    self.follows = False  # Whether it restarts when the run's settings change.
     self._given = given
     self._first = self.access.address.partition(',')[0]
     self._refusal = ''
@@ -126,6 +128,8 @@ class _Participant(contextlib.ExitStack):
       endpoint, address=address, given=as_json, timeout_s=math.inf
     )
     user_code.trust_given(run, code)
+    if self.follows:
+      endpoint = following.Following(endpoint, run, [k for k, _ in self._given])
     run = local_files.without_missing_paths(run, dict(given))
     return endpoint, overrides.with_own_fields(change(run), given)
 
@@ -224,6 +228,7 @@ def join(
     _check_workdir(workdir, index)
   platforms.warn_of_missing_extras()
   me = _Participant(address, token_file, invite, given, index)
+  me.follows = True
   with process.ending_at_once(), me:
     code = _train(me, workdir, task, multihost.Seat(rank, 1, coordinator))
     me.raise_if_refused()
@@ -246,9 +251,14 @@ def _train(
     made, keeps_model = _task(run, task), False
     saves = run.checkpoint.every_s and run.launch.island_checkpoints
     is_trusted = task is None or not extensions.is_path(run.task)
+    identity = checkpoints.identity(run, me.access.run_id)
+    has_followed = run.branch.identity != first_branch
+    folder = staged and following.folder_for(
+      run, staged, identity, has_followed=has_followed
+    )
     if folder and is_local and saves and index >= 0 and is_trusted:
       keeps_model = local_files.record(
-        me.with_own_base(run), made, folder, files, me.access.run_id
+        me.with_own_base(run), made, folder, files, identity
       )
     return island_role.Context(
       run=run,
@@ -262,16 +272,27 @@ def _train(
       peers=peers,
       has_own_data=has_own_data,
       is_invited=bool(me.access.name),
+      supplied=files,
     )
 
   def renew() -> island_role.Context:
+    nonlocal files, has_own_data, run
     process.on_signals(lambda _: sys.exit(0))  # There is nothing to save.
-    return context(*me.connect(own))
+    before = run
+    endpoint, run = me.connect(own)
+    user_code.check_trusted(_needed_code(run, task))
+    if run.branch.identity != before.branch.identity:
+      files = me.fetch_files(run, kept_in)
+    if run.data != before.data:
+      has_own_data = _prepare_data(run, task, me)
+    return context(endpoint, run)
 
   endpoint, run = me.connect(own)
   process.choose_log(run, 'island', index)
   user_code.check_trusted(_needed_code(run, task))
-  files = me.fetch_files(run, pathlib.Path(str(workdir)) if is_local else None)
+  first_branch = run.branch.identity
+  kept_in = pathlib.Path(str(workdir)) if is_local else None
+  files = me.fetch_files(run, kept_in)
   seat = multihost.Seat(seat.rank, run.mesh.processes, seat.coordinator)
   peers = multihost.gather(seat, me.access.credential)
   has_own_data = _prepare_data(run, task, me)
@@ -279,8 +300,8 @@ def _train(
     endpoint.close()  # Only the first process talks to the syncer.
     return start_up.follow(run, _task(run, task), peers)
   with (
-    writing.staged(workdir, island_name(index)) as folder,
-    monitoring.watching_disk(folder),
+    writing.staged(workdir, island_name(index)) as staged,
+    monitoring.watching_disk(staged),
   ):
     _warn_of_ignored_settings(run, task, index)
     return _lead(context(endpoint, run), renew, waits=bool(me.access.name))

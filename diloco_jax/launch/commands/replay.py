@@ -36,7 +36,7 @@ def reproduce(workdir: pathlib.Path) -> int:
 
   def store_of(incarnation: int) -> assembly.Store:
     planned = assembly.layout(changes.as_of(workdir, incarnation), shapes)
-    store = assembly.make_store(planned, task)
+    store = assembly.make_store(planned, task, workdir)
     store.seed(payloads.read(folder, payloads.START))
     return store
 

@@ -106,7 +106,7 @@ def serve(
   run = dataclasses.replace(run, given=given)
   if params is not None:
     params = _one_replica(resume.resumed(run, workdir), params, replicated)
-  elif task is None and run.task == tasks.CONNECT:
+  elif task is None and run.task == tasks.CONNECT and not run.branch_from:
     run = _with_model(run, workdir, advertise)
   own = None
   needs_named_task = (
@@ -134,6 +134,7 @@ def _serve(
         print(done)  # noqa: T201
         return 0
     if advertise:
+      advertising.inherit(run, workdir, advertise)
       run = advertising.encrypted(run, workdir, advertise)
     if not writing.url_behind(workdir):  # A bucket counts its own rollbacks.
       restoring.notice(workdir, is_resumed=prepared.again)

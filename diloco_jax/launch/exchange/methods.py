@@ -42,10 +42,14 @@ def expected_merges(run: RunConfig, step_tokens: int = 0) -> int:
     run: The configuration, with its fragments settled.
     step_tokens: The tokens in one step of one island, for `sync.token_budget`.
   """
-  steps = run.steps
+  steps = run.steps - run.branch.step
   if run.sync.token_budget >= 0 and step_tokens:
-    needed = run.sync.token_budget / (step_tokens * run.island_count)
-    steps = min(steps, math.ceil(needed))
+    tokens = run.sync.token_budget - run.branch.tokens
+    steps = min(steps, math.ceil(tokens / (step_tokens * run.island_count)))
+  return run.branch.merges + _merges_in(run, steps)
+
+
+def _merges_in(run: RunConfig, steps: int) -> int:
   period, mode = run.sync.period, run.sync.mode
   stride = period // run.sync.fragments
   if mode == settings.FREE and run.sync.stop == settings.STOP_ROUNDS:

@@ -319,8 +319,9 @@ def run_in_threads(
     prepared = prepare.in_threads(run, task, folder, params)
     stack.callback(prepared.lock.release)
     run = prepared.run
-    if prepared.again and report.is_done(run, folder):
-      text = f'the run in {folder} is complete; raise config.steps to continue'
+    if prepared.again and (done := report.is_done(run, folder)):
+      setting = done.rpartition('--')[2]
+      text = f'the run in {folder} is complete; raise {setting} to continue'
       logs.tell('complete', text)
       return results.stored(folder, exported(run, task, folder))
     if prepared.again:

@@ -44,7 +44,11 @@ from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.launch.rundir.results import collect
 from diloco_jax.launch.rundir.results import reported
 from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import branch_start
+from diloco_jax.launch.saved_models import milestones as milestones_lib
 from diloco_jax.launch.saved_models import model_state
+from diloco_jax.launch.saved_models import progress
+from diloco_jax.launch.saved_models import spike_warnings
 from diloco_jax.launch.saved_models.milestones import Milestones
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -63,6 +67,7 @@ from diloco_jax.simulation.engine.network import NetworkSettings
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.storage import described
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
 from diloco_jax.tasks.base import Task
@@ -181,10 +186,13 @@ class _Contents(array_backend.Arrays):
     # Islands with the same settings share one compiled step.
     self._trainers: dict[RunConfig, Trainer] = {}
     self._shared = self._trainer_of(run)
-    start = self.initial = assembly.initial_params(run, task, workdir)
+    start = self.initial = assembly.first_global_params(run, task, workdir)
     narrows = run.sync.revision >= FAST_REJOIN
     super().__init__(planned.partition, lambda: start, narrows)
     _, extra = island_role.state_shapes(self._shared)
+    self._first_state = None
+    if run.branch_from:
+      self._first_state = model_state.read_trained(workdir, extra['state'])
     inner = InnerState(
       extra,
       None,
@@ -230,13 +238,15 @@ class _Contents(array_backend.Arrays):
     return assembly.make_fragments(self._planned._replace(run=run), shardings)
 
   def make_store(self) -> Store:
-    return assembly.make_store(self._planned, self._task)
+    return assembly.make_store(self._planned, self._task, self._workdir)
 
   def trainer(self, index: int, life: int) -> _Trainer:
     del life
     run = overrides.of_island(self._run, index)
     shared = self._trainer_of(run)
     shared.init(random=False)
+    if self._first_state is not None:
+      shared.set_model_state(self._first_state)
     task = assembly.own_task(run, self._task)
     self._islands[index] = _Trainer(shared, task, shared.extra, self._skips)
     return self._islands[index]
@@ -245,13 +255,20 @@ class _Contents(array_backend.Arrays):
     """Returns the model state of the island with the most steps, or None."""
     trained = [x for x in self._islands.values() if x.applied_step]
     if not trained:
-      return None
+      return self._first_state
     return max(trained, key=lambda x: x.applied_step).extra['state']
 
-  def save(self, store: Store) -> PyTree:
-    """Writes the global model and an island's model state; returns the former."""
+  def save(self, world: World) -> PyTree:
+    """Writes the global model and what a branch needs; returns the former."""
+    store = world.syncer.contents.store
+    notes = progress.notes(progress.of_syncer(self._run, world.syncer.state))
+    outer = milestones_lib.outer_by_name(
+      enumerate(x.outer for x in store.copies())
+    )
+    if outer and self._run.checkpoint.every_s:  # Snapshots are only simulated.
+      described.save(RunDir(self._workdir).outer, outer, notes)
     params = store.parameters(self._shared.param_shapes)
-    parameters.save(RunDir(self._workdir).model, params)
+    parameters.save(RunDir(self._workdir).model, params, notes)
     model_state.save_trained(self._workdir, self.trained_state())
     return params
 
@@ -330,6 +347,7 @@ class _Folder(Observer):
     every: global steps between two evaluations; 0: only the final one.
     tensorboard: Whether to write event files too.
     sealing: How the event logs are compacted.
+    spikes: Is told of every training loss.
   """
 
   def __init__(
@@ -340,7 +358,9 @@ class _Folder(Observer):
     every: int,
     tensorboard: bool = False,
     sealing: Sealing | None = None,
+    spikes: spike_warnings.Watch | None = None,
   ):
+    self._spikes = spikes
     self._sealing = sealing
     self._milestones = milestones
     self._workdir = workdir
@@ -387,16 +407,27 @@ class _Folder(Observer):
       if isinstance(event, a.StepsFinished):
         host = world.islands[int(who.partition('/')[2])]
         self._step(name, event, old, new, host.contents.trainer)
+        self._watch_loss(world, new.island, new.incarnation, event.loss)
     for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields)
     if name == tape_records.SYNCER:
       if self._now >= self._row_at:
         self._row(new, world)
+      if self._milestones.has_gone_back(new):
+        self._row(new, world, abandoned_after=new.global_step)
       if step := self._milestones.due(new):
         self._milestones.keep(step, world.syncer.contents.store)
       every = self._evaluate_every
       if every and new.global_step >= self._evaluated_step + every:
         self.evaluate(world, final=False)
+
+  def _watch_loss(
+    self, world: World, island: int, incarnation: int, loss: float | None
+  ) -> None:
+    state = world.syncer.state
+    if self._spikes is not None and loss is not None:
+      if fields := self._spikes.on_loss(state, island, incarnation, loss):
+        self._row(state, world, **fields)
 
   def _begin(self, name: str, old: Any, new: Any) -> None:
     if name not in self._tapes:
@@ -441,7 +472,7 @@ class _Folder(Observer):
       metrics=trainer.metrics,
     )
 
-  def _row(self, state: s.SyncerState, world: World) -> None:
+  def _row(self, state: s.SyncerState, world: World, **fields: object) -> None:
     self._row_at = self._now + ROW_EVERY_S
     traffic = {
       f'{name}_{way}': round(4 * values)
@@ -452,6 +483,7 @@ class _Folder(Observer):
       **syncer_role.metrics_row(state, self._now),
       **world.syncer.contents.store.statistics.row(),
       **traffic,
+      **fields,
     )
 
   def evaluate(self, world: World, *, final: bool) -> None:
@@ -570,7 +602,7 @@ def run_in_virtual_time(
   """
   shards.refuse(run.sync.shards, 'virtual time')
   launch = dataclasses.replace(run.launch, runtime='virtual')
-  run = dataclasses.replace(run, launch=launch)
+  run = branch_start.pinned(dataclasses.replace(run, launch=launch), None)
   params_like = assembly.param_shapes(task, run.seed)
   planned = assembly.layout(run, params_like)
   faults = virtual_conditions.faults(run)
@@ -582,9 +614,11 @@ def run_in_virtual_time(
     contents = _Contents(planned, task, folder)
     if evaluate:
       with _only_warning():
-        contents.evaluate_sites(contents.initial, 0, 0.0)
+        contents.evaluate_sites(contents.initial, run.branch.step, 0.0)
+    milestones = Milestones(planned.run, folder, planned.settings)
+    milestones.find_model_state = contents.trained_state
     observer = _Folder(
-      Milestones(planned.run, folder, planned.settings),
+      milestones,
       folder,
       lambda store, final: contents.evaluate(
         store.parameters(params_like),
@@ -596,6 +630,7 @@ def run_in_virtual_time(
       evaluate_every or run.metrics.eval_every_steps,
       run.metrics.tensorboard and workdir is not None,
       recorder.sealing_of(run),
+      spike_warnings.Watch(run, folder),
     )
     scenario = world_of(_configured(planned, task, faults, contents.state_size))
     assert scenario.settings == planned.settings
@@ -618,11 +653,11 @@ def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
     if is_intact and world.syncer.state.merges:
       with contextlib.suppress(Exception):  # It must not hide the cause.
         observer.close(world)
-        contents.save(world.syncer.contents.store)
+        contents.save(world)
     raise
   if not world.finished:
     raise StalledError(f'the run stands still: {world.syncer.state.phase}')
-  return contents.save(world.syncer.contents.store)
+  return contents.save(world)
 
 
 def _with_warnings(folder: pathlib.Path, result: RunResult) -> RunResult:

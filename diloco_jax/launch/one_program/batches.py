@@ -1,6 +1,6 @@
 """Reads the rows that this process's devices train on."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 import contextlib
 
 import jax
@@ -9,6 +9,7 @@ import numpy as np
 from diloco_jax.data import feed
 from diloco_jax.data import mixture
 from diloco_jax.data import samples
+from diloco_jax.data import worker
 from diloco_jax.island import validation
 from diloco_jax.island.microbatches import Counts
 from diloco_jax.island.microbatches import TokenCounts
@@ -16,6 +17,7 @@ from diloco_jax.island.multihost import local_shards
 from diloco_jax.launch.corpus.positions import CommonPosition
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.one_program.program import Program
+from diloco_jax.protocol import mixing
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry.metrics import DataTimes
 
@@ -25,6 +27,29 @@ Tokens = Mapping[str, list[float]]
 
 def _rows(batch: PyTree, first: int, count: int) -> PyTree:
   return jax.tree.map(lambda x: x[first : first + count], batch)
+
+
+class _InTurn(Iterator[PyTree]):
+  """One island's batches, if all islands read another number of shards in turn."""
+
+  def __init__(
+    self, batches: Iterator[PyTree], start: CommonPosition, island: int
+  ):
+    self._batches = batches
+    self._island = island
+    self._islands = start.islands
+    self._firsts = mixing.first_samples(start.sources)
+    self.batch = start.batch
+    self.position = start.sample
+
+  def __next__(self) -> PyTree:
+    step = (self.position - self._firsts[0]) // self.batch
+    turn, shard = divmod(step * self._islands + self._island, len(self._firsts))
+    worker.Order(0, self._firsts[shard] + turn * self.batch, shard).point(
+      self._batches
+    )
+    self.position += self.batch
+    return next(self._batches)
 
 
 class Batches:
@@ -44,7 +69,10 @@ class Batches:
     self._counter = TokenCounts(task, run.inner.accumulate)
     reader = Reader(task)
     position = position or CommonPosition(step * rows)
-    is_divided = jax.process_count() > 1 and reader.text is not None
+    takes_turns = bool(position.islands)
+    is_divided = (
+      jax.process_count() > 1 and bool(reader.text) and not takes_turns
+    )
     self._pieces: dict[int, list[range]] = {}  # The rows to read, by island.
     shape = run.island_count, rows
     for islands, part in sorted(
@@ -59,8 +87,10 @@ class Batches:
     with contextlib.ExitStack() as opened:
       for m, pieces in self._pieces.items():
         batches = reader.open(
-          position.of_island(m, run.island_count), seeks=False
+          position.of_island(m, run.island_count), seeks=takes_turns
         )
+        if takes_turns:
+          batches = _InTurn(batches, position, m)
         if is_divided:
           assert isinstance(batches, samples.Batches)
           batches = mixture.Pieces(batches, pieces)

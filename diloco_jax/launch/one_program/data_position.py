@@ -52,7 +52,7 @@ def resumed(
     before = CommonPosition.from_json(stored)
   elif step:
     before = before.for_data(_text_until(step, reader, workdir), shards)
-  position = before.for_data(reader.origin, shards)
+  position = before.for_data(reader.origin, shards, program.trainer.batch_rows)
   if before.sample and not position.sample:
     logs.tell(
       logs.WARNING,

@@ -35,6 +35,7 @@ from diloco_jax.launch.roles import evaluator
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles import process
 from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import milestones
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.protocol import messages
 from diloco_jax.pytrees import PyTree
@@ -252,8 +253,19 @@ class Loop:
   def _keep_milestone(self) -> None:
     self._wait(0)
     params = self._collected_model()
+    outer = milestones.outer_by_name(
+      enumerate(self._program.outer_states(self.carry))
+    )
+    outer = jax.tree.map(self._hosts.collect, outer)
+    state = self._program.trained_state(self.carry)
     if self._records is not None:
-      self._records.milestone(self._position.step, params)
+      self._records.milestone(
+        self._position.step,
+        params,
+        self._saver.point(self._position),
+        outer,
+        state,
+      )
     self._finished_at = time.monotonic()
 
   def _export(self, reason: str) -> None:
@@ -269,7 +281,11 @@ class Loop:
     with self._hosts.failing_together():
       if self._records is not None:
         self._records.export(
-          self._position.step, params, reason, self._position.data
+          self._position.step,
+          params,
+          reason,
+          self._position.data,
+          self._saver.point(self._position),
         )
 
   def _evaluate(self, final: bool = False) -> None:

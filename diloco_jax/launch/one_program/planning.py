@@ -126,9 +126,13 @@ def make(run: RunConfig) -> Plan:
   )
   parameters = sum(program.layout.sizes)
   every = run.checkpoint.keep_every
+  outer = jax.tree.leaves(program.outer_states(program.shapes))
+  milestone_bytes = 4 * parameters + sum(
+    x.size * x.dtype.itemsize for x in outer
+  )
   return Plan(
     parameters=parameters,
-    milestones=4 * parameters * (run.steps // every) if every else 0,
+    milestones=milestone_bytes * (run.steps // every) if every else 0,
     logs=log_sizes.total(program.run, parameters, None),
     islands=run.island_count,
     topology=name,

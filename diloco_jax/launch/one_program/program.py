@@ -14,6 +14,7 @@ import optax
 from diloco_jax import algorithm
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
+from diloco_jax.config import builder
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import optimizer_state
 from diloco_jax.island import sharding
@@ -88,6 +89,9 @@ class Program:
     """
     self.task, self.mesh = task, mesh
     self.trainer = trainer = assembly.make_trainer(run, task, mesh, workdir)
+    if run.branch_from:
+      trainer.index = run.branch.step
+      trainer.rewarm(builder.rewarm_steps(run))
     self.planned = assembly.layout(run, trainer.param_shapes)
     self.run = self.planned.run
     configured = method.make(self.run, trainer.scheduled_optimizer())
@@ -180,6 +184,23 @@ class Program:
     model_state = first_state if model_state is None else model_state
     compiled = jax.jit(start, out_shardings=self._shardings)
     return Carry(*compiled(params, model_state, initial))
+
+  def outer_states(self, carry: Carry) -> list[PyTree]:
+    """Returns the state that a syncer's outer optimizer has of each fragment."""
+    states: PyTree = [x.outer for x in carry.state.fragments]
+    return [x.optimizer.inner for x in states]
+
+  def with_outer_state(
+    self, carry: Carry, fragment: int, state: PyTree
+  ) -> Carry:
+    """Replaces one of `outer_states`."""
+    fragments: PyTree = list(carry.state.fragments)
+    outer = fragments[fragment].outer
+    outer = outer._replace(optimizer=outer.optimizer._replace(inner=state))
+    fragments[fragment] = fragments[fragment]._replace(outer=outer)
+    return carry._replace(
+      state=carry.state._replace(fragments=tuple(fragments))
+    )
 
   def with_hyperparameters(self, restored: Carry) -> Carry:
     """Replaces those in the optimizer states by the configured ones."""

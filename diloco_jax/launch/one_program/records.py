@@ -18,11 +18,15 @@ from diloco_jax.launch.one_program.program import Report
 from diloco_jax.launch.one_program.saving import Position
 from diloco_jax.launch.roles import evaluator
 from diloco_jax.launch.roles import recorder
+from diloco_jax.launch.saved_models import milestones
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import newest
+from diloco_jax.launch.saved_models import progress
+from diloco_jax.launch.saved_models import spike_warnings
 from diloco_jax.protocol import messages
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import settings
+from diloco_jax.protocol.branch_point import Point
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
@@ -77,11 +81,20 @@ class Records:
         )
       )
       self._opened.callback(self._islands[-1].flush)
+    branch = {'first_step': run.branch.step, 'first_tokens': run.branch.tokens}
     self._log(
       'run_started', one_program=True, incarnation=self._incarnation,
       islands=run.island_count, sizes=sizes, period=run.sync.period,
       steps=run.steps, mode=settings.LOCK_STEP,
+      **(branch if run.branch_from else {}),
     )  # fmt: skip
+    self._spikes = spike_warnings.Watch(run, workdir)
+    reached = last.get('merge', {}).get('global_step', 0)
+    if (
+      milestones.set_aside(RunDir(workdir), 0, start.step)
+      or reached > start.step
+    ):
+      self._row(start.step, abandoned_after=start.step)
 
   def _open(self, who: str) -> metrics.MetricsWriter:
     writer = recorder.open_metrics(
@@ -114,6 +127,8 @@ class Records:
           data=data,
           metrics=own,
         )
+        if fields := self._spikes.add(m, self._incarnation, step, losses[m]):
+          self._row(step, **fields)
       else:
         island.step(step, position.tokens[m], None, 0.0, seconds, data=data)
     for p in np.flatnonzero(report.merged).tolist():
@@ -156,7 +171,7 @@ class Records:
         drain=step == self._program.run.steps,
       )
 
-  def _row(self, step: int) -> None:
+  def _row(self, step: int, **fields: object) -> None:
     self._row_at = self._now()
     self._syncer.row(
       t_s=round(self._row_at, 3),
@@ -164,6 +179,7 @@ class Records:
       global_step=step,
       merges=self._merges,
       **self._statistics.row(),
+      **fields,
     )
 
   def evaluation(
@@ -179,15 +195,28 @@ class Records:
       capped=measured['capped'],
     )
 
-  def milestone(self, step: int, params: PyTree) -> None:
+  def milestone(
+    self,
+    step: int,
+    params: PyTree,
+    point: Point | None = None,
+    outer: Mapping[str, np.ndarray] | None = None,
+    trained_state: PyTree = None,
+  ) -> None:
     layout = self._program.planned.partition
     values = {
       k: x
       for p in range(len(layout.sizes))
       for k, x in layout.take(params, p).items()
     }
+    part = milestones.Part(
+      values,
+      outer or {},
+      model_state.on_host(trained_state),
+      point or Point(step),
+    )
     try:
-      parameters.save(RunDir(self.workdir).milestone(step, 0), values)
+      milestones.write(RunDir(self.workdir), 0, part)
     except (OSError, ValueError) as error:
       logs.tell(
         logs.WARNING,
@@ -212,10 +241,11 @@ class Records:
     params: PyTree,
     reason: str,
     data: CommonPosition | None = None,
+    point: Point | None = None,
   ) -> None:
     """Writes the global model, and records why training has ended."""
     run = self._program.run
-    parameters.save(RunDir(self.workdir).model, params)
+    parameters.save(RunDir(self.workdir).model, params, progress.notes(point))
     self._row(step)
     shared = {
       'global_step': step,

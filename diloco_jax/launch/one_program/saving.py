@@ -16,6 +16,7 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
+from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.positions import CommonPosition
 from diloco_jax.launch.one_program import data_position
 from diloco_jax.launch.one_program.hosts import Hosts
@@ -23,8 +24,11 @@ from diloco_jax.launch.one_program.program import Carry
 from diloco_jax.launch.one_program.program import Program
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import prepare
+from diloco_jax.launch.saved_models import branch_start
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import newest
+from diloco_jax.launch.saved_models import progress
+from diloco_jax.protocol.branch_point import Point
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import arrays
@@ -33,6 +37,7 @@ from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.storage.checkpoints import Draft
 from diloco_jax.storage.checkpoints import Stored
+from diloco_jax.syncer import snapshots
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.jsonl import Row
 
@@ -87,6 +92,28 @@ class Saver:
         )
     self.saved_step = 0  # Of the checkpoint that was last written or restored.
 
+  @functools.cached_property
+  def _data(self) -> IslandData:
+    return IslandData(self._program.run, self._program.task)
+
+  def point(self, position: Position) -> Point:
+    """Returns what a branch needs to know of a position, in the first process."""
+    run = self._program.run
+    first = run.branch
+    tokens = first.tokens + sum(position.tokens)
+    described = self._data.reader.description
+    return Point(
+      step=position.step,
+      tokens=tokens,
+      merges=first.merges + (position.step - first.step) // run.sync.period,
+      learning_rate=progress.learning_rate(run, position.step, tokens),
+      ledger=position.data.as_ledger(
+        run.island_count, described.rows if described else 0
+      ),
+      can_seek=self._data.borrows,
+      rows_per_step=run.island_count * self._program.trainer.batch_rows,
+    )
+
   def save(self, carry: Carry, position: Position) -> None:
     """Writes a checkpoint, or warns that it could not."""
     if position.step == self.saved_step:
@@ -115,6 +142,7 @@ class Saver:
       return self._write(draft, folder)
 
     document = position._asdict() | {'data': position.data._asdict()}
+    document[snapshots.POINT] = self.point(position).to_json()
     try:
       kept.commit(draft, document, write, at_least=position.step)
     except arrays.NotFiniteError as error:
@@ -159,7 +187,7 @@ class Saver:
         'began', f'resuming from the checkpoint of step {self.saved_step}'
       )
       return self._program.with_hyperparameters(carry), self._position(
-        **document
+        document['step'], document['tokens'], document.get('data')
       )
     return self._from_model()
 
@@ -202,7 +230,7 @@ class Saver:
     )
 
   def _from_model(self) -> tuple[Carry, Position]:
-    """Starts from the exported model, the initial parameters or the seed."""
+    """Starts from the exported model, a branch point or the initial parameters."""
     program, hosts = self._program, self._hosts
     _, _, state_shapes = program.trainer.carry
     step = 0
@@ -213,7 +241,13 @@ class Saver:
       if self._workdir is not None and step:
         initial = program.trainer.reference_weights()
         state = model_state.read_trained(self._workdir, state_shapes)
-        data = newest.last_decisions(self._workdir)['exported'].get('data')
+        exported = newest.last_decisions(self._workdir).get('exported')
+        if exported:
+          data = exported.get('data')
+        else:
+          data = CommonPosition.at_branch(
+            program.run.branch, program.run.island_count
+          )._asdict()
     step = hosts.share(step)
     shapes = program.shapes.state.global_params
     carry = program.init(
@@ -222,7 +256,22 @@ class Saver:
       initial=self._distributed(initial, shapes),
       model_state=self._distributed(state, state_shapes),
     )
+    if step and step == program.run.branch.step:
+      carry = self._with_parents_momentum(carry)
     return carry, self._position(step, [0] * program.run.island_count, data)
+
+  def _with_parents_momentum(self, carry: Carry) -> Carry:
+    program = self._program
+    for p, like in enumerate(program.outer_states(program.shapes)):
+      values = None
+      with self._hosts.failing_together():
+        if self._workdir and (
+          stored := branch_start.outer_state(self._workdir, p)
+        ):
+          values = [stored[name] for name in named.leaves_by_name(like)]
+      if (state := self._distributed(values, like)) is not None:
+        carry = program.with_outer_state(carry, p, state)
+    return program.with_hyperparameters(carry)
 
   def _distributed(self, tree: PyTree, shapes: PyTree) -> PyTree:
     """Returns the first process's arrays on the mesh, or None if it has none."""
@@ -268,6 +317,6 @@ class Saver:
           )
         ]
       )
-    if run.init_from or RunDir(workdir).initial.exists():
-      return assembly.initial_params(run, task, workdir), 0
+    if run.init_from or run.branch_from or RunDir(workdir).initial.exists():
+      return assembly.first_global_params(run, task, workdir), run.branch.step
     return None, 0

@@ -194,7 +194,9 @@ def _hosts(plan: Plan) -> Iterator[str]:
   yield f'  {needs.head_gib:>10}  the syncer and the evaluator: {verdict}'
   yield f'  {needs.head_cores:>10}  cores of that machine'
   yield f"  {needs.head_disk_gib:>10}  the syncer's disk, without data"
-  kept = plan.milestones * plan.syncer['parameters']
+  kept = plan.milestones * (
+    plan.syncer['parameters'] + plan.syncer['outer optimizer']
+  )
   yield f'  {gib(kept):>10}  of it for {plan.milestones:,} milestones'
   yield f'  {gib(plan.logs):>10}  of it for the logs of {plan.steps:,} steps'
   if plan.island_checkpoint:

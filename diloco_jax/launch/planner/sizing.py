@@ -58,8 +58,12 @@ def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
   model = plan.syncer['parameters']
   checkpoint = model + plan.syncer['outer optimizer']
   # A new final or best model is written before the previous one is removed.
-  models = plan.milestones + (4 if plan.checkpoints else 2)
-  stored = plan.checkpoints * checkpoint + models * model + plan.logs
+  models = 4 if plan.checkpoints else 2
+  stored = (
+    (plan.checkpoints + plan.milestones) * checkpoint
+    + models * model
+    + plan.logs
+  )
   cores = keeping_up.syncer_cores(plan) or (
     min(plan.shards * keeping_up.CORES_MAX, keeping_up.MACHINE_CORES_MAX)
     if plan.step_s

@@ -100,6 +100,7 @@ class Context:
   has_own_data: bool | None = None
   may_evaluate: bool = True
   is_invited: bool = False
+  supplied: pathlib.Path | None = None  # The files that the syncer has sent.
 
   @property
   def is_site(self) -> bool:
@@ -600,6 +601,8 @@ def _take_inner_state(
   state = None if inner.is_donated else inner.model_state
   if is_fresh and state is None and context.workdir is not None:
     state = model_state.read_trained(context.workdir, like['state'])
+  if is_fresh and state is None and context.supplied is not None:
+    state = model_state.read_supplied(context.supplied, like['state'])
   if state is not None:
     group.give_model_state(peers, state, like['state'])
   if is_own and is_placed:

@@ -290,8 +290,10 @@ def _island(args: argparse.Namespace) -> int:
   from diloco_jax.launch.roles import multihost
   from diloco_jax.launch.roles import start_up
   from diloco_jax.launch.rundir import checkpoints
+  from diloco_jax.launch.sites import following
 
-  run = overrides.of_island(_configuration(args.workdir), args.index)
+  shared = _configuration(args.workdir)
+  run = overrides.of_island(shared, args.index)
   process.choose_log(run, 'island', args.index)
   address = args.address or discovery.addresses(run, args.workdir)
   token = discovery.read_token(RunDir(args.workdir).token)
@@ -301,9 +303,12 @@ def _island(args: argparse.Namespace) -> int:
     task = assembly.make_task(run)
     return start_up.follow(run, task, peers, shares_core, args.workdir)
   leave: list[str] = []
-  endpoint = spoiling.SpoilingEndpoint(
-    client.open_endpoint(address, token, run.launch.transport)
-  )
+  opened = client.open_endpoint(address, token, run.launch.transport)
+  if (
+    args.detached
+  ):  # It outlives a launcher, whose successor may change settings.
+    opened = following.Following(opened, shared, ())
+  endpoint = spoiling.SpoilingEndpoint(opened)
 
   def obey(line: str) -> None:
     command, _, count = line.partition(' ')

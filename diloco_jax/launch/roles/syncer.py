@@ -17,12 +17,15 @@ from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.roles.recorder import syncer_sealing_of
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import resume as resume_lib
+from diloco_jax.launch.saved_models import progress
+from diloco_jax.launch.saved_models import spike_warnings
 from diloco_jax.launch.saved_models.milestones import Milestones
 from diloco_jax.launch.sites import console
 from diloco_jax.launch.sites import restoring
 from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
+from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
@@ -89,11 +92,13 @@ class Syncer:
     workdir = RunDir(workdir).shard(shard).root
     self._planned = planned
     self._clock, self._alive = clock, alive
+    self._spikes = spike_warnings.Watch(planned.run, self._workdir)
     self._endpoint = endpoint = self._collecting(endpoint, tensorboard, on_line)
     self._pace = Pace(planned.settings.fragments)
     self._recorder = self._open_log(RunDir(workdir).syncer_tape, on_line)
     self._metrics = open_metrics(workdir, SYNCER, tensorboard)
-    self._store = assembly.make_store(planned, task)
+    self._store = assembly.make_store(planned, task, self._workdir)
+    self._lacks_export = resume.lacks_export()
     state, snapshot = _first_state(planned, resume, self._workdir)
     self._driver = SyncerDriver(
       store=self._store,
@@ -107,6 +112,7 @@ class Syncer:
       start=self._start_fragments,
       snapshots=checkpoints.open_snapshots(planned, workdir, run_id),
       snapshot=snapshot,
+      point=lambda: self._point().to_json(),
     )
     self._loop: Loop[s.SyncerState] = Loop(
       state=state,
@@ -124,6 +130,8 @@ class Syncer:
     tensorboard: bool,
     on_line: Callable[[Row], None] | None,
   ) -> Collector:
+    if not self._planned.settings.shard:
+      endpoint = spike_warnings.Reports(endpoint, self._on_loss)
     return Collector(
       endpoint,
       self._workdir,
@@ -141,6 +149,20 @@ class Syncer:
     return Recorder(
       path, self._clock, self._on_failure, on_line, sealing=sealing
     )
+
+  def _point(self) -> Point:
+    return progress.of_syncer(self._planned.run, self.state)
+
+  def _on_loss(self, island: int, incarnation: int, loss: float) -> None:
+    if fields := self._spikes.on_loss(self.state, island, incarnation, loss):
+      self._row(**fields)
+
+  def _keep_milestones(self) -> None:
+    if self._milestones.has_gone_back(self.state):
+      self._row(abandoned_after=self.state.global_step)
+    if step := self._milestones.due(self.state):
+      keep = functools.partial(self._milestones.keep, step)
+      self._driver.between_merges(keep)
 
   def keep_on_host(self) -> None:
     """Leave this process's accelerators to islands; before `run`."""
@@ -174,7 +196,9 @@ class Syncer:
       RuntimeError: the syncer failed; the cause is chained.
     """
     fields = tape_records.syncer_fields(
-      self._loop.state, remembers=self.state.incarnation > 1
+      self._loop.state,
+      remembers=self.state.incarnation > 1,
+      lacks_export=self._lacks_export,
     )
     now = self._recorder.begin(fields)
     self._loop.begin(machine.begin, now)
@@ -189,11 +213,10 @@ class Syncer:
     if self._loop.state.phase == s.SEEDING:
       self._driver.seed(self._planned.settings.islands)
     row_at = self._clock.now()
+    self._keep_milestones()
     while not self._loop.stopped.is_set():
       self._loop.once()
-      if step := self._milestones.due(self.state):
-        keep = functools.partial(self._milestones.keep, step)
-        self._driver.between_merges(keep)
+      self._keep_milestones()
       if alive is not None:
         alive.show()
       if self._clock.now() >= row_at:
@@ -226,7 +249,7 @@ class Syncer:
     return self._store.parameters(shapes)
 
   def _start_fragments(self) -> list[dict[str, Any]]:
-    params = assembly.initial_params(
+    params = assembly.first_global_params(
       self._planned.run, self._task, self._workdir
     )
     partition = self._planned.partition
@@ -246,14 +269,16 @@ class Syncer:
   def _export(self, store: Store, global_step: int) -> str:
     del global_step
     self._milestones.finish(self.state, store)
-    parameters.save(self._model, self.final_parameters())
+    parameters.save(
+      self._model, self.final_parameters(), progress.notes(self._point())
+    )
     resume_lib.forget_superseded(self._model)
     return store.params_digest()
 
   def _on_failure(self, error: BaseException) -> None:
     self._loop.fail(error)
 
-  def _row(self) -> None:
+  def _row(self, **fields: object) -> None:
     state = self._loop.state
     steps = {
       (x.id, x.incarnation): x.step for x in _live(state) if not x.lasting_limit
@@ -276,6 +301,7 @@ class Syncer:
       bulk_up=traffic.bulk_in,
       bulk_down=traffic.bulk_out,
       period_steps=self._pace.update(state.merges, steps),
+      **fields,
     )
 
 
@@ -296,7 +322,8 @@ def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
     'merges': state.merges,
     'live': len(live),
     'participating': sum(x.participating for x in live),
-    'tokens': token_params // sum(state.settings.sizes),
+    'tokens': state.settings.first_tokens
+    + token_params // sum(state.settings.sizes),
     'ending': int(state.is_ending),
     **({'steps': state.length} if state.steps_left is not None else {}),
   }
@@ -313,7 +340,10 @@ def _first_state(
   planned: assembly.Layout, resume: resume_lib.Resume, workdir: pathlib.Path
 ) -> tuple[s.SyncerState, Snapshot | None]:
   """The machine's first state, and the snapshot that it may take from."""
-  memory, snapshot = resume.past.memory, resume.snapshot()
+  snapshot = resume.snapshot()  # It may read more of the history.
+  memory = resume.past.memory
+  if memory and resume.lacks_export():
+    memory = memory._replace(exported=None)
   last = memory.incarnation if memory else 0
   state = machine.initial(
     planned.settings,

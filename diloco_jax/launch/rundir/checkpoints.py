@@ -3,6 +3,7 @@
 import hashlib
 import pathlib
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import assembly
@@ -22,6 +23,11 @@ def run_id(token: str) -> str:
   return hashlib.sha256(f'run of {token}'.encode()).hexdigest()[:16]
 
 
+def identity(run: RunConfig, token_id: str) -> str:
+  """Returns the ID in a run's checkpoints; a branch may have its parent's token."""
+  return run_id(token_id + run.branch.identity) if run.branch_from else token_id
+
+
 def _saves(planned: assembly.Layout) -> bool:
   return planned.run.checkpoint.every_s > 0
 
@@ -37,7 +43,7 @@ def _open(
   return Checkpoints(
     RunDir(workdir).checkpoints_of(who),
     owner={
-      'run': run,
+      'run': identity(planned.run, run),
       'participant': who,
       'configuration': planned.run.checkpoint.first_hash
       or planned.settings.config_hash,

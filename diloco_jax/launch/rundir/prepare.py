@@ -33,12 +33,14 @@ from diloco_jax.launch.cluster import monitoring
 from diloco_jax.launch.cluster import tracking
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.rundir import branching
 from diloco_jax.launch.rundir import changes
 from diloco_jax.launch.rundir import checkpoints
 from diloco_jax.launch.rundir import code
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.launch.rundir import task_object
 from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import branch_start
 from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
@@ -136,7 +138,8 @@ def prepare(
     user_code.check_importable(paths)
   user_code.load(paths)
   run = settling.settled(run, workdir, task, has_islands=has_islands)
-  task = task or assembly.make_task(run, None if has_islands else workdir)
+  described_in = None if has_islands else branching.model_folder(run, workdir)
+  task = task or assembly.make_task(run, described_in)
   task_object.check_same(task, workdir)
   shapes = assembly.param_shapes(task, run.seed)
   whole = assembly.model_shapes(task, run.seed)
@@ -157,6 +160,7 @@ def prepare(
   if has_islands and not by_ray and not devices_each:
     checks.append(lambda: assembly.check_mesh(run, task))
   _check_before_data(checks, task if has_islands and not by_ray else None)
+  start = _branch_start(planned, task, workdir)
   data = None
   if has_islands and not by_ray:  # Islands elsewhere may have other files.
     data = _prepare_data(run, task, workdir)
@@ -170,8 +174,27 @@ def prepare(
     fix = 'the syncer sends no frozen parameters; load them in task.init'
     raise UserError([Problem('params', got, 'none', fix)])
   return _open(
-    planned, task, workdir, has_islands, _run_id_of_token, params, data
+    planned, task, workdir, has_islands, _run_id_of_token, params, data, start
   )
+
+
+def _branch_start(
+  planned: assembly.Layout, task: Task, workdir: pathlib.Path
+) -> branching.Start | None:
+  is_new = branching.is_new(planned.run, workdir)
+  return branching.Start(planned, task, workdir) if is_new else None
+
+
+def _store_start(
+  workdir: pathlib.Path, params: PyTree, start: branching.Start | None
+) -> None:
+  """Stores what a new run starts from. A branch's `params` are its parent's."""
+  if start is not None:
+    if params is not None:
+      seeding.check_same(start.parent_folder, params)
+    start.write(workdir)
+  elif params is not None:
+    seeding.store(workdir, params)
 
 
 def _check_before_data(
@@ -220,7 +243,7 @@ def in_threads(
   Raises:
     UserError: The directory, `init_from` or the user's code cannot be used.
   """
-  asked, run = run, resume.resumed(run, workdir)
+  asked, run = run, branch_start.pinned(resume.resumed(run, workdir), workdir)
   task_object.check_same(task, workdir)
   shapes = assembly.param_shapes(task, run.seed)
   planned = assembly.layout(run, shapes)
@@ -231,8 +254,9 @@ def in_threads(
   assembly.warn_of_ignored_settings(run, task)
   unused_settings.warn(run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
+  start = _branch_start(planned, task, workdir)
   data = _prepare_data(run, task, workdir)
-  return _open(planned, task, workdir, True, run_id, params, data)
+  return _open(planned, task, workdir, True, run_id, params, data, start)
 
 
 def run_id(workdir: pathlib.Path) -> str:
@@ -256,6 +280,7 @@ def _open(
   read_id: Callable[[pathlib.Path], str],
   params: PyTree,
   data: Fingerprint | None,
+  start: branching.Start | None,
 ) -> Prepared:
   """Locks the directory, and initializes it or readies its run to resume."""
   params = _fitted(planned.run, task, params)
@@ -267,19 +292,24 @@ def _open(
     identity = read_id(workdir) if again else checkpoints.run_id('')
     parameters.check_location(workdir)
     checkpoints.check(planned, workdir, identity)
+    memory = None
     if not again:
       _write_token(workdir)
+      _store_start(workdir, params, start)
     elif not planned.run.is_one_program:
-      resume_lib.check(planned, task, workdir, identity, has_islands)
-    if params is not None:
-      (seeding.check_same if again else seeding.store)(workdir, params)
+      memory = resume_lib.check(planned, task, workdir, identity, has_islands)
+    if again and params is not None:
+      seeding.check_same(workdir, params)
     if again and planned.run.checkpoint.every_s:
       best_model.adopt_final(workdir)
-    history = changes.updated(planned, workdir) if again else ()
+    history = changes.updated(planned, workdir, task, memory) if again else ()
     _initialize(planned.run, workdir, again, history)
     if data is not None:
       data_check.check_resume(workdir, data)
-    if not again:
+    is_unstarted_branch = (
+      planned.run.branch_from and not RunDir(workdir).syncer_tape.exists()
+    )
+    if not again or is_unstarted_branch:
       task_object.record(planned.run, task, workdir)
       tensor_list.record(
         planned.run, assembly.param_shapes(task, planned.run.seed), workdir
@@ -326,15 +356,20 @@ def new_run(
     unused_settings.warn(run, task)
     params = _fitted(run, task, params)
     _check_is_new(folder)  # First, because taking the lock writes to it.
+    start = None
+    if run.branch_from:
+      shapes = assembly.param_shapes(task, run.seed)
+      start = branching.Start(assembly.layout(run, shapes), task, folder)
     data = _prepare_data(run, task, folder)
     with contextlib.ExitStack() as locked:
       with _told(folder):
         locked.callback(Lock(folder).release)
-        make_folder(run, folder)
+        _check_is_new(folder)
+        parameters.check_location(folder)
+        _store_start(folder, params, start)
+        _initialize(run, folder, again=False)
         if data is not None:
           data_check.check_resume(folder, data)
-        if params is not None:
-          seeding.store(folder, params)
         serialization.save(assembly.store_frozen(run, task, folder), folder)
         task_object.record(run, task, folder)
         tensor_list.record(run, assembly.param_shapes(task, run.seed), folder)
@@ -373,7 +408,8 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
 
 def _check_is_new(workdir: pathlib.Path) -> None:
   run_dir = RunDir(workdir)
-  started = run_dir.syncer_tape.exists() or run_dir.initial.exists()
+  is_seeded = run_dir.initial.exists() and not run_dir.branch.exists()
+  started = run_dir.syncer_tape.exists() or is_seeded
   if started or any(run_dir.model.glob('*')):
     problem = Problem(
       f'workdir={workdir}',

@@ -6,10 +6,13 @@ from typing import Any
 
 from diloco_jax.bucket import writing
 from diloco_jax.chaos import real
+from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import disk
+from diloco_jax.fs import folders
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.cluster import fault_injection
+from diloco_jax.launch.saved_models import newest
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
@@ -17,7 +20,6 @@ from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import report
-from diloco_jax.telemetry.event_log import tape as tape_lib
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -31,22 +33,28 @@ def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
     summary = json.loads(RunDir(workdir).summary.read_text('utf-8'))
   except (OSError, ValueError):
     return ''
-  if summary.get('status') != OK:
+  if summary.get('status') != OK or not folders.locate(RunDir(workdir).model):
     return ''
-  ended = [
-    line
-    for line in tape_lib.iterate_recent(RunDir(workdir).syncer_tape)
-    if line['kind'] == 'exported'
-  ]
+  last = newest.last_decisions(workdir)
+  if (ended := last.get('exported')) is None:
+    return ''
   epochs = getattr(run.data, 'epochs', 0)
+  setting = 'data.epochs' if epochs else 'steps'
   key, wanted = (
     ('epochs', epochs) if run.counts_epochs else ('steps', run.steps)
   )
-  if not ended or wanted > ended[-1].get(key, 0):
+  if ended['reason'] == 'token_budget':
+    setting = 'sync.token_budget'
+    is_changed = last['run_started']['config_hash'] != schema.config_hash(run)
+    if (
+      is_changed and not 0 <= run.sync.token_budget <= summary['tokens_merged']
+    ):
+      return ''
+  elif wanted > ended.get(key, 0):
     return ''
   return (
-    f'the run in {workdir} is complete: {ended[-1]["global_step"]} global '
-    f'steps; to continue it, raise --config.{"data.epochs" if epochs else "steps"}'
+    f'the run in {workdir} is complete: {ended["global_step"]} global '
+    f'steps; to continue it, raise --config.{setting}'
   )
 
 

@@ -26,6 +26,7 @@ from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.rundir import checkpoints as checkpoints_lib
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.pytrees import PyTree
@@ -70,7 +71,10 @@ class _Offer(NamedTuple):
 
 
 def read_past(
-  folder: pathlib.Path, settings: Settings, whole: bool = False
+  folder: pathlib.Path,
+  settings: Settings,
+  whole: bool = False,
+  offered: Sequence[m.Version] = (),
 ) -> Past:
   """Reads the tape below a syncer's folder. Raises UserError.
 
@@ -78,10 +82,11 @@ def read_past(
     folder: The syncer's folder.
     settings: The syncer's settings.
     whole: Whether to read all of a long log, for the versions of old merges.
+    offered: The versions of an old snapshot, which the history must include.
   """
   path = RunDir(folder).syncer_tape
   try:
-    found = tape_recovery.read(path, settings, whole)
+    found = tape_recovery.read(path, settings, whole, offered)
   except (tape_reader.TapeError, MalformedLineError) as e:
     fix = 'restore it, or start in another folder'
     raise _refusal(path, str(e), 'the tape of this run', fix) from e
@@ -139,11 +144,20 @@ class Resume:
     self._shard = shard
     folder = RunDir(workdir).shard(shard).root
     self.past = read_past(folder, self._own.settings)
-    self._history = self.past.memory.history if self.past.memory else ()
     self._snapshots = checkpoints_lib.open_existing(
       self._own, folder, SYNCER, run_id
     )
     self.from_model: pathlib.Path | None = None  # if `snapshot` takes from it
+
+  @property
+  def _history(self) -> Sequence[Sequence[tape_reader.Made]]:
+    return self.past.memory.history if self.past.memory else ()
+
+  def lacks_export(self) -> bool:
+    """Returns whether a complete run's model was deleted, to go back from there."""
+    exported = self.past.memory.exported if self.past.memory else None
+    is_final = exported is not None and exported.is_final(self._own.settings)
+    return is_final and not any(self._models())
 
   def snapshot(self) -> snapshots.Snapshot | None:
     """Returns the newest version of each fragment that the tape confirms.
@@ -163,11 +177,14 @@ class Resume:
       ),
     )
 
-  def check(self, has_islands: bool) -> None:
-    """Raises UserError where a resume would lose what was trained.
+  def check(self, has_islands: bool) -> tape_reader.Memory | None:
+    """Returns what the syncer is expected to remember after its recovery.
 
     Args:
       has_islands: False if islands come from elsewhere, with what they hold.
+
+    Raises:
+      UserError: A resume would lose what was trained.
     """
     self._check_tape_is_whole()
     best = self._best(range(self._whole.settings.indices))
@@ -176,8 +193,16 @@ class Resume:
       and not (p in best and best[p].version.merges)
       for p in self.past.saved
     )
+    memory = self.past.memory
+    if (
+      memory
+      and has_islands
+      and not is_untrained
+      and len(best) == len(memory.history)
+    ):
+      return _gone_back(memory, [best[p] for p in sorted(best)])
     if not is_untrained or not has_islands:
-      return
+      return memory
     raise _refusal(
       self._workdir,
       'a trained run without a usable snapshot, model or island checkpoint',
@@ -202,7 +227,31 @@ class Resume:
       if 0 < behind <= self._own.settings.limits.momentum_merges_max:
         read = functools.partial(_with_momentum, best[p], older)
         best[p] = best[p]._replace(read=read)
-    return best
+    return best | self._from_old_snapshot(best)
+
+  def _from_old_snapshot(self, best: Mapping[int, _Offer]) -> dict[int, _Offer]:
+    """Fills in from a snapshot that is older than the history reaches."""
+    missing = [p for p in range(len(self._history)) if p not in best]
+    if not missing or self._snapshots is None:
+      return {}
+    recent = self.past
+    for snapshot in self._snapshots.usable(snapshots.verified):
+      versions = [
+        x if p in missing else _NOTHING[0]
+        for p, (x, _) in enumerate(snapshot.held)
+      ]
+      if all(versions[p] >= self._history[p][0].version for p in missing):
+        continue
+      folder = RunDir(self._workdir).shard(self._shard).root
+      self.past = read_past(folder, self._own.settings, offered=versions)
+      if all(self._confirms(p, *snapshot.held[p]) for p in missing):
+        read = snapshot.pieces.__getitem__
+        return {
+          p: _Offer(*snapshot.held[p], functools.partial(read, p))
+          for p in missing
+        }
+      self.past = recent
+    return {}
 
   def _made(self, fragment: int, version: m.Version) -> tape_reader.Made | None:
     history = self._history[fragment] if self._history else ()
@@ -360,6 +409,22 @@ class Resume:
       )
 
 
+def _gone_back(
+  memory: tape_reader.Memory, offers: Sequence[_Offer]
+) -> tape_reader.Memory:
+  """Returns the memory without the merges that followed these versions."""
+  parents = [x.version for x in offers]
+  kept = tape_reader.steps_kept(memory, parents)
+  if not kept:
+    return memory
+  digests = [x.digest for x in offers]
+  return tape_reader.taken_back(
+    memory, memory.incarnation, parents, digests
+  )._replace(
+    ledger=sample_ranges.rolled_back(memory.ledger, kept), exported=None
+  )
+
+
 def _in_f32(shapes: PyTree) -> PyTree:
   """An export is in f32, whatever dtype the islands train in."""
   return jax.tree.map(
@@ -390,12 +455,13 @@ def check(
   workdir: pathlib.Path,
   run_id: str,
   has_islands: bool,
-) -> None:
-  """Raises UserError where resuming the run would lose what was trained."""
+) -> tape_reader.Memory | None:
+  """Does `Resume.check` for each shard, and returns the first one's result."""
   from_model = None
+  memories = []
   for shard in range(planned.settings.shards):
     resume = Resume(planned, task, workdir, run_id, shard)
-    resume.check(has_islands)
+    memories.append(resume.check(has_islands))
     from_model = from_model or resume.from_model
   if from_model is not None:
     logs.tell(
@@ -403,3 +469,4 @@ def check(
       f'no snapshot is as new as {from_model}, so the run resumes from that '
       'model or a newer island checkpoint; the outer momentum may restart',
     )
+  return memories[0]

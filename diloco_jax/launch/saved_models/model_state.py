@@ -5,7 +5,9 @@ export a newer model without evaluating it. Its estimate starts from the trained
 state of one island, of which the run keeps the newest copy.
 """
 
+from collections.abc import Mapping
 import pathlib
+import zipfile
 
 import jax
 import numpy as np
@@ -13,15 +15,14 @@ import numpy as np
 from diloco_jax import algorithm
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
+from diloco_jax.storage import described
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
-from diloco_jax.storage import structure
 from diloco_jax.telemetry import logs
 
-_REPORTED = 'tensors.json'  # Present in the state that a user's loop has sent.
+SUPPLIED = 'model_state.npz'  # In a branch's provenance, for remote islands.
 
 
 def _entry(state: PyTree, params: PyTree, shapes: PyTree) -> dict[str, PyTree]:
@@ -46,9 +47,7 @@ def save(
 
 
 def save_reported(workdir: pathlib.Path, state: PyTree) -> None:
-  parameters.save(
-    RunDir(workdir).model_state, state, {_REPORTED: structure.to_json(state)}
-  )
+  described.save(RunDir(workdir).model_state, state)
 
 
 def read_reported(workdir: pathlib.Path) -> PyTree:
@@ -76,9 +75,8 @@ def save_trained(workdir: pathlib.Path, state: PyTree) -> None:
   values = on_host(state)
   if not values:
     return
-  notes = {_REPORTED: structure.to_json(values)}
   try:
-    parameters.save(RunDir(workdir).island_state, values, notes)
+    described.save(RunDir(workdir).island_state, values)
   except (OSError, ValueError) as error:
     logs.tell(logs.WARNING, f"an island's model state was not stored: {error}")
 
@@ -96,16 +94,36 @@ def read_trained(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
   return None
 
 
-def _read_described(path: pathlib.Path) -> PyTree:
-  folder = folders.locate(path)
-  if folder is None or not (folder / _REPORTED).exists():
+def supply(folder: pathlib.Path, values: Mapping[str, np.ndarray]) -> None:
+  """Writes a model state as the one file that the syncer sends to islands."""
+  # NumPy's format has no bfloat16, so it holds the bytes.
+  raw = (np.frombuffer(values[x].tobytes(), np.uint8) for x in sorted(values))
+  np.savez(folder / SUPPLIED, *raw)
+
+
+def read_supplied(folder: pathlib.Path, shapes: PyTree) -> PyTree:
+  """Returns what `supply` has written, or None."""
+  if not (folder / SUPPLIED).exists():
     return None
+  like = with_keys(shapes)
   try:
-    like, _ = structure.from_json((folder / _REPORTED).read_text('utf-8'))
-    return parameters.load(folder, like)
+    with np.load(folder / SUPPLIED, allow_pickle=False) as stored:
+      values = {
+        name: stored[f'arr_{k}'].view(x.dtype).reshape(x.shape)
+        for k, (name, x) in enumerate(sorted(named.specs(like).items()))
+      }
+    return named.restored(like, values)
+  except (OSError, ValueError, KeyError, zipfile.BadZipFile) as error:
+    logs.tell(logs.WARNING, f"the parent's model state cannot be used: {error}")
+    return None
+
+
+def _read_described(path: pathlib.Path) -> PyTree:
+  try:
+    return described.load(path)
   except (OSError, ValueError) as e:
     raise UserError(
-      [Problem(str(folder), str(e)[:300], 'intact model state', '')]
+      [Problem(str(path), str(e)[:300], 'intact model state', '')]
     ) from e
 
 

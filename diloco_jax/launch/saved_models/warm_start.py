@@ -27,6 +27,7 @@ from diloco_jax.pretrained import weights
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import parse_step
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
@@ -150,7 +151,7 @@ def check(
 ) -> None:
   """Downloads and checks `init_from` before any process of a run starts.
 
-  A run that resumes does not need it any more.
+  A run that resumes does not need it any more, and neither does a branch.
 
   Raises:
     UserError: The checkpoint cannot be used, or the tokenizer has changed.
@@ -159,6 +160,8 @@ def check(
     got = f'{run.lora.rank}, but the task has other adapters or none'
     fix = 'pass lora=config.lora to LanguageModelTask, from a resolved config'
     raise UserError([Problem('lora.rank', got, '', fix)])
+  if run.branch_from and not pretrained_config.is_run(workdir):
+    return
   if run.lora.adapter and not pretrained_config.is_run(workdir):
     load_adapter(run, task, shapes)
     _say(
@@ -185,7 +188,9 @@ def check(
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
   """Writes `DIR/provenance`; call it before the configuration is saved."""
   base = None
-  if run.init_from and not pretrained_config.is_run(workdir):
+  if run.init_from and not (
+    run.branch_from or pretrained_config.is_run(workdir)
+  ):
     if source := pretrained_config.source_run(run.init_from):
       base = RunDir(source[0]).provenance
     else:
@@ -214,7 +219,8 @@ def read_run(
     if step == BEST:
       return frozen.join(best_model.read(folder, shapes), fixed)
     if step is not None:
-      return frozen.join(milestones.read(folder, int(step), shapes), fixed)
+      label = parse_step(str(step)) or int(step)
+      return frozen.join(milestones.read(folder, label, shapes), fixed)
     return frozen.join(newest.read(folder, shapes), fixed)
   except FileNotFoundError as e:
     problem = Problem(

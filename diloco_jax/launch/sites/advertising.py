@@ -12,18 +12,24 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives import serialization as pem
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from diloco_jax.bucket import store as store_lib
+from diloco_jax.bucket import tokens
 from diloco_jax.bucket import writing
+from diloco_jax.bucket.store import Store
 from diloco_jax.config import presets
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.config.builtin import connect
+from diloco_jax.config.parent import Parent
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
+from diloco_jax.fs import locations
 from diloco_jax.pretrained import files
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry import logs
 from diloco_jax.transport.grpc_server import LOOPBACK
 from diloco_jax.transport.grpc_settings import SERVER_NAME as SERVER_NAME
 
@@ -92,12 +98,39 @@ def _with_certificate(run: RunConfig, run_dir: RunDir) -> RunConfig:
   return dataclasses.replace(run, launch=launch)
 
 
+def inherit(run: RunConfig, workdir: pathlib.Path, address: str) -> None:
+  """Lets a new branch at its parent's address accept the parent's invitations."""
+  own = RunDir(workdir)
+  if not run.branch_from or own.advertised.exists() or own.syncer_tape.exists():
+    return
+  parent = Parent.of(run.branch_from)
+  theirs = RunDir(parent.folder(with_state=True))
+  if recorded(theirs.root).get('address', '').partition(',')[0] != address:
+    return
+  for name in ('token', 'private_key', 'certificate', 'participants'):
+    source, target = getattr(theirs, name), getattr(own, name)
+    if source.exists():
+      target.touch(mode=0o600)
+      target.write_bytes(source.read_bytes())
+  if locations.is_url(parent.location):  # Its secrets are in no download.
+    try:
+      tokens.restore(Store(parent.location), workdir, create=False)
+    except store_lib.StoreError as e:
+      raise store_lib.refusal(parent.location, e) from e
+  writing.store_key(workdir)
+  logs.remark(
+    'branch',
+    "the branch has its parent's address, so the parent's invited islands join it",
+  )
+
+
 def encrypted(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
   """Records what invitations need, and returns `run` with TLS turned on."""
   run_dir, server_name = RunDir(workdir), ''
   host, _, port = address.rpartition(':')
   if not run.launch.transport.tls_cert:
-    _make_certificate(run_dir, host.strip('[]'))
+    if not (run_dir.certificate.exists() and run_dir.private_key.exists()):
+      _make_certificate(run_dir, host.strip('[]'))
     run = _with_certificate(run, run_dir)
     serialization.save(run, workdir, serialization.load_changes(workdir))
   options = run.launch.transport

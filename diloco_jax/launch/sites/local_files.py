@@ -74,7 +74,7 @@ def supplied(
 
   with contextlib.ExitStack() as stack:
     folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    if name or run.init_from:
+    if name or run.init_from or run.branch_from:
       supplies.fetch(ask, folder, copies)
     copy = provenance.tokenizer_copy(folder)
     if own != name:

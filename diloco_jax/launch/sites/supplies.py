@@ -14,6 +14,7 @@ from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.launch.saved_models import model_state
 
 KEY = 'file'  # In AskConfig.given: OFFSET:NAME, or '' for the list of files.
 CHUNK_BYTES = 1 << 19
@@ -22,6 +23,7 @@ _PATTERNS = (
   *provenance.BASE_FILES,
   'tokenizer.json',
   'tokenizer.model',
+  model_state.SUPPLIED,
   *(f'tokenizer/{x}' for x in tokenizer.DEFINING_FILES),
 )
 _RELATIVE = re.compile(r'(\w+/){0,2}\w[\w. -]{0,200}')

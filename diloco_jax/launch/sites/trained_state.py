@@ -1,7 +1,7 @@
 """Brings one island's model state to the syncer, for evaluations and `load`.
 
-Model state is never merged. Every island offers its own whenever an evaluation or
-a checkpoint is due, and the syncer takes that of the first one to offer, until it
+Model state is never merged. Every island offers its own whenever an evaluation, a
+milestone or a checkpoint is due, and the syncer takes that of the first one to offer, until it
 leaves. At the end of a run, it takes that of the island with the most steps.
 """
 
@@ -87,6 +87,9 @@ class Offers:
       return False
     if 0 < self._run.metrics.eval_every_steps <= 2 * steps:
       return True
+    every = self._run.checkpoint.keep_every
+    if every and -self._island.global_step % every <= 2 * self._run.sync.period:
+      return True  # The next milestone stores it.
     return time.monotonic() - self._offered_at >= self._every_s
 
   def _offer(self, *, is_final: bool) -> futures.Future[str]:

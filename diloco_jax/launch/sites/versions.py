@@ -4,6 +4,7 @@ import contextlib
 import json
 
 import diloco_jax
+from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -13,6 +14,12 @@ from diloco_jax.telemetry import logs
 
 KEY = 'package_version'  # In the request for the configuration, and the answer.
 UNNAMED = '0.2.0 (protocol revision 1) or older'
+# Version 0.5.0 lacks these settings, so only a branch's configuration has them.
+_OF_BRANCHES = {
+  'branch_from': '',
+  'checkpoint.branch_point': '',
+  'data.skip_steps': 0,
+}
 
 
 def own() -> str:
@@ -25,7 +32,10 @@ def mismatch(participant: str, syncer: str) -> str:
 
 def named(config_json: str) -> str:
   """Adds this version to a configuration."""
-  return json.dumps(json.loads(config_json) | {KEY: own()})
+  flat = schema.flatten(json.loads(config_json))
+  if _OF_BRANCHES.items() <= flat.items():
+    flat = {k: x for k, x in flat.items() if k not in _OF_BRANCHES}
+  return json.dumps(schema.unflatten(flat) | {KEY: own()})
 
 
 def read_config(text: str) -> RunConfig:
@@ -36,7 +46,7 @@ def read_config(text: str) -> RunConfig:
   ):
     tree = json.loads(text)
     theirs = ascii(tree.pop(KEY, '')).strip("'")[:100]
-    text = json.dumps(tree)
+    text = json.dumps(schema.unflatten(_OF_BRANCHES | schema.flatten(tree)))
   try:
     run = serialization.from_json(text)
   except UserError as e:

@@ -89,10 +89,12 @@ def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
     own = overrides.of_island(run, k)
     if own.names_own_data:
       data += _data(own, assembly.make_task(own))
+  # A parent may train on, which changes its newest state and no earlier one.
+  moving = '' if '@' in run.branch_from else run.branch_from
   parts = {
     'the data': data,
     'the model': _model(run, task),
-    'the initial model': _initial_model(run.init_from),
+    'the initial model': _initial_model(moving or run.init_from),
     'the fault plan': [pathlib.Path(x).read_bytes() for x in [run.chaos] if x],
     **{k: [_source(k, x)] for k, x in user_code.named(run).items()},
   }

@@ -30,6 +30,7 @@ def count(turn: Turn) -> None:
   # A checkpoint can bring back unmerged steps that were counted as lost.
   steps = max(steps, turn.state.step_offset + _merged_steps(turn))
   steps = max(0, steps)  # The offset can outweigh what a restart has kept.
+  steps += turn.settings.first_step * turn.settings.islands
   if steps != turn.state.steps_made:
     turn.set(steps_made=steps)
   if turn.settings.epochs:

@@ -143,6 +143,10 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
   turn = Turn(state, now)
   settings = turn.settings
   lanes = {'lanes': settings.lanes, 'first_lanes': settings.first_lanes}
+  branch = {
+    'first_step': settings.first_step,
+    'first_tokens': settings.first_tokens,
+  }
   turn.note(
     'run_started',
     config_hash=settings.config_hash,
@@ -157,6 +161,7 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
     adopt=settings.adopt,
     incarnation=state.incarnation,
     **(lanes if settings.elastic else {}),
+    **(branch if settings.branch_point else {}),
   )
   if state.phase == s.RECOVERING:
     recovery.begin(turn)

@@ -399,7 +399,7 @@ def _send_start(turn: Turn, index: int) -> None:
       rewarm_steps=rewarm_steps if needs_rewarm else 0,
       entry=entry if island.skips_moments else '',
       next_slot=slots.next_slot_for(turn, island),
-      stop_step=-1 if settings.mode == FREE else settings.steps,
+      stop_step=-1 if settings.mode == FREE else settings.own_steps,
       samples=own,
       shuffle=division.shuffle if division else None,
       seq=island.starts,

@@ -36,7 +36,9 @@ def next_incarnation(turn: Turn, index: int) -> int:
 def is_forgotten(turn: Turn, report: m.Report) -> bool:
   """Returns whether an island's admission or one of its loans was lost."""
   state = turn.state
-  if state.incarnation <= _GAP or report.island < 0:
+  # The islands of a branch's parent may report to the branch.
+  is_complete = state.incarnation <= _GAP and not turn.settings.branch_point
+  if is_complete or report.island < 0:
     return False
   # A log that ends before the initial parameters keeps no island.
   island = turn.islands.get(report.island)

@@ -33,7 +33,7 @@ def at_its_end(turn: Turn, island: s.Island) -> bool:
   return (
     island.state == m.WAITING
     and island.slot < 0
-    and island.step >= turn.settings.steps
+    and island.step >= turn.settings.own_steps
   )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.immutable import Record
@@ -418,9 +419,11 @@ class SyncerState(Record):
       if self.phase in (EXPORTING, FINISHED):  # The drain has merged the rest.
         return settings.steps
     if settings.mode == 'each':
-      return int(self.steps_done)
+      return settings.first_step + int(self.steps_done)
     ahead = settings.stride - settings.first_stride
-    return max(0, self.slots_done * settings.stride - ahead)
+    return settings.first_step + max(
+      0, self.slots_done * settings.stride - ahead
+    )
 
   @property
   def is_ending(self) -> bool:
@@ -434,7 +437,8 @@ class SyncerState(Record):
 
   @property
   def tokens_merged(self) -> int:
-    return self.merged_token_params // sum(self.settings.sizes)
+    own = self.merged_token_params // sum(self.settings.sizes)
+    return self.settings.first_tokens + own
 
 
 def initial(
@@ -463,7 +467,10 @@ def initial(
     incarnation=incarnation,
     config_json=config_json,
     has_task=has_task,
-    ledger=memory.ledger if memory else sample_ranges.untouched(settings.lanes),
+    ledger=memory.ledger
+    if memory
+    else branch_point.first_ledger(settings, settings.lanes),
+    steps_made=settings.first_step * settings.islands,
   )
   if memory is None:
     return state
@@ -480,8 +487,10 @@ def initial(
     state = state._replace(earlier_hashes=earlier, outdated=outdated)
   if not memory.history:
     return state
-  if memory.exported is not None and memory.exported.is_final(settings):
-    return _at_the_end(state, memory, memory.exported)
+  exported = memory.exported
+  if exported and exported.is_final(settings):
+    if not exported.is_extended(settings, sum(memory.merged.values())):
+      return _at_the_end(state, memory, exported)
   return state._replace(
     phase=RECOVERING,
     recovering=Recovering(memory, snapshot or ()),

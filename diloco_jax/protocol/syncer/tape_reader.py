@@ -16,6 +16,7 @@ from collections.abc import (
 from collections.abc import Set as AbstractSet
 from typing import Any, NamedTuple
 
+from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import Settings
@@ -100,6 +101,19 @@ class Exported(NamedTuple):
   reason: str
   steps: int  # global steps that it was to have
   epochs: float = 0.0  # The passes that it has completed over every data set.
+  config_hash: str = ''  # Of the syncer that exported.
+  global_step: int = 0
+
+  def is_extended(self, settings: Settings, token_params: int) -> bool:
+    """Returns whether the token budget that ended the run has been raised."""
+    tokens = settings.first_tokens + token_params // sum(settings.sizes)
+    # Only the first shard knows why the run has ended early.
+    is_early = settings.shard > 0 and self.global_step < self.steps
+    return (
+      (self.reason == 'token_budget' or is_early)
+      and self.config_hash not in ('', settings.config_hash)
+      and not 0 <= settings.token_budget <= tokens
+    )
 
   def is_final(self, settings: Settings) -> bool:
     """Whether a syncer that comes back has nothing to do.
@@ -172,20 +186,41 @@ class Memory(NamedTuple):
   totals: Mapping[tuple[int, int], int] = {}
 
 
-def read_tape(settings: Settings, lines: Iterable[Mapping[str, Any]]) -> Memory:
+def read_tape(
+  settings: Settings,
+  lines: Iterable[Mapping[str, Any]],
+  offered: Sequence[m.Version] = (),
+) -> Memory:
   """The memory that these lines are.
 
   Args:
     settings: of the run.
     lines: of the syncer's tape, in order; JSON values with their `kind`.
+    offered: The versions in the snapshot that the next syncer is offered.
 
   Raises:
     TapeError: a line does not fit those before it.
   """
+  lines = list(lines)
   reader = Reader(settings)
+  reader.expect([*restored_versions(lines), offered])
   for line in lines:
     reader.add(line)
   return reader.memory()
+
+
+def restored_versions(
+  lines: Iterable[Mapping[str, Any]],
+) -> list[list[m.Version]]:
+  """Returns the versions that each recovery went back to. Raises TapeError."""
+  try:
+    return [
+      [m.Version(*x) for x in line['parents']]
+      for line in lines
+      if line['kind'] == 'recovered'
+    ]
+  except (KeyError, TypeError) as e:
+    raise TapeError(f'recovered: {e!r}') from e
 
 
 class Reader:
@@ -201,7 +236,7 @@ class Reader:
       'lanes': lanes,
       'config_hashes': ('',),
     }
-    self.ledger = sample_ranges.untouched(lanes)
+    self.ledger = branch_point.first_ledger(settings, lanes)
     self.history: list[list[Made]] = []
     self.members: dict[int, Membership] = {}
     self.ended: dict[tuple[int, int], Ended] = {}
@@ -211,6 +246,21 @@ class Reader:
     self.own_slots: dict[int, int] = {}
     self.next_slot = 0
     self.floor: tuple[m.Version, ...] = ()  # of the newest snapshot
+    self.expect([])
+
+  def expect(self, recoveries: Iterable[Sequence[m.Version]]) -> None:
+    """Keeps the history back to these versions, until a recovery has used them.
+
+    A resume from an old checkpoint goes back further than `history_max`.
+    """
+    count = self.settings.fragments
+    self.expected = [list(x) for x in recoveries if len(x) == count]
+    self.oldest_expected = [
+      [min(known)]
+      if (known := [x[p] for x in self.expected if x[p].merges >= 0])
+      else []
+      for p in range(count)
+    ]
 
   def add(self, line: Mapping[str, Any]) -> None:
     """Adds the next line. Raises TapeError if it does not fit."""
@@ -251,6 +301,12 @@ class Reader:
     self.fields['incarnation'] = number
     self.ledger = self._inherited()
     islands = int(line.get('islands', 0))
+    if self.settings.branch_point and not self.fields.get('islands'):
+      # A branch's first syncer has divided the samples among its own lanes.
+      self.fields['lanes'] = int(line.get('lanes', self.settings.lanes))
+      self.ledger = branch_point.first_ledger(
+        self.settings, self.fields['lanes']
+      )
     if 'lanes' in line:  # Only with `Settings.elastic`.
       now = resized(self.memory(), islands, int(line['lanes']))
       self.ledger = now.ledger
@@ -321,6 +377,8 @@ class Reader:
       str(line['reason']),
       int(line['steps']),
       float(line.get('epochs', 0.0)),
+      self.fields['config_hashes'][-1],
+      int(line.get('global_step', 0)),
     )
 
   def skipped(self, line: Mapping[str, Any]) -> None:
@@ -377,9 +435,9 @@ class Reader:
   def _trim(self, fragment: int) -> None:
     """Forget what is old and older than the newest snapshot."""
     mine = self.history[fragment]
+    floor = min([self.floor[fragment], *self.oldest_expected[fragment]])
     while (
-      len(mine) > self.settings.limits.history_max
-      and mine[0].version < self.floor[fragment]
+      len(mine) > self.settings.limits.history_max and mine[0].version < floor
     ):
       del mine[0]
 
@@ -403,6 +461,20 @@ class Reader:
     self.history = [list(x) for x in memory.history]
     self.merged, self.slots = dict(memory.merged), Slots(memory.slots)
     self.fields['merges'] = memory.merges
+    if parents in self.expected:
+      self.expected.remove(parents)
+      self.expect(self.expected)
+
+
+def unmerged(
+  ledger: sample_ranges.Ledger, included: Sequence[Mapping[int, Inclusion]]
+) -> sample_ranges.Ledger:
+  """Returns every sample to its pool that is in none of these fragments."""
+  for island, account in ledger.accounts.items():
+    own = (x.get(island) for x in included)
+    steps = (x.step for x in own if x and x.incarnation == account.incarnation)
+    ledger = sample_ranges.returned(ledger, island, max(steps, default=-1))
+  return ledger
 
 
 def resized(memory: Memory, islands: int, lanes: int) -> Memory:
@@ -413,11 +485,7 @@ def resized(memory: Memory, islands: int, lanes: int) -> Memory:
   """
   if memory.islands in (0, islands) and memory.lanes == lanes:
     return memory._replace(islands=islands)
-  closed = memory.ledger
-  for island, account in memory.ledger.accounts.items():
-    own = (made[-1].included.get(island) for made in memory.history)
-    steps = (x.step for x in own if x and x.incarnation == account.incarnation)
-    closed = sample_ranges.returned(closed, island, max(steps, default=-1))
+  closed = unmerged(memory.ledger, [x[-1].included for x in memory.history])
   made = closed.stint_steps
   scaled = -(-(made + memory.step_offset) * islands // (memory.islands or 1))
   ledger = memory.ledger

@@ -129,8 +129,12 @@ def per_parameter(token_params: int | None, parameters: int) -> float | None:
 
 def island_totals(tape: Iterable[Row]) -> dict[tuple[int, int], Row]:
   """The newest island_total line of each (island, incarnation)."""
+  # A restarted syncer logs negative steps for an island that never reported.
   return {
-    (line['island'], line['incarnation']): line
+    (line['island'], line['incarnation']): {
+      **line,
+      'steps': max(0, line['steps']),
+    }
     for line in tape
     if line['kind'] == 'island_total'
   }
@@ -165,6 +169,13 @@ def unreported_tokens(
     tape: the syncer's.
     islands: metrics rows by island.
   """
+  return unreported_token_params(tape, islands) // max(1, sum(sizes_of(tape)))
+
+
+def unreported_token_params(
+  tape: Sequence[Row], islands: Mapping[int, Sequence[Row]]
+) -> int:
+  """Returns `unreported_tokens` times the parameters, without rounding."""
   parameters = sum(sizes_of(tape))
   known = dict.fromkeys(islands, 0)
   for (island, _), line in island_totals(tape).items():
@@ -172,7 +183,7 @@ def unreported_tokens(
   missing = 0
   for island, rows in islands.items():
     made = sum(row.get('row_tokens') or 0 for row in rows)
-    missing += max(0, made - -(-known[island] // parameters))
+    missing += max(0, made * parameters - known[island])
   return missing
 
 

@@ -30,6 +30,13 @@ class Curve(NamedTuple):
   losses: list[float | None]
 
 
+class Event(NamedTuple):
+  """Something that a chart marks at a global step."""
+
+  step: int
+  text: str
+
+
 def differing(settings: Sequence[Values]) -> Table:
   """Returns the settings that differ, with None where a run lacks one."""
   paths = sorted({path for one in settings for path in one})
@@ -149,7 +156,46 @@ def _tokens_at(run: overview.Overview, seconds: list[float]) -> list[float]:
     tokens += np.interp(
       seconds, times, np.cumsum(counts) if are_here else counts, left=0
     )
+  first = run.history.totals.first_tokens  # The syncer's count includes these.
+  tokens = tokens + first if are_here else np.maximum(tokens, first)
   return [float(x) for x in tokens]
+
+
+def events(run: overview.Overview) -> list[Event]:
+  """Returns a run's branch point, its changes of settings and its loss spikes."""
+  found = []
+  if step := run.history.totals.first_step:
+    found.append(Event(step, f'branched from {run.setting("branch_from")}'))
+  changed: dict[int, list[str]] = {}
+  for x in run.changes:
+    changed.setdefault(x.get('global_step', 0), []).append(
+      str(x.get('setting'))
+    )
+  found += [Event(k, f'changed {", ".join(x)}') for k, x in changed.items()]
+  return found + [
+    Event(x['first_step'], f'loss spike until step {x["last_step"]}')
+    for x in run.history.spikes
+  ]
+
+
+def seconds_at(run: overview.Overview, steps: Sequence[int]) -> list[float]:
+  """Returns the times at which a run last reached these global steps."""
+  rows = [x for x in run.syncer if x.get('global_step') is not None]
+  if not rows:
+    return [0.0] * len(steps)
+  reached = np.minimum.accumulate([x['global_step'] for x in reversed(rows)])[
+    ::-1
+  ]
+  return [float(x) for x in np.interp(steps, reached, [x['t_s'] for x in rows])]
+
+
+def marks(run: reader.RunFolder) -> list[tuple[float, float, str]]:
+  """Returns the time, the tokens and the text of each of a run's `events`."""
+  run = overview.of(run)
+  found = events(run)
+  seconds = seconds_at(run, [x.step for x in found])
+  texts = (f'step {x.step}: {x.text}' for x in found)
+  return list(zip(seconds, _tokens_at(run, seconds), texts, strict=True))
 
 
 def training_curve(run: reader.RunFolder) -> Curve:

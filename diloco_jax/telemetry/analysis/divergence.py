@@ -53,7 +53,7 @@ def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
   final = closing.get('eval_loss')
   run = overview.of(run)
   islands = run.history.islands.values()
-  rows = [x for x in [run.history.evaluations.best] if x]
+  rows = [x for x in [run.history.evaluations.lowest()] if x]
   if means := _mean_over_sites(run):
     rows, final = means, means[-1]['eval_loss']
   best = min(rows, key=lambda x: x['eval_loss'], default=None)
@@ -65,6 +65,8 @@ def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
       f'diverged or overfitted{hint * RunDir(run.workdir).best.exists()}'
     )
   if means:  # They begin with the initial model, so they suffice.
+    return None
+  if run.history.totals.first_step:  # A branch's first losses are already low.
     return None
   start = _training_loss(x.first_losses for x in islands)
   ends = {

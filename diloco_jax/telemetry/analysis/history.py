@@ -126,6 +126,29 @@ class Evaluations:
     self.best: Row = {}
     self.sample: Row = {}  # The newest row with a generated text.
     self.last: Row = {}  # Of the run's data if there is any, or else of a site.
+    # The time of each recovery that went back, and the step that it went back to.
+    self.rewinds: list[tuple[float, int]] = []
+
+  def current(self, rows: list[Row]) -> list[Row]:
+    """Returns the rows without those of steps that a recovery has abandoned."""
+    return [
+      x
+      for x in rows
+      if not any(
+        x['t_s'] < t_s and (x.get('global_step') or 0) > step
+        for t_s, step in self.rewinds
+      )
+    ]
+
+  def lowest(self) -> Row:
+    """Returns the current row with the lowest held-out loss, or {}."""
+    rows = self.current([self.best] if self.best else [])
+    rows = rows or [
+      x
+      for x in self.current(self.curves.rows())
+      if x.get('eval_loss') is not None
+    ]
+    return min(rows, key=lambda x: x['eval_loss'], default={})
 
   def add(self, row: Row) -> None:
     if 'site' in row:
@@ -156,6 +179,7 @@ class History:
     parameters: The size of the first shard's fragments, if a syncer logged it.
     joined_at: The global step at which each incarnation joined.
     events: The time and the text of each island's newest event.
+    spikes: The last report of each of the newest loss spikes.
   """
 
   def __init__(self, count: int = 1) -> None:
@@ -168,6 +192,8 @@ class History:
     self.final_merges_lost = 0
     self.joined_at: dict[tuple[int, int | None], int] = {}
     self.events: dict[int, tuple[float, str]] = {}
+    self.spikes: collections.deque[Row] = collections.deque(maxlen=LISTED_MAX)
+    self.spike_count = 0
     self.totals = totals.Totals()
     self.periods = accounting.Periods()
     self.faults = faults.Finder()
@@ -230,7 +256,9 @@ class History:
     elif kind == 'machine':
       self.parameters = sum(line['settings']['sizes'])
     elif kind == 'joined' and line['island'] >= 0:
-      step = self.rounds.merges.last.get('global_step') or 0
+      step = (
+        self.rounds.merges.last.get('global_step') or self.totals.first_step
+      )
       self.joined_at.setdefault((line['island'], line['incarnation']), step)
       self.rounds.members[f'island_{line["island"]}'] = 0
     if kind in _EVENTS and not logs.is_routine(line):
@@ -256,10 +284,22 @@ class History:
     """Adds a metrics row of a syncer shard."""
     if not shard:
       self._count(row)
+      if 'abandoned_after' in row:
+        self.evaluations.rewinds.append((row['t_s'], row['abandoned_after']))
+      if 'spike' in row:
+        self._on_spike(row['spike'] | {'t_s': row['t_s']})
     for name, counters in self._traffic.items():
       counters[shard].add(row.get(name))
     so_far = {x: self.traffic(x) for x in ('bytes_up', 'bytes_down')}
     self.syncers[shard].add(row | so_far | {'line': self.lines})
+
+  def _on_spike(self, spike: Row) -> None:
+    last = self.spikes[-1] if self.spikes else {}
+    if last.get('first_step') == spike['first_step'] and not last['is_over']:
+      last.update(spike, t_s=last['t_s'])
+    else:
+      self.spikes.append(spike)
+      self.spike_count += 1
 
   def on_evaluation(self, row: Row) -> None:
     if 'site' in row:

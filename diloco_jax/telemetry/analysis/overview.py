@@ -82,11 +82,11 @@ def _thinned(run: reader.RunFolder, history: History) -> Overview:
     },
     syncer=syncers[0],
     shard_rows=syncers if run.shard_rows else (),
-    evaluator=history.evaluations.curves.rows(),
+    evaluator=history.evaluations.current(history.evaluations.curves.rows()),
     sites=tuple(
       row | {'site': site}
       for site, curves in history.evaluations.by_site.items()
-      for row in curves.rows()
+      for row in history.evaluations.current(curves.rows())
     ),
   )
   fields = {x.name: getattr(run, x.name) for x in dataclasses.fields(run)}

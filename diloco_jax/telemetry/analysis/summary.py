@@ -108,6 +108,8 @@ def summary_of(
     ],
     'params_digest': finished.get('params_digest') or None,
     **({'final_merges_lost': lost} if lost else {}),
+    **({'branch_step': totals.first_step} if totals.first_step else {}),
+    **({'spikes': list(history.spikes)} if history.spikes else {}),
     **({'changes': list(run.changes)} if run.changes else {}),
   }
 
@@ -207,7 +209,9 @@ def _time(history: History, tokens: float | None) -> dict[str, Any]:
     )
   return {
     'train_s': totals.train_s,
-    'tokens_per_s': None if tokens is None else tokens / totals.train_s,
+    'tokens_per_s': None
+    if tokens is None
+    else (tokens - history.totals.first_tokens) / totals.train_s,
     'goodput': totals.goodput,
     'global_downtime_s': downtime_s,
   }

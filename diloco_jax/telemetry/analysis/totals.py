@@ -47,6 +47,8 @@ class Totals:
     self._merged = 0  # token_params
     self._timely = 0  # Steps times parameters.
     self._period = 0
+    self.first_step = 0  # A branch continues these two counts of its parent.
+    self.first_tokens = 0
     self.accounts: dict[int, accounting.Accounts] = {}  # of each shard
     self._steps: dict[tuple[int, Any], int] = {}
     self._tokens: dict[int, int] = {}
@@ -86,6 +88,8 @@ class Totals:
       self._period = line.get('period', 0)
       if not shard:
         self._finished = None  # it is taken up again
+        self.first_step = line.get('first_step', 0)
+        self.first_tokens = line.get('first_tokens', 0)
     if shard not in self.accounts:
       self.accounts[shard] = accounting.Accounts()
     self.accounts[shard].on_tape(line)
@@ -171,7 +175,7 @@ class Totals:
     books = accounting.token_params(whole)
     if books is not None:
       rows = {k: [{'row_tokens': x}] for k, x in self._tokens.items()}
-      missing = accounting.unreported_tokens(whole, rows) * parameters
+      missing = accounting.unreported_token_params(whole, rows)
       trained = accounting.per_parameter(books.trained + missing, parameters)
       lost = accounting.per_parameter(books.lost + missing, parameters)
       pending = accounting.per_parameter(books.pending, parameters)
@@ -181,6 +185,9 @@ class Totals:
       key: line['steps']
       for key, line in accounting.island_totals(whole).items()
     }
+    merged += self.first_tokens * parameters
+    if trained is not None:
+      trained += self.first_tokens
     return {
       'inner_steps_total': sum({**steps, **self._steps}.values()),
       'tokens_trained': trained and round(trained),

@@ -16,6 +16,7 @@ from diloco_jax.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import faults as faults_lib
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
@@ -179,7 +180,8 @@ def _held_out(
   ]
 
 
-def _loss(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
+def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
+  events = comparison.events(run)
   return page.section(
     'Loss',
     page.charts(
@@ -188,6 +190,8 @@ def _loss(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
         _curves(run, 'step', 'loss') + _held_out(run, 'global_step'),
         'inner step (global step for held-out loss)',
         'loss',
+        [svg.Mark(*x) for x in events],
+        zoom=True,
       ),
       svg.line_chart(
         'Loss by time',
@@ -197,7 +201,8 @@ def _loss(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
         marks,
       ),
     ),
-    _source_losses(run),
+    page.charts(_source_losses(run)),
+    page.table(('global step', 'event'), sorted(events)),
   )
 
 
@@ -522,7 +527,14 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
     key: value
     for key, value in summary.items()
     if key
-    not in ('faults', 'changes', 'contributions', 'sites', 'site_warnings')
+    not in (
+      'faults',
+      'changes',
+      'contributions',
+      'sites',
+      'site_warnings',
+      'spikes',
+    )
   }
   name = run.workdir.resolve().name
   title = f'{summary["preset"] or "run"} · {name}'

@@ -18,6 +18,8 @@ COLOURS = 8  # classes c0..c7 of the page's style
 DASHES = ('', '6 3', '2 3', '8 3 2 3')
 NAMES_MAX = 16  # More lines or rows than this are not all labeled.
 CELLS_MAX = 100  # columns of a grid
+_EARLY_SHARE = 0.1  # Of a line, which a zoomed chart need not fit.
+_LATE_POINTS_MIN = 8
 
 
 class Series(NamedTuple):
@@ -144,7 +146,7 @@ def _path(frame: _Frame, xs: np.ndarray, ys: np.ndarray) -> str:
     if math.isnan(y):
       pen = 'M'
       continue
-    parts.append(f'{pen}{frame.x(x):.1f} {frame.y(y):.1f}')
+    parts.append(f'{pen}{frame.x(x):.1f} {max(frame.y(y), -10 * HEIGHT):.1f}')
     pen = 'L'
   if len(parts) == 1:  # a single point is seen as a short line
     parts.append('h2')
@@ -158,6 +160,14 @@ def _open(title: str, height: int) -> str:
   )
 
 
+def _late_top(xs: np.ndarray, ys: np.ndarray, low: float) -> float:
+  """Returns the top of a y axis on which most of a line's later part is readable."""
+  late = ys[(xs >= xs.min() + _EARLY_SHARE * np.ptp(xs)) & ~np.isnan(ys)]
+  if late.size < _LATE_POINTS_MIN:
+    return float(np.nanmax(ys))
+  return low + 2 * (float(np.quantile(late, 0.75)) - low)
+
+
 def line_chart(
   title: str,
   series: Sequence[Series],
@@ -166,6 +176,7 @@ def line_chart(
   marks: Sequence[Mark] = (),
   fold: str = 'mean',
   from_zero: bool = False,
+  zoom: bool = False,
 ) -> str:
   """Lines over one pair of axes, with a legend; '' where there is no point.
 
@@ -177,6 +188,7 @@ def line_chart(
     marks: vertical lines, drawn where they are within the x axis.
     fold: 'mean' or 'max' of points that are too many to draw.
     from_zero: the y axis begins at 0.
+    zoom: The y axis fits the later values, and higher ones leave the picture.
   """
   folded = [(one, *_fold(one, fold)) for one in series]
   folded = [x for x in folded if not np.isnan(x[2]).all()]
@@ -187,12 +199,10 @@ def line_chart(
   low_y = float(np.nanmin(all_y))
   if from_zero:
     low_y = min(0.0, low_y)
-  frame = _Frame(
-    float(all_x.min()),
-    float(all_x.max()),
-    low_y,
-    float(np.nanmax(all_y)),
-  )
+  high_y = float(np.nanmax(all_y))
+  if zoom:
+    high_y = min(high_y, max(_late_top(xs, ys, low_y) for _, xs, ys in folded))
+  frame = _Frame(float(all_x.min()), float(all_x.max()), low_y, high_y)
   parts = [_open(title, HEIGHT), *frame.axes(x_label, y_label)]
   low, high = frame.x_range
   for mark in marks:

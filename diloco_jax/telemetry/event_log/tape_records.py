@@ -24,19 +24,24 @@ Actions = tuple[a.Action, ...]
 
 
 def syncer_fields(
-  state: syncer_state.SyncerState, *, remembers: bool
+  state: syncer_state.SyncerState,
+  *,
+  remembers: bool,
+  lacks_export: bool = False,
 ) -> dict[str, Any]:
   """How a syncer begins.
 
   Args:
     state: of its machine.
     remembers: it came back, and has read the lines before this one.
+    lacks_export: The model that those lines record has been deleted.
   """
   snapshot = state.recovering.snapshot if state.recovering else ()
   return {
     'role': SYNCER,
     'settings': serialization.to_plain(state.settings),
     'remembers': remembers,
+    **({'lacks_export': True} if lacks_export else {}),
     'snapshot': [[*version, digest] for version, digest in snapshot],
     'given': {
       'incarnation': state.incarnation,
@@ -55,13 +60,15 @@ def begun_syncer(
     KeyError, TypeError, ValueError: the line or the tape is not whole.
   """
   settings = settings_of(line)
-  memory = None
-  if line['remembers']:
-    memory = tape_reader.read_tape(settings, before)
   snapshot = tuple(
     (m.Version(incarnation, merges), digest)
     for incarnation, merges, digest in line['snapshot']
   )
+  memory = None
+  if line['remembers']:
+    memory = tape_reader.read_tape(settings, before, [x for x, _ in snapshot])
+    if line.get('lacks_export'):
+      memory = memory._replace(exported=None)
   return syncer_state.initial(
     settings, **line['given'], memory=memory, snapshot=snapshot or None
   )

@@ -4,6 +4,7 @@ When a segment is sealed, the state after its last line is cached beside it. A
 restart loads that state and reads only the current file.
 """
 
+from collections.abc import Sequence
 import contextlib
 import copy
 import functools
@@ -70,6 +71,9 @@ class Recovery:
         version = m.Version(line['incarnation'], merges)
         self.versions[p].setdefault(digest, set()).add(version)
 
+  def expect(self, recoveries: Sequence[Sequence[m.Version]]) -> None:
+    self._reader.expect(recoveries)
+
   def add_segment(self, segment: tape_segments.Segment) -> None:
     for _, line in tape.parse(segment, events=False):
       self.add(line)
@@ -109,7 +113,10 @@ class Recovery:
 
 
 def read(
-  log: pathlib.Path, settings: Settings, whole: bool = False
+  log: pathlib.Path,
+  settings: Settings,
+  whole: bool = False,
+  offered: Sequence[m.Version] = (),
 ) -> Recovery:
   """Returns the state at the end of a log, which need not exist.
 
@@ -117,17 +124,33 @@ def read(
     log: The path of the syncer's event log.
     settings: The syncer's settings.
     whole: Whether to ignore the cache, and so find all versions.
+    offered: Versions that the history must go back to. This implies `whole`.
 
   Raises:
     TapeError, MalformedLineError: The log is damaged or incomplete.
   """
-  recovery = Recovery(settings)
   if not log.exists():
-    return recovery
+    return Recovery(settings)
+  if not offered:
+    # It fails if a recovery has gone back further than the history reaches.
+    with contextlib.suppress(tape_reader.TapeError):
+      return _read(log, settings, whole, [])
+  earlier = tape_reader.restored_versions(tape.iterate_tape(log, events=False))
+  return _read(log, settings, whole or bool(offered), [*earlier, offered])
+
+
+def _read(
+  log: pathlib.Path,
+  settings: Settings,
+  whole: bool,
+  recoveries: Sequence[Sequence[m.Version]],
+) -> Recovery:
+  recovery = Recovery(settings)
+  recovery.expect(recoveries)
   with tape_segments.open_current(log) as current:
     tape_segments.check_complete(current)
     digest = current.header.digest
-    if digest and (whole or not recovery.load(log, digest)):
+    if digest and (whole or recoveries or not recovery.load(log, digest)):
       for segment in tape_segments.sealed_before(current):
         recovery.add_segment(segment)
       if not whole:  # A resume reads the log more than once.
@@ -157,9 +180,7 @@ def with_cache(
   """
   if log.exists():
     with tape_segments.open_current(log) as current:
-      recovery, digest = Recovery(settings), current.header.digest
-      if digest and not recovery.load(log, digest):
-        for segment in tape_segments.sealed_before(current):
-          recovery.add_segment(segment)
-        recovery.save(log, digest)
+      digest = current.header.digest
+    if digest and not Recovery(settings).load(log, digest):
+      read(log, settings)
   return sealing._replace(on_seal=functools.partial(_on_seal, log, settings))

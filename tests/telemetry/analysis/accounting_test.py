@@ -5,6 +5,7 @@ from absl.testing import parameterized
 import numpy as np
 
 from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import totals
 from tests.telemetry import synthetic_run as synthetic
 
 
@@ -165,6 +166,30 @@ class TokensTest(parameterized.TestCase):
     self.assertEqual(accounting.unreported_tokens(tape, rows), 0)
     more = {**rows, 1: [*rows[1], synthetic.row(13.0, 2, 9, 2, 3.0)]}
     self.assertEqual(accounting.unreported_tokens(tape, more), 200)
+
+  def test_syncer_crashes_leave_the_totals_equal_to_the_rows(self):
+    # Each island had one of its fragments merged without a report, and had an
+    # incarnation that never reported.
+    counts = totals.Totals()
+    counts.on_tape(synthetic.tape()[0])
+    for k in range(4):
+      counts.on_tape(synthetic.total(9.0, k, 1, False, 0, 300, 300, 0, 0))
+      counts.on_tape(synthetic.total(9.0, k, 2, False, -5, 0, 0, 0, 0))
+      counts.on_row(
+        k,
+        {
+          't_s': 1.0,
+          'incarnation': 1,
+          'step': 5,
+          'steps': 5,
+          'row_tokens': 500,
+        },
+      )
+    counts.on_tape(synthetic.tape()[-1])
+    work = counts.work()
+    self.assertEqual(work['tokens_merged'] + work['tokens_lost'], 2000)
+    self.assertEqual(work['tokens_trained'], 2000)
+    self.assertEqual(work['inner_steps_total'], 20)
 
   @parameterized.parameters('trained', 'merged', 'lost', 'pending')
   def test_each_wrong_figure_is_found(self, name):
