@@ -186,6 +186,7 @@ def count(run: pathlib.Path, samples: list[Row]) -> Row:
   kinds = collections.Counter()
   merges = []
   kept = collections.defaultdict(list)
+  by_incarnation = {}  # Some are killed before they write a metrics row.
   for x in lines_of(
     *sorted(run.glob('tape/syncer.sealed/[0-9]*')), run / 'tape/syncer.jsonl'
   ):
@@ -197,6 +198,8 @@ def count(run: pathlib.Path, samples: list[Row]) -> Row:
         STEP_TOKENS * sum(y[3] for y in x['inputs']) * sizes[x['fragment']]
       )
       kept[x['fragment']].append(merges[-1])
+    elif x['kind'] == 'island_total':
+      by_incarnation[x['island'], x['incarnation']] = max(0, x['steps'])
     elif x['kind'] == 'recovered':
       for p, (_, number) in enumerate(x['parents']):
         del kept[p][number:]
@@ -208,13 +211,18 @@ def count(run: pathlib.Path, samples: list[Row]) -> Row:
     for x in samples
     if 'diloco_tokens_merged_total' in x.get('scrape', ())
   ]
-  steps = sum(x['steps'] for x in lines_of(*run.glob('metrics/island_*.jsonl')))
+  rows = collections.Counter()
+  for k in range(SETTINGS['islands']):
+    for x in lines_of(run / f'metrics/island_{k}.jsonl'):
+      rows[k, x['incarnation']] += x['steps']
+  by_incarnation.update(rows)
   return {
     'merges': len(merges),
     'island_restarts': kinds['admitted'] - SETTINGS['islands'],
     'syncer_restarts': kinds['run_started'] - 1,
     'tokens_merged': round(sum(map(sum, kept.values())) / sum(sizes)),
-    'tokens_trained': steps * STEP_TOKENS,
+    'tokens_trained': rows.total() * STEP_TOKENS,
+    'inner_steps_total': sum(by_incarnation.values()),
     'scrapes': len(scrapes),
     'wrong_scrapes': sum(
       x['diloco_tokens_merged_total'] != so_far[int(x['diloco_merges_total'])]
@@ -228,7 +236,8 @@ def analyze(folder: pathlib.Path) -> Row:
   summary = json.loads(RunDir(folder / 'run').summary.read_bytes())
   counted = count(folder / 'run', samples)
   reported = {
-    x: summary[x] for x in ('merges', 'tokens_merged', 'tokens_trained')
+    x: summary[x]
+    for x in ('merges', 'tokens_merged', 'tokens_trained', 'inner_steps_total')
   }
   grown = growth(samples)
   return {

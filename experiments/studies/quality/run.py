@@ -140,6 +140,10 @@ class Study:
       for x in result.tape
       if x['kind'] in ('island_warning', 'quarantined')
     }
+    if case.noisy is None:  # A healthy run has no loss spike either.
+      named |= {
+        k for x in result.summary.get('spikes', ()) for k in x['islands']
+      }
     seconds = result.summary['wall_s']
     self._runs[key] = self._losses(result.params), sorted(named), seconds
     return self._runs[key]
