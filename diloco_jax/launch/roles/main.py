@@ -272,14 +272,18 @@ def _prepared_task(
   return task
 
 
-def _island(args: argparse.Namespace) -> int:
-  shares_core = args.core >= 0
+def _load_in_turn(args: argparse.Namespace, shares_core: bool) -> None:
   if args.held and args.index:  # The syncer and island 0 are needed first.
     aside(lambda: aside(_load))
   elif shares_core:
     aside(_load)
   else:
     _load()
+
+
+def _island(args: argparse.Namespace) -> int:
+  shares_core = args.core >= 0
+  _load_in_turn(args, shares_core)
   if args.held and not os.read(0, 1):
     return 0  # The launcher is gone.
   from diloco_jax.chaos import spoiling
@@ -304,9 +308,7 @@ def _island(args: argparse.Namespace) -> int:
     return start_up.follow(run, task, peers, shares_core, args.workdir)
   leave: list[str] = []
   opened = client.open_endpoint(address, token, run.launch.transport)
-  if (
-    args.detached
-  ):  # It outlives a launcher, whose successor may change settings.
+  if args.detached:  # The next launcher may announce other settings.
     opened = following.Following(opened, shared, ())
   endpoint = spoiling.SpoilingEndpoint(opened)
 
