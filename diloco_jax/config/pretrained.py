@@ -32,8 +32,9 @@ NOT_INHERITED = (
   'loss_chunk',
   'splash_block',
 )
+TRAINING_ONLY = ('balance', 'capacity')
 # These change no parameter, so they may differ from the checkpoint's.
-OVERRIDABLE = ('balance', 'capacity', 'rope_theta')
+OVERRIDABLE = (*TRAINING_ONLY, 'rope_theta')
 # A larger vocabulary cannot have been meant for raw bytes.
 _BYTE_LEVEL_VOCAB_MAX = 1024
 _CHATML = 'chatml'

@@ -159,11 +159,11 @@ def test_conflicting_settings_are_refused(source):
     dict(model__width=32),
     dict(model__mlp_ratio=4.0),
     dict(model__experts=2),
-    dict(model__rope_theta=1e4),
   ):
     (name,) = setting
     with pytest.raises(UserError, match=name.replace('__', '.')):
       resolved(source, **setting)
+  assert resolved(source, model__rope_theta=1e4).model.rope_theta == 1e4
   # A flag counts even where it repeats the default.
   with pytest.raises(UserError, match=r'model.width: got 64; expected 24'):
     resolved(source, flags=['model.width'])

@@ -278,7 +278,7 @@ def _check_options(run: RunConfig, task: TextTask) -> None:
   ignored = (
     'mlp_ratio',
     *pretrained_config.NOT_INHERITED,
-    *pretrained_config.OVERRIDABLE,
+    *pretrained_config.TRAINING_ONLY,
   )
   problems = [
     Problem(
