@@ -94,6 +94,8 @@ def main():
   if sys.argv[1] == 'collectives':
     texts = collectives(jax.devices(), GROUPS)
   else:
+    # Without a GPU, JAX cannot load a cached program, and warns about it.
+    jax.config.update('jax_enable_compilation_cache', False)
     devices = gpu_compiler.devices('h100:8')
     with gpu_compiler.as_if_on('h100:8'):
       texts = gpu_kernels(devices[0]) | collectives(devices, ['columns'])
