@@ -24,6 +24,9 @@ _OVERLAP = {
     'xla_enable_async_all_gather',
   ),
 }
+# MaxText's benchmarks/xla_flags_library.py reports that libtpu rejects collective
+# fusion on v5p, which has these device kinds.
+_WITHOUT_FUSION = ('TPU v5', 'TPU v5p')
 
 
 def platform(mesh: Mesh | AbstractMesh) -> str:
@@ -46,6 +49,8 @@ def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
   )
   names = set(re.findall(r'xla_\w+', given))
   wanted = [x for x in _OVERLAP.get(platform(mesh), ()) if x not in names]
+  if mesh.devices.flat[0].device_kind in _WITHOUT_FUSION:
+    wanted = [x for x in wanted if 'collective_fusion' not in x]
   return {x: True for x in wanted if _accepts(mesh, x)}
 
 
