@@ -156,12 +156,11 @@ def plan(words: Sequence[str]) -> int:
     print(program.as_json())  # noqa: T201
     return 0 if program.fits else 1
   with output.diverted():
-    from diloco_jax.launch.planner import estimate
     from diloco_jax.launch.planner import report as report_lib
 
-    found = estimate.compiled_plan(run)
-  print(report_lib.as_json(*found))  # noqa: T201
-  return 0 if report_lib.fits(*found) else 1
+    found, compiled, leaner = report_lib.advised_plan(run)
+  print(report_lib.as_json(found, compiled, leaner))  # noqa: T201
+  return 0 if report_lib.fits(found, compiled) else 1
 
 
 def benchmark(words: Sequence[str]) -> int:

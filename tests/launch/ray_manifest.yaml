@@ -19,10 +19,10 @@ spec:
             image: REGION-docker.pkg.dev/PROJECT/REPOSITORY/diloco_jax:1
             resources:
               requests:
-                cpu: '4'
+                cpu: '5'
                 memory: 51Gi
               limits:
-                cpu: '4'
+                cpu: '5'
                 memory: 51Gi
             volumeMounts:
             - name: runs

@@ -46,6 +46,8 @@ Parts = dict[str, int]  # bytes by what they are for
 # Of a chip's peak, as well-tuned training of large models reaches; the step
 # time of a plan is an estimate by this factor.
 UTILISATION = 0.4
+# Links and the syncer are sized for a step that is this many times as fast.
+SPEEDUP = 1.5
 # Inner steps that a request waits for the next step boundary, on average.
 BOUNDARY_STEPS = 0.5
 # Of a fragment: the sum, its stacked layers, and the new parameters, outer state
@@ -120,6 +122,11 @@ class Plan:
     spare = max(1, self.overlap) * self.stride - BOUNDARY_STEPS
     return 8 * max(mean, self.round_bytes / (spare * self.step_s))
 
+  def faster(self) -> 'Plan':
+    """Returns the plan with the step for which links and cores are sized."""
+    step_s = self.step_s / SPEEDUP if self.step_s else None
+    return dataclasses.replace(self, step_s=step_s)
+
   def overlap_for(self, bits_per_s: float) -> int | None:
     """The τ that a link asks for; None: it cannot carry the mean traffic."""
     assert self.step_s is not None
@@ -155,12 +162,12 @@ def make_island(run: RunConfig, devices: Any) -> Island:
   assembly.check_batch(run, task)
   unused_settings.warn(run, task)
   trainer = assembly.make_trainer(run, task, devices)
-  shapes, tokens = _batch(task)
+  shapes, tokens = batch_shapes(task)
   attention = kernels.attention(run, task, trainer.mesh)
   return Island(trainer, shapes, tokens, trainer.trace(shapes), attention, task)
 
 
-def _batch(task: Task) -> tuple[PyTree, int]:
+def batch_shapes(task: Task) -> tuple[PyTree, int]:
   """Returns the shapes of a training batch, and the tokens in it."""
   first = preparation.blank_batch(task) or assembly.first_batch(task)
   shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), first)
@@ -183,7 +190,7 @@ def local_plan(run: RunConfig, task: Task, accelerators: int) -> Plan:
   )
   task = assembly.own_task(run, task)
   trainer = assembly.make_trainer(run, task, devices)
-  batch, tokens = _batch(task)
+  batch, tokens = batch_shapes(task)
   # The loss may need a kernel that only the accelerators have, and their
   # activations take none of the host's memory.
   plan = make_plan(
@@ -221,7 +228,7 @@ def _step_s(run: RunConfig, task: Task, devices: int) -> float | None:
   try:
     with gpu_compiler.as_if_on(run.mesh.topology):
       trainer = assembly.make_trainer(run, task, devices)
-      step = trainer.trace(_batch(task)[0])
+      step = trainer.trace(batch_shapes(task)[0])
   except UserError:  # The real devices may be of another kind.
     return None
   peak = chip_flops(run, trainer)
@@ -263,7 +270,7 @@ def make_plan(
     topology=run.mesh.topology,
     chips=chips,
     chip=device_memory.parts(run, trainer, partition, on_cpu=on_cpu),
-    activations=_bytes(_kept(run, island)) // chips,
+    activations=kept_bytes(run, island) // chips,
     host=_host_parts(
       run,
       trainer,
@@ -441,10 +448,10 @@ def _evaluates_on_chips(run: RunConfig, plan: Plan) -> bool:
   )
 
 
-def _kept(run: RunConfig, island: Island) -> Any:
-  """Shapes of what is kept for the backward pass, of one part of a batch."""
+def kept_bytes(run: RunConfig, island: Island) -> int:
+  """Returns what all chips keep of one microbatch for the backward pass."""
   if island.batch is None:
-    return None
+    return 0
   parts = run.inner.accumulate
   batch = jax.tree.map(
     lambda x: jax.ShapeDtypeStruct(
@@ -462,9 +469,8 @@ def _kept(run: RunConfig, island: Island) -> Any:
 
     return jax.vjp(loss, params)[1]
 
-  return jax.eval_shape(
-    backward, params, state, batch, island.trainer.frozen_shapes
-  )
+  frozen = island.trainer.frozen_shapes
+  return _bytes(jax.eval_shape(backward, params, state, batch, frozen))
 
 
 def _host_parts(

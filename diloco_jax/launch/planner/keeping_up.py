@@ -21,6 +21,8 @@ MERGE_FLOPS_PER_S = (
 SPARSE_BROADCAST = 1.1e7  # Encoding and decoding, from codecs.py.
 SERIAL_SHARE = 0.5  # Of the syncer's other work, from isotropic.py.
 CORES_MAX = 32  # Beyond this, a longer period is the better advice.
+# With three for transfers and evaluation, room never takes more than 32 cores.
+ADVISED_CORES_MAX = 29
 MACHINE_CORES_MAX = 125  # The largest N2 machine has three more.
 
 
@@ -57,31 +59,63 @@ def load(plan: Plan) -> Load | None:
   return Load(plan.parameters / period_s / island, _merging(plan, period_s)[0])
 
 
-def syncer_cores(plan: Plan) -> int | None:
-  """Returns the cores with which all shards keep up, by Amdahl's law.
-
-  It is None if the step time is unknown, or a shard needs more than CORES_MAX.
-  """
+def _shard_cores(plan: Plan, most: int) -> int | None:
+  """Returns the cores with which a shard's merges keep up, by Amdahl's law."""
   if not plan.step_s:
     return None
   whole, serial = _merging(plan, plan.period * plan.step_s)
-  if serial + (whole - serial) / CORES_MAX > 1:
+  if serial + (whole - serial) / most > 1:
     return None
-  return plan.shards * max(1, math.ceil((whole - serial) / (1 - serial)))
+  return max(1, math.ceil((whole - serial) / (1 - serial)))
+
+
+def syncer_cores(plan: Plan) -> int | None:
+  """Returns the cores with which all shards keep up, without any room.
+
+  It is None if the step time is unknown, or a shard needs more than CORES_MAX.
+  """
+  cores = _shard_cores(plan, CORES_MAX)
+  return plan.shards * cores if cores else None
+
+
+def snapshot_cores(plan: Plan) -> int:
+  """Returns the cores that a shard occupies while it writes a snapshot.
+
+  A large snapshot lasts longer than a period, so merges must keep up beside it,
+  however small `checkpoint.time_share` is.
+  """
+  return 1 if plan.checkpoints else 0
+
+
+def advised_cores(plan: Plan) -> int | None:
+  """Returns the cores of all shards, with room for a faster step and snapshots.
+
+  It is None if the step time is unknown, or a shard needs more than
+  ADVISED_CORES_MAX.
+  """
+  saving = snapshot_cores(plan)
+  cores = _shard_cores(plan.faster(), ADVISED_CORES_MAX - saving)
+  return plan.shards * (cores + saving) if cores else None
 
 
 def with_enough_shards(plan: Plan) -> Plan | None:
-  """Returns the plan with the fewest shards that keep up on one machine."""
-  for shards in range(1, len(plan.fragments) + 1):
-    if len(plan.fragments) % shards == 0:
-      other = dataclasses.replace(plan, shards=shards)
-      if 0 < (syncer_cores(other) or 0) <= MACHINE_CORES_MAX:
-        return other
+  """Returns the plan with the fewest shards that keep up on one machine.
+
+  They have room as in `advised_cores`, unless no number of shards has.
+  """
+  for cores in (advised_cores, syncer_cores):
+    for shards in range(1, len(plan.fragments) + 1):
+      if len(plan.fragments) % shards == 0:
+        other = dataclasses.replace(plan, shards=shards)
+        if 0 < (cores(other) or 0) <= MACHINE_CORES_MAX:
+          return other
   return None
 
 
 def shortest_period(plan: Plan) -> int:
-  """Returns the shortest period at which the syncer can keep up."""
-  assert plan.step_s
-  whole, serial = _merging(plan, len(plan.fragments) * plan.step_s)
-  return math.ceil(serial + (whole - serial) / CORES_MAX) * len(plan.fragments)
+  """Returns the shortest period at which the syncer keeps up with room."""
+  step_s = plan.faster().step_s
+  assert step_s
+  cores = ADVISED_CORES_MAX - snapshot_cores(plan)
+  whole, serial = _merging(plan, len(plan.fragments) * step_s)
+  return math.ceil(serial + (whole - serial) / cores) * len(plan.fragments)

@@ -38,7 +38,8 @@ def _payload_bytes_per_s(bits_per_s: float) -> float:
 
 
 def advised(plan: Plan) -> Links:
-  """Returns links with room for TCP's overhead and for an island to catch up."""
+  """Returns links with room for a faster step, TCP and an island's recovery."""
+  plan = plan.faster()
   steady = 8 * max(plan.upload, plan.download) / _period_s(plan)
   island = max(plan.link_bits_per_s, ISLAND_HEADROOM * steady)
   syncer = island + SYNCER_HEADROOM * (plan.islands - 1) * steady

@@ -14,7 +14,9 @@ from diloco_jax.launch.planner import hardware
 from diloco_jax.launch.planner import keeping_up
 from diloco_jax.launch.planner import links as links_lib
 from diloco_jax.launch.planner import sizing
+from diloco_jax.launch.planner import waste
 from diloco_jax.launch.planner.estimate import LINKS_BITS_PER_S
+from diloco_jax.launch.planner.estimate import SPEEDUP
 from diloco_jax.launch.planner.estimate import UTILISATION
 from diloco_jax.launch.planner.estimate import Parts
 from diloco_jax.launch.planner.estimate import Plan
@@ -26,6 +28,8 @@ _SHARDS_DISABLE = (
   'shards rule out virtual time, metrics.tape_payloads, async_diloco and exact'
   ' data.epochs at each site'
 )
+_FASTER = f'a step that is {SPEEDUP} times as fast'
+_NO_ROOM = 'keeps up at the estimated speed, but has too little room'
 _GPU_CAVEAT = (
   "the compiler cannot know cuDNN's workspace, NCCL's buffers, the effect of "
   'autotuning, fragmentation, or whether the kernel runs on this GPU; '
@@ -82,7 +86,7 @@ def _links(plan: Plan) -> Iterator[str]:
   yield (
     f'use links of {count(links.island, "bit/s")} for each island and'
     f' {count(links.syncer, "bit/s")} for the syncer, which leave room for'
-    ' TCP and for recovery'
+    f' TCP, for recovery and for {_FASTER}'
   )
   events = {
     'start': 'the start',
@@ -114,25 +118,26 @@ def _keeping_up(plan: Plan) -> Iterator[str]:
     return
   yield "share of the period on one CPU core, at this project's measured rates"
   verdict = 'keeps up'
-  if load.encoding > 1:
-    period = math.ceil(load.encoding * plan.stride) * len(plan.fragments)
-    verdict = f'MAY NOT KEEP UP; use sync.period={period}'
+  if SPEEDUP * load.encoding > 1:
+    stride = math.ceil(SPEEDUP * load.encoding * plan.stride)
+    verdict = 'MAY NOT KEEP UP' if load.encoding > 1 else _NO_ROOM
+    verdict += f'; use sync.period={stride * len(plan.fragments)}'
   work = "encoding and staging on an island's host"
   yield f'  {load.encoding:>10.0%}  {work}: {verdict}'
-  if cores := keeping_up.syncer_cores(plan):
-    verdict = f'keeps up with {cores} core{"s" * (cores > 1)}'
-  else:
-    verdict = (
-      f'MAY NOT KEEP UP with {keeping_up.CORES_MAX} cores; use '
-      f'sync.period={keeping_up.shortest_period(plan)}'
-    )
-  yield f'  {load.merging:>10.0%}  merging on the syncer: {verdict}'
-  if not cores and (sharded := keeping_up.with_enough_shards(plan)):
+  yield f'  {load.merging:>10.0%}  merging on the syncer: {_merging(plan)}'
+  has_room = keeping_up.advised_cores(plan) is not None
+  sharded = None if has_room else keeping_up.with_enough_shards(plan)
+  if sharded and sharded.shards > plan.shards:
+    cores = keeping_up.advised_cores(sharded)
+    caveat = ''
+    if cores is None or cores > keeping_up.MACHINE_CORES_MAX:
+      cores = keeping_up.syncer_cores(sharded)
+      caveat = ', which leave no room'
     yield (
       f'  or keep the period with sync.shards={sharded.shards} and'
-      f' {keeping_up.syncer_cores(sharded)} cores of one machine'
+      f' {cores} cores of one machine{caveat}'
     )
-  if not cores or plan.shards > 1:
+  if not has_room or plan.shards > 1:
     yield f'  {_SHARDS_DISABLE}'
   if not plan.merges_packed and load.merging > 1:
     packed = keeping_up.load(dataclasses.replace(plan, merges_packed=True))
@@ -141,10 +146,24 @@ def _keeping_up(plan: Plan) -> Iterator[str]:
       f'  {packed.merging:>10.0%}  if the syncer need not decode: with a built-in'
       ' sync.merge, 4-bit uploads and sync.revision 4'
     )
+  saving = keeping_up.snapshot_cores(plan)
+  snapshots = ', and a core for the snapshots of each shard' if saving else ''
+  yield f'  this advice leaves room for {_FASTER}{snapshots}'
   yield '  the rates were measured on two cores and loopback, and are extrapolated'
 
 
-def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
+def _merging(plan: Plan) -> str:
+  if cores := keeping_up.advised_cores(plan):
+    return f'keeps up with {cores} core{"s" * (cores > 1)}'
+  verdict = f'MAY NOT KEEP UP with {keeping_up.CORES_MAX} cores'
+  if cores := keeping_up.syncer_cores(plan):
+    verdict = f'with {cores} cores, it {_NO_ROOM}'
+  return f'{verdict}; use sync.period={keeping_up.shortest_period(plan)}'
+
+
+def lines(
+  plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
+) -> Iterator[str]:
   """The whole plan, line by line."""
   where = plan.topology or 'this machine'
   tokens = plan.step_tokens * plan.islands * plan.steps
@@ -162,6 +181,8 @@ def lines(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
   yield ''
   yield from table('each chip, besides what a step needs', plan.chip)
   yield from _compiled(plan, compiled)
+  if leaner:
+    yield from leaner.lines()
   yield ''
   yield from table("an island's host", plan.host)
   yield from table('the syncer', plan.syncer)
@@ -301,7 +322,9 @@ def fits(plan: Plan, compiled: Compiled | None) -> bool:
   )
 
 
-def as_json(plan: Plan, compiled: Compiled | None) -> str:
+def as_json(
+  plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
+) -> str:
   """Returns the plan as one JSON object, which docs/planning.md describes."""
   reason = (
     missing_compiler(plan.topology) if compiled is None else compiled.too_large
@@ -320,6 +343,8 @@ def as_json(plan: Plan, compiled: Compiled | None) -> str:
     'sharing': plan.sharing._asdict(),
     'host_load': load._asdict() if load else None,
     'syncer_cores': keeping_up.syncer_cores(plan),
+    'advised_cores': keeping_up.advised_cores(plan),
+    'leaner': leaner.fields() if leaner else None,
     'peak_resident_bytes': footprint.peaks(plan, temporary_bytes)._asdict(),
     'hosts': sizing.needs(plan)._asdict() if is_tpu else None,
     'link_bits_per_s': plan.link_bits_per_s if plan.step_s else None,
@@ -341,8 +366,17 @@ def as_json(plan: Plan, compiled: Compiled | None) -> str:
   return json.dumps(fields, allow_nan=False)
 
 
+def advised_plan(
+  run: RunConfig,
+) -> tuple[Plan, Compiled | None, waste.Leaner | None]:
+  """Returns the plan, its compiled step, and leaner settings if the run fits."""
+  plan, compiled = estimate.compiled_plan(run)
+  leaner = waste.of_plan(run, plan, compiled) if fits(plan, compiled) else None
+  return plan, compiled, leaner
+
+
 def main(run: RunConfig) -> int:
   """Plans a run, compiles its step, prints; 0: it fits, 1: it does not."""
-  plan, compiled = estimate.compiled_plan(run)
-  print('\n'.join(lines(plan, compiled)))  # noqa: T201
+  plan, compiled, leaner = advised_plan(run)
+  print('\n'.join(lines(plan, compiled, leaner)))  # noqa: T201
   return 0 if fits(plan, compiled) else 1

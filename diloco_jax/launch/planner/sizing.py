@@ -48,7 +48,6 @@ class UnknownSizeError(UserError):
 def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
   """Returns the sizes for a plan, with or without an evaluator."""
   from diloco_jax.launch.planner import footprint
-  from diloco_jax.launch.planner import keeping_up
 
   def padded(size: int) -> int:
     return math.ceil(HEADROOM * size / GIB)
@@ -64,18 +63,27 @@ def needs(plan: 'Plan', *, evaluator: bool = True) -> Needs:
     + models * model
     + plan.logs
   )
-  cores = keeping_up.syncer_cores(plan) or (
-    min(plan.shards * keeping_up.CORES_MAX, keeping_up.MACHINE_CORES_MAX)
-    if plan.step_s
-    else plan.shards
-  )
   return Needs(
     island_gib=padded(peaks.island) + SYSTEM_GIB + TPU_RUNTIME_GIB,
     head_gib=padded(head) + SYSTEM_GIB,
     island_disk_gib=padded(plan.checkpoints * plan.island_checkpoint),
     head_disk_gib=padded(stored) + SYSTEM_DISK_GIB,
-    head_cores=cores + HEAD_CORES - 1,
+    head_cores=_syncer_cores(plan) + HEAD_CORES - 1,
   )
+
+
+def _syncer_cores(plan: 'Plan') -> int:
+  """Returns the cores that the syncer needs, and as much room as is possible."""
+  from diloco_jax.launch.planner import keeping_up
+
+  def of_all_shards(each: int) -> int:
+    return min(plan.shards * each, keeping_up.MACHINE_CORES_MAX)
+
+  if not plan.step_s:
+    return plan.shards
+  needed = keeping_up.syncer_cores(plan) or of_all_shards(keeping_up.CORES_MAX)
+  most = of_all_shards(keeping_up.ADVISED_CORES_MAX)
+  return max(needed, min(keeping_up.advised_cores(plan) or most, most))
 
 
 def values(name: str, settings: Sequence[str]) -> dict[str, object]:
