@@ -278,6 +278,9 @@ def rounded(
   """
   if codec == 'f32':
     return dict(tree)
+  if codec in ('int8', 'int4', 'int2'):  # This compiles several times as fast.
+    bits = BLOCKWISE[str(codec)].bits
+    return {name: quantize.round_int(x, bits) for name, x in tree.items()}
   return decode(jax.lax.optimization_barrier(encode(tree, codec)))
 
 

@@ -48,6 +48,14 @@ def when(condition: jax.Array, change: Callable[[T], T], value: T) -> T:
   return result
 
 
+def select(condition: jax.Array, new: T, old: T) -> T:
+  """Like `when` for a change that is always computed. Shared leaves are kept."""
+  result: T = jax.tree.map(
+    lambda x, y: y if x is y else jnp.where(condition, x, y), new, old
+  )
+  return result
+
+
 def with_automatic_sharding(
   function: Callable[[PyTree], T], operand: PyTree, like: T
 ) -> T:

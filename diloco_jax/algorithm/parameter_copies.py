@@ -101,3 +101,15 @@ def moved(state: PyTree, copies: Mapping[int, int], change: PyTree) -> PyTree:
   for k, source in copies.items():
     leaves[k] = (leaves[k] + changes[source]).astype(leaves[k].dtype)
   return jax.tree.unflatten(structure, leaves)
+
+
+def followed(
+  state: PyTree, copies: Mapping[int, int], before: PyTree, after: PyTree
+) -> PyTree:
+  """Like `moved`, but leaves the copies of unchanged parameters untouched."""
+  pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
+  changed = {k for k, (x, y) in enumerate(pairs) if x is not y}
+  copies = {k: source for k, source in copies.items() if source in changed}
+  return (
+    moved(state, copies, optax.tree.sub(after, before)) if copies else state
+  )

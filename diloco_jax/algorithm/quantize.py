@@ -69,6 +69,22 @@ def decode_int(
   return _decode(arrays, shape, bits, blocks)
 
 
+@functools.partial(jax.jit, static_argnames='bits')
+def round_int(x: jax.Array, bits: int) -> jax.Array:
+  """Returns what `decode_int` makes of `encode_int`, without packing any bytes."""
+  x = jnp.asarray(x, jnp.float32)
+  if x.ndim and x.size and x.shape[-1] % BLOCK == 0:
+    # A sharded tensor would be gathered if its axes were merged.
+    blocks = x.reshape(*x.shape[:-1], -1, BLOCK)
+  else:
+    blocks = jnp.pad(x.reshape(-1), (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+  scale, inverse = _scales(blocks, 2 ** (bits - 1) - 1)
+  blocks = jnp.round(blocks * inverse[..., None]) * scale[..., None]
+  if blocks.size != x.size:
+    blocks = blocks.reshape(-1)[: x.size]
+  return blocks.reshape(x.shape)
+
+
 def decode_int_blocks(
   packed: jax.Array, scales: jax.Array, bits: int
 ) -> jax.Array:
@@ -150,8 +166,18 @@ def _largest(block: jax.Array) -> jax.Array:
   """max|x| of each row; NaN where the row has one."""
   # On CPUs the maximum of a large array passes over NaN. A sum of squares is
   # NaN exactly where a value is, and costs less than a test of each.
-  spoilt = jnp.isnan(jnp.sum(block * block, axis=1))
-  return jnp.where(spoilt, jnp.nan, jnp.max(jnp.abs(block), axis=1))
+  spoilt = jnp.isnan(jnp.sum(block * block, axis=-1))
+  return jnp.where(spoilt, jnp.nan, jnp.max(jnp.abs(block), axis=-1))
+
+
+def _scales(block: jax.Array, top: int) -> tuple[jax.Array, jax.Array]:
+  """Returns the scale of each row and its inverse, which are both 0 for zeros."""
+  # Without the barrier XLA looks for the largest anew for every value.
+  largest = lax.optimization_barrier(_largest(block))
+  scale = largest * (BELOW_ONE / top)
+  # Below the normal numbers f32 may be flushed to zero: such a block is.
+  scale = jnp.where(scale < jnp.finfo(jnp.float32).tiny, 0.0, scale)
+  return scale, jnp.where(scale > 0, 1.0 / scale, 0.0)
 
 
 def _encode(
@@ -168,12 +194,8 @@ def _encode(
   for count, width in _pieces(flat.size):
     block = flat[begin : begin + count * width].reshape(count, width)
     begin += count * width
-    # Without the barrier XLA looks for the largest anew for every value.
-    largest = lax.optimization_barrier(_largest(block))
-    scale = largest * (BELOW_ONE / top)
-    # Below the normal numbers f32 may be flushed to zero: such a block is.
-    scale = jnp.where(scale < jnp.finfo(jnp.float32).tiny, 0.0, scale)
-    inverse = jnp.where(scale > 0, 1.0 / scale, 0.0)[:, None]
+    scale, inverse = _scales(block, top)
+    inverse = inverse[:, None]
     block = jnp.pad(block, ((0, 0), (0, -width % per_byte)))
     # The first value of a byte comes from the block's first part, the second
     # from its second: whole vectors are shifted and joined, not neighbours.

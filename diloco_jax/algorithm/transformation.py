@@ -19,7 +19,7 @@ survived. `launch.runtime=one_program` trains in this way, and the other runtime
 run the islands as separate programs.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 import dataclasses
 import functools
 from typing import NamedTuple
@@ -71,13 +71,23 @@ class _Fragment(NamedTuple):
   state: FragmentState
 
 
-class _Step(NamedTuple):
-  """What all fragments share in one call of `update`."""
+class Event(NamedTuple):
+  """The merge of a fragment, or its adoption after the overlap."""
+
+  fragment: int
+  is_merge: bool
+
+
+class Step(NamedTuple):
+  """What all events after one inner step share."""
 
   number: jax.Array
   present: jax.Array
   is_masked: bool  # Whether a merge may lack some of the islands.
   drain: ArrayLike
+  # Whether the caller passes only events that have their turn. They then need no
+  # branch, at which the host of a GPU would wait.
+  is_scheduled: bool = False
 
 
 def diloco(
@@ -167,6 +177,9 @@ class Method:
   tensors: str
   strategy: str = 'balanced'
   fixed_references: bool = True
+  map_islands: Callable[[Callable[..., PyTree]], Callable[..., PyTree]] = (
+    jax.vmap
+  )
 
   def __post_init__(self) -> None:
     if not 1 <= self.fragments <= self.period or self.period % self.fragments:
@@ -242,57 +255,55 @@ class Method:
   ) -> tuple[PyTree, DilocoState]:
     count = island_axis.size(params, grads, state.global_params)
     is_masked = any(x is not None for x in (active, present, tokens))
-    is_active = island_axis.vector('active', active, count) > 0
     is_present = island_axis.vector('present', present, count) > 0
-    tokens = island_axis.vector('tokens', tokens, count)
-    copies = self._copies(state.global_params, extra)
-
-    # 1. The inner step. Updates are added, so a NaN could never be undone.
-    value = {'value': extra.pop('value')} if 'value' in extra else {}
-    inner_step = jax.vmap(functools.partial(self.inner.update, **extra))
-    grads = island_axis.widened(grads)
-    before = island_axis.widened(params)
-    updates, inner = inner_step(grads, state.inner, before, **value)
-    takes_step = is_active & island_axis.are_finite((grads, updates))
-    if value:
-      takes_step &= island_axis.are_finite(value)
-    stepped = optax.apply_updates(before, updates)
-    stepped = island_axis.where(takes_step, stepped, before)
-    inner = island_axis.where(takes_step, inner, state.inner)
-    work = jnp.stack([tokens, jnp.ones_like(tokens)], 1)
-    work = island_axis.where(takes_step, work)
-
-    step = _Step(state.step + 1, is_present, is_masked, drain)
-    theta = island_axis.named(state.global_params)
-    local = island_axis.named(stepped)
+    copies = self.copies(state.global_params, extra)
     # The layout also records the types in which the islands hold their tensors.
     single = jax.eval_shape(island_axis.first, params)
     layout = self.partition(island_axis.named(single))
-    fragments = []
-    for p, old in enumerate(state.fragments):
-      whole = _Fragment(
-        island_axis.sources(layout, theta, p),
-        island_axis.sources(layout, local, p),
-        old._replace(work=old.work + work),
-      )
-      whole = self._exchange(layout, p, step, whole)
-      theta |= whole.theta
-      local |= whole.local
-      fragments.append(whole.state)
 
-    after = island_axis.unnamed(local, params)
-    if copies:
-      adopted = optax.tree.sub(after, stepped)
-      inner = parameter_copies.moved(inner, copies, adopted)
-    return optax.tree.sub(after, before), DilocoState(
-      step=step.number,
-      global_params=island_axis.unnamed(theta, state.global_params),
-      inner=inner,
-      fragments=tuple(fragments),
+    before = island_axis.widened(params)
+    after, state = self.inner_step(
+      grads, state, before, active, tokens, **extra
+    )
+    step = Step(state.step, is_present, is_masked, drain)
+    after, state = self.exchange(
+      layout, self.events(), step, after, state, copies
+    )
+    return optax.tree.sub(after, before), state
+
+  def inner_step(
+    self,
+    grads: PyTree,
+    state: DilocoState,
+    params: PyTree,
+    active: ArrayLike | None = None,
+    tokens: ArrayLike | None = None,
+    **extra: PyTree,
+  ) -> tuple[PyTree, DilocoState]:
+    """Returns the float32 parameters and the state after step 1."""
+    count = island_axis.size(params)
+    is_active = island_axis.vector('active', active, count) > 0
+    tokens = island_axis.vector('tokens', tokens, count)
+
+    # 1. The inner step. Updates are added, so a NaN could never be undone.
+    value = {'value': extra.pop('value')} if 'value' in extra else {}
+    update = self.map_islands(functools.partial(self.inner.update, **extra))
+    grads = island_axis.widened(grads)
+    updates, inner = update(grads, state.inner, params, **value)
+    takes_step = is_active & island_axis.are_finite((grads, updates))
+    if value:
+      takes_step &= island_axis.are_finite(value)
+    stepped = optax.apply_updates(params, updates)
+    work = jnp.stack([tokens, jnp.ones_like(tokens)], 1)
+    work = island_axis.where(takes_step, work)
+    return island_axis.where(takes_step, stepped, params), state._replace(
+      step=state.step + 1,
+      inner=island_axis.where(takes_step, inner, state.inner),
+      fragments=tuple(x._replace(work=x.work + work) for x in state.fragments),
       skipped=state.skipped + (is_active & ~takes_step),
     )
 
-  def _copies(self, theta: PyTree, extra: dict[str, PyTree]) -> dict[int, int]:
+  def copies(self, theta: PyTree, extra: dict[str, PyTree]) -> dict[int, int]:
     """Returns the leaves of the inner state that follow the adoptions."""
     copies = (
       parameter_copies.find(self.inner, theta) if self.relative_state else {}
@@ -304,40 +315,86 @@ class Method:
     fixed = parameter_copies.references(self.inner, theta, extra)
     return {k: source for k, source in copies.items() if k not in fixed}
 
-  def _exchange(
-    self, layout: fragments_lib.Partition, p: int, step: _Step, whole: _Fragment
-  ) -> _Fragment:
-    """Adopts and merges fragment p if that is due, within its whole tensors."""
+  def events(self) -> list[Event]:
+    """Returns everything that can follow an inner step, in order."""
+    kinds = (False, True) if self.overlap else (True,)
+    return [Event(p, x) for p in range(self.fragments) for x in kinds]
 
-    def apply(
-      change: Callable[[_Fragment], _Fragment], whole: _Fragment
-    ) -> _Fragment:
+  def has_turn(self, event: Event, step: int | jax.Array) -> bool | jax.Array:
+    """Returns whether an event is scheduled after a step. Fragments take turns."""
+    offset = (event.fragment + 1) * self.period // self.fragments
+    delay = 0 if event.is_merge else self.overlap
+    return (step - offset - delay) % self.period == 0
+
+  def exchange(
+    self,
+    layout: fragments_lib.Partition,
+    events: Sequence[Event],
+    step: Step,
+    params: PyTree,
+    state: DilocoState,
+    copies: dict[int, int],
+  ) -> tuple[PyTree, DilocoState]:
+    """Returns the parameters and the state after those events that are due."""
+    theta = island_axis.named(state.global_params)
+    local = island_axis.named(params)
+    fragments = list(state.fragments)
+    for event in events:
+      p = event.fragment
+      whole = _Fragment(
+        island_axis.sources(layout, theta, p),
+        island_axis.sources(layout, local, p),
+        fragments[p],
+      )
+      whole = self._if_due(layout, event, step, whole)
+      theta |= whole.theta
+      local |= whole.local
+      fragments[p] = whole.state
+    after = island_axis.unnamed(local, params)
+    return after, state._replace(
+      global_params=island_axis.unnamed(theta, state.global_params),
+      inner=parameter_copies.followed(state.inner, copies, params, after),
+      fragments=tuple(fragments),
+    )
+
+  def _if_due(
+    self,
+    layout: fragments_lib.Partition,
+    event: Event,
+    step: Step,
+    whole: _Fragment,
+  ) -> _Fragment:
+    """Adopts or merges a fragment if that is due, within its whole tensors."""
+    p, change = event.fragment, self._adopt
+    arrival = whole.state.arrival
+    is_due = (arrival == step.number) | jnp.logical_and(step.drain, arrival)
+    if event.is_merge:
+      change = functools.partial(self._merge, layout, step)
+      # A round without weight changes nothing.
+      tokens, _ = whole.state.work.T
+      is_due = jnp.logical_or(step.drain, self.has_turn(event, step.number))
+      is_due &= jnp.any(step.present & (tokens > 0))
+
+    def apply(whole: _Fragment) -> _Fragment:
       theta = layout.take(whole.theta, p)
       local = island_axis.take(layout, whole.local, p)
-      new = change(_Fragment(theta, local, whole.state))
-      if new.theta is not theta:
+      old = _Fragment(theta, local, whole.state)
+      new = change(old)
+      if step.is_scheduled:
+        new = control_flow.select(is_due, new, old)
+      if event.is_merge:
         whole = whole._replace(theta=layout.put(whole.theta, p, new.theta))
-      if new.local is not local:
+      if any(new.local[k] is not x for k, x in local.items()):
         local = island_axis.put(layout, whole.local, p, new.local)
         whole = whole._replace(local=local)
       return whole._replace(state=new.state)
 
-    if self.overlap:
-      arrival = whole.state.arrival
-      arrives = (arrival == step.number) | jnp.logical_and(step.drain, arrival)
-      adopt = functools.partial(apply, self._adopt)
-      whole = control_flow.when(arrives, adopt, whole)
-    # The fragments take turns, and a round without weight changes nothing.
-    offset = (p + 1) * self.period // self.fragments
-    has_turn = (step.number - offset) % self.period == 0
-    tokens, _ = whole.state.work.T
-    has_work = jnp.any(step.present & (tokens > 0))
-    is_due = jnp.logical_or(step.drain, has_turn) & has_work
-    merge = functools.partial(self._merge, layout, step)
-    return control_flow.when(is_due, functools.partial(apply, merge), whole)
+    if step.is_scheduled:
+      return apply(whole)
+    return control_flow.when(is_due, apply, whole)
 
   def _merge(
-    self, layout: fragments_lib.Partition, step: _Step, fragment: _Fragment
+    self, layout: fragments_lib.Partition, step: Step, fragment: _Fragment
   ) -> _Fragment:
     theta, local, state = fragment
     # 2. Δ_m = Θ - θ_m, where Θ is rounded as the islands have received it.

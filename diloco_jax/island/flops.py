@@ -4,6 +4,8 @@ import math
 
 from jax.extend import core
 
+from diloco_jax.models import placement
+
 # JAX puts what the backward pass computes again into a scope of this name.
 _REMATERIALIZED = 'rematted_computation'
 # Attention multiplies two matrices in its forward pass and four in its backward
@@ -29,13 +31,19 @@ def count(jaxpr: core.Jaxpr, *, rematerialized: bool = True) -> int:
 
   Args:
     jaxpr: The program.
-    rematerialized: Whether to count what `jax.checkpoint` computes again.
+    rematerialized: Whether to count what `jax.checkpoint` computes again, and
+      the products that route tokens to experts. Neither are model FLOPs.
   """
   return sum(
     _equation(x, rematerialized)
     for x in jaxpr.eqns
-    if rematerialized or _REMATERIALIZED not in str(x.source_info.name_stack)
+    if rematerialized or _is_of_model(x)
   )
+
+
+def _is_of_model(equation: core.JaxprEqn) -> bool:
+  scopes = str(equation.source_info.name_stack)
+  return _REMATERIALIZED not in scopes and placement.ROUTING_SCOPE not in scopes
 
 
 def _equation(equation: core.JaxprEqn, rematerialized: bool) -> int:
@@ -58,7 +66,9 @@ def _repeats(equation: core.JaxprEqn) -> int:
     return int(params['length'])
   if name == 'shard_map':  # Its body has the shapes of one device.
     axes = params.get('newly_manual_axes', params.get('manual_axes', ()))
-    return math.prod(params['mesh'].shape[axis] for axis in axes)
+    # One island's step counts once, also on the mesh of all islands.
+    own = (axis for axis in axes if axis != placement.ISLAND)
+    return math.prod(params['mesh'].shape[axis] for axis in own)
   if name == 'pallas_call':
     grid = params['grid_mapping'].grid
     return math.prod(size for size in grid if isinstance(size, int))

@@ -12,6 +12,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import muon
 from diloco_jax.island.options import InnerOptions as InnerOptions
+from diloco_jax.pytrees import PyTree
 
 
 def schedule(
@@ -89,13 +90,13 @@ def _users_optimizer(options: InnerOptions) -> optax.GradientTransformation:
 
 
 def inner_optimizer(
-  options: InnerOptions, tensors: str = AUTO
+  options: InnerOptions, tensors: str = AUTO, shardings: PyTree = None
 ) -> optax.GradientTransformation:
   """The optimizer without `schedule`, which the trainer multiplies in.
 
   The gradient is clipped by its global norm first. Weight decay is decoupled
   (Loshchilov and Hutter, 1711.05101) and leaves out norms, biases and
-  embeddings, see `decayed`.
+  embeddings, see `decayed`. Muon uses the `shardings` of the parameters.
   """
   if extensions.is_path(options.optimizer):
     return _users_optimizer(options)
@@ -105,7 +106,8 @@ def inner_optimizer(
     optax.scale(-1.0),
   ]
   if options.optimizer == 'muon':
-    steps = [muon.with_fallback(options, optax.chain(*steps), tensors)]
+    adamw = optax.chain(*steps)
+    steps = [muon.with_fallback(options, adamw, tensors, shardings)]
   if options.clip > 0:
     steps.insert(0, optax.clip_by_global_norm(options.clip))
   return optax.chain(*steps)

@@ -1,17 +1,22 @@
-"""Chooses the parameters that Optax's Muon updates, and their matrix axes.
+"""Applies Optax's Muon to the hidden matrices of a model, on any mesh.
 
 References: Jordan et al., https://kellerjordan.github.io/posts/muon/, and
 MuLoCo (arXiv 2505.23725) for Muon as the inner optimizer of DiLoCo.
 """
 
 from collections.abc import Mapping
+import math
 import re
+from typing import cast
 
 import jax
+import numpy as np
 import optax
 from optax.contrib import MuonDimensionNumbers
 
 from diloco_jax.algorithm import tensors as tensors_lib
+from diloco_jax.island import sharding
+from diloco_jax.island import whole_matrices
 from diloco_jax.island.options import InnerOptions
 from diloco_jax.pytrees import PyTree
 
@@ -70,28 +75,90 @@ def _name(path: tuple[object, ...]) -> str:
   return jax.tree_util.keystr(path, simple=True, separator='/')
 
 
+def _orthogonalized(matrix: jax.Array) -> jax.Array:
+  """Returns the result of Optax's Newton-Schulz iteration."""
+  tx = optax.contrib.scale_by_muon(
+    beta=0.0, nesterov=False, weight_dimension_numbers=MuonDimensionNumbers()
+  )
+  result: PyTree = tx.update(matrix, tx.init(matrix))[0]
+  return cast(jax.Array, result)
+
+
+def _gain(shape: Shape, axes: MuonDimensionNumbers) -> float:
+  """Returns the factor by which Optax's Muon scales a matrix of this shape."""
+  inputs, outputs = (np.prod(np.take(shape, side)) for side in axes)
+  return math.sqrt(max(1, outputs / inputs))
+
+
+def _sharded_muon(
+  options: InnerOptions,
+  axes: Mapping[str, MuonDimensionNumbers],
+  shardings: PyTree,
+) -> optax.GradientTransformation:
+  """Returns `optax.contrib.muon`, with each matrix orthogonalized on one device."""
+  beta = options.muon_momentum
+  where = {_name(k): x for k, x in jax.tree.leaves_with_path(shardings)}
+
+  def update(
+    grads: PyTree, state: PyTree, params: PyTree = None
+  ) -> tuple[PyTree, PyTree]:
+    del params
+    mu = optax.tree.update_moment(grads, state.mu, beta, 1)
+    count = optax.safe_increment(state.count)
+    nesterov = optax.tree.update_moment(
+      optax.tree.bias_correction(grads, beta, count),
+      optax.tree.bias_correction(mu, beta, optax.safe_increment(count)),
+      beta,
+      1,
+    )
+    tensors = {_name(k): x for k, x in jax.tree.leaves_with_path(nesterov)}
+    results = whole_matrices.apply(
+      _orthogonalized, tensors, axes, where, sharding.AXES
+    )
+    scaled = [_gain(x.shape, axes[k]) * results[k] for k, x in tensors.items()]
+    updates = jax.tree.unflatten(jax.tree.structure(grads), scaled)
+    return updates, state._replace(count=count, mu=mu)
+
+  learning_rate = options.muon_lr / options.lr
+  muon = optax.chain(
+    optax.GradientTransformation(optax.contrib.scale_by_muon().init, update),
+    optax.identity(),
+    optax.add_decayed_weights(options.weight_decay),
+    optax.scale_by_learning_rate(learning_rate),
+  )
+  # The identity and the unused AdamW give the state the layout of Optax's, so that
+  # a checkpoint loads on any number of devices.
+  return optax.partition(
+    {'muon': muon, 'adam': optax.adamw(learning_rate)},
+    lambda params: jax.tree.map(lambda _: 'muon', params),
+  )
+
+
 def with_fallback(
   options: InnerOptions,
   fallback: optax.GradientTransformation,
   tensors: str = tensors_lib.AUTO,
+  shardings: PyTree = None,
 ) -> optax.GradientTransformation:
   """Returns Muon for hidden matrices and `fallback` for other parameters.
 
   The updates are divided by `options.lr`, so that one schedule scales both.
   Optax's own fallback is not used, because it adds Nesterov momentum to Adam
-  and cannot exempt norms and embeddings from weight decay.
+  and cannot exempt norms and embeddings from weight decay. With the `shardings`
+  of the parameters, the devices divide the matrices among themselves.
   """
   # Optax calls `labels` first. Muon sees only the hidden matrices, whose axes
   # cannot be inferred without their siblings.
-  axes: dict[str, MuonDimensionNumbers | None] = {}
+  axes: dict[str, MuonDimensionNumbers] = {}
 
   def dimension_numbers(params: PyTree) -> PyTree:
     return jax.tree.map_with_path(lambda path, _: axes[_name(path)], params)
 
   def labels(params: PyTree) -> PyTree:
-    axes.update(matrix_axes(params, tensors))
+    axes.clear()
+    axes.update({k: x for k, x in matrix_axes(params, tensors).items() if x})
     return jax.tree.map_with_path(
-      lambda path, _: 'muon' if axes[_name(path)] else 'adamw', params
+      lambda path, _: 'muon' if _name(path) in axes else 'adamw', params
     )
 
   muon = optax.contrib.muon(
@@ -100,4 +167,6 @@ def with_fallback(
     weight_decay=options.weight_decay,
     muon_weight_dimension_numbers=dimension_numbers,
   )
+  if any(sharding.island_size(x.mesh) > 1 for x in jax.tree.leaves(shardings)):
+    muon = _sharded_muon(options, axes, shardings)
   return optax.partition({'muon': muon, 'adamw': fallback}, labels)

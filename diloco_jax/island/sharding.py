@@ -321,6 +321,11 @@ def batch_sharding(mesh: Mesh | AbstractMesh) -> NamedSharding:
   return NamedSharding(mesh, PartitionSpec(BATCH_AXES))
 
 
+def island_size(mesh: Mesh | AbstractMesh) -> int:
+  """Returns the number of devices that each island has."""
+  return math.prod(mesh.shape[axis] for axis in AXES)
+
+
 def batch_parts(mesh: Mesh | AbstractMesh) -> int:
   """Into how many parts a batch is split."""
   return math.prod(mesh.shape[axis] for axis in BATCH_AXES)

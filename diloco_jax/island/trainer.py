@@ -141,11 +141,6 @@ class Trainer:
     self.mesh = sharding.make_mesh(mesh_options, devices)
     own = getattr(task, 'inner_optimizer', None)
     _check_one_optimizer(own, inner)
-    self._tx = optax.with_extra_args_support(
-      unwrapped(own(inner))
-      if own is not None
-      else inner_optimizer(inner, tensors)
-    )
     built_in = functools.partial(schedule, branched=branched)
     self._schedule = built_in if own is None else lambda _: lambda index: 1.0
     # A user's optimizer, named by its import path, has its own learning rate.
@@ -156,6 +151,11 @@ class Trainer:
     key = jax.random.key(seed)
     self._plan_parameters(key, batch_size)
     validation.check_tensors(self.param_shapes, tensors)
+    self._tx = optax.with_extra_args_support(
+      unwrapped(own(inner))
+      if own is not None
+      else inner_optimizer(inner, tensors, self.param_shardings)
+    )
     self._plain_tx = self._tx
     self._adapt_optimizer()
     self._counts = microbatches.TokenCounts(task, inner.accumulate)

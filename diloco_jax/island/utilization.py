@@ -59,8 +59,8 @@ def mesh_peak(trainer: Trainer, peak_tflops: float) -> float | None:
 def model_flops(trainer: Trainer, batch: PyTree, accumulate: int) -> int:
   """Returns the FLOPs of the forward and backward passes of one step.
 
-  Rematerialization and the optimizer are left out; `flops.count` has the other
-  conventions. This traces the loss, and neither compiles nor runs anything.
+  Rematerialization, routing and the optimizer are left out; `flops.count` has the
+  other conventions. This traces the loss, and neither compiles nor runs anything.
 
   Args:
     trainer: The trainer of any task.

@@ -35,6 +35,75 @@ def queue(chosen_BxLxK: jax.Array, experts: int) -> jax.Array:
   return places.reshape(batch, length, used)
 
 
+class _ByIndex:
+  """Copies each token to its places in the experts' buffers, and back."""
+
+  def __init__(self, chosen_BxLxK: jax.Array, experts: int, room: int):
+    self._shape = experts, room
+    batch, length, used = chosen_BxLxK.shape
+    places_BxLxK = queue(chosen_BxLxK, experts)
+    # Dropped choices point out of bounds. They are distinct too, so that neither
+    # the scatter nor the gradient of the gather needs atomic additions.
+    dropped = experts * room + jnp.arange(length * used).reshape(
+      1, length, used
+    )
+    self._slots = jnp.where(
+      places_BxLxK < room, chosen_BxLxK * room + places_BxLxK, dropped
+    ).reshape(batch, length * used)
+
+  def send(self, x_BxLxD: jax.Array) -> jax.Array:
+    """Returns the experts' inputs [B, E, C, D], with zeros in free places."""
+
+    def of_sequence(x_LxD: jax.Array, slots: jax.Array) -> jax.Array:
+      copies = jnp.repeat(x_LxD, len(slots) // len(x_LxD), axis=0)
+      empty = jnp.zeros((math.prod(self._shape), x_LxD.shape[1]), x_LxD.dtype)
+      filled = empty.at[slots].set(copies, mode='drop', unique_indices=True)
+      return filled.reshape(*self._shape, -1)
+
+    return jax.vmap(of_sequence)(x_BxLxD, self._slots)
+
+  def combine(
+    self, made_BxExCxD: jax.Array, weights_BxLxK: jax.Array
+  ) -> jax.Array:
+    """Returns the weighted sum of each token's outputs [B, L, D]."""
+
+    def of_sequence(made_ExCxD: jax.Array, slots: jax.Array) -> jax.Array:
+      rows = made_ExCxD.reshape(math.prod(self._shape), -1)
+      return rows.at[slots].get(mode='fill', fill_value=0, unique_indices=True)
+
+    made = jax.vmap(of_sequence)(made_BxExCxD, self._slots)
+    made_BxLxKxD = placement.rows(made.reshape(*weights_BxLxK.shape, -1))
+    weighted = weights_BxLxK[..., None].astype(jnp.float32) * made_BxLxKxD
+    return jnp.sum(weighted, axis=2).astype(made.dtype)
+
+
+class _ByProducts:
+  """Like `_ByIndex` with one-hot matrices, since gathers may be slow on a TPU."""
+
+  def __init__(self, chosen_BxLxK: jax.Array, experts: int, room: int):
+    # A place beyond the room is no column of the one-hot matrix: all zeros.
+    places_BxLxK = queue(chosen_BxLxK, experts)
+    self._places = jax.nn.one_hot(places_BxLxK, room, dtype=bool)
+    self._experts = jax.nn.one_hot(chosen_BxLxK, experts, dtype=bool)
+
+  def _matrix(self, weights_BxLxK: jax.Array) -> jax.Array:
+    experts_BxLxKxE = weights_BxLxK[..., None] * self._experts
+    places_BxLxKxC = self._places.astype(weights_BxLxK.dtype)
+    return placement.rows(
+      jnp.einsum('blke,blkc->blec', experts_BxLxKxE, places_BxLxKxC)
+    )
+
+  def send(self, x_BxLxD: jax.Array) -> jax.Array:
+    ones_BxLxK = jnp.ones(self._experts.shape[:3], x_BxLxD.dtype)
+    return jnp.einsum('blec,bld->becd', self._matrix(ones_BxLxK), x_BxLxD)
+
+  def combine(
+    self, made_BxExCxD: jax.Array, weights_BxLxK: jax.Array
+  ) -> jax.Array:
+    back_BxLxExC = self._matrix(weights_BxLxK)
+    return jnp.einsum('blec,becd->bld', back_BxLxExC, made_BxExCxD)
+
+
 class Experts(nnx.Module):
   """sum over k of weight_k down_k(silu(gate_k x) * up_k x).
 
@@ -84,20 +153,12 @@ class Experts(nnx.Module):
 
     length = x_BxLxD.shape[1]
     room = math.ceil(self.capacity * self.used * length / experts)
-    # A place beyond the room is no column of the one-hot matrix: all zeros.
-    seats_BxLxKxC = jax.nn.one_hot(
-      queue(chosen_BxLxK, experts), min(room, length), dtype=dtype
+    routing = (_ByProducts if placement.is_on_tpu() else _ByIndex)(
+      chosen_BxLxK, experts, min(room, length)
     )
-    to_BxLxKxE = jax.nn.one_hot(chosen_BxLxK, experts, dtype=dtype)
-    send_BxLxExC = jnp.einsum('blke,blkc->blec', to_BxLxKxE, seats_BxLxKxC)
-    back_BxLxExC = jnp.einsum(
-      'blk,blke,blkc->blec',
-      weights_BxLxK.astype(dtype), to_BxLxKxE, seats_BxLxKxC,
-    )  # fmt: skip
-
-    taken_ExBxCxD = placement.by_expert(
-      jnp.einsum('blec,bld->ebcd', send_BxLxExC, x_BxLxD)
-    )
+    with jax.named_scope(placement.ROUTING_SCOPE):
+      taken_BxExCxD = placement.rows(routing.send(x_BxLxD))
+    taken_ExBxCxD = placement.by_expert(taken_BxExCxD.swapaxes(0, 1))
     gate = jnp.einsum(
       'ebcd,edf->ebcf', taken_ExBxCxD, self._cast('gate', dtype)
     )
@@ -107,7 +168,10 @@ class Experts(nnx.Module):
         'ebcf,efd->ebcd', jax.nn.silu(gate) * up, self._cast('down', dtype)
       )
     )
-    return jnp.einsum('blec,ebcd->bld', back_BxLxExC, made_ExBxCxD), balance
+    made_BxExCxD = placement.rows(made_ExBxCxD.swapaxes(0, 1))
+    with jax.named_scope(placement.ROUTING_SCOPE):
+      y_BxLxD = routing.combine(made_BxExCxD, weights_BxLxK.astype(dtype))
+    return y_BxLxD, balance
 
   def _cast(self, name: str, dtype: jnp.dtype) -> jax.Array:
     return getattr(self, name)[...].astype(dtype)

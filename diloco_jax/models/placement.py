@@ -14,6 +14,8 @@ from jax.sharding import PartitionSpec
 ROWS = ('data', 'fsdp', 'expert')
 # A program that holds all islands maps the model over this axis.
 ISLAND = 'island'
+# The named scope of products that only move tokens, which the MFU leaves out.
+ROUTING_SCOPE = 'diloco_jax_routing'
 
 
 def rows(x: jax.Array) -> jax.Array:
@@ -23,6 +25,12 @@ def rows(x: jax.Array) -> jax.Array:
   these words the partitioner may gather the activations instead.
   """
   return _placed(x, ROWS)
+
+
+def is_on_tpu() -> bool:
+  """Returns whether the program that is being traced is for TPUs."""
+  device = jax.sharding.get_abstract_mesh().abstract_device
+  return str((device or jax.devices()[0]).device_kind).startswith('TPU')
 
 
 def row_shards(count: int) -> int:

@@ -128,12 +128,20 @@ def _chunks(
     yield '.'.join(map(str, cell)), _bounded(extent, shape)
 
 
+def uncached(x: jax.Array) -> jax.Array:
+  """Returns an alias of a local array. JAX keeps a host copy with what is read."""
+  if not isinstance(x, jax.Array) or not x.is_fully_addressable:
+    return x
+  buffers = [shard.data for shard in x.addressable_shards]
+  return jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
+
+
 def _local_shards(x: Source) -> Iterator[tuple[Region, Host]]:
   """Yields the shards that this process writes; replicas are written once."""
   if isinstance(x, jax.Array):
     for shard in x.addressable_shards:
       if shard.replica_id == 0:
-        yield _bounded(shard.index, x.shape), np.asarray(shard.data)
+        yield _bounded(shard.index, x.shape), np.asarray(uncached(shard.data))
   else:
     yield _whole(x.shape), x.fetch() if isinstance(x, Deferred | Lazy) else x
 

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import compress
 
 BLOCK = 256
 BITS = {'int8': 8, 'int4': 4, 'fp4_e3m0': 4, 'int2': 2}
@@ -154,6 +155,18 @@ class BytesTest(parameterized.TestCase):
     np.testing.assert_array_equal(
       A.decode(back)['x'], jax.jit(A.decode)(encoded)['x']
     )
+
+
+@pytest.mark.parametrize('codec', TOPS)
+def test_rounding_within_a_program_equals_decoding(codec):
+  rng = np.random.default_rng(0)
+  shapes = (), (0, 256), (3, 100), (3, 512)
+  tree = {str(x): rng.normal(size=x).astype('f') for x in shapes}
+  tree['(3, 512)'][:, :256] *= np.float32([[0], [np.nan], [np.inf]])
+  expected = compress.decode(compress.encode(tree, codec))
+  jax.tree.map(
+    np.testing.assert_array_equal, compress.rounded(tree, codec), expected
+  )
 
 
 if __name__ == '__main__':

@@ -349,6 +349,29 @@ def reference_weights_resumed_without_checkpoints(trial):
 
 
 @on(*EVERYWHERE)
+def optimizer_with_a_rare_branch_and_a_skipped_step(trial):
+  task = tasks.RareBranch()
+  trial.train(task, {'steps': 28, 'checkpoint.every_s': 0.01})
+  jax.effects_barrier()
+  assert_learned(trial)
+  assert {x % 10 for x in task.runs} == {0}
+  if trial.is_reproducible:
+    assert sorted(task.runs) == [0, 0, 10, 10, 20, 20]
+
+
+@on(*EVERYWHERE)
+def experts_with_muon(trial):
+  settings = tasks.write_texts(192) | {
+    'data.path': '0.txt', 'steps': 16, 'inner.optimizer': 'muon', 'inner.lr': 0.01,
+    'model.width': 16, 'model.heads': 2, 'model.depth': 1, 'model.experts': 4,
+    'model.capacity': 1.0,
+  }  # fmt: skip
+  stage = trial.train(tasks.transformer, settings)
+  assert stage.status == 'ok'
+  assert stage.loss < np.log(256)
+
+
+@on(*EVERYWHERE)
 def frozen_parameters_resumed(trial):
   for steps in 32, 64:
     trial.train(tasks.FrozenFeatures(), {'steps': steps})

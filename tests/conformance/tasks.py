@@ -220,6 +220,30 @@ class Anchored(Line):
     return optax.GradientTransformation(lambda params: params, update)
 
 
+class RareBranch(Generator):
+  """Its optimizer has a `lax.cond` in every tenth step, whose runs are counted."""
+
+  corrupt = (3,)
+
+  def __init__(self):
+    super().__init__()
+    self.runs = []
+
+  def inner_optimizer(self, options):
+    def renewed(count):
+      jax.debug.callback(lambda x: self.runs.append(int(x)), count)
+      return 0.1 / (1 + count / 100)
+
+    def update(grads, state, params):
+      count, rate = state
+      rate = jax.lax.cond(count % 10 == 0, renewed, lambda _: rate, count)
+      return {'w': -rate * grads['w']}, (count + 1, rate)
+
+    return optax.GradientTransformation(
+      lambda _: (jnp.int32(0), jnp.float32(0)), update
+    )
+
+
 class Text(LanguageModelTask):
   """The built-in text pipeline with a unigram model."""
 
@@ -266,6 +290,10 @@ class OwnText(Text):
 
 def text(config):
   return Text(config.model, config.data, config.seed)
+
+
+def transformer(config):
+  return LanguageModelTask(config.model, config.data, config.seed)
 
 
 def chat(config):

@@ -1,4 +1,4 @@
-"""Muon on four CPU devices, which need a process of their own."""
+"""Muon on several CPU devices, which need a process of their own."""
 
 import dataclasses
 import os
@@ -7,6 +7,8 @@ import subprocess
 import sys
 
 import pytest
+
+from tests import companions
 
 
 @pytest.mark.slow
@@ -17,6 +19,13 @@ def test_state_is_sharded_and_survives_a_checkpoint_and_a_transfer(tmp_path):
     env={**os.environ, 'JAX_PLATFORMS': 'cpu', 'PYTHONPATH': str(root)},
     check=True,
   )
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_every_mesh_gives_the_updates_and_the_state_of_optax():
+  script = pathlib.Path(__file__).with_name('muon_meshes_companion.py')
+  subprocess.run(companions.command(script), check=True)
 
 
 def main(folder):

@@ -1,14 +1,21 @@
 """The mixture of experts against a loop over tokens."""
 
 import math
+import pathlib
+import subprocess
+from unittest import mock
 
 from absl.testing import absltest
 from flax import nnx
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
+from diloco_jax.island import flops
 from diloco_jax.models import experts
+from diloco_jax.models import placement
+from tests import companions
 
 WIDTH, INNER, EXPERTS, USED = 6, 5, 4, 2
 
@@ -88,6 +95,33 @@ class ExpertsTest(absltest.TestCase):
     after = np.asarray(apply(changed))
     np.testing.assert_array_equal(after[:, :6], before[:, :6])
     self.assertFalse(np.array_equal(after[:, 6:], before[:, 6:]))
+
+
+@pytest.mark.parametrize('on_tpu', [False, True])
+def test_only_the_router_and_the_experts_count_as_model_flops(on_tpu):
+  module, x = make(1.0), jnp.ones((3, 12, WIDTH))
+  with mock.patch.object(placement, 'is_on_tpu', return_value=on_tpu):
+    jaxpr = jax.make_jaxpr(jax.grad(lambda x: module(x)[0].sum()))(x).jaxpr
+  forward_pass = 2 * 3 * 12 * WIDTH * (EXPERTS + USED * 3 * INNER)
+  assert flops.count(jaxpr, rematerialized=False) == 2 * forward_pass
+  assert (flops.count(jaxpr) > 2 * forward_pass) == on_tpu
+
+
+def test_routing_by_index_has_forward_derivatives():
+  module, x = make(0.75), jax.random.normal(jax.random.key(0), (2, 6, WIDTH))
+
+  def derivative(on_tpu):
+    with mock.patch.object(placement, 'is_on_tpu', return_value=on_tpu):
+      return jax.jit(lambda x: jax.jvp(module, (x,), (x,))[1][0])(x)
+
+  np.testing.assert_allclose(derivative(False), derivative(True), atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_tokens_are_sent_to_their_experts_on_every_mesh():
+  script = pathlib.Path(__file__).with_name('experts_companion.py')
+  subprocess.run(companions.command(script), check=True)
 
 
 if __name__ == '__main__':

@@ -8,6 +8,8 @@ import jax
 from jax.sharding import Sharding
 import numpy as np
 
+from diloco_jax.storage import arrays
+
 Part = tuple[tuple[int, int], ...]  # first and last + 1, of each dimension
 
 
@@ -49,7 +51,7 @@ def given_by(process: int, x: jax.Array) -> Iterator[tuple[Part, np.ndarray]]:
   for shard in x.addressable_shards:
     part = part_of(shard.index, x.shape)
     if first.pop(part, None) == process:
-      yield part, np.asarray(shard.data)
+      yield part, np.asarray(arrays.uncached(shard.data))
 
 
 class Parts:

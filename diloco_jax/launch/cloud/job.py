@@ -223,8 +223,8 @@ def _with_needs(
     hardware.machine_cores(machine) < needs.head_cores
   ):
     warnings.append(
-      f'the syncer needs {needs.head_cores} cores to keep up, which is more '
-      f'than {machine} has'
+      f'the syncer needs {needs.head_cores} cores to keep up with room to spare, '
+      f'which is more than {machine} has'
     )
   if options.disk_gb and options.disk_gb < disk_gb:
     warnings.append(f'the syncer needs about --disk_gb={disk_gb}')

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 import contextlib
 import pathlib
-import signal
 import time
 from typing import NamedTuple
 
@@ -23,6 +22,7 @@ from diloco_jax.launch.commands import train as train_lib
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.one_program import hosts as hosts_lib
+from diloco_jax.launch.one_program import interrupts
 from diloco_jax.launch.one_program import loop as loop_lib
 from diloco_jax.launch.one_program import method
 from diloco_jax.launch.roles import multihost
@@ -122,8 +122,9 @@ def _train(
   if done := hosts.share(own and report.is_done(run, own)):
     logs.tell('complete', done)
     return report.EXIT_CODES[report.OK]
-  if own and hosts.is_alone:
-    train_lib.cache_programs(run, own)
+  # A process that alone finds a program in its cache could block the others.
+  if all(hosts.gather(folder is not None)) and folder:
+    train_lib.cache_programs(run, folder)
   loop = loop_lib.Loop(run, task, hosts, folder)
   if own is None:
     logs.tell('began', 'training; process 0 shows the progress')
@@ -162,12 +163,7 @@ def train(
     on_step: Is called after each step.
   """
   platforms.warn_of_missing_extras()
-  with (
-    process.ending_at_once(),
-    contextlib.closing(hosts_lib.join(seat)) as hosts,
-  ):
-    # JAX would otherwise keep the signal for Orbax.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+  with process.ending_at_once(), interrupts.joined(seat) as hosts:
     hosts.require_same('the flags', flags, 'run the same command on every host')
     with contextlib.ExitStack() as stack:
       code = _train(

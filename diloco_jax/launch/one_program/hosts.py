@@ -80,6 +80,10 @@ class Hosts:
     self.is_alone = not links
     self.is_first = self.is_alone or jax.process_index() == 0
 
+  def for_another_thread(self) -> 'Hosts':
+    """Returns the same processes, over the second connection of each link."""
+    return Hosts([x._replace(orders=x.arrays) for x in self._links])
+
   def share(self, value: T) -> T:
     """Returns the JSON value that the first process has passed."""
     if not self.is_first:
@@ -161,7 +165,7 @@ class Hosts:
   def collect(self, x: jax.Array) -> arrays.Host | None:
     """Returns the whole array in the first process, and None in the others."""
     if self.is_alone:
-      return np.array(x)
+      return np.array(arrays.uncached(x))
     own = local_shards.given_by(jax.process_index(), x)
     if self.is_first:
       received = (
@@ -217,8 +221,18 @@ class Hosts:
 
 def join(seat: multihost.Seat) -> Hosts:
   """Starts JAX, and meets the other processes. Raises UserError."""
+  return Hosts(connect(meet(seat)))
+
+
+def connect(host: str | None) -> list[group.Link]:
+  """Returns new links to the other processes, given the result of `meet`."""
+  return [] if host is None else multihost.connect(host)
+
+
+def meet(seat: multihost.Seat) -> str | None:
+  """Starts JAX, and returns the first process's host, or None if it is alone."""
   if jax.distributed.is_initialized() and jax.process_count() > 1:
-    return Hosts(multihost.connect(multihost.meet_running()))
+    return multihost.meet_running()
   if seat.rank >= seat.processes or (seat.coordinator and seat.processes == 1):
     expected = (
       f'at least {max(2, seat.rank + 1)} with this --rank and --coordinator'
@@ -231,6 +245,6 @@ def join(seat: multihost.Seat) -> Hosts:
       [Problem('--rank', 'a value without --coordinator', '', '')]
     )
   if seat.processes > 1:
-    return Hosts(multihost.connect(multihost.meet(seat)))
+    return multihost.meet(seat)
   platforms.require()
-  return Hosts()
+  return None

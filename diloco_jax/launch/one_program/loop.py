@@ -5,7 +5,6 @@ from collections.abc import Callable
 import contextlib
 import dataclasses
 import functools
-import itertools
 import math
 import pathlib
 import time
@@ -56,6 +55,7 @@ class _Interval:
   seconds: float
   time_share: float
   _last_s: float = dataclasses.field(default_factory=time.monotonic)
+  _began_s: float = 0.0
   _cost_s: float = 0.0
 
   def is_due(self, step: int) -> bool:
@@ -66,11 +66,13 @@ class _Interval:
       self.seconds, pause_s
     )
 
-  def run(self, work: Callable[[], None]) -> None:
-    began = time.monotonic()
-    work()
+  def begin(self) -> None:
+    """No time counts towards the next interval until `end`."""
+    self._began_s, self._last_s = time.monotonic(), math.inf
+
+  def end(self) -> None:
     self._last_s = time.monotonic()
-    self._cost_s = self._last_s - began
+    self._cost_s = self._last_s - self._began_s
 
 
 def _compiled(
@@ -89,9 +91,12 @@ def _compiled(
   program, compiled = kernels.compile_step(
     run, task, make, assembly.first_batch(task, run.island_count)
   )
-  device_memory.require(
-    run, program.trainer, {'step': tpu_compiler.describe(compiled).bytes}
-  )
+  held = sharding.device_bytes((program.shapes, program.trainer.frozen_shapes))
+  moments = {
+    'step': tpu_compiler.describe(compiled).bytes,
+    'merge': held + program.merges.temporary_bytes(),
+  }
+  device_memory.require(run, program.trainer, moments)
   departures.warn_of_copies(run, program.trainer)
   return program
 
@@ -115,6 +120,8 @@ class Loop:
     self._skips = skipping.SharedSkips()
     self._data_error: Exception | None = None
     self._stop_reason = ''
+    # The position and the model state of the checkpoint that is being written.
+    self._saving: tuple[saving.Position, PyTree] | None = None
 
   def stop(self, reason: str) -> None:
     """Makes all processes save and end before their next step."""
@@ -141,14 +148,17 @@ class Loop:
         if steps := metrics_lib.steps_of(run.metrics.profile_steps):
           profile = Profile(steps, RunDir(self._workdir).profile(0), first)
           stack.callback(profile.close)
+      stack.push(self._close_writer)
       with process.catching_signals(self.stop):
         reason = self._take_steps(save_every, profile)
         self._wait(0)
+        self._finish_save()
         is_wanted = (
           save_every or run.checkpoint.every_s or self._saver.saved_step
         )
         if is_wanted or reason != COMPLETE:
-          self._save()
+          self._start_save(in_background=False)
+          self._finish_save()
         self._export(reason)
       if reason == _FAILED:
         raise self._data_error or PeerError(
@@ -168,20 +178,29 @@ class Loop:
       run.metrics.eval_every_s,
       run.metrics.eval_time_share,
     )
-    # A resume from this step's checkpoint would not repeat its evaluation.
-    chores = (evaluations, self._evaluate), (saves, self._save)
     self._finished_at = time.monotonic()
     for done in range(first, run.steps):
       batches, own_tokens = self._next_batches()
-      due = [done > first and x.is_due(done) for x, _ in chores]
+      if self._saving and not self._saver.writer.is_busy:
+        self._finish_save()
+        saves.end()
+      due = [done > first and x.is_due(done) for x in (evaluations, saves)]
       reasons, (due, *_), tokens = zip(
         *self._hosts.gather((self._stop_reason, due, own_tokens)), strict=True
       )
       if reason := max(reasons):
         return str(reason)
       self._wait(0 if any(due) else ahead)
-      for interval, work in itertools.compress(chores, due):
-        interval.run(work)
+      evaluation_is_due, save_is_due = due
+      # A resume from this step's checkpoint would not repeat its evaluation.
+      if evaluation_is_due:
+        evaluations.begin()
+        self._evaluate()
+        evaluations.end()
+      if save_is_due:
+        saves.begin()
+        self._start_save()
+      if any(due):
         self._finished_at = time.monotonic()
       if profile is not None:
         profile.before_step(done - len(self._unfinished))
@@ -219,7 +238,7 @@ class Loop:
       position, report = self._unfinished.popleft()
       step, losses = (
         position.step,
-        jax.block_until_ready(report.losses).tolist(),
+        jax.block_until_ready(report).losses.tolist(),
       )
       before, self._finished_at = self._finished_at, time.monotonic()
       for m, loss in enumerate(losses):
@@ -237,15 +256,31 @@ class Loop:
         )
       self._on_step(step, losses)
 
-  def _save(self) -> None:
-    self._saver.save(self.carry, self._position)
-    if self._saver.saved_step == self._position.step:
-      self._record_saved()
+  def _start_save(self, *, in_background: bool = True) -> None:
+    self._finish_save()
+    if self._saver.saved_step != self._position.step:
+      self._saver.start(self.carry, self._position, in_background=in_background)
+      self._saving = self._position, self._program.trained_state(self.carry)
 
-  def _record_saved(self) -> None:
-    state = self._program.trained_state(self.carry)
+  def _finish_save(self) -> None:
+    """Waits for the checkpoint in progress, if any, and records it."""
+    if self._saving is None:
+      return
+    (position, state), self._saving = self._saving, None
+    self._saver.finish(position)
+    if self._saver.saved_step == position.step:
+      self._record_saved(position, state)
+
+  def _record_saved(self, position: saving.Position, state: PyTree) -> None:
     if self._records is not None:
-      self._records.saved(self._position, state)
+      self._records.saved(position, state)
+
+  def _close_writer(
+    self, error: type[BaseException] | None, *_: object
+  ) -> None:
+    if error is skipping.DivergedError:
+      self._finish_save()
+    self._saver.writer.close(cancel=error is KeyboardInterrupt)
 
   def _collected_model(self) -> PyTree:
     return jax.tree.map(self._hosts.collect, self._program.model(self.carry))
@@ -277,7 +312,9 @@ class Loop:
       )
     params = self._collected_model()
     if self._saver.saved_step != self._position.step:
-      self._record_saved()
+      self._record_saved(
+        self._position, self._program.trained_state(self.carry)
+      )
     with self._hosts.failing_together():
       if self._records is not None:
         self._records.export(

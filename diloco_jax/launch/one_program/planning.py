@@ -22,6 +22,8 @@ from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import log_sizes
 from diloco_jax.launch.planner import report
 from diloco_jax.launch.planner import tpu_compiler
+from diloco_jax.launch.planner import waste
+from diloco_jax.runtime import xla
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -42,9 +44,11 @@ class Plan:
   advice: str
   milestones: int = 0  # Of the whole run, like `logs`.
   logs: int = 0
+  leaner: waste.Leaner | None = None
 
   def as_json(self) -> str:
-    return json.dumps(dataclasses.asdict(self))
+    leaner = self.leaner.fields() if self.leaner else None
+    return json.dumps(dataclasses.asdict(self) | {'leaner': leaner})
 
   def lines(self) -> Iterator[str]:
     mesh = ' x '.join(f'{axis}={size}' for axis, size in self.mesh.items())
@@ -68,6 +72,8 @@ class Plan:
     )
     if self.step_s:
       yield f"a step takes {self.step_s:.3g} s at {estimate.UTILISATION:.0%} of the chips' peak"
+    if self.leaner:
+      yield from self.leaner.lines()
 
 
 def traced(run: RunConfig) -> tuple[Program, jax.stages.Traced]:
@@ -106,6 +112,23 @@ def _held(program: Program) -> dict[str, int]:
   }
 
 
+def _leaner(program: Program, limit: int) -> waste.Leaner | None:
+  """Returns less wasteful settings that an estimate from shapes lets fit."""
+  run, mesh = program.run, program.mesh
+  if xla.platform(mesh) == 'cpu':
+    return None
+  steps = waste.Steps(run, mesh)
+  # The gradients of a microbatch, and their sum.
+  gradients = 2 * sharding.device_bytes(program.shapes.params)
+  held = sum(_held(program).values()) + gradients
+
+  def estimated(other: RunConfig) -> int | None:
+    size = steps.activations(other)
+    return None if size is None else held + run.island_count * size // mesh.size
+
+  return waste.search(run, limit, estimated)
+
+
 def make(run: RunConfig) -> Plan:
   """Compiles the step if the compiler is installed. Raises UserError."""
   name = run.mesh.topology
@@ -114,12 +137,16 @@ def make(run: RunConfig) -> Plan:
     attention = kernels.attention(run, program.task, program.mesh)
     can_compile = isinstance(program.mesh, jax.sharding.Mesh)
     compiled = tpu_compiler.compile_step(step) if can_compile else None
+    too_large = compiled.too_large if compiled else ''
+    merging = (
+      program.merges.temporary_bytes() if compiled and not too_large else 0
+    )
     peak = estimate.chip_flops(run, program.trainer)
     of_one = program.trainer.trace(program.trainer.batch_shapes)
   chip, limit = _held(program), estimate.chip_limit(run, program.trainer)
-  too_large = compiled.too_large if compiled else ''
   if compiled and not too_large:
-    chip['only while a step runs'] = compiled.bytes - sum(chip.values())
+    stepping = compiled.bytes - sum(chip.values())
+    chip['only while a step runs'] = max(stepping, merging)
   saved = jax.tree.leaves((program.shapes, program.shapes.state.global_params))
   per_chip = (
     run.island_count * flops.count(of_one.jaxpr.jaxpr) / program.mesh.size
@@ -130,6 +157,7 @@ def make(run: RunConfig) -> Plan:
   milestone_bytes = 4 * parameters + sum(
     x.size * x.dtype.itemsize for x in outer
   )
+  fits = not too_large and not 0 < limit < sum(chip.values())
   return Plan(
     parameters=parameters,
     milestones=milestone_bytes * (run.steps // every) if every else 0,
@@ -145,7 +173,8 @@ def make(run: RunConfig) -> Plan:
     not_compiled=(too_large or None)
     if compiled
     else report.missing_compiler(name),
-    fits=not too_large and not 0 < limit < sum(chip.values()),
+    fits=fits,
+    leaner=_leaner(program, limit) if fits else None,
     advice=device_memory.advice(run, program.trainer, limit),
   )
 

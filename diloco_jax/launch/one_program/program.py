@@ -1,5 +1,7 @@
 """The training step of all islands, on a mesh with an island axis."""
 
+from collections.abc import Callable
+import dataclasses
 import functools
 import pathlib
 from typing import NamedTuple
@@ -21,6 +23,8 @@ from diloco_jax.island import sharding
 from diloco_jax.island import trainer as trainer_lib
 from diloco_jax.island.microbatches import Counts
 from diloco_jax.launch import assembly
+from diloco_jax.launch.one_program import island_map
+from diloco_jax.launch.one_program import merges as merges_lib
 from diloco_jax.launch.one_program import method
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
@@ -94,7 +98,10 @@ class Program:
       trainer.rewarm(builder.rewarm_steps(run))
     self.planned = assembly.layout(run, trainer.param_shapes)
     self.run = self.planned.run
-    configured = method.make(self.run, trainer.scheduled_optimizer())
+    self._method = configured = dataclasses.replace(
+      method.make(self.run, trainer.scheduled_optimizer()),
+      map_islands=functools.partial(island_map.over_islands, mesh),
+    )
     self._tx = tx or optax.GradientTransformationExtraArgs(
       configured.init, configured.update
     )
@@ -218,7 +225,29 @@ class Program:
     key: jax.Array,
     **extra: PyTree,
   ) -> tuple[Carry, jax.Array, trainer_lib.Metrics]:
-    """Returns the next carry, the losses and the metrics, under `jax.jit`."""
+    """Returns the next carry, the losses and the metrics, under `jax.jit`.
+
+    Unlike `step`, it decides on the devices whether a merge is due.
+    """
+
+    def update(grads: PyTree, losses: jax.Array) -> tuple[PyTree, PyTree]:
+      updates, state = self._tx.update(
+        grads, carry.state, carry.params, value=losses, **extra
+      )
+      return optax.apply_updates(carry.params, updates), state
+
+    return self._train(update, carry, frozen, batches, counts, key)
+
+  def _train(
+    self,
+    update: Callable[[PyTree, jax.Array], tuple[PyTree, PyTree]],
+    carry: Carry,
+    frozen: PyTree,
+    batches: PyTree,
+    counts: jax.Array,
+    key: jax.Array,
+  ) -> tuple[Carry, jax.Array, trainer_lib.Metrics]:
+    """`update` maps gradients and losses to the new parameters and state."""
     params, before, model_state = carry
     keys = jax.random.split(
       jax.random.fold_in(key, before.step), self.run.island_count
@@ -227,16 +256,11 @@ class Program:
     (grads, losses, metrics), updated = jax.vmap(
       gradients, spmd_axis_name=sharding.ISLAND
     )(params, model_state, batches, keys, counts)
-    state: PyTree
-    updates, state = self._tx.update(
-      grads, before, params, value=losses, **extra
-    )
+    params, state = update(grads, losses)
     is_applied = state.skipped == before.skipped
     own = {'grad_norm': jax.vmap(optax.tree.norm)(grads)}
     carry = Carry(
-      optax.apply_updates(params, updates),
-      state,
-      island_axis.where(is_applied, updated, model_state),
+      params, state, island_axis.where(is_applied, updated, model_state)
     )
     losses = jnp.where(is_applied, losses, jnp.nan)
     return (
@@ -245,7 +269,7 @@ class Program:
       trainer_lib.with_task_metrics(own, metrics),
     )
 
-  def _step(
+  def _inner_step(
     self,
     carry: Carry,
     frozen: PyTree,
@@ -254,31 +278,29 @@ class Program:
     key: jax.Array,
     schedule: jax.Array,
   ) -> tuple[Carry, Report]:
-    rate, progress, is_last = schedule
-    after, losses, metrics = self.advance(
-      carry, frozen, batches, counts, jax.random.wrap_key_data(key),
-      tokens=counts.sum(1), drain=is_last > 0,
-      rate=rate, index=carry.state.step, progress=progress,
-    )  # fmt: skip
+    rate, progress = schedule
+
+    def update(grads: PyTree, losses: jax.Array) -> tuple[PyTree, PyTree]:
+      return self._method.inner_step(
+        grads, carry.state, carry.params, tokens=counts.sum(1), value=losses,
+        rate=rate, index=carry.state.step, progress=progress,
+      )  # fmt: skip
+
+    after, losses, metrics = self._train(
+      update, carry, frozen, batches, counts, jax.random.wrap_key_data(key)
+    )
     rates = jax.vmap(self.trainer.rate_metrics)(
       jnp.full_like(losses, rate), after.state.inner
     )
-    old: PyTree = [x.outer for x in carry.state.fragments]
-    new: PyTree = [x.outer for x in after.state.fragments]
-    merged = [
-      x.optimizer.merges < y.optimizer.merges
-      for x, y in zip(old, new, strict=True)
-    ]
-    merges = jax.tree.map(lambda *x: jnp.stack(x), *(x.last for x in new))
     metrics = trainer_lib.with_task_metrics(rates, metrics)
-    return after, Report(losses, metrics, jnp.stack(merged), merges)
+    return after, Report(losses, metrics, *merges_lib.no_outcomes(after.state))
 
   def expect(self, batch: PyTree) -> None:
     """Notes the shapes of one island's batch. Raises UserError."""
     self.trainer.expect(batch)
 
   def trace(self, batch: PyTree) -> jax.stages.Traced:
-    """Returns the step as a program, given the batch of one island."""
+    """Returns the inner step as a program, given the batch of one island."""
     self.expect(batch)
     count = self.run.island_count
     batches = jax.tree.map(
@@ -288,10 +310,10 @@ class Program:
     small = (
       np.ones((count, self.run.inner.accumulate), np.float32),
       self._key,
-      np.zeros(3, np.float32),
+      np.zeros(2, np.float32),
     )
     step = jax.jit(
-      self._step,
+      self._inner_step,
       out_shardings=(self._shardings, self._replicated),
       donate_argnums=0,
       compiler_options=xla.step_options(self.mesh),
@@ -308,18 +330,27 @@ class Program:
     self._compiled = compiled
     return compiled
 
+  @functools.cached_property
+  def merges(self) -> merges_lib.Merges:
+    """The programs that run between two inner steps."""
+    return merges_lib.Merges(
+      self._method, self.layout, self.shapes, self._replicated
+    )
+
   def step(
     self, carry: Carry, batches: PyTree, counts: Counts, done: int
   ) -> tuple[Carry, Report]:
-    """Enqueues the compiled step that follows `done` steps, and donates `carry`."""
+    """Enqueues the step that follows `done` steps, and donates `carry`."""
     self.trainer.index, steps = done, self.run.steps
-    schedule = np.array(
-      [self.trainer.rate(), done / steps, done + 1 == steps], np.float32
-    )
+    schedule = np.array([self.trainer.rate(), done / steps], np.float32)
     carry, report = self._compiled(
       carry, self.trainer.frozen, batches, counts, self._key, schedule
     )
-    return carry, report
+    outcomes = merges_lib.Outcomes(report.merged, report.merges)
+    carry, outcomes = self.merges.run(
+      carry, outcomes, done + 1, drain=done + 1 == steps
+    )
+    return carry, Report(report.losses, report.metrics, *outcomes)
 
   @functools.cached_property
   def _global_model(self) -> jax.stages.Wrapped:

@@ -4,7 +4,6 @@ If all processes see the run directory, each writes and reads its own shards.
 Otherwise the first does so for all, one tensor at a time.
 """
 
-import contextlib
 import functools
 import pathlib
 from typing import NamedTuple
@@ -19,6 +18,7 @@ from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.positions import CommonPosition
 from diloco_jax.launch.one_program import data_position
+from diloco_jax.launch.one_program import writing
 from diloco_jax.launch.one_program.hosts import Hosts
 from diloco_jax.launch.one_program.program import Carry
 from diloco_jax.launch.one_program.program import Program
@@ -35,16 +35,13 @@ from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Checkpoints
-from diloco_jax.storage.checkpoints import Draft
 from diloco_jax.storage.checkpoints import Stored
 from diloco_jax.syncer import snapshots
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.jsonl import Row
 
-_MODEL, _STATE = 'model', 'state'
 _RESUMABLE = 'an intact checkpoint or model to resume from'
 _RESTORE = 'restore one, or start a new run in another folder'
-_Written = dict[str, arrays.Digests]
 
 
 class Position(NamedTuple):
@@ -90,6 +87,9 @@ class Saver:
         self._checkpoints = checkpoints.open_program(
           program.planned, folder, prepare.run_id(folder)
         )
+    self.writer = writing.Writer(
+      hosts, self._checkpoints, is_shared=self._is_shared
+    )
     self.saved_step = 0  # Of the checkpoint that was last written or restored.
 
   @functools.cached_property
@@ -116,56 +116,27 @@ class Saver:
 
   def save(self, carry: Carry, position: Position) -> None:
     """Writes a checkpoint, or warns that it could not."""
-    if position.step == self.saved_step:
-      return
-    groups = {
-      _MODEL: named.named(self._program.model(carry)),
-      _STATE: named.named(carry),
-    }
-    draft = Draft(groups, finite=[_MODEL])
-    is_saved = False
-    if self._checkpoints is None:
-      while path := self._hosts.share(''):
-        with contextlib.suppress(OSError, ValueError):  # The first reports it.
-          self._write(draft, arrays.Folder(pathlib.Path(path), packed=False))
-    else:
-      is_saved = self._commit(self._checkpoints, draft, position)
-      self._hosts.share('')
-    if self._hosts.share(is_saved):
+    if position.step != self.saved_step:
+      self.start(carry, position, in_background=False)
+      self.finish(position)
+
+  def finish(self, position: Position) -> None:
+    """Waits for the checkpoint that `start` has begun, and updates `saved_step`."""
+    if self.writer.finish():
       self.saved_step = position.step
 
-  def _commit(
-    self, kept: Checkpoints, draft: Draft, position: Position
-  ) -> bool:
-    def write(folder: arrays.Folder) -> list[_Written]:
-      self._hosts.share(str(folder.path))
-      return self._write(draft, folder)
-
+  def start(
+    self, carry: Carry, position: Position, *, in_background: bool
+  ) -> None:
+    """Begins a checkpoint. Once it returns, a step may donate `carry`."""
+    groups = {
+      writing.MODEL: named.named(self._program.model(carry)),
+      writing.STATE: named.named(carry),
+    }
     document = position._asdict() | {'data': position.data._asdict()}
-    document[snapshots.POINT] = self.point(position).to_json()
-    try:
-      kept.commit(draft, document, write, at_least=position.step)
-    except arrays.NotFiniteError as error:
-      logs.tell(logs.WARNING, f'step {position.step} is not saved: {error}')
-    except (OSError, ValueError):
-      pass  # `commit` has reported it, and the earlier checkpoints are intact.
-    else:
-      return True
-    return False
-
-  def _write(self, draft: Draft, folder: arrays.Folder) -> list[_Written]:
-    hosts, written = self._hosts, {}
-    if self._is_shared:
-      with hosts.failing_together():
-        written = folder.write(draft.sources, draft.finite)
-      return hosts.gather(written)
-    for key, x in draft.sources.items():
-      assert isinstance(x, jax.Array)
-      whole = hosts.collect(x)
-      with hosts.failing_together():
-        if whole is not None:
-          written |= folder.write({key: whole}, draft.finite)
-    return [written]
+    if self._hosts.is_first:
+      document[snapshots.POINT] = self.point(position).to_json()
+    self.writer.start(groups, document, in_background=in_background)
 
   def restore(self) -> tuple[Carry, Position]:
     """Returns the newest intact state, or the first one. Raises UserError."""
@@ -208,7 +179,7 @@ class Saver:
     stored: dict[str, arrays.StoredArray] = {}
     with hosts.failing_together():
       if self._is_shared or hosts.is_first:
-        stored = Stored(path).open(_STATE)
+        stored = Stored(path).open(writing.STATE)
         if {k: (x.shape, x.dtype) for k, x in stored.items()} != named.specs(
           like
         ):

@@ -28,7 +28,8 @@ def compile_config(name: str, settings: Mapping[str, object]) -> str:
     model_flops    The useful FLOPs. Only causal language models have them.
     least_sent     The bytes of the weights and the gradients, if each is
                    exchanged once in bfloat16.
-    compile_cpu_s  The CPU time of tracing and compiling in this process.
+    compile_cpu_s  The CPU time of tracing and compiling in this process,
+                   including the merges of `one_program`.
     gib            The memory that the step holds.
 
   Args:
@@ -84,6 +85,7 @@ def _trace(run: config_lib.RunConfig) -> tuple[Trainer, jax.stages.Traced]:
     raise UserError([Problem('mesh.topology', topology, '', fix)])
   if run.is_one_program:
     program, step = planning.traced(run)
+    program.merges.temporary_bytes()  # Compiling them is part of the start.
     return program.trainer, step
   island = estimate.make_island(run, devices)
   assert island.step is not None

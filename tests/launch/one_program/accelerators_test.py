@@ -12,11 +12,13 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
+from diloco_jax.island import flops
 from diloco_jax.island import sharding
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.commands import train
 from diloco_jax.launch.one_program import planning
+from diloco_jax.launch.planner import estimate
 from diloco_jax.launch.planner import gpu_compiler
 
 
@@ -118,3 +120,36 @@ def test_threads_that_divide_a_tpu_use_no_compilation_cache(
   monkeypatch.setattr(jax, 'config', config)
   train.cache_programs(resolved('tiny', launch__runtime=runtime), tmp_path)
   assert config.update.called == (runtime == 'one_program')
+
+
+@pytest.mark.integration
+def test_an_island_has_the_same_flops_on_the_mesh_of_all_islands():
+  """Fused attention and Muon are mapped over the devices of the whole mesh."""
+  small = {'model__depth': 1, 'sync__fragments': 1, 'mesh__fsdp': 16}
+  run = resolved('pretrain_1b', mesh__topology='v5e:8x8', **small)
+  program, _ = planning.traced(run)
+  alone = estimate.make_island(run, 16)
+  expected = flops.count(alone.step.jaxpr.jaxpr)
+  assert flops.count(program.trainer.trace(alone.batch).jaxpr.jaxpr) == expected
+
+
+@pytest.mark.integration
+def test_the_plan_of_a_program_points_out_waste(monkeypatch):
+  monkeypatch.setattr(gpu_compiler, 'is_installed', lambda: False)
+  settings = {
+    'mesh__topology': 'h100:32',
+    'model__depth': 1,
+    'sync__fragments': 1,
+  }
+  plan = planning.make(resolved('lm_1b_gpu', **settings))
+  assert '--config.model.remat=False' in list(plan.lines())[-1]
+  assert (
+    '--config.inner.accumulate=1'
+    in json.loads(plan.as_json())['leaner']['flags']
+  )
+  settings |= {
+    'model__remat': False,
+    'model__scan': False,
+    'inner__accumulate': 1,
+  }
+  assert planning.make(resolved('lm_1b_gpu', **settings)).leaner is None

@@ -112,7 +112,9 @@ def reads(text):
 @pytest.mark.filterwarnings('default')
 def test_they_stop_together_resume_and_export(train, prefix, tmp_path):
   assert train('--workdir=whole', {}, devices=1)[0] == [0]
-  flags, apart = '--workdir=run --config.mesh.fsdp=2', {'OWN_DISKS': '1'}
+  # Checkpoints are written in the background all the time.
+  flags = '--workdir=run --config.mesh.fsdp=2 --config.checkpoint.every_s=0.01'
+  apart = {'OWN_DISKS': '1'}
   codes, said = train(flags, {}, {'STOP_AT': '9', 'WATCHED': '1'})
   assert (codes, summary(tmp_path / 'run')['global_step']) == ([130, 130], 9)
   assert reads(said[1]) == {'2 4', '3 4'}
@@ -197,3 +199,28 @@ def test_the_errors_of_one_host_lose_no_training(train, tmp_path):
   assert codes == [0, 0]
   assert 'from its model of step 60' in said[0]
   assert diloco_jax.load(tmp_path / 'run', tasks.Learned()).state['bias'] == 1
+
+
+INTERRUPTED = (
+  CONFIG
+  + """
+import time
+from diloco_jax.launch.one_program import loop
+
+def compiled(*_):
+  if 'INTERRUPTED' in os.environ:
+    signal.raise_signal(signal.SIGTERM)
+  time.sleep(600)
+
+loop._compiled = compiled
+"""
+)
+
+
+@pytest.mark.parametrize('rank', [0, 1])
+def test_a_signal_during_the_start_ends_all_with_130(train, tmp_path, rank):
+  (tmp_path / 'config.py').write_text(INTERRUPTED)
+  variables = [{'INTERRUPTED': '1'} if k == rank else {} for k in (0, 1)]
+  codes, said = train('--workdir=run', *variables, devices=1)
+  assert codes == [130, 130]
+  assert not any('Traceback' in x for x in said)

@@ -2,8 +2,11 @@
 
 import itertools
 import json
+import pathlib
 import shutil
 import signal
+import subprocess
+import threading
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +20,13 @@ from diloco_jax import main
 from diloco_jax.config import unused
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.island import sharding
 from diloco_jax.island import skipping
+from diloco_jax.launch.one_program import loop
+from diloco_jax.launch.one_program import program
+from diloco_jax.launch.planner import host_memory
+from diloco_jax.storage import arrays
+from tests import companions
 from tests.data import object_store
 from tests.pretrained import tiny_models
 
@@ -192,7 +201,11 @@ def test_a_resume_keeps_what_was_trained_or_is_refused(tmp_path, capsys):
 
 
 @integration
-def test_bad_batches_are_skipped_and_a_failed_run_loads(tmp_path, capsys):
+def test_bad_batches_are_skipped_and_a_failed_run_loads(
+  tmp_path, capsys, monkeypatch
+):
+  # Without memory for a copy, no step passes while a checkpoint is written.
+  monkeypatch.setattr(host_memory, 'available_bytes', lambda: 0)
   task = Regression()
   task.corrupt = [5]
   summary = diloco_jax.run(task, configured(), 'one_program').summary
@@ -295,3 +308,61 @@ def test_every_subcommand_reads_a_lora_run(tmp_path, monkeypatch, capsys):
   config.data.path = 'b'
   assert diloco_jax.launch.train(config_lib.resolve(config), 'run') == 0
   assert 'the data has changed' in ''.join(capsys.readouterr())
+
+
+@integration
+@pytest.mark.parametrize('has_room', [True, False])
+def test_it_trains_on_while_a_checkpoint_is_written(
+  has_room, tmp_path, monkeypatch, capsys
+):
+  config = configured(checkpoint__keep=3)
+  whole = train(config)
+  write, train_loop = arrays.Folder.write, loop.Loop.train
+  steps, seen, has_trained_on = [], [], threading.Event()
+
+  def slow_write(folder, *arguments):
+    if folder.path.parent.name.startswith('5.'):
+      assert not has_room or has_trained_on.wait(100)
+      seen.append(steps[-1])
+    return write(folder, *arguments)
+
+  def on_step(step, _):
+    steps.append(step)
+    if step == 8:
+      has_trained_on.set()
+
+  with monkeypatch.context() as patch:
+    patch.setattr(arrays.Folder, 'write', slow_write)
+    patch.setattr(loop.Loop, 'train', lambda x: train_loop(x, on_step, 5))
+    patch.setattr(host_memory, 'available_bytes', lambda: has_room * 2**40)
+    interrupt(config, tmp_path, 9)
+  assert seen in ([[8], [9]] if has_room else [[5]])
+  assert ('training pauses' in ''.join(capsys.readouterr())) != has_room
+  # The checkpoint holds step 5, whatever the later steps have donated.
+  shutil.rmtree(tmp_path / 'checkpoints/program/9')
+  resumed = train(config, tmp_path)
+  assert 'checkpoint of step 5' in ''.join(capsys.readouterr())
+  assert resumed.summary['params_digest'] == whole.summary['params_digest']
+
+
+@integration
+def test_no_program_has_a_branch_and_a_merge_takes_only_its_fragment():
+  run = config_lib.resolve(configured(launch__runtime='one_program'))
+  task = Regression()
+  mesh = sharding.make_program_mesh(run.mesh, 3, jax.devices()[:1])
+  made = program.Program(run, task, mesh)
+  merges = [x.traced for x in made.merges.updates.values()]
+  assert len(merges) == 4
+  for traced in made.trace(task.batch(0, 0)), *merges:
+    assert ' cond[' not in str(traced.jaxpr)
+    assert ' while[' not in str(traced.jaxpr)
+  for traced in merges:
+    shapes = {x.shape for x in traced.jaxpr.in_avals}
+    assert len(shapes & {(3, 8), (3, 8, 8)}) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_an_optimizer_keeps_its_branch_on_every_mesh():
+  script = pathlib.Path(__file__).with_name('branches_companion.py')
+  subprocess.run(companions.command(script), check=True)

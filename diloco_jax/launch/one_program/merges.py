@@ -1,0 +1,116 @@
+"""The merges and adoptions of a program, each of which is compiled on its own.
+
+The host knows whose turn it is, and enqueues only those programs. So none has a
+branch, at which the host of a GPU would wait for the devices.
+"""
+
+import functools
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diloco_jax import algorithm
+from diloco_jax.algorithm import transformation
+from diloco_jax.island import inflight
+from diloco_jax.launch.one_program import method as method_lib
+from diloco_jax.launch.one_program import partial_update
+from diloco_jax.launch.planner import tpu_compiler
+from diloco_jax.pytrees import PyTree
+
+
+class Outcomes(NamedTuple):
+  """What is logged of the merges of one step, with an axis of fragments."""
+
+  merged: jax.Array  # Booleans.
+  last: method_lib.Merge
+
+
+def no_outcomes(state: algorithm.DilocoState) -> Outcomes:
+  """Returns those of a step that has not merged anything yet."""
+  outer: PyTree = [x.outer for x in state.fragments]
+  last = jax.tree.map(lambda *x: jnp.stack(x), *(x.last for x in outer))
+  return Outcomes(jnp.zeros(len(outer), bool), last)
+
+
+class Merges:
+  """Traces the programs for a `Carry` of the given shapes and shardings."""
+
+  def __init__(
+    self,
+    method: transformation.Method,
+    layout: algorithm.Partition,
+    shapes: PyTree,
+    replicated: jax.NamedSharding,
+  ):
+    self._method, self._layout = method, layout
+    zero = jnp.float32(0)
+    extra = {
+      'rate': zero,
+      'index': jnp.int32(0),
+      'progress': zero,
+      'value': zero,
+    }
+    self._copies = method.copies(shapes.state.global_params, extra)
+    small = jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=replicated),
+      (jax.eval_shape(no_outcomes, shapes.state), np.zeros(2, np.int32)),
+    )
+    self.updates = {
+      event: partial_update.PartialUpdate(
+        functools.partial(self._apply, event), (shapes, *small)
+      )
+      for event in method.events()
+    }
+
+  def _apply(self, event: transformation.Event, operands: PyTree) -> PyTree:
+    carry, outcomes, arguments = operands
+    # The fragment's number is an argument, so that programs can be shared.
+    drain, row = arguments
+    before = carry.state
+    present = jnp.ones(before.skipped.shape, bool)
+    step = transformation.Step(
+      before.step, present, is_masked=True, drain=drain > 0, is_scheduled=True
+    )
+    params, state = self._method.exchange(
+      self._layout, [event], step, carry.params, before, self._copies
+    )
+    if event.is_merge:
+      old: PyTree = before.fragments[event.fragment].outer
+      new: PyTree = state.fragments[event.fragment].outer
+      own = Outcomes(old.optimizer.merges < new.optimizer.merges, new.last)
+      outcomes = jax.tree.map(lambda x, y: x.at[row].set(y), outcomes, own)
+    return carry._replace(params=params, state=state), outcomes, arguments
+
+  @functools.cached_property
+  def _compiled(self) -> dict[transformation.Event, jax.stages.Compiled]:
+    programs = partial_update.compile_all(list(self.updates.values()))
+    return dict(zip(self.updates, programs, strict=True))
+
+  def temporary_bytes(self) -> int:
+    """Compiles the programs, and returns the most that one adds on a device."""
+    described = map(tpu_compiler.describe, self._compiled.values())
+    return max(x.temporary_bytes for x in described)
+
+  def run(
+    self, carry: PyTree, outcomes: Outcomes, step: int, *, drain: bool
+  ) -> tuple[PyTree, Outcomes]:
+    """Enqueues what is due after a step, or everything, and donates the arrays."""
+    due = [x for x in self.updates if drain or self._method.has_turn(x, step)]
+    if not due:
+      return carry, outcomes
+    leaves, structure = jax.tree.flatten((carry, outcomes))
+    leaves.append(None)
+
+    def wait_on_cpu() -> None:
+      if not inflight.ahead_max():  # Its collectives must not overlap.
+        jax.block_until_ready(leaves)
+
+    wait_on_cpu()
+    for event in due:
+      leaves[-1] = np.array([drain, event.fragment], np.int32)
+      self.updates[event].run(self._compiled[event], leaves)
+      wait_on_cpu()
+    carry, outcomes = jax.tree.unflatten(structure, leaves[:-1])
+    return carry, outcomes
