@@ -130,6 +130,7 @@ def test_the_tutorial_of_the_transformation(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures('activated')
+@pytest.mark.extended
 def test_the_tutorial_of_two_sites(tmp_path):
   data, serve, invite, *sites, evaluate = blocks('two_sites.md', 'bash')
   run('bash', '-ec', data, cwd=tmp_path)

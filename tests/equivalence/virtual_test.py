@@ -268,6 +268,7 @@ class VirtualTest(absltest.TestCase):
 @pytest.mark.slow
 @pytest.mark.untimed
 class TransformerTest(absltest.TestCase):
+  @pytest.mark.extended
   def test_sixteen_islands_learn(self):
     config = config_lib.default_config()
     config.islands, config.steps = 16, 60

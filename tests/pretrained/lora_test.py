@@ -235,6 +235,7 @@ class TestReference:
           model(torch.tensor(tokens)).logits, ours, atol=0.1
         )
 
+  @pytest.mark.extended
   def test_the_harness_scores_an_export(self, root, tmp_path):
     if importlib.util.find_spec('lm_eval') is None:
       pytest.skip('lm_eval is not installed')

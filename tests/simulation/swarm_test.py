@@ -31,6 +31,7 @@ class SwarmTest(absltest.TestCase):
     self.check_seeds(range(FIRST_SEEDS), jobs=1)
 
   @pytest.mark.integration
+  @pytest.mark.extended
   def test_more_seeds_pass(self):
     self.check_seeds(range(FIRST_SEEDS, SEEDS), jobs=os.cpu_count())
 

@@ -197,6 +197,7 @@ class TrainTest(parameterized.TestCase):
     self.assertEqual(mode, 0o600)
 
   @pytest.mark.slow
+  @pytest.mark.extended
   def test_whatever_is_struck_comes_back(self):
     run = Running(
       self, *FLAGS, '--config.steps=640', '--config.checkpoint.every_s=2.0',
@@ -234,6 +235,7 @@ class TrainTest(parameterized.TestCase):
     self.assertEqual(replayed.returncode, 0, replayed.stdout)
 
   @pytest.mark.slow
+  @pytest.mark.extended
   def test_a_run_that_was_killed_whole_goes_on_by_the_same_command(self):
     flags = (*FLAGS, '--config.steps=500', '--config.checkpoint.every_s=1.0')
     run = Running(self, *flags)

@@ -34,6 +34,7 @@ def access(server, folder):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_loaded_resnet_is_as_accurate_as_its_islands(
   start, syncer, tmp_path
 ):
