@@ -155,10 +155,10 @@ def with_fallback(
     return jax.tree.map_with_path(lambda path, _: axes[_name(path)], params)
 
   def labels(params: PyTree) -> PyTree:
-    axes.clear()
-    axes.update({k: x for k, x in matrix_axes(params, tensors).items() if x})
+    found = matrix_axes(params, tensors)
+    axes.update({name: x for name, x in found.items() if x})
     return jax.tree.map_with_path(
-      lambda path, _: 'muon' if _name(path) in axes else 'adamw', params
+      lambda path, _: 'muon' if found[_name(path)] else 'adamw', params
     )
 
   muon = optax.contrib.muon(

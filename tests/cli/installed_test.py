@@ -13,6 +13,7 @@ import sysconfig
 import venv
 
 import pytest
+import yaml
 
 pytestmark = pytest.mark.integration
 
@@ -126,6 +127,53 @@ def test_the_tutorial_of_the_transformation(tmp_path):
   expected = re.findall('^held-out MSE.*\n', code, re.M)
   code = re.sub('^>>> |^held-out MSE.*', '', code, flags=re.M)
   assert run('python', '-c', code, cwd=tmp_path) == ''.join(expected) != ''
+
+
+def test_the_guide_to_pretraining_is_short():
+  text = (ROOT / 'docs/pretraining.md').read_text('utf-8')
+  assert len(text.split()) <= 1200
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.usefixtures('activated')
+def test_the_guide_to_pretraining(tmp_path, monkeypatch):
+  *steps, score = blocks('pretraining.md', 'bash')
+  printed = ''.join(
+    run('bash', '-ec', f'exec 2>&1\n{x}', cwd=tmp_path) for x in steps
+  )
+  print(printed)
+  assert 'diverged' not in printed
+  runs = {
+    x.parent.name: json.loads(x.read_text('utf-8'))
+    for x in tmp_path.glob('runs/*/summary.json')
+  }
+  branches = {name: x.get('branch_step') for name, x in runs.items()}
+  assert branches == {
+    'main': None,
+    'healed': 192,
+    'cooldown': 288,
+    'long': None,
+  }
+  for summary in runs.values():
+    assert (summary['status'], summary.get('spikes')) == ('ok', None)
+    assert summary['eval_loss'] < 2.5
+  (rules,) = yaml.safe_load((tmp_path / 'prometheus.yml').read_text())[
+    'rule_files'
+  ]
+  assert 'groups' in yaml.safe_load((tmp_path / rules).read_text())
+  exported = json.loads((tmp_path / 'my_model/config.json').read_text())
+  assert exported['max_position_embeddings'] == 256
+
+  pytest.importorskip('lm_eval')
+  scripts = sysconfig.get_path(
+    'scripts'
+  )  # Of the environment with the harness.
+  monkeypatch.setenv('PATH', os.environ['PATH'] + os.pathsep + scripts)
+  monkeypatch.setenv('HF_HUB_OFFLINE', '1')
+  table = run('bash', '-ec', score, cwd=tmp_path)
+  print(table)
+  assert float(re.search(r'bits_per_byte.*?([\d.]+)', table)[1]) < 4
 
 
 @pytest.mark.slow

@@ -113,6 +113,12 @@ def main():
     assert jax.tree.structure(tx.init(drawn(0))) == jax.tree.structure(state)
     check(jax.jit(tx.update), update, state, where)
 
+  without_matrices = {'embed': drawn(0)['embed']}
+  tx = inner_optimizer(MUON, shardings={'embed': where['embed']})
+  jax.eval_shape(
+    tx.update, without_matrices, tx.init(without_matrices), without_matrices
+  )
+
   options = sharding.MeshOptions(data=2, fsdp=2)
   mesh = sharding.make_program_mesh(options, 4, jax.devices())
   tx = inner_optimizer(MUON, shardings=shardings(mesh))

@@ -16,6 +16,7 @@ Result: This config has been lowered for TPUs, but neither compiled nor run.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import pretraining
 
 
 def get_config() -> ConfigDict:
@@ -32,14 +33,11 @@ def get_config() -> ConfigDict:
   config.data.sequence = 2048
   config.data.batch = 128
 
-  config.inner.optimizer = 'muon'
-  config.inner.lr = 3e-4
-  config.inner.warmup_steps = 1000
-  config.outer.lr = 0.7
-  config.outer.momentum = 0.9
+  config.inner.warmup_steps = 500
   config.sync.period = 48
   config.sync.fragments = 8
-  config.sync.upload = config.sync.download = 'int4'
+  config.checkpoint.keep_every = 960
+  pretraining.apply_recipe(config)
 
   # Neither the layers nor the logits are recomputed.
   config.model.loss_chunk = -1

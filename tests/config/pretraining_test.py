@@ -1,0 +1,47 @@
+"""The settings of the `pretrain_*` configs follow the rules of their guide."""
+
+import pytest
+
+from diloco_jax import config as config_lib
+from diloco_jax import main
+from diloco_jax.config import files
+
+
+def resolved(name, settings):
+  config, _ = files.load(name)
+  config.update_from_flattened_dict(settings)
+  run = config_lib.resolve(config)
+  inner, outer = run.inner, run.outer
+  return inner.muon_lr, inner.lr, inner.weight_decay, outer.lr, outer.momentum
+
+
+@pytest.mark.parametrize(
+  'name', ['pretrain_tiny', 'pretrain_1b', 'pretrain_1b_gpu']
+)
+def test_the_settings_follow_the_flags_unless_they_are_given(name):
+  tuned = {
+    'islands': 16,
+    'sync.period': 24,
+    'model.width': 32,
+    'model.heads': 4,
+  }
+  assert resolved(name, tuned) == pytest.approx(
+    (0.018, 0.025, 0.025, 0.975, 0.8)
+  )
+  other = {
+    'islands': 4,
+    'sync.period': 96,
+    'model.width': 2048,
+    'inner.lr': 0.5,
+  }
+  assert resolved(name, other) == pytest.approx(
+    (0.009, 0.5, 0.1 / 64, 0.9, 0.8)
+  )
+
+
+@pytest.mark.parametrize('setting', ['islands', 'sync.period', 'model.width'])
+@pytest.mark.parametrize('value', [0, -1])
+def test_an_invalid_size_is_named(setting, value, tmp_path, capsys):
+  flags = [f'--workdir={tmp_path}', f'--config.{setting}={value}']
+  assert main.main(['', 'train', '--config=pretrain_tiny', *flags]) == 2
+  assert f'{setting}: got {value}' in capsys.readouterr().err
