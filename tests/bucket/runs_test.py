@@ -225,8 +225,17 @@ class LostMachinesTest(BucketCase):
     if not run_dir.shards.exists():  # replay does not support shards.
       code, said = command('replay', self.workdir)
       self.assertEqual(code, 0, said)
+    restored = lines[at]['parents']
+    kept = [
+      x
+      for x in lines[:at]
+      if x['kind'] == 'merge' and x['version'] <= restored[x['fragment']]
+    ]
+    self.assertGreaterEqual(kept[-1]['global_step'], saved)
+    # That global step also counts unmerged steps, which are lost with an island.
+    merged = sum(y[3] for x in kept if x['fragment'] == 0 for y in x['inputs'])
     after = next(x for x in lines[at:] if x['kind'] == 'merge')
-    self.assertGreaterEqual(after['global_step'], saved)
+    self.assertBetween(merged // 2, 1, after['global_step'])
     summary = json.loads(run_dir.summary.read_text())
     self.assertEqual(summary['status'], 'ok')
     self.assertCountEqual(run_dir.island_metrics(), [0, 1])
