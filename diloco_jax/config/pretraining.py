@@ -4,6 +4,7 @@ from ml_collections import ConfigDict
 from ml_collections import FieldReference
 
 # experiments/studies/pretraining tunes the recipe at these sizes.
+_ISLANDS = 16
 _PERIOD = 24
 _WIDTH = 32
 
@@ -20,9 +21,9 @@ def apply_recipe(config: ConfigDict) -> None:
   they also follow a flag such as `--config.islands=16`.
   """
   config.inner.optimizer = 'muon'
-  config.inner.muon_momentum = 0.9
-  config.inner.beta1 = 0.8
-  config.inner.beta2 = 0.99
+  config.inner.muon_momentum = 0.92
+  config.inner.beta1 = 0.7
+  config.inner.beta2 = 0.995
   config.inner.schedule = 'wsd'
   config.inner.decay_fraction = 0.8
   config.inner.min_lr_ratio = 0.0
@@ -33,8 +34,11 @@ def apply_recipe(config: ConfigDict) -> None:
   islands = _size(config, 'islands')
   period = _size(config.sync, 'period') / _PERIOD
   width = _size(config.model, 'width') / _WIDTH
-  config.inner.muon_lr = 0.018 / period**0.5
-  config.inner.lr = 0.025 / period**0.5 / width**0.25
-  config.inner.weight_decay = 0.4 / islands / width
-  config.outer.lr = 1 - 0.4 / islands
-  config.outer.momentum = 1 - 0.8 / islands**0.5 / width ** (1 / 6)
+  # This is min(islands, _ISLANDS), which references do not support.
+  capped = (islands + _ISLANDS - abs(islands - _ISLANDS)) / 2
+  scale = (capped / _ISLANDS) ** 0.25 / period**0.5
+  config.inner.muon_lr = 0.015 * scale
+  config.inner.lr = 0.035 * scale / width ** (1 / 6)
+  config.inner.weight_decay = 0.32 / islands / width
+  config.outer.lr = 1.2 - 0.5 / islands**0.5
+  config.outer.momentum = 1 - 0.63 / islands ** (1 / 3) / width**0.2

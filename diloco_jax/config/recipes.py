@@ -20,6 +20,6 @@ def advice(run: RunConfig) -> str:
     return ''
   return (
     f'with AdamW, a small model gained almost nothing beyond {MANY_ISLANDS}'
-    ' islands. The inner, outer and sync settings of --config=muloco_scaled'
-    ' reached a much lower held-out loss; see experiments/studies/scaling'
+    ' islands. The recipe of the configs pretrain_1b, pretrain_1b_gpu and'
+    ' pretrain_tiny reached a much lower held-out loss; see docs/pretraining.md'
   )

@@ -26,7 +26,10 @@ def test_the_settings_follow_the_flags_unless_they_are_given(name):
     'model.heads': 4,
   }
   assert resolved(name, tuned) == pytest.approx(
-    (0.018, 0.025, 0.025, 0.975, 0.8)
+    (0.015, 0.035, 0.02, 1.075, 0.75), rel=1e-4
+  )
+  assert resolved(name, tuned | {'islands': 64}) == pytest.approx(
+    (0.015, 0.035, 0.005, 1.1375, 0.8425), rel=1e-4
   )
   other = {
     'islands': 4,
@@ -35,7 +38,7 @@ def test_the_settings_follow_the_flags_unless_they_are_given(name):
     'inner.lr': 0.5,
   }
   assert resolved(name, other) == pytest.approx(
-    (0.009, 0.5, 0.1 / 64, 0.9, 0.8)
+    (0.0075 / 2**0.5, 0.5, 0.08 / 64, 0.95, 0.82725), rel=1e-4
   )
 
 

@@ -1,6 +1,6 @@
 """Trains on the task of the fixed-batch study, and keeps each held-out loss."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 import hashlib
 import json
 import pathlib
@@ -17,7 +17,15 @@ Settings = dict[str, object]
 HERE = pathlib.Path(__file__).parent
 
 
-def held_out_loss(arm: str, settings: Mapping[str, object]) -> float:
+def _with_transformation(run: config_lib.RunConfig) -> float:
+  return one_program.train(run)[1]
+
+
+def held_out_loss(
+  arm: str,
+  settings: Mapping[str, object],
+  train: Callable[[config_lib.RunConfig], float] = _with_transformation,
+) -> float:
   """Returns the stored loss of these settings, and trains first if there is none."""
   text = json.dumps(settings, sort_keys=True)
   key = hashlib.sha256(text.encode()).hexdigest()[:12]
@@ -27,7 +35,7 @@ def held_out_loss(arm: str, settings: Mapping[str, object]) -> float:
   config = config_lib.default_config()
   config.update_from_flattened_dict(fixed_batch.SETUP | dict(settings))
   began_s = time.process_time()
-  _, loss = one_program.train(config_lib.resolve(config))
+  loss = train(config_lib.resolve(config))
   jax.clear_caches()
   row = {
     'key': key,

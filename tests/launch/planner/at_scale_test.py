@@ -62,6 +62,6 @@ def test_decoding_costs_memory_and_is_named():
 
 
 def test_only_many_adamw_islands_are_pointed_to_another_recipe():
-  assert 'muloco_scaled' in recipes.advice(_run(islands=16))
+  assert 'pretrain_1b_gpu' in recipes.advice(_run(islands=16))
   assert not recipes.advice(_run(islands=8))
   assert not recipes.advice(_run(**{'islands': 16, 'inner.optimizer': 'muon'}))
