@@ -48,6 +48,18 @@ def scaling():
   return len(four), [gap(four, baseline), 4, gap(sixteen, baseline), 16]
 
 
+def pretraining():
+  islands, baseline = (
+    [
+      x | x['settings']
+      for x in read('studies/pretraining/results.jsonl', arm=y)
+    ]
+    for y in ('recipe', 'baseline')
+  )
+  islands = [x for x in islands if (x['islands'], x['sync.period']) == (16, 24)]
+  return len(islands), [24, 16, gap(islands, baseline)]
+
+
 def slow_link():
   islands, baseline = (
     read('headline/results.csv', arm=x)
@@ -112,6 +124,7 @@ def hundred_islands():
 
 FIGURES = {
   'studies/scaling/README.md': scaling,
+  'studies/pretraining/README.md': pretraining,
   'headline/README.md': slow_link,
   'studies/quality/README.md': sites,
   'studies/finetune/README.md': fine_tune,
