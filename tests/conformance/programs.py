@@ -426,6 +426,15 @@ def outage_during_the_warm_up(trial):
   assert not stage.warns('larger updates')
 
 
+@on(*EVERYWHERE, PROCESSES)
+def large_updates_return_after_a_resume(trial):
+  settings = {'sync.block': True, 'sync.merge': 'mean', 'sync.overlap': 0}
+  trial.train(tasks.bursts, settings | {'steps': 16})
+  last = trial.train(tasks.bursts, settings | {'steps': 80})
+  # The second burst counts for half. A resume may add a period of small steps.
+  np.testing.assert_allclose(last.model.params['w'], 12 + 0.68, atol=0.05)
+
+
 @on(VIRTUAL)
 def quorum_with_an_idle_site(trial):
   stage = trial.train(tasks.text, sites(256, 32) | {'sync.quorum': 2})

@@ -100,6 +100,24 @@ class Spiking(Generator):
       yield batch | {'y': batch['y'] + 10 * (68 <= k < 76)}
 
 
+class Bursts(Generator):
+  """A step adds 1 to the weights during a burst, and 0.01 otherwise.
+
+  All shards begin with a burst of 8 steps, and only shard 1 has a second one.
+  """
+
+  def inner_optimizer(self, options):
+    return optax.sgd(1.0)
+
+  def loss(self, params, state, batch, key, train):
+    shard, sample = jnp.divmod(batch['row'][0], SOURCE)
+    block = sample // (8 * BATCH)
+    is_burst = (block == 0) | ((shard == 1) & (block == 8))
+    loss = -jnp.where(is_burst, 1.0, 0.01) * params['w'].sum()
+    constant = 1 + loss - jax.lax.stop_gradient(loss)
+    return recorded(constant, batch['row'], 0.0), (state, {})
+
+
 class Noisy:
   """A regression whose loss cannot fall below 1. Some steps may be corrupt."""
 
@@ -310,6 +328,10 @@ def learned(config):
 
 def spiking(config):
   return Spiking()
+
+
+def bursts(config):
+  return Bursts()
 
 
 def generator(config):

@@ -182,6 +182,7 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
     ),
     'steps': tuple((x.id, x.step) for x in turn.live()),
     **({'lowered': lowered} if lowered and turn.state.allows_for_data else {}),
+    **({'peaks': rnd.peaks} if rnd.peaks else {}),
   }
 
 

@@ -2,7 +2,8 @@
 
 Updates are compared with the largest ones so far instead of with recent ones.
 Peers that have converged and a decayed learning rate then tighten no limit. Recent
-updates only serve a warning.
+updates only serve a warning. A merge logs the peaks that it has changed, so that a
+restarted syncer has those of the versions that it restores.
 """
 
 from collections.abc import Mapping, Sequence
@@ -65,8 +66,9 @@ def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
   if not reason or not largest or surge > SURGE_MAX:
     return reason
   is_stable = island.losses is not None and not _has_diverged(island)
-  is_new_data = c.island not in peaks and not any(
-    data_sets.are_alike(turn, c.island, k) for k in peaks
+  seen = [k for k, x in peaks.items() if x.merges]
+  is_new_data = c.island not in seen and not any(
+    data_sets.are_alike(turn, c.island, k) for k in seen
   )
   # A higher learning rate shows in the peers too, or at least it persists.
   common = _common_surge(turn, c.island, island.surge * is_stable)
@@ -169,12 +171,30 @@ def _age_history(
       recent.pop(k, None)
 
 
+def _inherit_peaks(turn: Turn, rnd: s.Round) -> None:
+  """Gives each new island the typical peak of the islands with its data.
+
+  It may have joined at a low learning rate, and would then be a low reference.
+  """
+  peaks = turn.fragments[rnd.fragment].peaks
+  inherited = {}
+  for new in (x.island for x in rnd.contributed if x.island not in peaks):
+    alike = sorted(peaks[k] for k in peaks if data_sets.are_alike(turn, new, k))
+    if alike:
+      inherited[new] = alike[(len(alike) - 1) // 2]._replace(merges=0)
+  if inherited:
+    turn.fragment(rnd.fragment, peaks={**peaks, **inherited})
+
+
 def judge(turn: Turn, rnd: s.Round) -> s.Round:
   """Sets the trust in each contribution of a round that closes."""
   if not turn.settings.guards:
     return rnd
   if not turn.state.allows_for_data:
     return deviation.judge(turn, rnd) if turn.settings.pools else rnd
+  before = turn.fragments[rnd.fragment].peaks
+  if turn.settings.revision >= POSITIONS:
+    _inherit_peaks(turn, rnd)
   piece, given = turn.fragments[rnd.fragment], rnd.contributed
   peaks = dict(piece.peaks)
   recent = dict(piece.recent)
@@ -212,5 +232,11 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
     deviation.observe(turn, island, cause)
   if turn.settings.revision >= POSITIONS:
     _age_history(turn, rnd, peaks, recent)
+    changed = tuple(
+      (k, x.norm, x.steps)
+      for k, x in peaks.items()
+      if x.norm > before.get(k, s.Peak()).norm
+    )
+    rnd = turn.round(rnd.id, peaks=changed)
   turn.fragment(rnd.fragment, peaks=peaks, recent=recent)
   return rnd

@@ -77,7 +77,9 @@ class Peak(NamedTuple):
 
   norm: float = 0.0
   steps: int = 1
-  merges: int = 0  # The number of updates that it is the largest of.
+  # The number of the island's own updates that this syncer has seen. A peak from
+  # an earlier syncer or a peer has none, and cannot show that an island broke.
+  merges: int = 0
 
 
 class Downlink(Record):
@@ -264,6 +266,8 @@ class Round(Record):
   digest_f32: str = ''
   digest: str = ''
   handle: int = 0
+  # The island, norm and steps of each peak that this round has changed.
+  peaks: tuple[tuple[int, float, int], ...] = ()
 
   @property
   def contributed(self) -> tuple[Member, ...]:

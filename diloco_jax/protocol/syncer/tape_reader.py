@@ -56,6 +56,8 @@ class Made(NamedTuple):
   shares: tuple[Share, ...] = ()
   included: Mapping[int, Inclusion] = {}
   steps: int = 0  # Inner steps of all islands that are merged into it.
+  # The norm and the steps of each island's largest update until then.
+  peaks: Mapping[int, tuple[float, int]] = {}
 
   @property
   def is_merge(self) -> bool:
@@ -410,6 +412,9 @@ class Reader:
       shares.append(Share(island, incarnation, tokens * size))
     owner, drain = int(line['owner']), bool(line['drain'])
     slot = int(line['slot'])
+    peaks = dict(mine[-1].peaks)
+    for island, norm, count in line.get('peaks', ()):
+      peaks[island] = float(norm), int(count)
     mine.append(
       Made(
         version=version,
@@ -421,6 +426,7 @@ class Reader:
         shares=tuple(shares),
         included=included,
         steps=steps,
+        peaks=peaks,
       )
     )
     self._trim(fragment)

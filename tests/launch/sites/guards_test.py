@@ -1,5 +1,8 @@
 """Guards limit broken islands, and leave unusual but healthy ones alone."""
 
+import contextlib
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,8 +11,12 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
+from diloco_jax.chaos import plan
+from diloco_jax.data import samples
 from diloco_jax.protocol import weights
+from tests.conformance import tasks
 from tests.conformance.trial import Absence
+from tests.conformance.trial import configured
 
 pytestmark = pytest.mark.integration
 
@@ -110,6 +117,89 @@ def test_a_site_with_harder_data_may_miss_the_warm_up(
   settings = {'sync.revision': revision, 'chaos': str(tmp_path / 'plan.py')}
   result, _, _ = _run(task, **settings)
   assert any('lowered' in x for x in result.tape) == is_limited
+
+
+def _faults(folder, *faults):
+  """Returns the setting for faults that are given as arguments of `Fault`."""
+  (folder / 'plan.py').write_text(
+    'from diloco_jax.chaos import plan, real\n'
+    'def get_plan(islands, seed):\n'
+    f'  return real.RunPlan(tuple(plan.Fault(*x) for x in {faults!r}))\n'
+  )
+  return {'chaos': str(folder / 'plan.py')}
+
+
+def _crash(at):
+  return at, plan.CRASH_SYNCER, plan.SYNCER, 1.0
+
+
+def _is_limited(result):
+  return 'outlier' in result.summary['refusals'] or any(
+    'lowered' in x for x in result.tape
+  )
+
+
+@pytest.mark.parametrize('low', [0.1, 0.001])
+@pytest.mark.parametrize(('revision', 'is_limited'), [(4, True), (5, False)])
+def test_a_restarted_syncer_knows_the_earlier_norms(
+  revision, is_limited, low, tmp_path
+):
+  def scale(lane, step):
+    """Island 1 reaches a warm restart ten steps before its peer."""
+    return low if 30 < step < 170 - 10 * lane else 1.0
+
+  result, _, _ = _run(
+    Regression(optax.sgd(0.005), 1.0, scale),
+    **_faults(tmp_path, _crash(50.0), _crash(80.0)),
+    **{'sync.revision': revision},
+  )
+  assert sum(x['kind'] == 'recovered' for x in result.tape) == 2
+  assert _is_limited(result) == is_limited
+
+
+@pytest.mark.parametrize(('revision', 'is_limited'), [(4, True), (5, False)])
+def test_late_islands_get_the_reference_of_their_data(
+  revision, is_limited, tmp_path
+):
+  class Shared(tasks.Bursts):
+    """The late islands miss the first burst, and island 1 has the second."""
+
+    def training(self, lease):
+      offset = lease.lane * tasks.SOURCE + (0 if lease.lane == 1 else 32)
+      return Numbered(self.source, tasks.BATCH, lease, 0).starting_at(offset)
+
+  class Numbered(samples.Batches):
+    def starting_at(self, offset):
+      self.numbers = itertools.count(offset, tasks.BATCH)
+      return self
+
+    def __next__(self):
+      rows = next(self.numbers) + np.arange(tasks.BATCH)
+      return super().__next__() | {'row': rows}
+
+  late = [(0.0, plan.JOIN_LATE, k, 20.0) for k in (0, 2)]
+  config = configured(
+    _faults(tmp_path, *late)
+    | {'islands': 3, 'steps': 80, 'sync.revision': revision}
+    | {'sync.limits.start_timeout_s': 2.0}
+  )
+  with contextlib.chdir(tmp_path):
+    result = diloco_jax.run(Shared(), config, 'virtual')
+  assert _is_limited(result) == is_limited
+
+
+def test_a_site_may_have_harder_data_after_a_restart(tmp_path):
+  """Its own earlier norms must not be held against it."""
+  task = _broken(10)
+  crash = (38.0, plan.CRASH_SYNCER, plan.SYNCER, 8.0)
+  assert not _is_limited(_run(task, **_faults(tmp_path, crash))[0])
+
+
+@pytest.mark.parametrize('factor', [20, 100])
+def test_a_restarted_syncer_still_limits_a_broken_island(factor, tmp_path):
+  _, loss, shares = _run(_broken(factor), **_faults(tmp_path, _crash(12.0)))
+  assert shares[1] < 0.3
+  assert loss < 1.02
 
 
 def _broken(factor):
