@@ -11,7 +11,7 @@ from tests.conformance import trial as trial_lib
 RELEASES = {
   '6b95758': (trial_lib.VIRTUAL,),
   '25ae3249': trial_lib.REPRODUCIBLE,
-  'cb8a565f': trial_lib.REPRODUCIBLE,  # Version 0.6.0.
+  '1297e14a': trial_lib.REPRODUCIBLE,  # Version 0.6.0.
 }
 EXTENDED = {'learned_state_on_several_hosts'}
 ROWS = [
