@@ -14,6 +14,8 @@ from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.data import samples
 from diloco_jax.protocol import weights
+from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import tape_reader
 from tests.conformance import tasks
 from tests.conformance.trial import Absence
 from tests.conformance.trial import configured
@@ -186,6 +188,31 @@ def test_late_islands_get_the_reference_of_their_data(
   with contextlib.chdir(tmp_path):
     result = diloco_jax.run(Shared(), config, 'virtual')
   assert _is_limited(result) == is_limited
+
+
+def test_going_back_forgets_the_norms_of_the_abandoned_steps():
+  task = Regression(
+    optax.sgd(0.005), 1.0, lambda _, step: 10 if step > 40 else 1
+  )
+  result, _, _ = _run(task, steps=80)
+  settings = Settings(
+    islands=2,
+    sizes=(128, 128),
+    fingerprint='f',
+    config_hash='c',
+    period=4,
+    overlap=1,
+    steps=80,
+  )
+  end = tape_reader.read_tape(settings, result.tape)
+  early = [x[5] for x in end.history]
+  back = tape_reader.taken_back(
+    end, 2, [x.version for x in early], [x.digest for x in early]
+  )
+  for abandoned, restored in zip(end.history, back.history, strict=True):
+    for island in 0, 1:
+      ratio = abandoned[-1].peaks[island][0] / restored[-1].peaks[island][0]
+      assert ratio == pytest.approx(10, rel=0.3)
 
 
 def test_a_site_may_have_harder_data_after_a_restart(tmp_path):
