@@ -66,6 +66,9 @@ def test_a_restart_moves_about_one_model(tmp_path, monkeypatch):
     island.leave('closed')
 
   def all_hold(version):
+    for loop in loops:
+      if loop.done():
+        loop.result()  # Otherwise, a timeout would hide the island's error.
     anchors = [x.anchor for island in islands for x in island._loop.state.held]
     return len(islands) == ISLANDS and min(anchors) >= version
 
