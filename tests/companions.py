@@ -25,6 +25,8 @@ def main():
     action, message, category, module = [*text.split(':'), '', '', ''][:4]
     category = getattr(builtins, category or 'Warning')
     warnings.filterwarnings(action, message, category, module)
+  # The package `tests` is not on every companion's path.
+  runpy.run_path(str(PROJECT.parent / 'tests/atomic_cache.py'))['install']()
   del sys.argv[0]
   runpy.run_path(sys.argv[0], run_name='__main__')
 

@@ -17,6 +17,7 @@ from absl import flags
 import pytest
 
 from diloco_jax.runtime import cgroups
+from tests import atomic_cache
 
 pytest.register_assert_rewrite('tests.conformance.programs')
 
@@ -59,6 +60,7 @@ os.environ['JAX_COMPILATION_CACHE_DIR'] = str(_compiled)
 os.environ['JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES'] = 'none'
 os.environ['JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS'] = '0'
 os.environ['JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES'] = '-1'
+atomic_cache.install()
 
 # Token caches stay out of the user's cache folder.
 os.environ['XDG_CACHE_HOME'] = str(_scratch / 'cache')
