@@ -104,7 +104,12 @@ def by_tensor(outer):
 @pytest.mark.parametrize(
   ('runtime', 'before', 'after'),
   [
-    ('threads', {'sync__shards': 2}, {'sync__shards': 2}),
+    # Islands that do not wait can reach the milestone before the first merge.
+    (
+      'threads',
+      {'sync__shards': 2, 'preset': 'streaming_diloco'},
+      {'sync__shards': 2},
+    ),
     ('virtual', {}, {'sync__fragments': 1}),
     ('one_program', {'sync__fragments': 1}, {'sync__shards': 2}),
   ],
