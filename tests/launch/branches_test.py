@@ -104,12 +104,7 @@ def by_tensor(outer):
 @pytest.mark.parametrize(
   ('runtime', 'before', 'after'),
   [
-    # Islands that do not wait can reach the milestone before the first merge.
-    (
-      'threads',
-      {'sync__shards': 2, 'preset': 'streaming_diloco'},
-      {'sync__shards': 2},
-    ),
+    ('threads', {'sync__shards': 2}, {'sync__shards': 2}),
     ('virtual', {}, {'sync__fragments': 1}),
     ('one_program', {'sync__fragments': 1}, {'sync__shards': 2}),
   ],
@@ -117,6 +112,10 @@ def by_tensor(outer):
 def test_the_first_snapshot_equals_the_parents_milestone(
   runtime, before, after
 ):
+  if runtime == 'threads':
+    # In real time, islands can reach the milestone before their first merge.
+    # The final merges of a shorter run give every fragment some momentum.
+    train('parent', runtime, steps=8, **before)
   train('parent', runtime, **before)
   train(
     'branch', 'threads', branch_from='parent@16', checkpoint__keep=9, **after
