@@ -4,7 +4,7 @@ The keys come from the fields of `RunConfig`. What is left to the preset is
 a typed placeholder, so that a setting is always told from a default.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 import dataclasses
 import pathlib
 from typing import Any
@@ -97,6 +97,7 @@ def _checked(
   flags: Iterable[str],
   async_mode: bool | None,
   workdir: pathlib.Path | None,
+  warn: Callable[[str], None] = lambda _: None,
 ) -> tuple[Flat, tuple[str, ...], tuple[schema.Revised, ...]]:
   if not isinstance(config, ConfigDict):
     name = type(config).__name__
@@ -122,7 +123,11 @@ def _checked(
     # Defaults stand in for the rest of the checks.
     flat[problem.where] = template[problem.where][1]
   given_flags = frozenset(flags)
-  problems += pretrained_config.apply(flat, given_flags, workdir)
+  has_model = flat['init_from'] or flat['branch_from']
+  if has_model and 'model.rope_theta' in template:
+    if shipped.has_shipped_rope_base(config):  # It yields to the model's.
+      flat['model.rope_theta'] = template['model.rope_theta'][1]
+  problems += pretrained_config.apply(flat, given_flags, workdir, warn)
   problems += _choose_length(flat, given_flags, template['steps'][1])
   problems += lora.check(flat)
   problems += presets.choose_mode(flat, given_flags, async_mode)
@@ -226,7 +231,7 @@ def resolve(
     >>> diloco_jax.config.resolve(config).sync.fragments
     8
   """
-  flat, given, revised = _checked(config, flags, async_mode, workdir)
+  flat, given, revised = _checked(config, flags, async_mode, workdir, _warn)
   run = serialization.build(schema.unflatten(flat), given)
   if run.branch_from and not (workdir and pretrained_config.is_run(workdir)):
     run = resume.as_branch(run)
@@ -245,9 +250,13 @@ def _warn_of_dropped_settings(config: ConfigDict, run: RunConfig) -> None:
   dropped = (x for x in presets.PRESET_PATHS if asked[x] not in (None, used[x]))
   reason = f'because the preset {run.preset} uses its own values'
   for line in unused.warning(dropped, reason):
-    from diloco_jax.telemetry import logs  # It imports NumPy.
+    _warn(line)
 
-    logs.tell(logs.WARNING, line)
+
+def _warn(text: str) -> None:
+  from diloco_jax.telemetry import logs  # It imports NumPy.
+
+  logs.tell(logs.WARNING, text)
 
 
 def resolve_layout(

@@ -1,6 +1,6 @@
 """Settings that follow from the checkpoint named by `init_from`."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 import contextlib
 import dataclasses
 import pathlib
@@ -33,8 +33,9 @@ NOT_INHERITED = (
   'splash_block',
 )
 TRAINING_ONLY = ('balance', 'capacity')
+_POSITIONS = ('rope_theta',)
 # These change no parameter, so they may differ from the checkpoint's.
-OVERRIDABLE = (*TRAINING_ONLY, 'rope_theta')
+OVERRIDABLE = (*TRAINING_ONLY, *_POSITIONS)
 # A larger vocabulary cannot have been meant for raw bytes.
 _BYTE_LEVEL_VOCAB_MAX = 1024
 _CHATML = 'chatml'
@@ -59,6 +60,7 @@ def apply(
   flat: dict[str, Value],
   flags: frozenset[str],
   workdir: pathlib.Path | None = None,
+  warn: Callable[[str], None] = lambda _: None,
 ) -> list[Problem]:
   """Takes the model's shape and tokenizer from the checkpoint, in place.
 
@@ -70,6 +72,7 @@ def apply(
     flags: The paths that were set on the command line.
     workdir: The run directory. If it holds a run from the same checkpoint, that
       run's record is used and the checkpoint is not read again.
+    warn: Receives a warning if a config changes the model's positions.
 
   Returns:
     A problem for each conflicting setting, or for an unusable checkpoint.
@@ -79,7 +82,7 @@ def apply(
     recorded = _stored_settings(workdir)
   try:
     if flat['branch_from']:
-      return _apply_parent(flat, flags, workdir if recorded else None)
+      return _apply_parent(flat, flags, workdir if recorded else None, warn)
     if workdir is not None and recorded:
       provenance.fall_back_on(RunDir(workdir).provenance)
     _pin_tokenizer(flat, str(recorded.get('data.tokenizer', '')))
@@ -106,7 +109,7 @@ def apply(
     flat['checkpoint.base_model'] = origin.base_model
   if flat.get('data.chat_template') == '':
     flat['data.chat_template'] = origin.chat_template
-  problems = _inherit(flat, flags, origin) + lora.inherit(
+  problems = _inherit(flat, flags, origin, warn) + lora.inherit(
     flat, {**origin.lora, **adapters}
   )
   return problems + _check_window(flat, origin)
@@ -120,7 +123,10 @@ def _check_window(flat: Mapping[str, Value], origin: _Origin) -> list[Problem]:
 
 
 def _apply_parent(
-  flat: dict[str, Value], flags: frozenset[str], resumed: pathlib.Path | None
+  flat: dict[str, Value],
+  flags: frozenset[str],
+  resumed: pathlib.Path | None,
+  warn: Callable[[str], None],
 ) -> list[Problem]:
   """Like `apply` for a branch. One that resumes does not need its parent."""
   source = parent.Parent.of(str(flat['branch_from']))
@@ -143,7 +149,7 @@ def _apply_parent(
   _fill_in_chatml(flat)
   if flat.get('data.chat_template') == '':
     flat['data.chat_template'] = origin.chat_template
-  problems = _inherit(flat, flags, origin, 'branch_from')
+  problems = _inherit(flat, flags, origin, warn, 'branch_from')
   return problems + _check_window(flat, origin)
 
 
@@ -323,6 +329,7 @@ def _inherit(
   flat: dict[str, Value],
   flags: frozenset[str],
   origin: _Origin,
+  warn: Callable[[str], None],
   setting: str = 'init_from',
 ) -> list[Problem]:
   """Copies the model settings, and reports those that the user set otherwise."""
@@ -351,6 +358,13 @@ def _inherit(
   for name, default in defaults.items():
     path = f'model.{name}'
     is_set = path in flags or flat[path] != default
+    is_configured = is_set and path not in flags
+    if name in _POSITIONS and is_configured and flat[path] != theirs[name]:
+      warn(
+        f'the config changes {path} to {flat[path]}, but {origin.source} was '
+        f'trained with {theirs[name]}. Remove the setting to keep the RoPE of '
+        'the model, or give it as a flag if the change is intended.'
+      )
     if name in NOT_INHERITED or (is_set and name in OVERRIDABLE):
       continue
     if is_set and flat[path] not in accepted[name]:

@@ -3,6 +3,9 @@
 A changed setting carries its earlier value until something assigns to it, also
 in copies of the config and in configs that build on it. A run uses the earlier
 value if it began with it, or if the current one conflicts with other settings.
+
+The RoPE base of a shipped config is marked in the same way, because it yields to
+that of a pretrained model, whereas a user's own value does not.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -49,10 +52,12 @@ class _Field(FieldReference):  # type: ignore[misc]  # It has no types.
   """A field of a ConfigDict whose history ends with the next assignment."""
 
   revised: Revised | None = None
+  is_shipped: bool = False
 
   def set(self, value: object, type_safe: bool = True) -> None:
     super().set(value, type_safe)
     self.revised = None
+    self.is_shipped = False
 
   def __setstate__(self, state: dict[str, object]) -> None:
     self.__dict__.update(state)  # The base class would drop `revised`.
@@ -62,6 +67,16 @@ def _history(name: str, config: ConfigDict) -> Iterator[Revised]:
   for revision, values in _EARLIER.get(name, {}).items():
     for path, earlier in values.items():
       yield Revised(path, config[path], earlier, revision)
+
+
+def _mark(config: ConfigDict, path: str, change: Revised | None = None) -> None:
+  prefix, _, name = path.rpartition('.')
+  section = config[prefix] if prefix else config
+  field = _Field(section[name], section.get_type(name))
+  field.revised = change
+  field.is_shipped = True
+  del section[name]
+  section[name] = field
 
 
 def with_history(
@@ -76,12 +91,9 @@ def with_history(
   def decorated() -> ConfigDict:
     config = get_config()
     for change in _history(file.stem, config):
-      prefix, _, name = change.path.rpartition('.')
-      section = config[prefix] if prefix else config
-      field = _Field(change.current, section.get_type(name))
-      field.revised = change
-      del section[name]
-      section[name] = field
+      _mark(config, change.path, change)
+    if 'rope_theta' in config.model:
+      _mark(config, 'model.rope_theta')
     return config
 
   return decorated
@@ -94,6 +106,15 @@ def revised(config: ConfigDict) -> Iterator[Revised]:
       yield from revised(field)
     elif isinstance(field, _Field) and field.revised:
       yield field.revised
+
+
+def has_shipped_rope_base(config: ConfigDict) -> bool:
+  """Returns whether the user has left a shipped config's RoPE base unchanged."""
+  model = config.get('model')
+  if not isinstance(model, ConfigDict):
+    return False
+  field = dict(model.items(preserve_field_references=True)).get('rope_theta')
+  return isinstance(field, _Field) and field.is_shipped
 
 
 def kept(changes: Iterable[Revised], stored: RunConfig) -> list[Revised]:

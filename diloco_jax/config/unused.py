@@ -26,6 +26,14 @@ APPLIED = (
   'data.skip_unusable',
   'data.skip_steps',
 )
+# Virtual time has neither real checkpoints nor separate processes.
+_NOT_IN_VIRTUAL_TIME = (
+  'checkpoint.keep',
+  'metrics.eval_on',
+  'metrics.profile_island',
+  'metrics.profile_steps',
+  'metrics.tape_payloads',
+)
 # The setting that may name the user's function for each section.
 _READERS = {
   'data': 'task',
@@ -129,6 +137,13 @@ def _clamped(run: RunConfig) -> list[str]:
   return lines
 
 
+def _is_applied(run: RunConfig, path: str) -> bool:
+  """Returns whether the run's runtime uses a setting at all."""
+  if run.launch.runtime == 'virtual':
+    return path not in _NOT_IN_VIRTUAL_TIME
+  return not run.is_one_program or one_program.is_applied(path)
+
+
 def warnings(run: RunConfig) -> list[str]:
   """Returns a warning for each group of settings that cannot take effect."""
   flat, undeclared = schema.to_flat(run), _undeclared(run)
@@ -137,15 +152,13 @@ def warnings(run: RunConfig) -> list[str]:
   for path in changed(run):
     if run.branch_from and path in ('sync.data_shards', 'sync.spare_islands'):
       continue  # A branch records those of its parent.
-    if run.is_one_program and not one_program.is_applied(path):
+    if not _is_applied(run, path):
       unapplied.append(path)
     elif needs := undeclared.get(path) or _unmet(path, flat):
       groups.setdefault(needs, []).append(path)
-  first = (
-    warning(unapplied, one_program.WITH_IT)
-    if run.is_one_program
-    else _clamped(run)
-  )
+  first = warning(unapplied, f'with launch.runtime={run.launch.runtime}')
+  if not run.is_one_program:
+    first += _clamped(run)
   return first + [
     line
     for needs, paths in groups.items()

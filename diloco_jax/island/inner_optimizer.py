@@ -1,7 +1,7 @@
 """The inner optimizer and its learning rate, by settings."""
 
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -15,8 +15,49 @@ from diloco_jax.island.options import InnerOptions as InnerOptions
 from diloco_jax.pytrees import PyTree
 
 
+class Branched(NamedTuple):
+  """Where a branch has left its parent's schedule.
+
+  Attributes:
+    step: The step at which the branch began.
+    rate: The learning rate from which it continues.
+    warms_up: Whether it rises from there to its own schedule. Otherwise, it
+      decays from there.
+  """
+
+  step: int = 0
+  rate: float = 0.0
+  warms_up: bool = False
+
+
+def decay_start(options: InnerOptions) -> int:
+  """Returns the step after which the learning rate falls."""
+  if options.schedule != 'wsd':
+    return options.warmup_steps
+  stable = round(options.total_steps * (1 - options.decay_fraction))
+  return max(options.warmup_steps, stable)
+
+
+def is_decaying(options: InnerOptions, step: int) -> bool:
+  """Returns whether a WSD schedule would already be decaying at a step."""
+  return options.schedule == 'wsd' and decay_start(options) < step
+
+
+def _warmed_up(options: InnerOptions, branched: Branched) -> optax.Schedule:
+  """Returns a schedule that rises from a branch's first rate to the plain one."""
+  own = schedule(options)
+  steps_left = options.total_steps - branched.step
+  steps = max(1, min(options.warmup_steps, steps_left // 4))
+
+  def rate(index: int) -> float:
+    share = min(1.0, max(0, index - branched.step) / steps)
+    return (1 - share) * branched.rate + share * own(index)
+
+  return rate
+
+
 def schedule(
-  options: InnerOptions, branched: tuple[int, float] = (0, 0.0)
+  options: InnerOptions, branched: tuple[int, float] | Branched = (0, 0.0)
 ) -> optax.Schedule:
   """The learning rate of AdamW by inner step; Muon's is proportional to it.
 
@@ -26,21 +67,19 @@ def schedule(
 
   Args:
     options: The settings.
-    branched: The step at which a branch began, and its parent's learning rate
-      there. A WSD schedule that would already be decaying decays from these.
+    branched: Applies only to a WSD schedule that would already be decaying.
   """
   if extensions.is_path(options.optimizer):
     return lambda index: 1.0
   low = options.lr * options.min_lr_ratio
-  start = options.warmup_steps
-  if options.schedule == 'wsd':
-    start = max(
-      start, round(options.total_steps * (1 - options.decay_fraction))
-    )
+  start = decay_start(options)
   high = options.lr
-  if options.schedule == 'wsd' and start < branched[0]:
-    start = branched[0]
-    high = min(high, branched[1])
+  branched = Branched(*branched)
+  if is_decaying(options, branched.step):
+    if branched.warms_up:
+      return _warmed_up(options, branched)
+    start = branched.step
+    high = min(high, branched.rate)
     low = min(low, high)
   decay = max(1, options.total_steps - start)
 

@@ -7,10 +7,14 @@ correction does.
 
 Other state is learned, such as the codebook of a VQ-VAE. The parameters were
 trained for it, so it continues from an island's trained state.
+
+The estimate assumes that the momentum is constant and that the model uses the
+averages as they are. It is therefore compared with the island's state.
 """
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import itertools
+import math
 from typing import NamedTuple
 
 import jax
@@ -26,6 +30,9 @@ from diloco_jax.storage import named
 FIRST_BATCHES = 10
 _SHIFTS = (1024.0, 4096.0)  # Large, so that rounding hardly affects the slope.
 _TOLERANCE = 1e-6
+_SAMPLE_BATCHES = 7  # These show what is usual, and compare two states.
+_OUTLIER_FACTOR = 100.0  # Of a batch's statistics, relative to the median.
+_CLEARLY_BETTER = 0.1  # A difference of losses, relative to the lower one.
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
 _Step = Callable[[PyTree], PyTree]
@@ -38,6 +45,8 @@ class Trained(NamedTuple):
   forward: Callable[
     [PyTree, PyTree], tuple[jax.Array, PyTree]
   ]  # With the loss.
+  # Returns the loss of a state on a batch in evaluation mode, or NaN.
+  evaluate: Callable[[PyTree, PyTree], float] | None = None
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -71,13 +80,17 @@ def _slopes(step: _Step, state: PyTree, leaves: list[int]) -> dict[int, float]:
   }
 
 
-def _momenta(step: _Step, state: PyTree) -> dict[int, float]:
-  """Returns the momentum of each leaf that is a moving average, by position."""
-  leaves = [
+def _precise_leaves(state: PyTree) -> list[int]:
+  return [
     k
     for k, x in enumerate(jax.tree.leaves(state))
     if validation.is_float(x) and not validation.is_low_precision(x) and x.size
   ]
+
+
+def _momenta(step: _Step, state: PyTree) -> dict[int, float]:
+  """Returns the momentum of each leaf that is a moving average, by position."""
+  leaves = _precise_leaves(state)
   slopes = _slopes(step, state, leaves)
   for k in leaves:
     if k not in slopes:  # The shift of another leaf may have disturbed it.
@@ -127,6 +140,45 @@ def _statistics(
   return [k for k in averages if are_unused([k])]
 
 
+def _contribution(
+  state: PyTree, new: PyTree, momenta: Mapping[int, float]
+) -> float:
+  """Returns the largest value that one batch has added to a moving average."""
+  before, after = _on_host(state, momenta), _on_host(new, momenta)
+  with np.errstate(invalid='ignore'):  # A state may start with infinite values.
+    sizes = [np.abs(after[k] - m * before[k]).max() for k, m in momenta.items()]
+  return float(np.max(sizes, initial=0.0))
+
+
+def _median_batch(
+  update: Update, state: PyTree, batches: Sequence[PyTree]
+) -> PyTree:
+  """Returns the batch that changes the state by the median amount."""
+  leaves = _precise_leaves(state)
+  changes = [
+    _contribution(state, update(state, x), dict.fromkeys(leaves, 1.0))
+    for x in batches
+  ]
+  order = np.argsort(changes)[: max(1, np.isfinite(changes).sum())]
+  return batches[order[(len(order) - 1) // 2]]
+
+
+def _better(
+  estimate: PyTree, trained: Trained, batches: Sequence[PyTree]
+) -> PyTree:
+  """Returns the island's state if its median loss is clearly lower."""
+  if trained.evaluate is None:
+    return estimate
+  estimated, own = (
+    np.median(
+      np.nan_to_num([trained.evaluate(x, y) for y in batches], nan=np.inf)
+    )
+    for x in (estimate, trained.state)
+  )
+  is_better = own + _CLEARLY_BETTER * abs(own) < estimated
+  return trained.state if is_better else estimate
+
+
 def settled(
   update: Update,
   state: PyTree,
@@ -136,31 +188,46 @@ def settled(
   """Returns the state after `batches`, with no trace of its initial averages.
 
   Leaves that are not moving averages, such as counters, are only updated.
-  Batches that would make the state NaN or infinite are left out.
+  Batches that would make the state NaN or infinite are left out, and so are
+  those whose statistics are far larger than usual.
 
   Args:
     update: A forward pass in training mode, which returns the new state.
     state: The initial state, on devices.
     batches: Training batches.
-    trained: Replaces all of the initial state except for mere statistics.
+    trained: Replaces all of the initial state except for mere statistics. It is
+      returned whole if that is clearly better on the first batches.
   """
   batches = itertools.dropwhile(
     lambda batch: _spoils(state, update(state, batch)), batches
   )
-  first = list(itertools.islice(batches, 1))
-  if not first:
+  sample = list(itertools.islice(batches, _SAMPLE_BATCHES))
+  if not sample:
     return trained.state if trained else state
-  momenta = _momenta(lambda state: update(state, first[0]), state)
+  # An outlier would hide the momentum behind rounding errors.
+  usual = _median_batch(update, state, sample)
+
+  def step(state: PyTree) -> PyTree:
+    return update(state, usual)
+
+  averages = _momenta(step, state)
+  momenta = averages
   if trained is not None:
-    statistics = _statistics(trained, state, first[0], momenta)
-    momenta = {k: momenta[k] for k in statistics}
+    # The momentum may depend on a counter, which continues from the island's.
+    candidates = averages | _momenta(step, trained.state)
+    statistics = _statistics(trained, state, usual, candidates)
     state = _mixed(trained.state, state, statistics)
-  batches = itertools.chain(first, batches)
+    averages = _momenta(step, state)
+    momenta = {k: averages[k] for k in statistics if k in averages}
+  size = _contribution(state, step(state), averages)
+  size_max = _OUTLIER_FACTOR * size or math.inf
+  batches = itertools.chain(sample, batches)
   for stage in (itertools.islice(batches, FIRST_BATCHES), batches):
     start, count = _on_host(state, momenta), 0
     for batch in stage:
       new = update(state, batch)
-      if not _spoils(state, new):
+      is_outlier = _contribution(state, new, averages) > size_max
+      if not is_outlier and not _spoils(state, new):
         state, count = new, count + 1
     if count:
       end = _on_host(state, momenta)
@@ -168,4 +235,4 @@ def settled(
         k: start[k] + (end[k] - start[k]) / (1 - m**count)
         for k, m in momenta.items()
       })  # fmt: skip
-  return state
+  return _better(state, trained, sample) if trained else state

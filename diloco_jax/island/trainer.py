@@ -25,6 +25,7 @@ from diloco_jax.island import optimizer_state
 from diloco_jax.island import running_statistics
 from diloco_jax.island import sharding
 from diloco_jax.island import validation
+from diloco_jax.island.inner_optimizer import Branched
 from diloco_jax.island.inner_optimizer import InnerOptions
 from diloco_jax.island.inner_optimizer import inner_optimizer
 from diloco_jax.island.inner_optimizer import schedule
@@ -123,7 +124,7 @@ class Trainer:
     tensors: str = AUTO,
     initial: Callable[[], PyTree] | None = None,
     steps_may_change: bool = False,
-    branched: tuple[int, float] = (0, 0.0),
+    branched: tuple[int, float] | Branched = (0, 0.0),
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -765,10 +766,21 @@ class Trainer:
       key = jax.random.key(number)
       return self._follow(params, state, placed, key, self._frozen)
 
+    def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
+      between()
+      placed = sharding.place_batch(numbered[1], self._batch_sharding)
+      try:
+        measured = self._measure(params, state, placed, self._frozen)
+      except Exception:  # Evaluation may need fields that only test data has.
+        return math.nan
+      return float(measured['loss'])
+
     trained = None
     found = self.find_model_state() if self.find_model_state else self._state
     if found is not None:
-      trained = running_statistics.Trained(self._placed_state(found), forward)
+      trained = running_statistics.Trained(
+        self._placed_state(found), forward, evaluate
+      )
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._fresh_state(jax.random.key(self._seed)),

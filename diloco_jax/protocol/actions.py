@@ -77,9 +77,10 @@ class Undelivered:
 
 @frozen
 class GuardsUpgraded:
-  """From now on, a run of revision 2 uses the guards of revision 3."""
+  """From now on, an older run uses the guards of this revision."""
 
   now: float
+  revision: int = added(3)
 
 
 @frozen

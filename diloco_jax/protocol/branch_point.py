@@ -28,6 +28,10 @@ class Point(NamedTuple):
     can_seek: Whether undeclared data has one order for any number of shards.
     rows_per_step: The rows of all islands together, if they are in lock step.
     identity: Distinguishes a branch from its parent and from its siblings.
+    parent_lr: In a branch, its parent's peak learning rate of AdamW. It is 0 if
+      the parent had an optimizer of its own, or version 0.6.0 began the branch.
+    parent_muon_lr: The same for Muon, or 0 if the parent did not use it.
+    is_longer: Whether a branch's schedule is longer than its parent's.
   """
 
   step: int = 0
@@ -38,13 +42,17 @@ class Point(NamedTuple):
   can_seek: bool = True
   rows_per_step: int = 0
   identity: str = ''
+  parent_lr: float = 0.0
+  parent_muon_lr: float = 0.0
+  is_longer: bool = False
 
   def to_json(self) -> str:
     own = self.ledger
     ledger = [own.pool, list(own.divisions.items()), list(own.origins.items())]
-    return json.dumps(
-      self._asdict() | {'ledger': ledger}, separators=(',', ':')
-    )
+    fields = self._asdict() | {'ledger': ledger}
+    if not self.parent_lr:  # The text is then as version 0.6.0 wrote it.
+      del fields['parent_lr'], fields['parent_muon_lr'], fields['is_longer']
+    return json.dumps(fields, separators=(',', ':'))
 
 
 def _ranges(rows: Iterable[Sequence[int]]) -> sample_ranges.Ranges:

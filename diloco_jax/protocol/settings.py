@@ -42,7 +42,9 @@ CATCH_UP = 4  # An island downloads only what it lacks; fairer rules for sites.
 POSITIONS = (
   5  # Each source keeps its position, and free data shards are reused.
 )
-REVISION = POSITIONS
+# The guard holds after the loss of an island and after a restart of the syncer.
+LASTING_GUARD = 6
+REVISION = LASTING_GUARD
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -92,7 +92,23 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
   scenario = _with_pooling(_with_preparation(scenario), is_default)
   scenario = _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
-  return _with_positions(scenario)
+  return _with_warm_up(_with_positions(scenario))
+
+
+def _with_warm_up(scenario: Scenario) -> Scenario:
+  """Moves the seeds of revision 5 to revision 6, most with growing updates."""
+  rng = random.Random(f'warm-up/{scenario.seed}')
+  if scenario.settings.revision < settings_lib.POSITIONS:
+    return scenario
+  return dataclasses.replace(
+    scenario,
+    settings=dataclasses.replace(
+      scenario.settings, revision=settings_lib.LASTING_GUARD
+    ),
+    compute=dataclasses.replace(
+      scenario.compute, norm_growth=rng.choice([1.0, 1.05, 1.1])
+    ),
+  )
 
 
 def _with_positions(scenario: Scenario) -> Scenario:

@@ -244,7 +244,7 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     ' sync.islands_max'
   ),
   'guards_upgraded': lambda x: (
-    'from now on, the guards allow for sites with different data'
+    f'from now on, this run uses the guards of revision {x.get("revision", 3)}'
   ),
   'island_warning': lambda x: PREFIX + warning_of(x),
   'quorum_warning': lambda x: (

@@ -16,8 +16,10 @@ Result: This config has not been run.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """12 layers of 768, as in arXiv 1810.04805."""
   config = config_lib.default_config('masked_language_model')

@@ -17,8 +17,10 @@ from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
 from diloco_jax.config import pretraining
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Trains 1B parameters on 20 tokens each, summed over the islands."""
   config = config_lib.default_config()

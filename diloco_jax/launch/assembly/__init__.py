@@ -204,9 +204,10 @@ def make_trainer(
 ) -> Trainer:
   """The inner training of one island; see `frozen_params` for `workdir`."""
   placed: list[PyTree] = []  # A reference to the trainer would keep it alive.
+  inner, branched = progress.inner_schedule(run)
   trainer = Trainer(
     task,
-    run.inner,
+    inner,
     run.mesh,
     seed=run.seed,
     batch_size=run.island_batch,
@@ -216,7 +217,7 @@ def make_trainer(
     steps_may_change=run.counts_epochs and 'inner.total_steps' not in run.given,
     tensors=run.sync.tensors,
     initial=lambda: initial_params(warm_start.located(run), task, workdir),
-    branched=progress.branched(run),
+    branched=branched,
   )
   placed.append(trainer.frozen_shapes)
   return trainer

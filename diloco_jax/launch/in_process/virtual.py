@@ -45,6 +45,7 @@ from diloco_jax.launch.rundir.results import collect
 from diloco_jax.launch.rundir.results import reported
 from diloco_jax.launch.saved_models import best_model
 from diloco_jax.launch.saved_models import branch_start
+from diloco_jax.launch.saved_models import island_health
 from diloco_jax.launch.saved_models import milestones as milestones_lib
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.launch.saved_models import progress
@@ -97,7 +98,7 @@ class _Trainer:
     skips: skipping.SharedSkips,
   ):
     self.batch = shared.batch_rows
-    self.applied_step = 0  # The number of its last step with a finite loss.
+    self.standing = island_health.Standing()
     self._shared = shared
     self._task = task
     self.extra = self._fresh = fresh
@@ -141,7 +142,7 @@ class _Trainer:
     self._unread = self._unread._replace(begin=read.end)
     if math.isfinite(loss):
       self._skips.applied()
-      self.applied_step = step
+      self.standing = self.standing.after(step, float(loss))
       return params, tokens, float(loss)
     self.metrics = {}
     self.skipped.append((step, read))
@@ -252,11 +253,11 @@ class _Contents(array_backend.Arrays):
     return self._islands[index]
 
   def trained_state(self) -> PyTree:
-    """Returns the model state of the island with the most steps, or None."""
-    trained = [x for x in self._islands.values() if x.applied_step]
-    if not trained:
+    """Returns the model state of the healthy island with the most steps."""
+    standings = {k: x.standing for k, x in self._islands.items()}
+    if not any(x.steps for x in standings.values()):
       return self._first_state
-    return max(trained, key=lambda x: x.applied_step).extra['state']
+    return self._islands[island_health.healthy(standings)[0]].extra['state']
 
   def save(self, world: World) -> PyTree:
     """Writes the global model and what a branch needs; returns the former."""
@@ -348,6 +349,7 @@ class _Folder(Observer):
     tensorboard: Whether to write event files too.
     sealing: How the event logs are compacted.
     spikes: Is told of every training loss.
+    first_step: The global step at which a branch begins.
   """
 
   def __init__(
@@ -359,6 +361,7 @@ class _Folder(Observer):
     tensorboard: bool = False,
     sealing: Sealing | None = None,
     spikes: spike_warnings.Watch | None = None,
+    first_step: int = 0,
   ):
     self._spikes = spikes
     self._sealing = sealing
@@ -366,7 +369,7 @@ class _Folder(Observer):
     self._workdir = workdir
     self._evaluate = evaluate
     self._evaluate_every = every
-    self._evaluated_step = 0
+    self._evaluated_step = first_step - first_step % (every or 1)
     self._now = 0.0
     self._tapes: dict[str, recorder.DirectRecorder] = {}
     self._begun: set[str] = set()  # Their present machine is on the tape.
@@ -631,6 +634,7 @@ def run_in_virtual_time(
       run.metrics.tensorboard and workdir is not None,
       recorder.sealing_of(run),
       spike_warnings.Watch(run, folder),
+      run.branch.step,
     )
     scenario = world_of(_configured(planned, task, faults, contents.state_size))
     assert scenario.settings == planned.settings

@@ -34,6 +34,7 @@ from diloco_jax.launch.roles import evaluator
 from diloco_jax.launch.roles import island as island_role
 from diloco_jax.launch.roles import process
 from diloco_jax.launch.saved_models import best_model
+from diloco_jax.launch.saved_models import island_health
 from diloco_jax.launch.saved_models import milestones
 from diloco_jax.launch.saved_models import model_state
 from diloco_jax.protocol import messages
@@ -118,6 +119,9 @@ class Loop:
       collections.deque()
     )
     self._skips = skipping.SharedSkips()
+    self._standings = dict.fromkeys(
+      range(run.island_count), island_health.Standing()
+    )
     self._data_error: Exception | None = None
     self._stop_reason = ''
     # The position and the model state of the checkpoint that is being written.
@@ -244,6 +248,8 @@ class Loop:
       for m, loss in enumerate(losses):
         if math.isfinite(loss):
           self._skips.applied()
+          own = self._standings[m]
+          self._standings[m] = own.after(own.steps + 1, loss)
           continue
         end = position.data.sample
         samples = messages.SampleRange(m, count, end - rows, end)
@@ -256,11 +262,15 @@ class Loop:
         )
       self._on_step(step, losses)
 
+  def _trained_state(self) -> PyTree:
+    island = island_health.healthy(self._standings)[0]
+    return self._program.trained_state(self.carry, island)
+
   def _start_save(self, *, in_background: bool = True) -> None:
     self._finish_save()
     if self._saver.saved_step != self._position.step:
       self._saver.start(self.carry, self._position, in_background=in_background)
-      self._saving = self._position, self._program.trained_state(self.carry)
+      self._saving = self._position, self._trained_state()
 
   def _finish_save(self) -> None:
     """Waits for the checkpoint in progress, if any, and records it."""
@@ -292,7 +302,7 @@ class Loop:
       enumerate(self._program.outer_states(self.carry))
     )
     outer = jax.tree.map(self._hosts.collect, outer)
-    state = self._program.trained_state(self.carry)
+    state = self._trained_state()
     if self._records is not None:
       self._records.milestone(
         self._position.step,
@@ -312,9 +322,7 @@ class Loop:
       )
     params = self._collected_model()
     if self._saver.saved_step != self._position.step:
-      self._record_saved(
-        self._position, self._program.trained_state(self.carry)
-      )
+      self._record_saved(self._position, self._trained_state())
     with self._hosts.failing_together():
       if self._records is not None:
         self._records.export(
@@ -334,7 +342,7 @@ class Loop:
     params = program.model(self.carry)
     tokens = options.final_eval_tokens if final else options.eval_tokens
     progress = functools.partial(logs.remark, 'evaluation')
-    trained = program.trained_state(self.carry)
+    trained = self._trained_state()
     program.trainer.find_model_state = lambda: trained
     check = self._hosts.check
     try:

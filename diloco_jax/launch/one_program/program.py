@@ -62,8 +62,8 @@ def _placed(shapes: PyTree, shardings: PyTree) -> PyTree:
   )
 
 
-def _least_skipped(states: PyTree, skipped: jax.Array) -> PyTree:
-  return jax.tree.map(lambda x: x[jnp.argmin(skipped)], states)
+def _of_island(states: PyTree, island: jax.Array) -> PyTree:
+  return jax.tree.map(lambda x: x[island], states)
 
 
 class Program:
@@ -363,9 +363,9 @@ class Program:
       return carry.state.global_params
     return self._global_model(carry.state)
 
-  def trained_state(self, carry: Carry) -> PyTree:
-    """Returns the model state of the island that has skipped the fewest steps."""
+  def trained_state(self, carry: Carry, island: int = 0) -> PyTree:
+    """Returns the model state of an island, on all devices."""
     if not jax.tree.leaves(carry.model_state):
       return carry.model_state
-    select = jax.jit(_least_skipped, out_shardings=self._replicated)
-    return select(carry.model_state, carry.state.skipped)
+    select = jax.jit(_of_island, out_shardings=self._replicated)
+    return select(carry.model_state, island)

@@ -22,11 +22,13 @@ from diloco_jax.launch.saved_models import spike_warnings
 from diloco_jax.launch.saved_models.milestones import Milestones
 from diloco_jax.launch.sites import console
 from diloco_jax.launch.sites import restoring
+from diloco_jax.launch.sites import trained_state
 from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
@@ -140,6 +142,7 @@ class Syncer:
       lambda: open_metrics(self._workdir, EVALUATOR, tensorboard),
       on_line=on_line,
       keeps_best=self._planned.run.checkpoint.every_s > 0,
+      is_healthy=lambda island: trained_state.is_healthy(self.state, island),
     )
 
   def _open_log(
@@ -202,8 +205,9 @@ class Syncer:
     )
     now = self._recorder.begin(fields)
     self._loop.begin(machine.begin, now)
-    if self.state.incarnation > 1 and self.state.settings.revision == POOLING:
-      self._loop.feed(a.GuardsUpgraded(self._clock.now()))
+    is_older = POOLING <= self.state.settings.revision < LASTING_GUARD
+    if self.state.incarnation > 1 and is_older:
+      self._loop.feed(a.GuardsUpgraded(self._clock.now(), LASTING_GUARD))
     alive = None
     if self._alive is not None:
       alive = heartbeat.Heartbeat(self._alive)

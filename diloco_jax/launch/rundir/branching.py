@@ -23,10 +23,10 @@ from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.positions import Position
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.rundir import learning_rates
 from diloco_jax.launch.saved_models import branch_start
 from diloco_jax.launch.saved_models import milestones
 from diloco_jax.launch.saved_models import model_state
-from diloco_jax.launch.saved_models import progress
 from diloco_jax.launch.saved_models import saved_states
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
@@ -174,13 +174,7 @@ class Start:
     logs.remark(
       'branch', f'changed from the parent: {", ".join(differing) or "nothing"}'
     )
-    rate = progress.learning_rate(run, point.step, point.tokens)
-    has_schedule = ':' not in self._parent.inner.optimizer + run.inner.optimizer
-    if has_schedule and not hasattr(task, 'inner_optimizer'):
-      logs.remark(
-        'branch',
-        f"the learning rate continues at {rate:.3g}; the parent's was {point.learning_rate:.3g}",
-      )
+    learning_rates.tell_of_branch(run, self._parent, task)
     lost = [
       "the inner optimizers' moments, so islands start with a short warm-up"
     ]

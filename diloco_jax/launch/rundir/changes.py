@@ -11,6 +11,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.serialization import Change
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import shards
+from diloco_jax.launch.rundir import learning_rates
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.launch.saved_models import newest
 from diloco_jax.launch.saved_models import progress
@@ -71,6 +72,7 @@ def updated(
       f'the longer schedule raises the learning rate from {rates[0]:.3g} to {rates[1]:.3g},'
       ' so the loss may rise at first; a branch from before the decay avoids that',
     )
+  learning_rates.warn_of_zero(planned.run, task, step, tokens)
   return history + added
 
 

@@ -18,6 +18,7 @@ from diloco_jax.fs import deferred
 from diloco_jax.launch.saved_models import progress
 from diloco_jax.launch.saved_models import saved_states
 from diloco_jax.launch.saved_models import skipped_rows
+from diloco_jax.options import is_path
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.sample_ranges import Ledger
 from diloco_jax.pytrees import PyTree
@@ -89,7 +90,23 @@ def _point(run: RunConfig) -> Point:
     )
   if changes_rows(run, parent):
     point = point._replace(ledger=_reshuffled(point.ledger))
-  return point._replace(identity=secrets.token_hex(8))
+  return _with_schedule(point, run, parent)._replace(
+    identity=secrets.token_hex(8)
+  )
+
+
+def _with_schedule(point: Point, run: RunConfig, parent: RunConfig) -> Point:
+  """Adds what `progress.inner_schedule` needs to know about the parent."""
+  if is_path(parent.inner.optimizer) or is_path(run.inner.optimizer):
+    return point
+  peaks, _ = progress.inner_schedule(parent)
+  has_more_tokens = 0 < parent.sync.token_budget < run.sync.token_budget
+  has_more_steps = parent.inner.total_steps < run.inner.total_steps
+  return point._replace(
+    parent_lr=peaks.lr,
+    parent_muon_lr=peaks.muon_lr if peaks.optimizer == 'muon' else 0.0,
+    is_longer=has_more_steps or has_more_tokens,
+  )
 
 
 def params(workdir: pathlib.Path, shapes: PyTree) -> PyTree:

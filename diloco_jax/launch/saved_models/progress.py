@@ -6,6 +6,8 @@ import pathlib
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import folders
 from diloco_jax.island import inner_optimizer
+from diloco_jax.island.inner_optimizer import Branched
+from diloco_jax.island.options import InnerOptions
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.sample_ranges import Ledger
@@ -25,14 +27,37 @@ def _schedule_step(run: RunConfig, step: int, tokens: int) -> int:
 
 
 def branched(run: RunConfig) -> tuple[int, float]:
-  """Returns the argument of that name for `inner_optimizer.schedule`."""
+  """Returns a branch's first step in its schedule, and its parent's rate there."""
   point = run.branch
   return _schedule_step(run, point.step, point.tokens), point.learning_rate
 
 
+def inner_schedule(run: RunConfig) -> tuple[InnerOptions, Branched]:
+  """Returns the arguments of `inner_optimizer.schedule` for a run or a branch.
+
+  If a branch would already be decaying, each optimizer starts at its own peak
+  times the *factor*, which is the parent's learning rate divided by its peak. A
+  longer branch rises from there to its own schedule. Any other one decays, and
+  its peaks are lowered to the parent's.
+  """
+  inner, point = run.inner, run.branch
+  step, rate = branched(run)
+  if not point.parent_lr or not inner_optimizer.is_decaying(inner, step):
+    return inner, Branched(step, rate)
+  first = rate * (inner.lr / point.parent_lr)
+  if point.is_longer and first < inner_optimizer.schedule(inner)(step):
+    return inner, Branched(step, first, warms_up=True)
+  lowered = dataclasses.replace(
+    inner,
+    lr=min(inner.lr, point.parent_lr),
+    muon_lr=min(inner.muon_lr, point.parent_muon_lr or inner.muon_lr),
+  )
+  return lowered, Branched(step, min(first, rate))
+
+
 def learning_rate(run: RunConfig, step: int, tokens: int) -> float:
   """Returns the value of the built-in schedule after these steps and tokens."""
-  schedule = inner_optimizer.schedule(run.inner, branched(run))
+  schedule = inner_optimizer.schedule(*inner_schedule(run))
   return float(schedule(_schedule_step(run, step, tokens)))
 
 

@@ -101,8 +101,10 @@ class Collector(transport.Wrapper):
     open_metrics: Callable[[], MetricsWriter],
     keeps_best: bool,
     on_line: Callable[[jsonl.Row], None] | None = None,
+    is_healthy: Callable[[int], bool] = lambda island: True,
   ) -> None:
     super().__init__(inner)
+    self._is_healthy = is_healthy
     self._workdir, self._shapes, self._clock = workdir, shapes, clock
     self._open_metrics = open_metrics
     self._keeps_best = keeps_best
@@ -153,7 +155,9 @@ class Collector(transport.Wrapper):
         if not has_data and data_check.trained_only_at_sites(self._workdir):
           self._keep_state(text, arrays)
       elif kind == attachments.STATE_OFFER:
-        answer = self._state_choice.answer(peer, text)
+        answer = self._state_choice.answer(
+          peer, text, self._is_healthy(message.island)
+        )
       elif kind == attachments.TRAINED_STATE:
         if peer == self._state_choice.peer:
           model_state.save_trained(self._workdir, _tree(text, arrays))

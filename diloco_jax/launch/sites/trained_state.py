@@ -1,8 +1,9 @@
 """Brings one island's model state to the syncer, for evaluations and `load`.
 
 Model state is never merged. Every island offers its own whenever an evaluation, a
-milestone or a checkpoint is due, and the syncer takes that of the first one to offer, until it
-leaves. At the end of a run, it takes that of the island with the most steps.
+milestone or a checkpoint is due, and the syncer takes that of the first healthy
+one to offer, for as long as it stays healthy and connected. At the end of a run, it
+takes that of the healthy island with the most steps; see `island_health`.
 """
 
 from concurrent import futures
@@ -14,10 +15,23 @@ import time
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.hook import Island
 from diloco_jax.island.trainer import Trainer
+from diloco_jax.launch.saved_models import island_health
 from diloco_jax.launch.saved_models import model_state
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import structure
 from diloco_jax.transport import attachments
+
+
+def is_healthy(syncer: s.SyncerState, index: int) -> bool:
+  """Returns whether an island is healthy by the reports that the syncer has."""
+  present = (s.LIVE, s.QUARANTINED, *[s.LEFT] * syncer.is_ending)
+  standings = {
+    x.id: island_health.Standing(x.step, x.losses.mean if x.losses else None)
+    for x in syncer.islands.values()
+    if not x.is_evaluator and (x.status in present or x.id == index)
+  }
+  return index not in standings or index in island_health.healthy(standings)
 
 
 class Choice:
@@ -25,15 +39,21 @@ class Choice:
 
   def __init__(self) -> None:
     self.peer = ''  # The connection whose state is wanted.
-    self._final_steps = 0  # Of the best final offer.
+    self._final: tuple[bool, int] | None = (
+      None  # Health and steps, of the best.
+    )
 
-  def answer(self, peer: str, offer: str) -> str:
+  def answer(self, peer: str, offer: str, is_healthy: bool = True) -> str:
     steps, is_final = json.loads(offer)
-    if is_final and steps > self._final_steps:
-      self._final_steps = steps
-      self.peer = peer
-    elif not self.peer and not self._final_steps:
-      self.peer = peer
+    if is_final and steps:
+      if self._final is None or (is_healthy, steps) > self._final:
+        self._final = is_healthy, steps
+        self.peer = peer
+    elif self._final is None:
+      if not is_healthy:
+        self.forget(peer)
+      elif not self.peer:
+        self.peer = peer
     return attachments.SEND_VALUES if peer == self.peer else ''
 
   def forget(self, peer: str) -> None:

@@ -4,6 +4,7 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -84,3 +85,11 @@ def count_offence(turn: Turn, index: int, reason: str) -> None:
   """Count bad content, in a row; `quarantine` is for repeat offenders."""
   if reason in OFFENCES:
     turn.island(index, offences=turn.islands[index].offences + 1)
+
+
+def upgrade(turn: Turn, revision: int) -> None:
+  """Gives a resumed run the guards of a later revision."""
+  turn.set(guards_upgraded=True, upgraded_to=revision)
+  # The logs of the first upgrade, to revision 3, replay without this field.
+  fields = {'revision': revision} if revision > SITES else {}
+  turn.note('guards_upgraded', **fields)

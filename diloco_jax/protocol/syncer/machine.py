@@ -13,6 +13,7 @@ from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import admission
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import deviation
+from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
 from diloco_jax.protocol.syncer import pacing
@@ -102,8 +103,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.SnapshotSaved():
       _on_snapshot_saved(turn, event)
     case a.GuardsUpgraded():
-      turn.set(guards_upgraded=True)
-      turn.note('guards_upgraded')
+      guard.upgrade(turn, event.revision)
     case a.Revoked():
       turn.set(revoked=frozenset(event.islands))
     case a.EndedElsewhere():

@@ -5,6 +5,7 @@ import statistics
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
@@ -162,6 +163,9 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
     for c, weight in zip(_given(rnd), weights, strict=True)
   )  # fmt: skip
   lowered = tuple((x.island, x.trust) for x in rnd.contributed if x.trust < 1)
+  # The other name tells these peaks from the inflated ones of revision 5.
+  is_lasting = turn.state.guard_revision >= LASTING_GUARD
+  peaks = {'references' if is_lasting else 'peaks': rnd.peaks}
   return {
     'round': rnd.id,
     'fragment': rnd.fragment,
@@ -182,7 +186,7 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
     ),
     'steps': tuple((x.id, x.step) for x in turn.live()),
     **({'lowered': lowered} if lowered and turn.state.allows_for_data else {}),
-    **({'peaks': rnd.peaks} if rnd.peaks else {}),
+    **(peaks if rnd.peaks else {}),
   }
 
 

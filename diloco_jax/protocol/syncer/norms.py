@@ -12,6 +12,7 @@ import statistics
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import deviation
@@ -24,6 +25,7 @@ HISTORY_MIN = 4  # After this many merges, an island's own peak is a reference.
 SURGE_MAX = 1e4  # No change of the learning rate explains a larger factor.
 RISE = 2.5  # A norm has risen at this multiple of the island's recent ones.
 RECENT_DECAY = 0.25
+_PRESENT = (s.LIVE, s.QUARANTINED)
 
 
 def _scaled(peak: s.Peak, steps: int) -> float:
@@ -49,6 +51,35 @@ def _common_surge(turn: Turn, index: int, alone: float) -> float:
   return max(1.0, statistics.median_high(others or [alone]))
 
 
+def _has_only_restored_norms(turn: Turn, piece: s.Fragment) -> bool:
+  """Returns whether the peaks must stand in for the recent norms.
+
+  A restarted syncer has no recent norms, although the run has trained for long
+  enough to tell an outlier.
+  """
+  needed = turn.limits.norm_window_min
+  return (
+    turn.state.guard_revision >= LASTING_GUARD
+    and len(piece.norms) < needed
+    and piece.steps >= needed * turn.settings.period
+  )
+
+
+def _islands_with_known_data(turn: Turn, piece: s.Fragment) -> list[int]:
+  """Returns the islands whose peaks come from the data that they have now.
+
+  An island that has restarted with the syncer may have been given other data.
+  """
+  known = [k for k, x in piece.peaks.items() if x.merges]
+  if turn.state.guard_revision < LASTING_GUARD:
+    return known
+  return known + [
+    k
+    for k, last in piece.included.items()
+    if k in piece.peaks and last.incarnation == turn.islands[k].incarnation
+  ]
+
+
 def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
   """Returns why a contribution with this norm is rejected, or ''."""
   if not math.isfinite(norm):
@@ -58,15 +89,18 @@ def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
   reason = guard.outlier(turn, c.fragment, norm, c.c_steps)
   if not turn.state.allows_for_data:
     return reason
-  island, peaks = turn.islands[c.island], turn.fragments[c.fragment].peaks
-  largest = max((_scaled(x, c.c_steps) for x in peaks.values()), default=0.0)
+  island, piece = turn.islands[c.island], turn.fragments[c.fragment]
+  peaks = piece.peaks.values()
+  largest = max((_scaled(x, c.c_steps) for x in peaks), default=0.0)
+  if largest and _has_only_restored_norms(turn, piece):
+    reason = 'outlier'  # The peaks may still show that it is none.
   surge = norm / largest if largest else 0.0
   turn.island(c.island, surge=surge)
   factor = turn.limits.norm_factor_max
   if not reason or not largest or surge > SURGE_MAX:
     return reason
   is_stable = island.losses is not None and not _has_diverged(island)
-  seen = [k for k, x in peaks.items() if x.merges]
+  seen = _islands_with_known_data(turn, piece)
   is_new_data = c.island not in seen and not any(
     data_sets.are_alike(turn, c.island, k) for k in seen
   )
@@ -150,6 +184,36 @@ def _averaged(recent: s.Peak, member: s.Member) -> s.Peak:
   return s.Peak(norm, update.steps, recent.merges + 1)
 
 
+def _typical_growth(
+  turn: Turn, before: Mapping[int, s.Peak], after: Mapping[int, s.Peak]
+) -> float:
+  """Returns the factor by which the median peak of present islands has grown.
+
+  The product of these factors is the growth of that median, however many merges
+  it took. A first update says nothing of growth, because it may cover a single
+  step at a learning rate near zero.
+  """
+  present = [
+    k
+    for k, x in before.items()
+    if turn.islands[k].status in _PRESENT and x.norm and x.merges != 1
+  ]
+  if not present:
+    return 1.0
+  old = statistics.median_high(before[k].norm for k in present)
+  return statistics.median_high(after[k].norm for k in present) / old
+
+
+def _growth_in_revision_5(
+  rnd: s.Round, before: Mapping[int, s.Peak], after: Mapping[int, s.Peak]
+) -> float:
+  """Counts a common rise once for each merge that shows it, which inflates it."""
+  known = [x.island for x in rnd.contributed if x.island in before]
+  return statistics.median_high(
+    [after[k].norm / before[k].norm for k in known if before[k].norm] or [1.0]
+  )
+
+
 def _age_history(
   turn: Turn,
   rnd: s.Round,
@@ -161,14 +225,16 @@ def _age_history(
   Their recent norms expire, and their peaks grow as those of the others do.
   """
   before = turn.fragments[rnd.fragment].peaks
-  known = [x.island for x in rnd.contributed if x.island in before]
-  growth = statistics.median_high(
-    [peaks[k].norm / before[k].norm for k in known if before[k].norm] or [1.0]
-  )
-  for k, peak in before.items():
-    if turn.islands[k].status not in (s.LIVE, s.QUARANTINED):
-      peaks[k] = max(peaks[k], peak._replace(norm=growth * peak.norm))
-      recent.pop(k, None)
+  absent = [k for k in before if turn.islands[k].status not in _PRESENT]
+  if not absent:
+    return
+  if turn.state.guard_revision >= LASTING_GUARD:
+    growth = _typical_growth(turn, before, peaks)
+  else:
+    growth = _growth_in_revision_5(rnd, before, peaks)
+  for k in absent:
+    peaks[k] = max(peaks[k], before[k]._replace(norm=growth * before[k].norm))
+    recent.pop(k, None)
 
 
 def _inherit_peaks(turn: Turn, rnd: s.Round) -> None:
@@ -193,7 +259,7 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
   if not turn.state.allows_for_data:
     return deviation.judge(turn, rnd) if turn.settings.pools else rnd
   before = turn.fragments[rnd.fragment].peaks
-  if turn.settings.revision >= POSITIONS:
+  if turn.state.guard_revision >= POSITIONS:
     _inherit_peaks(turn, rnd)
   piece, given = turn.fragments[rnd.fragment], rnd.contributed
   peaks = dict(piece.peaks)
@@ -227,10 +293,10 @@ def judge(turn: Turn, rnd: s.Round) -> s.Round:
       )
     if _has_risen(piece, member, peers):
       cause = cause or deviation.RISEN
-    elif turn.settings.revision >= CATCH_UP:
+    elif turn.state.guard_revision >= CATCH_UP:
       recent[island.id] = _averaged(recent.get(island.id, s.Peak()), member)
     deviation.observe(turn, island, cause)
-  if turn.settings.revision >= POSITIONS:
+  if turn.state.guard_revision >= POSITIONS:
     _age_history(turn, rnd, peaks, recent)
     changed = tuple(
       (k, x.norm, x.steps)

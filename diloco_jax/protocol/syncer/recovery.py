@@ -6,6 +6,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import CATCH_UP
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import POSITIONS
@@ -488,6 +489,12 @@ def on_restored(turn: Turn, event: a.Restored) -> None:
   )
 
 
+def _peaks(turn: Turn, made: tape_reader.Made) -> dict[int, s.Peak]:
+  is_lasting = turn.state.guard_revision >= LASTING_GUARD
+  logged = made.references if is_lasting else made.peaks
+  return {island: s.Peak(*x) for island, x in logged.items()}
+
+
 def reopen(turn: Turn) -> None:
   """Θ is there and durable: the run goes on. Islands say what they hold."""
   state = get(turn)
@@ -507,7 +514,7 @@ def reopen(turn: Turn) -> None:
       slot=made[-1].slot,
       included=made[-1].included,
       steps=made[-1].steps,
-      peaks={k: s.Peak(*x) for k, x in made[-1].peaks.items()},
+      peaks=_peaks(turn, made[-1]),
       first=made[-1].version,
       same_as_first=frozenset(
         x.version

@@ -389,6 +389,12 @@ class SyncerState(Record):
   ended_elsewhere: str = ''  # See `actions.EndedElsewhere`.
   revoked: frozenset[int] = frozenset()
   forgotten_token_params: int = 0  # Trained by incarnations older than `past`.
+  upgraded_to: int = 0  # The revision of the guards, if they were upgraded.
+
+  @property
+  def guard_revision(self) -> int:
+    """The revision whose guards are in force."""
+    return max(self.settings.revision, self.upgraded_to)
 
   @property
   def allows_for_data(self) -> bool:

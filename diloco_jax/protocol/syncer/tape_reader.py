@@ -56,8 +56,11 @@ class Made(NamedTuple):
   shares: tuple[Share, ...] = ()
   included: Mapping[int, Inclusion] = {}
   steps: int = 0  # Inner steps of all islands that are merged into it.
-  # The norm and the steps of each island's largest update until then.
+  # The norm and the steps of each island's largest update until then, as
+  # revision 5 has logged them. Those of absent islands may be inflated.
   peaks: Mapping[int, tuple[float, int]] = {}
+  # The same for the guards of later revisions, without the inflated ones.
+  references: Mapping[int, tuple[float, int]] = {}
 
   @property
   def is_merge(self) -> bool:
@@ -412,9 +415,12 @@ class Reader:
       shares.append(Share(island, incarnation, tokens * size))
     owner, drain = int(line['owner']), bool(line['drain'])
     slot = int(line['slot'])
-    peaks = dict(mine[-1].peaks)
-    for island, norm, count in line.get('peaks', ()):
-      peaks[island] = float(norm), int(count)
+    peaks = _logged_peaks(line.get('peaks', ()))
+    references = {
+      **mine[-1].references,
+      **_without_inflation(peaks, mine[-1], shares),
+      **_logged_peaks(line.get('references', ())),
+    }
     mine.append(
       Made(
         version=version,
@@ -426,7 +432,8 @@ class Reader:
         shares=tuple(shares),
         included=included,
         steps=steps,
-        peaks=peaks,
+        peaks={**mine[-1].peaks, **peaks},
+        references=references,
       )
     )
     self._trim(fragment)
@@ -470,6 +477,26 @@ class Reader:
     if parents in self.expected:
       self.expected.remove(parents)
       self.expect(self.expected)
+
+
+def _logged_peaks(
+  entries: Iterable[tuple[int, float, int]],
+) -> dict[int, tuple[float, int]]:
+  return {island: (float(norm), int(steps)) for island, norm, steps in entries}
+
+
+def _without_inflation(
+  peaks: Mapping[int, tuple[float, int]], parent: Made, shares: Sequence[Share]
+) -> dict[int, tuple[float, int]]:
+  """Returns the peaks of revision 5 that are norms of merged updates.
+
+  The others belong to absent islands, or a new island has inherited them.
+  """
+  if not peaks:
+    return {}
+  merged = {x.island for x in shares}
+  inflated = set(parent.peaks.values()) - set(parent.references.values())
+  return {k: x for k, x in peaks.items() if k in merged and x not in inflated}
 
 
 def unmerged(

@@ -7,6 +7,7 @@ Each says in its docstring what it holds. They keep books of their own
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation.checks import bounds
 from diloco_jax.simulation.checks import budget
+from diloco_jax.simulation.checks import outliers
 from diloco_jax.simulation.checks import pooling
 from diloco_jax.simulation.checks import rounds
 from diloco_jax.simulation.checks import samples
@@ -27,6 +28,7 @@ EARLY: tuple[type[WorkChecker], ...] = (
 CHECKERS: tuple[type[WorkChecker], ...] = (
   *work.CHECKERS, *samples.CHECKERS, *rounds.CHECKERS,
   *versions.CHECKERS, *budget.CHECKERS, *pooling.CHECKERS,
+  outliers.OutliersAreRejected,
 )  # fmt: skip
 
 

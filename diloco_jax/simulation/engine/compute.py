@@ -22,6 +22,9 @@ class ComputeSettings:
   prepare_s: float = 0.0  # A restarted island compiles while it downloads.
   # Without arrays, an island's loss is its step to this power, if it has one.
   loss_slopes: tuple[float, ...] = ()
+  # Without arrays, each merge multiplies the norms of a fragment's updates by
+  # this factor, as a warm-up does.
+  norm_growth: float = 1.0
 
   def speed(self, index: int) -> float:
     return self.speeds[index] if index < len(self.speeds) else 1.0

@@ -11,6 +11,7 @@ from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import machine
 from diloco_jax.protocol.island import state as i
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.simulation.engine import network
 from diloco_jax.simulation.engine.compute import StepTimes
 from diloco_jax.simulation.engine.host import Clock
@@ -178,8 +179,14 @@ class IslandHost(Host):
   def _has_norms(self, fragment: int) -> bool:
     """Whether the syncer can tell an outlier; else it would take it in."""
     fragments = self.world.syncer.state.fragments
-    least = self.world.settings.limits.norm_window_min
-    return bool(fragments) and len(fragments[fragment].norms) >= least
+    if not fragments:
+      return False
+    settings = self.world.settings
+    least = settings.limits.norm_window_min
+    has_trained = fragments[fragment].steps >= least * settings.period
+    return len(fragments[fragment].norms) >= least or (
+      has_trained and settings.revision >= LASTING_GUARD
+    )
 
   def _spoiled(
     self, message: m.Contribution, value: Any

@@ -13,6 +13,8 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
 
 # Θ(0) of a fragment in timing mode.
+_WARM_UP_MERGES = 60  # The norms of updates stop growing after these.
+_OUTLIER_FACTOR = 1e9
 _START = 'd{}'
 
 
@@ -164,9 +166,15 @@ class TimingSyncer:
   """A syncer of which only digests are known."""
 
   def __init__(
-    self, fragments: int, saved: tuple[str, ...] | None, history: int = 1
+    self,
+    fragments: int,
+    saved: tuple[str, ...] | None,
+    history: int = 1,
+    norm_growth: float = 1.0,
   ):
     self._saved = saved
+    self._norm_growth = norm_growth
+    self._merges = [0] * fragments
     self._history = history
     self._earlier: dict[tuple[int, m.Version | None], str] = {}  # Digests.
     self._digests = [_START.format(p) for p in range(fragments)]
@@ -183,10 +191,11 @@ class TimingSyncer:
     return self._all()
 
   def inspect(self, fragment: int, value: Any) -> tuple[str, float]:
+    norm = self._norm_growth ** min(self._merges[fragment], _WARM_UP_MERGES)
     if value[0] == 'delta':
-      return '', 1.0
+      return '', norm
     if value[:2] == ('spoiled', 'outlier'):
-      return '', 1e6
+      return '', _OUTLIER_FACTOR * norm
     return (
       'nonfinite' if value[:2] == ('spoiled', 'nonfinite') else 'shape'
     ), 0.0
@@ -196,6 +205,7 @@ class TimingSyncer:
     before = self._digests[action.fragment]
     digest = f'd{action.fragment}-{version.incarnation}-{version.merges}'
     self._digests[action.fragment] = digest
+    self._merges[action.fragment] = version.merges
     self._earlier[action.fragment, action.parent] = before
     step = 'step', before, digest
     return Theta(digest, digest, ('theta', digest, action.parent, step))
@@ -225,6 +235,7 @@ class TimingSyncer:
 
   def restore(self, orders: Sequence[a.RestoreOrder]) -> list[Theta]:
     for order in orders:
+      self._merges[order.fragment] = order.version.merges
       if order.source == a.ANCHOR:
         self._digests[order.fragment] = self._aside.pop(order.fragment)
       elif order.source == a.SNAPSHOT:

@@ -45,8 +45,13 @@ class Timing:
   """Handles only."""
 
   def __init__(
-    self, fragments: int, loss_slopes: tuple[float, ...] = (), history: int = 1
+    self,
+    fragments: int,
+    loss_slopes: tuple[float, ...] = (),
+    history: int = 1,
+    norm_growth: float = 1.0,
   ):
+    self._norm_growth = norm_growth
     self._history = history
     self._fragments, self._slopes = fragments, dict(enumerate(loss_slopes))
 
@@ -58,7 +63,9 @@ class Timing:
     )
 
   def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents:
-    return symbolic_backend.TimingSyncer(self._fragments, saved, self._history)
+    return symbolic_backend.TimingSyncer(
+      self._fragments, saved, self._history, self._norm_growth
+    )
 
 
 class World:
@@ -83,6 +90,7 @@ class World:
       scenario.settings.fragments,
       scenario.compute.loss_slopes,
       scenario.history,
+      scenario.compute.norm_growth,
     )
     self.network = Network(
       scenario.network,

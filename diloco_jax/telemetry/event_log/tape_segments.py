@@ -304,6 +304,7 @@ class Tail(jsonl.LineTail):
     self._number = 1  # Of the segment that is being read.
     self._decisions = 0  # Returned from that segment so far.
     self._unread: list[bytes] = []  # Its other decisions, in reverse order.
+    self._gaps: list[int] = []  # The sealed segments that could not be read.
 
   def poll(self) -> list[bytes]:
     """Returns at most about one piece of new decisions."""
@@ -320,16 +321,24 @@ class Tail(jsonl.LineTail):
       return []
     return lines
 
+  def _sealed_decisions(self, number: int) -> list[bytes] | None:
+    """Returns the decisions of a segment, or None if it is missing or damaged."""
+    try:
+      with open_sealed(self.path, number) as segment:
+        return [raw for _, raw in segment.lines(events=False)]
+    except jsonl.MalformedLineError:
+      return None
+
   def _from_sealed(self) -> list[bytes]:
     self.is_behind = True
     self.offset, self._last = 0, b''
     if not self._unread:
-      try:
-        with open_sealed(self.path, self._number) as segment:
-          decisions = [raw for _, raw in segment.lines(events=False)]
-        self._unread = decisions[self._decisions :][::-1]
-      except jsonl.MalformedLineError:
+      decisions = self._sealed_decisions(self._number)
+      if decisions is None:
+        self._gaps.append(self._number)
         self._unread = [b'\n']  # The caller counts it as an unreadable line.
+      else:
+        self._unread = decisions[self._decisions :][::-1]
     lines, room = [], self._piece_bytes or jsonl.POLL_BYTES_MAX
     while self._unread and room > 0:
       lines.append(self._unread.pop())
@@ -357,12 +366,15 @@ class Tail(jsonl.LineTail):
       super().skip(keep)
 
   def position(self) -> jsonl.Position:
-    return (*super().position(), self._number, self._decisions)
+    return (*super().position(), self._number, self._decisions, *self._gaps)
 
   def seek(self, position: jsonl.Position) -> bool:
-    *in_file, number, decisions = position
+    in_file, (number, decisions, *gaps) = position[:2], position[2:]
     if position == self.position():  # The log may not exist yet.
       return True
+    self._gaps = [int(x) for x in gaps]
+    if any(self._sealed_decisions(x) is not None for x in self._gaps):
+      return False  # The position lies beyond lines that can now be read.
     with open_current(self.path) as current:
       newest = current.header.number
     self._number, self._decisions = int(number), int(decisions)
