@@ -69,6 +69,7 @@ setuptools.setup(
       'packaging',
       'portpicker',
       'pytest>=8',
+      'pytest-timeout>=2.3',
       'pytest-xdist>=3.6',
       'ruff>=0.17,<0.18',  # a formatter: its output is part of the style
       's3fs',  # as in `s3`

@@ -18,11 +18,15 @@ import pytest
 
 from diloco_jax.runtime import cgroups
 from tests import atomic_cache
+from tests import real_time
 
 pytest.register_assert_rewrite('tests.conformance.programs')
 
 # Each worker has an XLA of its own, and some tests start several processes more.
 WORKERS_MAX = 4
+# Seconds after which a test fails, by its marker. They end a test that hangs, and
+# allow for a slow machine on which the test has the lowest priority.
+TIMEOUTS_S = {'extended': 7200, 'untimed': 1800, 'slow': 900, '': 400}
 
 _scratch = pathlib.Path(tempfile.mkdtemp(prefix='diloco_jax_tests_'))
 
@@ -61,6 +65,7 @@ os.environ['JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES'] = 'none'
 os.environ['JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS'] = '0'
 os.environ['JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES'] = '-1'
 atomic_cache.install()
+real_time.install()
 
 # Token caches stay out of the user's cache folder.
 os.environ['XDG_CACHE_HOME'] = str(_scratch / 'cache')
@@ -89,15 +94,17 @@ def pytest_xdist_auto_num_workers(config):
 
 
 def pytest_collection_modifyitems(config, items):
-  """Leaves out the tiers that the command has not asked for."""
+  """Sets timeouts, and leaves out the tiers that the command has not asked for."""
   left_out = set() if 'extended' in config.option.markexpr else {'extended'}
   is_plain = config.option.markexpr == 'not slow' and not config.option.keyword
   if is_plain and _names_no_files(config):
     left_out.add('integration')
   kept, deselected = [], []
   for item in items:
-    is_wanted = left_out.isdisjoint(x.name for x in item.iter_markers())
-    (kept if is_wanted else deselected).append(item)
+    markers = {'', *(x.name for x in item.iter_markers())}
+    timeout_s = max(TIMEOUTS_S.get(x, 0) for x in markers)
+    item.add_marker(pytest.mark.timeout(timeout_s))
+    (kept if left_out.isdisjoint(markers) else deselected).append(item)
   config.hook.pytest_deselected(items=deselected)
   items[:] = kept
 
@@ -116,10 +123,19 @@ def pytest_sessionstart():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol():
+  real_time.uses.clear()
   began = time.monotonic()
   result = yield
   if time.monotonic() - began > 0.5:  # A shorter test has compiled little.
     _exchange_programs()
+  return result
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+  result = yield
+  if real_time.uses and item.get_closest_marker('untimed'):
+    pytest.fail(f'This test is marked untimed, but {real_time.uses[0]}.')
   return result
 
 

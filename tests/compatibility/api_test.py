@@ -15,12 +15,23 @@ from absl.testing import absltest
 import pytest
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249')
+RELEASES = (
+  'v0_1_0',
+  'f1fb748',
+  'c79ef4d',
+  'd643459',
+  '6b95758',
+  '25ae3249',
+  'fb0ec495',
+)
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (
   'flax.linen', 'flax.nnx', 'grain', 'grpc', 'matplotlib.figure',
   'ml_collections', 'optax', 'orbax.checkpoint',
 )  # fmt: skip
+
+# A new run gets the newest value of these, and a stored run keeps its own.
+VERSIONS = (': sync.revision',)
 
 # The README, the docs and the notebooks use these. '' is the package itself.
 DOCUMENTED = (
@@ -103,7 +114,8 @@ def describe():
     paths += [f'{where}:{name}' for name in names if name[0] != '_']
   for path in list(paths):
     if inspect.isclass(find(path)):
-      paths += [f'{path}.{x}' for x in vars(find(path)) if x[0] != '_']
+      names = (x for x in vars(find(path)) if hasattr(find(path), x))
+      paths += [f'{path}.{x}' for x in names if x[0] != '_']
   return {path: parameters(find(path)) for path in sorted(paths)}
 
 
@@ -161,6 +173,36 @@ def released_signatures():
     yield from listing.items()
   for where, names in released_modules():
     yield from ((f'{where}:{x}', old) for x, old in names.items())
+
+
+def _is_plain(value):
+  if isinstance(value, tuple):
+    return all(map(_is_plain, value))
+  return value is None or isinstance(value, (bool, int, float, str))
+
+
+def default_values():
+  """Returns the plain defaults of released functions, classes and settings."""
+  found = {}
+  for path, signature in dict(released_signatures()).items():
+    if signature and '=' in signature:
+      for x in inspect.signature(find(path)).parameters.values():
+        if _is_plain(x.default):
+          found[f'{path}({x.name})'] = repr(x.default)
+  config, schema = module('config'), module('config.schema')
+  for task in module('config.tasks').OPTIONS:
+    for path, x in schema.declarations(task).items():
+      found[f'{task}: {path}'] = repr((x.default, x.fallback))
+  for name in module('config.presets').PRESETS:
+    chosen = config.default_config()
+    chosen.preset = name
+    resolved = schema.to_flat(config.resolve(chosen))
+    found |= {
+      f'{name}: {x}': repr(resolved[x])
+      for x in schema.GIVEN_PATHS
+      if x in resolved
+    }
+  return found
 
 
 def import_first(paths):
@@ -229,6 +271,17 @@ class ApiTest(absltest.TestCase):
         broken.append(f'{path}: took ({old}), takes ({new})')
     self.assertEmpty(broken, '\n'.join(broken))
 
+  @pytest.mark.integration
+  def test_default_values_are_those_of_the_newest_release(self):
+    old = json.loads((HERE / RELEASES[-1] / 'defaults.json').read_text('utf-8'))
+    new = default_values()
+    changed = {
+      name: f'{value} has become {new.get(name)}'
+      for name, value in old.items()
+      if new.get(name) != value and not name.endswith(VERSIONS)
+    }
+    self.assertEmpty(changed)
+
   def test_released_modules_import(self):
     for package, names in IMPORTED.items():
       for name in names.split():
@@ -268,6 +321,8 @@ if __name__ == '__main__':
     print(json.dumps(describe(), indent=0))
   elif sys.argv[1:] == ['--describe-all']:
     print(json.dumps(describe_all(), indent=0))
+  elif sys.argv[1:] == ['--defaults']:
+    print(json.dumps(default_values(), indent=0))
   elif sys.argv[1:2] == ['--import-first']:
     import_first(sys.argv[2:])
   else:

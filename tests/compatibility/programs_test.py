@@ -30,6 +30,7 @@ from flax import nnx
 import huggingface_hub
 import jax
 import numpy as np
+import optax
 import orbax.checkpoint as ocp
 import portpicker
 import pyarrow.parquet
@@ -43,10 +44,12 @@ from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.bucket import reading
 from diloco_jax.chaos import real
+from diloco_jax.config import serialization
 from diloco_jax.data import sources
 from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
 from diloco_jax.launch.commands import compare
+from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.transport import grpc
 from tests import projects
 from tests.compatibility import archives
@@ -58,7 +61,7 @@ from tests.pretrained import tiny_models
 pytestmark = pytest.mark.integration
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459')
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495')  # fmt: skip
 NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')
 TIMEOUT_S = 300
 # What a reader types for the placeholders whose form is checked.
@@ -66,6 +69,7 @@ PLACEHOLDERS = {
   'TEXT': 'README.py', 'FILE': 'experiments/configs/tiny.py', 'K': '0', 'N': '2',
   'PROJECT': 'project', 'ZONE': 'us-west4-a', 'CONFIG': 'quickstart',
 }  # fmt: skip
+STAGES = ('runs/main', 'runs/healed', 'runs/cooldown')
 SMALL_MODEL = {'model.width': 16, 'model.heads': 2}
 SHORT_RUN = {
   'islands': 2, 'steps': 8, 'data.batch': 8, 'inner.warmup_steps': 1,
@@ -145,7 +149,8 @@ class ProgramCase(parameterized.TestCase):
 
   def copy_examples(self):
     """Puts the examples where they can be imported until the test ends."""
-    for path in HERE.glob('*/programs/experiments/bring_your_own/*.py'):
+    examples = 'programs/experiments/bring_your_own/*.py'
+    for path in (x for name in RELEASES for x in (HERE / name).glob(examples)):
       shutil.copy(path, self.folder)
       sys.modules.pop(path.stem, None)  # Other tests import the current one.
     sys.path.insert(0, str(self.folder))
@@ -252,6 +257,16 @@ class CommandLinesTest(ProgramCase):
     else:
       parsed = command_line.parse([program, *words], flags.FlagValues())
       self.assertEqual(parsed[1], words[0])
+      if words[0] == 'train':  # A later line may continue this run.
+        self.store_config(parsed[0], words)
+
+  def store_config(self, run, words):
+    (folder,) = (
+      x.partition('=')[2] for x in words if x.startswith('--workdir=')
+    )
+    if folder in STAGES:
+      pathlib.Path(folder).mkdir(parents=True, exist_ok=True)
+      pathlib.Path(folder, 'config.json').write_text(serialization.to_json(run))
 
 
 class ConfigFilesTest(ProgramCase):
@@ -281,6 +296,11 @@ class ConfigFilesTest(ProgramCase):
         config.update_from_flattened_dict(settings)
         self.assertEqual(config_lib.resolve(config).preset, config.preset)
 
+  def test_the_config_of_the_two_sites_resolves(self):
+    config, problems = command_line.load(str(stored('6b95758/docs/two_sites')))
+    self.assertEmpty(problems)
+    self.assertTrue(config_lib.resolve(config).counts_epochs)
+
   def test_the_fault_plans_load(self):
     plan = real.load(str(stored('v0_1_0/docs/chaos')), 3, 0)
     self.assertEqual([x.at for x in plan.faults], [30, 60, 90])
@@ -298,6 +318,9 @@ class UntimedProgramsTest(ProgramCase):
     loaded = execute('v0_1_0/README', 1)['params']
     jax.tree.map(np.testing.assert_array_equal, loaded, result.params)
     self.assertGreater(len(self.output.getvalue()), 100)
+    shutil.copytree('runs/quickstart', 'runs/first')
+    execute('6b95758/docs/first_steps')
+    self.assertIn(' parameters\n', self.output.getvalue())
 
     self.redirect(
       ocp.StandardCheckpointer,
@@ -310,6 +333,20 @@ class UntimedProgramsTest(ProgramCase):
 
     batch = execute('f1fb748/docs/troubleshooting', task=task)['batch']
     self.assertEqual({len(x) for x in jax.tree.leaves(batch)}, {8})
+
+  def test_the_transformation(self):
+    names = execute('6b95758/docs/transformation')
+    names['train'](names['tx'], names['masks'])
+    self.assertEqual(
+      self.output.getvalue(), 'held-out MSE: 3.84 1.29 0.44 0.14\n'
+    )
+
+    names = execute(
+      '6b95758/README', 1, params={k: np.ones((2, 3), np.float32) for k in 'ab'},
+      batches=[np.ones(2, np.float32)] * 24,
+      loss=lambda params, x: x * (params['a'] + params['b']).sum(),
+    )  # fmt: skip
+    self.assertTrue(all((x < 1).all() for x in names['model'].values()))
 
   def test_downloading_a_run(self):
     store = self.enter_context(object_store.serve('gs'))
@@ -431,7 +468,7 @@ class TimedProgramsTest(ProgramCase):
     served = diloco_jax.load('runs/line', names['Line']()).params
     np.testing.assert_allclose(served['slope'], [1, -2], atol=0.5)
 
-  @parameterized.parameters(*RELEASES[1:])
+  @parameterized.parameters(*RELEASES[1:5])
   def test_the_api_page(self, release):
     names = execute(f'{release}/docs/api')
     np.testing.assert_allclose(names['result'].params['w'], [1, -2], atol=0.05)
@@ -480,6 +517,38 @@ class TimedProgramsTest(ProgramCase):
     self.assertEqual(self.syncer.result(TIMEOUT_S), 0)
     np.testing.assert_allclose(names['params']['w'], [5 + config.steps] * 2)
 
+  def test_an_own_loop_with_nnx(self):
+    model = nnx.Linear(2, 1, rngs=nnx.Rngs(0))
+    optimizer = nnx.Optimizer(model, optax.sgd(0.1), wrt=nnx.Param)
+
+    def train_step(model, optimizer, x):
+      grads = nnx.grad(lambda model: ((model(x) - 5) ** 2).mean())(model)
+      optimizer.update(model, grads)
+
+    config = short_config(islands=1, preset='diloco')
+    config.outer.lr, config.outer.momentum = 1.0, 0.0
+    self.serve_in_background()
+    launch.serve(
+      config_lib.resolve(config),
+      pathlib.Path('run'),
+      params=nnx.state(model, nnx.Param),
+    )
+    load = diloco_jax.load
+
+    def load_when_finished(*args):
+      self.assertEqual(self.syncer.result(TIMEOUT_S), 0)
+      return load(*args)
+
+    self.patch(diloco_jax, 'load', load_when_finished)
+    x = np.ones((1, 2), np.float32)
+    execute(
+      '6b95758/docs/tasks', 2, nnx=nnx, diloco_jax=diloco_jax, model=model,
+      optimizer=optimizer, address=self.address, token=self.token, DIR='run',
+      train_step=train_step, batches=itertools.repeat(x), tokens_per_batch=1,
+      ParametersOnly=ParametersOnly,
+    )  # fmt: skip
+    np.testing.assert_allclose(model(x), 5, atol=0.05)
+
   def test_the_digits(self):
     self.copy_examples()
     self.serve_in_background()
@@ -505,9 +574,11 @@ class TimedProgramsTest(ProgramCase):
 @pytest.mark.slow
 @pytest.mark.extended
 class OwnLoopsTest(ProgramCase):
+  RELEASE = 'd643459'
+
   def train(self, name, steps, *processes):
     """Runs an example as one island, and returns its globals and the model."""
-    path = stored(f'd643459/experiments/bring_your_own/{name}_island')
+    path = stored(f'{self.RELEASE}/experiments/bring_your_own/{name}_island')
     os.environ['PYTHONPATH'] = str(HERE.parents[1])
     with fourth_release.running(
       'syncer', '--config=connect', '--workdir=run', f'--config.steps={steps}',
@@ -540,10 +611,17 @@ class OwnLoopsTest(ProgramCase):
     self.assertLess(names['loss_fn'](model.params, tokens), 0.1)
 
 
+class LaterOwnLoopsTest(OwnLoopsTest):
+  RELEASE = '6b95758'
+
+
 @pytest.mark.extended
 class NotebooksTest(ProgramCase):
   @parameterized.parameters(
-    *itertools.product(RELEASES[:2], NOTEBOOKS), ('d643459', 'quickstart')
+    *itertools.product(RELEASES[:2], NOTEBOOKS),
+    ('d643459', 'quickstart'),
+    ('6b95758', 'quickstart'),
+    ('6b95758', 'decoupled_diloco_explained'),
   )
   def test_it_runs(self, release, name):
     from matplotlib import pyplot
@@ -557,7 +635,8 @@ class NotebooksTest(ProgramCase):
     if 'result' in names:
       self.assert_trained(names['result'])
 
-  def test_the_chat_model(self):
+  @parameterized.parameters('c79ef4d', '6b95758')
+  def test_the_chat_model(self, release):
     from matplotlib import pyplot
 
     self.patch(pyplot, 'show')
@@ -565,7 +644,7 @@ class NotebooksTest(ProgramCase):
       self.folder / 'base', max_position_embeddings=8192
     )
     (model / 'chat_template.jinja').write_text(write_runs.TEMPLATE)
-    page = 'c79ef4d/colabs/fine_tune_a_chat_model'
+    page = f'{release}/colabs/fine_tune_a_chat_model'
     names = execute(page, *range(3, 9), MODEL=str(model), STEPS=8)
     self.assert_trained(names['result'])
     self.assertTrue((names['adapter'] / 'adapter_config.json').exists())

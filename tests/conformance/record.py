@@ -9,23 +9,19 @@ keeps the stored results of the others.
 import argparse
 import contextlib
 import json
-import os
 import pathlib
 import re
-import subprocess
-import sys
 import tempfile
 import traceback
 
 import pytest
 
-import diloco_jax
 from diloco_jax.config import schema
+from tests import releases
 from tests.conformance import programs
 from tests.conformance import trial as trial_lib
 
 HERE = pathlib.Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
 
 
 def stored(release):
@@ -46,7 +42,6 @@ def _results_of(program, runtime):
 
 
 def _record(release, pattern):
-  assert ROOT not in pathlib.Path(diloco_jax.__file__).parents
   results = stored(release) if pattern else {}
   for (name, runtime), program in programs.TABLE.items():
     exists = runtime != trial_lib.ONE_PROGRAM or hasattr(schema, 'ONE_PROGRAM')
@@ -62,24 +57,11 @@ def main():
   parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
   parser.add_argument('release')
   parser.add_argument('pattern', nargs='?', default='')
-  parser.add_argument('--unpacked', action='store_true', help=argparse.SUPPRESS)
   args = parser.parse_args()
-  if args.unpacked:
+  if releases.is_unpacked():
     _record(args.release, args.pattern)
-    return
-  archive = subprocess.check_output(
-    ['git', 'archive', args.release, 'diloco_jax'], cwd=ROOT
-  )
-  with tempfile.TemporaryDirectory() as folder:
-    subprocess.run(['tar', '-xC', folder], input=archive, check=True)
-    variables = {
-      'PYTHONPATH': f'{folder}{os.pathsep}{ROOT}',
-      'XDG_CACHE_HOME': f'{folder}/cache',
-      'JAX_PLATFORMS': 'cpu',
-      'JAX_DISABLE_MOST_OPTIMIZATIONS': '1',
-    }
-    words = [sys.executable, '-m', __spec__.name, '--unpacked', *sys.argv[1:]]
-    subprocess.run(words, cwd=folder, env=os.environ | variables, check=True)
+  else:
+    releases.run_again_on(args.release, __spec__.name)
 
 
 if __name__ == '__main__':

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests import releases
 from tests.conformance import differences
 from tests.conformance import programs
 from tests.conformance import record
@@ -33,7 +34,7 @@ def _changed(old, new):
 @pytest.mark.parametrize(('name', 'runtime'), ROWS)
 def test_program(name, runtime, tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
-  monkeypatch.setenv('PYTHONPATH', str(record.ROOT))
+  monkeypatch.setenv('PYTHONPATH', str(releases.ROOT))
   trial = trial_lib.Trial(runtime)
   programs.TABLE[name, runtime](trial)
   if name != 'loss_spike_is_reported':

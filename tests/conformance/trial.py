@@ -122,7 +122,7 @@ def configured(settings):
 
 
 @contextlib.contextmanager
-def _captured():
+def captured():
   output = io.StringIO()
   handler = logging.StreamHandler(output)
   handler.setLevel(logging.WARNING)
@@ -231,7 +231,7 @@ class Trial:
     if runtime in (PROCESSES, INVITATIONS):
       config.task = f'{task.__module__}:{task.__name__}'
     tasks.LOG.write_text('')
-    with _captured() as output:
+    with captured() as output:
       try:
         if runtime == PROCESSES:
           config.launch.runtime = PROCESSES

@@ -1,0 +1,128 @@
+"""The branches, reference norms and token runs of commit fb0ec495 keep working."""
+
+import pathlib
+import shutil
+
+import pytest
+
+import diloco_jax
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.launch import assembly
+from diloco_jax.launch.saved_models import progress
+from diloco_jax.protocol.syncer import tape_reader
+from tests.compatibility import archives
+from tests.compatibility import fifth_release_test
+from tests.compatibility import fourth_release_test
+from tests.compatibility.fb0ec495 import write_runs
+from tests.compatibility.stored_run_test import decisions
+from tests.compatibility.stored_run_test import digest
+from tests.compatibility.stored_run_test import of_kind
+from tests.compatibility.third_release_test import command
+from tests.compatibility.third_release_test import read
+
+pytestmark = pytest.mark.integration
+EVENT_LOGS = {'parent': 3, 'branch': 3, 'outage': 5, 'sites': 1, 'site-a': 1}
+IN_THREADS = (
+  '--config.launch.runtime=threads',
+  '--config.launch.step_floor_ms=50',
+)
+
+
+@pytest.fixture(autouse=True)
+def copy(tmp_path, monkeypatch):
+  monkeypatch.chdir(archives.unpack('fb0ec495', tmp_path))
+  for name in 'config.py', 'corpus.txt':
+    shutil.copy(archives.HERE / 'd643459' / name, tmp_path)
+
+
+@pytest.mark.parametrize('name', EVENT_LOGS)
+def test_it_replays(name, capsys):
+  capsys.readouterr()
+  command('replay', f'--workdir={name}')
+  said = capsys.readouterr().out
+  assert said.count('decisions, the same') == EVENT_LOGS[name]
+
+
+@pytest.mark.parametrize(
+  'name', ['parent', 'branch', 'outage', 'token_ids', 'sites']
+)
+def test_it_loads_and_reports_the_same_totals(name):
+  stored = read(name, 'summary.json')
+  run = serialization.load(name)
+  assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
+  assert digest(diloco_jax.load(name).params) == stored['params_digest']
+  command('report', f'--workdir={name}')
+  fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+
+
+def test_the_sweep_keeps_its_runs_and_its_revision():
+  def finished():
+    summaries = pathlib.Path('sweep/runs').glob('*/summary.json')
+    return {(x.parent, x.stat().st_mtime_ns) for x in summaries}
+
+  before = finished()
+  command(*write_runs.SWEEP[:-1], '--grid=outer.lr=0.7,0.4')
+  assert finished() > before
+  assert len(finished()) == len(before) + 1
+  assert {serialization.load(x).sync.revision for x, _ in finished()} == {5}
+
+
+def test_a_milestone_gives_a_new_branch_its_outer_state(capsys):
+  words = [x for x in write_runs.BRANCH if x != '--workdir=branch']
+  command(*words, '--workdir=new', '--config.launch.runtime=virtual')
+  assert "the outer optimizer's state" not in capsys.readouterr().out
+  assert pathlib.Path('new/branch/outer').exists()
+
+
+def last_version(name):
+  run = serialization.load(name)
+  shapes = assembly.param_shapes(assembly.make_task(run), run.seed)
+  settings = assembly.layout(run, shapes).settings
+  memory = tape_reader.read_tape(settings, decisions(pathlib.Path(name)))
+  return memory.history[0][-1]
+
+
+def test_the_inflated_peak_of_the_lost_island_is_dropped():
+  made = last_version('outage')
+  largest = max(made.peaks[k][0] for k in range(3))
+  assert made.peaks[3][0] > 10 * largest
+  assert made.references[3][0] < largest
+  assert [made.references[k] for k in range(3)] == [
+    made.peaks[k] for k in range(3)
+  ]
+
+
+@pytest.mark.slow
+def test_a_resume_keeps_the_revision_and_upgrades_the_guard(capsys):
+  command(*write_runs.OUTAGE, *IN_THREADS, '--config.steps=64')
+  assert serialization.load('outage').sync.revision == 5
+  lines = decisions(pathlib.Path('outage'))
+  assert [x['revision'] for x in of_kind(lines, 'guards_upgraded')] == [6]
+  assert not read('outage', 'summary.json')['refusals'].get('outlier')
+  norms = [norm for norm, _ in last_version('outage').references.values()]
+  assert max(norms) < 3 * min(norms)
+  test_it_replays('outage', capsys)
+
+
+@pytest.mark.slow
+def test_the_branch_resumes_with_its_own_schedule(capsys):
+  command(*write_runs.BRANCH, '--config.steps=32')
+  run = serialization.load('branch')
+  # Today, a new branch would start from half of its parent's rate.
+  assert run.branch.learning_rate > 0.01
+  assert progress.learning_rate(run, 16, 0) == pytest.approx(0.01)
+  test_it_replays('branch', capsys)
+
+
+def test_the_run_on_token_ids_resumes_with_the_same_tokens(capsys):
+  before = read('token_ids', 'provenance/data.json')['digest']
+  command(*write_runs.TOKEN_IDS, '--config.steps=32')
+  assert read('token_ids', 'provenance/data.json')['digest'] == before
+  assert 'has changed' not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_the_sites_resume(capsys):
+  fifth_release_test.check_sites_resume(capsys, 5)

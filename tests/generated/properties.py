@@ -1,0 +1,105 @@
+"""What must hold for every generated program, in any release.
+
+Each property takes a program and the results of its stages, and yields a sentence
+for each violation.
+"""
+
+import re
+
+from tests.generated import programs
+from tests.generated import tasks
+
+FIRST_UPDATES = 8  # Of a fragment. The guard cannot judge these.
+
+
+def _finished(program, results):
+  stages = zip(program['stages'], results, strict=False)
+  return [(stage, x) for stage, x in stages if x['status'] == 'ok']
+
+
+def _corrupt(program):
+  return program['stages'][0]['file'].get('task_args', {}).get('corrupt')
+
+
+def _is_guarded(stage, corrupt):
+  """Returns whether the guard has its references when the corrupt batch is read."""
+  settings = programs.settings_of(stage)
+  if stage['runtime'] == 'one_program' or settings['preset'] == 'data_parallel':
+    return False
+  # A fault or a slow site takes at most one island's updates away.
+  troubles = len(stage['faults']) + ('launch.unequal' in settings)
+  islands = max(1, settings['islands'] - troubles)
+  periods = corrupt['step'] // settings['sync.period'] - 1
+  return periods * islands >= FIRST_UPDATES
+
+
+def no_raw_exception_escapes(program, results):
+  for x in results:
+    is_printed = re.search(r'Traceback \(|failed: \w+Error\(', x['output'])
+    if x['status'] == 'crashed' or (is_printed and x['status'] == 'ok'):
+      yield x['output'][-2000:]
+
+
+def the_loaded_model_is_as_good_as_the_trained_one(program, results):
+  for stage, x in _finished(program, results):
+    settings = programs.settings_of(stage)
+    if x['trained_loss'] > tasks.UNTRAINED_LOSS / 2 and not program['config']:
+      continue  # There is no trained model to lose.
+    is_learned = settings.get('task_args', {}).get('norm') == 'learned'
+    is_alone = settings['preset'] == 'data_parallel' or (
+      settings['islands'] - len(stage['faults']) < 2
+    )
+    if is_learned and is_alone and _corrupt(program):
+      continue  # No island has a healthy state.
+    margin = 0.1 if program['config'] else x['trained_loss'] + 0.05
+    if not x['loss'] <= x['trained_loss'] + margin:
+      yield f'its loss is {x["loss"]}, against {x["trained_loss"]}'
+
+
+def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
+  corrupt = _corrupt(program)
+  stage, x = program['stages'][0], results[0]
+  if not corrupt or x['status'] == 'refused':
+    return
+  if corrupt['factor'] == 'nan' or _is_guarded(stage, corrupt):
+    if x['status'] != 'ok' or x['trained_loss'] > tasks.UNTRAINED_LOSS:
+      yield f'its status is {x["status"]}, and its loss {x.get("trained_loss")}'
+
+
+def no_healthy_island_is_rejected(program, results):
+  corrupt = _corrupt(program)
+  for k, (stage, x) in enumerate(_finished(program, results)):
+    if corrupt and (k or not _is_guarded(stage, corrupt)):
+      continue  # A corrupt global model makes every island's update large.
+    if len(x['rejected']) > bool(corrupt):
+      yield f'the islands {x["rejected"]} were rejected'
+
+
+def a_later_stage_keeps_the_model_or_says_so(program, results):
+  finished = _finished(program, results)
+  if len(finished) == 2:
+    (_, parent), (stage, x) = finished
+    for name, value in x['model'].items():
+      path = f'model.{name}'
+      is_named = re.search(f'warning: .*{path}', x['output'])
+      if value != parent['model'][name] and not is_named:
+        if path not in stage['flags']:
+          yield f'{path} has changed from {parent["model"][name]} to {value}'
+
+
+PROPERTIES = (
+  no_raw_exception_escapes,
+  the_loaded_model_is_as_good_as_the_trained_one,
+  one_corrupt_batch_does_not_ruin_a_guarded_run,
+  no_healthy_island_is_rejected,
+  a_later_stage_keeps_the_model_or_says_so,
+)
+
+
+def violations(program, results):
+  """Returns a sentence for each violated property, by the name of the property."""
+  return {
+    check.__name__: text
+    for check in PROPERTIES
+    for text in check(program, results)
+  }

@@ -1,0 +1,101 @@
+"""Runs the generated programs on a release, and stores its results.
+
+  python -m tests.generated.record fb0ec495
+
+It needs the git history. It runs only the seeds whose programs have no result yet,
+and prints how often the release violates each property.
+"""
+
+import argparse
+import collections
+from concurrent import futures
+import contextlib
+import functools
+import io
+import json
+import multiprocessing
+import os
+import pathlib
+import tempfile
+
+from tests import atomic_cache
+from tests import releases
+from tests.generated import programs
+from tests.generated import properties
+from tests.generated import running
+
+SEEDS = 1000
+_RECORDED = ('status', 'tokens', 'loss', 'trained_loss', 'rejected', 'warnings')
+
+
+def _path(release):
+  return pathlib.Path(__file__).parent / 'results' / f'{release}.jsonl'
+
+
+@functools.cache
+def stored(release):
+  """Returns a release's results, by seed."""
+  path = _path(release)
+  lines = path.read_text().splitlines() if path.exists() else ()
+  return {x['seed']: x for x in map(json.loads, lines)}
+
+
+def entry(seed, results):
+  program = programs.draw(seed)
+  return {
+    'seed': seed,
+    'program': programs.digest(program),
+    'violates': sorted(properties.violations(program, results)),
+    'stages': [{k: x[k] for k in _RECORDED if k in x} for x in results],
+  }
+
+
+def _run(seed):
+  with (
+    tempfile.TemporaryDirectory() as folder,
+    contextlib.chdir(folder),
+    contextlib.redirect_stderr(io.StringIO()),
+  ):
+    return entry(seed, running.run(programs.draw(seed)))
+
+
+def _record(release, seeds, jobs):
+  results = stored(release)
+  missing = [
+    seed
+    for seed in range(seeds)
+    if results.get(seed, {}).get('program')
+    != programs.digest(programs.draw(seed))
+  ]
+  # JAX keeps what it has compiled, so new processes bound the memory.
+  context = multiprocessing.get_context('spawn')
+  with futures.ProcessPoolExecutor(
+    jobs, context, atomic_cache.install, max_tasks_per_child=100
+  ) as pool:
+    for found in pool.map(_run, missing):
+      results[found['seed']] = found
+      lines = (
+        json.dumps(x, separators=(',', ':')) for _, x in sorted(results.items())
+      )
+      _path(release).write_text('\n'.join(lines) + '\n')
+  counts = collections.Counter(
+    x for y in results.values() for x in y['violates']
+  )
+  for name, count in counts.most_common():
+    print(f'{count} of {len(results)} programs violate: {name}')
+
+
+def main():
+  parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+  parser.add_argument('release')
+  parser.add_argument('--seeds', type=int, default=SEEDS)
+  parser.add_argument('--jobs', type=int, default=min(4, os.cpu_count()))
+  args = parser.parse_args()
+  if releases.is_unpacked():
+    _record(args.release, args.seeds, args.jobs)
+  else:
+    releases.run_again_on(args.release, __spec__.name)
+
+
+if __name__ == '__main__':
+  main()

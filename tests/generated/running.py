@@ -1,0 +1,157 @@
+"""Runs a generated program in the working directory, and observes it as a user.
+
+It uses only what every compared release offers, because it runs on those too.
+"""
+
+import json
+import math
+import pathlib
+import re
+import runpy
+import traceback
+
+import jax
+import numpy as np
+
+import diloco_jax
+from diloco_jax import main
+from diloco_jax.config import serialization
+from diloco_jax.errors import UserError
+from tests.conformance import trial
+from tests.generated import tasks
+
+_CONFIG = """
+from {module} import {function} as base
+
+def get_config():
+  config = base()
+  settings = {settings!r}
+  config.task_args = settings.pop('task_args', {{}})
+  config.update_from_flattened_dict(settings)
+  return config
+"""
+_PLAN = """
+from diloco_jax.chaos import plan, real
+
+def get_plan(islands, seed):
+  return real.RunPlan(tuple(plan.Fault(**x) for x in {!r}))
+"""
+
+
+def _write_corpora():
+  text = ''.join(f'the sum of {k} and {k} is {2 * k}\n' for k in range(400))
+  pathlib.Path('text.txt').write_text(text)
+  np.frombuffer(text.encode(), np.uint8).astype('<u2').tofile('tokens.bin')
+
+
+def _write_config(program, stage, name):
+  settings = stage['file'] | {'launch.runtime': stage['runtime']}
+  if program['entry'] == 'python':
+    del settings['task']  # It is an argument of `run`.
+  if stage['runtime'] == 'virtual':
+    settings['launch.step_floor_ms'] = 1000.0
+    settings['metrics.tape_replay_mb'] = 0.0  # It halves the time.
+  if stage['runtime'] != 'one_program' and not stage['faults']:
+    settings['sync.limits.lease_s'] = 600.0  # A busy machine loses no island.
+  if stage['faults']:
+    settings['chaos'] = f'{name}_faults.py'
+    pathlib.Path(settings['chaos']).write_text(_PLAN.format(stage['faults']))
+  shipped = program['config']
+  pathlib.Path(f'{name}.py').write_text(
+    _CONFIG.format(
+      module='diloco_jax.config' + (shipped and f'.builtin.{shipped}'),
+      function='get_config' if shipped else 'default_config',
+      settings=settings,
+    )
+  )
+  return f'{name}.py'
+
+
+def _train(program, stage, name, workdir):
+  """Returns 'ok', 'refused', or 'failed' if the run has given up by itself."""
+  file = _write_config(program, stage, name)
+  if program['entry'] == 'command':
+    flags = (f'--config.{k}={x}' for k, x in stage['flags'].items())
+    words = 'train', f'--config={file}', f'--workdir={workdir}', *flags
+    return {0: 'ok', 2: 'refused'}.get(main.main(['', *words]), 'failed')
+  config = runpy.run_path(file)['get_config']()
+  try:
+    diloco_jax.run(tasks.regression, config, stage['runtime'], workdir)
+  except Exception as error:
+    if not type(error).__module__.startswith('diloco_jax'):
+      raise
+    print(error)
+    return 'refused' if isinstance(error, UserError) else 'failed'
+  return 'ok'
+
+
+def _rounded(x):
+  return float(f'{x:.4g}') if math.isfinite(x) else math.inf
+
+
+def _losses(program, workdir, summary):
+  """Returns the held-out loss of the loaded model, and of the trained one."""
+  if program['config']:
+    model = diloco_jax.load(workdir)
+    loss = jax.jit(lambda x: model.task.loss(model.params, {}, x, None, False))
+    batches = zip(range(4), model.task.batches('test', None), strict=False)
+    loaded = np.mean([loss(batch)[0] for _, batch in batches])
+    return float(loaded), summary['eval_loss']
+  task = tasks.regression(serialization.load(workdir))
+  model = diloco_jax.load(workdir, task)
+  return task.losses(model.params, model.state)
+
+
+def _suspected_islands(workdir):
+  """Returns the islands with an update that was rejected for its values."""
+  found = set()
+  for text in (workdir / 'tape/syncer.jsonl').read_text().splitlines():
+    line = json.loads(text)
+    if line['kind'] == 'refused' and line['reason'] in ('outlier', 'nonfinite'):
+      found.add(line['island'])
+  return sorted(found)
+
+
+def _observed(program, workdir):
+  summary = json.loads((workdir / 'summary.json').read_text())
+  loaded, trained = _losses(program, workdir, summary)
+  stored = json.loads((workdir / 'config.json').read_text())['config']
+  return {
+    'tokens': summary['tokens_merged'],
+    'loss': _rounded(loaded),
+    'trained_loss': _rounded(trained),
+    'rejected': _suspected_islands(workdir),
+    'model': stored['model'],
+  }
+
+
+def _stage(program, stage, name):
+  workdir = pathlib.Path('first' if stage['how'] == 'resume' else name)
+  with trial.captured() as output:
+    try:
+      found = {'status': _train(program, stage, name, workdir)}
+      if found['status'] == 'ok':
+        found |= _observed(program, workdir)
+    except Exception:
+      traceback.print_exc()
+      found = {'status': 'crashed'}
+  warnings = re.findall('warning: (.*)', output.getvalue())
+  kinds = {re.sub(r'[\d.]*\d(e[+-]\d+)?', 'N', x)[:40] for x in warnings}
+  return found | {'warnings': sorted(kinds), 'output': output.getvalue()}
+
+
+def run(program):
+  """Returns what each stage has done. A stage that is not `ok` is the last."""
+  if program['config']:
+    _write_corpora()
+  results = []
+  for stage, name in zip(program['stages'], ('first', 'second'), strict=False):
+    results.append(_stage(program, stage, name))
+    if results[-1]['status'] != 'ok':
+      break
+  return results
+
+
+def free_memory():
+  """Drops the compiled programs, which would otherwise accumulate."""
+  jax.clear_caches()
