@@ -112,6 +112,7 @@ class RunDir:
   initial = _Entry('initial')  # The parameters that `params=` gave.
   own_task = _Entry('provenance/task_object')  # The task object's class.
   tensors = _Entry('provenance/tensors.json')
+  model_record = _Entry('provenance/model.json')
   wandb = _Entry('wandb.json')  # The W&B run, and what it has received.
   checkpoints = _Entry('checkpoints')
   cache = _Entry('cache')  # JAX's compilation cache.
@@ -178,6 +179,21 @@ class RunDir:
   def followed(self, identity: str) -> pathlib.Path:
     """Returns the folder of an island that has followed its run to a branch."""
     return self.root / 'branches' / identity
+
+  def last_trained(self) -> 'RunDir':
+    """Returns the folder in which an island has saved a checkpoint last.
+
+    That is this one, unless the island has followed its run to a branch.
+    """
+    followed = map(RunDir, sorted(self.root.glob('branches/*')))
+    candidates = [x for x in followed if x.joined.exists()]
+    if not candidates or (self.config.exists() and not self.joined.exists()):
+      return self
+    return max([self, *candidates], key=RunDir._saved_at)
+
+  def _saved_at(self) -> float:
+    saved = (x for x in self.checkpoints.glob('*/*') if x.name.isdecimal())
+    return max((x.stat().st_mtime for x in saved), default=0.0)
 
   # `who` is SYNCER, EVALUATOR or an `island_name`.
 

@@ -18,6 +18,7 @@ import pytest
 
 from diloco_jax.runtime import cgroups
 from tests import atomic_cache
+from tests import long_variants
 from tests import real_time
 
 pytest.register_assert_rewrite('tests.conformance.programs')
@@ -93,8 +94,11 @@ def pytest_xdist_auto_num_workers(config):
   return min(cgroups.cores(), WORKERS_MAX) if is_tier else 0
 
 
+@pytest.hookimpl(tryfirst=True)  # Before `-m` selects by the markers.
 def pytest_collection_modifyitems(config, items):
   """Sets timeouts, and leaves out the tiers that the command has not asked for."""
+  for item in list(long_variants.left_out(items)):
+    item.add_marker(pytest.mark.extended)
   left_out = set() if 'extended' in config.option.markexpr else {'extended'}
   is_plain = config.option.markexpr == 'not slow' and not config.option.keyword
   if is_plain and _names_no_files(config):

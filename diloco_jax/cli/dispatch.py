@@ -315,7 +315,12 @@ def export(words: Sequence[str]) -> int:
   from diloco_jax.launch.commands import export as export_lib
 
   export_lib.export(
-    args.workdir, args.out, args.dtype, step=args.step, adapter=args.adapter
+    args.workdir,
+    args.out,
+    args.dtype,
+    step=args.step,
+    adapter=args.adapter,
+    tokenizer=args.tokenizer,
   )
   print(f'exported to {args.out}')  # noqa: T201
   return 0
@@ -331,6 +336,7 @@ def evaluate(words: Sequence[str]) -> int:
     field=args.field,
     tokens=args.tokens,
     step=args.step,
+    tokenizer=args.tokenizer,
   )
   for name in dict.fromkeys(('loss', 'perplexity', 'accuracy', *metrics)):
     if name in metrics and name not in ('tokens', 'capped'):
@@ -391,7 +397,8 @@ def sample(words: Sequence[str]) -> int:
   from diloco_jax.launch.commands import inference
 
   options = {
-    x: args[x].value for x in ('tokens', 'temperature', 'seed', 'step')
+    x: args[x].value
+    for x in ('tokens', 'temperature', 'seed', 'step', 'tokenizer')
   }
   if not args.chat:
     print(inference.sample(args.workdir, args.prompt, **options))  # noqa: T201

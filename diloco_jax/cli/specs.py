@@ -158,6 +158,12 @@ _JSON = flags.BooleanFlag(
   'json', False, 'Print one JSON object, and nothing else, on standard output.'
 )
 _RUN = flag('workdir', _DIR, 'The run directory.' + _URL)
+_TOKENIZER = flag(
+  'tokenizer',
+  Kind('PATH', 'a tokenizer'),
+  "The tokenizer of the run's token files, in any form of data.tokenizer, if "
+  'the run has not named it.',
+)
 _STEP = flag(
   'step',
   Kind(
@@ -323,6 +329,7 @@ SUBCOMMANDS = {
     (
       _SAVED_RUN,
       _STEP,
+      _TOKENIZER,
       flag('data', Kind('PATH', 'a path'),
            'Evaluate on this data instead, in any form of data.path.'),
       flag('field', TEXT,
@@ -341,6 +348,7 @@ SUBCOMMANDS = {
     (
       _SAVED_RUN,
       _STEP,
+      _TOKENIZER,
       flag('prompt', TEXT, 'The text to continue, or with --chat a question.'),
       flags.BooleanFlag(
         'chat', False,
@@ -360,6 +368,7 @@ SUBCOMMANDS = {
     (
       _SAVED_RUN,
       _STEP,
+      _TOKENIZER,
       flag('out', _USER_DIR, 'A new or empty directory.'),
       flag('dtype', _choice('float32', 'bfloat16', 'float16'),
            'The type of the stored weights.', 'float32'),

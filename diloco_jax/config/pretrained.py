@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 
 from diloco_jax.config import history
 from diloco_jax.config import lora
+from diloco_jax.config import model_record
 from diloco_jax.config import parent
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
@@ -33,9 +34,16 @@ NOT_INHERITED = (
   'splash_block',
 )
 TRAINING_ONLY = ('balance', 'capacity')
-_POSITIONS = ('rope_theta',)
+ROPE = (
+  'rope_theta',
+  'rope_factor',
+  'rope_low_freq_factor',
+  'rope_high_freq_factor',
+  'rope_original_length',
+  'rope_linear_factor',
+)
 # These change no parameter, so they may differ from the checkpoint's.
-OVERRIDABLE = (*TRAINING_ONLY, *_POSITIONS)
+OVERRIDABLE = (*TRAINING_ONLY, *ROPE)
 # A larger vocabulary cannot have been meant for raw bytes.
 _BYTE_LEVEL_VOCAB_MAX = 1024
 _CHATML = 'chatml'
@@ -138,6 +146,10 @@ def _apply_parent(
   flat['branch_from'] = str(source)
   stored = _stored_settings(folder)
   provenance.fall_back_on(RunDir(folder).provenance)
+  names = (str(x.get('data.tokenizer', '')) for x in (stored, flat))
+  if model_record.can_name_tokenizer(folder, *names):
+    _pin_tokenizer(flat, '')
+    stored['data.tokenizer'] = flat['data.tokenizer']
   parent.inherit(flat, flags, schema.declarations(str(flat['task'])), stored)
   base = provenance.base_config(RunDir(folder).provenance)
   origin = _recorded_origin(str(source), stored)._replace(
@@ -182,7 +194,7 @@ def source_run(
       return reading.local(name, want, step), step
     return reading.local(source, want), None
   if source and is_run(pathlib.Path(source)):
-    return pathlib.Path(source), None
+    return RunDir(source).last_trained().root, None
   if name and step is not None and is_run(pathlib.Path(name)):
     return pathlib.Path(name), step
   return None
@@ -359,7 +371,7 @@ def _inherit(
     path = f'model.{name}'
     is_set = path in flags or flat[path] != default
     is_configured = is_set and path not in flags
-    if name in _POSITIONS and is_configured and flat[path] != theirs[name]:
+    if name in ROPE and is_configured and flat[path] != theirs[name]:
       warn(
         f'the config changes {path} to {flat[path]}, but {origin.source} was '
         f'trained with {theirs[name]}. Remove the setting to keep the RoPE of '

@@ -5,6 +5,7 @@ import pathlib
 import shlex
 
 from diloco_jax.config import data as data_config
+from diloco_jax.config import model_record
 from diloco_jax.config import one_program
 from diloco_jax.config import parent
 from diloco_jax.config import pretrained
@@ -169,6 +170,10 @@ def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
     run = resumed(run, workdir)
     data_config.check(run.data)  # The run may have an older reader.
     keys = _refused_keys(run, there)
+    if 'data.tokenizer' in keys:
+      names = (getattr(x.data, 'tokenizer', '') for x in (there, run))
+      if model_record.can_name_tokenizer(workdir, *names):
+        keys = tuple(x for x in keys if x != 'data.tokenizer')
     if RunDir(workdir).syncer_tape.exists():
       keys += tuple(x for x in _fixed_by_runtime(run, there) if x not in keys)
     if not keys:

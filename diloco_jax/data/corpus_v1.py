@@ -252,7 +252,7 @@ def load(path: str = '', tokenizer: str = '') -> Corpus:
   train, test = (np.frombuffer(b''.join(part), np.uint8) for part in parts)
   digest = hashlib.sha256(train)
   digest.update(test)
-  if tokenizer:
+  if not tokenizer_lib.is_bytes(tokenizer):
     train, test = _tokenized(parts, tokenizer, digest.hexdigest())
   else:
     train, test = _cut(train, test)

@@ -22,7 +22,10 @@ from diloco_jax.options import setting
 SOURCE_SETTINGS = ('field', 'eval_path', 'split', 'limit', 'token_dtype')
 # As `eval_path`: nothing is trained on, and no part of a file is split off.
 EVERYTHING = ':all'
-_CORPUS = 'data.path or data.mixture, and data.reader=2'
+_CORPUS = 'data.path or data.mixture, and data.reader!=1'
+# From this `data.reader`, the folders of other frameworks are recognized, and
+# `data.end_token` is appended to documents.
+KNOWS_LAYOUTS = 3
 _TOKEN_DTYPES = ('', 'uint8', 'uint16', 'uint32', 'int32', 'int64')
 
 _SKIP_STEPS = (
@@ -85,7 +88,7 @@ class DataOptions:
   )
   token_dtype: str = setting(
     '',
-    'The type of the token ids in .bin files without a header. If empty, it '
+    'The type of the ids in token files without a header. If empty, it '
     'is inferred.',
     _TOKEN_DTYPES,
     scope=ISLAND,
@@ -108,17 +111,17 @@ class DataOptions:
     released=16.0,
   )
   reader: int = setting(
-    2,
-    'The version of the file formats, held-out split and sample order. Runs '
-    'of version 0.1.0 resume with 1.',
-    (1, 2),
-    fallback=2,
+    KNOWS_LAYOUTS,
+    'The version of the file formats, held-out split and sample order. A run '
+    'resumes with its own.',
+    (1, 2, KNOWS_LAYOUTS),
+    fallback=KNOWS_LAYOUTS,
     released=1,
   )
   tokenizer: str = setting(
     '',
-    'A sentencepiece or tokenizers file, a Hugging Face model folder or '
-    'hf:NAME. If empty, the tokenizer of init_from, or bytes.',
+    'A sentencepiece or tokenizers file, a Hugging Face model folder, hf:NAME or '
+    '`bytes`. If empty, the tokenizer of init_from, or bytes for text.',
   )
   sequence: int = setting(128, 'Sequence length in tokens.', COUNT)
   batch: int = setting(
@@ -145,11 +148,12 @@ class DataOptions:
   )
   end_token: int = setting(
     -1,
-    'The token id at which data.mask_documents ends a document; -1 means the '
-    "tokenizer's end-of-text token.",
+    "The id of the token that ends a document; -1 means the tokenizer's "
+    'end-of-text token.',
     OFF_OR_COUNT,
     released=-1,
-    needs='data.mask_documents',
+    needs='data.mask_documents or data.reader=3, and data.mask_documents or '
+    'data.path or data.mixture',
   )
   chat_template: str = setting(
     '',
@@ -159,8 +163,8 @@ class DataOptions:
   )
   skip_unusable: bool = setting(
     False,
-    'Leave out conversations with malformed tool calls or with answers that the '
-    'template drops, instead of refusing the data.',
+    'Leave out unreadable records, up to 1% of all, and conversations with '
+    'malformed tool calls or with answers that the template drops.',
     scope=ADJUSTABLE,
     fallback=False,
     released=True,

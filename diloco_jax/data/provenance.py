@@ -35,6 +35,9 @@ class Fingerprint(NamedTuple):
   digest: str  # Independent of the location and the format of the files.
   source: str  # The path or mixture, for messages.
   explicit: bool = False  # The source is an island's own, not the run's.
+  # Without `data.tokenizer`, whether there are token files, and text as bytes.
+  has_ids: bool = False
+  has_bytes: bool = False
 
   def __str__(self) -> str:
     text = f'{self.source} (fingerprint {self.digest[:12]})'
@@ -48,10 +51,11 @@ class Fingerprint(NamedTuple):
     """Returns the inverse of `to_json`, or None for any other text."""
     try:
       fields = json.loads(text)
-      digest, source, explicit = (fields[name] for name in cls._fields)
+      digest, source, explicit = (fields[name] for name in cls._fields[:3])
+      kinds = [bool(fields.get(name)) for name in cls._fields[3:]]
     except (ValueError, TypeError, KeyError, RecursionError):
       return None
-    return cls(str(digest), str(source), bool(explicit))
+    return cls(str(digest), str(source), bool(explicit), *kinds)
 
 
 def fingerprint(folder: pathlib.Path) -> Fingerprint | None:
@@ -65,6 +69,10 @@ def fingerprint(folder: pathlib.Path) -> Fingerprint | None:
 def record_fingerprint(folder: pathlib.Path, value: Fingerprint) -> None:
   """Replaces the recorded fingerprint; several processes may do so at once."""
   disk.write_atomic(folder / _FINGERPRINT_FILE, value.to_json() + '\n')
+
+
+def forget_fingerprint(folder: pathlib.Path) -> None:
+  (folder / _FINGERPRINT_FILE).unlink(missing_ok=True)
 
 
 def record(
@@ -83,7 +91,7 @@ def record(
     base: A folder from which BASE_FILES are copied.
   """
   folder.mkdir(exist_ok=True)
-  if tokenizer_path and tokenizer_copy(folder) is None:
+  if not tokenizer.is_bytes(tokenizer_path) and tokenizer_copy(folder) is None:
     source = tokenizer.locate(tokenizer_path)
     partial = folder / 'partial'
     if source.is_dir():

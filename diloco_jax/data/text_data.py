@@ -15,13 +15,44 @@ from diloco_jax.data import remote
 from diloco_jax.data import samples
 from diloco_jax.data import token_cache
 from diloco_jax.data import token_stream
+from diloco_jax.data import tokenizer
 from diloco_jax.data.corpus import TEST
 from diloco_jax.data.corpus import TRAIN
 from diloco_jax.data.token_cache import chat_building
+from diloco_jax.data.token_cache import damage
 from diloco_jax.data.token_cache import folders
 from diloco_jax.fs import locations
 
 LOST_SHARE_MAX = 0.1  # Of the conversations, before a warning.
+
+
+def _has_token_ids(made: token_cache.Manifest) -> bool:
+  return not made.tokenizer or 'texts' in made.counts
+
+
+def source_warnings(
+  sources: Sequence[tuple[options_lib.DataOptions, token_cache.Manifest]],
+) -> Iterator[str]:
+  """Yields what is probably wrong with sources, whatever the batches are."""
+  for options, made in sources:
+    path = options.path
+    yield from made.warnings
+    yield from damage.notes(made, path)
+    yield from chat_building.notes(made, path)
+    is_tokenized = made.tokenizer not in ('', tokenizer.BYTES)
+    if is_tokenized and made.documents > 1 and not made.chat:
+      if tokenizer.of_data(options).end is None and options.end_token < 0:
+        yield (
+          f'{options.tokenizer} names no end token, so nothing separates the '
+          f'documents of {path}. Set data.end_token to the id of one'
+        )
+  texts = [x.path for x, made in sources if made.tokenizer and not x.tokenizer]
+  if texts and any(_has_token_ids(made) for _, made in sources):
+    yield (
+      f'the text in {", ".join(texts)} is encoded as bytes, although the token '
+      'files may have another vocabulary. Set data.tokenizer to their tokenizer, '
+      'or to bytes if they are bytes'
+    )
 
 
 class TextData:
@@ -108,7 +139,11 @@ class TextData:
   def warnings(self) -> Iterator[str]:
     """Yields what is probably wrong with the prepared sources."""
     options = self.options
-    for source in () if self._is_whole else self._sources:
+    sources = () if self._is_whole else self._sources
+    yield from source_warnings(
+      [(x.options, self._manifest(x)) for x in sources]
+    )
+    for source in sources:
       made, path = self._manifest(source), source.options.path
       lost = sum(int(made.chat.get(x, 0)) for x in ('truncated', 'dropped'))
       if lost > LOST_SHARE_MAX * made.documents:
@@ -116,7 +151,6 @@ class TextData:
           f'{lost:,} conversations of {path} are truncated or have no answer '
           f'within data.sequence={options.sequence} tokens'
         )
-      yield from chat_building.notes(made, path)
       if (
         self._end is not None
         and made.train
@@ -156,8 +190,15 @@ class TextData:
 
   def lacks_tokenizer(self) -> bool:
     """Returns whether tokens in use come from a tokenizer that is not given."""
-    kinds = {x.tokenizer for x in self._manifests.values()}
-    return not self.options.tokenizer and bool(kinds - {'bytes'})
+    has_ids = any(map(_has_token_ids, self._manifests.values()))
+    return has_ids and not self.options.tokenizer
+
+  def assumes_bytes(self) -> bool:
+    """Returns whether text is encoded as bytes because no tokenizer is given."""
+    has_text = self._is_whole or any(
+      x.tokenizer for x in self._manifests.values()
+    )
+    return has_text and not self.options.tokenizer
 
   def training(
     self,

@@ -3,6 +3,7 @@
 import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 import contextlib
+import copy as copy_lib
 import functools
 import hashlib
 import json
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from absl import logging
 
+from diloco_jax.data import options
 from diloco_jax.data import tokenizer_conversion
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -21,6 +23,9 @@ if TYPE_CHECKING:  # Checking a configuration must not import NumPy.
   import numpy as np
   from numpy.typing import NDArray
 
+BYTES = 'bytes'  # As `data.tokenizer`, it declares that token ids are bytes.
+# An exported tokenizer has the digest of the one that it was made from.
+SOURCE_KEY = 'diloco_jax_source'
 # What ends a document, in the files of well-known models.
 _ENDS = ('<|endoftext|>', '<|end_of_text|>', '</s>', '<eos>', '[SEP]')
 _KINDS = (
@@ -149,6 +154,25 @@ class _HuggingFace:
 _MODELS: dict[str, Any] = {'.model': _SentencePiece, '.json': _HuggingFace}
 
 
+def is_bytes(path: str) -> bool:
+  """Returns whether text is encoded as bytes with this `data.tokenizer`."""
+  return not path or (path == BYTES and main_file(pathlib.Path(path)) is None)
+
+
+def of_data(data: options.DataOptions) -> Tokenizer:
+  """Returns the tokenizer of these settings, with the end token that they name."""
+  known = load(data.tokenizer)
+  if data.end_token < 0 or data.reader < options.KNOWS_LAYOUTS:
+    return known
+  # The mask may also end documents at a token within the text, such as a newline.
+  lacks_end = known.end is None and not is_bytes(data.tokenizer)
+  if data.mask_documents and not lacks_end:
+    return known
+  ended = copy_lib.copy(known)
+  ended.end = data.end_token
+  return ended
+
+
 def prefix(tokenizer: Tokenizer) -> list[int]:
   """Returns the tokens that precede each document and each prompt."""
   return list(getattr(tokenizer, 'begin', ()))
@@ -259,7 +283,7 @@ def _from_folder(folder: pathlib.Path, main: pathlib.Path) -> Tokenizer:
 
 def extras(path: str) -> str:
   """Identifies what changes the tokens of a folder beyond its `digest`."""
-  if not path or not (folder := locate(path)).is_dir():
+  if is_bytes(path) or not (folder := locate(path)).is_dir():
     return ''
   load(path)  # Raises a UserError for a folder that cannot be read.
   converted = _converted(folder)
@@ -307,7 +331,7 @@ def load(path: str = '') -> Tokenizer:
   Raises:
     UserError: no such file, no such kind, or its library is missing.
   """
-  if not path:
+  if is_bytes(path):
     return Bytes()
   where = f'data.tokenizer={path}'
   file = folder = locate(path)
@@ -335,6 +359,8 @@ def load(path: str = '') -> Tokenizer:
 
 def digest(path: str) -> str:
   """Hex SHA-256 of the files that decide how a tokenizer encodes text."""
+  if is_bytes(path):
+    return BYTES
   found = locate(path)
   parts = [found]
   if found.is_dir():
@@ -345,6 +371,14 @@ def digest(path: str) -> str:
     if part == found or part.exists():
       total.update(part.read_bytes())
   return total.hexdigest()
+
+
+def digests(path: str) -> set[str]:
+  """Returns a tokenizer's digest, and that of the one it was exported from."""
+  found = {digest(path)}
+  if not is_bytes(path) and (folder := locate(path)).is_dir():
+    found.add(str(settings(folder).get(SOURCE_KEY, digest(path))))
+  return found
 
 
 def check_vocabulary(path: str, vocab: int) -> None:

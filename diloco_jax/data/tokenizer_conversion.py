@@ -52,6 +52,22 @@ def _convert(folder: pathlib.Path) -> Converted | None:
   )
 
 
+def declaration(folder: pathlib.Path) -> dict[str, object]:
+  """Returns the class and the special tokens that `transformers` gives a folder.
+
+  They may follow from the type of its model, which an export does not keep.
+  """
+  import transformers
+
+  try:
+    made = transformers.AutoTokenizer.from_pretrained(
+      folder, trust_remote_code=False
+    )
+  except Exception:  # It needs custom code.
+    return {}
+  return {'tokenizer_class': type(made).__name__, **made.special_tokens_map}
+
+
 def _in_subprocess(folder: pathlib.Path) -> str:
   """Keeps `transformers` and PyTorch's CUDA libraries out of this process."""
   done = subprocess.run(

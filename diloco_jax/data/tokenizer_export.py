@@ -5,30 +5,85 @@ import shutil
 
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
+from diloco_jax.data import tokenizer_conversion
 from diloco_jax.pretrained import files
 
 _CONFIG = 'tokenizer_config.json'
+_CLASS = 'tokenizer_class'
 
 
-def write(path: str, out: pathlib.Path) -> None:
+def write(path: str, out: pathlib.Path, end: int | None = None) -> None:
   """Writes the tokenizer that `data.tokenizer=path` names into a folder.
+
+  Args:
+    path: The value of `data.tokenizer`.
+    out: The folder.
+    end: The token that has ended documents, if it is not the tokenizer's own.
 
   Raises:
     UserError: The tokenizer or its library cannot be loaded.
   """
-  end = tokenizer.load(path).end
-  source = tokenizer.locate(path) if path else None
-  if source is not None and source.is_dir():
+  known = tokenizer.load(path)
+  end = known.end if end is None else end
+  source = None if tokenizer.is_bytes(path) else tokenizer.locate(path)
+  if source is None or not source.is_dir():
+    config = _write_file(source, out, end)
+  else:
     provenance.copy_files(source, out, tokenizer.FOLDER_FILES)
     if (out / _CONFIG).exists():
+      config = files.read_json(out / _CONFIG)
+    else:
+      config = _write_file(tokenizer.main_file(out), out, end)
+    config = _completed(config, source, out)
+    if end is not None and (end != known.end or not _has_end(config, out)):
+      config['eos_token'] = tokenizer.spelled(known, [end])
+      _drop_stale_end(out)
+    if (source / _CONFIG).exists() and config == files.read_json(
+      source / _CONFIG
+    ):
       return
-    source = tokenizer.main_file(out)
+  # Token folders that were prepared with the original fit this tokenizer too.
+  config.setdefault(tokenizer.SOURCE_KEY, tokenizer.digest(path))
+  files.write_json(out / _CONFIG, config)
+
+
+def _completed(
+  config: dict[str, object], source: pathlib.Path, out: pathlib.Path
+) -> dict[str, object]:
+  """Names the class and the tokens that followed from the source's model type."""
+  if not config.get(_CLASS) and tokenizer_conversion.installed_version():
+    named = tokenizer.special_tokens(tokenizer.settings(out))
+    implied = tokenizer_conversion.declaration(source)
+    config = config | {k: x for k, x in implied.items() if k not in named}
+  if config.get(_CLASS) == 'TokenizersBackend':  # Version 4 lacks this name.
+    config = config | {_CLASS: 'PreTrainedTokenizerFast'}
+  return config
+
+
+def _has_end(config: dict[str, object], out: pathlib.Path) -> bool:
+  """Returns whether the files name an end token, or a class that has its own."""
+  has_own = config.get(_CLASS) not in (None, 'PreTrainedTokenizerFast')
+  named = tokenizer.special_tokens(tokenizer.settings(out) | config)
+  return has_own or 'eos_token' in named
+
+
+def _drop_stale_end(out: pathlib.Path) -> None:
+  """Removes the end token from the one file that overrides the configuration."""
+  if (path := out / 'special_tokens_map.json').exists():
+    named = files.read_json(path)
+    files.write_json(path, {k: x for k, x in named.items() if k != 'eos_token'})
+
+
+def _write_file(
+  source: pathlib.Path | None, out: pathlib.Path, end: int | None
+) -> dict[str, object]:
+  """Writes a tokenizer that is one file, or bytes, and returns its settings."""
   config: dict[str, object] = {'clean_up_tokenization_spaces': False}
   if source is not None and source.suffix == '.model':
     config |= _write_sentencepiece(source, out, end)
   else:
     config |= _write_json(source, out, end)
-  files.write_json(out / _CONFIG, config)
+  return config
 
 
 def _write_sentencepiece(

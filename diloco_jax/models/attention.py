@@ -66,6 +66,8 @@ class Context(NamedTuple):
   train: bool = True
   rotates: jax.Array | bool = True  # Whether this layer uses RoPE.
   slides: jax.Array | bool = False  # Whether it has a sliding window.
+  # Whether a layer with experts stacks the share of dropped choices on its loss.
+  with_drops: bool = False
 
 
 def choose(

@@ -141,6 +141,12 @@ class Experts(nnx.Module):
     The loss is E sum_e f_e p_e, where f_e is the share of choices that fell on
     expert e and p_e its mean probability: 1 where all are used alike.
     """
+    return self.with_drops(x_BxLxD)[:2]
+
+  def with_drops(
+    self, x_BxLxD: jax.Array
+  ) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Like a call, and also returns the share of choices that found no room."""
     dtype = x_BxLxD.dtype
     experts = self.router.shape[1]
     logits = x_BxLxD.astype(jnp.float32) @ self.router[...].astype(jnp.float32)
@@ -171,7 +177,9 @@ class Experts(nnx.Module):
     made_BxExCxD = placement.rows(made_ExBxCxD.swapaxes(0, 1))
     with jax.named_scope(placement.ROUTING_SCOPE):
       y_BxLxD = routing.combine(made_BxExCxD, weights_BxLxK.astype(dtype))
-    return y_BxLxD, balance
+    counts_BxE = jnp.sum(jax.nn.one_hot(chosen_BxLxK, experts), axis=(1, 2))
+    dropped = jnp.sum(jnp.maximum(counts_BxE - room, 0)) / chosen_BxLxK.size
+    return y_BxLxD, balance, dropped
 
   def _cast(self, name: str, dtype: jnp.dtype) -> jax.Array:
     return getattr(self, name)[...].astype(dtype)

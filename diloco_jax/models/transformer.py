@@ -297,7 +297,7 @@ class Layer(nnx.Module):
     """The new x, and the load-balance loss: 0 without experts."""
     x_BxLxD = placement.rows(x_BxLxD)
     change = self.attention(self.attention_norm(x_BxLxD), context)
-    return self._feed_forward(x_BxLxD, change)
+    return self._feed_forward(x_BxLxD, change, context.with_drops)
 
   def decode(
     self,
@@ -313,7 +313,7 @@ class Layer(nnx.Module):
     return self._feed_forward(x_BxLxD, change)[0], cache
 
   def _feed_forward(
-    self, x_BxLxD: jax.Array, attended: jax.Array
+    self, x_BxLxD: jax.Array, attended: jax.Array, with_drops: bool = False
   ) -> tuple[jax.Array, jax.Array]:
     if self.has_post_norms:
       x_BxLxD += self.attention_post_norm(attended)
@@ -321,7 +321,10 @@ class Layer(nnx.Module):
     else:
       x_BxLxD += attended
       inner = self.mlp_norm(x_BxLxD)
-    if hasattr(self, 'experts'):
+    if with_drops:
+      change, balance, dropped = self.experts.with_drops(inner)
+      balance = jnp.stack([balance, dropped])
+    elif hasattr(self, 'experts'):
       change, balance = self.experts(inner)
     else:
       change, balance = self.mlp(inner), jnp.float32(0)
@@ -406,7 +409,7 @@ def _scanned(
     # A loop needs no barrier.
     step = jax.checkpoint(step, prevent_cse=False, policy=policy)
   x, balances = jax.lax.scan(step, x, (stacked, jnp.arange(len(layers))))
-  return x, jnp.sum(balances)
+  return x, jnp.sum(balances, axis=0)
 
 
 class Transformer(nnx.Module):
@@ -475,6 +478,7 @@ class Transformer(nnx.Module):
     *,
     documents_BxL: jax.Array | None = None,
     train: bool = False,
+    with_drops: bool = False,
   ) -> tuple[cross_entropy.Scores, jax.Array]:
     """Returns how well the targets are predicted, and the load-balance loss.
 
@@ -484,10 +488,17 @@ class Transformer(nnx.Module):
       dtype: That of the matrix products.
       documents_BxL: Positions attend only to those with the same number.
       train: Whether the kernel that `options.attention` names is required.
+      with_drops: With experts, the second result then has two entries: that loss,
+        and the sum over the layers of the share of choices that were dropped.
     """
     # A scan copies all layers, which an evaluation has no memory to spare for.
     features, head, balance = self._features(
-      tokens_BxL, dtype, documents_BxL, train, train and self.options.scan
+      tokens_BxL,
+      dtype,
+      documents_BxL,
+      train,
+      train and self.options.scan,
+      with_drops,
     )
     chunk = self.options.loss_chunk
     return cross_entropy.scores(
@@ -501,6 +512,7 @@ class Transformer(nnx.Module):
     documents_BxL: jax.Array | None,
     train: bool,
     scan: bool,
+    with_drops: bool = False,
   ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Returns the head's input, the head and the load-balance loss."""
     options = self.options
@@ -513,7 +525,11 @@ class Transformer(nnx.Module):
       train=train,
     )
     context = attention.Context(
-      choice.kernel, documents_BxL, options.splash_block, train
+      choice.kernel,
+      documents_BxL,
+      options.splash_block,
+      train,
+      with_drops=with_drops and options.experts > 0,
     )
     embed = placement.without_fsdp(self.embed[...], 'tensor', None)
     x_BxLxD = self._embedded(embed, tokens_BxL, dtype)

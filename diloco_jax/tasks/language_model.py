@@ -4,6 +4,7 @@ from collections.abc import Sequence
 import functools
 from typing import Any, NamedTuple
 
+from absl import logging
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -19,9 +20,17 @@ SAMPLE_TEMPERATURE = 0.7
 # that prompts of different lengths share one compiled program.
 BUFFER_TOKENS = 128
 
+UNKNOWN_VOCABULARY = (
+  'this model was trained on token files whose tokenizer was not named, so the '
+  'text is encoded and decoded as bytes. Name it with --tokenizer, or name bytes '
+  'if the tokens were bytes'
+)
+
 
 class LanguageModelTask(TextTask):
   """A language model on text, by default of bytes."""
+
+  lacks_tokenizer = False  # `load` sets it if the vocabulary is unknown.
 
   def loss(
     self, params: Any, state: Any, batch: Any, key: jax.Array, train: bool
@@ -33,18 +42,18 @@ class LanguageModelTask(TextTask):
     """
     del key
     inputs, targets = batch['tokens'][:, :-1], batch['tokens'][:, 1:]
-    (losses, hits), balance = self.module(params).scores(
+    (losses, hits), routing = self.module(params).scores(
       inputs,
       targets,
       self.compute_dtype(params),
       documents_BxL=batch.get('documents', self._documents(inputs)),
       train=train,
+      with_drops=True,
     )
     mask = batch.get('mask')
     metrics = {'accuracy': jnp.mean(hits, where=mask)}
     loss = jnp.mean(losses, where=mask)
-    if train and self.model.experts:
-      loss += self.model.balance * balance
+    loss, metrics = self._with_routing(loss, metrics, routing, train)
     return loss, (state, metrics)
 
   def sample(
@@ -98,7 +107,9 @@ class LanguageModelTask(TextTask):
         Beyond it, each token needs a full pass over a sliding window.
       stop_at_end: Whether the end-of-text token ends the text early.
     """
-    known = tokenizer.load(self.data.tokenizer)
+    if self.lacks_tokenizer:
+      logging.warning(UNKNOWN_VOCABULARY)
+    known = tokenizer.of_data(self.data)
     start, begin = list(known.encode([prompt])[0]), tokenizer.prefix(known)
     start = start if start[: len(begin)] == begin else begin + start
     stops = [known.end] if stop_at_end and known.end is not None else []

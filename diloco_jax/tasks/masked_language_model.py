@@ -44,19 +44,19 @@ class MaskedLanguageModelTask(TextTask):
       shown, chosen = jax.vmap(self.hide)(tokens, keys)
     if 'mask' in batch:
       chosen &= batch['mask']
-    (losses, hits), balance = self.module(params).scores(
+    (losses, hits), routing = self.module(params).scores(
       shown,
       tokens,
       params['embed'].dtype,
       documents_BxL=self._documents(tokens),
       train=train,
+      with_drops=True,
     )
     # A short batch may have none.
     count = jnp.maximum(jnp.sum(chosen), 1)
     loss = jnp.sum(losses, where=chosen) / count
     metrics = {'accuracy': jnp.sum(hits, where=chosen) / count}
-    if train and self.model.experts:
-      loss += self.model.balance * balance
+    loss, metrics = self._with_routing(loss, metrics, routing, train)
     return loss, (state, metrics)
 
   def microbatch_weight(self, batch: PyTree, key: jax.Array) -> jax.Array:

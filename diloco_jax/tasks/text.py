@@ -100,6 +100,21 @@ class TextTask:
     """[B, L, V] f32."""
     return self.module(params)(tokens_BxL, dtype)
 
+  def _with_routing(
+    self,
+    loss: jax.Array,
+    metrics: dict[str, jax.Array],
+    routing: jax.Array,
+    train: bool,
+  ) -> tuple[jax.Array, dict[str, jax.Array]]:
+    """Adds the experts' balancing loss and their share of dropped choices."""
+    if not self.model.experts:
+      return loss, metrics
+    balance, dropped = routing
+    if train:
+      loss += self.model.balance * balance
+    return loss, metrics | {'dropped_share': dropped / self.model.depth}
+
   def attention_kernel(
     self, mesh: AbstractMesh, dtype: DTypeLike
   ) -> attention.Choice:
@@ -173,6 +188,11 @@ class TextTask:
   def data_warnings(self) -> list[str]:
     """Returns what is probably wrong with the prepared data."""
     return list(self._current_text_data().warnings())
+
+  def undeclared_tokens(self) -> tuple[bool, bool]:
+    """Returns whether token files, and whether text, are read without a tokenizer."""
+    data = self._current_text_data()
+    return data.lacks_tokenizer(), data.assumes_bytes()
 
   def fingerprint(self) -> str:
     """Returns a hash of the tokens and, in a mixture, of the weights."""

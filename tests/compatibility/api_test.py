@@ -31,7 +31,7 @@ LIBRARIES = (
 )  # fmt: skip
 
 # A new run gets the newest value of these, and a stored run keeps its own.
-VERSIONS = (': sync.revision',)
+VERSIONS = (': sync.revision', ': data.reader', 'DataOptions(reader)')
 
 # The README, the docs and the notebooks use these. '' is the package itself.
 DOCUMENTED = (

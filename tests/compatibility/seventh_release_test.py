@@ -95,6 +95,7 @@ def test_the_inflated_peak_of_the_lost_island_is_dropped():
 
 @pytest.mark.slow
 def test_a_resume_keeps_the_revision_and_upgrades_the_guard(capsys):
+  shutil.copy('parent/token', 'outage')  # Virtual time needs none.
   command(*write_runs.OUTAGE, *IN_THREADS, '--config.steps=64')
   assert serialization.load('outage').sync.revision == 5
   lines = decisions(pathlib.Path('outage'))
@@ -107,7 +108,10 @@ def test_a_resume_keeps_the_revision_and_upgrades_the_guard(capsys):
 
 @pytest.mark.slow
 def test_the_branch_resumes_with_its_own_schedule(capsys):
-  command(*write_runs.BRANCH, '--config.steps=32')
+  source = serialization.load('branch').branch_from  # It no longer exists.
+  command(
+    *write_runs.BRANCH, f'--config.branch_from={source}', '--config.steps=32'
+  )
   run = serialization.load('branch')
   # Today, a new branch would start from half of its parent's rate.
   assert run.branch.learning_rate > 0.01

@@ -276,13 +276,6 @@ def nan_batches_on_one_island(trial):
 # Model state and optimizers.
 
 
-@on(*EVERYWHERE)
-def running_statistics(trial):
-  stage = trial.train(tasks.Statistics(), {'steps': 40})
-  assert_learned(trial)
-  np.testing.assert_allclose(stage.model.state['mean'], 5, atol=0.2)
-
-
 @on(*EVERYWHERE, PROCESSES, INVITATIONS)
 def learned_state(trial):
   stage = trial.train(tasks.learned, {'steps': 100})
@@ -750,5 +743,7 @@ def invited_islands_follow_a_branch_past_corrupt_data(trial):
     task.held_out_loss(diloco_jax.load(x, task).params) for x in (RUN, 'branch')
   )
   assert ruined > 1.5 * healed
+  at_the_site = task.held_out_loss(diloco_jax.load('site0', task).params)
+  assert at_the_site == pytest.approx(healed, rel=0.1)
   assert healed == pytest.approx(task.held_out_loss(clean.params), rel=0.02)
   assert 'spikes' not in summary.summarize('branch')

@@ -15,10 +15,29 @@ RELEASES = {
   '1297e14a': trial_lib.REPRODUCIBLE,  # Version 0.6.0.
 }
 EXTENDED = {'learned_state_on_several_hosts'}
-ROWS = [
-  pytest.param(*x, marks=[pytest.mark.extended] if x[0] in EXTENDED else [])
-  for x in programs.TABLE
-]
+# CI runs all reproducible rows. Of the others, it runs those of these programs,
+# and those of a program that has no reproducible row.
+IN_REAL_TIME = {
+  'branch_from_a_milestone',
+  'learned_state',
+  'replaced_island',
+  'text_resumed_with_other_settings',
+}
+# In virtual time, these programs have a stage in threads.
+RESUMED = {}
+
+
+def _marks(name, runtime):
+  if runtime in trial_lib.REPRODUCIBLE:
+    is_timed = runtime == trial_lib.VIRTUAL and name in RESUMED
+    is_timed |= name == 'branch_on_another_runtime'
+    return [] if is_timed else [pytest.mark.untimed]
+  has_twin = (name, trial_lib.VIRTUAL) in programs.TABLE
+  is_extended = name in EXTENDED or (has_twin and name not in IN_REAL_TIME)
+  return [pytest.mark.extended] * is_extended
+
+
+ROWS = [pytest.param(*x, marks=_marks(*x)) for x in programs.TABLE]
 
 
 def _changed(old, new):

@@ -182,20 +182,6 @@ class Augmented:
     return row | {'image': row['x'][:: self._rng.choice([1, -1])]}
 
 
-class Statistics(Line):
-  """Keeps a slow running mean that training does not use, as BatchNorm does."""
-
-  def init(self, key):
-    return {'w': jnp.zeros(4)}, {'mean': jnp.zeros(4)}
-
-  def loss(self, params, state, batch, key, train):
-    error, _ = super().loss(params, {}, batch, key, train)
-    if not train:
-      return error + jnp.mean((state['mean'] - 5) ** 2), (state, {})
-    mean = 0.999 * state['mean'] + 0.001 * (5 + batch['x'].mean(0))
-    return error, ({'mean': mean}, {})
-
-
 class Learned(Generator):
   """Learns a bias as model state, in more steps than an evaluation takes."""
 

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from diloco_jax.island import running_statistics
 
@@ -26,3 +27,51 @@ def test_statistics_are_estimated_anew_and_learned_averages_continue():
   found = settled(running_statistics.Trained(state, forward))
   np.testing.assert_array_equal(found['mean'], settled()['mean'])
   np.testing.assert_allclose(found['codes'], 2 * (1 + 4 * 0.99**20), rtol=1e-5)
+
+
+def _estimate(momentum, batches, trained, scale=lambda count: 1.0):
+  """Returns the estimated mean of batches, as a model with a counter uses it."""
+
+  @jax.jit
+  def step(state, batch):
+    count = state['count'] + 1
+    m = momentum(count)
+    return 0.0, {'count': count, 'mean': m * state['mean'] + (1 - m) * batch}
+
+  def used(state):
+    return float(state['mean'][0] / scale(int(state['count'])))
+
+  def evaluate(state, batch):
+    return (used(state) - float(batch[0])) ** 2
+
+  initial = {'count': jnp.int32(0), 'mean': jnp.zeros(2)}
+  own = {'count': jnp.int32(100), 'mean': jnp.full(2, trained)}
+  return used(
+    running_statistics.settled(
+      lambda *x: step(*x)[1],
+      initial,
+      [jnp.full(2, x) for x in batches],
+      running_statistics.Trained(own, step, evaluate),
+    )
+  )
+
+
+@pytest.mark.parametrize(
+  'momentum', [lambda n: 1 - 1 / n, lambda n: (1 + n) / (10 + n)]
+)
+def test_the_momentum_may_depend_on_a_counter(momentum):
+  assert _estimate(momentum, [5.0] * 50, 1.0) == pytest.approx(5, rel=0.02)
+
+
+@pytest.mark.parametrize('position', [0, 3, 9, 30, 49])
+def test_one_outlier_is_left_out_even_if_the_island_has_read_it(position):
+  batches = [5e4 if k == position else 5.0 for k in range(50)]
+  assert _estimate(lambda n: 0.999, batches, 55.0) == pytest.approx(5, rel=1e-3)
+
+
+def test_the_islands_state_is_delivered_if_the_estimate_is_clearly_worse():
+  def share(count):  # The model corrects the bias itself.
+    return 1 - 0.99**count
+
+  found = _estimate(lambda n: 0.99, [5.0] * 50, 5.1 * share(100), share)
+  assert found == pytest.approx(5.1)

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 import diloco_jax
+from diloco_jax import run_dir
 from diloco_jax.bucket import reading
 from diloco_jax.bucket import writing
 from diloco_jax.fs import locations
@@ -79,6 +80,24 @@ def test_an_aged_run_looks_like_a_real_one(template, runs):
     assert found['tokens_trained'] == ISLANDS * run.step * run.step_tokens
     assert len(found['faults']) == run.step // 500
     assert found['effective_h'] == aged_run.PERIOD
+
+
+@pytest.mark.parametrize('damage', [b'', b'cut short'])
+def test_a_repaired_segment_is_counted_again(young, damage):
+  def merges():
+    found = live_reader.RunView(young.root)
+    found.catch_up()
+    found.save()
+    return found.merges
+
+  intact = merges()
+  young.progress.unlink()
+  segment = run_dir.sealed_segment(young.syncer_tape, 2)
+  content = segment.read_bytes()
+  segment.write_bytes(damage) if damage else segment.unlink()
+  assert merges() == merges() < intact
+  segment.write_bytes(content)
+  assert merges() == intact
 
 
 def recover(run, root):

@@ -73,6 +73,8 @@ class ExpertsTest(absltest.TestCase):
         got, loss = forward(module, jnp.asarray(x, jnp.float32))
         np.testing.assert_allclose(got, want, rtol=1e-4, atol=1e-5)
         self.assertAlmostEqual(float(loss), balance, places=5)
+        share = module.with_drops(jnp.asarray(x, jnp.float32))[2]
+        self.assertAlmostEqual(float(share), dropped / (3 * 12 * USED), 6)
 
   def test_the_balance_is_one_where_all_are_used_alike(self):
     module = make(2.0)

@@ -1,6 +1,7 @@
 """The types, limits and errors that all readers share."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+import re
 from typing import NamedTuple
 
 from diloco_jax.errors import Problem
@@ -8,6 +9,7 @@ from diloco_jax.errors import UserError
 
 CHUNK_BYTES = 2 << 20
 RECORD_BYTES_MAX = 64 << 20
+_SURROGATE = re.compile('[\ud800-\udfff]')
 
 
 class Input(NamedTuple):
@@ -56,6 +58,14 @@ class Texts(Documents):
 
   used: tuple[str, ...] = ()
   ignored: tuple[str, ...] = ()
+  repaired: int = 0  # The texts that are `Repaired`.
+  unreadable: Sequence[UserError] = ()  # One for each record that was skipped.
+
+
+class Repaired(str):
+  """Text in which U+FFFD has replaced halves of surrogate pairs."""
+
+  __slots__ = ()
 
 
 class TokenFile(NamedTuple):
@@ -93,9 +103,8 @@ def checked_text(value: object, field: str, where: str) -> str:
   except UnicodeDecodeError as e:
     got = f'byte {e.start} is not UTF-8'
     raise refusal(where, got, 'text in UTF-8') from e
-  except UnicodeEncodeError as e:
-    got = 'half of a surrogate pair'
-    raise refusal(where, got, 'valid Unicode') from e
+  except UnicodeEncodeError:
+    return Repaired(checked_text(_SURROGATE.sub('\ufffd', text), field, where))
   if size > RECORD_BYTES_MAX:
     raise too_large(where)
   if '\r' in text:

@@ -230,6 +230,8 @@ def read(record: Mapping[str, object], form: Form, where: str) -> Conversation:
     )
   notes = {
     'preferred': is_preferred,
+    'repaired': any('\ufffd' in str(x['content']) for x in messages)
+    and re.search(r'\\ud[89a-f]', repr(record)),
     'excluded': any(
       x['role'] == 'assistant'
       and (x.get('weight') == 0 or messages_lib.EXCLUDED in x)

@@ -9,6 +9,7 @@ import re
 from typing import NamedTuple
 
 from diloco_jax.data.inputs import base
+from diloco_jax.data.inputs import layouts
 from diloco_jax.data.inputs import names
 from diloco_jax.errors import UserError
 from diloco_jax.fs import filesystems
@@ -50,6 +51,35 @@ class Listing(NamedTuple):
       files = [x.name for x in self.skipped if x.reason == reason]
       parts.append(f'skipped {_some(files)} ({reason})')
     return '; '.join(parts)
+
+  def beside_token_files(self) -> list[str]:
+    """Returns the other files that are read, if there are token files too."""
+    read = [x.name for x in self.train + self.test]
+    indices = layouts.reasons_to_skip(read)
+    others = [
+      x
+      for x in read
+      if not layouts.is_token_file(x) or indices.get(x) == 'metadata'
+    ]
+    return others if len(others) < len(read) else []
+
+  def warnings(self, path: str) -> list[str]:
+    """Returns a sentence for any text that lies beside token files."""
+    lines = []
+    if skipped := [
+      x.name for x in self.skipped if x.reason == layouts.SOURCE_TEXT
+    ]:
+      lines.append(
+        f'{path}: leaving out {_some(skipped)}, from which the token files were '
+        'probably made. To train on such text too, list it in data.mixture'
+      )
+    trained = {x.name for x in self.train}
+    if others := [x for x in self.beside_token_files() if x in trained]:
+      lines.append(
+        f'{path}: training on {_some(others)} besides the token files. If that is '
+        'their source text or an index, select the token files with a glob'
+      )
+    return lines
 
 
 def _local(path: str, name: str) -> base.Input:
@@ -123,7 +153,9 @@ def _remote_files(url: str) -> tuple[list[base.Input], bool]:
   return files, bool(files) and list(found) == [path]
 
 
-def _files(path: str) -> tuple[list[base.Input], list[Skipped], dict[str, str]]:
+def _files(
+  path: str, knows_layouts: bool
+) -> tuple[list[base.Input], list[Skipped], dict[str, str]]:
   """Returns a path's data files, its other files and each file's split."""
   expected = 'a file, a folder, a glob pattern, hf:NAME or tfds:NAME'
   try:
@@ -143,7 +175,10 @@ def _files(path: str) -> tuple[list[base.Input], list[Skipped], dict[str, str]]:
   if single:
     return files, [], {files[0].name: ''}
   files.sort(key=lambda x: x.name)
-  reasons = names.reasons_to_skip([x.name for x in files])
+  listed = [x.name for x in files]
+  reasons = names.reasons_to_skip(listed)
+  if knows_layouts:
+    reasons = layouts.reasons_to_skip(listed) | reasons
   kept = [x for x in files if x.name not in reasons]
   if not kept:
     got = 'no text in it' if os.path.isdir(path) else 'no such file or folder'
@@ -165,8 +200,8 @@ def _local_folder(path: str) -> str:
   return os.path.abspath(os.path.join(name, config))
 
 
-def _of_files(path: str, split: str) -> Listing:
-  files, skipped, splits = _files(path)
+def _of_files(path: str, split: str, knows_layouts: bool) -> Listing:
+  files, skipped, splits = _files(path, knows_layouts)
   wanted = names.canonical(split or 'train')
   if wanted == 'train':
     # In a saved DatasetDict, every other folder is another split.
@@ -195,12 +230,14 @@ def _of_files(path: str, split: str) -> Listing:
   return Listing(tuple(train), tuple(test), tuple(skipped))
 
 
-def _held_out(path: str, limit: int) -> tuple[list[base.Input], list[Skipped]]:
+def _held_out(
+  path: str, limit: int, knows_layouts: bool
+) -> tuple[list[base.Input], list[Skipped]]:
   folder = _local_folder(path)
   if path.startswith(LIBRARIES) and not folder:
     name = f'{path} (validation)'
     return [base.Input(path, name, split='validation', limit=limit)], []
-  files, skipped, splits = _files(folder or path)
+  files, skipped, splits = _files(folder or path, knows_layouts)
   for split in ('validation', 'test'):
     if named := [x for x in files if splits[x.name] == split]:
       others = [x for x in files if splits[x.name] != split]
@@ -214,7 +251,12 @@ def _identity(source: base.Input) -> tuple[str, str]:
 
 
 def find(
-  path: str, eval_path: str = '', *, split: str = '', limit: int = 0
+  path: str,
+  eval_path: str = '',
+  *,
+  split: str = '',
+  limit: int = 0,
+  knows_layouts: bool = True,
 ) -> Listing:
   """Lists a corpus without reading its files.
 
@@ -223,6 +265,7 @@ def find(
     eval_path: the held-out data; by default, the validation or test split.
     split: the split to train on; by default, "train".
     limit: the most training documents to read; 0 reads all.
+    knows_layouts: whether to skip what accompanies a framework's token files.
 
   Raises:
     UserError: if there is nothing to train on.
@@ -232,9 +275,9 @@ def find(
     source = base.Input(path, path, split=split or 'train', limit=limit)
     train, test, skipped = Listing((source,), (), ())
   else:
-    train, test, skipped = _of_files(folder or path, split)
+    train, test, skipped = _of_files(folder or path, split, knows_layouts)
   if eval_path:
-    files, ignored = _held_out(eval_path, limit)
+    files, ignored = _held_out(eval_path, limit, knows_layouts)
     taken = {_identity(x) for x in files}
     unused = [x for x in test if _identity(x) not in taken]
     train = tuple(x for x in train if _identity(x) not in taken)

@@ -7,7 +7,8 @@ COMPRESSED = ('.gz', '.gzip', '.zst', '.zstd', '.bz2', '.xz')
 JSON = ('.json', '.jsonl', '.ndjson', '.jsonlines')
 TABLES = ('.csv', '.tsv')
 ARRAY_RECORD = ('.array_record', '.arrayrecord')
-RECORDS = (*JSON, *TABLES, *ARRAY_RECORD, '.parquet', '.arrow', '.bin', '.npy')
+TOKENS = ('.bin', '.npy', '.ds')
+RECORDS = (*JSON, *TABLES, *ARRAY_RECORD, '.parquet', '.arrow', *TOKENS)
 # Source code and markup are text whatever they contain.
 SOURCE = (
   '.py', '.pyi', '.md', '.markdown', '.rst', '.tex', '.html', '.c', '.cc',

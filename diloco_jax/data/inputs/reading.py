@@ -57,10 +57,10 @@ def _format(head: bytes, url: str, token_dtype: str) -> str:
   for name, signature in _SIGNATURES.items():
     if re.match(signature, head, re.DOTALL):
       # Token ids can begin like gzip's short signature.
-      if name == 'gzip' and suffix == '.bin' and not _inflates(head):
+      if name == 'gzip' and suffix in names.TOKENS and not _inflates(head):
         break
       return name
-  if suffix == '.bin' and (token_dtype or not text_formats.is_text(head)):
+  if suffix in names.TOKENS and (token_dtype or not text_formats.is_text(head)):
     return 'token'
   return _BY_SUFFIX.get(suffix, 'text')
 
@@ -110,7 +110,12 @@ def _blaming(where: Callable[[], str]) -> Iterator[None]:
 
 
 def _content(
-  stream: IO[bytes], url: str, field: str, token_dtype: str, path: str
+  stream: IO[bytes],
+  url: str,
+  field: str,
+  token_dtype: str,
+  path: str,
+  skips: bool,
 ) -> Generator[Chunk, None, None]:
   """Reads an uncompressed stream; `path` is its local file, if it has one."""
   head = _head(stream)
@@ -123,7 +128,7 @@ def _content(
     return
   if kind == 'text':
     whole = len(head) < _HEAD_BYTES
-    yield from text_formats.read(stream, head, whole, field, url)
+    yield from text_formats.read(stream, head, whole, field, url, skips)
     return
   if kind == 'Parquet':
     rows = libraries.parquet(stream, field, url)
@@ -135,11 +140,11 @@ def _content(
     raise base.refusal(url, 'a Git LFS pointer', 'data', 'run git lfs pull')
   else:
     raise base.refusal(url, f'a {kind} archive', 'a data file', 'unpack it')
-  yield from records.chunks(rows, field, url)
+  yield from records.chunks(rows, field, url, skips)
 
 
 def _file(
-  url: str, field: str, token_dtype: str
+  url: str, field: str, token_dtype: str, skips: bool
 ) -> Generator[tuple[Chunk, int], None, None]:
   """Yields a file's chunks, each with the stored bytes read so far."""
   with _blaming(lambda: url), contextlib.ExitStack() as stack:
@@ -150,7 +155,7 @@ def _file(
       kind = 'gzip'  # A damaged archive must not pass for token ids.
     if kind in _COMPRESSIONS:
       stream, path = stack.enter_context(_decompressed(stored, kind)), ''
-    chunks = _content(stream, url, field, token_dtype, path)
+    chunks = _content(stream, url, field, token_dtype, path, skips)
     stack.callback(chunks.close)
     with _blaming(lambda: f'{url}, near byte {stored.tell()}'):
       for chunk in chunks:
@@ -158,16 +163,18 @@ def _file(
 
 
 def _chunks(
-  source: base.Input, field: str, token_dtype: str
+  source: base.Input, field: str, token_dtype: str, skips: bool
 ) -> Generator[tuple[Chunk, int], None, None]:
   if source.url.startswith(listing.LIBRARIES) and not source.parts:
     with _blaming(lambda: source.url):
-      for found in records.chunks(libraries.dataset(source), field, source.url):
+      for found in records.chunks(
+        libraries.dataset(source), field, source.url, skips
+      ):
         yield found, 0
     return
   before = position = 0
   for url in source.parts or (source.url,):
-    with contextlib.closing(_file(url, field, token_dtype)) as chunks:
+    with contextlib.closing(_file(url, field, token_dtype, skips)) as chunks:
       for chunk, offset in chunks:
         position = before + offset
         yield chunk, position
@@ -179,21 +186,23 @@ def read(
   field: str = '',
   token_dtype: str = '',
   progress: Callable[[int], None] | None = None,
+  skips: bool = False,
 ) -> Iterator[Chunk]:
   """Yields an input's documents or token ids in chunks of a few megabytes.
 
   Args:
     source: an input that `find` listed.
     field: the field that holds the text; by default, "text".
-    token_dtype: the type of a raw .bin file's ids; by default, it is inferred.
+    token_dtype: the type of a raw token file's ids; by default, it is inferred.
     progress: called with the number of stored bytes newly read.
+    skips: whether unreadable records are left out; see `base.Texts`.
 
   Raises:
     UserError: naming the file, the place and the cause.
   """
   reported, left = 0, source.limit
   with contextlib.closing(
-    _chunks(source, field or 'text', token_dtype)
+    _chunks(source, field or 'text', token_dtype, skips)
   ) as all_:
     for chunk, position in all_:
       if progress and reported < position <= source.size:

@@ -4,10 +4,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from diloco_jax.data.inputs import base
 from diloco_jax.data.inputs import conversations
+from diloco_jax.errors import UserError
 
-# The place in the file, such as 'line 3', and the record or its text.
+# The place in the file, such as 'line 3', and the record or its text. A record
+# that cannot be read is a UserError, after which the next one may follow.
 Records = Iterator[tuple[str, object]]
 FIELDS_MAX = 20  # That are named in a message.
+_UNREADABLE_BYTES = 4096  # What the error of a skipped record adds to a chunk.
 
 
 def column(fields: Sequence[str], field: str, where: str) -> str:
@@ -64,6 +67,8 @@ def _content(
 ) -> tuple[str | base.Conversation, tuple[str, ...]]:
   """Returns the text or conversation of a record, and the fields that held it."""
   if not isinstance(record, Mapping):
+    if isinstance(record, UserError):
+      raise record
     return base.checked_text(record, field, where), ()
   if field == 'text' and isinstance(text := record.get(field), str):
     return base.checked_text(text, field, where), (field,)
@@ -79,10 +84,27 @@ def _content(
   return base.checked_text(record[name], field, where), (name,)
 
 
+def _with_advice(error: UserError) -> UserError:
+  advice = 'data.skip_unusable=true leaves out a few such records'
+  return UserError(
+    [
+      x._replace(fix='; '.join(filter(None, [x.fix, advice])))
+      for x in error.problems
+    ]
+  )
+
+
 def chunks(
-  records: Iterable[tuple[str, object]], field: str, where: str
+  records: Iterable[tuple[str, object]],
+  field: str,
+  where: str,
+  skips: bool = False,
 ) -> Iterator[base.Documents | base.Conversations]:
-  """Groups the texts or conversations of records, leaving out empty texts."""
+  """Groups the texts or conversations of records, leaving out empty texts.
+
+  With `skips`, unreadable records are left out too, and listed in `base.Texts`.
+  """
+  unreadable: list[UserError] = []
   texts: list[str] = []
   items: list[base.Conversation] = []
   used: dict[str, None] = {}
@@ -91,17 +113,27 @@ def chunks(
 
   def flush() -> Iterator[base.Documents | base.Conversations]:
     ignored = tuple(str(x) for x in seen if x not in used)
-    if texts:
+    if texts or unreadable:
       found = base.Texts(list(texts))
       found.used, found.ignored = tuple(used), ignored
+      found.repaired = list(map(type, texts)).count(base.Repaired)
+      found.unreadable = tuple(unreadable)
       yield found
     if items:
       yield base.Conversations(list(items), tuple(used), ignored)
+    unreadable.clear()
     texts.clear()
     items.clear()
 
   for place, record in records:
-    content, names = _content(record, field, f'{where}, {place}')
+    try:
+      content, names = _content(record, field, f'{where}, {place}')
+    except UserError as error:
+      if not skips:
+        raise _with_advice(error) from error.__cause__
+      unreadable.append(error)
+      content, names, record = '', (), None
+      size += _UNREADABLE_BYTES
     if isinstance(record, Mapping) and not record.keys() <= seen.keys():
       used |= dict.fromkeys(names)
       seen |= dict.fromkeys(record if len(seen) < FIELDS_MAX else ())

@@ -23,6 +23,8 @@ _MARKS = (
 _CONTROL = re.compile(r'[\x00-\x08\x0e-\x19\ufffd]')
 _SEPARATORS = ',\t;|'
 _BETWEEN = re.compile(r'[\s\ufeff]*')
+# It stops before a line that begins a record, or may do so in the next piece.
+_TO_NEXT_RECORD = re.compile(r'.*?(?=\n\{|\n?\Z)', re.DOTALL)
 _HEADER_ROWS = 10  # A title or empty rows may precede a table's header.
 _DECODER = json.JSONDecoder(strict=False)
 
@@ -48,7 +50,7 @@ def _encoding(head: bytes, where: str) -> str:
     where,
     f'binary data (byte {head.index(0)} is zero)',
     'text in UTF-8 or UTF-16, or another supported format',
-    'the name of a raw token file must end in .bin',
+    'the name of a raw token file must end in .bin, .npy or .ds',
   )
 
 
@@ -65,12 +67,17 @@ def _lines(file: IO[str], where: str) -> Iterator[str]:
 def _json(file: IO[str], where: str) -> records.Records:
   """Yields consecutive JSON values; of arrays, it yields the elements."""
   buffer, at, line, ended = '', 0, 1, False
-  in_array = after_element = False
+  in_array = after_element = is_damaged = False
   while True:
-    gap = _BETWEEN.match(buffer, at)
+    gap = (_TO_NEXT_RECORD if is_damaged else _BETWEEN).match(buffer, at)
     assert gap
     line, at = line + buffer.count('\n', at, gap.end()), gap.end()
     first = buffer[at : at + 1]
+    if is_damaged:
+      is_damaged = not buffer.startswith('\n{', at)
+      if not is_damaged:
+        continue
+      first = ''
     if first == (']' if in_array else '[') or (after_element and first == ','):
       in_array, after_element, at = first != ']', False, at + 1
       continue
@@ -81,7 +88,12 @@ def _json(file: IO[str], where: str) -> records.Records:
         cut = e.msg.startswith('Unterminated') or len(buffer) - e.pos < 16
         if ended or not cut:
           got = f'invalid or truncated JSON ({e.msg.removesuffix(" at")})'
-          raise base.refusal(f'{where}, line {line}', got, 'JSON') from e
+          error = base.refusal(f'{where}, line {line}', got, 'JSON')
+          if in_array:  # Its next element cannot be found.
+            raise error from e
+          yield f'line {line}', error
+          is_damaged = True
+          continue
       else:
         yield f'line {line}', value
         line, at = line + buffer.count('\n', at, end), end
@@ -108,7 +120,9 @@ def _looks_like_json(head: str, whole: bool, field: str) -> bool:
   key = re.search(rf'"({wanted})"\s*:', head, re.IGNORECASE)
   count = 0
   try:
-    for _ in itertools.islice(_json(io.StringIO(head), ''), 3):
+    for _, value in itertools.islice(_json(io.StringIO(head), ''), 3):
+      if isinstance(value, UserError):
+        raise value
       count += 1
   except UserError:
     # A long record can run past the head, but prose does not count.
@@ -190,7 +204,7 @@ def _table(
       elif len(row) <= index or any(row[len(header) :]):
         fix = 'put text that contains the separator in double quotes'
         got, expected = f'{len(row)} cells', f'{len(header)}, as in the header'
-        raise base.refusal(f'{where}, {place}', got, expected, fix)
+        yield place, base.refusal(f'{where}, {place}', got, expected, fix)
       else:
         cells = {name: row[header.index(name)] for name in used}
         yield place, dict.fromkeys(filter(None, header)) | cells
@@ -217,22 +231,31 @@ def _plain(file: IO[str]) -> Iterator[base.Documents]:
 
 
 def read(
-  stream: IO[bytes], start: bytes, whole: bool, field: str, where: str
+  stream: IO[bytes],
+  start: bytes,
+  whole: bool,
+  field: str,
+  where: str,
+  skips: bool = False,
 ) -> Iterator[base.Documents | base.Conversations]:
   """Reads a stream that begins with `start`, which may be the `whole` of it."""
   csv.field_size_limit(max(csv.field_size_limit(), base.RECORD_BYTES_MAX))
   encoding = _encoding(start, where)
   head = re.sub(r'\r\n?', '\n', start.decode(encoding, 'ignore'))
   kind = names.suffix(where)
-  file = io.TextIOWrapper(stream, encoding)
+  # A byte that is not UTF-8 then becomes a lone surrogate, which is repaired.
+  is_lenient = skips and kind in (*names.JSON, *names.TABLES)
+  file = io.TextIOWrapper(
+    stream, encoding, 'surrogateescape' if is_lenient else None
+  )
   try:
     if kind in names.SOURCE:
       yield from _plain(file)
     elif kind in names.JSON or _looks_like_json(head, whole, field):
-      yield from records.chunks(_json(file, where), field, where)
+      yield from records.chunks(_json(file, where), field, where, skips)
     elif kind in names.TABLES or _looks_like_table(head, whole, field):
       rows = _table(file, head, kind, field, where)
-      yield from records.chunks(rows, field, where)
+      yield from records.chunks(rows, field, where, skips)
     else:
       yield from _plain(file)
   except UnicodeDecodeError as e:

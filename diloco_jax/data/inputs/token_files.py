@@ -1,4 +1,4 @@
-"""Reads token ids from .bin files of nanoGPT and llm.c, and from .npy files."""
+"""Reads token ids from raw files, and from those with a header of NumPy or llm.c."""
 
 from collections.abc import Iterator
 import io

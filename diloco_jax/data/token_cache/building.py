@@ -1,7 +1,9 @@
 """Turns the inputs of one source into shards and their manifest."""
 
 from collections.abc import Callable, Iterator, Sequence
+import contextlib
 import dataclasses
+import itertools
 import pathlib
 import re
 from typing import NamedTuple
@@ -14,9 +16,11 @@ from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data import tokens as tokens_lib
 from diloco_jax.data.inputs import conversations
+from diloco_jax.data.inputs import reading
 from diloco_jax.data.options import EVERYTHING
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.token_cache import damage
 from diloco_jax.data.token_cache import encoding
 from diloco_jax.data.token_cache import manifest
 from diloco_jax.data.token_cache import prepared
@@ -27,7 +31,9 @@ from diloco_jax.data.token_cache.manifest import Shard
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
-_TOKEN_FILE = re.compile(r'\.(bin|npy)(\.(gz|zstd?|bz2|xz))?$', re.IGNORECASE)
+_TOKEN_FILE = re.compile(
+  r'\.(bin|npy|ds)(\.(gz|zstd?|bz2|xz))?$', re.IGNORECASE
+)
 _PROBED_TOKENS = 1024
 
 
@@ -52,6 +58,7 @@ class Job:
   in_place: bool  # Whether token files may serve as shards.
   progress: Callable[[Progress], None] | None
   template: str = ''  # For chat data, a hash of the template.
+  recipe: str = ''  # Like `key`, without the inputs.
 
   @property
   def files(self) -> tuple[inputs.Input, ...]:
@@ -67,30 +74,64 @@ class Job:
       self.progress(Progress(source, min(done, total), total, tokens, waiting))
 
 
+def _prefixes(job: Job, dtype: str) -> list[str]:
+  """Returns a hash of the settings and the first n inputs, for each n."""
+  listing = job.listing
+  roles = [
+    *((x, 'train') for x in listing.train),
+    *((x, 'test') for x in listing.test),
+  ]
+  return list(
+    itertools.accumulate(
+      roles,
+      lambda before, x: xxhash.xxh3_128_hexdigest(ascii((before, x)).encode()),
+      initial=f'{job.recipe or job.key} {dtype} {bool(listing.test)}',
+    )
+  )
+
+
+@contextlib.contextmanager
+def writing(
+  job: Job, folder: pathlib.Path, dtype: str
+) -> Iterator[writer.Writer]:
+  """Yields a writer that has resumed, and keeps its work after bad input."""
+  prefixes = _prefixes(job, dtype)
+  if folder.name == job.key:  # In the cache, other inputs have another folder.
+    writer.adopt_unfinished(folder, job.key, prefixes)
+  out = writer.Writer(folder, job.key, dtype, prefixes)
+  try:
+    yield out
+  except UserError:
+    if out.state.train + out.state.test:
+      out.checkpoint()
+    raise
+  out.checkpoint()
+
+
 def build(job: Job, folder: pathlib.Path) -> Manifest:
   """Writes the shards into a locked folder, resuming if possible."""
   layouts = _layouts(job)
   if job.in_place and len({x.dtype for x in layouts}) == 1:
     return _in_place(job, folder, layouts)
-  tokenizer = tokenizer_lib.load(job.options.tokenizer)
+  tokenizer = tokenizer_lib.of_data(job.options)
   named = [bool(_TOKEN_FILE.search(x.name)) for x in job.files]
-  kind = tokens_lib.dtype(tokenizer.size)
+  kind = tokens_lib.dtype(max(tokenizer.size, (tokenizer.end or 0) + 1))
   if layouts or any(named):
     narrow = layouts and all(np.dtype(x.dtype).itemsize <= 2 for x in layouts)
     kind = np.uint16 if narrow else np.uint32
   dtype = np.dtype(kind).newbyteorder('<').str
-  out = writer.Writer(folder, job.key, dtype)
-  state = out.state
-  if job.options.path:
-    pieces = _pieces(job, state, int(np.iinfo(kind).max))
-    for batch in encoding.Encoder(tokenizer, dtype).encode(pieces):
-      out.add(batch)
-      job.report(state.position.done, state.train + state.test)
-  elif not state.train:
-    text = corpus_v1.load('', job.options.tokenizer)
-    end = encoding.Position()
-    out.add(encoding.Encoded(text.train, text.test, text.documents, 0, end))
-  out.checkpoint()
+  with writing(job, folder, dtype) as out:
+    state = out.state
+    tally = damage.Tally(job.options.path, state.position)
+    if job.options.path:
+      pieces = _pieces(job, state, int(np.iinfo(kind).max), tally)
+      for batch in encoding.Encoder(tokenizer, dtype).encode(pieces):
+        out.add(batch)
+        job.report(state.position.done, state.train + state.test)
+    elif not state.train:
+      text = corpus_v1.load('', job.options.tokenizer)
+      end = encoding.Position()
+      out.add(encoding.Encoded(text.train, text.test, text.documents, 0, end))
   only_ids = bool(layouts or (named and all(named)))
   made = dataclasses.replace(
     blank(job, folder, dtype),
@@ -100,6 +141,7 @@ def build(job: Job, folder: pathlib.Path) -> Manifest:
     documents=state.documents,
     test_documents=state.test_documents,
     fields=describe_fields(state) if state.ignored else '',
+    counts=tally.totals(state.documents),
   )
   made = splits.hashed(
     with_held_out(job, made),
@@ -158,8 +200,18 @@ def with_held_out(job: Job, made: Manifest) -> Manifest:
   return made
 
 
+def read(
+  job: Job, file: inputs.Input, progress: Callable[[int], None] | None = None
+) -> Iterator[reading.Chunk]:
+  """Yields the chunks of one of a job's inputs."""
+  own = job.options
+  return inputs.read(
+    file, own.field, own.token_dtype, progress, own.skip_unusable
+  )
+
+
 def _pieces(
-  job: Job, state: writer.State, limit: int
+  job: Job, state: writer.State, limit: int, tally: damage.Tally
 ) -> Iterator[tuple[encoding.Piece, encoding.Position]]:
   """Yields what follows the position in `state`.
 
@@ -168,25 +220,26 @@ def _pieces(
   """
   start, tokens = state.position, state.train + state.test
   files = job.files
-  done = sum(x.size for x in files[: start.input])
+  done = first_byte = sum(x.size for x in files[: start.input])
+  size = job.size
 
-  def advance(size: int) -> None:
+  def advance(count: int) -> None:
     nonlocal done
-    done += size
+    done += count
 
   for index in range(start.input, len(files)):
     file, end = files[index], done + files[index].size
     held_out = index >= len(job.listing.train) if job.listing.test else None
     cutter = encoding.Cutter(held_out)
     count = ids = 0
-    options = job.options
-    for chunk in inputs.read(file, options.field, options.token_dtype, advance):
+    for chunk in read(job, file, advance):
       if isinstance(chunk, inputs.Conversations):
         raise mixed_kinds(file)
       if isinstance(chunk, inputs.Documents):
         state.note_fields(
           getattr(chunk, 'used', ()), getattr(chunk, 'ignored', ())
         )
+        tally.add(chunk, (done - first_byte) / size if size else 0.0)
         found = list(cutter.add_all(chunk.texts, chunk.continues))
       else:
         _inspect_ids(chunk, file.url, ids, limit, state)
@@ -196,13 +249,15 @@ def _pieces(
       for piece in found:
         count += 1
         if (index, count) > start[:2]:
-          yield piece, encoding.Position(index, count, min(done, end))
+          yield piece, tally.position(index, count, min(done, end))
       if (index, count) <= start[:2]:
         job.report(start.done, tokens)
     for piece in cutter.add('', ends=True):
       if (index, count + 1) > start[:2]:
-        yield piece, encoding.Position(index, count + 1, end)
+        yield piece, tally.position(index, count + 1, end)
     done = end
+    tally.finish_input()
+    yield encoding.end_of_input(), tally.position(index + 1, 0, end)
 
 
 def _inspect_ids(

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 import dataclasses
+import itertools
 import json
 import pathlib
 
@@ -11,9 +12,11 @@ from diloco_jax.data import chat_check
 from diloco_jax.data import chat_rows
 from diloco_jax.data import chat_template
 from diloco_jax.data import inputs
+from diloco_jax.data.inputs import reading
 from diloco_jax.data.inputs.base import Conversation
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import building
+from diloco_jax.data.token_cache import damage
 from diloco_jax.data.token_cache import encoding
 from diloco_jax.data.token_cache import splits
 from diloco_jax.data.token_cache import writer
@@ -32,6 +35,7 @@ RECIPE = 2
 NOTES = {
   'preferred': 'are preference pairs; only the chosen answers are trained on',
   'bad': 'are left out, because their label is false or 0',
+  'repaired': 'had half of a surrogate pair, which became U+FFFD',
   'excluded': 'mark answers as excluded, which are not trained on',
   'unusable': 'are left out by data.skip_unusable',
   'media': 'have images, audio or video, which are ignored',
@@ -53,13 +57,18 @@ def notes(made: Manifest, path: str) -> list[str]:
   ]
 
 
+def _has_only_unreadable_records(chunk: reading.Chunk) -> bool:
+  return isinstance(chunk, inputs.Documents) and not chunk.texts
+
+
 def is_chat(job: building.Job) -> bool:
   """Returns whether the first record of a source is a conversation."""
   for file in job.files:
     if inputs.token_file(file, job.options.token_dtype):
       return False  # Without a download of its first chunk.
-    for chunk in inputs.read(file, job.options.field, job.options.token_dtype):
-      return isinstance(chunk, inputs.Conversations)
+    for chunk in itertools.islice(building.read(job, file), 2):
+      if not _has_only_unreadable_records(chunk):
+        return isinstance(chunk, inputs.Conversations)
   return False
 
 
@@ -68,12 +77,13 @@ def build(job: building.Job, folder: pathlib.Path) -> Manifest:
   options = job.options
   where = f'the chat data in {options.path}'
   template = chat_template.load(options.tokenizer, options.chat_template, where)
-  out = writer.Writer(folder, job.key, DTYPE)
-  state = out.state
-  for group, position in _groups(job, state):
-    out.add(_encoded(template, group, options, position, state.counts))
-    job.report(state.position.done, state.train + state.test)
-  out.checkpoint()
+  with building.writing(job, folder, DTYPE) as out:
+    state = out.state
+    tally = damage.Tally(options.path, state.position)
+    for group, position in _groups(job, state, tally):
+      out.add(_encoded(template, group, options, position, state.counts))
+      job.report(state.position.done, state.train + state.test)
+  left_out = sum(state.counts.get(x, 0) for x in ('bad', 'dropped', 'unusable'))
   made = dataclasses.replace(
     building.blank(job, folder, DTYPE),
     tokenizer=job.tokenizer,
@@ -82,6 +92,7 @@ def build(job: building.Job, folder: pathlib.Path) -> Manifest:
     documents=state.documents,
     test_documents=state.test_documents,
     fields=building.describe_fields(state),
+    counts=tally.totals(state.documents + left_out),
     chat={
       **state.counts,
       'sequence': options.sequence,
@@ -112,12 +123,13 @@ def build(job: building.Job, folder: pathlib.Path) -> Manifest:
 
 
 def _groups(
-  job: building.Job, state: writer.State
+  job: building.Job, state: writer.State, tally: damage.Tally
 ) -> Iterator[tuple[list[Chosen], encoding.Position]]:
   """Yields the conversations after the position in `state`."""
   start, options = state.position, job.options
   most = max(_GROUP_BYTES, 4 * _GROUP_ROWS * options.sequence)
-  done = sum(x.size for x in job.files[: start.input])
+  done = first_byte = sum(x.size for x in job.files[: start.input])
+  total = job.size
   group: list[Chosen] = []
   size, position = 0, start
 
@@ -127,7 +139,11 @@ def _groups(
 
   for index, file in list(enumerate(job.files))[start.input :]:
     count = 0
-    for chunk in inputs.read(file, options.field, options.token_dtype, advance):
+    for chunk in building.read(job, file, advance):
+      if isinstance(chunk, inputs.Documents | inputs.Conversations):
+        tally.add(chunk, (done - first_byte) / total if total else 0.0)
+      if _has_only_unreadable_records(chunk):
+        continue
       if not isinstance(chunk, inputs.Conversations):
         raise building.mixed_kinds(file)
       state.note_fields(chunk.used, chunk.ignored)
@@ -144,10 +160,11 @@ def _groups(
           is_held_out = digest % 100 < encoding.HELD_OUT_PERCENT
         group.append((conversation, is_held_out))
         size += len(data) + 256  # A template adds to the shortest of them.
-        position = encoding.Position(index, count, done)
+        position = tally.position(index, count, done)
         if size >= most:
           yield group, position
           group, size = [], 0
+    tally.finish_input()
   if group:
     yield group, position
 

@@ -13,6 +13,7 @@ import xxhash
 
 from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data.token_cache.manifest import Tokens
+from diloco_jax.errors import UserError
 
 HELD_OUT_PERCENT = 4
 # Changing the piece length changes the tokens and the split of long documents.
@@ -46,6 +47,14 @@ class Position(NamedTuple):
   input: int = 0
   pieces: int = 0  # Of that input.
   done: int = 0  # In bytes of all inputs.
+  # These count the records of the earlier inputs; see `damage.Tally`.
+  repaired: int = 0
+  unreadable: int = 0
+
+  @property
+  def inputs_read(self) -> int:
+    """The number of inputs on which the tokens so far depend."""
+    return self.input + (self.pieces > 0)
 
 
 class Encoded(NamedTuple):
@@ -124,12 +133,15 @@ class Encoder:
     """Yields batches in order, and reads ahead while they are tokenized."""
     pending: collections.deque[futures.Future[Encoded]] = collections.deque()
     with futures.ThreadPoolExecutor(_BATCHES_IN_FLIGHT) as pool:
-      for batch, position in _batches(pieces):
-        pending.append(pool.submit(self._encode, batch, position))
-        if len(pending) > _BATCHES_IN_FLIGHT:
-          yield pending.popleft().result()
-      while pending:
-        yield pending.popleft().result()
+      try:
+        for batch, position in _batches(pieces):
+          pending.append(pool.submit(self._encode, batch, position))
+          if len(pending) > _BATCHES_IN_FLIGHT:
+            yield pending.popleft().result()
+      except UserError:  # What was read before the bad input is still good.
+        yield from (x.result() for x in pending)
+        raise
+      yield from (x.result() for x in pending)
 
   def _encode(self, batch: Sequence[Piece], position: Position) -> Encoded:
     texts = [
@@ -167,16 +179,34 @@ class Encoder:
     )
 
 
+def end_of_input() -> Piece:
+  """Returns the empty piece that follows an input, with the next position."""
+  return Piece(np.zeros(0, np.uint8), 0, False, False, False)
+
+
 def _batches(
   pieces: Iterable[tuple[Piece, Position]],
 ) -> Iterator[tuple[list[Piece], Position]]:
+  """Groups pieces. Before an error, it yields those of all finished inputs."""
   batch: list[Piece] = []
   size = 0
-  for piece, position in pieces:
-    batch.append(piece)
-    size += piece.size
-    if size >= BATCH_BYTES or len(batch) >= _BATCH_PIECES:
-      yield batch, position
-      batch, size = [], 0
+  finished = 0  # The pieces in the batch that belong to finished inputs.
+  end = Position()
+  try:
+    for piece, position in pieces:
+      batch.append(piece)
+      size += piece.size
+      is_full = size >= BATCH_BYTES or len(batch) >= _BATCH_PIECES
+      if not position.pieces:
+        # A checkpoint at the end of a large input spares reading it again.
+        is_full |= position.done - end.done >= BATCH_BYTES
+        finished, end = len(batch), position
+      if is_full:
+        yield batch, position
+        batch, size, finished = [], 0, 0
+  except UserError:
+    if finished:
+      yield batch[:finished], end
+    raise
   if batch:
     yield batch, position

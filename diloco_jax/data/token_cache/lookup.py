@@ -3,6 +3,7 @@
 from collections.abc import Callable
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import os
 import pathlib
@@ -14,6 +15,7 @@ from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data.inputs.listing import LIBRARIES
 from diloco_jax.data.options import EVERYTHING
+from diloco_jax.data.options import KNOWS_LAYOUTS
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import building
@@ -73,8 +75,6 @@ def prepare(
 
 
 def _tokenizer_identity(path: str) -> str:
-  if not path:
-    return 'bytes'
   try:
     return tokenizer_lib.digest(path)
   except OSError:
@@ -105,7 +105,10 @@ def _open_prepared(options: DataOptions) -> Manifest | None:
     if (value := getattr(options, name))
     and value not in (made.settings.get(name), EVERYTHING)
   ]
-  if made.tokenizer not in ('', _tokenizer_identity(options.tokenizer)):
+  is_same = made.tokenizer in ('', _tokenizer_identity(options.tokenizer))
+  if not is_same and made.tokenizer not in tokenizer_lib.digests(
+    options.tokenizer
+  ):
     problem = Problem(
       'data.tokenizer',
       options.tokenizer or 'bytes',
@@ -143,11 +146,14 @@ def _chat_problems(options: DataOptions, made: Manifest) -> list[Problem]:
 
 
 def _list(options: DataOptions) -> inputs.Listing:
+  find = functools.partial(
+    inputs.find, knows_layouts=options.reader >= KNOWS_LAYOUTS
+  )
   if options.eval_path == EVERYTHING:
-    found = inputs.find(options.path, '')
+    found = find(options.path, '')
     return found._replace(train=(), test=found.test or found.train)
   if options.path:
-    return inputs.find(
+    return find(
       options.path, options.eval_path, split=options.split, limit=options.limit
     )
   for name in SOURCE_SETTINGS:
@@ -171,20 +177,27 @@ def _from_inputs(
   )  # fmt: skip
   if extras := tokenizer_lib.extras(options.tokenizer):
     made_of += (extras,)
+  if options.end_token >= 0:
+    end = tokenizer_lib.of_data(options).end
+    made_of += (end,) * (end != tokenizer_lib.load(options.tokenizer).end)
+  recipe = _RECIPE, *made_of[3:]  # Without the inputs.
   job = building.Job(
-    options, listing, tokenizer, _key(made_of), not out, progress
+    options,
+    listing,
+    tokenizer,
+    _key(made_of),
+    not out,
+    progress,
+    recipe=_key(recipe),
   )
   template = _template_identity(options)
-  key = _key(
-    (
-      *made_of,
-      template,
-      options.sequence,
-      chat_building.RECIPE,
-      options.skip_unusable,
-    )
+  chat = template, options.sequence, chat_building.RECIPE
+  as_chat = dataclasses.replace(
+    job,
+    key=_key((*made_of, *chat, options.skip_unusable)),
+    template=template,
+    recipe=_key((*recipe, *chat)),
   )
-  as_chat = dataclasses.replace(job, key=key, template=template)
   # Either key tells the kind of a cached source, without reading it.
   if not _cached(job) and (_cached(as_chat) or chat_building.is_chat(job)):
     job = as_chat
@@ -220,7 +233,13 @@ def _summarized(job: building.Job, made: Manifest) -> Manifest:
   if made.chat:
     summary = f'{read}; {_chat_summary(made)}'
   summary += f'; {made.fields}' if made.fields else ''
-  return dataclasses.replace(made, summary=summary)
+  counts = dict(made.counts)
+  if texts := job.listing.beside_token_files():
+    counts['texts'] = len(texts)
+  warnings = tuple(job.listing.warnings(job.options.path))
+  return dataclasses.replace(
+    made, summary=summary, counts=counts, warnings=warnings
+  )
 
 
 def _intact(folder: pathlib.Path, key: str) -> Manifest | None:
@@ -302,14 +321,8 @@ def _in_folder(
 
 
 def _build(job: building.Job, folder: pathlib.Path) -> Manifest:
-  local = all(os.path.isabs(x.url) for x in job.files)
-  try:
-    build = chat_building.build if job.template else building.build
-    made = _summarized(job, build(job, folder))
-  except UserError:
-    if local:  # After a network error, the next attempt resumes.
-      writer.discard(folder)
-    raise
+  build = chat_building.build if job.template else building.build
+  made = _summarized(job, build(job, folder))
   now = _list(job.options)
   if changed := set(job.files) - {*now.train, *now.test}:
     writer.discard(folder)

@@ -72,6 +72,9 @@ class Manifest:
     chat: Empty for text. For the rows of `data.chat_rows`, their `sequence`
       length, a hash of the `template`, and counts of the conversations that were
       `truncated` and `dropped`, of all `tokens` and of the `supervised` ones.
+    counts: The numbers of records that were `repaired` or `unreadable`, and of
+      `texts` that were read beside token files, unless they are zero.
+    warnings: What is probably wrong with the listed files. It is not stored.
   """
 
   root: str
@@ -94,6 +97,8 @@ class Manifest:
   chat: dict[str, str | int] = dataclasses.field(
     default_factory=dict, hash=False
   )
+  counts: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
+  warnings: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
   def shards(self, split: str) -> tuple[Shard, ...]:
     return {'train': self.train, 'test': self.test}[split]
@@ -149,9 +154,11 @@ class Manifest:
   def to_json(self) -> str:
     """Returns the stored form. It omits the root, so a folder can be moved."""
     fields = dataclasses.asdict(self)
-    del fields['root']
+    del fields['root'], fields['warnings']
     fields = {
-      k: x for k, x in fields.items() if x or k not in ('fields', 'chat')
+      k: x
+      for k, x in fields.items()
+      if x or k not in ('fields', 'chat', 'counts')
     }
     version = CHAT_VERSION if self.chat else VERSION
     return json.dumps({'version': version, **fields}, indent=1) + '\n'

@@ -1,6 +1,12 @@
-"""Appends tokens to shard files, with checkpoints to resume from."""
+"""Appends tokens to shard files, with checkpoints to resume from.
+
+A checkpoint also serves after a bad input has been repaired or removed, if the
+inputs that it has read are unchanged. `prefixes[n]` identifies the settings and
+the first n inputs.
+"""
 
 from collections.abc import Sequence
+import contextlib
 import dataclasses
 import json
 import os
@@ -12,6 +18,7 @@ import numpy as np
 
 from diloco_jax.data.inputs.records import FIELDS_MAX
 from diloco_jax.data.token_cache import encoding
+from diloco_jax.data.token_cache import folders
 from diloco_jax.data.token_cache import manifest
 from diloco_jax.fs import disk
 
@@ -41,6 +48,7 @@ class State:
   counts: dict[str, int] = dataclasses.field(
     default_factory=dict
   )  # Of chat data.
+  prefix: str = ''  # Identifies the inputs that have been read.
 
   def note_fields(self, used: Sequence[str], ignored: Sequence[str]) -> None:
     self.used = [*dict.fromkeys([*self.used, *used])][:FIELDS_MAX]
@@ -48,14 +56,45 @@ class State:
     self.ignored = [x for x in others if x not in self.used][:FIELDS_MAX]
 
 
-def last_checkpoint(folder: pathlib.Path, key: str) -> State:
+def _read(folder: pathlib.Path) -> list[State]:
+  """Returns the state of a checkpoint, and its earlier one if it has any."""
+  fields = json.loads((folder / _CHECKPOINT).read_bytes())
+  earlier = fields.pop('earlier', None)
+  states = [State(**x) for x in (fields, earlier) if x]
+  for x in states:
+    x.position = encoding.Position(*x.position)
+  return states
+
+
+def last_checkpoint(
+  folder: pathlib.Path, key: str, prefixes: Sequence[str] = ()
+) -> State:
   """Returns the state of an unfinished preparation, or an empty state."""
   try:
-    state = State(**json.loads((folder / _CHECKPOINT).read_bytes()))
-    state.position = encoding.Position(*state.position)
-  except (OSError, ValueError, TypeError):
+    states = _read(folder)
+  except (OSError, ValueError, TypeError, AttributeError):
     return State(key)
-  return state if state.key == key else State(key)
+  for x in states:
+    count = x.position.inputs_read
+    if x.key == key or (count < len(prefixes) and x.prefix == prefixes[count]):
+      return dataclasses.replace(x, key=key)
+  return State(key)
+
+
+def adopt_unfinished(
+  folder: pathlib.Path, key: str, prefixes: Sequence[str]
+) -> None:
+  """Moves in the tokens of a sibling folder that has read the same first inputs."""
+  if (folder / _CHECKPOINT).exists():
+    return
+  for other in sorted(x.parent for x in folder.parent.glob(f'*/{_CHECKPOINT}')):
+    with contextlib.suppress(OSError), open(other / folders.LOCK, 'a') as lock:
+      is_free = disk.lock(lock.fileno(), wait=False)
+      if is_free and last_checkpoint(other, key, prefixes).position.inputs_read:
+        for file in other.iterdir():
+          if is_own(file.name):
+            file.replace(folder / file.name)
+        return
 
 
 def is_own(name: str) -> bool:
@@ -78,16 +117,32 @@ def discard(folder: pathlib.Path) -> None:
 class Writer:
   """Writes both splits to a folder whose lock the caller holds."""
 
-  def __init__(self, folder: pathlib.Path, key: str, dtype: str) -> None:
+  def __init__(
+    self,
+    folder: pathlib.Path,
+    key: str,
+    dtype: str,
+    prefixes: Sequence[str] = (),
+  ) -> None:
     """Resumes from the last checkpoint, if its shards are still there."""
     self._folder = folder
     self._width = np.dtype(dtype).itemsize
     self._unsynced: set[pathlib.Path] = set()
     self._saved_at = time.monotonic()
-    self.state = last_checkpoint(folder, key)
+    self._prefixes = prefixes
+    self.state = last_checkpoint(folder, key, prefixes)
     if not self._rewind():
       discard(folder)
       self.state = State(key)
+    self._written = self._copy()  # Readers change `state` ahead of the tokens.
+    self._earlier: State | None = (
+      None  # The last one that had read fewer inputs.
+    )
+    if self.state.position.inputs_read:
+      self.checkpoint()  # The shards may have been cut back to an earlier state.
+
+  def _copy(self) -> State:
+    return dataclasses.replace(self.state, counts=dict(self.state.counts))
 
   def shards(self, split: str) -> list[manifest.Shard]:
     """Returns the shards of a split so far, without checksums."""
@@ -106,7 +161,12 @@ class Writer:
     state.test += len(batch.test)
     state.documents += batch.documents
     state.test_documents += batch.test_documents
+    count = batch.position.inputs_read
+    if count > state.position.inputs_read:
+      self._earlier = self._written
     state.position = batch.position
+    state.prefix = self._prefixes[count] if self._prefixes else ''
+    self._written = self._copy()
     if time.monotonic() - self._saved_at >= CHECKPOINT_S:
       self.checkpoint()
 
@@ -114,7 +174,10 @@ class Writer:
     """Records the state once the tokens that it counts are on disk."""
     while self._unsynced:
       disk.sync(self._unsynced.pop())
-    stored = json.dumps(dataclasses.asdict(self.state))
+    earlier = self._earlier and dataclasses.asdict(self._earlier)
+    stored = json.dumps(
+      dataclasses.asdict(self._written) | {'earlier': earlier}
+    )
     disk.write_atomic(self._folder / _CHECKPOINT, stored)
     self._saved_at = time.monotonic()
 

@@ -22,6 +22,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.options import KNOWS_LAYOUTS
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import assembly
@@ -101,14 +102,14 @@ def resolve(
 
 def with_reader_of(run: RunConfig, task: Task) -> Task:
   """Returns a text task that keeps the sample order of a resumed run."""
-  is_first_reader = getattr(run.data, 'reader', 0) == 1
-  is_kept = is_first_reader or run.data.first_shards
+  reader = getattr(run.data, 'reader', KNOWS_LAYOUTS)
+  is_kept = reader < KNOWS_LAYOUTS or run.data.first_shards
   if not is_kept or not isinstance(task, TextTask):
     return task
   older = copy.copy(task)
   older.data = dataclasses.replace(
     task.data,
-    reader=1 if is_first_reader else task.data.reader,
+    reader=min(reader, task.data.reader),
     first_shards=run.data.first_shards,
   )
   return cast(Task, older)

@@ -10,13 +10,13 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm
-from diloco_jax.bucket import reading
+from diloco_jax.config import model_record
 from diloco_jax.config import pretrained as pretrained_config
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import chat_template
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
+from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data import tokenizer_export
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -24,6 +24,7 @@ from diloco_jax.fs import locations
 from diloco_jax.launch.rundir import loading
 from diloco_jax.models import lora
 from diloco_jax.models.options import ROWS_SUFFIX
+from diloco_jax.models.options import ModelOptions
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import files
 from diloco_jax.pretrained import peft_format
@@ -40,6 +41,7 @@ def export(
   *,
   step: int | str | None = None,
   adapter: bool = False,
+  tokenizer: str | None = None,
 ) -> None:
   """Writes weights, configuration and tokenizer that `transformers` loads.
 
@@ -49,6 +51,7 @@ def export(
     dtype: The type of the stored weights, a key of `weights.DTYPES`.
     step: Selects a milestone, or with 'best' the best model, over the newest.
     adapter: Writes only the LoRA adapters, for PEFT, instead of merging them.
+    tokenizer: That of the run's token files, if the run has not named it.
 
   Raises:
     UserError: The model cannot be expressed, or `out` cannot be used.
@@ -58,8 +61,10 @@ def export(
     raise UserError([Problem('--dtype', dtype, expected, '')])
   locations.require_local(out, '--out')
   out = pathlib.Path(out)
-  workdir = reading.local(workdir, reading.MODEL, step)
-  run = loading.configuration(workdir)
+  workdir = loading.model_folder(workdir, step)
+  run = loading.with_tokenizer(
+    loading.configuration(workdir), workdir, tokenizer
+  )
   task = loading.language_model(run, 'export')
   if adapter:
     _export_adapter(run, task, workdir, out, dtype, step)
@@ -73,7 +78,7 @@ def export(
     'torch_dtype': dtype,
   }
   with _new_folder(out):
-    ids = _write_tokenizer(run, task, kept, out)
+    ids = _write_tokenizer(run, task, workdir, out)
     named = _trained(task, workdir, step)
     for path, (a, b) in lora.factors(named).items():
       named[path] = named[path] + np.float32(task.lora.scale) * a @ b.T
@@ -117,7 +122,7 @@ def _export_adapter(
     got = 'adapters of the language model within a multimodal model'
     raise UserError([Problem('--adapter', got, '', fix)])
   with _new_folder(out):
-    _write_tokenizer(run, task, RunDir(workdir).provenance, out)
+    _write_tokenizer(run, task, workdir, out)
     named = _trained(task, workdir, step)
     peft_format.write(
       out,
@@ -128,12 +133,38 @@ def _export_adapter(
       tokens=task.lora.token_ids,
       rows=_trained_rows(task, named),
     )
+  if changed := _changed_from_base(task, workdir):
+    logs.tell(
+      logs.WARNING,
+      f'this adapter was trained with {", ".join(changed)}, which {base} lacks.'
+      f' PEFT would load it without them; set them in that model, or {fix}',
+    )
   if task.lora.token_ids:
     logs.tell(
       logs.WARNING,
       'this adapter includes trained token embeddings, which PEFT loads'
       f' but vLLM and llama.cpp refuse; for those, {fix}',
     )
+
+
+def _changed_from_base(
+  task: LanguageModelTask, workdir: pathlib.Path
+) -> list[str]:
+  """Returns the settings that differ from those of the published base model."""
+  config = provenance.base_config(RunDir(workdir).provenance)
+  if not config:
+    return []
+  base = dataclasses.asdict(ModelOptions())
+  base.update(architecture.to_settings(config, 'the base model'))
+  own = dataclasses.asdict(task.model)
+  changed = [
+    f'model.{x}={own[x]}' for x in pretrained_config.ROPE if own[x] != base[x]
+  ]
+  longest = architecture.with_defaults(config).get('max_position_embeddings')
+  context = loading.context_length(workdir, task)
+  if isinstance(longest, int) and context > longest:
+    changed.append(f'a context of {context} tokens')
+  return changed
 
 
 def _by_token(named: Mapping[str, weights.Array], path: str) -> weights.Array:
@@ -188,16 +219,32 @@ def _ends(config: Mapping[str, object]) -> list[object]:
 
 
 def _write_tokenizer(
-  run: RunConfig, task: LanguageModelTask, kept: pathlib.Path, out: pathlib.Path
+  run: RunConfig,
+  task: LanguageModelTask,
+  workdir: pathlib.Path,
+  out: pathlib.Path,
 ) -> dict[str, object]:
   """Also writes the generation settings; returns the ids for `config.json`."""
-  data, known = task.data, tokenizer.load(task.data.tokenizer)
-  tokenizer_export.write(data.tokenizer, out)
+  data, kept = task.data, RunDir(workdir).provenance
+  known = tokenizer_lib.of_data(data)
+  if model_record.lacks_tokenizer(workdir, data.tokenizer):
+    logs.tell(
+      logs.WARNING,
+      'the export has no tokenizer, because the model was trained on token files '
+      'whose tokenizer was not named. Export it with --tokenizer to add that one, '
+      'or with --tokenizer=bytes if the tokens were bytes',
+    )
+    return {
+      'bos_token_id': None,
+      'eos_token_id': known.end,
+      'pad_token_id': None,
+    }
+  tokenizer_export.write(data.tokenizer, out, known.end)
   if data.chat_template:
-    shutil.rmtree(out / tokenizer.TEMPLATES, ignore_errors=True)
+    shutil.rmtree(out / tokenizer_lib.TEMPLATES, ignore_errors=True)
     (out / chat_template.FILE).write_text(data.chat_template, encoding='utf-8')
   ids: dict[str, object] = {
-    'bos_token_id': next(iter(tokenizer.prefix(known)), None),
+    'bos_token_id': next(iter(tokenizer_lib.prefix(known)), None),
     'eos_token_id': known.end,
     'pad_token_id': None,
   }

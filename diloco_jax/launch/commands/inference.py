@@ -13,14 +13,14 @@ from typing import cast
 import jax
 
 from diloco_jax import extensions
-from diloco_jax.bucket import reading
+from diloco_jax.config import model_record
 from diloco_jax.config import overrides
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import chat_template
 from diloco_jax.data import options as data_options
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
+from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data.inputs.base import Message
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
@@ -34,6 +34,8 @@ from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.rundir import loading
 from diloco_jax.run_dir import RunDir
+from diloco_jax.tasks import language_model
+from diloco_jax.telemetry import logs
 
 
 def evaluate(
@@ -43,6 +45,7 @@ def evaluate(
   field: str | None = None,
   tokens: int | None = None,
   step: int | str | None = None,
+  tokenizer: str | None = None,
 ) -> dict[str, float]:
   """Measures a run's newest saved model on held-out data.
 
@@ -54,6 +57,7 @@ def evaluate(
     tokens: The most tokens to measure; 0 means all, and None means the run's
       `metrics.final_eval_tokens`.
     step: Selects a milestone instead of the newest model.
+    tokenizer: That of the run's token files, if the run has not named it.
 
   Returns:
     The loss, the task's metrics and the number of tokens. For a causal language
@@ -62,8 +66,9 @@ def evaluate(
   Raises:
     UserError: The run or its data cannot be read.
   """
-  workdir = reading.local(workdir, reading.MODEL, step)
+  workdir = loading.model_folder(workdir, step)
   run = evaluator_role.as_measured(loading.configuration(workdir))
+  run = loading.with_tokenizer(run, workdir, tokenizer)
   trained_on = run.data
   if data is not None:
     run = _with_data(run, data)
@@ -71,15 +76,9 @@ def evaluate(
     if not isinstance(run.data, DataOptions):
       raise UserError([Problem('--field', field, 'none for images', '')])
     run = overrides.with_own_fields(run, [('data.field', json.dumps(field))])
-  if (
-    data
-    and isinstance(trained_on, DataOptions)
-    and _is_unseen(run, trained_on, workdir)
-  ):
-    own = dataclasses.replace(
-      cast(DataOptions, run.data), eval_path=data_options.EVERYTHING, reader=2
-    )
-    run = dataclasses.replace(run, data=own)
+  if data and isinstance(trained_on, DataOptions):
+    if _is_unseen(run, trained_on, workdir):
+      run = _holding_out_everything(run)
   if not extensions.is_path(run.task):
     # One process measures; data_parallel would multiply its batch by `islands`.
     run = dataclasses.replace(run, islands=1)
@@ -87,6 +86,8 @@ def evaluate(
   island_data.refuse_demo(workdir, task, 'to evaluate on', 'pass --data')
   trained = loading.load(workdir, task, step=step)
   found = preparation.prepare(task)
+  if found is not None:
+    data_check.warn_of_bytes(workdir, found)
   if found is not None and data is None and field is None:
     recorded = provenance.fingerprint(RunDir(workdir).provenance)
     data_check.compare('the evaluation', found, recorded)
@@ -100,6 +101,14 @@ def evaluate(
     loss = measured['loss']
     measured['perplexity'] = math.inf if loss > 700 else math.exp(loss)
   return measured
+
+
+def _holding_out_everything(run: RunConfig) -> RunConfig:
+  own = cast(DataOptions, run.data)
+  whole = dataclasses.replace(
+    own, eval_path=data_options.EVERYTHING, reader=max(2, own.reader)
+  )
+  return dataclasses.replace(run, data=whole)
 
 
 def _is_unseen(
@@ -128,6 +137,18 @@ def _with_data(run: RunConfig, path: str) -> RunConfig:
   return dataclasses.replace(run, data=data)
 
 
+def _language_model(
+  workdir: pathlib.Path, tokenizer: str | None
+) -> language_model.LanguageModelTask:
+  run = loading.with_tokenizer(
+    loading.configuration(workdir), workdir, tokenizer
+  )
+  task = loading.language_model(run, 'sample')
+  if model_record.lacks_tokenizer(workdir, task.data.tokenizer):
+    logs.tell(logs.WARNING, language_model.UNKNOWN_VOCABULARY)
+  return task
+
+
 def sample(
   workdir: locations.Location,
   prompt: str,
@@ -136,18 +157,22 @@ def sample(
   temperature: float,
   seed: int,
   step: int | str | None = None,
+  tokenizer: str | None = None,
 ) -> str:
   """Returns the prompt and the continuation that a run's model writes.
 
   Raises:
     UserError: The run holds no causal language model, or the prompt no token.
   """
-  workdir = reading.local(workdir, reading.MODEL, step)
-  task = loading.language_model(loading.configuration(workdir), 'sample')
-  known = tokenizer.load(task.data.tokenizer)
+  workdir = loading.model_folder(workdir, step)
+  task = _language_model(workdir, tokenizer)
+  known = tokenizer_lib.load(task.data.tokenizer)
   # Bytes of the command line that are not UTF-8 arrive as surrogates.
   is_text = prompt.encode(errors='replace').decode() == prompt
-  if not is_text or not [*tokenizer.prefix(known), *known.encode([prompt])[0]]:
+  if not is_text or not [
+    *tokenizer_lib.prefix(known),
+    *known.encode([prompt])[0],
+  ]:
     expected = 'UTF-8 text of at least one token'
     raise UserError([Problem('--prompt', ascii(prompt), expected, '')])
   return task.generate(
@@ -170,6 +195,7 @@ def chat(
   seed: int,
   step: int | str | None = None,
   system: str | None = None,
+  tokenizer: str | None = None,
 ) -> Iterator[str]:
   """Yields the answer of a run's model to each question of one conversation.
 
@@ -181,12 +207,13 @@ def chat(
     seed: The seed of the sampling.
     step: A milestone or 'best'. The default is the newest model.
     system: The system message, if any.
+    tokenizer: That of the run's token files, if the run has not named it.
 
   Raises:
     UserError: The run holds no causal language model with a chat template.
   """
-  workdir = reading.local(workdir, reading.MODEL, step)
-  task = loading.language_model(loading.configuration(workdir), 'sample')
+  workdir = loading.model_folder(workdir, step)
+  task = _language_model(workdir, tokenizer)
   template = chat_template.load(
     task.data.tokenizer, task.data.chat_template, '--chat'
   )

@@ -14,7 +14,6 @@ from diloco_jax.data import token_cache
 from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.samples import Lease
-from diloco_jax.data.token_cache import chat_building
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.corpus import preparation
@@ -34,6 +33,7 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
   """
   data = _text_options(run)
   written = []
+  prepared = []
   for source in options.sources(data):
     folder = str(out.absolute() / source.name)
     with preparation.progress_bar() as show:
@@ -44,9 +44,10 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
         progress=show,
       )
     preparation.say(f'data: {manifest.summary}')
-    for line in chat_building.notes(manifest, source.options.path):
-      logs.tell(logs.WARNING, line)
+    prepared.append((source.options, manifest))
     written.append(source._replace(options=DataOptions(path=folder)))
+  for line in text_data.source_warnings(prepared):
+    logs.tell(logs.WARNING, line)
   settings = {'path': str(out.absolute())}
   if data.mixture:
     settings = {'mixture': options.to_mixture(written, DataOptions())}
@@ -83,7 +84,7 @@ def _text_options(run: RunConfig) -> DataOptions:
     problem = Problem('data.path', 'nothing', 'the text to tokenize', fix)
   elif data.reader == 1:
     fix = 'reader 1 cannot read a tokenized folder'
-    problem = Problem('data.reader', '1', '2', fix)
+    problem = Problem('data.reader', '1', 'a later one', fix)
   else:
     return data
   raise UserError([problem])

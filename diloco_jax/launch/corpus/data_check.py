@@ -11,6 +11,7 @@ import itertools
 import json
 import pathlib
 
+from diloco_jax.config import model_record
 from diloco_jax.data import provenance
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.protocol import messages as m
@@ -57,6 +58,28 @@ def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
     logs.tell(logs.WARNING, text)
 
 
+def warn_of_bytes(workdir: pathlib.Path, mine: Fingerprint) -> None:
+  """Warns if text is encoded as bytes for a model that knows other tokens."""
+  # Data that has token files too has had its warning.
+  if (
+    mine.has_bytes
+    and not mine.has_ids
+    and model_record.read(workdir).has_token_ids
+  ):
+    logs.tell(
+      logs.WARNING,
+      f'the text in {mine.source} is encoded as bytes, but this model was trained '
+      'on token files whose tokenizer was not named. Name it with data.tokenizer '
+      'or --tokenizer, or name bytes if the tokens were bytes',
+    )
+
+
+def _note_vocabulary(workdir: pathlib.Path, mine: Fingerprint) -> None:
+  warn_of_bytes(workdir, mine)
+  if mine.has_ids:
+    model_record.extend(workdir, model_record.Record(has_token_ids=True))
+
+
 def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
   """Records the data of a run that starts, and warns if it has changed."""
   folder = RunDir(workdir).provenance
@@ -69,6 +92,7 @@ def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
       'with other training rows is read from its start',
     )
   provenance.record_fingerprint(folder, mine)
+  _note_vocabulary(workdir, mine)
 
 
 def of_run(workdir: pathlib.Path, offered: Fingerprint) -> Fingerprint | None:
@@ -83,6 +107,7 @@ def of_run(workdir: pathlib.Path, offered: Fingerprint) -> Fingerprint | None:
   if recorded is None or (recorded.explicit and is_runs):
     with contextlib.suppress(OSError):  # A full disk must not stop the run.
       provenance.record_fingerprint(folder, offered)
+      _note_vocabulary(workdir, offered)
   return recorded
 
 

@@ -100,7 +100,12 @@ def prepare(
       say(f'data: {line}')
   for line in text.data_warnings():
     logs.tell(logs.WARNING, line)
-  return Fingerprint(text.fingerprint(), source or DEFAULT_CORPUS)
+  return Fingerprint(
+    text.fingerprint(),
+    source or DEFAULT_CORPUS,
+    False,
+    *text.undeclared_tokens(),
+  )
 
 
 def say(text: str) -> None:

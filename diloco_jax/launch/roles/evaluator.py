@@ -15,6 +15,7 @@ import jax
 from diloco_jax import extensions
 from diloco_jax.config.schema import MetricsOptions
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import tokenizer
 from diloco_jax.fs import deferred
 from diloco_jax.island import sharding
 from diloco_jax.island import validation
@@ -476,8 +477,8 @@ class Evaluation:
     more = {}
     sample = getattr(self._task, 'sample', None)
     if sample is not None:
-      has_tokenizer = getattr(self._run.data, 'tokenizer', '')
-      count = SAMPLE_TOKENS if has_tokenizer else SAMPLE_BYTES
+      is_bytes = tokenizer.is_bytes(getattr(self._run.data, 'tokenizer', ''))
+      count = SAMPLE_BYTES if is_bytes else SAMPLE_TOKENS
       more['sample'] = sample(
         self._trainer.whole(params), count, jax.random.key(0)
       )

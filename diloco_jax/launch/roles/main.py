@@ -129,7 +129,9 @@ def run_syncer(
       (line,) = participants.named([line], workdir)
     logs.decide(line)
 
-  endpoint = gate = Gate(endpoint, workdir, discovery.clock(workdir))
+  endpoint = gate = Gate(
+    endpoint, workdir, discovery.clock(workdir), run.sync.revision
+  )
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   if shard == 0:
     endpoint = data_check.AnsweringEndpoint(endpoint, workdir)

@@ -10,11 +10,14 @@ import jax
 import numpy as np
 
 from diloco_jax.algorithm import outer_layout
+from diloco_jax.config import model_record
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config.parent import Parent
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import provenance
+from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import validation
@@ -58,6 +61,11 @@ def model_folder(run: RunConfig, workdir: pathlib.Path) -> pathlib.Path:
   return (
     Parent.of(run.branch_from).folder() if is_new(run, workdir) else workdir
   )
+
+
+def _data_of(run: RunConfig) -> list[object]:
+  """Returns the settings that select a run's data."""
+  return [run.data_source, *(getattr(run.data, x, '') for x in SOURCE_SETTINGS)]
 
 
 class Start:
@@ -149,6 +157,9 @@ class Start:
         _copy(source, target)
     own.own_task.unlink(missing_ok=True)
     own.provenance.mkdir(exist_ok=True)
+    model_record.extend(workdir, model_record.read(self.parent_folder))
+    if _data_of(self._run) != _data_of(self._parent):
+      provenance.forget_fingerprint(own.provenance)  # The change is intended.
     parameters.save(own.branch_model, self._params)
     if self._outer:
       described.save(own.branch_outer, self._outer)

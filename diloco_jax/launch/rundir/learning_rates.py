@@ -8,7 +8,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
 
-def _is_built_in(run: RunConfig, task: Task) -> bool:
+def _is_built_in(run: RunConfig, task: Task | None) -> bool:
   return not is_path(run.inner.optimizer) and not hasattr(
     task, 'inner_optimizer'
   )
@@ -52,7 +52,9 @@ def tell_of_branch(run: RunConfig, parent: RunConfig, task: Task) -> None:
       )
 
 
-def warn_of_zero(run: RunConfig, task: Task, step: int, tokens: int) -> None:
+def warn_of_zero(
+  run: RunConfig, task: Task | None, step: int, tokens: int
+) -> None:
   """Warns if the learning rate is zero from this step to the end of the run."""
   if step >= run.steps or not _is_built_in(run, task):
     return

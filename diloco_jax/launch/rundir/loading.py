@@ -9,11 +9,15 @@ from typing import Any, NamedTuple
 import jax
 
 from diloco_jax.bucket import reading
+from diloco_jax.config import model_record
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
+from diloco_jax.data import tokenizer
+from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
 from diloco_jax.island import frozen
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
@@ -30,6 +34,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.telemetry import logs
 
 
 class _Pair(NamedTuple):
@@ -103,11 +108,15 @@ def load(
     >>> print(trained.params['w'].round(1))
     [ 1. -2.]
   """
-  workdir = reading.local(workdir, reading.MODEL, step)
+  workdir = model_folder(workdir, step)
   folder = pathlib.Path(workdir).absolute()
   run = configuration(workdir)
   if task is None:
     task = task_object.remade(run, folder)
+    if isinstance(task, LanguageModelTask):
+      task.lacks_tokenizer = model_record.lacks_tokenizer(
+        folder, task.data.tokenizer
+      )
   elif user_objects.is_factory(task):
     task = assembly.make_task(user_objects.with_factory(run, task))
   shapes = assembly.model_shapes(task, run.seed)
@@ -115,6 +124,45 @@ def load(
   trained = Trained(task, params)
   trained._find_state = functools.partial(_state, folder, run, task, params)
   return trained
+
+
+def model_folder(
+  workdir: locations.Location, step: int | str | None
+) -> pathlib.Path:
+  """Returns the local folder with the model that a run or a site trained last."""
+  given = RunDir(reading.local(workdir, reading.MODEL, step))
+  last = given.last_trained()
+  if last is not given:
+    logs.remark(
+      'model', f'this site has followed a branch, so {last.root} is used'
+    )
+  return last.root
+
+
+def with_tokenizer(
+  run: RunConfig, workdir: pathlib.Path, name: str | None
+) -> RunConfig:
+  """Returns `run` with the tokenizer that a command names for its token files.
+
+  Raises:
+    UserError: The run has another tokenizer, or this one does not fit the model.
+  """
+  if name is None:
+    return run
+  if not isinstance(run.data, DataOptions):
+    raise UserError([Problem('--tokenizer', name, 'none for images', '')])
+  own = run.data.tokenizer
+  tokenizer.check_vocabulary(name, getattr(run.model, 'vocab', 0))
+  if model_record.can_name_tokenizer(workdir, own, name):
+    return dataclasses.replace(
+      run, data=dataclasses.replace(run.data, tokenizer=name)
+    )
+  if tokenizer.digest(own) not in tokenizer.digests(name):
+    expected = (
+      f'the tokenizer that the model was trained with ({own or "bytes"})'
+    )
+    raise UserError([Problem('--tokenizer', name, expected, 'leave it out')])
+  return run
 
 
 def configuration(workdir: str | pathlib.Path) -> RunConfig:
@@ -164,7 +212,8 @@ def context_length(workdir: pathlib.Path, task: LanguageModelTask) -> int:
   """Returns the longest sequence that the model or its base was trained for."""
   config = provenance.base_config(RunDir(workdir).provenance)
   base = architecture.with_defaults(config).get('max_position_embeddings')
-  return max(task.data.sequence, base if isinstance(base, int) else 0)
+  trained = max(task.data.sequence, model_record.read(workdir).context)
+  return max(trained, base if isinstance(base, int) else 0)
 
 
 def sampling_length(workdir: pathlib.Path, task: LanguageModelTask) -> int:

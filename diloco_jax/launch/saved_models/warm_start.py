@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from diloco_jax import algorithm
+from diloco_jax.config import model_record
 from diloco_jax.config import pretrained as pretrained_config
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
@@ -188,13 +189,17 @@ def check(
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
   """Writes `DIR/provenance`; call it before the configuration is saved."""
   base = None
+  record = model_record.of_stage(run)
   if run.init_from and not (
     run.branch_from or pretrained_config.is_run(workdir)
   ):
     if source := pretrained_config.source_run(run.init_from):
       base = RunDir(source[0]).provenance
+      record = record.joined(model_record.read(source[0]))
     else:
       base = files.fetch(run.init_from, provenance.BASE_FILES)
+  RunDir(workdir).provenance.mkdir(exist_ok=True)
+  model_record.extend(workdir, record)
   provenance.record(
     RunDir(workdir).provenance,
     data=run.data,

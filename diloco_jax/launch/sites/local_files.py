@@ -10,6 +10,7 @@ import shutil
 import tempfile
 
 from diloco_jax import extensions
+from diloco_jax.config import model_record
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
@@ -20,6 +21,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
 from diloco_jax.launch import assembly
+from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.rundir import code
 from diloco_jax.launch.rundir import task_object
 from diloco_jax.launch.saved_models import warm_start
@@ -139,6 +141,10 @@ def record(
     provenance.record(
       run_dir.provenance, data=run.data, tokenizer_path=name, base=None
     )
+    text = Reader(task).text
+    has_ids = text is not None and text.undeclared_tokens()[0]
+    own = model_record.of_stage(run)._replace(has_token_ids=has_ids)
+    model_record.extend(workdir, own)
     if not run_dir.frozen.exists():
       assembly.store_frozen(run, task, workdir)
     given = tuple(x for x in run.given if x in schema.GIVEN_PATHS)

@@ -121,18 +121,27 @@ def _summed_batch(arm: RunConfig) -> Settings:
   return {'data.batch': unit * max(1, round(statistics.fmean(own) / unit))}
 
 
-def _equivalent_steps(folder: pathlib.Path, batch: int) -> tuple[int, float]:
-  """Returns a run's `steps`, and its merged tokens in steps with this batch."""
+def _equivalent_steps(
+  folder: pathlib.Path, batch: int
+) -> tuple[int, int, float]:
+  """Returns a run's first step, its own steps, and its merged tokens in steps.
+
+  The last of these are steps with this batch. A branch counts from its parent's
+  start, but only what it has trained itself is compared.
+  """
   run, found = serialization.load(folder), overview.load(folder)
+  first = run.branch
   samples = sum(
     overrides.of_island(run, k).data.batch * x.steps
     for k, x in found.history.islands.items()
   )
   totals = comparison.totals(found)
-  if not totals['tokens_trained']:
-    return run.steps, run.steps
-  merged = totals['tokens_merged'] / totals['tokens_trained']
-  return run.steps, samples * merged / batch
+  own = run.steps - first.step
+  trained = (totals['tokens_trained'] or 0) - first.tokens
+  if trained <= 0:
+    return first.step, own, own
+  merged = (totals['tokens_merged'] - first.tokens) / trained
+  return first.step, own, samples * merged / batch
 
 
 def with_equal_tokens(
@@ -150,11 +159,12 @@ def with_equal_tokens(
     if other := baselines.get(run.baseline):
       if run.folder not in failed:
         batch = other.config.data.batch * other.config.islands
-        usual, steps = _equivalent_steps(root / run.folder, batch)
+        first, usual, steps = _equivalent_steps(root / run.folder, batch)
         if other.config.data.get('epochs') and run.config.launch.unequal:
           usual = 0  # The baseline's epochs would be those of other data.
         if abs(steps - usual) > max(_DRAIN_STEPS, _TOKENS_TOLERANCE * usual):
-          other = _with_steps(other, max(1, round(float(f'{steps:.3g}'))))
+          rounded = max(1, round(float(f'{steps:.3g}')))
+          other = _with_steps(other, first + rounded)
       needed.setdefault(other.folder, other)
     arms.append(run._replace(baseline=other.folder) if other else run)
   return [*(x for x in needed.values() if x.is_added), *arms]

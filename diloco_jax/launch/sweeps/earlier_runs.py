@@ -24,6 +24,7 @@ _VERSIONED = (
   'sync.tensors',
   'inner.fixed_references',
   'data.skip_unusable',
+  'data.reader',
 )
 
 

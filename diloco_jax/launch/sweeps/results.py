@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 import csv
+import functools
 import html
 import io
 import pathlib
@@ -9,8 +10,10 @@ import statistics
 
 import numpy as np
 
+from diloco_jax.config import serialization
 from diloco_jax.fs import disk
 from diloco_jax.launch.sweeps import design
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
@@ -20,6 +23,9 @@ from diloco_jax.telemetry.display import svg
 
 RUNS, TABLE, PAGE = 'runs', 'results.csv', 'sweep.html'
 _LOSS = 'held-out loss'
+# Wider than the differences for which `design` trains another baseline.
+_TOKENS_TOLERANCE = 0.02
+_STEPS_TOLERANCE = 5
 _KEYS = (
   'status', 'eval_loss', 'tokens_trained', 'wall_s', 'effective_h', 'bytes_up',
   'bytes_down', 'traffic',
@@ -92,6 +98,36 @@ def _notes(
   for row in rows:
     if row['status'] != summary.OK:
       yield f'{row["arm"]}, seed {row["seed"]}, failed: {row["error"]}'
+
+
+def _unequal_tokens(
+  runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
+) -> Iterator[str]:
+  """Yields a sentence for each arm with other tokens than its baseline."""
+
+  @functools.cache
+  def own_tokens(name: str) -> tuple[float, float]:
+    """Returns the tokens that a run has merged itself, and those of a step."""
+    run = serialization.load(workdir / RUNS / name)
+    totals = comparison.totals(overview.load(workdir / RUNS / name))
+    tokens = (totals['tokens_merged'] or 0) - run.branch.tokens
+    return tokens, tokens / max(
+      1, (totals['global_step'] or 0) - run.branch.step
+    )
+
+  ratios: dict[str, float] = {}
+  for run in runs:
+    if run.baseline and not errors.keys() & {run.folder, run.baseline}:
+      mine, _ = own_tokens(run.folder)
+      theirs, per_step = own_tokens(run.baseline)
+      allowed = max(_TOKENS_TOLERANCE * theirs, _STEPS_TOLERANCE * per_step)
+      if theirs and abs(mine - theirs) > allowed:
+        ratios.setdefault(run.arm, mine / theirs)
+  for arm, ratio in ratios.items():
+    yield (
+      f'{arm} has trained on {ratio:.2f} times the tokens of its baseline, so its '
+      'gap is no comparison at equal tokens.'
+    )
 
 
 def _draw(
@@ -182,12 +218,15 @@ def write(
   clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
   head = [x.format(clock=clock) for x in _HEAD]
   arms, notes = _arms(rows), list(_notes(rows, grid, clock))
+  unequal = list(_unequal_tokens(runs, workdir, errors))
+  for line in unequal:
+    logs.tell(logs.WARNING, line)
   sections = (
     page.section('Held-out loss', _charts(curves, workdir, clock)),
     page.section(
       'Results',
       page.table(head, arms),
-      *(f'<p>{html.escape(x)}</p>' for x in notes),
+      *(f'<p>{html.escape(x)}</p>' for x in (*unequal, *notes)),
     ),
   )
   disk.write_atomic(workdir / PAGE, page.document('Sweep', sections))

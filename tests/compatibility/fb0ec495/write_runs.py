@@ -5,6 +5,7 @@ import shutil
 
 import numpy as np
 
+from diloco_jax.telemetry.analysis import live_reader
 from tests.compatibility.d643459 import write_runs as fourth_release
 
 _WSD = (
@@ -52,12 +53,19 @@ def write_inputs():
   (folder / 'input.txt').write_text(sums)
 
 
+def write_summary_cache():
+  view = live_reader.RunView('parent')
+  view.catch_up()
+  view.save()
+
+
 def main():
   write_inputs()
   faults = '--config.launch.runtime=virtual', '--config.chaos=lost_island.py'
   for words in PARENT, BRANCH, (*OUTAGE, *faults), TOKEN_IDS, SWEEP:
     fourth_release.command(*words)
   fourth_release.write_sites()
+  write_summary_cache()
   for path in [*pathlib.Path().glob('*/cache')]:
     shutil.rmtree(path)
   for path in pathlib.Path().glob('**/*.html'):

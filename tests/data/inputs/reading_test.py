@@ -202,7 +202,6 @@ BAD = {
   'cut.jsonl': (LINES + '{"text": "a', 'line 5.*truncated JSON'),
   'cut.json': (json.dumps(ROWS)[:-1], 'truncated JSON array'),
   'number.jsonl': ('{"text": 1}', 'line 1.*type int'),
-  'surrogate.jsonl': ('{"text": "\\ud800"}', 'line 1.*surrogate'),
   'quote.csv': ('id,text\n1,a\n2,"b\n3,c\n', 'line 3.*unclosed quote'),
   'cells.csv': ('id,text\n1,a, b\n', 'line 2.*3 cells'),
   'field.csv': ('id;body\n1;a\n', 'fields id, body'),

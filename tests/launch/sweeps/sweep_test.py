@@ -2,6 +2,7 @@
 
 import csv
 import dataclasses
+import re
 
 import jax
 from jax.experimental.compilation_cache import compilation_cache
@@ -78,13 +79,21 @@ def test_a_grid_with_seeds_and_baselines(tmp_path, capsys):
     {'launch.unequal': '1.data.batch=32,1.launch.speed=0.25', 'steps': 48},
   ],
 )
-def test_a_baseline_has_the_tokens_of_its_arm(tmp_path, settings):
+def test_a_baseline_has_the_tokens_of_its_arm(tmp_path, settings, capsys):
   base, arm = sweep(tmp_path, arms={'arm': settings})
+  assert 'times the tokens' not in capsys.readouterr().err
   step = base['tokens_trained'] / base['steps']
   assert base['tokens_trained'] == pytest.approx(
     arm['tokens_trained'], abs=4 * step
   )
   assert arm['gap'] == pytest.approx(arm['eval_loss'] / base['eval_loss'] - 1)
+
+
+@pytest.mark.integration
+def test_a_gap_at_unequal_tokens_is_reported(tmp_path, monkeypatch, capsys):
+  monkeypatch.setattr(design, '_equivalent_steps', lambda *_: (0, 48, 24))
+  sweep(tmp_path, arms={'arm': {'steps': 48}})
+  assert re.search(r'arm has trained on 2\.\d+ times', capsys.readouterr().err)
 
 
 @pytest.mark.integration

@@ -1,0 +1,123 @@
+"""What a run's model was trained for, beyond the settings of that run.
+
+A model passes through resumes, branches and `init_from`, and each stage has only
+its own settings. So every run directory has a record, which a stage starts from
+that of the stage before it and extends. A run of version 0.6.0 or earlier has
+none, and its record is derived from its settings, its data and its ancestors.
+"""
+
+import contextlib
+import json
+import pathlib
+import re
+from typing import NamedTuple
+
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import options
+from diloco_jax.data import provenance
+from diloco_jax.data import tokenizer
+from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
+from diloco_jax.fs import locations
+from diloco_jax.run_dir import RunDir
+
+_ANCESTORS_MAX = 64
+
+
+class Record(NamedTuple):
+  """The facts about a model that outlast a stage.
+
+  Attributes:
+    context: The longest sequence that any stage has trained on, in tokens.
+    has_token_ids: Whether a stage has trained on token files without naming
+      their tokenizer. Its vocabulary is then unknown until one is named.
+  """
+
+  context: int = 0
+  has_token_ids: bool = False
+
+  def joined(self, other: 'Record') -> 'Record':
+    return Record(
+      max(self.context, other.context),
+      self.has_token_ids or other.has_token_ids,
+    )
+
+
+def _stored(workdir: pathlib.Path) -> Record | None:
+  try:
+    fields = json.loads(RunDir(workdir).model_record.read_bytes())
+    return Record(int(fields['context']), bool(fields['has_token_ids']))
+  except (OSError, ValueError, LookupError, TypeError):
+    return None
+
+
+def read(workdir: pathlib.Path) -> Record:
+  """Returns the record of a run directory, or an empty one if it has no run."""
+  return _read(workdir, _ANCESTORS_MAX)
+
+
+def _read(workdir: pathlib.Path, ancestors_max: int) -> Record:
+  if (found := _stored(workdir)) is not None:
+    return found
+  try:
+    run = serialization.load(workdir)
+  except (UserError, OSError):
+    return Record()
+  data = provenance.located(RunDir(workdir).provenance, run.data)
+  if not isinstance(data, options.DataOptions):
+    return Record()
+  found = Record(data.sequence, _has_token_ids(run, data))
+  source = re.sub(r'@(\d+|best)$', '', run.branch_from or run.init_from)
+  if source and ancestors_max and not locations.is_url(source):
+    found = found.joined(_read(pathlib.Path(source), ancestors_max - 1))
+  return found
+
+
+def _has_token_ids(run: RunConfig, data: options.DataOptions) -> bool:
+  """Looks at the data of an older run, as far as it is on this machine."""
+  # These import NumPy.
+  from diloco_jax.data import inputs
+  from diloco_jax.data.inputs import layouts
+  from diloco_jax.data.token_cache import prepared
+
+  def is_token_ids(path: str) -> bool:
+    if not locations.is_url(path):
+      with contextlib.suppress(UserError):
+        if made := prepared.stored(prepared.root_of(path)):
+          return not made.tokenizer
+        listing = inputs.find(path, knows_layouts=False)
+        return any(layouts.is_token_file(x.name) for x in listing.train)
+    has_more_than_bytes = getattr(run.model, 'vocab', 0) > tokenizer.Bytes.size
+    return layouts.is_token_file(path) or has_more_than_bytes
+
+  if data.tokenizer or data.reader == 1:
+    return False
+  paths = (x.options.path for x in options.sources(data))
+  return any(is_token_ids(x) for x in paths if x)
+
+
+def extend(workdir: pathlib.Path, more: Record) -> None:
+  """Adds to the record of a run directory."""
+  stored = _stored(workdir)
+  record = (stored or read(workdir)).joined(more)
+  if record != (stored or Record()):
+    text = json.dumps(record._asdict())
+    disk.write_atomic(RunDir(workdir).model_record, f'{text}\n')
+
+
+def of_stage(run: RunConfig) -> Record:
+  """Returns what the settings of a stage add. Its data may add more."""
+  return Record(getattr(run.data, 'sequence', 0))
+
+
+def lacks_tokenizer(workdir: pathlib.Path, name: str) -> bool:
+  """Returns whether a model's vocabulary is unknown with this `data.tokenizer`."""
+  return not name and read(workdir).has_token_ids
+
+
+def can_name_tokenizer(workdir: pathlib.Path, recorded: str, name: str) -> bool:
+  """Returns whether a run without `data.tokenizer` may be given this one."""
+  if recorded or not name:
+    return False
+  return tokenizer.is_bytes(name) or read(workdir).has_token_ids

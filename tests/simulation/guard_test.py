@@ -1,0 +1,53 @@
+"""The simulator finds the two holes that the guard of revision 5 has."""
+
+import dataclasses
+from unittest import mock
+
+import pytest
+
+from diloco_jax.chaos import plan
+from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.simulation import swarm
+from diloco_jax.simulation.checks import outliers
+from diloco_jax.simulation.engine.compute import ComputeSettings
+from diloco_jax.simulation.scenario import Scenario
+
+LOST_ISLAND = plan.Fault(6.0, plan.CRASH_ISLAND, 1, how='never')
+RESTART = plan.Fault(58.0, plan.CRASH_SYNCER, plan.SYNCER, lasts=2.0)
+OUTLIER = plan.Fault(60.0, plan.BAD_CONTRIBUTION, 0, 30.0, 1, 'outlier')
+
+
+def failure(revision, mode, *faults, growth=1.0):
+  settings = settings_lib.Settings(
+    islands=6, sizes=(4,), fingerprint='f', config_hash='c', period=4, overlap=0,
+    steps=100, mode=mode, revision=revision, limits=swarm.LIMITS,
+  )  # fmt: skip
+  if mode != settings_lib.EACH:
+    settings = dataclasses.replace(settings, overlap=1)
+  compute = ComputeSettings(norm_growth=growth)
+  scenario = Scenario(seed=0, settings=settings, compute=compute, faults=faults)
+  with mock.patch.object(
+    outliers, 'LASTING_GUARD', 0
+  ):  # It checks any revision.
+    found = swarm.run(scenario).failure
+  return found and found.checker
+
+
+def test_revision_5_accepts_an_outlier_after_the_loss_of_an_island():
+  faults = LOST_ISLAND, OUTLIER
+  assert (
+    failure(5, settings_lib.EACH, *faults, growth=1.3) == 'OutliersAreRejected'
+  )
+
+
+@pytest.mark.parametrize('mode', settings_lib.MODES)
+def test_revision_5_accepts_an_outlier_after_a_restart(mode):
+  assert failure(5, mode, RESTART, OUTLIER) == 'OutliersAreRejected'
+
+
+@pytest.mark.parametrize('mode', settings_lib.MODES)
+@pytest.mark.parametrize(
+  'faults', [(LOST_ISLAND,), (RESTART,), (LOST_ISLAND, RESTART)]
+)
+def test_revision_6_rejects_it(mode, faults):
+  assert failure(6, mode, *faults, OUTLIER, growth=1.3) is None
