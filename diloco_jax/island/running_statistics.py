@@ -214,7 +214,11 @@ def settled(
   momenta = averages
   if trained is not None:
     # The momentum may depend on a counter, which continues from the island's.
-    candidates = averages | _momenta(step, trained.state)
+    # An outlier in the island's averages would hide it behind rounding errors.
+    counted = _mixed(trained.state, state, _precise_leaves(state))
+    candidates = (
+      averages | _momenta(step, trained.state) | _momenta(step, counted)
+    )
     statistics = _statistics(trained, state, usual, candidates)
     state = _mixed(trained.state, state, statistics)
     averages = _momenta(step, state)

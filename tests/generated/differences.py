@@ -4,6 +4,7 @@ Each intended difference is a function named for its cause. It gets one `Differe
 and returns whether that cause explains it.
 """
 
+import math
 from typing import NamedTuple
 
 from tests.generated import programs
@@ -60,7 +61,50 @@ def _names(old, new):
   yield from (x for x in ('rejected', 'warnings') if old[x] != new[x])
 
 
-INTENDED = ()
+def muon_names_the_matrices_that_it_has_guessed(d):
+  is_muon = d.settings.get('inner.optimizer') == 'muon'
+  return is_muon and d.adds_warning('Muon has guessed')
+
+
+def the_model_state_is_checked(d):
+  return d.is_no_worse and bool(d.settings.get('task_args', {}).get('norm'))
+
+
+def the_guard_holds_after_a_fault(d):
+  """The corrupt batch is rejected, with whatever that changes."""
+  first = d.program['stages'][0]
+  corrupt = first['file'].get('task_args', {}).get('corrupt')
+  if not corrupt or not first['faults'] or d.new['status'] != 'ok':
+    return False
+  is_rejected = d.stage or set(d.new['rejected']) > set(d.old.get('rejected', ()))
+  loss = d.old.get('trained_loss', math.inf)
+  return is_rejected and d.new['trained_loss'] <= (1 + LOSS_TOLERANCE) * loss
+
+
+def a_healthy_island_is_accepted(d):
+  was_rejected = 'no_healthy_island_is_rejected' in d.violated
+  return was_rejected and (d.name in ('rejected', 'tokens') or d.is_no_worse)
+
+
+def a_later_stage_keeps_the_rope_base(d):
+  was_changed = 'a_later_stage_keeps_the_model_or_says_so' in d.violated
+  is_said = d.adds_warning('the config changes model.rope_theta')
+  return was_changed and d.stage and (d.is_no_worse or is_said)
+
+
+def a_branch_may_scale_rope(d):
+  statuses = d.old['status'], d.new['status']
+  return 'model.rope_factor' in d.settings and statuses == ('refused', 'ok')
+
+
+INTENDED = (
+  muon_names_the_matrices_that_it_has_guessed,
+  the_model_state_is_checked,
+  the_guard_holds_after_a_fault,
+  a_healthy_island_is_accepted,
+  a_later_stage_keeps_the_rope_base,
+  a_branch_may_scale_rope,
+)
 
 
 def unexplained(program, recorded, results):

@@ -4,9 +4,13 @@ Each property takes a program and the results of its stages, and yields a senten
 for each violation.
 """
 
+import contextlib
+import copy
 import re
+import tempfile
 
 from tests.generated import programs
+from tests.generated import running
 from tests.generated import tasks
 
 FIRST_UPDATES = 8  # Of a fragment. The guard cannot judge these.
@@ -31,6 +35,20 @@ def _is_guarded(stage, corrupt):
   islands = max(1, settings['islands'] - troubles)
   periods = corrupt['step'] // settings['sync.period'] - 1
   return periods * islands >= FIRST_UPDATES
+
+
+def _is_ruined(result):
+  return (
+    result['status'] != 'ok' or result['trained_loss'] > tasks.UNTRAINED_LOSS
+  )
+
+
+def _without_corruption(program):
+  """Runs the first stage on healthy data, where some settings diverge too."""
+  stage = copy.deepcopy(program['stages'][0])
+  stage['file']['task_args']['corrupt'] = None
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    return running.run(program | {'stages': [stage]})[0]
 
 
 def no_raw_exception_escapes(program, results):
@@ -62,7 +80,7 @@ def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
   if not corrupt or x['status'] == 'refused':
     return
   if corrupt['factor'] == 'nan' or _is_guarded(stage, corrupt):
-    if x['status'] != 'ok' or x['trained_loss'] > tasks.UNTRAINED_LOSS:
+    if _is_ruined(x) and not _is_ruined(_without_corruption(program)):
       yield f'its status is {x["status"]}, and its loss {x.get("trained_loss")}'
 
 

@@ -8,7 +8,6 @@ and prints how often the release violates each property.
 
 import argparse
 import collections
-from concurrent import futures
 import contextlib
 import functools
 import io
@@ -69,10 +68,8 @@ def _record(release, seeds, jobs):
   ]
   # JAX keeps what it has compiled, so new processes bound the memory.
   context = multiprocessing.get_context('spawn')
-  with futures.ProcessPoolExecutor(
-    jobs, context, atomic_cache.install, max_tasks_per_child=100
-  ) as pool:
-    for found in pool.map(_run, missing):
+  with context.Pool(jobs, atomic_cache.install, maxtasksperchild=100) as pool:
+    for found in pool.imap(_run, missing):
       results[found['seed']] = found
       lines = (
         json.dumps(x, separators=(',', ':')) for _, x in sorted(results.items())

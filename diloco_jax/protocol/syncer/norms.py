@@ -73,6 +73,9 @@ def _islands_with_known_data(turn: Turn, piece: s.Fragment) -> list[int]:
   known = [k for k, x in piece.peaks.items() if x.merges]
   if turn.state.guard_revision < LASTING_GUARD:
     return known
+  # The first updates of a run may be tiny, because of the warm-up.
+  if all(x.merges == 1 for x in piece.peaks.values()):
+    return []
   return known + [
     k
     for k, last in piece.included.items()
