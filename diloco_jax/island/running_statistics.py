@@ -163,20 +163,30 @@ def _median_batch(
   return batches[order[(len(order) - 1) // 2]]
 
 
+def _median_loss(losses: Iterable[float | jax.Array]) -> float:
+  return float(np.median(np.nan_to_num(list(losses), nan=np.inf)))
+
+
 def _better(
   estimate: PyTree, trained: Trained, batches: Sequence[PyTree]
 ) -> PyTree:
-  """Returns the island's state if its median loss is clearly lower."""
+  """Returns the island's state if its median loss is clearly lower.
+
+  An estimate that reproduces the loss in training mode is right, even if other
+  statistics happen to give a lower one.
+  """
   if trained.evaluate is None:
     return estimate
   estimated, own = (
-    np.median(
-      np.nan_to_num([trained.evaluate(x, y) for y in batches], nan=np.inf)
-    )
+    _median_loss(trained.evaluate(x, y) for y in batches)
     for x in (estimate, trained.state)
   )
   is_better = own + _CLEARLY_BETTER * abs(own) < estimated
-  return trained.state if is_better else estimate
+  if not is_better:
+    return estimate
+  training = _median_loss(trained.forward(trained.state, x)[0] for x in batches)
+  is_right = abs(estimated - training) <= _CLEARLY_BETTER * abs(training)
+  return estimate if is_right else trained.state
 
 
 def settled(

@@ -231,6 +231,7 @@ class CommandLinesTest(ProgramCase):
   def test_they_parse(self, release):
     self.check_out(release)
     self.patch(compare, 'compare')
+    shutil.copy(stored('6b95758/docs/two_sites'), '.')
     lines = pathlib.Path('commands.txt').read_text('utf-8').splitlines()
     self.assertNotEmpty(lines)
     for line in lines:
@@ -255,18 +256,18 @@ class CommandLinesTest(ProgramCase):
       with self.assertRaisesRegex(SystemExit, '^0$'):
         command_line.parse([program, *words], flags.FlagValues())
     else:
-      parsed = command_line.parse([program, *words], flags.FlagValues())
+      values = flags.FlagValues()
+      parsed = command_line.parse([program, *words], values)
       self.assertEqual(parsed[1], words[0])
       if words[0] == 'train':  # A later line may continue this run.
-        self.store_config(parsed[0], words)
+        self.store_config(values)
 
-  def store_config(self, run, words):
-    (folder,) = (
-      x.partition('=')[2] for x in words if x.startswith('--workdir=')
-    )
-    if folder in STAGES:
-      pathlib.Path(folder).mkdir(parents=True, exist_ok=True)
-      pathlib.Path(folder, 'config.json').write_text(serialization.to_json(run))
+  def store_config(self, values):
+    if values.workdir in STAGES:
+      folder = pathlib.Path(values.workdir)
+      folder.mkdir(parents=True, exist_ok=True)
+      run = config_lib.resolve(values.config)
+      (folder / 'config.json').write_text(serialization.to_json(run))
 
 
 class ConfigFilesTest(ProgramCase):

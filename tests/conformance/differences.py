@@ -243,9 +243,7 @@ INTENDED = {
       'branch_from_a_milestone', f'{_BRANCH} 2.repeats', '2.duration'
     ),
     *_in_all_releases(
-      'branch_with_more_islands_and_a_new_source',
-      f'{_BRANCH} 2.warnings',
-      '2.duration',
+      'branch_with_more_islands_and_a_new_source', _BRANCH, '2.duration'
     ),
     *_in_all_releases(
       'branch_on_another_runtime',
@@ -261,6 +259,10 @@ INTENDED = {
     ),
     ('6b95758', 'branch_of_data_parallelism/virtual', f'{_BRANCH} 2.duration'),
     ('25ae3249', 'branch_of_data_parallelism/virtual', f'{_BRANCH} 2.duration'),
+  ],
+  'Version 0.6.0 warned of the other data that a branch had asked for.': [
+    ('1297e14a', f'branch_with_more_islands_and_a_new_source/{x}', '2.warnings')
+    for x in ('virtual', 'one_program')
   ],
 }
 

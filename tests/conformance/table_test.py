@@ -24,7 +24,24 @@ IN_REAL_TIME = {
   'text_resumed_with_other_settings',
 }
 # In virtual time, these programs have a stage in threads.
-RESUMED = {}
+RESUMED = {
+  'augmented_data_resumed',
+  'declared_data_with_its_own_batch_size',
+  'frozen_parameters_resumed',
+  'large_updates_return_after_a_resume',
+  'learned_state_resumed_without_checkpoints',
+  'new_smaller_data_in_lock_step',
+  'other_mixture_weights',
+  'reference_weights_resumed_without_checkpoints',
+  'schedule_free_optimizer_from_given_parameters',
+  'source_added_and_others_reordered',
+  'source_added_with_fewer_and_unequal_islands',
+  'source_added_without_checkpoints',
+  'source_removed_and_restored',
+  'source_with_weight_zero',
+  'text_resumed_with_other_settings',
+  'undeclared_generator_resumed',
+}
 
 
 def _marks(name, runtime):

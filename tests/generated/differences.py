@@ -41,7 +41,8 @@ class Difference(NamedTuple):
 
 def _is_ruined(result):
   return result['status'] == 'failed' or (
-    result['status'] == 'ok' and not result['trained_loss'] < 10 * tasks.UNTRAINED_LOSS
+    result['status'] == 'ok'
+    and not result['trained_loss'] < 10 * tasks.UNTRAINED_LOSS
   )
 
 
@@ -67,6 +68,9 @@ def muon_names_the_matrices_that_it_has_guessed(d):
 
 
 def the_model_state_is_checked(d):
+  was_worse = 'the_loaded_model_is_as_good_as_the_trained_one' in d.violated
+  if d.name == 'warnings':  # Those about the high loss have gone.
+    return was_worse and set(d.new['warnings']) < set(d.old['warnings'])
   return d.is_no_worse and bool(d.settings.get('task_args', {}).get('norm'))
 
 
@@ -76,7 +80,9 @@ def the_guard_holds_after_a_fault(d):
   corrupt = first['file'].get('task_args', {}).get('corrupt')
   if not corrupt or not first['faults'] or d.new['status'] != 'ok':
     return False
-  is_rejected = d.stage or set(d.new['rejected']) > set(d.old.get('rejected', ()))
+  is_rejected = d.stage or set(d.new['rejected']) > set(
+    d.old.get('rejected', ())
+  )
   loss = d.old.get('trained_loss', math.inf)
   return is_rejected and d.new['trained_loss'] <= (1 + LOSS_TOLERANCE) * loss
 
@@ -110,11 +116,17 @@ INTENDED = (
 def unexplained(program, recorded, results):
   """Returns a sentence for each difference that no intended cause explains."""
   found = []
-  for stage, (old, new) in enumerate(zip(recorded['stages'], results, strict=False)):
+  for stage, (old, new) in enumerate(
+    zip(recorded['stages'], results, strict=False)
+  ):
     for name in _names(old, new):
-      difference = Difference(program, stage, name, old, new, recorded['violates'])
+      difference = Difference(
+        program, stage, name, old, new, recorded['violates']
+      )
       if not any(explains(difference) for explains in INTENDED):
-        found.append(f'stage {stage}, {name}: {old[name]} has become {new[name]}')
+        found.append(
+          f'stage {stage}, {name}: {old[name]} has become {new[name]}'
+        )
     if _is_ruined(old) or _is_ruined(new):
       break  # The next stage starts from a model that rounding has decided.
   return found

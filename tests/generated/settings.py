@@ -68,9 +68,8 @@ CASES = {
   **_cases({'preset': 'data_parallel', 'launch.latency_ms': 100.0} | _FAST, {
     'launch.all_reduce': 'overlapped_bf16',
   }),
-  **_cases({'sync.grace_steps_max': 0.0}, {'sync.guards': False}),
-  **_cases({'sync.grace_steps_max': 3.0, 'sync.grace_gamma': 0.01}, {
-    'sync.grace_steps_min': 3.0,
+  **_cases({'sync.grace_steps_max': 3.0, 'sync.grace_gamma': 0.01, 'launch.unequal': '1.launch.speed=0.8'}, {
+    'sync.grace_steps_min': 0.0,
   }),
   **_cases({'launch.latency_ms': 3000.0, 'sync.fragments': 4}, {
     'sync.adaptive_overlap': False,
@@ -140,7 +139,7 @@ EXCEPTIONS = {
   ),
   'They need a special model, optimizer or input, and have tests of their own.': (
     'sync.split inner.relative_state inner.fixed_references lora.adapter '
-    'data.skip_unusable'
+    'data.skip_unusable sync.guards'
   ),
 }
 # Cases that cannot show an effect in one situation, under the reason.

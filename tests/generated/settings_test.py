@@ -214,9 +214,11 @@ def test_a_change_has_an_effect_or_is_named(
   after, said = _observed(
     situation, json.dumps(needs), json.dumps({path: value})
   )
-  is_noticed = (
-    path in said if after is None else after != before or path in said
+  section, _, name = path.rpartition('.')
+  is_named = path in said or (
+    said.startswith(f'{section}: ') and f'{name}={value}' in said
   )
+  is_noticed = is_named or after not in (None, before)
   is_excused = (
     f'{situation}:{path}' in ' '.join(settings.NO_EFFECT.values()).split()
   )

@@ -1,4 +1,4 @@
-"""Breaking a rule of revision 3 or 4 must fail the test that covers it.
+"""Breaking a rule of revision 3 or later must fail the test that covers it.
 
 The randomized simulator cannot judge these rules, because they depend on real
 norms, data sets or links. Each named test also runs without a mutation.
@@ -12,6 +12,7 @@ import pytest
 from diloco_jax.protocol import messages
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol import settings
 from diloco_jax.protocol import weights
 from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import data_sets
@@ -23,6 +24,7 @@ from tests.launch.sites import guards_test as guards
 from tests.launch.sites import trained_rows_test as rows
 from tests.protocol import site_weights_test as site_weights
 from tests.simulation import catch_up_test as links
+from tests.simulation import guard_test as outliers
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
@@ -131,6 +133,16 @@ MUTATIONS = {
     (payload_sizes, 'STATE_PERIODS', 1000),
     links.test_a_peers_state_is_sent_only_if_it_is_quick,
     {'fault': links.REPLACED, 'headroom': 2, 'entry': messages.PARAMETERS_ONLY},
+  ),
+  'the peaks of absent islands are inflated': (
+    (norms, '_typical_growth', always(1.3)),
+    outliers.test_revision_6_rejects_it,
+    {'mode': settings.EACH, 'faults': (outliers.LOST_ISLAND,)},
+  ),
+  'the first updates after a restart are trusted': (
+    (norms, '_has_only_restored_norms', always(False)),
+    outliers.test_revision_6_rejects_it,
+    {'mode': settings.EACH, 'faults': (outliers.RESTART,)},
   ),
 }
 

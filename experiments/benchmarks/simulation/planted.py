@@ -23,7 +23,6 @@ from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import machine as syncer
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
-from diloco_jax.protocol.syncer import norms
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
@@ -649,23 +648,4 @@ def reuse_the_syncers_incarnation():
 def admit_without_ending_the_old_one():
   """A rejoined island's old books are forgotten."""
   with replace(admission, '_end_incarnation', lambda turn, old: None):
-    yield
-
-
-@bug
-def inflate_the_peaks_of_absent_islands():
-  """An absent island's peak is multiplied by every rise of any other peak."""
-
-  def wrong(turn, before, after):
-    rises = [after[k].norm / x.norm for k, x in before.items() if x.norm]
-    return max(rises, default=1.0)
-
-  with replace(norms, '_typical_growth', wrong):
-    yield
-
-
-@bug
-def trust_the_first_updates_after_a_restart():
-  """A restarted syncer rejects no outlier until it has recent norms again."""
-  with replace(norms, '_has_only_restored_norms', lambda turn, piece: False):
     yield

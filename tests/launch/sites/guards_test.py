@@ -211,7 +211,8 @@ def test_going_back_forgets_the_norms_of_the_abandoned_steps():
   )
   for abandoned, restored in zip(end.history, back.history, strict=True):
     for island in 0, 1:
-      ratio = abandoned[-1].peaks[island][0] / restored[-1].peaks[island][0]
+      old, new = (x[-1].references[island][0] for x in (abandoned, restored))
+      ratio = old / new
       assert ratio == pytest.approx(10, rel=0.3)
 
 
