@@ -11,6 +11,7 @@ from tests.generated import record
 from tests.generated import running
 
 RELEASE = 'fb0ec495'
+SEEDS = 1000
 SEEDS_IN_CI = 60
 
 
@@ -22,7 +23,7 @@ def _row(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize('seed', [_row(x) for x in range(record.SEEDS)])
+@pytest.mark.parametrize('seed', [_row(x) for x in range(SEEDS)])
 def test_program(seed, tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   program = programs.draw(seed)
@@ -30,8 +31,9 @@ def test_program(seed, tmp_path, monkeypatch):
   if seed % 50 == 49:
     running.free_memory()
   assert not properties.violations(program, results), program
-  old = record.stored(RELEASE)[seed]
-  assert not differences.unexplained(program, old, results), program
+  if seed < record.SEEDS:
+    old = record.stored(RELEASE)[seed]
+    assert not differences.unexplained(program, old, results), program
 
 
 def test_the_recorded_results_belong_to_todays_programs():

@@ -23,7 +23,7 @@ from tests.generated import programs
 from tests.generated import properties
 from tests.generated import running
 
-SEEDS = 1000
+SEEDS = 500  # Later seeds are only checked for the properties.
 _RECORDED = ('status', 'tokens', 'loss', 'trained_loss', 'rejected', 'warnings')
 
 

@@ -39,7 +39,7 @@ from tests.conformance import tasks
 from tests.conformance import trial
 from tests.data import object_store
 
-pytestmark = [pytest.mark.slow, pytest.mark.untimed]
+pytestmark = pytest.mark.slow
 SETTINGS = {
   'steps': 32,
   'sync.fragments': 2,
@@ -143,6 +143,7 @@ def test_the_first_snapshot_equals_the_parents_milestone(
 
 
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program'])
+@pytest.mark.untimed
 def test_the_outer_optimizer_and_its_schedule_continue(runtime):
   def outer():
     return {'outer_optimizer': optax.sgd(lambda k: 0.7 * (k < 4), momentum=0.5)}
@@ -158,6 +159,7 @@ def test_the_outer_optimizer_and_its_schedule_continue(runtime):
   assert branch.summary['inner_steps_total'] == 32
 
 
+@pytest.mark.untimed
 def test_one_program_starts_with_its_parents_momentum(parent):
   # With such steps, only the momentum moves the model.
   settings = {'inner__lr': 1e-12, 'steps': 20, 'sync__fragments': 1}
@@ -173,6 +175,7 @@ def test_one_program_starts_with_its_parents_momentum(parent):
     np.testing.assert_allclose(x, start[name] - moved, atol=1e-5)
 
 
+@pytest.mark.untimed
 def test_momentum_moves_between_sliced_fragments():
   params = {
     'embed': np.arange(2.0**21, dtype='f').reshape(-1, 512),
@@ -195,6 +198,7 @@ def test_momentum_moves_between_sliced_fragments():
   assert outer_layout.moved({}, old, new, state(new)) is None
 
 
+@pytest.mark.untimed
 def test_a_shorter_wsd_schedule_decays_from_the_parents_rate():
   options = InnerOptions(
     lr=1.0, schedule='wsd', total_steps=1000, min_lr_ratio=0.0
@@ -209,6 +213,7 @@ def test_a_shorter_wsd_schedule_decays_from_the_parents_rate():
   assert [cooldown(k) for k in (900, 950, 1000)] == [1.0, 0.5, 0.0]
 
 
+@pytest.mark.untimed
 def test_a_cooldown_logs_its_rates_and_is_drawn_from_its_parents_step(parent):
   train('cooldown', branch_from=f'{parent}@16', steps=19, inner__rewarm=1)
   logged = reader.load(pathlib.Path('cooldown')).islands[0]
@@ -219,6 +224,7 @@ def test_a_cooldown_logs_its_rates_and_is_drawn_from_its_parents_step(parent):
   assert 'cooldown, step 16: branched from' in out.read_text()
 
 
+@pytest.mark.untimed
 def test_skipping_follows_unequal_islands():
   unequal = {'launch__unequal': '1.launch.speed=0.25', 'steps': 128}
   train('parent', **unequal)
@@ -232,6 +238,7 @@ def test_skipping_follows_unequal_islands():
 
 
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program'])
+@pytest.mark.untimed
 def test_skipping_goes_beyond_the_parents_last_step(runtime):
   train('parent', runtime, tasks.Generator(), sync__fragments=1)
   train(
@@ -245,6 +252,7 @@ def test_skipping_goes_beyond_the_parents_last_step(runtime):
   assert min(rows()) == pytest.approx(100 * tasks.BATCH, abs=4 * tasks.BATCH)
 
 
+@pytest.mark.untimed
 def test_one_program_resumes_a_branch_with_other_islands(parent):
   read = collections.Counter()
   for steps in (37, 40):
@@ -277,6 +285,7 @@ class Unseekable(Task):
     ({'task': tasks.Declared(), 'sync__fragments': 1}, 'other parameters'),
   ],
 )
+@pytest.mark.untimed
 def test_bad_input_is_refused(parent, settings, message):
   source = settings.get('branch_from', '{}@16').format(parent)
   with pytest.raises(UserError) as caught:
@@ -285,6 +294,7 @@ def test_bad_input_is_refused(parent, settings, message):
   assert not pathlib.Path('branch/config.json').exists()
 
 
+@pytest.mark.untimed
 def test_a_refused_resume_prints_the_branch_command(parent):
   shutil.copytree(parent, 'run')
   with pytest.raises(
@@ -293,6 +303,7 @@ def test_a_refused_resume_prints_the_branch_command(parent):
     train('run', 'one_program', seed=3, sync__period=8)
 
 
+@pytest.mark.untimed
 def test_an_older_milestone_supplies_weights_and_step(parent, capsys):
   shutil.copytree(parent, 'old')
   shutil.rmtree('old/milestones/16/outer_0')
@@ -302,6 +313,7 @@ def test_an_older_milestone_supplies_weights_and_step(parent, capsys):
   assert 'supplies only its weights and step' in capsys.readouterr().err
 
 
+@pytest.mark.untimed
 def test_another_sequence_length_prints_the_share_of_repeats(capsys):
   settings = tasks.write_texts(512) | {
     'data.path': '0.txt',
@@ -314,6 +326,7 @@ def test_another_sequence_length_prints_the_share_of_repeats(capsys):
   assert serialization.load(pathlib.Path('branch')).model.rope_theta == 5e5
 
 
+@pytest.mark.untimed
 def test_a_start_that_is_killed_anywhere_completes_without_changing_the_parent(
   parent,
 ):
@@ -373,6 +386,7 @@ def test_a_branch_of_a_bucket_outlives_its_parent(
   )
 
 
+@pytest.mark.untimed
 def test_a_lora_branch_continues_its_adapter_without_its_parent():
   def run(workdir, **settings):
     config = tiny.get_config()
@@ -393,6 +407,7 @@ def test_a_lora_branch_continues_its_adapter_without_its_parent():
       np.testing.assert_allclose(x, named.named(parent.params)[name], atol=1e-6)
 
 
+@pytest.mark.untimed
 def test_a_syncer_for_own_loops_branches_but_skips_nothing(parent):
   def prepared(source, workdir, **settings):
     config = trial.configured(
@@ -418,6 +433,7 @@ def test_a_syncer_for_own_loops_branches_but_skips_nothing(parent):
 
 
 @pytest.mark.parametrize('name', ['packed', 'program'])
+@pytest.mark.untimed
 def test_a_run_of_the_last_release_can_be_a_parent(name, tmp_path, capsys):
   archives.unpack('25ae3249', tmp_path)
   before = contents(name)

@@ -31,7 +31,7 @@ from experiments.benchmarks import aged_run
 from tests.bucket.mirror_test import contents
 from tests.data import object_store
 
-pytestmark = [pytest.mark.slow, pytest.mark.untimed]
+pytestmark = pytest.mark.slow
 ISLANDS = 4
 
 

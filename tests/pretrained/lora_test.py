@@ -197,7 +197,6 @@ def test_a_begin_or_end_token_in_a_text_is_not_doubled(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.untimed
 @pytest.mark.filterwarnings('default')
 class TestReference:
   """Needs the extra `reference`."""

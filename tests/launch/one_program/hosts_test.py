@@ -16,7 +16,7 @@ from tests.conformance import tasks
 from tests.pretrained import reference_test
 from tests.pretrained import tiny_models
 
-pytestmark = [pytest.mark.slow, pytest.mark.untimed]
+pytestmark = pytest.mark.slow
 prefix = installed_test.prefix
 
 STEPS = 30

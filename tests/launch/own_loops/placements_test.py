@@ -39,7 +39,6 @@ def numpy_diloco(rounds, period, rate, momentum):
   return theta, traces
 
 
-@pytest.mark.untimed
 @pytest.mark.parametrize(
   'names',
   [
