@@ -88,8 +88,11 @@ def the_guard_holds_after_a_fault(d):
 
 
 def a_healthy_island_is_accepted(d):
-  was_rejected = 'no_healthy_island_is_rejected' in d.violated
-  return was_rejected and (d.name in ('rejected', 'tokens') or d.is_no_worse)
+  """Version 0.6.0 could reject an island's second update during a warm-up."""
+  corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
+  old, new = (set(x.get('rejected', ())) for x in (d.old, d.new))
+  is_accepted = new < old and corrupt.get('shard') not in old - new
+  return is_accepted and (d.name in ('rejected', 'tokens') or d.is_no_worse)
 
 
 def a_later_stage_keeps_the_rope_base(d):
