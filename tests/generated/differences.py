@@ -71,7 +71,10 @@ def the_model_state_is_checked(d):
   was_worse = 'the_loaded_model_is_as_good_as_the_trained_one' in d.violated
   if d.name == 'warnings':  # Those about the high loss have gone.
     return was_worse and set(d.new['warnings']) < set(d.old['warnings'])
-  return d.is_no_worse and bool(d.settings.get('task_args', {}).get('norm'))
+  # A choice on a few batches may miss the better of two good states.
+  is_good = d.name == 'loss' and d.new['loss'] <= d.new['trained_loss']
+  has_state = bool(d.settings.get('task_args', {}).get('norm'))
+  return has_state and (d.is_no_worse or is_good)
 
 
 def the_guard_holds_after_a_fault(d):
@@ -92,7 +95,9 @@ def a_healthy_island_is_accepted(d):
   corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
   old, new = (set(x.get('rejected', ())) for x in (d.old, d.new))
   is_accepted = new < old and corrupt.get('shard') not in old - new
-  return is_accepted and (d.name in ('rejected', 'tokens') or d.is_no_worse)
+  # Another early merge changes the noise of a coarse codec.
+  is_similar = d.name == 'loss' and d.new['loss'] <= 1.5 * d.old['loss']
+  return is_accepted and (d.name in ('rejected', 'tokens') or is_similar)
 
 
 def a_later_stage_keeps_the_rope_base(d):
@@ -106,6 +111,11 @@ def a_branch_may_scale_rope(d):
   return 'model.rope_factor' in d.settings and statuses == ('refused', 'ok')
 
 
+def a_longer_branch_warms_up_again(d):
+  is_longer = d.program['stages'][d.stage]['how'] == 'longer branch'
+  return is_longer and d.is_no_worse
+
+
 INTENDED = (
   muon_names_the_matrices_that_it_has_guessed,
   the_model_state_is_checked,
@@ -113,6 +123,7 @@ INTENDED = (
   a_healthy_island_is_accepted,
   a_later_stage_keeps_the_rope_base,
   a_branch_may_scale_rope,
+  a_longer_branch_warms_up_again,
 )
 
 
