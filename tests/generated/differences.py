@@ -69,8 +69,10 @@ def muon_names_the_matrices_that_it_has_guessed(d):
 
 def the_model_state_is_checked(d):
   was_worse = 'the_loaded_model_is_as_good_as_the_trained_one' in d.violated
-  if d.name == 'warnings':  # Those about the high loss have gone.
-    return was_worse and set(d.new['warnings']) < set(d.old['warnings'])
+  if d.name == 'warnings':  # The held-out loss is no longer high.
+    old, new = (set(x['warnings']) for x in (d.old, d.new))
+    kinds = 'the held-out loss ended', 'the training loss ended'
+    return was_worse and all(x.startswith(kinds) for x in old ^ new)
   # A choice on a few batches may miss the better of two good states.
   is_good = d.name == 'loss' and d.new['loss'] <= d.new['trained_loss']
   has_state = bool(d.settings.get('task_args', {}).get('norm'))
