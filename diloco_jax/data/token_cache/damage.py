@@ -7,9 +7,8 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
 UNREADABLE_PERCENT_MAX = 1
-_EVIDENCE_MIN = (
-  100  # Unreadable records, before their final share is estimated.
-)
+# The final share of unreadable records is estimated only after this many.
+_EVIDENCE_MIN = 100
 _NOTES = {
   'repaired': 'had half of a surrogate pair or an invalid byte, which became U+FFFD',
   'unreadable': 'are unreadable, and left out by data.skip_unusable',

@@ -135,9 +135,8 @@ class Writer:
       discard(folder)
       self.state = State(key)
     self._written = self._copy()  # Readers change `state` ahead of the tokens.
-    self._earlier: State | None = (
-      None  # The last one that had read fewer inputs.
-    )
+    # The last state that had read fewer inputs.
+    self._earlier: State | None = None
     if self.state.position.inputs_read:
       self.checkpoint()  # The shards may have been cut back to an earlier state.
 
