@@ -1,6 +1,6 @@
 """Counts the steps that are skipped, and tells bad batches from divergence."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import jax
 import jax.numpy as jnp
@@ -71,14 +71,16 @@ class Skips:
     """Records a step whose loss was finite."""
     self._consecutive, self._consecutive_max = 0, CONSECUTIVE_MAX
 
-  def skipped(self, where: str) -> None:
+  def skipped(self, where: str, may_recover: bool = False) -> None:
     """Records and reports a skipped step, which `describe` has named.
+
+    With `may_recover`, the step does not count as a sign of divergence.
 
     Raises:
       DivergedError: Too many steps in a row were skipped.
     """
     self.count += 1
-    self._consecutive += 1
+    self._consecutive += not may_recover
     if self._consecutive >= self._consecutive_max:
       raise DivergedError(
         f'{where}: the loss or the gradient was not finite in'
@@ -98,9 +100,15 @@ class SharedSkips:
 
   While any of them applies its steps, the model has not diverged, and the others
   only have corrupt batches.
+
+  Attributes:
+    awaits_reset: Returns whether the syncer is going to reset an island to the
+      global model. Each island gets that chance once.
   """
 
   def __init__(self) -> None:
+    self.awaits_reset: Callable[[int], bool] = lambda island: False
+    self._waited_until: dict[int, int] = {}  # The last such step, by island.
     self._islands: dict[int, Skips] = {}
     self._has_applied = False
 
@@ -115,4 +123,8 @@ class SharedSkips:
       self._islands[island] = Skips()
       if self._has_applied:
         self._islands[island].applied()
-    self._islands[island].skipped(describe(island, step, [samples]))
+    is_first_wait = self._waited_until.get(island, step - 1) == step - 1
+    waits = is_first_wait and self.awaits_reset(island)
+    if waits:
+      self._waited_until[island] = step
+    self._islands[island].skipped(describe(island, step, [samples]), waits)

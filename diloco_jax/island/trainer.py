@@ -20,6 +20,7 @@ from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import frozen as frozen_lib
+from diloco_jax.island import gradient_limit
 from diloco_jax.island import microbatches
 from diloco_jax.island import optimizer_state
 from diloco_jax.island import running_statistics
@@ -106,9 +107,11 @@ class Trainer:
       step makes a new dictionary, and never donates or waits for it.
     find_model_state: Returns an island's trained model state, or None, for a
       trainer that only evaluates. Without it, `state_for` uses its own.
+    gradient_history: The reference of `gradient_limit`, or None without a limit.
   """
 
   find_model_state: Callable[[], PyTree] | None = None
+  gradient_history: gradient_limit.History | None = None
 
   def __init__(
     self,
@@ -174,6 +177,11 @@ class Trainer:
     self._jit_programs()
 
   # Setting up.
+
+  def limit_gradients(self) -> None:
+    """Protects a built-in optimizer without clipping. Call it before `compile`."""
+    if self._is_built_in and not self._inner.clip:
+      self.gradient_history = gradient_limit.History()
 
   def _jit_programs(self) -> None:
     self._step = self._jit_step()
@@ -514,7 +522,7 @@ class Trainer:
     step = now.position(
       total if self._steps_may_change and self.progress else 0
     )
-    carry, loss, self.metrics = self._step(
+    carry, loss, self.metrics, self.gradient_history = self._step(
       (params, self._opt_state, self._state),
       self._frozen,
       batch,
@@ -522,6 +530,7 @@ class Trainer:
       self._key,
       np.array([self.lane, self.index, step], np.int32),
       np.array([self.rate(), now.fraction], np.float32),
+      self.gradient_history,
     )
     params, self._opt_state, self._state = carry
     self.index += 1
@@ -559,6 +568,7 @@ class Trainer:
       self._key,
       np.zeros(3, np.int32),
       np.zeros(2, np.float32),
+      self.gradient_history,
     )
 
   def trace_evaluation(self, batch: PyTree) -> jax.stages.Traced:
@@ -611,9 +621,9 @@ class Trainer:
         carry,
         self._frozen_shardings,
         self._batch_sharding,
-        *[whole] * 4,
+        *[whole] * 5,
       ),
-      out_shardings=(carry, whole, whole),
+      out_shardings=(carry, whole, whole, whole),
       donate_argnums=0,
       compiler_options=xla.step_options(self.mesh),
     )
@@ -627,6 +637,7 @@ class Trainer:
     key: jax.Array,
     place: jax.Array,
     schedule: jax.Array,
+    history: gradient_limit.History | None,
   ) -> Any:
     params, _, state = carry
     (lane, index, global_step), (rate, fraction) = place, schedule
@@ -636,6 +647,8 @@ class Trainer:
       params, state, batch, use, counts, frozen
     )
     own = {'grad_norm': optax.tree.norm(grads).astype(jnp.float32)}
+    if history is not None:
+      grads, history = gradient_limit.limited(grads, own['grad_norm'], history)
 
     def update(carry: PyTree) -> PyTree:
       params, opt_state, _ = carry
@@ -660,7 +673,7 @@ class Trainer:
       )
     own |= self.rate_metrics(rate, carry[1])
     loss = jnp.where(is_finite, loss, jnp.nan)
-    return carry, loss, with_task_metrics(own, metrics)
+    return carry, loss, with_task_metrics(own, metrics), history
 
   def gradients(
     self,

@@ -92,6 +92,17 @@ def the_guard_holds_after_a_fault(d):
   return is_rejected and d.new['trained_loss'] <= (1 + LOSS_TOLERANCE) * loss
 
 
+def a_huge_gradient_is_scaled_down(d):
+  """Without clipping, the corrupt batch stayed in the optimizer's moments."""
+  corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
+  is_limited = (
+    corrupt.get('factor') == '1e4' and d.settings.get('inner.clip') == 0
+  )
+  if not is_limited or d.name not in ('loss', 'warnings'):
+    return False
+  return d.new['loss'] <= (1 + LOSS_TOLERANCE) * d.old['loss']
+
+
 def a_healthy_island_is_accepted(d):
   """Version 0.6.0 could reject an island's second update during a warm-up."""
   corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
@@ -122,6 +133,7 @@ INTENDED = (
   muon_names_the_matrices_that_it_has_guessed,
   the_model_state_is_checked,
   the_guard_holds_after_a_fault,
+  a_huge_gradient_is_scaled_down,
   a_healthy_island_is_accepted,
   a_later_stage_keeps_the_rope_base,
   a_branch_may_scale_rope,

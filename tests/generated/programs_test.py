@@ -13,10 +13,13 @@ from tests.generated import running
 RELEASE = 'fb0ec495'
 SEEDS = 1000
 SEEDS_IN_CI = 60
+# A corrupt batch at the start of a branch, and on the only remaining island.
+REGRESSIONS = (299, 399, 690)
 
 
 def _row(seed):
-  marks = [] if seed < SEEDS_IN_CI else [pytest.mark.extended]
+  is_in_ci = seed < SEEDS_IN_CI or seed in REGRESSIONS
+  marks = [] if is_in_ci else [pytest.mark.extended]
   if not programs.uses_real_time(programs.draw(seed)):
     marks.append(pytest.mark.untimed)
   return pytest.param(seed, marks=marks)

@@ -45,6 +45,7 @@ from diloco_jax.launch.saved_models import progress
 from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.saved_models import warm_start
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import SITES as SITES
@@ -220,6 +221,9 @@ def make_trainer(
     branched=branched,
   )
   placed.append(trainer.frozen_shapes)
+  is_guarded = run.sync.guards and run.preset != 'data_parallel'
+  if is_guarded and run.sync.revision >= LASTING_GUARD:
+    trainer.limit_gradients()
   return trainer
 
 

@@ -24,6 +24,7 @@ from diloco_jax.config import shards
 from diloco_jax.config.schema import LaunchOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
+from diloco_jax.island import gradient_limit
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
@@ -108,6 +109,9 @@ class _Trainer:
     # The skipped steps that are not logged yet, each with its samples.
     self.skipped: list[tuple[int, m.SampleRange]] = []
     self._skips = skips
+    self._gradient_history = (
+      shared.gradient_history and gradient_limit.History()
+    )
     self._island = 0
     self._unread = m.SampleRange(0, 1, 0, -1)
     self._feed = Feed(iter(()))
@@ -134,7 +138,9 @@ class _Trainer:
       self._shared.begin(self._start, params, is_fresh=is_fresh)
       self._start = self._fresh = None
     self._shared.lane, self._shared.progress = self._island, self.progress
+    self._shared.gradient_history = self._gradient_history
     params, loss = self._shared.step(params, batch)
+    self._gradient_history = self._shared.gradient_history
     self.metrics = self._shared.metrics
     self.extra = self._shared.extra
     tokens = validation.batch_tokens(self._task, batch)
@@ -183,7 +189,7 @@ class _Contents(array_backend.Arrays):
     self._planned = planned
     self._data = IslandData(run, task)
     self._islands: dict[int, _Trainer] = {}
-    self._skips = skipping.SharedSkips()
+    self.skips = skipping.SharedSkips()
     # Islands with the same settings share one compiled step.
     self._trainers: dict[RunConfig, Trainer] = {}
     self._shared = self._trainer_of(run)
@@ -249,7 +255,7 @@ class _Contents(array_backend.Arrays):
     if self._first_state is not None:
       shared.set_model_state(self._first_state)
     task = assembly.own_task(run, self._task)
-    self._islands[index] = _Trainer(shared, task, shared.extra, self._skips)
+    self._islands[index] = _Trainer(shared, task, shared.extra, self.skips)
     return self._islands[index]
 
   def trained_state(self) -> PyTree:
@@ -648,8 +654,16 @@ def run_in_virtual_time(
     return _with_warnings(folder, collect(folder, whole, own))
 
 
+def _awaits_reset(world: World, index: int) -> bool:
+  """Returns whether the guard is rejecting an island, which it will then reset."""
+  state = world.syncer.state
+  island = state.islands.get(index)
+  return bool(state.merges and island and island.offences)
+
+
 def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
   """Returns the final model. After an error in the data, it saves what it has."""
+  contents.skips.awaits_reset = functools.partial(_awaits_reset, world)
   try:
     world.run_to_end()
   except Exception as error:

@@ -9,6 +9,7 @@ from diloco_jax.island import inner_optimizer
 from diloco_jax.island.inner_optimizer import Branched
 from diloco_jax.island.options import InnerOptions
 from diloco_jax.protocol import branch_point
+from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.sample_ranges import Ledger
 from diloco_jax.protocol.syncer import state as s
@@ -66,6 +67,18 @@ def unread(ledger: Ledger) -> Ledger:
   return Ledger(ledger.pool, divisions=ledger.divisions, origins=ledger.origins)
 
 
+def _without_rejected_rows(state: s.SyncerState) -> Ledger:
+  """Counts the rows of rejected updates as consumed, as the run itself will.
+
+  A branch would otherwise read a corrupt batch before its guard has references.
+  """
+  ledger = state.ledger
+  for island in state.islands.values():
+    if island.refusal in ('outlier', 'nonfinite'):
+      ledger = sample_ranges.returned(ledger, island.id, island.step)
+  return ledger
+
+
 def of_syncer(
   run: RunConfig, state: s.SyncerState, step: int | None = None
 ) -> Point:
@@ -75,7 +88,7 @@ def of_syncer(
     inner = dataclasses.replace(run.inner, total_steps=state.length)
     run = dataclasses.replace(run, steps=state.length, inner=inner)
   ledger = tape_reader.unmerged(
-    state.ledger, [x.included for x in state.fragments]
+    _without_rejected_rows(state), [x.included for x in state.fragments]
   )
   undeclared = (x for x in ledger.accounts.values() if not x.key)
   merges = min((x.version.merges for x in state.fragments), default=0)
