@@ -127,6 +127,8 @@ class RunDir:
   syncer_metrics = _Entry('metrics/syncer.jsonl')
   evaluator_metrics = _Entry('metrics/evaluator.jsonl')
   site_metrics = _Entry(f'metrics/{SITES}.jsonl')
+  counters = _Entry('metrics/counters.json')  # As Prometheus last saw them.
+  spike = _Entry('metrics/spike.json')  # A loss spike that is not over.
   shards = _Entry('shards')
   gathered = _Entry('shards/gathered.json')  # The digest of all shards' model.
   runtime = _Entry('run')  # Locks, heartbeats and markers of live processes.
@@ -136,6 +138,9 @@ class RunDir:
   presence = _Entry('run/present.lock')
   slurm = _Entry('slurm')  # The logs and exit codes of Slurm jobs.
   deferred = _Entry('run/deferred.json')  # What was left in the bucket.
+  deferred_lock = _Entry('run/deferred.lock')
+  fetch_lock = _Entry('run/fetch.lock')
+  last_outcome = _Entry('run/outcome')  # Of the last `train` or `syncer`.
   uploads = _Entry('run/uploads.json')  # Only in the staging folder of a URL.
 
   def __init__(self, root: str | os.PathLike[str] = '') -> None:
@@ -159,6 +164,11 @@ class RunDir:
   def is_log(relative: str) -> bool:
     """Returns whether a file of lines only grows, and a resume needs only its end."""
     return bool(re.fullmatch(_LOG, relative))
+
+  @staticmethod
+  def is_kept(relative: str) -> bool:
+    """Returns whether a path is part of a milestone or of a branch point."""
+    return bool(re.fullmatch(_KEPT, relative))
 
   def shard(self, shard: int) -> 'RunDir':
     """Returns the directory of a syncer shard; shard 0 uses the run's own."""

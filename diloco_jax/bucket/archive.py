@@ -21,6 +21,7 @@ from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import UserError
 from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
+from diloco_jax.fs import folders
 from diloco_jax.run_dir import RunDir
 
 
@@ -51,11 +52,17 @@ def record(
   entries: Mapping[str, Entry],
   moved: Mapping[str, str] | None = None,
 ) -> dict[str, int]:
-  """Records and returns how many leading bytes of each entry are left out."""
+  """Records and returns how many leading bytes of each entry may be left out.
+
+  In a staging folder, any archived entry or checkpoint may vanish at any time.
+  """
   sizes = {}
+  moved = moved or {}
+  is_staging = RunDir(folder).uploads.exists()
   for path, entry in entries.items():
-    if RunDir.is_archived(path) and not (folder / path).exists():
-      sizes[path] = entry.size
+    if RunDir.is_archived(path) or (is_staging and RunDir.is_checkpoint(path)):
+      if name := moved.get(path, path):
+        sizes[name] = entry.size
     elif RunDir.is_log(path):
       with (
         contextlib.suppress(FileNotFoundError),
@@ -66,7 +73,7 @@ def record(
         )
         if size := next(ends, 0):
           sizes[path] = size
-  deferred.save(deferred.Record(folder, url, sizes, moved or {}))
+  deferred.save(deferred.Record(folder, url, sizes, moved))
   return sizes
 
 
@@ -95,13 +102,17 @@ def _fill(
 
 def _fetch(known: deferred.Record, path: str, offset: int) -> None:
   try:
-    with RunDir(known.root).deferred.open('r+b') as lock:
+    with RunDir(known.root).fetch_lock.open('a') as lock:
       disk.lock_if_possible(lock.fileno())
-      entry = _entries(known.url, os.fstat(lock.fileno()).st_mtime_ns)[path]
+      entries = _entries(
+        known.url, RunDir(known.root).deferred.stat().st_mtime_ns
+      )
+      earlier = {new: old for old, new in known.moved.items()}
+      entry = entries.get(path) or entries[earlier[path]]
       target = known.root / path
       if RunDir.is_log(path):
         _fill(Store(known.url), entry, target, range(offset, known.sizes[path]))
-      elif not target.exists():
+      elif folders.is_missing(target):
         blocks.download(Store(known.url), entry, target)
   except (StoreError, DamagedError, UserError, KeyError, OSError) as e:
     _entries.cache_clear()

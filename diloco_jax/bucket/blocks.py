@@ -141,6 +141,17 @@ def _prefix(
   return list(blocks)
 
 
+def is_replaced(log: pathlib.Path, old: Entry) -> bool:
+  """Returns whether a log has lost more of what was uploaded than a torn line."""
+  with log.open('rb', buffering=0) as source:
+    size = os.fstat(source.fileno()).st_size
+    last = old.blocks[-1].size if len(old.blocks) > 1 else 0
+    first = old.blocks[:1]
+    return size < old.size - last or len(
+      _prefix(source, size, first, False, True)
+    ) < len(first)
+
+
 def verified(store: Store, blocks: Sequence[Block]) -> Iterator[bytes]:
   """Yields the contents of blocks. Raises DamagedError."""
   for start in range(0, len(blocks), _CONCURRENT):

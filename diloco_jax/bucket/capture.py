@@ -14,6 +14,7 @@ import stat
 from typing import NamedTuple
 
 from diloco_jax.bucket.manifest import Entry
+from diloco_jax.fs import folders
 from diloco_jax.run_dir import RunDir
 
 _RELATIVE = RunDir()
@@ -103,6 +104,15 @@ def _link(source: str | pathlib.Path, target: str | pathlib.Path) -> None:
     shutil.copy2(source, target)
 
 
+def is_damaged(folder: pathlib.Path, uploaded: Entry | None) -> bool:
+  """Returns whether a sealed folder that is not uploaded as it is has lost files.
+
+  One that lacks its count may have been copied there, and replaces nothing.
+  """
+  is_complete = folders.is_complete(folder)
+  return uploaded is not None if is_complete is None else not is_complete
+
+
 def _attempt(
   root: pathlib.Path, links: pathlib.Path, uploaded: Mapping[str, Entry]
 ) -> Capture:
@@ -123,6 +133,8 @@ def _attempt(
       (links / path).parent.mkdir(parents=True, exist_ok=True)
       if item.is_folder:
         shutil.copytree(root / path, links / path, copy_function=_link)
+        if is_damaged(links / path, uploaded.get(path)):
+          continue
       else:
         _link(root / path, links / path)
       found.changed[path] = item

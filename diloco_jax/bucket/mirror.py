@@ -1,22 +1,50 @@
-"""Keeps the copy of one part of a run in a store up to date."""
+"""Keeps the copy of one part of a run in a store up to date.
+
+An entry leaves the store only if the run has deleted or moved it through
+`fs.deferred`. Whatever else vanishes from the staging folder stays there.
+"""
 
 from collections.abc import Mapping
+import contextlib
+import pathlib
+import re
 import shutil
 import time
 import uuid
 
+from diloco_jax import run_dir
 from diloco_jax.bucket import archive
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
 from diloco_jax.bucket import losses
 from diloco_jax.bucket import ownership
 from diloco_jax.bucket import reading
+from diloco_jax.bucket import upkeep
+from diloco_jax.bucket.manifest import DamagedError
 from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
+from diloco_jax.bucket.store import StoreError
 from diloco_jax.fs import deferred
+from diloco_jax.fs import folders
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape_segments
+
+_GLOBAL_CHECKPOINT = re.compile(
+  rf'checkpoints/({run_dir.SYNCER}|{run_dir.PROGRAM})/[0-9]+'
+)
+
+
+def _decided(
+  entries: Mapping[str, Entry], moved: Mapping[str, str]
+) -> dict[str, Entry]:
+  """Returns the entries after the run's deletions and moves."""
+  deleted = tuple(f'{k}/' for k, x in moved.items() if not x)
+  kept = {k: x for k, x in entries.items() if not f'{k}/'.startswith(deleted)}
+  for old in moved.keys() & kept.keys():
+    kept.setdefault(moved[old], kept.pop(old))
+  return kept
 
 
 def _is_needed_whole(path: str) -> bool:
@@ -52,8 +80,9 @@ class Mirror:
     self._entries = dict(self.owner.head.entries)
     self._inodes: dict[str, int] = {}  # Of the files that `_entries` came from.
     self._pending = uuid.uuid4().hex
-    # The leading bytes of each entry that were not downloaded.
-    self._deferred: dict[str, int] = {}
+    self._uncounted: set[str] = set()  # Uploaded folders that may lack files.
+    self._upkeep = upkeep.Upkeep(self.folder, store)
+    self._started_s = time.time()
 
   def restore(self) -> None:
     """Gives the staging folder what training needs of the newest state."""
@@ -62,8 +91,10 @@ class Mirror:
     if self._is_ahead:
       text = f'continuing from {self.folder}, which is newer than {self.url}'
       logs.tell('bucket', text)
+      staging.count_files(head)
     else:
       staging.make_way(head)
+      RunDir(self.folder).deferred.unlink(missing_ok=True)
       sources = {k: (self.owner.store, x) for k, x in head.entries.items()}
       for path in reading.synchronize(self.folder, sources, _is_needed_whole):
         del self._entries[path]
@@ -73,9 +104,8 @@ class Mirror:
           self.owner.store, self._entries[path], self.folder / path
         )
       self._inodes[path] = (self.folder / path).stat().st_ino
-    moved = deferred.moves(self.folder) if self._is_ahead else {}
-    self._rename(moved)
-    self._deferred = archive.record(self.folder, self.url, self._entries, moved)
+    self._upkeep.restore(_decided(self._entries, deferred.moves(self.folder)))
+    self._record({})
     if not self._is_ahead and self._before is not None and head.entries:
       losses.report(self.url, self.folder, self._before, self._last_step)
     staging.record(
@@ -85,6 +115,8 @@ class Mirror:
       base=head.version,
       pending=self._pending,
       is_uploaded=False,
+      uploaded_s=time.time(),
+      checkpoint_s=self._started_s,
     )
 
   def renew(self) -> None:
@@ -101,20 +133,34 @@ class Mirror:
       TakenOverError: Another process owns the part.
     """
     started_at, wall_s = time.monotonic(), time.time()
+    self._prepare_folder()
+    with deferred.locked(self.folder):
+      moved = deferred.moves(self.folder)
     try:
-      entries, inodes = self._upload_blocks()
+      entries, inodes, gap = self._upload_blocks(moved)
     finally:
       shutil.rmtree(self._staging.links, ignore_errors=True)
-    is_changed = entries != self.owner.head.entries
-    if is_changed or is_last:
-      version = self._pending if is_changed else self.owner.head.version
-      self.owner.publish(entries, version, wall_s, released=is_last)
-      pending = uuid.uuid4().hex
-      self._staging.record(base=version, pending=pending, is_uploaded=is_last)
-      self._entries, self._pending = entries, pending
-      self._inodes = {
-        k: x for k, x in (self._inodes | inodes).items() if k in entries
-      }
+    self._publish(entries, wall_s, is_last and not gap)
+    self._inodes = {
+      k: x for k, x in (self._inodes | inodes).items() if k in entries
+    }
+    # This follows the upload, so that a failed download delays no checkpoint.
+    with contextlib.suppress(OSError, StoreError, DamagedError):
+      self._upkeep.restore(_decided(entries, deferred.moves(self.folder)))
+    self._record(moved)
+    if gap:
+      raise FileNotFoundError(
+        f'{gap} has vanished, so the bucket keeps its last checkpoint and gets'
+        ' only milestones; if this lasts, resume with an empty staging folder'
+      )
+    saved = [
+      x.mtime_ns / 1e9
+      for k, x in entries.items()
+      if _GLOBAL_CHECKPOINT.fullmatch(k)
+    ]
+    self._staging.record(
+      uploaded_s=wall_s, checkpoint_s=max([self._started_s, *saved])
+    )
     self.uploaded_at = started_at
 
   def release(self) -> None:
@@ -123,41 +169,90 @@ class Mirror:
     if self._before is None or self._before.released:
       self.owner.publish(head.entries, head.version, head.wall_s, released=True)
 
-  def _upload_blocks(self) -> tuple[dict[str, Entry], dict[str, int]]:
+  def _prepare_folder(self) -> None:
+    """Frees space and writes vanished records again, neither of which needs the store."""
+    with contextlib.suppress(OSError):  # The next upload tries again.
+      self._upkeep.free_space(self._entries, self.owner.head.lease_s)
+    try:
+      self._staging.check_exists()
+    except FileNotFoundError:
+      self._staging.record()
+    if not RunDir(self.folder).deferred.exists():
+      self._record({})
+
+  def _record(self, applied: Mapping[str, str]) -> None:
+    """Tells the run what the store holds, and forgets the applied decisions."""
+    with deferred.locked(self.folder):
+      rest = dict(deferred.moves(self.folder).items() - applied.items())
+      archive.record(self.folder, self.url, self._entries, rest)
+
+  def _publish(
+    self, entries: dict[str, Entry], wall_s: float, is_last: bool
+  ) -> None:
+    is_changed = entries != self.owner.head.entries
+    if is_changed or is_last:
+      version = self._pending if is_changed else self.owner.head.version
+      self.owner.publish(entries, version, wall_s, released=is_last)
+      self._entries = entries
+      pending = uuid.uuid4().hex
+      self._staging.record(base=version, pending=pending, is_uploaded=is_last)
+      self._pending = pending
+
+  def _upload_blocks(
+    self, moved: Mapping[str, str]
+  ) -> tuple[dict[str, Entry], dict[str, int], str]:
+    """Returns the new entries, their inodes, and the result of `_gap`."""
     links = self._staging.links
-    entries, changed = capture.capture(self.folder, links, self._entries)
-    self._staging.check_exists()
-    self._rename(deferred.moves(self.folder))
+    entries = _decided(self._entries, moved)
+    found = capture.capture(self.folder, links, entries)
+    changed = found.changed
+    if gap := self._gap(found, entries):
+      changed = {k: x for k, x in changed.items() if RunDir.is_kept(k)}
     uploader = blocks.Uploader(self.owner.store, self.owner.new_block_name)
     for path, item in changed.items():
       if item.is_folder:
         entries[path] = uploader.folder(links / path, item)
-      else:
-        is_same = self._inodes.get(path) == item.inode
-        old = self._entries.get(path)
-        entries[path] = uploader.file(
-          links / path, item, old, is_same, RunDir.is_log(path)
-        )
-    uploader.flush()
-    self._keep_deferred(entries)
-    return entries, {path: item.inode for path, item in changed.items()}
-
-  def _rename(self, moved: Mapping[str, str]) -> None:
-    """Gives entries that were never downloaded their new paths."""
-    for old, new in moved.items():
-      if old in self._entries and new not in self._entries:
-        self._entries[new] = self._entries.pop(old)
-        self._deferred[new] = self._entries[new].size
-        self._deferred.pop(old, None)
-
-  def _keep_deferred(self, entries: dict[str, Entry]) -> None:
-    """Adds what the folder lacks because it was never downloaded."""
-    for path, size in list(self._deferred.items()):
-      if (old := self._entries.get(path)) is None:
+        if not folders.is_complete(links / path):
+          self._uncounted.add(path)
         continue
-      new = entries.setdefault(path, old)
-      if RunDir.is_log(path) and new.size < size <= old.size:
-        # Somebody has cut or replaced the local log.
-        aside = f'{path}.{old.mtime_ns}.earlier'
-        entries[aside] = old
-        self._deferred[aside] = old.size
+      is_same = self._inodes.get(path) == item.inode
+      old = entries.get(path)
+      if old and RunDir.is_log(path) and blocks.is_replaced(links / path, old):
+        entries[f'{path}.{old.mtime_ns}.earlier'] = old
+      entries[path] = uploader.file(
+        links / path, item, old, is_same, RunDir.is_log(path)
+      )
+    uploader.flush()
+    for path in (changed | found.unchanged).keys() & entries.keys():
+      entries.pop(f'{path}.previous', None)  # See `folders.replace`.
+    inodes = {path: item.inode for path, item in changed.items()}
+    return entries | self._last_checkpoints(entries), inodes, gap
+
+  def _gap(self, found: capture.Capture, entries: Mapping[str, Entry]) -> str:
+    """Returns a lost file of the syncer's log that a resume would need, or ''."""
+    for log in (
+      upkeep.syncer_logs({*entries, *found.changed}) - found.unchanged.keys()
+    ):
+      if log not in found.changed:
+        return log
+      with tape_segments.open_current(self._staging.links / log) as current:
+        for number in range(1, current.header.number):
+          path = str(run_dir.sealed_segment(pathlib.Path(log), number))
+          if path not in entries and path not in found.changed:
+            return path
+    return ''
+
+  def _last_checkpoints(self, entries: Mapping[str, Entry]) -> dict[str, Entry]:
+    """Returns the deleted checkpoints that no complete one has replaced."""
+    replaced = {
+      x.rpartition('/')[0]
+      for x in filter(RunDir.is_checkpoint, entries)
+      if x not in self._uncounted
+    }
+    return {
+      k: x
+      for k, x in self._entries.items()
+      if RunDir.is_checkpoint(k)
+      and k.rpartition('/')[0] not in replaced
+      and k not in entries
+    }

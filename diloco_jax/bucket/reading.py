@@ -20,6 +20,7 @@ from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
+from diloco_jax.fs import folders
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import EVALUATOR
@@ -159,6 +160,7 @@ def synchronize(
   reused = {}
   for path, item in capture.scan(folder).items():
     is_current = path in sources and item.matches(sources[path][1])
+    is_current = is_current and not folders.is_missing(folder / path)
     if is_current or (is_reader and path == _CACHE):
       present.add(path)
     elif is_reader and path in sources and _grows(path):

@@ -10,10 +10,12 @@ import uuid
 
 from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
+from diloco_jax.bucket import upkeep
 from diloco_jax.bucket.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
+from diloco_jax.fs import folders
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
@@ -38,6 +40,17 @@ def rollbacks(folder: pathlib.Path) -> int:
   """Returns how often a run may have lost its last files; 0 for a local run."""
   count = _read_record(folder).get('rollbacks')
   return count if isinstance(count, int) else 0
+
+
+def durable_times(folder: pathlib.Path) -> tuple[float, float] | None:
+  """Returns when the bucket's files were captured, and its checkpoint was saved.
+
+  Neither is earlier than the start of the process. A local run has neither.
+  """
+  match _read_record(folder):
+    case {'uploaded_s': float(uploaded), 'checkpoint_s': float(saved)}:
+      return uploaded, saved
+  return None
 
 
 class Staging:
@@ -78,14 +91,14 @@ class Staging:
     Args:
       **fields: Any of `owner`, the last process that worked here;
         `base`, the version that the folder continues; `pending`, the version
-        that it may have published since; `is_uploaded`; `rollbacks`; and the
-        run's `url`.
+        that it may have published since; `is_uploaded`; `rollbacks`; the run's
+        `url`; and `uploaded_s` and `checkpoint_s`, as in `durable_times`.
     """
     self._record |= fields
     disk.write_atomic(self._path, json.dumps(self._record))
 
   def check_exists(self) -> None:
-    """Raises OSError if the folder was deleted, which must not be mirrored."""
+    """Raises OSError if the record was deleted."""
     self._path.stat()
 
   def has_ended(self, head: Manifest) -> bool:
@@ -106,7 +119,16 @@ class Staging:
     run_dir = RunDir()
     needed = run_dir.config, run_dir.tapes, run_dir.checkpoints, run_dir.model
     stored = _top_level(head.entries) & set(map(str, needed))
-    return stored <= _top_level(capture.scan(self.folder))
+    present = capture.scan(self.folder)
+    has_logs = upkeep.syncer_logs(head.entries) <= present.keys()
+    return has_logs and stored <= _top_level(present)
+
+  def count_files(self, head: Manifest) -> None:
+    """Declares the folders complete that version 0.6.0 had not uploaded yet."""
+    if 'uploaded_s' not in self._record:
+      for path, item in capture.scan(self.folder).items():
+        if item.is_folder and not item.matches(head.entries.get(path)):
+          folders.count_files(self.folder / path)
 
   def make_way(self, head: Manifest) -> None:
     """Sets aside any work that the store lacks, before the store's is taken."""

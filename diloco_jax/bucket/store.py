@@ -20,6 +20,10 @@ class StoreError(Exception):
   """A request failed, and may or may not have taken effect."""
 
 
+class DeniedError(StoreError):
+  """The store has refused the credentials."""
+
+
 class Store:
   """The objects below one URL. Every method may raise `StoreError`."""
 
@@ -84,10 +88,11 @@ class Store:
 
   def write_all(self, objects: Mapping[str, bytes]) -> None:
     """Writes objects concurrently. Each appears whole or not at all."""
-    self._run(
-      functools.partial(self._fs._pipe_file, f'{self._root}/{name}', data)
-      for name, data in objects.items()
-    )
+
+    async def write(name: str, data: bytes) -> None:
+      await self._fs._pipe_file(f'{self._root}/{name}', data)
+
+    self._run(functools.partial(write, *x) for x in objects.items())
 
   def create(self, name: str, data: bytes) -> bool:
     """Writes an object unless it exists, and returns whether it did.
@@ -121,6 +126,18 @@ class Store:
     self._run(functools.partial(delete, x) for x in names)
 
   def _run(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
+    """Runs requests, and again with new credentials if they are denied."""
+    requests = list(requests)
+    with contextlib.suppress(DeniedError):
+      return self._attempt(requests)
+    filesystems.forget_credentials(self.url)
+    try:
+      self._fs, _ = filesystems.filesystem(self.url)
+    except Exception as e:  # The file of credentials may be half written.
+      raise DeniedError(_in_short(e)) from e
+    return self._attempt(requests)
+
+  def _attempt(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
     """Runs requests on fsspec's event loop, and leaves none of them running."""
     from fsspec import asyn
 
@@ -138,7 +155,9 @@ class Store:
     try:
       return cast(list[T], asyn.sync(self._fs.loop, run_all))
     except ExceptionGroup as e:  # The libraries share no base class of errors.
-      raise StoreError(_in_short(e.exceptions[0])) from e
+      cause = e.exceptions[0]
+      kind = DeniedError if filesystems.is_denied(cause) else StoreError
+      raise kind(_in_short(cause)) from e
 
 
 def _in_short(error: Exception) -> str:

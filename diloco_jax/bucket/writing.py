@@ -21,6 +21,8 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
+from diloco_jax.fs import filesystems
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
@@ -51,6 +53,7 @@ class _Background:
     self._is_ending = False
     self._ended = threading.Event()
     self._failure = ''
+    self._is_denied = False  # Whether the credentials caused that failure.
     self._has_warned_of_sweep = False
     self._threads: list[threading.Thread] = []
     self._uploader: threading.Thread | None = None
@@ -124,13 +127,20 @@ class _Background:
       raise
     except Exception as e:  # Whatever it is, the next upload may succeed.
       self._failure = str(e) or repr(e)
-      if not failed_before:
+      was_denied, self._is_denied = (
+        self._is_denied,
+        isinstance(e, store_lib.DeniedError),
+      )
+      if not failed_before or (self._is_denied and not was_denied):
         text = f'an upload to {url} failed and will be repeated: {e}'
+        if self._is_denied:
+          text += f'; {filesystems.renewal(url)}'
         logs.tell(logs.WARNING, text)
-      if is_last:
+      if is_last or self._is_denied:
         return
     else:
       self._failure = ''
+      self._is_denied = False
       if failed_before:
         logs.tell('bucket', f'uploads to {url} work again')
     try:
@@ -145,7 +155,7 @@ class _Background:
     first_s = limit_s = _LATE_LEASES * self._lease_s
     while not self._ended.wait(self._lease_s / UPLOADS):
       behind_s = time.monotonic() - self.mirror.uploaded_at
-      if behind_s > limit_s:
+      if behind_s > limit_s and not self._is_denied:
         limit_s = 2 * behind_s
         logs.tell(
           logs.WARNING,
@@ -179,6 +189,34 @@ def store_key(folder: pathlib.Path) -> None:
     except StoreError as e:
       raise store_lib.refusal(url, e) from e
     upload_soon(folder)
+
+
+def delete_milestone(url: str, step: int | str) -> None:
+  """Deletes a milestone of a run in a bucket, for good.
+
+  While the run trains, call it on the syncer's machine. It then takes effect with
+  the next upload.
+
+  Raises:
+    UserError: There is no such milestone, or another machine owns the run.
+  """
+  if (run := locations.url_of(url)) is None:
+    fix = 'delete the folder of a local milestone yourself'
+    raise UserError([Problem(url, 'a local path', 'the URL of a run', fix)])
+  reading.local(run, reading.CONFIG)  # A wrong URL must not start a run.
+  with contextlib.ExitStack() as stack:
+    try:
+      Staging(run, locations.MAIN).close()
+    except UserError:  # Its owner is on this machine.
+      folder = locations.staging(run, locations.MAIN)
+    else:
+      folder = stack.enter_context(staged(run))
+    milestone = RunDir(folder).milestones / str(step)
+    if str(step) not in deferred.names(milestone.parent):
+      raise UserError([Problem(run, f'step {step}', 'a kept step', '')])
+    for name in deferred.names(milestone):
+      deferred.delete(milestone / name)
+    deferred.delete(milestone)
 
 
 def _take_over(

@@ -46,15 +46,27 @@ def _start(
   *settings, workdir = parser.run_arguments(verb, args)
   from diloco_jax.bucket import writing
 
-  with writing.staged(workdir) as folder:
-    run = parser.new_run(*settings, folder)
-    return start(run, folder)
+  def command() -> int:
+    with writing.staged(workdir) as folder:
+      run = parser.new_run(*settings, folder)
+      return start(run, folder)
+
+  return _monitored(args, command)
+
+
+def _monitored(args: flags.FlagValues, command: Callable[[], int]) -> int:
+  from diloco_jax.launch.commands import status as status_lib
+
+  is_first = 'rank' not in args or not args.rank
+  is_shown = is_first and args.config and args.workdir
+  metrics = args.config.get('metrics') if is_shown else None
+  return status_lib.monitored(metrics, args.workdir, command)
 
 
 def train(words: Sequence[str]) -> int:
   args = _parse('train', words)
   if args.config and args.workdir and args.config.launch.runtime == ONE_PROGRAM:
-    return _train_program(args)
+    return _monitored(args, lambda: _train_program(args))
   if args.rank or args.coordinator:
     expected = f'none without launch.runtime={ONE_PROGRAM}'
     raise UserError([Problem('--rank, --coordinator', 'a value', expected, '')])

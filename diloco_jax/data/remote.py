@@ -45,23 +45,36 @@ def download(piece: Piece) -> bytes:
   filesystem, path = inputs.filesystem(piece.url)
   size = piece.stop - piece.start
   delays = iter(RETRY_DELAYS_S)
+  denials = 0  # In a row.
   while True:
     try:
+      if denials:
+        filesystems.forget_credentials(piece.url)
+        filesystem, _ = inputs.filesystem(piece.url)
       data: bytes = filesystem.cat_file(path, start=piece.start, end=piece.stop)
       if len(data) == size:
         return data
       cause = f'{len(data)} of {size} bytes'
-    except (FileNotFoundError, PermissionError) as e:
+    except FileNotFoundError as e:
       raise _unreadable(piece, repr(e)) from e
     except Exception as e:  # Each client library has its own exceptions.
       cause = repr(e)
+      denials = denials + 1 if filesystems.is_denied(e) else 0
     if not threading.main_thread().is_alive():
       raise OSError(cause)  # A prefetch must not delay the end of the process.
     delay = next(delays, None)
     if delay is None:
       break
-    logging.warning('Retrying the download of %s: %s', piece.url, cause)
+    if not denials:
+      logging.warning('Retrying the download of %s: %s', piece.url, cause)
+    elif denials == 2:  # The first retry has read the credentials again.
+      remedy = filesystems.renewal(piece.url)
+      logging.warning(
+        'Access to %s is denied: %s; %s', piece.url, cause, remedy
+      )
     time.sleep(delay)
+  if denials:
+    raise _unreadable(piece, cause)
   with contextlib.suppress(OSError):
     if (found := filesystem.size(path)) < piece.stop:
       raise _unreadable(piece, f'only {found} bytes')

@@ -2,9 +2,12 @@
 
 An archived file is absent. A log has its full length, but begins with a hole
 that reads as NUL bytes, so that offsets are the same on every machine.
+
+The absence of a file never deletes anything in the bucket. The run announces its
+decisions with `delete` and `move`, and the mirror applies them at its next upload.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 import contextlib
 import functools
 import json
@@ -13,6 +16,7 @@ import pathlib
 from typing import IO, NamedTuple
 
 from diloco_jax.fs import disk
+from diloco_jax.fs import folders
 from diloco_jax.run_dir import RunDir
 
 LAST_LINES = 16  # So many lines at the end of a log are always present.
@@ -29,24 +33,38 @@ class Record(NamedTuple):
   root: pathlib.Path
   url: str
   sizes: Mapping[str, int]  # The leading bytes that were left out, by path.
-  moved: Mapping[str, str] = {}  # New paths that the bucket may not know yet.
+  # New paths that the bucket may not know yet. That of a deleted path is empty.
+  moved: Mapping[str, str] = {}
 
 
 # `bucket.archive` sets this function, which takes a path and an offset.
 fetch: Callable[[Record, str, int], None] | None = None
+_roots: set[pathlib.Path] = (
+  set()
+)  # That have had a record, which may vanish too.
 
 
 def save(record: Record) -> None:
   path = RunDir(record.root).deferred
-  if record.sizes:
+  if record.sizes or record.moved or RunDir(record.root).uploads.exists():
     fields = {k: x for k, x in record._asdict().items() if k != 'root'}
     disk.write_atomic(path, json.dumps(fields))
   else:
     path.unlink(missing_ok=True)
 
 
+@contextlib.contextmanager
+def locked(root: pathlib.Path) -> Iterator[None]:
+  """Keeps other threads and processes from changing the record."""
+  RunDir(root).runtime.mkdir(parents=True, exist_ok=True)
+  with RunDir(root).deferred_lock.open('a') as lock:
+    disk.lock_if_possible(lock.fileno())
+    _load.cache_clear()  # Two quick changes may have the same time and inode.
+    yield
+
+
 @functools.lru_cache(maxsize=2)
-def _load(root: pathlib.Path, version: tuple[int, int]) -> Record:
+def _load(root: pathlib.Path, version: tuple[int, ...]) -> Record:
   del version  # It is only a key of the cache.
   return Record(root, **json.loads(RunDir(root).deferred.read_bytes()))
 
@@ -56,10 +74,22 @@ def _find(path: pathlib.Path) -> tuple[Record, str] | None:
   for root in path.parents[:_DEPTH_MAX]:
     with contextlib.suppress(OSError, ValueError, TypeError):
       status = RunDir(root).deferred.stat()
-      return _load(root, (status.st_ino, status.st_mtime_ns)), str(
-        path.relative_to(root)
-      )
+      version = status.st_ino, status.st_mtime_ns, status.st_size
+      return _load(root, version), str(path.relative_to(root))
   return None
+
+
+def is_mirrored(path: pathlib.Path) -> bool:
+  """Returns whether a path belongs to the local copy of a run in a bucket."""
+  if located := _find(path):
+    _roots.add(located[0].root)
+  return not _roots.isdisjoint(path.absolute().parents)
+
+
+def can_fetch(path: pathlib.Path) -> bool:
+  """Returns whether `require` would fetch a path if it were missing."""
+  located = _find(path)
+  return located is not None and located[1] in located[0].sizes
 
 
 def is_hole(file: IO[bytes], offset: int) -> bool:
@@ -77,20 +107,43 @@ def names(folder: pathlib.Path) -> set[str]:
   return found
 
 
+@contextlib.contextmanager
+def _deciding(
+  path: pathlib.Path, target: pathlib.Path | None
+) -> Iterator[None]:
+  """Records what the block does with a path, if that path is mirrored."""
+  if not (located := _find(path)):
+    yield
+    return
+  with locked(located[0].root):
+    yield  # A deletion comes first, because it makes room on a full disk.
+    record, old = _find(path) or located
+    new = str(target.absolute().relative_to(record.root)) if target else ''
+    sizes = dict(record.sizes)
+    if (size := sizes.pop(old, None)) and new:
+      sizes[new] = size
+    save(record._replace(sizes=sizes, moved={old: new, **record.moved}))
+
+
 def move(path: pathlib.Path, target: pathlib.Path) -> None:
   """Renames an archived path, if it exists here or in the bucket."""
-  if (located := _find(path)) and located[1] in located[0].sizes:
-    record, old = located
-    new = str(target.absolute().relative_to(record.root))
-    sizes = {new if k == old else k: x for k, x in record.sizes.items()}
-    save(record._replace(sizes=sizes, moved={**record.moved, old: new}))
-  if path.exists():
-    target.parent.mkdir(exist_ok=True)
-    path.rename(target)
+  with _deciding(path, target):
+    if path.exists():
+      target.parent.mkdir(exist_ok=True)
+      path.rename(target)
+
+
+def delete(path: pathlib.Path) -> None:
+  """Deletes a file or a folder of a run, also in its bucket if it has one."""
+  try:
+    with _deciding(path, None):
+      folders.remove(path)
+  except OSError:  # The bucket then keeps more than it must.
+    folders.remove(path)
 
 
 def moves(root: pathlib.Path) -> Mapping[str, str]:
-  """Returns the new path of everything that `move` has renamed in the bucket."""
+  """Returns the decisions that the bucket may not know, as in `Record.moved`."""
   located = _find(RunDir(root).config)
   return located[0].moved if located else {}
 
@@ -110,7 +163,7 @@ def require(path: pathlib.Path, offset: int = 0) -> bool:
     with path.open('rb') as file:
       is_missing = is_hole(file, 0)
   else:
-    is_missing = not path.exists()
+    is_missing = folders.is_missing(path)
   if is_missing:
     if fetch is None:
       raise UnavailableError(

@@ -1,6 +1,9 @@
 """Opens local paths and object stores through fsspec."""
 
+import contextlib
+import logging
 import os
+import re
 from typing import TYPE_CHECKING
 
 from diloco_jax.errors import Problem
@@ -12,6 +15,9 @@ if TYPE_CHECKING:
 
 SILENCE_S = 60.0  # Until a request to Cloud Storage is retried.
 _EXTRAS = {'gs': 'gcs', 'gcs': 'gcs', 's3': 's3'}
+_DENIED = re.compile(
+  r'^Forbidden: |credentials|provided token|token has expired', re.IGNORECASE
+)
 
 
 def is_remote(url: str) -> bool:
@@ -29,10 +35,38 @@ def advice(url: str) -> str:
   return 'check the URL, the credentials and the network'
 
 
+def is_denied(error: BaseException) -> bool:
+  """Returns whether a request has failed for its credentials."""
+  is_unauthorized = getattr(error, 'code', None) == 401
+  is_forbidden = isinstance(error, PermissionError)
+  return is_unauthorized or is_forbidden or bool(_DENIED.search(str(error)))
+
+
+def renewal(url: str) -> str:
+  """Returns how to give a running process new credentials."""
+  if url.startswith(('gs://', 'gcs://')):
+    return 'log in again with `gcloud auth application-default login`'
+  if 'AWS_ACCESS_KEY_ID' in os.environ:
+    return 'start the command again on this machine with new AWS_* variables'
+  return 'renew the credentials in ~/.aws/credentials or with `aws sso login`'
+
+
+def forget_credentials(url: str) -> None:
+  """Makes the next call of `filesystem` read the credentials again."""
+  with contextlib.suppress(Exception):  # Then no client is cached.
+    type(filesystem(url)[0]).clear_instance_cache()
+
+
+def _is_not_raised(record: logging.LogRecord) -> bool:
+  """gcsfs logs the traceback of an error that it then raises to its caller."""
+  return record.funcName != 'retry_request' or not record.exc_info
+
+
 def _gcs(options: dict[str, object]) -> 'fsspec.AbstractFileSystem':
   import aiohttp
   from gcsfs import core
 
+  logging.getLogger('gcsfs').addFilter(_is_not_raised)
   if os.environ.get('STORAGE_EMULATOR_HOST'):
     options['token'] = 'anon'  # An emulator needs no search for credentials.
   # Without a timeout, a stalled connection blocks its reader for ever.

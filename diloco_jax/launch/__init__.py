@@ -28,17 +28,21 @@ def train(run: RunConfig, workdir: locations.Location) -> int:
   """`train` from the command line; returns the exit code."""
   with collector.paused():
     from diloco_jax.bucket import writing
+    from diloco_jax.launch.commands import status
     from diloco_jax.launch.commands import train as train_lib
 
-  if run.is_one_program:
-    from diloco_jax.launch.commands import train_program
-    from diloco_jax.launch.roles.multihost import Seat
+  def command() -> int:
+    if run.is_one_program:
+      from diloco_jax.launch.commands import train_program
+      from diloco_jax.launch.roles.multihost import Seat
 
-    return train_program.train(
-      lambda _: run, workdir, Seat(0, run.mesh.processes, '')
-    )
-  with writing.staged(workdir) as folder:
-    return train_lib.train(run, folder.absolute())
+      return train_program.train(
+        lambda _: run, workdir, Seat(0, run.mesh.processes, '')
+      )
+    with writing.staged(workdir) as folder:
+      return train_lib.train(run, folder.absolute())
+
+  return status.monitored(run.metrics, workdir, command)
 
 
 def serve(
@@ -64,18 +68,23 @@ def serve(
   """
   from diloco_jax.bucket import writing
   from diloco_jax.launch.commands import serve as serve_lib
+  from diloco_jax.launch.commands import status
 
   given = [params]
   del params  # The syncer frees them once it has stored them.
-  with writing.staged(workdir) as folder:
-    return serve_lib.serve(
-      run,
-      folder.absolute(),
-      task,
-      params=given.pop(),
-      advertise=advertise,
-      replicated=replicated,
-    )
+
+  def command() -> int:
+    with writing.staged(workdir) as folder:
+      return serve_lib.serve(
+        run,
+        folder.absolute(),
+        task,
+        params=given.pop(),
+        advertise=advertise,
+        replicated=replicated,
+      )
+
+  return status.monitored(run.metrics, workdir, command)
 
 
 def join(

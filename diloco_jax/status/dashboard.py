@@ -11,9 +11,14 @@ import threading
 import time
 from typing import Any
 
+from diloco_jax.bucket import staging
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.run_dir import RunDir
+from diloco_jax.status import outcome as outcome_lib
+from diloco_jax.status import prometheus
 from diloco_jax.status.fault_history import Evidence
+from diloco_jax.status.outcome import Outcome
+from diloco_jax.status.scrapes import Scrapes
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.analysis import sites
@@ -40,6 +45,11 @@ class Board:
 
   It reads nothing until somebody asks, and then only what is new. Safe to
   call from several threads.
+
+  Attributes:
+    scrapes: The requests of Prometheus.
+    outcome: That of the run, if this process is the one that runs it.
+    starting: The run's path or URL while its folder is not ready to be read.
   """
 
   def __init__(
@@ -71,6 +81,28 @@ class Board:
     self._view: RunView | None = None
     self._evidence = Evidence(workdir)
     self._checkpoints = CheckpointFiles(workdir)
+    self.scrapes = Scrapes(workdir)
+    self.outcome: Outcome | None = None
+    self.starting = ''
+
+  def metrics(self) -> str:
+    """Returns the answer to a scrape."""
+    if self.starting:
+      is_running = self.outcome is Outcome.RUNNING
+      health = {
+        'run': self.starting,
+        'outcome': self.outcome,
+        'running': int(is_running),
+      }
+      return prometheus.text({}, health)
+    return prometheus.text(self.latest(), self.health(), self.scrapes.counter)
+
+  def save_counters(self) -> None:
+    """Stores the final counters of a run that has been scraped."""
+    if self.scrapes.has_begun:
+      self._polled_at = -FRESH_S
+      self.metrics()
+      self.scrapes.save()
 
   def read(self, cursor: str = '') -> Row:
     """What there is to say, as JSON values.
@@ -113,24 +145,48 @@ class Board:
     with self._lock:
       assert self._view is not None
       view = self._view
+      spikes = list(view.history.spikes)[-1:]
       found: Row = {
-        'running': int(view.totals.status == 'running'),
+        **self._outcome(view.totals.status),
+        'is_high': sum(
+          not (x['is_over'] or x.get('is_abandoned')) for x in spikes
+        ),
         'islands': 1
         if self._setting('preset') == 'data_parallel'
         else self._setting('islands'),
         'spikes': None if view.is_partial else view.history.spike_count,
       }
-      paths = RunDir(self._workdir)
-      # The download of a run in a bucket says nothing about its machine's disk.
       with contextlib.suppress(OSError):
-        if paths.lock.exists():
-          found['disk_free'] = shutil.disk_usage(paths.root).free
-          found['checkpoint_size'] = self._checkpoints.size()
-          if self._setting('checkpoint.every_s'):
-            found['checkpoint_age_s'] = round(
-              time.time() - self._checkpoints.saved_at()
-            )
+        for name, value in self._storage():
+          found[name] = value
       return found
+
+  def _outcome(self, status: str) -> Row:
+    logged = outcome_lib.recorded(self._workdir)
+    if logged is None:
+      stored = summary_lib.stored_value(self._workdir, 'status')
+      logged = outcome_lib.of_status(str(stored or status))
+    outcome = logged if self.outcome is None else self.outcome
+    return {
+      'run': staging.location(self._workdir.absolute()),
+      'outcome': int(outcome),
+      # No step is expected between the last merge and the end of the process.
+      'running': int(logged is outcome is Outcome.RUNNING),
+    }
+
+  def _storage(self) -> Iterator[tuple[str, int]]:
+    paths, now = RunDir(self._workdir), time.time()
+    durable = staging.durable_times(self._workdir)
+    # The download of a run in a bucket says nothing about its machine's disk.
+    if not (durable or paths.lock.exists()):
+      return
+    yield 'disk_free', shutil.disk_usage(paths.root).free
+    if durable:
+      yield 'upload_age_s', round(now - durable[0])
+    if self._setting('checkpoint.every_s'):
+      saved_at = durable[1] if durable else self._checkpoints.saved_at()
+      yield 'checkpoint_age_s', round(now - saved_at)
+    yield 'checkpoint_size', self._checkpoints.size()
 
   def _latest(self) -> Row:
     self._poll()

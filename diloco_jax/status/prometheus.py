@@ -1,6 +1,7 @@
 """The newest figures of a run in Prometheus' text format, version 0.0.4."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+import functools
 from typing import Any, NamedTuple
 
 Row = dict[str, Any]
@@ -43,12 +44,21 @@ OF_FIGURES = (
          "Fraction of the islands' time that went into training steps."),
   Metric('eval_loss', 'gauge', 'eval_loss', 'Held-out loss, nats per token.'),
 )  # fmt: skip
+_OUTCOME = Metric(
+  'outcome',
+  'gauge',
+  'outcome',
+  '0 if complete, 1 while running, 2 after Ctrl-C, 3 after SIGTERM, 4 if failed.',
+)
 _OF_HEALTH = (
   Metric('running', 'gauge', 'running', '1 until the run ends or is stopped.'),
   Metric('islands_configured', 'gauge', 'islands', 'The islands that should train.'),
   Metric('loss_spikes_total', 'counter', 'spikes', 'Detected loss spikes.'),
+  Metric('loss_is_high', 'gauge', 'is_high', '1 while a loss spike lasts.'),
   Metric('checkpoint_age_seconds', 'gauge', 'checkpoint_age_s',
-         'Time since the global model was last saved.'),
+         'Age of the newest checkpoint, in the bucket if the run has one.'),
+  Metric('upload_age_seconds', 'gauge', 'upload_age_s',
+         'Age of the newest state of the run in its bucket.'),
   Metric('checkpoint_bytes', 'gauge', 'checkpoint_size',
          'Size of one checkpoint of all participants on this disk.'),
   Metric('disk_free_bytes', 'gauge', 'disk_free',
@@ -72,11 +82,16 @@ OF_REASON = (
 
 
 def _family(
-  metric: Metric, samples: Iterable[tuple[str, float | None]]
+  metric: Metric,
+  samples: Iterable[tuple[str, float | None]],
+  counter: Callable[[str, float], float] | None = None,
 ) -> list[str]:
   """A metric with its samples as (labels, value); [] where none is known."""
   name = f'{PREFIX}_{metric.name}'
-  known = [f'{name}{labels} {x}' for labels, x in samples if x is not None]
+  values = {f'{name}{labels}': x for labels, x in samples if x is not None}
+  if counter and metric.kind == 'counter':
+    values = {series: counter(series, x) for series, x in values.items()}
+  known = [f'{series} {x}' for series, x in values.items()]
   if not known:
     return []
   return [
@@ -91,21 +106,34 @@ def _label(name: str, value: Any) -> str:
   return f'{{{name}="{text.replace(chr(10), chr(92) + "n")}"}}'
 
 
-def text(told: Row, health: Row | None = None) -> str:
-  """The exposition of what `Board.latest` and `Board.health` tell."""
-  lines = []
+def text(
+  told: Row,
+  health: Row | None = None,
+  counter: Callable[[str, float], float] | None = None,
+) -> str:
+  """The exposition of what `Board.latest` and `Board.health` tell.
+
+  `told` is empty while a run starts. `counter` is `Scrapes.counter`.
+  """
+  health = health or {}
+  family = functools.partial(_family, counter=counter)
+  lines = family(
+    _OUTCOME, [(_label('run', health.get('run')), health.get('outcome'))]
+  )
+  for metric in _OF_HEALTH:
+    lines += family(metric, [('', health.get(metric.source))])
+  if not told:
+    return '\n'.join(lines) + '\n'
   for metrics, values in (
     (OF_RUN, told['run']),
     (OF_FIGURES, told['figures']),
   ):
     for metric in metrics:
-      lines += _family(metric, [('', values[metric.source])])
+      lines += family(metric, [('', values[metric.source])])
   lines += _family(_REBUILDING, [('', int(told.get('behind', False)))])
-  for metric in _OF_HEALTH:
-    lines += _family(metric, [('', (health or {}).get(metric.source))])
   for metric in OF_REASON:
     counts = told['figures'][metric.source]
-    lines += _family(
+    lines += family(
       metric, [(_label('reason', key), x) for key, x in counts.items()]
     )
   for metric in OF_ISLAND:

@@ -68,9 +68,7 @@ def _status(board: Board, query: dict[str, str]) -> Answer:
 
 def _metrics(board: Board, query: dict[str, str]) -> Answer:
   del query
-  return Answer(
-    prometheus.MIME, prometheus.text(board.latest(), board.health()).encode()
-  )
+  return Answer(prometheus.MIME, board.metrics().encode())
 
 
 PATHS: dict[str, Callable[[Board, dict[str, str]], Answer]] = {
@@ -112,10 +110,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     self.is_too_long = len(head) > HEAD_BYTES_MAX
     self.rfile = io.BytesIO(head)
     self.wfile = io.BytesIO()
+    self._scraped_at: float | None = None
 
   def finish(self) -> None:
     self.connection.settimeout(DEADLINE_S)  # of all that is sent
     self.connection.sendall(self.wfile.getvalue())
+    if self._scraped_at is not None:
+      self.server.board.scrapes.answered(self._scraped_at)
 
   def parse_request(self) -> bool:
     if self.is_too_long:
@@ -135,6 +136,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     elif path not in PATHS:
       self.send_error(http.HTTPStatus.NOT_FOUND)
     else:
+      if PATHS[path] is _metrics:
+        self._scraped_at = time.monotonic()
       self._answer(http.HTTPStatus.OK, PATHS[path](self.server.board, query))
 
   do_HEAD = do_GET  # `_answer` leaves the body out  # noqa: N815

@@ -20,6 +20,7 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import folders
 from diloco_jax.storage import arrays as arrays_lib
 from diloco_jax.storage.arrays import Digests
@@ -203,6 +204,7 @@ class Checkpoints:
     self.folder = folder.absolute()
     self._owner = dict(owner)
     self._keep = keep
+    self._last = 0  # The number of the last checkpoint that was written here.
     self._on_skip = on_skip
     check_folder(self.folder)
     for path in self.folder.iterdir():
@@ -216,6 +218,13 @@ class Checkpoints:
       return []
     names = [x.name for x in self.folder.iterdir() if x.is_dir()]
     return sorted(int(x) for x in names if x.isascii() and x.isdigit())
+
+  def _all_numbers(self) -> list[int]:
+    """Like `numbers`, including the checkpoints that only a bucket still has."""
+    names = (
+      x for x in deferred.names(self.folder) if x.isascii() and x.isdigit()
+    )
+    return sorted(int(x) for x in names if not (self.folder / x).is_file())
 
   def save(self, arrays: Arrays, document: Mapping[str, Any]) -> int:
     """Write one more and remove those that are too many; returns its number.
@@ -241,7 +250,7 @@ class Checkpoints:
       write: Has every host write its shards, and returns their digests.
       at_least: The lowest number that the checkpoint may get.
     """
-    number = max(at_least, max(self.numbers, default=0) + 1)
+    number = max(at_least, max([self._last, *self._all_numbers()]) + 1)
     unfinished = self.folder / f'{number}{_UNFINISHED}'
     try:
       shutil.rmtree(unfinished, ignore_errors=True)
@@ -270,8 +279,9 @@ class Checkpoints:
       if not isinstance(e, CancelledError | arrays_lib.NotFiniteError):
         self._on_skip(number, f'it could not be written: {_in_short(e)}')
       raise
-    for old in self.numbers[: -self._keep]:
-      shutil.rmtree(self.folder / str(old), ignore_errors=True)
+    self._last = number
+    for old in self._all_numbers()[: -self._keep]:
+      deferred.delete(self.folder / str(old))
     return number
 
   def newest(

@@ -27,7 +27,7 @@ class CheckpointFiles:
     return sum(self._sizes.values())
 
   def saved_at(self) -> float:
-    """Returns when the global model was last saved, or else when the run started.
+    """Returns when the global model was last saved, or the run started if later.
 
     Raises:
       OSError: A file has just been replaced.
@@ -37,4 +37,4 @@ class CheckpointFiles:
       for who in (SYNCER, PROGRAM)
       for x in self._run_dir.newest_checkpoints(who)[:1]
     ]
-    return (paths or [self._run_dir.started])[0].stat().st_mtime
+    return max(x.stat().st_mtime for x in (*paths, self._run_dir.started))

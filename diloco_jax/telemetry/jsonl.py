@@ -16,6 +16,7 @@ from typing import IO, Any
 import numpy as np
 
 from diloco_jax.fs import deferred
+from diloco_jax.fs import disk
 
 LINE_BYTES_MAX = 64 << 20  # of one line; a longer one is malformed
 POLL_BYTES_MAX = 8 << 20  # read by one poll of one file
@@ -104,7 +105,21 @@ class LineFile:
     self._fd = os.open(path, flags, 0o644)
     self._lock = threading.Lock()
     self._open = True
+    self._mirrored = path.absolute() if deferred.is_mirrored(path) else None
     _cut_torn_line(self._fd)
+
+  def keep_present(self) -> None:
+    """Writes the file again if it was removed from a bucket's staging folder."""
+    if self._mirrored is None:
+      return
+    with contextlib.suppress(FileNotFoundError):
+      if os.path.samestat(os.fstat(self._fd), self._mirrored.stat()):
+        return
+    with disk.replacing(self._mirrored) as file:
+      while data := os.pread(self._fd, POLL_BYTES_MAX, file.tell()):
+        file.write(data)
+    with self._mirrored.open('a+b') as file:
+      os.dup2(file.fileno(), self._fd, inheritable=False)
 
   def append(self, line: bytes, durable: bool = False) -> None:
     """Hands a line to the operating system, and to the disk if `durable`.
@@ -120,6 +135,7 @@ class LineFile:
     with self._lock:
       if not self._open:
         raise ValueError('append to a closed file')
+      self.keep_present()
       self._write(line)
     if durable:
       os.fsync(self._fd)

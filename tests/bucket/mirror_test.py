@@ -27,6 +27,8 @@ from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
+from diloco_jax.fs import folders
 from diloco_jax.fs import locations
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
@@ -200,7 +202,8 @@ class MirrorTest(BucketCase):
     mirror = self.started_run()
     for number in range(2, 6):
       write(mirror.folder, {f'checkpoints/syncer/{number}/x': b'x'})
-      shutil.rmtree(mirror.folder / f'checkpoints/syncer/{number - 1}')
+      folders.count_files(mirror.folder / f'checkpoints/syncer/{number}')
+      deferred.delete(mirror.folder / f'checkpoints/syncer/{number - 1}')
       mirror.upload(is_last=number == 5)
       mirror.owner.sweep()
     self.assertCountEqual(
@@ -347,8 +350,9 @@ class MirrorTest(BucketCase):
     expected = contents(mirror.folder)
     shutil.rmtree(mirror.folder)
     write(mirror.folder, {'processes.json': b'[]'})
-    self.assertRaises(OSError, mirror.upload)
-    self.assertEqual(self.stored(), expected)
+    mirror.upload()
+    self.assertEqual(self.stored(), expected | {'processes.json': b'[]'})
+    self.assertEqual(contents(mirror.folder), self.stored())
 
   def test_a_damaged_checkpoint_is_skipped_unless_it_is_the_only_one(self):
     mirror = self.started_run()

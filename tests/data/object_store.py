@@ -29,6 +29,7 @@ import uuid
 import fsspec
 
 from diloco_jax.data import token_stream
+from diloco_jax.fs import disk
 from diloco_jax.fs import filesystems
 
 SCHEMES = ('s3', 'gs')
@@ -262,3 +263,58 @@ def serve(scheme):
     # A prefetch that ran after the test would look for the real service.
     stack.callback(token_stream.finish_downloads)
     yield store
+
+
+class Login:
+  """Temporary credentials in a file, of which the store accepts only the newest."""
+
+  def __init__(self, store, folder):
+    self._is_s3 = store.url.startswith('s3')
+    self._file = pathlib.Path(folder, 'credentials')
+    self._valid = None
+    store.admits = self._admits
+    del os.environ['AWS_ACCESS_KEY_ID'], os.environ['AWS_SECRET_ACCESS_KEY']
+    os.environ['AWS_SHARED_CREDENTIALS_FILE'] = str(self._file)
+    self.renew()
+    filesystems.forget_credentials(store.url)
+    if not self._is_s3:  # The endpoint in fsspec's configuration still holds.
+      os.environ['GOOGLE_APPLICATION_CREDENTIALS'] = str(self._file)
+      fsspec.config.conf['gs'] |= {'token': 'google_default', 'project': ''}
+      os.environ['GOOGLE_CLOUD_PROJECT'] = 'test'
+      del os.environ['STORAGE_EMULATOR_HOST']
+
+  def renew(self):
+    token = uuid.uuid4().hex
+    text = f'[default]\naws_access_key_id=a\naws_secret_access_key=b\naws_session_token={token}\n'
+    if not self._is_s3:
+      # The library never tries to refresh a token with this expiry.
+      unused = dict.fromkeys(
+        ('client_id', 'client_secret', 'refresh_token'), 'x'
+      )
+      login = {
+        'type': 'authorized_user',
+        'token': token,
+        'expiry': '2999-01-01T00:00:00Z',
+      }
+      text = json.dumps(unused | login | {'quota_project_id': 'test'})
+    disk.write_atomic(self._file, text)
+    self._valid = token
+
+  def expire(self):
+    self._valid = None
+
+  def _admits(self, request):
+    if self._valid and self._valid in str(request.headers):
+      return True
+    request.rfile.read(int(request.headers.get('Content-Length') or 0))
+    status, body = 401, b'{"error": {"code": 401, "message": "Login required"}}'
+    if self._is_s3:
+      status, body = (
+        400,
+        b'<Error><Code>ExpiredToken</Code><Message>The provided token has expired.</Message></Error>',
+      )
+    head = b'HTTP/1.1 %d No\r\nConnection: close\r\nContent-Length: %d\r\n\r\n'
+    request.wfile.write(
+      head % (status, len(body)) + body * (request.command != 'HEAD')
+    )
+    return False

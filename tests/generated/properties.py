@@ -93,6 +93,15 @@ def no_healthy_island_is_rejected(program, results):
       yield f'the islands {x["rejected"]} were rejected'
 
 
+def no_healthy_run_reports_a_spike(program, results):
+  for _, x in _finished(program, results):
+    has_learned = (
+      program['config'] or x['trained_loss'] < tasks.UNTRAINED_LOSS / 2
+    )
+    if has_learned and not _corrupt(program):
+      yield from re.findall('loss spike.*', x['output'])
+
+
 def a_later_stage_keeps_the_model_or_says_so(program, results):
   finished = _finished(program, results)
   if len(finished) == 2:
@@ -110,6 +119,7 @@ PROPERTIES = (
   the_loaded_model_is_as_good_as_the_trained_one,
   one_corrupt_batch_does_not_ruin_a_guarded_run,
   no_healthy_island_is_rejected,
+  no_healthy_run_reports_a_spike,
   a_later_stage_keeps_the_model_or_says_so,
 )
 

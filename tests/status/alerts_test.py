@@ -1,21 +1,20 @@
 """Checks the shipped alert rules with Prometheus's promtool."""
 
-import json
 import pathlib
 import re
-import shutil
-import subprocess
 
 import pytest
 
-from diloco_jax import status
 from diloco_jax.status import prometheus
+from tests.status import promtool
 
-RULES = pathlib.Path(status.__file__).with_name('alerts.yml')
 # An hour of a healthy run, with one sample a minute.
 HEALTHY = {
   'global_step': '0+10x60',
   'running': '1x60',
+  'outcome{run="a"}': '1x60',
+  'loss_is_high': '0x60',
+  'upload_age_seconds': '300x60',
   'loss_spikes_total': '2x60',
   'islands_configured': '2x60',
   'island_up{island="0"}': '1x60',
@@ -32,12 +31,15 @@ CASES = {
   'DilocoLossSpike': {'loss_spikes_total': '2x40 3x20'},
   'DilocoIslandsLost': {'island_up{island="1"}': '1x20 0x40'},
   'DilocoCheckpointOld': {'checkpoint_age_seconds': '5000+60x60'},
+  'DilocoUploadsStale': {'upload_age_seconds': '0+60x60'},
   'DilocoDiskLow': {'disk_free_bytes': '2e10x60'},
 }
 FINISHED = {
   k: x for case in CASES.values() if len(case) == 1 for k, x in case.items()
 } | {
   'running': '0x60',
+  'outcome{run="a"}': '0x60',
+  'loss_is_high': '1x60',
   'loss_spikes_total': '2x60',
 }
 
@@ -48,36 +50,46 @@ def test_the_rules_use_only_exported_metrics():
       r"Metric\(\s*'(\w+)'", pathlib.Path(prometheus.__file__).read_text()
     )
   )
-  used = set(re.findall(r'diloco_(\w+)', RULES.read_text())) - {'jax'}
+  used = set(re.findall(r'diloco_(\w+)', promtool.RULES.read_text())) - {'jax'}
   assert used == {x.partition('{')[0] for x in HEALTHY} <= exported
 
 
 @pytest.mark.slow
 @pytest.mark.untimed
-@pytest.mark.skipif(not shutil.which('promtool'), reason='It needs promtool.')
-@pytest.mark.parametrize(('alert', 'series'), [*CASES.items(), ('', FINISHED)])
-def test_exactly_the_right_alert_fires(alert, series, tmp_path):
-  labels = f'ALERTS{{alertname="{alert}", alertstate="firing"}}'
-  case = {
-    'interval': '1m',
-    'input_series': [
-      {'series': f'diloco_{k}', 'values': x}
-      for k, x in (HEALTHY | series).items()
+@promtool.needed
+class TestRules:
+  @pytest.mark.parametrize(
+    ('alert', 'series'),
+    [
+      *CASES.items(),
+      ('', FINISHED),
+      ('', {'global_step': '400+10x20 8+10x40'}),  # It has gone back.
+      ('DilocoStalled', {'global_step': '_x60'}),  # Its start hangs.
+      ('DilocoLossSpike', {'loss_is_high': '1x60'}),
     ],
-    'promql_expr_test': [
-      {
-        'expr': 'ALERTS{alertstate="firing"}',
-        'eval_time': '60m',
-        'exp_samples': [{'labels': labels, 'value': 1}] if alert else [],
-      }
-    ],
-  }
-  path = tmp_path / 'test.yml'
-  path.write_text(json.dumps({'rule_files': [str(RULES)], 'tests': [case]}))
-  done = subprocess.run(
-    ['promtool', 'test', 'rules', path],
-    capture_output=True,
-    text=True,
-    check=False,
   )
-  assert done.returncode == 0, done.stdout + done.stderr
+  def test_exactly_the_right_alert_fires(self, alert, series, tmp_path):
+    series = {f'diloco_{k}': x for k, x in (HEALTHY | series).items()}
+    promtool.check(series, {60: alert.split()}, tmp_path)
+
+  @pytest.mark.parametrize(
+    ('last', 'successor', 'alert'),
+    [
+      (0, '', ''),
+      (2, '', ''),
+      (1, '', 'DilocoUnreachable'),
+      (3, '', 'DilocoUnreachable'),
+      (4, '', 'DilocoFailed'),
+      (1, 'run="a", instance="2"', ''),
+      (4, 'run="b", instance="1"', ''),
+      (4, 'run="b", instance="2"', 'DilocoFailed'),
+    ],
+  )
+  def test_the_outcome_counts_for_days(self, last, successor, alert, tmp_path):
+    series = {
+      'up{instance="1"}': '1x5 0x3000',
+      'diloco_outcome{run="a", instance="1"}': f'1x4 {last} stale',
+    }
+    if successor:
+      series[f'diloco_outcome{{{successor}}}'] = '_x10 1x5 0 stale'
+    promtool.check(series, dict.fromkeys((25, 3000), alert.split()), tmp_path)

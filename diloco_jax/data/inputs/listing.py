@@ -170,6 +170,8 @@ def _files(
     where = str(e.filename or path)
     raise base.refusal(where, 'no such file or folder', expected) from e
   except Exception as e:  # Each object store has its own exceptions.
+    if filesystems.is_remote(path) and filesystems.is_denied(e):
+      filesystems.forget_credentials(path)
     fix = filesystems.advice(path) if filesystems.is_remote(path) else ''
     raise base.refusal(path, f'{type(e).__name__}: {e}', expected, fix) from e
   if single:

@@ -1,6 +1,8 @@
 """Tells a service that crashed once from one that keeps crashing."""
 
 from collections.abc import Sequence
+import math
+import re
 import sys
 import time
 
@@ -12,6 +14,15 @@ from diloco_jax.launch.cloud import services
 LIMIT = 5  # Checks that find a new failure, until the service is given up.
 CHECKS = 3  # That must agree before a silence or a refusal counts.
 STABLE_S = 600.0  # After this long without a failure, the count starts anew.
+STORAGE_S = (
+  2 * 3600.0
+)  # An outage of the shared storage is waited out this long.
+# The errors of `bucket` and `data.remote`, and those of a mounted file system.
+_STORAGE_ERROR = re.compile(
+  r'a store that answers|a readable token shard|The download of .* keeps failing'
+  r'|cannot be fetched from|check the URL|Stale file handle|Input/output error'
+  r'|Transport endpoint is not connected|Disk quota exceeded'
+)
 
 
 class RunFailedError(UserError):
@@ -52,22 +63,30 @@ def say(text: str) -> None:
   sys.stderr.write(f'{text}\n')
 
 
-def show_log(shell: gcloud.Shell, host: gcloud.Host, unit: str) -> None:
-  """Prints the end of a service's log, or why it cannot be read."""
+def show_log(shell: gcloud.Shell, host: gcloud.Host, unit: str) -> str:
+  """Prints and returns the end of a service's log, or why it cannot be read."""
   try:
     text = shell(host.ssh(services.log(unit))).rstrip()
   except UserError as e:
     text = f'The log cannot be read: {e}'
   say(f'--- Log of {unit} on {host.name} ---\n{text}\n---')
+  return text
 
 
 class Failures:
-  """Counts the failures of one service, and shows its log after each."""
+  """Counts the failures of one service, and shows its log after each.
+
+  Attributes:
+    waits_for_storage: Whether failures that the shared storage causes count only
+      after `STORAGE_S`.
+  """
 
   def __init__(self, shell: gcloud.Shell, who: str, unit: str = services.UNIT):
     self._shell = shell
     self._who = who
     self._unit = unit
+    self.waits_for_storage = False
+    self._outage = (-math.inf, -math.inf)  # Its first and its last failure.
     self._count = 0
     self._last_s = 0.0
     self._restarts: int | None = None  # None until the service is first seen.
@@ -94,9 +113,26 @@ class Failures:
       return
     ended = [x for x in hosts if x.state in ('failed', 'exited')]
     if ended:
-      self.add(f'has exited with code {max(x.exit_code for x in ended)}')
+      what = f'has exited with code {max(x.exit_code for x in ended)}'
     elif self._restarts > before:
-      self.add('has crashed and was restarted')
+      what = 'has crashed and was restarted'
     else:
       return
-    show_log(self._shell, host, self._unit)
+    if left_s := self._excused_s(show_log(self._shell, host, self._unit)):
+      say(
+        f'{self._who} {what}, because the shared storage fails. It is kept and'
+        f' billed for up to {left_s / 60:.0f} more minutes.'
+      )
+    else:
+      self.add(what)
+
+  def _excused_s(self, log: str) -> float:
+    """Returns how much longer a failure with this log is waited out."""
+    if not self.waits_for_storage or not _STORAGE_ERROR.search(log):
+      return 0.0
+    now = time.monotonic()
+    first, last = self._outage
+    if now - last >= STORAGE_S / 4:  # A failing start may take many minutes.
+      first = now
+    self._outage = first, now
+    return max(0.0, first + STORAGE_S - now)

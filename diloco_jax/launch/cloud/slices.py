@@ -27,6 +27,7 @@ class Slice:
     activity: What it is doing, for the status line.
     is_ready: Whether it is allocated, and therefore billed.
     is_given_up: Whether its island is not started, for now or for good.
+    run_has_trained: Whether the run has made a step, also before this launcher.
   """
 
   def __init__(
@@ -55,14 +56,17 @@ class Slice:
     self._revivals = 0  # Since the island last held a lease.
     self._has_trained = False
     self._others_train = False
+    self._awaits_quota = False
     self._present = failures.Streak()
     self._retry_at: float | None = None
-    self._retries = 0  # Since the island last trained for a while.
+    self._is_refused = False  # Whether a refusal has caused the last pause.
+    self._retries = 0  # Of crashes, since the island last trained for a while.
     self._crash_wait_s = backoff.RETRY_S
     self.host = commands.slice(index, project.zones[0])
     self.activity = 'waiting for the syncer'
     self.is_ready = False
     self.is_given_up = False
+    self.run_has_trained = False
 
   def check(
     self,
@@ -153,6 +157,8 @@ class Slice:
     is_permanent = gcloud.is_permanent(error)
     self._refusals[zone] = self._refusals[zone] + 1 if is_permanent else 0
     if min(self._refusals.values()) >= failures.CHECKS:
+      # Any other refusal of a resumed run may be due to a mistyped flag.
+      self._awaits_quota = self.run_has_trained and 'quota' in error.lower()
       self._pause(f'is refused in every zone ({error})', has_crashed=False)
       self.activity = 'given up'
 
@@ -233,6 +239,7 @@ class Slice:
     self._left_at = None
     if (restarts := max(x.restarts for x in hosts)) != self._restarts:
       self._restarts, self._has_joined = restarts, False
+    self._failures.waits_for_storage = self._is_worth_keeping()
     self._failures.check(self.host, hosts)
     self.activity = 'running'
     if any(x.state == 'auto-restart' for x in hosts):
@@ -241,6 +248,13 @@ class Slice:
       self._start()
     elif is_absent is not None:
       self._restart_if_hung(is_absent)
+
+  def _is_worth_keeping(self) -> bool:
+    """An on-demand slice may take long to get again, so it outlasts one outage."""
+    job = self._commands.job
+    if job.options.spot or job.limits_restarts:
+      return False
+    return self._has_trained and not self._retries
 
   def _restart_if_hung(self, is_absent: bool) -> None:
     """Before it joins, an island may be tokenizing or compiling for long."""
@@ -281,17 +295,25 @@ class Slice:
 
   @property
   def is_expected(self) -> bool:
-    """All slices may share an outage, so the run waits for their first retry."""
-    if self.is_given_up:
-      return (
-        self._has_trained and self._retry_at is not None and self._retries <= 1
-      )
-    return True
+    """Whether the run waits for this slice if no other one is left.
+
+    All slices may share an outage, so it waits for the first retry after a crash.
+    A refused slice is not billed, so it waits for that one without a limit.
+    """
+    if not self.is_given_up:
+      return True
+    if self._retry_at is None:
+      return False
+    if self._is_refused:
+      return self._has_trained or self._awaits_quota
+    return self._has_trained and self._retries <= 1
 
   def _pause(self, reason: str, *, has_crashed: bool) -> None:
     """Schedules another attempt, unless the run has never been seen to work."""
     if self._commands.job.limits_restarts or not (
-      self._has_trained or self._others_train
+      self._has_trained
+      or self._others_train
+      or (self._awaits_quota and not has_crashed)
     ):
       self._give_up(reason)
       return
@@ -300,7 +322,8 @@ class Slice:
       wait_s = self._crash_wait_s
       self._crash_wait_s = min(4 * wait_s, RETRY_MAX_S)
     self.is_given_up = True
-    self._retries += 1
+    self._is_refused = not has_crashed
+    self._retries += has_crashed
     self._retry_at = time.monotonic() + wait_s
     what = 'deleted, and requested' if has_crashed else 'requested'
     say(

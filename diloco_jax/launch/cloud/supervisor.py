@@ -89,6 +89,7 @@ class Supervisor:
       return
     if digest := syncer.island_digest:
       for x in self._slices:
+        x.run_has_trained = bool(syncer.global_step)
         look = functools.partial(
           x.check, digest, syncer.admitting_at, syncer.members
         )

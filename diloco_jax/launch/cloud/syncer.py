@@ -147,6 +147,8 @@ class Syncer:
         'the syncer was stopped with SIGINT; rerun this command to resume'
       )
     else:
+      is_limited = self._commands.job.limits_restarts
+      self._failures.waits_for_storage = self._has_served and not is_limited
       self._failures.check(self.host, [status])
       if status.is_stopped:
         say('The syncer is not running; starting it.')

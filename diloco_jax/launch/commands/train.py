@@ -311,7 +311,7 @@ def train(run: RunConfig, workdir: pathlib.Path) -> int:
     return _train_in_virtual_time(run, workdir)
   with contextlib.closing(_hosts(run)) as hosts:
     # The notice of a preemption ends a run in order, as Ctrl-C does.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, process.interrupt)
     return train_on(run, workdir, hosts)
 
 

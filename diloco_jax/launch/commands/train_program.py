@@ -12,6 +12,7 @@ from diloco_jax.bucket import writing
 from diloco_jax.config import serialization
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import deferred
 from diloco_jax.fs import locations
 from diloco_jax.island import skipping
 from diloco_jax.launch import assembly
@@ -129,9 +130,7 @@ def _train(
   if own is None:
     logs.tell('began', 'training; process 0 shows the progress')
     return report.EXIT_CODES[_status(loop, on_step, save_every)]
-  RunDir(own).summary.unlink(
-    missing_ok=True
-  )  # It would mark the run as complete.
+  deferred.delete(RunDir(own).summary)  # It would mark the run as complete.
   with monitoring.running(run, own), status_lib.serving(run, own):
     try:
       with _showing_progress(run, own, on_step) as show:

@@ -95,7 +95,7 @@ def joined(seat: multihost.Seat) -> Iterator[hosts_lib.Hosts]:
   # JAX would otherwise keep SIGTERM for Orbax.
   jax.config.update('jax_enable_preemption_service', False)
   early: list[str] = []
-  signal.signal(signal.SIGTERM, signal.default_int_handler)
+  signal.signal(signal.SIGTERM, process.interrupt)
   with process.catching_signals(early.append):
     host = hosts_lib.meet(seat)
     hosts = hosts_lib.Hosts(hosts_lib.connect(host))

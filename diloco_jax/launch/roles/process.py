@@ -21,6 +21,15 @@ LOST_FIRST_S = 2.0  # more than `multihost.LAST_WORDS_S`
 # that is still one signal.
 SAME_SIGNAL_S = 1.0
 
+received: list[int] = []  # The signals that have asked this process to stop.
+
+
+def interrupt(number: int, frame: object) -> None:
+  """A signal handler that acts like Ctrl-C, and remembers the signal."""
+  del frame
+  received.append(number)
+  raise KeyboardInterrupt
+
 
 def on_signals(stop: Callable[[str], None]) -> None:
   """SIGTERM and SIGINT stop politely, a second signal at once."""
@@ -28,6 +37,7 @@ def on_signals(stop: Callable[[str], None]) -> None:
 
   def on_term(number: int, frame: Any) -> None:
     del frame
+    received.append(number)
     now = time.monotonic()
     if not asked:
       asked.append(now)
@@ -47,6 +57,7 @@ def catching_signals(stop: Callable[[str], None]) -> Iterator[None]:
   asked: list[float] = []
 
   def on_signal(number: int, _: object) -> None:
+    received.append(number)
     asked.append(time.monotonic())
     if asked[-1] - asked[0] > SAME_SIGNAL_S:
       raise KeyboardInterrupt

@@ -9,6 +9,7 @@ from typing import Any
 
 from diloco_jax.bucket import staging
 from diloco_jax.config import serialization
+from diloco_jax.fs import deferred
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.cluster import heartbeat
@@ -268,7 +269,7 @@ class Syncer:
     """Removes the summary and the report of an earlier end of the run."""
     run_dir = RunDir(self._workdir)
     for path in (run_dir.summary, run_dir.report):
-      path.unlink(missing_ok=True)
+      deferred.delete(path)
 
   def _export(self, store: Store, global_step: int) -> str:
     del global_step

@@ -20,6 +20,7 @@ from diloco_jax.data import provenance
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus.island_data import IslandData
@@ -146,16 +147,16 @@ class Start:
     # It marks the other files as the branch's, also in a bucket.
     own.branch_source.write_text(self._run.branch_from, 'utf-8', 'replace')
     for path in (own.branch_outer, own.island_state):
-      shutil.rmtree(path, ignore_errors=True)
+      deferred.delete(path)
     for source, target in (
       (theirs.provenance, own.provenance),
       (theirs.frozen, own.frozen),
       (theirs.initial, own.initial),
     ):
-      shutil.rmtree(target, ignore_errors=True)
+      deferred.delete(target)
       if source.exists():
         _copy(source, target)
-    own.own_task.unlink(missing_ok=True)
+    deferred.delete(own.own_task)
     own.provenance.mkdir(exist_ok=True)
     model_record.extend(workdir, model_record.read(self.parent_folder))
     if _data_of(self._run) != _data_of(self._parent):

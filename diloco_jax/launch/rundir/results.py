@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from diloco_jax.fs import deferred
 from diloco_jax.launch.rundir import prepare
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -74,7 +75,7 @@ def reported(workdir: pathlib.Path | None) -> Iterator[None]:
     yield
     return
   # An earlier summary would mark the run as complete, however it ends now.
-  RunDir(workdir).summary.unlink(missing_ok=True)
+  deferred.delete(RunDir(workdir).summary)
   try:
     yield
   except KeyboardInterrupt:

@@ -10,7 +10,6 @@ digests on the tape tell which version a fragment of the model is.
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import functools
 import pathlib
-import shutil
 from typing import NamedTuple
 
 import jax
@@ -19,6 +18,7 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import folders
 from diloco_jax.island import checkpoints as island_checkpoints
 from diloco_jax.launch import assembly
@@ -117,11 +117,12 @@ def supersede(export: pathlib.Path) -> None:
   found = folders.locate(export)
   if found is not None:
     folders.replace(found, _superseded(export))
+    deferred.delete(export)
 
 
 def forget_superseded(export: pathlib.Path) -> None:
   """Removes what `supersede` set aside, once there is a newer export."""
-  shutil.rmtree(_superseded(export), ignore_errors=True)
+  deferred.delete(_superseded(export))
 
 
 class Resume:

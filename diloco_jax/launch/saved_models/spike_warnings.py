@@ -7,9 +7,11 @@ import pathlib
 from diloco_jax.config import resume
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
 from diloco_jax.launch.saved_models import saved_states
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import spikes
 from diloco_jax.telemetry.jsonl import Row
@@ -22,6 +24,8 @@ class Watch:
   def __init__(self, run: RunConfig, workdir: pathlib.Path) -> None:
     self._workdir = workdir
     self._detector = spikes.Detector(run.sync.period)
+    with contextlib.suppress(OSError, ValueError, TypeError):
+      self._detector.restore(RunDir(workdir).spike.read_text('utf-8'))
 
   def add(
     self, island: int, incarnation: int, step: int, loss: float, data: str = ''
@@ -30,8 +34,12 @@ class Watch:
     spike = self._detector.add(island, incarnation, step, loss, data)
     if spike is None:
       return {}
+    with contextlib.suppress(OSError):  # A warning must not end the run.
+      disk.write_atomic(RunDir(self._workdir).spike, self._detector.to_json())
     steps = f'since global step {spike.first_step}'
-    if spike.is_over:
+    if spike.is_abandoned:
+      steps += f', and was still high at step {spike.last_step}, when that data was last seen'
+    elif spike.is_over:
       steps = f'from global step {spike.first_step} to {spike.last_step}, and has recovered'
     logs.tell(
       logs.WARNING,

@@ -19,6 +19,7 @@ from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus.reader import Reader
@@ -134,7 +135,7 @@ def record(
         got = 'the checkpoints of another run'
         raise UserError([Problem(f'--workdir={workdir}', got, 'a new one', '')])
       for path in (run_dir.frozen, run_dir.provenance):
-        shutil.rmtree(path, ignore_errors=True)
+        deferred.delete(path)
     disk.write_atomic(run_dir.joined, run_id)
     shutil.copytree(files, run_dir.provenance, dirs_exist_ok=True)
     name = getattr(run.data, 'tokenizer', '')

@@ -24,6 +24,7 @@ from diloco_jax.launch.rundir import report
 from diloco_jax.launch.slurm import hosts
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
+from diloco_jax.launch.slurm import succession
 from diloco_jax.launch.slurm import supervision
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -97,6 +98,7 @@ def submit(
   if supervises:
     cluster = hosts.SlurmHosts(queue, options, island_gib)
     return supervision.supervise(run, workdir, queue, cluster, syncer)
+  syncer = succession.chained(syncer, queue, run.launch.restart)
   name = island_name(0)
   role = ('island', f'--workdir={workdir}', '--index=0', '--detached')
   log = RunDir(workdir).log(name)

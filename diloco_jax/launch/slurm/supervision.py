@@ -4,10 +4,13 @@ Each such job queues its own successor first, so the run goes on however the job
 ends. The successor adopts the islands' jobs, whether they run or still wait.
 """
 
+from collections.abc import Callable
 import contextlib
+import functools
 import os
 import pathlib
 import signal
+import tempfile
 import time
 import types
 
@@ -16,10 +19,13 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import processes
+from diloco_jax.launch.commands import status
 from diloco_jax.launch.commands import train
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir import report
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
+from diloco_jax.launch.slurm import succession
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -27,7 +33,7 @@ from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
 
 
 def attempts_file(queue: jobs.Queue) -> pathlib.Path:
-  """Returns the file with one byte for each consecutive short syncer's job."""
+  """Returns the file in which version 0.6.0 counted the attempts."""
   return queue.folder / 'attempts'
 
 
@@ -40,14 +46,40 @@ def cancel_others(queue: jobs.Queue) -> None:
     jobs.call('scancel', '--quiet', *numbers)
 
 
-def _queue_successor(queue: jobs.Queue, request: jobs.Request) -> bool:
-  """Returns whether a successor waits."""
+def _queue_successor(
+  queue: jobs.Queue, request: Callable[[], jobs.Request]
+) -> bool:
+  """Returns whether a successor waits. The job's script has usually queued it."""
   try:
     waiting = [(x.role, x.state) for x in queue.jobs()]
     if (requests.SYNCER, jobs.PENDING) not in waiting:
-      queue.submit(request)
-  except jobs.SlurmError as e:
+      queue.submit(request())
+  except (jobs.SlurmError, OSError) as e:
     logs.tell(logs.WARNING, f'no job will follow this one yet: {e}')
+    return False
+  return True
+
+
+def _forgive(queue: jobs.Queue, first: jobs.Request) -> None:
+  """Replaces the successor with a first attempt. Raises SlurmError, OSError."""
+  waiting = [
+    str(x.number)
+    for x in queue.jobs()
+    if (x.role, x.state) == (requests.SYNCER, jobs.PENDING)
+  ]
+  queue.submit(first)
+  if waiting:
+    jobs.call('scancel', '--quiet', *waiting)
+
+
+def _has_storage(workdir: pathlib.Path) -> bool:
+  """Returns whether the run directory can be written."""
+  try:
+    with tempfile.TemporaryFile(dir=workdir) as file:
+      file.write(bytes(train.ROOM_BYTES))
+      file.flush()
+      os.fsync(file.fileno())
+  except OSError:
     return False
   return True
 
@@ -60,7 +92,20 @@ def supervise(
   successor: jobs.Request,
 ) -> int:
   """Runs `train` on the cluster until the run or this job ends."""
-  signals: list[int] = []
+  command = functools.partial(
+    _supervise, run, workdir, queue, cluster, successor
+  )
+  return status.monitored(run.metrics, workdir, command)
+
+
+def _supervise(
+  run: RunConfig,
+  workdir: pathlib.Path,
+  queue: jobs.Queue,
+  cluster: hosts.Hosts,
+  successor: jobs.Request,
+) -> int:
+  signals = process.received
 
   def on_signal(number: int, frame: types.FrameType | None) -> None:
     del frame
@@ -70,17 +115,15 @@ def supervise(
 
   signal.signal(signal.SIGTERM, on_signal)
   signal.signal(signal.SIGINT, on_signal)
-  restart, attempts = run.launch.restart, attempts_file(queue)
+  restart, count = run.launch.restart, succession.attempt()
+  job = functools.partial(succession.chained, successor, queue, restart)
   has_successor = may_pass = False
   try:
-    with attempts.open('ab') as file:
-      file.write(b'.')
-      count = file.tell()
     if 0 < restart.tries_max < count:
       text = f'{count - 1} jobs of the syncer in a row ended early; giving up'
       logs.tell(logs.FAILED, text)
       return report.EXIT_CODES[report.FAILED]
-    has_successor = _queue_successor(queue, successor)
+    has_successor = _queue_successor(queue, lambda: job(count + 1))
     _wait_for_predecessor(workdir)
     has_survivors = _has_survivors(queue)
     started = RunDir(workdir).started
@@ -89,25 +132,27 @@ def supervise(
     def make(own: RunConfig, task: Task) -> train.TrainingRun:
       if origin:  # The islands that still run keep their clocks.
         disk.write_atomic(started, origin)
-      return _Run(own, task, workdir, cluster, signals, attempts)
+      return _Run(
+        own, task, workdir, cluster, signals, lambda: _forgive(queue, job(1))
+      )
 
     code = train.train_on(run, workdir, cluster, make)
+    may_pass = bool(code) and not signals and not _has_storage(workdir)
   except KeyboardInterrupt:
     code = report.EXIT_CODES[report.INTERRUPTED]
-  except (
-    Exception
-  ) as e:  # The successor tries again, unless a setting is wrong.
+  except Exception as e:
+    # The successor tries again, unless a setting is wrong.
     is_refusal = isinstance(e, UserError) and not isinstance(
       e.__cause__, OSError
     )
-    may_pass = has_successor and not signals and not is_refusal
+    may_pass = not signals and not (is_refusal and _has_storage(workdir))
     raise
   finally:
     if signals[:1] != [signal.SIGTERM] and not may_pass:
       with contextlib.suppress(jobs.SlurmError):
         cancel_others(queue)
     elif not has_successor:
-      _queue_successor(queue, successor)
+      _queue_successor(queue, lambda: job(count + 1))
   return EXIT_PREEMPTED if code and signals[:1] == [signal.SIGTERM] else code
 
 
@@ -140,18 +185,20 @@ class _Run(train.TrainingRun):
     workdir: pathlib.Path,
     cluster: hosts.Hosts,
     signals: list[int],
-    attempts: pathlib.Path,
+    forgive: Callable[[], None],
   ):
     super().__init__(run, task, workdir, cluster)
     self._signals = signals
-    self._attempts = attempts
+    self._forgive = forgive
     self._forgiven_at = time.monotonic() + run.launch.restart.forgive_s
 
   def _look(self) -> None:
     super()._look()
     if time.monotonic() > self._forgiven_at:
-      self._forgiven_at = float('inf')
-      self._attempts.unlink(missing_ok=True)
+      self._forgiven_at = time.monotonic() + jobs.COMMAND_TIMEOUT_S
+      with contextlib.suppress(jobs.SlurmError, OSError):
+        self._forgive()
+        self._forgiven_at = float('inf')
 
   def _interrupt(self) -> str:
     if self._signals[:1] != [signal.SIGTERM]:

@@ -414,7 +414,9 @@ class RunView:
 
   @property
   def global_step(self) -> int | None:
-    steps = [row.get('global_step') for row in (self.syncer, self.finished)
+    # A run that has resumed since it finished may have gone back.
+    finished = self.finished if self.history.ending else None
+    steps = [row.get('global_step') for row in (self.syncer, finished)
              if row is not None]  # fmt: skip
     known = [step for step in steps if step is not None]
     return max(known) if known else None

@@ -3,10 +3,12 @@
 Each island is compared with its own recent past, because islands may have
 different data. Its *level* is the median of its last few losses, so that one bad
 batch is no spike. Its *reference* is the losses before those. A spike lasts while
-the level of any island is far above the median of its reference.
+the level of any island is far above the median of its reference. That limit is
+fixed when the spike begins and survives restarts, so only a lower loss ends it.
 """
 
 import collections
+import json
 import math
 import statistics
 from typing import NamedTuple
@@ -21,13 +23,15 @@ RANGE_SHARE = (
   0.05  # Of the highest level, so that losses near zero do not count.
 )
 RISE_MIN = 0.02
-# A site that joins changes the others' losses, so these periods are not judged.
+# A site that joins changes the others' losses, so the margin is wider for a while.
 SETTLING_PERIODS = 4
 _GATHERING_STEPS = 3  # The first report waits for other islands to follow.
-_SPIKE_STEPS_MAX = 2048  # After that, the higher loss is the new reference.
-_SILENT_STEPS_MAX = (
-  256  # After that, an absent island no longer prolongs a spike.
+_LASTING_STEPS = 2048  # A spike that lasts this long is reported once more.
+_RISE_FACTOR = (
+  100.0  # So is one that has grown by this factor since its report.
 )
+# After this many steps, an absent island no longer prolongs a spike.
+_SILENT_STEPS_MAX = 256
 
 
 class Spike(NamedTuple):
@@ -38,7 +42,17 @@ class Spike(NamedTuple):
   islands: tuple[int, ...]
   loss: float
   usual_loss: float
-  is_over: bool = False
+  is_over: bool = False  # The loss has come down.
+  is_abandoned: bool = False  # Its islands have left, or have other data now.
+
+
+class _High(NamedTuple):
+  """An island in a spike."""
+
+  data: str
+  usual: float
+  limit: float  # It has recovered when its level is no higher.
+  seen_step: int
 
 
 class _Island:
@@ -51,47 +65,40 @@ class _Island:
       maxlen=REFERENCE_MAX
     )
     self.highest = 0.0
-    self.usual = 0.0
-    self.level = 0.0
+    self.level: float | None = None
     self.last_usual_step = 0
-    self.high_steps = 0  # Since its spike began; 0 outside one.
 
-  def add(self, step: int, loss: float, is_judged: bool) -> None:
+  def add(self, step: int, loss: float, is_high: bool) -> None:
     self.recent.append((step, loss))
     if len(self.recent) <= LEVEL_STEPS:
       return
     oldest_step, oldest = self.recent.popleft()
-    self.level = statistics.median(x for _, x in self.recent)
-    if self.high_steps > _SPIKE_STEPS_MAX:
-      self.reference.clear()
-    elif not self.high_steps:
+    if not is_high:
+      self.highest = max(self.highest, abs(self.level or 0.0))
       self.reference.append(oldest)
       self.last_usual_step = oldest_step
-    if len(self.reference) < REFERENCE_MIN or not is_judged:
-      self.high_steps = 0
-    else:
-      self._judge()
-    if not self.high_steps:
-      self.highest = max(self.highest, abs(self.level))
+    self.level = statistics.median(x for _, x in self.recent)
 
-  def _judge(self) -> None:
+  def spike(self, is_settling: bool) -> tuple[float, float] | None:
+    """Returns the usual loss and the limit of a spike that begins now."""
+    if self.level is None or len(self.reference) < REFERENCE_MIN:
+      return None
     ordered = sorted(self.reference)
-    self.usual = ordered[len(ordered) // 2]
+    usual = ordered[len(ordered) // 2]
     margin = max(
-      NOISE_FACTOR * (ordered[len(ordered) * 9 // 10] - self.usual),
-      RISE_SHARE * abs(self.usual),
-      RANGE_SHARE * self.highest,
+      NOISE_FACTOR * (ordered[len(ordered) * 9 // 10] - usual),
+      RISE_SHARE * abs(usual),
+      (1.0 if is_settling else RANGE_SHARE) * self.highest,
       RISE_MIN,
     )
-    rise = self.level - self.usual
-    if self.high_steps:
-      self.high_steps = self.high_steps + 1 if rise > margin / 2 else 0
-    elif rise > margin:
-      self.high_steps = 1
-      for step, loss in self.recent:
-        if loss - self.usual > margin / 2:
-          break
-        self.last_usual_step = step
+    if self.level - usual <= margin:
+      return None
+    limit = usual + margin / 2
+    for step, loss in self.recent:
+      if loss > limit:
+        break
+      self.last_usual_step = step
+    return usual, limit
 
 
 class Detector:
@@ -100,14 +107,26 @@ class Detector:
   def __init__(self, period: int) -> None:
     self._period = period
     self._islands: dict[int, _Island] = {}
-    self._data_steps: dict[str, int] = {}  # The last step with each data set.
+    # The last step with each data set, and the pause before that step.
+    self._data_steps: dict[str, tuple[int, int]] = {}
     self._first_step: int | None = None
     self._settled_step = 0
     self._spike: Spike | None = None
     self._report_step: float = math.inf
-    self._high: dict[
-      int, int
-    ] = {}  # The last step of each island in the spike.
+    self._reported_rise = math.inf
+    self._high: dict[int, _High] = {}
+
+  def to_json(self) -> str:
+    """Returns what a restarted run needs to follow a spike to its end."""
+    return json.dumps([self._spike, self._high])
+
+  def restore(self, text: str) -> None:
+    """Continues from `to_json`. Raises ValueError or TypeError."""
+    spike, high = json.loads(text)
+    self._high = {int(k): _High(*x) for k, x in dict(high).items()}
+    self._spike = spike and Spike(*spike)
+    if self._spike:
+      self._reported_rise = self._spike.loss - self._spike.usual_loss
 
   def add(
     self, island: int, incarnation: int, step: int, loss: float, data: str = ''
@@ -123,46 +142,77 @@ class Detector:
     """
     if not math.isfinite(loss):
       return None
-    if self._first_step is None:
-      self._first_step = step
-    if step - self._data_steps.get(data, self._first_step) > 2 * self._period:
-      if len(self._data_steps.keys() - {data}):
-        self._settled_step = step + SETTLING_PERIODS * self._period
-    self._data_steps[data] = step
+    self._note_data(step, data)
     own = self._islands.get(island)
     if own is None or own.incarnation != incarnation:
       own = self._islands[island] = _Island(incarnation)
-    own.add(step, loss, step >= self._settled_step or self._spike is not None)
-    if own.high_steps:
-      self._extend(island, own, step)
-    else:
-      self._high.pop(island, None)
-    return self._due(step)
+    high = self._high.pop(island, None)
+    if high and high.data != data:
+      high = None
+    own.add(step, loss, high is not None)
+    if high and own.level is not None and own.level <= high.limit:
+      return self._due(step, has_recovered=True)
+    if high:
+      self._extend(island, high._replace(seen_step=step))
+    elif found := own.spike(step < self._settled_step and not self._spike):
+      self._extend(island, _High(data, *found, step))
+    return self._due(step, has_recovered=False)
 
-  def _extend(self, island: int, own: _Island, step: int) -> None:
-    self._high[island] = step
-    first = min(step, own.last_usual_step + 1)
-    new = Spike(first, step, (island,), own.level, own.usual)
-    if (old := self._spike) is None:
-      self._spike = new
-      self._report_step = step + _GATHERING_STEPS
+  def _note_data(self, step: int, data: str) -> None:
+    """Notices a site that joins. One that idles pauses before each of its steps."""
+    if self._first_step is None:
+      self._first_step = step
+      self._high = {
+        k: x._replace(seen_step=step) for k, x in self._high.items()
+      }
+    last, usual_pause = self._data_steps.get(data, (self._first_step, 0))
+    pause = step - last
+    is_back = pause > 2 * max(self._period, usual_pause)
+    if is_back and self._data_steps.keys() - {data}:
+      self._settled_step = step + SETTLING_PERIODS * self._period
+    self._data_steps[data] = step, max(pause, usual_pause * 3 // 4)
+
+  def _extend(self, island: int, high: _High) -> None:
+    self._high[island] = high
+    own, step = self._islands[island], high.seen_step
+    if own.level is None:
       return
+    first = min(step, own.last_usual_step + 1)
+    new = Spike(first, step, (island,), own.level, high.usual)
+    old = self._spike or new
+    is_news = (
+      self._spike is None
+      or island not in old.islands
+      or new.loss - new.usual_loss > _RISE_FACTOR * self._reported_rise
+      or old.last_step < old.first_step + _LASTING_STEPS <= step
+    )
+    if is_news:
+      self._report_step = min(self._report_step, step + _GATHERING_STEPS)
     highest = max(old, new, key=lambda x: x.loss - x.usual_loss)
     self._spike = highest._replace(
       first_step=old.first_step,
-      last_step=step,
+      last_step=max(step, old.last_step),
       islands=tuple(sorted({*old.islands, island})),
     )
 
-  def _due(self, step: int) -> Spike | None:
+  def _due(self, step: int, *, has_recovered: bool) -> Spike | None:
     if (spike := self._spike) is None:
       return None
     self._high = {
-      k: x for k, x in self._high.items() if step - x <= _SILENT_STEPS_MAX
+      k: x
+      for k, x in self._high.items()
+      if step - x.seen_step <= self._silence_max(x)
     }
     if self._high and step < self._report_step:
       return None
     self._report_step = math.inf
-    if not self._high:
-      self._spike = None
-    return spike._replace(is_over=not self._high)
+    self._reported_rise = spike.loss - spike.usual_loss
+    if self._high:
+      return spike
+    self._spike = None
+    return spike._replace(is_over=has_recovered, is_abandoned=not has_recovered)
+
+  def _silence_max(self, high: _High) -> int:
+    """The global step may advance by whole periods, and a site may idle."""
+    _, pause = self._data_steps.get(high.data, (0, 0))
+    return max(_SILENT_STEPS_MAX, 2 * self._period, 2 * pause)

@@ -12,6 +12,7 @@ import pathlib
 import sys
 
 from diloco_jax import run_dir
+from diloco_jax.fs import deferred
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges
@@ -168,7 +169,7 @@ def _on_seal(log: pathlib.Path, settings: Settings, digest: str) -> None:
       run_dir.recovery_cache(log, x) for x in (current.header.digest, digest)
     }
   for path in set(run_dir.recovery_caches(log)) - needed:
-    path.unlink(missing_ok=True)
+    deferred.delete(path)
 
 
 def with_cache(

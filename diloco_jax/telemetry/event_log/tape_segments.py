@@ -267,6 +267,7 @@ class SealingFile:
     file = self._open()
     if self._room > 0 or not self._sealing.segment_bytes:
       return file
+    file.keep_present()
     try:
       if disk.lock_if_possible(file.fileno(), wait=False):
         _seal(self._path, self._sealing)

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from diloco_jax.bucket import store
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cloud import failures
@@ -14,7 +15,7 @@ from diloco_jax.launch.cloud import slices
 
 
 class Cloud:
-  """A project with one slice, beside which island 1 always trains."""
+  """A project with one slice, beside which island 1 usually trains."""
 
   zones = ('a',)
 
@@ -23,11 +24,15 @@ class Cloud:
     self.exists = True
     self.has_quota = True
     self.crashes = False
+    self.log = ''
+    self.others = {1}
     self.created = []
     self.billed_s = 0
     self.commands = mock.Mock()
     self.commands.job.limits_restarts = False
-    self.commands.job.options = mock.Mock(auto_delete=False, stall_s=1800)
+    self.commands.job.options = mock.Mock(
+      auto_delete=False, spot=False, stall_s=1800
+    )
     self.commands.create_slice.return_value = 'create'
     self.slice = slices.Slice(
       0, self.commands, self, self.shell, threading.Event()
@@ -56,13 +61,15 @@ class Cloud:
         raise UserError([Problem("Quota 'TPUs' exceeded.", '', '', '')])
       self.exists = True
       self.created.append(self.now)
-    return f'diloco_jax_status digest=d SubState={"failed" if self.crashes else "running"}'
+    return f'diloco_jax_status digest=d SubState={"failed" if self.crashes else "running"}\n{self.log}'
 
   def run(self, minutes):
     for _ in range(minutes):
       self.now += 60
       self.billed_s += 60 * self.exists
-      members = {0, 1} if self.exists and not self.crashes else {1}
+      members = self.others | (
+        {0} if self.exists and not self.crashes else set()
+      )
       self.slice.check('d', self.now, frozenset(members))
 
 
@@ -98,3 +105,32 @@ def test_a_crashing_slice_is_deleted_and_backs_off_to_hours(cloud):
   cloud.crashes = False
   cloud.run(7 * 60)
   assert cloud.slice.activity == 'running'
+
+
+def test_a_run_that_has_trained_outlasts_the_refusal_of_all_slices(cloud):
+  cloud.others = set()
+  cloud.exists = cloud.has_quota = False
+  for _ in range(12 * 60):
+    cloud.run(1)
+    assert cloud.slice.is_expected
+  cloud.has_quota = True
+  cloud.run(4)
+  assert cloud.exists
+
+
+@pytest.mark.parametrize(
+  ('is_spot', 'is_limited', 'minutes'),
+  [(False, False, 125), (True, False, 5), (False, True, 5)],
+)
+def test_an_on_demand_slice_is_kept_while_the_storage_fails(
+  cloud, is_spot, is_limited, minutes
+):
+  cloud.commands.job.options.spot = is_spot
+  cloud.commands.job.limits_restarts = is_limited
+  cloud.log = store.refusal('gs://bucket/run', store.StoreError('503'))
+  cloud.others = set()
+  cloud.crashes = True
+  cloud.run(minutes - 1)
+  assert cloud.exists and not cloud.slice.is_given_up
+  cloud.run(1)
+  assert cloud.slice.is_given_up and cloud.exists == is_limited

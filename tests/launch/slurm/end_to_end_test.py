@@ -66,6 +66,7 @@ def test_a_run_outlives_each_of_its_jobs(cluster, tmp_path):
   held = (
     '--island_sbatch=--begin=now+45',
     '--config.launch.restart.start_timeout_s=35',
+    '--config.launch.restart.backoff_max_s=10',
   )
   assert 'submitted' in cluster.launch(*endless, *held).stdout
   assert 'already in the queue' in cluster.launch(*endless).stdout
@@ -76,11 +77,23 @@ def test_a_run_outlives_each_of_its_jobs(cluster, tmp_path):
   first = cluster.running('syncer')
   assert 'has not come up' not in (workdir / 'slurm' / 'syncer.log').read_text()
 
+  # The first successor can neither open its log nor read the run.
+  broken = workdir / 'slurm' / 'syncer.log', workdir / 'config.json'
+  for path in broken:
+    path.rename(path.with_suffix('.away'))
+    path.mkdir()
   cluster.run('scancel', first)
+
+  def failed():
+    listed = cluster.jobs('--states=FAILED')
+    return [x for x in listed if x[1] == 'syncer' and x[0] != first]
+
+  wait_for(failed, 'a successor that fails')
+  for path in broken:
+    path.rmdir()
+    path.with_suffix('.away').rename(path)
   tape = workdir / 'tape' / 'syncer.jsonl'
-  wait_for(
-    lambda: cluster.running('syncer') not in (None, first), 'a successor'
-  )
+  wait_for(lambda: tape.read_text().count('"run_started"') > 1, 'a successor')
   merges = tape.read_text().count('"merge"')
   wait_for(lambda: tape.read_text().count('"merge"') > merges + 4, 'merges')
   assert [cluster.running(f'island_{k}') for k in (0, 1)] == islands

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from diloco_jax import main
+from diloco_jax.config.schema import RestartOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster.hosts import Order
@@ -52,7 +53,8 @@ def test_jobs_get_the_variables_of_env_by_name(tmp_path, flags, exported):
     code, text = launch(tmp_path / 'run', '--env=MY_TOKEN', *flags)
     assert launch(tmp_path / 'run', '--env=UNSET_TOKEN')[0] == 2
   assert code == 0 and 'hunter2' not in text
-  assert text.count(f' --export={exported} ') == 2
+  # These are the syncer's job, its successor and an island's job.
+  assert text.count(f' --export={exported} ') == 3
 
 
 def test_gpus_without_a_corpus_get_a_warning(tmp_path, capsys):
@@ -170,8 +172,10 @@ def test_a_few_nodes_with_faulty_gpus_are_excluded(tmp_path):
   'error', [OSError('stale handle'), UserError([Problem('x', '', '', '')])]
 )
 def test_a_syncer_waits_for_the_lock_and_keeps_its_successor(tmp_path, error):
-  queue = mock.Mock(folder=tmp_path, jobs=list)
-  run = mock.Mock(**{'launch.restart.tries_max': 8})
+  queue = mock.Mock(folder=tmp_path, jobs=list, command=lambda _: ['sbatch'])
+  run = mock.Mock(
+    **{'launch.restart': RestartOptions(), 'metrics.status_port': -1}
+  )
   threading.Timer(0.3, prepare.Lock(tmp_path).release).start()
 
   def train_on(*args):
@@ -184,6 +188,8 @@ def test_a_syncer_waits_for_the_lock_and_keeps_its_successor(tmp_path, error):
     mock.patch('signal.signal'),
     pytest.raises(type(error)) as raised,
   ):
-    supervision.supervise(run, tmp_path, queue, None, None)
+    supervision.supervise(
+      run, tmp_path, queue, None, jobs.Request('syncer', (), '')
+    )
   assert raised.value is error
   assert cancel.called == isinstance(error, UserError)

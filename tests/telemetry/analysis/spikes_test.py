@@ -65,3 +65,33 @@ def test_only_a_site_with_other_data_excuses_a_rise(data, count):
   pulled = falling(rng) + (STEPS > 710)
   found = reports(pulled, newcomer, data=data)
   assert len({x.first_step for x in found}) == count
+
+
+@pytest.mark.parametrize('restart', ['', 'island', 'syncer'])
+def test_only_a_lower_loss_ends_a_spike(restart):
+  detector, found = spikes.Detector(PERIOD), []
+  for step in range(3100):
+    if step == 200 and restart == 'syncer':
+      saved, detector = detector.to_json(), spikes.Detector(PERIOD)
+      detector.restore(saved)
+    incarnation = 2 if restart and step >= 200 else 1
+    loss = 10 if 100 <= step < 3000 else 1
+    found.append(detector.add(0, incarnation, step, loss))
+  ends = [(x.first_step, x.last_step, x.is_over) for x in found if x]
+  assert ends == [(100, 105, False), (100, 2151, False), (100, 3001, True)]
+
+
+def test_an_island_that_leaves_has_not_recovered():
+  leaving = np.select([STEPS < 100, STEPS < 200], [1, 10], np.nan)
+  _, end = reports(leaving, np.ones(len(STEPS)))
+  assert end.is_abandoned and not end.is_over
+
+
+@pytest.mark.parametrize(
+  ('is_present', 'factor'),
+  [(STEPS % (3 * PERIOD) == 0, 1.4), (STEPS > 695, 10)],
+)
+def test_an_idle_or_joining_site_hides_no_spike(is_present, factor):
+  own = falling(np.random.default_rng(3)) * np.where(STEPS >= 700, factor, 1)
+  found = reports(own, np.where(is_present, 1, np.nan), data='ab')
+  assert found[0].first_step == 700
