@@ -112,6 +112,7 @@ class RunDir:
   initial = _Entry('initial')  # The parameters that `params=` gave.
   own_task = _Entry('provenance/task_object')  # The task object's class.
   tensors = _Entry('provenance/tensors.json')
+  island_rule = _Entry('island_rule.json')  # The sketch of the first loop's.
   model_record = _Entry('provenance/model.json')
   wandb = _Entry('wandb.json')  # The W&B run, and what it has received.
   checkpoints = _Entry('checkpoints')

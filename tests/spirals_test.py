@@ -1,5 +1,6 @@
 """Runs the example of a user's task, outer optimizer and merge rule."""
 
+import doctest
 import os
 import shutil
 import signal
@@ -221,6 +222,11 @@ class ManualTest(absltest.TestCase):
     run = config_lib.resolve(config)
     result = diloco_jax.run(assembly.make_task(run), run, 'virtual')
     np.testing.assert_allclose(result.params['kernel'], 1.0, atol=0.2)
+    tutorial = doctest.DocTestParser().get_doctest(
+      page.replace('```', ''), {}, 'tutorial', None, 0
+    )
+    runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS)
+    self.assertEqual(runner.run(tutorial).failed, 0)
 
 
 if __name__ == '__main__':

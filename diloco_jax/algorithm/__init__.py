@@ -1,5 +1,6 @@
 """The maths of the DiLoCo family: pure functions on arrays."""
 
+from diloco_jax.algorithm import island_rules
 from diloco_jax.algorithm.adopt import adopt_blend
 from diloco_jax.algorithm.adopt import adopt_overwrite
 from diloco_jax.algorithm.adopt import adopt_rebase
@@ -18,12 +19,14 @@ from diloco_jax.algorithm.compress import from_buffers
 from diloco_jax.algorithm.compress import quantizes
 from diloco_jax.algorithm.compress import stepped
 from diloco_jax.algorithm.compress import to_buffers
+from diloco_jax.algorithm.compress import topk_codec
 from diloco_jax.algorithm.digest import tree_digest
 from diloco_jax.algorithm.fragments import Partition
 from diloco_jax.algorithm.fragments import describe
 from diloco_jax.algorithm.fragments import fragments_max
 from diloco_jax.algorithm.fragments import leaf_names
 from diloco_jax.algorithm.fragments import partition
+from diloco_jax.algorithm.island_rules import IslandRule
 from diloco_jax.algorithm.outer import MergeFn
 from diloco_jax.algorithm.outer import OuterOptions
 from diloco_jax.algorithm.outer import from_options
@@ -42,6 +45,7 @@ __all__ = [
   'Codec',
   'DilocoState',
   'Encoded',
+  'IslandRule',
   'MergeFn',
   'OuterOptions',
   'Partition',
@@ -63,6 +67,7 @@ __all__ = [
   'fragments_max',
   'from_buffers',
   'from_options',
+  'island_rules',
   'leaf_names',
   'make_merge',
   'merge',
@@ -74,6 +79,7 @@ __all__ = [
   'stepped',
   'to_buffers',
   'token_weight',
+  'topk_codec',
   'tree_digest',
   'weighted_mean',
 ]

@@ -37,6 +37,7 @@ class _StatefulEncoder:
   # From a tensor and the state's leaves, or None at the start, to the arrays and
   # the next leaves.
   advance: Callable[..., tuple[tuple[jax.Array, ...], list[jax.Array]]]
+  init: Callable[[tuple[int, ...]], PyTree]
 
   def __call__(self, x: jax.Array) -> tuple[jax.Array, ...]:
     return self.first(x)
@@ -143,10 +144,8 @@ def custom_codec(name: str, codec: TensorCodec) -> Codec:
   """Adapts a user's codec, which is only ever applied to differences."""
   # Compiled everywhere, so that the syncer and islands decode the same bits.
   advance = jax.jit(functools.partial(_advance, codec))
-  has_init = hasattr(codec, 'init')
-  encoder = jax.jit(
-    lambda x: advance(x, None)[0] if has_init else codec.encode(x)
-  )
+  init = getattr(codec, 'init', None)
+  encoder = jax.jit(lambda x: advance(x, None)[0] if init else codec.encode(x))
   decoder = jax.jit(
     lambda arrays, shape: codec.decode(arrays, shape), static_argnums=1
   )
@@ -159,9 +158,23 @@ def custom_codec(name: str, codec: TensorCodec) -> Codec:
     return tuple((x.shape, np.dtype(x.dtype)) for x in arrays)
 
   made = Codec(encoder, decoder, spec, quantizes=True, name=name)
-  if has_init:
-    return made._replace(encode=_StatefulEncoder(encoder, advance))
+  if init:
+    return made._replace(encode=_StatefulEncoder(encoder, advance, init))
   return made
+
+
+def as_codec(
+  given: str | Codec | TensorCodec | Callable[[], TensorCodec],
+) -> str | Codec:
+  """Accepts any codec that `diloco_jax.run` does. Raises ValueError."""
+  if isinstance(given, str | Codec):
+    return topk_codec(128, bits=2) if given == TOPK else given
+  made: PyTree = given
+  if isinstance(made, type) or (callable(made) and not hasattr(made, 'encode')):
+    made = made()
+  if not all(callable(getattr(made, x, None)) for x in ('encode', 'decode')):
+    raise ValueError('a codec needs encode(x) and decode(arrays, shape)')
+  return custom_codec(type(made).__name__, made)
 
 
 @jax.tree_util.register_dataclass
@@ -234,6 +247,18 @@ def has_state(codec: str | Codec) -> bool:
   return isinstance(_codec(codec).encode, _StatefulEncoder)
 
 
+def initial_state(tree: Specs, codec: str | Codec) -> dict[str, jax.Array]:
+  """Returns the arrays for which an empty state of `encode_with_state` stands."""
+  encoder = _codec(codec).encode
+  if not isinstance(encoder, _StatefulEncoder):
+    return {}
+  return {
+    f'{k}/{name}': jnp.asarray(leaf, jnp.result_type(leaf))
+    for name, x in tree.items()
+    for k, leaf in enumerate(jax.tree.leaves(encoder.init(x.shape)))
+  }
+
+
 def encode_with_state(
   tree: Mapping[str, PyTree], codec: str | Codec, state: Mapping[str, PyTree]
 ) -> tuple[Encoded, dict[str, jax.Array]]:
@@ -282,6 +307,18 @@ def rounded(
     bits = BLOCKWISE[str(codec)].bits
     return {name: quantize.round_int(x, bits) for name, x in tree.items()}
   return decode(jax.lax.optimization_barrier(encode(tree, codec)))
+
+
+def rounded_with_state(
+  tree: Mapping[str, jax.Array],
+  codec: str | Codec,
+  state: Mapping[str, jax.Array],
+) -> tuple[dict[str, jax.Array], dict[str, jax.Array]]:
+  """Like `rounded`, and returns the codec's next state."""
+  if not has_state(codec):
+    return rounded(tree, codec), {}
+  encoded, after = encode_with_state(tree, codec, state)
+  return decode(jax.lax.optimization_barrier(encoded)), after
 
 
 def decode_received(

@@ -4,7 +4,7 @@ The merges here reduce over that axis, which becomes an all-reduce if it is
 sharded. The syncer sums island by island instead, so that it can be replayed.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 import functools
 
 import jax
@@ -19,6 +19,26 @@ from diloco_jax.algorithm import pseudogradient
 from diloco_jax.pytrees import PyTree
 
 Tensors = dict[str, jax.Array]
+NAME = 'island'  # For the collectives of an inner optimizer.
+
+
+def is_unbound(error: BaseException | None) -> bool:
+  """Returns whether an error comes from a collective over the islands."""
+  return isinstance(error, NameError) and f'unbound axis name: {NAME}' in str(
+    error
+  )
+
+
+def alone(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+  """Returns a function with collectives as the only island would run it."""
+
+  def call(*args: PyTree, **kwargs: PyTree) -> PyTree:
+    of_all = jax.vmap(
+      lambda: function(*args, **kwargs), axis_name=NAME, axis_size=1
+    )
+    return jax.tree.map(lambda x: x[0], of_all())
+
+  return call
 
 
 def named(tree: PyTree) -> Tensors:

@@ -10,6 +10,7 @@ import jax
 from jax.extend import core
 import optax
 
+from diloco_jax.algorithm import island_axis
 from diloco_jax.pytrees import PyTree
 
 _COPYING = ('copy', 'copy_p', 'convert_element_type')
@@ -52,7 +53,12 @@ def _sources(
 
 
 def _copies(function: Callable[..., PyTree], *args: PyTree) -> list[int | None]:
-  traced = jax.make_jaxpr(function)(*args).jaxpr
+  try:
+    traced = jax.make_jaxpr(function)(*args).jaxpr
+  except NameError:  # It may have collectives over the islands.
+    traced = jax.make_jaxpr(function, axis_env=[(island_axis.NAME, 2)])(
+      *args
+    ).jaxpr
   return _sources(traced, range(len(traced.invars)))
 
 

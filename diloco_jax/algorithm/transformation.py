@@ -12,7 +12,8 @@ divided into P fragments, and every H / P steps one fragment is merged:
 
 DiLoCo (arXiv 2311.08105) has P = 1 and τ = 0. Streaming DiLoCo (arXiv 2501.18512)
 adds fragments and the overlap τ. Decoupled DiLoCo (arXiv 2604.21428, section 3.2)
-merges whichever islands are present, with these weights and with RDA.
+merges whichever islands are present, with these weights and with RDA. An island
+rule replaces what is sent in step 2, and step 6; see `island_rules.py`.
 
 Here all islands are one JAX program, so failures can be simulated but not
 survived. `launch.runtime=one_program` trains in this way, and the other runtimes
@@ -34,11 +35,15 @@ from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import control_flow
 from diloco_jax.algorithm import fragments as fragments_lib
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import island_side
 from diloco_jax.algorithm import outer as outer_lib
 from diloco_jax.algorithm import outer_state
 from diloco_jax.algorithm import parameter_copies
 from diloco_jax.algorithm import slice_labels
+from diloco_jax.algorithm.checked_rule import CheckedRule
 from diloco_jax.algorithm.island_axis import Tensors
+from diloco_jax.algorithm.island_rules import IslandRule
+from diloco_jax.algorithm.island_rules import Merged
 from diloco_jax.algorithm.pseudogradient import token_weight
 from diloco_jax.protocol.settings import ADOPTIONS
 from diloco_jax.pytrees import PyTree
@@ -50,7 +55,9 @@ class FragmentState(NamedTuple):
   outer: optax.OptState
   work: jax.Array  # [M, 2] tokens and steps that are not merged yet.
   arrival: jax.Array  # The step at which islands adopt the last merge, or 0.
-  shift: Tensors  # Θ' - Θ + Δ_m, while islands wait to rebase on it.
+  # Θ' - Θ + Δ_m, while islands wait to rebase on it. With an island rule or a
+  # codec that has a state, it is an `island_side.RuleState`.
+  shift: PyTree
 
 
 class DilocoState(NamedTuple):
@@ -61,6 +68,12 @@ class DilocoState(NamedTuple):
   inner: optax.OptState  # With an island axis.
   fragments: tuple[FragmentState, ...]
   skipped: jax.Array  # [M] inner steps that were not finite.
+
+  @property
+  def rule_failures(self) -> jax.Array:
+    """[M] results of the island rule that were dropped because of a NaN."""
+    counts = (getattr(x.shift, 'failures', 0) for x in self.fragments)
+    return jnp.asarray(sum(counts, jnp.zeros_like(self.skipped)))
 
 
 class _Fragment(NamedTuple):
@@ -88,6 +101,15 @@ class Step(NamedTuple):
   # Whether the caller passes only events that have their turn. They then need no
   # branch, at which the host of a GPU would wait.
   is_scheduled: bool = False
+  due: jax.Array | None = None  # [P] booleans, in place of the fixed turns.
+
+
+_Upload = (
+  str
+  | compress.Codec
+  | compress.TensorCodec
+  | Callable[[], compress.TensorCodec]
+)
 
 
 def diloco(
@@ -100,10 +122,11 @@ def diloco(
   merge: str | outer_lib.MergeFn = 'mean',
   adopt: str = 'overwrite',
   alpha: float = 0.0,
-  upload: str | compress.Codec = 'f32',
+  upload: _Upload = 'f32',
   relative_state: bool = False,
   split: bool = True,
   tensors: str = 'auto',
+  island_rule: IslandRule | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Returns DiLoCo for parameters and gradients with a leading island axis.
 
@@ -116,23 +139,26 @@ def diloco(
   - `present`: [M] booleans, the islands that contribute if this step has a merge.
     The others still receive its result.
   - `tokens`: [M] tokens in each island's batch. By default, they are equal.
+  - `due`: [P] booleans, the fragments to merge now, in place of the fixed turns.
   - `drain`: Whether to merge and adopt every fragment now, as at the end of a run.
 
   Args:
-    inner: The optimizer of each island.
+    inner: Each island's optimizer, which may call collectives over 'island'.
     outer: The optimizer of the global model, with a state for each fragment.
     period: H, the steps between two merges of a fragment.
     fragments: P, a divisor of the period.
-    overlap: τ, the steps from a merge until the islands adopt it.
+    overlap: τ, the steps from a merge until the islands adopt it, at most H.
     merge: 'mean', 'rda', 'rda_whole', 'isotropic', or a function of a list of
       pseudo-gradients and their weights.
     adopt: 'overwrite', 'blend' or 'rebase'.
     alpha: The share of the local value that 'blend' keeps.
-    upload: The codec whose rounding errors the pseudo-gradients get.
+    upload: The messages' codec, as a name such as 'int4' or as your own object.
     relative_state: Whether copies of the parameters in the inner optimizer's
       state follow the adoptions, as they do on real islands.
     split: Whether fragments may share a large tensor.
     tensors: Overrides how the axes of tensors are read, as `sync.tensors` does.
+    island_rule: Decides what an island sends and how it adopts. `adopt` then only
+      declares whether the steps that a merge lacks are kept.
 
   Raises:
     ValueError: The settings do not fit together.
@@ -146,14 +172,14 @@ def diloco(
     >>> print(state.global_params, optax.apply_updates(params, updates))
     -2.0 [-2. -2.]
   """
+  outer = outer_state.counted(slice_labels.by_path(outer))
   method = Method(
     inner=optax.with_extra_args_support(inner),
-    outer=optax.with_extra_args_support(
-      outer_state.counted(slice_labels.by_path(outer))
-    ),
+    outer=optax.with_extra_args_support(outer),
     period=period, fragments=fragments, overlap=overlap, merge=merge,
-    adopt=adopt, alpha=alpha, upload=upload, relative_state=relative_state,
-    split=split, tensors=tensors,
+    adopt=adopt, alpha=alpha, upload=compress.as_codec(upload),
+    relative_state=relative_state, split=split, tensors=tensors,
+    island_rule=island_rule,
   )  # fmt: skip
   return optax.GradientTransformationExtraArgs(method.init, method.update)
 
@@ -177,15 +203,19 @@ class Method:
   tensors: str
   strategy: str = 'balanced'
   fixed_references: bool = True
-  map_islands: Callable[[Callable[..., PyTree]], Callable[..., PyTree]] = (
-    jax.vmap
-  )
+  map_islands: Callable[..., Callable[..., PyTree]] = jax.vmap
+  island_rule: IslandRule | None = None
 
   def __post_init__(self) -> None:
     if not 1 <= self.fragments <= self.period or self.period % self.fragments:
       raise ValueError('fragments must divide period')
-    if not 0 <= self.overlap < self.period:
-      raise ValueError('overlap must be between 0 and period - 1')
+    if not 0 <= self.overlap <= self.period:
+      raise ValueError('overlap must be between 0 and period')
+    if self.overlap == self.period and not self._keeps_steps:
+      raise ValueError(
+        "an overlap of a whole period needs adopt='rebase' or 'blend', because"
+        ' overwriting would lose half of the steps'
+      )
     if not callable(self.merge) and self.merge not in outer_lib.MERGE_RULES:
       raise ValueError(
         f'merge must be a function or in {outer_lib.MERGE_RULES}'
@@ -194,8 +224,22 @@ class Method:
       raise ValueError(f'adopt must be one of {ADOPTIONS}')
     if not 0 <= self.alpha <= (self.adopt == 'blend'):
       raise ValueError("alpha needs adopt='blend' and lies in [0, 1]")
-    if compress.has_state(self.upload):
-      raise ValueError('upload must be a codec without state')
+    self._islands()  # It checks the rule and the codec.
+
+  @property
+  def _keeps_steps(self) -> bool:
+    return self.adopt == 'rebase' or self.alpha > 0
+
+  def _islands(self) -> island_side.BuiltIn | island_side.General:
+    given = IslandRule() if self.island_rule is None else self.island_rule
+    shared = (
+      CheckedRule(given, self.adopt, self.alpha),
+      self.upload,
+      self.overlap > 0,
+    )
+    if compress.has_state(self.upload) or self.island_rule is not None:
+      return island_side.General(*shared)
+    return island_side.BuiltIn(*shared, is_rebase=self.adopt == 'rebase')
 
   def partition(self, theta: Tensors) -> fragments_lib.Partition:
     return fragments_lib.partition(
@@ -214,16 +258,18 @@ class Method:
     params = island_axis.widened(params)
     theta = island_axis.first(params)
     layout = self.partition(island_axis.named(theta))
-    waits = self.adopt == 'rebase' and self.overlap
+    parts = [
+      layout.take(island_axis.named(theta), p) for p in range(self.fragments)
+    ]
     local = island_axis.named(params)
     fragments = tuple(
       FragmentState(
-        outer=self.outer.init(layout.take(island_axis.named(theta), p)),
+        outer=self.outer.init(part),
         work=jnp.zeros((count, 2), jnp.float32),
         arrival=jnp.int32(0),
-        shift=island_axis.take(layout, local, p) if waits else {},
+        shift=self._islands().init(part, island_axis.take(layout, local, p)),
       )
-      for p in range(self.fragments)
+      for p, part in enumerate(parts)
     )
     inner = jax.vmap(self.inner.init)(params)
     state = jnp.int32(0), theta, inner, fragments, jnp.zeros(count, jnp.int32)
@@ -251,6 +297,7 @@ class Method:
     present: ArrayLike | None = None,
     tokens: ArrayLike | None = None,
     drain: ArrayLike = False,
+    due: ArrayLike | None = None,
     **extra: PyTree,
   ) -> tuple[PyTree, DilocoState]:
     count = island_axis.size(params, grads, state.global_params)
@@ -266,6 +313,10 @@ class Method:
       grads, state, before, active, tokens, **extra
     )
     step = Step(state.step, is_present, is_masked, drain)
+    if due is not None:
+      step = step._replace(
+        due=island_axis.vector('due', due, self.fragments) > 0
+      )
     after, state = self.exchange(
       layout, self.events(), step, after, state, copies
     )
@@ -287,9 +338,11 @@ class Method:
 
     # 1. The inner step. Updates are added, so a NaN could never be undone.
     value = {'value': extra.pop('value')} if 'value' in extra else {}
-    update = self.map_islands(functools.partial(self.inner.update, **extra))
+    update = functools.partial(self.inner.update, **extra)
     grads = island_axis.widened(grads)
-    updates, inner = update(grads, state.inner, params, **value)
+    updates, inner = self._on_islands(
+      update, grads, state.inner, params, **value
+    )
     takes_step = is_active & island_axis.are_finite((grads, updates))
     if value:
       takes_step &= island_axis.are_finite(value)
@@ -301,6 +354,25 @@ class Method:
       inner=island_axis.where(takes_step, inner, state.inner),
       fragments=tuple(x._replace(work=x.work + work) for x in state.fragments),
       skipped=state.skipped + (is_active & ~takes_step),
+    )
+
+  def _on_islands(
+    self,
+    update: Callable[..., PyTree],
+    grads: PyTree,
+    *rest: PyTree,
+    **value: PyTree,
+  ) -> PyTree:
+    """Names the island axis only on demand, because a mesh may have that name."""
+    try:
+      return self.map_islands(update)(grads, *rest, **value)
+    except NameError as error:
+      if not island_axis.is_unbound(error):
+        raise
+    # A collective would spread one island's NaN to the others.
+    grads = island_axis.where(island_axis.are_finite(grads), grads)
+    return self.map_islands(update, axis_name=island_axis.NAME)(
+      grads, *rest, **value
     )
 
   def copies(self, theta: PyTree, extra: dict[str, PyTree]) -> dict[int, int]:
@@ -367,12 +439,18 @@ class Method:
     """Adopts or merges a fragment if that is due, within its whole tensors."""
     p, change = event.fragment, self._adopt
     arrival = whole.state.arrival
-    is_due = (arrival == step.number) | jnp.logical_and(step.drain, arrival)
+    is_asked = (
+      step.drain
+      if step.due is None
+      else jnp.logical_or(step.drain, step.due[p])
+    )
+    is_due = (arrival == step.number) | jnp.logical_and(is_asked, arrival)
     if event.is_merge:
       change = functools.partial(self._merge, layout, step)
       # A round without weight changes nothing.
       tokens, _ = whole.state.work.T
-      is_due = jnp.logical_or(step.drain, self.has_turn(event, step.number))
+      has_turn = step.due is None and self.has_turn(event, step.number)
+      is_due = jnp.logical_or(is_asked, has_turn)
       is_due &= jnp.any(step.present & (tokens > 0))
 
     def apply(whole: _Fragment) -> _Fragment:
@@ -393,20 +471,55 @@ class Method:
       return apply(whole)
     return control_flow.when(is_due, apply, whole)
 
-  def _merge(
-    self, layout: fragments_lib.Partition, step: Step, fragment: _Fragment
-  ) -> _Fragment:
-    theta, local, state = fragment
+  def contributions(
+    self,
+    layout: fragments_lib.Partition,
+    theta: Tensors,
+    local: Tensors,
+    state: FragmentState,
+  ) -> tuple[Tensors, island_side.Sent, jax.Array]:
+    """Returns a fragment's anchor, and the islands' messages and weights."""
     # 2. Δ_m = Θ - θ_m, where Θ is rounded as the islands have received it.
     received = {k: theta[k].astype(layout.dtypes[k]) for k in theta}
     anchor = island_axis.widened(received)
     deltas = {k: anchor[k][None] - local[k] for k in theta}
-    deltas = jax.vmap(lambda x: compress.rounded(x, self.upload))(deltas)
+    sent = self._islands().send(deltas, state.shift)
 
     # 3. w_m = tokens_m² / steps_m.
-    tokens, steps = state.work.T
-    weights = jnp.where(step.present, token_weight(tokens, steps), 0)
-    deltas, work = island_axis.where(weights > 0, (deltas, state.work))
+    weights = jnp.asarray(token_weight(*state.work.T))
+    if sent.is_finite is not None:
+      weights = jnp.where(sent.is_finite, weights, 0)
+    return anchor, sent, weights
+
+  def _merge(
+    self, layout: fragments_lib.Partition, step: Step, fragment: _Fragment
+  ) -> _Fragment:
+    anchor, sent, weights = self.contributions(layout, *fragment)
+    weights = jnp.where(step.present, weights, 0)
+    if sent.is_finite is None:
+      return self._outer_step(layout, step, fragment, anchor, sent, weights)
+    # A message that is not finite is left out, and there may be no other.
+    kept = fragment.state.shift
+    kept = kept._replace(
+      failures=kept.failures + (step.present & ~sent.is_finite)
+    )
+    fragment = fragment._replace(state=fragment.state._replace(shift=kept))
+    step = step._replace(is_masked=True)
+    merged = self._outer_step(layout, step, fragment, anchor, sent, weights)
+    return control_flow.select(jnp.any(weights > 0), merged, fragment)
+
+  def _outer_step(
+    self,
+    layout: fragments_lib.Partition,
+    step: Step,
+    fragment: _Fragment,
+    anchor: Tensors,
+    sent: island_side.Sent,
+    weights: jax.Array,
+  ) -> _Fragment:
+    theta, local, state = fragment
+    included = weights > 0
+    deltas, work = island_axis.where(included, (sent.decoded, state.work))
 
     # 4. The mean is Δ = Σ w_m Δ_m, with Σ w_m = 1. RDA averages the norms and the
     # directions separately: Δ = (Σ w_m |Δ_m|) φ(Σ w_m φ(Δ_m)), with φ(x) = x / |x|.
@@ -423,15 +536,16 @@ class Method:
     )
     theta = optax.apply_updates(theta, change)
 
-    shift = {}
-    if self.adopt == 'rebase':
-      shift = {k: (theta[k] - anchor[k])[None] + deltas[k] for k in theta}
+    merge = Merged(
+      anchor, theta, included, island_axis.where(included, sent.delta), deltas
+    )
+    shift = self._islands().wait(merge, sent, state.shift)
     arrival = step.number + self.overlap
     state = FragmentState(outer, state.work - work, arrival, shift)
     waiting = _Fragment(theta, local, state)
     adopted = self._adopt(waiting)
     if not self.overlap:
-      return adopted._replace(state=adopted.state._replace(shift={}))
+      return adopted
     if step.drain is False:
       return waiting
     # After a drain, the next merge may come before the overlap has passed.
@@ -439,14 +553,9 @@ class Method:
 
   def _adopt(self, fragment: _Fragment) -> _Fragment:
     theta, local, state = fragment
-    if self.adopt == 'rebase':
-      # 6. θ_m ← Θ' + (θ_m - Θ) + Δ_m keeps every step that Θ' does not contain.
-      local = optax.tree.add(local, state.shift)
-    else:
-      # 6. θ_m ← Θ' + α (θ_m - Θ'). Overwriting has α = 0, and loses those steps.
-      local = {
-        k: x[None] + self.alpha * (local[k] - x[None]) for k, x in theta.items()
-      }
-      if not self.alpha:
-        state = state._replace(work=jnp.zeros_like(state.work))
-    return _Fragment(theta, local, state._replace(arrival=jnp.int32(0)))
+    # 6. Overwriting is θ_m ← Θ', and rebasing is θ_m ← θ_m + Θ' - Θ + Δ_m.
+    local, shift = self._islands().receive(theta, local, state.shift)
+    work = state.work if self._keeps_steps else jnp.zeros_like(state.work)
+    return _Fragment(
+      theta, local, FragmentState(state.outer, work, jnp.int32(0), shift)
+    )

@@ -113,9 +113,12 @@ def _checked(
   template['task'] = (str, task)
   flat, problems = validation.fit_structure(schema.flatten(tree), template)
   problems += mismatch + task_args.check(args)
-  if args and tree.get('task') in tuple(tasks.OPTIONS):
+  has_reader = flat.get('sync.island_rule') or flat.get('metrics.callback')
+  if args and tree.get('task') in tuple(tasks.OPTIONS) and not has_reader:
     expected = f'none with the built-in task {tree["task"]}'
-    fix = 'they are for task=module:factory'
+    fix = (
+      'they are for task=module:factory, sync.island_rule and metrics.callback'
+    )
     problems.append(Problem(task_args.NAME, str(args), expected, fix))
   wrong = validation.check_values(flat, task)
   problems += wrong
@@ -323,6 +326,16 @@ def rewarm_steps(run: RunConfig) -> int:
   )
 
 
+def _compressible(run: RunConfig) -> tuple[str, ...]:
+  """Returns the directions for which a smaller codec exists."""
+  return tuple(
+    way
+    for way in ('upload', 'download')
+    if getattr(run.sync, way) in ('f32', 'bf16', 'int8')
+    and run.sync.revision >= settings.CATCH_UP
+  )
+
+
 def protocol_settings(
   run: RunConfig, sizes: tuple[int, ...], fingerprint: str
 ) -> settings.Settings:
@@ -343,7 +356,10 @@ def protocol_settings(
     fingerprint=fingerprint,
     config_hash=schema.config_hash(run),
     period=sync.period,
-    overlap=sync.overlap,
+    # One program has no protocol, and its overlap may be a whole period.
+    overlap=min(sync.overlap, sync.period - 1)
+    if run.is_one_program
+    else sync.overlap,
     steps=run.steps,
     quorum=min(sync.quorum, run.island_count),
     mode=sync.mode,
@@ -371,12 +387,7 @@ def protocol_settings(
     guards=sync.guards,
     own_merge=sync.revision >= settings.CATCH_UP
     and extensions.is_path(sync.merge),
-    compressible=tuple(
-      way
-      for way in ('upload', 'download')
-      if getattr(sync, way) in ('f32', 'bf16', 'int8')
-      and sync.revision >= settings.CATCH_UP
-    ),
+    compressible=_compressible(run),
     epochs=getattr(run.data, 'epochs', 0.0) if run.counts_epochs else 0.0,
     averages=sync.revision >= settings.POOLING
     and sync.merge in ('mean', 'isotropic'),

@@ -22,7 +22,6 @@ _REQUIRED = {
   'chaos': '',
   'launch.unequal': '',
   'sync.round_members': 'all',
-  'sync.error_feedback': False,
   'sync.token_budget': -1,
   'sync.shards': 1,
 }
@@ -41,8 +40,11 @@ def check(run: RunConfig) -> None:
     for path, x in _REQUIRED.items()
     if flat[path] != x
   ]
-  if run.sync.overlap >= run.sync.period and 'sync.overlap' in run.given:
-    expected = f'fewer steps than sync.period {WITH_IT}'
+  sync = run.sync
+  keeps_steps = sync.adopt == 'rebase' or (sync.adopt == 'blend' and sync.alpha)
+  longest = sync.period if keeps_steps else sync.period - 1
+  if sync.overlap > longest and 'sync.overlap' in run.given:
+    expected = f'fewer steps than sync.period {WITH_IT}, or as many with sync.adopt=rebase'
     problems.append(
       Problem('sync.overlap', str(run.sync.overlap), expected, '')
     )

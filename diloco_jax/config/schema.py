@@ -262,6 +262,14 @@ class SyncOptions:
     released=1.0,
     needs='sync.error_feedback',
   )
+  island_rule: str = setting(
+    '',
+    'A function from the config to an `algorithm.IslandRule`, which decides what '
+    'an island sends and what it does with a merge.',
+    NamesOrImportPath(('',)),
+    released='',
+    needs='preset!=data_parallel',
+  )
   revision: int = setting(
     0,
     'The revision of the protocol. A run resumes with its own.',
@@ -495,6 +503,12 @@ class MetricsOptions:
   wandb_project: str = setting(
     '',
     'Also log to this Weights & Biases project; needs the extra `wandb`.',
+    released='',
+  )
+  callback: str = setting(
+    '',
+    'A function from the config to an object with `on_merge` or `on_evaluation`.',
+    NamesOrImportPath(('',)),
     released='',
   )
   tape_payloads: bool = setting(

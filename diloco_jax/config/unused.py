@@ -140,6 +140,8 @@ def _clamped(run: RunConfig) -> list[str]:
 def _is_applied(run: RunConfig, path: str) -> bool:
   """Returns whether the run's runtime uses a setting at all."""
   if run.launch.runtime == 'virtual':
+    if path == 'metrics.eval_every_s':  # It evaluates by steps, and at the end.
+      return not run.metrics.eval_every_s
     return path not in _NOT_IN_VIRTUAL_TIME
   return not run.is_one_program or one_program.is_applied(path)
 

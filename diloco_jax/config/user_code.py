@@ -12,13 +12,17 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
+CALLBACK = 'metrics.callback'  # A process that lacks it only warns.
+ISLAND_RULE = 'sync.island_rule'
 # Islands and evaluators never call these.
 _SYNCER_ONLY = ('outer.rule', 'sync.merge')
 ISLAND_SETTINGS = tuple(
-  x for x in extensions.PARAMETERS if x not in _SYNCER_ONLY
+  x for x in extensions.PARAMETERS if x not in (*_SYNCER_ONLY, CALLBACK)
 )
 SYNCER_SETTINGS = tuple(
-  x for x in extensions.PARAMETERS if x != 'inner.optimizer'
+  x
+  for x in extensions.PARAMETERS
+  if x not in ('inner.optimizer', ISLAND_RULE, CALLBACK)
 )
 CODEC_SETTINGS = ('sync.upload', 'sync.download')
 

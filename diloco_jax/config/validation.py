@@ -140,6 +140,8 @@ def describe(declared: Setting) -> str:
   if not isinstance(declared.allowed, Range):
     names = ', '.join(str(x) for x in declared.allowed if x != '')
     is_open = isinstance(declared.allowed, NamesOrImportPath)
+    if is_open and not names:
+      return 'module:function'
     return f'one of {names}' + (', or module:function' if is_open else '')
   return str(declared.allowed) if declared.kind in (int, float) else ''
 
@@ -179,7 +181,13 @@ def check_sync(flat: Flat, given: Mapping[str, Any]) -> list[Problem]:
         'H/P inner steps pass between rounds, and must be whole',
       )
     )
-  if (flat['sync.block'] or each) and flat['sync.overlap'] >= period:
+  waits = flat['sync.block'] or each
+  longest = (
+    period if flat['launch.runtime'] == schema.ONE_PROGRAM else period - 1
+  )
+  if waits and flat['sync.overlap'] > (
+    longest if 'sync.overlap' in given else period - 1
+  ):
     problems.append(
       Problem(
         'sync.overlap',
@@ -236,6 +244,11 @@ def check_options(flat: Flat, given: Mapping[str, Any]) -> list[Problem]:
         'sync.adopt=overwrite or rebase; blending keeps a part of the error',
         'drop sync.error_feedback',
       )
+    )
+  if flat['sync.error_feedback'] and flat['sync.island_rule']:
+    fix = 'build your rule on algorithm.island_rules.error_feedback'
+    problems.append(
+      Problem('sync.error_feedback', 'true with an island rule', 'false', fix)
     )
   return problems
 

@@ -8,6 +8,8 @@ PARAMETERS: dict[str, tuple[str, ...]] = {
   'sync.merge': ('deltas', 'weights'),
   'sync.upload': (),
   'sync.download': (),
+  'sync.island_rule': ('config',),
+  'metrics.callback': ('config',),
 }
 
 

@@ -49,6 +49,7 @@ class Staged:
   operand: Device  # Θ, or for rebase the shift Θ - anchor + Δ_c
   ticket: int  # of the same at the other processes of the island
   memory: Memory | None = None  # Replaces the fragment's codec memory.
+  prepared: PyTree = None  # What an island rule needs at the adoption.
 
 
 class Captured(NamedTuple):
@@ -115,6 +116,7 @@ class Fragments:
     self._feeds_back = error_feedback
     self._decay = error_decay
     self._is_rejoining = False
+    self.is_training = False  # Whether the island has joined.
     self.memories: dict[int, Memory] = {}
     # The fragments whose residual may have been merged without their knowledge.
     self._unsure: set[int] = set()
@@ -130,6 +132,10 @@ class Fragments:
     self._staged: dict[int, Staged] = {}
     self._captured: dict[m.CaptureId, Captured] = {}
     self._sent: dict[m.CaptureId, A.Encoded] = {}
+
+  def saved_memory(self) -> Host:
+    """Returns what a checkpoint holds besides the anchors."""
+    return codec_memory.flattened(self.memories)
 
   def take_up(
     self, anchors: Sequence[Host], memory: Host | None = None
@@ -385,6 +391,7 @@ class Fragments:
     capture: m.CaptureId | None,
     theta: Host,
     sent: Anchor | None,
+    prepared: PyTree = None,
   ) -> None:
     kept = self._kept(fragment, theta)
     operand: Anchor = kept
@@ -403,7 +410,11 @@ class Fragments:
       theta=kept,
       operand=on_device,
       ticket=ticket,
+      prepared=prepared,
     )
+    self._set_staged(fragment, staged)
+
+  def _set_staged(self, fragment: int, staged: Staged) -> None:
     # A boundary may come at any moment: one of the two is always there.
     with self._lock:
       before = self._staged.pop(fragment, None)

@@ -26,7 +26,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diloco_jax.island import codec_memory
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
@@ -691,11 +690,12 @@ class Island:
       self._fragments.anchors,
       then,
       is_periodic=is_periodic,
-      memory=codec_memory.flattened(self._fragments.memories),
+      memory=self._fragments.saved_memory(),
     )
 
   def _on_begin(self, start: m.Start) -> None:
     self.start = start
+    self._fragments.is_training = True
     self.run_progress, self._first_step = start.progress, self._step
     self._begun.set()
 

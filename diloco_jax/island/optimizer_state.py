@@ -2,13 +2,14 @@
 through merges, and which may join in the middle of a run.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from diloco_jax import extensions
+from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import parameter_copies
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -100,6 +101,28 @@ def relative(
   return optax.GradientTransformationExtraArgs(init, update)
 
 
+def _argument_lists() -> Iterator[tuple[str, ...]]:
+  choices = ('index',), ('index', 'value'), ('value',), ()
+  yield from choices
+  yield from ((*x, 'progress') for x in choices)
+
+
+def has_collectives(
+  tx: optax.GradientTransformationExtraArgs, params: PyTree
+) -> bool:
+  """Returns whether `update` calls a collective over the island axis."""
+  for names in _argument_lists():
+    try:
+      state = jax.eval_shape(tx.init, params)
+      jax.eval_shape(tx.update, params, state, params, **_examples(names))
+    except Exception as error:  # `extra_arguments` reports any other.
+      if island_axis.is_unbound(error):
+        return True
+    else:
+      break
+  return False
+
+
 def extra_arguments(
   tx: optax.GradientTransformationExtraArgs, params: PyTree, where: str
 ) -> tuple[str, ...]:
@@ -119,8 +142,7 @@ def extra_arguments(
     raise UserError([Problem(where, got, 'an init that works', '')]) from error
   if refused := [_REFUSED[x] for x in _nodes(state) if x in _REFUSED]:
     raise UserError([Problem(where, refused[0], 'another optimizer', '')])
-  choices = ('index',), ('index', 'value'), ('value',), ()
-  for names in (*choices, *((*x, 'progress') for x in choices)):
+  for names in _argument_lists():
     try:
       jax.eval_shape(tx.update, params, state, params, **_examples(names))
     except Exception as error:

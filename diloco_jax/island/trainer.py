@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 from diloco_jax.algorithm import hyperparameters
+from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm.tensors import AUTO
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
@@ -231,6 +232,7 @@ class Trainer:
 
   def _adapt_optimizer(self) -> None:
     self._extra_arguments: tuple[str, ...] = ('index',)
+    self.collectives_in = ''  # Names an optimizer that uses the island axis.
     self.moves_copies = False  # Whether `inner.relative_state` has an effect.
     # The parameter that each leaf of reference weights in the state copies.
     self._references: dict[int, int] = {}
@@ -239,18 +241,22 @@ class Trainer:
     where = f'inner.optimizer={self._inner.optimizer}'
     if hasattr(self._task, 'inner_optimizer'):
       where = "the task's inner_optimizer"
+    if optimizer_state.has_collectives(self._tx, self._masters):
+      self.collectives_in = where
+      self._tx = self._tx._replace(update=island_axis.alone(self._tx.update))
+    single = self._tx
     self._extra_arguments = optimizer_state.extra_arguments(
       self._tx, self._masters, where
     )
     if self._inner.fixed_references:
       self._references = optimizer_state.references(
-        self._tx, self._masters, self._extra_arguments
+        self._plain_tx, self._masters, self._extra_arguments
       )
     if self._inner.relative_state:
       self._tx = optimizer_state.relative(
         self._tx, self._masters, self._references
       )
-      self.moves_copies = self._tx is not self._plain_tx
+      self.moves_copies = self._tx is not single
 
   def scheduled_optimizer(self) -> optax.GradientTransformationExtraArgs:
     """Returns the optimizer for a caller that handles `relative_state` itself.

@@ -12,6 +12,7 @@ from diloco_jax.runtime import collector
 if TYPE_CHECKING:  # Importing this package must not import JAX.
   import optax
 
+  from diloco_jax.algorithm import IslandRule
   from diloco_jax.algorithm import MergeFn
   from diloco_jax.algorithm import TensorCodec
   from diloco_jax.island.options import InnerOptions
@@ -175,6 +176,8 @@ def run(
   merge: 'MergeFn | None' = None,
   upload: 'TensorCodec | Callable[[], TensorCodec] | None' = None,
   download: 'TensorCodec | Callable[[], TensorCodec] | None' = None,
+  island_rule: 'IslandRule | Callable[[RunConfig], IslandRule] | None' = None,
+  callback: object = None,
 ) -> Any:
   """Trains in this process, and returns a `RunResult`.
 
@@ -195,6 +198,10 @@ def run(
     merge: Replaces `sync.merge`: a function of `(deltas, weights)`.
     upload: Replaces `sync.upload`: a codec, or a function that returns one.
     download: Replaces `sync.download` in the same way.
+    island_rule: Replaces `sync.island_rule`: an `algorithm.IslandRule`, or a
+      function from the resolved config to one.
+    callback: Replaces `metrics.callback` in the same way: an object with
+      `on_merge(merge)` or `on_evaluation(step, params, state)`.
 
   Raises:
     ValueError: The runtime is unknown, or `during` is given without threads.
@@ -219,5 +226,7 @@ def run(
     'sync.merge': merge,
     'sync.upload': upload,
     'sync.download': download,
+    'sync.island_rule': island_rule,
+    'metrics.callback': callback,
   }
   return running.run(task, config, runtime, workdir, during, params, objects)

@@ -284,6 +284,7 @@ class SyncerDriver:
     self._store.merge(action.fragment, deltas, weights, action.scale)
     self._versions[action.fragment] = action.version
     told = self._store.broadcast(action.fragment, action.parent)
+    self._store.on_merge(action, deltas)
     self.post(
       a.Merged(
         now=self._clock.now(),

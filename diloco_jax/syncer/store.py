@@ -141,6 +141,8 @@ class Store:
       first_merges: The merges of each fragment before the branch point.
     """
     self.partition = partition
+    # A driver calls this with the action and the contributions of each merge.
+    self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
     self.upload = upload
     self.download = download
     self.statistics = Statistics(partition.sizes)
@@ -333,6 +335,17 @@ class Store:
     elif trained := [x for x, w in zip(deltas, weights, strict=True) if w > 0]:
       given = self._inspected(fragment, trained)
       self.statistics.put(fragment, self.mergers[fragment].measure(given))
+
+  def value(self, fragment: int) -> dict[str, np.ndarray]:
+    """Returns a fragment on the host. Later merges do not change it."""
+    return _on_host(self._theta[fragment])
+
+  def tensors(
+    self, fragment: int, delta: Fragment | piecewise.Contribution
+  ) -> PyTree:
+    """Returns the values of an inspected contribution. Any thread may call it."""
+    is_packed = isinstance(delta, piecewise.Contribution)
+    return self.mergers[fragment].decoded(delta) if is_packed else delta
 
   def look(self, delta: Fragment) -> tuple[bool, float]:
     """Whether every value is finite, and the norm."""

@@ -15,6 +15,10 @@ from diloco_jax.errors import UserError
 Scalars = Mapping[str, SupportsFloat]  # Numbers, on the host or on a device.
 
 TRAIN, EVAL = 'train_', 'eval_'
+MERGE = (
+  'merge_'  # Followed by a name that a callback's `on_merge` has returned.
+)
+UNREPORTED = 'unreported_merges'  # Those for which that callback was too slow.
 SOURCE_LOSS = 'loss/'  # Followed by the name of a source of a mixture.
 GRAD_NORM, LEARNING_RATE = 'grad_norm', 'learning_rate'
 SKIPPED_BATCHES = 'skipped_batches'  # Held-out ones whose loss is not finite.

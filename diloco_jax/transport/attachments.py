@@ -20,6 +20,7 @@ SITE_STATE = 'site_state'  # Like STATE, but kept only if the run has no data.
 STATE_OFFER = 'state_offer'
 TRAINED_STATE = 'trained_state'
 SITE = 'site'  # Names an island's site. The answer is its first loss, if any.
+ISLAND_RULE = 'island_rule'  # The sketch of a training loop's rule.
 # Answers other than these and '' are errors.
 SEND_VALUES, ASK_AGAIN = 'send the values', 'ask again'
 _PENDING_MAX = 256

@@ -8,6 +8,7 @@ import math
 from typing import NamedTuple
 
 from tests.generated import programs
+from tests.generated import properties
 from tests.generated import tasks
 
 # CPUs and compilers round differently, and a quantized exchange amplifies that.
@@ -92,15 +93,32 @@ def the_guard_holds_after_a_fault(d):
   return is_rejected and d.new['trained_loss'] <= (1 + LOSS_TOLERANCE) * loss
 
 
+def _is_unharmed(d):
+  """Returns whether the loss is as low as before, or as without the corrupt batch."""
+  loss = d.new['loss'] / (1 + LOSS_TOLERANCE)
+  return (
+    loss <= d.old['loss']
+    or loss <= properties.without_corruption(d.program, d.stage)['loss']
+  )
+
+
 def a_huge_gradient_is_scaled_down(d):
   """Without clipping, the corrupt batch stayed in the optimizer's moments."""
   corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
   is_limited = (
     corrupt.get('factor') == '1e4' and d.settings.get('inner.clip') == 0
   )
-  if not is_limited or d.name not in ('loss', 'warnings'):
+  return is_limited and d.name in ('loss', 'warnings') and _is_unharmed(d)
+
+
+def a_branch_leaves_out_a_rejected_batch(d):
+  is_branch = 'branch' in d.program['stages'][d.stage]['how']
+  corrupt = d.settings.get('task_args', {}).get('corrupt')
+  if not is_branch or not corrupt or d.name == 'status':
     return False
-  return d.new['loss'] <= (1 + LOSS_TOLERANCE) * d.old['loss']
+  parent = d.program['stages'][0]['file']
+  point = int(d.settings['branch_from'].partition('@')[2] or parent['steps'])
+  return corrupt['step'] < point and d.new['loss'] < d.old['loss'] / 2
 
 
 def a_healthy_island_is_accepted(d):
@@ -134,6 +152,7 @@ INTENDED = (
   the_model_state_is_checked,
   the_guard_holds_after_a_fault,
   a_huge_gradient_is_scaled_down,
+  a_branch_leaves_out_a_rejected_batch,
   a_healthy_island_is_accepted,
   a_later_stage_keeps_the_rope_base,
   a_branch_may_scale_rope,

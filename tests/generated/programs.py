@@ -7,6 +7,8 @@ A program is a dictionary of JSON values:
   stages   One or two starts. Each has a `runtime`, the settings in its `file`
            and its `flags`, the `faults` of virtual time, and `how` it follows
            the first stage.
+  new      Settings of all stages that the last release lacks. It runs without
+           them, so in the seeds that are compared they must change no result.
 
 Each feature has a random stream of its own. A new feature therefore changes only
 the programs that draw it, and only those need to be recorded again.
@@ -18,6 +20,7 @@ import random
 
 from tests.generated import tasks
 
+COMPARED = 500  # Later seeds are only checked for the properties.
 STEPS = 96  # A step takes one second of virtual time.
 SGD = 'tests.generated.tasks:sgd'
 CODECS = ('bf16', 'int8', 'int4', 'fp4_e3m0')
@@ -264,9 +267,29 @@ def _language_model(seed):
   return {'config': config, 'entry': 'command', 'stages': [first, second]}
 
 
+def _own_method(seed, settings):
+  dice = _Dice('own method', seed)
+  new = dice.some(0.25, {'metrics.callback': ('Vandal',)})
+  can_have_rule = (
+    settings['preset'] != 'data_parallel'
+    and 'sync.error_feedback' not in settings
+  )
+  if can_have_rule and dice.maybe(0.25):
+    is_blend = settings.get('sync.adopt', settings['preset']) in (
+      'blend',
+      'streaming_diloco',
+    )
+    has_state = seed >= COMPARED and not is_blend
+    new['sync.island_rule'] = (
+      'error_feedback' if has_state else 'copy_of_built_in'
+    )
+  return {k: f'tests.own_methods.parts:{x}' for k, x in new.items()}
+
+
 def draw(seed):
   is_language_model = _Dice('kind', seed).maybe(0.07)
-  return (_language_model if is_language_model else _regression)(seed)
+  program = (_language_model if is_language_model else _regression)(seed)
+  return program | {'new': _own_method(seed, program['stages'][0]['file'])}
 
 
 def settings_of(stage):
@@ -279,5 +302,7 @@ def uses_real_time(program):
 
 def digest(program):
   """Identifies the program to which a recorded result belongs."""
-  text = json.dumps(program, sort_keys=True)
+  text = json.dumps(
+    {k: x for k, x in program.items() if k != 'new'}, sort_keys=True
+  )
   return hashlib.sha256(text.encode()).hexdigest()[:8]

@@ -43,12 +43,13 @@ def _is_ruined(result):
   )
 
 
-def _without_corruption(program):
-  """Runs the first stage on healthy data, where some settings diverge too."""
-  stage = copy.deepcopy(program['stages'][0])
-  stage['file']['task_args']['corrupt'] = None
+def without_corruption(program, stage=0):
+  """Returns a stage's result on healthy data, where some settings diverge too."""
+  stages = copy.deepcopy(program['stages'][: stage + 1])
+  for x in stages:
+    x['file']['task_args']['corrupt'] = None
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-    return running.run(program | {'stages': [stage]})[0]
+    return running.run(program | {'stages': stages})[-1]
 
 
 def no_raw_exception_escapes(program, results):
@@ -80,7 +81,7 @@ def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
   if not corrupt or x['status'] == 'refused':
     return
   if corrupt['factor'] == 'nan' or _is_guarded(stage, corrupt):
-    if _is_ruined(x) and not _is_ruined(_without_corruption(program)):
+    if _is_ruined(x) and not _is_ruined(without_corruption(program)):
       yield f'its status is {x["status"]}, and its loss {x.get("trained_loss")}'
 
 
@@ -102,6 +103,15 @@ def no_healthy_run_reports_a_spike(program, results):
       yield from re.findall('loss spike.*', x['output'])
 
 
+def a_callback_sees_the_merges_and_the_final_model(program, results):
+  for _, x in _finished(program, results):
+    if (
+      'metrics.callback' in running.new_settings(program)
+      and not x['has_callback_metrics']
+    ):
+      yield 'the summary lacks its numbers'
+
+
 def a_later_stage_keeps_the_model_or_says_so(program, results):
   finished = _finished(program, results)
   if len(finished) == 2:
@@ -120,6 +130,7 @@ PROPERTIES = (
   one_corrupt_batch_does_not_ruin_a_guarded_run,
   no_healthy_island_is_rejected,
   no_healthy_run_reports_a_spike,
+  a_callback_sees_the_merges_and_the_final_model,
   a_later_stage_keeps_the_model_or_says_so,
 )
 

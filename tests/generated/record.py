@@ -18,12 +18,13 @@ import pathlib
 import tempfile
 
 from tests import atomic_cache
+from tests import conftest  # noqa: F401  It sets the compiler up as the tests do.
 from tests import releases
 from tests.generated import programs
 from tests.generated import properties
 from tests.generated import running
 
-SEEDS = 500  # Later seeds are only checked for the properties.
+SEEDS = programs.COMPARED
 _RECORDED = ('status', 'tokens', 'loss', 'trained_loss', 'rejected', 'warnings')
 
 

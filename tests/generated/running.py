@@ -14,6 +14,7 @@ import jax
 import numpy as np
 
 import diloco_jax
+from diloco_jax import algorithm
 from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
@@ -44,8 +45,13 @@ def _write_corpora():
   np.frombuffer(text.encode(), np.uint8).astype('<u2').tofile('tokens.bin')
 
 
+def new_settings(program):
+  return program['new'] if hasattr(algorithm, 'IslandRule') else {}
+
+
 def _write_config(program, stage, name):
   settings = stage['file'] | {'launch.runtime': stage['runtime']}
+  settings |= new_settings(program)
   if program['entry'] == 'python':
     del settings['task']  # It is an argument of `run`.
   if stage['runtime'] == 'virtual':
@@ -121,6 +127,7 @@ def _observed(program, workdir):
     'loss': _rounded(loaded),
     'trained_loss': _rounded(trained),
     'rejected': _suspected_islands(workdir),
+    'has_callback_metrics': {'merge_islands', 'eval_step'} <= summary.keys(),
     'model': stored['model'],
   }
 

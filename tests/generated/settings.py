@@ -39,6 +39,8 @@ CASES = {
     'sync.shards': 2, 'sync.token_budget': 330, 'sync.block': True,
     'sync.round_members': 'each', 'sync.adopt': 'overwrite', 'sync.merge': 'mean',
     'sync.upload': 'int8', 'sync.download': 'int8', 'sync.adaptive_grace': False,
+    'sync.island_rule': 'tests.own_methods.parts:stateful',
+    'metrics.callback': 'tests.own_methods.parts:Vandal',
     'sync.stop': 'rounds', 'sync.revision': 1,
     'launch.latency_ms': 700.0, 'launch.bandwidth_mbps': 0.001,
     'launch.uplink_mbps': 0.001, 'launch.syncer_mbps': 0.001,

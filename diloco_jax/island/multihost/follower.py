@@ -141,6 +141,8 @@ class Follower:
           )
         case group.ADOPT_ENCODED:
           self._adopt_encoded(order)
+        case group.KEEP_RULE_STATE:
+          self._kept.put(number, self._boundary.take_result())
         case group.CAPTURE:
           local, self.params = self._boundary.capture(
             self.params, order['fragment']

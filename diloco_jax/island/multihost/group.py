@@ -36,6 +36,7 @@ WARM_UP = 'warm_up'  # compile what boundaries run
 PLACE = 'place'  # take parameters that were given
 ADOPT = 'adopt'  # put a given value of a fragment in place
 ADOPT_ENCODED = 'adopt_encoded'  # likewise, with a `DeviceCodec`
+KEEP_RULE_STATE = 'keep_rule_state'  # Keep the state that an adoption has left.
 CAPTURE = 'capture'  # keep a fragment as it is
 COPY = 'copy'  # keep the inner state, and the parameters if asked
 PREPARE = 'prepare'  # compile that copy

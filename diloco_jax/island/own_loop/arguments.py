@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax.algorithm import IslandRule
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import validation
@@ -26,7 +27,9 @@ class Arguments:
     replicated: bool | None,
     is_distributed: bool,
     fixed: Collection[str] | None = None,
+    island_rule: IslandRule | None = None,
   ):
+    self.island_rule = island_rule
     count = self._replicas = placement.replicas(params, replicated)
     common = placement.common_sharding(params, count > 0, is_distributed)
     self.params = placement.Placement(params, common, count, all_replicas=True)

@@ -35,6 +35,7 @@ from diloco_jax.launch.assembly import task_factory
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.exchange.layout import Layout as Layout
 from diloco_jax.launch.exchange.layout import layout as layout
@@ -137,6 +138,7 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
   user_code.load(user_code.named(run))
   planned = layout(run, shapes)
   methods.check(planned.run, planned.partition)
+  callbacks.load(run)
 
 
 def island_tasks(run: RunConfig, task: Task) -> list[tuple[RunConfig, Task]]:
@@ -221,6 +223,12 @@ def make_trainer(
     branched=branched,
   )
   placed.append(trainer.frozen_shapes)
+  if trainer.collectives_in and not run.is_one_program:
+    got = (
+      "a collective over the axis 'island', which separate islands do not have"
+    )
+    fix = 'use launch.runtime=one_program or algorithm.diloco'
+    raise UserError([Problem(trainer.collectives_in, got, '', fix)])
   is_guarded = run.sync.guards and run.preset != 'data_parallel'
   if is_guarded and run.sync.revision >= LASTING_GUARD:
     trainer.limit_gradients()

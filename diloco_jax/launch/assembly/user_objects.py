@@ -14,6 +14,7 @@ import optax
 
 from diloco_jax import config as config_lib
 from diloco_jax import extensions
+from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import presets
 from diloco_jax.config import resume
 from diloco_jax.config import schema
@@ -40,6 +41,8 @@ _ARGUMENTS = {
   'sync.merge': 'merge',
   'sync.upload': 'upload',
   'sync.download': 'download',
+  'sync.island_rule': 'island_rule',
+  'metrics.callback': 'callback',
 }
 # These apply to any optimizer. The rest of their sections are its options.
 _ALWAYS_USED = (
@@ -78,10 +81,13 @@ def resolve(
   ):  # That one needs `config.task`.
     objects['task'] = task
   values = {k: _register(k, x) for k, x in objects.items()}
-  run = _configured(config, values, workdir)
+  # The longest overlap depends on the runtime.
+  is_early = as_one_program and isinstance(config, ConfigDict)
+  runtime = {'launch.runtime': ONE_PROGRAM} if is_early else {}
+  run = _configured(config, values | runtime, workdir)
   problems = list(_replaced(_chosen(config), values, run))
   for setting, obj in objects.items():
-    if extensions.is_optimizer(obj):
+    if extensions.is_optimizer(obj) and setting != 'metrics.callback':
       problems += _unused_options(setting, run)
   if problems:
     raise UserError(problems)
@@ -148,6 +154,19 @@ def _register(setting: str, obj: object) -> str:
     is_codec = hasattr(obj, 'encode') and hasattr(obj, 'decode')
     if is_codec and not isinstance(obj, type):
       return extensions.register(setting, lambda: obj, type(obj).__name__)
+  elif isinstance(obj, IslandRule) and setting == 'sync.island_rule':
+    function = obj.receive or obj.send
+    name = getattr(function, '__qualname__', 'rule').replace('.<locals>', '')
+    return extensions.register(setting, lambda config: obj, name)
+  elif setting == 'metrics.callback' and not isinstance(obj, type):
+    if (
+      not callable(obj)
+      or hasattr(obj, 'on_merge')
+      or hasattr(obj, 'on_evaluation')
+    ):
+      return extensions.register(
+        setting, lambda config: obj, type(obj).__name__
+      )
   return extensions.register(setting, obj)
 
 
@@ -202,7 +221,7 @@ def _replaced(
 ) -> Iterator[Problem]:
   for setting, value in values.items():
     argument = _ARGUMENTS[setting]
-    is_local = setting in ('task', 'inner.optimizer')
+    is_local = setting in ('task', 'inner.optimizer', 'metrics.callback')
     if run.preset == presets.DATA_PARALLEL and not is_local:
       expected = f'none with preset={run.preset}, which merges nothing'
       yield Problem(argument, 'an object', expected, 'remove the argument')

@@ -74,7 +74,9 @@ def make(options: argparse.Namespace, *, measure: bool = False) -> Job:
     if extensions.is_path(values.get(setting))
   }
   for_islands = {
-    k: x for k, x in paths.items() if k in user_code.ISLAND_SETTINGS
+    k: x
+    for k, x in paths.items()
+    if k in (*user_code.ISLAND_SETTINGS, user_code.CALLBACK)
   }
   shards = str(values.get('sync.shards', 1))
   job = Job(

@@ -21,6 +21,8 @@ from diloco_jax.island import validation
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.multihost import group
+from diloco_jax.island.rule_anchors import RuleFragments
+from diloco_jax.island.rule_boundary import RuleBoundary
 from diloco_jax.island.sharded_anchors import ShardedFragments
 from diloco_jax.launch.exchange import methods
 from diloco_jax.protocol.settings import OVERWRITE
@@ -71,6 +73,8 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
 def codes_on_devices(run: RunConfig, shardings: PyTree) -> bool:
   """Returns whether an island's devices encode and adopt their own shards."""
   upload, sync = methods.upload(run), run.sync
+  if sync.island_rule:
+    return False
   # The devices keep no codec state, and only the plainest kind of residual.
   is_plain = sync.adopt == OVERWRITE and sync.error_decay == 1
   if compress.has_state(upload) or (sync.error_feedback and not is_plain):
@@ -78,11 +82,15 @@ def codes_on_devices(run: RunConfig, shardings: PyTree) -> bool:
   return device_codec.applies(shardings, upload, methods.download(run))
 
 
-def make_boundary(planned: Layout, shardings: PyTree) -> Boundary:
+def make_boundary(
+  planned: Layout, shardings: PyTree, island_rule: A.IslandRule | None = None
+) -> Boundary:
   """Returns what each process of an island runs at step boundaries."""
   run = planned.run
   upload, download = methods.upload(run), methods.download(run)
   shared = planned.partition, run.sync.alpha, shardings, run.mesh.offload
+  if rule := methods.checked_rule(run, island_rule):
+    return RuleBoundary(*shared, rule=rule)
   if not codes_on_devices(run, shardings):
     return Boundary(*shared)
   return device_codec.DeviceCodec(
@@ -94,7 +102,10 @@ def make_boundary(planned: Layout, shardings: PyTree) -> Boundary:
 
 
 def make_fragments(
-  planned: Layout, shardings: PyTree = None, peers: group.Peers = group.ALONE
+  planned: Layout,
+  shardings: PyTree = None,
+  peers: group.Peers = group.ALONE,
+  island_rule: A.IslandRule | None = None,
 ) -> Fragments:
   """An island's anchors, or an evaluator's, which has no shardings.
 
@@ -107,7 +118,10 @@ def make_fragments(
   if offload:
     sharding.check_offload(jax.tree.leaves(shardings)[0].device_set)
   if shardings is not None:
-    boundary = make_boundary(planned, shardings)
+    boundary = make_boundary(planned, shardings, island_rule)
+    if isinstance(boundary, RuleBoundary):
+      codecs = methods.upload(planned.run), methods.download(planned.run)
+      return RuleFragments(planned.partition, boundary, *codecs, peers)
     if isinstance(boundary, device_codec.DeviceCodec):
       return ShardedFragments(planned.partition, boundary, peers)
   return Fragments(

@@ -20,7 +20,10 @@ from diloco_jax import extensions
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import slice_labels
 from diloco_jax.algorithm import sparsify
+from diloco_jax.algorithm.checked_rule import CheckedRule
+from diloco_jax.config import presets
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.config.user_code import ISLAND_RULE
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
@@ -116,6 +119,27 @@ def download(run: RunConfig) -> str | A.Codec:
   return _codec('sync.download', run.sync.download)
 
 
+def island_rule(run: RunConfig) -> A.IslandRule | None:
+  """Returns the user's island rule, if the run names one."""
+  value = run.sync.island_rule
+  if not value or run.preset == presets.DATA_PARALLEL:
+    return None
+  with extensions.blamed(ISLAND_RULE, value):
+    rule: A.IslandRule = _load(ISLAND_RULE, value)(run)
+    CheckedRule(rule, run.sync.adopt, run.sync.alpha)
+  return rule
+
+
+def checked_rule(
+  run: RunConfig, given: A.IslandRule | None = None
+) -> CheckedRule | None:
+  """Returns the given island rule or else the run's, ready to be called."""
+  rule = island_rule(run) if given is None else given
+  return (
+    None if rule is None else CheckedRule(rule, run.sync.adopt, run.sync.alpha)
+  )
+
+
 def wire_bytes(
   partition: A.Partition, fragment: int, codec: str | A.Codec
 ) -> int:
@@ -134,6 +158,7 @@ def check(run: RunConfig, partition: A.Partition) -> None:
     (_check_merge, 'sync.merge', run.sync.merge),
     (_check_codec, 'sync.upload', run.sync.upload),
     (_check_codec, 'sync.download', run.sync.download),
+    (_check_island_rule, ISLAND_RULE, run.sync.island_rule),
   )
   check_all(
     functools.partial(
@@ -215,6 +240,17 @@ def _check_merge(
     if not _is_finite(rule([delta] * count, np.ones(count, np.float32))):
       got = f'NaN or infinity from a round with {count} of the islands'
       raise _error(setting, value, got, 'finite values for any number of them')
+
+
+def _check_island_rule(
+  setting: str, value: str, run: RunConfig, fragments: Sequence[Specs]
+) -> None:
+  del setting, value
+  rule = checked_rule(run)
+  if rule is None:
+    return
+  for specs in fragments:
+    jax.eval_shape(rule.rehearse, specs, specs, specs)
 
 
 def _check_codec(

@@ -6,7 +6,7 @@ and depends on nothing but its configuration and scenario. Islands share one
 compiled step.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import dataclasses
 import functools
@@ -35,6 +35,7 @@ from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.positions import Position
 from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
@@ -190,6 +191,8 @@ class _Contents(array_backend.Arrays):
     self._data = IslandData(run, task)
     self._islands: dict[int, _Trainer] = {}
     self.skips = skipping.SharedSkips()
+    self.callback = callbacks.Callback(run)
+    self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
     # Islands with the same settings share one compiled step.
     self._trainers: dict[RunConfig, Trainer] = {}
     self._shared = self._trainer_of(run)
@@ -245,7 +248,9 @@ class _Contents(array_backend.Arrays):
     return assembly.make_fragments(self._planned._replace(run=run), shardings)
 
   def make_store(self) -> Store:
-    return assembly.make_store(self._planned, self._task, self._workdir)
+    store = assembly.make_store(self._planned, self._task, self._workdir)
+    store.on_merge = lambda *merge: self.on_merge(*merge)
+    return store
 
   def trainer(self, index: int, life: int) -> _Trainer:
     del life
@@ -303,6 +308,11 @@ class _Contents(array_backend.Arrays):
       if final and not losses and self._data.is_unused:
         evaluator_role.export_state(trainer, trainer.put(params), self._workdir)
       found = evaluator_role.measure_site(measure, run.metrics, final)
+      if self.callback.wants_evaluations and self._data.is_unused:
+        state = trainer.state_for(trainer.put(params))
+        found = self.callback.on_evaluation(
+          found, step, params, trainer.frozen, state
+        )
       row = {'t_s': round(now, 3), 'global_step': step, 'final': final}
       row |= {'island': index, 'site': key, **evaluator_role.columns(found)}
       writer = recorder.open_metrics(self._workdir, SITES)
@@ -328,8 +338,9 @@ class _Contents(array_backend.Arrays):
     if self._sites.losses and self._data.is_unused:
       return {}
     placed = self._shared.put(params)
-    state = None
-    if export_to is not None:
+    if export_to is None:
+      state = self._shared.state_for(placed)
+    else:
       state = evaluator_role.export_state(self._shared, placed, export_to)
     metrics = self._run.metrics
     is_periodic = export_to is None and metrics.eval_every_steps
@@ -341,7 +352,9 @@ class _Contents(array_backend.Arrays):
     )
     if keeps and self._run.checkpoint.every_s and not self._sites.losses:
       best_model.offer(self._workdir, params, step, measured['loss'])
-    return measured
+    return self.callback.on_evaluation(
+      measured, step, params, self._shared.frozen, state
+    )
 
 
 class _Folder(Observer):
@@ -429,6 +442,19 @@ class _Folder(Observer):
       every = self._evaluate_every
       if every and new.global_step >= self._evaluated_step + every:
         self.evaluate(world, final=False)
+
+  def report_merge(
+    self,
+    world: World,
+    callback: callbacks.Callback,
+    action: a.Merge,
+    deltas: Sequence[PyTree],
+  ) -> None:
+    state, store = world.syncer.state, world.syncer.contents.store
+    if fields := callback.on_merge(
+      callbacks.deferred_merge(state, store, action, deltas)
+    ):
+      self._row(state, world, **fields)
 
   def _watch_loss(
     self, world: World, island: int, incarnation: int, loss: float | None
@@ -664,6 +690,10 @@ def _awaits_reset(world: World, index: int) -> bool:
 def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
   """Returns the final model. After an error in the data, it saves what it has."""
   contents.skips.awaits_reset = functools.partial(_awaits_reset, world)
+  if contents.callback.wants_merges:
+    contents.on_merge = functools.partial(
+      observer.report_merge, world, contents.callback
+    )
   try:
     world.run_to_end()
   except Exception as error:

@@ -20,13 +20,18 @@ def _has_branch(jaxpr: core.Jaxpr) -> bool:
 
 
 def over_islands(
-  mesh: Mesh | AbstractMesh, function: Callable[..., PyTree]
+  mesh: Mesh | AbstractMesh,
+  function: Callable[..., PyTree],
+  axis_name: str = '',
 ) -> Callable[..., PyTree]:
   """Like `jax.vmap`, but each island runs only its own side of a `lax.cond`.
 
   `jax.vmap` would compute both sides, such as SOAP's decomposition in every step.
-  So the islands that share devices take turns if the function has a branch.
+  So the islands that share devices take turns if the function has a branch. That
+  is impossible if it has collectives over `axis_name`.
   """
+  if axis_name:
+    return jax.vmap(function, axis_name=axis_name, spmd_axis_name=ISLAND)
 
   @jax.jit
   def of_one(arguments: PyTree) -> PyTree:

@@ -20,6 +20,7 @@ from diloco_jax.island.profiling import Profile
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.one_program import saving
 from diloco_jax.launch.one_program.batches import Batches
 from diloco_jax.launch.one_program.batches import Tokens
@@ -126,6 +127,30 @@ class Loop:
     self._stop_reason = ''
     # The position and the model state of the checkpoint that is being written.
     self._saving: tuple[saving.Position, PyTree] | None = None
+    self._callback = callbacks.Callback(run)
+    self._has_warned_of_rule = False
+    if hosts.share(self._callback.wants_merges):
+      self._program.merges.on_merge = self._on_merge
+
+  def _on_merge(self, step: int, fragment: int, arrays: PyTree) -> None:
+    self._wait(0)  # The rows of earlier steps come first.
+    weights, deltas, params = jax.tree.map(self._hosts.collect, arrays)
+    if self._records is not None and weights.any():
+      inputs = [
+        (m, w, {k: x[m] for k, x in deltas.items()})
+        for m, w in enumerate(weights)
+      ]
+      merge = functools.partial(
+        callbacks.merge_of, step, fragment, inputs, params
+      )
+      self._records.merge_metrics(step, self._callback.on_merge(merge))
+
+  def _check_rule(self) -> None:
+    if self._run.sync.island_rule and not self._has_warned_of_rule:
+      if count := int(self.carry.state.rule_failures.sum()):
+        self._has_warned_of_rule = True
+        text = f'the island rule has returned NaN or infinity {count} times'
+        logs.tell(logs.WARNING, f'{text}, and those results were dropped')
 
   def stop(self, reason: str) -> None:
     """Makes all processes save and end before their next step."""
@@ -156,6 +181,7 @@ class Loop:
       with process.catching_signals(self.stop):
         reason = self._take_steps(save_every, profile)
         self._wait(0)
+        self._check_rule()
         self._finish_save()
         is_wanted = (
           save_every or run.checkpoint.every_s or self._saver.saved_step
@@ -205,6 +231,7 @@ class Loop:
         saves.begin()
         self._start_save()
       if any(due):
+        self._check_rule()
         self._finished_at = time.monotonic()
       if profile is not None:
         profile.before_step(done - len(self._unfinished))
@@ -354,6 +381,14 @@ class Loop:
     except Exception as error:  # The task's code may raise anything.
       evaluator.warn_of_failure(error)
       return
+    if self._hosts.share(self._callback.wants_evaluations):
+      model = jax.tree.map(
+        self._hosts.collect, (params, program.trainer.frozen)
+      )
+      if self._records is not None:
+        measured = self._callback.on_evaluation(
+          measured, step, model[0], model[1], state
+        )
     is_best = False
     if self._records is not None:
       self._records.evaluation(step, measured, final=final)

@@ -4,6 +4,7 @@ The host knows whose turn it is, and enqueues only those programs. So none has a
 branch, at which the host of a GPU would wait for the devices.
 """
 
+from collections.abc import Callable
 import functools
 from typing import NamedTuple
 
@@ -12,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm
+from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import transformation
 from diloco_jax.island import inflight
 from diloco_jax.launch.one_program import method as method_lib
@@ -35,7 +37,15 @@ def no_outcomes(state: algorithm.DilocoState) -> Outcomes:
 
 
 class Merges:
-  """Traces the programs for a `Carry` of the given shapes and shardings."""
+  """Traces the programs for a `Carry` of the given shapes and shardings.
+
+  Attributes:
+    on_merge: If it is set, it gets the step, the fragment, the weights, the decoded
+      messages and the new value of each merge. Separate programs compute these, so
+      that those of the merges stay the same.
+  """
+
+  on_merge: Callable[[int, int, PyTree], None] | None = None
 
   def __init__(
     self,
@@ -45,6 +55,8 @@ class Merges:
     replicated: jax.NamedSharding,
   ):
     self._method, self._layout = method, layout
+    self._inputs_of = jax.jit(self._inputs, static_argnums=0)
+    self._value_of = jax.jit(self._value, static_argnums=0)
     zero = jnp.float32(0)
     extra = {
       'rate': zero,
@@ -83,6 +95,18 @@ class Merges:
       outcomes = jax.tree.map(lambda x, y: x.at[row].set(y), outcomes, own)
     return carry._replace(params=params, state=state), outcomes, arguments
 
+  def _inputs(self, p: int, carry: PyTree) -> PyTree:
+    theta = self._layout.take(island_axis.named(carry.state.global_params), p)
+    local = island_axis.take(self._layout, island_axis.named(carry.params), p)
+    _, sent, weights = self._method.contributions(
+      self._layout, theta, local, carry.state.fragments[p]
+    )
+    return weights, sent.decoded
+
+  def _value(self, p: int, carry: PyTree) -> PyTree:
+    model = method_lib.global_model(self._layout, carry.state)
+    return self._layout.take(island_axis.named(model), p)
+
   @functools.cached_property
   def _compiled(self) -> dict[transformation.Event, jax.stages.Compiled]:
     programs = partial_update.compile_all(list(self.updates.values()))
@@ -107,10 +131,20 @@ class Merges:
       if not inflight.ahead_max():  # Its collectives must not overlap.
         jax.block_until_ready(leaves)
 
+    def look(program: Callable[[int, PyTree], PyTree], p: int) -> PyTree:
+      carry, _ = jax.tree.unflatten(structure, leaves[:-1])
+      return jax.block_until_ready(program(p, carry))
+
     wait_on_cpu()
     for event in due:
+      report = self.on_merge if event.is_merge else None
+      inputs = look(self._inputs_of, event.fragment) if report else ()
       leaves[-1] = np.array([drain, event.fragment], np.int32)
       self.updates[event].run(self._compiled[event], leaves)
       wait_on_cpu()
+      if report:
+        report(
+          step, event.fragment, (*inputs, look(self._value_of, event.fragment))
+        )
     carry, outcomes = jax.tree.unflatten(structure, leaves[:-1])
     return carry, outcomes

@@ -14,8 +14,6 @@ from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.outer_state import CountedState
 from diloco_jax.config import one_program
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.errors import Problem
-from diloco_jax.errors import UserError
 from diloco_jax.launch.exchange import methods
 from diloco_jax.pytrees import PyTree
 
@@ -34,6 +32,7 @@ class OuterState(NamedTuple):
   optimizer: CountedState
   unsent: Tensors  # The global model less the value that islands have received.
   last: Merge
+  codec: Tensors | None = None  # The state of the broadcasts' codec.
 
 
 def _measured(deltas: Tensors, work: jax.Array) -> Merge:
@@ -61,7 +60,9 @@ def _as_on_syncer(
       *(jnp.zeros(x, jnp.float32) for x in ((islands, 2), islands, ()))
     )
     state: PyTree = tx.init(params)
-    return OuterState(state, unsent, last)
+    return OuterState(
+      state, unsent, last, compress.initial_state(params, download)
+    )
 
   def update(
     updates: PyTree, state: PyTree, params: PyTree = None, **merge: PyTree
@@ -70,14 +71,17 @@ def _as_on_syncer(
     optimizer: PyTree
     sent, optimizer = tx.update(updates, state.optimizer, theta)
     unsent = {}
+    codec = state.codec
     if not is_exact:
       theta = optax.apply_updates(theta, sent)
       if algorithm.quantizes(download):
-        sent = compress.rounded(optax.tree.sub(theta, params), download)
+        sent, codec = compress.rounded_with_state(
+          optax.tree.sub(theta, params), download, codec
+        )
       else:
         sent = optax.tree.sub(compress.rounded(theta, download), params)
       unsent = optax.tree.sub(theta, optax.apply_updates(params, sent))
-    return sent, OuterState(optimizer, unsent, _measured(**merge))
+    return sent, OuterState(optimizer, unsent, _measured(**merge), codec)
 
   return optax.GradientTransformationExtraArgs(init, update)
 
@@ -85,13 +89,6 @@ def _as_on_syncer(
 def check(run: RunConfig) -> None:
   """Raises UserError if one program would train another method."""
   one_program.check(run)
-  for name, codec in ('upload', methods.upload), ('download', methods.download):
-    if compress.has_state(codec(run)):
-      expected = f'a codec without state {one_program.WITH_IT}'
-      fix = 'or use launch.runtime=virtual'
-      raise UserError(
-        [Problem(f'sync.{name}', getattr(run.sync, name), expected, fix)]
-      )
 
 
 def make(
@@ -103,12 +100,17 @@ def make(
   outer = algorithm.counted(methods.outer_optimizer(run))
   if measures or sync.download != 'f32':
     outer = _as_on_syncer(outer, methods.download(run), run.island_count)
+  rule = methods.island_rule(run)
+  if sync.error_feedback:
+    rule = algorithm.island_rules.error_feedback(sync.error_decay, sync.adopt)
   return transformation.Method(
     inner=optax.with_extra_args_support(inner),
     outer=optax.with_extra_args_support(outer),
     period=sync.period,
     fragments=sync.fragments,
-    overlap=min(sync.overlap, sync.period - 1),
+    overlap=sync.overlap
+    if 'sync.overlap' in run.given
+    else min(sync.overlap, sync.period - 1),
     merge=methods.merge_rule(run),
     adopt=sync.adopt,
     alpha=sync.alpha if sync.adopt == 'blend' else 0.0,
@@ -118,6 +120,7 @@ def make(
     strategy=sync.strategy,
     split=sync.split,
     tensors=sync.tensors,
+    island_rule=rule,
   )
 
 

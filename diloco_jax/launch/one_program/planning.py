@@ -100,11 +100,17 @@ def traced(run: RunConfig) -> tuple[Program, jax.stages.Traced]:
 
 def _held(program: Program) -> dict[str, int]:
   params, state, model_state = program.shapes
+  rule = [getattr(x.shift, 'rule', None) for x in state.fragments]
+  fragments = [
+    x if own is None else x._replace(shift=x.shift._replace(rule=None))
+    for x, own in zip(state.fragments, rule, strict=True)
+  ]
   parts = {
     "the islands' parameters": (params, model_state),
     'inner optimizer': state.inner,
     'global model': state.global_params,
-    'outer optimizer and pending merges': state.fragments,
+    'outer optimizer and pending merges': fragments,
+    "island rule's state": rule if jax.tree.leaves(rule) else None,
     'frozen parameters': program.trainer.frozen_shapes,
   }
   return {

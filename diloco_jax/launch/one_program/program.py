@@ -16,6 +16,7 @@ import optax
 from diloco_jax import algorithm
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import island_side
 from diloco_jax.config import builder
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import optimizer_state
@@ -124,18 +125,30 @@ class Program:
       outer = sharding.like_params(
         fragment.outer, self.layout.specs(p), part, self.mesh
       )
-      shift = _on_islands({name: part[name] for name in fragment.shift})
+      shift = self._of_islands(fragment.shift, self.layout.specs(p), part)
       fragments.append(
         whole.state.fragments[p]._replace(outer=outer, shift=shift)
       )
-    of_one = jax.tree.map(
-      lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), shapes.state.inner
-    )
-    inner = sharding.like_params(of_one, theta, single, self.mesh)
+    inner = self._of_islands(shapes.state.inner, theta, single)
     state = whole.state._replace(
-      global_params=single, inner=_on_islands(inner), fragments=tuple(fragments)
+      global_params=single, inner=inner, fragments=tuple(fragments)
     )
     return Carry(_on_islands(single), state, _on_islands(whole.model_state))
+
+  def _of_islands(
+    self, state: PyTree, params: PyTree, shardings: PyTree
+  ) -> PyTree:
+    """Returns the shardings of a state with an island axis."""
+    if isinstance(state, island_side.RuleState):
+      own = self._of_islands((state._replace(anchor={}),), params, shardings)[0]
+      anchor = {name: shardings[name] for name in state.anchor}
+      return own._replace(anchor=anchor, failures=self._replicated)
+    of_one = jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), state
+    )
+    return _on_islands(
+      sharding.like_params(of_one, params, shardings, self.mesh)
+    )
 
   def _start(self, params: PyTree, model_state: PyTree) -> Carry:
     params, model_state = jax.tree.map(

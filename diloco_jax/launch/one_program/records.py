@@ -139,6 +139,10 @@ class Records:
     ):
       self._row(step)
 
+  def merge_metrics(self, step: int, fields: Mapping[str, float]) -> None:
+    if fields:
+      self._row(step, **fields)
+
   def skip(self, island: int, step: int, samples: messages.SampleRange) -> None:
     self._islands[island].skip(step, [samples])
 

@@ -14,11 +14,13 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import device_codec
 from diloco_jax.island import sharding
+from diloco_jax.island.rule_boundary import RuleBoundary
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import held_out
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import layout
+from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
@@ -81,6 +83,15 @@ def parts(
     'model state': state,
     'exchange': (rounds(run) + adopted) * largest,
   }
+  if rule := methods.checked_rule(run):
+    boundary = RuleBoundary(
+      partition, 0.0, trainer.param_shardings, False, rule=rule
+    )
+    # The merges and states that wait, and the state that an adoption has left.
+    operand = max(map(sharding.device_bytes, boundary.operands))
+    found['exchange'] = (
+      rounds(run) * (largest + operand) + operand - 4 * largest
+    )
   if frozen := sharding.device_bytes(trainer.frozen_shapes):
     found['frozen parameters'] = frozen
   codes = codes_on_devices(run, trainer)

@@ -492,6 +492,13 @@ def _host_parts(
     # Each contribution in flight also holds its Δ and the next residual.
     in_flight = 2 * rounds * max(partition.sizes)
     parts['error feedback'] = 4 * (sum(partition.sizes) + in_flight)
+  if rule := methods.checked_rule(run):
+    specs = map(partition.specs, range(len(partition.sizes)))
+    parts["island rule's state"] = _bytes(
+      [jax.eval_shape(rule.init, x) for x in specs]
+    )
+    # Each contribution in flight also holds its Δ and its decoded message.
+    parts['contributions'] += 8 * rounds * max(partition.sizes)
   if run.mesh.offload:
     # Each chip has its own part there: what is whole on all is there as often.
     chips = math.prod(trainer.mesh.shape.values()) // run.mesh.processes

@@ -15,6 +15,8 @@ import uuid
 import jax
 import numpy as np
 
+from diloco_jax import extensions
+from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config import shards
@@ -42,14 +44,17 @@ from diloco_jax.launch.cluster import invitations
 from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.exchange import layout
+from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.roles import loop_processes
 from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import log_own_loop
+from diloco_jax.launch.sites import rule_agreement
 from diloco_jax.launch.sites import supplies
 from diloco_jax.launch.sites import versions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
@@ -233,7 +238,10 @@ def refused(reason: str, detail: str) -> UserError:
 
 
 def _accept(
-  run: RunConfig, config: RunConfig | None, code: Mapping[str, str]
+  run: RunConfig,
+  config: RunConfig | None,
+  code: Mapping[str, str],
+  has_rule: bool = False,
 ) -> RunConfig:
   """Checks a run against the arguments of `connect`, and imports its codecs."""
   if config is not None and config_hash(config) != config_hash(run):
@@ -242,6 +250,8 @@ def _accept(
     raise refused('config_hash', f'other: {differing_keys(config, run)}')
   user_code.trust_given(run, code)
   paths = user_code.named(run, user_code.CODEC_SETTINGS)
+  if not has_rule:
+    paths |= user_code.named(run, [user_code.ISLAND_RULE])
   user_code.check_trusted(paths, lambda _: f'code={paths} to connect')
   user_code.load(paths)
   if run.inner.optimizer != 'adamw':
@@ -269,6 +279,7 @@ class Setup:
   peers: group.Peers = group.ALONE  # The island's other processes.
   placed: placement.Placement | None = None  # Of a user's loop.
   initial: Callable[[], PyTree] | None = None  # Makes the run's first model.
+  island_rule: IslandRule | None = None  # In place of the config's.
 
 
 def new_island(
@@ -302,7 +313,9 @@ def new_island(
   own['sources'] = setup.sources
   own['source_keys'] = setup.source_keys
   own['state_size'] = inner.size(can_restart=setup.placed is None)
-  fragments = layout.make_fragments(planned, shardings, setup.peers)
+  fragments = layout.make_fragments(
+    planned, shardings, setup.peers, setup.island_rule
+  )
   if placed := setup.placed:
     fragments.wrap(lambda x: placement.PlacedBoundary(x, placed), placed.shapes)
   if restored is None:
@@ -390,6 +403,14 @@ def _opened(
   )
 
 
+def _accepting(
+  config: RunConfig | None, code: Mapping[str, str], rule: IslandRule | None
+) -> Callable[[RunConfig], RunConfig]:
+  return functools.partial(
+    _accept, config=config, code=code, has_rule=rule is not None
+  )
+
+
 def connect(
   address: str = '',
   params: Any = None,
@@ -406,6 +427,7 @@ def connect(
   replicated: bool | None = None,
   distributed: bool | None = None,
   fixed: Sequence[str] | None = None,
+  island_rule: IslandRule | None = None,
 ) -> islands.LoopIsland | islands.LoopFollower:
   """Joins a run from your own loop, and returns an island once training starts.
 
@@ -419,7 +441,7 @@ def connect(
     token: The contents of DIR/token.
     invite: An invitation's file, in place of `address`, `token` and `index`.
     config: Settings that must match the syncer's; by default, the syncer's.
-    code: The import paths of the run's own codecs, by setting.
+    code: The import paths of the run's own codecs and rule, by setting.
     extra: Optimizer state. After a late join, `island.extra` is a peer's.
     index: The island index; -1 takes any free one.
     timeout_s: The time limit for joining; by default, there is none.
@@ -428,6 +450,7 @@ def connect(
     replicated: Whether the arrays have a leading device axis, as for `pmap`.
     distributed: Whether all processes of `jax.distributed` are this island.
     fixed: Paths in `extra` of copies of the parameters that must never move.
+    island_rule: What the island sends and how it adopts, as on all others.
 
   Raises:
     UserError: An argument, the layout or the configuration does not fit.
@@ -435,7 +458,7 @@ def connect(
   """
   _check_arguments(params, workdir)
   access = _access(address, token, invite, index)
-  accept = functools.partial(_accept, config=config, code=code or {})
+  accept = _accepting(config, code or {}, island_rule)
   lost: list[int] = []
   with jax.set_mesh(None):
     params = jax.tree.map(jax.numpy.asarray, params)
@@ -443,7 +466,9 @@ def connect(
       params, distributed, access.credential, timeout_s, lost.append
     )
     is_group = peers is not group.ALONE
-    given = Arguments(params, extra, state, replicated, is_group, fixed)
+    given = Arguments(
+      params, extra, state, replicated, is_group, fixed, island_rule
+    )
     if isinstance(peers, group.Link):
       return loop_processes.follow(peers, given, params, extra, accept)
     with _undoing(peers) as undoing:
@@ -454,12 +479,25 @@ def connect(
       )
       undoing.callback(island.close)
       _warm_up(island, params, extra, run, peers)
-      island.watch(lambda: f'process {lost[0]} has ended' if lost else '')
-      join(island, timeout_s)
-      log_own_loop(island, workdir, run.metrics.tensorboard)
-      _warn_if_replaced(params, island, run)
-      island.begin(extra)
+      _join_loop(island, params, extra, run, lost, timeout_s, workdir)
   return island
+
+
+def _join_loop(
+  island: islands.LoopIsland,
+  params: PyTree,
+  extra: PyTree,
+  run: RunConfig,
+  lost: Sequence[int],
+  timeout_s: float | None,
+  workdir: str | os.PathLike[str] | None,
+) -> None:
+  """Joins the run. `lost` grows by the island's processes that end."""
+  island.watch(lambda: f'process {lost[0]} has ended' if lost else '')
+  join(island, timeout_s)
+  log_own_loop(island, workdir, run.metrics.tensorboard)
+  _warn_if_replaced(params, island, run)
+  island.begin(extra)
 
 
 @contextlib.contextmanager
@@ -495,12 +533,10 @@ def _loop_island(
     with heartbeat.repeated(
       lambda: wait.explain('the syncer to receive and load the model'), 1.0
     ):
-      _offer(
-        functools.partial(sender.ask, access.island, until=until),
-        placed,
-        params,
-        peers,
-      )
+      ask = functools.partial(sender.ask, access.island, until=until)
+      _offer(ask, placed, params, peers)
+      planned = layout.layout(run, placed.shapes)
+      _agree_on_rule(ask, planned, given.island_rule)
   except TimeoutError as e:
     raise JoinError(f'could not join within {timeout_s:g} s') from e
   except ConnectionRefusedError as e:
@@ -520,7 +556,7 @@ def _loop_island(
     lambda x: given.extra.inward(given.copies.refreshed(x, island.params)),
   )
   island: Island = new_island(
-    layout.layout(run, placed.shapes),
+    planned,
     sender,
     params,
     put=group.putter(peers, put, placed.shardings),
@@ -532,6 +568,7 @@ def _loop_island(
       peers=peers,
       placed=placed,
       initial=initial if peers.is_alone else None,
+      island_rule=given.island_rule,
     ),
   )
   assert isinstance(island, islands.LoopIsland)
@@ -558,6 +595,29 @@ def _offer(
     if answer not in ('', attachments.ASK_AGAIN):
       raise UserError([Problem('connect, params', '', '', answer)])
     time.sleep(0.2)
+
+
+def _agree_on_rule(
+  ask: Callable[..., str], planned: layout.Layout, given: IslandRule | None
+) -> None:
+  """Raises UserError unless the loop's island rule works and is the run's."""
+  run, partition = planned.run, planned.partition
+  answer = ''
+  if given is not None and run.sync.error_feedback:
+    answer = 'the run has sync.error_feedback, which an island rule replaces'
+  elif run.sync.revision >= LASTING_GUARD:
+    with extensions.blamed('connect, island_rule', 'the rule'):
+      rule = methods.checked_rule(run, given)
+      for specs in (
+        map(partition.specs, range(len(partition.sizes))) if rule else ()
+      ):
+        jax.eval_shape(rule.rehearse, specs, specs, specs)
+      sketch = rule_agreement.sketch(rule, partition)
+    answer = ask(attachments.ISLAND_RULE, sketch)
+  elif given is not None:
+    answer = f'it needs a run with sync.revision={LASTING_GUARD} or later'
+  if answer:
+    raise UserError([Problem('connect, island_rule', '', '', answer)])
 
 
 def _warm_up(

@@ -25,6 +25,7 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.cluster import discovery
 from diloco_jax.launch.corpus import held_out
+from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.roles import client
 from diloco_jax.launch.roles import recorder
 from diloco_jax.launch.saved_models import best_model
@@ -284,6 +285,7 @@ class Evaluation:
     self._workdir = workdir
     self._clock = clock
     self._on_row = on_row
+    self._callback = callbacks.Callback(run)
     self.keeps_best = run.checkpoint.every_s > 0
     self._trainer = assembly.make_measurer(
       run, task, beside=beside, workdir=workdir
@@ -438,7 +440,8 @@ class Evaluation:
         raise _AbandonedError
 
     try:
-      measured = meter.evaluate(self._trainer, params, check)
+      state = self._trainer.state_for(params, check)
+      measured = meter.evaluate(self._trainer, params, check, state)
     except _AbandonedError:
       cost_s = meter.seconds_for(tokens)
       if not self._closing.is_set():
@@ -450,6 +453,9 @@ class Evaluation:
         )
       return pause_s(metrics, cost_s)
     self._evaluated = versions
+    measured = self._callback.on_evaluation(
+      measured, step, params, self._trainer.frozen, state
+    )
     self._keep_if_best(params, step, measured)
     self._record(step, measured, final=False, capped=self._sample.capped)
     if is_first:  # Compiling and counting do not recur.
@@ -459,14 +465,18 @@ class Evaluation:
   def _evaluate_finally(
     self, params: PyTree, step: int, between: Callable[[], None]
   ) -> dict[str, Any]:
+    state = export_state(self._trainer, params, self._workdir, between)
     measured = measure(
       self._trainer,
       self._task,
       params,
       self._run.metrics.final_eval_tokens,
       lambda text: _say(f'final evaluation: {text}'),
-      export_state(self._trainer, params, self._workdir, between),
+      state,
       between,
+    )
+    measured = self._callback.on_evaluation(
+      measured, step, params, self._trainer.frozen, state
     )
     if measured['capped']:
       _say(

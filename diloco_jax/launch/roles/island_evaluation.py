@@ -21,6 +21,7 @@ from diloco_jax.island.hook import Island
 from diloco_jax.island.multihost import group
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch.cluster import heartbeat
+from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
@@ -79,6 +80,8 @@ class Schedule:
     site: str = '',
   ):
     self._site = site
+    self._callback = callbacks.Callback(run)
+    self._state: PyTree = None  # The model state of the last evaluation.
     self._first_loss: float | None = None  # Of the site.
     self._is_over = False
     self._metrics, self._limits = run.metrics, run.sync.limits
@@ -197,8 +200,15 @@ class Schedule:
       named.named(model), named.leaves_by_name(trainer.param_shardings)
     )
     self._peers.order(group.EVALUATE, given=given, tokens=tokens)
+    params = trainer.put(model)
+    self._state = trainer.state_for(params, self._between)
     return evaluator_role.measure(
-      trainer, self._task, trainer.put(model), tokens, between=self._between
+      trainer,
+      self._task,
+      params,
+      tokens,
+      state=self._state,
+      between=self._between,
     )
 
   def _tell(self, step: int, loss: float, final: bool) -> None:
@@ -227,6 +237,9 @@ class Schedule:
       measured = measure(
         metrics.final_eval_tokens if final else metrics.eval_tokens
       )
+    measured = self._callback.on_evaluation(
+      measured, step, model, self._trainer.frozen, self._state
+    )
     row: dict[str, object] = {x: measured.pop(x) for x in ('tokens', 'capped')}
     row |= {'global_step': step, 'final': final, 'metrics': measured}
     row |= {'site': self._site} if self._site else {}

@@ -88,7 +88,8 @@ def follow(
   follower: islands.LoopFollower = islands.LoopFollower(
     link,
     placement.PlacedBoundary(
-      layout.make_boundary(planned, placed.shardings), placed
+      layout.make_boundary(planned, placed.shardings, arguments.island_rule),
+      placed,
     ),
     params=params,
     extra=arguments.extra.shapes,

@@ -1,7 +1,7 @@
 """The syncer's role: from a configuration to the end of the run."""
 
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 import functools
 import pathlib
 import statistics
@@ -13,6 +13,8 @@ from diloco_jax.fs import deferred
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.cluster import heartbeat
+from diloco_jax.launch.exchange import callbacks
+from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.launch.roles.recorder import open_metrics
 from diloco_jax.launch.roles.recorder import syncer_sealing_of
@@ -23,6 +25,7 @@ from diloco_jax.launch.saved_models import spike_warnings
 from diloco_jax.launch.saved_models.milestones import Milestones
 from diloco_jax.launch.sites import console
 from diloco_jax.launch.sites import restoring
+from diloco_jax.launch.sites import rule_agreement
 from diloco_jax.launch.sites import trained_state
 from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
@@ -34,6 +37,7 @@ from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
@@ -45,11 +49,14 @@ from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.syncer.snapshots import Snapshot
 from diloco_jax.syncer.store import NotFiniteError
 from diloco_jax.syncer.store import Store
+from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.telemetry import participants
+from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.event_log import tape_records
 from diloco_jax.telemetry.jsonl import Row
 from diloco_jax.transport import base as transport
 
+_CALLBACK_S = 30.0  # The end of a run waits this long for its callback.
 ROW_EVERY_S = 1.0
 
 
@@ -88,6 +95,7 @@ class Syncer:
       UserError: a snapshot of another run, or a tape that no syncer wrote.
     """
     self._task, self._workdir = task, workdir
+    self._whole = planned
     self._model = shards.model_folder(planned, workdir, shard)
     resume = resume_lib.Resume(planned, task, workdir, run_id, shard)
     planned = shards.of(planned, shard)
@@ -101,6 +109,7 @@ class Syncer:
     self._recorder = self._open_log(RunDir(workdir).syncer_tape, on_line)
     self._metrics = open_metrics(workdir, SYNCER, tensorboard)
     self._store = assembly.make_store(planned, task, self._workdir)
+    self._reports = self._report_merges()
     self._lacks_export = resume.lacks_export()
     state, snapshot = _first_state(planned, resume, self._workdir)
     self._driver = SyncerDriver(
@@ -117,15 +126,18 @@ class Syncer:
       snapshot=snapshot,
       point=lambda: self._point().to_json(),
     )
-    self._loop: Loop[s.SyncerState] = Loop(
+    self._loop = self._new_loop(state)
+    self._driver.post = self._loop.post
+
+  def _new_loop(self, state: s.SyncerState) -> Loop[s.SyncerState]:
+    return Loop(
       state=state,
       react=machine.react,
       check=invariants.check_syncer,
       driver=self._driver,
-      clock=clock,
+      clock=self._clock,
       tape=self._recorder,
     )
-    self._driver.post = self._loop.post
 
   def _collecting(
     self,
@@ -144,7 +156,36 @@ class Syncer:
       on_line=on_line,
       keeps_best=self._planned.run.checkpoint.every_s > 0,
       is_healthy=lambda island: trained_state.is_healthy(self.state, island),
+      rule_sketch=functools.cache(self._rule_sketch),
     )
+
+  def _rule_sketch(self) -> str | None:
+    """Returns None if all islands are training loops, which bring their own rule."""
+    rule = methods.checked_rule(self._whole.run)
+    if rule is None and isinstance(self._task, ParametersOnly):
+      return None
+    return rule_agreement.sketch(rule, self._whole.partition)
+
+  def _report_merges(self) -> callbacks.Background | None:
+    settings = self._planned.settings
+    callback = callbacks.Callback(self._planned.run)
+    if not callback.wants_merges:
+      return None
+    reports = callbacks.Background(
+      callback, 4 * max(settings.sizes) * (settings.islands + 1)
+    )
+
+    def offer(action: a.Merge, deltas: Sequence[PyTree]) -> None:
+      reports.offer(
+        callbacks.deferred_merge(self.state, self._store, action, deltas)
+      )
+
+    self._store.on_merge = offer
+    return reports
+
+  def _log_reports(self) -> None:
+    while self._reports and self._reports.rows:
+      self._row(**self._reports.rows.popleft())
 
   def _open_log(
     self, path: pathlib.Path, on_line: Callable[[dict[str, Any]], None] | None
@@ -221,6 +262,7 @@ class Syncer:
     self._keep_milestones()
     while not self._loop.stopped.is_set():
       self._loop.once()
+      self._log_reports()
       self._keep_milestones()
       if alive is not None:
         alive.show()
@@ -232,6 +274,10 @@ class Syncer:
     self._row()
     with heartbeat.kept(alive):  # the last snapshot is being written
       self._driver.close()
+      if self._reports:
+        self._reports.close(0 if self.state.is_preempted else _CALLBACK_S)
+        self._log_reports()
+        self._row()
       self._milestones.close()
       self._recorder.close()
       self._metrics.close()
@@ -291,6 +337,8 @@ class Syncer:
     losses = [x.loss for x in _live(state) if x.loss is not None]
     wait = console.waiting_for(state)
     traffic = self._endpoint.traffic()
+    if self._reports:
+      fields[scalars.UNREPORTED] = self._reports.unreported
     self._metrics.row(
       **metrics_row(state, self._clock.now()),
       members=[

@@ -15,6 +15,7 @@ from diloco_jax.config import serialization
 from diloco_jax.launch.corpus import data_check
 from diloco_jax.launch.saved_models import best_model
 from diloco_jax.launch.saved_models import model_state
+from diloco_jax.launch.sites import rule_agreement
 from diloco_jax.launch.sites import trained_state
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
@@ -102,8 +103,10 @@ class Collector(transport.Wrapper):
     keeps_best: bool,
     on_line: Callable[[jsonl.Row], None] | None = None,
     is_healthy: Callable[[int], bool] = lambda island: True,
+    rule_sketch: Callable[[], str | None] = lambda: None,
   ) -> None:
     super().__init__(inner)
+    self._rule_sketch = rule_sketch
     self._is_healthy = is_healthy
     self._workdir, self._shapes, self._clock = workdir, shapes, clock
     self._open_metrics = open_metrics
@@ -148,6 +151,10 @@ class Collector(transport.Wrapper):
       text, arrays = attachments.contents(payload)
       if kind == attachments.TENSORS:
         answer = structure.mismatch(structure.from_json(text)[0], self._shapes)
+      elif kind == attachments.ISLAND_RULE:
+        answer = rule_agreement.objection(
+          self._workdir, self._rule_sketch(), text
+        )
       elif kind == attachments.STATE:
         self._keep_state(text, arrays)
       elif kind == attachments.SITE_STATE:

@@ -20,6 +20,8 @@ _OF_BRANCHES = {
   'checkpoint.branch_point': '',
   'data.skip_steps': 0,
 }
+# Version 0.6.0 lacks these, so they are sent only if they are set.
+_NEWER = ('data.end_token', 'sync.island_rule', 'metrics.callback')
 
 
 def own() -> str:
@@ -35,6 +37,7 @@ def named(config_json: str) -> str:
   flat = schema.flatten(json.loads(config_json))
   if _OF_BRANCHES.items() <= flat.items():
     flat = {k: x for k, x in flat.items() if k not in _OF_BRANCHES}
+  flat = {k: x for k, x in flat.items() if x or k not in _NEWER}
   return json.dumps(schema.unflatten(flat) | {KEY: own()})
 
 
@@ -42,11 +45,14 @@ def read_config(text: str) -> RunConfig:
   """Parses a syncer's configuration. Raises UserError."""
   theirs = ''
   with contextlib.suppress(
-    ValueError, TypeError, AttributeError, RecursionError
+    ValueError, TypeError, AttributeError, RecursionError, UserError
   ):
     tree = json.loads(text)
     theirs = ascii(tree.pop(KEY, '')).strip("'")[:100]
-    text = json.dumps(schema.unflatten(_OF_BRANCHES | schema.flatten(tree)))
+    flat = _OF_BRANCHES | schema.flatten(tree)
+    declared = schema.declarations(str(flat.get('task')))
+    unset = {k: '' for k in _NEWER if k in declared}
+    text = json.dumps(schema.unflatten(unset | flat))
   try:
     run = serialization.from_json(text)
   except UserError as e:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax import extensions
 from diloco_jax.config import one_program
 from diloco_jax.config import overrides
 from diloco_jax.config import presets
@@ -103,11 +104,15 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
   return Run(arm, seed, settings, config, f'seed{seed}_{digest}')
 
 
-def _without_method(config: ConfigDict) -> ConfigDict:
+def _without_method(config: ConfigDict, has_own_task: bool) -> ConfigDict:
   """Returns the config as one program with the batches of all islands."""
   made, plain = copy.deepcopy(config), config_lib.default_config()
   made.preset, made.launch.unequal = presets.DATA_PARALLEL, ''
   made.sync, made.outer = plain.sync, plain.outer
+  if not (
+    has_own_task or extensions.is_path(made.task) or made.metrics.callback
+  ):
+    made.task_args = {}  # Only an island rule can have read them.
   return made
 
 
@@ -207,14 +212,19 @@ def runs(
   ]
   found: dict[tuple[str, int], Run] = {}
   baselines: dict[str, Run] = {}
-  plain = _without_method(config)
+  has_own_task = any('task' in x for x in (grid, *arms.values()))
+  plain = _without_method(config, has_own_task)
+  is_dropped = config.task_args and not plain.task_args
+  of_method = (*_METHOD, 'task_args.') if is_dropped else _METHOD
   for seed, (name, own), point in itertools.product(
     seeds, (arms or {'': {}}).items(), points
   ):
     settings = {**own, **point}
     run = _made(config, _label(name, point), settings, seed)
     if baseline and run.config.preset != presets.DATA_PARALLEL:
-      shared = {k: x for k, x in settings.items() if not k.startswith(_METHOD)}
+      shared = {
+        k: x for k, x in settings.items() if not k.startswith(of_method)
+      }
       shared |= _summed_batch(config_lib.resolve(run.config))
       other = _made(plain, _label(BASELINE, shared), shared, seed)
       baselines.setdefault(other.folder, other._replace(is_added=True))

@@ -14,6 +14,7 @@ from diloco_jax.config import serialization
 from diloco_jax.fs import disk
 from diloco_jax.launch.sweeps import design
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
@@ -174,6 +175,13 @@ def _charts(
   return page.charts(*charts)
 
 
+def _callback_metrics(totals: reader.Row) -> reader.Row:
+  prefixes = scalars.EVAL, scalars.MERGE
+  return {
+    k: x for k, x in totals.items() if k.startswith(prefixes) and x is not None
+  }
+
+
 def _read(
   runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
 ) -> tuple[list[reader.Row], dict[str, list[comparison.Curve]]]:
@@ -194,6 +202,7 @@ def _read(
       'gap': None,
       'error': errors.get(run.folder),
       'workdir': f'{RUNS}/{run.folder}',
+      **(_callback_metrics(found) if run.config.metrics.callback else {}),
     })  # fmt: skip
   losses = {x.folder: y['eval_loss'] for x, y in zip(runs, rows, strict=True)}
   for run, row in zip(runs, rows, strict=True):
@@ -211,7 +220,8 @@ def write(
   """Writes TABLE, PAGE and figures, and returns the rows and the summary as text."""
   rows, curves = _read(runs, workdir, errors)
   text = io.StringIO()
-  writer = csv.DictWriter(text, rows[0], lineterminator='\n')
+  columns = dict.fromkeys(k for x in rows for k in x)
+  writer = csv.DictWriter(text, columns, lineterminator='\n')
   writer.writeheader()
   writer.writerows(rows)
   disk.write_atomic(workdir / TABLE, text.getvalue())

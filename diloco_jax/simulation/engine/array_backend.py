@@ -13,7 +13,6 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import codec_memory
 from diloco_jax.island import inner_state
 from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.initial_parameters import InitialParameters
@@ -182,6 +181,7 @@ class ArrayIsland:
     if self.params is None:
       host = self._fragments.assembled(self._world.start())
       self.params = self.trainer.put(host)
+    self._fragments.is_training = True
     self.trainer.begin(start)
 
   def turn_to(self, samples: m.SampleRange) -> None:
@@ -262,7 +262,7 @@ class ArrayIsland:
       params=jax.tree.map(np.array, self.params),
       extra=jax.device_get(self.trainer.extra),
       anchors=list(self._fragments.anchors),
-      memory=codec_memory.flattened(self._fragments.memories),
+      memory=self._fragments.saved_memory(),
     )
 
 
@@ -334,6 +334,7 @@ class ArraySyncer:
     weights = [x.weight for x in action.inputs]
     self.store.merge(p, deltas, weights, action.scale)
     self.store.measure(p, deltas, weights)
+    self.store.on_merge(action, deltas)
     return self._theta(p, action.parent)
 
   def for_base(self, value: Any, base: m.Version | None) -> Any:

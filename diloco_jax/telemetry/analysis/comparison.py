@@ -80,7 +80,12 @@ def totals(run: reader.RunFolder) -> reader.Row:
 def results(runs: Sequence[reader.RunFolder]) -> Table:
   """Returns the main totals of each run, so far if it is unfinished."""
   summaries = [totals(run) for run in runs]
-  evaluated = {k for x in summaries for k in x if k.startswith(scalars.EVAL)}
+  evaluated = {
+    k
+    for x in summaries
+    for k in x
+    if k.startswith((scalars.EVAL, scalars.MERGE))
+  }
   evaluated -= {'eval_loss', 'eval_loss_reference'}
   rows: Table = [('status', *(x['status'] or 'unfinished' for x in summaries))]
   for key in ('eval_loss', *sorted(evaluated), *_RESULTS):

@@ -194,6 +194,7 @@ class History:
     self.events: dict[int, tuple[float, str]] = {}
     self.spikes: collections.deque[Row] = collections.deque(maxlen=LISTED_MAX)
     self.spike_count = 0
+    self.merge_metrics: Row = {}  # The newest of each number from `on_merge`.
     self.totals = totals.Totals()
     self.periods = accounting.Periods()
     self.faults = faults.Finder()
@@ -202,12 +203,19 @@ class History:
     self.islands: dict[int, Island] = {}
     self.syncers = [
       sketches.Curves(
-        *_AXES, 'tokens', 'live', 'participating', 'bytes_', 'pseudo_gradient_'
+        *_AXES,
+        'tokens',
+        'live',
+        'participating',
+        'bytes_',
+        'pseudo_gradient_',
+        scalars.MERGE,
       )
       for _ in range(count)
     ]
     self._traffic = {
-      x: [accounting.Counter() for _ in range(count)] for x in TRAFFIC
+      x: [accounting.Counter() for _ in range(count)]
+      for x in (*TRAFFIC, scalars.UNREPORTED)
     }
     self._reading = samples.Reading()
     # The last step and token count of each incarnation.
@@ -288,6 +296,9 @@ class History:
         self.evaluations.rewinds.append((row['t_s'], row['abandoned_after']))
       if 'spike' in row:
         self._on_spike(row['spike'] | {'t_s': row['t_s']})
+    self.merge_metrics |= {
+      k: x for k, x in row.items() if k.startswith(scalars.MERGE)
+    }
     for name, counters in self._traffic.items():
       counters[shard].add(row.get(name))
     so_far = {x: self.traffic(x) for x in ('bytes_up', 'bytes_down')}

@@ -72,6 +72,7 @@ def summary_of(
   by_island = participants.named(totals.contributions.rows(), run.workdir)
   slow = contributions.slow_islands(by_island)
   lost = history.final_merges_lost
+  unreported = history.traffic(scalars.UNREPORTED)
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
     status = INCOMPLETE
@@ -93,6 +94,8 @@ def summary_of(
       for key, value in closing.items()
       if key.startswith(scalars.EVAL) and key != 'eval_loss_reference'
     },
+    **history.merge_metrics,
+    **({scalars.UNREPORTED: unreported} if unreported else {}),
     'divergence': divergence.describe(run, closing),
     'wall_s': _wall_s(run),
     **_time(history, work['tokens_trained']),

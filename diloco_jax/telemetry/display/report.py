@@ -266,6 +266,7 @@ def _of_syncers(run: reader.RunFolder, key: str) -> list[svg.Series]:
 def _optimization(run: reader.RunFolder) -> str:
   rate = _curves(run, 'step', scalars.LEARNING_RATE)
   norm = _curves(run, 'step', scalars.GRAD_NORM)
+  rows = [x for own in run.shard_rows or (run.syncer,) for x in own]
   outer_norm = _of_syncers(run, 'pseudo_gradient_norm')
   cosine = _of_syncers(run, 'pseudo_gradient_cosine')
   charts = page.charts(
@@ -273,6 +274,12 @@ def _optimization(run: reader.RunFolder) -> str:
     _titled('Gradient norm', norm, 'inner step', 'L2 norm'),
     _titled('Pseudo-gradient norm', outer_norm, 'global step', 'L2 norm'),
     _titled('Cosine between islands', cosine, 'global step', 'cosine'),
+    *(
+      _titled(
+        name, _of_syncers(run, scalars.MERGE + name), 'global step', 'value'
+      )
+      for name in sorted(_names(rows, scalars.MERGE))
+    ),
   )
   return page.section('Optimization', charts) if charts else ''
 

@@ -44,6 +44,7 @@ import pathlib
 import jax
 import optax
 
+from diloco_jax import algorithm
 from diloco_jax.tasks.language_model import LanguageModelTask
 from marked_parts.codec import Half
 
@@ -54,6 +55,16 @@ def task(config):
 
 def sgd(options):
   return optax.sgd(0.1)
+
+def rule(config):
+  return algorithm.island_rules.rebase()
+
+class Callback:
+  def __init__(self, config):
+    pass
+
+  def on_evaluation(self, step, params, state):
+    return {'one': 1}
 
 def first(deltas, weights):
   return deltas[0]
@@ -76,6 +87,8 @@ PATHS = {
   'sync.merge': 'marked:first',
   'sync.upload': 'marked:Half',
   'sync.download': 'marked:Half',
+  'sync.island_rule': 'marked:rule',
+  'metrics.callback': 'marked:Callback',
 }
 CONFIG = f"""
 from diloco_jax.config.builtin import tiny

@@ -242,15 +242,13 @@ def test_another_machine_resumes_from_a_bucket(tmp_path, monkeypatch):
     'sync.round_members=each',
     'sync.token_budget=9',
     'launch.unequal=1.launch.speed=0.5',
-    'sync.upload=topk',
   ],
 )
 def test_another_method_is_refused_before_anything_is_written(
   setting, tmp_path, capsys
 ):
-  config = 'sparseloco' if 'topk' in setting else 'async_diloco'
   words = (
-    f'--config={config}',
+    '--config=async_diloco',
     RUNTIME,
     f'--config.{setting}',
     f'--workdir={tmp_path}',
