@@ -44,7 +44,7 @@ MOVED: dict[str, str] = {
   'protocol.lending': 'protocol.syncer.samples',
   'protocol.membership': 'protocol.syncer.membership',
   'protocol.merging': 'protocol.syncer.merging',
-  'protocol.quarantine': 'protocol.syncer.quarantine',
+  'protocol.quarantine': 'protocol.syncer.guard.quarantine',
   'protocol.record': 'protocol.immutable',
   'protocol.records': 'protocol.serialization',
   'protocol.recovering': 'protocol.syncer.recovery',
@@ -194,6 +194,10 @@ MOVED: dict[str, str] = {
   'bucket.locations': 'fs.locations',
   'cli.commands': 'cli.dispatch',
   'cli.subcommands': 'cli.specs',
+  # Version 0.6.0.
+  'protocol.syncer.deviation': 'protocol.syncer.guard.deviation',
+  'protocol.syncer.norms': 'protocol.syncer.guard',
+  'protocol.syncer.quarantine': 'protocol.syncer.guard.quarantine',
 }
 
 # Module of `compat` -> the old paths of the modules that it has names for.
@@ -217,14 +221,42 @@ ADAPTERS = {
   ),
   'shipped': ('config.files', 'config.shipped'),
   'status': ('status.dashboard', 'status.fault_history'),
+  'syncer': (
+    'protocol.syncer.data_sets', 'protocol.syncer.deviation',
+    'protocol.syncer.membership', 'protocol.syncer.norms',
+    'protocol.syncer.rounds', 'protocol.syncer.slots', 'protocol.syncer.turn',
+  ),
   'telemetry': (
     'status.board', 'status.figures', 'status.page', 'telemetry.accounting',
     'telemetry.analysis.accounting', 'telemetry.analysis.summary',
     'telemetry.analysis.sites', 'telemetry.svg',
   ),
 }  # fmt: skip
+# Old path -> a class, and its methods that are now in the adapter's class of that name.
+_METHODS = {
+  'protocol.syncer.turn': (
+    'Turn',
+    'broadcast is_catching_up is_stale is_whole stride_of wanted',
+  ),
+}
 _ADAPTER_OF = {old: name for name, paths in ADAPTERS.items() for old in paths}
 _EXTENDED = {*_ADAPTER_OF, *(old.rpartition('.')[0] for old in MOVED)}
+
+
+def _adapter(old: str) -> types.ModuleType:
+  return importlib.import_module(f'{_PREFIX}compat.{_ADAPTER_OF[old]}')
+
+
+class _Method:
+  """A released method, which is loaded from `compat` when it is asked for."""
+
+  def __init__(self, old: str, name: str) -> None:
+    self._old = old
+    self._name = name
+
+  def __get__(self, instance: object, owner: type) -> object:
+    methods = getattr(_adapter(self._old), _METHODS[self._old][0])
+    return getattr(methods, self._name).__get__(instance, owner)
 
 
 def _extend(module: types.ModuleType, old: str) -> None:
@@ -235,8 +267,7 @@ def _extend(module: types.ModuleType, old: str) -> None:
     if (path := f'{old}.{name}'.lstrip('.')) in MOVED:
       return importlib.import_module(_PREFIX + path)
     if old in _ADAPTER_OF and (name == '__all__' or not name.startswith('_')):
-      adapter = importlib.import_module(f'{_PREFIX}compat.{_ADAPTER_OF[old]}')
-      names = adapter.NAMES[old]
+      names = _adapter(old).NAMES[old]
       if name == '__all__':  # For `import *`.
         return [x for x in (*vars(module), *names) if not x.startswith('_')]
       if name in names:
@@ -248,6 +279,9 @@ def _extend(module: types.ModuleType, old: str) -> None:
     )
 
   vars(module)['__getattr__'] = find
+  owner, methods = _METHODS.get(old, ('', ''))
+  for name in methods.split():
+    setattr(getattr(module, owner), name, _Method(old, name))
 
 
 class _ExtendingLoader(importlib.machinery.SourceFileLoader):

@@ -1,6 +1,7 @@
 """House rules that a machine can check: layers, sizes, forbidden imports."""
 
 import ast
+import collections
 import functools
 import graphlib
 import importlib
@@ -10,6 +11,9 @@ import subprocess
 import sys
 
 from absl.testing import absltest
+
+from diloco_jax.protocol.immutable import Record
+from diloco_jax.protocol.syncer import state
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / 'diloco_jax'
@@ -94,6 +98,15 @@ READER_ONLY = re.compile(
   r"|assembly\.borrows|\.declarer|__func__|['.]describe_data\b|\.with_shuffle"
   r"""|\.batches\(\s*(['"]train|[\w.]*TRAIN)"""
 )
+
+SYNCER = PACKAGE / 'protocol/syncer'
+FIELDS_MAX = 30  # Of one record there.
+MODE_READS_MAX = 12
+# The methods of `Turn` that write, with the record that each one changes.
+WRITERS = {
+  'set': state.SyncerState, 'update': state.SyncerState, 'island': state.Island,
+  'update_island': state.Island, 'fragment': state.Fragment,
+}  # fmt: skip
 
 FUNCTION_LINES_MAX = 70
 # 'path:function' -> lines, each with its reason.
@@ -235,6 +248,73 @@ def size_problems(path, tree):
     limit = LONG_FUNCTIONS.get(f'{name}:{node.name}', FUNCTION_LINES_MAX)
     if lines > limit:
       yield f'{name}:{node.lineno} {node.name}: {lines} lines, at most {limit}'
+
+
+def fields_written(tree):
+  """Yields the class and the name of each field that a rule of the syncer writes."""
+  for call in (x for x in ast.walk(tree) if isinstance(x, ast.Call)):
+    receiver, _, method = ast.unparse(call.func).rpartition('.')
+    names = [x.arg for x in call.keywords]
+    if receiver in ('turn', 'self') and method in WRITERS:
+      if method.startswith('update'):
+        names = [ast.literal_eval(call.args[-1])]
+      yield from ((WRITERS[method], x) for x in names)
+    elif method == '_replace' and re.search(r'island(s\[.*)?$', receiver):
+      yield from ((state.Island, x) for x in names)
+
+
+def ownership_problems(rules):
+  """Yields the fields that more than their owner writes, given (rule, tree) pairs."""
+  writers = collections.defaultdict(set)
+  for rule, tree in rules:
+    for field in fields_written(tree):
+      writers[field].add(rule)
+    # These replace a whole state or island, which only their makers may do.
+    code = ast.unparse(tree)
+    makers = 'turn', 'admission', 'recovery', 'accounting'
+    if re.search(r'turn\.(state|islands) = ', code) or (
+      'put_island(' in code and rule not in makers
+    ):
+      yield f'{rule} bypasses the owners'
+  for (record, name), found in writers.items():
+    default = record._defaults.get(name)
+    if isinstance(default, Record):
+      found.add(type(default).__module__.rpartition('.')[2])
+    if name not in record._names or len(found) > 1:
+      yield f'{record.__name__}.{name} is written by {sorted(found)}'
+
+
+class SyncerTest(absltest.TestCase):
+  def test_only_its_owner_writes_a_field(self):
+    rules = [
+      (x.relative_to(SYNCER).with_suffix('').parts[0], tree_of(x))
+      for x in python_files(SYNCER)
+    ]
+    self.assertEmpty(list(ownership_problems(rules)))
+    for code in (
+      "turn.update_island(0, 'speed', limit='')",
+      "turn.island(0, limit='')",
+      "turn.island(0, status='')",
+      'turn.set(slots=x)',
+      'turn.set(**fields)',
+      'turn.fragment(0, peaks={})',
+      'turn.put_island(x)',
+    ):
+      self.assertLen(
+        list(ownership_problems([*rules, ('rounds', ast.parse(code))])), 1, code
+      )
+
+  def test_records_are_small_and_the_mode_is_seldom_read(self):
+    nodes = [
+      x for path in python_files(SYNCER) for x in ast.walk(tree_of(path))
+    ]
+    for node in (x for x in nodes if isinstance(x, ast.ClassDef)):
+      fields = sum(isinstance(x, ast.AnnAssign) for x in node.body)
+      self.assertLessEqual(fields, FIELDS_MAX, node.name)
+    reads = sum(
+      getattr(x, 'attr', '') in ('mode', 'has_fixed_schedule') for x in nodes
+    )
+    self.assertLessEqual(reads, MODE_READS_MAX)
 
 
 class LayersTest(absltest.TestCase):

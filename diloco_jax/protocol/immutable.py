@@ -10,6 +10,7 @@ import typing
 from typing import Any, Self, TypeVar
 
 _new = object.__new__
+_set = object.__setattr__
 
 
 @typing.dataclass_transform(frozen_default=True)
@@ -33,11 +34,14 @@ class Record:
       or values.keys() != self._names.keys()
     ):
       raise TypeError(f'{type(self).__name__}: {args} {fields}')
-    self.__dict__.update({name: values[name] for name in self._names})
+    _set(self, '__dict__', {name: values[name] for name in self._names})
 
   def _replace(self, **fields: Any) -> Self:
     """The same record with some fields changed."""
     return replaced(self, fields)
+
+  def _nest(self, values: dict[str, object]) -> None:
+    """Lets a subclass move values with other names into its own fields."""
 
   def __setattr__(self, name: str, value: Any) -> None:
     raise AttributeError(f'{type(self).__name__} is frozen: {name}')
@@ -59,10 +63,14 @@ def replaced(record: T, fields: dict[str, Any]) -> T:
   """`_replace` for fields that are in a dict already."""
   changed = _new(type(record))
   known = record.__dict__
-  values = changed.__dict__
-  values.update(known)
-  values.update(fields)
-  assert len(values) == len(known), f'{type(record).__name__}: {fields.keys()}'
+  values = known | fields
+  # Copies and attribute reads are faster than with the instance's own dictionary.
+  _set(changed, '__dict__', values)
+  if len(values) != len(known):
+    record._nest(values)
+    assert len(values) == len(known), (
+      f'{type(record).__name__}: {fields.keys()}'
+    )
   return changed
 
 

@@ -44,7 +44,10 @@ def check_syncer(old: s.SyncerState, new: s.SyncerState) -> None:
         _check_known_island(before_island, island)
   if new.merges - old.merges not in (0, 1):
     _broken('merges grew by more than one')
-  if new.slots_done < old.slots_done or new.steps_done < old.steps_done:
+  if (
+    new.slots.slots_done < old.slots.slots_done
+    or new.slots.steps_done < old.slots.steps_done
+  ):
     _broken('the global step fell')
 
 
@@ -52,9 +55,9 @@ def _check_known_island(before: s.Island, after: s.Island) -> None:
   if after.incarnation < before.incarnation:
     _broken(f'island {after.id}: incarnation fell')
   if after.incarnation == before.incarnation and (
-    after.step < before.step
-    or after.seq < before.seq
-    or after.merged < before.merged
+    after.report.step < before.report.step
+    or after.report.seq < before.report.seq
+    or after.totals.merged < before.totals.merged
   ):
     _broken(f'island {after.id}: steps, reports or merged work fell')
 

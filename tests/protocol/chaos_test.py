@@ -11,9 +11,9 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax.protocol.island import adoption
-from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import turn
+from diloco_jax.protocol.syncer.guard import validity
 from tests.protocol import chaos_checks
 from tests.protocol import chaos_ledger
 from tests.protocol import chaos_plan
@@ -94,7 +94,7 @@ class ChecksCanFailTest(absltest.TestCase):
   def test_pulling_before_the_last_merge_is_adopted(self):
     with (
       mock.patch.object(turn.Turn, 'holds_own_work', return_value=True),
-      mock.patch.object(rounds.guard, '_base_problem', return_value=''),
+      mock.patch.object(validity, '_base_problem', return_value=''),
     ):
       self.assertFound('entered|still offers')
 

@@ -17,14 +17,16 @@ from diloco_jax.protocol import weights
 from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
-from diloco_jax.protocol.syncer import norms
 from diloco_jax.protocol.syncer import transfers
+from diloco_jax.protocol.syncer.guard import outliers
+from diloco_jax.protocol.syncer.guard import references
+from diloco_jax.protocol.syncer.guard import weighting
 from diloco_jax.simulation import observer
 from tests.launch.sites import guards_test as guards
 from tests.launch.sites import trained_rows_test as rows
 from tests.protocol import site_weights_test as site_weights
 from tests.simulation import catch_up_test as links
-from tests.simulation import guard_test as outliers
+from tests.simulation import guard_test as simulated
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
@@ -40,17 +42,17 @@ def one_shuffle(rows, lanes, shuffle, pool, division=sample_ranges.Division):
 # Each entry has what is replaced, and then a test with its arguments.
 MUTATIONS = {
   'no island is ever broken': (
-    (norms, '_is_broken', always(False)),
+    (weighting, '_is_broken', always(False)),
     guards.test_an_island_that_breaks_loses_its_weight,
     {'factor': 10, 'islands': 3},
   ),
   'every large update is broken': (
-    (norms, '_is_broken', always(True)),
+    (weighting, '_is_broken', always(True)),
     guards.test_healthy_islands_keep_their_weight,
     {'name': 'one site has much to learn', 'islands': 2},
   ),
   'a rise that the peers share is rejected': (
-    (norms, '_common_surge', always(1.0)),
+    (outliers, 'common_surge', always(1.0)),
     guards.test_healthy_islands_keep_their_weight,
     {'name': 'a jump of the learning rate', 'islands': 2},
   ),
@@ -60,7 +62,7 @@ MUTATIONS = {
     {'name': 'one site has much to learn', 'islands': 3},
   ),
   'a rising norm is not named': (
-    (norms, '_has_risen', always(False)),
+    (weighting, '_has_risen', always(False)),
     guards.test_an_island_whose_norm_rises_is_named,
     {},
   ),
@@ -135,14 +137,14 @@ MUTATIONS = {
     {'fault': links.REPLACED, 'headroom': 2, 'entry': messages.PARAMETERS_ONLY},
   ),
   'the peaks of absent islands are inflated': (
-    (norms, '_typical_growth', always(1.3)),
-    outliers.test_revision_6_rejects_it,
-    {'mode': settings.EACH, 'faults': (outliers.LOST_ISLAND,)},
+    (references, 'typical_growth', always(1.3)),
+    simulated.test_revision_6_rejects_it,
+    {'mode': settings.EACH, 'faults': (simulated.LOST_ISLAND,)},
   ),
   'the first updates after a restart are trusted': (
-    (norms, '_has_only_restored_norms', always(False)),
-    outliers.test_revision_6_rejects_it,
-    {'mode': settings.EACH, 'faults': (outliers.RESTART,)},
+    (outliers, '_has_only_restored_norms', always(False)),
+    simulated.test_revision_6_rejects_it,
+    {'mode': settings.EACH, 'faults': (simulated.RESTART,)},
   ),
 }
 

@@ -12,7 +12,7 @@ from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.codec_memory import Memory
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.protocol.syncer import guard
+from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.simulation import numeric
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.command import Trace
@@ -162,13 +162,13 @@ class AwayTest(absltest.TestCase):
     self.assertIsNone(self.outcome().failure)
 
   def test_a_guard_by_norm_alone_is_found(self):
-    real = guard.outlier
+    real = outliers.outlier
 
     def by_norm_alone(turn, fragment, norm, c_steps):
       del c_steps
       return real(turn, fragment, norm, 0)
 
-    with mock.patch.object(guard, 'outlier', by_norm_alone):
+    with mock.patch.object(outliers, 'outlier', by_norm_alone):
       failure = self.outcome().failure
     self.assertIsNotNone(failure)
     self.assertIn('refused as an outlier', failure.sentence)

@@ -10,8 +10,8 @@ island that has left or mostly idles does not fit the parameters.
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import schedule
+from diloco_jax.protocol.syncer.guard import deviation
 
 
 class Standing(NamedTuple):

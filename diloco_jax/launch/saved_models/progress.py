@@ -74,8 +74,8 @@ def _without_rejected_rows(state: s.SyncerState) -> Ledger:
   """
   ledger = state.ledger
   for island in state.islands.values():
-    if island.refusal in ('outlier', 'nonfinite'):
-      ledger = sample_ranges.returned(ledger, island.id, island.step)
+    if island.health.refusal in ('outlier', 'nonfinite'):
+      ledger = sample_ranges.returned(ledger, island.id, island.report.step)
   return ledger
 
 

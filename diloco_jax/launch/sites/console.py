@@ -33,14 +33,14 @@ def waiting_for(state: s.SyncerState) -> str:
   if state.phase == s.RECOVERING:
     return _RECOVERY
   if state.phase == s.EXPORTING:
-    if busy := [x.id for x in here if x.state == m.EVALUATING]:
+    if busy := [x.id for x in here if x.report.state == m.EVALUATING]:
       return f'the final evaluation on {logs.islands_text(busy)}'
     return (
       'the islands to save and leave'
-      if state.exported
+      if state.ending.exported
       else 'the model to be saved'
     )
-  if not state.started:
+  if not state.first_start.started:
     return (
       f'the start: {sum(x.status == s.READY for x in here)} of {state.settings.islands} islands are ready, and'
       f' training starts at most {logs.duration_text(limits.start_timeout_s)} after the first'
@@ -53,11 +53,11 @@ def waiting_for(state: s.SyncerState) -> str:
   if late := sorted({x.island for rnd in old for x in rnd.undecided}):
     return f'an update from {logs.islands_text(late)}'
   if (
-    here and all(x.state != m.TRAINING for x in here) and state.phase == s.OPEN
+    here
+    and all(x.report.state != m.TRAINING for x in here)
+    and state.phase == s.OPEN
   ):
-    return (
-      f'the islands, which are {" or ".join(sorted({x.state for x in here}))}'
-    )
+    return f'the islands, which are {" or ".join(sorted({x.report.state for x in here}))}'
   return ''
 
 

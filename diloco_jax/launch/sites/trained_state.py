@@ -27,7 +27,9 @@ def is_healthy(syncer: s.SyncerState, index: int) -> bool:
   """Returns whether an island is healthy by the reports that the syncer has."""
   present = (s.LIVE, s.QUARANTINED, *[s.LEFT] * syncer.is_ending)
   standings = {
-    x.id: island_health.Standing(x.step, x.losses.mean if x.losses else None)
+    x.id: island_health.Standing(
+      x.report.step, x.health.losses.mean if x.health.losses else None
+    )
     for x in syncer.islands.values()
     if not x.is_evaluator and (x.status in present or x.id == index)
   }

@@ -6,8 +6,11 @@ from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import SITES
+from diloco_jax.protocol.syncer import accounting
+from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import data_changes
 from diloco_jax.protocol.syncer import membership
+from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
@@ -15,6 +18,10 @@ from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import shutdown
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import state_transfer
+from diloco_jax.protocol.syncer.records.admission import Admission
+from diloco_jax.protocol.syncer.records.broadcasts import Broadcasts
+from diloco_jax.protocol.syncer.records.reports import Reported
+from diloco_jax.protocol.syncer.records.state_transfer import StateTransfer
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -52,7 +59,9 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
   if hello.role not in m.ROLES:
     return 'role', f'role {hello.role[:40]!r}, expected one of {m.ROLES}'
   # None of the settings that a resume can change matters to an evaluator.
-  tolerated = turn.state.earlier_hashes if hello.role == m.EVALUATOR else ()
+  tolerated = (
+    turn.state.roster.earlier_hashes if hello.role == m.EVALUATOR else ()
+  )
   if hello.config_hash not in (settings.config_hash, *tolerated):
     return (
       'config_hash',
@@ -131,12 +140,12 @@ def _cut_off(turn: Turn) -> list[s.Island]:
     for x in turn.islands.values()
     if x.status == s.ENTERING and not x.peer and not x.is_evaluator
   ]
-  return sorted(gone, key=lambda x: (max(x.since, x.reported_at), x.id))
+  return sorted(gone, key=lambda x: (max(x.since, x.report.reported_at), x.id))
 
 
 def is_outdated(turn: Turn, message: m.Message) -> bool:
   """Returns whether the sender joined before the run's settings changed."""
-  outdated = turn.state.outdated
+  outdated = turn.state.roster.outdated
   return bool(outdated) and (
     (getattr(message, 'island', -1), getattr(message, 'incarnation', 0))
     in outdated
@@ -152,7 +161,10 @@ def on_outdated(turn: Turn, peer: str, message: m.Message) -> None:
 
 
 def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
-  if hello.role == m.ISLAND and hello.config_hash in turn.state.earlier_hashes:
+  if (
+    hello.role == m.ISLAND
+    and hello.config_hash in turn.state.roster.earlier_hashes
+  ):
     on_outdated(turn, peer, hello)
   elif not _is_known(turn, peer, hello.nonce):
     _on_newcomer(turn, peer, hello)
@@ -176,7 +188,7 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
   index = _index(turn, hello)
   gone = _cut_off(turn) if index is None and hello.role == m.ISLAND else []
   if gone:
-    silent_s = turn.now - max(gone[0].since, gone[0].reported_at)
+    silent_s = turn.now - max(gone[0].since, gone[0].report.reported_at)
     if silent_s <= turn.limits.lease_s:
       return  # it may come back; else the newcomer's next hello has its place
     index = gone[0].id
@@ -186,43 +198,20 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
       return  # Its index may be free by the newcomer's next hello.
     _refuse_as_full(turn, peer)
     return
-  incarnations = dict(turn.state.incarnations)
+  incarnations = dict(turn.state.roster.incarnations)
   incarnation = hello.given or rollback.next_incarnation(turn, index)
   if incarnation <= incarnations.get(index, 0):
     turn.refuse('incarnation')  # the coordinator tells it that it is over
     return
   incarnations[index] = incarnation
-  turn.set(incarnations=incarnations)
+  turn.update('roster', incarnations=incarnations)
   old = turn.islands.get(index)
   entry = _entry(turn, hello)
   if old is not None:
-    _end_incarnation(turn, old)
+    accounting.end_incarnation(turn, old)
     if old.peer and old.peer != peer:
       turn.send(old.peer, m.Superseded(island=index, incarnation=incarnation))
-  new = s.Island(
-    id=index,
-    incarnation=incarnation,
-    nonce=hello.nonce,
-    peer=peer,
-    status=s.ENTERING,
-    entry=entry,
-    since=turn.now,
-    lease_until=turn.now + turn.limits.restoring_s,
-    state_since=turn.now,
-    step=hello.step,
-    tokens=hello.tokens,
-    versions=hello.versions,
-    admitted=False,
-    first_step=hello.step,
-    from_anchors=samples.leases_again(turn, old, hello),
-    # The moments of a checkpoint that is too old are not used.
-    has_inner_state=hello.has_inner_state
-    and entry in (m.FRESH, m.OWN_CHECKPOINT),
-    seeds_state=hello.seeds_state,
-    makes_start=hello.makes_start,
-    state_size=hello.state_size,
-    has_old_state=hello.has_inner_state,
-  )
+  new = _new_island(turn, peer, hello, index, entry)
   turn.put_island(new)
   # The old incarnation's work leaves the open rounds before the new one is
   # told anything, so that no round can hold two incarnations of one island.
@@ -234,6 +223,41 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
     on_admitted(turn, index, incarnation)
   else:
     _write_down(turn, new, old, hello)
+
+
+def _new_island(
+  turn: Turn, peer: str, hello: m.Hello, index: int, entry: str
+) -> s.Island:
+  """Returns the first state of the incarnation that has just got its number."""
+  # The moments of a checkpoint that is too old are not used.
+  keeps_state = hello.has_inner_state and entry in (m.FRESH, m.OWN_CHECKPOINT)
+  return s.Island(
+    id=index,
+    incarnation=turn.state.roster.incarnations[index],
+    nonce=hello.nonce,
+    peer=peer,
+    status=s.ENTERING,
+    entry=entry,
+    since=turn.now,
+    lease_until=turn.now + turn.limits.restoring_s,
+    admission=Admission(
+      admitted=False,
+      first_step=hello.step,
+      from_anchors=samples.leases_again(turn, turn.islands.get(index), hello),
+      seeds_state=hello.seeds_state,
+    ),
+    report=Reported(
+      state_since=turn.now,
+      step=hello.step,
+      tokens=hello.tokens,
+      versions=hello.versions,
+      has_inner_state=keeps_state,
+    ),
+    broadcasts=Broadcasts(makes_start=hello.makes_start),
+    transfer=StateTransfer(
+      state_size=hello.state_size, has_old_state=hello.has_inner_state
+    ),
+  )
 
 
 def _entry(turn: Turn, hello: m.Hello) -> str:
@@ -273,17 +297,17 @@ def _write_down(
     turn.note(
       'shard_shared', island=island.id, lane=island.id % turn.settings.lanes
     )
-  island = turn.island(island.id, begin=own.begin)
+  island = turn.update_island(island.id, 'admission', begin=own.begin)
   line = samples.enter(
     turn,
     sample_ranges.ADMITTED,
     island,
     nonce=island.nonce,
     entry=island.entry,
-    begin=island.begin,
-    first_step=island.first_step,
+    begin=island.admission.begin,
+    first_step=island.admission.first_step,
     samples_per_step=max(0, hello.samples_per_step),
-    from_anchors=island.from_anchors,
+    from_anchors=island.admission.from_anchors,
     borrows=hello.borrows
     and not shares_lane
     and 0 < hello.samples_per_step <= samples.BATCH_MAX,
@@ -300,7 +324,7 @@ def on_admitted(turn: Turn, index: int, incarnation: int) -> None:
   """Now it may be told who it is."""
   if turn.islands[index].incarnation != incarnation:
     return
-  island = turn.island(index, admitted=True)
+  island = turn.update_island(index, 'admission', admitted=True)
   state = turn.state
   if state.phase == s.RECOVERING:
     # Nobody hears of a syncer's incarnation that is not durable: the next
@@ -310,12 +334,14 @@ def on_admitted(turn: Turn, index: int, incarnation: int) -> None:
       recovery.ask(turn, index)
   elif state.phase != s.SEEDING:
     membership.welcome(turn, index)
-  elif island.seeds_state and not state.has_task:
+  elif island.admission.seeds_state and not state.has_task:
     seeder = (
-      turn.islands.get(state.seeder) if state.seeder is not None else None
+      turn.islands.get(state.roster.seeder)
+      if state.roster.seeder is not None
+      else None
     )
     if seeder is None or seeder.status != s.ENTERING or seeder.id == index:
-      turn.set(seeder=index)
+      turn.update('roster', seeder=index)
       membership.welcome(turn, index, seed_wanted=True)
 
 
@@ -327,37 +353,17 @@ def _is_known(turn: Turn, peer: str, nonce: str) -> bool:
     if known.status == s.LEFT:
       return True
     if known.status == s.LAPSED:  # it took too long to come in
-      turn.island(
-        known.id,
-        status=s.ENTERING,
-        since=turn.now,
-        lease_until=turn.now + turn.limits.restoring_s,
+      presence.change(
+        turn, known.id, s.ENTERING, turn.now + turn.limits.restoring_s
       )
-    turn.island(known.id, peer=peer, sent={})
-    if known.admitted:  # else the welcome follows when it is
+    presence.set_connection(turn, known.id, peer)
+    broadcasts.forget(turn, known.id)
+    if known.admission.admitted:  # else the welcome follows when it is
       on_admitted(turn, known.id, known.incarnation)
     return True
   for old in turn.state.past:
     if old.nonce and old.nonce == nonce:
-      newest = turn.state.incarnations[old.id]
+      newest = turn.state.roster.incarnations[old.id]
       turn.send(peer, m.Superseded(island=old.id, incarnation=newest))
       return True
   return False
-
-
-def _end_incarnation(turn: Turn, old: s.Island) -> None:
-  """Keep the books of the latest ended incarnations open; close the oldest."""
-  turn.note(
-    'ended',
-    island=old.id,
-    incarnation=old.incarnation,
-    **membership.books(old),
-  )
-  past = (*turn.state.past, old._replace(status=s.LEFT))
-  oldest = past[: -turn.limits.past_max]
-  membership.note_totals(turn, oldest)
-  turn.set(
-    past=past[-turn.limits.past_max :],
-    forgotten_token_params=turn.state.forgotten_token_params
-    + sum(x.trained - x.carried for x in oldest),
-  )

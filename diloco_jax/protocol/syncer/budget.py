@@ -21,18 +21,18 @@ def count(turn: Turn) -> None:
   if not turn.settings.stops_by_steps:
     return
   known = turn.state.ledger
-  steps = turn.state.step_offset + known.stint_steps
+  steps = turn.state.steps.step_offset + known.stint_steps
   for index, account in known.accounts.items():
     if not account.ranges:  # Its steps are in a stint.
       continue
     newest = samples.counted_step(turn, turn.islands[index])
     steps += max(0, newest - account.since)
   # A checkpoint can bring back unmerged steps that were counted as lost.
-  steps = max(steps, turn.state.step_offset + _merged_steps(turn))
+  steps = max(steps, turn.state.steps.step_offset + _merged_steps(turn))
   steps = max(0, steps)  # The offset can outweigh what a restart has kept.
   steps += turn.settings.first_step * turn.settings.islands
-  if steps != turn.state.steps_made:
-    turn.set(steps_made=steps)
+  if steps != turn.state.steps.steps_made:
+    turn.update('steps', steps_made=steps)
   if turn.settings.epochs:
     epochs.count(turn)
 
@@ -44,13 +44,13 @@ def _merged_steps(turn: Turn) -> int:
 
 def tell(turn: Turn, island: s.Island) -> None:
   """Tells an island whether to stop stepping, unless it reports knowing it."""
-  reason = turn.state.end_reason
+  reason = turn.state.ending.end_reason
   if reason and reason not in tape_reader.DONE:
     # The syncer was stopped. An island that drains would tell the other shards
     # that the budget is done.
     return
   draining = turn.state.phase != s.OPEN
-  if island.draining != draining and not island.is_evaluator:
+  if island.report.draining != draining and not island.is_evaluator:
     turn.send(
       island.peer,
       m.Drain(island.id, island.incarnation, turn.state.incarnation, draining),
@@ -63,7 +63,9 @@ def on_report(turn: Turn, index: int) -> None:
   if island is None or not turn.settings.stops_by_steps:
     return
   drain_began = turn.before.phase == s.OPEN and turn.state.phase != s.OPEN
-  if turn.state.started and not drain_began:  # Otherwise it was just told.
+  if (
+    turn.state.first_start.started and not drain_began
+  ):  # Otherwise it was just told.
     tell(turn, island)
 
 
@@ -71,13 +73,19 @@ def is_closing(turn: Turn, island: s.Island) -> bool:
   """Returns whether an island's loop has ended and its merges are awaited."""
   rounds_s = turn.settings.fragments * (turn.state.estimates.round_s or 0.0)
   patience_s = turn.limits.drain_timeout_s + rounds_s
-  return island.closing and turn.now - island.state_since <= patience_s
+  return (
+    island.report.closing and turn.now - island.report.state_since <= patience_s
+  )
 
 
 def is_work_left_behind(turn: Turn) -> bool:
   """Returns whether a closing island has steps that a fragment still lacks."""
   for island in turn.live():
-    if not island.closing or not island.peer or not is_closing(turn, island):
+    if (
+      not island.report.closing
+      or not island.peer
+      or not is_closing(turn, island)
+    ):
       continue
     if not uploads.answers_promptly(turn, island):
       continue
@@ -85,6 +93,6 @@ def is_work_left_behind(turn: Turn) -> bool:
       own = piece.included.get(island.id)
       if own is None or own.incarnation != island.incarnation:
         return True
-      if own.step < island.step:
+      if own.step < island.report.step:
         return True
   return False

@@ -19,7 +19,9 @@ OVERDUE = 3
 
 
 def _held(island: s.Island, fragment: int) -> m.Version:
-  return island.versions[fragment] if island.versions else m.NO_VERSION
+  return (
+    island.report.versions[fragment] if island.report.versions else m.NO_VERSION
+  )
 
 
 def base(
@@ -27,11 +29,11 @@ def base(
 ) -> m.Version | None:
   """Returns the version whose value an island holds or can make, if any."""
   held = _held(island, fragment)
-  if fragment in island.rejected:
+  if fragment in island.broadcasts.rejected:
     return None
   if held == m.NO_VERSION:
     is_initial = piece.first.merges == 0
-    return piece.first if island.makes_start and is_initial else None
+    return piece.first if island.broadcasts.makes_start and is_initial else None
   return piece.first if held in piece.same_as_first else held
 
 
@@ -65,8 +67,8 @@ def is_urgent(piece: s.Fragment, island: s.Island, fragment: int) -> bool:
 
 def in_flight(island: s.Island) -> dict[int, float]:
   """Returns the size of each broadcast that has not arrived yet."""
-  sizes = island.downlink.in_flight
-  return {p: size for p, size in sizes.items() if p in island.sent}
+  sizes = island.broadcasts.downlink.in_flight
+  return {p: size for p, size in sizes.items() if p in island.broadcasts.sent}
 
 
 def after_sending(
@@ -74,9 +76,11 @@ def after_sending(
 ) -> s.Downlink:
   """Returns an island's downlink with one more broadcast on it."""
   sizes = in_flight(island)
-  return island.downlink._replace(
+  return island.broadcasts.downlink._replace(
     in_flight={**sizes, fragment: size},
-    busy_since=island.downlink.busy_since if any(sizes.values()) else now,
+    busy_since=island.broadcasts.downlink.busy_since
+    if any(sizes.values())
+    else now,
   )
 
 
@@ -91,7 +95,7 @@ def after_report(
     report: The report.
     horizon: The rate is averaged over about this many parameters.
   """
-  link = before.downlink
+  link = before.broadcasts.downlink
   left = {p: x for p, x in in_flight(after).items() if p not in report.arrived}
   size = sum(x for p, x in in_flight(before).items() if p not in left)
   if not size:
@@ -99,7 +103,7 @@ def after_report(
   decay = horizon / (horizon + size)
   return s.Downlink(
     in_flight=left,
-    busy_since=after.reported_at,
+    busy_since=after.report.reported_at,
     carried=decay * link.carried + size,
-    busy_s=decay * link.busy_s + after.reported_at - link.busy_since,
+    busy_s=decay * link.busy_s + after.report.reported_at - link.busy_since,
   )

@@ -106,7 +106,7 @@ def _work(turn: Turn) -> list[_Work]:
   work = []
   overdue = []
   for islands in data_sets.holders(turn).values():
-    invited = [x for x in islands if x.id not in turn.state.revoked]
+    invited = [x for x in islands if x.id not in turn.state.epochs.revoked]
     readers = [x for x in islands if not _is_absent(x)]
     if readers := readers or [x for x in invited if x.since >= since]:
       work.append(_work_of(turn, islands, readers))
@@ -188,7 +188,7 @@ def with_little_data(turn: Turn) -> set[int]:
   measured = [
     x
     for x in work
-    if all(len(y.step_times) >= speeds.SAMPLES for y in x.readers)
+    if all(len(y.speed.step_times) >= speeds.SAMPLES for y in x.readers)
   ]
   longest_s = max((x.total_s for x in measured), default=0.0)
   short = (x for x in work if MUCH_LONGER * x.total_s < longest_s)
@@ -198,16 +198,20 @@ def with_little_data(turn: Turn) -> set[int]:
 def holds(turn: Turn, island: s.Island) -> bool:
   """Returns whether a much larger site is away, or has not begun to train."""
   return any(
-    each.is_absent or not any(x.busy_s for x in each.readers)
+    each.is_absent or not any(x.speed.busy_s for x in each.readers)
     for each in _much_larger(turn, island)
   )
+
+
+def on_revoked(turn: Turn, islands: Sequence[int]) -> None:
+  turn.update('epochs', revoked=frozenset(islands))
 
 
 def count(turn: Turn) -> None:
   """Updates the number of inner steps that the remaining data makes."""
   work = _work(turn)
   if not work or all(_is_absent(x) for each in work for x in each.readers):
-    if turn.state.steps_left is not None or not work:
+    if turn.state.epochs.steps_left is not None or not work:
       return  # A run that everybody has left waits for them.
   # The learning rate of a site that trains on must decay in time.
   left = sum(
@@ -220,12 +224,12 @@ def count(turn: Turn) -> None:
   awaited = tuple(x.id for x in needed) if is_waiting else ()
   large = [x for x in work if _holds_up(turn, x, work)]
   awaited = awaited or tuple(x.id for each in large for x in each.readers)
-  if awaited and awaited != turn.state.awaited:
+  if awaited and awaited != turn.state.epochs.awaited:
     wait_s = max(
       [turn.limits.abandon_s, *(_wait_s(turn, x, work) for x in large)]
     )
     turn.note('waiting_for_data', islands=awaited, wait_s=wait_s)
-  turn.set(steps_left=left, awaited=awaited)
+  turn.update('epochs', steps_left=left, awaited=awaited)
 
 
 def interval_s(turn: Turn, island: s.Island) -> float:
@@ -234,7 +238,7 @@ def interval_s(turn: Turn, island: s.Island) -> float:
   own = _own_work(work, island)
   if own is None or not own.seconds:
     return 0.0
-  busy_s = island.busy_s
+  busy_s = island.speed.busy_s
   if turn.settings.revision >= CATCH_UP:
     work = [x for x in work if not x.is_absent]
     busy_s = busy_s or data_sets.usual_step_s(turn)
@@ -298,7 +302,7 @@ def is_mostly_unread(turn: Turn) -> bool:
   """Returns whether most rows are unread, apart from those of revoked sites."""
   if turn.settings.revision < CATCH_UP:
     return False
-  revoked = turn.state.revoked
+  revoked = turn.state.epochs.revoked
   wanted = [x for x in usage(turn) if not revoked.issuperset(x.islands)]
   read = sum(x.read for x in wanted)
   unread = sum(x.unread for x in wanted)

@@ -8,55 +8,43 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import admission
+from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
-from diloco_jax.protocol.syncer import deviation
+from diloco_jax.protocol.syncer import drain
+from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
 from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import progress
-from diloco_jax.protocol.syncer import quarantine
 from diloco_jax.protocol.syncer import recovery
+from diloco_jax.protocol.syncer import reports
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
-from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import shutdown
+from diloco_jax.protocol.syncer import snapshots
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import state_transfer
 from diloco_jax.protocol.syncer import transfers
 from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.guard import deviation
+from diloco_jax.protocol.syncer.guard import quarantine
 from diloco_jax.protocol.syncer.turn import Turn
 
 
 def make_good(turn: Turn, away_s: float) -> None:
   """Move everything that others are waited for until by `away_s` seconds."""
   for index, island in list(turn.islands.items()):
-    turn.island(
-      index,
-      lease_until=island.lease_until + away_s,
-      state_since=island.state_since + away_s,
-      lost_at=island.lost_at + away_s,
-    )
+    presence.postpone(turn, island, away_s)
+    reports.time_state_from(turn, index, island.report.state_since + away_s)
   for round_id, rnd in list(turn.rounds.items()):
     turn.round(round_id, timeout_at=rnd.timeout_at + away_s)
-  state = turn.state
-  turn.set(ends_at=state.ends_at + away_s)
-  recovering = state.recovering
-  if recovering is not None:
-    fetching = {
-      p: x._replace(since=x.since + away_s)
-      for p, x in recovering.fetching.items()
-    }
-    turn.set(
-      recovering=recovering._replace(
-        since=recovering.since + away_s, fetching=fetching
-      )
-    )
+  drain.set_deadline(turn, turn.state.drain.ends_at + away_s)
+  recovery.postpone(turn, away_s)
   turn.note('stood_still', away_s=round(away_s, 3))
 
 
@@ -101,13 +89,13 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.Restored():
       recovery.on_restored(turn, event)
     case a.SnapshotSaved():
-      _on_snapshot_saved(turn, event)
+      snapshots.on_saved(turn, event)
     case a.GuardsUpgraded():
       guard.upgrade(turn, event.revision)
     case a.Revoked():
-      turn.set(revoked=frozenset(event.islands))
+      epochs.on_revoked(turn, event.islands)
     case a.EndedElsewhere():
-      turn.set(ended_elsewhere=event.reason)
+      shutdown.on_ended_elsewhere(turn, event.reason)
     case a.StopRequested():
       shutdown.interrupt(turn, event.reason)
     case _:
@@ -169,8 +157,8 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
   elif state.recovering is not None:
     recovery.remember(turn)
     budget.count(turn)
-    turn.set(recovering=None, returned=True)
-    shutdown.say_goodbye(turn)
+    recovery.end(turn)
+    shutdown.on_returned(turn)
   turn.act(a.SetTimer('tick', turn.now + turn.limits.tick_s))
   return turn.close()
 
@@ -242,59 +230,16 @@ def _tick(turn: Turn) -> None:
     speeds.classify(turn)
     uploads.tick(turn)
     deviation.warn_of_absence(turn)
-  _maybe_snapshot(turn)
+  snapshots.save_if_due(turn)
   for round_id in list(turn.rounds):
     if turn.rounds[round_id].phase == s.COLLECTING:
       rounds.ask_members(turn, round_id)
       rounds.evaluate(turn, round_id)
   for key in sorted(turn.islands):
     island = turn.islands[key]
-    if island.sent and island.status in membership.CONNECTED:
-      membership.offer_newest(turn, key)
-  _warn_of_pace(turn)
-
-
-def _warn_of_quorum(turn: Turn, rnd: s.Round) -> None:
-  """Says once that a merge had fewer islands than the configured quorum."""
-  settings, count = turn.settings, len(rnd.contributed)
-  if not settings.elastic or settings.mode != FREE or rnd.drain:
-    return
-  if count < settings.quorum and not turn.state.warned_quorum:
-    turn.set(warned_quorum=True)
-    turn.note('quorum_warning', quorum=settings.quorum, merged=count)
-
-
-def _warn_of_pace(turn: Turn) -> None:
-  """Say once when rounds take too long for the period."""
-  state, settings = turn.state, turn.settings
-  step_s = turn.slowest_step_s()
-  round_s = state.estimates.round_s
-  if settings.mode != FREE or state.warned_pace or not step_s:
-    return
-  if round_s is None or state.merges < 2 * settings.fragments:
-    return
-  if settings.revision >= SITES and state.phase != s.OPEN:
-    return  # The final rounds wait for everybody, whatever the period is.
-  round_steps = round_s / step_s
-  in_flight = pacing.rounds_max(turn)
-  reached = schedule.round_period_steps(
-    period=settings.period,
-    fragments=settings.fragments,
-    overlap=in_flight,
-    round_steps=round_steps,
-  )
-  if reached <= 1.1 * settings.period:
-    return
-  turn.set(warned_pace=True)
-  overlap = -int(-settings.fragments * round_steps // settings.period)
-  turn.note(
-    'pace_warning',
-    round_steps=round(round_steps, 2),
-    period=settings.period,
-    reached=round(reached, 1),
-    overlap_that_would_do=None if settings.adaptive_overlap else overlap,
-    stride_that_would_do=-int(-round_steps // in_flight),
-  )
+    if island.broadcasts.sent and island.status in membership.CONNECTED:
+      broadcasts.offer_newest(turn, key)
+  pacing.warn_of_pace(turn)
 
 
 # Start.
@@ -340,12 +285,12 @@ def _on_seeded(turn: Turn, event: a.Seeded) -> None:
 
 def _open(turn: Turn) -> None:
   """Θ is there and durable: islands may come."""
-  turn.set(phase=s.OPEN)
+  turn.enter(s.OPEN)
   for key in sorted(turn.islands):
     island = turn.islands[key]
-    if island.status == s.ENTERING and island.admitted:
+    if island.status == s.ENTERING and island.admission.admitted:
       membership.welcome(turn, key)
-  _maybe_snapshot(turn)
+  snapshots.save_if_due(turn)
 
 
 def _on_tape_written(turn: Turn, key: str) -> None:
@@ -356,7 +301,7 @@ def _on_tape_written(turn: Turn, key: str) -> None:
       assert rnd is not None, key
       merging.commit(turn, rnd)
       shutdown.on_committed(turn, rnd)
-      _warn_of_quorum(turn, rnd)
+      pacing.warn_of_quorum(turn, rnd)
     case sample_ranges.OFFERED:
       samples.say(turn, int(first), int(rest[0]), int(rest[1]))
     case sample_ranges.ADMITTED:
@@ -373,46 +318,15 @@ def _on_tape_written(turn: Turn, key: str) -> None:
       recovery.reopen(turn)
       for index in sorted(turn.islands):
         island = turn.islands[index]
-        if island.status not in membership.CONNECTED or not island.admitted:
+        if (
+          island.status not in membership.CONNECTED
+          or not island.admission.admitted
+        ):
           continue
         if island.is_evaluator:  # it says hello only once
           membership.welcome(turn, index)
         else:
-          membership.offer_newest(turn, index)
+          broadcasts.offer_newest(turn, index)
       membership.start_ready(turn)
     case _:
       raise ValueError(f'unknown line {key!r}')
-
-
-# Snapshots.
-
-
-def _maybe_snapshot(turn: Turn) -> None:
-  """Now and then, where something was merged since the last one."""
-  state, limits = turn.state, turn.limits
-  every = limits.snapshot_every_s
-  if state.phase != s.OPEN or state.snapshot_saving or every <= 0:
-    return
-  share = turn.settings.checkpoint_share
-  every = schedule.interval_s(every, state.snapshot_s, share)
-  due = turn.now - state.snapshot_at >= every
-  if not due or state.merges <= state.snapshot_merges:
-    return
-  number = state.snapshots + 1
-  turn.set(
-    snapshots=number,
-    snapshot_at=turn.now,
-    snapshot_merges=state.merges,
-    snapshot_saving=True,
-  )
-  versions = tuple(x.version for x in turn.fragments)
-  turn.act(a.SaveSnapshot(number=number, versions=versions))
-
-
-def _on_snapshot_saved(turn: Turn, event: a.SnapshotSaved) -> None:
-  """Recovery need not look further back than to a snapshot that is there."""
-  turn.set(snapshot_saving=False, snapshot_s=turn.now - turn.state.snapshot_at)
-  if event.ok:
-    turn.note('snapshot', number=event.number, versions=event.versions)
-  else:
-    turn.note('snapshot_failed', number=event.number)

@@ -1,36 +1,32 @@
 """Joining, leases, reports, leaving (rule 7)."""
 
-from collections.abc import Sequence
-import itertools
-import operator
-
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import SITES
+from diloco_jax.protocol.syncer import accounting
+from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
-from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import data_sets
-from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import epochs
+from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import policies
+from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import progress as progress_lib
-from diloco_jax.protocol.syncer import quarantine
+from diloco_jax.protocol.syncer import reports
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
-from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import slots
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import state_transfer
+from diloco_jax.protocol.syncer.guard import deviation
+from diloco_jax.protocol.syncer.guard import quarantine
 from diloco_jax.protocol.syncer.turn import Turn
 
 CONNECTED = (s.ENTERING, s.READY, s.LIVE, s.QUARANTINED)
-_version = operator.attrgetter('version')
 
 
 def welcome(turn: Turn, index: int, seed_wanted: bool = False) -> None:
@@ -46,36 +42,11 @@ def welcome(turn: Turn, index: int, seed_wanted: bool = False) -> None:
       lease_s=turn.limits.lease_s,
       report_every_s=turn.limits.report_every_s,
       seed_wanted=seed_wanted,
-      from_anchors=island.from_anchors,
+      from_anchors=island.admission.from_anchors,
     ),
   )
   if not seed_wanted and turn.fragments:
-    offer_newest(turn, index)
-
-
-def offer_newest(turn: Turn, index: int) -> None:
-  """Send every fragment that the island reports too old a version of."""
-  versions = turn.islands[index].versions
-  if not versions:
-    for fragment in range(len(turn.fragments)):
-      turn.broadcast(turn.islands[index], fragment)
-    return
-  # Nothing newer than the newest is wanted.
-  newest = map(_version, turn.fragments)
-  older = map(operator.lt, versions, newest)
-  fragments = list(itertools.compress(itertools.count(), older))
-  # Not all of them may be sent at once.
-  if turn.settings.adaptive_timeouts or turn.settings.pools:
-    fragments.sort(key=versions.__getitem__)
-  island = turn.islands[index]
-  has_choice = len(fragments) > 1 and turn.is_catching_up(island)
-  # A link that cannot keep up would never get to the expensive fragments.
-  if has_choice and turn.keeps_up(island):
-    fragments.sort(key=lambda p: catch_up.cost(turn.fragments[p], island, p))
-  for fragment in fragments:
-    island = turn.islands[index]
-    if versions[fragment] < turn.wanted(island, fragment):
-      turn.broadcast(island, fragment)
+    broadcasts.offer_newest(turn, index)
 
 
 def on_report(turn: Turn, peer: str, report: m.Report) -> None:
@@ -89,100 +60,70 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
         m.Superseded(island=island.id, incarnation=island.incarnation),
       )
     return
-  if report.seq <= island.seq or island.status == s.LEFT:
+  if report.seq <= island.report.seq or island.status == s.LEFT:
     return
-  if turn.state.params_digest:
+  if turn.state.ending.params_digest:
     say_finished(turn, peer)
   if len(report.versions) not in (0, len(turn.fragments)):
     return
-  progress = report.step > island.step
-  before, island = island, _record(turn, peer, island, report)
-  if turn.settings.pools:
-    _measure(turn, before, report)
-  if turn.settings.revision >= CATCH_UP:
-    _follow_downloads(turn, before, report)
-  judges = turn.settings.pools or turn.state.allows_for_data
-  if judges and report.loss is not None and progress:
-    deviation.on_loss(turn, turn.islands[island.id], report.loss)
+  progress = report.step > island.report.step
+  presence.set_connection(turn, island.id, peer)
+  island = _record(turn, island, report)
   if island.status == s.LAPSED and (progress or report.state != m.TRAINING):
     is_ready = report.state != m.PREPARING and _holds_all(turn, island)
     if (
-      is_ready and turn.state.started and data_sets.is_divided(turn, island.id)
+      is_ready
+      and turn.state.first_start.started
+      and data_sets.is_divided(turn, island.id)
     ):
       if rounds.owes_nothing(turn, island):
         readmit(turn, island.id)
     else:
-      turn.island(island.id, status=s.ENTERING, since=turn.now)
+      presence.change(turn, island.id, s.ENTERING)
   _attend_newcomer(turn, turn.islands[island.id])
   island = turn.islands[island.id]
   if island.status == s.ENTERING and _may_start(turn, island):
-    turn.island(
-      island.id, status=s.READY, since=turn.now, lease_until=lease(turn)
-    )
-    if turn.state.first_ready_at < 0 and not island.is_evaluator:
-      turn.set(first_ready_at=turn.now)
+    presence.change(turn, island.id, s.READY, presence.lease(turn))
+    if turn.state.first_start.first_ready_at < 0 and not island.is_evaluator:
+      turn.update('first_start', first_ready_at=turn.now)
     start_ready(turn)
   island = turn.islands[island.id]
   lost_start = report.state == m.RESTORING or report.reverted
-  waited = turn.now - island.started_at >= turn.resend_after(island)
+  waited = turn.now - island.membership.started_at >= turn.resend_after(island)
   if island.status == s.LIVE and lost_start and waited:
     _send_start(turn, island.id)
-  offer_newest(turn, island.id)
-  if island.wild:
+  broadcasts.offer_newest(turn, island.id)
+  if island.trust.wild:
     quarantine.ask_to_revert(turn, island)
   slots.answer(turn, island.id, report)
   samples.attend(turn, turn.islands[island.id])
 
 
-def _measure(turn: Turn, before: s.Island, report: m.Report) -> None:
-  """Updates what is known of an island's speed and downlink."""
-  speeds.on_report(turn, before, report)
-  island, merges = turn.islands[before.id], turn.state.merges
-  if not before.baseline:  # It has just been started.
-    turn.island(island.id, merged_at=(merges, island.step))
-  if adopted := len(before.sent) - len(island.sent):
-    # The broadcasts behind an adopted one have been waiting, and are not lost.
-    waited = itertools.dropwhile(island.sent.__contains__, before.sent)
-    renewed = {
-      p: (island.sent[p][0], turn.now) for p in waited if p in island.sent
-    }
-    times = (*island.adopted_at, *[merges] * adopted)[-len(turn.fragments) :]
-    turn.island(island.id, sent={**island.sent, **renewed}, adopted_at=times)
-
-
-def _follow_downloads(turn: Turn, before: s.Island, report: m.Report) -> None:
-  """Takes note of the broadcasts that have arrived or were rejected."""
-  if not before.sent and report.rejected == before.rejected:
-    return
-  island = turn.islands[before.id]
-  sent = {
-    p: (version, turn.now if p in report.arrived else sent_at)
-    for p, (version, sent_at) in island.sent.items()
-    if p in before.rejected or p not in report.rejected
-  }
-  island = turn.island(
-    island.id,
-    sent=sent,
-    rejected=report.rejected,
-    makes_start=island.makes_start and not report.rejected,
-  )
-  horizon = catch_up.steady_size(turn.fragments, turn.settings.sizes)
-  downlink = catch_up.after_report(before, island, report, horizon)
-  turn.island(island.id, downlink=downlink)
+def _record(turn: Turn, before: s.Island, report: m.Report) -> s.Island:
+  """Lets each rule take its part of a report, and returns the updated island."""
+  since = reports.record(turn, before, report).report.state_since
+  accounting.on_report(turn, report)
+  pacing.on_report(turn, before, report)
+  speeds.on_step_time(turn, before, report)
+  if turn.settings.pools:
+    speeds.on_report(turn, before, report)
+  broadcasts.on_report(turn, before, report)
+  deviation.on_report(turn, before, report)
+  if report.step > before.report.step or _state_is_valid(
+    turn, before, report, since
+  ):
+    presence.renew(turn, turn.islands[before.id])
+  return turn.islands[before.id]
 
 
 def _attend_newcomer(turn: Turn, island: s.Island) -> None:
   """Notes since when an island has lacked only a peer's state, and asks for it."""
-  is_joining = island.status == s.ENTERING and island.state != m.PREPARING
+  is_joining = (
+    island.status == s.ENTERING and island.report.state != m.PREPARING
+  )
   if is_joining and _holds_all(turn, island):
-    turn.island(island.id, delayed_since=min(island.delayed_since, turn.now))
+    state_transfer.on_model_arrived(turn, island)
   state_transfer.attend(turn, island.id)
-
-
-def lease(turn: Turn, step_time_s: float = 0.0) -> float:
-  """Until when an island may be silent: some steps, where these are long."""
-  steps_s = LEASE_STEPS * step_time_s
-  return turn.now + max(turn.limits.lease_s, steps_s)
 
 
 def _holds_all(turn: Turn, island: s.Island) -> bool:
@@ -194,13 +135,15 @@ def _holds_all(turn: Turn, island: s.Island) -> bool:
   since; the version that this merge made must have replaced them.
   """
   if (
-    not island.versions or island.wild or not samples.has_samples(turn, island)
+    not island.report.versions
+    or island.trust.wild
+    or not samples.has_samples(turn, island)
   ):
     return False
   if samples.owed(turn, island.id, island.incarnation):
     return False
   oldest = m.Version(turn.state.incarnation, 0)
-  for piece, held in zip(turn.fragments, island.versions, strict=True):
+  for piece, held in zip(turn.fragments, island.report.versions, strict=True):
     own = piece.included.get(island.id)
     if held < oldest or (own is not None and held < own.version):
       return False
@@ -208,69 +151,11 @@ def _holds_all(turn: Turn, island: s.Island) -> bool:
 
 
 def _may_start(turn: Turn, island: s.Island) -> bool:
-  waits = island.entry == m.PEER_STATE and not island.has_inner_state
-  return _holds_all(turn, island) and not waits and island.state != m.PREPARING
-
-
-def _record(
-  turn: Turn, peer: str, island: s.Island, report: m.Report
-) -> s.Island:
-  """Take over what a report says: credits, lease, versions."""
-  rise = report.step - island.step
-  credits = island.credits
-  if island.baseline and rise > 0 and turn.settings.mode == FREE:
-    credits += rise
-  state_since = island.state_since
-  # Large models take long to arrive: each fragment counts as progress.
-  arrives = report.state == m.RESTORING and (
-    report.versions not in ((), island.versions)
-  )
-  if report.state != island.state or arrives:
-    state_since = turn.now
-  step_time_s = island.step_time_s
-  call_steps = min(max(1, report.call_steps), turn.settings.budget)
-  if report.step_time_s > 0:
-    step_time_s = schedule.moving(
-      step_time_s or None,
-      report.step_time_s * call_steps,
-      turn.limits.estimate_decay,
-    )
-  lease_until = island.lease_until
-  if rise > 0 or _state_is_valid(turn, island, report, state_since):
-    lease_until = max(lease_until, lease(turn, step_time_s))
-  sent = island.sent
-  if sent and report.versions:
-    sent = {p: x for p, x in sent.items() if report.versions[p] < x[0]}
-  return turn.island(
-    island.id,
-    peer=peer,
-    seq=report.seq,
-    reported_at=turn.now,
-    step=max(report.step, island.step),
-    tokens=max(report.tokens, island.tokens),
-    baseline=island.baseline or island.status == s.LIVE,
-    credits=credits,
-    lease_until=lease_until,
-    state=report.state,
-    state_since=state_since,
-    step_time_s=step_time_s,
-    call_steps=call_steps,
-    versions=report.versions or island.versions,
-    sent=sent,
-    repeats=island.repeats if len(sent) == len(island.sent) else 0,
-    slot=report.slot,
-    captured_slot=report.captured_slot,
-    trained=report.trained_token_params,
-    lost=report.lost_token_params,
-    lost_steps=report.lost_steps,
-    carried=report.carried_token_params,
-    healthy=report.healthy,
-    has_inner_state=report.has_inner_state,
-    loss=report.loss,
-    stepped_at=turn.now if rise > 0 else island.stepped_at,
-    dispatched=max(island.dispatched, report.step + report.ahead),
-    draining=report.draining,
-    closing=report.closing,
+  waits = island.entry == m.PEER_STATE and not island.report.has_inner_state
+  return (
+    _holds_all(turn, island)
+    and not waits
+    and island.report.state != m.PREPARING
   )
 
 
@@ -289,8 +174,8 @@ def _state_is_valid(
       ending = turn.state.phase != s.OPEN
       return patient or ending or budget.is_closing(turn, island)
     if report.slot < 0:  # at the end of its steps, waiting to be drained
-      return turn.settings.mode != FREE
-    return slots.slot_is_due(turn, island, report.slot)
+      return policies.of(turn).has_fixed_schedule
+    return policies.of(turn).slot_is_due(turn, island, report.slot)
   allowed = {
     m.COMPILING: limits.compiling_s,
     m.RESTORING: limits.restoring_s,
@@ -313,18 +198,18 @@ def start_ready(turn: Turn) -> None:
   if not ready:
     return
   state = turn.state
-  if not state.started:
-    waited = turn.now - state.first_ready_at
+  if not state.first_start.started:
+    waited = turn.now - state.first_start.first_ready_at
     missing = (
       turn.settings.islands - len(ready) - epochs.finished_and_absent(turn)
     )
     if missing > 0 and waited < turn.limits.start_timeout_s:
       return
-    turn.set(started=True)
+    mark_started(turn)
     if missing > 0:
       turn.note('started_without', missing=missing)
   for island in ready:
-    data_sets.divide(turn, island.id)
+    samples.divide(turn, island.id)
   if turn.state.dividing:
     return
   for island in ready:
@@ -337,9 +222,14 @@ def start_ready(turn: Turn) -> None:
     )
 
 
+def mark_started(turn: Turn) -> None:
+  """From now on, an island that is ready does not wait for the others."""
+  turn.update('first_start', started=True)
+
+
 def on_divided(turn: Turn, key: str) -> None:
   """Starts the waiting islands once the event log has their data shards."""
-  turn.set(dividing=turn.state.dividing - {key})
+  samples.on_divided(turn, key)
   if not turn.state.dividing and not turn.state.is_preempted:
     turn.note('data_plan', data=epochs.plan(turn))
     start_ready(turn)
@@ -351,36 +241,34 @@ def _start(turn: Turn, index: int) -> None:
   shares_lane = account and not account.key and not account.held
   if shares_lane and settings.revision >= POSITIONS and not settings.shard:
     turn.note('shard_shared', island=index, lane=index % settings.lanes)
-  turn.island(
-    index,
-    status=s.LIVE,
-    since=turn.now,
-    lease_until=lease(turn, turn.islands[index].step_time_s),
-    credits=turn.settings.stride - turn.settings.first_stride,
-    baseline=False,
-    captured_slot=-1,
-    participating=False,
-    starts=turn.islands[index].starts + 1,
+  island = turn.islands[index]
+  presence.change(
+    turn, index, s.LIVE, presence.lease(turn, island.speed.step_time_s)
   )
+  pacing.set_credits(turn, index, settings.stride - settings.first_stride)
+  reports.on_started(turn, index)
+  rounds.on_started(turn, index)
+  turn.update_island(index, 'membership', starts=island.membership.starts + 1)
   _send_start(turn, index)
 
 
 def _send_start(turn: Turn, index: int) -> None:
   settings = turn.settings
   state = turn.state
-  island = turn.island(index, started_at=turn.now)
+  policy = policies.of(turn)
+  island = turn.update_island(index, 'membership', started_at=turn.now)
   entry = island.entry
-  if island.skips_moments and settings.revision >= POSITIONS:
+  if island.transfer.skips_moments and settings.revision >= POSITIONS:
     entry = state_transfer.entry_without_moments(island)
-  needs_rewarm = entry == m.PARAMETERS_ONLY and island.trained == 0
+  needs_rewarm = entry == m.PARAMETERS_ONLY and island.totals.trained == 0
   rewarm_steps = settings.rewarm_steps
-  if island.skips_moments and not rewarm_steps:
+  if island.transfer.skips_moments and not rewarm_steps:
     rewarm_steps = state_transfer.REWARM_STEPS
   account = state.ledger.accounts.get(index, sample_ranges.Account())
   lane = account.ranges[-1].lane if account.ranges else index
-  own = m.SampleRange(lane, settings.lanes, island.begin, -1)
+  own = m.SampleRange(lane, settings.lanes, island.admission.begin, -1)
   if not 0 <= lane < settings.lanes:  # Without declared data, it shares a lane.
-    begin = island.first_step * account.batch
+    begin = island.admission.first_step * account.batch
     own = own._replace(lane=index % settings.lanes, begin=begin)
   origin = state.ledger.origins.get(account.key)
   sources: mixing.Positions = ()
@@ -397,12 +285,12 @@ def _send_start(turn: Turn, index: int) -> None:
       incarnation=island.incarnation,
       global_step=state.global_step,
       rewarm_steps=rewarm_steps if needs_rewarm else 0,
-      entry=entry if island.skips_moments else '',
-      next_slot=slots.next_slot_for(turn, island),
-      stop_step=-1 if settings.mode == FREE else settings.own_steps,
+      entry=entry if island.transfer.skips_moments else '',
+      next_slot=policy.next_slot_for(turn, island),
+      stop_step=settings.own_steps if policy.has_fixed_schedule else -1,
       samples=own,
       shuffle=division.shuffle if division else None,
-      seq=island.starts,
+      seq=island.membership.starts,
       mixtures=origin.earlier if origin else (),
       sources=sources,
       idle=epochs.mostly_idles(turn, island),
@@ -416,7 +304,7 @@ def readmit(turn: Turn, index: int) -> None:
   island = turn.islands[index]
   turn.note('readmitted', island=index, incarnation=island.incarnation)
   _start(turn, index)
-  offer_newest(turn, index)
+  broadcasts.offer_newest(turn, index)
 
 
 def on_leave(turn: Turn, message: m.Leave) -> None:
@@ -425,13 +313,14 @@ def on_leave(turn: Turn, message: m.Leave) -> None:
     return
   if island.status == s.LEFT:
     return
-  turn.island(island.id, status=s.LEFT, since=turn.now, sent={})
+  presence.change(turn, island.id, s.LEFT)
+  broadcasts.forget(turn, island.id)
   turn.note(
     'left',
     island=island.id,
     incarnation=island.incarnation,
     reason=message.reason,
-    **books(island),
+    **accounting.books(island),
   )
   rounds.drop_from_open(turn, island.id, island.incarnation, 'left')
 
@@ -442,8 +331,8 @@ def on_peer_lost(turn: Turn, peer: str) -> None:
     island = turn.islands[key]
     if island.peer != peer:
       continue
-    repeats = island.repeats + 1
-    turn.island(key, peer='', sent={}, repeats=repeats, lost_at=turn.now)
+    presence.on_disconnected(turn, key)
+    broadcasts.on_disconnected(turn, island)
     rounds.unask(turn, key)
 
 
@@ -465,14 +354,14 @@ def tick(turn: Turn) -> None:
   """Leases, quarantine, the first start."""
   for key in sorted(turn.islands):
     island = turn.islands[key]
-    silent = turn.now - max(island.reported_at, island.since)
+    silent = turn.now - max(island.report.reported_at, island.since)
     if turn.settings.revision >= POOLING:  # A heartbeat is no progress.
-      silent = turn.now - max(island.stepped_at, island.since)
+      silent = turn.now - max(island.report.stepped_at, island.since)
     served = quarantine.is_served(turn, island)
     # Who has not answered by the end of a quarantine may not be there.
-    leased = island.status == s.LIVE or (served and island.wild)
+    leased = island.status == s.LIVE or (served and island.trust.wild)
     if has_hung_up(turn, island) or (leased and turn.now > island.lease_until):
-      turn.island(key, status=s.LAPSED, since=turn.now)
+      presence.change(turn, key, s.LAPSED)
       turn.note(
         'lapsed',
         island=key,
@@ -490,10 +379,10 @@ def tick(turn: Turn) -> None:
       and turn.now > island.lease_until
       and not island.is_evaluator
     ):
-      turn.island(key, status=s.LAPSED, since=turn.now)
+      presence.change(turn, key, s.LAPSED)
     elif island.status == s.ENTERING:
       state_transfer.attend(turn, key)
-    elif served and not island.wild and rounds.owes_nothing(turn, island):
+    elif served and not island.trust.wild and rounds.owes_nothing(turn, island):
       readmit(turn, key)
   start_ready(turn)
 
@@ -504,57 +393,8 @@ def say_finished(turn: Turn, peer: str) -> None:
   turn.send(
     peer,
     m.Finished(
-      reason=state.end_reason,
+      reason=state.ending.end_reason,
       global_step=state.global_step,
       versions=tuple(x.version for x in turn.fragments),
     ),
-  )
-
-
-def books(island: s.Island) -> dict[str, int]:
-  """The last known books of an incarnation, for a syncer that comes back."""
-  return {
-    'step': island.step,
-    'tokens': island.tokens,
-    'trained': island.trained,
-    'lost': island.lost,
-    'lost_steps': island.lost_steps,
-    'first_step': island.first_step,
-    'carried': island.carried,
-  }
-
-
-def note_total(turn: Turn, island: s.Island) -> None:
-  """Close the books of one incarnation.
-
-  What its successor restored from a checkpoint is in the successor's books.
-  """
-  note_totals(turn, [island])
-
-
-def note_totals(turn: Turn, islands: Sequence[s.Island]) -> None:
-  """Does `note_total` for several incarnations, in linear time."""
-  heirs = (*turn.state.past, *turn.islands.values())
-  carried = {(x.id, x.incarnation - 1): x.carried for x in heirs}
-  for x in islands:
-    _note_total(turn, x, carried.get((x.id, x.incarnation), 0))
-
-
-def _note_total(turn: Turn, island: s.Island, carried: int) -> None:
-  lost = island.lost
-  # An island that died may have given steps that it had not reported yet.
-  trained = max(island.trained, island.merged + lost)
-  carried = min(carried, trained - island.merged - lost)
-  turn.note(
-    'island_total',
-    island=island.id,
-    incarnation=island.incarnation,
-    steps=island.step - island.first_step,
-    tokens=island.tokens,
-    trained_token_params=trained - carried,
-    merged_token_params=island.merged,
-    lost_token_params=lost,
-    pending_token_params=trained - carried - island.merged - lost,
-    lost_steps=island.lost_steps,
-    alive=turn.islands.get(island.id) is island and island.status != s.LAPSED,
   )

@@ -7,9 +7,13 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import SITES
+from diloco_jax.protocol.syncer import accounting
+from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import pacing
-from diloco_jax.protocol.syncer import schedule
+from diloco_jax.protocol.syncer import reports
+from diloco_jax.protocol.syncer import slot_order
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.tape_reader import Inclusion
 from diloco_jax.protocol.syncer.turn import Turn
 from diloco_jax.protocol.weights import boosted
@@ -61,7 +65,7 @@ def appraise(turn: Turn, rnd: s.Round) -> s.Round:
   """Settles what the weights of a closing round depend on."""
   pairs = list(zip(rnd.contributed, _given(rnd), strict=True))
   paced = [
-    c for x, c in pairs if not (x.carried or turn.islands[c.island].limit)
+    c for x, c in pairs if not (x.carried or turn.islands[c.island].speed.limit)
   ]
   period = turn.settings.period
   steps = [c.c_steps for c in paced] or [period]
@@ -129,14 +133,7 @@ def on_merged(turn: Turn, event: a.Merged) -> None:
   assert rnd.phase == s.MERGING and rnd.version is not None
   if event.ratio != turn.fragments[rnd.fragment].ratio:
     turn.fragment(rnd.fragment, ratio=event.ratio)
-  old = turn.state.estimates
-  turn.set(
-    estimates=old._replace(
-      merge_s=schedule.moving(
-        old.merge_s, event.merge_s, turn.limits.estimate_decay
-      )
-    )
-  )
+  pacing.on_merged(turn, event.merge_s)
   rnd = turn.round(
     rnd.id,
     phase=s.TAPING,
@@ -175,7 +172,7 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
     'digest_f32': rnd.digest_f32,
     'digest': rnd.digest,
     'global_step': turn.state.global_step,
-    'steps_done': turn.state.steps_done + _steps_done(turn, rnd),
+    'steps_done': turn.state.slots.steps_done + _steps_done(turn, rnd),
     'owner': rnd.owner,
     'drain': rnd.drain,
     'reason': rnd.reason,
@@ -184,7 +181,7 @@ def _line(turn: Turn, rnd: s.Round) -> dict[str, object]:
     'left_out': tuple(
       (x.island, x.why) for x in rnd.members if x.status != s.CONTRIBUTED
     ),
-    'steps': tuple((x.id, x.step) for x in turn.live()),
+    'steps': tuple((x.id, x.report.step) for x in turn.live()),
     **({'lowered': lowered} if lowered and turn.state.allows_for_data else {}),
     **(peaks if rnd.peaks else {}),
   }
@@ -195,17 +192,15 @@ def commit(turn: Turn, rnd: s.Round) -> None:
   assert rnd.phase == s.TAPING and rnd.version is not None
   piece = turn.fragments[rnd.fragment]
   included = dict(piece.included)
-  size = turn.settings.sizes[rnd.fragment]
-  merged, steps = 0, piece.steps
-  for member in rnd.contributed:
-    c = member.contribution
-    assert c is not None
+  steps = piece.steps
+  for c in _given(rnd):
     included[c.island] = Inclusion(
       c.incarnation, rnd.version, c.capture, rnd.slot, c.step
     )
-    merged += c.c_tokens * size
     steps += c.c_steps
-    _credit_merged(turn, c, c.c_tokens * size)
+    if turn.islands[c.island].incarnation == c.incarnation:
+      reports.on_merged(turn, c)
+      deviation.on_merged(turn, turn.islands[c.island])
     turn.release(c.payload)
   turn.release(piece.handle)
   turn.fragment(
@@ -220,7 +215,9 @@ def commit(turn: Turn, rnd: s.Round) -> None:
     declined=_with_declined(piece, rnd),
   )
   turn.end_round(rnd.id)
-  _count_merge(turn, rnd, merged)
+  accounting.on_committed(turn, _given(rnd))
+  slot_order.on_committed(turn, rnd, _steps_done(turn, rnd))
+  pacing.measure_round(turn, rnd)
   pacing.on_committed(turn, rnd)
   for key in sorted(turn.islands):
     island = turn.islands[key]
@@ -228,7 +225,7 @@ def commit(turn: Turn, rnd: s.Round) -> None:
       continue
     if rnd.owner >= 0 and not (island.is_evaluator or key == rnd.owner):
       continue
-    turn.broadcast(island, rnd.fragment)
+    broadcasts.broadcast(turn, island, rnd.fragment)
   merge_next(turn, rnd.fragment)
 
 
@@ -244,27 +241,6 @@ def _with_declined(
   return declined
 
 
-def _credit_merged(turn: Turn, c: m.Contribution, token_params: int) -> None:
-  island = turn.islands.get(c.island)
-  if island is not None and island.incarnation == c.incarnation:
-    merged, newest = (
-      island.merged + token_params,
-      max(island.dispatched, c.step),
-    )
-    now = turn.state.merges, newest
-    turn.island(
-      c.island, merged=merged, dispatched=newest, merged_at=now, refusal=''
-    )
-    return
-  past = tuple(
-    x._replace(merged=x.merged + token_params)
-    if (x.id, x.incarnation) == (c.island, c.incarnation)
-    else x
-    for x in turn.state.past
-  )
-  turn.set(past=past)
-
-
 def _steps_done(turn: Turn, rnd: s.Round) -> float:
   """`each`: what a merge adds to the global step."""
   if rnd.drain:
@@ -272,21 +248,3 @@ def _steps_done(turn: Turn, rnd: s.Round) -> float:
   share = turn.settings.sizes[rnd.fragment] / sum(turn.settings.sizes)
   steps = sum(x.contribution.c_steps for x in rnd.contributed if x.contribution)
   return share * steps / max(1, len(turn.live()))
-
-
-def _count_merge(turn: Turn, rnd: s.Round, merged: int) -> None:
-  state = turn.state
-  turn.set(
-    merges=state.merges + 1,
-    merged_token_params=state.merged_token_params + merged,
-    slots_done=state.slots_done + (not rnd.drain),
-    steps_done=state.steps_done + _steps_done(turn, rnd),
-    estimates=state.estimates._replace(
-      round_s=schedule.moving(
-        state.estimates.round_s,
-        # The grace window is not needed: it is given up where time is short.
-        max(0.0, turn.now - rnd.opened_at - rnd.grace_s),
-        turn.limits.estimate_decay,
-      )
-    ),
-  )

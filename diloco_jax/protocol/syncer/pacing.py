@@ -1,4 +1,9 @@
-"""Rounds in flight, grace windows and timeouts from measured times (rule 1).
+"""Credits, rounds in flight, grace windows and timeouts (rules 1 and 3).
+
+Each inner step earns its island a *credit*, and each round of the free policy costs
+every live island n = H/P of them, so that a fragment is merged every H steps. An
+island is *active* if it was seen to step within a few of its own step times. The
+state is `Island.pace`, `SyncerState.pace` and `SyncerState.estimates`.
 
 With `adaptive_overlap` a round opens as soon as it is due, so there are only as
 many rounds in flight as their duration requires. The limit matters where a link
@@ -11,6 +16,8 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -22,7 +29,9 @@ MERGES_KEPT = 8  # The throughput is measured over this many merges.
 def step_s(turn: Turn) -> float:
   """Returns the step time of the island that sets the pace, or 0."""
   times = [
-    max(x.step_time_s, x.interval_s) for x in turn.pacers() if x.step_time_s > 0
+    max(x.speed.step_time_s, x.speed.interval_s)
+    for x in turn.pacers()
+    if x.speed.step_time_s > 0
   ]
   return statistics.median_high(times) if times else 0.0
 
@@ -31,23 +40,36 @@ def is_active(turn: Turn, island: s.Island) -> bool:
   """Returns whether rounds wait for the credits of this island."""
   # An island that is stalled still reports, but finishes no steps.
   adaptive = turn.settings.adaptive_overlap
-  seen_at = island.stepped_at if adaptive else island.reported_at
+  seen_at = island.report.stepped_at if adaptive else island.report.reported_at
   patience_s = turn.limits.active_steps * max(
-    island.step_time_s, island.interval_s
+    island.speed.step_time_s, island.speed.interval_s
   )
-  return island.step_time_s > 0 and turn.now - seen_at <= patience_s
+  return island.speed.step_time_s > 0 and turn.now - seen_at <= patience_s
+
+
+def set_credits(turn: Turn, index: int, credits: int) -> None:
+  turn.update_island(index, 'pace', credits=credits)
+
+
+def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:
+  """Gives an island a credit for each step since its last report."""
+  steps = report.step - before.report.step
+  if before.report.baseline and steps > 0:
+    set_credits(turn, before.id, before.pace.credits + steps)
 
 
 def charged(turn: Turn, island: s.Island) -> int:
   """Returns the credits of an island after a round has opened."""
   stride = turn.settings.stride
   if not turn.settings.adaptive_overlap:
-    return schedule.charge(island.credits, stride)
+    return schedule.charge(island.pace.credits, stride)
   # Steps made while a silent island held up the round are kept, and an island
   # that was away returns without a debt that would hold up the others.
-  most = stride + math.ceil(turn.limits.active_steps * island.call_steps)
-  least = -2 * max(stride, island.call_steps) if is_active(turn, island) else 0
-  return max(least, min(most, island.credits - stride))
+  most = stride + math.ceil(turn.limits.active_steps * island.speed.call_steps)
+  least = (
+    -2 * max(stride, island.speed.call_steps) if is_active(turn, island) else 0
+  )
+  return max(least, min(most, island.pace.credits - stride))
 
 
 def rounds_max(turn: Turn) -> int:
@@ -81,7 +103,7 @@ def _rounds(turn: Turn, round_s: float, gap_s: float) -> int:
   """Returns the rounds in flight if one opens every gap_s (Little's law)."""
   needed = math.ceil(round_s / gap_s) if gap_s > 0 else 1
   # A boundary after several steps answers as many more rounds at once.
-  needed *= max((x.call_steps for x in turn.pacers()), default=1)
+  needed *= max((x.speed.call_steps for x in turn.pacers()), default=1)
   return min(turn.settings.fragments, max(1, turn.settings.overlap, needed))
 
 
@@ -123,7 +145,7 @@ def timeout_s(turn: Turn) -> float:
 
 def _answer_s(turn: Turn) -> float:
   """Returns the slowest live island's answer time, discounting an outlier."""
-  times = [x.answer_s for x in turn.pacers() if x.answer_s > 0]
+  times = [x.pace.answer_s for x in turn.pacers() if x.pace.answer_s > 0]
   return schedule.slowest_step_s(times, turn.limits.winsor_factor)
 
 
@@ -131,20 +153,62 @@ def on_answer(turn: Turn, c: m.Contribution) -> None:
   """Measures the time since the round opened, even if the round has closed."""
   if not turn.settings.is_adaptive:
     return
-  opened_at = turn.state.opened_at.get(c.round)
+  opened_at = turn.state.pace.opened_at.get(c.round)
   if opened_at is None:
     return
-  took_s, old_s = turn.now - opened_at, turn.islands[c.island].answer_s
+  took_s, old_s = turn.now - opened_at, turn.islands[c.island].pace.answer_s
   # The estimate rises at once and falls slowly.
   mean_s = schedule.moving(old_s, took_s, turn.limits.estimate_decay)
-  turn.island(c.island, answer_s=max(took_s, mean_s))
+  turn.update_island(c.island, 'pace', answer_s=max(took_s, mean_s))
 
 
 def on_opened(turn: Turn, rnd: s.Round) -> None:
   """Remembers when the rounds of the last two periods opened."""
   if turn.settings.is_adaptive or turn.settings.pools:
-    recent = list(turn.state.opened_at.items())[-2 * turn.settings.fragments :]
-    turn.set(opened_at={**dict(recent), rnd.id: rnd.opened_at})
+    recent = list(turn.state.pace.opened_at.items())[
+      -2 * turn.settings.fragments :
+    ]
+    turn.update('pace', opened_at={**dict(recent), rnd.id: rnd.opened_at})
+
+
+def on_transferred(turn: Turn, c: m.Contribution, member: s.Member) -> None:
+  """Moving averages of encoding and of the one-way transfer.
+
+  What the exchange took beyond the island's own share is the pull's and the
+  contribution's travel; a pull is small, so it all counts as the transfer.
+  """
+  old = turn.state.estimates
+  decay = turn.limits.estimate_decay
+  travel = max(0.0, turn.now - member.asked_at - max(0.0, c.held_s))
+  turn.set(
+    estimates=old._replace(
+      encode_s=schedule.moving(old.encode_s, max(0.0, c.encode_s), decay),
+      transfer_s=schedule.moving(old.transfer_s, travel, decay),
+    )
+  )
+
+
+def on_closed(turn: Turn, rnd: s.Round) -> None:
+  timed_out = not rnd.contributed and turn.now >= rnd.timeout_at
+  turn.update('pace', empties=turn.state.pace.empties + 1 if timed_out else 0)
+
+
+def on_merged(turn: Turn, merge_s: float) -> None:
+  old = turn.state.estimates.merge_s
+  turn.update(
+    'estimates',
+    merge_s=schedule.moving(old, merge_s, turn.limits.estimate_decay),
+  )
+
+
+def measure_round(turn: Turn, rnd: s.Round) -> None:
+  """Leaves out the grace window, which is given up where time is short."""
+  took_s = max(0.0, turn.now - rnd.opened_at - rnd.grace_s)
+  old = turn.state.estimates.round_s
+  turn.update(
+    'estimates',
+    round_s=schedule.moving(old, took_s, turn.limits.estimate_decay),
+  )
 
 
 def on_committed(turn: Turn, rnd: s.Round) -> None:
@@ -159,3 +223,46 @@ def on_committed(turn: Turn, rnd: s.Round) -> None:
     unqueued_s = min(old.unqueued_s, took_s)
   merged_at = (*old.merged_at, turn.now)[-MERGES_KEPT:]
   turn.set(estimates=old._replace(unqueued_s=unqueued_s, merged_at=merged_at))
+
+
+def warn_of_quorum(turn: Turn, rnd: s.Round) -> None:
+  """Says once that a merge had fewer islands than the configured quorum."""
+  settings, count = turn.settings, len(rnd.contributed)
+  if not settings.elastic or settings.mode != FREE or rnd.drain:
+    return
+  if count < settings.quorum and not turn.state.pace.warned_quorum:
+    turn.update('pace', warned_quorum=True)
+    turn.note('quorum_warning', quorum=settings.quorum, merged=count)
+
+
+def warn_of_pace(turn: Turn) -> None:
+  """Say once when rounds take too long for the period."""
+  state, settings = turn.state, turn.settings
+  step_s = turn.slowest_step_s()
+  round_s = state.estimates.round_s
+  if settings.mode != FREE or state.pace.warned_pace or not step_s:
+    return
+  if round_s is None or state.merges < 2 * settings.fragments:
+    return
+  if settings.revision >= SITES and state.phase != s.OPEN:
+    return  # The final rounds wait for everybody, whatever the period is.
+  round_steps = round_s / step_s
+  in_flight = rounds_max(turn)
+  reached = schedule.round_period_steps(
+    period=settings.period,
+    fragments=settings.fragments,
+    overlap=in_flight,
+    round_steps=round_steps,
+  )
+  if reached <= 1.1 * settings.period:
+    return
+  turn.update('pace', warned_pace=True)
+  overlap = -int(-settings.fragments * round_steps // settings.period)
+  turn.note(
+    'pace_warning',
+    round_steps=round(round_steps, 2),
+    period=settings.period,
+    reached=round(reached, 1),
+    overlap_that_would_do=None if settings.adaptive_overlap else overlap,
+    stride_that_would_do=-int(-round_steps // in_flight),
+  )

@@ -1,10 +1,10 @@
 """Tells islands how far the run is, for their learning rates (rule 17)."""
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.turn import Turn
 
 UPDATES = 4  # Per island and period.
@@ -15,7 +15,7 @@ def current(turn: Turn) -> m.Progress:
   state, settings = turn.state, turn.settings
   step = float(state.global_step)
   if settings.stops_by_steps:
-    step = state.steps_made / settings.islands
+    step = state.steps.steps_made / settings.islands
   fraction = step / state.length
   if settings.token_budget > 0:
     fraction = max(fraction, state.tokens_merged / settings.token_budget)
@@ -30,12 +30,15 @@ def _per_step(turn: Turn, island: s.Island) -> m.Progress:
   """Returns how far the run advances during one step of an island."""
   settings, islands = turn.settings, speeds.working(turn) or [island]
   if settings.stops_by_steps:
-    steps = sum(island.usual_s / x.usual_s for x in islands) / settings.islands
+    steps = (
+      sum(island.speed.usual_s / x.speed.usual_s for x in islands)
+      / settings.islands
+    )
   else:
-    steps = island.usual_s / speeds.pace_s(islands)
+    steps = island.speed.usual_s / speeds.pace_s(islands)
   fraction = steps / turn.state.length
   if settings.token_budget > 0:
-    tokens = island.usual_s * sum(map(speeds.tokens_per_s, islands))
+    tokens = island.speed.usual_s * sum(map(speeds.tokens_per_s, islands))
     fraction = max(fraction, tokens / settings.token_budget)
   return m.Progress(steps, fraction)
 
@@ -46,18 +49,21 @@ def on_report(turn: Turn, index: int) -> None:
   if island is None or island.status != s.LIVE or settings.shard:
     return
   # The first steps may include a compilation, and say little about the speed.
-  is_new = len(island.step_times) < speeds.SAMPLES
-  every = 1 if is_new or island.limit else max(1, settings.period // UPDATES)
-  is_due = island.usual_s and island.step >= island.paced_step + every
-  if not is_due and island.state != m.IDLE:
+  is_new = len(island.speed.step_times) < speeds.SAMPLES
+  every = (
+    1 if is_new or island.speed.limit else max(1, settings.period // UPDATES)
+  )
+  is_due = (
+    island.speed.usual_s and island.report.step >= island.paced_step + every
+  )
+  if not is_due and island.report.state != m.IDLE:
     return
   if settings.epochs:
     interval_s = epochs.interval_s(turn, island)
-    usual_s = max(island.busy_s, interval_s) if island.busy_s else 0.0
-    island = turn.island(index, interval_s=interval_s, usual_s=usual_s)
+    island = speeds.stretch(turn, island, interval_s)
     if interval_s:
       deviation.warn_of_quorum(turn, island)
-  turn.island(index, paced_step=island.step)
+  turn.island(index, paced_step=island.report.step)
   per_step = m.Progress(1.0, 1 / turn.state.length)
   turn.send(
     island.peer,
@@ -65,12 +71,12 @@ def on_report(turn: Turn, index: int) -> None:
       island=index,
       incarnation=island.incarnation,
       syncer_incarnation=turn.state.incarnation,
-      step=island.dispatched,
+      step=island.report.dispatched,
       progress=current(turn),
       per_step=per_step if is_new else _per_step(turn, island),
       steps=turn.state.length,
       epochs=settings.epochs,
-      interval_s=island.interval_s,
+      interval_s=island.speed.interval_s,
       holds=epochs.holds(turn, island),
     ),
   )

@@ -4,16 +4,27 @@ from typing import NamedTuple
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import POSITIONS
+from diloco_jax.protocol.syncer import accounting
+from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import membership
+from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import presence
+from diloco_jax.protocol.syncer import reports
 from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer import shutdown
+from diloco_jax.protocol.syncer import slot_order
+from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.protocol.syncer.records.accounting import Totals
+from diloco_jax.protocol.syncer.records.admission import Admission
+from diloco_jax.protocol.syncer.records.membership import Membership
+from diloco_jax.protocol.syncer.records.reports import Reported
 from diloco_jax.protocol.syncer.turn import Turn
 
 FETCHES_MAX = 4  # values on their way at once
@@ -29,6 +40,19 @@ def put(turn: Turn, **fields: object) -> s.Recovering:
   changed = get(turn)._replace(**fields)
   turn.set(recovering=changed)
   return changed
+
+
+def end(turn: Turn) -> None:
+  turn.set(recovering=None)
+
+
+def postpone(turn: Turn, seconds: float) -> None:
+  """Moves the deadlines of a recovery, if there is one."""
+  if (state := turn.state.recovering) is not None:
+    fetching = {
+      p: x._replace(since=x.since + seconds) for p, x in state.fetching.items()
+    }
+    put(turn, since=state.since + seconds, fetching=fetching)
 
 
 # Asking.
@@ -52,6 +76,8 @@ def remember(turn: Turn) -> None:
   known = {(x.island, x.incarnation): x for x in memory.ended}
   for index in sorted(memory.members):
     member = memory.members[index]
+    key = index, member.incarnation
+    last = known.get(key)
     island = s.Island(
       id=index,
       incarnation=member.incarnation,
@@ -61,24 +87,33 @@ def remember(turn: Turn) -> None:
       entry=member.entry,
       since=turn.now,
       lease_until=turn.now,
-      begin=member.begin,
-      first_step=member.first_step,
-      from_anchors=member.from_anchors,
-      merged=memory.merged.get((index, member.incarnation), 0),
       opened_slot=memory.own_slots.get(index, -1),
-      starts=turn.state.incarnation << 20,  # beyond all that were sent
+      admission=Admission(
+        first_step=(last or member).first_step,
+        begin=member.begin,
+        from_anchors=member.from_anchors,
+      ),
+      # This is beyond all starts that earlier syncers have sent.
+      membership=Membership(starts=turn.state.incarnation << 20),
+      report=_last_report(last),
+      totals=_totals(last, memory.merged.get(key, 0)),
     )
-    last = known.get((index, member.incarnation))
-    if last is not None:
-      island = _with_books(island, last)
     turn.put_island(island)
   settled = _settled(memory) if turn.settings.revision >= POSITIONS else set()
-  turn.set(
-    past=tuple(_ended(memory, settled)),
-    forgotten_token_params=sum(
-      x.trained - x.carried for key, x in known.items() if key in settled
-    ),
+  forgotten = sum(
+    x.trained - x.carried for key, x in known.items() if key in settled
   )
+  accounting.restore_past(turn, _ended(memory, settled), forgotten)
+
+
+def _last_report(last: tape_reader.Ended | None) -> Reported:
+  return Reported(step=last.step, tokens=last.tokens) if last else Reported()
+
+
+def _totals(last: tape_reader.Ended | None, merged: int) -> Totals:
+  if last is None:
+    return Totals(merged=merged)
+  return Totals(last.trained, merged, last.lost, last.lost_steps, last.carried)
 
 
 def _settled(memory: tape_reader.Memory) -> set[tuple[int, int]]:
@@ -101,14 +136,6 @@ def _settled(memory: tape_reader.Memory) -> set[tuple[int, int]]:
   return settled
 
 
-def _with_books(island: s.Island, last: tape_reader.Ended) -> s.Island:
-  return island._replace(
-    step=last.step, tokens=last.tokens, trained=last.trained,
-    lost=last.lost, lost_steps=last.lost_steps, first_step=last.first_step,
-    carried=last.carried,
-  )  # fmt: skip
-
-
 def _ended(
   memory: tape_reader.Memory, settled: set[tuple[int, int]]
 ) -> list[s.Island]:
@@ -121,10 +148,9 @@ def _ended(
     island = s.Island(
       id=key[0], incarnation=key[1], nonce='', peer='', status=s.LEFT,
       entry=m.FRESH, since=0.0, lease_until=0.0,
-      merged=memory.merged.get(key, 0),
+      admission=Admission(first_step=last.first_step if last else 0),
+      report=_last_report(last), totals=_totals(last, memory.merged.get(key, 0)),
     )  # fmt: skip
-    if last is not None:
-      island = _with_books(island, last)
     islands.append(island)
   return islands
 
@@ -163,9 +189,9 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
     )
     return
   if turn.settings.adaptive_timeouts:
-    turn.island(island.id, reported_at=turn.now)
+    reports.on_heartbeat(turn, island.id)
   if peer != island.peer:
-    turn.island(island.id, peer=peer)
+    presence.set_connection(turn, island.id, peer)
     put(
       turn, asked={k: v for k, v in get(turn).asked.items() if k != island.id}
     )
@@ -178,7 +204,7 @@ def ask(turn: Turn, index: int) -> None:
   island = turn.islands[index]
   if not state.durable or not island.peer or island.is_evaluator:
     return
-  if index in state.answers or not island.admitted:
+  if index in state.answers or not island.admission.admitted:
     return
   at = state.asked.get(index)
   if at is not None and turn.now - at < turn.limits.resend_floor_s:
@@ -249,7 +275,7 @@ def _complete(turn: Turn) -> bool:
   coming = [x for x in away if x.peer and turn.now - x.since <= limits.answer_s]
   if coming and waited_s <= limits.recovery_leases_max * limits.lease_s:
     return False
-  may_decide = state.answers or turn.state.ended_elsewhere
+  may_decide = state.answers or turn.state.ending.ended_elsewhere
   return waited_s > limits.lease_s and bool(may_decide)
 
 
@@ -326,7 +352,7 @@ def _give_up(turn: Turn, fragment: int) -> None:
     put(turn, deciding=False, since=turn.now)
     return
   turn.note('nothing_to_recover', fragment=fragment)
-  turn.set(phase=s.FINISHED, end_reason='nothing to recover')
+  shutdown.enter(turn, s.FINISHED, 'nothing to recover')
   turn.act(a.Stop(reason='nothing to recover'))
 
 
@@ -374,7 +400,7 @@ def _fetch(turn: Turn, fragment: int, choice: _Choice) -> None:
 def _is_heard(turn: Turn, index: int) -> bool:
   """Returns whether an island is connected and has reported within a lease."""
   island = turn.islands[index]
-  silent_s = turn.now - island.reported_at
+  silent_s = turn.now - island.report.reported_at
   return bool(island.peer) and silent_s <= turn.limits.lease_s
 
 
@@ -443,7 +469,7 @@ def on_anchor_value(turn: Turn, value: m.AnchorValue) -> None:
       # Checking it is the syncer's own work, and ends in AnchorTaken.
       arrived = fetch._replace(since=s.NEVER, asked_at=s.NEVER)
       put(turn, fetching={**state.fetching, value.fragment: arrived})
-      turn.island(value.island, repeats=0)
+      broadcasts.on_payload_arrived(turn, value.island)
       on_progress(turn, value.island)
   turn.release(value.payload)
 
@@ -472,7 +498,7 @@ def on_restored(turn: Turn, event: a.Restored) -> None:
     sum(x.is_merge for x in tape_reader.after(made, parent))
     for made, parent in zip(state.memory.history, parents, strict=True)
   )
-  if lost and turn.state.ended_elsewhere:
+  if lost and turn.state.ending.ended_elsewhere:
     turn.note('final_merges_lost', merges=lost)
   turn.act(
     a.WriteTape(
@@ -505,7 +531,6 @@ def reopen(turn: Turn) -> None:
     state.memory, incarnation, parents, state.restored.digests
   )
   kept = tape_reader.steps_kept(state.memory, parents)
-  done = tape_reader.Slots(memory.slots)
   turn.fragments = tuple(
     s.Fragment(
       version=made[-1].version,
@@ -524,58 +549,36 @@ def reopen(turn: Turn) -> None:
     )
     for made, handle in zip(memory.history, state.restored.handles, strict=True)
   )
-  turn.set(
-    phase=s.OPEN,
-    recovering=None,
-    ledger=sample_ranges.rolled_back(turn.state.ledger, kept),
-    merges=memory.merges,
-    merged_token_params=sum(memory.merged.values()),
-    slots_done=len(memory.slots),
-    next_slot=memory.next_slot,
-    retries=tuple(
-      x for x in range(done.first_gap, memory.next_slot) if x not in done
-    ),
-    past=tuple(
-      x._replace(merged=memory.merged.get((x.id, x.incarnation), 0))
-      for x in turn.state.past
-    ),
-  )
+  turn.enter(s.OPEN)
+  end(turn)
+  samples.roll_back(turn, kept)
+  accounting.on_recovered(turn, memory)
   for index in sorted(turn.islands):
-    _take_in(turn, index, state.answers.get(index), memory)
+    _take_in(turn, index, state.answers.get(index))
+  # If every island has crashed or must restart, the lost merges need new steps.
   all_restart = turn.settings.revision >= POOLING and not turn.live()
-  if not turn.state.started or all_restart:
-    # Every island crashed or must restart, so the lost merges need new steps.
-    turn.set(unpaid=frozenset(turn.state.retries))
+  slot_order.on_recovered(
+    turn, memory, all_restart or not turn.state.first_start.started
+  )
 
 
-def _take_in(
-  turn: Turn, index: int, answer: m.Anchors | None, memory: tape_reader.Memory
-) -> None:
+def _take_in(turn: Turn, index: int, answer: m.Anchors | None) -> None:
   island = turn.islands[index]
-  merged = memory.merged.get((index, island.incarnation), 0)
-  island = turn.island(index, merged=merged)
   if answer is None or island.status == s.LEFT:
     return
-  if (index, island.incarnation) in turn.state.outdated:
-    turn.island(index, peer='')  # It has given its anchors, and must restart.
+  if (index, island.incarnation) in turn.state.roster.outdated:
+    # It has given its anchors, and must restart.
+    presence.set_connection(turn, index, '')
     return
   lease_until = turn.now + turn.limits.restoring_s
   if answer.training:
-    lease_until = membership.lease(turn, answer.step_time_s)
+    lease_until = presence.lease(turn, answer.step_time_s)
   needs_start = answer.reverted or not samples.has_samples(turn, island)
-  turn.island(
-    index,
-    status=s.LIVE if answer.training and not needs_start else s.ENTERING,
-    since=turn.now,
-    state_since=turn.now,
-    lease_until=lease_until,
-    step_time_s=answer.step_time_s,
-    step=answer.step,
-    tokens=answer.tokens,
-    versions=answer.versions,
-    baseline=False,
-    credits=0,
-    sent={},
-  )
+  status = s.LIVE if answer.training and not needs_start else s.ENTERING
+  presence.change(turn, index, status, lease_until)
+  reports.on_anchors(turn, answer)
+  speeds.on_anchors(turn, answer)
+  pacing.set_credits(turn, index, 0)
+  broadcasts.forget(turn, index)
   if answer.training:
-    turn.set(started=True)
+    membership.mark_started(turn)

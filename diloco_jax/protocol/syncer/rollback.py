@@ -30,7 +30,7 @@ def rollbacks_before(incarnation: int) -> int:
 def next_incarnation(turn: Turn, index: int) -> int:
   """Returns an incarnation for an island that no earlier one has had."""
   lost = rollbacks_before(turn.state.incarnation) * _GAP
-  return max(turn.state.incarnations.get(index, 0), lost) + 1
+  return max(turn.state.roster.incarnations.get(index, 0), lost) + 1
 
 
 def is_forgotten(turn: Turn, report: m.Report) -> bool:

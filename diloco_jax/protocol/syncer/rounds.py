@@ -1,25 +1,30 @@
-"""Opening, filling, closing and merging rounds (rules 1 to 5)."""
+"""The life of a round, which is one attempt to merge one fragment (rules 2 and 3).
+
+1. It *opens* when the run's policy says so (`policies/`), or for the end of the run
+   (`drain`). That fixes its members, its quorum and its timeout.
+2. It *collects*. Each member is sent a `Pull`, and is *undecided* until it has a
+   contribution that `guard` accepts, or has declined, was rejected or is gone.
+3. It *closes* as `evaluate` describes. Members that are still undecided are late.
+4. `merging` merges, logs and broadcasts it, unless it is empty.
+
+No step is merged twice, because a member is asked only when it holds the version with
+its last contribution. A round never has two incarnations of one island.
+"""
 
 import dataclasses
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import EACH
-from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import LOCK_STEP
-from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import merging
-from diloco_jax.protocol.syncer import norms
 from diloco_jax.protocol.syncer import pacing
-from diloco_jax.protocol.syncer import schedule
-from diloco_jax.protocol.syncer import slots
-from diloco_jax.protocol.syncer import speeds
+from diloco_jax.protocol.syncer import policies
+from diloco_jax.protocol.syncer import slot_order
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.turn import Turn
-
-LONGER_MAX = 3  # times that the patience with a round is doubled
 
 
 def owes_nothing(turn: Turn, island: s.Island) -> bool:
@@ -28,7 +33,7 @@ def owes_nothing(turn: Turn, island: s.Island) -> bool:
   In lock step a start voids the outstanding captures; one that is merged must
   have come back before.
   """
-  if turn.settings.mode == FREE:
+  if not policies.of(turn).has_fixed_schedule:
     return True
   for rnd in turn.rounds.values():
     for member in rnd.contributed:
@@ -44,173 +49,40 @@ def owes_nothing(turn: Turn, island: s.Island) -> bool:
 
 
 def open_due(turn: Turn) -> None:
-  """Open every round that is due."""
-  phase = turn.state.phase
-  if phase == s.DRAINING:
-    _open_drain(turn)
-    return
-  if phase != s.OPEN:
-    return
-  if turn.state.unresponsive:  # The run has reopened.
-    turn.set(unresponsive=frozenset())
-  if turn.settings.mode == EACH:
-    for island in turn.live():
-      _open_own(turn, island)
-    return
-  while len(turn.rounds) < turn.settings.rounds_max:
-    state = turn.state
-    retry = bool(state.retries)
-    slot = min(state.retries) if retry else state.next_slot
-    paid = retry and slot not in state.unpaid
-    fragment = slot % len(turn.fragments)
-    if fragment in [x.fragment for x in turn.rounds.values()]:
-      return
-    members = turn.live()
-    if not members:
-      return
-    if _may_open(turn, members, slot, paid):
-      in_flight_max = pacing.rounds_max(turn)
-    elif turn.settings.stops_by_steps and budget.is_work_left_behind(turn):
-      in_flight_max, paid = pacing.final_rounds_max(turn), True
-    else:
-      return
-    if len(turn.rounds) >= in_flight_max:
-      return
-    if retry:
-      turn.set(
-        retries=tuple(x for x in state.retries if x != slot),
-        unpaid=state.unpaid - {slot},
-      )
-    else:
-      turn.set(next_slot=slot + 1)
-    if turn.settings.mode == FREE and not paid:
-      for island in members:
-        turn.island(island.id, credits=pacing.charged(turn, island))
-    _open(turn, fragment, slot, uploads.members(turn, fragment))
+  """Opens every round that is due. The syncer calls this after its events."""
+  if turn.state.phase == s.OPEN:
+    drain.forgive(turn)
+    for opening in policies.of(turn).due(turn):
+      _open(turn, opening)
+  elif turn.state.phase == s.DRAINING:
+    if turn.settings.adaptive_timeouts and turn.now >= turn.state.drain.ends_at:
+      for round_id in list(turn.rounds):  # A new round would move the deadline.
+        evaluate(turn, round_id)
+    for opening in drain.due(turn):
+      _open(turn, opening)
 
 
-def _may_open(
-  turn: Turn, members: list[s.Island], slot: int, paid: bool
-) -> bool:
-  settings = turn.settings
-  if settings.mode == LOCK_STEP:
-    captured = [x.captured_slot >= slot for x in members]
-    return any(captured) and all(
-      done or slots.at_its_end(turn, x)
-      for done, x in zip(captured, members, strict=True)
-    )
-  if not paid and max(x.credits for x in members) < settings.stride:
-    return False  # This answers most events without a look at the speeds.
-  active = [x for x in turn.pacers() if pacing.is_active(turn, x)]
-  if paid or not active:  # it was charged when it was opened first
-    return bool(active)
-  if settings.pools:
-    return speeds.have_credits(turn, active)
-  holders = sum(x.credits >= settings.stride for x in active)
-  return holders >= schedule.holders_needed(len(active), settings.quorum)
-
-
-def _open_own(turn: Turn, island: s.Island) -> None:
-  """`each`: a round of one island, for the next slot that it captured."""
-  mine = [x for x in turn.rounds.values() if x.owner == island.id]
-  if len(mine) >= max(1, turn.settings.overlap):
-    return
-  slot = island.opened_slot + 1
-  if island.captured_slot < slot:
-    return
-  turn.island(island.id, opened_slot=slot)
-  _open(turn, slot % len(turn.fragments), slot, [island.id], owner=island.id)
-
-
-def _open_drain(turn: Turn) -> None:
-  """The last round of each fragment; as many at once as while training."""
-  adaptive = turn.settings.adaptive_timeouts
-  if adaptive and turn.now >= turn.state.ends_at:
-    for round_id in list(turn.rounds):  # Before the deadline moves.
-      evaluate(turn, round_id)
-  in_flight_max = pacing.final_rounds_max(turn)
-  while turn.state.to_drain and len(turn.rounds) < in_flight_max:
-    busy = {x.fragment for x in turn.rounds.values()}
-    waiting = turn.state.to_drain
-    fragment = next((p for p in waiting if p not in busy), -1)
-    if fragment < 0:
-      return
-    turn.set(to_drain=tuple(p for p in waiting if p != fragment))
-    members = _final_members(turn)
-    if not members:
-      continue
-    if adaptive:
-      timeout_s = max(turn.limits.drain_timeout_s, pacing.timeout_s(turn))
-      extend_drain(turn, turn.now + timeout_s)
-    _open(turn, fragment, -1, members, drain=True)
-
-
-def _final_members(turn: Turn) -> list[int]:
-  """A slow link would delay the end by many periods, and bring stale steps."""
-  there = [x for x in turn.live() if x.id not in turn.state.unresponsive]
-  hung = {x.id for x in there if speeds.may_hang(turn, x)}
-  if 0 < len(hung) < len(there):
-    turn.set(unresponsive=turn.state.unresponsive | hung)
-    there = [x for x in there if x.id not in hung]
-  fast = [x for x in there if not x.limit or x.lasting_limit not in s.LINKS]
-  return [x.id for x in fast or there]
-
-
-def extend_drain(turn: Turn, until: float) -> None:
-  """Lets the final rounds wait at least until the given time."""
-  if until <= turn.state.ends_at:
-    return
-  turn.set(ends_at=until)
-  for rnd in list(turn.rounds.values()):
-    if rnd.drain:
-      turn.round(rnd.id, timeout_at=until)
-
-
-def _open(
-  turn: Turn,
-  fragment: int,
-  slot: int,
-  members: list[int],
-  *,
-  owner: int = -1,
-  drain: bool = False,
-) -> None:
-  state = turn.state
-  everyone = turn.settings.mode != FREE or drain or turn.settings.quorum == 0
-  if drain:
-    timeout_at = state.ends_at
-  elif turn.settings.mode != FREE:
-    timeout_at = s.NEVER  # only lapsed leases shrink a round
-  else:
-    # Where nothing comes in time, the links may need longer.
-    longer = 2 ** min(state.empties, LONGER_MAX)
-    timeout_at = turn.now + longer * pacing.timeout_s(turn)
-  round_id = m.RoundId(state.incarnation, state.next_round)
-  turn.set(next_round=state.next_round + 1)
+def _open(turn: Turn, opening: Opening) -> None:
+  members = opening.members
   rnd = s.Round(
-    id=round_id,
-    fragment=fragment,
-    slot=slot,
+    id=turn.new_round_id(),
+    fragment=opening.fragment,
+    slot=opening.slot,
     opened_at=turn.now,
-    timeout_at=timeout_at,
-    quorum=(
-      len(members) if everyone else min(turn.settings.quorum, len(members))
-    ),
-    members=tuple(
-      s.Member(island=x, incarnation=turn.islands[x].incarnation)
-      for x in members
-    ),
-    owner=owner,
-    drain=drain,
+    timeout_at=opening.timeout_at,
+    quorum=min(opening.quorum or len(members), len(members)),
+    members=tuple(s.Member(x, turn.islands[x].incarnation) for x in members),
+    owner=opening.owner,
+    drain=turn.state.phase == s.DRAINING,
     behind=len(turn.rounds),
   )
   turn.open_round(rnd)
   pacing.on_opened(turn, rnd)
   turn.note(
     'round_opened',
-    round=round_id,
-    fragment=fragment,
-    slot=slot,
+    round=rnd.id,
+    fragment=rnd.fragment,
+    slot=rnd.slot,
     members=tuple(members),
   )
   _gather(turn, rnd)
@@ -312,7 +184,10 @@ def _inspect(turn: Turn, c: m.Contribution) -> None:
         turn.member(rnd, c.island, status=s.REFUSED, why=reason)
         evaluate(turn, c.round)
     return
-  _estimate(turn, c, member)
+  if member.status == s.ASKED:  # Otherwise its pull was on a lost connection.
+    pacing.on_transferred(turn, c, member)
+    if turn.settings.pools:
+      uploads.measure(turn, c, member.asked_at)
   turn.member(rnd, c.island, status=s.INSPECTING, contribution=c)
   turn.act(
     a.Inspect(
@@ -336,9 +211,8 @@ def _refuse(turn: Turn, c: m.Contribution, reason: str) -> None:
     round=c.round,
     reason=reason,
   )
-  island = turn.island(c.island, refusal=reason)
   turn.send(
-    island.peer,
+    turn.islands[c.island].peer,
     m.Refused(
       island=c.island,
       incarnation=c.incarnation,
@@ -347,28 +221,7 @@ def _refuse(turn: Turn, c: m.Contribution, reason: str) -> None:
       reason=reason,
     ),
   )
-  guard.count_offence(turn, c.island, reason)
-
-
-def _estimate(turn: Turn, c: m.Contribution, member: s.Member) -> None:
-  """Moving averages of encoding and of the one-way transfer.
-
-  What the exchange took beyond the island's own share is the pull's and the
-  contribution's travel; a pull is small, so it all counts as the transfer.
-  """
-  old = turn.state.estimates
-  if member.status != s.ASKED:
-    return  # asked on a connection that is gone
-  if turn.settings.pools:
-    uploads.measure(turn, c, member.asked_at)
-  decay = turn.limits.estimate_decay
-  travel = max(0.0, turn.now - member.asked_at - max(0.0, c.held_s))
-  turn.set(
-    estimates=old._replace(
-      encode_s=schedule.moving(old.encode_s, max(0.0, c.encode_s), decay),
-      transfer_s=schedule.moving(old.transfer_s, travel, decay),
-    )
-  )
+  guard.on_rejected(turn, c.island, reason)
 
 
 def on_inspected(turn: Turn, event: a.Inspected) -> None:
@@ -381,18 +234,14 @@ def on_inspected(turn: Turn, event: a.Inspected) -> None:
   contribution = member.contribution
   assert contribution is not None
   assert member.incarnation == event.incarnation
-  made = event.norm, contribution.c_steps
-  reason = event.reason or norms.rejection(turn, contribution, event.norm)
+  reason = event.reason or guard.inspect(turn, contribution, event.norm)
   if reason:
     turn.member(
       rnd, event.island, status=s.REFUSED, why=reason, contribution=None
     )
     _refuse(turn, contribution, reason)
   else:
-    guard.remember_norm(turn, rnd.fragment, *made)
     turn.member(rnd, event.island, status=s.CONTRIBUTED, norm=event.norm)
-    if turn.islands[event.island].offences:
-      turn.island(event.island, offences=0)
   evaluate(turn, event.round)
 
 
@@ -430,7 +279,7 @@ def drop_from_open(turn: Turn, island: int, incarnation: int, why: str) -> None:
         continue
       # What an island has given stays, unless a start will void it.
       given = member.status in (s.CONTRIBUTED, s.INSPECTING)
-      free = turn.settings.mode == FREE
+      free = not policies.of(turn).has_fixed_schedule
       keeps = given and (why == 'left' or (why == 'lapsed' and free))
       if keeps or member.status in (s.DECLINED, s.REFUSED, s.GONE):
         continue
@@ -450,7 +299,17 @@ def drop_from_open(turn: Turn, island: int, incarnation: int, why: str) -> None:
 
 
 def evaluate(turn: Turn, round_id: m.RoundId) -> None:
-  """Close the round if it is time, or start its grace window."""
+  """Closes a round if it is time, or starts its grace window.
+
+  It closes at the first of these:
+
+  - No member is undecided.
+  - The *grace window* has ended, which begins when the quorum has contributed.
+  - Its timeout has passed. It then merges what it has, even below the quorum.
+
+  The quorum shrinks to the number of members that can still contribute. A round that
+  closes without any contribution is *empty*, and changes no parameter.
+  """
   rnd = turn.rounds.get(round_id)
   if rnd is None or rnd.phase != s.COLLECTING:
     return
@@ -496,14 +355,9 @@ def _start_grace(turn: Turn, rnd: s.Round) -> s.Round:
 def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
   assert rnd.phase == s.COLLECTING
   assert (reason == s.EMPTY) == (not rnd.contributed)
-  state = turn.state
-  closes = dict(state.closes)
-  closes[reason] = closes.get(reason, 0) + 1
-  timed_out = reason == s.EMPTY and turn.now >= rnd.timeout_at
-  turn.set(closes=closes, empties=state.empties + 1 if timed_out else 0)
-  if rnd.drain and turn.settings.adaptive_timeouts:
-    late = {x.island for x in rnd.undecided}
-    turn.set(unresponsive=state.unresponsive | late)
+  turn.count_closed_round(reason)
+  pacing.on_closed(turn, rnd)
+  drain.on_closed(turn, rnd)
   # What is still being looked at comes too late.
   for member in rnd.undecided:
     if not uploads.keep_late(turn, rnd, member) and member.contribution:
@@ -515,7 +369,7 @@ def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
   rnd = turn.round(rnd.id, phase=s.QUEUED, reason=reason, closed_at=turn.now)
   if turn.settings.pools:
     rnd = merging.appraise(turn, rnd)
-  rnd = norms.judge(turn, rnd)
+  rnd = guard.judge(turn, rnd)
   _count_participation(turn, rnd)
   left_out = tuple(
     (x.island, x.why) for x in rnd.members if x.status != s.CONTRIBUTED
@@ -523,7 +377,7 @@ def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
   if reason == s.EMPTY:
     turn.end_round(rnd.id)
     if not rnd.drain:
-      _skip_or_retry(turn, rnd)
+      slot_order.skip_or_retry(turn, rnd)
   live = turn.live()
   turn.note(
     'round_closed',
@@ -544,16 +398,8 @@ def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
     merging.merge_next(turn, rnd.fragment)
 
 
-def _skip_or_retry(turn: Turn, rnd: s.Round) -> None:
-  """After an empty round: nobody had a step to give, or try again."""
-  state = turn.state
-  if rnd.owner >= 0:
-    return  # the owner declined or is gone; its next slot comes in its time
-  if all(x.status == s.DECLINED for x in rnd.members):
-    turn.set(slots_done=state.slots_done + 1)
-    turn.note('slot_skipped', slot=rnd.slot)
-  else:
-    turn.set(retries=(*state.retries, rnd.slot))
+def on_started(turn: Turn, index: int) -> None:
+  turn.island(index, participating=False)
 
 
 def _count_participation(turn: Turn, rnd: s.Round) -> None:

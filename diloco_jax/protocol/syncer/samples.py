@@ -1,5 +1,6 @@
 """The ledger of who reads which samples, and their reassignment (rule 11)."""
 
+from collections.abc import Mapping
 import math
 from typing import Any
 
@@ -40,7 +41,7 @@ def spent_step(turn: Turn, island: s.Island) -> int:
 def counted_step(turn: Turn, island: s.Island) -> int:
   """Returns the newest step of an island that is expected to be merged."""
   if island.status == s.LIVE and island.peer:
-    return max(island.step, island.dispatched)
+    return max(island.report.step, island.report.dispatched)
   return spent_step(turn, island)
 
 
@@ -51,6 +52,36 @@ def enter(
   line = {'island': island.id, 'incarnation': island.incarnation, **fields}
   turn.set(ledger=sample_ranges.entered(turn.state.ledger, kind, line))
   return tuple(line.items())
+
+
+def divide(turn: Turn, index: int) -> None:
+  """Divides the data set of an island that is ready to start, if it is new."""
+  ledger = turn.state.ledger
+  data, accounts = ledger.accounts[index].data, ledger.accounts
+  if data is None or data.key in ledger.divisions:
+    return
+  owners = []
+  for k in range(turn.settings.indices):
+    if k in accounts:
+      if accounts[k].key == data.key and accounts[k].ranges:
+        owners.append(k)
+    elif k < turn.settings.islands and not data.is_own:
+      owners.append(-1)  # It is late, and probably reads the run's source too.
+  turn.set(
+    ledger=sample_ranges.divided(ledger, owners),
+    dividing=turn.state.dividing | {data.key},
+  )
+  fields = (('data', data.key), ('owners', tuple(owners)))
+  turn.act(a.WriteTape(f'{sample_ranges.DIVIDED}:{data.key}', fields))
+
+
+def on_divided(turn: Turn, key: str) -> None:
+  turn.set(dividing=turn.state.dividing - {key})
+
+
+def roll_back(turn: Turn, kept: Mapping[tuple[int, int], int]) -> None:
+  """Counts each incarnation only up to the step that a recovery has kept."""
+  turn.set(ledger=sample_ranges.rolled_back(turn.state.ledger, kept))
 
 
 def has_samples(turn: Turn, island: s.Island) -> bool:
@@ -155,7 +186,7 @@ def free_a_shard(turn: Turn, newcomer: int) -> None:
     return
   absent = [x for x in owners if x.status in (s.LEFT, s.LAPSED) or not x.peer]
   if absent:
-    _displace(turn, min(absent, key=lambda x: (x.reported_at, x.id)))
+    _displace(turn, min(absent, key=lambda x: (x.report.reported_at, x.id)))
 
 
 def _is_stranded(turn: Turn, island: s.Island) -> bool:
@@ -211,7 +242,7 @@ def attend(turn: Turn, island: s.Island) -> None:
     if account.key and _supply(turn, island):
       return
     evens_out = turn.settings.pools or account.key
-    lends = known.pool_of(account.key) and island.limit != s.COMPUTE
+    lends = known.pool_of(account.key) and island.speed.limit != s.COMPUTE
     if lends and (loan := _loan(turn, island, account)):
       _offer(turn, island, loan)
     elif evens_out and (count := _arrears(turn, island, account)):
@@ -279,15 +310,15 @@ def _supply(turn: Turn, island: s.Island) -> bool:
     if spare.get(x.id, 0) >= unit
     and (
       accounts[x.id].offered is None
-      or turn.now - x.stepped_at < turn.resend_after(x)
+      or turn.now - x.report.stepped_at < turn.resend_after(x)
     )
   ]
   if missing and donors:
     donor = min(
-      donors, key=lambda x: accounts[x.id].after(x.step).ranges[-1].begin
+      donors, key=lambda x: accounts[x.id].after(x.report.step).ranges[-1].begin
     )
     account, count = accounts[donor.id], min(missing, spare[donor.id])
-    own = account.after(donor.dispatched).ranges[-1]
+    own = account.after(donor.report.dispatched).ranges[-1]
     if account.offered is None and _batches_in(turn, account, own):
       _offer(
         turn, donor, own._replace(begin=0, end=count - count % unit), skips=True
@@ -310,7 +341,7 @@ def _lend(turn: Turn, island: s.Island, count: int) -> bool:
   account = turn.state.ledger.accounts[island.id]
   for free in turn.state.ledger.pool_of(account.key):
     if size := min(count, account.batch * _batches_in(turn, account, free)):
-      if len(account.after(island.step).ranges) < RANGES_MAX:
+      if len(account.after(island.report.step).ranges) < RANGES_MAX:
         _offer(turn, island, free._replace(end=free.begin + size))
       return True
   return False
@@ -324,9 +355,9 @@ def _arrears(
   All lanes then advance together, and reach the end of an epoch together.
   """
   ledger = turn.state.ledger
-  own = account.after(island.dispatched).ranges
+  own = account.after(island.report.dispatched).ranges
   readers = [
-    ledger.accounts[x.id].after(x.step) for x in _borrowers(turn, island)
+    ledger.accounts[x.id].after(x.report.step) for x in _borrowers(turn, island)
   ]
   leader = max(readers, key=lambda x: x.ranges[-1].begin)
   pool = ledger.pool_of(account.key)
@@ -359,7 +390,7 @@ def _loan(
   At least a period of them, so that islands seldom turn; and its share of all
   that is behind, so that few islands keep up with many lanes.
   """
-  own = account.after(island.step).ranges
+  own = account.after(island.report.step).ranges
   if len(own) > 1:  # it has not read the last loan yet
     return None
   for free in turn.state.ledger.pool_of(account.key):

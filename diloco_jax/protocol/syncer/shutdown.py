@@ -6,32 +6,36 @@ it as crashed and wait for its successor.
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import TERMINATED
+from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import data_changes
+from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import pacing
-from diloco_jax.protocol.syncer import slots
+from diloco_jax.protocol.syncer import policies
+from diloco_jax.protocol.syncer import slot_order
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.policies.base import at_its_end
 from diloco_jax.protocol.syncer.turn import Turn
 
 
 def maybe_drain(turn: Turn) -> None:
   """At the last global step or the token budget: ask everyone once more."""
   state, settings = turn.state, turn.settings
-  if state.phase == s.OPEN and state.ended_elsewhere and not turn.live():
-    _drain(turn, state.ended_elsewhere)
+  if state.phase == s.OPEN and state.ending.ended_elsewhere and not turn.live():
+    _drain(turn, state.ending.ended_elsewhere)
     return
-  if state.phase != s.OPEN or not state.started:
+  if state.phase != s.OPEN or not state.first_start.started:
     return
-  if settings.mode == FREE and (state is turn.before or settings.shard):
+  is_fixed = policies.of(turn).has_fixed_schedule
+  if not is_fixed and (state is turn.before or settings.shard):
     return  # nothing has been counted, or it is for the coordinator to tell
   tokens = -1 if settings.shard else settings.token_budget
   reason = ''
@@ -39,9 +43,9 @@ def maybe_drain(turn: Turn) -> None:
     reason = 'steps'
   elif 0 <= tokens <= state.tokens_merged:
     reason = 'token_budget'
-  elif settings.mode != FREE:
+  elif is_fixed:
     live = turn.live()
-    if live and all(slots.at_its_end(turn, x) for x in live):
+    if live and all(at_its_end(turn, x) for x in live):
       reason = 'steps'
   if reason:
     _drain(turn, reason)
@@ -55,14 +59,27 @@ def on_told(turn: Turn, reason: str) -> None:
     _drain(turn, reason)
 
 
+def on_ended_elsewhere(turn: Turn, reason: str) -> None:
+  turn.update('ending', ended_elsewhere=reason)
+
+
+def on_returned(turn: Turn) -> None:
+  """Ends a syncer that has started in a complete run."""
+  turn.update('ending', returned=True)
+  say_goodbye(turn)
+
+
+def enter(turn: Turn, phase: str, reason: str) -> None:
+  """Changes the phase, and the reason for which the run ends."""
+  turn.enter(phase)
+  turn.update('ending', end_reason=reason)
+
+
 def _drain(turn: Turn, reason: str) -> None:
-  turn.set(
-    phase=s.DRAINING,
-    end_reason=reason,
-    ends_at=turn.now + _drain_timeout_s(turn),
-    to_drain=tuple(range(turn.settings.fragments)),
-    retries=(),
-  )
+  enter(turn, s.DRAINING, reason)
+  drain.set_deadline(turn, turn.now + _drain_timeout_s(turn))
+  drain.plan(turn, range(turn.settings.fragments))
+  slot_order.drop_retries(turn)
   turn.note('draining', reason=reason, global_step=turn.state.global_step)
   if turn.settings.stops_by_steps:
     for island in turn.live():
@@ -85,11 +102,8 @@ def on_committed(turn: Turn, drained: s.Round) -> None:
     return
   if drained.reason != s.ALL_IN:
     return
-  ends_at = max(turn.state.ends_at, turn.now + _drain_timeout_s(turn))
-  turn.set(ends_at=ends_at)
-  for rnd in list(turn.rounds.values()):
-    if rnd.drain:
-      turn.round(rnd.id, timeout_at=ends_at)
+  ends_at = max(turn.state.drain.ends_at, turn.now + _drain_timeout_s(turn))
+  drain.move_deadline(turn, ends_at)
 
 
 def _is_short_of_steps(turn: Turn) -> bool:
@@ -100,20 +114,22 @@ def _is_short_of_steps(turn: Turn) -> bool:
   state, settings = turn.state, turn.settings
   if not settings.stops_by_steps or settings.shards > 1:
     return False
-  short = state.end_reason == 'steps' and state.steps_made < state.budget
-  return short and any(x.peer and not x.closing for x in turn.live())
+  short = (
+    state.ending.end_reason == 'steps' and state.steps.steps_made < state.budget
+  )
+  return short and any(x.peer and not x.report.closing for x in turn.live())
 
 
 def interrupt(turn: Turn, reason: str) -> None:
   """A stop or a preemption: open rounds are void, Θ is exported as it is."""
   state = turn.state
   if state.phase in (s.EXPORTING, s.FINISHED):
-    turn.set(is_hurried=True)
+    turn.update('ending', is_hurried=True)
     return
   if reason == TERMINATED and is_stopped(turn):  # It stays a stop.
     return
   if state.phase in (s.SEEDING, s.RECOVERING):
-    turn.set(phase=s.FINISHED, end_reason=reason)
+    enter(turn, s.FINISHED, reason)
     if turn.state.is_preempted:
       _vanish(turn)
       return
@@ -127,22 +143,19 @@ def interrupt(turn: Turn, reason: str) -> None:
         if member.contribution is not None:
           turn.release(member.contribution.payload)
       turn.end_round(rnd.id)
-  turn.set(
-    phase=s.DRAINING,
-    end_reason=reason,
-    ends_at=turn.now + turn.limits.drain_timeout_s,
-    to_drain=(),
-  )
+  enter(turn, s.DRAINING, reason)
+  drain.set_deadline(turn, turn.now + turn.limits.drain_timeout_s)
+  drain.plan(turn, ())
 
 
 def is_stopped(turn: Turn) -> bool:
   """Returns whether this syncer is ending before the run is complete."""
-  is_early = turn.state.end_reason not in ('', *tape_reader.DONE)
+  is_early = turn.state.ending.end_reason not in ('', *tape_reader.DONE)
   return turn.settings.preemptible and is_early
 
 
 def _vanish(turn: Turn) -> None:
-  turn.set(phase=s.FINISHED)
+  turn.enter(s.FINISHED)
   turn.note('preempted', global_step=turn.state.global_step)
   turn.act(a.Stop(reason=TERMINATED))
 
@@ -151,17 +164,19 @@ def maybe_export(turn: Turn) -> None:
   state = turn.state
   if state.phase != s.DRAINING or turn.rounds:
     return
-  if state.to_drain and turn.live():
+  if state.drain.to_drain and turn.live():
     return
   if _is_short_of_steps(turn):
-    turn.set(phase=s.OPEN, end_reason='', ends_at=s.NEVER)
-    turn.note('reopened', steps_left=state.budget - state.steps_made)
+    enter(turn, s.OPEN, '')
+    drain.set_deadline(turn, s.NEVER)
+    turn.note('reopened', steps_left=state.budget - state.steps.steps_made)
     for island in turn.live():
       budget.tell(turn, island)
     return
   for index in sorted(state.uploads):
     uploads.cancel(turn, index)
-  turn.set(phase=s.EXPORTING, to_drain=())
+  turn.enter(s.EXPORTING)
+  drain.plan(turn, ())
   turn.act(a.Export(global_step=state.global_step))
 
 
@@ -169,12 +184,12 @@ def on_exported(turn: Turn, digest: str) -> None:
   """A syncer that comes back from here on finds the run at its end."""
   state = turn.state
   assert state.phase == s.EXPORTING
-  turn.set(exported=digest)
+  turn.update('ending', exported=digest)
   usage, missing = epochs.usage(turn), epochs.never_joined(turn)
   if usage:
     turn.note('data_total', data=usage, never_joined=missing)
     data_changes.note_rows_read(turn)
-  is_short = state.end_reason == 'steps' and (
+  is_short = state.ending.end_reason == 'steps' and (
     missing or any(x.unread for x in usage)
   )
   if is_short and epochs.is_mostly_unread(turn):
@@ -185,7 +200,7 @@ def on_exported(turn: Turn, digest: str) -> None:
       key=f'exported:{state.incarnation}',
       fields=(
         ('params_digest', digest),
-        ('reason', state.end_reason),
+        ('reason', state.ending.end_reason),
         ('global_step', state.global_step),
         ('steps', state.length),
         *([('epochs', completed)] if completed else []),
@@ -199,10 +214,8 @@ def say_goodbye(turn: Turn) -> None:
   if turn.state.is_preempted:
     _vanish(turn)
     return
-  turn.set(
-    params_digest=turn.state.exported,
-    ends_at=turn.now + turn.limits.leave_s,
-  )
+  turn.update('ending', params_digest=turn.state.ending.exported)
+  drain.set_deadline(turn, turn.now + turn.limits.leave_s)
   for key in sorted(turn.islands):
     island = turn.islands[key]
     if island.status != s.LEFT:
@@ -213,40 +226,40 @@ def _evaluates(turn: Turn, island: s.Island) -> bool:
   """Returns whether a complete run waits for an island's final evaluation."""
   return (
     turn.settings.revision >= POOLING
-    and turn.state.end_reason in tape_reader.DONE
-    and not turn.state.is_hurried
-    and island.state == m.EVALUATING
-    and turn.now - island.reported_at <= turn.limits.lease_s
-    and turn.now - island.state_since <= turn.limits.evaluating_s
+    and turn.state.ending.end_reason in tape_reader.DONE
+    and not turn.state.ending.is_hurried
+    and island.report.state == m.EVALUATING
+    and turn.now - island.report.reported_at <= turn.limits.lease_s
+    and turn.now - island.report.state_since <= turn.limits.evaluating_s
   )
 
 
 def maybe_stop(turn: Turn) -> None:
   """Finished once everyone has left, or has had time to."""
   state = turn.state
-  if state.phase != s.EXPORTING or not state.params_digest:
+  if state.phase != s.EXPORTING or not state.ending.params_digest:
     return
   # A syncer that came back at the end has not heard of anybody yet.
-  gone = (s.LEFT,) if state.returned else (s.LEFT, s.LAPSED)
+  gone = (s.LEFT,) if state.ending.returned else (s.LEFT, s.LAPSED)
   here = [
     x
     for x in turn.islands.values()
     if x.status not in gone
     and (x.peer or not x.is_evaluator)
-    and not (x.id in state.unresponsive and speeds.may_hang(turn, x))
+    and not (x.id in state.drain.unresponsive and speeds.may_hang(turn, x))
   ]
   if any(_evaluates(turn, x) for x in here):
-    turn.set(ends_at=turn.now + turn.limits.leave_s)
-  if here and turn.now < turn.state.ends_at:
+    drain.set_deadline(turn, turn.now + turn.limits.leave_s)
+  if here and turn.now < turn.state.drain.ends_at:
     return
   everyone = (*state.past, *(turn.islands[k] for k in sorted(turn.islands)))
-  membership.note_totals(turn, [x for x in everyone if not x.is_evaluator])
-  turn.set(phase=s.FINISHED)
+  accounting.note_totals(turn, [x for x in everyone if not x.is_evaluator])
+  turn.enter(s.FINISHED)
   turn.note(
     'finished',
-    reason=state.end_reason,
+    reason=state.ending.end_reason,
     global_step=state.global_step,
     merges=state.merges,
-    params_digest=state.params_digest,
+    params_digest=state.ending.params_digest,
   )
-  turn.act(a.Stop(reason=state.end_reason))
+  turn.act(a.Stop(reason=state.ending.end_reason))

@@ -1,7 +1,11 @@
-"""The state of the syncer: frozen records, replaced as a whole."""
+"""The state of the syncer, as immutable records.
+
+`SyncerState` holds an `Island` for each island, a `Fragment` for each fragment, and
+a `Round` for each merge in progress. Every field of the first three is written by
+one rule only, and most are records that `records/` defines and explains.
+"""
 
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import branch_point
@@ -12,6 +16,34 @@ from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.settings import STOP_STEPS
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer.flat_names import WithFlatNames
+from diloco_jax.protocol.syncer.records import NEVER as NEVER
+from diloco_jax.protocol.syncer.records.accounting import RunTotals
+from diloco_jax.protocol.syncer.records.accounting import Totals
+from diloco_jax.protocol.syncer.records.admission import Admission
+from diloco_jax.protocol.syncer.records.admission import Roster
+from diloco_jax.protocol.syncer.records.broadcasts import Broadcasts
+from diloco_jax.protocol.syncer.records.broadcasts import Downlink as Downlink
+from diloco_jax.protocol.syncer.records.budget import Steps
+from diloco_jax.protocol.syncer.records.drain import Drain
+from diloco_jax.protocol.syncer.records.epochs import Epochs
+from diloco_jax.protocol.syncer.records.guard import Health
+from diloco_jax.protocol.syncer.records.guard import Losses as Losses
+from diloco_jax.protocol.syncer.records.guard import Peak as Peak
+from diloco_jax.protocol.syncer.records.guard import Trust
+from diloco_jax.protocol.syncer.records.guard import Upgrade
+from diloco_jax.protocol.syncer.records.membership import FirstStart
+from diloco_jax.protocol.syncer.records.membership import Membership
+from diloco_jax.protocol.syncer.records.pacing import Estimates as Estimates
+from diloco_jax.protocol.syncer.records.pacing import IslandPace
+from diloco_jax.protocol.syncer.records.pacing import RunPace
+from diloco_jax.protocol.syncer.records.reports import Reported
+from diloco_jax.protocol.syncer.records.shutdown import Ending
+from diloco_jax.protocol.syncer.records.slot_order import Slots
+from diloco_jax.protocol.syncer.records.snapshots import Snapshots
+from diloco_jax.protocol.syncer.records.speeds import Speed
+from diloco_jax.protocol.syncer.records.state_transfer import StateTransfer
+from diloco_jax.protocol.syncer.records.turn import Counts
 from diloco_jax.protocol.syncer.tape_reader import Exported
 from diloco_jax.protocol.syncer.tape_reader import Inclusion
 from diloco_jax.protocol.syncer.tape_reader import Memory
@@ -56,45 +88,11 @@ GRACE_OVER = 'grace_over'
 QUORUM_TIMEOUT = 'quorum_timeout'
 EMPTY = 'empty'
 
-NEVER = float('inf')
 
 # What keeps an island from the run's pace.
 COMPUTE, UPLINK, DOWNLINK = 'compute', 'uplink', 'downlink'
 LINKS = (UPLINK, DOWNLINK)
 DATA = 'data'  # It idles between steps, so that its data lasts for the run.
-
-
-class Losses(NamedTuple):
-  """An island's first training loss, its moving average, and the lowest one."""
-
-  first: float
-  mean: float
-  best: float
-
-
-class Peak(NamedTuple):
-  """The largest update of a fragment that an island has had merged in full."""
-
-  norm: float = 0.0
-  steps: int = 1
-  # The number of the island's own updates that this syncer has seen. A peak from
-  # an earlier syncer or a peer has none, and cannot show that an island broke.
-  merges: int = 0
-
-
-class Downlink(Record):
-  """The broadcasts to one island. Sizes count the parameters of whole fragments."""
-
-  in_flight: Mapping[int, float] = {}  # Sizes, for fragments in `Island.sent`.
-  busy_since: float = 0.0  # The last arrival, or the end of an idle time.
-  # These are decaying sums over the recent arrivals.
-  carried: float = 0.0
-  busy_s: float = 0.0
-
-  @property
-  def rate(self) -> float:
-    """A lower bound of the parameters per second, or 0 if it is unknown."""
-    return self.carried / self.busy_s if self.busy_s else 0.0
 
 
 class Fragment(Record):
@@ -118,92 +116,52 @@ class Fragment(Record):
   ratio: float = 1.0  # See `actions.Merged`.
 
 
-class Island(Record):
-  """What the syncer knows of one island (id >= 0) or evaluator (id < 0)."""
+class Island(WithFlatNames):
+  """What the syncer knows of one incarnation of an island or an evaluator.
+
+  Each record belongs to the rule that its module is named for. The other fields
+  name their rule here.
+
+  Attributes:
+    id: The island's index. Evaluators have negative ones.
+    incarnation: A number that grows with each restart of the island.
+    nonce: Identifies its process, so that a repeated `Hello` is recognized.
+    peer: Its connection, or '' while it has none (`presence`).
+    status: One of ENTERING to QUARANTINED (`presence`).
+    since: When it got that status (`presence`).
+    lease_until: When it lapses, unless it shows progress (`presence`).
+    lost_at: When its last connection closed (`presence`).
+    entry: Where its optimizer state comes from (`state_transfer`).
+    offered_at: When an offer of samples was last sent to it, or NEVER while the
+      event log lacks that offer (`samples`).
+    participating: Whether it contributed to its last round (`rounds`).
+    paced_step: Its step when it was last told the run's progress (`progress`).
+    opened_slot: Its newest own slot that has had a round (`policies.each`).
+  """
 
   id: int
   incarnation: int
   nonce: str
-  peer: str  # '' while disconnected
+  peer: str
   status: str
   entry: str
-  since: float  # of the status
+  since: float
   lease_until: float
-  state: str = m.RESTORING
-  state_since: float = 0.0
-  reported_at: float = -NEVER
-  seq: int = -1
-  step: int = 0
-  tokens: int = 0
-  baseline: bool = False  # a first report has set the step to count from
-  step_time_s: float = 0.0  # Between boundaries, which are `call_steps` apart.
-  call_steps: int = 1
-  credits: int = 0
-  versions: tuple[m.Version, ...] = ()
-  sent: Mapping[int, tuple[m.Version, float]] = {}  # in flight, in order
-  slot: int = -1
-  captured_slot: int = -1
-  opened_slot: int = -1  # `each`: newest slot of this island with a round
-  starts: int = 0  # how often it was told to train
-  started_at: float = 0.0  # when it was told last
+  lost_at: float = NEVER
+  offered_at: float = -NEVER
   participating: bool = False
-  offences: int = 0  # refused for bad content, in a row
-  wild: bool = False  # quarantined, and still holds what was refused
-  trained: int = 0  # token_params, as reported
-  lost: int = 0
-  lost_steps: int = 0
-  merged: int = 0  # token_params in merges
-  loss: float | None = None
-  admitted: bool = True  # its incarnation is durable
-  seeds_state: bool = False
-  begin: int = 0  # first sample of its lease, in its lane
-  first_step: int = 0  # its cumulative step when it was admitted
-  offered_at: float = -NEVER  # samples, last; NEVER: that is not durable yet
-  from_anchors: bool = False  # see `messages.Welcome`
-  carried: int = 0  # token_params of its predecessor that it brought along
-  healthy: bool = True
-  has_inner_state: bool = False
-  donors: tuple[int, ...] = ()  # asked for their inner state, in order
-  donor_asked_at: float = 0.0  # Or when the donor's state last advanced.
-  is_relayed: bool = False  # That state has been passed on to this island.
-  # Resends and lost connections since a payload last went through.
-  repeats: int = 0
-  stepped_at: float = -NEVER  # When it last reported a new step.
-  answer_s: float = 0.0  # From the opening of a round to its contribution.
-  dispatched: int = 0  # Its newest step known from a report or a merge.
-  draining: bool = False  # This and `closing` are as in `messages.Report`.
-  closing: bool = False
-  lost_at: float = NEVER  # When its last connection closed.
-  # The remaining fields are used only with `Settings.pools`.
-  step_times: tuple[float, ...] = ()  # The most recent ones.
-  usual_s: float = 0.0  # Their median.
-  batch: float = 0.0  # Tokens per step.
-  upload_times: tuple[float, ...] = ()
-  uploaded_at: float = -NEVER
-  adopted_at: tuple[int, ...] = ()  # The run's merges at its last adoptions.
-  limit: str = ''  # COMPUTE, one of LINKS, or '' if it keeps the pace.
-  limit_since: int = 0  # In merges of the run.
-  lasting_limit: str = ''  # The last limit that has held for a period.
-  paced_step: int = 0  # Its step when it was last told the progress.
-  losses: Losses | None = None
-  suspicion: int = 0  # Deviating contributions minus ordinary ones.
-  merged_at: tuple[int, int] = (0, 0)  # The run's merges, and its own step.
-  refusal: str = ''  # Why a contribution was refused since then.
-  warned: tuple[str, ...] = ()
-  surge: float = 0.0  # Its last norm, relative to the largest merged one.
-  was_limited: bool = (
-    False  # Its last update was too large to be merged in full.
-  )
-  busy_s: float = 0.0  # The part of `usual_s` in which it does not idle.
-  interval_s: float = 0.0  # See `messages.Pace`.
-  # The remaining fields are used from revision 4.
-  downlink: Downlink = Downlink()
-  rejected: tuple[int, ...] = ()  # See `messages.Report`.
-  makes_start: bool = False  # This and `state_size` are from its Hello.
-  state_size: m.StateSize | None = None
-  has_old_state: bool = False  # It has restored an outdated optimizer state.
-  skips_moments: bool = False  # Those of a peer would take too long.
-  delayed_since: float = NEVER  # It has lacked only a peer's state since then.
+  paced_step: int = 0
+  opened_slot: int = -1
+  admission: Admission = Admission()
+  membership: Membership = Membership()
+  report: Reported = Reported()
+  totals: Totals = Totals()
+  speed: Speed = Speed()
+  pace: IslandPace = IslandPace()
+  broadcasts: Broadcasts = Broadcasts()
+  transfer: StateTransfer = StateTransfer()
+  trust: Trust = Trust()
+  health: Health = Health()
 
   @property
   def is_evaluator(self) -> bool:
@@ -211,12 +169,26 @@ class Island(Record):
 
   @property
   def awaits_relayed_state(self) -> bool:
-    waits = self.entry == m.PEER_STATE and not self.has_inner_state
-    return self.is_relayed and self.status == ENTERING and waits
+    waits = self.entry == m.PEER_STATE and not self.report.has_inner_state
+    return self.transfer.is_relayed and self.status == ENTERING and waits
 
 
 class Member(Record):
-  """One island in one round, frozen at opening."""
+  """One island's part in one round.
+
+  Attributes:
+    island: Its index.
+    incarnation: Its incarnation when it became a member.
+    status: One of PENDING to LATE.
+    asked_at: When it was last sent a `Pull`.
+    contribution: Its answer, while that is inspected and once it is accepted.
+    why: Why it is left out of the merge.
+    carried: Whether it was added for an `Upload`. It then counts for no quorum.
+    norm: The norm of its contribution.
+    trust: The guard's factor of its weight.
+    moved_at: When its answer, or one ahead of it, last moved on the link.
+    boost: Another factor of its weight, from `weights.by_site`.
+  """
 
   island: int
   incarnation: int
@@ -224,13 +196,11 @@ class Member(Record):
   asked_at: float = 0.0
   contribution: m.Contribution | None = None
   why: str = ''
-  carried: bool = (
-    False  # It was an `Upload`, and does not count for the quorum.
-  )
+  carried: bool = False
   norm: float = 0.0
-  trust: float = 1.0  # A factor of its weight.
-  moved_at: float = -NEVER  # See `Upload`.
-  boost: float = 1.0  # Another factor of its weight; see `weights.by_site`.
+  trust: float = 1.0
+  moved_at: float = -NEVER
+  boost: float = 1.0
 
 
 class Upload(Record):
@@ -278,26 +248,6 @@ class Round(Record):
     return tuple([x for x in self.members if x.status in UNDECIDED])
 
 
-class Estimates(Record):
-  """Moving averages; None until there is a sample. Seconds."""
-
-  encode_s: float | None = None
-  transfer_s: float | None = None
-  merge_s: float | None = None
-  round_s: float | None = None
-  unqueued_s: float | None = None  # A round that waited behind no others.
-  merged_at: tuple[float, ...] = ()  # The times of the latest merges.
-
-  @property
-  def sync_s(self) -> float | None:
-    """xi_sync = encode + merge + one-way transfer."""
-    if self.encode_s is None or self.transfer_s is None:
-      return None
-    if self.merge_s is None:
-      return None
-    return self.encode_s + self.transfer_s + self.merge_s
-
-
 class Fetch(Record):
   """An anchor's value that was asked for."""
 
@@ -324,89 +274,76 @@ class Recovering(Record):
   restored: a.Restored | None = None
 
 
-class SyncerState(Record):
-  """Everything that the syncer's decisions depend on."""
+class SyncerState(WithFlatNames):
+  """Everything that the syncer's decisions depend on. See `Island` for the owners.
+
+  Attributes:
+    settings: The protocol's settings.
+    incarnation: A number that grows with each restart of the syncer.
+    config_json: The configuration that islands are told.
+    has_task: Whether the syncer makes the initial parameters itself.
+    ledger: Which island reads which samples (`samples`).
+    dividing: The data sets whose division the event log still lacks (`samples`).
+    now: The time of the last event (`turn`).
+    phase: One of RECOVERING to FINISHED (`turn`).
+    fragments: The newest version of each fragment.
+    islands: The newest incarnation of each island, in the order of their ids.
+    rounds: The rounds that have opened and are not yet in the event log.
+    past: The most recent incarnations that have ended (`accounting`).
+    merges: The number of merges in the run (`accounting`).
+    recovering: How far the recovery after a restart is (`recovery`).
+    seeds: The handles of the initial fragments from an island (`machine`).
+    uploads: Contributions outside of rounds, by island and fragment (`uploads`).
+    progress: The most progress that any island was told (`progress`).
+  """
 
   settings: Settings
   incarnation: int
   config_json: str
-  has_task: bool  # it makes Θ(0) itself
+  has_task: bool
   ledger: sample_ranges.Ledger
+  dividing: frozenset[str] = frozenset()
   now: float = 0.0
   phase: str = SEEDING
-  recovering: Recovering | None = None
-  snapshots: int = 0  # numbers given
-  snapshot_at: float = -NEVER  # when the newest was begun
-  snapshot_merges: int = -1  # merges that it holds
-  snapshot_saving: bool = False
-  snapshot_s: float = 0.0  # How long the last snapshot took.
-  started: bool = False  # the first islands were told to train
-  first_ready_at: float = -1.0
   fragments: tuple[Fragment, ...] = ()
-  islands: Mapping[int, Island] = {}  # in the order of their ids
-  incarnations: Mapping[int, int] = {}  # largest given, per island
-  past: tuple[Island, ...] = ()  # ended incarnations
+  islands: Mapping[int, Island] = {}
   rounds: Mapping[m.RoundId, Round] = {}
-  next_round: int = 0
-  next_slot: int = 0  # the next to open for the first time
-  retries: tuple[int, ...] = ()  # slots to open again
-  # Those of them for which islands must make the steps again.
-  unpaid: frozenset[int] = frozenset()
-  slots_done: int = 0  # merged or skipped
-  steps_done: float = 0.0  # `each`: sum of c_steps / live islands
+  past: tuple[Island, ...] = ()
   merges: int = 0
-  merged_token_params: int = 0
+  recovering: Recovering | None = None
+  seeds: Mapping[int, int] = {}
+  uploads: Mapping[int, Mapping[int, Upload]] = {}
+  progress: m.Progress = m.Progress(0.0, 0.0)
+  roster: Roster = Roster()
+  first_start: FirstStart = FirstStart()
+  totals: RunTotals = RunTotals()
+  pace: RunPace = RunPace()
   estimates: Estimates = Estimates()
-  refusals: Mapping[str, int] = {}
-  closes: Mapping[str, int] = {}
-  warned_pace: bool = False
-  seeder: int | None = None  # the island that was asked for Θ(0)
-  seeds: Mapping[int, int] = {}  # fragment -> handle, sent by an island
-  to_drain: tuple[int, ...] = ()  # fragments not yet asked for
-  unresponsive: frozenset[int] = frozenset()  # Islands that missed the drain.
-  is_hurried: bool = False  # It was told to stop after its export had begun.
-  end_reason: str = ''
-  ends_at: float = NEVER  # of the drain, then of waiting for leaves
-  exported: str = ''  # digest of what is on disk; not said yet
-  params_digest: str = ''
-  returned: bool = False  # it came back when all was done
-  empties: int = 0  # rounds in a row that nothing came for in time
-  steps_made: int = 0  # Inner steps that count towards the budget.
-  opened_at: Mapping[m.RoundId, float] = {}  # Of recent rounds.
-  warned_quorum: bool = False
-  step_offset: int = 0  # See `tape_reader.resized`.
-  earlier_hashes: frozenset[str] = frozenset()  # Of the run's former settings.
-  # The islands and incarnations that were admitted with such settings.
-  outdated: frozenset[tuple[int, int]] = frozenset()
-  uploads: Mapping[int, Mapping[int, Upload]] = {}  # By island and fragment.
-  progress: m.Progress = m.Progress(0.0, 0.0)  # The most that was reported.
-  guards_upgraded: bool = False
-  dividing: frozenset[str] = frozenset()  # Data sets, until that is logged.
-  steps_left: int | None = None  # Inner steps, if the data ends the run.
-  awaited: tuple[
-    int, ...
-  ] = ()  # Absent islands whose data the others wait for.
-  ended_elsewhere: str = ''  # See `actions.EndedElsewhere`.
-  revoked: frozenset[int] = frozenset()
-  forgotten_token_params: int = 0  # Trained by incarnations older than `past`.
-  upgraded_to: int = 0  # The revision of the guards, if they were upgraded.
+  slots: Slots = Slots()
+  steps: Steps = Steps()
+  epochs: Epochs = Epochs()
+  upgrade: Upgrade = Upgrade()
+  snapshot: Snapshots = Snapshots()
+  drain: Drain = Drain()
+  ending: Ending = Ending()
+  counts: Counts = Counts()
 
   @property
   def guard_revision(self) -> int:
     """The revision whose guards are in force."""
-    return max(self.settings.revision, self.upgraded_to)
+    return max(self.settings.revision, self.upgrade.upgraded_to)
 
   @property
   def allows_for_data(self) -> bool:
     """Whether the guards allow for islands with different data."""
-    return self.guards_upgraded or self.settings.revision >= SITES
+    return self.upgrade.guards_upgraded or self.settings.revision >= SITES
 
   @property
   def budget(self) -> int:
     """The inner steps of all islands together, as far as they are known."""
-    if self.steps_left is None:
+    if self.epochs.steps_left is None:
       return self.settings.budget
-    return self.steps_made + self.steps_left
+    return self.steps.steps_made + self.epochs.steps_left
 
   @property
   def length(self) -> int:
@@ -421,18 +358,18 @@ class SyncerState(Record):
     steps it is the part of the budget that is done, per configured island.
     """
     settings = self.settings
-    if self.steps_left == 0:
+    if self.epochs.steps_left == 0:
       return self.length
     if settings.stops_by_steps:
-      return min(self.length, self.steps_made // settings.islands)
-    if settings.stop == STOP_STEPS and self.end_reason == 'steps':
+      return min(self.length, self.steps.steps_made // settings.islands)
+    if settings.stop == STOP_STEPS and self.ending.end_reason == 'steps':
       if self.phase in (EXPORTING, FINISHED):  # The drain has merged the rest.
         return settings.steps
     if settings.mode == 'each':
-      return settings.first_step + int(self.steps_done)
+      return settings.first_step + int(self.slots.steps_done)
     ahead = settings.stride - settings.first_stride
     return settings.first_step + max(
-      0, self.slots_done * settings.stride - ahead
+      0, self.slots.slots_done * settings.stride - ahead
     )
 
   @property
@@ -443,11 +380,11 @@ class SyncerState(Record):
   @property
   def is_preempted(self) -> bool:
     """Whether this syncer is ending while the run goes on."""
-    return self.settings.preemptible and self.end_reason == TERMINATED
+    return self.settings.preemptible and self.ending.end_reason == TERMINATED
 
   @property
   def tokens_merged(self) -> int:
-    own = self.merged_token_params // sum(self.settings.sizes)
+    own = self.totals.merged_token_params // sum(self.settings.sizes)
     return self.settings.first_tokens + own
 
 
@@ -480,13 +417,16 @@ def initial(
     ledger=memory.ledger
     if memory
     else branch_point.first_ledger(settings, settings.lanes),
-    steps_made=settings.first_step * settings.islands,
+    steps=Steps(
+      settings.first_step * settings.islands,
+      memory.step_offset if memory else 0,
+    ),
   )
   if memory is None:
     return state
   assert incarnation > memory.incarnation
   known = {x: memory.members[x].incarnation for x in memory.members}
-  state = state._replace(incarnations=known, step_offset=memory.step_offset)
+  state = state._replace(roster=Roster(known))
   if settings.elastic:
     earlier = frozenset(memory.config_hashes) - {'', settings.config_hash}
     outdated = frozenset(
@@ -494,7 +434,7 @@ def initial(
       for index, x in memory.members.items()
       if x.config_hash in earlier
     )
-    state = state._replace(earlier_hashes=earlier, outdated=outdated)
+    state = state._replace(roster=Roster(known, earlier, outdated))
   if not memory.history:
     return state
   exported = memory.exported
@@ -505,9 +445,11 @@ def initial(
     phase=RECOVERING,
     recovering=Recovering(memory, snapshot or ()),
     merges=memory.merges,
-    next_slot=memory.next_slot,
-    slots_done=len(memory.slots),
-    steps_done=memory.steps_done,
+    slots=Slots(
+      memory.next_slot,
+      slots_done=len(memory.slots),
+      steps_done=memory.steps_done,
+    ),
   )
 
 
@@ -518,13 +460,11 @@ def _at_the_end(
   return state._replace(
     phase=EXPORTING,
     recovering=Recovering(memory, ()),
-    exported=exported.params_digest,
-    end_reason=exported.reason,
+    ending=Ending(end_reason=exported.reason, exported=exported.params_digest),
     fragments=tuple(
       Fragment(version=x[-1].version, digest=x[-1].digest, handle=0)
       for x in memory.history
     ),
     merges=memory.merges,
-    slots_done=len(memory.slots),
-    steps_done=memory.steps_done,
+    slots=Slots(slots_done=len(memory.slots), steps_done=memory.steps_done),
   )

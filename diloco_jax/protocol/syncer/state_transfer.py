@@ -14,14 +14,14 @@ REWARM_STEPS = 10  # For skipped moments, unless the run sets a warm-up.
 
 def may_donate(turn: Turn, island: s.Island) -> bool:
   """Healthy, and its moments are worth having: not a newcomer itself."""
-  made = island.step - island.first_step
+  made = island.report.step - island.admission.first_step
   ripe = max(turn.settings.period, turn.settings.rewarm_steps)
   return (
     island.status == s.LIVE
     and bool(island.peer)
-    and island.healthy
-    and island.has_inner_state
-    and island.offences == 0
+    and island.report.healthy
+    and island.report.has_inner_state
+    and island.trust.offences == 0
     and made >= ripe
   )
 
@@ -32,7 +32,7 @@ def candidates(turn: Turn, asked: tuple[int, ...] = ()) -> list[s.Island]:
   if size > turn.limits.donation_params_max:
     return []  # with Adam's moments it would not go through as one message
   able = [x for x in turn.live() if x.id not in asked and may_donate(turn, x)]
-  return sorted(able, key=lambda x: (-x.step, x.id))
+  return sorted(able, key=lambda x: (-x.report.step, x.id))
 
 
 def _patience_s(turn: Turn) -> float:
@@ -49,7 +49,9 @@ def _patience_s(turn: Turn) -> float:
 
 def entry_without_moments(newcomer: s.Island) -> str:
   """Returns where an island's optimizer state comes from, if not from a peer."""
-  return m.OWN_CHECKPOINT if newcomer.has_old_state else m.PARAMETERS_ONLY
+  return (
+    m.OWN_CHECKPOINT if newcomer.transfer.has_old_state else m.PARAMETERS_ONLY
+  )
 
 
 def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
@@ -64,10 +66,10 @@ def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
   limit_s = max(
     turn.limits.donation_s, payload_sizes.STATE_PERIODS * turn.period_s()
   )
-  has_model = newcomer.delayed_since != s.NEVER
-  rate = newcomer.downlink.rate * turn.settings.shards
-  if newcomer.donors:
-    delay_s = turn.now - newcomer.delayed_since
+  has_model = newcomer.transfer.delayed_since != s.NEVER
+  rate = newcomer.broadcasts.downlink.rate * turn.settings.shards
+  if newcomer.transfer.donors:
+    delay_s = turn.now - newcomer.transfer.delayed_since
   elif rate:
     delay_s = 2 * size.whole / rate  # To the syncer, and from it.
   else:
@@ -77,8 +79,9 @@ def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
   if not has_model:
     return False
   entry = m.PEER_STATE if size.essential else entry_without_moments(newcomer)
-  turn.island(
-    newcomer.id, entry=entry, skips_moments=True, donors=(), is_relayed=False
+  turn.island(newcomer.id, entry=entry)
+  turn.update_island(
+    newcomer.id, 'transfer', skips_moments=True, donors=(), is_relayed=False
   )
   turn.note(
     'moments_skipped',
@@ -90,37 +93,54 @@ def _weigh_moments(turn: Turn, newcomer: s.Island, size: m.StateSize) -> bool:
   return entry == m.PEER_STATE
 
 
+def on_model_arrived(turn: Turn, island: s.Island) -> None:
+  """Notes since when a joining island has lacked only a peer's state."""
+  turn.update_island(
+    island.id,
+    'transfer',
+    delayed_since=min(island.transfer.delayed_since, turn.now),
+  )
+
+
+def on_progress(turn: Turn, index: int) -> None:
+  """Keeps an island's donor, whose state is moving or queued."""
+  turn.update_island(index, 'transfer', donor_asked_at=turn.now)
+
+
 def attend(turn: Turn, index: int) -> None:
   """Ask the next donor if the last one is late, gone or not fit."""
   newcomer = turn.islands[index]
-  if newcomer.entry != m.PEER_STATE or newcomer.has_inner_state:
+  if newcomer.entry != m.PEER_STATE or newcomer.report.has_inner_state:
     return
   if newcomer.status != s.ENTERING:
     return
-  if turn.settings.adaptive_timeouts and not newcomer.admitted:
+  if turn.settings.adaptive_timeouts and not newcomer.admission.admitted:
     return  # It would drop a state that arrives before its Welcome.
-  size = newcomer.state_size
-  if size and size.essential < size.whole and not newcomer.skips_moments:
+  size = newcomer.transfer.state_size
+  if (
+    size and size.essential < size.whole and not newcomer.transfer.skips_moments
+  ):
     if not _weigh_moments(turn, newcomer, size):
       return
     newcomer = turn.islands[index]
-  if newcomer.donors:
-    donor = turn.islands.get(newcomer.donors[-1])
-    late = turn.now - newcomer.donor_asked_at > _patience_s(turn)
+  if newcomer.transfer.donors:
+    donor = turn.islands.get(newcomer.transfer.donors[-1])
+    late = turn.now - newcomer.transfer.donor_asked_at > _patience_s(turn)
     if donor is not None and may_donate(turn, donor) and not late:
       return
-  able = candidates(turn, newcomer.donors)
-  if not able or len(newcomer.donors) >= turn.limits.donors_max:
+  able = candidates(turn, newcomer.transfer.donors)
+  if not able or len(newcomer.transfer.donors) >= turn.limits.donors_max:
     turn.island(index, entry=m.PARAMETERS_ONLY)
     turn.note(
       'no_donor', island=index, incarnation=newcomer.incarnation,
-      asked=newcomer.donors,
+      asked=newcomer.transfer.donors,
     )  # fmt: skip
     return
   donor = able[0]
-  turn.island(
+  turn.update_island(
     index,
-    donors=(*newcomer.donors, donor.id),
+    'transfer',
+    donors=(*newcomer.transfer.donors, donor.id),
     donor_asked_at=turn.now,
     is_relayed=False,
   )
@@ -135,7 +155,7 @@ def attend(turn: Turn, index: int) -> None:
       incarnation=donor.incarnation,
       recipient=index,
       recipient_incarnation=newcomer.incarnation,
-      without_moments=newcomer.skips_moments,
+      without_moments=newcomer.transfer.skips_moments,
     ),
   )
 
@@ -151,16 +171,20 @@ def on_donation(turn: Turn, donation: m.Donation) -> None:
     and donor.incarnation == donation.incarnation
     and newcomer.status == s.ENTERING
     and newcomer.entry == m.PEER_STATE
-    and not newcomer.has_inner_state
-    and newcomer.donors[-1:] == (donor.id,)
+    and not newcomer.report.has_inner_state
+    and newcomer.transfer.donors[-1:] == (donor.id,)
   )
   if wanted and newcomer is not None:
     priority = payload_sizes.state_priority(
-      turn.settings, newcomer.state_size, newcomer.skips_moments
+      turn.settings,
+      newcomer.transfer.state_size,
+      newcomer.transfer.skips_moments,
     )
     turn.send(newcomer.peer, donation, priority)
     if turn.settings.adaptive_timeouts:
-      turn.island(newcomer.id, is_relayed=True, donor_asked_at=turn.now)
+      turn.update_island(
+        newcomer.id, 'transfer', is_relayed=True, donor_asked_at=turn.now
+      )
     turn.note(
       'donated', island=newcomer.id, incarnation=newcomer.incarnation,
       donor=donation.island, donor_step=donation.step,

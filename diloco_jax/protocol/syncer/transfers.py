@@ -4,9 +4,12 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LEASE_STEPS
+from diloco_jax.protocol.syncer import broadcasts
+from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import recovery
-from diloco_jax.protocol.syncer import rounds
+from diloco_jax.protocol.syncer import reports
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import state_transfer
 from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -23,7 +26,7 @@ def on_transferring(turn: Turn, peer: str, message: m.Message) -> None:
     return
   if isinstance(message, m.Broadcast):
     _postpone_resends(turn, island, message.fragment)
-  if island.repeats >= REPEATS_MAX:
+  if island.broadcasts.repeats >= REPEATS_MAX:
     return
   if turn.state.phase == s.RECOVERING:
     if isinstance(message, m.AnchorValue):
@@ -44,10 +47,9 @@ def on_undelivered(turn: Turn, event: a.Undelivered) -> None:
     island = turn.islands.get(message.island)
     if island is None or island.peer != peer:
       continue
-    version, _ = island.sent.get(message.fragment, (None, 0.0))
+    version, _ = island.broadcasts.sent.get(message.fragment, (None, 0.0))
     if version == message.version:
-      renewed = {message.fragment: (message.version, turn.now)}
-      turn.island(island.id, sent={**island.sent, **renewed})
+      broadcasts.postpone_resends(turn, island.id, [message.fragment])
 
 
 def _patience_s(turn: Turn) -> float:
@@ -73,31 +75,30 @@ def _on_contribution(turn: Turn, island: s.Island, c: m.Contribution) -> None:
   uploads.on_progress(turn, island.id, c.round)
   for rnd in _awaiting(turn, island, s.ASKED):
     if rnd.drain:
-      rounds.extend_drain(turn, until)
+      drain.extend(turn, until)
     elif rnd.id == c.round or (rnd.id > c.round and c.round in turn.rounds):
       turn.round(rnd.id, timeout_at=max(rnd.timeout_at, until))
 
 
 def _postpone_resends(turn: Turn, island: s.Island, fragment: int) -> None:
   """Renews the broadcast that moves and those that queue behind it."""
-  queue = list(island.sent)
+  queue = list(island.broadcasts.sent)
   if fragment in queue:
     behind = queue[queue.index(fragment) :]
-    renewed = {p: (island.sent[p][0], turn.now) for p in behind}
-    turn.island(island.id, sent={**island.sent, **renewed})
+    broadcasts.postpone_resends(turn, island.id, behind)
 
 
 def _on_broadcast(turn: Turn, island: s.Island, sent: m.Broadcast) -> None:
   """Extends whatever waits for the island to hold a version."""
   until = turn.now + _patience_s(turn)
-  if island.status == s.ENTERING and turn.is_whole(island, sent.fragment):
-    turn.island(island.id, state_since=turn.now)
+  if island.status == s.ENTERING and broadcasts.is_whole(island, sent.fragment):
+    reports.time_state_from(turn, island.id, turn.now)
     if island.awaits_relayed_state:  # It queues behind this fragment.
-      turn.island(island.id, donor_asked_at=turn.now)
+      state_transfer.on_progress(turn, island.id)
   if any(x.drain for x in _awaiting(turn, island, s.PENDING)):
-    rounds.extend_drain(turn, until)
-  if island.is_evaluator and turn.state.params_digest:
-    turn.set(ends_at=max(turn.state.ends_at, until))
+    drain.extend(turn, until)
+  if island.is_evaluator and turn.state.ending.params_digest:
+    drain.set_deadline(turn, max(turn.state.drain.ends_at, until))
 
 
 def _on_donation(turn: Turn, island: s.Island, donation: m.Donation) -> None:
@@ -107,7 +108,8 @@ def _on_donation(turn: Turn, island: s.Island, donation: m.Donation) -> None:
     newcomer is not None
     and newcomer.status == s.ENTERING
     and newcomer.incarnation == donation.recipient_incarnation
-    and newcomer.donors[-1:] == (donation.island,)
+    and newcomer.transfer.donors[-1:] == (donation.island,)
     and island.id in (donation.island, newcomer.id)
   ):
-    turn.island(newcomer.id, donor_asked_at=turn.now, state_since=turn.now)
+    state_transfer.on_progress(turn, newcomer.id)
+    reports.time_state_from(turn, newcomer.id, turn.now)

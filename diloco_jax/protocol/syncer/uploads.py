@@ -82,8 +82,8 @@ def members(turn: Turn, fragment: int) -> list[int]:
 
 
 def answers_promptly(turn: Turn, island: s.Island) -> bool:
-  is_idle = island.closing and island.limit == s.COMPUTE
-  return (is_idle or island.limit in ('', s.DATA)) and not awaited(
+  is_idle = island.report.closing and island.speed.limit == s.COMPUTE
+  return (is_idle or island.speed.limit in ('', s.DATA)) and not awaited(
     turn, island.id
   )
 
@@ -93,15 +93,16 @@ def answers_promptly(turn: Turn, island: s.Island) -> bool:
 
 def request_due(turn: Turn) -> None:
   """Asks slow islands for what would arrive just in time for its round."""
-  slow = [x for x in turn.live() if x.limit not in ('', s.DATA) and x.peer]
-  if not slow or not turn.state.opened_at or turn.state.phase != s.OPEN:
+  slow = [
+    x for x in turn.live() if x.speed.limit not in ('', s.DATA) and x.peer
+  ]
+  if not slow or not turn.state.pace.opened_at or turn.state.phase != s.OPEN:
     return
   gap_s = speeds.interval_s(turn)
   for island in slow if gap_s else ():
     for p in _upcoming(turn, island, gap_s):
       if _has_room(turn, island) and _is_worth_asking(turn, island, p):
-        ticket = m.RoundId(turn.state.incarnation, turn.state.next_round)
-        turn.set(next_round=ticket.number + 1)
+        ticket = turn.new_round_id()
         _pull(turn, island, p, s.Upload(ticket, turn.now, turn.now))
 
 
@@ -111,15 +112,15 @@ def _upcoming(turn: Turn, island: s.Island, gap_s: float) -> Iterator[int]:
   step_s, upload_s = gap_s / turn.settings.stride, speeds.upload_s(island)
   lead_s = speeds.boundary_s(island) + (state.estimates.encode_s or 0.0)
   lead_s += upload_s
-  next_s = max(0.0, max(state.opened_at.values()) + gap_s - turn.now)
+  next_s = max(0.0, max(state.pace.opened_at.values()) + gap_s - turn.now)
   first = max(0, math.ceil((0.75 * lead_s - step_s - next_s) / gap_s))
   last = math.floor((lead_s + step_s + upload_s / 2 - next_s) / gap_s)
   for ahead in range(first, min(last + 1, first + count)):
-    yield (state.next_slot + ahead) % count
+    yield (state.slots.next_slot + ahead) % count
 
 
 def _has_room(turn: Turn, island: s.Island) -> bool:
-  if island.limit != s.UPLINK:
+  if island.speed.limit != s.UPLINK:
     return True
   ages = [turn.now - x.asked_at for x in awaited(turn, island.id)]
   ages += [turn.now - x.asked_at for _, x in _asked(turn, island.id)]
@@ -142,18 +143,18 @@ def _unmerged_steps(turn: Turn, island: s.Island, fragment: int) -> int:
     return 0
   own = turn.fragments[fragment].included.get(island.id)
   if own is None or own.incarnation != island.incarnation:
-    return island.dispatched - island.first_step
-  return island.dispatched - own.step
+    return island.report.dispatched - island.admission.first_step
+  return island.report.dispatched - own.step
 
 
 def _is_worth_asking(turn: Turn, island: s.Island, fragment: int) -> bool:
   steps = _unmerged_steps(turn, island, fragment)
   least = (
     1.0
-    if island.closing or island.state == m.IDLE
+    if island.report.closing or island.report.state == m.IDLE
     else ENOUGH * turn.settings.period
   )
-  if steps >= least and island.limit == s.UPLINK:
+  if steps >= least and island.speed.limit == s.UPLINK:
     fragments = range(turn.settings.fragments)
     most = max(_unmerged_steps(turn, island, p) for p in fragments)
     least = AMONG_OLDEST * most
@@ -197,9 +198,8 @@ def measure(
   island = turn.islands[c.island]
   began_at = asked_at + max(0.0, c.held_s)
   if not is_late:
-    began_at = max(began_at, island.uploaded_at)
-  times = speeds.sampled(island.upload_times, max(1e-6, turn.now - began_at))
-  turn.island(c.island, upload_times=times, uploaded_at=turn.now)
+    began_at = max(began_at, island.speed.uploaded_at)
+  speeds.on_upload(turn, island, began_at)
 
 
 def receive(turn: Turn, c: m.Contribution) -> bool:
@@ -210,7 +210,7 @@ def receive(turn: Turn, c: m.Contribution) -> bool:
     return False
   if upload.contribution is None:
     put(turn, c.island, c.fragment, upload._replace(contribution=c))
-    measure(turn, c, upload.asked_at, not turn.islands[c.island].limit)
+    measure(turn, c, upload.asked_at, not turn.islands[c.island].speed.limit)
   else:
     turn.release(c.payload)  # It is a repeat.
   return True

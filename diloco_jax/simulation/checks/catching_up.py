@@ -16,9 +16,11 @@ HEADROOM_MIN = 1.25  # A link's rate relative to its steady traffic.
 
 def is_up_to_date(state: s.SyncerState, island: s.Island) -> bool:
   """Returns whether an island is at most one version behind in every fragment."""
-  return bool(island.versions) and all(
+  return bool(island.report.versions) and all(
     held >= m.Version(state.incarnation, newest.version.merges - 1)
-    for held, newest in zip(island.versions, state.fragments, strict=True)
+    for held, newest in zip(
+      island.report.versions, state.fragments, strict=True
+    )
   )
 
 

@@ -3,8 +3,8 @@
 import collections
 from collections.abc import Iterator, Sequence
 
-from diloco_jax.protocol.syncer import deviation
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.jsonl import Row
 

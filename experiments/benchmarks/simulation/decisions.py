@@ -25,6 +25,17 @@ Reaction = tuple[machine.State, tuple[a.Action, ...]]
 _react = machine.react
 
 
+def draw(seed: int) -> Scenario:
+  """Also covers revisions 1, 4 and 5, which the simulator's own seeds skip."""
+  scenario = swarm.draw(seed)
+  others = {0: {0: 1, 6: 4}, 1: {0: 1, 6: 5}}.get(seed % 10, {})
+  revision = scenario.settings.revision
+  settings = dataclasses.replace(
+    scenario.settings, revision=others.get(revision, revision)
+  )
+  return dataclasses.replace(scenario, settings=settings)
+
+
 def digest(scenario: Scenario) -> str:
   found = hashlib.sha256()
 
@@ -39,11 +50,11 @@ def digest(scenario: Scenario) -> str:
 
 
 def time_per_event_s(islands: int) -> float:
-  """Replays a run without faults five times, and takes each event's least time."""
+  """Replays a run without faults three times, and takes each event's least time."""
   drawn = (swarm.draw(k, default_share=1).settings for k in itertools.count())
   settings = dataclasses.replace(
     next(x for x in drawn if x.revision == LASTING_GUARD and x.pools),
-    islands=islands, sizes=(100,) * 4, period=8, steps=32, epochs=0.0, token_budget=-1,
+    islands=islands, sizes=(100,) * 4, period=8, steps=24, epochs=0.0, token_budget=-1,
   )  # fmt: skip
   with mock.patch.object(machine, 'react', wraps=_react) as react:
     World(Scenario(0, settings, borrows=True), ()).run_to_end()
@@ -57,7 +68,7 @@ def time_per_event_s(islands: int) -> float:
       times.append(time.process_time() - began)
     return times
 
-  return sum(map(min, *(replay() for _ in range(5)))) / len(calls)
+  return sum(map(min, *(replay() for _ in range(3)))) / len(calls)
 
 
 def main() -> None:
@@ -65,7 +76,7 @@ def main() -> None:
   parser.add_argument('--seeds', type=int, default=0)
   parser.add_argument('--islands', type=int, default=0)
   args = parser.parse_args()
-  for scenario in map(swarm.draw, range(args.seeds)):
+  for scenario in map(draw, range(args.seeds)):
     settings = scenario.settings
     print(
       scenario.seed,

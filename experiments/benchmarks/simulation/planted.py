@@ -17,12 +17,13 @@ from diloco_jax.protocol.island import progress
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.island import step
 from diloco_jax.protocol.island import turn as island_turn
-from diloco_jax.protocol.syncer import admission
+from diloco_jax.protocol.syncer import accounting
+from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
-from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import machine as syncer
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
+from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
@@ -31,6 +32,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer import turn as turn_lib
 from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.guard import validity
 
 Planted = Callable[[], contextlib.AbstractContextManager[None]]
 BUGS: dict[str, Planted] = {}
@@ -53,13 +55,13 @@ def _retargeted(turn, c):
 
 def _guard_without(*reasons):
   """The guard of bases, blind to some of its reasons."""
-  real = guard._base_problem
+  real = validity._base_problem
 
   def wrong(turn, c):
     reason = real(turn, c)
     return '' if reason in reasons else reason
 
-  return replace(guard, '_base_problem', wrong)
+  return replace(validity, '_base_problem', wrong)
 
 
 # Rounds and contributions.
@@ -264,13 +266,13 @@ def broadcast_before_the_line_is_durable():
 
 @bug
 def broadcast_while_one_is_on_its_way():
-  real = turn_lib.Turn.broadcast
+  real = broadcasts.broadcast
 
   def wrong(turn, island, fragment):
     with replace(turn_lib.Turn, 'resend_after', lambda turn, island: 0.0):
       real(turn, island, fragment)
 
-  with replace(turn_lib.Turn, 'broadcast', wrong):
+  with replace(broadcasts, 'broadcast', wrong):
     yield
 
 
@@ -377,7 +379,7 @@ def count_tokens_twice_after_a_restart():
 
 @bug
 def a_dead_island_keeps_its_membership():
-  with replace(membership, 'lease', lambda turn, step_time_s=0.0: 1e9):
+  with replace(presence, 'lease', lambda turn, step_time_s=0.0: 1e9):
     yield
 
 
@@ -647,5 +649,5 @@ def reuse_the_syncers_incarnation():
 @bug
 def admit_without_ending_the_old_one():
   """A rejoined island's old books are forgotten."""
-  with replace(admission, '_end_incarnation', lambda turn, old: None):
+  with replace(accounting, 'end_incarnation', lambda turn, old: None):
     yield

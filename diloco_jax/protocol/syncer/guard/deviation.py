@@ -1,12 +1,14 @@
-"""Warns of islands that differ from their peers for a long time (rule 5).
+"""Warns of islands that differ from their peers for a long time.
 
-`judge` is the guard of revision 2, with which its event logs replay. Later
-revisions use `norms.judge`.
+A contribution *deviates* if `weighting` names a cause, or if its island's training loss
+is far above that of the islands with the same data. Each cause is logged once for an
+incarnation. Nothing here changes a merge. The state is `Island.health`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 import statistics
 
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
@@ -20,40 +22,57 @@ LEFT_OUT, LARGE_UPDATES, WORSE = 'left_out', 'large_updates', 'worse'
 RISEN = 'risen'
 IDLE_IN_QUORUM = 'idle_in_quorum'
 
-NORM_FACTOR = (
-  3.0  # An update this much longer than its peers' keeps its weight.
-)
+# An update this much longer than its peers' keeps its weight.
+NORM_FACTOR = 3.0
 LOSS_FACTOR = 1.5  # A loss is far from another one above this ratio.
 DIVERGED_WEIGHT = 0.01
 LOSS_DECAY = 0.1  # The weight of one step at the run's pace in the mean loss.
 PERIODS = 2  # A deviation is reported once it has lasted this long.
-LEFT_OUT_PERIODS = (
-  8  # So is an island with this many periods of unmerged steps.
-)
+# So is an island with this many periods of unmerged steps.
+LEFT_OUT_PERIODS = 8
+
+
+def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:
+  """Follows an island's loss. `before` predates the report."""
+  island = turn.islands[before.id]
+  if turn.settings.pools and not before.report.baseline:  # It has just started.
+    turn.update_island(
+      island.id, 'health', merged_at=(turn.state.merges, island.report.step)
+    )
+  judges = turn.settings.pools or turn.state.allows_for_data
+  if judges and report.loss is not None and report.step > before.report.step:
+    on_loss(turn, island, report.loss)
+
+
+def on_merged(turn: Turn, island: s.Island) -> None:
+  merged_at = turn.state.merges, island.report.dispatched
+  turn.update_island(island.id, 'health', merged_at=merged_at, refusal='')
 
 
 def on_loss(turn: Turn, island: s.Island, loss: float) -> None:
   """Averages the loss over the same time on fast and slow islands."""
-  old = island.losses or s.Losses(loss, loss, loss)
+  old = island.health.losses or s.Losses(loss, loss, loss)
   decay = LOSS_DECAY
-  if island.limit and (pace_s := speeds.pace_s(turn.pacers())):
-    decay = min(0.5, decay * max(1.0, island.usual_s / pace_s))
+  if island.speed.limit and (pace_s := speeds.pace_s(turn.pacers())):
+    decay = min(0.5, decay * max(1.0, island.speed.usual_s / pace_s))
   mean = (1 - decay) * old.mean + decay * loss
-  turn.island(island.id, losses=s.Losses(old.first, mean, min(old.best, mean)))
+  turn.update_island(
+    island.id, 'health', losses=s.Losses(old.first, mean, min(old.best, mean))
+  )
 
 
-def _peer_losses(turn: Turn, island: s.Island) -> s.Losses | None:
-  found = [x.losses for x in turn.live() if x.losses and x.id != island.id]
-  if turn.state.allows_for_data:
-    alike = (
-      x for x in turn.live() if data_sets.are_alike(turn, x.id, island.id)
-    )
-    found = [x.losses for x in alike if x.losses and x.id != island.id]
+def median_losses(
+  island: s.Island, peers: Iterable[s.Island]
+) -> s.Losses | None:
+  """Returns the median losses of these islands, apart from one."""
+  found = [
+    x.health.losses for x in peers if x.health.losses and x.id != island.id
+  ]
   columns = map(statistics.median_high, zip(*found, strict=True))
   return s.Losses(*columns) if found else None
 
 
-def _loss_verdict(own: s.Losses | None, peers: s.Losses | None) -> str:
+def loss_verdict(own: s.Losses | None, peers: s.Losses | None) -> str:
   """Other data can explain a high loss, but not one that rises or never falls."""
   if own is None or peers is None or peers.mean <= 0:
     return ''
@@ -66,51 +85,22 @@ def _loss_verdict(own: s.Losses | None, peers: s.Losses | None) -> str:
   return DIVERGED if has_risen or is_stuck else HIGH_LOSS
 
 
-def _excess(member: s.Member, peers: Sequence[s.Member]) -> float:
-  """Returns a norm relative to the largest that its peers' norms explain."""
-  assert member.contribution is not None
-  steps = member.contribution.c_steps
-  norms = [
-    x.norm * max(1.0, steps / x.contribution.c_steps)
-    for x in peers
-    if x.contribution is not None
-  ]
-  bound = NORM_FACTOR * statistics.median_high(norms or [0.0])
-  return member.norm / bound if bound else 0.0
-
-
-def judge(turn: Turn, rnd: s.Round) -> s.Round:
-  """Sets the trust in each contribution of a round that closes."""
-  given = rnd.contributed
-  for member in given:
-    island = turn.islands[member.island]
-    own, others = island.losses, _peer_losses(turn, island)
-    cause = _loss_verdict(own, others)
-    trust = DIVERGED_WEIGHT if cause == DIVERGED else 1.0
-    peers = [x for x in given if x is not member]
-    # Of two islands either may be at fault, so the loss has to agree.
-    is_worse = own and others and own.mean > others.mean + abs(others.mean) / 10
-    if (len(peers) > 1 or is_worse) and (excess := _excess(member, peers)) > 1:
-      cause, trust = UPDATES, trust / excess / excess
-    if trust < 1:
-      rnd = turn.member(rnd, member.island, trust=trust)
-    if cause or island.suspicion:
-      _count(turn, island, cause)
-  return rnd
-
-
 def observe(turn: Turn, island: s.Island, cause: str) -> None:
   """Counts a contribution that deviates for this cause, or by its loss."""
-  if not cause and _loss_verdict(island.losses, _peer_losses(turn, island)):
+  alike = (x for x in turn.live() if data_sets.are_alike(turn, x.id, island.id))
+  if not cause and loss_verdict(
+    island.health.losses, median_losses(island, alike)
+  ):
     cause = WORSE
-  if cause or island.suspicion:
-    _count(turn, island, cause)
+  if cause or island.health.suspicion:
+    count(turn, island, cause)
 
 
-def _count(turn: Turn, island: s.Island, cause: str) -> None:
+def count(turn: Turn, island: s.Island, cause: str) -> None:
+  """Raises the suspicion for a cause, or lowers it without one."""
   most = max(4, PERIODS * turn.settings.fragments)
-  suspicion = min(most, island.suspicion + (1 if cause else -1))
-  turn.island(island.id, suspicion=suspicion)
+  suspicion = min(most, island.health.suspicion + (1 if cause else -1))
+  turn.update_island(island.id, 'health', suspicion=suspicion)
   if suspicion == most:
     _warn(turn, island, cause)
 
@@ -119,17 +109,17 @@ def warn_of_absence(turn: Turn) -> None:
   """Names the islands that take part in few merges, or in none."""
   settings = turn.settings
   for island in speeds.working(turn):
-    lasted = turn.state.merges - island.limit_since
+    lasted = turn.state.merges - island.speed.limit_since
     is_lasting = lasted > PERIODS * settings.fragments
     if (
-      island.limit in s.LINKS
+      island.speed.limit in s.LINKS
       and is_lasting
       and not speeds.is_recovering(turn, island)
     ):
-      _warn(turn, island, island.limit)
-    merges, step = island.merged_at
+      _warn(turn, island, island.speed.limit)
+    merges, step = island.health.merged_at
     if (
-      island.step - step > LEFT_OUT_PERIODS * settings.period
+      island.report.step - step > LEFT_OUT_PERIODS * settings.period
       and turn.state.merges - merges > LEFT_OUT_PERIODS * settings.fragments
     ):
       _warn(turn, island, LEFT_OUT)
@@ -151,13 +141,15 @@ def warn_of_quorum(turn: Turn, island: s.Island) -> None:
 
 
 def _warn(turn: Turn, island: s.Island, cause: str) -> None:
-  if cause not in island.warned:
-    turn.island(island.id, warned=(*island.warned, cause))
+  if cause not in island.health.warned:
+    turn.update_island(
+      island.id, 'health', warned=(*island.health.warned, cause)
+    )
     ways = turn.settings.compressible
     turn.note(
       'island_warning',
       island=island.id,
       cause=cause,
-      refusal=island.refusal,
+      refusal=island.health.refusal,
       **({'compressible': ways} if ways else {}),
     )

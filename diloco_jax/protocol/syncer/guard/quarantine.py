@@ -1,10 +1,12 @@
-"""Repeat offenders: asked for nothing, and healed (rule 5).
+"""Suspends an island after `limits.offences_max` rejections for bad content.
 
-What an island was refused for is in its parameters, and a rebase would keep it
-there. So it goes back to its anchors, which are Θ, before it is asked again.
+The cause is in the island's parameters, and a rebase would keep it there. The island
+is therefore told to reset itself to its anchors. It is in no round until it has
+confirmed that and `limits.quarantine_s` have passed.
 """
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -16,16 +18,15 @@ def begin(turn: Turn) -> None:
     return  # nobody has offended
   offences_max = turn.limits.offences_max
   for island in turn.live():
-    if island.offences < offences_max:
+    if island.trust.offences < offences_max:
       continue
-    island = turn.island(
-      island.id, status=s.QUARANTINED, since=turn.now, wild=True
-    )
+    presence.change(turn, island.id, s.QUARANTINED)
+    island = turn.update_island(island.id, 'trust', wild=True)
     turn.note(
       'quarantined',
       island=island.id,
       incarnation=island.incarnation,
-      offences=island.offences,
+      offences=island.trust.offences,
     )
     rounds.drop_from_open(turn, island.id, island.incarnation, 'quarantined')
     ask_to_revert(turn, island)
@@ -33,16 +34,19 @@ def begin(turn: Turn) -> None:
 
 def ask_to_revert(turn: Turn, island: s.Island) -> None:
   """Repeated with every report, until it is answered."""
-  told = island.id, island.incarnation, island.starts
+  told = island.id, island.incarnation, island.membership.starts
   turn.send(island.peer, m.Revert(*told))
 
 
 def on_reverted(turn: Turn, message: m.Revert) -> None:
   island = turn.islands.get(message.island)
-  if island is None or not island.wild:
+  if island is None or not island.trust.wild:
     return
-  if (message.incarnation, message.seq) == (island.incarnation, island.starts):
-    turn.island(island.id, wild=False, offences=0)
+  if (message.incarnation, message.seq) == (
+    island.incarnation,
+    island.membership.starts,
+  ):
+    turn.update_island(island.id, 'trust', wild=False, offences=0)
 
 
 def is_served(turn: Turn, island: s.Island) -> bool:

@@ -1,0 +1,93 @@
+"""The interface of a policy, which decides when a round opens and whom it awaits.
+
+All rounds close by the same rule, `rounds.evaluate`. A policy affects that only
+through the quorum and the timeout of its `Opening`.
+"""
+
+import abc
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+class Opening(NamedTuple):
+  """A round that is due.
+
+  Attributes:
+    fragment: The fragment that it merges.
+    slot: Its place in the order of the fragments' turns, or -1 for a final round.
+    members: The islands that it asks and waits for.
+    quorum: The contributions after which it waits only for a grace window. With 0,
+      it needs all members.
+    timeout_at: When it closes even without a quorum.
+    owner: The only island that gets its result at once, or -1 for all.
+  """
+
+  fragment: int
+  slot: int
+  members: list[int]
+  quorum: int = 0
+  timeout_at: float = s.NEVER
+  owner: int = -1
+
+
+class Policy(abc.ABC):
+  """The defaults are for rounds that all islands share.
+
+  Attributes:
+    has_fixed_schedule: Whether islands capture at given steps, wait for the merge τ
+      steps later, and stop at `steps`. Otherwise they capture when they are asked.
+  """
+
+  has_fixed_schedule: bool
+
+  @abc.abstractmethod
+  def due(self, turn: Turn) -> Iterator[Opening]:
+    """Yields the rounds that are due. The caller opens each before it goes on."""
+
+  def slot_is_due(self, turn: Turn, island: s.Island, slot: int) -> bool:
+    """Returns whether a slot that an island waits for can still be merged."""
+    slots = turn.state.slots
+    is_open = any(x.slot == slot for x in turn.rounds.values())
+    return is_open or slot >= slots.next_slot or slot in slots.retries
+
+  def next_slot_for(self, turn: Turn, island: s.Island) -> int:
+    """Returns the first slot of an island that starts now."""
+    slots = turn.state.slots
+    pending = [x.slot for x in turn.rounds.values() if not x.drain]
+    return min([slots.next_slot, *slots.retries, *pending])
+
+  def merged_slot(self, piece: s.Fragment, island: s.Island) -> int:
+    """Returns the newest of an island's slots that a fragment's version ends."""
+    return piece.slot
+
+  def wanted(self, turn: Turn, island: s.Island, fragment: int) -> m.Version:
+    """Returns the oldest version with which an island needs no broadcast."""
+    return turn.fragments[fragment].version
+
+  def is_stale(
+    self, turn: Turn, index: int, fragment: int, base: m.Version
+  ) -> bool:
+    """Returns whether steps from a version are too old to be merged."""
+    if turn.settings.staleness_max < 0:
+      return False
+    piece = turn.fragments[fragment]
+    missed = piece.version.merges - base.merges
+    # Versions for which the island had no step to give do not make it stale.
+    missed -= sum(x > base.merges for x in piece.declined.get(index, ()))
+    return missed / self._merges_per_period(turn) > turn.settings.staleness_max
+
+  def _merges_per_period(self, turn: Turn) -> int:
+    return 1
+
+
+def at_its_end(turn: Turn, island: s.Island) -> bool:
+  """Returns whether an island on a fixed schedule has taken all of its steps."""
+  return (
+    island.report.state == m.WAITING
+    and island.report.slot < 0
+    and island.report.step >= turn.settings.own_steps
+  )

@@ -1,0 +1,78 @@
+"""Decoupled DiLoCo's rounds, for which no island ever waits (rule 1).
+
+The next slot's round opens when most of the active pacers have taken n = H/P steps
+since the last one, which `pacing` counts as credits. A *pacer* is an island that
+`speeds` has not found to be slow. A retry needs no new steps, and neither does a
+round for the last steps of an island whose own loop has ended.
+
+A fragment has one round at a time, and `pacing` limits the rounds in flight. Slow
+and silent islands are no members unless the quorum needs them; see `uploads`. A
+round needs `settings.quorum` contributions, and has a timeout.
+"""
+
+from collections.abc import Iterator
+
+from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import schedule
+from diloco_jax.protocol.syncer import slot_order
+from diloco_jax.protocol.syncer import speeds
+from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.policies.base import Opening
+from diloco_jax.protocol.syncer.policies.base import Policy
+from diloco_jax.protocol.syncer.turn import Turn
+
+LONGER_MAX = 3  # The timeout doubles after an empty round, at most this often.
+
+
+class Free(Policy):
+  """Opens rounds at the pace of the islands that do most of the work."""
+
+  has_fixed_schedule = False
+
+  def due(self, turn: Turn) -> Iterator[Opening]:
+    for slot in iter(lambda: slot_order.upcoming(turn), None):
+      is_paid = slot_order.is_paid(turn, slot)
+      if _have_steps(turn, is_paid):
+        in_flight_max = pacing.rounds_max(turn)
+      elif turn.settings.stops_by_steps and budget.is_work_left_behind(turn):
+        in_flight_max = pacing.final_rounds_max(turn)
+        is_paid = True
+      else:
+        return
+      if len(turn.rounds) >= in_flight_max:
+        return
+      slot_order.take(turn, slot)
+      if not is_paid:
+        for island in turn.live():
+          pacing.set_credits(turn, island.id, pacing.charged(turn, island))
+      yield _opening(turn, slot)
+
+
+def _have_steps(turn: Turn, is_paid: bool) -> bool:
+  """Returns whether the islands have trained enough for another round."""
+  settings = turn.settings
+  if (
+    not is_paid and max([x.pace.credits for x in turn.live()]) < settings.stride
+  ):
+    return False  # This answers most events without a look at the speeds.
+  active = [x for x in turn.pacers() if pacing.is_active(turn, x)]
+  if is_paid or not active:
+    return bool(active)
+  if settings.pools:  # The majority is one of tokens per second.
+    return speeds.have_credits(turn, active)
+  holders = sum(x.pace.credits >= settings.stride for x in active)
+  return holders >= schedule.holders_needed(len(active), settings.quorum)
+
+
+def _opening(turn: Turn, slot: int) -> Opening:
+  fragment = slot % len(turn.fragments)
+  # Where nothing has come in time, the links may need longer.
+  longer = 2 ** min(turn.state.pace.empties, LONGER_MAX)
+  return Opening(
+    fragment,
+    slot,
+    uploads.members(turn, fragment),
+    quorum=turn.settings.quorum,
+    timeout_at=turn.now + longer * pacing.timeout_s(turn),
+  )

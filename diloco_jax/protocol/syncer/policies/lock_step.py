@@ -1,0 +1,42 @@
+"""The rounds of DiLoCo and Streaming DiLoCo, which wait for every island.
+
+The next slot's round opens when every live island has captured that slot or has
+taken all of its steps, and at least one has captured it. A fragment has one round
+at a time, and `pacing` limits the rounds in flight.
+
+All live islands are members, and the quorum is all of them. There is no timeout: a
+silent member holds the round up until its lease ends.
+"""
+
+from collections.abc import Iterator
+
+from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import slot_order
+from diloco_jax.protocol.syncer.policies.base import Opening
+from diloco_jax.protocol.syncer.policies.base import Policy
+from diloco_jax.protocol.syncer.policies.base import at_its_end
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+class LockStep(Policy):
+  """Opens a round when all islands have reached its step."""
+
+  has_fixed_schedule = True
+
+  def due(self, turn: Turn) -> Iterator[Opening]:
+    for slot in iter(lambda: slot_order.upcoming(turn), None):
+      if not _is_captured(turn, slot) or len(turn.rounds) >= pacing.rounds_max(
+        turn
+      ):
+        return
+      slot_order.take(turn, slot)
+      yield Opening(
+        slot % len(turn.fragments), slot, [x.id for x in turn.live()]
+      )
+
+
+def _is_captured(turn: Turn, slot: int) -> bool:
+  missing = [x for x in turn.live() if x.report.captured_slot < slot]
+  return len(missing) < len(turn.live()) and all(
+    at_its_end(turn, x) for x in missing
+  )

@@ -1,0 +1,16 @@
+"""The inner steps that end a run."""
+
+from diloco_jax.protocol.immutable import Record
+
+
+class Steps(Record):
+  """The steps of all islands together.
+
+  Attributes:
+    steps_made: Those that count towards the budget. A crash can lower it.
+    step_offset: A term in that count, which keeps the global step the same when a
+      run resumes with another number of islands.
+  """
+
+  steps_made: int = 0
+  step_offset: int = 0

@@ -1,0 +1,69 @@
+"""What the guard knows about each island."""
+
+from typing import NamedTuple
+
+from diloco_jax.protocol.immutable import Record
+
+
+class Losses(NamedTuple):
+  """An island's first training loss, its moving average, and the lowest one."""
+
+  first: float
+  mean: float
+  best: float
+
+
+class Peak(NamedTuple):
+  """The largest update of a fragment that an island has had merged in full.
+
+  Attributes:
+    norm: Its norm.
+    steps: The inner steps in it.
+    merges: The number of the island's own updates that this syncer has seen. A peak
+      from an earlier syncer or a peer has none, and cannot show that an island broke.
+  """
+
+  norm: float = 0.0
+  steps: int = 1
+  merges: int = 0
+
+
+class Trust(Record):
+  """The guard's verdicts on one island.
+
+  Attributes:
+    offences: Its rejections for bad content since its last accepted contribution.
+    wild: Whether it is quarantined, and has not yet reset its parameters.
+    surge: Its last norm, relative to the largest peak of any island.
+    was_limited: Whether its last update was too large to be merged in full.
+  """
+
+  offences: int = 0
+  wild: bool = False
+  surge: float = 0.0
+  was_limited: bool = False
+
+
+class Health(Record):
+  """The observations from which the guard warns of an island.
+
+  Attributes:
+    losses: Its training losses, once it has reported one.
+    suspicion: Its deviating contributions minus its ordinary ones.
+    merged_at: The run's count of merges and its own step, at its last merge.
+    refusal: The reason for its newest rejection since then.
+    warned: The causes that it was named for. Each is logged once.
+  """
+
+  losses: Losses | None = None
+  suspicion: int = 0
+  merged_at: tuple[int, int] = (0, 0)
+  refusal: str = ''
+  warned: tuple[str, ...] = ()
+
+
+class Upgrade(Record):
+  """Whether a resumed run has the guard of a later revision, and of which."""
+
+  guards_upgraded: bool = False
+  upgraded_to: int = 0
