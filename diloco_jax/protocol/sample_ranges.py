@@ -59,10 +59,9 @@ def cut(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
       return ranges[:place], ranges[place:]
     middle = x.begin + count
     if x.is_open or middle < x.end:
-      return (
-        (*ranges[:place], x._replace(end=middle)),
-        (x._replace(begin=middle), *ranges[place + 1 :]),
-      )
+      first = m.SampleRange(x.lane, x.lanes, x.begin, middle)
+      rest = m.SampleRange(x.lane, x.lanes, middle, x.end)
+      return (*ranges[:place], first), (rest, *ranges[place + 1 :])
     count -= x.end - x.begin
   return ranges, ()
 

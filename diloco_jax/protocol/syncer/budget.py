@@ -26,7 +26,8 @@ def count(turn: Turn) -> None:
     if not account.ranges:  # Its steps are in a stint.
       continue
     newest = samples.counted_step(turn, turn.islands[index])
-    steps += max(0, newest - account.since)
+    if newest > account.since:
+      steps += newest - account.since
   # A checkpoint can bring back unmerged steps that were counted as lost.
   steps = max(steps, turn.state.steps.step_offset + _merged_steps(turn))
   steps = max(0, steps)  # The offset can outweigh what a restart has kept.

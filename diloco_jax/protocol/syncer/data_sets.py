@@ -76,7 +76,8 @@ def holders(turn: Turn) -> dict[str, list[s.Island]]:
 
 def are_alike(turn: Turn, one: int, other: int) -> bool:
   """Returns whether two islands are known to train on the same data."""
-  x, y = (turn.state.ledger.accounts[k] for k in (one, other))
+  x = turn.state.ledger.accounts[one]
+  y = turn.state.ledger.accounts[other]
   return x.borrows and y.borrows and x.key == y.key
 
 

@@ -1,8 +1,9 @@
 """The final rounds, which merge the steps that islands still hold (rule 8).
 
-In every policy, each fragment gets one final round, which needs no new steps and is
-not retried. It waits for all of its members, until a deadline that all final rounds
-share. That deadline moves while they make progress. The state is `SyncerState.drain`.
+In every policy, each fragment gets at most one final round, which needs no new steps.
+Its members are the live islands that neither hang nor have a slow link. It waits for
+all of them, until a deadline that all final rounds share. That deadline moves while
+they make progress. The state is `SyncerState.drain`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -54,14 +55,14 @@ def _final_members(turn: Turn) -> list[int]:
 
 
 def on_closed(turn: Turn, rnd: s.Round) -> None:
-  """An island that misses one final round delays no other."""
+  """With adaptive timeouts, an island that misses a final round delays no other."""
   if rnd.drain and turn.settings.adaptive_timeouts:
     late = {x.island for x in rnd.undecided}
     turn.update('drain', unresponsive=turn.state.drain.unresponsive | late)
 
 
 def forgive(turn: Turn) -> None:
-  """Gives all islands another chance, if the run has reopened."""
+  """Gives all islands another chance, if training goes on to make up lost steps."""
   if turn.state.drain.unresponsive:
     turn.update('drain', unresponsive=frozenset())
 

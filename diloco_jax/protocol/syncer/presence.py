@@ -1,13 +1,14 @@
 """An island's status, connection and lease (rule 7).
 
   ENTERING -> READY -> LIVE     It downloads the model, and is then started.
-  LIVE -> LAPSED -> LIVE        Its lease ends, and it makes progress again.
+  any but LEFT -> LAPSED        Its lease ends, or its connection stays closed.
+  LAPSED -> LIVE or ENTERING    It reports again, with or without all that it needs.
   LIVE -> QUARANTINED -> LIVE   The guard suspends it, and it resets itself.
   any -> LEFT                   It has said so. Only a new incarnation follows.
 
 Only LIVE islands become members of rounds. A *lease* is the time until which an
 island may be silent. `membership` decides on most changes, and this module makes
-them, so that `Island.since` is always the time of the last one.
+them, so that `since` is the time of the last one for every current incarnation.
 """
 
 from diloco_jax.protocol.settings import LEASE_STEPS

@@ -1,7 +1,7 @@
 """The life of a round, which is one attempt to merge one fragment (rules 2 and 3).
 
 1. It *opens* when the run's policy says so (`policies/`), or for the end of the run
-   (`drain`). That fixes its members, its quorum and its timeout.
+   (`drain`). That gives it its first members, quorum and timeout.
 2. It *collects*. Each member is sent a `Pull`, and is *undecided* until it has a
    contribution that `guard` accepts, or has declined, was rejected or is gone.
 3. It *closes* as `evaluate` describes. Members that are still undecided are late.
@@ -28,10 +28,10 @@ from diloco_jax.protocol.syncer.turn import Turn
 
 
 def owes_nothing(turn: Turn, island: s.Island) -> bool:
-  """Whether an island may be re-admitted: no merge of it is out.
+  """Returns whether an island may be started again after a lapse or a quarantine.
 
-  In lock step a start voids the outstanding captures; one that is merged must
-  have come back before.
+  On a fixed schedule, a start makes the island forget its captures. It must first
+  have received every merge that contains one, or it would send those steps again.
   """
   if not policies.of(turn).has_fixed_schedule:
     return True

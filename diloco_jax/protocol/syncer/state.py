@@ -53,13 +53,13 @@ from diloco_jax.protocol.syncer.tape_reader import resized
 RECOVERING = 'recovering'  # after a restart: who holds what?
 SEEDING = 'seeding'  # Θ(0) is not there yet
 OPEN = 'open'
-DRAINING = 'draining'  # every live island is asked once more
+DRAINING = 'draining'  # The final rounds; see `drain`.
 EXPORTING = 'exporting'
 FINISHED = 'finished'
 
 # Standing of an island.
 ENTERING = 'entering'  # welcomed; does not hold every fragment yet
-READY = 'ready'  # holds every fragment, the run has not started
+READY = 'ready'  # It holds every fragment, and waits for its start.
 LIVE = 'live'  # joined, and its lease is valid
 LAPSED = 'lapsed'
 LEFT = 'left'
@@ -107,7 +107,8 @@ class Fragment(Record):
   steps: int = 0  # Inner steps of all islands that are merged into it.
   # Of recent contributions: norm, and inner steps in it.
   norms: tuple[tuple[float, int], ...] = ()
-  declined: Mapping[int, tuple[int, ...]] = {}  # counts without its steps
+  # For each island, the numbers of recent merges to which it had no step to give.
+  declined: Mapping[int, tuple[int, ...]] = {}
   peaks: Mapping[int, Peak] = {}  # By island.
   recent: Mapping[int, Peak] = {}  # Moving averages, by island.
   # This syncer's first version, and the earlier ones with the same digest.
@@ -220,7 +221,7 @@ class Round(Record):
   slot: int
   opened_at: float
   timeout_at: float
-  quorum: int  # K_r, only ever lowered
+  quorum: int  # It only falls, as members drop out.
   members: tuple[Member, ...]  # by island id
   owner: int = -1  # `each`: the island whose round it is
   drain: bool = False
@@ -262,7 +263,7 @@ class Recovering(Record):
 
   memory: Memory
   snapshot: tuple[tuple[m.Version, str], ...]  # version and digest; () for none
-  durable: bool = False  # the incarnation is
+  durable: bool = False  # The event log has this syncer's incarnation.
   since: float = 0.0
   asked: Mapping[int, float] = {}  # island -> when
   answers: Mapping[int, m.Anchors] = {}
@@ -354,8 +355,9 @@ class SyncerState(WithFlatNames):
   def global_step(self) -> int:
     """Rounds merged x n, skipped slots included, the drain excluded.
 
-    Of several shards each counts to its newest slot. In a run that stops by
-    steps it is the part of the budget that is done, per configured island.
+    A shard counts the steps up to its own newest slot. In a run that stops by
+    steps it is the part of the budget that is done, per configured island. In the
+    policy `each`, it is the merged steps per live island.
     """
     settings = self.settings
     if self.epochs.steps_left == 0:

@@ -2,7 +2,7 @@
 
 A contribution *deviates* if `weighting` names a cause, or if its island's training loss
 is far above that of the islands with the same data. Each cause is logged once for an
-incarnation. Nothing here changes a merge. The state is `Island.health`.
+incarnation. The state is `Island.health`, whose losses the guard's checks read too.
 """
 
 from collections.abc import Iterable

@@ -1,14 +1,16 @@
 """Rejects a contribution whose norm is far larger than any healthy island's.
 
 Let F be `limits.norm_factor_max`. The *surge* of a contribution is its norm relative
-to the largest peak of any island (see `references`). It is rejected if both hold:
+to the largest peak of any island (see `references`). All comparisons allow a longer
+contribution a larger norm. It is rejected if both of these hold:
 
 1. It is *suspect*: its norm exceeds F times the median of the fragment's last accepted
-   ones. While there are too few of those, nothing is suspect in a new run, and
-   everything is after a restart of the syncer.
-2. Nothing *excuses* it. The excuses are a surge of at most F, or of F times that of
-   the other islands, and data that may be new on an island whose loss is stable. There
-   is no excuse above SURGE_MAX, or while the fragment has no peak.
+   ones. While there are too few of those, nothing is suspect early in a run. Later,
+   which means after a restart of the syncer, everything is if a peak was restored.
+2. Nothing *excuses* it. One excuse is a surge of at most F, or of F times the median
+   surge of the other pacers. Without any, the island's own previous surge counts if
+   its loss is stable. The other is data that may be new, again with a stable loss.
+   There is no excuse above SURGE_MAX, or while the fragment has no peak.
 """
 
 from collections.abc import Sequence

@@ -10,7 +10,7 @@ Its *base* is the version from which the island took the steps. The reasons are:
   timeline    This syncer has never made its base.
   stale_base  Its base lacks the island's last merge, whose steps it would repeat.
   repeated    Its capture is no newer than the island's last merged one.
-  stale       Its base is more than `settings.staleness_max` periods old.
+  stale       Its base is too old; see `Policy.is_stale`.
 
 `rounds` has already dropped those of an island's earlier incarnations.
 """

@@ -1,10 +1,13 @@
 """Lowers the weight of a broken island, and spares one that only has other data.
 
-The *peers* of a contribution are the others in its round. Its *excess* is its norm
-relative to three times their median peak (see `references`). If the excess is above 1
-and `_is_broken` finds no other explanation, the update is *limited*: its weight is
-divided by the square of the excess, and it raises no peak. It is not rejected, and is
-no offence. If all updates of a round are limited, `merging` scales their mean to zero.
+The *peers* of a contribution are the others in its round. Each explains the larger of
+its norm and its peak (see `references`), adjusted for steps and batch size. The
+*excess* of a contribution is its norm relative to three times the median of those.
+
+If the excess is above 1 and `_is_broken` finds no other explanation, the update is
+*limited*: its weight is divided by the square of the excess, and it raises no peak.
+It is not rejected, and is no offence. If all updates of a round are limited, `merging`
+scales their mean to zero.
 """
 
 from collections.abc import Callable, Mapping, Sequence

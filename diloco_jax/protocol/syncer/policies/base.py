@@ -1,7 +1,7 @@
 """The interface of a policy, which decides when a round opens and whom it awaits.
 
-All rounds close by the same rule, `rounds.evaluate`. A policy affects that only
-through the quorum and the timeout of its `Opening`.
+All rounds close by the same rule, `rounds.evaluate`. A policy's `Opening` gives that
+rule its quorum and its timeout.
 """
 
 import abc
@@ -23,7 +23,7 @@ class Opening(NamedTuple):
     quorum: The contributions after which it waits only for a grace window. With 0,
       it needs all members.
     timeout_at: When it closes even without a quorum.
-    owner: The only island that gets its result at once, or -1 for all.
+    owner: The only training island that gets its result at once, or -1 for all.
   """
 
   fragment: int
@@ -61,7 +61,7 @@ class Policy(abc.ABC):
     return min([slots.next_slot, *slots.retries, *pending])
 
   def merged_slot(self, piece: s.Fragment, island: s.Island) -> int:
-    """Returns the newest of an island's slots that a fragment's version ends."""
+    """Returns the newest slot of an island that is merged into a fragment."""
     return piece.slot
 
   def wanted(self, turn: Turn, island: s.Island, fragment: int) -> m.Version:

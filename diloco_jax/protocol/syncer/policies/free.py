@@ -1,13 +1,14 @@
 """Decoupled DiLoCo's rounds, for which no island ever waits (rule 1).
 
-The next slot's round opens when most of the active pacers have taken n = H/P steps
-since the last one, which `pacing` counts as credits. A *pacer* is an island that
-`speeds` has not found to be slow. A retry needs no new steps, and neither does a
-round for the last steps of an island whose own loop has ended.
+A *pacer* is an island that `speeds` has not found to be slow. The next slot's round
+opens when a majority of the active pacers, and at least the quorum, have taken
+n = H/P steps since the last one, which `pacing` counts as credits. With
+`settings.pools`, that is a majority by tokens per second. A paid retry needs no new
+steps, and neither does a round for the last steps of an island whose loop has ended.
 
-A fragment has one round at a time, and `pacing` limits the rounds in flight. Slow
-and silent islands are no members unless the quorum needs them; see `uploads`. A
-round needs `settings.quorum` contributions, and has a timeout.
+A fragment has one round at a time, and `pacing` limits the rounds in flight. The
+members are the islands that can answer promptly, as `uploads.members` finds them. A
+round waits for `settings.quorum` contributions until its timeout.
 """
 
 from collections.abc import Iterator
@@ -22,7 +23,8 @@ from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.policies.base import Policy
 from diloco_jax.protocol.syncer.turn import Turn
 
-LONGER_MAX = 3  # The timeout doubles after an empty round, at most this often.
+# The timeout doubles after a round that has timed out empty, at most this often.
+LONGER_MAX = 3
 
 
 class Free(Policy):

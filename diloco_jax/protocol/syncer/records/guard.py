@@ -14,12 +14,12 @@ class Losses(NamedTuple):
 
 
 class Peak(NamedTuple):
-  """The largest update of a fragment that an island has had merged in full.
+  """A reference for an island's updates of a fragment; see `guard.references`.
 
   Attributes:
     norm: Its norm.
     steps: The inner steps in it.
-    merges: The number of the island's own updates that this syncer has seen. A peak
+    merges: The number of the island's own updates that have entered it. A peak
       from an earlier syncer or a peer has none, and cannot show that an island broke.
   """
 
@@ -32,7 +32,7 @@ class Trust(Record):
   """The guard's verdicts on one island.
 
   Attributes:
-    offences: Its rejections for bad content since its last accepted contribution.
+    offences: Its rejections for bad content since an acceptance or a reset.
     wild: Whether it is quarantined, and has not yet reset its parameters.
     surge: Its last norm, relative to the largest peak of any island.
     was_limited: Whether its last update was too large to be merged in full.

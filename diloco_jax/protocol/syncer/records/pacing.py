@@ -41,7 +41,7 @@ class Estimates(Record):
     encode_s: An island's time to encode a contribution.
     transfer_s: A contribution's time on the link.
     merge_s: The syncer's time for a merge.
-    round_s: The time of a round, without its grace window.
+    round_s: The time of a round, minus the whole grace window that it was given.
     unqueued_s: The time of a round that has waited behind no others.
     merged_at: The times of the latest merges.
   """
