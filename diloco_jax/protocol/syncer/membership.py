@@ -103,7 +103,7 @@ def _record(turn: Turn, before: s.Island, report: m.Report) -> s.Island:
   """Lets each rule take its part of a report, and returns the updated island."""
   since = reports.record(turn, before, report).report.state_since
   accounting.on_report(turn, report)
-  pacing.on_report(turn, before, report)
+  policies.of(turn).on_report(turn, before, report)
   speeds.on_step_time(turn, before, report)
   if turn.settings.pools:
     speeds.on_report(turn, before, report)

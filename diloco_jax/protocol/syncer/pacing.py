@@ -51,13 +51,6 @@ def set_credits(turn: Turn, index: int, credits: int) -> None:
   turn.update_island(index, 'pace', credits=credits)
 
 
-def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:
-  """Gives an island a credit for each step since its last report."""
-  steps = report.step - before.report.step
-  if before.report.baseline and steps > 0:
-    set_credits(turn, before.id, before.pace.credits + steps)
-
-
 def charged(turn: Turn, island: s.Island) -> int:
   """Returns the credits of an island after a round has opened."""
   stride = turn.settings.stride

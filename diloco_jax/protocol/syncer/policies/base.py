@@ -48,6 +48,10 @@ class Policy(abc.ABC):
   def due(self, turn: Turn) -> Iterator[Opening]:
     """Yields the rounds that are due. The caller opens each before it goes on."""
 
+  def on_report(self, turn: Turn, before: s.Island, report: m.Report) -> None:
+    """Takes note of an island's steps. `before` predates the report."""
+    del turn, before, report
+
   def slot_is_due(self, turn: Turn, island: s.Island, slot: int) -> bool:
     """Returns whether a slot that an island waits for can still be merged."""
     slots = turn.state.slots

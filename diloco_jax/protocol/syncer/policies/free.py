@@ -13,11 +13,13 @@ round waits for `settings.quorum` contributions until its timeout.
 
 from collections.abc import Iterator
 
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import slot_order
 from diloco_jax.protocol.syncer import speeds
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.policies.base import Policy
@@ -31,6 +33,11 @@ class Free(Policy):
   """Opens rounds at the pace of the islands that do most of the work."""
 
   has_fixed_schedule = False
+
+  def on_report(self, turn: Turn, before: s.Island, report: m.Report) -> None:
+    steps = report.step - before.report.step
+    if before.report.baseline and steps > 0:
+      pacing.set_credits(turn, before.id, before.pace.credits + steps)
 
   def due(self, turn: Turn) -> Iterator[Opening]:
     for slot in iter(lambda: slot_order.upcoming(turn), None):
