@@ -261,10 +261,12 @@ def test_a_follower_imports_after_meeting_its_peers(waiting, imported):
   assert imported()
 
 
-def test_connect_needs_only_the_codecs(project, tmp_path):
+def test_connect_needs_only_the_codecs_and_the_rule(project, tmp_path):
   run = config_lib.resolve(tiny.get_config())
   params = assembly.start_params(assembly.make_task(run), run.seed)
-  codecs = {x: PATHS[x] for x in user_code.CODEC_SETTINGS}
+  codecs = {
+    x: PATHS[x] for x in (*user_code.CODEC_SETTINGS, 'sync.island_rule')
+  }
   with (
     serving(project, tmp_path / 'run') as (address, token_file, _),
     new_process(project),
@@ -284,7 +286,9 @@ def test_replay_imports_only_with_flags(finished, importable, capsys):
   suggested = capsys.readouterr().err.rpartition(' pass ')[2].split()
   assert command('replay', f'--workdir={finished}', '--config.seed=1') == 2
   assert not importable()
-  assert len(suggested) == len(PATHS) - 1
+  assert (
+    len(suggested) == len(PATHS) - 3
+  )  # Not inner optimizer, rule or callback.
   assert command('replay', f'--workdir={finished}', *suggested) == 0
   assert 'merges done again' in capsys.readouterr().out
 
@@ -343,7 +347,8 @@ def test_tpu_vms_get_the_modules_and_flags(imported, project, capsys):
   assert any('syncer --config=config.py:4 ' in x for x in lines)
   (island,) = [shlex.split(x)[6] for x in lines if 'diloco_jax island' in x]
   words = shlex.split(island.partition('diloco_jax island')[2].split(';;')[0])
-  assert words[4:-1] == ISLAND_FLAGS
+  callback = '--config.metrics.callback=marked:Callback'
+  assert words[4:-1] == [*ISLAND_FLAGS, callback]
   parser.parse(['', 'island', *words], flags.FlagValues())
 
 
