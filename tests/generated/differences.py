@@ -142,6 +142,16 @@ def a_branch_may_scale_rope(d):
   return 'model.rope_factor' in d.settings and statuses == ('refused', 'ok')
 
 
+def one_program_accepts_error_feedback(d):
+  is_one_program = d.program['stages'][d.stage]['runtime'] == 'one_program'
+  statuses = d.old['status'], d.new['status']
+  return (
+    is_one_program
+    and d.settings.get('sync.error_feedback')
+    and statuses == ('refused', 'ok')
+  )
+
+
 def a_longer_branch_warms_up_again(d):
   is_longer = d.program['stages'][d.stage]['how'] == 'longer branch'
   return is_longer and d.is_no_worse
@@ -156,6 +166,7 @@ INTENDED = (
   a_healthy_island_is_accepted,
   a_later_stage_keeps_the_rope_base,
   a_branch_may_scale_rope,
+  one_program_accepts_error_feedback,
   a_longer_branch_warms_up_again,
 )
 

@@ -92,7 +92,7 @@ CASES = {
     'data.limit': 50, 'data.reader': 1, 'data.tokenizer': 'tokenizer.json',
     'lora.rank': 2,
   }),
-  **_cases(_TEXT | {'model.rope_original_length': 32}, {'model.rope_factor': 4.0}),
+  **_cases(_SCALED, {'model.rope_factor': 2.0}),
   **_cases(_SCALED, {
     'model.rope_low_freq_factor': 0.25, 'model.rope_high_freq_factor': 16.0,
     'model.rope_original_length': 16,

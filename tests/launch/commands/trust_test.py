@@ -286,9 +286,8 @@ def test_replay_imports_only_with_flags(finished, importable, capsys):
   suggested = capsys.readouterr().err.rpartition(' pass ')[2].split()
   assert command('replay', f'--workdir={finished}', '--config.seed=1') == 2
   assert not importable()
-  assert (
-    len(suggested) == len(PATHS) - 3
-  )  # Not inner optimizer, rule or callback.
+  # It needs no inner optimizer, island rule or callback.
+  assert len(suggested) == len(PATHS) - 3
   assert command('replay', f'--workdir={finished}', *suggested) == 0
   assert 'merges done again' in capsys.readouterr().out
 
