@@ -46,7 +46,7 @@ def _write_corpora():
 
 
 def new_settings(program):
-  return program['new'] if hasattr(algorithm, 'IslandRule') else {}
+  return program.get('new', {}) if hasattr(algorithm, 'IslandRule') else {}
 
 
 def _write_config(program, stage, name):
