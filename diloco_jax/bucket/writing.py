@@ -54,6 +54,7 @@ class _Background:
     self._ended = threading.Event()
     self._failure = ''
     self._is_denied = False  # Whether the credentials caused that failure.
+    self._has_sweep_failed = False
     self._has_warned_of_sweep = False
     self._threads: list[threading.Thread] = []
     self._uploader: threading.Thread | None = None
@@ -146,9 +147,14 @@ class _Background:
     try:
       self.mirror.owner.sweep()
     except StoreError as e:
-      if not self._failure and not self._has_warned_of_sweep:
+      # The first failure may be the start of an outage, which an upload reports.
+      is_lasting = self._has_sweep_failed or is_last
+      self._has_sweep_failed = True
+      if is_lasting and not self._failure and not self._has_warned_of_sweep:
         self._has_warned_of_sweep = True
         logs.tell(logs.WARNING, f'old objects in {url} were not deleted: {e}')
+    else:
+      self._has_sweep_failed = False
 
   def _report_delays(self) -> None:
     """It has a thread of its own, because a request may hang for minutes."""

@@ -107,7 +107,7 @@ def lacks_excuse(turn: Turn, before: s.Island, known: Sequence[int]) -> bool:
   if is_new_data and is_stable:
     return False
   # A higher learning rate shows in the peers too, or at least it persists.
-  common = common_surge(turn, index, alone=before.trust.surge * is_stable)
+  common = common_surge(turn, index, before.trust.surge * is_stable)
   if surge <= turn.limits.norm_factor_max * common:
     return False
   turn.update_island(index, 'trust', was_limited=True)
