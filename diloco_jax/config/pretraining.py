@@ -14,6 +14,19 @@ def _size(section: ConfigDict, name: str) -> FieldReference:
   return 1 + abs(section.get_ref(name).to_float() - 1)
 
 
+class _IsUnset(FieldReference):  # type: ignore[misc]
+  """Is 1 if a field is None, and otherwise 0. Operators would give None."""
+
+  def get(self) -> float:
+    return float(super().get() is None)
+
+
+def evaluate_every(config: ConfigDict, steps: int) -> None:
+  """Evaluates by steps, unless the user sets `metrics.eval_every_s`."""
+  is_unset = _IsUnset(config.metrics.get_ref('eval_every_s'))
+  config.metrics.eval_every_steps = steps * is_unset.to_int()
+
+
 def apply_recipe(config: ConfigDict) -> None:
   """Sets the optimizers and the exchange of a config that has a `sync.period`.
 

@@ -1,5 +1,7 @@
 """The settings of the `pretrain_*` configs follow the rules of their guide."""
 
+import copy
+
 import pytest
 
 from diloco_jax import config as config_lib
@@ -40,6 +42,27 @@ def test_the_settings_follow_the_flags_unless_they_are_given(name):
   assert resolved(name, other) == pytest.approx(
     (0.0075 / 2**0.5, 0.5, 0.08 / 64, 0.95, 0.82725), rel=1e-4
   )
+
+
+@pytest.mark.parametrize(
+  ('settings', 'expected'),
+  [
+    ({}, (10, 48)),
+    ({'eval_every_s': 0.0}, (0, 0)),
+    ({'eval_every_s': 3.0}, (3, 0)),
+    ({'eval_every_steps': 0}, (10, 0)),
+    ({'eval_every_steps': 24, 'eval_every_s': 0.0}, (0, 24)),
+  ],
+)
+def test_the_users_interval_of_evaluation_replaces_the_configs(
+  settings, expected
+):
+  original, _ = files.load('pretrain_tiny')
+  config = copy.deepcopy(original)
+  config.metrics.update(settings)
+  metrics = config_lib.resolve(config).metrics
+  assert (metrics.eval_every_s, metrics.eval_every_steps) == expected
+  assert original.metrics.eval_every_steps == 48
 
 
 @pytest.mark.parametrize('setting', ['islands', 'sync.period', 'model.width'])

@@ -21,7 +21,7 @@ def get_config() -> ConfigDict:
   config.model.width = 64
   config.data.sequence = 64
   config.data.batch = 8
-  config.metrics.eval_every_steps = 48
+  pretraining.evaluate_every(config, steps=48)
   config.metrics.eval_tokens = 16_384
   config.metrics.final_eval_tokens = 16_384
   config.sync.period = 24
