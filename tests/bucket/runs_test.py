@@ -262,7 +262,7 @@ class LostMachinesTest(BucketCase):
 
   @pytest.mark.extended
   def test_a_sharded_syncer_and_a_multi_host_island_resume(self):
-    port = free_port()
+    port = first_of_two_free_ports()
 
     def start_all():
       join = self.start_syncer(port, '--config.sync.shards=2').split()
@@ -314,6 +314,18 @@ class LostMachinesS3Test(LostMachinesTest):
 def free_port():
   with socket.create_server(('127.0.0.1', 0)) as probe:
     return probe.getsockname()[1]
+
+
+def first_of_two_free_ports():
+  """Both are below the ports that outgoing connections can take at any time."""
+  for port in range(20_000, 32_000, 2):
+    with (
+      contextlib.suppress(OSError),
+      socket.create_server(('127.0.0.1', port)),
+      socket.create_server(('127.0.0.1', port + 1)),
+    ):
+      return port
+  raise OSError('No two adjacent ports are free.')
 
 
 if __name__ == '__main__':

@@ -28,7 +28,7 @@ from tests.protocol import site_weights_test as site_weights
 from tests.simulation import catch_up_test as links
 from tests.simulation import guard_test as simulated
 
-pytestmark = [pytest.mark.slow, pytest.mark.untimed]
+pytestmark = pytest.mark.slow
 
 
 def always(value):
@@ -137,7 +137,8 @@ MUTATIONS = {
     {'fault': links.REPLACED, 'headroom': 2, 'entry': messages.PARAMETERS_ONLY},
   ),
   'the peaks of absent islands are inflated': (
-    (references, 'typical_growth', always(1.3)),
+    # Norms do grow by 1.3 per merge. Revision 5 counted that for each island.
+    (references, 'typical_growth', always(1.3**5)),
     simulated.test_revision_6_rejects_it,
     {'mode': settings.EACH, 'faults': (simulated.LOST_ISLAND,)},
   ),
@@ -149,7 +150,16 @@ MUTATIONS = {
 }
 
 
-@pytest.mark.parametrize('name', MUTATIONS)
+IN_REAL_TIME = ('an epoch has too many rows',)
+
+
+@pytest.mark.parametrize(
+  'name',
+  [
+    pytest.param(x, marks=() if x in IN_REAL_TIME else pytest.mark.untimed)
+    for x in MUTATIONS
+  ],
+)
 def test_the_mutation_is_found(name, monkeypatch, request):
   replacement, test, arguments = MUTATIONS[name]
   fixtures = {

@@ -210,7 +210,7 @@ def test_each_row_is_trained_as_often_as_asked(seed, tmp_path):
   _check_seed(seed, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.extended
 @pytest.mark.parametrize('seed', range(4, 200))
 def test_more_seeds(seed, tmp_path):
