@@ -265,7 +265,9 @@ class LostMachinesTest(BucketCase):
     port = first_of_two_free_ports()
 
     def start_all():
-      join = self.start_syncer(port, '--config.sync.shards=2').split()
+      join = self.start_syncer(
+        port, '--config.sync.shards=2', '--config.launch.step_floor_ms=300'
+      ).split()
       self.start('island', 'island', *join, '--index=0')
       self.start('evaluator', 'evaluator', *join)
       hosts = (
