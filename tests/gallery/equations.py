@@ -10,7 +10,7 @@ import scipy.linalg
 
 M, H, STEPS, SIDE = 3, 4, 32, 16
 DECAY = 0.04
-REFRESH_EVERY = 10
+REFRESH_EVERY = 6
 _random = np.random.default_rng(0)
 START = np.float32(0.1 * _random.normal(size=(SIDE, SIDE)))
 TARGETS = np.float32(
@@ -213,7 +213,11 @@ def splus(lr, adam_lr, **outer):
       0.999 * left + 0.001 * g @ g.mT,
       0.999 * right + 0.001 * g.mT @ g,
     )
-    direction = a @ np.sign(a.mT @ m @ b) @ b.mT
+    rotated = a.mT @ m @ b
+    assert abs(rotated).min() > 3e-6, (
+      'float32 rounding could flip a sign, so choose other inputs'
+    )
+    direction = a @ np.sign(rotated) @ b.mT
     if t == 0 or (t + 1) % REFRESH_EVERY == 0:
       a, b = np.linalg.eigh(left)[1], np.linalg.eigh(right)[1]
     return lr / SIDE * (direction + DECAY * x)
