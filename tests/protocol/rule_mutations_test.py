@@ -142,6 +142,11 @@ MUTATIONS = {
     simulated.test_revision_6_rejects_it,
     {'mode': settings.EACH, 'faults': (simulated.LOST_ISLAND,)},
   ),
+  'the peaks of absent islands keep growing after the warm-up': (
+    (references, 'typical_growth', always(1.3)),
+    simulated.test_the_peak_of_a_lost_island_does_not_outgrow_the_others,
+    {'mode': settings.EACH},
+  ),
   'the first updates after a restart are trusted': (
     (outliers, '_has_only_restored_norms', always(False)),
     simulated.test_revision_6_rejects_it,

@@ -7,6 +7,7 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import outliers
 from diloco_jax.simulation.engine.compute import ComputeSettings
@@ -51,3 +52,14 @@ def test_revision_5_accepts_an_outlier_after_a_restart(mode):
 )
 def test_revision_6_rejects_it(mode, faults):
   assert failure(6, mode, *faults, OUTLIER, growth=1.3) is None
+
+
+@pytest.mark.parametrize('mode', settings_lib.MODES)
+def test_the_peak_of_a_lost_island_does_not_outgrow_the_others(mode):
+  # By this time, the island has a peak in every mode.
+  loss = plan.Fault(20.0, plan.CRASH_ISLAND, 1, how='never')
+  with mock.patch.object(references, 'age', wraps=references.age) as age:
+    assert failure(6, mode, loss, growth=1.3) is None
+  turn, fragment, *_ = age.call_args.args
+  peaks = {k: x.norm for k, x in turn.fragments[fragment].peaks.items()}
+  assert peaks.pop(1) <= 1.01 * max(peaks.values())
