@@ -32,9 +32,10 @@ def run_again_on(release, module):
       'PYTHONPATH': f'{folder}{os.pathsep}{ROOT}',
       'XDG_CACHE_HOME': f'{folder}/cache',
       'JAX_PLATFORMS': 'cpu',
-      'JAX_DISABLE_MOST_OPTIMIZATIONS': '1',
       'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0',
     }
+    if os.environ.get('TEST_XLA_DEFAULTS') != '1':
+      variables['JAX_DISABLE_MOST_OPTIMIZATIONS'] = '1'
     os.environ.setdefault('JAX_COMPILATION_CACHE_DIR', f'{folder}/compiled')
     words = [sys.executable, '-m', module, *sys.argv[1:]]
     subprocess.run(words, cwd=folder, env=os.environ | variables, check=True)

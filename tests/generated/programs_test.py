@@ -36,7 +36,13 @@ def test_program(seed, tmp_path, monkeypatch):
   assert not properties.violations(program, results), program
   if seed < record.SEEDS:
     old = record.stored(RELEASE)[seed]
-    assert not differences.unexplained(program, old, results), program
+    found = differences.unexplained(program, old, results)
+    if found and not programs.uses_real_time(program):
+      # The recorded run may have rounded differently, which codecs amplify.
+      print('It differs from the recorded run:', found)
+      old = record.repeated(RELEASE, seed)
+      found = differences.unexplained(program, old, results)
+    assert not found, program
 
 
 def test_the_recorded_results_belong_to_todays_programs():

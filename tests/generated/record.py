@@ -15,6 +15,8 @@ import json
 import multiprocessing
 import os
 import pathlib
+import subprocess
+import sys
 import tempfile
 
 from tests import atomic_cache
@@ -38,6 +40,13 @@ def stored(release):
   path = _path(release)
   lines = path.read_text().splitlines() if path.exists() else ()
   return {x['seed']: x for x in map(json.loads, lines)}
+
+
+def repeated(release, seed):
+  """Returns a release's result with this CPU and these compiler settings."""
+  words = [sys.executable, '-m', __spec__.name, release, f'--show={seed}']
+  output = subprocess.check_output(words, cwd=releases.ROOT, text=True)
+  return json.loads(output.splitlines()[-1])
 
 
 def entry(seed, results):
@@ -88,11 +97,18 @@ def main():
   parser.add_argument('release')
   parser.add_argument('--seeds', type=int, default=SEEDS)
   parser.add_argument('--jobs', type=int, default=min(4, os.cpu_count()))
+  parser.add_argument(
+    '--show',
+    type=int,
+    help='Prints the result of one seed, and stores nothing.',
+  )
   args = parser.parse_args()
-  if releases.is_unpacked():
+  if not releases.is_unpacked():
+    releases.run_again_on(args.release, __spec__.name)
+  elif args.show is None:
     _record(args.release, args.seeds, args.jobs)
   else:
-    releases.run_again_on(args.release, __spec__.name)
+    print(json.dumps(_run(args.show)))
 
 
 if __name__ == '__main__':
