@@ -23,6 +23,7 @@ RELEASES = (
   '6b95758',
   '25ae3249',
   'fb0ec495',
+  'bf78f2da',
 )
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (

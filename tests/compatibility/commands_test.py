@@ -26,6 +26,7 @@ RELEASES = (
   '6b95758',
   '25ae3249',
   'fb0ec495',
+  'bf78f2da',
 )
 # The modules that run with `python -m` and take flags of their own.
 PROGRAMS = ('launch.ray_manifest', 'launch.role', 'launch.tpu_vm')

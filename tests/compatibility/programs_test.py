@@ -40,9 +40,11 @@ import diloco_jax
 from diloco_jax import command_line
 from diloco_jax import config as config_lib
 from diloco_jax import config_fleet
+from diloco_jax import errors
 from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.bucket import reading
+from diloco_jax.bucket import writing
 from diloco_jax.chaos import real
 from diloco_jax.config import serialization
 from diloco_jax.data import sources
@@ -61,8 +63,12 @@ from tests.pretrained import tiny_models
 pytestmark = pytest.mark.integration
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495')  # fmt: skip
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495', 'bf78f2da')  # fmt: skip
 NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')
+GALLERY = (
+  'muloco', 'isoloco', 'sparseloco', 'demo', 'eager', 'elastic', 'des_loc',
+  'scaffold', 'qsr', 'splus',
+)  # fmt: skip
 TIMEOUT_S = 300
 # What a reader types for the placeholders whose form is checked.
 PLACEHOLDERS = {
@@ -155,6 +161,19 @@ class ProgramCase(parameterized.TestCase):
       sys.modules.pop(path.stem, None)  # Other tests import the current one.
     sys.path.insert(0, str(self.folder))
 
+  def import_gallery(self):
+    """Makes `experiments` the stored package until the test ends."""
+
+    def forget():
+      names = [x for x in sys.modules if x.partition('.')[0] == 'experiments']
+      return {x: sys.modules.pop(x) for x in names}
+
+    self.addCleanup(sys.modules.update, forget())
+    self.addCleanup(forget)
+    package = sys.modules['experiments'] = types.ModuleType('experiments')
+    package.__path__ = [str(HERE / 'bf78f2da/programs/experiments')]
+    return importlib.import_module('experiments.methods.__main__')
+
   def set_defaults(self, settings):
     """Changes the settings that a program does not make itself."""
     default_config = config_lib.default_config
@@ -244,7 +263,10 @@ class CommandLinesTest(ProgramCase):
     )
     line = line.replace('$DATA', '--config.data.path=tokens')
     program, *words = shlex.split(line.removeprefix('python -m '))
-    if '.' in program:
+    if program == 'experiments.methods':
+      options = self.import_gallery()._parser().parse_args(words)
+      self.assertEqual(options.method, words[0])
+    elif '.' in program:
       if program.endswith('ray_manifest'):  # Otherwise it plans the run.
         words += ['--head_memory=8Gi', '--worker_memory=8Gi']
       options = importlib.import_module(program).parse(words)
@@ -271,7 +293,8 @@ class CommandLinesTest(ProgramCase):
 
 
 class ConfigFilesTest(ProgramCase):
-  @parameterized.parameters(*RELEASES)
+  # Version 0.7.0 has the config files of the version before it.
+  @parameterized.parameters(x for x in RELEASES if x != 'bf78f2da')
   def test_they_resolve(self, release):
     self.check_out(release)
     self.mock_the_hub()
@@ -358,6 +381,19 @@ class UntimedProgramsTest(ProgramCase):
     printed = pathlib.Path(self.output.getvalue().strip())
     self.assertTrue((printed / 'model').is_dir())
 
+  @pytest.mark.extended
+  def test_deleting_a_milestone(self):
+    store = self.enter_context(object_store.serve('gs'))
+    os.environ[locations.STAGING_VARIABLE] = str(self.folder / 'staging')
+    url = store.upload(archives.shared('bf78f2da') / 'bucket', 'run')
+    delete = writing.delete_milestone
+    self.patch(writing, 'delete_milestone', lambda _url, _step: delete(url, 16))
+    execute('bf78f2da/docs/buckets', 2)
+    shutil.rmtree('staging')
+    diloco_jax.load(url)
+    with self.assertRaises(errors.UserError):
+      diloco_jax.load(url, step=16)
+
   @parameterized.parameters('f1fb748', 'd643459')
   def test_a_mixture(self, release):
     for name in ('web', 'code'):
@@ -417,7 +453,7 @@ class UntimedProgramsTest(ProgramCase):
     self.command('evaluate', '--workdir=run')
     return float(re.findall(r'(?m)^loss: (.*)', self.output.getvalue())[-1])
 
-  @parameterized.parameters('f1fb748', 'c79ef4d')
+  @parameterized.parameters('f1fb748', 'c79ef4d', 'bf78f2da')
   def test_the_extensions(self, release):
     code = blocks(f'{release}/docs/extending')
     pathlib.Path('config.py').write_text(code.pop(1))
@@ -440,15 +476,23 @@ class UntimedProgramsTest(ProgramCase):
     self.copy_examples()
     self.assertLess(self.train_virtually('spirals_config.py'), math.log(3))
 
+  @pytest.mark.extended
   def test_the_settings_for_own_code(self):
+    self.check_own_code('f1fb748/README')
+
+  def test_the_settings_for_own_code_with_an_island_rule(self):
+    self.check_own_code('bf78f2da/README', 2)
+
+  def check_own_code(self, page, *numbers):
     self.copy_examples()
     pathlib.Path('my_code.py').write_text(
       'from spirals import make_task, trimmed_mean\n'
       'from spirals import outer_optimizer as make_outer\n'
+      'from tests.compatibility.bf78f2da.stored_rule import make as make_rule\n'
     )
     config = short_config()
     config.task_args = {'width': 8}
-    execute('f1fb748/README', config=config)
+    execute(page, *numbers, config=config)
     task = assembly.make_task(config_lib.resolve(config))
     self.assert_trained(diloco_jax.run(task, config, 'virtual'))
 
@@ -469,7 +513,7 @@ class TimedProgramsTest(ProgramCase):
     served = diloco_jax.load('runs/line', names['Line']()).params
     np.testing.assert_allclose(served['slope'], [1, -2], atol=0.5)
 
-  @parameterized.parameters(*RELEASES[1:5])
+  @parameterized.parameters(*RELEASES[1:5], 'bf78f2da')
   def test_the_api_page(self, release):
     names = execute(f'{release}/docs/api')
     np.testing.assert_allclose(names['result'].params['w'], [1, -2], atol=0.05)
@@ -616,6 +660,38 @@ class LaterOwnLoopsTest(OwnLoopsTest):
   RELEASE = '6b95758'
 
 
+class GalleryTest(ProgramCase):
+  def test_every_method_traces(self):
+    gallery = self.import_gallery()
+    self.assertEqual(tuple(gallery.methods.GALLERY), GALLERY)
+    setup = gallery.common.Setup(islands=2, steps=8, period=4)
+    params = {'kernel': np.ones((64, 64), 'f'), 'bias': np.ones(64, 'f')}
+    batches = {'x': np.ones((8, 2, 1, 64), 'f')}
+
+    def loss(params, batch):
+      return (batch['x'] @ params['kernel'] @ params['bias']).sum()
+
+    for name, make in gallery.methods.METHODS.items():
+      with self.subTest(name):
+        loop = functools.partial(gallery.training.loop, make(setup), loss)
+        model = jax.eval_shape(loop, params, batches)
+        self.assertEqual(model['kernel'].shape, (64, 64))
+
+
+@pytest.mark.extended
+class GalleryRunsTest(ProgramCase):
+  @parameterized.parameters(
+    *((x, 'transformation') for x in GALLERY),
+    ('sparseloco', 'virtual'),
+    ('scaffold', 'one_program'),
+  )
+  def test_it_trains(self, name, runtime):
+    short = '--islands=2', '--steps=48', '--period=4'
+    self.import_gallery().main([name, f'--runtime={runtime}', *short])
+    loss = re.search(r'held-out loss (\S+);', self.output.getvalue())[1]
+    self.assertLess(float(loss), 5)  # Guessing bytes gives 5.55.
+
+
 @pytest.mark.extended
 class NotebooksTest(ProgramCase):
   @parameterized.parameters(
@@ -649,6 +725,19 @@ class NotebooksTest(ProgramCase):
     names = execute(page, *range(3, 9), MODEL=str(model), STEPS=8)
     self.assert_trained(names['result'])
     self.assertTrue((names['adapter'] / 'adapter_config.json').exists())
+
+  def test_writing_a_method(self):
+    from matplotlib import pyplot
+
+    self.patch(pyplot, 'show', side_effect=lambda: pyplot.close('all'))
+    self.import_gallery()
+    names = execute(
+      'bf78f2da/colabs/write_a_method', *range(3, 8), STEPS=96, SEEDS=[1],
+      SOURCE=HERE / 'bf78f2da/programs', pathlib=pathlib, sys=sys,
+    )  # fmt: skip
+    self.assert_trained(names['result'])
+    self.assertNotEmpty(names['rows'])
+    self.assertLess(names['found']['1-bit MuLoCo'][0].held_out_loss, 4)
 
   def test_the_sweep(self):
     from matplotlib import pyplot

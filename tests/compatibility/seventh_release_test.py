@@ -10,6 +10,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.launch.saved_models import progress
+from diloco_jax.protocol.settings import REVISION
 from diloco_jax.protocol.syncer import tape_reader
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
@@ -99,7 +100,8 @@ def test_a_resume_keeps_the_revision_and_upgrades_the_guard(capsys):
   command(*write_runs.OUTAGE, *IN_THREADS, '--config.steps=64')
   assert serialization.load('outage').sync.revision == 5
   lines = decisions(pathlib.Path('outage'))
-  assert [x['revision'] for x in of_kind(lines, 'guards_upgraded')] == [6]
+  upgrades = [x['revision'] for x in of_kind(lines, 'guards_upgraded')]
+  assert upgrades == [REVISION]
   assert not read('outage', 'summary.json')['refusals'].get('outlier')
   norms = [norm for norm, _ in last_version('outage').references.values()]
   assert max(norms) < 3 * min(norms)

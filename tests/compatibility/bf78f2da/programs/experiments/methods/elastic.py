@@ -1,0 +1,42 @@
+"""Elastic averaging: islands and the global model attract (arXiv 1412.6651).
+
+  python -m experiments.methods elastic
+
+  Each island:       θ_m ← θ_m + α (Θ - θ_m)
+  The global model:  Θ ← Θ - α Σ (Θ - θ_m)
+
+This is an outer step of SGD with the learning rate Mα, after which no island takes
+the global value. It runs on all runtimes.
+
+Departures from the paper: the inner optimizer is AdamW with clipping instead of SGD.
+The exchange is synchronous and happens every H steps, between two inner steps.
+"""
+
+import optax
+
+from diloco_jax import algorithm
+from experiments.methods import common
+from experiments.methods.common import Tensors
+
+
+def make(
+  setup: common.Setup,
+  lr: float = 0.007071,
+  outer_lr: float = 1.521,
+  b1: float = 0.6,
+) -> common.Method:
+  alpha = outer_lr / setup.islands
+
+  def receive(
+    local: Tensors, merge: algorithm.island_rules.Merged, state: tuple[()]
+  ) -> tuple[Tensors, tuple[()]]:
+    return optax.tree.add_scale(local, alpha, merge.delta), state
+
+  return common.Method(
+    inner=common.clipped(common.adamw(setup, lr, b1)),
+    outer=optax.sgd(outer_lr),
+    period=setup.period,
+    messages=setup.merges,
+    island_rule=algorithm.IslandRule(receive=receive),
+    adopt='rebase',
+  )

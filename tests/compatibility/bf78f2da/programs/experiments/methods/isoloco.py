@@ -1,0 +1,49 @@
+"""IsoLoCo: the merged update has equal singular values (arXiv 2607.03011).
+
+  python -m experiments.methods isoloco
+
+  For each matrix:  U Σ Vᵀ = mean Δ;  G = mean(Σ) U Vᵀ
+  The outer step:   b ← μb + G;  Θ ← Θ - γ (G + μb)
+
+For other tensors, G is the mean. It runs on all runtimes.
+
+Departures from the paper: none are known. The built-in `merge='isotropic'` also
+handles fragments and stacked layers, and keeps singular values of zero at zero.
+"""
+
+from collections.abc import Sequence
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from diloco_jax import algorithm
+from experiments.methods import common
+
+
+def isotropic(x: jax.Array) -> jax.Array:
+  if x.ndim != 2:
+    return x
+  u, singular_values, vt = jnp.linalg.svd(x, full_matrices=False)
+  return singular_values.mean() * u @ vt
+
+
+def merge(
+  deltas: Sequence[common.Tensors], weights: jax.Array
+) -> common.Tensors:
+  return jax.tree.map(isotropic, algorithm.weighted_mean(deltas, weights))
+
+
+def make(
+  setup: common.Setup,
+  lr: float = 0.007071,
+  outer_lr: float = 1.4,
+  outer_momentum: float = 0.7585,
+) -> common.Method:
+  return common.Method(
+    inner=common.clipped(common.adamw(setup, lr)),
+    outer=optax.sgd(outer_lr, outer_momentum, nesterov=True),
+    period=setup.period,
+    messages=setup.merges,
+    merge=merge,
+  )

@@ -1,0 +1,42 @@
+"""MuLoCo: DiLoCo with Muon as its inner optimizer (arXiv 2505.23725).
+
+  python -m experiments.methods muloco
+
+  Each hidden matrix:  u ← βu + g;  θ ← θ - η (c NewtonSchulz(g + βu) + λθ)
+  Every H steps:       b ← μb + mean Δ;  Θ ← Θ - γ (mean Δ + μb)
+
+Here c = √max(1, outputs / inputs), and AdamW trains the other tensors. With one
+island, the outer step is SNOO (arXiv 2510.15830). It runs on all runtimes.
+
+Departures from the paper: Optax's Muon has Nesterov momentum and a bias correction.
+The messages are not quantized.
+"""
+
+import optax
+
+from experiments.methods import common
+
+
+def muon(
+  setup: common.Setup, lr: float, adam_lr: float, momentum: float = 0.9
+) -> optax.GradientTransformation:
+  hidden = optax.contrib.muon(
+    setup.schedule(lr), beta=momentum, weight_decay=common.WEIGHT_DECAY
+  )
+  other = common.adamw(setup, adam_lr)
+  return common.clipped(common.on_hidden_matrices(hidden, other))
+
+
+def make(
+  setup: common.Setup,
+  lr: float = 0.02,
+  adam_lr: float = 0.03,
+  outer_lr: float = 1.0,
+  outer_momentum: float = 0.7143,
+) -> common.Method:
+  return common.Method(
+    inner=muon(setup, lr, adam_lr),
+    outer=optax.sgd(outer_lr, outer_momentum, nesterov=True),
+    period=setup.period,
+    messages=setup.merges,
+  )

@@ -1,0 +1,51 @@
+"""SparseLoCo: sparse 2-bit messages with error feedback (arXiv 2508.15706).
+
+  python -m experiments.methods sparseloco
+
+  Each island:     e ← βe + Δ;  s = Q(TopK(e));  e ← e - s
+  The outer step:  Θ ← Θ - γ mean s
+
+TopK keeps 1/32 of each block of at most 64 by 64, and Q replaces each value by the
+mean of one of its tensor's four bins. It runs on all runtimes.
+
+Departures from the paper: the positions are sent in the Elias-Fano code. The mean
+is over all islands, whereas the authors' code divides each coordinate by the number
+of islands that sent it.
+"""
+
+import optax
+
+from diloco_jax import algorithm
+from experiments.methods import common
+from experiments.methods.common import Tensors
+
+
+def error_feedback(decay: float) -> algorithm.IslandRule:
+  """This spells out `algorithm.island_rules.error_feedback`."""
+
+  def send(delta: Tensors, error: Tensors) -> Tensors:
+    return optax.tree.add_scale(delta, decay, error)
+
+  def receive(
+    local: Tensors, merge: algorithm.island_rules.Merged, error: Tensors
+  ) -> tuple[Tensors, Tensors]:
+    unsent = optax.tree.sub(send(merge.delta, error), merge.sent)
+    return merge.new, optax.tree.where(merge.included, unsent, error)
+
+  return algorithm.IslandRule(optax.tree.zeros_like, send, receive)
+
+
+def make(
+  setup: common.Setup,
+  lr: float = 0.01,
+  outer_lr: float = 3.38,
+  error_decay: float = 0.85,
+) -> common.Method:
+  return common.Method(
+    inner=common.clipped(common.adamw(setup, lr)),
+    outer=optax.sgd(outer_lr),
+    period=setup.period,
+    messages=setup.merges,
+    upload=algorithm.topk_codec(128, bits=2),
+    island_rule=error_feedback(error_decay),
+  )
