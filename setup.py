@@ -37,7 +37,8 @@ setuptools.setup(
     'grpcio>=1.66',
     # Flax uses private parts of JAX but sets no upper bound on it. No Flax up
     # to 0.12.12 imports with jax 0.12.2; see CONTRIBUTING.md to raise this.
-    'jax>=0.10,<0.12.2',
+    # 0.10.2 computes wrong values on a CPU (jax-ml/jax#39103).
+    'jax>=0.10,!=0.10.2,<0.12.2',
     'jinja2>=3.1.6',  # Earlier sandboxes can be escaped.
     'matplotlib>=3.8',
     'ml_collections>=1.0',

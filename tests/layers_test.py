@@ -22,6 +22,7 @@ PACKAGE = ROOT / 'diloco_jax'
 # files that make up one unit are listed under its name.
 LEVELS = {
   'moved': -1,
+  'array_shards': -1,
   'pytrees': -1,
   'run_dir': -1,
   'options': -1,

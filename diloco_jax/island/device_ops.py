@@ -13,6 +13,7 @@ from jax.sharding import Sharding
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax import array_shards
 from diloco_jax.algorithm.slices import Slice
 from diloco_jax.island import sharding
 from diloco_jax.island.multihost import local_shards
@@ -33,6 +34,13 @@ class _Programs:
   """
 
   def __init__(self, alpha: float, shardings: Any, offload: bool):
+    # A CPU program of an earlier JAX cannot take an argument in pinned memory.
+    moves_first = (
+      offload
+      and jax.__version_info__ < (0, 10, 2)
+      and all(map(_is_on_cpus, shardings))
+    )
+
     def here(operand: Any) -> Any:
       # Inside the program, so that the compiler moves it when it is needed.
       return jax.device_put(operand, shardings) if offload else operand
@@ -68,6 +76,11 @@ class _Programs:
       BLEND: self.blend,
       REBASE: self.shift,
     }
+    if moves_first:
+      self.adopters = {
+        mode: lambda local, operand, adopt=adopt: adopt(local, here(operand))
+        for mode, adopt in self.adopters.items()
+      }
 
 
 def _in_order(fragment: Mapping[str, PyTree]) -> tuple[PyTree, ...]:
@@ -153,13 +166,16 @@ def _unread(x: Any) -> Any:
   if x.sharding.memory_kind != sharding.HOST_MEMORY:
     return x
   return jax.make_array_from_single_device_arrays(
-    x.shape, x.sharding, [shard.data for shard in x.addressable_shards]
+    x.shape, x.sharding, [shard.data for shard in array_shards.addressable(x)]
   )
 
 
+def _is_on_cpus(where: Sharding) -> bool:
+  return next(iter(where.device_set)).platform == 'cpu'
+
+
 def _is_one_cpu(where: Sharding) -> bool:
-  devices = where.device_set
-  return len(devices) == 1 and next(iter(devices)).platform == 'cpu'
+  return len(where.device_set) == 1 and _is_on_cpus(where)
 
 
 def _copy_to_cpu(x: np.ndarray | jax.Array, where: Sharding) -> jax.Array:
@@ -172,7 +188,8 @@ def _copy_to_cpu(x: np.ndarray | jax.Array, where: Sharding) -> jax.Array:
   begin = -memory.ctypes.data % ALIGNMENT
   copy = memory[begin : begin + x.nbytes].view(x.dtype).reshape(x.shape)
   np.copyto(copy, np.asarray(x))
-  return jax.device_put(copy, where)
+  # This has a third of the overhead of `jax.device_put`.
+  return jax.make_array_from_callback(copy.shape, where, lambda _: copy)
 
 
 def _place(x: PyTree, where: Sharding) -> jax.Array:

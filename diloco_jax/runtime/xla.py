@@ -10,6 +10,11 @@ import jax
 from jax.sharding import AbstractMesh
 from jax.sharding import Mesh
 
+from diloco_jax.runtime import cache_reads
+
+# Every role imports this module before it compiles anything.
+cache_reads.silence_false_errors()
+
 _THRESHOLD = 'jax_persistent_cache_min_compile_time_secs'
 _DEFAULT_THRESHOLD_S = 1.0
 # These let the collectives of a sharded step overlap with its computation. GPUs

@@ -25,6 +25,7 @@ import numpy.typing as npt
 import tensorstore as ts
 
 from diloco_jax import algorithm as A
+from diloco_jax import array_shards
 from diloco_jax.pytrees import PyTree
 
 CHUNK_BYTES = 4 << 20
@@ -132,14 +133,14 @@ def uncached(x: jax.Array) -> jax.Array:
   """Returns an alias of a local array. JAX keeps a host copy with what is read."""
   if not isinstance(x, jax.Array) or not x.is_fully_addressable:
     return x
-  buffers = [shard.data for shard in x.addressable_shards]
+  buffers = [shard.data for shard in array_shards.addressable(x)]
   return jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
 
 
 def _local_shards(x: Source) -> Iterator[tuple[Region, Host]]:
   """Yields the shards that this process writes; replicas are written once."""
   if isinstance(x, jax.Array):
-    for shard in x.addressable_shards:
+    for shard in array_shards.addressable(x):
       if shard.replica_id == 0:
         yield _bounded(shard.index, x.shape), np.asarray(uncached(shard.data))
   else:

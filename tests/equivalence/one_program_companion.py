@@ -82,6 +82,8 @@ def _groups(line):
     ids = np.arange(8)
     if y := re.search(r'\[(.*?)\]T\((.*?)\)', x[2]):
       ids = ids.reshape(numbers(y[1])).transpose(numbers(y[2]))
+    elif y := re.search(r'device_ids=\(([\d,]+)\)', x[2]):
+      ids = np.array(numbers(y[1]))
     else:
       assert not x[2].strip(), line
     axes = [list(sizes).index(k.strip(" '")) for k in x[3].split(',')]

@@ -70,6 +70,12 @@ class PinsTest(absltest.TestCase):
     major, minor, patch = Version(newest['jax']).release[:3]
     self.assertNotIn(f'{major}.{minor}.{patch + 1}', needed['jax'].specifier)
 
+  def test_the_jax_with_wrong_values_is_excluded(self):
+    needed = map(Requirement, declared()['install_requires'])
+    self.assertNotIn(
+      '0.10.2', next(x for x in needed if x.name == 'jax').specifier
+    )
+
   def test_the_fix_installs_the_pinned_versions(self):
     self.assertEqual(
       dependencies.TESTED, {name: PINS[name] for name in dependencies.TESTED}

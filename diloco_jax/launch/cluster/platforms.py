@@ -33,6 +33,24 @@ def warn_of_missing_extras() -> None:
     logs.tell(logs.WARNING, text)
 
 
+@functools.cache
+def warn_of_backend(*, needs_cpu: bool = True) -> None:
+  """Warns of a backend that is known to do harm. It may start JAX's backends."""
+  named = jax.config.values['jax_platforms']
+  if needs_cpu and named and 'cpu' not in named.split(','):
+    logs.tell(
+      logs.WARNING,
+      f'JAX_PLATFORMS={named} has no CPU, so the work of the host runs on one'
+      f' accelerator; set JAX_PLATFORMS={named},cpu',
+    )
+  if jax.__version__ == '0.10.2' and jax.default_backend() == 'cpu':
+    logs.tell(
+      logs.WARNING,
+      'JAX 0.10.2 can compute wrong values on a CPU (jax-ml/jax#39103); run: pip'
+      ' install jax==0.10.1 jaxlib==0.10.1',
+    )
+
+
 @contextlib.contextmanager
 def _alone_on(platform: str) -> Iterator[None]:
   """A TPU backend waits forever for the other hosts of its slice (JAX issue 19971)."""

@@ -20,6 +20,7 @@ from diloco_jax.island.profiling import Profile
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.one_program import saving
 from diloco_jax.launch.one_program.batches import Batches
@@ -90,6 +91,7 @@ def _compiled(
       logs.remark('starting', str(choice))
     return program
 
+  platforms.warn_of_backend(needs_cpu=False)
   program, compiled = kernels.compile_step(
     run, task, make, assembly.first_batch(task, run.island_count)
   )

@@ -1,6 +1,6 @@
 """XLA's GPU compiler, on a machine without that GPU.
 
-No other module uses private names of JAX.
+Only this module and `runtime.cache_reads` use private names of JAX.
 """
 
 from collections.abc import Iterator

@@ -15,6 +15,7 @@ import uuid
 import jax
 import numpy as np
 
+from diloco_jax import array_shards
 from diloco_jax import extensions
 from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import resume
@@ -627,6 +628,7 @@ def _warm_up(
   run: RunConfig,
   peers: group.Peers,
 ) -> None:
+  platforms.warn_of_backend()
   if peers.is_alone and run.sync.revision >= FAST_REJOIN:
     island.prefetch()
   with xla.caching_small_programs():
@@ -640,7 +642,7 @@ def _warn_if_replaced(params: PyTree, island: Island, run: RunConfig) -> None:
 
   def differs(ours: jax.Array, theirs: jax.Array) -> bool:
     x, y = (
-      np.asarray(z.addressable_shards[0].data, np.float32)
+      np.asarray(array_shards.addressable(z)[0].data, np.float32)
       for z in (ours, theirs)
     )
     return not np.linalg.norm(x - y) <= tolerance * np.linalg.norm(x)

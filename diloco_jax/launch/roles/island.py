@@ -28,6 +28,7 @@ from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
 from diloco_jax.launch.assembly import kernels
+from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.cluster.backoff import Restarts
 from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.positions import Position
@@ -299,6 +300,7 @@ def checked_trainer(
   before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> Trainer:
   """Returns a compiled trainer whose kernel works and whose run will fit."""
+  platforms.warn_of_backend()
   data = IslandData(run, task)
   batch = data.first_batch() if data.is_divided else data.reader.first_batch()
   trainer, compiled = kernels.compile_step(

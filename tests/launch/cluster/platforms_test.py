@@ -169,3 +169,22 @@ def test_a_gpu_starts_with_most_of_its_memory(monkeypatch, given, taken):
   )
   platforms.require()
   assert (seen, os.environ.get(name)) == ([taken], given)
+
+
+@pytest.mark.parametrize(
+  ('version', 'named', 'advice'),
+  [
+    ('0.10.1', 'cpu', ''),
+    ('0.10.2', 'cpu', 'pip install jax==0.10.1'),
+    ('0.10.2', 'tpu,cpu', ''),
+    ('0.10.1', 'tpu', 'JAX_PLATFORMS=tpu,cpu'),
+  ],
+)
+def test_a_harmful_backend_is_named(version, named, advice, capsys):
+  with mock.patch.object(platforms, 'jax', __version__=version) as installed:
+    installed.config.values = {'jax_platforms': named}
+    installed.default_backend.return_value = named[:3]
+    platforms.warn_of_backend.__wrapped__()
+  said = capsys.readouterr().err
+  assert advice in said
+  assert bool(said) == bool(advice)
