@@ -44,7 +44,9 @@ POSITIONS = (
 )
 # The guard holds after the loss of an island and after a restart of the syncer.
 LASTING_GUARD = 6
-REVISION = LASTING_GUARD
+# The guard accepts larger updates that all islands repeat after a reset.
+ADAPTING_GUARD = 7
+REVISION = ADAPTING_GUARD
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

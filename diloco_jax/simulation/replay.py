@@ -1,7 +1,8 @@
 """Replays a run's decisions and merges from its event logs."""
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+import dataclasses
 import json
 import os
 import pathlib
@@ -64,6 +65,8 @@ class Told(NamedTuple):
   # Each file of the log, after the number of lines in the files before it.
   files: tuple[tuple[int, pathlib.Path], ...] = ()
   shards: Mapping[int, int] = {}  # The sender of each of `heard`, by its line.
+  # The key in `sent` and the round of each contribution that was sent again.
+  sent_in: Sequence[tuple[tuple[int, int, int, int], m.RoundId]] = ()
 
   def place(self, number: int) -> tuple[pathlib.Path, int]:
     """Returns the file and the line for a line number of the whole log."""
@@ -177,7 +180,9 @@ class _Replay:
   """
 
   def __init__(self, path: pathlib.Path):
-    self._told = Told(path, 0, 0, False, {}, [], {}, [], set(), shards={})
+    self._told = Told(
+      path, 0, 0, False, {}, [], {}, [], set(), shards={}, sent_in=[]
+    )
     self._events = self._decisions = self._lines = 0
     self._machine: _Machine | None = None
     self._before: list[jsonl.Row] = []  # The decisions of all machines so far.
@@ -304,7 +309,10 @@ def _collect(
     if isinstance(action, a.Send) and isinstance(
       action.message, m.Contribution
     ):
-      told.sent[_key(action.message)] = action.message
+      key = _key(action.message)
+      if key in told.sent:
+        told.sent_in.append((key, told.sent[key].round))
+      told.sent[key] = action.message
 
 
 def _key(c: m.Contribution) -> tuple[int, int, int, int]:
@@ -336,11 +344,15 @@ def compare(syncer: Told, islands: list[Told]) -> None:
   known = {key[:2] for x in islands for key in x.sent} - {
     key for x in islands for key in x.cut
   }
+  rounds = {pair for x in islands for pair in x.sent_in}
   for number, got in syncer.got:
     key = _key(got)
     mine = sent.get(key)
     if mine is None and key[:2] not in known:
       continue
+    # A rejected capture is sent again in a later round, and `sent` has the last.
+    if mine is not None and (key, got.round) in rounds:
+      mine = dataclasses.replace(mine, round=got.round)
     want_fields = mine and {x: getattr(mine, x) for x in _GIVEN}
     got_fields = {x: getattr(got, x) for x in _GIVEN}
     if want_fields != got_fields:

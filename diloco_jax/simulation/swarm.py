@@ -92,7 +92,27 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
   scenario = _with_pooling(_with_preparation(scenario), is_default)
   scenario = _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
-  return _with_warm_up(_with_positions(scenario))
+  return _with_unfreezing(_with_warm_up(_with_positions(scenario)))
+
+
+def _with_unfreezing(scenario: Scenario) -> Scenario:
+  """Moves the seeds of revision 6 to revision 7, some with a jump of all norms."""
+  rng = random.Random(f'unfreezing/{scenario.seed}')
+  if scenario.settings.revision < settings_lib.LASTING_GUARD:
+    return scenario
+  settings = dataclasses.replace(
+    scenario.settings, revision=settings_lib.ADAPTING_GUARD
+  )
+  compute = scenario.compute
+  places = max([settings.islands, *(x.target + 1 for x in scenario.faults)])
+  if rng.random() < 0.3:
+    # Only losses that do not diverge can confirm the jump.
+    compute = dataclasses.replace(
+      compute,
+      norm_jump_at=rng.randint(3, 12),
+      loss_slopes=(-0.3,) * places,
+    )
+  return dataclasses.replace(scenario, settings=settings, compute=compute)
 
 
 def _with_warm_up(scenario: Scenario) -> Scenario:

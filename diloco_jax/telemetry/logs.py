@@ -169,6 +169,21 @@ def warning_of(line: Row) -> str:
   return f'{text}; {_less_traffic(line, ["upload", "download"])}'
 
 
+def stall_of(line: Row) -> str:
+  """Returns the sentence for a fragment that has stopped merging."""
+  shard = f' of shard {line["shard"]}' if line.get('shard') else ''
+  text = (
+    f'fragment {line.get("fragment")}{shard} has stopped merging, because its'
+    f' updates are rejected: {line.get("reason")}'
+  )
+  if line.get('reason') != 'outlier':
+    return text
+  return (
+    f'{text}; check the data and the learning rate, or set sync.guards=false if'
+    ' such large updates are intended'
+  )
+
+
 def is_routine(line: Row) -> bool:
   """Returns whether this is a contribution that merely missed its round."""
   return line['kind'] == 'refused' and line.get('reason') in messages.UNJUDGED
@@ -246,6 +261,11 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
   'guards_upgraded': lambda x: (
     f'from now on, this run uses the guards of revision {x.get("revision", 3)}'
   ),
+  'reference_raised': lambda x: (
+    f'larger updates of fragment {x.get("fragment")} are accepted from now on,'
+    ' because all islands have repeated them'
+  ),
+  'fragment_stalled': lambda x: PREFIX + stall_of(x),
   'island_warning': lambda x: PREFIX + warning_of(x),
   'quorum_warning': lambda x: (
     f'warning: merged {x.get("merged")} of the islands instead of sync.quorum='
@@ -408,6 +428,7 @@ def decide_warnings(line: Mapping[str, Any]) -> None:
     'waiting_for_data',
     'started_without',
     'island_warning',
+    'fragment_stalled',
   ):
     tell(WARNING, SENTENCES[line['kind']](line).removeprefix(PREFIX))
 

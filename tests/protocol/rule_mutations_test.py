@@ -139,7 +139,7 @@ MUTATIONS = {
   'the peaks of absent islands are inflated': (
     # Norms do grow by 1.3 per merge. Revision 5 counted that for each island.
     (references, 'typical_growth', always(1.3**5)),
-    simulated.test_revision_6_rejects_it,
+    simulated.test_later_revisions_reject_it,
     {'mode': settings.EACH, 'faults': (simulated.LOST_ISLAND,)},
   ),
   'the peaks of absent islands keep growing after the warm-up': (
@@ -149,7 +149,7 @@ MUTATIONS = {
   ),
   'the first updates after a restart are trusted': (
     (outliers, '_has_only_restored_norms', always(False)),
-    simulated.test_revision_6_rejects_it,
+    simulated.test_later_revisions_reject_it,
     {'mode': settings.EACH, 'faults': (simulated.RESTART,)},
   ),
 }

@@ -1,4 +1,4 @@
-"""The simulator finds the two holes that the guard of revision 5 has."""
+"""The simulator finds the faults that the guards of revisions 5 and 6 have."""
 
 import dataclasses
 from unittest import mock
@@ -18,14 +18,14 @@ RESTART = plan.Fault(58.0, plan.CRASH_SYNCER, plan.SYNCER, lasts=2.0)
 OUTLIER = plan.Fault(60.0, plan.BAD_CONTRIBUTION, 0, 30.0, 1, 'outlier')
 
 
-def failure(revision, mode, *faults, growth=1.0):
+def failure(revision, mode, *faults, growth=1.0, steps=100, **compute):
   settings = settings_lib.Settings(
     islands=6, sizes=(4,), fingerprint='f', config_hash='c', period=4, overlap=0,
-    steps=100, mode=mode, revision=revision, limits=swarm.LIMITS,
+    steps=steps, mode=mode, revision=revision, limits=swarm.LIMITS,
   )  # fmt: skip
   if mode != settings_lib.EACH:
     settings = dataclasses.replace(settings, overlap=1)
-  compute = ComputeSettings(norm_growth=growth)
+  compute = ComputeSettings(norm_growth=growth, **compute)
   scenario = Scenario(seed=0, settings=settings, compute=compute, faults=faults)
   with mock.patch.object(
     outliers, 'LASTING_GUARD', 0
@@ -50,8 +50,9 @@ def test_revision_5_accepts_an_outlier_after_a_restart(mode):
 @pytest.mark.parametrize(
   'faults', [(LOST_ISLAND,), (RESTART,), (LOST_ISLAND, RESTART)]
 )
-def test_revision_6_rejects_it(mode, faults):
-  assert failure(6, mode, *faults, OUTLIER, growth=1.3) is None
+def test_later_revisions_reject_it(mode, faults):
+  for revision in 6, 7:
+    assert failure(revision, mode, *faults, OUTLIER, growth=1.3) is None
 
 
 @pytest.mark.parametrize('mode', settings_lib.MODES)
@@ -63,3 +64,17 @@ def test_the_peak_of_a_lost_island_does_not_outgrow_the_others(mode):
   turn, fragment, *_ = age.call_args.args
   peaks = {k: x.norm for k, x in turn.fragments[fragment].peaks.items()}
   assert peaks.pop(1) <= 1.01 * max(peaks.values())
+
+
+@pytest.mark.parametrize('mode', settings_lib.MODES)
+@pytest.mark.parametrize(
+  ('revision', 'expected'), [(6, 'SharedRisesAreAccepted'), (7, None)]
+)
+def test_only_revision_7_accepts_a_jump_on_all_islands(
+  revision, expected, mode
+):
+  with mock.patch.object(outliers, 'ADAPTING_GUARD', 0):
+    found = failure(
+      revision, mode, steps=300, norm_jump_at=9, loss_slopes=(-0.3,) * 6
+    )
+  assert found == expected

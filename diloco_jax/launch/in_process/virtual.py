@@ -147,10 +147,11 @@ class _Trainer:
     tokens = validation.batch_tokens(self._task, batch)
     read = self._unread._replace(end=self._unread.begin + self.batch)
     self._unread = self._unread._replace(begin=read.end)
+    loss = float(loss)
     if math.isfinite(loss):
       self._skips.applied()
-      self.standing = self.standing.after(step, float(loss))
-      return params, tokens, float(loss)
+      self.standing = self.standing.after(step, loss)
+      return params, tokens, loss
     self.metrics = {}
     self.skipped.append((step, read))
     self._skips.skipped(self._island, step, read)
@@ -711,6 +712,7 @@ def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
 def _with_warnings(folder: pathlib.Path, result: RunResult) -> RunResult:
   """Prints what the syncer of a real run would have warned of."""
   departures.warn_of_period(folder, result.summary, was_watched=False)
-  for text in summary_lib.island_warnings(result.summary):
+  stalls = summary_lib.stall_warnings(result.summary)
+  for text in *stalls, *summary_lib.island_warnings(result.summary):
     logs.tell(logs.WARNING, text)
   return result

@@ -31,8 +31,8 @@ from diloco_jax.launch.sites.collector import Collector
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.branch_point import Point
+from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
@@ -247,9 +247,9 @@ class Syncer:
     )
     now = self._recorder.begin(fields)
     self._loop.begin(machine.begin, now)
-    is_older = POOLING <= self.state.settings.revision < LASTING_GUARD
+    is_older = POOLING <= self.state.settings.revision < ADAPTING_GUARD
     if self.state.incarnation > 1 and is_older:
-      self._loop.feed(a.GuardsUpgraded(self._clock.now(), LASTING_GUARD))
+      self._loop.feed(a.GuardsUpgraded(self._clock.now(), ADAPTING_GUARD))
     alive = None
     if self._alive is not None:
       alive = heartbeat.Heartbeat(self._alive)

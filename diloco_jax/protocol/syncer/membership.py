@@ -22,6 +22,7 @@ from diloco_jax.protocol.syncer import slots
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import state_transfer
+from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.guard import quarantine
 from diloco_jax.protocol.syncer.turn import Turn
@@ -109,6 +110,7 @@ def _record(turn: Turn, before: s.Island, report: m.Report) -> s.Island:
     speeds.on_report(turn, before, report)
   broadcasts.on_report(turn, before, report)
   deviation.on_report(turn, before, report)
+  consensus.on_report(turn, before, report)
   if report.step > before.report.step or _state_is_valid(
     turn, before, report, since
   ):

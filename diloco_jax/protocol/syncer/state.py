@@ -27,6 +27,7 @@ from diloco_jax.protocol.syncer.records.broadcasts import Downlink as Downlink
 from diloco_jax.protocol.syncer.records.budget import Steps
 from diloco_jax.protocol.syncer.records.drain import Drain
 from diloco_jax.protocol.syncer.records.epochs import Epochs
+from diloco_jax.protocol.syncer.records.guard import Evidence
 from diloco_jax.protocol.syncer.records.guard import Health
 from diloco_jax.protocol.syncer.records.guard import Losses as Losses
 from diloco_jax.protocol.syncer.records.guard import Peak as Peak
@@ -115,6 +116,9 @@ class Fragment(Record):
   first: m.Version = m.NO_VERSION
   same_as_first: frozenset[m.Version] = frozenset()
   ratio: float = 1.0  # See `actions.Merged`.
+  # The update that all islands have repeated; see `guard.consensus`.
+  confirmed: Peak = Peak()
+  is_stalled: bool = False  # Whether it was named, and has accepted none since.
 
 
 class Island(WithFlatNames):
@@ -163,6 +167,7 @@ class Island(WithFlatNames):
   transfer: StateTransfer = StateTransfer()
   trust: Trust = Trust()
   health: Health = Health()
+  evidence: Evidence = Evidence()
 
   @property
   def is_evaluator(self) -> bool:

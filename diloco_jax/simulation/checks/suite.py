@@ -29,6 +29,7 @@ CHECKERS: tuple[type[WorkChecker], ...] = (
   *work.CHECKERS, *samples.CHECKERS, *rounds.CHECKERS,
   *versions.CHECKERS, *budget.CHECKERS, *pooling.CHECKERS,
   outliers.OutliersAreRejected,
+  outliers.SharedRisesAreAccepted,
 )  # fmt: skip
 
 

@@ -25,6 +25,8 @@ class ComputeSettings:
   # Without arrays, each merge multiplies the norms of a fragment's updates by
   # this factor, as a warm-up does.
   norm_growth: float = 1.0
+  # They rise a millionfold after this many merges, as with unfreezing; 0 is never.
+  norm_jump_at: int = 0
 
   def speed(self, index: int) -> float:
     return self.speeds[index] if index < len(self.speeds) else 1.0

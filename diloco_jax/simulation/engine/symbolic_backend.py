@@ -15,6 +15,7 @@ from diloco_jax.protocol import payload_sizes
 # Θ(0) of a fragment in timing mode.
 _WARM_UP_MERGES = 60  # The norms of updates stop growing after these.
 _OUTLIER_FACTOR = 1e9
+_JUMP_FACTOR = 1e6
 _START = 'd{}'
 
 
@@ -171,9 +172,11 @@ class TimingSyncer:
     saved: tuple[str, ...] | None,
     history: int = 1,
     norm_growth: float = 1.0,
+    norm_jump_at: int = 0,
   ):
     self._saved = saved
     self._norm_growth = norm_growth
+    self._norm_jump_at = norm_jump_at
     self._merges = [0] * fragments
     self._history = history
     self._earlier: dict[tuple[int, m.Version | None], str] = {}  # Digests.
@@ -192,6 +195,8 @@ class TimingSyncer:
 
   def inspect(self, fragment: int, value: Any) -> tuple[str, float]:
     norm = self._norm_growth ** min(self._merges[fragment], _WARM_UP_MERGES)
+    if 0 < self._norm_jump_at <= self._merges[fragment]:
+      norm *= _JUMP_FACTOR
     if value[0] == 'delta':
       return '', norm
     if value[:2] == ('spoiled', 'outlier'):

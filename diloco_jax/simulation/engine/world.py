@@ -50,8 +50,10 @@ class Timing:
     loss_slopes: tuple[float, ...] = (),
     history: int = 1,
     norm_growth: float = 1.0,
+    norm_jump_at: int = 0,
   ):
     self._norm_growth = norm_growth
+    self._norm_jump_at = norm_jump_at
     self._history = history
     self._fragments, self._slopes = fragments, dict(enumerate(loss_slopes))
 
@@ -64,7 +66,11 @@ class Timing:
 
   def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents:
     return symbolic_backend.TimingSyncer(
-      self._fragments, saved, self._history, self._norm_growth
+      self._fragments,
+      saved,
+      self._history,
+      self._norm_growth,
+      self._norm_jump_at,
     )
 
 
@@ -91,6 +97,7 @@ class World:
       scenario.compute.loss_slopes,
       scenario.history,
       scenario.compute.norm_growth,
+      scenario.compute.norm_jump_at,
     )
     self.network = Network(
       scenario.network,

@@ -56,7 +56,7 @@ TOLD = (
   *STANDINGS, 'run_started', 'started_without', 'refused', 'hello_refused',
   'pace_warning', 'quorum_warning', 'draining', 'reopened', 'preempted',
   'finished', 'island_warning', 'data_plan', 'waiting_for_data', 'data_changed',
-  'guards_upgraded',
+  'guards_upgraded', 'reference_raised', 'fragment_stalled',
 )  # fmt: skip
 
 _CACHE = state_cache.StateCache(

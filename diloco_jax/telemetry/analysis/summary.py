@@ -9,6 +9,7 @@ from typing import Any
 from diloco_jax.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import contributions
@@ -72,6 +73,7 @@ def summary_of(
   by_island = participants.named(totals.contributions.rows(), run.workdir)
   slow = contributions.slow_islands(by_island)
   lost = history.final_merges_lost
+  stalled = totals.stalled_fragments()
   unreported = history.traffic(scalars.UNREPORTED)
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
@@ -111,6 +113,7 @@ def summary_of(
     ],
     'params_digest': finished.get('params_digest') or None,
     **({'final_merges_lost': lost} if lost else {}),
+    **({'stalled_fragments': stalled} if stalled else {}),
     **({'branch_step': totals.first_step} if totals.first_step else {}),
     **({'spikes': list(history.spikes)} if history.spikes else {}),
     **({'changes': list(run.changes)} if run.changes else {}),
@@ -166,7 +169,12 @@ def caveats(summary: Mapping[str, Any]) -> list[str]:
       f'the held-out loss is from step {evaluated}, but the run has reached'
       f' step {reached}'
     )
+  texts += stall_warnings(summary)
   return [*texts, *summary.get('site_warnings', ()), *island_warnings(summary)]
+
+
+def stall_warnings(summary: reader.Row) -> list[str]:
+  return [logs.stall_of(x) for x in summary.get('stalled_fragments', ())]
 
 
 def island_warnings(summary: reader.Row) -> list[str]:

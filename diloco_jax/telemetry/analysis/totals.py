@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import contributions
@@ -16,6 +17,7 @@ Row = dict[str, Any]
 
 BOOKS = ('run_started', 'island_total', 'lapsed', 'readmitted')
 TIMELY_PERIODS = 2  # A contribution with more steps than this is late.
+_STALLED_ROUNDS = 3
 
 
 class Mean:
@@ -42,6 +44,9 @@ class Totals:
     self.merges = 0
     self.refusals: dict[str, int] = {}
     self.rounds_closed: dict[str, int] = {}
+    # By shard and fragment, the rounds since its last merge in which all updates
+    # were rejected, and the last reason.
+    self._rejected: dict[tuple[int, int], tuple[int, str]] = {}
     self._live, self._participating = Mean(), Mean()
     self._committed = Mean()
     self._merged = 0  # token_params
@@ -67,6 +72,7 @@ class Totals:
       self.sites.on_tape(line)
     if kind == 'merge':
       self.merges += 1
+      self._rejected.pop((shard, line['fragment']), None)
       self._committed.add(len(line['inputs']))
       tokens = sum(x[4] for x in line['inputs'])
       size = self._sizes[shard][line['fragment']]
@@ -77,6 +83,7 @@ class Totals:
       self.contributions.on_merge(line, size)
     elif kind == 'round_closed':
       _count(self.rounds_closed, line['reason'])
+      self._count_rejected_round(shard, line)
       self._live.add(line['live'])
       self._participating.add(line['participating'])
     elif kind == 'refused':
@@ -93,6 +100,21 @@ class Totals:
     if shard not in self.accounts:
       self.accounts[shard] = accounting.Accounts()
     self.accounts[shard].on_tape(line)
+
+  def _count_rejected_round(self, shard: int, line: Row) -> None:
+    reasons = [x for _, x in line.get('left_out', ()) if x in guard.OFFENCES]
+    if reasons and line['reason'] == 'empty':
+      key = shard, line['fragment']
+      rounds, _ = self._rejected.get(key, (0, ''))
+      self._rejected[key] = rounds + 1, reasons[0]
+
+  def stalled_fragments(self) -> list[Row]:
+    """Returns the fragments whose newest rounds have rejected every update."""
+    return [
+      {'shard': shard, 'fragment': fragment, 'rounds': rounds, 'reason': reason}
+      for (shard, fragment), (rounds, reason) in sorted(self._rejected.items())
+      if rounds >= _STALLED_ROUNDS
+    ]
 
   def on_row(self, island: int, row: Row) -> None:
     """A metrics row of an island."""

@@ -4,7 +4,8 @@ A contribution passes three checks, of which only the first two can reject it:
 
 1. `problem` checks its header when it arrives (`validity`).
 2. The driver decodes it, and rejects a wrong shape or type. Then `inspect` checks its
-   norm, and rejects NaN, infinity and extreme outliers (`outliers`).
+   norm, and rejects NaN, infinity and extreme outliers (`outliers`), unless all
+   islands have repeated them (`consensus`).
 3. `judge` compares it with its peers when the round closes, and may lower its weight
    (`weighting`). The updates that keep their weight set the `references`.
 
@@ -12,15 +13,18 @@ A contribution passes three checks, of which only the first two can reject it:
 warns. Without `settings.guards`, any finite norm passes with its full weight.
 
 These modules are today's rule. Stored event logs replay with `older_revisions`. The
-state is `Island.trust` and `health`, and `Fragment.norms`, `peaks` and `recent`.
+state is `Island.trust`, `health` and `evidence`, and `Fragment.norms`, `peaks`,
+`recent`, `confirmed` and `is_stalled`.
 """
 
 import math
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.guard import older_revisions
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
@@ -45,6 +49,7 @@ def inspect(turn: Turn, c: m.Contribution, norm: float) -> str:
   if reason := rejection(turn, c, norm):
     return reason
   remember_norm(turn, c.fragment, norm, c.c_steps)
+  consensus.on_accepted(turn, c)
   if turn.islands[c.island].trust.offences:
     turn.update_island(c.island, 'trust', offences=0)
   return ''
@@ -58,7 +63,10 @@ def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
     return ''
   if turn.state.guard_revision < LASTING_GUARD:
     return 'outlier' if older_revisions.is_rejected(turn, c, norm) else ''
-  return 'outlier' if outliers.is_rejected(turn, c, norm) else ''
+  if not outliers.is_rejected(turn, c, norm):
+    return ''
+  adapts = turn.state.guard_revision >= ADAPTING_GUARD
+  return '' if adapts and consensus.accepts(turn, c, norm) else 'outlier'
 
 
 def judge(turn: Turn, rnd: s.Round) -> s.Round:

@@ -11,6 +11,8 @@ contribution a larger norm. It is rejected if both of these hold:
    surge of the other pacers. Without any, the island's own previous surge counts if
    its loss is stable. The other is data that may be new, again with a stable loss.
    There is no excuse above SURGE_MAX, or while the fragment has no peak.
+
+A rise that nothing excuses can still become normal; see `consensus`.
 """
 
 from collections.abc import Sequence
@@ -23,7 +25,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.protocol.syncer.turn import Turn
 
-SURGE_MAX = 1e4  # No change of the learning rate explains a larger factor.
+SURGE_MAX = 1e4  # One update cannot show that a larger factor is healthy.
 
 
 def is_rejected(turn: Turn, c: m.Contribution, norm: float) -> bool:
@@ -37,14 +39,18 @@ def is_rejected(turn: Turn, c: m.Contribution, norm: float) -> bool:
   if not is_suspect:
     return False
   return not has_peak or lacks_excuse(
-    turn, before, _islands_with_known_data(turn, piece)
+    turn,
+    before,
+    _islands_with_known_data(turn, piece),
+    is_repeat=c.fragment in before.evidence.untried,
   )
 
 
 def record_surge(turn: Turn, c: m.Contribution, norm: float) -> bool:
   """Records a contribution's surge, and returns whether any peak defines it."""
-  peaks = turn.fragments[c.fragment].peaks.values()
-  largest = max((references.scaled(x, c.c_steps) for x in peaks), default=0.0)
+  piece = turn.fragments[c.fragment]
+  peaks = piece.confirmed, *piece.peaks.values()
+  largest = max(references.scaled(x, c.c_steps) for x in peaks)
   turn.update_island(
     c.island, 'trust', surge=norm / largest if largest else 0.0
   )
@@ -88,13 +94,18 @@ def _has_only_restored_norms(turn: Turn, piece: s.Fragment) -> bool:
   )
 
 
-def lacks_excuse(turn: Turn, before: s.Island, known: Sequence[int]) -> bool:
+def lacks_excuse(
+  turn: Turn, before: s.Island, known: Sequence[int], *, is_repeat: bool = False
+) -> bool:
   """Returns whether an island's suspect contribution is rejected.
 
   Args:
     turn: The turn, in which the contribution's surge is recorded.
     before: The island with its previous surge.
     known: The islands whose data the peaks are known to stem from.
+    is_repeat: Whether it follows a reset. Momentum can repeat a corrupt gradient
+      on several islands, so only `consensus`, which checks the losses, then counts
+      the other islands' surges.
   """
   index = before.id
   surge = turn.islands[index].trust.surge
@@ -108,7 +119,7 @@ def lacks_excuse(turn: Turn, before: s.Island, known: Sequence[int]) -> bool:
     return False
   # A higher learning rate shows in the peers too, or at least it persists.
   common = common_surge(turn, index, before.trust.surge * is_stable)
-  if surge <= turn.limits.norm_factor_max * common:
+  if surge <= turn.limits.norm_factor_max * (1.0 if is_repeat else common):
     return False
   turn.update_island(index, 'trust', was_limited=True)
   return True

@@ -2,13 +2,15 @@
 
 The cause is in the island's parameters, and a rebase would keep it there. The island
 is therefore told to reset itself to its anchors. It is in no round until it has
-confirmed that and `limits.quarantine_s` have passed.
+confirmed that and `limits.quarantine_s` have passed. There is no such wait if all
+islands are reset to confirm larger updates; see `consensus`.
 """
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -47,9 +49,11 @@ def on_reverted(turn: Turn, message: m.Revert) -> None:
     island.membership.starts,
   ):
     turn.update_island(island.id, 'trust', wild=False, offences=0)
+    consensus.on_reset(turn, island)
 
 
 def is_served(turn: Turn, island: s.Island) -> bool:
   """Whether a quarantine has lasted long enough."""
   long_enough = turn.now - island.since > turn.limits.quarantine_s
-  return island.status == s.QUARANTINED and long_enough
+  may_return = island.evidence.skips_wait and not island.trust.wild
+  return island.status == s.QUARANTINED and (long_enough or may_return)

@@ -1,5 +1,6 @@
 """What the guard knows about each island."""
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from diloco_jax.protocol.immutable import Record
@@ -42,6 +43,27 @@ class Trust(Record):
   wild: bool = False
   surge: float = 0.0
   was_limited: bool = False
+
+
+class Evidence(Record):
+  """What one island has shown of a lasting rise; see `guard.consensus`.
+
+  Attributes:
+    rejections: For each fragment whose last update was rejected as an outlier,
+      the number of such rejections since the island's last reset.
+    untried: The fragments of which no update was accepted since that reset.
+    repeats: The newest rejected update of each of those fragments.
+    skips_wait: Whether its quarantine ends as soon as it has reset itself.
+    unknown_loss_step: Its newest reported step that had no finite loss.
+    reset_losses: Its first losses after that reset, with None for an unknown one.
+  """
+
+  rejections: Mapping[int, int] = {}
+  untried: frozenset[int] = frozenset()
+  repeats: Mapping[int, Peak] = {}
+  skips_wait: bool = False
+  unknown_loss_step: int | None = None
+  reset_losses: tuple[float | None, ...] = ()
 
 
 class Health(Record):
