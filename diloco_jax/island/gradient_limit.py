@@ -32,14 +32,21 @@ class History(NamedTuple):
   steps: jax.typing.ArrayLike = np.int32(0)
 
 
+def is_outlier(norm: jax.Array, history: History) -> jax.Array:
+  """Returns whether `limited` scales a gradient with this norm down."""
+  largest, steps = map(jnp.asarray, history)
+  is_large = jnp.isfinite(norm) & (norm > _FACTOR * largest)
+  return (steps >= _FIRST_STEPS) & is_large
+
+
 def limited(
   grads: PyTree, norm: jax.Array, history: History
 ) -> tuple[PyTree, History]:
   """Scales an outlier down to the largest norm so far, and keeps other gradients."""
   largest, steps = map(jnp.asarray, history)
   norm = jnp.where(jnp.isfinite(norm), norm, 0.0)  # Such a step is skipped.
-  is_outlier = (steps >= _FIRST_STEPS) & (norm > _FACTOR * largest)
-  scale = jnp.where(is_outlier, largest / norm, 1.0)
-  largest = jnp.where(is_outlier, _GROWTH * largest, jnp.maximum(largest, norm))
+  is_large = is_outlier(norm, history)
+  scale = jnp.where(is_large, largest / norm, 1.0)
+  largest = jnp.where(is_large, _GROWTH * largest, jnp.maximum(largest, norm))
   grads = jax.tree.map(lambda x: scale * x, grads)
   return grads, History(largest, steps + (norm > 0))

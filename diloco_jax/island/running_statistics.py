@@ -10,9 +10,21 @@ trained for it, so it continues from an island's trained state.
 
 The estimate assumes that the momentum is constant and that the model uses the
 averages as they are. It is therefore compared with the island's state.
+
+A batch with huge statistics may be corrupt, or may hold a rare value that the
+model must know. Its size cannot tell which, so its effect is measured: it is left
+out only if it makes the model worse on ordinary batches.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+  Callable,
+  Collection,
+  Iterable,
+  Iterator,
+  Mapping,
+  Sequence,
+)
+import functools
 import itertools
 import math
 from typing import NamedTuple
@@ -32,10 +44,17 @@ _SHIFTS = (1024.0, 4096.0)  # Large, so that rounding hardly affects the slope.
 _TOLERANCE = 1e-6
 _SAMPLE_BATCHES = 7  # These show what is usual, and compare two states.
 _OUTLIER_FACTOR = 100.0  # Of a batch's statistics, relative to the median.
+_GAP = 10.0  # Statistics that are closer than this factor are of one kind.
+_CORRUPT_MAX = 2  # More outliers than this may be a part of the data.
 _CLEARLY_BETTER = 0.1  # A difference of losses, relative to the lower one.
+_HARMLESS = 0.02  # Likewise.
+_CONSTANT = (
+  1e-3  # A variance that is this much smaller than another counts as zero.
+)
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
 _Step = Callable[[PyTree], PyTree]
+_Evaluate = Callable[[PyTree, PyTree], float]  # (state, batch) -> loss
 
 
 class Trained(NamedTuple):
@@ -164,29 +183,147 @@ def _median_batch(
 
 
 def _median_loss(losses: Iterable[float | jax.Array]) -> float:
-  return float(np.median(np.nan_to_num(list(losses), nan=np.inf)))
+  return float(np.median([math.inf if math.isnan(x) else x for x in losses]))
 
 
-def _better(
-  estimate: PyTree, trained: Trained, batches: Sequence[PyTree]
+def _is_clearly_lower(loss: float, other: float) -> bool:
+  return loss + _CLEARLY_BETTER * abs(loss) < other
+
+
+class _Estimate(NamedTuple):
+  """A state, and the sizes of the batches that it includes and leaves out."""
+
+  state: PyTree
+  largest: float
+  left_out: list[float]
+
+
+def _estimate(
+  update: Update,
+  state: PyTree,
+  averages: Mapping[int, float],
+  statistics: Collection[int],
+  batches: Iterable[PyTree],
+  size_max: float,
+) -> _Estimate:
+  """Averages the batches up to a size. `averages` has the momentum of each leaf."""
+  momenta = {k: averages[k] for k in statistics if k in averages}
+  largest = 0.0
+  left_out = []
+  batches = iter(batches)
+  for stage in (itertools.islice(batches, FIRST_BATCHES), batches):
+    start = _on_host(state, momenta)
+    count = 0
+    for batch in stage:
+      new = update(state, batch)
+      if _spoils(state, new):
+        continue
+      size = _contribution(state, new, averages)
+      if size > size_max:
+        left_out.append(size)
+      else:
+        largest = max(largest, size)
+        state = new
+        count += 1
+    if count:
+      end = _on_host(state, momenta)
+      state = _replaced(state, {
+        k: start[k] + (end[k] - start[k]) / (1 - m**count)
+        for k, m in momenta.items()
+      })  # fmt: skip
+  return _Estimate(state, largest, sorted(left_out))
+
+
+def _with_rare_batches(
+  found: _Estimate,
+  up_to: Callable[[float], _Estimate],
+  usual_loss: Callable[[PyTree], float],
+) -> _Estimate:
+  """Adds groups of outliers, from the smallest on, until one does harm."""
+  sizes = [found.largest, *found.left_out, math.inf]
+  ends = [x for x, above in itertools.pairwise(sizes) if above > _GAP * x]
+  # No gap separates a heavy tail from the ordinary batches.
+  if ends[0] > found.largest:
+    found = up_to(2 * ends[0])
+  loss = usual_loss(found.state)
+  for size in ends[1:]:
+    wider = up_to(2 * size)
+    if math.isinf(loss):  # The task cannot evaluate a training batch.
+      is_corrupt = len(found.left_out) <= _CORRUPT_MAX
+    else:
+      is_corrupt = _is_clearly_lower(loss, usual_loss(wider.state))
+    if is_corrupt:
+      break
+    found = wider
+  return found
+
+
+def _with_unseen_values(
+  estimate: PyTree,
+  own: PyTree,
+  initial: PyTree,
+  statistics: Collection[int],
+  usual_loss: Callable[[PyTree], float],
 ) -> PyTree:
-  """Returns the island's state if its median loss is clearly lower.
+  """Takes an island's variances that are twice as large, unless they do harm.
+
+  The island has read many more batches, and may know rare values that those of the
+  estimate lack. Any statistic without negative values may be a variance.
+  """
+  estimated = _on_host(estimate, statistics)
+  start = _on_host(initial, statistics)
+  raised = {}
+  for k, x in _on_host(own, statistics).items():
+    size = np.abs(estimated[k])
+    # The island's average may still hold its initial value. That is of use only
+    # where the estimate has seen a constant.
+    bound = np.minimum(2 * size + np.abs(start[k]), size / _CONSTANT)
+    is_larger = np.isfinite(x) & (x > bound)
+    if is_larger.any() and (x >= 0).all():
+      raised[k] = np.where(is_larger, x, estimated[k])
+  if not raised:
+    return estimate
+  wider = _replaced(estimate, raised)
+  loss = usual_loss(estimate)
+  is_harmless = usual_loss(wider) <= loss + _HARMLESS * abs(loss) < math.inf
+  return wider if is_harmless else estimate
+
+
+def _is_own_better(
+  found: _Estimate,
+  trained: Trained,
+  sample: Sequence[PyTree],
+  batches: Iterable[PyTree],
+) -> bool:
+  """Returns whether the island's state is clearly better than the estimate.
 
   An estimate that reproduces the loss in training mode is right, even if other
   statistics happen to give a lower one.
   """
-  if trained.evaluate is None:
-    return estimate
-  estimated, own = (
-    _median_loss(trained.evaluate(x, y) for y in batches)
-    for x in (estimate, trained.state)
-  )
-  is_better = own + _CLEARLY_BETTER * abs(own) < estimated
-  if not is_better:
-    return estimate
-  training = _median_loss(trained.forward(trained.state, x)[0] for x in batches)
-  is_right = abs(estimated - training) <= _CLEARLY_BETTER * abs(training)
-  return estimate if is_right else trained.state
+  evaluate = trained.evaluate
+  if evaluate is None:
+    return False
+
+  def mean_loss(state: PyTree) -> float:
+    """Unlike the median it shows rare rows. It omits those that may be corrupt."""
+    losses = sorted(
+      filter(math.isfinite, (evaluate(state, x) for x in batches))
+    )
+    kept = losses[: len(losses) - min(len(found.left_out), _CORRUPT_MAX)]
+    return float(np.mean(kept)) if kept else math.inf
+
+  if len(found.left_out) > _CORRUPT_MAX:
+    # The island has read such batches too, and only its state fits them.
+    if _GAP * abs(mean_loss(trained.state)) < mean_loss(found.state):
+      return True
+  estimated = _median_loss(evaluate(found.state, x) for x in sample)
+  own = _median_loss(evaluate(trained.state, x) for x in sample)
+  if not _is_clearly_lower(own, estimated):
+    return False
+  training = _median_loss(trained.forward(trained.state, x)[0] for x in sample)
+  if abs(estimated - training) <= _CLEARLY_BETTER * abs(training):
+    return False
+  return not _is_clearly_lower(mean_loss(found.state), mean_loss(trained.state))
 
 
 def settled(
@@ -194,24 +331,29 @@ def settled(
   state: PyTree,
   batches: Iterable[PyTree],
   trained: Trained | None = None,
+  evaluate: _Evaluate | None = None,
 ) -> PyTree:
   """Returns the state after `batches`, with no trace of its initial averages.
 
   Leaves that are not moving averages, such as counters, are only updated.
   Batches that would make the state NaN or infinite are left out, and so are
-  those whose statistics are far larger than usual.
+  those whose statistics are far larger than usual and harm the other batches.
 
   Args:
     update: A forward pass in training mode, which returns the new state.
     state: The initial state, on devices.
-    batches: Training batches.
+    batches: Training batches. They may be read several times, so those of an
+      iterator are kept in memory.
     trained: Replaces all of the initial state except for mere statistics. It is
-      returned whole if that is clearly better on the first batches.
+      returned whole if that is clearly better.
+    evaluate: Stands in for `trained.evaluate` if there is no trained state.
   """
-  batches = itertools.dropwhile(
+  if isinstance(batches, Iterator):
+    batches = list(batches)
+  unread = itertools.dropwhile(
     lambda batch: _spoils(state, update(state, batch)), batches
   )
-  sample = list(itertools.islice(batches, _SAMPLE_BATCHES))
+  sample = list(itertools.islice(unread, _SAMPLE_BATCHES))
   if not sample:
     return trained.state if trained else state
   # An outlier would hide the momentum behind rounding errors.
@@ -221,8 +363,9 @@ def settled(
     return update(state, usual)
 
   averages = _momenta(step, state)
-  momenta = averages
+  statistics = list(averages)
   if trained is not None:
+    evaluate = trained.evaluate
     # The momentum may depend on a counter, which continues from the island's.
     # An outlier in the island's averages would hide it behind rounding errors.
     counted = _mixed(trained.state, state, _precise_leaves(state))
@@ -232,21 +375,22 @@ def settled(
     statistics = _statistics(trained, state, usual, candidates)
     state = _mixed(trained.state, state, statistics)
     averages = _momenta(step, state)
-    momenta = {k: averages[k] for k in statistics if k in averages}
-  size = _contribution(state, step(state), averages)
-  size_max = _OUTLIER_FACTOR * size or math.inf
-  batches = itertools.chain(sample, batches)
-  for stage in (itertools.islice(batches, FIRST_BATCHES), batches):
-    start, count = _on_host(state, momenta), 0
-    for batch in stage:
-      new = update(state, batch)
-      is_outlier = _contribution(state, new, averages) > size_max
-      if not is_outlier and not _spoils(state, new):
-        state, count = new, count + 1
-    if count:
-      end = _on_host(state, momenta)
-      state = _replaced(state, {
-        k: start[k] + (end[k] - start[k]) / (1 - m**count)
-        for k, m in momenta.items()
-      })  # fmt: skip
-  return _better(state, trained, sample) if trained else state
+
+  def usual_loss(state: PyTree) -> float:
+    if evaluate is None:
+      return math.inf
+    return _median_loss(evaluate(state, x) for x in sample)
+
+  estimate = functools.partial(_estimate, update, state, averages, statistics)
+  size_max = _OUTLIER_FACTOR * _contribution(state, step(state), averages)
+  found = estimate(itertools.chain(sample, unread), size_max or math.inf)
+  if found.left_out:
+    up_to = functools.partial(estimate, batches)
+    found = _with_rare_batches(found, up_to, usual_loss)
+  if trained is None:
+    return found.state
+  if _is_own_better(found, trained, sample, batches):
+    return trained.state
+  return _with_unseen_values(
+    found.state, trained.state, state, statistics, usual_loss
+  )

@@ -1,6 +1,6 @@
 """Inner training as one jitted step; knows nothing of DiLoCo."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 import dataclasses
 import functools
 import itertools
@@ -90,6 +90,21 @@ def _check_one_optimizer(of_task: object, inner: InnerOptions) -> None:
     raise UserError(
       [Problem('inner.optimizer', inner.optimizer, expected, fix)]
     )
+
+
+def _is_on_host(batch: PyTree) -> bool:
+  return all(type(x) is np.ndarray for x in jax.tree.leaves(batch))
+
+
+class _StateBatches:
+  """The numbered batches of an estimate, which are read anew for each pass."""
+
+  def __init__(self, read: Callable[[str, Lease], Iterable[PyTree]]) -> None:
+    self._read = read
+
+  def __iter__(self) -> Iterator[tuple[int, PyTree]]:
+    batches = self._read('train', Lease(0, 1, 0, -1))
+    return enumerate(itertools.islice(batches, STATE_BATCHES))
 
 
 class Trainer:
@@ -521,7 +536,10 @@ class Trainer:
     Raises:
       UserError: the batch is not like the one that the step is compiled for.
     """
-    batch = self.place(batch)
+    if self.mesh.size == 1 and _is_on_host(batch):
+      self._check(batch)  # The step moves it with less overhead than `place`.
+    else:
+      batch = self.place(batch)
     total = self._steps or self._inner.total_steps
     now = self.progress or m.Progress(-1, min(1.0, self.index / total))
     # A user's schedule was built for `total_steps`, so it is stretched instead.
@@ -610,11 +628,14 @@ class Trainer:
     Raises:
       UserError: it is not like the one that the step is compiled for.
     """
-    if self._first_batch is not None:
-      validation.check_alike(_shapes(batch), self._first_batch, self.index)
+    self._check(batch)
     placed = sharding.place_batch(batch, self._batch_sharding)
     self._counts.remember(batch, placed)
     return placed
+
+  def _check(self, batch: PyTree) -> None:
+    if self._first_batch is not None:
+      validation.check_alike(_shapes(batch), self._first_batch, self.index)
 
   def _jit_step(self) -> Any:
     carry = (
@@ -654,6 +675,8 @@ class Trainer:
     )
     own = {'grad_norm': optax.tree.norm(grads).astype(jnp.float32)}
     if history is not None:
+      is_limited = gradient_limit.is_outlier(own['grad_norm'], history)
+      own[scalars.GRAD_LIMITED] = is_limited.astype(jnp.float32)
       grads, history = gradient_limit.limited(grads, own['grad_norm'], history)
 
     def update(carry: PyTree) -> PyTree:
@@ -776,7 +799,6 @@ class Trainer:
     """
     if not jax.tree.leaves(self._state_shapes):
       return self._state_shapes
-    batches = self._task.batches('train', Lease(0, 1, 0, -1))
 
     def forward(state: PyTree, numbered: tuple[int, PyTree]) -> PyTree:
       between()
@@ -803,8 +825,9 @@ class Trainer:
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._fresh_state(jax.random.key(self._seed)),
-      enumerate(itertools.islice(batches, STATE_BATCHES)),
+      _StateBatches(self._task.batches),
       trained,
+      evaluate,
     )
 
   def evaluate(

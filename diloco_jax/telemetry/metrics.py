@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from diloco_jax.telemetry import event_file
 from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 
 STEPS_MAX = 10  # steps in a row
@@ -189,6 +190,7 @@ class IslandMetrics:
     self._step = step
     self._data = DataTimes()
     self._fold: _Fold | None = None
+    self._has_warned = False
     self._skipped: list[dict[str, Any]] = []  # Steps that are in no row yet.
     self._queue: deque[dict[str, Any]] = deque()
     self._changed = threading.Condition()
@@ -352,6 +354,14 @@ class IslandMetrics:
       row = self._queue.popleft()
       own = scalars.train_fields(row.pop('metrics'))
       self._writer.row(**row, **own)
+      if own.get(scalars.TRAIN + scalars.GRAD_LIMITED) and not self._has_warned:
+        self._has_warned = True
+        logs.tell(
+          logs.WARNING,
+          "a gradient was scaled down, because it dwarfed its island's earlier"
+          f' ones (by step {row["step"]}); check the data, or set'
+          ' sync.guards=false if that is intended',
+        )
 
   def _run(self) -> None:
     while True:

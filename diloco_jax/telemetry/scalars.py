@@ -21,6 +21,8 @@ MERGE = (
 UNREPORTED = 'unreported_merges'  # Those for which that callback was too slow.
 SOURCE_LOSS = 'loss/'  # Followed by the name of a source of a mixture.
 GRAD_NORM, LEARNING_RATE = 'grad_norm', 'learning_rate'
+# It is 1 in a step whose gradient `gradient_limit` has scaled down.
+GRAD_LIMITED = 'grad_limited'
 SKIPPED_BATCHES = 'skipped_batches'  # Held-out ones whose loss is not finite.
 
 

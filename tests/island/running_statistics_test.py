@@ -75,3 +75,56 @@ def test_the_islands_state_is_delivered_if_the_estimate_is_clearly_worse():
 
   found = _estimate(lambda n: 0.99, [5.0] * 50, 5.1 * share(100), share)
   assert found == pytest.approx(5.1)
+
+
+@jax.jit
+def _normalize(state, batch):
+  return 0.1, {'var': 0.99 * state['var'] + 0.01 * batch}
+
+
+def _variances(unusual, own=None, can_evaluate=True):
+  """Estimates the variances of a dense and a sparse column from 50 batches."""
+
+  def evaluate(state, batch):
+    scaled = np.sqrt(batch / (np.abs(state['var']) + 1e-5))
+    return 0.1 + (scaled[0] - 1) ** 2 + 0.01 * scaled[1] ** 2
+
+  batches = [np.float32(unusual.get(k, (1, 0))) for k in range(50)]
+  state = own and {'var': jnp.float32(own)}
+  return running_statistics.settled(
+    lambda *x: _normalize(*x)[1],
+    {'var': jnp.ones(2)},
+    iter(batches),
+    own and running_statistics.Trained(state, _normalize, evaluate),
+    evaluate if can_evaluate else None,
+  )['var']
+
+
+@pytest.mark.parametrize('own', [None, (1, 0), (1e7, 1e2)])
+@pytest.mark.parametrize('corrupt', [(), (0,), (25, 40)])
+@pytest.mark.parametrize('rare', [(30,), range(3, 50, 7)])
+def test_rare_values_are_kept_and_corrupt_batches_are_not(rare, corrupt, own):
+  unusual = dict.fromkeys(rare, (1, 1e4)) | dict.fromkeys(corrupt, (1e9, 0))
+  dense, sparse = _variances(unusual, own)
+  assert dense == pytest.approx(1, rel=1e-3)
+  assert sparse == pytest.approx(1e4 * len(rare) / 50, rel=0.4)
+
+
+def test_a_heavy_tail_is_kept():
+  tail = {20 + k: (4.0**k, 0) for k in range(7)}
+  assert _variances(tail)[0] > 4.0**6 / 50
+
+
+def test_many_corrupt_batches_that_the_island_has_not_read_are_left_out():
+  corrupt = dict.fromkeys(range(3, 50, 7), (1e8, 0))
+  assert _variances(corrupt, own=(1.1, 0))[0] == pytest.approx(1, rel=1e-3)
+
+
+def test_an_island_supplies_a_value_that_the_estimate_has_not_seen():
+  np.testing.assert_allclose(_variances({}, own=(1.2, 40)), [1, 40], rtol=1e-3)
+
+
+@pytest.mark.parametrize(('count', 'is_kept'), [(2, False), (3, True)])
+def test_without_an_evaluation_frequent_outliers_are_kept(count, is_kept):
+  unusual = dict.fromkeys(range(20, 20 + count), (1, 1e4))
+  assert (_variances(unusual, can_evaluate=False)[1] > 100) == is_kept

@@ -23,13 +23,18 @@ from diloco_jax.storage import structure
 from diloco_jax.transport import attachments
 
 
+def _standing(island: s.Island) -> island_health.Standing:
+  steps = island.report.step
+  if losses := island.health.losses:
+    return island_health.Standing(steps, losses.mean, losses.first, losses.best)
+  return island_health.Standing(steps)
+
+
 def is_healthy(syncer: s.SyncerState, index: int) -> bool:
   """Returns whether an island is healthy by the reports that the syncer has."""
   present = (s.LIVE, s.QUARANTINED, *[s.LEFT] * syncer.is_ending)
   standings = {
-    x.id: island_health.Standing(
-      x.report.step, x.health.losses.mean if x.health.losses else None
-    )
+    x.id: _standing(x)
     for x in syncer.islands.values()
     if not x.is_evaluator and (x.status in present or x.id == index)
   }

@@ -20,6 +20,11 @@ from tests.generated import running
     ([(100, 1.0), (101, 2.5)], [0]),
     ([(100, -4.0), (101, -1.0), (102, 0.5)], [1, 0]),
     ([(100, 3.0), (10, 0.1)], [0]),  # A site that mostly idles.
+    # A site with cleaner labels is lost, and the other one has learned.
+    ([(100, 0.3, 1.3, 0.28), (60, 0.02, 1.0, 0.02)], [0, 1]),
+    # A corrupt batch has set it back, or has kept it from learning.
+    ([(100, 0.3, 1.0, 0.02), (60, 0.02, 1.0, 0.02)], [1]),
+    ([(100, 0.9, 1.0, 0.85), (60, 0.02, 1.0, 0.02)], [1]),
     ([(100, None), (90, 1.0)], [0, 1]),
     ([(0, None), (0, None)], [0, 1]),
   ],
