@@ -180,7 +180,10 @@ def put(
 
 
 def weighted_sum(deltas: PyTree, weights: jax.Array) -> PyTree:
-  return jax.tree.map(lambda x: jnp.sum(_along(weights, x) * x, 0), deltas)
+  # A product and a sum would take quadratic time on a CPU with JAX 0.10.2.
+  return jax.tree.map(
+    lambda x: jnp.tensordot(weights, x, 1, precision='highest'), deltas
+  )
 
 
 def _radial_directional(deltas: PyTree, weights: jax.Array) -> PyTree:

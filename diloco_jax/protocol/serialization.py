@@ -51,10 +51,14 @@ def to_plain(value: Any) -> Any:
   """Dataclasses become {'_': class name, ...}, tuples become lists."""
   if type(value) in _SCALARS:
     return value
-  if dataclasses.is_dataclass(value) and not isinstance(value, type):
-    return {name: to_plain(x) for name, x in _shallow(value).items()}
   if isinstance(value, (tuple, list)):
-    return [to_plain(item) for item in value]
+    return [x if type(x) in _SCALARS else to_plain(x) for x in value]
+  if dataclasses.is_dataclass(value) and not isinstance(value, type):
+    fields = _shallow(value)
+    for name, x in fields.items():
+      if type(x) not in _SCALARS:
+        fields[name] = to_plain(x)
+    return fields
   if value is None or isinstance(value, (bool, int, float, str)):
     return value
   raise TypeError(f'cannot record a {type(value).__name__}')
@@ -62,13 +66,16 @@ def to_plain(value: Any) -> Any:
 
 def _shallow(value: Any) -> dict[str, Any]:
   """A dataclass as a dict of its fields, for `json.dumps`."""
-  if not dataclasses.is_dataclass(value) or isinstance(value, type):
-    raise TypeError(f'cannot record a {type(value).__name__}')
-  fields = {name: getattr(value, name) for name in _hints(type(value))}
-  for name, default in _added(type(value)).items():
+  cls: type = type(value)
+  if not hasattr(cls, '__dataclass_fields__'):
+    raise TypeError(f'cannot record a {cls.__name__}')
+  fields = {'_': cls.__name__}
+  for name in _hints(cls):
+    fields[name] = getattr(value, name)
+  for name, default in _added(cls).items():
     if fields[name] == default:
       del fields[name]
-  return {'_': type(value).__name__, **fields}
+  return fields
 
 
 _ENCODER = json.JSONEncoder(
@@ -86,7 +93,9 @@ def to_json(value: Any) -> str:
   return _ENCODER.encode(value)
 
 
-_TEXT_ENCODER = json.JSONEncoder(default=_shallow, separators=(',', ':'))
+_TEXT_ENCODER = json.JSONEncoder(
+  default=_shallow, separators=(',', ':'), check_circular=False
+)
 
 
 def to_text(value: Any) -> str:

@@ -57,15 +57,17 @@ def finite(value: Any) -> Any:
   return value
 
 
+_ENCODER = json.JSONEncoder(
+  allow_nan=False, default=_scalar, separators=(',', ':')
+)
+
+
 def encode_line(fields: Mapping[str, Any]) -> bytes:
   """One compact JSON line; numbers that JSON does not have become null."""
-  compact = (',', ':')
   try:
-    text = json.dumps(
-      fields, allow_nan=False, default=_scalar, separators=compact
-    )
+    text = _ENCODER.encode(fields)
   except ValueError:
-    text = json.dumps(finite(fields), allow_nan=False, separators=compact)
+    text = _ENCODER.encode(finite(fields))
   return text.encode() + b'\n'
 
 

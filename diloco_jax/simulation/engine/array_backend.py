@@ -32,6 +32,8 @@ OUTLIER = 1e6
 
 _Key = tuple[str, m.CaptureId, int]  # An island, its capture and the fragment.
 
+_INSPECTIONS_MAX = 32
+
 
 class InnerTrainer(Protocol):
   """The inner training of one process."""
@@ -294,6 +296,9 @@ class ArraySyncer:
     self._start = start
     self._saved = saved
     self._count = len(store.partition.sizes)
+    # The newest inspections, which a merge need not repeat. Each keeps its payload
+    # alive, whose id is the key.
+    self._inspected: dict[int, tuple[object, inspection.Inspection]] = {}
 
   def _theta(self, fragment: int, base: m.Version | None = None) -> Theta:
     told = self.store.broadcast(fragment, base)
@@ -318,7 +323,19 @@ class ArraySyncer:
       (value,) if isinstance(value, transport.Payload) else _with_fault(value)
     )
     found = inspection.inspect(self.store, fragment, *given)
+    if self.store.mergers and isinstance(value, transport.Payload):
+      self._inspected[id(value)] = value, found
+      if len(self._inspected) > _INSPECTIONS_MAX:
+        del self._inspected[next(iter(self._inspected))]
     return found.reason, found.norm
+
+  def _inspection(
+    self, fragment: int, payload: transport.Payload
+  ) -> inspection.Inspection:
+    kept = self._inspected.pop(id(payload), None)
+    return (
+      kept[1] if kept else inspection.inspect(self.store, fragment, payload)
+    )
 
   def _decoded(self, fragment: int, value: Any) -> Any:
     payload, corrupt = _with_fault(value)
@@ -328,7 +345,7 @@ class ArraySyncer:
     p = action.fragment
     is_intact = all(isinstance(x, transport.Payload) for x in values)
     if self.store.mergers and is_intact:
-      deltas = [inspection.inspect(self.store, p, x).delta for x in values]
+      deltas = [self._inspection(p, x).delta for x in values]
     else:
       deltas = [self._decoded(p, x) for x in values]
     weights = [x.weight for x in action.inputs]
