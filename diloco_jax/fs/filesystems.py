@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 SILENCE_S = 60.0  # Until a request to Cloud Storage is retried.
 _EXTRAS = {'gs': 'gcs', 'gcs': 'gcs', 's3': 's3'}
 _DENIED = re.compile(
-  r'^Forbidden: |credentials|provided token|token has expired', re.IGNORECASE
+  r'^Forbidden: |credentials|provided token|token has expired'
+  r'|SSO (session|token)|token from sso|login session',
+  re.IGNORECASE,
 )
 
 

@@ -13,6 +13,7 @@ from diloco_jax.run_dir import RunDir
 
 _WAIT_MAX_S = 60.0
 _JITTER_S = 1.0
+_KEPT = 5  # The number of scrapes that are remembered.
 
 
 class Scrapes:
@@ -25,7 +26,8 @@ class Scrapes:
   def __init__(self, workdir: pathlib.Path) -> None:
     self._path = RunDir(workdir).counters
     self._highest: dict[str, float] | None = None
-    self._times: collections.deque[float] = collections.deque(maxlen=5)
+    self._times: collections.deque[float] = collections.deque(maxlen=_KEPT)
+    self._hosts: collections.deque[str] = collections.deque(maxlen=_KEPT)
     self._changed = threading.Condition()
 
   def counter(self, series: str, value: float) -> float:
@@ -51,26 +53,32 @@ class Scrapes:
   def has_begun(self) -> bool:
     return bool(self._times)
 
-  def answered(self, asked_at: float) -> None:
+  def answered(self, asked_at: float, host: str = '') -> None:
     """Notes a scrape that began at this `time.monotonic`."""
     with self._changed:
       self._times.append(asked_at)
+      self._hosts.append(host)
       self._changed.notify_all()
 
+  def _servers(self) -> int:
+    """A redundant pair of servers may share an address, and then looks like one."""
+    return max(2, len(set(self._hosts)))
+
   def due_in_s(self) -> float:
-    """Returns how long the next scrape is worth waiting for, which may be 0."""
+    """Returns how long the next scrapes are worth waiting for, which may be 0."""
     with self._changed:
       times = sorted(self._times)
+      servers = self._servers()
     if not times:
       return 0.0
-    gaps = [2 * (b - a) + _JITTER_S for a, b in itertools.pairwise(times)]
+    gaps = [servers * (b - a) + _JITTER_S for a, b in itertools.pairwise(times)]
     left_s = times[-1] + max(gaps, default=_WAIT_MAX_S) - time.monotonic()
     return min(max(0.0, left_s), _WAIT_MAX_S)
 
   def wait(self, timeout_s: float) -> None:
-    """Waits until a scrape that begins from now on has been answered."""
+    """Waits until every server has had a scrape that begins from now on."""
     now = time.monotonic()
     with self._changed:
       self._changed.wait_for(
-        lambda: any(x >= now for x in self._times), timeout_s
+        lambda: sum(x >= now for x in self._times) >= self._servers(), timeout_s
       )

@@ -116,7 +116,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     self.connection.settimeout(DEADLINE_S)  # of all that is sent
     self.connection.sendall(self.wfile.getvalue())
     if self._scraped_at is not None:
-      self.server.board.scrapes.answered(self._scraped_at)
+      self.server.board.scrapes.answered(
+        self._scraped_at, self.client_address[0]
+      )
 
   def parse_request(self) -> bool:
     if self.is_too_long:

@@ -75,3 +75,18 @@ def test_a_counter_does_not_fall_at_a_resume(tmp_path):
   assert [first.counter('a', x) for x in (5, 9, 8)] == [5, 9, 9]
   first.save()
   assert [Scrapes(tmp_path).counter('a', x) for x in (7, 10)] == [9, 10]
+
+
+@pytest.mark.parametrize('hosts', ['aa', 'ab', 'abc'])
+def test_every_redundant_server_is_waited_for(hosts, tmp_path):
+  scrapes = Scrapes(tmp_path)
+  for host in hosts:
+    scrapes.answered(-1.0, host)
+  waiting = list(hosts)
+
+  def scrape(timeout_s):
+    scrapes.answered(float('inf'), waiting.pop())
+
+  with mock.patch.object(scrapes._changed, 'wait', scrape):
+    scrapes.wait(60)
+  assert not waiting

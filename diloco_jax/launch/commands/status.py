@@ -111,7 +111,7 @@ class _Page:
       self.show(board, folder, metrics)
 
   def end(self, outcome: Outcome) -> None:
-    """Serves the outcome for one more scrape, if one is expected."""
+    """Serves the outcome to each server whose scrape is expected."""
     if self.owned is not None:
       outcome_lib.record(self.owned, outcome)
     # A successor may need the port, and a run that vanishes raises the same alert.

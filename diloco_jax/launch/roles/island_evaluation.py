@@ -10,6 +10,7 @@ from concurrent import futures
 import contextlib
 import functools
 import json
+import math
 import threading
 import time
 
@@ -25,6 +26,7 @@ from diloco_jax.launch.exchange import callbacks
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import placing
 from diloco_jax.storage import named
 from diloco_jax.storage import structure
 from diloco_jax.tasks.base import Task
@@ -237,9 +239,12 @@ class Schedule:
       measured = measure(
         metrics.final_eval_tokens if final else metrics.eval_tokens
       )
-    measured = self._callback.on_evaluation(
-      measured, step, model, self._trainer.frozen, self._state
-    )
+    self._advanced_at = math.inf  # A callback cannot report its progress.
+    with placing.on_host():
+      measured = self._callback.on_evaluation(
+        measured, step, model, self._trainer.frozen, self._state
+      )
+    self._advanced_at = time.monotonic()
     row: dict[str, object] = {x: measured.pop(x) for x in ('tokens', 'capped')}
     row |= {'global_step': step, 'final': final, 'metrics': measured}
     row |= {'site': self._site} if self._site else {}

@@ -22,7 +22,6 @@ _OF_BRANCHES = {
 }
 # Version 0.6.0 lacks these, so they are sent only if they are set.
 _NEWER = {
-  'data.end_token': '',
   'inner.muon_bf16': False,
   'sync.island_rule': '',
   'metrics.callback': '',
@@ -42,7 +41,7 @@ def named(config_json: str) -> str:
   flat = schema.flatten(json.loads(config_json))
   if _OF_BRANCHES.items() <= flat.items():
     flat = {k: x for k, x in flat.items() if k not in _OF_BRANCHES}
-  flat = {k: x for k, x in flat.items() if x or k not in _NEWER}
+  flat = {k: x for k, x in flat.items() if (k, x) not in _NEWER.items()}
   return json.dumps(schema.unflatten(flat) | {KEY: own()})
 
 
@@ -56,7 +55,9 @@ def read_config(text: str) -> RunConfig:
     theirs = ascii(tree.pop(KEY, '')).strip("'")[:100]
     flat = _OF_BRANCHES | schema.flatten(tree)
     declared = schema.declarations(str(flat.get('task')))
-    unset = {k: x for k, x in _NEWER.items() if k in declared}
+    # A syncer of version 0.7.0 also leaves out an end token of 0.
+    omitted = _NEWER | {'data.end_token': 0}
+    unset = {k: x for k, x in omitted.items() if k in declared}
     text = json.dumps(schema.unflatten(unset | flat))
   try:
     run = serialization.from_json(text)

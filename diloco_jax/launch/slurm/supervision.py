@@ -9,6 +9,7 @@ import contextlib
 import functools
 import os
 import pathlib
+import re
 import signal
 import tempfile
 import time
@@ -30,6 +31,9 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
+
+# Slurm names the limit, as in QOSMaxSubmitJobPerUserLimit.
+_SUBMIT_LIMIT = re.compile(r'Submit\w*Limit')
 
 
 def attempts_file(queue: jobs.Queue) -> pathlib.Path:
@@ -67,9 +71,17 @@ def _forgive(queue: jobs.Queue, first: jobs.Request) -> None:
     for x in queue.jobs()
     if (x.role, x.state) == (requests.SYNCER, jobs.PENDING)
   ]
-  queue.submit(first)
-  if waiting:
+  try:
+    queue.submit(first)
+  except jobs.SlurmError as error:
+    if not waiting or not _SUBMIT_LIMIT.search(str(error)):
+      raise
+    # There is no room for both, so the run briefly has no successor.
     jobs.call('scancel', '--quiet', *waiting)
+    queue.submit(first)
+  else:
+    if waiting:
+      jobs.call('scancel', '--quiet', *waiting)
 
 
 def _has_storage(workdir: pathlib.Path) -> bool:
@@ -118,6 +130,14 @@ def _supervise(
   restart, count = run.launch.restart, succession.attempt()
   job = functools.partial(succession.chained, successor, queue, restart)
   has_successor = may_pass = False
+
+  def forgive() -> None:
+    nonlocal count, has_successor
+    count = 0
+    has_successor = False  # After a failure, the end of the job checks again.
+    _forgive(queue, job(1))
+    has_successor = True
+
   try:
     if 0 < restart.tries_max < count:
       text = f'{count - 1} jobs of the syncer in a row ended early; giving up'
@@ -132,9 +152,7 @@ def _supervise(
     def make(own: RunConfig, task: Task) -> train.TrainingRun:
       if origin:  # The islands that still run keep their clocks.
         disk.write_atomic(started, origin)
-      return _Run(
-        own, task, workdir, cluster, signals, lambda: _forgive(queue, job(1))
-      )
+      return _Run(own, task, workdir, cluster, signals, forgive)
 
     code = train.train_on(run, workdir, cluster, make)
     may_pass = bool(code) and not signals and not _has_storage(workdir)
@@ -190,15 +208,21 @@ class _Run(train.TrainingRun):
     super().__init__(run, task, workdir, cluster)
     self._signals = signals
     self._forgive = forgive
+    self._has_warned = False
     self._forgiven_at = time.monotonic() + run.launch.restart.forgive_s
 
   def _look(self) -> None:
     super()._look()
     if time.monotonic() > self._forgiven_at:
       self._forgiven_at = time.monotonic() + jobs.COMMAND_TIMEOUT_S
-      with contextlib.suppress(jobs.SlurmError, OSError):
+      try:
         self._forgive()
         self._forgiven_at = float('inf')
+      except (jobs.SlurmError, OSError) as error:
+        if not self._has_warned:
+          text = f'the count of early ends cannot be reset yet: {error}'
+          logs.tell(logs.WARNING, text)
+        self._has_warned = True
 
   def _interrupt(self) -> str:
     if self._signals[:1] != [signal.SIGTERM]:

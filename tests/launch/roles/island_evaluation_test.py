@@ -70,6 +70,35 @@ def test_the_same_model_is_not_evaluated_again_while_a_run_waits():
     assert sender.post.call_count == claims
 
 
+def test_a_long_callback_keeps_the_heartbeat_and_computes_on_the_host():
+  calls = mock.MagicMock()
+  clock = mock.Mock(**{'monotonic.return_value': 0.0})
+  island = mock.Mock(**{'global_model.return_value': (1, {})})
+  sender = mock.Mock(**{'post.return_value.result.return_value': ''})
+  schedule = island_evaluation.Schedule(
+    config_lib.resolve(tiny.get_config()), None, mock.Mock(), island,
+    sender=sender, peers=mock.Mock(is_alone=False), on_progress=calls.beat,
+    should_leave=str,
+  )  # fmt: skip
+
+  def on_evaluation(measured, *_):
+    clock.monotonic.return_value = 3600.0
+    beat, _ = heartbeat.repeated.call_args.args
+    beat()
+    return measured
+
+  schedule._measure = lambda *_: {'tokens': 1, 'capped': False}
+  schedule._send_model_state = str
+  schedule._callback.on_evaluation = on_evaluation
+  heartbeat = mock.MagicMock()
+  with mock.patch.multiple(
+    island_evaluation, time=clock, heartbeat=heartbeat, placing=calls
+  ):
+    schedule.finish()
+  names = [name for name, _, _ in calls.mock_calls]
+  assert names[-3:] == ['on_host().__enter__', 'beat', 'on_host().__exit__']
+
+
 def test_one_island_evaluates_in_threads(tmp_path):
   config = tiny.get_config()
   config.update_from_flattened_dict(SETTINGS)
