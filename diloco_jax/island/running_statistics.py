@@ -47,10 +47,8 @@ _OUTLIER_FACTOR = 100.0  # Of a batch's statistics, relative to the median.
 _GAP = 10.0  # Statistics that are closer than this factor are of one kind.
 _CORRUPT_MAX = 2  # More outliers than this may be a part of the data.
 _CLEARLY_BETTER = 0.1  # A difference of losses, relative to the lower one.
-_HARMLESS = 0.02  # Likewise.
-_CONSTANT = (
-  1e-3  # A variance that is this much smaller than another counts as zero.
-)
+_FAR = 1.5  # A ratio of two variances or losses that noise does not explain.
+_IRREGULAR = 4.0  # Of a variance in one batch, relative to its mean.
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
 _Step = Callable[[PyTree], PyTree]
@@ -191,11 +189,22 @@ def _is_clearly_lower(loss: float, other: float) -> bool:
 
 
 class _Estimate(NamedTuple):
-  """A state, and the sizes of the batches that it includes and leaves out."""
+  """The result of one pass over the batches.
+
+  Attributes:
+    state: The estimated state.
+    largest: The size of the largest batch in it.
+    left_out: The sizes of the outliers, in ascending order.
+    means: Each statistic with equal weights for all batches. A moving average
+      with a low momentum soon forgets a rare value.
+    peaks: The largest value of each statistic in any one batch.
+  """
 
   state: PyTree
   largest: float
   left_out: list[float]
+  means: dict[int, PyTree]
+  peaks: dict[int, PyTree]
 
 
 def _estimate(
@@ -210,6 +219,9 @@ def _estimate(
   momenta = {k: averages[k] for k in statistics if k in averages}
   largest = 0.0
   left_out = []
+  means = {k: np.zeros_like(x) for k, x in _on_host(state, momenta).items()}
+  peaks = {k: np.zeros_like(x) for k, x in means.items()}
+  total = 0
   batches = iter(batches)
   for stage in (itertools.islice(batches, FIRST_BATCHES), batches):
     start = _on_host(state, momenta)
@@ -223,6 +235,12 @@ def _estimate(
         left_out.append(size)
       else:
         largest = max(largest, size)
+        total += 1
+        before = _on_host(state, momenta)
+        for k, x in _on_host(new, momenta).items():
+          own = (x - momenta[k] * before[k]) / (1 - momenta[k])
+          means[k] += (own - means[k]) / total
+          peaks[k] = np.maximum(peaks[k], own)
         state = new
         count += 1
     if count:
@@ -231,7 +249,16 @@ def _estimate(
         k: start[k] + (end[k] - start[k]) / (1 - m**count)
         for k, m in momenta.items()
       })  # fmt: skip
-  return _Estimate(state, largest, sorted(left_out))
+  return _Estimate(state, largest, sorted(left_out), means, peaks)
+
+
+def _unforgotten(found: _Estimate) -> PyTree:
+  """Returns the state with the huge values that its moving averages have lost."""
+  values = {
+    k: np.where(found.means[k] > _GAP * np.abs(x), found.means[k], x)
+    for k, x in _on_host(found.state, found.means).items()
+  }
+  return _replaced(found.state, values)
 
 
 def _with_rare_batches(
@@ -251,54 +278,64 @@ def _with_rare_batches(
     if math.isinf(loss):  # The task cannot evaluate a training batch.
       is_corrupt = len(found.left_out) <= _CORRUPT_MAX
     else:
-      is_corrupt = _is_clearly_lower(loss, usual_loss(wider.state))
+      is_corrupt = _is_clearly_lower(loss, usual_loss(_unforgotten(wider)))
     if is_corrupt:
       break
     found = wider
   return found
 
 
-def _with_unseen_values(
-  estimate: PyTree,
-  own: PyTree,
+def _with_rare_variances(
+  found: _Estimate,
   initial: PyTree,
-  statistics: Collection[int],
+  own: PyTree,
   usual_loss: Callable[[PyTree], float],
 ) -> PyTree:
-  """Takes an island's variances that are twice as large, unless they do harm.
+  """Raises the variances of rare features, unless that does harm.
 
-  The island has read many more batches, and may know rare values that those of the
-  estimate lack. Any statistic without negative values may be a variance.
+  A few batches easily underestimate them, which magnifies the rare values. The
+  island's `own` state has seen many more. A statistic counts as a variance if its
+  initial values are positive.
   """
-  estimated = _on_host(estimate, statistics)
-  start = _on_host(initial, statistics)
+  starts = _on_host(initial, found.means)
+  others = _on_host(own, found.means)
   raised = {}
-  for k, x in _on_host(own, statistics).items():
-    size = np.abs(estimated[k])
-    # The island's average may still hold its initial value. That is of use only
-    # where the estimate has seen a constant.
-    bound = np.minimum(2 * size + np.abs(start[k]), size / _CONSTANT)
-    is_larger = np.isfinite(x) & (x > bound)
-    if is_larger.any() and (x >= 0).all():
-      raised[k] = np.where(is_larger, x, estimated[k])
+  for k, old in _on_host(found.state, found.means).items():
+    if not (starts[k] > 0).all():
+      continue
+    mean = found.means[k]
+    peak = found.peaks[k]
+    other = np.nan_to_num(others[k], posinf=0.0)
+    # The island's value may be stale or corrupt, so the peak bounds it.
+    new = np.where(peak > _IRREGULAR * mean, np.clip(other, mean, peak), old)
+    is_unseen = other > _OUTLIER_FACTOR * peak + starts[k]
+    is_unseen &= is_unseen.mean() <= 0.5  # A corrupt batch raises most of them.
+    is_constant = np.abs(old) < _TOLERANCE
+    new = np.where(is_unseen | is_constant, np.maximum(new, other), new)
+    is_larger = new > _FAR * old + _TOLERANCE
+    if is_larger.any():
+      raised[k] = np.where(is_larger, new, old)
   if not raised:
-    return estimate
-  wider = _replaced(estimate, raised)
-  loss = usual_loss(estimate)
-  is_harmless = usual_loss(wider) <= loss + _HARMLESS * abs(loss) < math.inf
-  return wider if is_harmless else estimate
+    return found.state
+  wider = _replaced(found.state, raised)
+  loss = usual_loss(wider)
+  does_harm = math.isinf(loss) or _is_clearly_lower(
+    usual_loss(found.state), loss
+  )
+  return found.state if does_harm else wider
 
 
 def _is_own_better(
   found: _Estimate,
   trained: Trained,
+  initial: PyTree,
   sample: Sequence[PyTree],
   batches: Iterable[PyTree],
 ) -> bool:
   """Returns whether the island's state is clearly better than the estimate.
 
   An estimate that reproduces the loss in training mode is right, even if other
-  statistics happen to give a lower one.
+  statistics happen to give a somewhat lower one.
   """
   evaluate = trained.evaluate
   if evaluate is None:
@@ -321,7 +358,10 @@ def _is_own_better(
   if not _is_clearly_lower(own, estimated):
     return False
   training = _median_loss(trained.forward(trained.state, x)[0] for x in sample)
-  if abs(estimated - training) <= _CLEARLY_BETTER * abs(training):
+  is_right = abs(estimated - training) <= _CLEARLY_BETTER * abs(training)
+  leaves = dict.fromkeys(_precise_leaves(initial), 1.0)
+  has_trained = _contribution(initial, trained.state, leaves) > 0
+  if is_right and not (has_trained and 0 < _FAR * own < estimated):
     return False
   return not _is_clearly_lower(mean_loss(found.state), mean_loss(trained.state))
 
@@ -362,6 +402,7 @@ def settled(
   def step(state: PyTree) -> PyTree:
     return update(state, usual)
 
+  initial = state
   averages = _momenta(step, state)
   statistics = list(averages)
   if trained is not None:
@@ -387,10 +428,10 @@ def settled(
   if found.left_out:
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
-  if trained is None:
-    return found.state
-  if _is_own_better(found, trained, sample, batches):
-    return trained.state
-  return _with_unseen_values(
-    found.state, trained.state, state, statistics, usual_loss
+  own = trained.state if trained else found.state
+  found = found._replace(
+    state=_with_rare_variances(found, state, own, usual_loss)
   )
+  if trained and _is_own_better(found, trained, initial, sample, batches):
+    return trained.state
+  return found.state
