@@ -20,8 +20,16 @@ def is_unpacked():
   return True
 
 
-def run_again_on(release, module):
-  """Runs a module with this process's arguments. It needs the git history."""
+def is_in_history(release):
+  """Returns false in a shallow clone, and in a copy without git's files."""
+  words = ['git', 'cat-file', '-e', f'{release}^{{commit}}']
+  return not subprocess.call(words, cwd=ROOT, stderr=subprocess.DEVNULL)
+
+
+def run_again_on(release, module, arguments=None, cwd=None):
+  """Runs a module, by default with this process's arguments."""
+  if not is_in_history(release):
+    raise LookupError(f'this needs commit {release}; run git fetch --unshallow')
   archive = subprocess.check_output(
     ['git', 'archive', release, 'diloco_jax'], cwd=ROOT
   )
@@ -37,5 +45,7 @@ def run_again_on(release, module):
     if os.environ.get('TEST_XLA_DEFAULTS') != '1':
       variables['JAX_DISABLE_MOST_OPTIMIZATIONS'] = '1'
     os.environ.setdefault('JAX_COMPILATION_CACHE_DIR', f'{folder}/compiled')
-    words = [sys.executable, '-m', module, *sys.argv[1:]]
-    subprocess.run(words, cwd=folder, env=os.environ | variables, check=True)
+    words = [sys.executable, '-m', module, *(arguments or sys.argv[1:])]
+    subprocess.run(
+      words, cwd=cwd or folder, env=os.environ | variables, check=True
+    )

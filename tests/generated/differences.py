@@ -4,7 +4,6 @@ Each intended difference is a function named for its cause. It gets one `Differe
 and returns whether that cause explains it.
 """
 
-import math
 from typing import NamedTuple
 
 from tests.generated import programs
@@ -14,12 +13,13 @@ from tests.generated import tasks
 # CPUs and compilers round differently, and a quantized exchange amplifies that.
 LOSS_TOLERANCE = 0.1
 TOKENS_TOLERANCE = 0.02
+REAL_TIME_FACTOR = 2.0
 
 
 class Difference(NamedTuple):
   program: dict
   stage: int
-  name: str  # 'status', 'tokens', 'loss', 'rejected' or 'warnings'.
+  name: str  # The key of the result that differs.
   old: dict  # The results of that stage.
   new: dict
   violated: list  # The properties that the release violates in this program.
@@ -38,6 +38,9 @@ class Difference(NamedTuple):
     old, new = (set(x['warnings']) for x in (self.old, self.new))
     is_added = old <= new and all(x.startswith(text) for x in new - old)
     return self.name == 'warnings' and is_added
+
+  def removes_warning(self, text):
+    return self._replace(old=self.new, new=self.old).adds_warning(text)
 
 
 def _is_ruined(result):
@@ -63,111 +66,46 @@ def _names(old, new):
   yield from (x for x in ('rejected', 'warnings') if old[x] != new[x])
 
 
-def muon_names_the_matrices_that_it_has_guessed(d):
-  is_muon = d.settings.get('inner.optimizer') == 'muon'
-  return is_muon and d.adds_warning('Muon has guessed')
+def _names_in_real_time(old, new):
+  """Asynchronous islands differ from run to run, so only a clear loss counts."""
+  if old['status'] != new['status']:
+    yield 'status'
+  elif old['status'] == 'ok' and not _is_ruined(old):
+    if not new['trained_loss'] <= REAL_TIME_FACTOR * old['trained_loss']:
+      yield 'trained_loss'
 
 
-def the_model_state_is_checked(d):
-  was_worse = 'the_loaded_model_is_as_good_as_the_trained_one' in d.violated
-  if d.name == 'warnings':  # The held-out loss is no longer high.
-    old, new = (set(x['warnings']) for x in (d.old, d.new))
-    kinds = 'the held-out loss ended', 'the training loss ended'
-    return was_worse and all(x.startswith(kinds) for x in old ^ new)
-  # A choice on a few batches may miss the better of two good states.
-  is_good = d.name == 'loss' and d.new['loss'] <= d.new['trained_loss']
-  has_state = bool(d.settings.get('task_args', {}).get('norm'))
-  return has_state and (d.is_no_worse or is_good)
-
-
-def the_guard_holds_after_a_fault(d):
-  """The corrupt batch is rejected, with whatever that changes."""
-  first = d.program['stages'][0]
-  corrupt = first['file'].get('task_args', {}).get('corrupt')
-  if not corrupt or not first['faults'] or d.new['status'] != 'ok':
+def the_model_state_is_better(d):
+  args = d.settings.get('task_args', {})
+  if not args.get('momentum') and not args.get('norm'):
     return False
-  is_rejected = d.stage or set(d.new['rejected']) > set(
-    d.old.get('rejected', ())
-  )
-  loss = d.old.get('trained_loss', math.inf)
-  return is_rejected and d.new['trained_loss'] <= (1 + LOSS_TOLERANCE) * loss
+  return d.is_no_worse or d.removes_warning('the held-out loss')
 
 
-def _is_unharmed(d):
-  """Returns whether the loss is as low as before, or as without the corrupt batch."""
-  loss = d.new['loss'] / (1 + LOSS_TOLERANCE)
-  return (
-    loss <= d.old['loss']
-    or loss <= properties.without_corruption(d.program, d.stage)['loss']
-  )
-
-
-def a_huge_gradient_is_scaled_down(d):
-  """Without clipping, the corrupt batch stayed in the optimizer's moments."""
-  corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
-  is_limited = (
-    corrupt.get('factor') == '1e4' and d.settings.get('inner.clip') == 0
-  )
-  return is_limited and d.name in ('loss', 'warnings') and _is_unharmed(d)
-
-
-def a_branch_leaves_out_a_rejected_batch(d):
-  is_branch = 'branch' in d.program['stages'][d.stage]['how']
-  corrupt = d.settings.get('task_args', {}).get('corrupt')
-  if not is_branch or not corrupt or d.name == 'status':
+def repeated_larger_updates_are_accepted(d):
+  """The run trains on, with whatever that changes."""
+  if not properties.changes_abruptly(d.program) or d.new['status'] != 'ok':
     return False
-  parent = d.program['stages'][0]['file']
-  point = int(d.settings['branch_from'].partition('@')[2] or parent['steps'])
-  return corrupt['step'] < point and d.new['loss'] < d.old['loss'] / 2
+  if d.old['status'] != 'ok':
+    return d.new['trained_loss'] < tasks.UNTRAINED_LOSS
+  name = 'loss' if d.name == 'loss' else 'trained_loss'
+  return d.old['rejected'] and d.new[name] <= (1 + LOSS_TOLERANCE) * d.old[name]
 
 
-def a_healthy_island_is_accepted(d):
-  """Version 0.6.0 could reject an island's second update during a warm-up."""
-  corrupt = d.settings.get('task_args', {}).get('corrupt') or {}
-  old, new = (set(x.get('rejected', ())) for x in (d.old, d.new))
-  is_accepted = new < old and corrupt.get('shard') not in old - new
-  # Another early merge changes the noise of a coarse codec.
-  is_similar = d.name == 'loss' and d.new['loss'] <= 1.5 * d.old['loss']
-  return is_accepted and (d.name in ('rejected', 'tokens') or is_similar)
+def a_limited_gradient_is_reported(d):
+  is_limited = d.settings.get('inner.clip') == 0
+  return is_limited and d.adds_warning('a gradient was scaled down')
 
 
-def a_later_stage_keeps_the_rope_base(d):
-  was_changed = 'a_later_stage_keeps_the_model_or_says_so' in d.violated
-  is_said = d.adds_warning('the config changes model.rope_theta')
-  return was_changed and d.stage and (d.is_no_worse or is_said)
-
-
-def a_branch_may_scale_rope(d):
-  statuses = d.old['status'], d.new['status']
-  return 'model.rope_factor' in d.settings and statuses == ('refused', 'ok')
-
-
-def one_program_accepts_error_feedback(d):
-  is_one_program = d.program['stages'][d.stage]['runtime'] == 'one_program'
-  statuses = d.old['status'], d.new['status']
-  return (
-    is_one_program
-    and d.settings.get('sync.error_feedback')
-    and statuses == ('refused', 'ok')
-  )
-
-
-def a_longer_branch_warms_up_again(d):
-  is_longer = d.program['stages'][d.stage]['how'] == 'longer branch'
-  return is_longer and d.is_no_worse
+def a_stalled_fragment_is_named(d):
+  return d.old.get('rejected') and d.adds_warning('fragment N has stopped')
 
 
 INTENDED = (
-  muon_names_the_matrices_that_it_has_guessed,
-  the_model_state_is_checked,
-  the_guard_holds_after_a_fault,
-  a_huge_gradient_is_scaled_down,
-  a_branch_leaves_out_a_rejected_batch,
-  a_healthy_island_is_accepted,
-  a_later_stage_keeps_the_rope_base,
-  a_branch_may_scale_rope,
-  one_program_accepts_error_feedback,
-  a_longer_branch_warms_up_again,
+  the_model_state_is_better,
+  repeated_larger_updates_are_accepted,
+  a_limited_gradient_is_reported,
+  a_stalled_fragment_is_named,
 )
 
 
@@ -177,7 +115,8 @@ def unexplained(program, recorded, results):
   for stage, (old, new) in enumerate(
     zip(recorded['stages'], results, strict=False)
   ):
-    for name in _names(old, new):
+    is_exact = programs.is_reproducible(program['stages'][stage])
+    for name in (_names if is_exact else _names_in_real_time)(old, new):
       difference = Difference(
         program, stage, name, old, new, recorded['violates']
       )

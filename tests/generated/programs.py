@@ -6,9 +6,8 @@ A program is a dictionary of JSON values:
   entry    'python' calls `diloco_jax.run`, and 'command' runs `train`.
   stages   One or two starts. Each has a `runtime`, the settings in its `file`
            and its `flags`, the `faults` of virtual time, and `how` it follows
-           the first stage.
-  new      Settings of all stages that the last release lacks. It runs without
-           them, so in the seeds that are compared they must change no result.
+           the first stage. The last release runs a stage with `by_release`.
+  new      Further settings of all stages, from the newer extension points.
 
 Each feature has a random stream of its own. A new feature therefore changes only
 the programs that draw it, and only those need to be recorded again.
@@ -19,7 +18,9 @@ import json
 import random
 
 from tests.generated import tasks
+from tests.generated import unusual
 
+RELEASE = 'bf78f2da'
 COMPARED = 500  # Later seeds are only checked for the properties.
 STEPS = 96  # A step takes one second of virtual time.
 SGD = 'tests.generated.tasks:sgd'
@@ -81,8 +82,8 @@ def _method(dice, runtime):
   return settings
 
 
-def _optimizer(dice):
-  name = dice.pick('adamw', 'adamw', 'muon', SGD, SGD, SGD)
+def _optimizer(dice, names=('adamw', 'adamw', 'muon', SGD, SGD, SGD)):
+  name = dice.choice(names)
   settings = {
     'inner.optimizer': name,
     'inner.warmup_steps': dice.pick(2, 12, 48),
@@ -218,7 +219,66 @@ def _regression(seed):
       {'seed': 1},
     ]
     stages.append(_second_stage(dice, first, changes, entry))
-  return {'config': '', 'entry': entry, 'stages': stages}
+  program = {'config': '', 'entry': entry, 'stages': stages}
+  is_unusual = not corrupt and _Dice('is unusual', seed).maybe(0.6)
+  return _made_unusual(seed, program) if is_unusual else program
+
+
+def _unusual_task(dice):
+  inputs = dice.pick('gaussian', 'sparse', 'sparse', 'heavy tail', 'rare class')
+  needs_norm = inputs in ('sparse', 'heavy tail')
+  change = dice.pick('', 'frozen', *2 * ['unfreezing', 'loss', 'learning rate'])
+  optimizer = dice.pick('', 'adamw', 'adamw', 'sgd', 'momentum')
+  if change == 'learning rate':
+    optimizer = optimizer or 'adamw'
+  # Only an optimizer that normalizes can train on a far larger loss.
+  may_fall = change == 'loss' and optimizer in ('', 'adamw')
+  return {
+    'inputs': inputs,
+    'rate': dice.pick(0.002, 0.01, 0.03),
+    'amount': dice.pick(30.0, 1000.0),
+    'momentum': dice.pick(0.9, 0.99) if needs_norm or dice.maybe(0.3) else 0.0,
+    'change': change,
+    'factor': dice.pick(1e-2, 1e-3, 1e-6, 1e3 if may_fall else 1e-5),
+    'at': dice.pick('resume', 40, 56),
+    'optimizer': optimizer,
+    'seed': dice.randrange(1000),
+  }
+
+
+def _made_unusual(seed, program):
+  """Gives a program on healthy data the task of `unusual`, and perhaps a resume."""
+  dice = _Dice('unusual', seed)
+  args = _unusual_task(dice)
+  first = program['stages'][0]
+  if args['at'] == 'resume' or dice.maybe(0.8):  # The islands are equal.
+    first['faults'] = []
+    first['file']['islands'] = min(4, first['file']['islands'])
+    first['file'].pop('launch.unequal', None)
+  settings = {
+    k: x for k, x in first['file'].items() if not k.startswith('inner.')
+  }
+  settings |= {'task': 'tests.generated.unusual:task', 'task_args': args}
+  if not args['optimizer']:
+    settings |= _optimizer(dice, names=('adamw', 'muon'))
+  steps = 2 * unusual.FIRST_STEPS
+  if args['at'] != 'resume':
+    return program | {'stages': [first | {'file': settings | {'steps': steps}}]}
+  settings['steps'] = unusual.FIRST_STEPS
+  runtime = first['runtime'].replace('virtual', 'threads')
+  if runtime == 'threads':
+    if program['entry'] == 'command':  # It cannot resume virtual time.
+      first['runtime'] = runtime
+    settings['islands'] = 2
+    if settings['preset'] != 'data_parallel' and dice.maybe(0.5):
+      settings['preset'] = 'decoupled_diloco'
+  second = first | {
+    'how': 'resume',
+    'runtime': runtime,
+    'file': settings | {'steps': steps},
+  }
+  first |= {'file': settings, 'by_release': dice.maybe(0.3)}
+  return program | {'stages': [first, second]}
 
 
 def _language_model(seed):
@@ -279,7 +339,7 @@ def _own_method(seed, settings):
       'blend',
       'streaming_diloco',
     )
-    has_state = seed >= COMPARED and not is_blend
+    has_state = dice.maybe(0.5) and not is_blend
     new['sync.island_rule'] = (
       'error_feedback' if has_state else 'copy_of_built_in'
     )
@@ -287,7 +347,7 @@ def _own_method(seed, settings):
 
 
 def _precision(seed, settings):
-  can_change = seed >= COMPARED and settings.get('inner.optimizer') == 'muon'
+  can_change = settings.get('inner.optimizer') == 'muon'
   is_drawn = can_change and _Dice('precision', seed).maybe(0.5)
   return {'inner.muon_bf16': True} if is_drawn else {}
 
@@ -307,9 +367,13 @@ def uses_real_time(program):
   return any(x['runtime'] == 'threads' for x in program['stages'])
 
 
+def is_reproducible(stage):
+  """Returns whether a stage's result is independent of real time."""
+  is_lock_step = settings_of(stage)['preset'] in LOCK_STEP
+  return stage['runtime'] != 'threads' or is_lock_step
+
+
 def digest(program):
   """Identifies the program to which a recorded result belongs."""
-  text = json.dumps(
-    {k: x for k, x in program.items() if k != 'new'}, sort_keys=True
-  )
+  text = json.dumps(program, sort_keys=True)
   return hashlib.sha256(text.encode()).hexdigest()[:8]

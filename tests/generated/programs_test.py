@@ -1,20 +1,26 @@
 """Generated programs have their properties, and behave as in the last release."""
 
 import collections
+import math
 
 import pytest
 
+from tests import releases
 from tests.generated import differences
 from tests.generated import programs
 from tests.generated import properties
 from tests.generated import record
 from tests.generated import running
+from tests.generated import tasks
 
-RELEASE = 'fb0ec495'
+RELEASE = programs.RELEASE
+LOSSES = ('loss', 'trained_loss')
 SEEDS = 1000
 SEEDS_IN_CI = 60
 # A corrupt batch at the start of a branch, and on the only remaining island.
 REGRESSIONS = (299, 399, 690)
+# The estimate of the model state forgot a rare class.
+REGRESSIONS += (230,)
 
 
 def _row(seed):
@@ -30,6 +36,9 @@ def _row(seed):
 def test_program(seed, tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   program = programs.draw(seed)
+  needs_history = program['stages'][0].get('by_release')
+  if needs_history and not releases.is_in_history(RELEASE):
+    pytest.skip(f'this needs commit {RELEASE}; run git fetch --unshallow')
   results = running.run(program)
   if seed % 50 == 49:
     running.free_memory()
@@ -37,7 +46,7 @@ def test_program(seed, tmp_path, monkeypatch):
   if seed < record.SEEDS:
     old = record.stored(RELEASE)[seed]
     found = differences.unexplained(program, old, results)
-    if found and not programs.uses_real_time(program):
+    if found and all(map(programs.is_reproducible, program['stages'])):
       # The recorded run may have rounded differently, which codecs amplify.
       print('It differs from the recorded run:', found)
       old = record.repeated(RELEASE, seed)
@@ -55,10 +64,25 @@ def test_the_properties_find_the_regressions_of_the_release():
   stored = record.stored(RELEASE).values()
   found = {name for x in stored for name in x['violates']}
   assert found >= {
-    'one_corrupt_batch_does_not_ruin_a_guarded_run',
-    'the_loaded_model_is_as_good_as_the_trained_one',
-    'a_later_stage_keeps_the_model_or_says_so',
+    'the_guards_cost_nothing_on_healthy_data',
+    'the_model_state_is_as_good_as_an_islands_own',
   }
+
+
+def test_no_intended_difference_excuses_a_far_worse_loss():
+  excused = {}
+  for seed, old in record.stored(RELEASE).items():
+    for k, stage in enumerate(old['stages']):
+      if not all(stage.get(x, math.inf) < math.inf for x in LOSSES):
+        break
+      if stage['trained_loss'] >= 10 * tasks.UNTRAINED_LOSS:
+        break  # Diverged runs are not compared.
+      worse = [*old['stages'][:k], stage | {x: 20 * stage[x] for x in LOSSES}]
+      excused[seed, k] = not differences.unexplained(
+        programs.draw(seed), old, worse
+      )
+  assert len(excused) > 0.8 * record.SEEDS
+  assert not [x for x, is_excused in excused.items() if is_excused]
 
 
 def test_most_programs_train_and_some_are_refused():

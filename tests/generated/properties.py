@@ -7,8 +7,10 @@ for each violation.
 import contextlib
 import copy
 import json
+import math
 import pathlib
 import re
+import statistics
 import tempfile
 
 from tests.generated import programs
@@ -23,8 +25,12 @@ def _finished(program, results):
   return [(stage, x) for stage, x in stages if x['status'] == 'ok']
 
 
+def _task_args(program):
+  return program['stages'][0]['file'].get('task_args', {})
+
+
 def _corrupt(program):
-  return program['stages'][0]['file'].get('task_args', {}).get('corrupt')
+  return _task_args(program).get('corrupt')
 
 
 def _is_guarded(stage, corrupt):
@@ -45,13 +51,31 @@ def _is_ruined(result):
   )
 
 
-def without_corruption(program, stage=0):
-  """Returns a stage's result on healthy data, where some settings diverge too."""
+def changes_abruptly(program):
+  change = _task_args(program).get('change')
+  return change in ('unfreezing', 'loss', 'learning rate')
+
+
+def _is_healthy_and_equal(program):
+  first = program['stages'][0]
+  is_equal = not first['faults'] and 'launch.unequal' not in first['file']
+  return is_equal and not _corrupt(program) and not program['config']
+
+
+def _varied(program, stage, task_args, settings=()):
+  """Returns a stage's result with other arguments of the task, or settings."""
   stages = copy.deepcopy(program['stages'][: stage + 1])
   for x in stages:
-    x['file']['task_args']['corrupt'] = None
+    x['file']['task_args'] |= task_args
+    x['file'].update(settings)
+    x.pop('by_release', None)  # It would only take longer.
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     return running.run(program | {'stages': stages})[-1]
+
+
+def without_corruption(program, stage=0):
+  """Returns a stage's result on healthy data, where some settings diverge too."""
+  return _varied(program, stage, {'corrupt': None})
 
 
 def no_raw_exception_escapes(program, results):
@@ -62,6 +86,8 @@ def no_raw_exception_escapes(program, results):
 
 
 def the_loaded_model_is_as_good_as_the_trained_one(program, results):
+  if _task_args(program).get('inputs', 'gaussian') != 'gaussian':
+    return  # No running average reproduces a batch's own statistics of rare rows.
   for stage, x in _finished(program, results):
     settings = programs.settings_of(stage)
     if x['trained_loss'] > tasks.UNTRAINED_LOSS / 2 and not program['config']:
@@ -77,6 +103,40 @@ def the_loaded_model_is_as_good_as_the_trained_one(program, results):
       yield f'its loss is {x["loss"]}, against {x["trained_loss"]}'
 
 
+def the_model_state_is_as_good_as_an_islands_own(program, results):
+  for _, x in _finished(program, results):
+    if not _corrupt(program) and 'own_loss' in x and not _is_ruined(x):
+      # An island's state can be better than the trained model by chance.
+      if not x['loss'] <= 1.5 * max(x['own_loss'], x['trained_loss']):
+        yield f'its loss is {x["loss"]}, against {x["own_loss"]}'
+
+
+def the_guards_cost_nothing_on_healthy_data(program, results):
+  """A gap of over 10% is compared with the spread of four seeds of the data."""
+  is_refused = results[-1]['status'] == 'refused'
+  is_alone = program['stages'][0]['file']['preset'] == 'data_parallel'
+  if is_refused or is_alone or not _is_healthy_and_equal(program):
+    return
+
+  def loss_of(result):
+    return min(result.get('trained_loss', math.inf), 2 * tasks.UNTRAINED_LOSS)
+
+  def loss(task_args, settings=()):
+    result = _varied(program, len(results) - 1, task_args, settings)
+    assert result['status'] in ('ok', 'failed'), result['output']
+    return loss_of(result)
+
+  guarded = [loss_of(results[-1])]
+  plain = [loss({}, {'sync.guards': False})]
+  if guarded[0] <= 1.1 * plain[0]:
+    return
+  for seed in range(1001, 1004):
+    guarded.append(loss({'seed': seed}))
+    plain.append(loss({'seed': seed}, {'sync.guards': False}))
+  if statistics.mean(guarded) > max(*plain, 1.1 * statistics.mean(plain)):
+    yield f'its losses are {guarded}, against {plain} without the guards'
+
+
 def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
   corrupt = _corrupt(program)
   stage, x = program['stages'][0], results[0]
@@ -88,6 +148,8 @@ def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
 
 
 def no_healthy_island_is_rejected(program, results):
+  if changes_abruptly(program):
+    return  # The guard needs a repeat, whose cost another property bounds.
   corrupt = _corrupt(program)
   for k, (stage, x) in enumerate(_finished(program, results)):
     if corrupt and (k or not _is_guarded(stage, corrupt)):
@@ -113,6 +175,8 @@ def _is_unstable(program, stage):
 
 
 def no_healthy_run_reports_a_spike(program, results):
+  if _task_args(program).get('change') == 'loss':
+    return  # The training loss does jump.
   for k, (_, x) in enumerate(_finished(program, results)):
     has_learned = (
       program['config'] or x['trained_loss'] < tasks.UNTRAINED_LOSS / 2
@@ -147,6 +211,8 @@ def a_later_stage_keeps_the_model_or_says_so(program, results):
 PROPERTIES = (
   no_raw_exception_escapes,
   the_loaded_model_is_as_good_as_the_trained_one,
+  the_model_state_is_as_good_as_an_islands_own,
+  the_guards_cost_nothing_on_healthy_data,
   one_corrupt_batch_does_not_ruin_a_guarded_run,
   no_healthy_island_is_rejected,
   no_healthy_run_reports_a_spike,
@@ -155,10 +221,11 @@ PROPERTIES = (
 )
 
 
-def violations(program, results):
+def violations(program, results, without=()):
   """Returns a sentence for each violated property, by the name of the property."""
   return {
     check.__name__: text
     for check in PROPERTIES
+    if check not in without
     for text in check(program, results)
   }

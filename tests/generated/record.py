@@ -1,6 +1,6 @@
 """Runs the generated programs on a release, and stores its results.
 
-  python -m tests.generated.record fb0ec495
+  python -m tests.generated.record bf78f2da
 
 It needs the git history. It runs only the seeds whose programs have no result yet,
 and prints how often the release violates each property.
@@ -27,6 +27,7 @@ from tests.generated import properties
 from tests.generated import running
 
 SEEDS = programs.COMPARED
+_FULLY_CHECKED = 15  # Later seeds are not trained again without the guards.
 _RECORDED = ('status', 'tokens', 'loss', 'trained_loss', 'rejected', 'warnings')
 
 
@@ -51,10 +52,12 @@ def repeated(release, seed):
 
 def entry(seed, results):
   program = programs.draw(seed)
+  costly = [properties.the_guards_cost_nothing_on_healthy_data]
+  without = costly if seed >= _FULLY_CHECKED else []
   return {
     'seed': seed,
     'program': programs.digest(program),
-    'violates': sorted(properties.violations(program, results)),
+    'violates': sorted(properties.violations(program, results, without)),
     'stages': [{k: x[k] for k in _RECORDED if k in x} for x in results],
   }
 
@@ -79,7 +82,7 @@ def _record(release, seeds, jobs):
   # JAX keeps what it has compiled, so new processes bound the memory.
   context = multiprocessing.get_context('spawn')
   with context.Pool(jobs, atomic_cache.install, maxtasksperchild=100) as pool:
-    for found in pool.imap(_run, missing):
+    for found in pool.imap_unordered(_run, missing):
       results[found['seed']] = found
       lines = (
         json.dumps(x, separators=(',', ':')) for _, x in sorted(results.items())

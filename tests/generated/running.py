@@ -6,21 +6,26 @@ It uses only what every compared release offers, because it runs on those too.
 import json
 import math
 import pathlib
+import pkgutil
 import re
 import runpy
+import sys
 import traceback
 
 import jax
 import numpy as np
 
 import diloco_jax
-from diloco_jax import algorithm
 from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
+from diloco_jax.launch.saved_models import model_state
+from tests import atomic_cache
+from tests import releases
 from tests.conformance import trial
-from tests.generated import tasks
+from tests.generated import programs
 
+_RESULT = 'result.json'  # Of a stage that the last release has run.
 _CONFIG = """
 from {module} import {function} as base
 
@@ -46,7 +51,11 @@ def _write_corpora():
 
 
 def new_settings(program):
-  return program.get('new', {}) if hasattr(algorithm, 'IslandRule') else {}
+  return program.get('new', {})
+
+
+def _task_factory(program):
+  return pkgutil.resolve_name(program['stages'][0]['file']['task'])
 
 
 def _write_config(program, stage, name):
@@ -57,6 +66,14 @@ def _write_config(program, stage, name):
   if stage['runtime'] == 'virtual':
     settings['launch.step_floor_ms'] = 1000.0
     settings['metrics.tape_replay_mb'] = 0.0  # It halves the time.
+  if not programs.is_reproducible(stage):
+    settings['launch.step_floor_ms'] = (
+      25.0  # The merges keep up with the steps.
+    )
+  if stage['runtime'] == 'threads' and settings['preset'] != 'data_parallel':
+    settings['sync.limits.quarantine_s'] = (
+      1.5  # About 60 steps, as in virtual time.
+    )
   if stage['runtime'] != 'one_program' and not stage['faults']:
     settings['sync.limits.lease_s'] = 600.0  # A busy machine loses no island.
   if stage['faults']:
@@ -82,7 +99,7 @@ def _train(program, stage, name, workdir):
     return {0: 'ok', 2: 'refused'}.get(main.main(['', *words]), 'failed')
   config = runpy.run_path(file)['get_config']()
   try:
-    diloco_jax.run(tasks.regression, config, stage['runtime'], workdir)
+    diloco_jax.run(_task_factory(program), config, stage['runtime'], workdir)
   except Exception as error:
     if not type(error).__module__.startswith('diloco_jax'):
       raise
@@ -96,16 +113,23 @@ def _rounded(x):
 
 
 def _losses(program, workdir, summary):
-  """Returns the held-out loss of the loaded model, and of the trained one."""
+  """Returns the held-out losses of the loaded model and of the trained one.
+
+  `own_loss` is that with the model state of the island that the run has chosen.
+  """
   if program['config']:
     model = diloco_jax.load(workdir)
     loss = jax.jit(lambda x: model.task.loss(model.params, {}, x, None, False))
     batches = zip(range(4), model.task.batches('test', None), strict=False)
     loaded = np.mean([loss(batch)[0] for _, batch in batches])
-    return float(loaded), summary['eval_loss']
-  task = tasks.regression(serialization.load(workdir))
+    return {'loss': float(loaded), 'trained_loss': summary['eval_loss']}
+  task = _task_factory(program)(serialization.load(workdir))
   model = diloco_jax.load(workdir, task)
-  return task.losses(model.params, model.state)
+  loaded, trained = task.losses(model.params, model.state)
+  losses = {'loss': loaded, 'trained_loss': trained}
+  if model.state and (own := model_state.read_trained(workdir, model.state)):
+    losses['own_loss'] = task.losses(model.params, own)[0]
+  return losses
 
 
 def _suspected_islands(workdir):
@@ -120,12 +144,11 @@ def _suspected_islands(workdir):
 
 def _observed(program, workdir):
   summary = json.loads((workdir / 'summary.json').read_text())
-  loaded, trained = _losses(program, workdir, summary)
+  losses = _losses(program, workdir, summary)
   stored = json.loads((workdir / 'config.json').read_text())['config']
   return {
     'tokens': summary['tokens_merged'],
-    'loss': _rounded(loaded),
-    'trained_loss': _rounded(trained),
+    **{k: _rounded(x) for k, x in losses.items()},
     'rejected': _suspected_islands(workdir),
     'has_callback_metrics': {'merge_islands', 'eval_step'} <= summary.keys(),
     'model': stored['model'],
@@ -133,6 +156,10 @@ def _observed(program, workdir):
 
 
 def _stage(program, stage, name):
+  if stage.get('by_release') and not releases.is_unpacked():
+    arguments = json.dumps([program, stage, name])
+    releases.run_again_on(programs.RELEASE, __name__, [arguments], cwd='.')
+    return json.loads(pathlib.Path(_RESULT).read_text())
   workdir = pathlib.Path('first' if stage['how'] == 'resume' else name)
   with trial.captured() as output:
     try:
@@ -162,3 +189,8 @@ def run(program):
 def free_memory():
   """Drops the compiled programs, which would otherwise accumulate."""
   jax.clear_caches()
+
+
+if __name__ == '__main__':
+  atomic_cache.install()
+  pathlib.Path(_RESULT).write_text(json.dumps(_stage(*json.loads(sys.argv[1]))))

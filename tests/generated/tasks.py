@@ -36,6 +36,7 @@ class Regression:
     self.norm = config.task_args['norm']
     self.corrupt = config.task_args['corrupt']
     self.batch = config.data.batch
+    self.seed = config.task_args.get('seed', 1)  # Of the training data.
     # The labels of the site `noisy` give larger gradients.
     self.noise = 0.5 if config.data.path == 'noisy' else 0.1
 
@@ -96,7 +97,7 @@ class Regression:
 
   def _training(self, lease):
     for step in itertools.count(lease.begin // self.batch):
-      batch = examples([1, lease.lane, step], self.batch, self.noise)
+      batch = examples([self.seed, lease.lane, step], self.batch, self.noise)
       bad = self.corrupt
       if bad and (bad['shard'], bad['step']) == (lease.lane, step):
         batch[bad['field']] *= float(bad['factor'])
@@ -121,7 +122,7 @@ class Declared(Regression):
     return samples.Description(f'noise {self.noise}', ROWS)
 
   def _training(self, lease):
-    return samples.Batches(_Rows(self.noise), self.batch, lease, 0)
+    return samples.Batches(_Rows(self.noise), self.batch, lease, self.seed - 1)
 
 
 def regression(config):
