@@ -77,7 +77,8 @@ part_newest_jax() {
     return
   fi
   "$python" -c 'import jax; print("JAX", jax.__version__)'
-  "$python" -m pytest -m slow "$two_processes"
+  "$python" -m pytest -m slow "$two_processes" \
+    tests/island/device_codec_test.py::test_in_two_processes
 }
 
 part_docs() {
