@@ -116,12 +116,12 @@ def syncer(
 
 
 def model(
-  side: int, task_name: str, grows: str, changes: Mapping[str, object]
+  side: int, task_name: str, grows: str, changes: Mapping[str, int]
 ) -> Work:
   """Runs a whole inner step. The setting `grows` is multiplied by 1 or by 16."""
   config = config_lib.default_config(task_name)
-  config.update_from_flattened_dict(changes)
-  config[grows] *= (side // SIDES[0]) ** 2
+  size = changes[grows] * (side // SIDES[0]) ** 2
+  config.update_from_flattened_dict({**changes, grows: size})
   run = config_lib.resolve(config)
   task = diloco_jax.make_task(run)
   trainer = assembly.make_trainer(run, task)
@@ -171,7 +171,7 @@ def cpu_s(work: Work) -> float:
   """Returns the shortest of a few calls, after one that compiles."""
   jax.block_until_ready(work())
   times = []
-  while len(times) < 5 and sum(times) < 1:
+  while len(times) < 2 or (len(times) < 5 and sum(times) < 1):
     began = time.process_time()
     jax.block_until_ready(work())
     times.append(time.process_time() - began)
