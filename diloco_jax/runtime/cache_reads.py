@@ -18,6 +18,8 @@ from typing import Protocol
 
 import jax
 
+from diloco_jax.runtime import private_jax
+
 _VERSIONS = ('0.10.0', '0.10.1')
 _FATAL = 3
 _lock = threading.Lock()  # The log level belongs to the whole process.
@@ -50,7 +52,7 @@ def silence_false_errors() -> None:
   """Wraps JAX's reading of the cache, on the versions that need it."""
   if jax.__version__ not in _VERSIONS:
     return
-  cache = vars(importlib.import_module('jax._src.compilation_cache'))
+  cache = vars(private_jax.compilation_cache())
   read = cache['get_executable_and_time']
 
   def read_quietly(

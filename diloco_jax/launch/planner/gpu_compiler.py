@@ -1,7 +1,4 @@
-"""XLA's GPU compiler, on a machine without that GPU.
-
-Only this module and `runtime.cache_reads` use private names of JAX.
-"""
+"""XLA's GPU compiler, on a machine without that GPU."""
 
 from collections.abc import Iterator
 import contextlib
@@ -10,7 +7,6 @@ import os
 from unittest import mock
 
 import jax
-from jax._src.cudnn import fused_attention_stablehlo as jax_cudnn
 from jax.experimental import topologies as jax_topologies
 
 from diloco_jax.errors import Problem
@@ -18,7 +14,9 @@ from diloco_jax.errors import UserError
 from diloco_jax.island import topologies
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.models import attention
+from diloco_jax.runtime import private_jax
 
+jax_cudnn = private_jax.cudnn_attention()
 _ASSUMED_CUDNN = 91200  # Without the extra, only the kernel's choice needs it.
 
 

@@ -162,7 +162,7 @@ def test_an_island_checks_its_worst_moment(monkeypatch, runtime, moment):
 def test_only_one_module_uses_private_names_of_jax():
   package = pathlib.Path(main.__file__).parent
   users = [x.name for x in package.rglob('*.py') if 'jax._src' in x.read_text()]
-  assert users == ['gpu_compiler.py']
+  assert users == ['private_jax.py']
 
 
 @pytest.mark.slow
