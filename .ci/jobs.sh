@@ -22,10 +22,10 @@ trap finish EXIT
 run() {
   part=$1
   shift
-  local begin=$SECONDS
+  local begin=$SECONDS title=$part # A nested call changes `part`.
   echo "=== $part"
   "$@"
-  echo "=== $part: $((SECONDS - begin)) s"
+  echo "=== $title: $((SECONDS - begin)) s"
 }
 
 # start FUNCTION: runs it in the background at the lowest priority, so that it
