@@ -56,9 +56,14 @@ def healthy(islands: Mapping[int, Standing]) -> list[int]:
   """Returns the healthy islands, beginning with those that have the most steps."""
   most = max((x.steps for x in islands.values()), default=0)
   advanced = {k: x for k, x in islands.items() if 2 * x.steps >= most}
+  losses = [x.loss for x in advanced.values() if x.loss is not None]
+  lowest = min(losses, default=0.0)
+  # Most islands are near the lowest loss, which saves comparing all pairs.
   found = [
     k
     for k, x in advanced.items()
-    if not any(_is_worse(x, other) for other in advanced.values())
+    if x.loss is None
+    or not _is_far_above(x.loss, lowest)
+    or not any(_is_worse(x, other) for other in advanced.values())
   ]
   return sorted(found, key=lambda k: -islands[k].steps)
