@@ -100,7 +100,7 @@ class _Trainer:
     skips: skipping.SharedSkips,
   ):
     self.batch = shared.batch_rows
-    self.standing = island_health.Standing()
+    self.standing = island_health.Trend()
     self._shared = shared
     self._task = task
     self.extra = self._fresh = fresh

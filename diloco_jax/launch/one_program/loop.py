@@ -123,7 +123,7 @@ class Loop:
     )
     self._skips = skipping.SharedSkips()
     self._standings = dict.fromkeys(
-      range(run.island_count), island_health.Standing()
+      range(run.island_count), island_health.Trend()
     )
     self._data_error: Exception | None = None
     self._stop_reason = ''

@@ -21,28 +21,38 @@ _LEVEL = 0.9  # With a smaller share of another's steps, an island is behind it.
 
 
 class Standing(NamedTuple):
-  """An island's steps, and the moving average of its training loss.
+  """An island's steps, and the moving average of its training loss."""
 
-  `first` and `best` are the first and the lowest value of that average.
-  """
+  steps: int = 0
+  loss: float | None = None
+
+  def after(self, step: int, loss: float) -> 'Standing':
+    """Returns the standing after a step with a finite loss."""
+    return Standing(
+      step, schedule.moving(self.loss, loss, deviation.LOSS_DECAY)
+    )
+
+
+class Trend(NamedTuple):
+  """A `Standing`, with the first and the lowest value of its loss."""
 
   steps: int = 0
   loss: float | None = None
   first: float = -math.inf
   best: float = math.inf
 
-  def after(self, step: int, loss: float) -> 'Standing':
-    """Returns the standing after a step with a finite loss."""
+  def after(self, step: int, loss: float) -> 'Trend':
+    """Returns the trend after a step with a finite loss."""
     mean = schedule.moving(self.loss, loss, deviation.LOSS_DECAY)
     first = loss if self.loss is None else self.first
-    return Standing(step, mean, first, min(self.best, mean))
+    return Trend(step, mean, first, min(self.best, mean))
 
 
 def _is_far_above(loss: float, other: float) -> bool:
   return loss > other + abs(other)
 
 
-def _is_worse(own: Standing, other: Standing) -> bool:
+def _is_worse(own: Trend, other: Trend) -> bool:
   if own.loss is None or other.loss is None:
     return False
   has_learned = _is_far_above(own.first, own.loss)
@@ -52,10 +62,10 @@ def _is_worse(own: Standing, other: Standing) -> bool:
   return _is_far_above(own.loss, other.loss)
 
 
-def healthy(islands: Mapping[int, Standing]) -> list[int]:
+def healthy(islands: Mapping[int, Standing | Trend]) -> list[int]:
   """Returns the healthy islands, beginning with those that have the most steps."""
   most = max((x.steps for x in islands.values()), default=0)
-  advanced = {k: x for k, x in islands.items() if 2 * x.steps >= most}
+  advanced = {k: Trend(*x) for k, x in islands.items() if 2 * x.steps >= most}
   losses = [x.loss for x in advanced.values() if x.loss is not None]
   lowest = min(losses, default=0.0)
   # Most islands are near the lowest loss, which saves comparing all pairs.

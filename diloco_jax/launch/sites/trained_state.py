@@ -23,11 +23,11 @@ from diloco_jax.storage import structure
 from diloco_jax.transport import attachments
 
 
-def _standing(island: s.Island) -> island_health.Standing:
+def _standing(island: s.Island) -> island_health.Trend:
   steps = island.report.step
   if losses := island.health.losses:
-    return island_health.Standing(steps, losses.mean, losses.first, losses.best)
-  return island_health.Standing(steps)
+    return island_health.Trend(steps, losses.mean, losses.first, losses.best)
+  return island_health.Trend(steps)
 
 
 def is_healthy(syncer: s.SyncerState, index: int) -> bool:

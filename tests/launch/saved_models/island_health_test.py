@@ -5,7 +5,7 @@ import json
 import pytest
 
 from diloco_jax.launch.saved_models import island_health
-from diloco_jax.launch.saved_models.island_health import Standing
+from diloco_jax.launch.saved_models.island_health import Trend
 from diloco_jax.launch.sites import trained_state
 from diloco_jax.transport import attachments
 from tests.conformance import trial
@@ -30,7 +30,7 @@ from tests.generated import running
   ],
 )
 def test_the_healthy_islands(islands, expected):
-  standings = {k: Standing(*x) for k, x in enumerate(islands)}
+  standings = {k: Trend(*x) for k, x in enumerate(islands)}
   assert island_health.healthy(standings) == expected
 
 
