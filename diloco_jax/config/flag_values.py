@@ -5,6 +5,14 @@ import ast
 _FALSE, _TRUE = ('false', 'f', '0'), ('true', 't', '1')  # As absl spells them.
 
 
+class _Booleans(ast.NodeTransformer):
+  """Reads `true` and `false` in any case, also within a list."""
+
+  def visit_Name(self, node: ast.Name) -> ast.expr:
+    word = node.id.lower()
+    return ast.Constant(word == 'true') if word in ('true', 'false') else node
+
+
 def parse(kind: type, text: str) -> object:
   """Returns the value. Raises ValueError if the text is not of that type."""
   if kind is bool:
@@ -17,7 +25,9 @@ def parse(kind: type, text: str) -> object:
     return kind(text)
   # This is a list, or a key of `task_args` that holds None.
   try:
-    value = ast.literal_eval(text)
+    value = ast.literal_eval(
+      _Booleans().visit(ast.parse(text.strip(), mode='eval'))
+    )
   except (SyntaxError, ValueError):
     value = text
   if kind not in (list, tuple):

@@ -15,6 +15,14 @@ from diloco_jax.errors import UserError
 
 Given = Sequence[tuple[str, str]]  # (dotted path, value as written)
 WHERE = 'launch.unequal'
+# The workers of a data-parallel job in virtual time may differ in these.
+_TIMING = (
+  'launch.speed',
+  'launch.step_floor_ms',
+  'launch.latency_ms',
+  'launch.bandwidth_mbps',
+  'launch.uplink_mbps',
+)
 
 
 def as_json(text: str) -> str:
@@ -71,6 +79,13 @@ def _items(text: str) -> list[tuple[int, str, str]]:
   return found
 
 
+def only_timing(text: str) -> str:
+  """Returns the speeds and the links in a value of `launch.unequal`."""
+  return ','.join(
+    f'{k}.{path}={x}' for k, path, x in _items(text) if path in _TIMING
+  )
+
+
 def check(run: RunConfig) -> None:
   """Raises UserError with everything that is wrong in `launch.unequal`."""
   fix = 'for example 2.data.batch=4,3.launch.speed=0.8'
@@ -82,8 +97,12 @@ def check(run: RunConfig) -> None:
   flat = schema.to_flat(run)
   problems = []
   for index, path, _ in items:
-    if index >= run.island_count:
-      expected = f'an island from 0 to {run.island_count - 1}'
+    is_worker = (
+      run.is_rigid and run.launch.runtime == 'virtual' and path in _TIMING
+    )
+    count = run.islands if is_worker else run.island_count
+    if index >= count:
+      expected = f'an island from 0 to {count - 1}'
       problems.append(Problem(WHERE, str(index), expected, fix))
     if path not in flat or path == WHERE:
       problems.append(Problem(WHERE, path, 'a setting', fix))

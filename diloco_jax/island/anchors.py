@@ -29,6 +29,7 @@ from diloco_jax.island.initial_parameters import InitialParameters
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import KEEP
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
@@ -132,6 +133,9 @@ class Fragments:
     self._staged: dict[int, Staged] = {}
     self._captured: dict[m.CaptureId, Captured] = {}
     self._sent: dict[m.CaptureId, A.Encoded] = {}
+    self._repeated: Anchor | None = (
+      None  # The anchor of steps that are repeated.
+    )
 
   def saved_memory(self) -> Host:
     """Returns what a checkpoint holds besides the anchors."""
@@ -166,6 +170,7 @@ class Fragments:
     ticket = self._peers.order(group.CAPTURE, fragment=fragment)
     local, params = self._boundary.capture(params, fragment)
     self._newest[fragment] = capture
+    self._repeated = None
     self._unsure.discard(fragment)
     self._captured[capture] = Captured(fragment, anchor, local, ticket)
     return params
@@ -175,6 +180,8 @@ class Fragments:
 
     Without a version the anchor is put back, over what was made since.
     """
+    if version == m.NO_VERSION:
+      return self._repeat_merge(params, fragment)
     if version is None:
       anchor = self.anchors[fragment]
       assert anchor is not None
@@ -186,7 +193,9 @@ class Fragments:
     with self._lock:
       staged = self._staged.pop(fragment)
     assert staged.version == version, (staged.version, version)
-    if params is None:
+    if staged.mode == KEEP and not self.is_training:
+      self._repeated = self._repeated or self.anchors[fragment]
+    if params is None or staged.mode == KEEP:
       self._peers.drop(staged.ticket)
     else:
       params = self._put_in_place(
@@ -201,6 +210,20 @@ class Fragments:
     ):
       self._unsure.add(fragment)  # A later version may include that capture.
     return params
+
+  def _repeat_merge(self, params: PyTree, fragment: int) -> PyTree:
+    """Rounds the parameters as the merge of a data-parallel run has done."""
+    if self._repeated is None:
+      return params
+    ticket = self._peers.order(group.CAPTURE, fragment=fragment)
+    local, params = self._boundary.capture(params, fragment)
+    base = on_host(self._repeated)
+    self._repeated = {
+      name: np.asarray(base[name] - (base[name] - np.asarray(x, np.float32)))
+      for name, x in self._peers.take(ticket, local).items()
+    }
+    operand = self._spread(fragment, self._repeated)
+    return self._put_in_place(params, fragment, OVERWRITE, *operand)
 
   def _set_anchor(self, fragment: int, value: Anchor) -> None:
     self.anchors[fragment] = value

@@ -22,6 +22,7 @@ from diloco_jax.island.device_ops import Device
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import KEEP
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
@@ -135,13 +136,15 @@ class ShardedFragments(Fragments):
   def adopt(
     self, params: PyTree, fragment: int, version: m.Version | None
   ) -> PyTree:
+    if version == m.NO_VERSION:
+      return params
     if version is None:
       anchor = self._given(fragment, self._host_anchor(fragment))
       return self._apply(params, fragment, OVERWRITE, anchor)
     with self._lock:
       staged = self._waiting.pop(fragment)
     assert staged.version == version, (staged.version, version)
-    if params is None:
+    if params is None or staged.mode == KEEP:
       self._on_devices.discard(fragment)
     else:
       is_step = device_codec.wire_arrays(staged.operand.arrays)

@@ -252,6 +252,8 @@ class Start:
   mixtures: tuple[Mixture, ...] = added(())  # Those that it no longer has.
   # Where each source begins, if any continues from an earlier data set.
   sources: tuple[SourcePosition, ...] = added(())
+  # Unless it is -1, the island counts towards `stop_step` from this step.
+  merged_steps: int = added(-1)
 
 
 # While training.
@@ -287,6 +289,8 @@ class Report:
   call_steps: int = added(1)  # Inner steps from one boundary to the next.
   arrived: tuple[int, ...] = added(())  # Fragments that await adoption.
   rejected: tuple[int, ...] = added(())  # Fragments with a wrong digest.
+  shares_budget: bool = added(False)  # As in its own settings.
+  at_end: bool = added(False)  # On a fixed schedule, it takes no further step.
 
 
 @frozen

@@ -89,8 +89,9 @@ class Scenario:
   def deadline_s(self) -> float:
     """By then the run has finished, or is stuck."""
     steps_s = self.settings.steps * self.compute.slowest_s
-    if self.settings.stops_by_steps:  # One island may have to make them all.
-      steps_s *= self.settings.islands
+    if self.settings.stops_by_steps or self.settings.shares_budget:
+      steps_s *= self.settings.islands  # One island may have to make them all.
+    steps_s += sum(end - start + x for start, end, x in self.compute.slowdowns)
     return self.healed_s + 12 * steps_s + 4 * self.bound_s
 
 

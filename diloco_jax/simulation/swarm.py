@@ -92,7 +92,34 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   scenario = _with_reconnects(_with_transfers(_with_preemptions(scenario)))
   scenario = _with_pooling(_with_preparation(scenario), is_default)
   scenario = _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
-  return _with_unfreezing(_with_warm_up(_with_positions(scenario)))
+  scenario = _with_unfreezing(_with_warm_up(_with_positions(scenario)))
+  return _with_baselines(scenario)
+
+
+def _with_baselines(scenario: Scenario) -> Scenario:
+  """In revision 7, shares the budget of mode `each`, and adds data parallelism."""
+  settings = scenario.settings
+  if settings.revision < settings_lib.FAIR_BASELINES:
+    return scenario
+  if settings.mode == settings_lib.EACH:
+    return resized(scenario, stop=settings_lib.STOP_STEPS, shares_budget=True)
+  if settings.mode == settings_lib.LOCK_STEP and settings.islands <= 2:
+    return as_data_parallel(scenario)
+  return scenario
+
+
+def as_data_parallel(scenario: Scenario) -> Scenario:
+  """Returns a scenario in lock step as a data-parallel run."""
+  return resized(
+    scenario,
+    data_parallel=True,
+    islands=1,
+    islands_max=0,
+    quorum=1,
+    overlap=0,
+    sizes=(max(scenario.settings.sizes),),
+    adopt=settings_lib.OVERWRITE,
+  )
 
 
 def _with_unfreezing(scenario: Scenario) -> Scenario:

@@ -22,6 +22,8 @@ class MaskedLanguageModelTask(TextTask):
   layers of `models.transformer`.
   """
 
+  has_row_keys = True  # All held-out batches must therefore get the same key.
+
   def __init__(
     self, model: transformer.ModelOptions, data: MaskedDataOptions, seed: int
   ):

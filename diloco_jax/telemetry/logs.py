@@ -267,6 +267,11 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
   ),
   'fragment_stalled': lambda x: PREFIX + stall_of(x),
   'island_warning': lambda x: PREFIX + warning_of(x),
+  'checkpoint_unused': lambda x: (
+    f'{PREFIX}data parallelism continues from the model of step'
+    f' {x.get("global_step")} without the optimizer state of that step, because'
+    f' {"its checkpoint is older" if x.get("is_older") else "it has no usable checkpoint"}'
+  ),
   'quorum_warning': lambda x: (
     f'warning: merged {x.get("merged")} of the islands instead of sync.quorum='
     f'{x.get("quorum")}, because the others are absent or late'
@@ -429,6 +434,7 @@ def decide_warnings(line: Mapping[str, Any]) -> None:
     'started_without',
     'island_warning',
     'fragment_stalled',
+    'checkpoint_unused',
   ):
     tell(WARNING, SENTENCES[line['kind']](line).removeprefix(PREFIX))
 

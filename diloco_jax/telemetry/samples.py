@@ -67,6 +67,7 @@ class Reading:
         -1,
       )
       batch, step = line['samples_per_step'], line['first_step']
+      own = own._replace(begin=own.begin - batch * line.get('repeats', 0))
       found[who] = sample_ranges.Account(batch, step, (own,), data=data)
     elif line['kind'] == sample_ranges.OFFERED:
       offered = m.SampleRange(

@@ -5,7 +5,6 @@ import math
 
 import pytest
 
-from diloco_jax.chaos import plan
 from experiments import methods
 from experiments import results
 from experiments.methods import common
@@ -43,8 +42,9 @@ def test_the_search_finds_a_minimum():
   assert run.search(loss, {'lr': 1.0, 'b1': 0.8}) == {'lr': 0.25, 'b1': 0.9}
 
 
-def test_a_restart_costs_its_outage_and_the_unsaved_steps(monkeypatch):
-  times = 25.0, 40.0, 99.0, 5000.0  # The second falls into the first outage.
-  faults = [plan.Fault(x, plan.CRASH_ISLAND, 0) for x in times]
-  monkeypatch.setattr(elasticity.run, 'crashes', lambda *_: faults)
-  assert elasticity.run.duration_with_restarts(1, 0) == 1200 + 60 + 5 + 60 + 4
+def test_failures_do_not_change_the_loss_of_data_parallelism():
+  losses = [
+    elasticity.column(f'data parallelism, rate {x}').tolist()
+    for x in elasticity.run.RATES
+  ]
+  assert losses == [losses[0]] * 4

@@ -101,7 +101,24 @@ def a_stalled_fragment_is_named(d):
   return d.old.get('rejected') and d.adds_warning('fragment N has stopped')
 
 
+def unmerged_tokens_are_reported(d):
+  return d.adds_warning('only N% of the')
+
+
+def baselines_keep_their_budget(d):
+  """After faults or on unequal islands, other islands take other steps."""
+  first = d.program['stages'][0]
+  is_disturbed = first['faults'] or 'launch.unequal' in first['file']
+  if not is_disturbed or first['file']['preset'] == 'decoupled_diloco':
+    return False
+  if d.name == 'tokens':
+    return d.new['tokens'] > d.old['tokens']
+  return d.is_no_worse
+
+
 INTENDED = (
+  unmerged_tokens_are_reported,
+  baselines_keep_their_budget,
   the_model_state_is_better,
   repeated_larger_updates_are_accepted,
   a_limited_gradient_is_reported,

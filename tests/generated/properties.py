@@ -208,7 +208,36 @@ def a_later_stage_keeps_the_model_or_says_so(program, results):
           yield f'{path} has changed from {parent["model"][name]} to {value}'
 
 
+def a_crash_costs_data_parallelism_only_time(program, results):
+  stage = program['stages'][0]
+  settings = programs.settings_of(stage)
+  if settings['preset'] != 'data_parallel' or results[0]['status'] != 'ok':
+    return
+  crashes = [
+    {
+      'at': x * settings['steps'],
+      'kind': 'crash_island',
+      'target': 1,
+      'lasts': 3.0,
+    }
+    for x in (0.4, 0.95)
+  ]
+  found = []
+  for faults in ([], crashes):
+    varied = stage | {
+      'runtime': 'virtual',
+      'faults': faults,
+      'by_release': False,
+    }
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+      (result,) = running.run(program | {'stages': [varied]})
+    found.append([result.get(x) for x in ('status', 'tokens', 'trained_loss')])
+  if found[0] != found[1]:
+    yield f'crashes have changed {found[0]} to {found[1]}'
+
+
 PROPERTIES = (
+  a_crash_costs_data_parallelism_only_time,
   no_raw_exception_escapes,
   the_loaded_model_is_as_good_as_the_trained_one,
   the_model_state_is_as_good_as_an_islands_own,

@@ -332,7 +332,13 @@ def _train_in_virtual_time(run: RunConfig, workdir: pathlib.Path) -> int:
   # The run has already printed these warnings.
   report.tell(
     workdir,
-    summary | {'divergence': None, 'contributions': (), 'site_warnings': ()},
+    summary
+    | {
+      'divergence': None,
+      'token_warning': None,
+      'contributions': (),
+      'site_warnings': (),
+    },
   )
   return report.EXIT_CODES[summary['status']]
 

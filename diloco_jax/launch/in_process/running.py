@@ -41,7 +41,12 @@ def run(
   platforms.require()
   with writing.staged(workdir, has_token=runtime != 'virtual') as folder:
     task, resolved = user_objects.resolve(
-      task, config, objects or {}, folder, as_one_program=runtime == ONE_PROGRAM
+      task,
+      config,
+      objects or {},
+      folder,
+      as_one_program=runtime == ONE_PROGRAM,
+      in_virtual_time=runtime == 'virtual',
     )
     if runtime == ONE_PROGRAM:
       return program.run_as_program(task, resolved, folder, params)

@@ -16,6 +16,7 @@ import sys
 from typing import Any
 
 import jax
+import numpy as np
 
 from diloco_jax import algorithm as A  # noqa: F401  A name of version 0.1.0.
 from diloco_jax.chaos.plan import Fault
@@ -36,6 +37,7 @@ from diloco_jax.launch.corpus.island_data import IslandData
 from diloco_jax.launch.corpus.positions import Position
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import callbacks
+from diloco_jax.launch.in_process import rigid_job
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
@@ -57,6 +59,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import INTERRUPTED
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
@@ -364,7 +367,8 @@ class _Folder(Observer):
   Args:
     milestones: keeps the global model at regular steps.
     workdir: the run folder.
-    evaluate: of a syncer's store, and whether it is final: the held-out loss of Θ.
+    evaluate: Returns the held-out metrics, given parameters or None for Θ, the
+      global step, and whether the evaluation is the final one.
     every: global steps between two evaluations; 0: only the final one.
     tensorboard: Whether to write event files too.
     sealing: How the event logs are compacted.
@@ -376,7 +380,7 @@ class _Folder(Observer):
     self,
     milestones: Milestones,
     workdir: pathlib.Path,
-    evaluate: Callable[[Store, bool], dict[str, float]],
+    evaluate: Callable[[PyTree, int, bool], dict[str, float]],
     every: int,
     tensorboard: bool = False,
     sealing: Sealing | None = None,
@@ -431,8 +435,13 @@ class _Folder(Observer):
         host = world.islands[int(who.partition('/')[2])]
         self._step(name, event, old, new, host.contents.trainer)
         self._watch_loss(world, new.island, new.incarnation, event.loss)
+        if world.settings.data_parallel:  # It publishes its model only rarely.
+          step = world.settings.first_step + host.step - new.step_offset
+          self._evaluate_if_due(world, step, host.contents.params)
     for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields)
+      if kind == 'checkpoint_unused':
+        logs.decide_warnings({'kind': kind, **dict(fields)})
     if name == tape_records.SYNCER:
       if self._now >= self._row_at:
         self._row(new, world)
@@ -440,9 +449,14 @@ class _Folder(Observer):
         self._row(new, world, abandoned_after=new.global_step)
       if step := self._milestones.due(new):
         self._milestones.keep(step, world.syncer.contents.store)
-      every = self._evaluate_every
-      if every and new.global_step >= self._evaluated_step + every:
-        self.evaluate(world, final=False)
+      self._evaluate_if_due(world, new.global_step)
+
+  def _evaluate_if_due(
+    self, world: World, step: int, params: PyTree = None
+  ) -> None:
+    if 0 < self._evaluate_every <= step - self._evaluated_step:
+      self._row(world.syncer.state, world)  # It has the traffic so far.
+      self.evaluate(step, jax.tree.map(np.array, params), final=False)
 
   def report_merge(
     self,
@@ -522,12 +536,13 @@ class _Folder(Observer):
       **fields,
     )
 
-  def evaluate(self, world: World, *, final: bool) -> None:
-    """Evaluate Θ as it is now; no virtual time passes."""
-    global_step = world.syncer.state.global_step
+  def evaluate(
+    self, global_step: int, params: PyTree = None, *, final: bool
+  ) -> None:
+    """Evaluates the parameters, or else Θ. No virtual time passes."""
     found = {}
     with _only_warning():
-      found = self._evaluate(world.syncer.contents.store, final)
+      found = self._evaluate(params, global_step, final)
     self._evaluated_step = global_step
     if not found:
       return
@@ -594,7 +609,7 @@ def _configured(
     state_ratio=state_size.whole / sum(planned.partition.sizes),
     model_state_size=state_size.essential,
   )
-  return dataclasses.replace(
+  scenario = dataclasses.replace(
     scenario,
     network=network,
     makes_start=assembly.makes_start(planned),
@@ -607,6 +622,11 @@ def _configured(
     source_keys=tuple(x.source_keys for x in records),
     faults=faults,
   )
+  if not run.is_rigid:
+    return scenario
+  workers = [overrides.of_island(run, k).launch for k in range(run.islands)]
+  compute_s = [_step_s(x) / x.speed for x in workers]
+  return virtual_conditions.as_rigid_job(scenario, planned, compute_s)
 
 
 def run_in_virtual_time(
@@ -656,10 +676,12 @@ def run_in_virtual_time(
     observer = _Folder(
       milestones,
       folder,
-      lambda store, final: contents.evaluate(
-        store.parameters(params_like),
+      lambda own, step, final: contents.evaluate(
+        world.syncer.contents.store.parameters(params_like)
+        if own is None
+        else own,
         folder if final else None,
-        world.syncer.state.global_step,
+        step,
         keeps=workdir is not None,
         now=world.kernel.now,
       ),
@@ -672,13 +694,31 @@ def run_in_virtual_time(
     scenario = world_of(_configured(planned, task, faults, contents.state_size))
     assert scenario.settings == planned.settings
     world = World(scenario, (observer,), contents=contents)
+    if lost := run.is_rigid and rigid_job.first_loss(faults):
+      # The syncer must first have logged its initial model.
+      world.kernel.at(
+        max(lost.at, 2 * scenario.disk.tape_s), lambda: _abandon(world, lost)
+      )
     params = _train(world, contents, observer)
     if evaluate:
-      observer.evaluate(world, final=True)
+      observer.evaluate(world.syncer.state.global_step, final=True)
     observer.close(world)
     own = [host.contents.params for host in world.islands.values()]
     whole = assembly.with_frozen(run, task, folder, params)
-    return _with_warnings(folder, collect(folder, whole, own))
+    is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
+    status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
+    return _with_warnings(folder, collect(folder, whole, own, status))
+
+
+def _abandon(world: World, fault: Fault) -> None:
+  """Ends a data-parallel job with the model that it has published last."""
+  if world.syncer.state.phase not in (s.EXPORTING, s.FINISHED):
+    logs.tell(
+      logs.WARNING,
+      f'data parallelism cannot finish, because worker {fault.target} never'
+      f' returns after {fault.at:g} s',
+    )
+    world.syncer.feed(a.StopRequested(world.syncer.now(), INTERRUPTED))
 
 
 def _awaits_reset(world: World, index: int) -> bool:

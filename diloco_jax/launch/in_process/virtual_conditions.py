@@ -1,6 +1,8 @@
 """The links and faults that a configuration gives a run in virtual time."""
 
+from collections.abc import Sequence
 import dataclasses
+import sys
 
 from diloco_jax import algorithm
 from diloco_jax.chaos import plan
@@ -13,6 +15,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.exchange.layout import Layout
+from diloco_jax.launch.in_process import rigid_job
 from diloco_jax.simulation.engine.network import LinkSpeed
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.telemetry import logs
@@ -34,9 +37,8 @@ def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
   """
   if not run.chaos:
     return ()
-  loaded = real.load(
-    run.chaos, run.islands, run.seed, virtual_places=run.places
-  )
+  places = sys.maxsize if run.is_rigid else run.places  # It ignores spare ones.
+  loaded = real.load(run.chaos, run.islands, run.seed, virtual_places=places)
   others = [x.kind for x in loaded.faults if x.kind not in KINDS]
   if others or loaded.crashes:
     got = f'{run.chaos}: {others[0] if others else "crashes"} in virtual time'
@@ -46,6 +48,8 @@ def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
   found = [_simulated(x) for x in loaded.faults]
   if run.preset != presets.DATA_PARALLEL:
     return tuple(found)
+  if run.is_rigid:
+    return tuple(x for x in found if 0 <= x.target < run.islands)
   # Whatever stops one worker stops the whole program, which needs no syncer.
   return tuple(
     x._replace(
@@ -93,13 +97,10 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
   compute = calm.compute
   own = [overrides.of_island(run, k).launch for k in range(run.places)]
   if run.preset == presets.DATA_PARALLEL:
-    link = _link(own[0], 0.0)
-    rate = min(filter(None, (link.up, link.down)), default=0.0)
-    chunk_s = sum(partition.sizes) / run.islands / rate if rate else 0.0
-    hops = 2 * (run.islands - 1)  # Of a ring all-reduce.
-    step_s = compute.step_s + hops * (link.latency_s + chunk_s)
-    if run.launch.all_reduce == 'overlapped_bf16':
-      step_s = max(compute.step_s, hops * (link.latency_s + chunk_s / 2))
+    links = [_link(own[0], 0.0)] * run.islands
+    step_s = rigid_job.step_s(
+      compute.step_s, links, sum(partition.sizes), run.launch.all_reduce
+    )
     compute = dataclasses.replace(compute, step_s=step_s)
   else:
     links = [_link(x, network.latency_s) for x in own]
@@ -114,3 +115,36 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
       links=tuple(links) if set(links) != {plain} else (),
     )
   return dataclasses.replace(calm, network=network, compute=compute)
+
+
+def as_rigid_job(
+  scenario: Scenario, planned: Layout, compute_s: Sequence[float]
+) -> Scenario:
+  """Combines the workers' faults, links and seconds per step into those of a job."""
+  run, size = planned.run, sum(planned.partition.sizes)
+  links = [
+    _link(overrides.of_island(run, k).launch, 0.0) for k in range(run.islands)
+  ]
+
+  def step_s(slowest_s: float) -> float:
+    return rigid_job.step_s(slowest_s, links, size, run.launch.all_reduce)
+
+  slowdowns = tuple(
+    (x.at, x.at + x.lasts, step_s(x.count * compute_s[x.target]))
+    for x in scenario.faults
+    if x.kind == plan.STRAGGLER
+  )
+  compute = dataclasses.replace(
+    scenario.compute,
+    step_s=step_s(max(compute_s)),
+    speeds=(1.0,),
+    slowdowns=slowdowns,
+  )
+  # The first checkpoint is complete before the first model is published.
+  saving_s = min(scenario.disk.checkpoint_s, compute.step_s)
+  return dataclasses.replace(
+    scenario,
+    compute=compute,
+    disk=dataclasses.replace(scenario.disk, checkpoint_s=saving_s),
+    faults=rigid_job.outages(scenario.faults),
+  )

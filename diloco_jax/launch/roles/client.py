@@ -322,8 +322,11 @@ def new_island(
   if restored is None:
     if setup.initial is not None:
       fragments.initial = InitialParameters(planned.partition, setup.initial)
+    settings = planned.settings
+    if placed:  # The user's loop may end after `steps`.
+      settings = dataclasses.replace(settings, shares_budget=False)
     state = island_state.initial(
-      planned.settings,
+      settings,
       island=index,
       seeds_state=setup.seeds_state,
       makes_start=setup.initial is not None,

@@ -7,11 +7,13 @@ import pathlib
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
+from diloco_jax.config import unused
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.serialization import Change
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import shards
 from diloco_jax.launch.rundir import learning_rates
+from diloco_jax.launch.rundir import report
 from diloco_jax.launch.rundir import resume as resume_lib
 from diloco_jax.launch.saved_models import newest
 from diloco_jax.launch.saved_models import progress
@@ -22,6 +24,22 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
 _BUDGETS = ('steps', 'inner.total_steps', 'sync.token_budget')
+
+
+def are_void(run: RunConfig, workdir: pathlib.Path) -> bool:
+  """Returns whether a complete run is given other settings, and says so."""
+  old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
+  paths = [
+    x for x in new if x not in resume.BOOKKEEPING and new[x] != old.get(x)
+  ]
+  # Naming the tokenizer of token files changes nothing that was trained.
+  if paths in ([], ['data.tokenizer']) or not report.is_done(run, workdir):
+    return False
+  for line in unused.warning(
+    paths, 'on a complete run, which keeps its settings'
+  ):
+    logs.tell(logs.WARNING, line)
+  return True
 
 
 def updated(

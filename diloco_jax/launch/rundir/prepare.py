@@ -300,6 +300,9 @@ def _open(
       memory = resume_lib.check(planned, task, workdir, identity, has_islands)
     if again and params is not None:
       seeding.check_same(workdir, params)
+    if again and changes.are_void(planned.run, workdir):
+      undoing.pop_all()
+      return Prepared(planned.run, task, lock, again)
     if again and planned.run.checkpoint.every_s:
       best_model.adopt_final(workdir)
     history = changes.updated(planned, workdir, task, memory) if again else ()

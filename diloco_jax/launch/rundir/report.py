@@ -24,7 +24,13 @@ from diloco_jax.telemetry.display import report
 OK = 'ok'
 INTERRUPTED = 'interrupted'
 FAILED = 'failed'
-EXIT_CODES = {OK: 0, FAILED: 1, summary_lib.INCOMPLETE: 1, INTERRUPTED: 130}
+EXIT_CODES = {
+  OK: 0,
+  FAILED: 1,
+  summary_lib.INCOMPLETE: 1,
+  summary_lib.UNFINISHED: 1,
+  INTERRUPTED: 130,
+}
 
 
 def is_done(run: RunConfig, workdir: pathlib.Path) -> str:

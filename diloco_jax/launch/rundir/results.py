@@ -33,7 +33,7 @@ class RunResult(NamedTuple):
 
 
 def collect(
-  folder: pathlib.Path, params: Any, islands: Iterable[Any]
+  folder: pathlib.Path, params: Any, islands: Iterable[Any], status: str = 'ok'
 ) -> RunResult:
   """The result of a finished run, its summary.json among it.
 
@@ -41,12 +41,18 @@ def collect(
     folder: of the run.
     params: Θ.
     islands: parameters of each island at its end.
+    status: The status in its summary.
   """
   own = [jax.device_get(x) for x in islands if x is not None]
-  summary = summary_lib.summarize(folder, 'ok')
+  summary = summary_lib.summarize(folder, status)
   summary_lib.write_summary(folder, summary)
   for text in filter(
-    None, [summary['divergence'], *summary.get('site_warnings', ())]
+    None,
+    [
+      summary['divergence'],
+      summary.get('token_warning'),
+      *summary.get('site_warnings', ()),
+    ],
   ):
     logs.tell(logs.WARNING, text)
   mean = _mean(own) if own else None

@@ -5,7 +5,7 @@ release adds one or changes a default. Such runs are found by their settings.
 """
 
 import collections
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 import contextlib
 import pathlib
 
@@ -17,6 +17,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.launch.sweeps.design import Run
+from diloco_jax.protocol.settings import FAIR_BASELINES
 
 # The defaults of these settings depend on the release.
 _VERSIONED = (
@@ -45,6 +46,8 @@ def _keep_defaults(run: Run, first: RunConfig) -> None:
     is_default = path not in asked.given and path not in first.given
     if is_default and path in now and then.get(path, now[path]) != now[path]:
       run.config.update_from_flattened_dict({path: then[path]})
+  if run.is_added and _is_old(run):
+    run.config.launch.unequal = ''
   if _is_first_release(first):
     # Sweeps are newer than revision 0, so they never had its values.
     run.config.update_from_flattened_dict(
@@ -52,6 +55,22 @@ def _keep_defaults(run: Run, first: RunConfig) -> None:
         x.path: x.earlier if x.revision else x.current
         for x in shipped.revised(run.config)
       }
+    )
+
+
+def _is_old(run: Run) -> bool:
+  return run.config.sync.revision in range(FAIR_BASELINES)
+
+
+def outdated(runs: Sequence[Run]) -> Iterator[str]:
+  """Yields a warning if a sweep keeps baselines that have since been corrected."""
+  old = [x.config for x in runs if _is_old(x)]
+  has_baseline = any(x.preset != 'decoupled_diloco' for x in old)
+  if has_baseline and any(x.chaos or x.launch.unequal for x in old):
+    yield (
+      f'The baselines are outdated, because before sync.revision={FAIR_BASELINES}'
+      ' they mishandled faults and unequal islands. Sweep into a new directory,'
+      ' with the default revision, for a fair comparison.'
     )
 
 

@@ -1,8 +1,9 @@
 """Identifies what a run depends on besides its settings: data and code."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 import functools
 import hashlib
+from importlib import metadata
 import inspect
 import json
 import pathlib
@@ -11,18 +12,23 @@ import sys
 import jax
 import numpy as np
 
+import diloco_jax
 from diloco_jax import extensions
 from diloco_jax.config import overrides
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.extensions import loaded_code
 from diloco_jax.fs import disk
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.launch.in_process import virtual_conditions
+from diloco_jax.launch.sweeps import programs
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 
 _FILE = 'sweep_inputs.json'
+_VERSIONS = 'versions'  # Only `fingerprints` has this key.
 
 
 def _source(setting: str, path: str) -> bytes:
@@ -76,14 +82,9 @@ def _initial_model(init_from: str) -> Iterator[bytes]:
     yield f'{file.name} {file.stat().st_size} {file.stat().st_mtime}'.encode()
 
 
-def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
-  """Returns a digest of each input, by the name that a message gives it.
-
-  Args:
-    run: The configuration.
-    task: Its task.
-    is_given: Whether the task is the caller's, in place of the config's.
-  """
+def _files(
+  run: RunConfig, task: Task, is_given: bool
+) -> dict[str, Iterable[bytes]]:
   data = list(_data(run, task))
   for k in () if is_given else range(run.places):
     own = overrides.of_island(run, k)
@@ -91,14 +92,95 @@ def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
       data += _data(own, assembly.make_task(own))
   # A parent may train on, which changes its newest state and no earlier one.
   moving = '' if '@' in run.branch_from else run.branch_from
-  parts = {
+  return {
     'the data': data,
-    'the model': _model(run, task),
     'the initial model': _initial_model(moving or run.init_from),
+  }
+
+
+def _hashed(parts: Mapping[str, Iterable[bytes]]) -> dict[str, str]:
+  return {k: hashlib.sha256(b''.join(x)).hexdigest() for k, x in parts.items()}
+
+
+def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
+  """Returns what versions 0.3 to 0.7 have recorded in place of `fingerprints`."""
+  return _hashed({
+    **_files(run, task, is_given),
+    'the model': _model(run, task),
     'the fault plan': [pathlib.Path(x).read_bytes() for x in [run.chaos] if x],
     **{k: [_source(k, x)] for k, x in user_code.named(run).items()},
-  }
-  return {k: hashlib.sha256(b''.join(x)).hexdigest() for k, x in parts.items()}
+  })  # fmt: skip
+
+
+def _code(run: RunConfig, task: Task) -> Iterator[tuple[str, str, bool]]:
+  """Yields each part of the user's, its code's digest, and whether to trace it."""
+  for setting, path in user_code.named(run).items():
+    found = extensions.load(setting, path, extensions.PARAMETERS[setting])
+    is_pure = setting not in ('task', user_code.CALLBACK)
+    yield setting, loaded_code.digest(found, with_mutable=is_pure), is_pure
+  if type(task) in assembly.TASKS.values():
+    return
+  code = loaded_code.digest(task, with_mutable=False)
+  yield programs.MODEL, code, True
+  yield programs.TEST_LOSS, code, True
+  if hasattr(task, 'inner_optimizer'):
+    yield programs.OPTIMIZER, code, True
+  batches = getattr(task.batches, '__func__', task.batches)
+  yield (
+    "the data's code",
+    loaded_code.digest(batches, with_mutable=False),
+    False,
+  )
+
+
+def fingerprints(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
+  """Returns a digest of each input, by the name that a message gives it.
+
+  A part that can be traced has two, of its code and of its program.
+
+  Args:
+    run: The configuration.
+    task: Its task.
+    is_given: Whether the task is the caller's, in place of the config's.
+  """
+  faults = [
+    x._replace(at=float(x.at), lasts=float(x.lasts))
+    for x in virtual_conditions.faults(run)
+  ]
+  plan = [json.dumps(sorted(faults), default=int).encode()]
+  found = _hashed(_files(run, task, is_given) | {'the fault plan': plan})
+  for name, code, is_traced in _code(run, task):
+    program = programs.digest(run, task, name, code) if is_traced else ''
+    found[name] = f'{code} {program}'
+  versions = [
+    jax.__version__,
+    diloco_jax.__version__,
+    *map(metadata.version, ('flax', 'optax')),
+  ]
+  return found | {_VERSIONS: ' '.join(versions)}
+
+
+def changed(
+  folder: pathlib.Path, run: RunConfig, task: Task, is_given: bool
+) -> list[str]:
+  """Returns the changed inputs of a finished run, and otherwise updates its record."""
+  then = recorded(folder) or {}
+  now = fingerprints(run, task, is_given)
+  compared = now if _VERSIONS in then else digests(run, task, is_given)
+  # Other libraries may trace the same code to another program.
+  is_upgraded = then.get(_VERSIONS) != now[_VERSIONS]
+
+  def is_same(name: str) -> bool:
+    old_code, _, old_program = then.get(name, '').partition(' ')
+    code, _, program = compared.get(name, '').partition(' ')
+    if program and program == old_program:
+      return True
+    return code == old_code and (is_upgraded or not program)
+
+  names = [x for x in compared | then if x != _VERSIONS and not is_same(x)]
+  if not names and then != now:
+    record(folder, now)
+  return names
 
 
 def record(folder: pathlib.Path, found: dict[str, str]) -> None:

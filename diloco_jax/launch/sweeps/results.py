@@ -2,17 +2,16 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 import csv
-import functools
 import html
 import io
 import pathlib
 import statistics
+from typing import NamedTuple
 
-import numpy as np
-
-from diloco_jax.config import serialization
 from diloco_jax.fs import disk
 from diloco_jax.launch.sweeps import design
+from diloco_jax.launch.sweeps import earlier_runs
+from diloco_jax.launch.sweeps import figures
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
@@ -20,10 +19,9 @@ from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.display import page
-from diloco_jax.telemetry.display import svg
 
 RUNS, TABLE, PAGE = 'runs', 'results.csv', 'sweep.html'
-_LOSS = 'held-out loss'
+CURVES = 'curves.csv'
 # Wider than the differences for which `design` trains another baseline.
 _TOKENS_TOLERANCE = 0.02
 _STEPS_TOLERANCE = 5
@@ -97,31 +95,27 @@ def _notes(
     if len(set(numbers)) > 1 and best[0][path] in (min(numbers), max(numbers)):
       yield f'The best {path}, {best[0][path]}, is at the edge of the grid.'
   for row in rows:
-    if row['status'] != summary.OK:
+    if row['status'] == summary.UNFINISHED:
+      yield (
+        f'{row["arm"]}, seed {row["seed"]}, is unfinished and gives no gap,'
+        ' because one of its workers never returns.'
+      )
+    elif row['status'] != summary.OK:
       yield f'{row["arm"]}, seed {row["seed"]}, failed: {row["error"]}'
 
 
 def _unequal_tokens(
-  runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
+  runs: Sequence[design.Run], totals: Mapping[str, reader.Row]
 ) -> Iterator[str]:
   """Yields a sentence for each arm with other tokens than its baseline."""
-
-  @functools.cache
-  def own_tokens(name: str) -> tuple[float, float]:
-    """Returns the tokens that a run has merged itself, and those of a step."""
-    run = serialization.load(workdir / RUNS / name)
-    totals = comparison.totals(overview.load(workdir / RUNS / name))
-    tokens = (totals['tokens_merged'] or 0) - run.branch.tokens
-    return tokens, tokens / max(
-      1, (totals['global_step'] or 0) - run.branch.step
-    )
-
   ratios: dict[str, float] = {}
   for run in runs:
-    if run.baseline and not errors.keys() & {run.folder, run.baseline}:
-      mine, _ = own_tokens(run.folder)
-      theirs, per_step = own_tokens(run.baseline)
-      allowed = max(_TOKENS_TOLERANCE * theirs, _STEPS_TOLERANCE * per_step)
+    if run.folder in totals and (other := totals.get(run.baseline)):
+      mine, theirs = totals[run.folder]['own_tokens'], other['own_tokens']
+      steps = (other['global_step'] or 0) - other.get('branch_step', 0)
+      allowed = theirs * max(
+        _TOKENS_TOLERANCE, _STEPS_TOLERANCE / max(1, steps)
+      )
       if theirs and abs(mine - theirs) > allowed:
         ratios.setdefault(run.arm, mine / theirs)
   for arm, ratio in ratios.items():
@@ -131,84 +125,82 @@ def _unequal_tokens(
     )
 
 
-def _draw(
-  path: pathlib.Path, lines: Sequence[svg.Series], x_label: str
-) -> None:
-  from matplotlib import figure
-
-  drawing = figure.Figure((6.4, 3.6))
-  axes = drawing.subplots()
-  drawn = [axes.plot(x.xs, np.array(x.ys, float), '.-')[0] for x in lines]
-  axes.set(xlabel=x_label, ylabel=_LOSS, xlim=(0, None))
-  axes.grid(alpha=0.3)
-  legend = axes.legend(drawn, [x.name for x in lines], loc='upper right')
-  if len(lines) > 5:  # It would hide the curves.
-    legend.set_loc('upper left')
-    legend.set_bbox_to_anchor((1, 1))
-  for text in legend.get_texts():
-    text.set_parse_math(False)
-  drawing.savefig(path, dpi=110, bbox_inches='tight')
-
-
-def _charts(
-  curves: Mapping[str, Sequence[comparison.Curve]],
-  workdir: pathlib.Path,
-  clock: str,
-) -> str:
-  """Writes a figure for each x axis, and returns the same charts as HTML."""
-  by_time, by_tokens = [], []
-  for arm, own in curves.items():
-    length = min(len(x.losses) for x in own)
-    # Seeds evaluate at the same steps, and each ends with its final evaluation.
-    points = [[[*v[: length - 1], v[-1]] for v in x] for x in own if length]
-    if points:
-      seconds, tokens, losses = np.array(points, float).mean(0).tolist()
-      by_time.append(svg.Series(arm, seconds, losses))
-      by_tokens.append(svg.Series(arm, tokens, losses))
-  charts = []
-  for name, lines, x_label in (
-    ('time', by_time, f'{clock} time (s)'),
-    ('tokens', by_tokens, 'tokens'),
-  ):
-    _draw(workdir / f'loss_by_{name}.png', lines, x_label)
-    charts.append(svg.line_chart(f'Loss by {name}', lines, x_label, _LOSS))
-  return page.charts(*charts)
+def _without_effect(
+  runs: Sequence[design.Run],
+  grid: design.Grid,
+  totals: Mapping[str, reader.Row],
+) -> Iterator[str]:
+  """Yields a sentence for each setting of the grid that has changed no result."""
+  for path in grid:
+    groups: dict[str, list[tuple[object, ...]]] = {}
+    for run in runs:
+      if not run.is_added and (found := totals.get(run.folder)):
+        others = repr((run.seed, {**run.settings, path: None}))
+        is_simulated = run.config.launch.runtime == 'virtual'
+        result = (
+          found['params_digest'],
+          found['eval_loss'],
+          is_simulated and found['wall_s'],
+        )
+        groups.setdefault(others, []).append(result)
+    compared = [x for x in groups.values() if len(x) > 1]
+    if compared and all(len(set(x)) == 1 for x in compared):
+      yield f'All values of {path} give the same model, so it may have no effect.'
 
 
-def _callback_metrics(totals: reader.Row) -> reader.Row:
-  prefixes = scalars.EVAL, scalars.MERGE
-  return {
-    k: x for k, x in totals.items() if k.startswith(prefixes) and x is not None
-  }
+class _Results(NamedTuple):
+  rows: list[reader.Row]
+  evaluations: list[reader.Row]
+  curves: dict[str, list[comparison.Curve]]  # By arm.
+  totals: dict[str, reader.Row]  # Of the complete runs, by folder.
 
 
 def _read(
   runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
-) -> tuple[list[reader.Row], dict[str, list[comparison.Curve]]]:
+) -> _Results:
   paths = list(dict.fromkeys(path for x in runs for path in x.settings))
-  rows: list[reader.Row] = []
-  curves: dict[str, list[comparison.Curve]] = {}
+  read = _Results([], [], {}, {})
   for run in runs:
+    name = {'arm': run.arm, 'seed': run.seed} | {
+      x: run.settings.get(x) for x in paths
+    }
     found: reader.Row = {'status': summary.FAILED}
     if run.folder not in errors:
       folder = overview.load(workdir / RUNS / run.folder)
       found = comparison.totals(folder)
-      curves.setdefault(run.arm, []).append(comparison.held_out_curve(folder))
-    rows.append({
-      'arm': run.arm,
-      'seed': run.seed,
-      **{x: run.settings.get(x) for x in paths},
+      read.evaluations.extend(name | x for x in comparison.evaluations(folder))
+      if found['status'] != summary.UNFINISHED:
+        read.curves.setdefault(run.arm, []).append(
+          comparison.held_out_curve(folder)
+        )
+        tokens = (
+          found['tokens_merged'] or 0
+        ) - folder.history.totals.first_tokens
+        read.totals[run.folder] = found | {'own_tokens': tokens}
+    metrics = (x for x in found if x.startswith((scalars.EVAL, scalars.MERGE)))
+    read.rows.append({
+      **name,
       **{x: found.get(x) for x in _KEYS},
       'gap': None,
       'error': errors.get(run.folder),
       'workdir': f'{RUNS}/{run.folder}',
-      **(_callback_metrics(found) if run.config.metrics.callback else {}),
+      'tokens_merged': found.get('tokens_merged'),
+      **{x: found[x] for x in metrics if found[x] is not None},
     })  # fmt: skip
-  losses = {x.folder: y['eval_loss'] for x, y in zip(runs, rows, strict=True)}
-  for run, row in zip(runs, rows, strict=True):
-    if row['eval_loss'] is not None and (other := losses.get(run.baseline)):
+  for run, row in zip(runs, read.rows, strict=True):
+    other = read.totals.get(run.baseline, {}).get('eval_loss')
+    if row['eval_loss'] is not None and other:
       row['gap'] = (row['eval_loss'] - other) / abs(other)
-  return rows, curves
+  return read
+
+
+def _write_csv(path: pathlib.Path, rows: Sequence[reader.Row]) -> None:
+  text = io.StringIO()
+  columns = dict.fromkeys(k for x in rows for k in x)
+  writer = csv.DictWriter(text, columns, lineterminator='\n')
+  writer.writeheader()
+  writer.writerows(rows)
+  disk.write_atomic(path, text.getvalue())
 
 
 def write(
@@ -217,26 +209,26 @@ def write(
   workdir: pathlib.Path,
   errors: Mapping[str, str],
 ) -> tuple[list[reader.Row], str]:
-  """Writes TABLE, PAGE and figures, and returns the rows and the summary as text."""
-  rows, curves = _read(runs, workdir, errors)
-  text = io.StringIO()
-  columns = dict.fromkeys(k for x in rows for k in x)
-  writer = csv.DictWriter(text, columns, lineterminator='\n')
-  writer.writeheader()
-  writer.writerows(rows)
-  disk.write_atomic(workdir / TABLE, text.getvalue())
+  """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
+  rows, evaluations, curves, totals = _read(runs, workdir, errors)
+  _write_csv(workdir / TABLE, rows)
+  _write_csv(workdir / CURVES, evaluations)
   clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
   head = [x.format(clock=clock) for x in _HEAD]
   arms, notes = _arms(rows), list(_notes(rows, grid, clock))
-  unequal = list(_unequal_tokens(runs, workdir, errors))
-  for line in unequal:
+  warnings = [
+    *_unequal_tokens(runs, totals),
+    *_without_effect(runs, grid, totals),
+    *earlier_runs.outdated(runs),
+  ]
+  for line in warnings:
     logs.tell(logs.WARNING, line)
   sections = (
-    page.section('Held-out loss', _charts(curves, workdir, clock)),
+    page.section('Held-out loss', figures.write(curves, workdir, clock)),
     page.section(
       'Results',
       page.table(head, arms),
-      *(f'<p>{html.escape(x)}</p>' for x in (*unequal, *notes)),
+      *(f'<p>{html.escape(x)}</p>' for x in (*warnings, *notes)),
     ),
   )
   disk.write_atomic(workdir / PAGE, page.document('Sweep', sections))

@@ -13,9 +13,11 @@ import time
 from typing import TypeVar
 
 from diloco_jax import extensions
+from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.sweeps import design
+from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -28,20 +30,19 @@ _Result = TypeVar('_Result')
 
 def _prepared(
   task: Task | Factory | None, run: design.Run
-) -> tuple[Task, RunConfig, dict[str, str]]:
-  """Returns a run's task, its configuration and the digests of its inputs."""
+) -> tuple[RunConfig, Task]:
+  """Returns a run's configuration and its task."""
   from diloco_jax import config as config_lib
   from diloco_jax.launch import assembly
   from diloco_jax.launch.assembly import settling
   from diloco_jax.launch.assembly import user_objects
-  from diloco_jax.launch.sweeps import inputs
 
   if task is None:
     resolved = settling.settled(config_lib.resolve(run.config), None)
     made = assembly.make_task(resolved)
   else:
     made, resolved = user_objects.resolve(task, run.config, {}, None)
-  return made, resolved, inputs.digests(resolved, made, task is not None)
+  return resolved, made
 
 
 @contextlib.contextmanager
@@ -80,7 +81,8 @@ def _train(
 
   folder = root / run.folder
   with _sharing_programs(RunDir(root.parent).cache):
-    made, resolved, digests = _prepared(task, run)
+    resolved, made = _prepared(task, run)
+    digests = inputs.fingerprints(resolved, made, task is not None)
     shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
     result = running.run(made, resolved, resolved.launch.runtime, folder)
   if (
@@ -98,15 +100,19 @@ def _is_finished(
   """Returns whether a run has finished, with today's data and code."""
   from diloco_jax.launch.sweeps import inputs
 
-  if summary.stored_value(root / run.folder, 'status') != summary.OK:
+  folder = root / run.folder
+  if summary.stored_value(folder, 'status') not in (
+    summary.OK,
+    summary.UNFINISHED,
+  ):
     return False
   try:
-    if (then := inputs.recorded(root / run.folder)) is None:
-      return True
-    now = _prepared(task, run)[2]
+    if inputs.recorded(folder) is None:
+      return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
+    changed = inputs.changed(folder, *_prepared(task, run), task is not None)
   except Exception:  # Training it again reports the cause.
     return False
-  if changed := [name for name, x in now.items() if then.get(name) != x]:
+  if changed:
     text = f'{run.arm}, seed {run.seed}, runs again: {changed[0]} has changed'
     logs.tell('sweep', text)
   return not changed

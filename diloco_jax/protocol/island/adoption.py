@@ -8,6 +8,7 @@ from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.settings import KEEP
 from diloco_jax.protocol.settings import LOCK_STEP
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
@@ -77,8 +78,17 @@ def mode_for(turn: Turn, held: i.Held, incoming: i.Incoming) -> str:
   state = turn.state
   if held.anchor is None or state.role == m.EVALUATOR:
     return OVERWRITE
+  is_same = incoming.digest == held.digest
   if state.phase == i.JOINING:
-    return REBASE if incoming.digest == held.digest else OVERWRITE
+    if state.keeps_parameters:
+      return KEEP
+    return REBASE if is_same else OVERWRITE
+  if (
+    turn.settings.data_parallel
+    and is_same
+    and not _kept_capture(held, incoming)
+  ):
+    return KEEP  # A restarted syncer has only renamed the version.
   return turn.settings.adopt
 
 
@@ -186,12 +196,11 @@ def due(turn: Turn) -> list[a.AdoptOrder]:
       continue
     if turn.settings.mode != FREE:
       capture = held.capture
-      at_end = state.draining or 0 <= state.stop_step <= state.boundary
       if (
         capture is not None
         and capture.slot == incoming.slot
         and state.boundary < capture.due + turn.settings.overlap
-        and not at_end
+        and not state.is_at_end
         and not state.lapsed
       ):
         continue
@@ -224,15 +233,16 @@ def adopt(turn: Turn, fragment: int) -> a.AdoptOrder:
   named = capture if capture and capture.id == incoming.named else None
   if named is not None:
     turn.set(
-      merged=state.merged + named.c_tokens * turn.settings.sizes[fragment]
+      merged=state.merged + named.c_tokens * turn.settings.sizes[fragment],
+      published=state.published + named.c_steps,
     )
   inside = named if named is not None and not named.detached else None
-  if mode == OVERWRITE:
+  if mode == OVERWRITE or (mode == KEEP and incoming.digest != held.digest):
     if state.phase == i.TRAINING:  # else a dead incarnation's books have it
       _lose_rest(turn, fragment, incoming, inside)
     step0, tokens0 = state.boundary, state.tokens
   else:
-    assert mode in (REBASE, BLEND), mode
+    assert mode in (REBASE, BLEND, KEEP), mode
     step0 = held.step0 + (inside.c_steps if inside else 0)
     tokens0 = held.tokens0 + (inside.c_tokens if inside else 0)
   capture = turn.held[fragment].capture
@@ -261,17 +271,22 @@ def on_revert(turn: Turn, message: m.Revert) -> None:
     turn.set(revert=message.seq)
 
 
+def discard_steps(turn: Turn, fragment: int) -> a.AdoptOrder:
+  """Returns to the anchor, and counts the steps since then as lost."""
+  _lose_rest(turn, fragment, None, None)
+  turn.fragment(fragment, step0=turn.state.boundary, tokens0=turn.state.tokens)
+  return a.AdoptOrder(fragment, None)
+
+
 def revert(turn: Turn) -> list[a.AdoptOrder]:
   """Put the anchors back in place; what was made since is lost (rule 5)."""
   state = turn.state
   for p, held in enumerate(turn.held):
-    _lose_rest(turn, p, None, None)
+    discard_steps(turn, p)
     capture = turn.held[p].capture
     if capture is not None:  # it may be in a merge, but is not given again
       capture = capture._replace(closed=True)
-    turn.fragment(
-      p, step0=state.boundary, tokens0=state.tokens, capture=capture
-    )
+    turn.fragment(p, capture=capture)
     incoming = held.incoming
     if incoming is not None and incoming.staged and incoming.capture:
       _stage(turn, p, incoming)  # prepared to give back what is gone

@@ -10,6 +10,7 @@ from typing import Any
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import adoption
+from diloco_jax.protocol.island import data_parallel
 from diloco_jax.protocol.island import progress
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.island import state_transfer
@@ -162,6 +163,8 @@ def _on_welcome(turn: Turn, message: m.Welcome) -> None:
     turn.act(a.GiveSeeds())
   if message.from_anchors:
     adoption.go_back(turn)
+  elif turn.settings.data_parallel and state.has_inner_state:
+    turn.set(keeps_parameters=True)
   turn.act(a.SetTimer('report', turn.now + message.report_every_s))
   turn.report()
 
@@ -182,6 +185,16 @@ def _on_seeds_ready(turn: Turn, handles: tuple[int, ...]) -> None:
     turn.release(handle)
 
 
+def _first_capture(turn: Turn) -> int:
+  """Returns the step of the first capture after a start, on a fixed schedule."""
+  state, settings = turn.state, turn.settings
+  if not settings.data_parallel:
+    return state.boundary + settings.first_stride
+  if state.repeat_until >= 0:
+    return state.due
+  return turn.held[0].step0 + settings.stride
+
+
 def _on_start(turn: Turn, message: m.Start) -> None:
   """Train from here; in lock step the outstanding captures are void."""
   state = turn.state
@@ -195,7 +208,10 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     turn.fragment(p, pull=None, capture=capture)
     if state.is_quarantined and turn.settings.mode != FREE:
       adoption.drop_capture(turn, p)  # what was merged of it has come back
-  boundary = state.boundary
+  if not again and message.merged_steps >= 0:
+    turn.set(step_offset=state.boundary - message.merged_steps)
+    if turn.settings.data_parallel:
+      message = data_parallel.on_first_start(turn, message)
   turn.set(
     phase=i.TRAINING,
     starts=message.seq,
@@ -208,9 +224,9 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     global_step=message.global_step,
     next_slot=message.next_slot,
     captured_slot=message.next_slot - 1,
-    due=boundary + turn.settings.first_stride,
+    due=_first_capture(turn),
     waiting_slot=-1,
-    stop_step=message.stop_step,
+    stop_step=message.stop_step + turn.state.step_offset,
   )
   if not again:
     turn.expect_budget(message.global_step)

@@ -25,6 +25,9 @@ def on_start(turn: Turn, progress: m.Progress, holds: bool = False) -> None:
 
 def on_pace(turn: Turn, pace: m.Pace) -> None:
   old = turn.state.pace
+  if turn.settings.shares_budget:  # From now on, the syncer ends the run.
+    turn.set(stop_step=-1)
+    old = old or pace
   if old is None or pace.step < old.step:
     return
   if (

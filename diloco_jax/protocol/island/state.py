@@ -155,6 +155,19 @@ class IslandState(Record):
   sources: m.Sources | None = None
   source_keys: tuple[str, ...] = ()
   rejected: frozenset[int] = frozenset()  # See `messages.Report`.
+  step_offset: int = (
+    0  # In lock step, its own step count minus that of the run.
+  )
+  keeps_parameters: bool = (
+    False  # Those of its checkpoint; see `data_parallel`.
+  )
+  repeat_until: int = -1  # The last of the steps that are already published.
+  published: int = 0  # The steps that are in its anchor, in data parallelism.
+
+  @property
+  def is_at_end(self) -> bool:
+    """Whether an island on a fixed schedule takes no further step."""
+    return self.draining or 0 <= self.stop_step <= self.boundary
 
   @property
   def epochs(self) -> float:
@@ -184,10 +197,14 @@ class Checkpoint(NamedTuple):
 def checkpoint(state: IslandState) -> Checkpoint:
   """The machine's part of a checkpoint, at a step boundary."""
   assert all(x.anchor is not None for x in state.held)
+  global_step = state.global_step
+  if state.settings.data_parallel:  # This is exact, and belongs to `step0`.
+    ahead = max(0, state.repeat_until - state.held[0].step0)
+    global_step = state.settings.first_step + state.published - ahead
   return Checkpoint(
     step=state.boundary,
     tokens=state.tokens,
-    global_step=state.global_step,
+    global_step=global_step,
     versions=tuple(x.anchor for x in state.held if x.anchor is not None),
     digests=tuple(x.digest for x in state.held),
     steps0=tuple(x.step0 for x in state.held),
@@ -230,7 +247,11 @@ def restored(
       saved.versions, saved.digests, saved.steps0, saved.tokens0, strict=True
     )
   )
-  return state._replace(held=held, saved_global_step=saved.global_step)
+  global_step = saved.global_step
+  if settings.data_parallel:
+    global_step += saved.step - saved.steps0[0]
+    state = state._replace(due=saved.steps0[0] + settings.stride)
+  return state._replace(held=held, saved_global_step=global_step)
 
 
 def initial(

@@ -6,6 +6,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.island import adoption
+from diloco_jax.protocol.island import data_parallel
 from diloco_jax.protocol.island import progress
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.island import state_transfer
@@ -120,6 +121,8 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
     return
   donate, save = state_transfer.take_donation(turn), _take_save(turn)
   adopt = tuple(adoption.due(turn))
+  if turn.settings.data_parallel:
+    adopt += tuple(data_parallel.on_boundary(turn))
   given_up = was_given_up(state)
   if given_up:
     turn.set(revert=max(state.revert, state.starts))
@@ -184,6 +187,8 @@ def _is_alone(turn: Turn) -> bool:
   state = turn.state
   away_s = 0.0 if state.peer else turn.now - state.lost_at
   made = state.boundary >= turn.settings.steps and not state.epochs
+  if turn.settings.shares_budget or turn.settings.repeats_lost_steps:
+    made = state.is_at_end
   made |= state.state == m.IDLE and (
     _lacks_samples(state) or bool(state.pace and state.pace.holds)
   )
@@ -196,8 +201,7 @@ def _is_alone(turn: Turn) -> bool:
 
 def at_end(turn: Turn) -> bool:
   """Lock step: no step is made any more; what is left is drained."""
-  state = turn.state
-  return state.draining or 0 <= state.stop_step <= state.boundary
+  return turn.state.is_at_end
 
 
 def _declare(turn: Turn, wait: bool, slot: int, changed: bool) -> None:
@@ -351,7 +355,14 @@ def on_closed(turn: Turn, slot: int) -> None:
 def next_checkpoint(turn: Turn, first: bool = False) -> None:
   """Islands that start together do not all write at the same moment."""
   wait = turn.limits.checkpoint_every_s
-  if wait > 0:
+  if (
+    wait > 0
+    and first
+    and turn.settings.data_parallel
+    and not turn.state.keeps_parameters
+  ):
+    turn.set(save_due=True)  # It needs one before it publishes any step.
+  elif wait > 0:
     took_s = 0.0 if first else turn.now - turn.state.saving_since
     wait = schedule.interval_s(wait, took_s, turn.settings.checkpoint_share)
     if first:
@@ -362,7 +373,7 @@ def next_checkpoint(turn: Turn, first: bool = False) -> None:
 def _take_save(turn: Turn) -> int:
   """The number of the checkpoint to write at this boundary; 0: none."""
   state = turn.state
-  if not state.save_due or state.saving:
+  if not state.save_due or state.saving or state.repeat_until >= 0:
     return 0
   turn.set(
     save_due=False, saving=True, saving_since=turn.now, saves=state.saves + 1

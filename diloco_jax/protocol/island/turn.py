@@ -85,6 +85,7 @@ class Turn:
     trained = (state.step_tokens - state.tokens_before) * total
     trained += state.carried
     by_steps = self.settings.stops_by_steps
+    tells_end = self.settings.repeats_lost_steps or self.settings.shares_budget
     self.set(seq=state.seq + 1, reported_at=self.now, step_time_s=0.0)
     self.act(
       a.Send(
@@ -111,10 +112,12 @@ class Turn:
           taken=state.taken,
           reverted=state.is_quarantined,
           ahead=state.boundary - state.step if by_steps else 0,
-          draining=by_steps and state.draining,
+          draining=(by_steps or tells_end) and state.draining,
           closing=state.closing,
           arrived=self._arrived(),
           rejected=tuple(sorted(state.rejected)),
+          shares_budget=self.settings.shares_budget,
+          at_end=tells_end and state.is_at_end,
         ),
       )
     )

@@ -12,6 +12,7 @@ from diloco_jax.protocol.syncer import data_changes
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import recovery
+from diloco_jax.protocol.syncer import restarts
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
@@ -181,6 +182,12 @@ def _refuse_as_full(turn: Turn, peer: str) -> None:
 def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
   if hello.role == m.ISLAND and shutdown.is_stopped(turn):
     return  # The run is not finished. The island asks again when it resumes.
+  if (
+    turn.settings.data_parallel
+    and turn.state.phase == s.DRAINING
+    and hello.role == m.ISLAND
+  ):
+    return  # The run reopens if its last steps were lost.
   problem = _problem(turn, hello)
   if problem is not None:
     _refuse_hello(turn, peer, *problem)
@@ -231,6 +238,11 @@ def _new_island(
   """Returns the first state of the incarnation that has just got its number."""
   # The moments of a checkpoint that is too old are not used.
   keeps_state = hello.has_inner_state and entry in (m.FRESH, m.OWN_CHECKPOINT)
+  from_anchors = samples.leases_again(turn, turn.islands.get(index), hello)
+  if turn.settings.data_parallel:
+    from_anchors = hello.has_inner_state and not restarts.keeps_checkpoint(
+      turn, hello
+    )
   return s.Island(
     id=index,
     incarnation=turn.state.roster.incarnations[index],
@@ -243,7 +255,7 @@ def _new_island(
     admission=Admission(
       admitted=False,
       first_step=hello.step,
-      from_anchors=samples.leases_again(turn, turn.islands.get(index), hello),
+      from_anchors=from_anchors,
       seeds_state=hello.seeds_state,
     ),
     report=Reported(
@@ -267,7 +279,9 @@ def _entry(turn: Turn, hello: m.Hello) -> str:
     return m.FRESH
   age = state.global_step - hello.global_step
   young = age <= limits.checkpoint_age_periods * turn.settings.period
-  if hello.has_inner_state and young:
+  if (hello.has_inner_state and young) or restarts.keeps_checkpoint(
+    turn, hello
+  ):
     return m.OWN_CHECKPOINT
   takes = hello.role == m.ISLAND and hello.keeps_inner_state
   if takes and limits.donors_max > 0 and state_transfer.candidates(turn):
@@ -280,6 +294,9 @@ def _write_down(
 ) -> None:
   """An incarnation and its samples are durable before it hears of them."""
   spent_step = -1 if old is None else samples.spent_step(turn, old)
+  keeps_checkpoint = restarts.keeps_checkpoint(turn, hello)
+  if keeps_checkpoint:
+    spent_step = max(spent_step, hello.step)
   takes_any_shard = turn.settings.revision >= POSITIONS
   if takes_any_shard and not hello.data:
     samples.free_a_shard(turn, island.id)
@@ -298,6 +315,10 @@ def _write_down(
       'shard_shared', island=island.id, lane=island.id % turn.settings.lanes
     )
   island = turn.update_island(island.id, 'admission', begin=own.begin)
+  before, key = known.accounts.get(island.id), data.key if data else ''
+  repeats = keeps_checkpoint and restarts.steps_read_again(
+    before, hello, own, key
+  )
   line = samples.enter(
     turn,
     sample_ranges.ADMITTED,
@@ -314,6 +335,7 @@ def _write_down(
     spent_step=spent_step,
     **({'data': data} if data else {}),
     **({'lane': own.lane} if data or own.lane != island.id else {}),
+    **({'repeats': repeats} if repeats else {}),
     **sources,
   )
   key = f'{sample_ranges.ADMITTED}:{island.id}:{island.incarnation}'

@@ -5,6 +5,9 @@ make the steps. A connected live island counts every step that it has
 dispatched. Any other island counts only up to its newest merged step, so the
 steps that were lost with it are made again. The ledger holds the steps of
 earlier incarnations, which lets a restarted syncer find the same count.
+
+In mode `each`, islands that keep level take exactly `steps` each. They share the
+budget from the moment that one falls behind, is absent or restarts.
 """
 
 from diloco_jax.protocol import messages as m
@@ -15,10 +18,36 @@ from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.turn import Turn
 
+_LEVEL_STEPS = 3  # Islands are level if they differ by at most these steps,
+_LEVEL_SHARE = 0.05  # or by at most a period and this share of the run.
+
+
+def _begins_to_share(turn: Turn) -> bool:
+  """Returns whether islands in mode `each` can and must share their budget."""
+  state, settings = turn.state, turn.settings
+  islands = [
+    x for x in turn.islands.values() if not x.is_evaluator and x.report.seq >= 0
+  ]
+  data_sets = {state.ledger.accounts[x.id].key for x in islands}
+  if len(data_sets) != 1 or not all(x.report.shares_budget for x in islands):
+    return False
+  if state.incarnation > 1 or any(x.incarnation > 1 for x in islands):
+    return True
+  if not state.first_start.started:
+    return False
+  steps = [x.report.step for x in islands if x.status in (s.READY, s.LIVE)]
+  allowed = min(settings.period, _LEVEL_SHARE * settings.own_steps)
+  return len(steps) != settings.islands or max(steps) - min(steps) > max(
+    _LEVEL_STEPS, allowed
+  )
+
 
 def count(turn: Turn) -> None:
   """Updates the number of inner steps that count towards the budget."""
-  if not turn.settings.stops_by_steps:
+  may_share = turn.settings.shares_budget and turn.state.phase == s.OPEN
+  if may_share and not turn.state.steps.is_shared and _begins_to_share(turn):
+    turn.update('steps', is_shared=True)
+  if not turn.state.counts_steps:
     return
   known = turn.state.ledger
   steps = turn.state.steps.step_offset + known.stint_steps

@@ -120,6 +120,8 @@ def _proceed(turn: Turn, event: a.Event) -> None:
     if turn.settings.pools and turn.state.phase == s.OPEN:
       progress.on_report(turn, event.message.island)
       uploads.request_due(turn)
+    elif turn.state.steps.is_shared and event.message.shares_budget:
+      progress.on_report(turn, event.message.island)
   rounds.open_due(turn)
   if turn.state.phase != s.OPEN:
     shutdown.maybe_export(turn)

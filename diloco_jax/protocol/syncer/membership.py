@@ -16,6 +16,7 @@ from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import progress as progress_lib
 from diloco_jax.protocol.syncer import reports
+from diloco_jax.protocol.syncer import restarts
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import slots
@@ -106,7 +107,7 @@ def _record(turn: Turn, before: s.Island, report: m.Report) -> s.Island:
   accounting.on_report(turn, report)
   policies.of(turn).on_report(turn, before, report)
   speeds.on_step_time(turn, before, report)
-  if turn.settings.pools:
+  if turn.settings.pools or turn.settings.shares_budget:
     speeds.on_report(turn, before, report)
   broadcasts.on_report(turn, before, report)
   deviation.on_report(turn, before, report)
@@ -215,6 +216,7 @@ def start_ready(turn: Turn) -> None:
   if turn.state.dividing:
     return
   for island in ready:
+    restarts.warn_of_unused_checkpoint(turn, island)
     _start(turn, island.id)
     turn.note(
       'joined',
@@ -280,6 +282,11 @@ def _send_start(turn: Turn, index: int) -> None:
       sources = mixing.first_positions(
         origin.keys, origin.carried, division.shuffle, division.lanes
       )
+  if settings.data_parallel:  # See `restarts.steps_read_again`.
+    again = (account.since - island.admission.first_step) * account.batch
+    own = own._replace(begin=max(0, own.begin - again))
+  next_slot = policy.next_slot_for(turn, island)
+  is_shared = state.steps.is_shared and island.report.shares_budget
   turn.send(
     island.peer,
     m.Start(
@@ -288,15 +295,20 @@ def _send_start(turn: Turn, index: int) -> None:
       global_step=state.global_step,
       rewarm_steps=rewarm_steps if needs_rewarm else 0,
       entry=entry if island.transfer.skips_moments else '',
-      next_slot=policy.next_slot_for(turn, island),
-      stop_step=settings.own_steps if policy.has_fixed_schedule else -1,
+      next_slot=next_slot,
+      merged_steps=restarts.merged_steps(turn, island, next_slot),
+      stop_step=settings.own_steps
+      if policy.has_fixed_schedule and not is_shared
+      else -1,
       samples=own,
       shuffle=division.shuffle if division else None,
       seq=island.membership.starts,
       mixtures=origin.earlier if origin else (),
       sources=sources,
       idle=epochs.mostly_idles(turn, island),
-      progress=progress_lib.current(turn) if settings.pools else None,
+      progress=progress_lib.current(turn)
+      if settings.pools or is_shared
+      else None,
     ),
   )
 

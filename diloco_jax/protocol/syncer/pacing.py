@@ -16,7 +16,9 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
@@ -24,6 +26,7 @@ from diloco_jax.protocol.syncer.turn import Turn
 
 HEADROOM = 2.0  # Measured times may grow by this factor without any effect.
 MERGES_KEPT = 8  # The throughput is measured over this many merges.
+_TRAVELS_KEPT = 8  # One answer in time among so many keeps an island awaited.
 
 
 def step_s(turn: Turn) -> float:
@@ -142,10 +145,36 @@ def _answer_s(turn: Turn) -> float:
   return schedule.slowest_step_s(times, turn.limits.winsor_factor)
 
 
+def is_in_vain(turn: Turn, rnd: s.Round) -> bool:
+  """Returns whether every missing answer needs longer than the grace window."""
+  return all(
+    x.status != s.INSPECTING
+    and rnd.opened_at
+    + min(turn.islands[x.island].pace.travel_s.get(rnd.fragment, [0.0]))
+    > rnd.grace_until
+    for x in rnd.undecided
+  )
+
+
+def _measure_travel(turn: Turn, c: m.Contribution) -> None:
+  """A round that is no longer remembered has opened before all others."""
+  opened = turn.state.pace.opened_at
+  since = opened.get(c.round, min(opened.values(), default=turn.now))
+  known = turn.islands[c.island].pace.travel_s
+  times = (*known.get(c.fragment, ()), turn.now - since - c.held_s)
+  turn.update_island(
+    c.island, 'pace', travel_s={**known, c.fragment: times[-_TRAVELS_KEPT:]}
+  )
+
+
 def on_answer(turn: Turn, c: m.Contribution) -> None:
   """Measures the time since the round opened, even if the round has closed."""
   if not turn.settings.is_adaptive:
     return
+  settings = turn.settings
+  discards_wait = settings.adopt == OVERWRITE and settings.adaptive_grace
+  if discards_wait and settings.revision >= FAIR_BASELINES:
+    _measure_travel(turn, c)
   opened_at = turn.state.pace.opened_at.get(c.round)
   if opened_at is None:
     return

@@ -14,7 +14,7 @@ def current(turn: Turn) -> m.Progress:
   """Returns the run's progress, which stands still while lost steps are redone."""
   state, settings = turn.state, turn.settings
   step = float(state.global_step)
-  if settings.stops_by_steps:
+  if state.counts_steps:
     step = state.steps.steps_made / settings.islands
   fraction = step / state.length
   if settings.token_budget > 0:
@@ -29,7 +29,7 @@ def current(turn: Turn) -> m.Progress:
 def _per_step(turn: Turn, island: s.Island) -> m.Progress:
   """Returns how far the run advances during one step of an island."""
   settings, islands = turn.settings, speeds.working(turn) or [island]
-  if settings.stops_by_steps:
+  if turn.state.counts_steps:
     steps = (
       sum(island.speed.usual_s / x.speed.usual_s for x in islands)
       / settings.islands
@@ -56,7 +56,7 @@ def on_report(turn: Turn, index: int) -> None:
   is_due = (
     island.speed.usual_s and island.report.step >= island.paced_step + every
   )
-  if not is_due and island.report.state != m.IDLE:
+  if not is_due and island.report.state != m.IDLE and not island.report.at_end:
     return
   if settings.epochs:
     interval_s = epochs.interval_s(turn, island)

@@ -38,6 +38,8 @@ def record(turn: Turn, island: s.Island, report: m.Report) -> s.Island:
     has_inner_state=report.has_inner_state,
     draining=report.draining,
     closing=report.closing,
+    shares_budget=report.shares_budget,
+    at_end=report.at_end,
   )
 
 

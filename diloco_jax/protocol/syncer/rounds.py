@@ -324,10 +324,12 @@ def evaluate(turn: Turn, round_id: m.RoundId) -> None:
   if rnd.quorum_at >= 0 and contributed < max(1, quorum):
     # What made up the quorum was taken out: its grace window is void.
     rnd = turn.round(round_id, quorum_at=-1.0, grace_s=0.0, grace_until=s.NEVER)
+  if rnd.quorum_at >= 0 and rnd.undecided:
+    rnd = _shorten_grace(turn, rnd)
   if not rnd.undecided:
     _close(turn, rnd, s.ALL_IN if rnd.contributed else s.EMPTY)
   elif contributed and contributed >= quorum and rnd.quorum_at < 0:
-    rnd = _start_grace(turn, rnd)
+    rnd = _shorten_grace(turn, _start_grace(turn, rnd))
     if rnd.grace_until <= turn.now:
       _close(turn, rnd, s.GRACE_OVER)
     else:
@@ -350,6 +352,19 @@ def _start_grace(turn: Turn, rnd: s.Round) -> s.Round:
     grace_until=turn.now + window,
     timeout_at=timeout_at,
   )
+
+
+def _shorten_grace(turn: Turn, rnd: s.Round) -> s.Round:
+  """Gives islands that cannot arrive in time only the shortest window."""
+  if not pacing.is_in_vain(turn, rnd):
+    return rnd
+  window = turn.settings.grace_steps_min * turn.slowest_step_s()
+  if window >= rnd.grace_s:
+    return rnd
+  until = rnd.quorum_at + window
+  if until > turn.now:
+    turn.act(a.SetTimer(f'grace:{rnd.id.number}', until))
+  return turn.round(rnd.id, grace_s=window, grace_until=until)
 
 
 def _close(turn: Turn, rnd: s.Round, reason: str) -> None:

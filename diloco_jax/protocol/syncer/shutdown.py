@@ -17,6 +17,7 @@ from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import policies
+from diloco_jax.protocol.syncer import restarts
 from diloco_jax.protocol.syncer import slot_order
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
@@ -166,10 +167,11 @@ def maybe_export(turn: Turn) -> None:
     return
   if state.drain.to_drain and turn.live():
     return
-  if _is_short_of_steps(turn):
+  if _is_short_of_steps(turn) or restarts.has_lost_last_steps(turn):
     enter(turn, s.OPEN, '')
     drain.set_deadline(turn, s.NEVER)
-    turn.note('reopened', steps_left=state.budget - state.steps.steps_made)
+    made = state.steps.steps_made if state.counts_steps else state.global_step
+    turn.note('reopened', steps_left=state.budget - made)
     for island in turn.live():
       budget.tell(turn, island)
     return

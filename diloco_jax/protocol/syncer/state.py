@@ -345,6 +345,11 @@ class SyncerState(WithFlatNames):
     return self.upgrade.guards_upgraded or self.settings.revision >= SITES
 
   @property
+  def counts_steps(self) -> bool:
+    """Whether the steps of all islands together end the run."""
+    return self.settings.stops_by_steps or self.steps.is_shared
+
+  @property
   def budget(self) -> int:
     """The inner steps of all islands together, as far as they are known."""
     if self.epochs.steps_left is None:
@@ -367,7 +372,7 @@ class SyncerState(WithFlatNames):
     settings = self.settings
     if self.epochs.steps_left == 0:
       return self.length
-    if settings.stops_by_steps:
+    if self.counts_steps:
       return min(self.length, self.steps.steps_made // settings.islands)
     if settings.stop == STOP_STEPS and self.ending.end_reason == 'steps':
       if self.phase in (EXPORTING, FINISHED):  # The drain has merged the rest.
@@ -448,6 +453,12 @@ def initial(
   if exported and exported.is_final(settings):
     if not exported.is_extended(settings, sum(memory.merged.values())):
       return _at_the_end(state, memory, exported)
+  if settings.data_parallel and exported and snapshot:
+    # The user may have deleted that model, in order to go back.
+    kept = [x.steps for x in memory.history[0] if x.version == snapshot[0][0]]
+    if settings.first_step + max(kept, default=0) >= exported.global_step:
+      steps = state.steps._replace(exported_step=exported.global_step)
+      state = state._replace(steps=steps)
   return state._replace(
     phase=RECOVERING,
     recovering=Recovering(memory, snapshot or ()),

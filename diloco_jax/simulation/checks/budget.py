@@ -4,6 +4,8 @@ from collections.abc import Mapping
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.protocol.settings import LOCK_STEP
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.checks.round_history import RoundBook
@@ -19,8 +21,11 @@ class BudgetIsKept(WorkChecker):
   def syncer_notes_draining(
     self, at: Moment, note: Mapping[str, object]
   ) -> None:
-    if not self.settings.stops_by_steps or note['reason'] != 'steps':
+    if not at.new.counts_steps or note['reason'] != 'steps':
       return
+    live = [x for x in at.new.islands.values() if x.status == s.LIVE]
+    if self.settings.shares_budget and all(x.report.draining for x in live):
+      return  # An earlier syncer has begun the final rounds.
     steps = sum(self._steps_of(at.new, x) for x in self.books.lives)
     if steps < self.settings.budget and not self.settings.epochs:
       self.fail(f'the run drains after {steps} of {self.settings.budget} steps')
@@ -43,7 +48,7 @@ class BudgetIsKept(WorkChecker):
 
   def syncer_sees_tape_written(self, at: Moment, event: a.TapeWritten) -> None:
     """No fragment may hold the whole budget while training goes on."""
-    if not self.settings.stops_by_steps or not event.key.startswith('merge:'):
+    if not at.new.counts_steps or not event.key.startswith('merge:'):
       return
     steps = max(
       sum(upto - after for spans in x.values() for after, upto, _ in spans)
@@ -82,4 +87,28 @@ class DrainNeedsNoSteps(WorkChecker):
       self.fail(f'{at.who} goes on after step {plan.step} during the drain')
 
 
-CHECKERS = (BudgetIsKept, DrainNeedsNoSteps)
+class LostStepsAreRepeated(WorkChecker):
+  """A crash does not shorten a run in lock step."""
+
+  def island_does_begin(self, at: Moment, action: a.Begin) -> None:
+    settings, state = self.settings, at.new
+    if settings.mode != LOCK_STEP or settings.revision < FAIR_BASELINES:
+      return
+    left = state.stop_step - state.boundary
+    done = max(
+      action.start.global_step, action.start.next_slot * settings.stride
+    )
+    merged = max(
+      sum(
+        upto - after
+        for life, spans in x.items()
+        if self.books.lives[life].index == state.island
+        for after, upto, _ in spans
+      )
+      for x in self.theta.entered
+    )
+    if max(done, merged) + left < settings.steps:
+      self.fail(f'{at.who} starts at step {done} with only {left} steps to go')
+
+
+CHECKERS = (BudgetIsKept, DrainNeedsNoSteps, LostStepsAreRepeated)

@@ -108,7 +108,10 @@ class ProgressAdvances(WorkChecker):
   def island_gets_pace(self, at: Moment, pace: m.Pace) -> None:
     if at.new.pace is pace:
       self._told[at.life] = pace
-      if at.life in self._rolled_back or pace.steps != at.old.pace.steps:
+      if (
+        at.life in self._rolled_back
+        or pace.steps != (at.old.pace or pace).steps
+      ):
         self._rolled_back.discard(at.life)
         self._planned.pop(at.life, None)
 

@@ -30,7 +30,14 @@ class SamplesAreLeasedOnce(WorkChecker):
 
   def syncer_writes_admitted(self, at: Moment, line: dict[str, Any]) -> None:
     del at
-    self._check(line['island'], line['incarnation'] - 1, line['spent_step'])
+    island, before = line['island'], line['incarnation'] - 1
+    # Data parallelism keeps the unmerged steps of its checkpoint.
+    keeps = self.settings.data_parallel and not line['from_anchors']
+    if keeps and line['spent_step'] == line['first_step'] >= self._newest_step(
+      island, before
+    ):
+      return
+    self._check(island, before, line['spent_step'])
 
   def syncer_notes_samples_returned(
     self, at: Moment, line: dict[str, Any]
@@ -188,7 +195,10 @@ class NoSampleIsForgotten(ReadingChecker):
         yield from self.read(who, step, line['spent_step'])
         counted[island] = who, max(step, line['spent_step'])
       if kind == 'admitted':
-        counted[island] = (island, line['incarnation']), line['first_step']
+        counted[island] = (
+          (island, line['incarnation']),
+          line['first_step'] + line.get('repeats', 0),
+        )
       elif kind == 'samples_returned':
         counted.pop(island, None)
       elif kind == 'samples_taken' and island not in counted:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import KEEP
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation.observer import Moment
@@ -281,13 +282,16 @@ class Books:
 
   def _adopt(self, local: Local, order: a.AdoptOrder) -> None:
     p = order.fragment
+    if order.version == m.NO_VERSION:
+      return
     if order.version is None:
       local.spans[p], local.since[p] = (), local.step
       return
     stage = local.staging.pop((p, order.version))
     for key in [x for x in local.staging if x[0] == p and x[1] < order.version]:
       del local.staging[key]
-    if stage.mode == OVERWRITE:
+    is_published = stage.mode == KEEP and stage.digest != local.digest[p]
+    if stage.mode == OVERWRITE or is_published:
       local.spans[p], local.since[p] = (), local.step
     elif stage.capture is not None:
       inside = self.given[

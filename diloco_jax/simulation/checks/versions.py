@@ -83,7 +83,7 @@ class AdoptionIsMonotone(WorkChecker):
       return
     local = self.books.local(at)
     for order in plan.adopt:
-      if order.version is None:
+      if order.version in (None, m.NO_VERSION):
         continue  # the anchor stays
       p, anchor = order.fragment, local.anchor[order.fragment]
       if anchor is not None and order.version <= anchor:

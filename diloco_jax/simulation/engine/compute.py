@@ -27,6 +27,8 @@ class ComputeSettings:
   norm_growth: float = 1.0
   # They rise a millionfold after this many merges, as with unfreezing; 0 is never.
   norm_jump_at: int = 0
+  # Each is a start, an end and the least time of a step that begins in between.
+  slowdowns: tuple[tuple[float, float, float], ...] = ()
 
   def speed(self, index: int) -> float:
     return self.speeds[index] if index < len(self.speeds) else 1.0
@@ -51,6 +53,7 @@ class StepTimes:
   def __init__(self, settings: ComputeSettings, index: int, rng: random.Random):
     self._mean = settings.step_s / settings.speed(index)
     self._cv = settings.step_cv
+    self._slowdowns = settings.slowdowns
     self._rng = rng
     self._slow, self._slow_until = 1.0, 0.0
     self._stalled_until = 0.0
@@ -67,7 +70,8 @@ class StepTimes:
     took = noisy(self._rng, self._mean, self._cv)
     if now < self._slow_until:
       took *= self._slow
-    return max(took, self._stalled_until - now)
+    slowed = (x for start, end, x in self._slowdowns if start <= now < end)
+    return max(took, self._stalled_until - now, *slowed)
 
   def stalled_for(self, now: float) -> float:
     """How much longer a step that should end now takes."""

@@ -128,7 +128,7 @@ class TimingIsland:
     pass
 
   def adopt(self, fragment: int, version: m.Version | None) -> None:
-    if version is not None:
+    if version not in (None, m.NO_VERSION):
       self._digests[fragment] = self._staged.pop((fragment, version))
 
   def delta(

@@ -244,6 +244,9 @@ def held_out_curve(run: reader.RunFolder) -> Curve:
   seconds = []
   for row in run.evaluator:
     step = row.get('global_step') or 0
+    if run.setting('launch.runtime') == 'virtual' and not row.get('final'):
+      seconds.append(row['t_s'])  # The evaluation has taken no time.
+      continue
     if run.history.rounds.merges.is_thinned and not row.get('final'):
       steps = np.maximum.accumulate([0, *(x['global_step'] for x in merges)])
       t_s = np.interp(step, steps, [0, *(x['t_s'] for x in merges)])
@@ -258,3 +261,29 @@ def held_out_curve(run: reader.RunFolder) -> Curve:
     seconds.append(max(times, default=0.0))
   losses = [row.get('eval_loss') for row in run.evaluator]
   return Curve(seconds, _tokens_at(run, seconds), losses)
+
+
+def evaluations(run: overview.Overview) -> list[reader.Row]:
+  """Returns each evaluation with its step, and the time, tokens and bytes so far."""
+  curve, rows = held_out_curve(run), []
+  for row, seconds, tokens in zip(
+    run.evaluator, curve.seconds, curve.tokens, strict=True
+  ):
+    rows.append({
+      'step': round(row.get('global_step') or 0),
+      'time_s': seconds,
+      'tokens_trained': round(tokens),
+      **{x: _bytes_at(run, row, x) for x in ('bytes_up', 'bytes_down')},
+      'final': bool(row.get('final')),
+      **{k: x for k, x in row.items() if k.startswith(scalars.EVAL)},
+    })  # fmt: skip
+  return rows
+
+
+def _bytes_at(run: overview.Overview, row: reader.Row, key: str) -> int | None:
+  if run.setting('preset') == 'data_parallel':
+    return _all_reduce_bytes(run, round(row.get('global_step') or 0))
+  known = [(x['t_s'], x[key]) for x in run.syncer if x.get(key) is not None]
+  return (
+    round(np.interp(row['t_s'], *zip(*known, strict=True))) if known else None
+  )

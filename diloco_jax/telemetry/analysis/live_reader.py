@@ -54,6 +54,7 @@ STANDINGS = {
 # Decisions that people want to hear of one by one.
 TOLD = (
   *STANDINGS, 'run_started', 'started_without', 'refused', 'hello_refused',
+  'checkpoint_unused',
   'pace_warning', 'quorum_warning', 'draining', 'reopened', 'preempted',
   'finished', 'island_warning', 'data_plan', 'waiting_for_data', 'data_changed',
   'guards_upgraded', 'reference_raised', 'fragment_stalled',

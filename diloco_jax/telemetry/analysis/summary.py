@@ -16,6 +16,7 @@ from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import divergence
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import token_use
 from diloco_jax.telemetry.analysis import totals as totals_lib
 from diloco_jax.telemetry.analysis.history import TRAFFIC
 from diloco_jax.telemetry.analysis.history import History
@@ -25,6 +26,7 @@ OK = 'ok'
 INTERRUPTED = 'interrupted'
 FAILED = 'failed'
 INCOMPLETE = 'incomplete'  # It has ended with most of its data unread.
+UNFINISHED = 'unfinished'  # A data-parallel job has lost a worker for good.
 
 
 class AccountingError(Exception):
@@ -78,7 +80,7 @@ def summary_of(
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
     status = INCOMPLETE
-  return {
+  summary = {
     'status': FAILED if has_diverged(run) else status,
     'preset': run.setting('preset'),
     'islands': run.setting('islands'),
@@ -118,6 +120,9 @@ def summary_of(
     **({'spikes': list(history.spikes)} if history.spikes else {}),
     **({'changes': list(run.changes)} if run.changes else {}),
   }
+  if summary['status'] == OK and (text := token_use.warning(run, summary)):
+    summary['token_warning'] = text
+  return summary
 
 
 def ending(run: reader.RunFolder) -> reader.Row:
@@ -147,7 +152,7 @@ def has_diverged(run: reader.RunFolder) -> bool:
 
 def caveats(summary: Mapping[str, Any]) -> list[str]:
   """Returns what a reader of the summary's loss has to know, as sentences."""
-  texts = [x for x in [summary.get('divergence')] if x]
+  texts = [x for x in map(summary.get, ('divergence', 'token_warning')) if x]
   if count := summary['steps_skipped']:
     texts.append(
       f'{count} of the inner steps were skipped, because the loss or the'

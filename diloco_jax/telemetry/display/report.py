@@ -543,6 +543,7 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
       'contributions',
       'sites',
       'site_warnings',
+      'token_warning',
       'spikes',
     )
   }

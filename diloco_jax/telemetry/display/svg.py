@@ -4,7 +4,7 @@ No scripts, no fonts and no files from outside. A chart is drawn for a phone's
 width and grows with the page.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 import html
 import math
 from typing import NamedTuple
@@ -31,6 +31,10 @@ class Series(NamedTuple):
   ys: Sequence[float | None]
   strong: bool = False  # in the text's colour, to stand out from the others
   markers: bool = False  # Whether each of a few points is drawn as a dot.
+
+
+# The lower and the upper edge of an area around a `Series`.
+Band = tuple[Sequence[float], Sequence[float]]
 
 
 class Mark(NamedTuple):
@@ -189,6 +193,7 @@ def line_chart(
   fold: str = 'mean',
   from_zero: bool = False,
   zoom: bool = False,
+  bands: Mapping[str, Band] | None = None,
 ) -> str:
   """Lines over one pair of axes, with a legend; '' where there is no point.
 
@@ -201,6 +206,7 @@ def line_chart(
     fold: 'mean' or 'max' of points that are too many to draw.
     from_zero: the y axis begins at 0.
     zoom: The y axis fits the later values, and higher ones leave the picture.
+    bands: Shaded areas, by the names of their series.
   """
   folded = [(one, *_fold(one, fold)) for one in series]
   folded = [x for x in folded if not np.isnan(x[2]).all()]
@@ -208,6 +214,8 @@ def line_chart(
     return ''
   all_x = np.concatenate([xs for _, xs, _ in folded])
   all_y = np.concatenate([ys for _, _, ys in folded])
+  bands = {k: x for k, x in (bands or {}).items() if np.isfinite(x).all()}
+  all_y = np.concatenate([all_y, *map(np.ravel, bands.values())])
   low_y = float(np.nanmin(all_y))
   if from_zero:
     low_y = min(0.0, low_y)
@@ -229,6 +237,10 @@ def line_chart(
   for index, (one, xs, ys) in enumerate(folded):
     style = _style(index, one.strong)
     name = html.escape(one.name)
+    if band := bands.get(one.name):
+      around = np.r_[one.xs, one.xs[::-1]], np.r_[band[0], band[1][::-1]]
+      fill = f'fill:var(--c{index % COLOURS});opacity:0.2'
+      parts.append(f'<path style="{fill}" d="{_path(frame, *around)}"/>')
     path = _path(frame, xs, ys)
     parts.append(
       f'<path class="series" {style} d="{path}"><title>{name}</title></path>'

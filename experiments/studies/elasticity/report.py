@@ -14,7 +14,7 @@ from experiments import results
 from experiments.studies.elasticity import run
 
 SEEDS = (1, 2, 3)
-CALM, PARALLEL = 'islands, rate 0', 'data parallelism, rate 0'
+CALM = 'islands, rate 0'
 # The changes of the loss in table 15(b) of arXiv 2604.21428.
 PUBLISHED = {5: 0.0009, 6: -0.0001, 8: 0.0008, 16: 0.0023}
 
@@ -30,8 +30,8 @@ def change(arm: str) -> np.ndarray:
   return column(arm) / column(CALM) - 1
 
 
-def _with_restarts(rate: int) -> np.ndarray:
-  return np.array([run.duration_with_restarts(rate, seed) for seed in SEEDS])
+def _parallel(rate: int, key: str = 'train_s') -> np.ndarray:
+  return column(f'data parallelism, rate {rate}', key)
 
 
 def _cells(arm: str) -> str:
@@ -47,7 +47,7 @@ def rows() -> Iterator[str]:
     arm = f'islands, rate {rate}'
     goodput, parallel_s = (
       column(arm, 'goodput').mean(),
-      _with_restarts(rate).mean(),
+      _parallel(rate).mean(),
     )
     yield f'| {rate} | {goodput:.0%} | {_cells(arm)} | {parallel_s:,.0f} |'
   for grown, published in PUBLISHED.items():
@@ -77,11 +77,14 @@ def main() -> None:
   loss, duration, growth = figure.subplots(1, 3)
   arms = [f'islands, rate {x}' for x in run.RATES]
   _draw(loss, run.RATES, [*map(column, arms)], 'Islands')
-  _draw(loss, run.RATES, [column(PARALLEL)] * len(arms), 'Data parallelism')
-  _draw(duration, run.RATES, [column(x, 'train_s') for x in arms], 'Islands')
   _draw(
-    duration, run.RATES, [*map(_with_restarts, run.RATES)], 'Data parallelism'
+    loss,
+    run.RATES,
+    [_parallel(x, 'eval_loss') for x in run.RATES],
+    'Data parallelism',
   )
+  _draw(duration, run.RATES, [column(x, 'train_s') for x in arms], 'Islands')
+  _draw(duration, run.RATES, [*map(_parallel, run.RATES)], 'Data parallelism')
   _draw(
     growth,
     run.GROWN,

@@ -6,7 +6,7 @@ Each run is saved when it ends, and those in results.jsonl are not repeated.
 """
 
 import argparse
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 import dataclasses
 import pathlib
 import random
@@ -15,6 +15,7 @@ import time
 
 import diloco_jax
 from diloco_jax.chaos import plan
+from diloco_jax.launch.in_process import rigid_job
 from diloco_jax.launch.in_process import virtual
 from experiments import results
 from experiments.studies.pretraining import check
@@ -52,8 +53,7 @@ class Arm:
 ARMS = {
   **{f'islands, rate {x}': Arm(x) for x in RATES},
   **{
-    f'data parallelism, rate {x}': Arm(x, is_data_parallel=True)
-    for x in (0, 10)
+    f'data parallelism, rate {x}': Arm(x, is_data_parallel=True) for x in RATES
   },
   **{f'growth to {x}': Arm(grown=x) for x in GROWN},
   # These show why growth costs quality. The first takes as long as growth to 16.
@@ -73,27 +73,6 @@ def crashes(rate: int, seed: int) -> Iterator[plan.Fault]:
       at += OUTAGE_S
 
 
-def of_one_job(faults: Sequence[plan.Fault]) -> list[plan.Fault]:
-  """Stops a job at each failure, except for those while it is already restarting."""
-  kept: list[plan.Fault] = []
-  for fault in sorted(faults):
-    if not kept or fault.at > kept[-1].at + OUTAGE_S:
-      kept.append(fault._replace(target=0))
-  return kept
-
-
-def duration_with_restarts(rate: int, seed: int) -> float:
-  """Returns the seconds of a data-parallel job that repeats its unsaved steps."""
-  resumed_at, steps_left = 0.0, float(STEPS)
-  for fault in of_one_job([*crashes(rate, seed)]):
-    steps = fault.at - resumed_at
-    if steps >= steps_left:
-      break
-    steps_left -= steps - steps % CHECKPOINT_EVERY_S
-    resumed_at = fault.at + OUTAGE_S
-  return resumed_at + steps_left
-
-
 def loans(grown: int) -> Iterator[plan.Fault]:
   """Adds islands for the middle half of the work."""
   begin_s = STEPS / 4
@@ -107,7 +86,7 @@ def train(arm: Arm, seed: int) -> results.Row:
   faults = [*crashes(arm.rate, seed), *loans(arm.grown)]
   settings = check.recipe({'islands': ISLANDS})
   if arm.is_data_parallel:
-    settings, faults = tune.best('data_parallel'), of_one_job(faults)
+    settings, faults = tune.best('data_parallel'), [*rigid_job.outages(faults)]
   config = diloco_jax.config.default_config()
   config.update_from_flattened_dict(fixed_batch.SETUP | settings)
   config.islands, config.steps, config.seed = ISLANDS, STEPS, seed

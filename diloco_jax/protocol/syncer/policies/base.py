@@ -90,8 +90,11 @@ class Policy(abc.ABC):
 
 def at_its_end(turn: Turn, island: s.Island) -> bool:
   """Returns whether an island on a fixed schedule has taken all of its steps."""
-  return (
-    island.report.state == m.WAITING
-    and island.report.slot < 0
-    and island.report.step >= turn.settings.own_steps
-  )
+  report = island.report
+  if report.state != m.WAITING or report.slot >= 0:
+    return False
+  if turn.state.steps.is_shared and report.shares_budget:
+    return report.draining
+  if turn.settings.repeats_lost_steps:
+    return report.at_end
+  return report.step >= turn.settings.own_steps

@@ -12,10 +12,13 @@ class IslandPace(Record):
   Attributes:
     credits: Its steps, minus n for each round that has opened, within bounds.
     answer_s: Its time from the opening of a round to its contribution.
+    travel_s: For each fragment, how long its latest pulls and their answers were
+      on the link. It is kept only if islands overwrite.
   """
 
   credits: int = 0
   answer_s: float = 0.0
+  travel_s: Mapping[int, tuple[float, ...]] = {}
 
 
 class RunPace(Record):

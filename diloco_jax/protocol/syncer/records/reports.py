@@ -26,6 +26,8 @@ class Reported(Record):
     has_inner_state: Whether its optimizer has a restored or trained state.
     draining: Whether it knows that it must take no further step.
     closing: Whether its own loop has ended, so that it leaves once it is merged.
+    shares_budget: Whether it can take more or fewer steps than `steps`.
+    at_end: On a fixed schedule, whether it takes no further step.
   """
 
   seq: int = -1
@@ -45,3 +47,5 @@ class Reported(Record):
   has_inner_state: bool = False
   draining: bool = False
   closing: bool = False
+  shares_budget: bool = False
+  at_end: bool = False

@@ -1,0 +1,112 @@
+"""Traces the user's parts of a run, so that a sweep can recognize them."""
+
+from collections.abc import Callable, Sequence
+import dataclasses
+import functools
+import hashlib
+
+import jax
+import jax.numpy as jnp
+
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm.island_rules import Merged
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island.sharding import MeshOptions
+from diloco_jax.launch import assembly
+from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.launch.exchange import methods
+from diloco_jax.pytrees import PyTree
+from diloco_jax.tasks.base import Task
+
+MODEL, TEST_LOSS = 'the model', 'the held-out loss'
+OPTIMIZER = 'inner.optimizer'
+
+
+def _lowered(function: Callable[..., PyTree], *arguments: PyTree) -> str:
+  return jax.jit(lambda *x: function(*x)).lower(*arguments).as_text()
+
+
+def _loss(run: RunConfig, task: Task, train: bool) -> str:
+  def loss(key: jax.Array, batch: PyTree) -> PyTree:
+    return task.loss(*task.init(key), batch, key, train)
+
+  batch = (
+    Reader(task).first_batch(run.lanes)
+    if train
+    else next(iter(task.batches('test', None)))
+  )
+  return _lowered(loss, jax.random.key(0), batch)
+
+
+def _inner_step(run: RunConfig, task: Task) -> str:
+  run = dataclasses.replace(run, mesh=MeshOptions())
+  trainer = assembly.make_trainer(run, task, jax.local_devices()[:1])
+  tx = trainer.scheduled_optimizer()
+
+  def step(params: PyTree, index: jax.Array, x: jax.Array) -> PyTree:
+    known = {'rate': x, 'index': index, 'value': x, 'progress': x}
+    return tx.update(params, tx.init(params), params, **known)
+
+  return _lowered(step, trainer.param_shapes, 0, 0.0)
+
+
+def _exchange(run: RunConfig, task: Task, setting: str) -> str:
+  planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
+  run = planned.run
+
+  def apply(x: PyTree, others: Sequence[PyTree], weights: jax.Array) -> PyTree:
+    if setting == 'outer.rule':
+      tx = methods.outer_optimizer(run, task)
+      return tx.update(others[0], tx.init(x), x)
+    if setting == 'sync.merge':
+      merge = methods.merge_rule(run)
+      assert callable(merge)
+      counts = sorted({1, min(2, run.places), run.island_count, run.places})
+      return [merge(others[:k], weights[:k]) for k in counts]
+    if setting == 'sync.island_rule':
+      rule = methods.checked_rule(run)
+      assert rule is not None
+      merged = Merged(x, others[0], weights[0] > 0, others[1], others[2])
+      return rule.send(x, rule.init(x)), rule.receive(
+        others[3], merged, rule.init(x)
+      )
+    codec = {'sync.upload': methods.upload, 'sync.download': methods.download}[
+      setting
+    ](run)
+    encoded, state = compress.encode_with_state(
+      x, codec, compress.initial_state(x, codec)
+    )
+    return compress.decode(encoded), encoded.arrays, state
+
+  count = max(4, run.places if setting == 'sync.merge' else 0)
+  specs = map(planned.partition.specs, range(run.sync.fragments))
+  return ''.join(
+    _lowered(apply, x, [x] * count, jnp.ones(count)) for x in specs
+  )
+
+
+def digest(run: RunConfig, task: Task, part: str, code: str) -> str:
+  """Returns a digest of a part's program and constants, or '' if it has none.
+
+  Args:
+    run: The configuration.
+    task: Its task.
+    part: `MODEL`, `TEST_LOSS`, or a setting that names a rule, codec or optimizer.
+    code: The digest of its code, which counts if the program calls back into it.
+  """
+  tracers: dict[str, Callable[[RunConfig, Task], str]] = {
+    MODEL: functools.partial(_loss, train=True),
+    TEST_LOSS: functools.partial(_loss, train=False),
+    OPTIMIZER: _inner_step,
+  }
+  try:
+    text = (
+      tracers[part](run, task)
+      if part in tracers
+      else _exchange(run, task, part)
+    )
+  except Exception:  # If it cannot run either, training reports the cause.
+    return ''
+  if '_python_' in text:
+    text += code
+  return hashlib.sha256(text.encode()).hexdigest()

@@ -1,0 +1,146 @@
+"""A sweep's results belong to their code, and hold what a paper needs."""
+
+import csv
+import json
+import pathlib
+import re
+
+import nbclient
+import nbformat
+import pytest
+
+import diloco_jax
+from diloco_jax.chaos import plan
+from diloco_jax.extensions import loaded_code
+from diloco_jax.launch.sweeps import design
+from tests.comparisons import regression
+
+pytestmark = pytest.mark.integration
+SMALL = {'islands': 2, 'steps': 24, 'sync.period': 2, 'sync.fragments': 1}
+
+
+def sweep(folder, settings=(), faults=(), **arguments):
+  config = regression.config_of(SMALL | dict(settings), faults, folder)
+  return diloco_jax.sweep(config, folder, task=regression.Task(), **arguments)
+
+
+def test_curves_metrics_and_figures(tmp_path, capfd):
+  rows = sweep(tmp_path, grid={'sync.staleness_max': [5, 6]}, seeds=[0, 1])
+  assert 'All values of sync.staleness_max give the same' in ''.join(
+    capfd.readouterr()
+  )
+  curves = list(
+    csv.DictReader((tmp_path / 'curves.csv').read_text().splitlines())
+  )
+  for row in rows:
+    own = [
+      x
+      for x in curves
+      if (x['arm'], int(x['seed'])) == (row['arm'], row['seed'])
+    ]
+    assert len({x['eval_loss'] for x in own}) >= 12
+    for key in ('eval_loss', 'eval_mae', 'bytes_up', 'tokens_trained'):
+      assert float(own[-1][key]) == pytest.approx(row[key], rel=0.01)
+    assert int(own[5]['step']) == 12
+    assert int(own[5]['tokens_trained']) == pytest.approx(12 * 16, abs=16)
+    assert row['tokens_merged'] == row['tokens_trained']
+  assert '<svg' in (tmp_path / 'loss_by_time.svg').read_text()
+  assert (tmp_path / 'sweep.html').read_text().count('opacity:0.2"') == 6
+
+
+def test_an_unfinished_baseline_gives_no_gap(tmp_path, capfd):
+  faults = [plan.Fault(9.0, plan.CRASH_ISLAND, 1, how='never')]
+  for _ in range(2):
+    rows = sweep(tmp_path, faults=faults)
+    assert [(x['status'], x['gap']) for x in rows] == [
+      ('unfinished', None),
+      ('ok', None),
+    ]
+  assert '1 of 1 baselines are finished' in ''.join(capfd.readouterr())
+
+
+def test_the_baseline_has_the_hardware_and_the_lazy_settings_of_its_arm():
+  config = regression.config_of(
+    SMALL | {'launch.unequal': '1.launch.speed=0.5,0.data.batch=16'}
+  )
+  config.inner.warmup_steps = config.sync.get_ref('period') * 2
+  runs = design.runs(config, {'sync.period': [2, 4]}, {}, [0], baseline=True)
+  baselines = [x.config for x in runs if x.is_added]
+  assert [x.inner.warmup_steps for x in baselines] == [4, 8]
+  assert {x.launch.unequal for x in baselines} == {'1.launch.speed=0.5'}
+
+
+def test_an_upgrade_alone_trains_nothing(tmp_path, capfd):
+  (row,) = sweep(tmp_path, baseline=False)
+  path = tmp_path / row['workdir'] / 'sweep_inputs.json'
+  record = json.loads(path.read_text())
+  other_program = {'the model': record['the model'] + '0'}
+  for versions, is_kept in ('older', True), (record['versions'], False):
+    path.write_text(json.dumps(record | other_program | {'versions': versions}))
+    capfd.readouterr()
+    sweep(tmp_path, baseline=False)
+    assert (
+      '1 of 1 runs are finished' in ''.join(capfd.readouterr())
+    ) == is_kept
+
+
+def test_loaded_code_has_constants_but_no_comments_or_results():
+  source = 'seen = []\nK = 2\ndef helper(x): return K * x\nclass A:\n  def f(self): seen.append(helper(3))\n'
+
+  def digest(text):
+    scope = {'__name__': '__main__'}
+    exec(text, scope)
+    return loaded_code.digest(scope['A'], with_mutable=False)
+
+  assert digest(source) == digest(f'# A comment.\n{source}A().f()')
+  assert len({digest(source.replace(x, '7')) for x in '237'}) == 3
+
+
+PARTS = """
+import jax, numpy as np, optax, diloco_jax
+from diloco_jax.algorithm import IslandRule
+from tests.comparisons import regression
+merge = outer = inner = upload = rule = host = 0.5
+scaled = lambda tree, k: jax.tree.map(lambda x: k * x, tree)
+class Codec:
+  encode = lambda self, x: (x,)
+  decode = lambda self, arrays, shape: upload * arrays[0]
+def my_merge(deltas, weights): return scaled(deltas[0], merge)
+def my_outer(options): return optax.sgd(outer)
+def my_inner(options): return optax.sgd(optax.linear_schedule(0.01, inner / 10, 9))
+def my_rule(config): return IslandRule(send=lambda delta, state: scaled(delta, rule))
+def my_host(deltas, weights):
+  return jax.pure_callback(lambda x: jax.tree.map(lambda y: host * np.asarray(y), x), deltas[0], deltas[0])
+arms = {
+  'merge': {'sync.merge': '__main__:my_merge'},
+  'outer': {'outer.rule': '__main__:my_outer'},
+  'inner': {'inner.optimizer': '__main__:my_inner'},
+  'upload': {'sync.upload': '__main__:Codec'},
+  'rule': {'sync.island_rule': '__main__:my_rule'},
+  'host': {'sync.merge': '__main__:my_host'},
+}
+config = regression.config_of({'islands': 2, 'steps': 8, 'sync.period': 2})
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_an_edit_in_a_kernel_trains_exactly_its_arm(tmp_path):
+  call = f'diloco_jax.sweep(config, {str(tmp_path)!r}, arms=arms, task=regression.Task(), baseline=False);'
+
+  def trained(*cells):
+    book = nbformat.v4.new_notebook(
+      cells=[nbformat.v4.new_code_cell(f'{x}\n{call}') for x in cells]
+    )
+    root = pathlib.Path(__file__).parents[2]
+    nbclient.NotebookClient(
+      book, resources={'metadata': {'path': root}}
+    ).execute()
+    texts = [''.join(y.get('text', '') for y in x.outputs) for x in book.cells]
+    return [dict(re.findall(r'left\] (\w+), seed 0: (.*)', x)) for x in texts]
+
+  groups = ['merge', 'inner', 'rule'], ['outer', 'upload', 'host']
+  first, *edited = trained(PARTS, *(' = '.join([*x, '0.9']) for x in groups))
+  assert [list(x) for x in edited] == list(groups)
+  assert all('loss' in x != first[k] for y in edited for k, x in y.items())
+  assert trained('# A comment.' + PARTS.replace('0.5', '0.9')) == [{}]
