@@ -129,6 +129,9 @@ def heloco(lr: float, momentum: float) -> optax.GradientTransformation:
 
   η -> lr and μ -> momentum. Made for asynchronous islands of unequal speed.
 
+  This is HeLoCo without its look-ahead, so islands start from Θ itself. The weight
+  for staleness comes before the alignment, and not after it.
+
   Reference: HeLoCo (arXiv 2606.00271), algorithm 1.
   """
 

@@ -110,7 +110,9 @@ def _radial_directional(trees: Sequence[Any], w: jax.Array) -> Any:
   return jax.tree.map(lambda x: x * jnp.where(good, factor, 1.0), merged)
 
 
-def weighted_mean(deltas: Sequence[Any], weights: Sequence[float]) -> Any:
+def weighted_mean(
+  deltas: Sequence[Any], weights: Sequence[float] | jax.Array
+) -> Any:
   """Returns the weighted mean of pytrees in float32, or zeros without weight.
 
   The sum follows the given order, so pass the islands by index to get

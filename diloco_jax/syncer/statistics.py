@@ -16,7 +16,11 @@ class Statistics:
 
   def __init__(self, sizes: Sequence[int]) -> None:
     self._sizes = sizes
+    self._logged: dict[int, int] = {}
     self._newest: dict[int, agreement.Measured] = {}
+    self.staleness: dict[
+      int, int
+    ] = {}  # Of each island's newest merged update.
 
   def add(
     self,
@@ -45,6 +49,10 @@ class Statistics:
     if len(newest) < len(self._sizes) or not math.isfinite(norm):
       return {}
     row = {'pseudo_gradient_norm': norm}
+    # Only changes are logged, because a run may have hundreds of islands.
+    for island, age in self.staleness.copy().items():
+      if age != self._logged.get(island):
+        row[f'staleness/island_{island}'] = self._logged[island] = age
     cosines = {p: x.cosine for p, x in newest.items() if x.cosine is not None}
     if cosines:
       sizes = [self._sizes[p] for p in cosines]

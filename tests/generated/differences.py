@@ -116,7 +116,19 @@ def baselines_keep_their_budget(d):
   return d.is_no_worse
 
 
+def corrections_of_own_rules_are_reported(d):
+  return d.adds_warning(
+    (
+      'a correction has',
+      "the preset's sync.",
+      "the outer optimizer's state",
+      'only N% of the',
+    )
+  )
+
+
 INTENDED = (
+  corrections_of_own_rules_are_reported,
   unmerged_tokens_are_reported,
   baselines_keep_their_budget,
   the_model_state_is_better,

@@ -9,6 +9,7 @@ import copy
 import json
 import math
 import pathlib
+import random
 import re
 import statistics
 import tempfile
@@ -236,7 +237,38 @@ def a_crash_costs_data_parallelism_only_time(program, results):
     yield f'crashes have changed {found[0]} to {found[1]}'
 
 
+def a_method_of_the_gallery_can_replace_the_settings(program, results):
+  """Every fourth healthy program runs again, on its own runtimes, with a method."""
+  dice = random.Random(programs.digest(program))
+  is_healthy = all(x['status'] == 'ok' for x in results) and not _corrupt(
+    program
+  )
+  if dice.random() > 0.25 or not is_healthy or program['config']:
+    return
+  names = [
+    'fedstale',
+    'fednova',
+    'decoupled_diloco',
+    'parallel_elastic',
+    'sparseloco',
+  ]
+  if all(x['runtime'] != 'one_program' for x in program['stages']):
+    names += ['fedasync', 'fedbuff', 'delayed_nesterov', 'cgad']
+  name, stages = dice.choice(names), copy.deepcopy(program['stages'])
+  for x in stages:
+    x['file']['method'] = name
+    x.pop('by_release', None)
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    last = running.run(program | {'stages': stages})[-1]
+  # A flag may name an option of an optimizer that the method replaces.
+  if last['status'] != 'ok' and not (
+    last['status'] == 'refused' and 'method' in last['output'].splitlines()[-1]
+  ):
+    yield f'{name}: {last["output"][-600:]}'
+
+
 PROPERTIES = (
+  a_method_of_the_gallery_can_replace_the_settings,
   a_crash_costs_data_parallelism_only_time,
   no_raw_exception_escapes,
   the_loaded_model_is_as_good_as_the_trained_one,

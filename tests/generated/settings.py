@@ -25,6 +25,7 @@ _FAST = {'launch.unequal': ''}
 
 CASES = {
   **_cases({}, {
+    'method': 'local_adamw',
     'seed': 1, 'preset': 'diloco', 'islands': 3, 'steps': 40,
     'init_from': 'parent', 'branch_from': 'parent@24', 'chaos': 'faults.py',
     'data.batch': 4, 'data.epochs': 1.0, 'data.skip_steps': 4,
@@ -121,7 +122,7 @@ EXCEPTIONS = {
   'The run sets these by itself.': (
     'checkpoint.base_model checkpoint.branch_point checkpoint.first_hash '
     'checkpoint.frozen_digest data.first_shards sync.data_shards '
-    'sync.spare_islands'
+    'sync.spare_islands sync.setup_period'
   ),
   'They choose how a result is computed, and must not change it.': (
     'model.attention model.loss_chunk model.remat model.remat_policy model.scan '
@@ -141,7 +142,7 @@ EXCEPTIONS = {
   ),
   'They need a special model, optimizer or input, and have tests of their own.': (
     'sync.split inner.relative_state inner.fixed_references lora.adapter '
-    'data.skip_unusable sync.guards'
+    'data.skip_unusable sync.guards method_overrides'
   ),
 }
 # Cases that cannot show an effect in one situation, under the reason.

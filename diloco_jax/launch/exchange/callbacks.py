@@ -36,7 +36,16 @@ _WAITING_MAX = 64
 _WAITING_BYTES = 1 << 30
 
 
-class Merge(NamedTuple):
+class _Fields(NamedTuple):
+  step: int
+  fragment: int
+  islands: list[int]
+  weights: np.ndarray
+  deltas: list[dict[str, np.ndarray]]
+  params: dict[str, np.ndarray]
+
+
+class Merge(_Fields):
   """The argument of `on_merge`. Its arrays are NumPy copies.
 
   Attributes:
@@ -46,14 +55,14 @@ class Merge(NamedTuple):
     weights: Their weights, scaled to a maximum of 1.
     deltas: Their decoded messages, each as a dictionary from paths to arrays.
     params: The fragment's new global value.
+    staleness: Each island's merges of the fragment since its anchor. It is empty
+      on separate islands before `sync.revision` 7.
+    scale: The factor of the merged update, for staleness and unequal islands.
   """
 
-  step: int
-  fragment: int
-  islands: list[int]
-  weights: np.ndarray
-  deltas: list[dict[str, np.ndarray]]
-  params: dict[str, np.ndarray]
+  # These are no part of the tuple, which unpacks into six values.
+  staleness: Sequence[int] = ()
+  scale: float = 1.0
 
 
 def _copied(tree: PyTree) -> PyTree:
@@ -77,7 +86,7 @@ def merge_of(
   """Returns the merge of these islands, weights and pseudo-gradients."""
   given = [x for x in inputs if x[1] > 0]
   weights = np.array([weight for _, weight, _ in given], np.float64)
-  return Merge(
+  merge = Merge(
     step=step,
     fragment=fragment,
     islands=[island for island, _, _ in given],
@@ -85,6 +94,8 @@ def merge_of(
     deltas=[_copied(delta) for _, _, delta in given],
     params=_copied(params),
   )
+  merge.staleness = [0] * len(given)
+  return merge
 
 
 def deferred_merge(
@@ -102,12 +113,17 @@ def deferred_merge(
 
   def make() -> Merge:
     pairs = zip(action.inputs, deltas, strict=True)
-    return merge_of(
+    merge = merge_of(
       step,
       fragment,
       [(x.island, x.weight, store.tensors(p, y)) for x, y in pairs],
       params,
     )
+    merge.staleness = [
+      x.staleness for x in action.origins if x.island in merge.islands
+    ]
+    merge.scale = action.scale
+    return merge
 
   return make
 

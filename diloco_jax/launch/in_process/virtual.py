@@ -76,6 +76,7 @@ from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.storage import described
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
+from diloco_jax.syncer.store import Watcher
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import sites
@@ -195,6 +196,7 @@ class _Contents(array_backend.Arrays):
     self._data = IslandData(run, task)
     self._islands: dict[int, _Trainer] = {}
     self.skips = skipping.SharedSkips()
+    self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     self.callback = callbacks.Callback(run)
     self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
     # Islands with the same settings share one compiled step.
@@ -253,6 +255,7 @@ class _Contents(array_backend.Arrays):
 
   def make_store(self) -> Store:
     store = assembly.make_store(self._planned, self._task, self._workdir)
+    store.watcher = self._watcher = self._watcher or store.watcher
     store.on_merge = lambda *merge: self.on_merge(*merge)
     return store
 

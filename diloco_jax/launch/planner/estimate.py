@@ -30,6 +30,7 @@ from diloco_jax.launch.exchange import methods
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import log_sizes
+from diloco_jax.launch.planner import outer_rows
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.models import attention as attention_lib
@@ -623,6 +624,8 @@ def _syncer_parts(
     contributions = rounds * upload + decoded
   if run.checkpoint.every_s > 0:
     working['snapshot in progress'] = snapshot
+  if stacked := outer_rows.stacked_bytes(run, partition):
+    working['stacked pseudo-gradients'] = stacked
   is_isotropic = run.sync.merge == 'isotropic'
   return {
     'parameters': _bytes(every),

@@ -9,6 +9,7 @@ import shutil
 import jax
 import numpy as np
 
+from diloco_jax.algorithm import contributions
 from diloco_jax.algorithm import outer_layout
 from diloco_jax.config import model_record
 from diloco_jax.config import resume
@@ -118,6 +119,14 @@ class Start:
         f'one step for all syncer shards, since others saved at step {steps}'
       )
     wanted = _outer_shapes(planned, task)
+    rows = 0 if planned.run.is_one_program else planned.run.island_rows
+    for name, x in (arrays.outer or {}).items():
+      if name in wanted and contributions.has_fewer_rows(
+        x.shape, wanted[name].shape, rows
+      ):
+        wanted[name] = wanted[name].update(
+          shape=x.shape
+        )  # The syncer adds rows.
     self._outer = outer_layout.moved(
       arrays.outer or {}, old, planned.partition, wanted
     )

@@ -14,7 +14,9 @@ import numpy as np
 
 import diloco_jax
 from diloco_jax import extensions
+from diloco_jax.config import method as method_lib
 from diloco_jax.config import overrides
+from diloco_jax.config import schema
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.extensions import loaded_code
@@ -114,10 +116,16 @@ def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
 
 def _code(run: RunConfig, task: Task) -> Iterator[tuple[str, str, bool]]:
   """Yields each part of the user's, its code's digest, and whether to trace it."""
+  codes = {}
   for setting, path in user_code.named(run).items():
     found = extensions.load(setting, path, extensions.PARAMETERS[setting])
     is_pure = setting not in ('task', user_code.CALLBACK)
-    yield setting, loaded_code.digest(found, with_mutable=is_pure), is_pure
+    codes[setting] = loaded_code.digest(found, with_mutable=is_pure)
+    if setting != 'method':
+      yield setting, codes[setting], is_pure
+  for setting, value in schema.to_flat(run).items():
+    if setting in extensions.PARAMETERS and method_lib.is_part(value):
+      yield setting, codes.get('method', ''), True
   if type(task) in assembly.TASKS.values():
     return
   code = loaded_code.digest(task, with_mutable=False)
@@ -125,7 +133,9 @@ def _code(run: RunConfig, task: Task) -> Iterator[tuple[str, str, bool]]:
   yield programs.TEST_LOSS, code, True
   if hasattr(task, 'inner_optimizer'):
     yield programs.OPTIMIZER, code, True
-  batches = getattr(task.batches, '__func__', task.batches)
+  batches = (
+    task.batches.__func__ if inspect.ismethod(task.batches) else task.batches
+  )
   yield (
     "the data's code",
     loaded_code.digest(batches, with_mutable=False),

@@ -8,7 +8,9 @@ import hashlib
 import jax
 import jax.numpy as jnp
 
+from diloco_jax import algorithm
 from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import contributions
 from diloco_jax.algorithm.island_rules import Merged
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.sharding import MeshOptions
@@ -57,7 +59,16 @@ def _exchange(run: RunConfig, task: Task, setting: str) -> str:
   def apply(x: PyTree, others: Sequence[PyTree], weights: jax.Array) -> PyTree:
     if setting == 'outer.rule':
       tx = methods.outer_optimizer(run, task)
-      return tx.update(others[0], tx.init(x), x)
+      given = algorithm.Contributions(
+        weights[0], jnp.int32(weights[1]), weights[2], weights[3]
+      )
+      return contributions.offered(
+        tx,
+        others[0],
+        tx.init(x),
+        x,
+        {'contributions': given, 'progress': weights.sum()},
+      )
     if setting == 'sync.merge':
       merge = methods.merge_rule(run)
       assert callable(merge)

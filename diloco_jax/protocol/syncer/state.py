@@ -232,6 +232,7 @@ class Round(Record):
   drain: bool = False
   behind: int = 0  # Rounds that were in flight when it opened.
   usual_steps: int = 0  # In the contributions that set the pace, once closed.
+  progress: float = 0.0  # As in `actions.Merge`.
   phase: str = COLLECTING
   quorum_at: float = -1.0
   grace_s: float = 0.0

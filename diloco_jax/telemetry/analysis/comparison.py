@@ -283,7 +283,6 @@ def evaluations(run: overview.Overview) -> list[reader.Row]:
 def _bytes_at(run: overview.Overview, row: reader.Row, key: str) -> int | None:
   if run.setting('preset') == 'data_parallel':
     return _all_reduce_bytes(run, round(row.get('global_step') or 0))
-  known = [(x['t_s'], x[key]) for x in run.syncer if x.get(key) is not None]
-  return (
-    round(np.interp(row['t_s'], *zip(*known, strict=True))) if known else None
-  )
+  rows = [x for x in run.syncer if x.get(key) is not None]
+  times, counts = [x['t_s'] for x in rows], [x[key] for x in rows]
+  return round(np.interp(row['t_s'], times, counts)) if rows else None

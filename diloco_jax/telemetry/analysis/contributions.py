@@ -20,6 +20,9 @@ class _Island:
     self.weight = 0.0  # Its shares of the merges' weights, times their sizes.
     self.merges = self.steps = 0  # Without the final merges.
     self.missed = 0
+    self.staleness: collections.Counter[int] = (
+      collections.Counter()
+    )  # In merges.
     self.limit = ''
     self.limits: collections.Counter[str] = collections.Counter()  # In merges.
     self.warnings: dict[str, str] = {}  # By cause.
@@ -52,6 +55,10 @@ class Contributions:
       island.token_params += tokens * size
       island.merges += is_regular
       island.steps += is_regular * steps
+    for (index, *_), age in zip(
+      line['inputs'], line.get('staleness', ()), strict=False
+    ):
+      self._of(index).staleness[age] += 1
     for index, why in line.get('left_out', ()):
       self._of(index).missed += why in ('late', 'holds_old_version')
     for index, _ in line.get('steps', ()):
@@ -79,11 +86,19 @@ class Contributions:
         'weight_share': x.weight / weight if weight else None,
         'merge_share': x.merges / self._merges if self._merges else None,
         'effective_h': x.steps / x.merges if x.merges else None,
+        **_staleness(x.staleness),
         'limited_by': x.usual_limit or None,
         'warnings': list(_warnings(index, x)),
       }
       for index, x in sorted(self._islands.items())
     ]
+
+
+def _staleness(counts: collections.Counter[int]) -> Row:
+  if not counts:
+    return {}
+  mean = sum(age * n for age, n in counts.items()) / counts.total()
+  return {'staleness_mean': mean, 'staleness_max': max(counts)}
 
 
 def _warnings(index: int, island: _Island) -> Iterator[str]:

@@ -94,6 +94,8 @@ def _islands(contributions: Sequence[reader.Row]) -> str:
     'share of merges',
     'effective H',
     'limited by',
+    'mean staleness',
+    'highest staleness',
   )
   rows = [
     (
@@ -103,6 +105,8 @@ def _islands(contributions: Sequence[reader.Row]) -> str:
       number_text(x['merge_share'], '.1%'),
       number_text(x['effective_h'], '.1f'),
       x['limited_by'],
+      number_text(x.get('staleness_mean'), '.1f'),
+      x.get('staleness_max'),
     )
     for x in contributions
   ]

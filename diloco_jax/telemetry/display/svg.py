@@ -138,6 +138,13 @@ class _Frame:
     return parts
 
 
+def _band(frame: _Frame, xs: Sequence[float], band: Band, index: int) -> str:
+  path = _path(frame, np.r_[xs, xs[::-1]], np.r_[band[0], band[1][::-1]])
+  return (
+    f'<path style="fill:var(--c{index % COLOURS});opacity:0.2" d="{path}"/>'
+  )
+
+
 def _style(index: int, strong: bool = False) -> str:
   if strong:
     return 'style="stroke:var(--ink);stroke-width:2"'
@@ -238,9 +245,7 @@ def line_chart(
     style = _style(index, one.strong)
     name = html.escape(one.name)
     if band := bands.get(one.name):
-      around = np.r_[one.xs, one.xs[::-1]], np.r_[band[0], band[1][::-1]]
-      fill = f'fill:var(--c{index % COLOURS});opacity:0.2'
-      parts.append(f'<path style="{fill}" d="{_path(frame, *around)}"/>')
+      parts.append(_band(frame, one.xs, band, index))
     path = _path(frame, xs, ys)
     parts.append(
       f'<path class="series" {style} d="{path}"><title>{name}</title></path>'

@@ -14,7 +14,7 @@ import pathlib
 import sys
 import time
 
-from experiments import methods
+from diloco_jax import methods
 from experiments import results
 from experiments.methods import common
 from experiments.methods import training
@@ -29,7 +29,7 @@ _OUTER = {'outer_momentum': 0.6, 'outer_lr': 1.0}
 STARTS: dict[str, Values] = {
   'muloco': {'lr': 0.02, **_OUTER, 'adam_lr': 0.03},
   'isoloco': {'lr': 0.01, **_OUTER, 'outer_lr': 1.4},
-  'sparseloco': {'lr': 0.01, 'outer_lr': 2.0, 'error_decay': 0.95},
+  'sparseloco': {'lr': 0.01, 'outer_lr': 1.0, 'error_decay': 0.95},
   'demo': {'lr': 0.005, 'error_decay': 0.99, 'weight_decay': 0.04},
   'eager': {'lr': 0.01, 'outer_momentum': 0.4, 'outer_lr': 0.5},
   'elastic': {'lr': 0.01, 'outer_lr': 0.9, 'b1': 0.8},

@@ -1,6 +1,6 @@
 """Eager updates: a merge may take a whole period to arrive (arXiv 2502.12996).
 
-  python -m experiments.methods eager
+  diloco-jax train --config=quickstart --config.method=eager --config.launch.runtime=one_program
 
 Each island has its own outer optimizer. It replaces its stale share of the delayed
 mean by its fresh Δ_m, which is its own start of the period minus its end:
@@ -23,8 +23,8 @@ import optax
 from optax import tree
 
 from diloco_jax import algorithm
-from experiments.methods import common
-from experiments.methods.common import Tensors
+from diloco_jax.methods import common
+from diloco_jax.methods.common import Tensors
 
 
 class State(NamedTuple):
@@ -45,7 +45,7 @@ def rule(
     )
 
   def send(delta: Tensors, state: State) -> Tensors:
-    return tree.where(state.is_first, delta, state.fresh)
+    return dict(tree.where(state.is_first, delta, state.fresh))
 
   def own_step(state: State, difference: Tensors) -> State:
     step, kept = outer.update(tree.scale(1 / islands, difference), state.outer)

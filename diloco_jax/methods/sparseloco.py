@@ -1,30 +1,33 @@
 """SparseLoCo: sparse 2-bit messages with error feedback (arXiv 2508.15706).
 
-  python -m experiments.methods sparseloco
+  diloco-jax train --config=quickstart --config.method=sparseloco
 
   Each island:     e ← βe + Δ;  s = Q(TopK(e));  e ← e - s
   The outer step:  Θ ← Θ - γ mean s
 
 TopK keeps 1/32 of each block of at most 64 by 64, and Q replaces each value by the
-mean of one of its tensor's four bins. It runs on all runtimes.
+mean of one of its tensor's four bins. The mean of a coordinate is over the islands that
+have sent it, as in the authors' code, or over all without `as_published`.
 
-Departures from the paper: the positions are sent in the Elias-Fano code. The mean
-is over all islands, whereas the authors' code divides each coordinate by the number
-of islands that sent it.
+Departures from the paper: the positions are sent in the Elias-Fano code.
 """
 
+from collections.abc import Sequence
+
+import jax
+import jax.numpy as jnp
 import optax
 
 from diloco_jax import algorithm
-from experiments.methods import common
-from experiments.methods.common import Tensors
+from diloco_jax.methods import common
+from diloco_jax.methods.common import Tensors
 
 
 def error_feedback(decay: float) -> algorithm.IslandRule:
   """This spells out `algorithm.island_rules.error_feedback`."""
 
   def send(delta: Tensors, error: Tensors) -> Tensors:
-    return optax.tree.add_scale(delta, decay, error)
+    return dict(optax.tree.add_scale(delta, decay, error))
 
   def receive(
     local: Tensors, merge: algorithm.island_rules.Merged, error: Tensors
@@ -35,17 +38,26 @@ def error_feedback(decay: float) -> algorithm.IslandRule:
   return algorithm.IslandRule(optax.tree.zeros_like, send, receive)
 
 
+def merge(messages: Sequence[Tensors], weights: jax.Array) -> Tensors:
+  return {
+    k: common.mean_of_senders(jnp.stack([x[k] for x in messages]), weights)
+    for k in messages[0]
+  }
+
+
 def make(
   setup: common.Setup,
   lr: float = 0.01,
   outer_lr: float = 3.38,
   error_decay: float = 0.85,
+  as_published: bool = True,
 ) -> common.Method:
   return common.Method(
     inner=common.clipped(common.adamw(setup, lr)),
     outer=optax.sgd(outer_lr),
     period=setup.period,
     messages=setup.merges,
+    merge=merge if as_published else 'mean',
     upload=algorithm.topk_codec(128, bits=2),
     island_rule=error_feedback(error_decay),
   )

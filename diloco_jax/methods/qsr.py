@@ -15,7 +15,7 @@ Departures from the paper: α is not tuned. H₀ is half of the gallery's period
 import jax
 import optax
 
-from experiments.methods import common
+from diloco_jax.methods import common
 
 
 def merge_steps(setup: common.Setup) -> set[int]:

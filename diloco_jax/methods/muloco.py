@@ -1,6 +1,6 @@
 """MuLoCo: DiLoCo with Muon as its inner optimizer (arXiv 2505.23725).
 
-  python -m experiments.methods muloco
+  diloco-jax train --config=quickstart --config.method=muloco
 
   Each hidden matrix:  u ← βu + g;  θ ← θ - η (c NewtonSchulz(g + βu) + λθ)
   Every H steps:       b ← μb + mean Δ;  Θ ← Θ - γ (mean Δ + μb)
@@ -14,7 +14,7 @@ The messages are not quantized.
 
 import optax
 
-from experiments.methods import common
+from diloco_jax.methods import common
 
 
 def muon(

@@ -1,6 +1,6 @@
 """SCAFFOLD: control variates cancel the drift of each island (arXiv 1910.06378).
 
-  python -m experiments.methods scaffold
+  diloco-jax train --config=quickstart --config.method=scaffold --config.launch.runtime=one_program
 
   Each step:      follow g + c - c_m
   Every H steps:  c_m ← the mean of this period's g;  c ← mean c_m;  Θ ← Θ - γ mean Δ
@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import optax
 from optax import tree
 
-from experiments.methods import common
+from diloco_jax.methods import common
 
 
 class State(NamedTuple):

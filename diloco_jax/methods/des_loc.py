@@ -1,6 +1,6 @@
 """DES-LOC: each of Adam's moments is averaged on its own period (arXiv 2505.22549).
 
-  python -m experiments.methods des_loc
+  diloco-jax train --config=quickstart --config.method=des_loc --config.launch.runtime=one_program
 
   Every H steps:   θ_m ← mean θ
   Every 3H steps:  u_m ← mean u,  the first moment
@@ -16,7 +16,7 @@ its bias correction and weight decay.
 import jax
 import optax
 
-from experiments.methods import common
+from diloco_jax.methods import common
 
 PERIODS = {'mu': 3, 'nu': 6}  # As multiples of H.
 

@@ -1,6 +1,6 @@
 """Elastic averaging: islands and the global model attract (arXiv 1412.6651).
 
-  python -m experiments.methods elastic
+  diloco-jax train --config=quickstart --config.method=elastic
 
   Each island:       θ_m ← θ_m + α (Θ - θ_m)
   The global model:  Θ ← Θ - α Σ (Θ - θ_m)
@@ -15,8 +15,8 @@ The exchange is synchronous and happens every H steps, between two inner steps.
 import optax
 
 from diloco_jax import algorithm
-from experiments.methods import common
-from experiments.methods.common import Tensors
+from diloco_jax.methods import common
+from diloco_jax.methods.common import Tensors
 
 
 def make(

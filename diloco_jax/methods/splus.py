@@ -1,6 +1,6 @@
 """DiLoCo with SPlus, a whitening optimizer, inside (arXiv 2610.19064).
 
-  python -m experiments.methods splus
+  diloco-jax train --config=quickstart --config.method=splus
 
   u ← β₁u + (1 - β₁) g;  L ← β₂L + (1 - β₂) ggᵀ;  R ← β₂R + (1 - β₂) gᵀg
   θ ← θ - η 2 / (rows + columns) (A sign(Aᵀ u B) Bᵀ + λθ)
@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from experiments.methods import common
+from diloco_jax.methods import common
 
 B1, B2 = 0.9, 0.999
 REFRESH_EVERY = 100

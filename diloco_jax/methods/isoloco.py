@@ -1,6 +1,6 @@
 """IsoLoCo: the merged update has equal singular values (arXiv 2607.03011).
 
-  python -m experiments.methods isoloco
+  diloco-jax train --config=quickstart --config.method=isoloco
 
   For each matrix:  U Σ Vᵀ = mean Δ;  G = mean(Σ) U Vᵀ
   The outer step:   b ← μb + G;  Θ ← Θ - γ (G + μb)
@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import optax
 
 from diloco_jax import algorithm
-from experiments.methods import common
+from diloco_jax.methods import common
 
 
 def isotropic(x: jax.Array) -> jax.Array:
@@ -31,7 +31,7 @@ def isotropic(x: jax.Array) -> jax.Array:
 def merge(
   deltas: Sequence[common.Tensors], weights: jax.Array
 ) -> common.Tensors:
-  return jax.tree.map(isotropic, algorithm.weighted_mean(deltas, weights))
+  return dict(jax.tree.map(isotropic, algorithm.weighted_mean(deltas, weights)))
 
 
 def make(

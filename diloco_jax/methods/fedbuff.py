@@ -1,0 +1,60 @@
+"""FedBuff: the model moves once K updates are in a buffer (arXiv 2106.06639).
+
+  diloco-jax train --config=quickstart --config.method=fedbuff
+
+  On each arrival:   b ← b + Δ_m / √(1 + τ')
+  After K of them:   Θ ← Θ - γ b / K;  b ← 0
+
+τ' counts the moves of the model since the island's anchor, whereas τ counts arrivals.
+K is `buffer`, or by default the number of islands. The last, partly filled buffer is
+never applied.
+
+Departures from the paper: the inner optimizer is AdamW, and an island continues at
+once, instead of another client being drawn. FLSim's default is the sum instead of the
+mean, which is a γ that is K times larger.
+"""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from diloco_jax.methods import common
+from diloco_jax.methods.common import Tensors
+
+
+class Buffer(NamedTuple):
+  """The sum of the arrivals since the last move, and their number."""
+
+  total: Tensors
+  filled: jax.Array
+
+
+def make(
+  setup: common.Setup, lr: float = 0.01, outer_lr: float = 1.0, buffer: int = 0
+) -> common.Method:
+  size = buffer or setup.islands
+
+  def init(params: Tensors) -> Buffer:
+    return Buffer(optax.tree.zeros_like(params), jnp.int32(0))
+
+  def arrive(
+    delta: Tensors, state: Buffer, params: Tensors, staleness: jax.Array
+  ) -> tuple[Tensors, Buffer]:
+    moves = jnp.maximum(0, -((state.filled - staleness) // size))
+    total = optax.tree.add_scale(state.total, (1.0 + moves) ** -0.5, delta)
+    state = Buffer(total, state.filled + 1)
+    is_full = state.filled >= size
+    step = optax.tree.scale(-outer_lr / size * is_full, total)
+    return step, optax.tree.where(is_full, init(params), state)
+
+  return common.Method(
+    inner=common.clipped(common.adamw(setup, lr)),
+    outer=common.on_each_arrival(init, arrive),
+    period=setup.period,
+    messages=setup.merges,
+    preset='async_diloco',
+    # After a crash, an older buffer could hold updates that are in the model.
+    settings={'sync.limits.momentum_merges_max': 0},
+  )

@@ -1,0 +1,59 @@
+"""Elastic data parallelism: each step averages the gradients of the live islands.
+
+  diloco-jax train --config=quickstart --config.method=parallel_elastic
+
+  Each island:  Δ_m = c g_m
+  All of them:  Θ ← AdamW(Θ, mean Δ_m / c)
+
+This is the arithmetic of torchft, as lock step with a period of 1. The factor c is
+large, so that subtracting the parameters does not round a small gradient away.
+
+Departures from torchft: the traffic crosses the syncer instead of a ring, the syncer
+holds the optimizer's state, and the mean is weighted by tokens.
+"""
+
+from collections.abc import Sequence
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from diloco_jax import algorithm
+from diloco_jax.methods import common
+from diloco_jax.methods.common import Tensors
+
+FACTOR = 2.0**10
+
+
+def mean_gradient(deltas: Sequence[Tensors], weights: jax.Array) -> Tensors:
+  """The weights are the squares of the tokens."""
+  mean = algorithm.weighted_mean(deltas, jnp.sqrt(weights))
+  return {name: x / FACTOR for name, x in mean.items()}
+
+
+def has_single_steps(
+  step: jax.Array, *, contributions: algorithm.Contributions, **extra: jax.Array
+) -> jax.Array:
+  """An island that has missed a merge has taken its next step from far away."""
+  return contributions.steps.max() == 1
+
+
+def with_optimizer(
+  setup: common.Setup, tx: optax.GradientTransformation
+) -> common.Method:
+  """Returns elastic data parallelism with any optimizer."""
+  return common.Method(
+    inner=optax.sgd(FACTOR),
+    outer=optax.conditionally_mask(
+      tx, has_single_steps, forward_extra_args=True
+    ),
+    period=1,
+    messages=setup.steps,
+    merge=mean_gradient,
+  )
+
+
+def make(
+  setup: common.Setup, lr: float = 0.02, b1: float = 0.8, b2: float = 0.99
+) -> common.Method:
+  return with_optimizer(setup, common.clipped(common.adamw(setup, lr, b1, b2)))
