@@ -198,6 +198,8 @@ MOVED: dict[str, str] = {
   'protocol.syncer.deviation': 'protocol.syncer.guard.deviation',
   'protocol.syncer.norms': 'protocol.syncer.guard',
   'protocol.syncer.quarantine': 'protocol.syncer.guard.quarantine',
+  # Version 0.8.0.
+  'launch.planner.host_memory': 'runtime.host_memory',
 }
 
 # Module of `compat` -> the old paths of the modules that it has names for.

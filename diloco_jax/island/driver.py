@@ -13,7 +13,7 @@ import time
 from typing import Any, Protocol
 
 from diloco_jax.island import inner_state
-from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -45,7 +45,7 @@ class IslandDriver:
   def __init__(
     self,
     *,
-    fragments: Fragments,
+    fragments: Exchange,
     endpoint: transport.Endpoint,
     clock: Clock,
     journal: Journal,

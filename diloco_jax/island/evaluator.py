@@ -3,9 +3,9 @@
 import threading
 from typing import Any, NamedTuple
 
-from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import NoJournal
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
@@ -30,7 +30,7 @@ class Evaluator:
     self,
     *,
     state: i.IslandState,
-    fragments: Fragments,
+    fragments: Exchange,
     endpoint: transport.Endpoint,
     params_like: Any,
     clock: Clock,
@@ -121,4 +121,4 @@ class Evaluator:
     self._driver.close()
     self._endpoint.close()
     with self._lock:
-      self._fragments.anchors = [None] * len(self._fragments.anchors)
+      self._fragments.release_anchors()

@@ -28,18 +28,22 @@ import numpy as np
 
 from diloco_jax.island import skipping
 from diloco_jax.island import validation
-from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.download_progress import DownloadProgress
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import Journal
 from diloco_jax.island.driver import NoJournal
+from diloco_jax.island.event_thread import WAIT_S as WAIT_S
+from diloco_jax.island.event_thread import EventThread
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inflight import Mark
 from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.timeouts import GOODBYE_S
-from diloco_jax.island.timeouts import LAST_SAVE_S
+from diloco_jax.island.state_copies import StateCopies
+from diloco_jax.island.step_log import StepLog
+from diloco_jax.island.timeouts import GOODBYE_S as GOODBYE_S
+from diloco_jax.island.timeouts import LAST_SAVE_S as LAST_SAVE_S
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
@@ -59,8 +63,6 @@ from diloco_jax.telemetry.metrics import IslandMetrics
 from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.transport import base as transport
 
-WAIT_S = 0.05  # of lock step, between two looks; whatever arrives wakes it
-
 
 class JoinError(RuntimeError):
   """The syncer would not have this island, or the connection was refused."""
@@ -69,7 +71,6 @@ class JoinError(RuntimeError):
 class Island:
   """One island, seen from its training loop. Made by `connect`."""
 
-  _logged_step = 0
   run_progress: m.Progress | None = None  # Unless schedules follow own steps.
   _first_step = 0
   _call_steps = 1
@@ -78,17 +79,13 @@ class Island:
   )
   on_idle: Callable[[], None] | None = None  # Called often while it idles.
   _watched: Callable[[], str] = str
-  _left_early = False  # It told the syncer during a step, and has yet to save.
-  _has_warned = False  # That metrics are not logged.
-  _unhealthy = False
-  _owed: a.StepPlan | None = None  # The plan that asks for a newcomer's state.
   _is_checked = False  # what `step` is called with
 
   def __init__(
     self,
     *,
     state: i.IslandState,
-    fragments: Fragments,
+    fragments: Exchange,
     endpoint: transport.Endpoint,
     params: Any,
     put: Any,
@@ -110,7 +107,7 @@ class Island:
     self.loss: float | None = None
     self.adopted_at = time.monotonic()
     self.data_times: Callable[[], DataTimes] = DataTimes  # For the log.
-    self._log: IslandMetrics | None = None
+    self._log = StepLog()
     self._metrics: scalars.Scalars | None = None  # Of `finished_step`.
     self._settings = state.settings
     self._put = put
@@ -120,21 +117,29 @@ class Island:
     self._clock = clock or RealClock()
     self._endpoint = endpoint
     self._begun = threading.Event()
-    self._changed = threading.Condition()
     self._plan: a.StepPlan | None = None
     self._training = False
     self._stop = False
     self._step = state.step
     self._tokens = state.step_tokens
     self._should_leave: Callable[[], str] = str
-    self._unfinished = Unfinished(ahead_max(), state.step, self._on_finished)
-    self._skips = skipping.Skips()
+    self._unfinished = Unfinished(
+      ahead_max(),
+      state.step,
+      lambda mark: self._log.judge(mark, self.index, self.params),
+    )
     self._probe = jax.jit(lambda x: jnp.ravel(x)[:1].astype(jnp.float32))
+    self._assemble(state, journal or NoJournal(), tape)
+
+  def _assemble(
+    self, state: i.IslandState, journal: Journal, tape: Tape | None
+  ) -> None:
+    """Connects the state machine, its driver and its thread to this island."""
     self._driver = IslandDriver(
-      fragments=fragments,
-      endpoint=endpoint,
+      fragments=self._fragments,
+      endpoint=self._endpoint,
       clock=self._clock,
-      journal=journal or NoJournal(),
+      journal=journal,
       on_plan=self._on_plan,
       on_begin=self._on_begin,
       on_seeds=self._on_seeds,
@@ -149,9 +154,15 @@ class Island:
       clock=self._clock,
       tape=tape,
     )
-    self._driver.feed = self._feed
-    self._thread = threading.Thread(
-      target=self._run, name='island', daemon=True
+    self._events = EventThread(
+      self._loop,
+      self._clock,
+      lambda: self._watched() if self._training else '',
+      self._between_events,
+    )
+    self._driver.feed = self._events.feed
+    self._copies = StateCopies(
+      self._inner, self._fragments, self._driver, self._clock
     )
 
   # Joining.
@@ -159,11 +170,7 @@ class Island:
   def prefetch(self) -> None:
     """Starts to receive the model. The run waits for nothing until `join`."""
     self.declare(m.PREPARING)
-    self._connect()
-
-  def _connect(self) -> None:
-    self._thread.start()
-    self._feed(a.PeerFound(self._clock.now(), transport.SYNCER))
+    self._events.start()
 
   def join(
     self,
@@ -178,8 +185,8 @@ class Island:
       JoinError: refused, or nothing came within timeout_s.
     """
     self._should_leave = should_leave or str
-    if self._thread.ident is None:
-      self._connect()
+    if not self._events.is_started:
+      self._events.start()
     elif not self._loop.stopped.is_set():
       self.declare(m.RESTORING)
     waited, wait = 0.0, logs.Wait()
@@ -189,7 +196,7 @@ class Island:
       self._explain(wait, self._awaited(download))
       waited += 0.2
       if self._loop.stopped.is_set():
-        self._raise_if_failed()
+        self._events.raise_if_failed()
         if self._loop.stop_reason in ('finished', i.RUN_STOPPED, RECONFIGURED):
           self._stop = True
           return
@@ -253,19 +260,18 @@ class Island:
       writer: Is closed with the island. None discards metrics without warning.
       clock: Seconds since the start of the run; by default the island's clock.
     """
-    self._has_warned, self._logged_step = True, self.finished_step
-    if writer is not None:
-      self._log = IslandMetrics(
-        writer,
-        self.incarnation,
-        clock or self._clock.now,
-        step=self.finished_step,
-        tokens=self.finished_tokens,
-      )
+    rows = writer and IslandMetrics(
+      writer,
+      self.incarnation,
+      clock or self._clock.now,
+      step=self.finished_step,
+      tokens=self.finished_tokens,
+    )
+    self._log.open(rows, self.finished_step)
 
   def declare(self, state: str) -> None:
     """Say what this island is busy with other than steps: 'compiling', ..."""
-    self._feed(a.StateDeclared(self._clock.now(), state))
+    self._events.feed(a.StateDeclared(self._clock.now(), state))
 
   def end_pause(self) -> None:
     """Keeps the time since the last step out of the measured step time."""
@@ -315,7 +321,7 @@ class Island:
     if not self._is_checked:
       validation.check_step(params, loss, tokens, self.params)
       self._is_checked = True
-    metrics = self._accept(metrics)
+    metrics = self._log.accept(metrics)
     self.params = params
     if self._settings.mode == FREE:
       self._advance(began, steps, int(tokens), loss, extra, metrics)
@@ -348,7 +354,7 @@ class Island:
     # came before would take its turns with the step.
     self._unfinished.waited_s = 0.0
     self._unfinished.settle()
-    self._raise_if_failed()
+    self._events.raise_if_failed()
     self._inner.value = extra
     plan = self._boundary()
     if plan.wait or plan.stop:
@@ -357,15 +363,15 @@ class Island:
     drains = plan.wait and self._settings.stops_by_steps
     told = time.monotonic()
     plan = self._wait(plan)
-    self._raise_if_failed()
+    self._events.raise_if_failed()
     # What follows the last step keeps no step waiting.
     self.exchange_s = (told if drains else time.monotonic()) - began
     self.exchange_s -= self._unfinished.waited_s
     self.drain_s = time.monotonic() - told if drains else 0.0
     self._log_step()
     # A parameter may be no number while the loss still is one.
-    self._unhealthy |= not self._loop.state.healthy
-    if self._unhealthy:
+    self._log.is_unhealthy |= not self._loop.state.healthy
+    if self._log.is_unhealthy:
       self.leave(i.UNHEALTHY)
     else:
       self._leave_if_over(plan)
@@ -373,35 +379,23 @@ class Island:
       self._unfinished.reset_clock()
 
   def _leave_if_over(self, plan: a.StepPlan) -> None:
-    self._raise_if_failed()
+    self._events.raise_if_failed()
     if plan.stop or self._loop.stopped.is_set():
       self.leave('finished' if self._loop.state.finished else 'alone')
 
-  def _accept(self, metrics: scalars.Scalars | None) -> scalars.Scalars | None:
-    """Returns a copy of a step's metrics, because a loop may reuse its dict."""
-    if metrics is None:
-      return None
-    scalars.check(metrics)
-    if metrics and not self._has_warned:
-      self._has_warned = True
-      logging.warning('metrics are not logged: pass a workdir to connect')
-    return dict(metrics)
-
   def _log_step(self) -> None:
-    if self._log is not None:
-      self._logged_step = self.finished_step
-      self._log.step(
-        step=self.finished_step,
-        tokens=self.finished_tokens,
-        loss=self.loss,
-        exchange_s=self.exchange_s,
-        step_time_s=self.step_time_s,
-        state=self.state,
-        ago_s=self.drain_s,
-        anchors_age_s=self.anchors_age_s,
-        data=self.data_times(),
-        metrics=self._metrics,
-      )
+    self._log.add(
+      self.finished_step,
+      tokens=self.finished_tokens,
+      loss=self.loss,
+      exchange_s=self.exchange_s,
+      step_time_s=self.step_time_s,
+      state=self.state,
+      ago_s=self.drain_s,
+      anchors_age_s=self.anchors_age_s,
+      data=self.data_times(),
+      metrics=self._metrics,
+    )
 
   def _wait(self, plan: a.StepPlan, *, last: bool = False) -> a.StepPlan:
     """Repeats a boundary, adopting and capturing, while its plan says wait."""
@@ -423,9 +417,8 @@ class Island:
         break
       if self.on_idle is not None and self.state == m.IDLE:
         self.on_idle()
-      with self._changed:
-        if self._plan is plan:
-          self._changed.wait(WAIT_S)
+      if self._plan is plan:
+        self._events.wait()
       plan = self._boundary(last=last)
     return plan
 
@@ -435,31 +428,6 @@ class Island:
     self._loop.feed(a.Boundary(now, self._step, self._tokens, last))
     # There is none where the machine has stopped.
     return self._plan or a.StepPlan(step=self._step, stop=True)
-
-  def _on_finished(self, mark: Mark) -> None:
-    """Judges a step by its loss, which the device has already computed."""
-    if not mark.is_loss or self._unhealthy:
-      return
-    if math.isfinite(np.asarray(mark.scalar)):
-      self._skips.applied()
-      return
-    where = skipping.describe(self.index, mark.step, mark.samples)
-    if not skipping.are_finite(self.params):
-      self._give_up(
-        f'{where}: the loss and the parameters are not finite; a training loop'
-        ' of your own can skip such updates with optax.apply_if_finite'
-      )
-      return
-    if self._log is not None:
-      self._log.skip(mark.step, mark.samples)
-    try:
-      self._skips.skipped(where)
-    except skipping.DivergedError as error:
-      self._give_up(str(error))
-
-  def _give_up(self, reason: str) -> None:
-    self._unhealthy = True
-    logs.tell(logs.WARNING, reason)
 
   def _tell(self) -> None:
     """Tell the machine what the device has finished."""
@@ -490,11 +458,11 @@ class Island:
     an island that is killed while it saves.
     """
     self._stop = True
-    if not self._loop.stopped.is_set() or self._left_early:
+    if not self._loop.stopped.is_set() or self._events.left_early:
       self._unfinished.settle(all_of_them=True)
       self._tell()
       if not self._loop.state.finished:
-        self._say_goodbye(reason)
+        self._events.say_goodbye(reason)
       if saves:
         self._save_last()
       if (
@@ -503,23 +471,16 @@ class Island:
         and not self._loop.state.dismissed
       ):
         self.on_complete()
-      self._say_goodbye(reason)
+      self._events.say_goodbye(reason)
     self.close()
-
-  def _say_goodbye(self, reason: str) -> None:
-    if not self._loop.stopped.is_set():
-      self._loop.feed(a.StopRequested(self._clock.now(), reason))
 
   def _save_last(self) -> None:
     """Writes a checkpoint of the last step, however long that takes."""
-    if not self._training or self._unhealthy:
+    if not self._training or self._log.is_unhealthy:
       return
     if not self._loop.stopped.is_set():
       self.declare(m.SAVING)  # else the lease may lapse meanwhile
-    written = threading.Event()
-    self._save(lambda ok: written.set())
-    while not written.wait(LAST_SAVE_S):
-      logging.warning('the last checkpoint is still being written')
+    self._copies.save_last(self._position(), self.params)
 
   def close(self) -> None:
     """Ends the threads and the connection; what was sent still goes out.
@@ -532,12 +493,7 @@ class Island:
     try:
       self._hand_over()
     finally:
-      if not self._loop.stopped.is_set():
-        reason = 'finished' if self._loop.state.finished else 'closed'
-        self._loop.feed(a.StopRequested(self._clock.now(), reason))
-      if self._thread.is_alive():
-        self._thread.join(10.0)
-      self._left_early = False
+      self._events.close()
       self._driver.close()
       self._inner.close()
       self._endpoint.close()
@@ -545,11 +501,10 @@ class Island:
 
   def close_log(self) -> None:
     """Writes the remaining rows and ends logging. `close` calls it."""
-    if self.finished_step > self._logged_step:  # They finished after `step`.
+    # They finished after `step`.
+    if self.finished_step > self._log.logged_step:
       self._log_step()
-    log, self._log = self._log, None
-    if log is not None:
-      log.close()
+    self._log.close()
 
   def _hand_over(self) -> None:
     """Answers pulls until the steps of a loop that has ended are merged."""
@@ -562,7 +517,7 @@ class Island:
       return
     self._unfinished.settle(all_of_them=True)
     self._tell()
-    if self._unhealthy:
+    if self._log.is_unhealthy:
       return
     self.params = self._detached()
     if self._wait(self._boundary(last=True), last=True).wait:
@@ -605,7 +560,7 @@ class Island:
   @property
   def steps_skipped(self) -> int:
     """The steps of this incarnation whose loss was not finite."""
-    return self._skips.count
+    return self._log.skips.count
 
   @property
   def should_stop(self) -> bool:
@@ -665,32 +620,14 @@ class Island:
       self.run_progress = plan.progress or self.run_progress
     if plan.adopt:
       self.adopted_at = time.monotonic()
-    # A later boundary gives the state if the memory for it is not ready yet.
-    self._owed = plan if plan.donate else self._owed
-    if self._owed and self._inner.can_copy(waits=plan.wait or plan.stop):
-      select = self._inner.essential if self._owed.without_moments else dict
-      self._owed = None
-      copied = self._inner.copied()
-      self._driver.give_inner_state(plan.step, lambda: select(copied()))
+    self._copies.give_if_due(plan)
     if plan.save:
-      number = plan.save
-      self._save(
-        lambda ok: self._feed(a.CheckpointSaved(self._clock.now(), number, ok)),
-        is_periodic=True,
-      )
+      self._copies.save(plan.save, self._position(), self.params)
 
-  def _save(
-    self, then: Callable[[bool], None], *, is_periodic: bool = False
-  ) -> None:
-    saved = machine.checkpoint(self._loop.state)
-    self._inner.save(
-      # A machine that stopped during a step has not seen its boundary.
-      saved._replace(step=self._step, tokens=self._tokens),
-      self.params,
-      self._fragments.anchors,
-      then,
-      is_periodic=is_periodic,
-      memory=self._fragments.saved_memory(),
+  def _position(self) -> i.Checkpoint:
+    """A machine that has stopped during a step has not seen its boundary."""
+    return machine.checkpoint(self._loop.state)._replace(
+      step=self._step, tokens=self._tokens
     )
 
   def _on_begin(self, start: m.Start) -> None:
@@ -703,27 +640,5 @@ class Island:
     count = len(self._fragments.partition.sizes)
     return [self._fragments.seed(self.params, p) for p in range(count)]
 
-  def _feed(self, event: a.Event) -> None:
-    self._loop.feed(event)
-    with self._changed:
-      self._changed.notify_all()
-
-  def _run(self) -> None:
-    leave_at = math.inf
-    while not self._loop.stopped.is_set():
-      self._loop.once()
-      self._between_events()
-      if self._training and (reason := self._watched()):
-        leave_at = min(leave_at, time.monotonic() + GOODBYE_S)
-        if time.monotonic() >= leave_at and not self._loop.stopped.is_set():
-          self._left_early = True
-          self._say_goodbye(reason)
-      with self._changed:
-        self._changed.notify_all()
-
   def _between_events(self) -> None:
     """Runs on the island's own thread, at least once for each heartbeat."""
-
-  def _raise_if_failed(self) -> None:
-    if self._loop.failure is not None:
-      raise RuntimeError('the exchange failed') from self._loop.failure

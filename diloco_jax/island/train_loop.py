@@ -1,13 +1,17 @@
 """The framework's own training loop; it uses the public hook like any other."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 import time
 from typing import Any
 
 from diloco_jax.data.feed import Feed
 from diloco_jax.island import validation
 from diloco_jax.island.hook import Island
+from diloco_jax.island.multihost.follower import Follower
+from diloco_jax.island.train_state import TrainState
+from diloco_jax.island.train_step import TrainStep
 from diloco_jax.island.trainer import Trainer
+from diloco_jax.pytrees import PyTree
 
 
 class Rhythm:
@@ -70,11 +74,35 @@ def train(
     rhythm: of the steps.
     on_step: called after each step.
   """
+  for state in steps(
+    island,
+    trainer.train_step,
+    trainer.state,
+    batches,
+    tokens=tokens,
+    rhythm=rhythm,
+  ):
+    trainer.exchange(state.as_extra())
+    if on_step is not None:
+      on_step(island)
+  return island.params
+
+
+def steps(
+  island: Island | Follower,
+  step: TrainStep,
+  state: TrainState,
+  batches: Feed,
+  *,
+  tokens: Callable[[PyTree], int],
+  rhythm: Rhythm,
+) -> Iterator[TrainState]:
+  """Trains a joined island until the run is over, and yields after each step."""
   endless = validation.endless(batches)
 
   def take() -> tuple[int, Any]:
     batch = next(endless)
-    return tokens(batch), trainer.place(batch)
+    return tokens(batch), step.place(batch, state.step)
 
   params = island.params
   if island.turns_to is not None:
@@ -82,21 +110,19 @@ def train(
   following = take()
   while not island.should_stop:
     count, batch = following
-    trainer.progress = island.run_progress
-    params, loss = trainer.step(params, batch)
+    state = state._replace(progress=island.run_progress)
+    params, state, loss, metrics = step(params, state, batch)
     following = take()  # while the device computes
     rhythm.finish(loss)
     params = island.step(
       params,
       tokens=count,
       loss=loss,
-      extra=trainer.extra,
-      metrics=trainer.metrics,
+      extra=state.as_extra(),
+      metrics=metrics,
     )
-    if on_step is not None:
-      on_step(island)
+    yield state
     if island.turns_to is not None:
       batches.turn_to(island.turns_to.lane, island.turns_to.begin)
       following = take()
     rhythm.keep()
-  return params

@@ -306,9 +306,8 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     pool = ledger.pool_of(data.key if data else '')
     pool, own = _drawn(pool, line.get('lane', island), int(line['begin']), -1)
     batch, step = int(line['samples_per_step']), int(line['first_step'])
-    step += int(
-      line.get('repeats', 0)
-    )  # These steps read samples before `begin`.
+    # These steps read samples before `begin`.
+    step += int(line.get('repeats', 0))
     account = Account(batch, step, (own,), bool(line['borrows']), since=step)
     account = account._replace(incarnation=int(line['incarnation']), data=data)
   else:

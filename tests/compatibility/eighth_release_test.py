@@ -14,7 +14,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.fs import folders
 from diloco_jax.fs import locations
-from diloco_jax.island import rule_anchors
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol import settings
 from diloco_jax.status import dashboard
 from tests.compatibility import archives
@@ -139,13 +139,13 @@ def resume(location, words, logs, capsys, steps=40):
 
 @pytest.mark.slow
 def test_the_islands_resume_with_the_state_of_their_rule(capsys, monkeypatch):
-  take_up, states = rule_anchors.RuleFragments.take_up, []
+  take_up, states = Exchange.take_up, []
 
   def watched(self, *args, **kwargs):
     take_up(self, *args, **kwargs)
     states.append(self.saved_memory())
 
-  monkeypatch.setattr(rule_anchors.RuleFragments, 'take_up', watched)
+  monkeypatch.setattr(Exchange, 'take_up', watched)
   added = resume('rule', write_runs.RULE, 3, capsys)
   entries = [x['entry'] for x in of_kind(added, 'admitted') if x['island'] >= 0]
   assert entries == ['own_checkpoint'] * 2

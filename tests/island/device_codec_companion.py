@@ -107,7 +107,7 @@ def check_traffic(fragments, params):
   capture, version = m.CaptureId(2, 1), m.Version(2, 1)
   step, payload = payload_of(drawn(20, 0.1), 'int4')
   digest = A.tree_digest(A.stepped(fragments.anchors[0], step))
-  peers = fragments._peers
+  peers = fragments._strategy._peers
   with (
     mock.patch.object(peers, 'give', wraps=peers.give) as give,
     mock.patch.object(peers, 'fetch', wraps=peers.fetch) as fetch,

@@ -114,7 +114,7 @@ class WarmUpTest(absltest.TestCase):
     pair.params = jax.device_put(pair.params, jax.devices()[0])
     jax.clear_caches()
     # An island that has anchors already would leave its codecs for later.
-    with mock.patch.object(pair.fragments, 'anchors', [None]):
+    with mock.patch.object(pair.fragments.fragments[0], 'anchor', None):
       pair.fragments.warm_up(pair.params)
     pair.store.warm_up(1)
     with self.assertLogs('jax', 'WARNING') as logs, jax.log_compiles():
@@ -254,7 +254,7 @@ class DownloadTest(parameterized.TestCase):
   def test_an_island_without_a_value_refuses_a_step(self):
     pair = Pair(download='int4')
     held = pair.merge({k: 0.01 * values(9)[k] for k in SHAPES})
-    pair.fragments.anchors[0] = None
+    pair.fragments.fragments[0].anchor = None
     self.assertFalse(pair.adopt(OVERWRITE, None, held))
 
   @parameterized.parameters('f32', 'bf16', 'int4')

@@ -8,8 +8,9 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.chaos import plan
-from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.codec_memory import Memory
+from diloco_jax.island.exchange import plain
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer.guard import outliers
@@ -99,7 +100,7 @@ class SparseTest(parameterized.TestCase):
     self.assertEmpty(list(self.failures()))
 
   def test_a_lost_residual_is_found(self):
-    with mock.patch.object(Fragments, '_memory_after', return_value=None):
+    with mock.patch.object(plain, '_memory_after', return_value=None):
       self.assertIn('carries a residual', next(self.failures()))
 
   def test_a_residual_that_a_checkpoint_repeats_is_found(self):
@@ -127,15 +128,15 @@ class SparseTest(parameterized.TestCase):
       self.assertIn('carries a residual', failure().sentence)
 
   def test_a_residual_of_a_late_contribution_is_found(self):
-    real = Fragments.delta
+    real = Exchange.delta
 
     def commit_at_once(self, capture):
-      fragment = self._captured[capture].fragment
+      own = self.captures[capture]
       result = real(self, capture)
-      self.memories[fragment] = self.pending[capture][0]
+      self.fragments[own.fragment].memory = own.memory
       return result
 
-    with mock.patch.object(Fragments, 'delta', commit_at_once):
+    with mock.patch.object(Exchange, 'delta', commit_at_once):
       self.assertIn('carries a residual', next(self.failures()))
 
 
@@ -197,14 +198,14 @@ class QuarantineTest(absltest.TestCase):
     self.assertIsNone(self.outcome().failure)
 
   def test_parameters_that_stay_as_they_were_are_found(self):
-    real = Fragments.adopt
+    real = Exchange.adopt
 
     def keep(self, params, fragment, version):
       if version is None:
         return params
       return real(self, params, fragment, version)
 
-    with mock.patch.object(Fragments, 'adopt', keep):
+    with mock.patch.object(Exchange, 'adopt', keep):
       failure = self.outcome().failure
     self.assertIsNotNone(failure)
     self.assertEqual(failure.checker, 'ValuesAreTrue')

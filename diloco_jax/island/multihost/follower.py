@@ -50,7 +50,7 @@ class Follower:
     self.turns_to: m.SampleRange | None = None
     self.run_progress: m.Progress | None = None
     self.model_state: PyTree = None  # It replaces that of the inner state.
-    self.given: Any = None  # inner state to begin with; None: the trainer's
+    self.given: Any = None  # inner state to begin with; None: a new one
     self.is_fresh = False  # It begins without an optimizer state.
     self.evaluate: Callable[[PyTree, int], None] | None = None
     self.should_stop = False
@@ -84,6 +84,10 @@ class Follower:
     """The island's index in the run."""
     assert self.start is not None
     return self.start.island
+
+  def trained_state(self) -> PyTree:
+    """Returns the model state that the training loop has last handed over."""
+    return self._extra['state']
 
   @property
   def incarnation(self) -> int:
@@ -157,7 +161,7 @@ class Follower:
         case group.CANCEL:
           self._shards.cancel()
         case group.INIT:
-          self._initialize(order['params'])
+          self._initialize()
         case group.RESUME:
           self._resume(order['accepted'])
         case group.MODEL_STATE:
@@ -201,12 +205,10 @@ class Follower:
       return self._extra
     return {checkpoints.PARAMS: self.params, checkpoints.INNER: self._extra}
 
-  def _initialize(self, with_params: bool) -> None:
+  def _initialize(self) -> None:
     assert self._init is not None
     self.given = self._extra = None
-    params, self._extra = self._init()
-    if with_params:
-      self.params = params
+    self.params, self._extra = self._init()
 
   def _resume(self, accepted: bool) -> None:
     state = self._shards.take_read()
@@ -219,6 +221,8 @@ class Follower:
     assert isinstance(start, m.Start)
     self.start, self.is_fresh = start, order['fresh']
     self.run_progress = start.progress
+    if self.is_fresh:
+      self.given = None  # Its checkpoint was too old.
     if order['inner']:
       self.given = _like(self._extra, self._kept.pop(order['inner']))
     self._extra = None  # Every step hands it over anew.

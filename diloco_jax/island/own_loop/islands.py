@@ -162,7 +162,7 @@ class LoopIsland(Island):
     self._state_sent_at = time.monotonic()
     leaves = jax.tree.leaves(self._arguments.state)
     is_lost = any(isinstance(x, jax.Array) and x.is_deleted() for x in leaves)
-    if is_lost or not leaves or not self._is_checked or self._unhealthy:
+    if is_lost or not leaves or not self._is_checked or self._log.is_unhealthy:
       return
     ticket, state = self._peers.order(SHOW_STATE), self._arguments.model_state()
     values = self._peers.take(ticket, named.named(state))

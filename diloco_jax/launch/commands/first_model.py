@@ -12,13 +12,13 @@ from diloco_jax.errors import UserError
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
 from diloco_jax.launch.planner import estimate
-from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.saved_models import seeding
 from diloco_jax.launch.saved_models import tensor_list
 from diloco_jax.launch.sites import collector
 from diloco_jax.launch.sites import versions
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import host_memory
 from diloco_jax.storage import structure
 from diloco_jax.telemetry import logs
 from diloco_jax.transport import attachments

@@ -67,6 +67,11 @@ class Reader:
     self.is_demo = self.pipeline is not None and not _names_data(self.pipeline)
 
   @property
+  def function(self) -> object:
+    """The function that makes the batches, without the task that it is bound to."""
+    return getattr(self._task.batches, '__func__', self._task.batches)
+
+  @property
   def is_declared(self) -> bool:
     return self.declarer is not None
 

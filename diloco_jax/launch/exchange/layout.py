@@ -18,12 +18,13 @@ from diloco_jax.errors import UserError
 from diloco_jax.island import device_codec
 from diloco_jax.island import sharding
 from diloco_jax.island import validation
-from diloco_jax.island.anchors import Fragments
 from diloco_jax.island.device_ops import Boundary
+from diloco_jax.island.exchange.by_rule import ByRule
+from diloco_jax.island.exchange.on_shards import OnShards
+from diloco_jax.island.exchange.owner import Exchange
+from diloco_jax.island.exchange.plain import Plain
 from diloco_jax.island.multihost import group
-from diloco_jax.island.rule_anchors import RuleFragments
 from diloco_jax.island.rule_boundary import RuleBoundary
-from diloco_jax.island.sharded_anchors import ShardedFragments
 from diloco_jax.launch.exchange import methods
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
@@ -106,7 +107,7 @@ def make_fragments(
   shardings: PyTree = None,
   peers: group.Peers = group.ALONE,
   island_rule: A.IslandRule | None = None,
-) -> Fragments:
+) -> Exchange:
   """An island's anchors, or an evaluator's, which has no shardings.
 
   Raises:
@@ -117,21 +118,16 @@ def make_fragments(
   offload = planned.run.mesh.offload and shardings is not None
   if offload:
     sharding.check_offload(jax.tree.leaves(shardings)[0].device_set)
+  partition = planned.partition
+  codecs = methods.upload(planned.run), methods.download(planned.run)
   if shardings is not None:
     boundary = make_boundary(planned, shardings, island_rule)
     if isinstance(boundary, RuleBoundary):
-      codecs = methods.upload(planned.run), methods.download(planned.run)
-      return RuleFragments(planned.partition, boundary, *codecs, peers)
+      return Exchange(partition, ByRule(partition, boundary, *codecs, peers))
     if isinstance(boundary, device_codec.DeviceCodec):
-      return ShardedFragments(planned.partition, boundary, peers)
-  return Fragments(
-    planned.partition,
-    alpha=sync.alpha,
-    upload=methods.upload(planned.run),
-    download=methods.download(planned.run),
-    error_feedback=sync.error_feedback,
-    error_decay=sync.error_decay,
-    shardings=shardings,
-    offload=offload,
-    peers=peers,
+      return Exchange(partition, OnShards(boundary, peers))
+  boundary = Boundary(partition, sync.alpha, shardings, offload)
+  plain = Plain(
+    partition, boundary, *codecs, peers, sync.error_feedback, sync.error_decay
   )
+  return Exchange(partition, plain)

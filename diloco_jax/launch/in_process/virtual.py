@@ -25,11 +25,13 @@ from diloco_jax.config import shards
 from diloco_jax.config.schema import LaunchOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
-from diloco_jax.island import gradient_limit
 from diloco_jax.island import skipping
+from diloco_jax.island import starting
 from diloco_jax.island import validation
-from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.train_state import TrainState
+from diloco_jax.island.train_step import TrainStep
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
@@ -98,32 +100,31 @@ class _Trainer:
 
   def __init__(
     self,
-    shared: Trainer,
+    step: TrainStep,
     task: Any,
     fresh: dict[str, Any],
     skips: skipping.SharedSkips,
   ):
-    self.batch = shared.batch_rows
+    self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
-    self._shared = shared
+    self._step = step
+    self._state: TrainState | None = None  # It is made for the first step.
     self._task = task
+    # Until then, a checkpoint or a peer's state can replace this.
     self.extra = self._fresh = fresh
-    self._start: m.Start | None = None  # Until the first step.
+    self._start: m.Start | None = None
     self.progress: m.Progress | None = None
     self.metrics: dict[str, Any] = {}  # Of its last step.
     # The skipped steps that are not logged yet, each with its samples.
     self.skipped: list[tuple[int, m.SampleRange]] = []
     self._skips = skips
-    self._gradient_history = (
-      shared.gradient_history and gradient_limit.History()
-    )
     self._island = 0
     self._unread = m.SampleRange(0, 1, 0, -1)
     self._feed = Feed(iter(()))
     self._batches: Iterator[Any] = self._feed
 
   def put(self, params: Any) -> Any:
-    return self._shared.put(params)
+    return self._step.model.put(params)
 
   def begin(self, start: m.Start) -> None:
     self._start, self.progress = start, start.progress
@@ -135,19 +136,22 @@ class _Trainer:
     self._feed.turn_to(samples.lane, samples.begin)
     self._unread = samples
 
+  def _first_state(self, params: PyTree) -> TrainState:
+    inherited = None if self.extra is self._fresh else self.extra
+    model = self.extra['state']
+    # This frees the placeholder.
+    self.extra, self._fresh = {'state': model}, None
+    return starting.first_state(
+      self._step, self._start, params, inherited, model_state=model
+    )
+
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
     batch = next(self._batches)
-    self._shared.exchange(self.extra)
-    if self._start is not None:
-      is_fresh = self.extra is self._fresh
-      self._shared.begin(self._start, params, is_fresh=is_fresh)
-      self._start = self._fresh = None
-    self._shared.lane, self._shared.progress = self._island, self.progress
-    self._shared.gradient_history = self._gradient_history
-    params, loss = self._shared.step(params, batch)
-    self._gradient_history = self._shared.gradient_history
-    self.metrics = self._shared.metrics
-    self.extra = self._shared.extra
+    state = self._state or self._first_state(params)
+    params, self._state, loss, self.metrics = self._step(
+      params, state._replace(progress=self.progress), batch
+    )
+    self.extra = self._state.as_extra()
     tokens = validation.batch_tokens(self._task, batch)
     read = self._unread._replace(end=self._unread.begin + self.batch)
     self._unread = self._unread._replace(begin=read.end)
@@ -244,11 +248,10 @@ class _Contents(array_backend.Arrays):
         run,
         task,
         lambda: assembly.make_trainer(run, task, _devices(run), self._workdir),
-      )
-      self._trainers[key].find_model_state = self.trained_state
+      ).evaluating(self.trained_state)
     return self._trainers[key]
 
-  def make_fragments(self, index: int) -> Fragments:
+  def make_fragments(self, index: int) -> Exchange:
     run = overrides.of_island(self._run, index)
     shardings = self._trainer_of(run).param_shardings
     return assembly.make_fragments(self._planned._replace(run=run), shardings)
@@ -262,12 +265,12 @@ class _Contents(array_backend.Arrays):
   def trainer(self, index: int, life: int) -> _Trainer:
     del life
     run = overrides.of_island(self._run, index)
-    shared = self._trainer_of(run)
-    shared.init(random=False)
+    step = self._trainer_of(run).train_step
+    _, fresh = starting.placeholders(step)
     if self._first_state is not None:
-      shared.set_model_state(self._first_state)
+      fresh['state'] = step.model.put_state(self._first_state)
     task = assembly.own_task(run, self._task)
-    self._islands[index] = _Trainer(shared, task, shared.extra, self.skips)
+    self._islands[index] = _Trainer(step, task, fresh, self.skips)
     return self._islands[index]
 
   def trained_state(self) -> PyTree:
@@ -290,6 +293,10 @@ class _Contents(array_backend.Arrays):
     parameters.save(RunDir(self._workdir).model, params, notes)
     model_state.save_trained(self._workdir, self.trained_state())
     return params
+
+  def evaluate_start(self) -> None:
+    with _only_warning():
+      self.evaluate_sites(self.initial, self._run.branch.step, 0.0)
 
   def evaluate_sites(
     self,
@@ -665,15 +672,12 @@ def run_in_virtual_time(
   params_like = assembly.param_shapes(task, run.seed)
   planned = assembly.layout(run, params_like)
   faults = virtual_conditions.faults(run)
-  departures.tell_at_start(run, planned)
-  if run.mesh.peak_tflops:
-    logs.tell(logs.WARNING, 'mesh.peak_tflops has no effect in virtual time.')
+  _warn_at_start(run, planned)
   opened = prepare.new_run(planned.run, task, workdir, params)
   with opened as folder, reported(workdir):
     contents = _Contents(planned, task, folder)
     if evaluate:
-      with _only_warning():
-        contents.evaluate_sites(contents.initial, run.branch.step, 0.0)
+      contents.evaluate_start()
     milestones = Milestones(planned.run, folder, planned.settings)
     milestones.find_model_state = contents.trained_state
     observer = _Folder(
@@ -698,30 +702,35 @@ def run_in_virtual_time(
     assert scenario.settings == planned.settings
     world = World(scenario, (observer,), contents=contents)
     if lost := run.is_rigid and rigid_job.first_loss(faults):
-      # The syncer must first have logged its initial model.
-      world.kernel.at(
-        max(lost.at, 2 * scenario.disk.tape_s), lambda: _abandon(world, lost)
-      )
+      _abandon(world, lost)
     params = _train(world, contents, observer)
     if evaluate:
       observer.evaluate(world.syncer.state.global_step, final=True)
     observer.close(world)
-    own = [host.contents.params for host in world.islands.values()]
     whole = assembly.with_frozen(run, task, folder, params)
-    is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
-    status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
-    return _with_warnings(folder, collect(folder, whole, own, status))
+    return _result(world, folder, whole)
+
+
+def _warn_at_start(run: RunConfig, planned: assembly.Layout) -> None:
+  departures.tell_at_start(run, planned)
+  if run.mesh.peak_tflops:
+    logs.tell(logs.WARNING, 'mesh.peak_tflops has no effect in virtual time.')
 
 
 def _abandon(world: World, fault: Fault) -> None:
-  """Ends a data-parallel job with the model that it has published last."""
-  if world.syncer.state.phase not in (s.EXPORTING, s.FINISHED):
-    logs.tell(
-      logs.WARNING,
-      f'data parallelism cannot finish, because worker {fault.target} never'
-      f' returns after {fault.at:g} s',
-    )
-    world.syncer.feed(a.StopRequested(world.syncer.now(), INTERRUPTED))
+  """Has a fault end a data-parallel job, with the model that it published last."""
+
+  def stop() -> None:
+    if world.syncer.state.phase not in (s.EXPORTING, s.FINISHED):
+      logs.tell(
+        logs.WARNING,
+        f'data parallelism cannot finish, because worker {fault.target} never'
+        f' returns after {fault.at:g} s',
+      )
+      world.syncer.feed(a.StopRequested(world.syncer.now(), INTERRUPTED))
+
+  # The syncer must first have logged its initial model.
+  world.kernel.at(max(fault.at, 2 * world.scenario.disk.tape_s), stop)
 
 
 def _awaits_reset(world: World, index: int) -> bool:
@@ -752,8 +761,12 @@ def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
   return contents.save(world)
 
 
-def _with_warnings(folder: pathlib.Path, result: RunResult) -> RunResult:
-  """Prints what the syncer of a real run would have warned of."""
+def _result(world: World, folder: pathlib.Path, params: PyTree) -> RunResult:
+  """Also prints what the syncer of a real run would have warned of."""
+  own = [host.contents.params for host in world.islands.values()]
+  is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
+  status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
+  result = collect(folder, params, own, status)
   departures.warn_of_period(folder, result.summary, was_watched=False)
   stalls = summary_lib.stall_warnings(result.summary)
   for text in *stalls, *summary_lib.island_warnings(result.summary):

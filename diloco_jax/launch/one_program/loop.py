@@ -372,11 +372,12 @@ class Loop:
     tokens = options.final_eval_tokens if final else options.eval_tokens
     progress = functools.partial(logs.remark, 'evaluation')
     trained = self._trained_state()
-    program.trainer.find_model_state = lambda: trained
     check = self._hosts.check
     try:
       with self._hosts.checking():
-        state = program.trainer.state_for(params, check)
+        state = program.trainer.evaluation.state_for(
+          params, lambda: trained, check
+        )
         measured = evaluator.measure(
           program.trainer, program.task, params, tokens, progress, state, check
         )

@@ -23,6 +23,7 @@ from diloco_jax.island import optimizer_state
 from diloco_jax.island import sharding
 from diloco_jax.island import trainer as trainer_lib
 from diloco_jax.island.microbatches import Counts
+from diloco_jax.island.train_state import TrainState
 from diloco_jax.launch import assembly
 from diloco_jax.launch.one_program import island_map
 from diloco_jax.launch.one_program import merges as merges_lib
@@ -94,13 +95,14 @@ class Program:
     """
     self.task, self.mesh = task, mesh
     self.trainer = trainer = assembly.make_trainer(run, task, mesh, workdir)
-    if run.branch_from:
-      trainer.index = run.branch.step
-      trainer.rewarm(builder.rewarm_steps(run))
+    self._warmup = (
+      run.branch.step,
+      builder.rewarm_steps(run) if run.branch_from else 0,
+    )
     self.planned = assembly.layout(run, trainer.param_shapes)
     self.run = self.planned.run
     self._method = configured = dataclasses.replace(
-      method.make(self.run, trainer.scheduled_optimizer()),
+      method.make(self.run, trainer.optimizer.transformation(on_island=False)),
       map_islands=functools.partial(island_map.over_islands, mesh),
     )
     self._tx = tx or optax.GradientTransformationExtraArgs(
@@ -192,14 +194,14 @@ class Program:
       carry = self.start(params, model_state, step)
       if initial is None:
         return carry
-      inner = self.trainer.with_references(
+      inner = self.trainer.optimizer.with_references(
         carry.state.inner,
         initial,
         lambda x, old: jnp.broadcast_to(x, old.shape).astype(old.dtype),
       )
       return carry._replace(state=carry.state._replace(inner=inner))
 
-    drawn, first_state = self.trainer.init_model(random=params is None)
+    drawn, first_state = self.trainer.model.init(random=params is None)
     params = drawn if params is None else params
     model_state = first_state if model_state is None else model_state
     compiled = jax.jit(start, out_shardings=self._shardings)
@@ -265,7 +267,7 @@ class Program:
     keys = jax.random.split(
       jax.random.fold_in(key, before.step), self.run.island_count
     )
-    gradients = functools.partial(self.trainer.gradients, frozen=frozen)
+    gradients = functools.partial(self.trainer.model.gradients, frozen=frozen)
     (grads, losses, metrics), updated = jax.vmap(
       gradients, spmd_axis_name=sharding.ISLAND
     )(params, model_state, batches, keys, counts)
@@ -302,7 +304,7 @@ class Program:
     after, losses, metrics = self._train(
       update, carry, frozen, batches, counts, jax.random.wrap_key_data(key)
     )
-    rates = jax.vmap(self.trainer.rate_metrics)(
+    rates = jax.vmap(self.trainer.optimizer.rate_metrics)(
       jnp.full_like(losses, rate), after.state.inner
     )
     metrics = trainer_lib.with_task_metrics(rates, metrics)
@@ -354,14 +356,16 @@ class Program:
     self, carry: Carry, batches: PyTree, counts: Counts, done: int
   ) -> tuple[Carry, Report]:
     """Enqueues the step that follows `done` steps, and donates `carry`."""
-    self.trainer.index, steps = done, self.run.steps
-    schedule = np.array([self.trainer.rate(), done / steps], np.float32)
+    rate = self.trainer.optimizer.rate(
+      TrainState(step=done, warmup=self._warmup)
+    )
+    schedule = np.array([rate, done / self.run.steps], np.float32)
     carry, report = self._compiled(
       carry, self.trainer.frozen, batches, counts, self._key, schedule
     )
     outcomes = merges_lib.Outcomes(report.merged, report.merges)
     carry, outcomes = self.merges.run(
-      carry, outcomes, done + 1, drain=done + 1 == steps
+      carry, outcomes, done + 1, drain=done + 1 == self.run.steps
     )
     return carry, Report(report.losses, report.metrics, *outcomes)
 

@@ -10,7 +10,7 @@ import jax
 
 from diloco_jax.island import sharding
 from diloco_jax.launch.one_program.hosts import Hosts
-from diloco_jax.launch.planner import host_memory
+from diloco_jax.runtime import host_memory
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Checkpoints

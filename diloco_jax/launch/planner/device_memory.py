@@ -21,10 +21,10 @@ from diloco_jax.launch.corpus import held_out
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.exchange import methods
-from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import host_memory
 from diloco_jax.runtime import xla
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task

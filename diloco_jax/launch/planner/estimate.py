@@ -27,10 +27,10 @@ from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.corpus import held_out
 from diloco_jax.launch.corpus import preparation
 from diloco_jax.launch.exchange import methods
+from diloco_jax.launch.exchange import outer_rows
 from diloco_jax.launch.planner import device_memory
 from diloco_jax.launch.planner import gpu_compiler
 from diloco_jax.launch.planner import log_sizes
-from diloco_jax.launch.planner import outer_rows
 from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.launch.planner.tpu_compiler import Compiled
 from diloco_jax.models import attention as attention_lib

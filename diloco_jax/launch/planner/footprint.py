@@ -8,9 +8,7 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.launch.cluster import hosts as hosts_lib
 from diloco_jax.launch.planner import estimate
-from diloco_jax.launch.planner.host_memory import (
-  available_bytes as available_bytes,
-)
+from diloco_jax.runtime.host_memory import available_bytes as available_bytes
 from diloco_jax.tasks.base import Task
 
 MIB = 1 << 20

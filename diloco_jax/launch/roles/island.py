@@ -15,6 +15,7 @@ from diloco_jax.config import metrics as metrics_lib
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
 from diloco_jax.errors import UserError
+from diloco_jax.island import starting
 from diloco_jax.island import train_loop
 from diloco_jax.island import utilization
 from diloco_jax.island import validation
@@ -24,6 +25,8 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.profiling import Profile
+from diloco_jax.island.train_state import TrainState
+from diloco_jax.island.train_step import TrainStep
 from diloco_jax.island.trainer import Trainer
 from diloco_jax.launch import assembly
 from diloco_jax.launch.assembly import departures
@@ -212,8 +215,7 @@ def run_incarnation(context: Context) -> Outcome:
   island.log_to(_metrics(context, trainer))
   with _profiled(context.run, island, context.workdir) as profile:
     if not island.should_stop:
-      is_fresh = _take_inner_state(trainer, island, inner, found, context)
-      _train(context, trainer, island, found, profile, is_fresh)
+      _train(context, trainer, island, inner, found, profile)
   context.peers.order(group.STOP, reason=island.stop_reason)
   # They would keep the trainer's memory alive.
   island.on_complete = island.on_idle = None
@@ -239,33 +241,31 @@ def _prepared(
   context: Context, recorder: Recorder | None, parts: 'Stopwatch'
 ) -> tuple[Trainer, Island, InnerState, Found | None]:
   """Compiles and restores. An island that rejoins downloads meanwhile."""
-  made: list[tuple[Trainer, Island, InnerState, Found | None]] = []
+  made: list[tuple[Island, InnerState, Found | None]] = []
 
   def make(trainer: Trainer) -> None:
     parts.lap('compile_s')
-    island, inner, found = _made(context, trainer, recorder)
+    island, inner, found, on_devices = _made(context, trainer, recorder)
     parts.lap('restore_s')
-    island.warm_up(island.params, _on_devices(trainer, inner, found))
+    island.warm_up(island.params, on_devices)
     parts.lap('warm_up_s')
-    made.append((trainer, island, inner, found))
+    made.append((island, inner, found))
 
   def prefetch(trainer: Trainer) -> None:
     if not made and _rejoins_alone(context):
       make(trainer)
-      made[0][1].prefetch()
+      made[0][0].prefetch()
 
   try:
     trainer = _compiled(context, prefetch)
   except BaseException:
     if made:
-      made[0][1].close()
+      made[0][0].close()
     raise
   if not made:
     make(trainer)
-  elif trainer is not made[0][0]:  # It has fallen back on another kernel.
-    trainer.exchange(made[0][0].extra)
   parts.lap('compile_s')
-  return trainer, *made[0][1:]
+  return trainer, *made[0]
 
 
 def _rejoins_alone(context: Context) -> bool:
@@ -311,15 +311,6 @@ def checked_trainer(
   return trainer
 
 
-def _on_devices(
-  trainer: Trainer, inner: InnerState, found: Found | None
-) -> PyTree:
-  """Returns the inner state that is on the devices before joining."""
-  return (
-    inner.value if found is not None and found.on_devices else trainer.extra
-  )
-
-
 def _name(index: int) -> str:
   return f'island {index}' if index >= 0 else 'island'
 
@@ -343,7 +334,9 @@ def devices_text(trainer: Trainer) -> str:
 def state_shapes(trainer: Trainer) -> tuple[PyTree, PyTree]:
   """Returns the parameters and the inner state as shapes with shardings."""
   params, optimizer, state = trainer.carry
-  return params, {**trainer.extra, 'optimizer': optimizer, 'state': state}
+  return params, trainer.state._replace(
+    optimizer=optimizer, model=state
+  ).as_extra()
 
 
 def _arriving(context: Context) -> Callable[[], str]:
@@ -371,8 +364,8 @@ def _recorder(context: Context) -> Recorder | None:
 
 def _made(
   context: Context, trainer: Trainer, recorder: Recorder | None
-) -> tuple[Island, InnerState, Found | None]:
-  """The island, new or from its checkpoint."""
+) -> tuple[Island, InnerState, Found | None, PyTree]:
+  """Returns the island, new or restored, and last the state on its devices."""
   workdir, index = context.workdir, context.index
   run_id, peers = context.run_id, context.peers
   planned = assembly.layout(context.run, trainer.param_shapes)
@@ -386,12 +379,12 @@ def _made(
       reader = keeper or Keeper(existing, peers)
       restored = reader.restore(*state_shapes(trainer), on_devices=True)
   if restored is not None and restored.on_devices:
-    params = restored.params  # The initial values are never made.
+    params, extra = restored.params, restored.extra
   else:
-    peers.order(group.INIT, params=True)
-    params = trainer.init(random=False)
+    peers.order(group.INIT)
+    params, extra = starting.placeholders(trainer.train_step)
   inner = InnerState(
-    trainer.extra if restored is None else restored.extra,
+    extra if restored is None else restored.extra,
     keeper,
     peers,
     narrows=context.run.sync.revision >= FAST_REJOIN,
@@ -427,7 +420,7 @@ def _made(
   found = restored and Found(
     restored.number, restored.machine.step, restored.on_devices
   )
-  return island, inner, found
+  return island, inner, found, extra
 
 
 def _warn_of_old_sharding(context: Context) -> None:
@@ -524,7 +517,7 @@ def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
     schedule = island_evaluation.Schedule(
       context.run,
       context.task,
-      trainer,
+      trainer.evaluating(lambda: island.extra['state']),
       island,
       sender=sender,
       peers=context.peers,
@@ -586,17 +579,16 @@ def _metrics(context: Context, trainer: Trainer) -> MetricsWriter | None:
   return writer
 
 
-def _take_inner_state(
+def _first_state(
   trainer: Trainer,
   island: Island,
   inner: InnerState,
   found: Found | None,
   context: Context,
-) -> bool:
-  """Gives the trainer its inner state, and returns whether that is fresh."""
+) -> TrainState:
+  """Starts all hosts from the checkpoint, a peer or nothing, as `entry` says."""
   assert island.start is not None
   _, like = state_shapes(trainer)
-  is_placed = found is not None and found.on_devices
   is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
   is_fresh = not is_own and island.entry != m.PEER_STATE
   peers = context.peers
@@ -607,33 +599,33 @@ def _take_inner_state(
     state = model_state.read_supplied(context.supplied, like['state'])
   if state is not None:
     group.give_model_state(peers, state, like['state'])
-  if is_own and is_placed:
-    group.begin(peers, island.start, None, like)
-    trainer.exchange(inner.value)
-  elif not is_fresh:
-    trainer.exchange(like)  # Frees the initial one first.
-    group.begin(peers, island.start, inner.value, like)
-    trainer.extra = inner.value
-  else:
-    inner.value = None
-    if is_placed:  # The checkpoint was too old, and no peer had a state.
-      peers.order(group.INIT, params=False)
-      trainer.init(random=False)
-    group.begin(peers, island.start, None, like, fresh=True)
-  if state is not None:
-    trainer.set_model_state(state)
-  if not is_fresh:
-    inner.value = trainer.extra
-  return is_fresh
+  is_on_mesh = is_own and found.on_devices
+  if is_fresh:
+    inner.value = (
+      None  # This frees the placeholder, or a checkpoint that is too old.
+    )
+  group.begin(
+    peers, island.start, None if is_on_mesh else inner.value, like, is_fresh
+  )
+  first = starting.first_state(
+    trainer.train_step,
+    island.start,
+    island.params,
+    inner.value,
+    is_on_mesh=is_on_mesh,
+    model_state=state,
+  )
+  inner.value = first.as_extra()
+  return first
 
 
 def _train(
   context: Context,
   trainer: Trainer,
   island: Island,
+  inner: InnerState,
   found: Found | None,
   profile: Profile | None,
-  is_fresh: bool,
 ) -> None:
   _say_how(island, found)
 
@@ -646,20 +638,22 @@ def _train(
     for chore in chores:
       chore.finish()
 
-  def after_step(island: Island, _: feed.Feed) -> None:
+  def after_step(*_: object) -> None:
     if profile is not None:
       profile.before_step(island.finished_step)
     between_steps()
     _release(context, island)
 
   try:
-    trainer.begin(island.start, island.params, is_fresh=is_fresh)
+    state = _first_state(trainer, island, inner, found, context)
     chores = _chores(context, trainer, island)
     island.on_complete = finish
     island.on_idle = between_steps
-    island.wait_for_samples(trainer.extra)
+    island.wait_for_samples(state.as_extra())
     _release(context, island)
-    _take_steps(context.run, context.task, trainer, island, after_step)
+    _take_steps(
+      context.run, context.task, trainer.train_step, state, island, after_step
+    )
   except UserError:
     # The last step may have donated the parameters: there is nothing to save.
     island.leave('failed', saves=False)
@@ -676,15 +670,22 @@ def go_on(
 ) -> None:
   """Train from where the syncer lets this island begin, to the end."""
   trainer.begin(island.start, island.params, is_fresh=is_fresh)
-  _take_steps(run, task, trainer, island, after_step)
+
+  def on_step(state: TrainState, batches: feed.Feed) -> None:
+    trainer.exchange(state.as_extra())
+    if after_step is not None:
+      after_step(island, batches)
+
+  _take_steps(run, task, trainer.train_step, trainer.state, island, on_step)
 
 
 def _take_steps(
   run: RunConfig,
   task: Task,
-  trainer: Trainer,
+  step: TrainStep,
+  first: TrainState,
   island: Island | Follower,
-  after_step: Callable[[Island, feed.Feed], None] | None = None,
+  after_step: Callable[[TrainState, feed.Feed], None] = lambda *_: None,
 ) -> None:
   start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
@@ -697,16 +698,17 @@ def _take_steps(
     batches.wait_s, batches.work_s, batches.restarts
   )
   with contextlib.closing(batches):
-    train_loop.train(
+    for state in train_loop.steps(
       island,
-      trainer,
+      step,
+      first,
       batches,
       tokens=lambda batch: validation.batch_tokens(task, batch),
       rhythm=train_loop.Rhythm(
         floor_s, floor_s * island.index / run.islands, run.launch.speed
       ),
-      on_step=after_step and (lambda island: after_step(island, batches)),
-    )
+    ):
+      after_step(state, batches)
 
 
 def follow(
@@ -743,23 +745,29 @@ def follow(
       layout.make_boundary(planned, trainer.param_shardings),
       params=params_like,
       extra=extra_like,
-      init=lambda: (trainer.init(random=False), trainer.extra),
+      init=lambda: starting.placeholders(trainer.train_step),
       put=trainer.put,
       on_lost=multihost.on_lost,
     )
 
   trainer, follower = aside(begin) if shares_core else begin()
   follower.evaluate = functools.partial(
-    island_evaluation.follow, trainer, task, link
+    island_evaluation.follow,
+    trainer.evaluating(follower.trained_state),
+    task,
+    link,
   )
   follower.join()
   if follower.start is not None:
-    if follower.given is not None:
-      trainer.exchange(state_shapes(trainer)[1])  # Frees the old one.
-      trainer.extra, follower.given = follower.given, None
-    if follower.model_state is not None:
-      trainer.set_model_state(follower.model_state)
-    trainer.begin(follower.start, follower.params, is_fresh=follower.is_fresh)
-    follower.wait_for_samples(trainer.extra)
-    _take_steps(run, task, trainer, follower)
+    step = trainer.train_step
+    state = starting.first_state(
+      step,
+      follower.start,
+      follower.params,
+      follower.given,
+      model_state=follower.model_state,
+    )
+    follower.given = None
+    follower.wait_for_samples(state.as_extra())
+    _take_steps(run, task, step, state, follower)
   return follower.stop_reason

@@ -124,9 +124,8 @@ class Start:
       if name in wanted and contributions.has_fewer_rows(
         x.shape, wanted[name].shape, rows
       ):
-        wanted[name] = wanted[name].update(
-          shape=x.shape
-        )  # The syncer adds rows.
+        # The syncer adds rows.
+        wanted[name] = wanted[name].update(shape=x.shape)
     self._outer = outer_layout.moved(
       arrays.outer or {}, old, planned.partition, wanted
     )

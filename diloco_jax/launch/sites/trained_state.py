@@ -80,7 +80,7 @@ class Offers:
     workdir: pathlib.Path | None,
   ):
     self._run = run
-    self._trainer = trainer
+    del trainer  # The island has the state that it was last given.
     self._island = island
     self._sender = sender
     self._workdir = workdir
@@ -101,7 +101,7 @@ class Offers:
 
   def finish(self) -> None:
     if self._workdir is not None and RunDir(self._workdir).joined.exists():
-      model_state.save_trained(self._workdir, self._trainer.extra['state'])
+      model_state.save_trained(self._workdir, self._island.extra['state'])
     answer = self._offer(is_final=True)
     self._sender.flush(self._run.sync.limits.leave_s)
     if answer.done() and answer.result() == attachments.SEND_VALUES:
@@ -126,7 +126,7 @@ class Offers:
     return self._sender.post(self._island.index, attachments.STATE_OFFER, offer)
 
   def _send(self) -> futures.Future[str]:
-    values = model_state.on_host(self._trainer.extra['state'])
+    values = model_state.on_host(self._island.extra['state'])
     return self._sender.post(
       self._island.index,
       attachments.TRAINED_STATE,

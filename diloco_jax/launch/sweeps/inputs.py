@@ -133,14 +133,8 @@ def _code(run: RunConfig, task: Task) -> Iterator[tuple[str, str, bool]]:
   yield programs.TEST_LOSS, code, True
   if hasattr(task, 'inner_optimizer'):
     yield programs.OPTIMIZER, code, True
-  batches = (
-    task.batches.__func__ if inspect.ismethod(task.batches) else task.batches
-  )
-  yield (
-    "the data's code",
-    loaded_code.digest(batches, with_mutable=False),
-    False,
-  )
+  code = loaded_code.digest(Reader(task).function, with_mutable=False)
+  yield "the data's code", code, False
 
 
 def fingerprints(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:

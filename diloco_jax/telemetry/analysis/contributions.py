@@ -20,9 +20,8 @@ class _Island:
     self.weight = 0.0  # Its shares of the merges' weights, times their sizes.
     self.merges = self.steps = 0  # Without the final merges.
     self.missed = 0
-    self.staleness: collections.Counter[int] = (
-      collections.Counter()
-    )  # In merges.
+    # In merges.
+    self.staleness: collections.Counter[int] = collections.Counter()
     self.limit = ''
     self.limits: collections.Counter[str] = collections.Counter()  # In merges.
     self.warnings: dict[str, str] = {}  # By cause.

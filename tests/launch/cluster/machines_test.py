@@ -9,9 +9,9 @@ import pytest
 
 from diloco_jax import main
 from diloco_jax.launch.cluster import accelerators
-from diloco_jax.launch.planner import host_memory
 from diloco_jax.launch.roles import exiting
 from diloco_jax.runtime import cgroups
+from diloco_jax.runtime import host_memory
 
 
 def _write(root, files):

@@ -10,7 +10,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.config.builtin import sparseloco
 from diloco_jax.island import codec_memory
-from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.launch import assembly
 from tests.island import optimizer_state_test as line
 from tests.launch.exchange import methods_test
@@ -55,7 +55,7 @@ def test_a_resume_restores_the_memory(tmp_path, upload):
   ):
     run(24)
   with mock.patch.object(
-    Fragments, 'take_up', autospec=True, side_effect=Fragments.take_up
+    Exchange, 'take_up', autospec=True, side_effect=Exchange.take_up
   ) as take_up:
     run(32)
   restored = take_up.call_args.args[2]

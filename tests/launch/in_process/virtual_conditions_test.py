@@ -10,7 +10,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.errors import UserError
-from diloco_jax.island import anchors
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.launch.planner import device_memory
 from tests.island import optimizer_state_test as line
 
@@ -151,7 +151,7 @@ def test_the_memory_of_the_devices_is_checked(monkeypatch):
 
 
 def test_contributions_are_not_kept(monkeypatch):
-  buffers, alive, encode = [], [], anchors.Fragments.delta
+  buffers, alive, encode = [], [], Exchange.delta
 
   def delta(self, capture):
     payload, healthy = encode(self, capture)
@@ -159,7 +159,7 @@ def test_contributions_are_not_kept(monkeypatch):
     alive.append(sum(x() is not None for x in buffers))
     return payload, healthy
 
-  monkeypatch.setattr(anchors.Fragments, 'delta', delta)
+  monkeypatch.setattr(Exchange, 'delta', delta)
   train(steps=480)
   assert len(alive) > 100 and max(alive) <= 4
 

@@ -24,7 +24,7 @@ from diloco_jax.island import sharding
 from diloco_jax.island import skipping
 from diloco_jax.launch.one_program import loop
 from diloco_jax.launch.one_program import program
-from diloco_jax.launch.planner import host_memory
+from diloco_jax.runtime import host_memory
 from diloco_jax.storage import arrays
 from tests import companions
 from tests.data import object_store

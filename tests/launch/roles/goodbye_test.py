@@ -8,7 +8,7 @@ import jax
 import numpy as np
 import pytest
 
-from diloco_jax.island import hook
+from diloco_jax.island import event_thread
 from diloco_jax.storage import checkpoints
 from tests.launch.roles import stepping
 
@@ -49,7 +49,7 @@ class GoodbyeTest(stepping.SteppedRun):
     self.assertEqual(back.restored.machine.step, leaves.steps)
 
     # The loop of this incarnation is busy, and does not call the island.
-    with mock.patch.object(hook, 'GOODBYE_S', 0.0):
+    with mock.patch.object(event_thread, 'GOODBYE_S', 0.0):
       back.island.watch(lambda: 'terminated')
       self.train_until(lambda: len(self.tape('left')) == 2, stays)
     back.step()

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import diloco_jax
-from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.exchange.owner import Exchange
 
 ISLANDS = 6
 START = {f'w{k}': np.full(4096, k, np.float32) for k in range(12)}
@@ -27,7 +27,7 @@ def wait_until(condition):
 @pytest.mark.slow
 def test_a_restart_moves_about_one_model(tmp_path, monkeypatch):
   whole = []  # The bytes of each float32 payload, in either direction.
-  stage, anchor = Fragments.start_stage, Fragments.anchor
+  stage, anchor = Exchange.start_stage, Exchange.anchor
 
   def counted(payload):
     if payload.kind == 'f32':
@@ -35,9 +35,9 @@ def test_a_restart_moves_about_one_model(tmp_path, monkeypatch):
     return payload
 
   monkeypatch.setattr(
-    Fragments, 'start_stage', lambda *x: stage(*x[:-1], counted(x[-1]))
+    Exchange, 'start_stage', lambda *x: stage(*x[:-1], counted(x[-1]))
   )
-  monkeypatch.setattr(Fragments, 'anchor', lambda *x: counted(anchor(*x)))
+  monkeypatch.setattr(Exchange, 'anchor', lambda *x: counted(anchor(*x)))
   with socket.create_server(('127.0.0.1', 0)) as probe:
     port = probe.getsockname()[1]
   workdir = tmp_path / 'run'

@@ -9,8 +9,8 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.exchange import methods
-from diloco_jax.launch.planner import host_memory
 from diloco_jax.protocol.settings import ORIGINS
+from diloco_jax.runtime import host_memory
 
 
 def _read(run: RunConfig, partition: algorithm.Partition) -> frozenset[str]:
@@ -41,9 +41,8 @@ def check(run: RunConfig, partition: algorithm.Partition) -> None:
     raise UserError(
       [Problem('sync.revision', str(run.sync.revision), expected, '')]
     )
-  if (
-    read == {'progress'} or run.launch.ray_address
-  ):  # Ray chooses another host.
+  # With Ray, the syncer may be on another host.
+  if read == {'progress'} or run.launch.ray_address:
     return
   tx, rows = methods.outer_optimizer(run), run.island_rows
   states = [

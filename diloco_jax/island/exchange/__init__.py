@@ -1,0 +1,1 @@
+"""How an island sends its fragments and adopts their merges. Begin with `owner`."""
