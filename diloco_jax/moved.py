@@ -198,7 +198,7 @@ MOVED: dict[str, str] = {
   'protocol.syncer.deviation': 'protocol.syncer.guard.deviation',
   'protocol.syncer.norms': 'protocol.syncer.guard',
   'protocol.syncer.quarantine': 'protocol.syncer.guard.quarantine',
-  # Version 0.8.0.
+  # Version 0.7.0.
   'launch.planner.host_memory': 'runtime.host_memory',
 }
 

@@ -118,7 +118,8 @@ class PlacedModel:
     if self._read_frozen is not None:
       values = self._read_frozen()
     else:
-      params, _ = jax.jit(self.task.init)(jax.random.key(self.seed))
+      init = jax.jit(lambda key: self.task.init(key))  # No old trace is reused.
+      params, _ = init(jax.random.key(self.seed))
       values = jax.device_get(frozen_lib.split(self.task, params)[1])
     if jax.tree.all(
       jax.tree.map(

@@ -1,16 +1,18 @@
 """How an island gets its first `TrainState`, on every runtime that has islands.
 
 The syncer has admitted the island by then, and the exchange has brought its parameters
-up to date. There are three ways to get the rest:
+up to date. `protocol.syncer.state_transfer` has chosen one of three ways to get the
+rest:
 
-- From its *checkpoint*. The optimizer state and the model state are its own.
+- From its *checkpoint*. The optimizer state and the model state are its own. An old
+  checkpoint is used only if no peer can send an optimizer state in time.
 - From a *peer*, if it has no recent checkpoint. Both are copies of a live island's.
-- From *nothing*, at the start of a run, or if no peer can send an optimizer state in
-  time. The optimizer state is new, and the syncer may ask for a warm-up. The model
-  state is a peer's or the run's stored one if there is any, and otherwise new.
+- From *nothing*, at the start of a run, or if neither is possible. The optimizer state
+  is new, and the syncer may ask for a warm-up. The model state is a peer's or the
+  run's stored one if there is any, and otherwise new.
 
-In each case, the step and the progress come from the syncer's `Start`. The training
-thread of each of an island's hosts calls `first_state` with the same values.
+In each case, the step, the warm-up and the progress come from the syncer's `Start`.
+The training thread of each of an island's hosts calls `first_state`.
 """
 
 from diloco_jax.island import sharding

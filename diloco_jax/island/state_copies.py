@@ -38,6 +38,7 @@ class StateCopies:
 
   def give_if_due(self, plan: a.StepPlan) -> None:
     """Sends a newcomer the inner state, at the first boundary with memory for it."""
+    # In the protocol, to donate is to send a peer the inner state.
     self._owed = plan if plan.donate else self._owed
     if self._owed and self._inner.can_copy(waits=plan.wait or plan.stop):
       select = self._inner.essential if self._owed.without_moments else dict

@@ -1,8 +1,8 @@
 """Logs an island's finished steps, and judges them by their losses.
 
 A step is *skipped* if its loss is not finite while the parameters are. The island is
-*unhealthy*, for good, once its parameters are not finite or it skips too many steps in
-a row. Only the training thread calls this, and another thread writes the rows.
+*unhealthy*, for good, once its parameters or a message are not finite, or it skips too
+many steps in a row. Only the training thread calls this, and another writes the rows.
 """
 
 import logging

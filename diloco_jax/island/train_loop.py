@@ -100,19 +100,19 @@ def steps(
   """Trains a joined island until the run is over, and yields after each step."""
   endless = validation.endless(batches)
 
-  def take() -> tuple[int, Any]:
+  def take(index: int) -> tuple[int, Any]:
     batch = next(endless)
-    return tokens(batch), step.place(batch, state.step)
+    return tokens(batch), step.place(batch, index)
 
   params = island.params
   if island.turns_to is not None:
     batches.turn_to(island.turns_to.lane, island.turns_to.begin)
-  following = take()
+  following = take(state.step)
   while not island.should_stop:
     count, batch = following
     state = state._replace(progress=island.run_progress)
     params, state, loss, metrics = step(params, state, batch)
-    following = take()  # while the device computes
+    following = take(state.step)  # while the device computes
     rhythm.finish(loss)
     params = island.step(
       params,
@@ -124,5 +124,5 @@ def steps(
     yield state
     if island.turns_to is not None:
       batches.turn_to(island.turns_to.lane, island.turns_to.begin)
-      following = take()
+      following = take(state.step)
     rhythm.keep()

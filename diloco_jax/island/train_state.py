@@ -4,8 +4,8 @@ The parameters are separate because merges change them between steps. A state is
 modified. A step returns the next one, and donates the arrays of the old one, which
 must not be read again. Only the training thread uses it.
 
-Its *extra* is the part that checkpoints store and that a peer sends to a newcomer. The
-other fields are set anew at each start.
+Its *extra* is the part that checkpoints store and that a peer sends to a newcomer. A
+start keeps only its optimizer state, model state and key.
 """
 
 from typing import NamedTuple

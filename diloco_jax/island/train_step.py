@@ -1,8 +1,8 @@
 """One inner step as a compiled program, which knows nothing of DiLoCo.
 
 The *carry* is what the program donates and returns: the parameters, the optimizer
-state and the model state. A step holds none of it, so the islands of virtual time all
-call one step with their own states. Only the training thread calls it.
+state and the model state. A step holds none of it, so the islands of a simulated run
+all call one step with their own states. Only the training thread calls it.
 """
 
 from collections.abc import Callable
@@ -28,6 +28,14 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import allocator
 from diloco_jax.runtime import xla
 from diloco_jax.telemetry import scalars
+
+DEBUG_ADVICE = 'debug the loss with launch.runtime=virtual'
+
+
+def is_debugging() -> bool:
+  """Returns whether a flag is set that programs compiled ahead of time lack."""
+  flags = 'jax_disable_jit', 'jax_debug_nans', 'jax_debug_infs'
+  return any(getattr(jax.config, x) for x in flags)
 
 
 def _shapes(batch: PyTree) -> PyTree:
@@ -75,7 +83,8 @@ class TrainStep:
     self.batch_shapes: PyTree = None
     self._accumulate = optimizer.options.accumulate
     self._counts = microbatches.TokenCounts(model.task, self._accumulate)
-    self._step: Callable[..., PyTree] = self._jit_step()
+    self._jitted = self._jit_step()
+    self._step: Callable[..., PyTree] = self._jitted
 
   def limit_gradients(self) -> None:
     """Protects a built-in optimizer without clipping. Call it before `compile`."""
@@ -89,7 +98,7 @@ class TrainStep:
   ) -> Stepped:
     """Dispatches one step without waiting, and donates `params` and `state`.
 
-    If the loss or the gradient is not finite, all arrays keep their values.
+    If the loss or the gradient is not finite, the carry keeps its values.
 
     Raises:
       UserError: The batch is not like the one that the step is compiled for.
@@ -145,11 +154,21 @@ class TrainStep:
     compiled: jax.stages.Compiled = (
       self.trace(self.batch_shapes).lower().compile()
     )
-    self._step = compiled
+    self._step = self._debug if is_debugging() else compiled
     # The first step must not wait for it.
     jax.block_until_ready(self.model.frozen)
     allocator.release()
     return compiled
+
+  def _debug(self, *args: PyTree) -> PyTree:
+    """Takes a step. After a NaN, it repeats each operation, also within scans."""
+    try:
+      return self._jitted(*args)
+    except FloatingPointError as error:
+      compiled_error = error
+    with jax.disable_jit():
+      self._jitted(*args)
+    raise compiled_error
 
   def expect(self, batch: PyTree) -> None:
     """Notes the shapes of every batch. Raises UserError if they do not divide."""
@@ -187,7 +206,7 @@ class TrainStep:
         *[whole] * 5,
       ),
       out_shardings=(carry, whole, whole, whole),
-      donate_argnums=0,
+      donate_argnums=() if is_debugging() else 0,
       compiler_options=xla.step_options(self.model.mesh),
     )
 
@@ -203,8 +222,9 @@ class TrainStep:
     history: gradient_limit.History | None,
   ) -> PyTree:
     params, _, state = carry
-    (lane, index, global_step), (rate, fraction) = place, schedule
-    use = jax.random.fold_in(jax.random.wrap_key_data(key), lane)
+    # The global step is negative if the schedules follow the island's own steps.
+    (island, index, global_step), (rate, fraction) = place, schedule
+    use = jax.random.fold_in(jax.random.wrap_key_data(key), island)
     use = jax.random.fold_in(use, index)
     (grads, loss, metrics), state = self.model.gradients(
       params, state, batch, use, counts, frozen
@@ -238,5 +258,6 @@ class TrainStep:
         lambda new, old: jnp.where(is_finite, new, old), update(carry), carry
       )
     own |= self.optimizer.rate_metrics(rate, carry[1])
-    loss = jnp.where(is_finite, loss, jnp.nan)
+    with jax.debug_nans(False):
+      loss = jnp.where(is_finite, loss, jnp.nan)
     return carry, loss, with_task_metrics(own, metrics), history

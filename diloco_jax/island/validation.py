@@ -154,7 +154,10 @@ def init_shapes(task: Any, key: Any) -> tuple[Any, Any]:
     check_params(trainable, 'task.init')
     return made
 
-  return jax.eval_shape(init, key)
+  # The shapes must not refer to the caller's mesh.
+  return jax.tree.map(
+    lambda x: x.update(sharding=None), jax.eval_shape(init, key)
+  )
 
 
 # The loss.

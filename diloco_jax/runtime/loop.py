@@ -11,10 +11,12 @@ import concurrent.futures
 from contextlib import AbstractContextManager
 import heapq
 import logging
+import operator
 import threading
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.runtime import inherited
 from diloco_jax.runtime.clock import Clock
 
 S = TypeVar('S')
@@ -197,6 +199,7 @@ class Worker:
 
   def __init__(self, name: str, on_failure: Callable[[BaseException], None]):
     self._pool = concurrent.futures.ThreadPoolExecutor(1, name)
+    self._call: Callable[..., object] = inherited.bound(operator.call)
     self._on_failure = on_failure
 
   def stay_within(self, context: AbstractContextManager[Any]) -> None:
@@ -205,7 +208,7 @@ class Worker:
     self.submit(context.__enter__)
 
   def submit(self, work: Callable[..., Any], *args: Any) -> None:
-    future = self._pool.submit(work, *args)
+    future = self._pool.submit(self._call, work, *args)
     future.add_done_callback(self._done)
 
   def _done(self, future: 'concurrent.futures.Future[None]') -> None:

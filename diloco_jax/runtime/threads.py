@@ -9,6 +9,7 @@ from typing import TypeVar
 import jax
 
 from diloco_jax.runtime import cgroups
+from diloco_jax.runtime import inherited
 from diloco_jax.runtime import placing
 
 T = TypeVar('T')
@@ -40,7 +41,7 @@ def parallel_map(
 
   if len(items) <= batch:
     return [work(x) for x in items]
-  batches = _pool().map(on_host, range(0, len(items), batch))
+  batches = _pool().map(inherited.bound(on_host), range(0, len(items), batch))
   return [result for results in batches for result in results]
 
 

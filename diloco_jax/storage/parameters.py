@@ -162,7 +162,7 @@ def check_location(workdir: pathlib.Path) -> None:
     try:
       folder.create(sources)
       folder.open('probe', folder.write(sources)['probe']).verify()
-    except (ValueError, TypeError) as e:
+    except (ValueError, TypeError, NotImplementedError) as e:
       problem = Problem(
         f'--workdir={workdir}',
         f'a directory that cannot hold arrays ({str(e)[:120]})',

@@ -3,6 +3,7 @@
 It uses only what every compared release offers, because it runs on those too.
 """
 
+import contextlib
 import json
 import math
 import pathlib
@@ -90,6 +91,13 @@ def _write_config(program, stage, name):
   return f'{name}.py'
 
 
+def _callers_mesh(program):
+  """Every fourth program has a mesh that the release lacks, and that changes nothing."""
+  if releases.is_unpacked() or int(programs.digest(program), 16) % 4:
+    return contextlib.nullcontext()
+  return jax.set_mesh(jax.make_mesh((1,), ('notebook',)))
+
+
 def _train(program, stage, name, workdir):
   """Returns 'ok', 'refused', or 'failed' if the run has given up by itself."""
   file = _write_config(program, stage, name)
@@ -99,7 +107,8 @@ def _train(program, stage, name, workdir):
     return {0: 'ok', 2: 'refused'}.get(main.main(['', *words]), 'failed')
   config = runpy.run_path(file)['get_config']()
   try:
-    diloco_jax.run(_task_factory(program), config, stage['runtime'], workdir)
+    with _callers_mesh(program):
+      diloco_jax.run(_task_factory(program), config, stage['runtime'], workdir)
   except Exception as error:
     if not type(error).__module__.startswith('diloco_jax'):
       raise

@@ -8,18 +8,19 @@ anchor minus that value. The state machine in `protocol.island` orders this life
 2. *Sent*. The driver's threads encode it while training continues.
 3. *Merged* by the syncer, whose broadcast then names the capture as included.
 4. *Staged*. The driver's threads verify the broadcast and move it to the devices.
-5. *Adopted*, by the training thread. The value is the new anchor, the codec's memory
-   advances, and the driver's threads forget the capture.
+5. *Adopted*, by the training thread, or by the driver's while the island joins. The
+   value is the new anchor, the codec's memory advances, and the capture is forgotten.
 
 A capture that is *late* for its round, or *rejected*, is not named by that round's
 broadcast, and leaves the codec's memory as it was. Rebasing keeps its steps in the
 parameters, so that the next capture has them too, whereas overwriting discards them.
-Under the default preset, a later round may still include a late capture, so it is kept
+With `Settings.pools`, a later round may still include a late capture, so it is kept
 until a broadcast names it or the next capture replaces it. After repeated rejections,
 the syncer has the island *revert* to its anchors.
 
-Only an adoption replaces an anchor, and the state machine stages a version again if
-the anchor has changed meanwhile. So only `Fragment.staged` needs a lock.
+During training only an adoption replaces an anchor, and the state machine stages a
+version again if the anchor has changed meanwhile. Fields are replaced instead of being
+modified, and only `Fragment.staged`, which two threads swap, needs a lock.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -135,7 +136,8 @@ class Exchange:
     Args:
       params: The parameters, or None while a joining island has none.
       fragment: The fragment's number.
-      version: The staged version, or None to revert to the anchor.
+      version: The staged version, or None to revert to the anchor. Only data
+        parallelism uses `NO_VERSION` and `KEEP`, to repeat steps after a crash.
     """
     own, strategy = self.fragments[fragment], self._strategy
     if version is None:

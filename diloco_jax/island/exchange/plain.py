@@ -3,7 +3,8 @@
 The anchors and the codec's memory are on the island's first host. A capture keeps the
 arrays that are on the devices, and training continues with a copy, so that the
 pseudo-gradient is computed off the step's path. The memory advances only with a
-version that includes its capture.
+version that includes its capture, or that may have included it while the island was
+away (`Fragment.is_unsure`).
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -33,6 +34,7 @@ from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import inherited
 from diloco_jax.runtime import placing
 from diloco_jax.transport import base as transport
 
@@ -103,7 +105,9 @@ class Plain:
         for p in range(len(self.partition.sizes)):
           if has_time():
             shapes = self.partition.take(like, p)
-            thread.submit(self._compile_codecs, p, shapes).result()
+            thread.submit(
+              inherited.bound(self._compile_codecs), p, shapes
+            ).result()
 
   def _compile_codecs(
     self, fragment: int, like: Mapping[str, jax.ShapeDtypeStruct]
@@ -269,8 +273,8 @@ class Plain:
     self, params: PyTree, fragment: Fragment, is_training: bool
   ) -> PyTree:
     assert fragment.anchor is not None
-    if not fragment.is_unsure:  # It stems from the discarded steps.
-      fragment.memory = None
+    if not fragment.is_unsure:
+      fragment.memory = None  # The memory stems from the discarded steps.
     return self._apply(
       params,
       fragment.number,

@@ -50,7 +50,8 @@ class Capture:
 
   Attributes:
     fragment: The fragment's number.
-    local: Its values on the devices, for as long as they are needed.
+    local: Its values on the devices, for as long as they are needed. `OnShards`
+      keeps the encoded pseudo-gradient here, and needs none of the fields below.
     anchor: The anchor at that boundary, until the capture is encoded.
     rule_state: Likewise, the state of an island rule.
     sent: The encoded message.

@@ -58,7 +58,10 @@ class Strategy(Protocol):
   def revert(
     self, params: PyTree, fragment: Fragment, is_training: bool
   ) -> PyTree:
-    """Overwrites the fragment's parameters with its anchor."""
+    """Overwrites the fragment's parameters with its anchor.
+
+    A codec's memory on the host and a rule's state are reset too.
+    """
 
   def release(self, held: Held) -> None:
     """Lets the other hosts free arrays that will not be used."""

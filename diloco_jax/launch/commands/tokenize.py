@@ -6,6 +6,7 @@ import itertools
 import pathlib
 import shlex
 
+from diloco_jax.config import conversion
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import examples
 from diloco_jax.data import options
@@ -58,8 +59,9 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
   )
 
 
-def show(run: RunConfig, count: int) -> Iterator[str]:
+def show(run: conversion.AnyConfig, count: int) -> Iterator[str]:
   """Yields training examples as text, with the supervised part marked."""
+  run = conversion.resolved(run)
   data = dataclasses.replace(_text_options(run), batch=1)
   text = text_data.TextData(data, getattr(run.model, 'vocab', 2**30))
   with preparation.progress_bar() as progress:

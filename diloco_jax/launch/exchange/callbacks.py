@@ -20,6 +20,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import LOCK_STEP
 from diloco_jax.protocol.syncer.state import SyncerState
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import inherited
 from diloco_jax.runtime import placing
 from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import logs
@@ -243,7 +244,7 @@ class Background:
     self._waiting: queue.Queue[Callable[[], Merge] | None] = queue.Queue()
     self._is_closed = False
     self._thread = threading.Thread(
-      target=self._work, name='callback', daemon=True
+      target=inherited.bound(self._work), name='callback', daemon=True
     )
     self._thread.start()
 

@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import pathlib
-import tempfile
 
 import jax
 import numpy as np
@@ -39,9 +38,7 @@ def run_as_program(
     fix = 'several hosts need `diloco-jax train`'
     raise UserError([Problem('mesh.processes', str(count), '1', fix)])
   with contextlib.ExitStack() as stack:
-    folder = workdir or pathlib.Path(
-      stack.enter_context(tempfile.TemporaryDirectory())
-    )
+    folder = stack.enter_context(prepare.or_temporary(workdir))
     prepared = prepare.in_threads(run, task, folder, params)
     stack.callback(prepared.lock.release)
     run = prepared.run

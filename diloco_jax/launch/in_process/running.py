@@ -8,16 +8,22 @@ from diloco_jax.bucket import writing
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import locations
+from diloco_jax.launch.assembly import jax_context
 from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.cluster import platforms
 from diloco_jax.launch.in_process import program
 from diloco_jax.launch.in_process import threads
 from diloco_jax.launch.in_process import virtual
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.rundir.results import RunResult
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtime import inherited
+from diloco_jax.runtime import releasing
 from diloco_jax.tasks.base import Task
 
 
+@releasing.afterwards()
+@process.interrupted_by_sigterm()
 def run(
   task: Task | user_objects.TaskFactory,
   config: ConfigDict | RunConfig,
@@ -48,10 +54,13 @@ def run(
       as_one_program=runtime == ONE_PROGRAM,
       in_virtual_time=runtime == 'virtual',
     )
-    if runtime == ONE_PROGRAM:
-      return program.run_as_program(task, resolved, folder, params)
-    if runtime == 'virtual':
-      return virtual.run_in_virtual_time(task, resolved, folder, params=params)
-    return threads.run_in_threads(
-      task, resolved, folder, during=during, params=params
-    )
+    with inherited.entered(*jax_context.contexts(task, resolved, runtime)):
+      if runtime == ONE_PROGRAM:
+        return program.run_as_program(task, resolved, folder, params)
+      if runtime == 'virtual':
+        return virtual.run_in_virtual_time(
+          task, resolved, folder, params=params
+        )
+      return threads.run_in_threads(
+        task, resolved, folder, during=during, params=params
+      )

@@ -12,7 +12,6 @@ import os
 import pathlib
 import secrets
 import sys
-import tempfile
 import threading
 import time
 from typing import TYPE_CHECKING, Any
@@ -37,6 +36,7 @@ from diloco_jax.launch.rundir.results import collect
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runtime import inherited
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -154,7 +154,9 @@ class ThreadRun:
     thread.start()
 
   def _thread(self, work: Any, *args: Any) -> threading.Thread:
-    return threading.Thread(target=self._guard, args=(work, *args))
+    return threading.Thread(
+      target=inherited.bound(self._guard), args=(work, *args)
+    )
 
   def train(self, during: Callable[['ThreadRun'], None] | None = None) -> None:
     """Until the run is over.
@@ -313,9 +315,7 @@ def run_in_threads(
   launch = dataclasses.replace(run.launch, runtime='threads')
   run = dataclasses.replace(run, launch=launch)
   with short_switches(), contextlib.ExitStack() as stack:
-    folder = workdir or pathlib.Path(
-      stack.enter_context(tempfile.TemporaryDirectory())
-    )
+    folder = stack.enter_context(prepare.or_temporary(workdir))
     prepared = prepare.in_threads(run, task, folder, params)
     stack.callback(prepared.lock.release)
     run = prepared.run

@@ -43,6 +43,7 @@ from diloco_jax.launch.in_process import rigid_job
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.roles import evaluator as evaluator_role
 from diloco_jax.launch.roles import island as island_role
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.roles import recorder
 from diloco_jax.launch.roles import syncer as syncer_role
 from diloco_jax.launch.rundir import prepare
@@ -104,7 +105,9 @@ class _Trainer:
     task: Any,
     fresh: dict[str, Any],
     skips: skipping.SharedSkips,
+    must_stop: Callable[[], bool],
   ):
+    self._must_stop = must_stop
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
     self._step = step
@@ -146,6 +149,8 @@ class _Trainer:
     )
 
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
+    if self._must_stop():
+      raise KeyboardInterrupt
     batch = next(self._batches)
     state = self._state or self._first_state(params)
     params, self._state, loss, self.metrics = self._step(
@@ -200,6 +205,7 @@ class _Contents(array_backend.Arrays):
     self._data = IslandData(run, task)
     self._islands: dict[int, _Trainer] = {}
     self.skips = skipping.SharedSkips()
+    self.must_stop: Callable[[], bool] = bool
     self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     self.callback = callbacks.Callback(run)
     self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
@@ -270,7 +276,9 @@ class _Contents(array_backend.Arrays):
     if self._first_state is not None:
       fresh['state'] = step.model.put_state(self._first_state)
     task = assembly.own_task(run, self._task)
-    self._islands[index] = _Trainer(step, task, fresh, self.skips)
+    self._islands[index] = _Trainer(
+      step, task, fresh, self.skips, lambda: self.must_stop()
+    )
     return self._islands[index]
 
   def trained_state(self) -> PyTree:
@@ -741,24 +749,38 @@ def _awaits_reset(world: World, index: int) -> bool:
 
 
 def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
-  """Returns the final model. After an error in the data, it saves what it has."""
+  """Returns the final model. After an interrupt or an error, it saves what it has."""
   contents.skips.awaits_reset = functools.partial(_awaits_reset, world)
   if contents.callback.wants_merges:
     contents.on_merge = functools.partial(
       observer.report_merge, world, contents.callback
     )
-  try:
-    world.run_to_end()
-  except Exception as error:
-    is_intact = not isinstance(error, skipping.DivergedError)
-    if is_intact and world.syncer.state.merges:
+  last_merge = math.inf
+
+  def stop(reason: str) -> None:
+    nonlocal last_merge
+    # Data parallelism first publishes its model, which it otherwise does rarely.
+    last_merge = world.syncer.state.merges + world.settings.data_parallel
+
+  contents.must_stop = lambda: world.syncer.state.merges >= last_merge
+  # A signal takes effect before the next step, and so never within a merge.
+  with process.catching_signals(stop, process.unclaimed()):
+    try:
+      world.run_to_end()
+    except BaseException as error:
       with contextlib.suppress(Exception):  # It must not hide the cause.
         observer.close(world)
-        contents.save(world)
-    raise
-  if not world.finished:
-    raise StalledError(f'the run stands still: {world.syncer.state.phase}')
-  return contents.save(world)
+        is_intact = not isinstance(error, skipping.DivergedError)
+        if is_intact and world.syncer.state.merges:
+          contents.save(world)
+      raise
+    if not world.finished:
+      raise StalledError(f'the run stands still: {world.syncer.state.phase}')
+    params = contents.save(world)
+  if last_merge < math.inf:
+    observer.close(world)
+    raise KeyboardInterrupt
+  return params
 
 
 def _result(world: World, folder: pathlib.Path, params: PyTree) -> RunResult:

@@ -21,6 +21,7 @@ from diloco_jax.config import builder
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import optimizer_state
 from diloco_jax.island import sharding
+from diloco_jax.island import train_step
 from diloco_jax.island import trainer as trainer_lib
 from diloco_jax.island.microbatches import Counts
 from diloco_jax.island.train_state import TrainState
@@ -31,6 +32,7 @@ from diloco_jax.launch.one_program import method
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtime import xla
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
 
 
 class Carry(NamedTuple):
@@ -341,6 +343,9 @@ class Program:
     )
 
   def compile(self, batch: PyTree) -> jax.stages.Compiled:
+    if train_step.is_debugging():
+      text = "JAX's debugging flags name no line with one_program"
+      logs.tell(logs.WARNING, f'{text}; {train_step.DEBUG_ADVICE}')
     compiled: jax.stages.Compiled = self.trace(batch).lower().compile()
     self._compiled = compiled
     return compiled

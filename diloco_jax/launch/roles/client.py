@@ -18,6 +18,7 @@ import numpy as np
 from diloco_jax import array_shards
 from diloco_jax import extensions
 from diloco_jax.algorithm import IslandRule
+from diloco_jax.config import conversion
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config import shards
@@ -421,7 +422,7 @@ def connect(
   *,
   token: str = '',
   invite: str | os.PathLike[str] = '',
-  config: RunConfig | None = None,
+  config: conversion.AnyConfig | None = None,
   code: Mapping[str, str] | None = None,
   extra: Any = None,
   index: int = -1,
@@ -462,6 +463,7 @@ def connect(
   """
   _check_arguments(params, workdir)
   access = _access(address, token, invite, index)
+  config = None if config is None else conversion.resolved(config)
   accept = _accepting(config, code or {}, island_rule)
   lost: list[int] = []
   with jax.set_mesh(None):

@@ -34,6 +34,7 @@ from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runtime import inherited
 from diloco_jax.runtime.clock import Clock
 from diloco_jax.runtime.clock import RealClock
 from diloco_jax.tasks.base import Task
@@ -309,7 +310,7 @@ class Evaluation:
     self._evaluated: tuple[Version, ...] = ()  # by the last periodic evaluation
     self._begun_at = self._first_wait_s = 0.0
     self._thread = threading.Thread(
-      target=self._follow, name='evaluation', daemon=True
+      target=inherited.bound(self._follow), name='evaluation', daemon=True
     )
 
   @property

@@ -303,6 +303,10 @@ def checked_trainer(
   platforms.warn_of_backend()
   data = IslandData(run, task)
   batch = data.first_batch() if data.is_divided else data.reader.first_batch()
+  if jax.config.jax_disable_jit:  # The loss may then need concrete values.
+    trainer = make()
+    trainer.expect(batch)
+    return trainer
   trainer, compiled = kernels.compile_step(
     run, task, make, batch, before_compiling
   )

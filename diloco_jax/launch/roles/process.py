@@ -1,6 +1,6 @@
 """How the process of any role handles signals, logs and reports errors."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 import contextlib
 import os
 import signal
@@ -20,6 +20,7 @@ LOST_FIRST_S = 2.0  # more than `multihost.LAST_WORDS_S`
 # A launcher passes on what its whole group may have got already, as from Slurm:
 # that is still one signal.
 SAME_SIGNAL_S = 1.0
+_STOPPING = (signal.SIGTERM, signal.SIGINT)
 
 received: list[int] = []  # The signals that have asked this process to stop.
 
@@ -51,8 +52,35 @@ def on_signals(stop: Callable[[str], None]) -> None:
   signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGINT})
 
 
+def unclaimed() -> list[int]:
+  """Returns those of SIGTERM and SIGINT that the caller does not handle itself."""
+  defaults = signal.SIG_DFL, signal.default_int_handler, interrupt
+  return [x for x in _STOPPING if signal.getsignal(x) in defaults]
+
+
 @contextlib.contextmanager
-def catching_signals(stop: Callable[[str], None]) -> Iterator[None]:
+def _handling(
+  numbers: Iterable[int], handler: Callable[[int, object], None]
+) -> Iterator[None]:
+  with contextlib.ExitStack() as undoing:
+    if threading.current_thread() is threading.main_thread():
+      for number in numbers:
+        before = signal.signal(number, handler) or signal.SIG_DFL
+        undoing.callback(signal.signal, number, before)
+    yield
+
+
+@contextlib.contextmanager
+def interrupted_by_sigterm() -> Iterator[None]:
+  """Makes SIGTERM act like Ctrl-C, unless the caller handles it."""
+  with _handling({signal.SIGTERM}.intersection(unclaimed()), interrupt):
+    yield
+
+
+@contextlib.contextmanager
+def catching_signals(
+  stop: Callable[[str], None], numbers: Iterable[int] = _STOPPING
+) -> Iterator[None]:
   """Turns the first signal into a call of `stop`; a second one interrupts."""
   asked: list[float] = []
 
@@ -63,11 +91,7 @@ def catching_signals(stop: Callable[[str], None]) -> Iterator[None]:
       raise KeyboardInterrupt
     stop(INTERRUPTED if number == signal.SIGINT else TERMINATED)
 
-  with contextlib.ExitStack() as undoing:
-    if threading.current_thread() is threading.main_thread():
-      for number in signal.SIGTERM, signal.SIGINT:
-        before = signal.signal(number, on_signal) or signal.SIG_DFL
-        undoing.callback(signal.signal, number, before)
+  with _handling(numbers, on_signal):
     yield
 
 

@@ -21,6 +21,7 @@ from diloco_jax.fs import locations
 from diloco_jax.island import frozen
 from diloco_jax.island import validation
 from diloco_jax.launch import assembly
+from diloco_jax.launch.assembly import jax_context
 from diloco_jax.launch.assembly import user_objects
 from diloco_jax.launch.corpus import island_data
 from diloco_jax.launch.rundir import code
@@ -77,8 +78,9 @@ def _state(
     return stored
   fix = "load a site's own folder, or pass a task that has data"
   island_data.refuse_demo(folder, task, 'to estimate the model state from', fix)
-  trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
-  return jax.device_get(trainer.state_for(trainer.put(params)))
+  with jax_context.without_mesh(task, run):
+    trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
+    return jax.device_get(trainer.state_for(trainer.put(params)))
 
 
 def load(

@@ -6,6 +6,7 @@ import json
 import os
 import pathlib
 import secrets
+import shutil
 import tempfile
 import time
 from typing import Any
@@ -333,6 +334,24 @@ def _fitted(run: RunConfig, task: Task, params: PyTree) -> PyTree:
 
 
 @contextlib.contextmanager
+def or_temporary(workdir: pathlib.Path | None) -> Iterator[pathlib.Path]:
+  """Yields `workdir`, or a temporary one that remains only after an interrupt."""
+  if workdir is not None:
+    yield workdir
+    return
+  with contextlib.ExitStack() as removing:
+    folder = pathlib.Path(tempfile.mkdtemp(prefix='diloco_jax_'))
+    removing.callback(shutil.rmtree, folder, ignore_errors=True)
+    try:
+      yield folder
+    except KeyboardInterrupt:
+      if any(RunDir(folder).model.glob('*')):
+        removing.pop_all()
+        logs.tell(logs.WARNING, f'the interrupted run is kept in {folder}')
+      raise
+
+
+@contextlib.contextmanager
 def new_run(
   run: RunConfig,
   task: Task,
@@ -351,14 +370,15 @@ def new_run(
     UserError: `init_from` or the directory cannot be used.
   """
   tracking.check(run)
-  with tempfile.TemporaryDirectory() as temporary:
-    folder = workdir or pathlib.Path(temporary)
+  with or_temporary(workdir) as folder:
     assembly.check_extensions(run, assembly.param_shapes(task, run.seed))
     warm_start.check(run, task, assembly.model_shapes(task, run.seed), folder)
     assembly.warn_of_ignored_settings(run, task)
     unused_settings.warn(run, task)
     params = _fitted(run, task, params)
-    _check_is_new(folder)  # First, because taking the lock writes to it.
+    _check_is_new(
+      folder, params
+    )  # First, because taking the lock writes to it.
     start = None
     if run.branch_from:
       shapes = assembly.param_shapes(task, run.seed)
@@ -367,7 +387,7 @@ def new_run(
     with contextlib.ExitStack() as locked:
       with _told(folder):
         locked.callback(Lock(folder).release)
-        _check_is_new(folder)
+        _check_is_new(folder, params)
         parameters.check_location(folder)
         _store_start(folder, params, start)
         _initialize(run, folder, again=False)
@@ -409,17 +429,22 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
   _initialize(run, workdir, again=False)
 
 
-def _check_is_new(workdir: pathlib.Path) -> None:
+def _check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
   run_dir = RunDir(workdir)
   is_seeded = run_dir.initial.exists() and not run_dir.branch.exists()
   started = run_dir.syncer_tape.exists() or is_seeded
   if started or any(run_dir.model.glob('*')):
+    fix = 'name another'
+    if run_dir.token.exists():
+      fix += ', or resume it with its own runtime'
+    elif any(run_dir.model.glob('*')):
+      fix += '' if params is None else ', remove params'
+      fix += f', and set branch_from={workdir} to continue from its model'
     problem = Problem(
       f'workdir={workdir}',
       'the folder of another run',
       'a new one, or an empty one',
-      "name another, or resume it with runtime='threads'; a run cannot be "
-      'resumed in virtual time',
+      f'{fix}; a run cannot be resumed in virtual time',
     )
     raise UserError([problem])
 

@@ -76,13 +76,15 @@ def _sharing_programs(folder: pathlib.Path) -> Iterator[None]:
 def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
+  from diloco_jax.launch.assembly import jax_context
   from diloco_jax.launch.in_process import running
   from diloco_jax.launch.sweeps import inputs
 
   folder = root / run.folder
   with _sharing_programs(RunDir(root.parent).cache):
     resolved, made = _prepared(task, run)
-    digests = inputs.fingerprints(resolved, made, task is not None)
+    with jax_context.without_mesh(made, resolved):
+      digests = inputs.fingerprints(resolved, made, task is not None)
     shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
     result = running.run(made, resolved, resolved.launch.runtime, folder)
   if (
@@ -98,6 +100,7 @@ def _is_finished(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> bool:
   """Returns whether a run has finished, with today's data and code."""
+  from diloco_jax.launch.assembly import jax_context
   from diloco_jax.launch.sweeps import inputs
 
   folder = root / run.folder
@@ -109,7 +112,9 @@ def _is_finished(
   try:
     if inputs.recorded(folder) is None:
       return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
-    changed = inputs.changed(folder, *_prepared(task, run), task is not None)
+    resolved, made = _prepared(task, run)
+    with jax_context.without_mesh(made, resolved):
+      changed = inputs.changed(folder, resolved, made, task is not None)
   except Exception:  # Training it again reports the cause.
     return False
   if changed:

@@ -2,8 +2,10 @@
 
 from concurrent import futures
 import contextlib
+import gc
 import json
 import signal
+import threading
 import time
 
 import jax
@@ -181,3 +183,20 @@ def test_a_refused_model_leaves_the_syncer_waiting_even_after_a_restart(
     jnp.full(3, 9, jnp.bfloat16),
     strict=True,
   )
+
+
+@pytest.mark.parametrize('steps', [5, 100])
+def test_a_closed_island_holds_only_its_parameters(syncer, tmp_path, steps):
+  syncer(AVERAGING | {'islands': 1, 'steps': 16})
+  size, threads = 1 << 14, set(threading.enumerate())
+  island = loop.connect(tmp_path, np.zeros(size, 'f'))
+  while not island.should_stop and island.global_step < steps:
+    moved(island, 1)
+  island.close()
+  large = [x for x in jax.live_arrays() if x.size == size]
+  assert len({x.unsafe_buffer_pointer() for x in large}) == 1
+  for thread in set(threading.enumerate()) - threads:
+    thread.join(10)
+    assert not thread.is_alive()
+  del island, large
+  gc.collect()

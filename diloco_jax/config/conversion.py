@@ -1,0 +1,46 @@
+"""Converts between the forms in which callers may pass a configuration."""
+
+import copy
+import dataclasses
+from typing import TypeAlias
+
+from ml_collections import ConfigDict
+from ml_collections import FrozenConfigDict
+
+from diloco_jax.config import builder
+from diloco_jax.config import schema
+from diloco_jax.config import task_args
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+
+AnyConfig: TypeAlias = ConfigDict | RunConfig
+
+
+def resolved(config: AnyConfig) -> RunConfig:
+  return builder.resolve(config) if isinstance(config, ConfigDict) else config
+
+
+def editable(config: AnyConfig) -> ConfigDict:
+  """Returns a mutable copy without NumPy values, or raises UserError."""
+  if isinstance(config, RunConfig):
+    return _unresolved(config)
+  if isinstance(config, FrozenConfigDict):
+    config = config.as_configdict()
+  made = copy.deepcopy(config)
+  with made.ignore_type():
+    for path, value in schema.flatten(made.to_dict()).items():
+      if hasattr(value, 'tolist'):
+        made.update_from_flattened_dict({path: task_args.without_numpy(value)})
+  return made
+
+
+def _unresolved(run: RunConfig) -> ConfigDict:
+  config = builder.default_config(run.task)
+  config.update(schema.unflatten(schema.as_given(run)))
+  if builder.resolve(config) != dataclasses.replace(run, revised=()):
+    got = (
+      'a resolved config whose own settings cannot be told from derived ones'
+    )
+    raise UserError([Problem('config', got, 'the ConfigDict behind it', '')])
+  return config
