@@ -67,7 +67,8 @@ def without_fsdp(x: jax.Array, *axes: str | None) -> jax.Array:
 
 def _placed(x: jax.Array, *axes: str | tuple[str, ...] | None) -> jax.Array:
   mesh = jax.sharding.get_abstract_mesh()
-  if mesh.empty or mesh.size == 1:
+  is_foreign = not set(jax.tree.leaves(axes)) <= set(mesh.axis_names)
+  if mesh.empty or mesh.size == 1 or is_foreign:
     return x
   return jax.lax.with_sharding_constraint(
     x, NamedSharding(mesh, PartitionSpec(*axes))

@@ -43,6 +43,11 @@ rows = diloco_jax.sweep(
 )
 assert [x['status'] for x in rows] == ['ok', 'ok'], rows
 """
+SAMPLE = """
+from diloco_jax.config.builtin import tiny
+text, key = diloco_jax.make_task(tiny.get_config()), jax.random.key(0)
+assert text.sample(jax.device_get(text.init(key)[0]), 8, key)
+"""
 NAN = """
 def faulty_penalty(v):
   return jnp.log(v - 1).sum()
@@ -94,4 +99,9 @@ def test_a_working_day(cell):
   assert '2 of 2 runs are finished' in cell(SWEEP.format(1.0))
   assert '0 of 2 runs are finished' in cell(SWEEP.format(0.5))
   assert 'jnp.log(v - 1)' in cell('%colors nocolor' + NAN, 'FloatingPointError')
+  cell(SAMPLE)
+  cell('made = task.init(jax.random.key(0)); task.init = lambda key: made')
+  train = "diloco_jax.run(task, config, 'virtual')"
+  assert 'jax.device_get' in cell(train, 'ValueError')
+  cell(f'made = jax.device_get(made); {train}')
   cell('assert jax.sharding.get_mesh() == mesh')

@@ -45,6 +45,20 @@ def _can_trace(
   return False
 
 
+@contextlib.contextmanager
+def _on_mesh(mesh: jax.sharding.Mesh | None) -> Iterator[None]:
+  try:
+    with jax.set_mesh(mesh):
+      yield
+  except (ValueError, RuntimeError) as error:
+    if 'mesh' in f'{error} {error.__cause__}':
+      error.add_note(
+        "An island has its own mesh. Convert the task's arrays with jax.device_get,"
+        ' and let tasks.NnxTask or tasks.LinenTask create an annotated module.'
+      )
+    raise
+
+
 def _mesh(task: Task, run: RunConfig) -> Iterator[inherited.Context]:
   """Sets the caller's mesh aside, unless the task refers to its axes."""
   given = jax.sharding.get_mesh()
@@ -56,7 +70,7 @@ def _mesh(task: Task, run: RunConfig) -> Iterator[inherited.Context]:
   if (
     is_needed or given != mesh or jax.device_count() > 1
   ):  # Else it is harmless.
-    yield functools.partial(jax.set_mesh, mesh if is_needed else None)
+    yield functools.partial(_on_mesh, mesh if is_needed else None)
 
 
 def without_mesh(
