@@ -471,10 +471,8 @@ def connect(
     peers = loop_processes.meet(
       params, distributed, access.credential, timeout_s, lost.append
     )
-    is_group = peers is not group.ALONE
-    given = Arguments(
-      params, extra, state, replicated, is_group, fixed, island_rule
-    )
+    options = replicated, peers is not group.ALONE, fixed, island_rule
+    given = Arguments(params, extra, state, *options)
     if isinstance(peers, group.Link):
       return loop_processes.follow(peers, given, params, extra, accept)
     with _undoing(peers) as undoing:

@@ -100,7 +100,9 @@ def get_config(steps='2'):
   config.update_from_flattened_dict({PATHS})
   return config
 """
-ISLAND_FLAGS = user_code.flags({x: PATHS[x] for x in user_code.ISLAND_SETTINGS})
+ISLAND_FLAGS = user_code.flags(
+  {x: PATHS[x] for x in user_code.ISLAND_SETTINGS if x != 'method'}
+)
 TPU_VM = ('--project=p', '--zone=z', '--slices=1', '--dry_run')
 
 

@@ -16,6 +16,7 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.island.anchors import Fragments
+from diloco_jax.island.exchange.plain import Plain
 from diloco_jax.launch.exchange import layout
 from diloco_jax.launch.roles.syncer import Syncer
 from diloco_jax.launch.rundir import results
@@ -129,7 +130,7 @@ def test_a_restored_island_does_not_wait_for_its_codecs(is_restored):
   fragments = Fragments(parts, alpha=0.0, upload='int4', download='int4')
   if is_restored:
     fragments.take_up([parts.take(host, 0)])
-  with mock.patch.object(fragments, '_compile_codecs') as compile_codecs:
+  with mock.patch.object(Plain, '_compile_codecs') as compile_codecs:
     fragments.warm_up(jax.device_put(host), ['overwrite'])
   assert compile_codecs.called != is_restored
 
