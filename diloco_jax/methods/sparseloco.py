@@ -47,9 +47,9 @@ def merge(messages: Sequence[Tensors], weights: jax.Array) -> Tensors:
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
-  outer_lr: float = 3.38,
-  error_decay: float = 0.85,
+  lr: float = 0.005,
+  outer_lr: float = 1.3,
+  error_decay: float = 0.55,
   as_published: bool = True,
 ) -> common.Method:
   return common.Method(

@@ -31,8 +31,10 @@ def test_all_methods_had_as_many_trials_and_default_to_their_best():
   assert collections.Counter(tuning) == dict.fromkeys(
     methods.METHODS, run.TRIALS
   )
-  for name, make in methods.METHODS.items():
-    assert common.hyperparameters(make) == run.tuned(name)
+  for name in methods.METHODS:
+    defaults = common.hyperparameters(run.methods.METHODS[name])
+    assert defaults.pop('as_published', True)
+    assert defaults == run.tuned(name)
 
 
 def test_the_search_finds_a_minimum():
