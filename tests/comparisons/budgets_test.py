@@ -175,3 +175,24 @@ def test_a_complete_run_keeps_its_settings(tmp_path, capfd):
 )
 def test_an_untyped_flag(text, value):
   assert flag_values.parse(type(None), text) == value
+
+
+@pytest.mark.parametrize('steps', [8, 9])
+@pytest.mark.parametrize(
+  'preset', ['diloco', 'streaming_diloco', 'async_diloco', 'data_parallel']
+)
+def test_undisturbed_islands_have_the_merges_of_revision_6(preset, steps):
+  settings = {
+    'preset': preset,
+    'islands': 2,
+    'steps': steps,
+    'data.batch': 8,
+    'sync.period': 4,
+  }
+
+  def merges(revision):
+    tape = regression.train(settings | {'sync.revision': revision}).tape
+    keys = 'fragment', 'slot', 'drain', 'global_step'
+    return [[x[k] for k in keys] for x in tape if x['kind'] == 'merge']
+
+  assert merges(7) == merges(6)

@@ -190,25 +190,46 @@ def streaming(
 
 
 def asynchronous(
-  task, *, islands, arrivals, lr, momentum, buffer, staleness_power
+  task,
+  *,
+  islands,
+  arrivals,
+  lr,
+  momentum,
+  buffer,
+  staleness_power,
+  last=(),
+  rates=(),
 ):
   """Asynchronous Local-SGD with Delayed Nesterov (arXiv 2401.09135).
 
   `arrivals`: (island, inner steps since its last one), in the order in which
-  they reach the server; each gets the server's model back at once.
+  they reach the server; each gets the server's model back at once. Those in
+  `last` arrive together, and their mean counts as one arrival. `rates` has each
+  island's learning rates, if they do not follow its own steps.
   """
   theta = start(task)
   b = {x: 0.0 * v for x, v in theta.items()}
   total = {x: 0.0 * v for x, v in theta.items()}
   learners = [Learner(task, m) for m in range(islands)]
   anchors = [(0, dict(theta)) for _ in learners]  # merges by then, and Θ
-  for count, (m, steps) in enumerate(arrivals, start=1):
-    for _ in range(steps):
-      learners[m].step()
-    merges, anchor = anchors[m]
-    weight = (1 + count - 1 - merges) ** -staleness_power
+  for learner, own in zip(learners, rates, strict=False):
+    learner.rate = iter(own).__next__
+  groups = [[x] for x in arrivals] + ([last] if last else [])
+  for count, group in enumerate(groups, start=1):
+    weights = {}
+    for m, steps in group:
+      before = learners[m].tokens
+      for _ in range(steps):
+        learners[m].step()
+      weights[m] = (learners[m].tokens - before) ** 2 / steps
     for x in theta:
-      delta = weight * (anchor[x] - learners[m].params[x])
+      delta = sum(
+        weights[m]
+        * (count - anchors[m][0]) ** -staleness_power
+        * (anchors[m][1][x] - learners[m].params[x])
+        for m, _ in group
+      ) / sum(weights.values())
       total[x] = total[x] + delta
       move = delta / buffer
       if count % buffer == 0:

@@ -116,11 +116,16 @@ class VirtualTest(absltest.TestCase):
 
   @pytest.mark.integration
   def test_async_diloco_is_what_the_oracle_says(self):
+    self.check_async_diloco(shares_budget=True)
+    self.check_async_diloco(shares_budget=False)
+
+  def check_async_diloco(self, shares_budget):
     """The tape says who came when; the values must follow from that."""
+    stop = {} if shares_budget else {'stop': 'rounds'}
     task = toy.ToyTask()
     run = toy.configured(
       'async_diloco', islands=3, steps=30,
-      sync={'period': 6, 'dylu_min': 2}, outer={'lr': 0.5, 'momentum': 0.6},
+      sync={'period': 6, 'dylu_min': 2, **stop}, outer={'lr': 0.5, 'momentum': 0.6},
     )  # fmt: skip
     speeds = {'speeds': (1.0, 0.7, 0.31)}
     result = virtual.run_in_virtual_time(
@@ -132,10 +137,19 @@ class VirtualTest(absltest.TestCase):
       evaluate=False,
     )
     merges = [x for x in result.tape if x['kind'] == 'merge']
-    arrivals = [(x['inputs'][0][0], x['inputs'][0][3]) for x in merges]
+    arrivals = [(x['inputs'][0][0], x['inputs'][0][3]) for x in merges[:-1]]
+    last = [(x[0], x[3]) for x in merges[-1]['inputs']]
+    rates = [
+      [
+        x['learning_rate']
+        for x in result.history[f'island_{k}']
+        if 'learning_rate' in x
+      ]
+      for k in range(3)
+    ]
     expected = oracles.asynchronous(
       task, islands=3, arrivals=arrivals, lr=0.5, momentum=0.6, buffer=3,
-      staleness_power=0.5,
+      staleness_power=0.5, last=last, rates=rates if shares_budget else (),
     )  # fmt: skip
     self.assertLess(
       toy.difference(toy.flat(result.params), expected),

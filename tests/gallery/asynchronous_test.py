@@ -406,7 +406,7 @@ def test_the_tutorial_runs():
   page = pathlib.Path(__file__).parents[2] / 'docs/asynchronous.md'
   text = page.read_text('utf-8').replace('```', '\n')
   test = doctest.DocTestParser().get_doctest(text, {}, page.name, None, 0)
-  assert doctest.DocTestRunner().run(test) == (0, 8)
+  assert doctest.DocTestRunner().run(test) == (0, 9)
 
 
 def test_the_order_of_precedence():

@@ -118,7 +118,8 @@ def _is_finished(
   except Exception:  # Training it again reports the cause.
     return False
   if changed:
-    text = f'{run.arm}, seed {run.seed}, runs again: {changed[0]} has changed'
+    part = min(changed, key=lambda x: x == 'task')  # Others are more specific.
+    text = f'{run.arm}, seed {run.seed}, runs again: {part} has changed'
     logs.tell('sweep', text)
   return not changed
 

@@ -86,6 +86,10 @@ class Turn:
     trained += state.carried
     by_steps = self.settings.stops_by_steps
     tells_end = self.settings.repeats_lost_steps or self.settings.shares_budget
+    # The last slot's round must open before the syncer hears of the end.
+    is_stepping = (
+      self.settings.repeats_lost_steps and state.step < state.boundary
+    )
     self.set(seq=state.seq + 1, reported_at=self.now, step_time_s=0.0)
     self.act(
       a.Send(
@@ -117,7 +121,7 @@ class Turn:
           arrived=self._arrived(),
           rejected=tuple(sorted(state.rejected)),
           shares_budget=self.settings.shares_budget,
-          at_end=tells_end and state.is_at_end,
+          at_end=tells_end and state.is_at_end and not is_stepping,
         ),
       )
     )

@@ -2,7 +2,9 @@
 
 import csv
 import dataclasses
+import importlib
 import re
+import sys
 
 import jax
 from jax.experimental.compilation_cache import compilation_cache
@@ -113,6 +115,8 @@ def test_a_result_is_reused_only_for_the_same_work(
   says()
   assert '1 of 1 runs are finished' in says()
   code.write_text(code.read_text().replace('[0]', '[-1]'))
+  assert '1 of 1 runs are finished' in says()  # The old code is still loaded.
+  importlib.reload(sys.modules['swept_rule'])
   assert 'sync.merge has changed' in says()
   monkeypatch.setattr(line, 'W', 2 * line.W)
   assert 'the data has changed' in says()
