@@ -78,3 +78,10 @@ def test_only_revision_7_accepts_a_jump_on_all_islands(
       revision, mode, steps=300, norm_jump_at=9, loss_slopes=(-0.3,) * 6
     )
   assert found == expected
+
+
+@pytest.mark.parametrize('seed', [437, 2722])
+def test_a_rise_is_accepted_although_losses_arrive_after_their_updates(seed):
+  scenario = swarm.draw(seed)
+  assert scenario.compute.norm_jump_at and scenario.settings.stride == 1
+  assert swarm.run(scenario).failure is None

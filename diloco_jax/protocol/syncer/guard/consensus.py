@@ -65,7 +65,10 @@ def _record(turn: Turn, c: m.Contribution, norm: float) -> None:
   count = evidence.rejections.get(c.fragment, 0) + 1
   repeats = dict(evidence.repeats)
   # A repeat is judged by its losses, so the first of them must have been reported.
-  if c.fragment in evidence.untried and island.report.step > c.step - c.c_steps:
+  # If reports lag behind updates of one step, it is that of an earlier repeat.
+  trial_step = evidence.trial_step or c.step - c.c_steps + 1
+  is_trial = c.fragment in evidence.untried
+  if is_trial and island.report.step >= trial_step:
     if evidence.skips_wait and c.fragment not in repeats:
       # The repeats of several fragments must not add up to another reset.
       turn.update_island(c.island, 'trust', offences=0)
@@ -75,6 +78,7 @@ def _record(turn: Turn, c: m.Contribution, norm: float) -> None:
     'evidence',
     rejections={**evidence.rejections, c.fragment: count},
     repeats=repeats,
+    trial_step=trial_step if is_trial else evidence.trial_step,
   )
 
 
@@ -143,6 +147,7 @@ def _forget(turn: Turn, index: int, fragment: int) -> None:
     'evidence',
     rejections={p: x for p, x in evidence.rejections.items() if p != fragment},
     untried=evidence.untried - {fragment},
+    trial_step=None,
     repeats={p: x for p, x in evidence.repeats.items() if p != fragment},
   )
 

@@ -56,6 +56,7 @@ class Evidence(Record):
     skips_wait: Whether its quarantine ends as soon as it has reset itself.
     unknown_loss_step: Its newest reported step that had no finite loss.
     reset_losses: Its first losses after that reset, with None for an unknown one.
+    trial_step: The first step of its first update after a reset.
   """
 
   rejections: Mapping[int, int] = {}
@@ -64,6 +65,7 @@ class Evidence(Record):
   skips_wait: bool = False
   unknown_loss_step: int | None = None
   reset_losses: tuple[float | None, ...] = ()
+  trial_step: int | None = None
 
 
 class Health(Record):
