@@ -38,6 +38,10 @@ IN_CI = {
     'preset_with_two_fragments': -2,
     'wherever_the_run_ends': 1,
   },
+  'interactive/calls_test.py': {
+    'an_explicit_mesh_disturbs_nothing': 4,
+    'twenty_runs_hold_what_one_holds': 1,
+  },
   'launch/benchmark/benchmark_test.py': {
     'the_whole_command_with_the_interpreted_tpu_kernel': 0,
   },

@@ -113,9 +113,9 @@ def baselines_keep_their_budget(d):
     return False
   if d.name == 'tokens':
     return d.new['tokens'] > d.old['tokens']
-  if d.name == 'loss' and d.settings.get('inner.schedule') == 'constant':
-    # Without annealing, a few more steps change the loss by this factor too.
-    return d.new['loss'] <= 1.5 * d.old['loss']
+  if d.name == 'loss' and first['file']['preset'] == 'async_diloco':
+    # The updates arrive in another order. Four more steps can change as much.
+    return d.new['loss'] <= 1.25 * d.old['loss']
   return d.is_no_worse
 
 

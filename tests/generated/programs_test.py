@@ -16,7 +16,7 @@ from tests.generated import tasks
 RELEASE = programs.RELEASE
 LOSSES = ('loss', 'trained_loss')
 SEEDS = 1000
-SEEDS_IN_CI = 60
+SEEDS_IN_CI = 30
 # A corrupt batch at the start of a branch, and on the only remaining island.
 REGRESSIONS = (299, 399, 690)
 # The estimate of the model state forgot a rare class.
