@@ -6,11 +6,14 @@
   The global model:  Θ ← Θ - α Σ (Θ - θ_m)
 
 This is an outer step of SGD with the learning rate Mα, after which no island takes
-the global value. It runs on all runtimes.
+the global value. It runs on all runtimes. It is stable only if (M + 1) α < 2, so the
+default, which is tuned for eight islands, needs at least four.
 
 Departures from the paper: the inner optimizer is AdamW with clipping instead of SGD.
 The exchange is synchronous and happens every H steps, between two inner steps.
 """
+
+import warnings
 
 import optax
 
@@ -26,6 +29,12 @@ def make(
   b1: float = 0.6,
 ) -> common.Method:
   alpha = outer_lr / setup.islands
+  if outer_lr + alpha >= 2:
+    warnings.warn(
+      f'elastic averaging diverges with outer_lr={outer_lr} on {setup.islands}'
+      ' islands; set method_args.outer_lr=0.9',
+      stacklevel=1,
+    )
 
   def receive(
     local: Tensors, merge: algorithm.island_rules.Merged, state: tuple[()]

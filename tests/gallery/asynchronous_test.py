@@ -364,7 +364,14 @@ def in_processes(folder, *flags):
   sorted(methods.METHODS.keys() - {'eager', 'des_loc', 'scaffold', 'qsr'}),
 )
 def test_it_trains_from_flags_in_processes(tmp_path, name):
-  model = in_processes(tmp_path, f'method={name}', 'steps=100', 'data.batch=8')
+  # The task always has eight rows, which data parallelism shares among its workers.
+  rows = 4 if name in ('parallel_adamw', 'parallel_muon') else 8
+  flags = [f'method={name}', 'steps=100', f'data.batch={rows}']
+  if name == 'elastic':
+    with pytest.warns(UserWarning, match='diverges') as advice:
+      methods.METHODS[name](methods.Setup(islands=2))
+    flags.append(str(advice[0].message).split()[-1])
+  model = in_processes(tmp_path, *flags)
   batch = regression.batch_of(99, rows=256)
   loss, _ = model.task.loss(model.params, {}, batch, jax.random.key(0), False)
   assert loss < 0.7 * np.mean(batch['y'] ** 2)
