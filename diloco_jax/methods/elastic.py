@@ -13,8 +13,7 @@ Departures from the paper: the inner optimizer is AdamW with clipping instead of
 The exchange is synchronous and happens every H steps, between two inner steps.
 """
 
-import warnings
-
+from absl import logging
 import optax
 
 from diloco_jax import algorithm
@@ -30,10 +29,11 @@ def make(
 ) -> common.Method:
   alpha = outer_lr / setup.islands
   if outer_lr + alpha >= 2:
-    warnings.warn(
+    logging.log_first_n(
+      logging.WARNING,
       f'elastic averaging diverges with outer_lr={outer_lr} on {setup.islands}'
       ' islands; set method_args.outer_lr=0.9',
-      stacklevel=1,
+      1,
     )
 
   def receive(

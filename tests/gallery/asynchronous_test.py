@@ -5,6 +5,7 @@ import itertools
 import pathlib
 import subprocess
 import sys
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -368,9 +369,9 @@ def test_it_trains_from_flags_in_processes(tmp_path, name):
   rows = 4 if name in ('parallel_adamw', 'parallel_muon') else 8
   flags = [f'method={name}', 'steps=100', f'data.batch={rows}']
   if name == 'elastic':
-    with pytest.warns(UserWarning, match='diverges') as advice:
+    with mock.patch('absl.logging.log_first_n') as advice:
       methods.METHODS[name](methods.Setup(islands=2))
-    flags.append(str(advice[0].message).split()[-1])
+    flags.append(advice.call_args.args[1].split()[-1])
   model = in_processes(tmp_path, *flags)
   batch = regression.batch_of(99, rows=256)
   loss, _ = model.task.loss(model.params, {}, batch, jax.random.key(0), False)
