@@ -28,7 +28,7 @@ def make(
   b1: float = 0.6,
 ) -> common.Method:
   alpha = outer_lr / setup.islands
-  if outer_lr + alpha >= 2:
+  if isinstance(alpha, float) and outer_lr + alpha >= 2:  # It may be traced.
     logging.log_first_n(
       logging.WARNING,
       f'elastic averaging diverges with outer_lr={outer_lr} on {setup.islands}'

@@ -80,10 +80,8 @@ def _note_vocabulary(workdir: pathlib.Path, mine: Fingerprint) -> None:
     model_record.extend(workdir, model_record.Record(has_token_ids=True))
 
 
-def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
-  """Records the data of a run that starts, and warns if it has changed."""
-  folder = RunDir(workdir).provenance
-  recorded = provenance.fingerprint(folder)
+def warn_of_change(workdir: pathlib.Path, mine: Fingerprint) -> None:
+  recorded = provenance.fingerprint(RunDir(workdir).provenance)
   if recorded is not None and recorded.digest != mine.digest:
     logs.tell(
       logs.WARNING,
@@ -91,7 +89,12 @@ def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
       f'and is now {mine}. Held-out losses are not comparable, and a source '
       'with other training rows is read from its start',
     )
-  provenance.record_fingerprint(folder, mine)
+
+
+def check_resume(workdir: pathlib.Path, mine: Fingerprint) -> None:
+  """Records the data of a run that starts, and warns if it has changed."""
+  warn_of_change(workdir, mine)
+  provenance.record_fingerprint(RunDir(workdir).provenance, mine)
   _note_vocabulary(workdir, mine)
 
 

@@ -302,6 +302,8 @@ def _open(
     if again and params is not None:
       seeding.check_same(workdir, params)
     if again and changes.are_void(planned.run, workdir):
+      if data is not None:
+        data_check.warn_of_change(workdir, data)
       undoing.pop_all()
       return Prepared(planned.run, task, lock, again)
     if again and planned.run.checkpoint.every_s:
