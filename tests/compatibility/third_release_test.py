@@ -141,5 +141,7 @@ def test_a_sweep_keeps_its_runs():
   stored, runs = rows(), files('sweep/runs')
   command(*write_runs.SWEEP)
   # Later versions append columns.
-  assert [list(x.items())[: len(stored[0])] for x in rows()] == [list(x.items()) for x in stored]
+  assert [list(x.items())[: len(stored[0])] for x in rows()] == [
+    list(x.items()) for x in stored
+  ]
   assert files('sweep/runs') == runs
