@@ -15,7 +15,7 @@ from diloco_jax.config.builtin import tiny
 from diloco_jax.data.samples import Lease
 from diloco_jax.pytrees import PyTree
 
-PERIOD, BLOCK, STEPS = 24, 240, 6000
+PERIOD, BLOCK, STEPS = 24, 48, 720
 
 
 def main() -> None:
