@@ -11,6 +11,7 @@ import pathlib
 import subprocess
 from typing import Any
 
+from diloco_jax.data import corpus_v1
 from diloco_jax.fs import disk
 
 Row = dict[str, Any]
@@ -28,6 +29,12 @@ def commit() -> str:
     ).strip()  # fmt: skip
   except (OSError, subprocess.CalledProcessError):
     return 'unknown'
+
+
+@functools.cache
+def text() -> str:
+  """Returns a hash of the default corpus, which differs between Python versions."""
+  return corpus_v1.load('').sha256[:12]
 
 
 def _lines(folder: pathlib.Path) -> list[Row]:

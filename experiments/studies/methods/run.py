@@ -3,6 +3,7 @@
   python -m experiments.studies.methods.run [METHOD ...]
 
 Each trial is saved when it ends, and those in results.jsonl are not repeated.
+Trials on another text, such as another Python's standard library, are never used.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,6 +12,7 @@ import itertools
 import json
 import math
 import pathlib
+import statistics
 import sys
 import time
 
@@ -24,6 +26,9 @@ Values = dict[str, float]
 HERE = pathlib.Path(__file__).parent
 TRIALS = 12
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
+# One trial can be lucky, so the best few are repeated with further seeds.
+CANDIDATES, CONFIRMATION_SEEDS = 3, (4, 5)
+RECIPE = 'recipe'  # The pretraining study has tuned it.
 _ADAM = {'lr': 0.02, 'b1': 0.8, 'b2': 0.99}
 _OUTER = {'outer_momentum': 0.6, 'outer_lr': 1.0}
 STARTS: dict[str, Values] = {
@@ -41,6 +46,7 @@ STARTS: dict[str, Values] = {
   'local_adamw': _ADAM,
   'parallel_adamw': _ADAM,
   'parallel_muon': {'lr': 0.03, 'adam_lr': 0.03, 'momentum': 0.9},
+  RECIPE: {},
 }
 # The search changes a value by this factor, or else by 2.
 _FACTORS = {
@@ -86,14 +92,23 @@ def _trainer() -> training.Trainer:
   return training.Trainer(common.Setup())
 
 
-def trial(arm: str, seed: int, values: Values) -> results.Row:
-  """Returns a stored trial, and trains it first if there is none."""
+def trial(arm: str, seed: int, values: Values, text: str = '') -> results.Row:
+  """Returns a stored trial, and trains it first if there is none.
+
+  `text` is the hash of a corpus, by default that of this machine.
+  """
   key = {'arm': arm, 'seed': seed, 'values': json.dumps(values, sort_keys=True)}
+  key['text'] = text or results.text()
   for row in results.read(HERE):
     if key.items() <= row.items():
       return row
+  if key['text'] != results.text():
+    raise LookupError(f'{key} is not stored, and this machine has another text')
   began_s = time.process_time()
-  loss, sent = _trainer().train(methods.METHODS[arm], seed, **values)
+  if arm == RECIPE:
+    loss, sent = _trainer().train_recipe(seed)
+  else:
+    loss, sent = _trainer().train(methods.METHODS[arm], seed, **values)
   row = key | {
     'eval_loss': loss if math.isfinite(loss) else None,
     'bytes_sent': sent,
@@ -104,13 +119,33 @@ def trial(arm: str, seed: int, values: Values) -> results.Row:
   return trial(arm, seed, values)
 
 
-def tuned(arm: str) -> Values:
-  return search(lambda x: trial(arm, TUNING_SEED, x)['eval_loss'], STARTS[arm])
+def confirmed(loss: Callable[[int, Values], float], start: Values) -> Values:
+  """Returns the search's candidate with the lowest mean loss over the tuning seeds."""
+  tried: list[Values] = []
+
+  def first_loss(values: Values) -> float:
+    tried.append(values)
+    return loss(TUNING_SEED, values)
+
+  search(first_loss, start)
+  if len(tried) == 1:
+    return start
+  seeds = TUNING_SEED, *CONFIRMATION_SEEDS
+  return min(
+    sorted(tried, key=lambda x: loss(TUNING_SEED, x))[:CANDIDATES],
+    key=lambda x: statistics.mean(loss(seed, x) for seed in seeds),
+  )
 
 
-def reported(arm: str) -> list[results.Row]:
-  values = tuned(arm)
-  return [trial(arm, seed, values) for seed in SEEDS]
+def tuned(arm: str, text: str = '') -> Values:
+  return confirmed(
+    lambda seed, x: trial(arm, seed, x, text)['eval_loss'], STARTS[arm]
+  )
+
+
+def reported(arm: str, text: str = '') -> list[results.Row]:
+  values = tuned(arm, text)
+  return [trial(arm, seed, values, text) for seed in SEEDS]
 
 
 def main(arms: Sequence[str]) -> int:
