@@ -47,7 +47,8 @@ _OUTLIER_FACTOR = 100.0  # Of a batch's statistics, relative to the median.
 _GAP = 10.0  # Statistics that are closer than this factor are of one kind.
 _CORRUPT_MAX = 2  # More outliers than this may be a part of the data.
 _CLEARLY_BETTER = 0.1  # A difference of losses, relative to the lower one.
-_FAR = 1.5  # A ratio of two variances or losses that noise does not explain.
+_FAR = 1.5  # A ratio of two losses that noise does not explain.
+_LARGER = 1.1  # The loss of a rare row is very sensitive to its variance.
 _IRREGULAR = 4.0  # Of a variance in one batch, relative to its mean.
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
@@ -312,7 +313,7 @@ def _with_rare_variances(
     is_unseen &= is_unseen.mean() <= 0.5  # A corrupt batch raises most of them.
     is_constant = np.abs(old) < _TOLERANCE
     new = np.where(is_unseen | is_constant, np.maximum(new, other), new)
-    is_larger = new > _FAR * old + _TOLERANCE
+    is_larger = new > _LARGER * old + _TOLERANCE
     if is_larger.any():
       raised[k] = np.where(is_larger, new, old)
   if not raised:

@@ -110,6 +110,14 @@ def test_rare_values_are_kept_and_corrupt_batches_are_not(rare, corrupt, own):
   assert sparse == pytest.approx(1e4 * len(rare) / 50, rel=0.4)
 
 
+@pytest.mark.parametrize('factor', [1.2, 1.45, 3.0])
+def test_a_rare_variance_is_about_as_large_as_the_islands(factor):
+  rare = {30: (1, 10)}
+  own = factor * float(_variances(rare)[1])
+  found = _variances(rare, own=(factor, own))
+  np.testing.assert_allclose(found, [1, own], rtol=1e-3)
+
+
 def test_a_heavy_tail_is_kept():
   tail = {20 + k: (4.0**k, 0) for k in range(7)}
   assert _variances(tail)[0] > 4.0**6 / 50
