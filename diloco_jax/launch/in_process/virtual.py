@@ -129,6 +129,15 @@ class _Trainer:
   def put(self, params: Any) -> Any:
     return self._step.model.put(params)
 
+  def inherit(self, extra: dict[str, PyTree]) -> None:
+    self.extra = extra
+
+  def inherit_model_state(self, state: PyTree) -> None:
+    self.extra['state'] = state
+
+  def follow(self, progress: m.Progress) -> None:
+    self.progress = progress
+
   def begin(self, start: m.Start) -> None:
     self._start, self.progress = start, start.progress
     self._island, self._unread = start.island, start.samples
