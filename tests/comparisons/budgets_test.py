@@ -39,6 +39,9 @@ def test_asynchronous_islands_share_the_budget():
   result = regression.train(ASYNC | UNEQUAL)
   assert result.summary['train_s'] == pytest.approx(400 / 2.75, rel=0.05)
   assert 400 <= merged_steps(result) <= 408
+  merges = [x for x in result.tape if x['kind'] == 'merge']
+  assert sum(x['drain'] for x in merges) > 1
+  assert {len(x['inputs']) for x in merges} == {1}  # Each is one arrival.
   rates = [
     [
       x['learning_rate']

@@ -4,10 +4,15 @@ Each intended difference is a function named for its cause. It gets one `Differe
 and returns whether that cause explains it.
 """
 
+import contextlib
+import copy
+import math
+import tempfile
 from typing import NamedTuple
 
 from tests.generated import programs
 from tests.generated import properties
+from tests.generated import running
 from tests.generated import tasks
 
 # CPUs and compilers round differently, and a quantized exchange amplifies that.
@@ -113,10 +118,62 @@ def baselines_keep_their_budget(d):
     return False
   if d.name == 'tokens':
     return d.new['tokens'] > d.old['tokens']
-  if d.name == 'loss' and first['file']['preset'] == 'async_diloco':
-    # The updates arrive in another order. Four more steps can change as much.
-    return d.new['loss'] <= 1.25 * d.old['loss']
   return d.is_no_worse
+
+
+def _without_sharing(d, *, is_calm=False, share=1.0):
+  """Returns the stage's result if each island takes a share of `steps`."""
+  stages = copy.deepcopy(d.program['stages'][: d.stage + 1])
+  for x in stages:
+    x['file']['sync.stop'] = 'rounds'
+    x['file']['steps'] = math.ceil(share * x['file']['steps'])
+    if is_calm:
+      x['faults'] = []
+      x['file'].pop('launch.unequal', None)
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    return running.run(d.program | {'stages': stages})[-1]
+
+
+def no_asynchronous_island_finishes_alone(d):
+  """Without a shared budget, the last island's updates are not stale.
+
+  That can lower the loss, but takes time. A higher loss therefore needs a control
+  that is no better: one that takes as long, or one whose islands finish together.
+  """
+  first, settings = d.program['stages'][0], d.settings
+  is_disturbed = first['faults'] or 'launch.unequal' in first['file']
+  if not is_disturbed or first['file']['preset'] != 'async_diloco':
+    return False
+  if d.name == 'tokens':  # A restarted island could exceed the budget.
+    per_step = settings['islands'] * settings['data.batch']
+    least = per_step * (settings['steps'] - settings['sync.period'])
+    return (
+      least <= d.new['tokens'] <= per_step * settings['steps'] < d.old['tokens']
+    )
+  if d.name != 'loss' or not d.new['loss'] <= 2 * d.old['loss']:
+    return False
+  separate = _without_sharing(d)
+  if not separate['loss'] <= (1 + LOSS_TOLERANCE) * d.old['loss']:
+    return False  # The shared budget is not the cause.
+  controls = (
+    {'is_calm': True},
+    {'share': d.new['train_s'] / separate['train_s']},
+  )
+  return any(
+    d.new['loss'] <= _without_sharing(d, **x)['loss'] for x in controls
+  )
+
+
+def resumed_data_parallelism_takes_exactly_its_steps(d):
+  settings = d.settings
+  is_resumed = d.program['stages'][d.stage]['how'] == 'resume'
+  if not is_resumed or settings['preset'] != 'data_parallel':
+    return False
+  if d.name == 'tokens':
+    rows = settings['islands'] * settings['data.batch']
+    return d.new['tokens'] == settings['steps'] * rows
+  has_no_checkpoint = d.program['stages'][0]['runtime'] == 'virtual'
+  return has_no_checkpoint and d.adds_warning('data parallelism continues from')
 
 
 def corrections_of_own_rules_are_reported(d):
@@ -138,6 +195,8 @@ INTENDED = (
   repeated_larger_updates_are_accepted,
   a_limited_gradient_is_reported,
   a_stalled_fragment_is_named,
+  resumed_data_parallelism_takes_exactly_its_steps,
+  no_asynchronous_island_finishes_alone,
 )
 
 

@@ -157,6 +157,7 @@ def _observed(program, workdir):
   stored = json.loads((workdir / 'config.json').read_text())['config']
   return {
     'tokens': summary['tokens_merged'],
+    'train_s': summary['train_s'],
     **{k: _rounded(x) for k, x in losses.items()},
     'rejected': _suspected_islands(workdir),
     'has_callback_metrics': {'merge_islands', 'eval_step'} <= summary.keys(),

@@ -4,11 +4,14 @@ In every policy, each fragment gets at most one final round, which needs no new 
 Its members are the live islands that neither hang nor have a slow link. It waits for
 all of them, until a deadline that all final rounds share. That deadline moves while
 they make progress. The state is `SyncerState.drain`.
+
+The exception is a shared budget in the policy `each`; see `Each.final_rounds`.
 """
 
 from collections.abc import Iterable, Iterator
 
 from diloco_jax.protocol.syncer import pacing
+from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.policies.base import Opening
@@ -36,7 +39,11 @@ def due(turn: Turn) -> Iterator[Opening]:
     if turn.settings.adaptive_timeouts:
       timeout_s = max(turn.limits.drain_timeout_s, pacing.timeout_s(turn))
       extend(turn, turn.now + timeout_s)
-    yield Opening(fragment, -1, members, timeout_at=turn.state.drain.ends_at)
+    ends_at = turn.state.drain.ends_at
+    if turn.state.steps.is_shared:
+      yield from policies.of(turn).final_rounds(fragment, members, ends_at)
+    else:
+      yield Opening(fragment, -1, members, timeout_at=ends_at)
 
 
 def _final_members(turn: Turn) -> list[int]:

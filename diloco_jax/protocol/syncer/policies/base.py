@@ -48,6 +48,12 @@ class Policy(abc.ABC):
   def due(self, turn: Turn) -> Iterator[Opening]:
     """Yields the rounds that are due. The caller opens each before it goes on."""
 
+  def final_rounds(
+    self, fragment: int, members: list[int], ends_at: float
+  ) -> Iterator[Opening]:
+    """Yields the last rounds of a fragment, once a shared budget is spent."""
+    yield Opening(fragment, -1, members, timeout_at=ends_at)
+
   def on_report(self, turn: Turn, before: s.Island, report: m.Report) -> None:
     """Takes note of an island's steps. `before` predates the report."""
     del turn, before, report

@@ -36,6 +36,13 @@ class Each(Policy):
           slot % len(turn.fragments), slot, [island.id], owner=island.id
         )
 
+  def final_rounds(
+    self, fragment: int, members: list[int], ends_at: float
+  ) -> Iterator[Opening]:
+    """A joint round would give all islands together the weight of one arrival."""
+    for index in members:
+      yield Opening(fragment, -1, [index], timeout_at=ends_at, owner=index)
+
   def slot_is_due(self, turn: Turn, island: s.Island, slot: int) -> bool:
     return slot > island.opened_slot or slot in _open_slots(turn, island)
 
