@@ -12,6 +12,7 @@ import sys
 from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
+from diloco_jax.chaos import trace_file
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -68,6 +69,10 @@ def load(
   """
   if not pathlib.Path(path).is_file():
     raise _mistake(path, 'no such file', 'the path of a plan')
+  if trace_file.is_trace(path):
+    raise _mistake(
+      path, 'a trace', 'launch.runtime=virtual, or a plan in Python'
+    )
   try:
     made = runpy.run_path(path)['get_plan'](islands, seed)
   except Exception as e:  # a file of the user's may fail in any way

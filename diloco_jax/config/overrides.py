@@ -101,6 +101,8 @@ def check(run: RunConfig) -> None:
       run.is_rigid and run.launch.runtime == 'virtual' and path in _TIMING
     )
     count = run.islands if is_worker else run.island_count
+    if run.follows_trace and path in _TIMING:
+      count = run.places
     if index >= count:
       expected = f'an island from 0 to {count - 1}'
       problems.append(Problem(WHERE, str(index), expected, fix))

@@ -21,6 +21,7 @@ import optax
 from diloco_jax import algorithm
 from diloco_jax.methods import common
 from diloco_jax.methods.common import Tensors
+from diloco_jax.pytrees import PyTree
 
 FACTOR = 2.0**10
 
@@ -38,6 +39,30 @@ def has_single_steps(
   return contributions.steps.max() == 1
 
 
+def on_schedule(
+  setup: common.Setup, tx: optax.GradientTransformation
+) -> optax.GradientTransformationExtraArgs:
+  """Lets schedules follow the budget, which more islands spend in fewer steps."""
+  tx = optax.with_extra_args_support(tx)
+
+  def is_schedule(node: PyTree) -> bool:
+    return isinstance(node, optax.ScaleByScheduleState)
+
+  def update(
+    updates: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree
+  ) -> PyTree:
+    if 'progress' in extra:
+      count = jnp.round(extra['progress'] * setup.length).astype(jnp.int32)
+      state = jax.tree.map(
+        lambda x: x._replace(count=count) if is_schedule(x) else x,
+        state,
+        is_leaf=is_schedule,
+      )
+    return tx.update(updates, state, params, **extra)
+
+  return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
 def with_optimizer(
   setup: common.Setup, tx: optax.GradientTransformation
 ) -> common.Method:
@@ -45,7 +70,7 @@ def with_optimizer(
   return common.Method(
     inner=optax.sgd(FACTOR),
     outer=optax.conditionally_mask(
-      tx, has_single_steps, forward_extra_args=True
+      on_schedule(setup, tx), has_single_steps, forward_extra_args=True
     ),
     period=1,
     messages=setup.steps,

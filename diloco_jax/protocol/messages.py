@@ -254,6 +254,7 @@ class Start:
   sources: tuple[SourcePosition, ...] = added(())
   # Unless it is -1, the island counts towards `stop_step` from this step.
   merged_steps: int = added(-1)
+  steps_missed: int = added(0)  # Its first capture comes this many steps early.
 
 
 # While training.

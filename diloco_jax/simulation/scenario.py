@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 from diloco_jax.chaos import plan
+from diloco_jax.chaos import trace
 from diloco_jax.chaos.plan import Fault
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
@@ -44,6 +45,7 @@ class Scenario:
   makes_start: bool = False  # Islands make the initial parameters themselves.
   sources: tuple[m.Sources | None, ...] = ()  # Of `data`.
   source_keys: tuple[tuple[str, ...], ...] = ()  # Likewise.
+  pool: tuple[trace.Stay, ...] = ()  # If given, it decides which islands run.
 
   @property
   def difference_ratio(self) -> float:
@@ -63,7 +65,11 @@ class Scenario:
   @property
   def healed_s(self) -> float:
     """From then on nothing goes wrong any more."""
-    return plan.ends_at(self.faults) + QUIET_S if self.faults else 0.0
+    if not self.faults and not self.pool:
+      return 0.0
+    return (
+      max(plan.ends_at(self.faults), trace.last_change(self.pool)) + QUIET_S
+    )
 
   @property
   def bound_s(self) -> float:
@@ -115,6 +121,7 @@ def to_json(scenario: Scenario) -> str:
     'network': _changed(scenario.network),
     'disk': _changed(scenario.disk),
     'faults': [list(x) for x in scenario.faults],
+    **({'pool': scenario.pool} if scenario.pool else {}),
   }
   return json.dumps(plain)
 
@@ -150,6 +157,7 @@ def from_json(text: str) -> Scenario:
     network=NetworkSettings(**network),
     disk=DiskSettings(**plain['disk']),
     faults=tuple(Fault(*x) for x in plain['faults']),
+    pool=tuple(trace.Stay(*x) for x in plain.get('pool', ())),
     jitter=plain['jitter'],
     has_task=plain['has_task'],
     borrows=plain.get('borrows', False),

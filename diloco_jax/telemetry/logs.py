@@ -197,6 +197,7 @@ _ENTRIES: dict[object, str] = {
 _ENDINGS: dict[object, str] = {
   'steps': 'step budget reached',
   'token_budget': 'token budget reached',
+  'trace_ended': 'the trace has no machine left',
 }
 
 

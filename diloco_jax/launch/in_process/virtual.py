@@ -6,7 +6,7 @@ and depends on nothing but its configuration and scenario. Islands share one
 compiled step.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 import contextlib
 import dataclasses
 import functools
@@ -19,6 +19,7 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A  # noqa: F401  A name of version 0.1.0.
+from diloco_jax.chaos import trace
 from diloco_jax.chaos.plan import Fault
 from diloco_jax.config import overrides
 from diloco_jax.config import shards
@@ -215,6 +216,9 @@ class _Contents(array_backend.Arrays):
     self._islands: dict[int, _Trainer] = {}
     self.skips = skipping.SharedSkips()
     self.must_stop: Callable[[], bool] = bool
+    self.vacant: Container[
+      int
+    ] = ()  # A trace has taken these islands' machines.
     self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     self.callback = callbacks.Callback(run)
     self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
@@ -295,6 +299,9 @@ class _Contents(array_backend.Arrays):
     standings = {k: x.standing for k, x in self._islands.items()}
     if not any(x.steps for x in standings.values()):
       return self._first_state
+    present = {k: x for k, x in standings.items() if k not in self.vacant}
+    if any(x.steps for x in present.values()):
+      standings = present
     return self._islands[island_health.healthy(standings)[0]].extra['state']
 
   def save(self, world: World) -> PyTree:
@@ -602,7 +609,8 @@ def scenario_of(planned: assembly.Layout) -> Scenario:
   """A calm world: equal islands, fast links, no faults."""
   run = planned.run
   step_s = _step_s(run.launch)
-  own = [overrides.of_island(run, k).launch for k in range(run.island_count)]
+  count = run.places if run.follows_trace else run.island_count
+  own = [overrides.of_island(run, k).launch for k in range(count)]
   return Scenario(
     seed=run.seed,
     settings=planned.settings,
@@ -648,6 +656,7 @@ def _configured(
     sources=tuple(x.sources for x in records),
     source_keys=tuple(x.source_keys for x in records),
     faults=faults,
+    pool=virtual_conditions.pool(run),
   )
   if not run.is_rigid:
     return scenario
@@ -732,6 +741,14 @@ def _warn_at_start(run: RunConfig, planned: assembly.Layout) -> None:
   departures.tell_at_start(run, planned)
   if run.mesh.peak_tflops:
     logs.tell(logs.WARNING, 'mesh.peak_tflops has no effect in virtual time.')
+  if stays := virtual_conditions.pool(run):
+    logs.tell(
+      'starting',
+      f'the trace lasts {trace.last_change(stays):,.6g} simulated seconds, with up'
+      f' to {1 + max(x.island for x in stays)} islands; a step takes'
+      f' {_step_s(run.launch):g} s',
+      to=lambda x: sys.stderr.write(f'{x}\n'),
+    )
 
 
 def _abandon(world: World, fault: Fault) -> None:
@@ -772,6 +789,17 @@ def _train(world: World, contents: _Contents, observer: _Folder) -> PyTree:
     last_merge = world.syncer.state.merges + world.settings.data_parallel
 
   contents.must_stop = lambda: world.syncer.state.merges >= last_merge
+  contents.vacant = world.pool.vacant
+
+  def watch() -> None:
+    """An empty pool takes no step that could notice a signal."""
+    if contents.must_stop():
+      raise KeyboardInterrupt
+    if not world.finished:
+      world.kernel.after(ROW_EVERY_S, watch)
+
+  if world.scenario.pool:
+    watch()
   # A signal takes effect before the next step, and so never within a merge.
   with process.catching_signals(stop, process.unclaimed()):
     try:

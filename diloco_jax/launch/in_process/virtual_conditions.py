@@ -7,6 +7,7 @@ import sys
 from diloco_jax import algorithm
 from diloco_jax.chaos import plan
 from diloco_jax.chaos import real
+from diloco_jax.chaos import trace
 from diloco_jax.config import overrides
 from diloco_jax.config import presets
 from diloco_jax.config.schema import LaunchOptions
@@ -35,7 +36,7 @@ def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
   Raises:
     UserError: The plan cannot be read, or has faults that are not simulated.
   """
-  if not run.chaos:
+  if not run.chaos or run.follows_trace:
     return ()
   places = sys.maxsize if run.is_rigid else run.places  # It ignores spare ones.
   loaded = real.load(run.chaos, run.islands, run.seed, virtual_places=places)
@@ -58,6 +59,13 @@ def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
     for x in found
     if x.target != plan.SYNCER
   )
+
+
+def pool(run: RunConfig) -> tuple[trace.Stay, ...]:
+  """Returns when each island has a machine, if `chaos` is a trace."""
+  if not run.follows_trace:
+    return ()
+  return trace.load(run.chaos, run.chaos_speedup, run.places)
 
 
 def _simulated(fault: plan.Fault) -> plan.Fault:

@@ -152,6 +152,7 @@ def fingerprints(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
     for x in virtual_conditions.faults(run)
   ]
   plan = [json.dumps(sorted(faults), default=int).encode()]
+  plan += [json.dumps(x).encode() for x in virtual_conditions.pool(run)]
   found = _hashed(_files(run, task, is_given) | {'the fault plan': plan})
   for name, code, is_traced in _code(run, task):
     program = programs.digest(run, task, name, code) if is_traced else ''

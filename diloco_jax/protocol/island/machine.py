@@ -212,6 +212,7 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     turn.set(step_offset=state.boundary - message.merged_steps)
     if turn.settings.data_parallel:
       message = data_parallel.on_first_start(turn, message)
+  is_open_ended = message.stop_step < 0
   turn.set(
     phase=i.TRAINING,
     starts=message.seq,
@@ -224,9 +225,11 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     global_step=message.global_step,
     next_slot=message.next_slot,
     captured_slot=message.next_slot - 1,
-    due=_first_capture(turn),
+    due=_first_capture(turn) - message.steps_missed,
     waiting_slot=-1,
-    stop_step=message.stop_step + turn.state.step_offset,
+    stop_step=-1
+    if is_open_ended
+    else message.stop_step + turn.state.step_offset,
   )
   if not again:
     turn.expect_budget(message.global_step)

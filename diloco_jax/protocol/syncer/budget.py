@@ -7,7 +7,8 @@ steps that were lost with it are made again. The ledger holds the steps of
 earlier incarnations, which lets a restarted syncer find the same count.
 
 In mode `each`, islands that keep level take exactly `steps` each. They share the
-budget from the moment that one falls behind, is absent or restarts.
+budget from the moment that one falls behind, is absent or restarts. Islands in lock
+step do the same if a trace decides their number.
 """
 
 from diloco_jax.protocol import messages as m
@@ -23,7 +24,7 @@ _LEVEL_SHARE = 0.05  # or by at most a period and this share of the run.
 
 
 def _begins_to_share(turn: Turn) -> bool:
-  """Returns whether islands in mode `each` can and must share their budget."""
+  """Returns whether islands on a fixed schedule can and must share their budget."""
   state, settings = turn.state, turn.settings
   islands = [
     x for x in turn.islands.values() if not x.is_evaluator and x.report.seq >= 0

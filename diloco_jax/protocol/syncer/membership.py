@@ -297,6 +297,7 @@ def _send_start(turn: Turn, index: int) -> None:
       entry=entry if island.transfer.skips_moments else '',
       next_slot=next_slot,
       merged_steps=restarts.merged_steps(turn, island, next_slot),
+      steps_missed=policy.steps_missed(turn, island) if is_shared else 0,
       stop_step=settings.own_steps
       if policy.has_fixed_schedule and not is_shared
       else -1,

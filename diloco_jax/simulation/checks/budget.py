@@ -94,6 +94,8 @@ class LostStepsAreRepeated(WorkChecker):
     settings, state = self.settings, at.new
     if settings.mode != LOCK_STEP or settings.revision < FAIR_BASELINES:
       return
+    if settings.shares_budget and action.start.stop_step < 0:
+      return  # `BudgetIsKept` checks the end of such a run.
     left = state.stop_step - state.boundary
     done = max(
       action.start.global_step, action.start.next_slot * settings.stride

@@ -22,6 +22,7 @@ from diloco_jax.simulation.engine.island_host import IslandHost
 from diloco_jax.simulation.engine.kernel import Kernel
 from diloco_jax.simulation.engine.kernel import collecting_rarely
 from diloco_jax.simulation.engine.network import Network
+from diloco_jax.simulation.engine.pool import Pool
 from diloco_jax.simulation.engine.syncer_host import SyncerHost
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
@@ -123,8 +124,10 @@ class World:
     self.syncer.begin()
     self.islands: dict[int, IslandHost] = {}  # the newest process of each
     self.striker = Striker(self)
+    self.pool = Pool(self)
+    self.pool.schedule()
     for index in range(self.settings.islands):
-      if index not in self.striker.late:
+      if index not in self.striker.late and not scenario.pool:
         self.launch(index)
     self.striker.schedule()
 
@@ -232,6 +235,8 @@ class World:
     self.kernel.after(RELAUNCH_S, lambda: self._relaunch(host))
 
   def _relaunch(self, host: IslandHost) -> None:
+    if host.index in self.pool.vacant:
+      return
     if self.islands[host.index] is host and not self.finished:
       self.launch(host.index, from_checkpoint=True)
 

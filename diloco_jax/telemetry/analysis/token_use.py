@@ -1,5 +1,6 @@
 """Explains why many of a run's tokens are missing from its model."""
 
+from diloco_jax.protocol.settings import TRACE_ENDED
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 
@@ -48,6 +49,11 @@ def _budget_steps(run: overview.Overview, steps: int) -> int:
 
 def warning(run: overview.Overview, summary: reader.Row) -> str:
   """Returns a sentence if a complete run has merged too few tokens, or else ''."""
+  if run.history.ending.get('reason') == TRACE_ENDED:
+    return (
+      f'the trace lost its last machine at step {summary["global_step"]} of'
+      f' {summary["steps"]}, which ended the run; lower steps or chaos_speedup'
+    )
   first = run.history.totals.first_tokens
   trained = (summary['tokens_trained'] or 0) - first
   is_known = summary['tokens_lost'] is not None and summary['inner_steps_total']

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from diloco_jax.protocol.settings import TRACE_ENDED
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.telemetry.analysis import accounting
@@ -234,7 +235,7 @@ def _whole(**parts: float | None) -> dict[str, int | None]:
 
 def status_of(finished: Row) -> str:
   """Returns the status of a run, given its `finished` line."""
-  if finished['reason'] in tape_reader.DONE:
+  if finished['reason'] in (*tape_reader.DONE, TRACE_ENDED):
     return 'ok'
   return 'failed' if faults.is_bad_leave(finished['reason']) else 'interrupted'
 

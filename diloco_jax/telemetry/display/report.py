@@ -185,6 +185,18 @@ def _held_out(
   ]
 
 
+def _live_islands(run: overview.Overview) -> str:
+  """Returns a chart of their number, if a trace or a fault has changed it."""
+  rows = [x for x in run.syncer if 'live' in x and not x.get('ending')]
+  counts = [x['live'] for x in rows]
+  if len(set(counts) - {0}) < 2 and not run.setting('chaos'):
+    return ''
+  line = svg.Series('live islands', [x['t_s'] for x in rows], counts)
+  return svg.line_chart(
+    'Live islands', [line], 'time (s)', 'islands', from_zero=True
+  )
+
+
 def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
   events = comparison.events(run)
   return page.section(
@@ -204,7 +216,8 @@ def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
         'time (s)',
         'loss',
         marks,
-      ),
+      )
+      + _live_islands(run),
     ),
     page.charts(_source_losses(run)),
     page.table(('global step', 'event'), sorted(events)),

@@ -65,8 +65,10 @@ def _moved(values: Values, name: str, power: float) -> Values:
   return values | {name: float(f'{x:.4g}')}
 
 
-def search(loss: Callable[[Values], float], start: Values) -> Values:
-  """Returns the best of TRIALS points of a coordinate search.
+def search(
+  loss: Callable[[Values], float], start: Values, trials: int = 0
+) -> Values:
+  """Returns the best point of a coordinate search, which by default has TRIALS.
 
   Each value rises, or else falls, for as long as that lowers the loss. After all
   values have had their turn, the search continues with half the step size.
@@ -76,7 +78,7 @@ def search(loss: Callable[[Values], float], start: Values) -> Values:
     before = best
     for sign in 1, -1:
       while (
-        len(tried) < TRIALS
+        len(tried) < (trials or TRIALS)
         and (values := _moved(best, name, sign / 2**turn)) not in tried
       ):
         tried.append(values)

@@ -70,6 +70,10 @@ class Policy(abc.ABC):
     pending = [x.slot for x in turn.rounds.values() if not x.drain]
     return min([slots.next_slot, *slots.retries, *pending])
 
+  def steps_missed(self, turn: Turn, island: s.Island) -> int:
+    """Returns the steps that a newcomer leaves out under a shared budget."""
+    return 0
+
   def merged_slot(self, piece: s.Fragment, island: s.Island) -> int:
     """Returns the newest slot of an island that is merged into a fragment."""
     return piece.slot

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import slot_order
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.policies.base import Policy
 from diloco_jax.protocol.syncer.policies.base import at_its_end
@@ -33,6 +34,19 @@ class LockStep(Policy):
       yield Opening(
         slot % len(turn.fragments), slot, [x.id for x in turn.live()]
       )
+
+  def steps_missed(self, turn: Turn, island: s.Island) -> int:
+    """With a whole period of its own, each newcomer would make all others wait."""
+    slot = self.next_slot_for(turn, island)
+    previous = turn.fragments[(slot - 1) % len(turn.fragments)]
+    missed = 0
+    for other in (x for x in turn.live() if x.id != island.id):
+      since = other.admission.first_step
+      own = previous.included.get(other.id)
+      if own and own.incarnation == other.incarnation:
+        since = own.step
+      missed = max(missed, other.report.step - since)
+    return min(missed, turn.settings.first_stride - 1)
 
 
 def _is_captured(turn: Turn, slot: int) -> bool:

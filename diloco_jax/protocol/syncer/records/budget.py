@@ -10,7 +10,7 @@ class Steps(Record):
     steps_made: Those that count towards the budget. A crash can lower it.
     step_offset: A term in that count, which keeps the global step the same when a
       run resumes with another number of islands.
-    is_shared: In mode `each`, whether the islands have begun to share the budget.
+    is_shared: Whether islands on a fixed schedule have begun to share the budget.
     exported_step: The global step of the model that a data-parallel run has
       exported before it resumed.
   """

@@ -1,0 +1,167 @@
+"""Turns a trace of machines into the times at which each island index is in use."""
+
+import collections
+from collections.abc import Iterable, Iterator, Sequence
+import functools
+import heapq
+import itertools
+import math
+import random
+from typing import NamedTuple
+
+from diloco_jax.chaos import trace_file
+from diloco_jax.chaos.trace_file import Row
+
+CHANGES_MAX = 200_000
+
+
+class Change(NamedTuple):
+  """A machine joins the pool or leaves it."""
+
+  at: float  # In seconds since the trace's first event.
+  machine: str
+  is_up: bool
+
+
+class Stay(NamedTuple):
+  """The time for which one machine is an island."""
+
+  begin: float
+  end: float  # It is infinite for the machines of the last pool.
+  island: int
+
+
+def _of_counts(path: str, rows: Sequence[Row]) -> Iterator[Change]:
+  """Counts do not say which machines are lost, so a fixed random choice does."""
+  rows = rows[::-1] if rows[0].at > rows[-1].at else rows
+  dice, names = random.Random(0), map(str, itertools.count())
+  pool: list[str] = []
+  previous = rows[0].at
+  for at, line, _, value in rows:
+    if at < previous:  # Sorting would hide a change to winter time.
+      expected = 'counts that are sorted by time'
+      raise trace_file.error(path, line, 'a time out of order', expected)
+    previous, count = at, int(value)
+    while len(pool) < count:
+      pool.append(next(names))
+      yield Change(at, pool[-1], True)
+    while len(pool) > count:
+      yield Change(at, pool.pop(int(dice.random() * len(pool))), False)
+
+
+def _moments(rows: Iterable[Row]) -> Iterator[list[Row]]:
+  """Groups each machine's simultaneous events, whose order logs do not keep."""
+  for _, together in itertools.groupby(sorted(rows), lambda x: x.at):
+    by_machine = collections.defaultdict(list)
+    for row in together:
+      by_machine[row.value].append(row)
+    yield from (by_machine[name] for name in sorted(by_machine))
+
+
+def _of_additions(path: str, rows: Sequence[Row]) -> Iterator[Change]:
+  pool: set[str] = set()
+  for moment in _moments(rows):
+    at, line, _, name = moment[-1]
+    balance = sum(1 if x.kind == trace_file.ADD else -1 for x in moment)
+    if (count := (name in pool) + balance) not in (0, 1):
+      got = 'added twice' if count > 0 else 'removed, but is not in the pool'
+      expected = 'each machine to be added and removed in turn'
+      raise trace_file.error(path, line, f'{name} is {got}', expected)
+    if name in pool:
+      pool.remove(name)
+      yield Change(at, name, False)
+    if count:
+      pool.add(name)
+      yield Change(at, name, True)
+
+
+def _of_faults(path: str, rows: Sequence[Row]) -> Iterator[Change]:
+  """The pool holds every machine that is named, unless it has an open fault."""
+  start = min(rows).at
+  faults = dict.fromkeys(sorted(x.value for x in rows), 0)
+  yield from (Change(start, name, True) for name in faults)
+  for moment in _moments(rows):
+    at, line, _, name = moment[-1]
+    if not faults[name]:
+      yield Change(at, name, False)
+    faults[name] += sum(
+      1 if x.kind == trace_file.FAULT_START else -1 for x in moment
+    )
+    if faults[name] < 0:
+      got = f'a fault of {name} ends, but none is open'
+      raise trace_file.error(path, line, got, 'its fault_start first')
+    if not faults[name]:
+      yield Change(at, name, True)
+
+
+_READERS = {
+  trace_file.COUNT: _of_counts,
+  trace_file.ADD: _of_additions,
+  trace_file.REMOVE: _of_additions,
+  trace_file.FAULT_START: _of_faults,
+  trace_file.FAULT_END: _of_faults,
+}
+
+
+@functools.lru_cache(maxsize=4)
+def _changes(path: str, data: bytes) -> tuple[Change, ...]:
+  rows = trace_file.rows(path, data)
+  if not rows:
+    return ()
+  read = _READERS[rows[0].kind]
+  if other := next((x for x in rows if _READERS[x.kind] is not read), None):
+    expected = 'either add and remove, or fault_start and fault_end'
+    raise trace_file.error(path, other.line, other.kind, expected)
+  found = list(itertools.islice(read(path, rows), CHANGES_MAX + 1))
+  if len(found) > CHANGES_MAX:
+    expected = f'at most {CHANGES_MAX:,} arrivals and departures of machines'
+    raise trace_file.error(path, 0, 'a very long trace', expected)
+  start = min(rows).at
+  return tuple(x._replace(at=round(x.at - start, 6)) for x in found)
+
+
+def _placed(changes: Iterable[Change], limit: float) -> Iterator[Stay]:
+  """Gives each machine the lowest free index, or lets it wait for one."""
+  waiting: collections.OrderedDict[str, None] = collections.OrderedDict()
+  islands: dict[str, Stay] = {}
+  free: list[int] = []
+  for at, together in itertools.groupby(changes, lambda x: x.at):
+    for _, name, is_up in together:
+      if is_up:
+        waiting[name] = None
+      elif name in waiting:
+        del waiting[name]
+      else:
+        stay = islands.pop(name)
+        heapq.heappush(free, stay.island)
+        yield stay._replace(end=at)
+    while waiting and len(islands) < limit:
+      index = heapq.heappop(free) if free else len(islands)
+      islands[waiting.popitem(last=False)[0]] = Stay(at, math.inf, index)
+  yield from islands.values()
+
+
+def load(path: str, speedup: float = 1.0, limit: int = 0) -> tuple[Stay, ...]:
+  """Returns the stays of a trace, sorted by their beginning.
+
+  Args:
+    path: The trace.
+    speedup: Divides its times.
+    limit: The most islands at a time, or 0 for no limit.
+
+  Raises:
+    UserError: The file cannot be read, is ambiguous or has no machine.
+  """
+  changes = _changes(path, trace_file.read(path))
+  stays = sorted(_placed(changes, limit or math.inf))
+  if not stays:
+    raise trace_file.error(path, 0, 'no machine', 'at least one')
+  return tuple(
+    Stay(x.begin / speedup, x.end / speedup, x.island) for x in stays
+  )
+
+
+def last_change(stays: Iterable[Stay]) -> float:
+  return max(
+    (x.begin if x.end == math.inf else x.end for x in stays), default=0.0
+  )

@@ -1,0 +1,236 @@
+"""Reads the rows of a trace of machines; docs/traces.md describes the formats."""
+
+import codecs
+from collections.abc import Iterator, Sequence
+import csv
+import datetime
+import io
+import itertools
+import math
+import pathlib
+import re
+from typing import NamedTuple
+
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+
+BYTES_MAX = 64 << 20
+LINES_MAX = 1_500_000
+ADD, REMOVE = 'add', 'remove'
+FAULT_START, FAULT_END = 'fault_start', 'fault_end'
+COUNT = 'count'
+
+_EVENTS = (ADD, REMOVE, FAULT_START, FAULT_END)
+_SECONDS = {
+  **dict.fromkeys(('ms', 'millisecond', 'milliseconds'), 0.001),
+  **dict.fromkeys(('s', 'sec', 'second', 'seconds'), 1.0),
+  **dict.fromkeys(('min', 'minute', 'minutes'), 60.0),
+  **dict.fromkeys(('h', 'hour', 'hours'), 3600.0),
+  **dict.fromkeys(('day', 'days'), 86400.0),
+}
+_NAMES = {
+  'event': ('event', 'event_type', 'action'),
+  'machine': ('machine', 'machine_id', 'node', 'node_id', 'host', 'instance'),
+  COUNT: (COUNT, 'machines', 'nodes', 'instances'),
+}
+_TIME_NAMES = ('date', 'time', 'datetime', 'timestamp')
+_HEADERS = 'the header `seconds,event,machine` or `seconds,count`'
+_TITLE_LINES_MAX = 20
+_PYTHON = re.compile(rb'get_plan|^(from \S+ )?import \S', re.MULTILINE)
+_DATE = re.compile(r'\d{4}[-/]\d\d[-/]\d\d')
+
+
+class Row(NamedTuple):
+  """An event of one machine, or the size of the pool."""
+
+  at: float  # In seconds.
+  line: int
+  kind: str
+  value: str  # The machine's name, or the number of machines.
+
+
+class _Columns(NamedTuple):
+  """Where a row has its values."""
+
+  time: tuple[int, ...]  # The date and the time of day may be separate.
+  unit_s: float  # Of a time that is a number, or 0 if that is unknown.
+  event: int | None  # A trace of counts has none.
+  value: int
+
+
+def error(path: str, line: int, got: str, expected: str) -> UserError:
+  where = f'{path}, line {line}' if line else path
+  return UserError(
+    [Problem('chaos', f'{where}: {got:.200}', expected, 'see docs/traces.md')]
+  )
+
+
+def is_trace(path: str) -> bool:
+  """Tells a trace from a plan in Python, whose file may have any name."""
+  file = pathlib.Path(path).expanduser()
+  if file.suffix in ('.py', '.pyc', '.zip'):
+    return False
+  try:
+    with file.open('rb') as stream:
+      return not _PYTHON.search(stream.read(1 << 20))
+  except OSError:
+    return file.suffix == '.csv'
+
+
+def read(path: str) -> bytes:
+  """Returns the contents of a file, or raises UserError."""
+  try:
+    with pathlib.Path(path).expanduser().open('rb') as stream:
+      data = stream.read(BYTES_MAX + 1)
+  except OSError as e:
+    raise error(path, 0, e.strerror or str(e), 'a readable file') from e
+  lines = max(data.count(b'\n'), data.count(b'\r'))
+  if len(data) > BYTES_MAX or lines > LINES_MAX:
+    expected = f'at most {BYTES_MAX >> 20} MiB and {LINES_MAX:,} lines'
+    raise error(path, 0, 'a very large file', expected)
+  return data
+
+
+def _text(path: str, data: bytes) -> str:
+  if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+    return data.decode('utf-16', 'backslashreplace')
+  if b'\0' in data:
+    raise error(path, 0, 'a binary file', 'uncompressed CSV')
+  # Names only have to stay distinct, so their encoding does not matter.
+  return data.decode('utf-8-sig', 'backslashreplace')
+
+
+def _cells(path: str, text: str) -> Iterator[tuple[int, list[str]]]:
+  """Yields each line's number and cells, except for empty lines and comments."""
+  sample = [x for x in text[:65536].splitlines() if not x.startswith('#')]
+  delimiter = max('\t;|,', key=lambda x: sum(x in line for line in sample))
+  if delimiter == ';':  # Such a file may have decimal commas.
+    text = text.replace(',', '.')
+  lines = io.StringIO(text, newline=None)
+  reader = csv.reader(
+    ('' if x.startswith('#') else x for x in lines),
+    delimiter=delimiter,
+    skipinitialspace=True,
+    strict=True,
+  )
+  try:
+    for row in reader:
+      if any(cells := [x.strip() for x in row]):
+        yield reader.line_num, cells
+  except csv.Error as e:
+    raise error(path, reader.line_num, str(e), 'CSV') from e
+
+
+def _header(cells: Sequence[str]) -> _Columns | None:
+  """Returns the columns that a row names, or None if it is not a header."""
+  names = ['_'.join(re.findall(r'[a-z0-9]+', x.lower())) for x in cells]
+  found = {
+    key: next((names.index(x) for x in known if x in names), None)
+    for key, known in _NAMES.items()
+  }
+  value = found[COUNT if found['event'] is None else 'machine']
+  units = [re.sub(r'^(t|time|timestamp|elapsed)_', '', x) for x in names]
+  time = [names.index(x) for x in _TIME_NAMES if x in names]
+  time += [k for k, x in enumerate(units) if x in _SECONDS]
+  if value is None or not time:
+    return None
+  unit_s = _SECONDS.get(units[time[0]], 0.0) if len(time) == 1 else 0.0
+  return _Columns(tuple(time), unit_s, found['event'], value)
+
+
+def _is_row(cells: Sequence[str]) -> bool:
+  """A title has one cell. A header that is not understood must not pass for one."""
+  return sum(map(bool, cells)) > 1 or cells[0][:1].isdigit()
+
+
+def _number(text: str) -> float:
+  """Returns NaN unless the text is a number."""
+  try:
+    return float(text)
+  except ValueError:
+    return math.nan
+
+
+def _implied(path: str, line: int, cells: Sequence[str]) -> _Columns:
+  """Returns the columns of a file without a header, given its first row."""
+  used = [k for k, x in enumerate(cells) if x]
+  is_split = len(used) > 2 and ':' in cells[used[1]]
+  time, rest = tuple(used[: 1 + is_split]), used[1 + is_split :]
+  event = cells[rest[0]].lower() if rest else ''
+  if event in _EVENTS and len(rest) > 1:
+    # Bamboo's traces count milliseconds. Ten digits are more likely Unix seconds.
+    first = _number(cells[time[0]])
+    is_whole = first.is_integer() and not cells[time[0]].endswith('.000')
+    is_bamboo = event in (ADD, REMOVE) and is_whole and not 1e9 <= first < 1e10
+    return _Columns(time, 0.001 * is_bamboo, rest[0], rest[1])
+  if len(rest) != 1:
+    raise error(path, line, ','.join(cells), _HEADERS)
+  return _Columns(time, 0.0, None, rest[0])
+
+
+def _seconds(text: str, unit_s: float) -> tuple[float, str]:
+  """Returns a time and its form. A ValueError says what was expected."""
+  try:
+    if _DATE.match(text):
+      moment = datetime.datetime.fromisoformat(text.replace('/', '-'))
+      if moment.tzinfo:
+        return moment.timestamp(), 'a date with a time zone'
+      moment = moment.replace(tzinfo=datetime.UTC)
+      return moment.timestamp(), 'a date without a time zone'
+    number = _number(text)
+  except ValueError:
+    number = math.nan
+  if not math.isfinite(number * unit_s):
+    raise ValueError('one time, such as 90.5 or 2025-01-31 12:00:00')
+  if not unit_s:
+    raise ValueError(f'a unit for the times, as in {_HEADERS}')
+  return number * unit_s, 'a number'
+
+
+def _event(cells: Sequence[str], columns: _Columns) -> tuple[str, str]:
+  """Returns a row's kind and value. A ValueError says what was expected."""
+  value = cells[columns.value]
+  if columns.event is None:
+    value = value.removesuffix('.0')
+    if not value.isdecimal() or len(value) > 9:
+      raise ValueError('a whole number of machines')
+    return COUNT, value
+  kind = cells[columns.event].lower()
+  if kind not in _EVENTS or not value:
+    raise ValueError(f'a machine and one of {", ".join(_EVENTS)}')
+  return kind, value
+
+
+def rows(path: str, data: bytes) -> list[Row]:
+  """Returns the rows in the order of the file.
+
+  Raises:
+    UserError: The file is malformed or ambiguous.
+  """
+  lines = _cells(path, _text(path, data))
+  first = list(itertools.islice(lines, _TITLE_LINES_MAX))
+  if not first:
+    raise error(path, 0, 'an empty file', _HEADERS)
+  # Only a title may precede the header, or else the first row.
+  is_start = (_is_row(x) for _, x in first)
+  start = next(itertools.compress(itertools.count(), is_start), 0)
+  named = _header(first[start][1])
+  header = first[start][1] if named else None
+  columns = named or _implied(path, *first[start])
+  width = len(first[start][1])
+  found, first_form = [], ''
+  for line, cells in itertools.chain(first[start:], lines):
+    if cells == header:
+      continue
+    try:
+      if columns.event is None and any(cells[width:]):
+        raise ValueError(f'{width} columns')
+      time = ' '.join([cells[k] for k in columns.time])
+      at, form = _seconds(time, columns.unit_s)
+      if form != (first_form := first_form or form):
+        raise ValueError(f'{first_form}, as in the first row')
+      found.append(Row(at, line, *_event(cells, columns)))
+    except (IndexError, ValueError) as e:
+      expected = f'{width} columns' if isinstance(e, IndexError) else str(e)
+      raise error(path, line, ','.join(cells), expected) from None
+  return found

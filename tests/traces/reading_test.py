@@ -1,0 +1,113 @@
+"""Each kind of trace gives the right pool, or an error with its line."""
+
+import math
+
+import pytest
+
+from diloco_jax.chaos import real
+from diloco_jax.chaos import trace
+from diloco_jax.chaos import trace_file
+from diloco_jax.errors import UserError
+from tests.traces import generated
+
+PLAIN = 'seconds,event,machine\n60,add,a\n120,add,b\n180,remove,a\n240,add,c\n'
+STAYS = ((0, 120, 0), (60, math.inf, 1), (180, math.inf, 0))
+
+
+@pytest.fixture
+def load(tmp_path):
+  def loaded(text, *args, encoding='utf-8'):
+    (tmp_path / 'trace.txt').write_bytes(text.encode(encoding))
+    return trace.load(str(tmp_path / 'trace.txt'), *args)
+
+  return loaded
+
+
+def live(stays, time):
+  return [x.island for x in stays if x.begin <= time < x.end]
+
+
+@pytest.mark.parametrize(
+  'text',
+  [
+    PLAIN,
+    PLAIN.replace(',', ';').replace('\n', '\r\n').upper(),
+    PLAIN.replace(',', '\t').replace('\n', '\r'),
+    'Our pool\n\n' + PLAIN + ',,\n# The end, "for now\n',
+    '0,add,a\n60000,add,b\n120000,remove,a\n180000,add,c',
+    'node,zone,Time (min),event\nc,x,4,add\na,x,3,remove\na,x,1,add\nb,x,2,add',
+    PLAIN.replace(',', ';').replace('0;', '0,5;'),
+    (
+      '2025-01-01T00:00Z,add,a\n2025-01-01T01:01+01:00,add,b\n'
+      '2025-01-01T00:02Z,remove,a\n2025-01-01T00:03Z,add,c'
+    ),
+  ],
+)
+@pytest.mark.parametrize('encoding', ['utf-8', 'utf-8-sig', 'utf-16'])
+def test_variants_read_alike(load, text, encoding):
+  assert load(text, encoding=encoding) == STAYS
+
+
+@pytest.mark.parametrize('limit', [0, 2])
+@pytest.mark.parametrize('seed', range(10))
+def test_the_islands_follow_an_independent_count(tmp_path, seed, limit):
+  events = generated.events(seed)
+  sizes = [generated.size(events, t) for t in range(130)]
+  files = (events,), (enumerate(sizes), 'seconds,count')
+  for file in files:
+    stays = trace.load(generated.write(tmp_path, *file), 4.0, limit)
+    for time, size in enumerate(sizes):
+      found = live(stays, time / 4)
+      assert len(found) == len(set(found)) == min(size, limit or size)
+    assert max(x.island for x in stays) < (limit or max(sizes))
+
+
+def test_counts_with_dates(load):
+  stays = load('2021-12-11, 23:59:00, 3\n2021-12-12, 00:01:00, 1\n')
+  assert [len(live(stays, t)) for t in (0, 119, 120, 1e9)] == [3, 3, 1, 1]
+
+
+def test_faults_may_overlap_or_take_no_time(load):
+  text = (
+    'day,event,node,class\n1,fault_start,a,GPU\n2,fault_start,a,Fan\n'
+    '3,fault_end,a,GPU\n4,fault_end,a,Fan\n5,fault_end,b,\n5,fault_start,b,\n'
+  )
+  assert load(text, 86400) == ((0, 4, 0), (3, math.inf, 1), (4, math.inf, 0))
+
+
+@pytest.mark.parametrize(
+  ('text', 'message'),
+  [
+    ('', 'an empty file'),
+    ('seconds,count\n0,0', 'no machine'),
+    ('time,count\n0,4', 'line 2.*a unit'),
+    ('0,4\n5,3', 'line 1.*a unit'),
+    ('1735689600,add,a', 'line 1.*a unit'),
+    ('seconds,count\n0,4\n9,-1', 'line 3.*whole number'),
+    ('seconds,count\n0,4\n1,200,3', 'line 3.*2 columns'),
+    ('seconds,count\n0,4\n9,3\n5,2', 'line 4.*out of order'),
+    ('date,count\n01/02/2025,4', 'line 2.*one time'),
+    ('2025-01-01T00:00Z,4\n2025-01-02,3', 'line 2.*time zone'),
+    (PLAIN + 'nan,add,d', 'line 6.*one time'),
+    (PLAIN + '300,add', 'line 6.*3 columns'),
+    (PLAIN + '300,add,b', 'line 6.*added twice'),
+    (PLAIN + '300,remove,a', 'line 6.*not in the pool'),
+    (PLAIN + '300,reboot,a', 'line 6.*one of add'),
+    (PLAIN + '300,fault_start,b', 'line 6.*either'),
+    ('days,event,node\n1,fault_end,a', 'line 2.*none is open'),
+    ('seconds,count\n0,999999999', 'a very long trace'),
+    pytest.param('0,1\n' * (trace_file.LINES_MAX + 1), 'very large', id='long'),
+  ],
+)
+def test_an_ambiguous_file_is_refused(load, text, message):
+  with pytest.raises(UserError, match=message):
+    load(text)
+
+
+@pytest.mark.parametrize('name', ['plan', 'plan.txt', 'plan.csv'])
+def test_a_plan_in_python_may_have_any_name(tmp_path, name):
+  (tmp_path / name).write_text(
+    'from diloco_jax.chaos import real\n'
+    'get_plan = lambda islands, seed: real.RunPlan(())\n'
+  )
+  assert real.load(str(tmp_path / name), 2, 0) == real.RunPlan(())
