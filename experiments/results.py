@@ -17,6 +17,8 @@ from diloco_jax.fs import disk
 Row = dict[str, Any]
 FILE = 'results.jsonl'
 KEY = ('arm', 'seed', 'steps')  # what tells one run from another
+# The `text` of the published results: the library of Debian's Python 3.11.2.
+PUBLISHED_TEXT = 'bff31125e1ff'
 
 
 @functools.cache
@@ -35,6 +37,12 @@ def commit() -> str:
 def text() -> str:
   """Returns a hash of the default corpus, which differs between Python versions."""
   return corpus_v1.load('').sha256[:12]
+
+
+def reported_text(folder: pathlib.Path) -> str:
+  """Returns this machine's text if a study has run on it, or else the published one."""
+  has_own = any(row.get('text') == text() for row in _lines(folder))
+  return text() if has_own else PUBLISHED_TEXT
 
 
 def _lines(folder: pathlib.Path) -> list[Row]:

@@ -41,7 +41,9 @@ def test_the_islands_follow_the_trace_and_share_the_budget(tmp_path, arm):
   events = generated.events(1)
   slower = [(60 * at, *rest) for at, *rest in events]
   chaos = {'chaos': generated.write(tmp_path, slower), 'chaos_speedup': 60.0}
-  result = regression.train(SETTINGS | chaos | arm | {'outer.momentum': 0.0})
+  result = regression.train(
+    SETTINGS | chaos | arm | {'outer.momentum': 0.5, 'outer.lr': 1.0}
+  )
   checked = set()
   for x in (x for x in result.tape if x['kind'] == 'round_closed'):
     sizes = {generated.size(events, x['t_s'] - k) for k in range(START_S + 1)}
@@ -129,9 +131,9 @@ def test_a_sweep_has_no_rigid_baseline_and_notices_another_trace(
     rows = diloco_jax.sweep(config, tmp_path / 'sweep', task=regression.Task)
     return [x['wall_s'] for x in rows]
 
-  assert durations(1) == [pytest.approx(40, abs=3)]
+  assert durations(1) == [pytest.approx(40 + START_S, abs=3)]
   assert 'method=parallel_elastic' in ''.join(capfd.readouterr())
-  assert durations(4) == [pytest.approx(10, abs=3)]
+  assert durations(4) == [pytest.approx(10 + START_S, abs=3)]
 
 
 @pytest.mark.parametrize(

@@ -20,14 +20,18 @@ PUBLISHED = {5: 0.0009, 6: -0.0001, 8: 0.0008, 16: 0.0023}
 
 
 def column(arm: str, key: str = 'eval_loss') -> np.ndarray:
+  wanted = {'arm': arm, 'text': results.reported_text(run.HERE)}.items()
   by_seed = {
-    x['seed']: x[key] for x in results.read(run.HERE) if x['arm'] == arm
+    x['seed']: x[key] for x in results.read(run.HERE) if wanted <= x.items()
   }
   return np.array([by_seed[seed] for seed in SEEDS])
 
 
 def change(arm: str) -> np.ndarray:
-  return column(arm) / column(CALM) - 1
+  """Compares an arm with the same run on four undisturbed islands."""
+  family = arm.partition(',')[0]
+  is_own = family in ('long run', 'elastic data parallelism')
+  return column(arm) / column(family if is_own else CALM) - 1
 
 
 def _parallel(rate: int, key: str = 'train_s') -> np.ndarray:

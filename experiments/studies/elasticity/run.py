@@ -11,6 +11,7 @@ import dataclasses
 import pathlib
 import random
 import re
+import tempfile
 import time
 
 import diloco_jax
@@ -18,6 +19,7 @@ from diloco_jax.chaos import plan
 from diloco_jax.launch.in_process import rigid_job
 from diloco_jax.launch.in_process import virtual
 from experiments import results
+from experiments.studies.elasticity import growing
 from experiments.studies.pretraining import check
 from experiments.studies.pretraining import tune
 from experiments.studies.pretraining.trials import Settings
@@ -50,6 +52,16 @@ class Arm:
   changes: Settings = dataclasses.field(default_factory=dict)
 
 
+_LONG = {'steps': 4 * STEPS}
+_FOLLOWING = {
+  'method': f'{growing.__name__}:following_outer',
+  'method_overrides': growing.KEPT,
+}
+_ELASTIC = {
+  'method': f'{growing.__name__}:elastic_muon',
+  'sync.reconnect_s': 0.1,
+}
+_ELASTIC_STEP_S = 1.052  # It includes the exchange.
 ARMS = {
   **{f'islands, rate {x}': Arm(x) for x in RATES},
   **{
@@ -59,6 +71,14 @@ ARMS = {
   # These show why growth costs quality. The first takes as long as growth to 16.
   'no growth, 750 steps': Arm(changes={'steps': 750}),
   'growth to 16, RDA': Arm(grown=16, changes={'sync.merge': 'rda'}),
+  'growth to 16, following outer optimizer': Arm(grown=16, changes=_FOLLOWING),
+  'elastic data parallelism': Arm(changes=_ELASTIC),
+  'elastic data parallelism, growth to 16': Arm(grown=16, changes=_ELASTIC),
+  'long run': Arm(changes=_LONG),
+  'long run, growth to 16': Arm(grown=16, changes=_LONG),
+  'long run, growth to 16, following outer optimizer': Arm(
+    grown=16, changes=_LONG | _FOLLOWING
+  ),
 }
 
 
@@ -73,17 +93,32 @@ def crashes(rate: int, seed: int) -> Iterator[plan.Fault]:
       at += OUTAGE_S
 
 
-def loans(grown: int) -> Iterator[plan.Fault]:
+def _loan_s(grown: int, duration_s: float) -> tuple[float, float]:
+  """Returns when the middle half of the work begins and ends."""
+  return duration_s / 4, duration_s / 4 + duration_s / 2 * ISLANDS / grown
+
+
+def _loan_trace(grown: int, folder: str) -> str:
+  """Lock step shares its budget with borrowed islands only on a trace."""
+  begin_s, end_s = _loan_s(grown, STEPS * _ELASTIC_STEP_S)
+  path = pathlib.Path(folder, 'loan.csv')
+  path.write_text(
+    f'seconds,count\n0,{ISLANDS}\n{begin_s},{grown}\n{end_s},{ISLANDS}\n'
+  )
+  return str(path)
+
+
+def loans(grown: int, steps: int = 0) -> Iterator[plan.Fault]:
   """Adds islands for the middle half of the work."""
-  begin_s = STEPS / 4
-  end_s = begin_s + STEPS / 2 * ISLANDS / grown
+  begin_s, end_s = _loan_s(grown, steps or STEPS)
   for island in range(ISLANDS, grown):
     yield plan.Fault(0.0, plan.JOIN_LATE, island, begin_s)
     yield plan.Fault(end_s, plan.LEAVE, island, how='never')
 
 
 def train(arm: Arm, seed: int) -> results.Row:
-  faults = [*crashes(arm.rate, seed), *loans(arm.grown)]
+  steps = int(arm.changes.get('steps', STEPS))
+  faults = [*crashes(arm.rate, seed), *loans(arm.grown, steps)]
   settings = check.recipe({'islands': ISLANDS})
   if arm.is_data_parallel:
     settings, faults = tune.best('data_parallel'), [*rigid_job.outages(faults)]
@@ -94,12 +129,16 @@ def train(arm: Arm, seed: int) -> results.Row:
   if arm.grown > ISLANDS:
     config.sync.islands_max = arm.grown
   config.update_from_flattened_dict(arm.changes)
-  run = diloco_jax.config.resolve(config)
-  summary = virtual.run_in_virtual_time(
-    diloco_jax.make_task(run),
-    run,
-    world_of=lambda x: dataclasses.replace(x, faults=tuple(sorted(faults))),
-  ).summary
+  config.metrics.tape_replay_mb = 0.0
+  with tempfile.TemporaryDirectory() as folder:
+    if arm.changes == _ELASTIC:
+      config.chaos, faults = _loan_trace(arm.grown, folder), []
+    run = diloco_jax.config.resolve(config)
+    summary = virtual.run_in_virtual_time(
+      diloco_jax.make_task(run),
+      run,
+      world_of=lambda x: dataclasses.replace(x, faults=tuple(sorted(faults))),
+    ).summary
   failures = sum(
     x.kind == plan.CRASH_ISLAND and x.at < summary['train_s'] for x in faults
   )
@@ -118,12 +157,13 @@ def main() -> None:
     parser.error(f'--arms matches none of: {"; ".join(ARMS)}')
   for seed in args.seeds:
     for name in names:
-      if all((x['arm'], x['seed']) != (name, seed) for x in results.read(HERE)):
+      key = {'arm': name, 'seed': seed, 'text': results.text()}
+      if not any(key.items() <= x.items() for x in results.read(HERE)):
         began_s = time.process_time()
-        row = {'arm': name, 'seed': seed} | train(ARMS[name], seed)
+        row = key | train(ARMS[name], seed)
         row['cpu_s'] = round(time.process_time() - began_s)
         print(row, flush=True)
-        results.keep(HERE, row, key=('arm', 'seed'))
+        results.keep(HERE, row, key=[*key])
 
 
 if __name__ == '__main__':
