@@ -14,6 +14,7 @@ import re
 import statistics
 import tempfile
 
+from tests import releases
 from tests.generated import programs
 from tests.generated import running
 from tests.generated import tasks
@@ -267,7 +268,40 @@ def a_method_of_the_gallery_can_replace_the_settings(program, results):
     yield f'{name}: {last["output"][-600:]}'
 
 
+def a_trace_can_replace_the_faults(program, results):
+  """Some healthy programs run again on a pool that grows, empties and returns."""
+  dice, first = random.Random(f'trace/{programs.digest(program)}'), results[0]
+  is_healthy = all(x['status'] == 'ok' for x in results) and not _corrupt(
+    program
+  )
+  if dice.random() > 0.2 or not is_healthy or releases.is_unpacked():
+    return
+  stages = copy.deepcopy(program['stages'])
+  settings = stages[0]['file']
+  if stages[-1]['how'] == 'resume' or stages[0]['runtime'] != 'virtual':
+    stages = stages[:1]
+  stages[0] |= {'faults': [], 'by_release': False}
+  settings |= {'chaos': 'trace.csv', 'chaos_speedup': 600 / settings['steps']}
+  sizes = [*dice.sample([0, 1, 2, 5], 4), settings['islands']]
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    pathlib.Path('trace.csv').write_text(
+      'minutes,count\n' + ''.join(f'{k},{x}\n' for k, x in enumerate(sizes))
+    )
+    found = running.run(program | {'stages': stages})
+  can_follow = (
+    stages[0]['runtime'] == 'virtual' and settings['preset'] != 'data_parallel'
+  )
+  if found[-1]['status'] != ('ok' if can_follow else 'refused'):
+    yield found[-1]['output'][-600:]
+  elif can_follow and not changes_abruptly(program):
+    if found[0]['rejected'] and not first['rejected']:
+      yield f'the islands {found[0]["rejected"]} were rejected'
+    if not found[0]['trained_loss'] < 1.5 * first['trained_loss'] + 0.1:
+      yield f'its loss is {found[0]["trained_loss"]}, not {first["trained_loss"]}'
+
+
 PROPERTIES = (
+  a_trace_can_replace_the_faults,
   a_method_of_the_gallery_can_replace_the_settings,
   a_crash_costs_data_parallelism_only_time,
   no_raw_exception_escapes,

@@ -61,6 +61,7 @@ CASES = {
   **_cases({'outer.rule': 'delayed_nesterov', 'outer.momentum': 0.5}, {
     'outer.buffer': 3, 'outer.share': 0.2, 'outer.restart_every': 2,
   }),
+  **_cases({'chaos': 'trace.csv'}, {'chaos_speedup': 2.0}),
   **_cases({'sync.adopt': 'blend'}, {'sync.alpha': 0.3}),
   **_cases({'sync.upload': 'topk'}, {'sync.topk': 1024, 'sync.error_feedback': True}),
   **_cases({'sync.upload': 'int2', 'sync.error_feedback': True}, {'sync.error_decay': 0.5}),

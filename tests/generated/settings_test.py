@@ -98,6 +98,7 @@ def _write_inputs():
     'splits/train.txt': texts,
     'splits/extra.txt': texts[::-1],
     'faults.py': [PLAN],
+    'trace.csv': ['seconds,count', '0,1', '8,3'],
   }
   pathlib.Path('splits').mkdir()
   for name, lines in files.items():
