@@ -60,3 +60,12 @@ class Fragments(Exchange):
       partition, boundary, upload, download, peers, error_feedback, error_decay
     )
     super().__init__(partition, plain)
+
+  @property
+  def pending(self) -> dict[m.CaptureId, tuple[Memory, Host]]:
+    """For each unresolved capture, the memory if it is merged, and its whole Δ."""
+    return {
+      key: (x.memory, x.delta or {})
+      for key, x in self.captures.items()
+      if x.memory is not None
+    }

@@ -223,6 +223,11 @@ class Exchange:
   def anchors(self) -> list[Anchor | None]:
     return [x.anchor for x in self.fragments]
 
+  @anchors.setter
+  def anchors(self, anchors: list[Anchor | None]) -> None:
+    for own, anchor in zip(self.fragments, anchors, strict=True):
+      own.anchor = anchor
+
   def release_anchors(self) -> None:
     for own in self.fragments:
       own.anchor = None

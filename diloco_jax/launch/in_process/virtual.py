@@ -474,6 +474,8 @@ class _Folder(Observer):
           self._evaluate_if_due(world, step, host.contents.params)
     for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields)
+      if world.scenario.pool and kind in ('joined', 'lapsed'):
+        self._row_at = self._now  # The report draws each change of the pool.
       if kind == 'checkpoint_unused':
         logs.decide_warnings({'kind': kind, **dict(fields)})
     if name == tape_records.SYNCER:

@@ -191,7 +191,9 @@ def _live_islands(run: overview.Overview) -> str:
   counts = [x['live'] for x in rows]
   if len(set(counts) - {0}) < 2 and not run.setting('chaos'):
     return ''
-  line = svg.Series('live islands', [x['t_s'] for x in rows], counts)
+  # Each count holds until the next row.
+  times = np.repeat([x['t_s'] for x in rows], 2)[1:].tolist()
+  line = svg.Series('live islands', times, np.repeat(counts, 2)[:-1].tolist())
   return svg.line_chart(
     'Live islands', [line], 'time (s)', 'islands', from_zero=True
   )
@@ -549,6 +551,9 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
   marks = [
     svg.Mark(x['t_s'], f'{x["target"]}: {FAULT_NAMES[x["kind"]]}')
     for x in summary['faults'][-_FAULTS_MAX:]
+    if not run.setting(
+      'chaos_speedup'
+    )  # A trace's marks would hide the curves.
   ]
   flat = {
     key: value

@@ -5,6 +5,7 @@ python -m experiments.studies.methods.report
 
 from collections.abc import Iterator, Mapping, Sequence
 import math
+import sys
 
 from matplotlib import axes as axes_lib
 from matplotlib import figure as figure_lib
@@ -12,6 +13,7 @@ import numpy as np
 
 from diloco_jax.telemetry.analysis.comparison import spread
 from experiments import methods
+from experiments import results
 from experiments.methods.training import Result
 from experiments.studies.methods import run
 
@@ -30,18 +32,32 @@ NAMES = {
   'local_adamw': 'Local AdamW',
   'parallel_adamw': 'Data parallelism, AdamW',
   'parallel_muon': 'Data parallelism, Muon',
+  run.RECIPE: 'Decoupled DiLoCo, our recipe',
 }
 _COLORS = {
   x: 'C0' if k in methods.GALLERY else 'gray' for k, x in NAMES.items()
-}
+} | {NAMES[run.RECIPE]: 'C2'}
+
+
+def _stored() -> dict[str, list[Result]]:
+  text = results.reported_text(run.HERE)
+  return {
+    name: [
+      Result(x['eval_loss'], x['bytes_sent']) for x in run.reported(arm, text)
+    ]
+    for arm, name in NAMES.items()
+  }
 
 
 def published() -> dict[str, list[Result]]:
   """Returns the result of each seed, by the name of the method."""
-  return {
-    name: [Result(x['eval_loss'], x['bytes_sent']) for x in run.reported(arm)]
-    for arm, name in NAMES.items()
-  }
+  if results.reported_text(run.HERE) != results.text():
+    print(
+      "warning: the stored results are for another Python's standard library, so"
+      ' do not compare runs of this machine with them; train the baselines too',
+      file=sys.stderr,
+    )
+  return _stored()
 
 
 def _ranked(
@@ -56,7 +72,7 @@ def _ranked(
 
 
 def rows() -> Iterator[str]:
-  found = published()
+  found = _stored()
   reference = [x.held_out_loss for x in found['DiLoCo']]
   for name, losses, megabytes in _ranked(found):
     gap = spread((losses / reference - 1).tolist(), '+.1%')
@@ -105,7 +121,7 @@ def draw(axes: axes_lib.Axes, found: Mapping[str, Sequence[Result]]) -> None:
 def main() -> None:
   print(*rows(), sep='\n')
   figure = figure_lib.Figure((8, 5), layout='constrained')
-  draw(figure.subplots(), published())
+  draw(figure.subplots(), _stored())
   figure.savefig(run.HERE / 'results.png', dpi=100, metadata={'Software': None})
 
 

@@ -57,7 +57,7 @@ STARTS: dict[str, Values] = {
 }
 _SETTINGS = training.TASK | {
   'sync.period': 24,
-  'sync.reconnect_s': 0.1,  # Nobody waits for the lease of a preempted machine.
+  'sync.reconnect_s': 0.1,  # A preemption is noticed within a step.
   'checkpoint.every_s': 0.0,  # A machine is lost with its disk.
   'metrics.eval_every_steps': 24,
   'metrics.eval_tokens': 4096,
