@@ -127,6 +127,10 @@ IN_CI = {
   'status/alerts_test.py': {'the_outcome_counts_for_days': -1},
   'step_cost/shipped_test.py': {'the_gpu_compiler_wastes_no_more': 1},
   'studies_test.py': {'one_study': 0},  # See gallery/methods_test.py.
+  'traces/training_test.py': {
+    'a_methods_schedule_ends_with_the_budget': -3,
+    'an_empty_pool_is_waited_out': 3,
+  },
   'transport/processes_test.py': {'closing_beside_one_that_stands_still': -1},
 }
 

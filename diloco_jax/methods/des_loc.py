@@ -45,7 +45,7 @@ def make(
   setup: common.Setup,
   lr: float = 0.01,
   b1: float = 0.9,
-  b2: float = 0.9967,
+  b2: float = 0.99,
 ) -> common.Method:
   moments = sum(setup.steps // (x * setup.period) for x in PERIODS.values())
   return common.Method(

@@ -68,7 +68,7 @@ def make(
   setup: common.Setup,
   lr: float = 0.01,
   outer_lr: float = 0.65,
-  outer_momentum: float = 0.2901,
+  outer_momentum: float = 0.4,
 ) -> common.Method:
   outer = optax.sgd(outer_lr, outer_momentum, nesterov=True)
   return common.Method(

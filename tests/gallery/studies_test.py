@@ -11,6 +11,7 @@ from experiments.methods import common
 from experiments.studies.elasticity import report as elasticity
 from experiments.studies.methods import report
 from experiments.studies.methods import run
+from experiments.studies.traces import report as traces
 
 
 @pytest.fixture(autouse=True)
@@ -18,7 +19,7 @@ def nothing_is_trained(monkeypatch):
   monkeypatch.delattr(run, '_trainer')
 
 
-@pytest.mark.parametrize('study', [report, elasticity])
+@pytest.mark.parametrize('study', [report, elasticity, traces])
 def test_the_page_has_the_rows_of_its_data(study):
   lines = (study.run.HERE / 'README.md').read_text('utf-8').splitlines()
   assert set(study.rows()) <= set(lines)
@@ -26,15 +27,18 @@ def test_the_page_has_the_rows_of_its_data(study):
 
 def test_all_methods_had_as_many_trials_and_default_to_their_best():
   tuning = [
-    x['arm'] for x in results.read(run.HERE) if x['seed'] not in run.SEEDS
+    x['arm']
+    for x in results.read(run.HERE)
+    if x['seed'] not in run.SEEDS and x['arm'] != run.RECIPE
   ]
+  repeats = run.CANDIDATES * len(run.CONFIRMATION_SEEDS)
   assert collections.Counter(tuning) == dict.fromkeys(
-    methods.METHODS, run.TRIALS
+    methods.METHODS, run.TRIALS + repeats
   )
   for name in methods.METHODS:
     defaults = common.hyperparameters(run.methods.METHODS[name])
     assert defaults.pop('as_published', True)
-    assert defaults == run.tuned(name)
+    assert defaults == run.tuned(name, results.PUBLISHED_TEXT)
 
 
 def test_the_search_finds_a_minimum():
@@ -42,6 +46,26 @@ def test_the_search_finds_a_minimum():
     return math.log(x['lr'] / 0.25) ** 2 + math.log((1 - x['b1']) / 0.1) ** 2
 
   assert run.search(loss, {'lr': 1.0, 'b1': 0.8}) == {'lr': 0.25, 'b1': 0.9}
+
+
+def test_a_lucky_trial_does_not_win():
+  def loss(seed, x):
+    is_lucky = (seed, x['lr']) == (run.TUNING_SEED, 2.0)
+    return -0.5 if is_lucky else abs(math.log2(x['lr']))
+
+  start = {'lr': 1.0}
+  assert run.search(lambda x: loss(run.TUNING_SEED, x), start) == {'lr': 2.0}
+  assert run.confirmed(loss, start) == start
+
+
+def test_results_of_another_text_are_not_taken_for_ones_own(
+  monkeypatch, capsys
+):
+  monkeypatch.setattr(results, 'text', lambda: 'another')
+  assert len(report.published()['DiLoCo']) == 3
+  assert 'do not compare' in capsys.readouterr().err
+  with pytest.raises(NameError, match='_trainer'):  # It wants to train.
+    run.reported('diloco')
 
 
 def test_failures_do_not_change_the_loss_of_data_parallelism():

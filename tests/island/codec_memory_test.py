@@ -167,3 +167,11 @@ def test_a_codec_that_changes_the_shape_of_its_state_is_refused():
 
   with pytest.raises(TypeError, match='shapes and dtypes of the state'):
     A.encode(START, A.custom_codec('growing', Growing()))
+
+
+def test_the_released_attributes_remain():
+  island, capture = Island(syncer()), m.CaptureId(1, 0)
+  island.fragments.anchors = [{NAME: noise(0)}]
+  island.send(capture)
+  _, whole = island.fragments.pending[capture]
+  np.testing.assert_array_equal(whole[NAME], noise(0))

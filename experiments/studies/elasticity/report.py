@@ -3,6 +3,7 @@
 python -m experiments.studies.elasticity.report
 """
 
+import collections
 from collections.abc import Iterator, Sequence
 
 from matplotlib import axes as axes_lib
@@ -56,8 +57,9 @@ def rows() -> Iterator[str]:
     yield f'| {rate} | {goodput:.0%} | {_cells(arm)} | {parallel_s:,.0f} |'
   for grown, published in PUBLISHED.items():
     yield f'| {grown} | {_cells(f"growth to {grown}")} | {published:+.2%} |'
+  stored = collections.Counter(x['arm'] for x in results.read(run.HERE))
   for name, own in run.ARMS.items():
-    if own.changes or own.is_data_parallel:
+    if (own.changes or own.is_data_parallel) and stored[name] >= len(SEEDS):
       yield f'| {name} | {_cells(name)} |'
 
 
