@@ -36,11 +36,14 @@ def _of_counts(path: str, rows: Sequence[Row]) -> Iterator[Change]:
   rows = rows[::-1] if rows[0].at > rows[-1].at else rows
   dice, names = random.Random(0), map(str, itertools.count())
   pool: list[str] = []
-  previous = rows[0].at
+  previous = -math.inf
   for at, line, _, value in rows:
     if at < previous:  # Sorting would hide a change to winter time.
       expected = 'counts that are sorted by time'
       raise trace_file.error(path, line, 'a time out of order', expected)
+    if at == previous and int(value) != len(pool):
+      expected = 'one count of the whole pool for each time'
+      raise trace_file.error(path, line, 'a second count', expected)
     previous, count = at, int(value)
     while len(pool) < count:
       pool.append(next(names))

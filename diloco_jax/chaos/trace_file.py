@@ -36,7 +36,10 @@ _NAMES = {
 _TIME_NAMES = ('date', 'time', 'datetime', 'timestamp')
 _HEADERS = 'the header `seconds,event,machine` or `seconds,count`'
 _TITLE_LINES_MAX = 20
-_PYTHON = re.compile(rb'get_plan|^(from \S+ )?import \S', re.MULTILINE)
+_PYTHON = re.compile(
+  rb'\bget_plan\b|^(def |(from \S+ )?import |[\w.]+\([^)]*[(\'"])', re.MULTILINE
+)
+_FRACTION = re.compile(r'\d*\.\d*')  # Milliseconds would be whole numbers.
 _DATE = re.compile(r'\d{4}[-/]\d\d[-/]\d\d')
 
 
@@ -74,7 +77,7 @@ def is_trace(path: str) -> bool:
     with file.open('rb') as stream:
       return not _PYTHON.search(stream.read(1 << 20))
   except OSError:
-    return file.suffix == '.csv'
+    return file.suffix in ('.csv', '.tsv')
 
 
 def read(path: str) -> bytes:
@@ -103,7 +106,10 @@ def _text(path: str, data: bytes) -> str:
 def _cells(path: str, text: str) -> Iterator[tuple[int, list[str]]]:
   """Yields each line's number and cells, except for empty lines and comments."""
   sample = [x for x in text[:65536].splitlines() if not x.startswith('#')]
-  delimiter = max('\t;|,', key=lambda x: sum(x in line for line in sample))
+  delimiter = max(
+    ',\t;|',
+    key=lambda x: sum(min(2, line.count(x)) for line in sample),
+  )
   if delimiter == ';':  # Such a file may have decimal commas.
     text = text.replace(',', '.')
   lines = io.StringIO(text, newline=None)
@@ -128,10 +134,13 @@ def _header(cells: Sequence[str]) -> _Columns | None:
     key: next((names.index(x) for x in known if x in names), None)
     for key, known in _NAMES.items()
   }
+  if found['machine'] is None:
+    found['event'] = None
   value = found[COUNT if found['event'] is None else 'machine']
   units = [re.sub(r'^(t|time|timestamp|elapsed)_', '', x) for x in names]
-  time = [names.index(x) for x in _TIME_NAMES if x in names]
-  time += [k for k, x in enumerate(units) if x in _SECONDS]
+  time = [k for k, x in enumerate(units) if x in (*_SECONDS, *_TIME_NAMES)][:1]
+  if {'date', 'time'} <= set(names) and names[time[0]] in _TIME_NAMES:
+    time = [names.index('date'), names.index('time')]
   if value is None or not time:
     return None
   unit_s = _SECONDS.get(units[time[0]], 0.0) if len(time) == 1 else 0.0
@@ -160,8 +169,7 @@ def _implied(path: str, line: int, cells: Sequence[str]) -> _Columns:
   if event in _EVENTS and len(rest) > 1:
     # Bamboo's traces count milliseconds. Ten digits are more likely Unix seconds.
     first = _number(cells[time[0]])
-    is_whole = first.is_integer() and not cells[time[0]].endswith('.000')
-    is_bamboo = event in (ADD, REMOVE) and is_whole and not 1e9 <= first < 1e10
+    is_bamboo = event in (ADD, REMOVE) and not 1e9 <= first < 1e10
     return _Columns(time, 0.001 * is_bamboo, rest[0], rest[1])
   if len(rest) != 1:
     raise error(path, line, ','.join(cells), _HEADERS)
@@ -226,7 +234,8 @@ def rows(path: str, data: bytes) -> list[Row]:
       if columns.event is None and any(cells[width:]):
         raise ValueError(f'{width} columns')
       time = ' '.join([cells[k] for k in columns.time])
-      at, form = _seconds(time, columns.unit_s)
+      is_doubtful = not named and _FRACTION.fullmatch(time)
+      at, form = _seconds(time, 0.0 if is_doubtful else columns.unit_s)
       if form != (first_form := first_form or form):
         raise ValueError(f'{first_form}, as in the first row')
       found.append(Row(at, line, *_event(cells, columns)))

@@ -34,8 +34,14 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
       return [Problem('chaos', got, f'at most {most:,}', fix)]
     flat['sync.islands_max'] = max(peak, flat['islands'])
   flat['chaos_speedup'] = flat['chaos_speedup'] or 1.0
-  if flat['sync.limits.start_timeout_s'] == settings.Limits().start_timeout_s:
-    flat['sync.limits.start_timeout_s'] = _START_TIMEOUT_S
+  limits = {'start_timeout_s': _START_TIMEOUT_S}
+  if flat.get(
+    'data.epochs'
+  ):  # The run cannot end without a lost machine's rows.
+    limits['abandon_s'] = flat['sync.limits.lease_s']
+  for name, value in limits.items():
+    if flat[f'sync.limits.{name}'] == getattr(settings.Limits(), name):
+      flat[f'sync.limits.{name}'] = value
   return []
 
 

@@ -31,6 +31,7 @@ def live(stays, time):
   'text',
   [
     PLAIN,
+    PLAIN.replace('\n', ',hours,date,x;y\n'),
     PLAIN.replace(',', ';').replace('\n', '\r\n').upper(),
     PLAIN.replace(',', '\t').replace('\n', '\r'),
     'Our pool\n\n' + PLAIN + ',,\n# The end, "for now\n',
@@ -81,6 +82,8 @@ def test_faults_may_overlap_or_take_no_time(load):
     ('', 'an empty file'),
     ('seconds,count\n0,0', 'no machine'),
     ('time,count\n0,4', 'line 2.*a unit'),
+    ('0,add,a\n0.5,add,b', 'line 2.*a unit'),
+    ('seconds,zone,count\n0,a,4\n0,b,1', 'line 3.*a second count'),
     ('0,4\n5,3', 'line 1.*a unit'),
     ('1735689600,add,a', 'line 1.*a unit'),
     ('seconds,count\n0,4\n9,-1', 'line 3.*whole number'),
@@ -111,3 +114,16 @@ def test_a_plan_in_python_may_have_any_name(tmp_path, name):
     'get_plan = lambda islands, seed: real.RunPlan(())\n'
   )
   assert real.load(str(tmp_path / name), 2, 0) == real.RunPlan(())
+
+
+@pytest.mark.parametrize(
+  ('text', 'is_trace'),
+  [
+    ('time(s),event,machine,job\n0,add,a,budget_planning', True),
+    ('exec(open("other.py").read())', False),
+    ('def getplan(islands, seed): pass', False),
+  ],
+)
+def test_a_trace_is_told_from_code(tmp_path, text, is_trace):
+  (tmp_path / 'file').write_text(text)
+  assert trace_file.is_trace(str(tmp_path / 'file')) == is_trace

@@ -11,6 +11,8 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax import methods
 from diloco_jax.chaos import trace
+from diloco_jax.data import samples
+from diloco_jax.data import sources
 from diloco_jax.errors import UserError
 from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
@@ -86,6 +88,7 @@ def test_a_run_ends_with_its_last_machine(tmp_path, end):
   result = train(tmp_path, counts, workdir=workdir)
   assert result.summary['status'] == 'ok'
   assert 'lower steps or chaos_speedup' in result.summary['token_warning']
+  assert 'None' not in result.summary['token_warning']
   advised = train(tmp_path, counts, {'chaos_speedup': end / 120}).summary
   assert 'token_warning' not in advised
   (tmp_path / 'trace.csv').unlink()
@@ -94,6 +97,28 @@ def test_a_run_ends_with_its_last_machine(tmp_path, end):
   for command in 'report', 'replay':
     assert main.main(['', command, f'--workdir={workdir}']) == 0
   assert 'Live islands' in (workdir / 'report.html').read_text()
+
+
+class Declared(regression.Task):
+  source = sources.Arrays(**regression.batch_of(1, rows=960))
+
+  def batches(self, split, lease):
+    if split != 'train':
+      return super().batches(split, lease)
+    return samples.Batches(self.source, regression.ROWS, lease, 0)
+
+  def describe_data(self):
+    return samples.describe(self.source)
+
+
+@pytest.mark.parametrize('preset', PRESETS[:3])
+def test_epochs_are_a_budget_too(tmp_path, preset):
+  path = generated.write(tmp_path, [(0, 1), (20, 4), (40, 2)], 'seconds,count')
+  settings = {'chaos': path, 'data.epochs': 1.0, 'preset': preset}
+  config = regression.config_of(settings | {'islands': 2, 'sync.period': 4})
+  summary = diloco_jax.run(Declared(), config, 'virtual').summary
+  assert summary['tokens_merged'] == pytest.approx(960, rel=0.05)
+  assert summary['train_s'] < 80
 
 
 class Slope(regression.Task):

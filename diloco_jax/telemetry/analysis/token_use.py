@@ -51,7 +51,7 @@ def warning(run: overview.Overview, summary: reader.Row) -> str:
   """Returns a sentence if a complete run has merged too few tokens, or else ''."""
   if run.history.ending.get('reason') == TRACE_ENDED:
     return (
-      f'the trace lost its last machine at step {summary["global_step"]} of'
+      f'the trace lost its last machine at step {summary["global_step"] or 0} of'
       f' {summary["steps"]}, which ended the run; lower steps or chaos_speedup'
     )
   first = run.history.totals.first_tokens
