@@ -12,7 +12,7 @@ import re
 HERE = pathlib.Path(__file__).parent
 MARKER = '<!-- table -->'
 ORDER = (
-  'headline',
+  'studies/traces', 'headline',
   *(f'studies/{x}' for x in (
     'methods', 'elasticity', 'parity', 'scaling', 'pretraining', 'ablation',
     'quality', 'sites', 'recovery', 'finetune', 'chat', 'vision',

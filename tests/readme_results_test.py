@@ -52,6 +52,20 @@ def pretraining():
   return len(islands), [24, 16, gap(islands, baseline)]
 
 
+def preemptions():
+  def runs(arm, pool='g4dn', **wanted):
+    name = 'studies/traces/results.jsonl'
+    rows = read(name, arm=arm, pool=pool, link='fast', **wanted)
+    return [x for x in rows if x['seed']]  # Seed 0 is for tuning.
+
+  traced = runs('recipe')
+  return len(traced), [
+    mean(traced, 'preemptions'),
+    gap(traced, runs('recipe', 'steady', values=traced[0]['values'])),
+    gap(runs('decoupled_diloco'), runs('parallel_elastic')),
+  ]
+
+
 def slow_link():
   islands, baseline = (
     read('headline/results.csv', arm=x)
@@ -100,6 +114,7 @@ def storm():
 
 
 FIGURES = {
+  'studies/traces/README.md': preemptions,
   'headline/README.md': slow_link,
   'studies/pretraining/README.md': pretraining,
   'studies/finetune/README.md': fine_tune,

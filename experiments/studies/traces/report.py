@@ -130,6 +130,7 @@ def methods_figure(
       _draw(axes, runs, NAMES[arm], f'C{[*NAMES].index(arm)}')
     axes.set(title=f'On the {link} link', xlabel=_TIME, xlim=0)
     axes.legend(fontsize='small')
+  panels[1].set(xlim=(0.5, 250), xscale='log')
   panels[0].set(ylabel=_LOSS, ylim=(None, 3.6))
   return figure
 
