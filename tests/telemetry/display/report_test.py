@@ -73,7 +73,7 @@ class ReportTest(parameterized.TestCase):
     page = self.page()
     self.assertEqual(
       [x for x in page.charts if x],
-      ['Loss by step', 'Loss by time', 'accuracy',
+      ['Loss by step', 'Loss by time', 'Live islands', 'accuracy',
        'Which merges each island contributed to',
        'Live, participating and merged islands',
        'Round duration',
