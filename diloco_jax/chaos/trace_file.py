@@ -71,7 +71,7 @@ def error(path: str, line: int, got: str, expected: str) -> UserError:
 def is_trace(path: str) -> bool:
   """Tells a trace from a plan in Python, whose file may have any name."""
   file = pathlib.Path(path).expanduser()
-  if file.suffix in ('.py', '.pyc', '.zip'):
+  if file.suffix in ('.py', '.pyc', '.zip') or file.is_fifo():
     return False
   try:
     with file.open('rb') as stream:
@@ -134,8 +134,7 @@ def _header(cells: Sequence[str]) -> _Columns | None:
     key: next((names.index(x) for x in known if x in names), None)
     for key, known in _NAMES.items()
   }
-  if found['machine'] is None:
-    found['event'] = None
+  # Beside an event, a count could be a change instead of the pool's size.
   value = found[COUNT if found['event'] is None else 'machine']
   units = [re.sub(r'^(t|time|timestamp|elapsed)_', '', x) for x in names]
   time = [k for k, x in enumerate(units) if x in (*_SECONDS, *_TIME_NAMES)][:1]

@@ -35,9 +35,8 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
     flat['sync.islands_max'] = max(peak, flat['islands'])
   flat['chaos_speedup'] = flat['chaos_speedup'] or 1.0
   limits = {'start_timeout_s': _START_TIMEOUT_S}
-  if flat.get(
-    'data.epochs'
-  ):  # The run cannot end without a lost machine's rows.
+  if flat.get('data.epochs'):
+    # The run cannot end without a lost machine's rows.
     limits['abandon_s'] = flat['sync.limits.lease_s']
   for name, value in limits.items():
     if flat[f'sync.limits.{name}'] == getattr(settings.Limits(), name):

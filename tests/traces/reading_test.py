@@ -84,6 +84,7 @@ def test_faults_may_overlap_or_take_no_time(load):
     ('time,count\n0,4', 'line 2.*a unit'),
     ('0,add,a\n0.5,add,b', 'line 2.*a unit'),
     ('seconds,zone,count\n0,a,4\n0,b,1', 'line 3.*a second count'),
+    ('seconds,event,count\n0,add,4\n9,remove,1', 'line 1.*the header'),
     ('0,4\n5,3', 'line 1.*a unit'),
     ('1735689600,add,a', 'line 1.*a unit'),
     ('seconds,count\n0,4\n9,-1', 'line 3.*whole number'),

@@ -216,9 +216,8 @@ class _Contents(array_backend.Arrays):
     self._islands: dict[int, _Trainer] = {}
     self.skips = skipping.SharedSkips()
     self.must_stop: Callable[[], bool] = bool
-    self.vacant: Container[
-      int
-    ] = ()  # A trace has taken these islands' machines.
+    # A trace has taken these islands' machines.
+    self.vacant: Container[int] = ()
     self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     self.callback = callbacks.Callback(run)
     self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None

@@ -551,9 +551,8 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
   marks = [
     svg.Mark(x['t_s'], f'{x["target"]}: {FAULT_NAMES[x["kind"]]}')
     for x in summary['faults'][-_FAULTS_MAX:]
-    if not run.setting(
-      'chaos_speedup'
-    )  # A trace's marks would hide the curves.
+    # A trace's marks would hide the curves.
+    if not run.setting('chaos_speedup')
   ]
   flat = {
     key: value
