@@ -6,7 +6,7 @@ Each run is saved when it ends, and those in results.jsonl are not repeated.
 """
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 import dataclasses
 import pathlib
 import random
@@ -28,12 +28,8 @@ from experiments.studies.scaling import fixed_batch
 HERE = pathlib.Path(__file__).parent
 ISLANDS, STEPS = 4, 1200  # A step takes one second.
 OUTAGE_S, CHECKPOINT_EVERY_S = 60.0, 10.0
-RATES = (
-  0,
-  2,
-  5,
-  10,
-)  # The failures of a worker in 1,000 seconds of its uptime.
+# The failures of a worker in 1,000 seconds of its uptime.
+RATES = (0, 2, 5, 10)
 GROWN = (5, 6, 8, 16)
 _HORIZON_S = 40 * STEPS
 _KEPT = (
@@ -114,6 +110,28 @@ def loans(grown: int, steps: int = 0) -> Iterator[plan.Fault]:
   for island in range(ISLANDS, grown):
     yield plan.Fault(0.0, plan.JOIN_LATE, island, begin_s)
     yield plan.Fault(end_s, plan.LEAVE, island, how='never')
+
+
+# The study simulates the job instead. These two remain for scripts of version 0.7.0.
+def of_one_job(faults: Sequence[plan.Fault]) -> list[plan.Fault]:
+  """Stops a job at each failure, except for those while it is already restarting."""
+  kept: list[plan.Fault] = []
+  for fault in sorted(faults):
+    if not kept or fault.at > kept[-1].at + OUTAGE_S:
+      kept.append(fault._replace(target=0))
+  return kept
+
+
+def duration_with_restarts(rate: int, seed: int) -> float:
+  """Returns the seconds of a data-parallel job that repeats its unsaved steps."""
+  resumed_at, steps_left = 0.0, float(STEPS)
+  for fault in of_one_job([*crashes(rate, seed)]):
+    steps = fault.at - resumed_at
+    if steps >= steps_left:
+      break
+    steps_left -= steps - steps % CHECKPOINT_EVERY_S
+    resumed_at = fault.at + OUTAGE_S
+  return resumed_at + steps_left
 
 
 def train(arm: Arm, seed: int) -> results.Row:
