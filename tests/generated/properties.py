@@ -106,7 +106,9 @@ def the_loaded_model_is_as_good_as_the_trained_one(program, results):
 
 
 def the_model_state_is_as_good_as_an_islands_own(program, results):
-  for _, x in _finished(program, results):
+  for stage, x in _finished(program, results):
+    if stage.get('by_release') and not releases.is_unpacked():
+      continue  # None of today's code has trained or loaded this model.
     if not _corrupt(program) and 'own_loss' in x and not _is_ruined(x):
       # An island's state can be better than the trained model by chance.
       if not x['loss'] <= 1.5 * max(x['own_loss'], x['trained_loss']):

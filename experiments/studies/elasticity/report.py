@@ -15,7 +15,7 @@ from experiments import results
 from experiments.studies.elasticity import run
 
 SEEDS = (1, 2, 3)
-CALM = 'islands, rate 0'
+CALM, PARALLEL = 'islands, rate 0', 'data parallelism, rate 0'
 # The changes of the loss in table 15(b) of arXiv 2604.21428.
 PUBLISHED = {5: 0.0009, 6: -0.0001, 8: 0.0008, 16: 0.0023}
 
