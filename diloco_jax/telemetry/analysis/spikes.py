@@ -94,6 +94,10 @@ class _Island:
     if self.level - usual <= margin:
       return None
     limit = usual + margin / 2
+    # Where single batches are about as hard, a few may come together by chance.
+    is_known = ordered[-1] > (usual + self.level) / 2
+    if is_known and any(loss <= limit for _, loss in self.recent):
+      return None
     for step, loss in self.recent:
       if loss > limit:
         break

@@ -13,6 +13,10 @@ def falling(rng, noise=0.02):
   return (2 + 8 * STEPS**-0.4) * (1 + noise * rng.normal(size=len(STEPS)))
 
 
+def with_rare_rows(rng):
+  return falling(rng) + 10 * (rng.random(len(STEPS)) < 0.1)
+
+
 def reports(*islands, data=None):
   detector = spikes.Detector(PERIOD)
   found = (
@@ -30,6 +34,7 @@ HEALTHY = {
   'near zero': lambda rng: 5 * np.exp(-STEPS / 9) + 0.05 * (STEPS % 300 < 30),
   'negative': lambda rng: falling(rng) - 10,
   'single bad batches': lambda rng: falling(rng) * np.where(STEPS % 97, 1, 50),
+  'rare hard rows': with_rare_rows,
   'sawtooth of a site': lambda rng: falling(rng) + 2 * (1 - STEPS % 24 / 24),
   'slow rise': lambda rng: falling(rng) + STEPS / 500,
   'constant': lambda rng: np.zeros(len(STEPS)),
@@ -56,6 +61,13 @@ def test_a_spike_is_reported_at_its_start_and_at_its_end(factor):
   assert (end.first_step, end.islands, end.is_over) == (700, (0, 2), True)
   assert 760 <= end.last_step <= 763
   assert end.loss / end.usual_loss == pytest.approx(factor, rel=0.1)
+
+
+@pytest.mark.parametrize(('factor', 'steps'), [(5, 5), (50, 3)])
+def test_a_hard_batch_hides_no_longer_or_higher_spike(factor, steps):
+  losses = np.where(STEPS == 680, 5.0, 1.0)
+  losses[699 : 699 + steps] = factor
+  assert {x.first_step for x in reports(losses)} == {700}
 
 
 @pytest.mark.parametrize(('data', 'count'), [('ab', 0), ('aa', 1)])
