@@ -286,17 +286,15 @@ def _with_rare_batches(
   return found
 
 
-def _with_rare_variances(
-  found: _Estimate,
-  initial: PyTree,
-  own: PyTree,
-  usual_loss: Callable[[PyTree], float],
-) -> PyTree:
-  """Raises the variances of rare features, unless that does harm.
+def _rare_variances(
+  found: _Estimate, initial: PyTree, own: PyTree, reach: float
+) -> dict[int, PyTree]:
+  """Returns higher variances for rare features, by the position of their leaf.
 
   A few batches easily underestimate them, which magnifies the rare values. The
   island's `own` state has seen many more. A statistic counts as a variance if its
-  initial values are positive.
+  initial values are positive. A heavy tail may explain a variance of up to `reach`
+  times that of the largest batch.
   """
   starts = _on_host(initial, found.means)
   others = _on_host(own, found.means)
@@ -308,7 +306,9 @@ def _with_rare_variances(
     peak = found.peaks[k]
     other = np.nan_to_num(others[k], posinf=0.0)
     # The island's value may be stale or corrupt, so the peak bounds it.
-    new = np.where(peak > _IRREGULAR * mean, np.clip(other, mean, peak), old)
+    is_tail = (peak + starts[k] < other) & (other < reach * peak)
+    bounded = np.where(is_tail, other, np.clip(other, mean, peak))
+    new = np.where(peak > _IRREGULAR * mean, bounded, old)
     is_unseen = other > _OUTLIER_FACTOR * peak + starts[k]
     is_unseen &= is_unseen.mean() <= 0.5  # A corrupt batch raises most of them.
     is_constant = np.abs(old) < _TOLERANCE
@@ -316,14 +316,25 @@ def _with_rare_variances(
     is_larger = new > _LARGER * old + _TOLERANCE
     if is_larger.any():
       raised[k] = np.where(is_larger, new, old)
-  if not raised:
-    return found.state
-  wider = _replaced(found.state, raised)
-  loss = usual_loss(wider)
-  does_harm = math.isinf(loss) or _is_clearly_lower(
-    usual_loss(found.state), loss
-  )
-  return found.state if does_harm else wider
+  return raised
+
+
+def _with_rare_variances(
+  found: _Estimate,
+  initial: PyTree,
+  own: PyTree,
+  usual_loss: Callable[[PyTree], float],
+) -> PyTree:
+  """Raises the variances of rare features as far as that does no harm."""
+  for reach in (_GAP, 1.0):
+    if raised := _rare_variances(found, initial, own, reach):
+      wider = _replaced(found.state, raised)
+      loss = usual_loss(wider)
+      if not math.isinf(loss) and not _is_clearly_lower(
+        usual_loss(found.state), loss
+      ):
+        return wider
+  return found.state
 
 
 def _is_own_better(
