@@ -149,6 +149,20 @@ def test_a_high_loss_only_warns_and_only_on_shared_data(is_shared, islands):
   assert rows[-1]['weight_share'] == pytest.approx(1 / islands, abs=0.02)
 
 
+@pytest.mark.parametrize('is_faulty', [False, True])
+def test_a_slow_asynchronous_island_is_judged_by_its_present_loss(is_faulty):
+  more = {'preset': 'async_diloco', 'launch.unequal': '2.launch.speed=0.3'}
+  result = virtual.run_in_virtual_time(
+    Regression(wrong_labels) if is_faulty else Regression(),
+    config_lib.resolve(
+      line.settings(200, islands=3, **more, **{'inner.lr': 0.1})
+    ),
+    world_of=lambda x: dataclasses.replace(x, borrows=True),
+  )
+  named = [x['island'] for x in result.tape if x.get('cause') == 'worse']
+  assert named == [2] * is_faulty
+
+
 def test_that_fault_harms_a_run_of_revision_1():
   result = regress(Regression(noisy_gradients), **{'sync.revision': 1})
   assert result.summary['eval_loss'] > 1.3

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 import statistics
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
@@ -27,6 +28,7 @@ NORM_FACTOR = 3.0
 LOSS_FACTOR = 1.5  # A loss is far from another one above this ratio.
 DIVERGED_WEIGHT = 0.01
 LOSS_DECAY = 0.1  # The weight of one step at the run's pace in the mean loss.
+_SLOW = 1.5  # A step time, relative to the run's pace.
 PERIODS = 2  # A deviation is reported once it has lasted this long.
 # So is an island with this many periods of unmerged steps.
 LEFT_OUT_PERIODS = 8
@@ -85,11 +87,22 @@ def loss_verdict(own: s.Losses | None, peers: s.Losses | None) -> str:
   return DIVERGED if has_risen or is_stuck else HIGH_LOSS
 
 
+def _current_losses(turn: Turn, island: s.Island) -> s.Losses | None:
+  """Without pooling, a slow island's mean lags behind a loss that is falling."""
+  own, newest = island.health.losses, island.report.loss
+  if turn.settings.revision < ADAPTING_GUARD or turn.settings.pools:
+    return own
+  is_slow = island.speed.usual_s > _SLOW * speeds.pace_s([*turn.live()])
+  if own is None or newest is None or not is_slow:
+    return own
+  return s.Losses(own.first, min(own.mean, newest), own.best)
+
+
 def observe(turn: Turn, island: s.Island, cause: str) -> None:
   """Counts a contribution that deviates for this cause, or by its loss."""
   alike = (x for x in turn.live() if data_sets.are_alike(turn, x.id, island.id))
   if not cause and loss_verdict(
-    island.health.losses, median_losses(island, alike)
+    _current_losses(turn, island), median_losses(island, alike)
   ):
     cause = WORSE
   if cause or island.health.suspicion:
