@@ -164,6 +164,39 @@ def no_asynchronous_island_finishes_alone(d):
   )
 
 
+def a_shared_budget_moves_a_milestone(d):
+  """It can hold one update fewer of each island, which its branch then lacks.
+
+  The branch must have the release's result if only its parent does not share.
+  """
+  first, stage = d.program['stages'][0], d.program['stages'][d.stage]
+  settings = first['file']
+  is_disturbed = first['faults'] or 'launch.unequal' in settings
+  if not is_disturbed or settings['preset'] != 'async_diloco':
+    return False
+  if stage['how'] != 'branch' or d.name not in ('tokens', 'loss'):
+    return False
+  most = settings['islands'] * settings['sync.period'] * settings['data.batch']
+  is_earlier = 0 < d.old['tokens'] - d.new['tokens'] <= most
+  if not is_earlier or not d.new['loss'] <= 2 * d.old['loss']:
+    return False
+  parent = first | {'file': settings | {'sync.stop': 'rounds'}}
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    control = running.run(d.program | {'stages': [parent, stage]})[-1]
+  return not any(_names(d.old, control))
+
+
+def a_slow_island_is_not_blamed_for_its_older_losses(d):
+  is_slow = 'launch.speed' in d.settings.get('launch.unequal', '')
+  is_healthy = not d.settings.get('task_args', {}).get('corrupt')
+  return is_slow and is_healthy and d.removes_warning('island N has a training')
+
+
+def a_few_rare_rows_are_no_spike(d):
+  inputs = d.settings.get('task_args', {}).get('inputs', 'gaussian')
+  return inputs != 'gaussian' and d.removes_warning('loss spike')
+
+
 def resumed_data_parallelism_takes_exactly_its_steps(d):
   settings = d.settings
   is_resumed = d.program['stages'][d.stage]['how'] == 'resume'
@@ -196,7 +229,10 @@ INTENDED = (
   a_limited_gradient_is_reported,
   a_stalled_fragment_is_named,
   resumed_data_parallelism_takes_exactly_its_steps,
+  a_slow_island_is_not_blamed_for_its_older_losses,
+  a_few_rare_rows_are_no_spike,
   no_asynchronous_island_finishes_alone,
+  a_shared_budget_moves_a_milestone,
 )
 
 

@@ -19,8 +19,10 @@ SEEDS = 1000
 SEEDS_IN_CI = 30
 # A corrupt batch at the start of a branch, and on the only remaining island.
 REGRESSIONS = (299, 399, 690)
-# The estimate of the model state forgot a rare class.
-REGRESSIONS += (230,)
+# The estimate of the model state forgot a rare class, and cut a heavy tail short.
+REGRESSIONS += (230, 369)
+# A slow island was warned of a loss that it no longer had.
+REGRESSIONS += (420,)
 
 
 def _row(seed):
