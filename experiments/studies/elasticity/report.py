@@ -3,7 +3,6 @@
 python -m experiments.studies.elasticity.report
 """
 
-import collections
 from collections.abc import Iterator, Sequence
 
 from matplotlib import axes as axes_lib
@@ -57,9 +56,8 @@ def rows() -> Iterator[str]:
     yield f'| {rate} | {goodput:.0%} | {_cells(arm)} | {parallel_s:,.0f} |'
   for grown, published in PUBLISHED.items():
     yield f'| {grown} | {_cells(f"growth to {grown}")} | {published:+.2%} |'
-  stored = collections.Counter(x['arm'] for x in results.read(run.HERE))
   for name, own in run.ARMS.items():
-    if (own.changes or own.is_data_parallel) and stored[name] >= len(SEEDS):
+    if own.changes or own.is_data_parallel:
       yield f'| {name} | {_cells(name)} |'
 
 
