@@ -236,6 +236,20 @@ INTENDED = (
 )
 
 
+def _is_intended(d):
+  if any(explains(d) for explains in INTENDED):
+    return True
+  if d.name != 'warnings':
+    return False
+  # Each warning may have a cause of its own.
+  old = set(d.old['warnings'])
+  changed = old ^ set(d.new['warnings'])
+  return len(changed) > 1 and all(
+    _is_intended(d._replace(new=d.new | {'warnings': old ^ {x}}))
+    for x in changed
+  )
+
+
 def unexplained(program, recorded, results):
   """Returns a sentence for each difference that no intended cause explains."""
   found = []
@@ -247,7 +261,7 @@ def unexplained(program, recorded, results):
       difference = Difference(
         program, stage, name, old, new, recorded['violates']
       )
-      if not any(explains(difference) for explains in INTENDED):
+      if not _is_intended(difference):
         found.append(
           f'stage {stage}, {name}: {old[name]} has become {new[name]}'
         )
