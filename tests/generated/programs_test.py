@@ -23,6 +23,8 @@ REGRESSIONS = (299, 399, 690)
 REGRESSIONS += (230, 369)
 # A slow island was warned of a loss that it no longer had.
 REGRESSIONS += (420,)
+# A rise of a noisy loss was taken for rare rows.
+REGRESSIONS += (44,)
 
 
 def _row(seed):

@@ -8,6 +8,7 @@ fixed when the spike begins and survives restarts, so only a lower loss ends it.
 """
 
 import collections
+import itertools
 import json
 import math
 import statistics
@@ -95,7 +96,11 @@ class _Island:
       return None
     limit = usual + margin / 2
     # Where single batches are about as hard, a few may come together by chance.
-    is_known = ordered[-1] > (usual + self.level) / 2
+    hard = usual + max(margin, (self.level - usual) / 2)
+    is_known = any(
+      before <= limit and loss > hard
+      for before, loss in itertools.pairwise(self.reference)
+    )
     if is_known and any(loss <= limit for _, loss in self.recent):
       return None
     for step, loss in self.recent:
