@@ -396,8 +396,8 @@ def settled(
     state: The initial state, on devices.
     batches: Training batches. They may be read several times, so those of an
       iterator are kept in memory.
-    trained: Replaces all of the initial state except for mere statistics. It is
-      returned whole if that is clearly better.
+    trained: Replaces all of the initial state except for mere statistics. It
+      replaces those too if that is clearly better.
     evaluate: Stands in for `trained.evaluate` if there is no trained state.
   """
   if isinstance(batches, Iterator):
@@ -445,5 +445,7 @@ def settled(
     state=_with_rare_variances(found, state, own, usual_loss)
   )
   if trained and _is_own_better(found, trained, initial, sample, batches):
-    return trained.state
+    # Its moving averages may have forgotten a value that the estimate has seen.
+    better = found._replace(state=trained.state)
+    return _with_rare_variances(better, state, found.state, usual_loss)
   return found.state

@@ -118,6 +118,22 @@ def test_a_rare_variance_is_about_as_large_as_the_islands(factor):
   np.testing.assert_allclose(found, [1, own], rtol=1e-3)
 
 
+def test_a_better_state_of_an_island_gets_the_variance_of_a_rare_feature():
+  def evaluate(state, batch):
+    return 0.1 + (state['var'][0] - 2) ** 2
+
+  found = running_statistics.settled(
+    lambda *x: _normalize(*x)[1],
+    {'var': jnp.ones(2)},
+    [np.float32([1, 50 * (k == 30)]) for k in range(50)],
+    running_statistics.Trained(
+      {'var': jnp.float32([2, 0.1])}, _normalize, evaluate
+    ),
+  )
+  estimated = _variances({30: (1, 50)})[1]
+  np.testing.assert_allclose(found['var'], [2, estimated], rtol=1e-3)
+
+
 def test_a_heavy_tail_is_kept():
   tail = {20 + k: (4.0**k, 0) for k in range(7)}
   assert _variances(tail)[0] > 4.0**6 / 50
