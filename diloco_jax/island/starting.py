@@ -79,7 +79,10 @@ def first_state(
     state = state if is_on_mesh else on_mesh(step, state)
   if model_state is not None:
     state = state._replace(model=step.model.put_state(model_state))
-  moved = optimizer.at_step(state.optimizer, start.global_step)
+  moved = state.optimizer
+  # Schedules do not count skipped steps, so an exact resume leaves them alone.
+  if inherited is None or state.step != start.global_step:
+    moved = optimizer.at_step(moved, start.global_step)
   return state._replace(
     optimizer=optimizer.with_hyperparameters(moved),
     step=start.global_step,

@@ -25,6 +25,8 @@ REGRESSIONS += (230, 369)
 REGRESSIONS += (420,)
 # A rise of a noisy loss was taken for rare rows.
 REGRESSIONS += (44,)
+# After a skipped step, a restart moved the schedule of the task's optimizer.
+REGRESSIONS += (517,)
 
 
 def _row(seed):
