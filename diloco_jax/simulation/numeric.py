@@ -108,6 +108,8 @@ def draw(seed: int) -> Scenario:
   rng = random.Random(f'numeric/{seed}')
   count = rng.choice(FRAGMENTS)
   old = scenario.settings
+  if old.data_parallel:  # Its preset always has one fragment.
+    count = 1
   stride = min(old.stride, 3)
   period = stride * count
   islands = min(old.islands, 4)
