@@ -134,6 +134,15 @@ def _mixed(state: PyTree, other: PyTree, leaves: Collection[int]) -> PyTree:
   )
 
 
+def _trained_momenta(
+  step: _Step, trained: PyTree, initial: PyTree
+) -> dict[int, float]:
+  """Returns the momenta with an island's counters, on which they may depend."""
+  # An outlier in the island's averages would hide them behind rounding errors.
+  counted = _mixed(trained, initial, _precise_leaves(initial))
+  return _momenta(step, trained) | _momenta(step, counted)
+
+
 def _statistics(
   trained: Trained, initial: PyTree, batch: PyTree, averages: Collection[int]
 ) -> list[int]:
@@ -419,12 +428,7 @@ def settled(
   statistics = list(averages)
   if trained is not None:
     evaluate = trained.evaluate
-    # The momentum may depend on a counter, which continues from the island's.
-    # An outlier in the island's averages would hide it behind rounding errors.
-    counted = _mixed(trained.state, state, _precise_leaves(state))
-    candidates = (
-      averages | _momenta(step, trained.state) | _momenta(step, counted)
-    )
+    candidates = averages | _trained_momenta(step, trained.state, state)
     statistics = _statistics(trained, state, usual, candidates)
     state = _mixed(trained.state, state, statistics)
     averages = _momenta(step, state)
