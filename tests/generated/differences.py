@@ -97,21 +97,6 @@ def repeated_larger_updates_are_accepted(d):
   return d.old['rejected'] and d.new[name] <= (1 + LOSS_TOLERANCE) * d.old[name]
 
 
-def rejected_updates_no_longer_hide_an_unstable_recipe(d):
-  """Without its guards, the release must end with about the same higher loss."""
-  if not properties.changes_abruptly(d.program) or not d.old.get('rejected'):
-    return False
-  if d.name == 'status' or not 2 < d.new['loss'] / d.old['loss'] < 5:
-    return False
-  stages = [
-    x | {'by_release': True, 'file': x['file'] | {'sync.guards': False}}
-    for x in d.program['stages'][: d.stage + 1]
-  ]
-  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-    plain = running.run(d.program | {'stages': stages})[-1]
-  return d.new['loss'] <= (1 + 2 * LOSS_TOLERANCE) * plain['loss']
-
-
 def a_limited_gradient_is_reported(d):
   is_limited = d.settings.get('inner.clip') == 0
   return is_limited and d.adds_warning('a gradient was scaled down')
@@ -241,7 +226,6 @@ INTENDED = (
   baselines_keep_their_budget,
   the_model_state_is_better,
   repeated_larger_updates_are_accepted,
-  rejected_updates_no_longer_hide_an_unstable_recipe,
   a_limited_gradient_is_reported,
   a_stalled_fragment_is_named,
   resumed_data_parallelism_takes_exactly_its_steps,

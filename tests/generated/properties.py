@@ -116,12 +116,7 @@ def the_model_state_is_as_good_as_an_islands_own(program, results):
 
 
 def the_guards_cost_nothing_on_healthy_data(program, results):
-  """A gap of over 10% is compared with the spread of four seeds of the data.
-
-  If a recipe oscillates, four seeds often show such a gap by chance, so twelve
-  others must confirm it. One standard deviation is about as far above the mean as
-  the largest of four values.
-  """
+  """A gap of over 10% is compared with the spread of four seeds of the data."""
   is_refused = results[-1]['status'] == 'refused'
   is_alone = program['stages'][0]['file']['preset'] == 'data_parallel'
   if is_refused or is_alone or not _is_healthy_and_equal(program):
@@ -142,14 +137,7 @@ def the_guards_cost_nothing_on_healthy_data(program, results):
   for seed in range(1001, 1004):
     guarded.append(loss({'seed': seed}))
     plain.append(loss({'seed': seed}, {'sync.guards': False}))
-  if statistics.mean(guarded) <= max(*plain, 1.1 * statistics.mean(plain)):
-    return
-  others = [{'seed': seed} for seed in range(1004, 1016)]
-  guarded = [loss(x) for x in others]
-  plain = [loss(x, {'sync.guards': False}) for x in others]
-  gap = statistics.mean(guarded) - statistics.mean(plain)
-  print(f'The losses are {guarded}, against {plain} without the guards.')
-  if gap > max(statistics.stdev(plain), 0.1 * statistics.mean(plain)):
+  if statistics.mean(guarded) > max(*plain, 1.1 * statistics.mean(plain)):
     yield f'its losses are {guarded}, against {plain} without the guards'
 
 
