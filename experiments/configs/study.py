@@ -2,7 +2,7 @@
 
 Command:
   diloco-jax train --config=experiments/configs/study.py --workdir=runs/study
-Expected time: About 30 seconds per run in virtual time, as the studies run it.
+Expected time: One to two minutes per run in virtual time, as the studies run it.
 Hardware: One CPU core.
 Result: See the studies that use it, such as experiments/studies/ablation/README.md.
 """
