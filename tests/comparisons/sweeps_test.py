@@ -144,3 +144,20 @@ def test_an_edit_in_a_kernel_trains_exactly_its_arm(tmp_path):
   assert [list(x) for x in edited] == list(groups)
   assert all('loss' in x != first[k] for y in edited for k, x in y.items())
   assert trained('# A comment.' + PARTS.replace('0.5', '0.9')) == [{}]
+
+
+def test_each_sweep_prints_each_warning_about_its_settings_once(
+  tmp_path, capfd
+):
+  arms = {
+    'plain': {'preset': 'data_parallel'},
+    'merged': {'preset': 'data_parallel', 'sync.merge': 'rda'},
+  }
+  for _ in range(2):  # The second call finds the finished runs.
+    sweep(tmp_path, arms=arms, seeds=[0, 1], baseline=False)
+    found = re.findall('warning: (.*) no effect', capfd.readouterr().err)
+    assert ['sync.merge' in x for x in found] == [False, True]
+  config = regression.config_of(SMALL | arms['plain'])
+  for _ in range(2):
+    diloco_jax.config.resolve(config)
+    assert found[0] in capfd.readouterr().err
