@@ -7,6 +7,7 @@ them too and tests that need no jax do not import it.
 import contextlib
 import gc
 import importlib.metadata
+import itertools
 import os
 import pathlib
 import shutil
@@ -78,6 +79,7 @@ flags.FLAGS.mark_as_parsed()
 
 # Tracing allocates many objects, and each full collection scans JAX's caches.
 gc.set_threshold(20_000, 20, 20)
+_freezes = itertools.count(1)
 
 
 def _names_no_files(config):
@@ -113,10 +115,16 @@ def pytest_collection_modifyitems(config, items):
   items[:] = kept
 
 
-def pytest_collection_finish():
-  """Keeps the imported modules out of later garbage collections."""
+def _freeze_survivors():
+  """Keeps modules and JAX's caches out of the collection that ends each run."""
+  if next(_freezes) % 25 == 0:
+    gc.unfreeze()  # Some have since become garbage, such as cleared caches.
   gc.collect()
   gc.freeze()
+
+
+def pytest_collection_finish():
+  _freeze_survivors()
 
 
 def pytest_sessionstart():
@@ -132,6 +140,7 @@ def pytest_runtest_protocol():
   result = yield
   if time.monotonic() - began > 0.5:  # A shorter test has compiled little.
     _exchange_programs()
+    _freeze_survivors()
   return result
 
 
