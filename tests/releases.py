@@ -1,15 +1,29 @@
-"""Runs one of today's test scripts with the package of an earlier release."""
+"""Calls today's test code with the package of an earlier release."""
 
+import atexit
+import functools
+import json
 import os
 import pathlib
+import pkgutil
+import random
+import shutil
 import subprocess
 import sys
 import tempfile
 
 import diloco_jax
+from tests import atomic_cache
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
+PREVIOUS = '3482ee0d'  # The newest release, which is version 0.8.0.
 _VARIABLE = 'TEST_RELEASE'
+
+
+def seeds(name, count):
+  """Returns seeds for `.ci/extended`, which change only after a release."""
+  dice = random.Random(f'{PREVIOUS}/{name}')
+  return sorted(dice.sample(range(1000, 1_000_000), count))
 
 
 def is_unpacked():
@@ -26,26 +40,60 @@ def is_in_history(release):
   return not subprocess.call(words, cwd=ROOT, stderr=subprocess.DEVNULL)
 
 
-def run_again_on(release, module, arguments=None, cwd=None):
-  """Runs a module, by default with this process's arguments."""
+@functools.cache
+def _process(release):
+  """Starts a process that serves all calls, so that JAX is imported once."""
   if not is_in_history(release):
     raise LookupError(f'this needs commit {release}; run git fetch --unshallow')
   archive = subprocess.check_output(
     ['git', 'archive', release, 'diloco_jax'], cwd=ROOT
   )
-  with tempfile.TemporaryDirectory() as folder:
-    subprocess.run(['tar', '-xC', folder], input=archive, check=True)
-    variables = {
-      _VARIABLE: release,
-      'PYTHONPATH': f'{folder}{os.pathsep}{ROOT}',
-      'XDG_CACHE_HOME': f'{folder}/cache',
-      'JAX_PLATFORMS': 'cpu',
-      'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0',
-    }
-    if os.environ.get('TEST_XLA_DEFAULTS') != '1':
-      variables['JAX_DISABLE_MOST_OPTIMIZATIONS'] = '1'
-    os.environ.setdefault('JAX_COMPILATION_CACHE_DIR', f'{folder}/compiled')
-    words = [sys.executable, '-m', module, *(arguments or sys.argv[1:])]
-    subprocess.run(
-      words, cwd=cwd or folder, env=os.environ | variables, check=True
-    )
+  folder = tempfile.mkdtemp()
+  atexit.register(shutil.rmtree, folder, ignore_errors=True)
+  subprocess.run(['tar', '-xC', folder], input=archive, check=True)
+  variables = {
+    _VARIABLE: release,
+    'PYTHONPATH': f'{folder}{os.pathsep}{ROOT}',
+    'XDG_CACHE_HOME': f'{folder}/cache',
+  }
+  process = subprocess.Popen(
+    [sys.executable, '-m', __name__],
+    cwd=folder,
+    env=os.environ | variables,
+    stdin=subprocess.PIPE,
+    stdout=subprocess.PIPE,
+    text=True,
+  )
+  atexit.register(process.communicate)
+  return process
+
+
+def call(release, function, *arguments):
+  """Calls a function in this directory. Its arguments and result are JSON."""
+  module = sys.modules[function.__module__].__spec__.name
+  request = f'{module}:{function.__name__}', os.getcwd(), arguments
+  process = _process(release)
+  try:
+    print(json.dumps(request), file=process.stdin, flush=True)
+    return json.loads(process.stdout.readline())
+  except BaseException:  # A late answer must not reach the next caller.
+    process.kill()
+    _process.cache_clear()
+    raise
+
+
+def _serve():
+  atomic_cache.install()
+  with os.fdopen(os.dup(1), 'w') as answers, os.fdopen(os.dup(0)) as requests:
+    os.dup2(2, 1)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    for line in requests:
+      name, folder, arguments = json.loads(line)
+      os.chdir(folder)
+      result = pkgutil.resolve_name(name)(*arguments)
+      os.chdir(ROOT)  # The caller may delete its directory.
+      print(json.dumps(result), file=answers, flush=True)
+
+
+if __name__ == '__main__':
+  _serve()

@@ -4,8 +4,6 @@ A small model stands in for the config's own, and long runs are shortened.
 """
 
 import importlib
-import json
-import pathlib
 import pkgutil
 import re
 
@@ -19,9 +17,6 @@ from diloco_jax.config import schema
 from tests import releases
 from tests.comparisons import regression
 from tests.conformance import trial
-from tests.generated import programs
-
-RESULTS = pathlib.Path('results.json')
 
 
 class Task(regression.Task):
@@ -60,18 +55,17 @@ def _observed(name):
   }
 
 
+def _all_observed():
+  names = [x.name for x in pkgutil.iter_modules(builtin.__path__)]
+  names.remove('fleet')  # It configures a simulation without a model.
+  return {x: _observed(x) for x in names}
+
+
 @pytest.mark.slow
 @pytest.mark.untimed
 @pytest.mark.extended
 def test_no_shipped_config_has_a_new_warning_or_result(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
-  releases.run_again_on(programs.RELEASE, __spec__.name, [], cwd='.')
-  released = json.loads(RESULTS.read_text())
+  released = releases.call(releases.PREVIOUS, _all_observed)
   assert len(released) >= 29
   assert {name: _observed(name) for name in released} == released
-
-
-if __name__ == '__main__':
-  names = [x.name for x in pkgutil.iter_modules(builtin.__path__)]
-  names.remove('fleet')  # It configures a simulation without a model.
-  RESULTS.write_text(json.dumps({x: _observed(x) for x in names}))

@@ -17,6 +17,7 @@ import traceback
 import pytest
 
 from diloco_jax.config import schema
+from tests import conftest  # noqa: F401  It sets the compiler up as the tests do.
 from tests import releases
 from tests.conformance import programs
 from tests.conformance import trial as trial_lib
@@ -30,8 +31,11 @@ def stored(release):
   return json.loads(path.read_text()) if path.exists() else {}
 
 
-def _results_of(program, runtime):
-  trial = trial_lib.Trial(runtime)
+def _results_of(name, runtime):
+  """Returns None if this process's release lacks the runtime."""
+  if runtime == trial_lib.ONE_PROGRAM and not hasattr(schema, 'ONE_PROGRAM'):
+    return None
+  program, trial = programs.TABLE[name, runtime], trial_lib.Trial(runtime)
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     try:
       program(trial)
@@ -43,10 +47,11 @@ def _results_of(program, runtime):
 
 def _record(release, pattern):
   results = stored(release) if pattern else {}
-  for (name, runtime), program in programs.TABLE.items():
-    exists = runtime != trial_lib.ONE_PROGRAM or hasattr(schema, 'ONE_PROGRAM')
-    if exists and re.search(pattern, name):
-      found = results[f'{name}/{runtime}'] = _results_of(program, runtime)
+  for name, runtime in programs.TABLE:
+    if runtime not in trial_lib.REPRODUCIBLE or not re.search(pattern, name):
+      continue
+    if found := releases.call(release, _results_of, name, runtime):
+      results[f'{name}/{runtime}'] = found
       print('PASS' if found['passes'] else 'FAIL', name, runtime, flush=True)
   lines = (f'"{k}": {json.dumps(x)}' for k, x in sorted(results.items()))
   path = HERE / 'results' / f'{release}.json'
@@ -58,10 +63,7 @@ def main():
   parser.add_argument('release')
   parser.add_argument('pattern', nargs='?', default='')
   args = parser.parse_args()
-  if releases.is_unpacked():
-    _record(args.release, args.pattern)
-  else:
-    releases.run_again_on(args.release, __spec__.name)
+  _record(args.release, args.pattern)
 
 
 if __name__ == '__main__':

@@ -76,6 +76,6 @@ if __name__ == '__main__':
   ):
     print(seed, *of_program(programs.draw(seed)), flush=True)
     if seed % 20 == 19:
-      running.free_memory()
+      jax.clear_caches()
   for module in pkgutil.iter_modules(builtin.__path__):
     print(module.name, of_step(module.name), flush=True)

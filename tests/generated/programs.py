@@ -13,15 +13,29 @@ Each feature has a random stream of its own. A new feature therefore changes onl
 the programs that draw it, and only those need to be recorded again.
 """
 
+import copy
 import hashlib
 import json
 import random
 
+from tests import releases
 from tests.generated import tasks
 from tests.generated import unusual
 
-RELEASE = 'bf78f2da'
-COMPARED = 500  # Later seeds are only checked for the properties.
+# A corrupt batch at the start of a branch, and on the only remaining island.
+REGRESSIONS = (299, 399, 690)
+# The estimate of the model state forgot a rare class, and cut a heavy tail short.
+REGRESSIONS += (230, 369)
+# A slow island was warned of a loss that it no longer had.
+REGRESSIONS += (420,)
+# A rise of a noisy loss was taken for rare rows.
+REGRESSIONS += (44,)
+# After a skipped step, a restart moved the schedule of the task's optimizer.
+REGRESSIONS += (517,)
+# The guards rejected healthy updates after a change of scale.
+REGRESSIONS += (3, 13)
+IN_CI = (0, 1, 5, 7, 8, 14, 15, 16, 21, 22, *REGRESSIONS)
+EXTENDED = releases.seeds('programs', 300)
 STEPS = 96  # A step takes one second of virtual time.
 SGD = 'tests.generated.tasks:sgd'
 CODECS = ('bf16', 'int8', 'int4', 'fp4_e3m0')
@@ -357,6 +371,15 @@ def draw(seed):
   program = (_language_model if is_language_model else _regression)(seed)
   first = program['stages'][0]['file']
   return program | {'new': _own_method(seed, first) | _precision(seed, first)}
+
+
+def with_data(program, data_seed):
+  """Returns a copy of a program with other data, or with its own for None."""
+  program = copy.deepcopy(program)
+  for stage in program['stages'] if data_seed is not None else ():
+    # The seed of a language model orders its fixed corpus.
+    stage['file'].get('task_args', stage['file'])['seed'] = data_seed
+  return program
 
 
 def settings_of(stage):

@@ -1,20 +1,20 @@
 """What must hold for every generated program, in any release.
 
 Each property takes a program and the results of its stages, and yields a sentence
-for each violation.
+for each violation. `losses.excess` judges every comparison of two losses.
 """
 
 import contextlib
 import copy
+import functools
 import json
-import math
 import pathlib
 import random
 import re
-import statistics
 import tempfile
 
 from tests import releases
+from tests.generated import losses
 from tests.generated import programs
 from tests.generated import running
 from tests.generated import tasks
@@ -64,20 +64,34 @@ def _is_healthy_and_equal(program):
   return is_equal and not _corrupt(program) and not program['config']
 
 
-def _varied(program, stage, task_args, settings=()):
-  """Returns a stage's result with other arguments of the task, or settings."""
-  stages = copy.deepcopy(program['stages'][: stage + 1])
+def _varied(program, stage, data_seed=None, settings=(), task_args=()):
+  """Returns a stage's result with other data, settings or arguments of the task."""
+  stages = programs.with_data(program, data_seed)['stages'][: stage + 1]
   for x in stages:
-    x['file']['task_args'] |= task_args
     x['file'].update(settings)
-    x.pop('by_release', None)  # It would only take longer.
-  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-    return running.run(program | {'stages': stages})[-1]
+    x['file'].get('task_args', {}).update(task_args)
+  return running.run_apart(program | {'stages': stages})[-1]
 
 
-def without_corruption(program, stage=0):
-  """Returns a stage's result on healthy data, where some settings diverge too."""
-  return _varied(program, stage, {'corrupt': None})
+def _beyond(bound, program, results):
+  """Yields a sentence for each stage whose loaded model exceeds a bound on its loss.
+
+  Args:
+    bound: A function of a stage and its result. It returns None if it has no bound.
+    program: The program.
+    results: Those of its stages.
+  """
+
+  def measure(k, data_seed):
+    x = results[k] if data_seed is None else _varied(program, k, data_seed)
+    most = bound(program['stages'][k], x) if x['status'] == 'ok' else None
+    if most is None:
+      return 1.0, 1.0
+    return losses.of(x, 'loss'), most / losses.TOLERANCE
+
+  for k in range(len(results)):
+    if text := losses.excess(functools.partial(measure, k)):
+      yield f'its loss is {text}'
 
 
 def no_raw_exception_escapes(program, results):
@@ -90,55 +104,51 @@ def no_raw_exception_escapes(program, results):
 def the_loaded_model_is_as_good_as_the_trained_one(program, results):
   if _task_args(program).get('inputs', 'gaussian') != 'gaussian':
     return  # No running average reproduces a batch's own statistics of rare rows.
-  for stage, x in _finished(program, results):
+
+  def bound(stage, x):
     settings = programs.settings_of(stage)
-    if x['trained_loss'] > tasks.UNTRAINED_LOSS / 2 and not program['config']:
-      continue  # There is no trained model to lose.
-    is_learned = settings.get('task_args', {}).get('norm') == 'learned'
+    if program['config']:
+      return x['trained_loss'] + 0.1
+    if x['trained_loss'] > tasks.UNTRAINED_LOSS / 2:
+      return None  # There is no trained model to lose.
+    is_learned = settings['task_args'].get('norm') == 'learned'
     is_alone = settings['preset'] == 'data_parallel' or (
       settings['islands'] - len(stage['faults']) < 2
     )
     if is_learned and is_alone and _corrupt(program):
-      continue  # No island has a healthy state.
-    margin = 0.1 if program['config'] else x['trained_loss'] + 0.05
-    if not x['loss'] <= x['trained_loss'] + margin:
-      yield f'its loss is {x["loss"]}, against {x["trained_loss"]}'
+      return None  # No island has a healthy state.
+    return 2 * x['trained_loss'] + 0.05
+
+  yield from _beyond(bound, program, results)
 
 
 def the_model_state_is_as_good_as_an_islands_own(program, results):
-  for stage, x in _finished(program, results):
+  def bound(stage, x):
     if stage.get('by_release') and not releases.is_unpacked():
-      continue  # None of today's code has trained or loaded this model.
-    if not _corrupt(program) and 'own_loss' in x and not _is_ruined(x):
-      # An island's state can be better than the trained model by chance.
-      if not x['loss'] <= 1.5 * max(x['own_loss'], x['trained_loss']):
-        yield f'its loss is {x["loss"]}, against {x["own_loss"]}'
+      return None  # None of today's code has trained or loaded this model.
+    if _corrupt(program) or 'own_loss' not in x or _is_ruined(x):
+      return None
+    return 1.5 * max(x['own_loss'], x['trained_loss'])
+
+  yield from _beyond(bound, program, results)
 
 
 def the_guards_cost_nothing_on_healthy_data(program, results):
-  """A gap of over 10% is compared with the spread of four seeds of the data."""
   is_refused = results[-1]['status'] == 'refused'
   is_alone = program['stages'][0]['file']['preset'] == 'data_parallel'
   if is_refused or is_alone or not _is_healthy_and_equal(program):
     return
 
-  def loss_of(result):
-    return min(result.get('trained_loss', math.inf), 2 * tasks.UNTRAINED_LOSS)
+  def measure(data_seed):
+    last = len(results) - 1
+    is_own = data_seed is None
+    guarded = results[last] if is_own else _varied(program, last, data_seed)
+    plain = _varied(program, last, data_seed, {'sync.guards': False})
+    assert plain['status'] in ('ok', 'failed'), plain['output']
+    return losses.of(guarded, 'trained_loss'), losses.of(plain, 'trained_loss')
 
-  def loss(task_args, settings=()):
-    result = _varied(program, len(results) - 1, task_args, settings)
-    assert result['status'] in ('ok', 'failed'), result['output']
-    return loss_of(result)
-
-  guarded = [loss_of(results[-1])]
-  plain = [loss({}, {'sync.guards': False})]
-  if guarded[0] <= 1.1 * plain[0]:
-    return
-  for seed in range(1001, 1004):
-    guarded.append(loss({'seed': seed}))
-    plain.append(loss({'seed': seed}, {'sync.guards': False}))
-  if statistics.mean(guarded) > max(*plain, 1.1 * statistics.mean(plain)):
-    yield f'its losses are {guarded}, against {plain} without the guards'
+  if text := losses.excess(measure):
+    yield f'with and without the guards, its loss is {text}'
 
 
 def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
@@ -147,7 +157,8 @@ def one_corrupt_batch_does_not_ruin_a_guarded_run(program, results):
   if not corrupt or x['status'] == 'refused':
     return
   if corrupt['factor'] == 'nan' or _is_guarded(stage, corrupt):
-    if _is_ruined(x) and not _is_ruined(without_corruption(program)):
+    healthy = {'corrupt': None}  # Some settings diverge on any data.
+    if _is_ruined(x) and not _is_ruined(_varied(program, 0, task_args=healthy)):
       yield f'its status is {x["status"]}, and its loss {x.get("trained_loss")}'
 
 
@@ -174,8 +185,8 @@ def _is_unstable(program, stage):
     path = max(
       pathlib.Path().glob('*/metrics/evaluator.jsonl')
     )  # The last stage's.
-    losses = [json.loads(x)['eval_loss'] for x in path.read_text().splitlines()]
-  return any(x > 2 * min(losses[: k + 1]) + 0.02 for k, x in enumerate(losses))
+    curve = [json.loads(x)['eval_loss'] for x in path.read_text().splitlines()]
+  return any(x > 2 * min(curve[: k + 1]) + 0.02 for k, x in enumerate(curve))
 
 
 def no_healthy_run_reports_a_spike(program, results):
@@ -233,8 +244,7 @@ def a_crash_costs_data_parallelism_only_time(program, results):
       'faults': faults,
       'by_release': False,
     }
-    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-      (result,) = running.run(program | {'stages': [varied]})
+    (result,) = running.run_apart(program | {'stages': [varied]})
     found.append([result.get(x) for x in ('status', 'tokens', 'trained_loss')])
   if found[0] != found[1]:
     yield f'crashes have changed {found[0]} to {found[1]}'
@@ -261,8 +271,7 @@ def a_method_of_the_gallery_can_replace_the_settings(program, results):
   for x in stages:
     x['file']['method'] = name
     x.pop('by_release', None)
-  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-    last = running.run(program | {'stages': stages})[-1]
+  last = running.run_apart(program | {'stages': stages})[-1]
   # A flag may name an option of an optimizer that the method replaces.
   if last['status'] != 'ok' and not (
     last['status'] == 'refused' and 'method' in last['output'].splitlines()[-1]
@@ -276,7 +285,7 @@ def a_trace_can_replace_the_faults(program, results):
   is_healthy = all(x['status'] == 'ok' for x in results) and not _corrupt(
     program
   )
-  if dice.random() > 0.2 or not is_healthy or releases.is_unpacked():
+  if dice.random() > 0.2 or not is_healthy:
     return
   stages = copy.deepcopy(program['stages'])
   settings = stages[0]['file']
@@ -285,11 +294,23 @@ def a_trace_can_replace_the_faults(program, results):
   stages[0] |= {'faults': [], 'by_release': False}
   settings |= {'chaos': 'trace.csv', 'chaos_speedup': 600 / settings['steps']}
   sizes = [*dice.sample([0, 1, 2, 5], 4), settings['islands']]
-  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-    pathlib.Path('trace.csv').write_text(
-      'minutes,count\n' + ''.join(f'{k},{x}\n' for k, x in enumerate(sizes))
-    )
-    found = running.run(program | {'stages': stages})
+
+  def on_trace(data_seed):
+    rows = ''.join(f'{k},{x}\n' for k, x in enumerate(sizes))
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+      pathlib.Path('trace.csv').write_text(f'minutes,count\n{rows}')
+      return running.run(
+        programs.with_data(program | {'stages': stages}, data_seed)
+      )
+
+  def measure(data_seed):
+    is_own = data_seed is None
+    traced = (found if is_own else on_trace(data_seed))[0]
+    plain = first if is_own else _varied(program, 0, data_seed)
+    most = 1.5 * losses.of(plain, 'trained_loss') + 0.1
+    return losses.of(traced, 'trained_loss'), most / losses.TOLERANCE
+
+  found = on_trace(None)
   can_follow = (
     stages[0]['runtime'] == 'virtual' and settings['preset'] != 'data_parallel'
   )
@@ -298,8 +319,8 @@ def a_trace_can_replace_the_faults(program, results):
   elif can_follow and not changes_abruptly(program):
     if found[0]['rejected'] and not first['rejected']:
       yield f'the islands {found[0]["rejected"]} were rejected'
-    if not found[0]['trained_loss'] < 1.5 * first['trained_loss'] + 0.1:
-      yield f'its loss is {found[0]["trained_loss"]}, not {first["trained_loss"]}'
+    if text := losses.excess(measure):
+      yield f'on the trace, its loss is {text}'
 
 
 PROPERTIES = (
@@ -318,11 +339,14 @@ PROPERTIES = (
 )
 
 
-def violations(program, results, without=()):
+def violations(program, results):
   """Returns a sentence for each violated property, by the name of the property."""
   return {
     check.__name__: text
     for check in PROPERTIES
-    if check not in without
     for text in check(program, results)
   }
+
+
+def violated_by(program):
+  return violations(program, running.run_apart(program))

@@ -4,13 +4,14 @@ It uses only what every compared release offers, because it runs on those too.
 """
 
 import contextlib
+import itertools
 import json
 import math
 import pathlib
 import pkgutil
 import re
 import runpy
-import sys
+import tempfile
 import traceback
 
 import jax
@@ -21,12 +22,11 @@ from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.launch.saved_models import model_state
-from tests import atomic_cache
 from tests import releases
 from tests.conformance import trial
 from tests.generated import programs
 
-_RESULT = 'result.json'  # Of a stage that the last release has run.
+_runs = itertools.count(1)
 _CONFIG = """
 from {module} import {function} as base
 
@@ -165,11 +165,9 @@ def _observed(program, workdir):
   }
 
 
-def _stage(program, stage, name):
+def _stage(program, stage, name, release=None):
   if stage.get('by_release') and not releases.is_unpacked():
-    arguments = json.dumps([program, stage, name])
-    releases.run_again_on(programs.RELEASE, __name__, [arguments], cwd='.')
-    return json.loads(pathlib.Path(_RESULT).read_text())
+    return releases.call(release, _stage, program, stage, name)
   workdir = pathlib.Path('first' if stage['how'] == 'resume' else name)
   with trial.captured() as output:
     try:
@@ -184,23 +182,26 @@ def _stage(program, stage, name):
   return found | {'warnings': sorted(kinds), 'output': output.getvalue()}
 
 
-def run(program):
+def run(program, release=releases.PREVIOUS):
   """Returns what each stage has done. A stage that is not `ok` is the last."""
   if program['config']:
     _write_corpora()
   results = []
   for stage, name in zip(program['stages'], ('first', 'second'), strict=False):
-    results.append(_stage(program, stage, name))
+    results.append(_stage(program, stage, name, release))
     if results[-1]['status'] != 'ok':
       break
   return results
 
 
-def free_memory():
-  """Drops the compiled programs, which would otherwise accumulate."""
-  jax.clear_caches()
+def run_apart(program, release=releases.PREVIOUS):
+  """Runs a program in a temporary directory."""
+  if next(_runs) % 100 == 0:
+    jax.clear_caches()  # The compiled programs would accumulate.
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    return run(program, release)
 
 
-if __name__ == '__main__':
-  atomic_cache.install()
-  pathlib.Path(_RESULT).write_text(json.dumps(_stage(*json.loads(sys.argv[1]))))
+def stage(results, index):
+  """Returns a stage's result, or the failure that has prevented it."""
+  return results[min(index, len(results) - 1)]
