@@ -80,6 +80,7 @@ class Island:
   on_idle: Callable[[], None] | None = None  # Called often while it idles.
   _watched: Callable[[], str] = str
   _is_checked = False  # what `step` is called with
+  _is_exhausted = False  # Its batches have ended.
 
   def __init__(
     self,
@@ -290,6 +291,13 @@ class Island:
       self._leave_if_over(self._wait(self._boundary()))
       self._unfinished.reset_clock()
 
+  def wait_for_end(self, extra: PyTree) -> None:
+    """Takes part in the rest of a run with a shared budget, without any step."""
+    self._is_exhausted, self._inner.value = True, extra
+    self._unfinished.settle(all_of_them=True)
+    self._tell()
+    self._leave_if_over(self._wait(self._boundary()))
+
   def step(
     self,
     params: Any,
@@ -425,6 +433,7 @@ class Island:
   def _boundary(self, *, last: bool = False) -> a.StepPlan:
     self._plan = None
     now = self._clock.now()
+    last = last or self._is_exhausted
     self._loop.feed(a.Boundary(now, self._step, self._tokens, last))
     # There is none where the machine has stopped.
     return self._plan or a.StepPlan(step=self._step, stop=True)

@@ -1,6 +1,7 @@
 """The framework's own training loop; it uses the public hook like any other."""
 
 from collections.abc import Callable, Iterator
+import itertools
 import time
 from typing import Any
 
@@ -96,19 +97,29 @@ def steps(
   *,
   tokens: Callable[[PyTree], int],
   rhythm: Rhythm,
+  enough: int | None = None,
 ) -> Iterator[TrainState]:
-  """Trains a joined island until the run is over, and yields after each step."""
-  endless = validation.endless(batches)
+  """Trains a joined island until the run is over, and yields after each step.
 
-  def take(index: int) -> tuple[int, Any]:
-    batch = next(endless)
-    return tokens(batch), step.place(batch, index)
+  If `enough` is given, the batches may end after so many, and the island then waits
+  for the others.
+  """
+  endless, counts = validation.endless(batches), itertools.count()
+
+  def take(index: int) -> tuple[int, Any] | None:
+    may_end = enough is not None and next(counts) >= enough
+    batch = next(batches, None) if may_end else next(endless)
+    return None if batch is None else (tokens(batch), step.place(batch, index))
 
   params = island.params
   if island.turns_to is not None:
     batches.turn_to(island.turns_to.lane, island.turns_to.begin)
   following = take(state.step)
   while not island.should_stop:
+    if following is None:
+      island.wait_for_end(state.as_extra())
+      yield state
+      return
     count, batch = following
     state = state._replace(progress=island.run_progress)
     params, state, loss, metrics = step(params, state, batch)

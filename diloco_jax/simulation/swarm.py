@@ -97,12 +97,19 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
 
 
 def _with_baselines(scenario: Scenario) -> Scenario:
-  """In revision 7, shares the budget of mode `each`, and adds data parallelism."""
+  """From revision 7, shares the budget of mode `each`, and adds data parallelism."""
   settings = scenario.settings
   if settings.revision < settings_lib.FAIR_BASELINES:
     return scenario
   if settings.mode == settings_lib.EACH:
-    return resized(scenario, stop=settings_lib.STOP_STEPS, shares_budget=True)
+    scenario = resized(
+      scenario, stop=settings_lib.STOP_STEPS, shares_budget=True
+    )
+    if scenario.settings.allows_finite_data and scenario.seed % 3 == 0:
+      # Each island has only a few more batches than its own steps.
+      batches = settings.own_steps + scenario.seed % 4
+      scenario = dataclasses.replace(scenario, loop_steps=batches)
+    return scenario
   if settings.mode == settings_lib.LOCK_STEP and settings.islands <= 2:
     return as_data_parallel(scenario)
   return scenario
@@ -123,12 +130,12 @@ def as_data_parallel(scenario: Scenario) -> Scenario:
 
 
 def _with_unfreezing(scenario: Scenario) -> Scenario:
-  """Moves the seeds of revision 6 to revision 7, some with a jump of all norms."""
+  """Moves the seeds of revision 6 to revision 8, some with a jump of all norms."""
   rng = random.Random(f'unfreezing/{scenario.seed}')
   if scenario.settings.revision < settings_lib.LASTING_GUARD:
     return scenario
   settings = dataclasses.replace(
-    scenario.settings, revision=settings_lib.ADAPTING_GUARD
+    scenario.settings, revision=settings_lib.FINITE_DATA
   )
   compute = scenario.compute
   places = max([settings.islands, *(x.target + 1 for x in scenario.faults)])

@@ -129,7 +129,7 @@ def resume(location, words, logs, capsys, steps=40):
   added = after[len(before) :]
   assert [x['merges_lost'] for x in of_kind(added, 'recovered')] == [0]
   upgrades = [x['revision'] for x in of_kind(added, 'guards_upgraded')]
-  assert upgrades == [settings.REVISION]
+  assert upgrades == [settings.ADAPTING_GUARD]
   run, summary = serialization.load(folder), read(folder, 'summary.json')
   assert (run.sync.revision, run.data.reader) == (6, 3)
   assert summary['status'] == 'ok' and summary['global_step'] >= steps

@@ -10,7 +10,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.launch.saved_models import progress
-from diloco_jax.protocol.settings import REVISION
+from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.syncer import tape_reader
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
@@ -101,7 +101,7 @@ def test_a_resume_keeps_the_revision_and_upgrades_the_guard(capsys):
   assert serialization.load('outage').sync.revision == 5
   lines = decisions(pathlib.Path('outage'))
   upgrades = [x['revision'] for x in of_kind(lines, 'guards_upgraded')]
-  assert upgrades == [REVISION]
+  assert upgrades == [ADAPTING_GUARD]
   assert not read('outage', 'summary.json')['refusals'].get('outlier')
   norms = [norm for norm, _ in last_version('outage').references.values()]
   assert max(norms) < 3 * min(norms)

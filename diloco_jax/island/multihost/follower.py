@@ -103,6 +103,10 @@ class Follower:
     self._extra = extra
     self._obey()
 
+  def wait_for_end(self, extra: PyTree) -> None:
+    """Returns when process 0 stops."""
+    self.wait_for_samples(extra)
+
   def step(
     self,
     params: Any,

@@ -107,7 +107,10 @@ class _Trainer:
     fresh: dict[str, Any],
     skips: skipping.SharedSkips,
     must_stop: Callable[[], bool],
+    own_steps: int,
   ):
+    self._own_steps = own_steps
+    self._following: PyTree = None  # A batch that `is_exhausted` has read.
     self._must_stop = must_stop
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
@@ -143,11 +146,18 @@ class _Trainer:
     self._start, self.progress = start, start.progress
     self._island, self._unread = start.island, start.samples
     self._feed = Feed(Reader(self._task).open(Position.of(start)))
-    self._batches = validation.endless(self._feed)
+    self._batches, self._following = validation.endless(self._feed), None
 
   def turn_to(self, samples: m.SampleRange) -> None:
     self._feed.turn_to(samples.lane, samples.begin)
-    self._unread = samples
+    self._unread, self._following = samples, None
+
+  def is_exhausted(self) -> bool:
+    if self._unread.begin < self._own_steps * self.batch:
+      return False  # If the batches end this early, `step` raises an error.
+    if self._following is None:
+      self._following = next(self._feed, None)
+    return self._following is None
 
   def _first_state(self, params: PyTree) -> TrainState:
     inherited = None if self.extra is self._fresh else self.extra
@@ -161,7 +171,8 @@ class _Trainer:
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
     if self._must_stop():
       raise KeyboardInterrupt
-    batch = next(self._batches)
+    batch = next(self._batches) if self._following is None else self._following
+    self._following = None
     state = self._state or self._first_state(params)
     params, self._state, loss, self.metrics = self._step(
       params, state._replace(progress=self.progress), batch
@@ -289,7 +300,12 @@ class _Contents(array_backend.Arrays):
       fresh['state'] = step.model.put_state(self._first_state)
     task = assembly.own_task(run, self._task)
     self._islands[index] = _Trainer(
-      step, task, fresh, self.skips, lambda: self.must_stop()
+      step,
+      task,
+      fresh,
+      self.skips,
+      lambda: self.must_stop(),
+      self._planned.settings.own_steps,
     )
     return self._islands[index]
 

@@ -683,6 +683,17 @@ def go_on(
   _take_steps(run, task, trainer.train_step, trainer.state, island, on_step)
 
 
+def _enough_batches(
+  run: RunConfig, step: TrainStep, start: m.Start
+) -> int | None:
+  """Returns after how many more batches they may end, or None if they must not."""
+  settings = assembly.layout(run, step.model.param_shapes).settings
+  if not settings.allows_finite_data:
+    return None
+  earlier = start.samples.begin // validation.rows(step.batch_shapes)
+  return settings.own_steps - earlier
+
+
 def _take_steps(
   run: RunConfig,
   task: Task,
@@ -711,6 +722,7 @@ def _take_steps(
       rhythm=train_loop.Rhythm(
         floor_s, floor_s * island.index / run.islands, run.launch.speed
       ),
+      enough=_enough_batches(run, step, start),
     ):
       after_step(state, batches)
 

@@ -167,6 +167,8 @@ class IslandState(Record):
   @property
   def is_at_end(self) -> bool:
     """Whether an island on a fixed schedule takes no further step."""
+    if self.closing and self.settings.allows_finite_data:
+      return True
     return self.draining or 0 <= self.stop_step <= self.boundary
 
   @property

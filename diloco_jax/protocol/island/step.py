@@ -164,7 +164,7 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
     if adopt or capture or state.state != m.IDLE:
       turn.report()
   elif turn.settings.mode != FREE:
-    _declare(turn, wait, slot, bool(adopt or capture))
+    _declare(turn, wait, slot, bool(adopt or capture) or last != state.closing)
   elif wait:
     _declare(turn, wait, slot, bool(adopt) or last != state.closing)
   elif state.state == m.WAITING and step > state.boundary:
@@ -174,6 +174,8 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
 def _may_close(turn: Turn) -> bool:
   """Returns whether an island whose loop has ended has nothing to wait for."""
   state = turn.state
+  if turn.settings.allows_finite_data:  # The final rounds merge its last steps.
+    return False
   if not turn.settings.stops_by_steps or not state.peer or state.is_quarantined:
     return True
   return all(x.step0 == state.boundary for x in turn.held)

@@ -8,7 +8,8 @@ earlier incarnations, which lets a restarted syncer find the same count.
 
 In mode `each`, islands that keep level take exactly `steps` each. They share the
 budget from the moment that one falls behind, is absent or restarts. Islands in lock
-step do the same if a trace decides their number.
+step do the same if a trace decides their number. An island whose batches end takes no
+further step, and the run also ends once that holds for all live islands.
 """
 
 from diloco_jax.protocol import messages as m

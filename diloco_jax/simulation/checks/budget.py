@@ -24,8 +24,9 @@ class BudgetIsKept(WorkChecker):
     if not at.new.counts_steps or note['reason'] != 'steps':
       return
     live = [x for x in at.new.islands.values() if x.status == s.LIVE]
-    if self.settings.shares_budget and all(x.report.draining for x in live):
-      return  # An earlier syncer has begun the final rounds.
+    have_ended = all(x.report.draining or x.report.closing for x in live)
+    if self.settings.shares_budget and have_ended:
+      return  # An earlier syncer has begun the final rounds, or the data has ended.
     steps = sum(self._steps_of(at.new, x) for x in self.books.lives)
     if steps < self.settings.budget and not self.settings.epochs:
       self.fail(f'the run drains after {steps} of {self.settings.budget} steps')

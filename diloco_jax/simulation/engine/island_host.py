@@ -259,7 +259,10 @@ class IslandHost(Host):
   def _dispatch(self) -> None:
     if not self.begun:
       return
-    if self.world.scenario.compute.ahead:
+    if self.world.settings.allows_finite_data and self.contents.is_exhausted():
+      self._closing = True
+      self._boundary()
+    elif self.world.scenario.compute.ahead:
       self.after(0.0, self._enqueue)
     else:
       self._run_step(self._step_done)

@@ -33,6 +33,9 @@ class IslandContents(Protocol):
   def follow(self, progress: m.Progress) -> None:
     """Sets the run's progress for the next step's learning rate."""
 
+  def is_exhausted(self) -> bool:
+    """Returns whether it has read its share of batches, and there are no more."""
+
   def step(self, step: int) -> tuple[int, float | None]:
     """Inner step number `step`: tokens of its batch, and its loss."""
 
@@ -118,6 +121,9 @@ class TimingIsland:
 
   def follow(self, progress: m.Progress) -> None:
     pass
+
+  def is_exhausted(self) -> bool:
+    return False
 
   def step(self, step: int) -> tuple[int, float | None]:
     return self.TOKENS, None if self._slope is None else math.pow(

@@ -103,6 +103,8 @@ def at_its_end(turn: Turn, island: s.Island) -> bool:
   report = island.report
   if report.state != m.WAITING or report.slot >= 0:
     return False
+  if report.closing and turn.settings.allows_finite_data:
+    return True
   if turn.state.steps.is_shared and report.shares_budget:
     return report.draining
   if turn.settings.repeats_lost_steps:
