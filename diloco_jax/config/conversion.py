@@ -5,6 +5,7 @@ import dataclasses
 from typing import TypeAlias
 
 from ml_collections import ConfigDict
+from ml_collections import FieldReference
 from ml_collections import FrozenConfigDict
 
 from diloco_jax.config import builder
@@ -15,6 +16,13 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
 AnyConfig: TypeAlias = ConfigDict | RunConfig
+
+
+class _WithoutNumpy(FieldReference):  # type: ignore[misc]  # It has no types.
+  """A reference that converts the value of another whenever it is read."""
+
+  def get(self) -> object:
+    return task_args.without_numpy(super().get())
 
 
 def resolved(config: AnyConfig) -> RunConfig:
@@ -28,10 +36,12 @@ def editable(config: AnyConfig) -> ConfigDict:
   if isinstance(config, FrozenConfigDict):
     config = config.as_configdict()
   made = copy.deepcopy(config)
-  with made.ignore_type():
-    for path, value in schema.flatten(made.to_dict()).items():
-      if hasattr(value, 'tolist'):
-        made.update_from_flattened_dict({path: task_args.without_numpy(value)})
+  for path, value in schema.flatten(made.to_dict()).items():
+    if hasattr(value, 'tolist'):
+      # The field may be computed from others, which a sweep can still change.
+      prefix, _, name = path.rpartition('.')
+      field = (made[prefix] if prefix else made).get_ref(name)
+      field.set(_WithoutNumpy(copy.copy(field)), type_safe=False)
   return made
 
 

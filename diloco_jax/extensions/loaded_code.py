@@ -2,7 +2,8 @@
 
 A digest covers bytecode, defaults and closures, and the functions, classes and
 constants that they refer to. Comments, line numbers and file names do not count, and
-an installed library counts only by name.
+an installed library counts only by name. Sweeps of version 0.8 have recorded these
+digests, so they must not change. Later sweeps use `read_values`.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,12 +1,15 @@
 """A sweep's results belong to their code, and hold what a paper needs."""
 
 import csv
+import importlib
 import json
 import pathlib
 import re
+import sys
 
 import nbclient
 import nbformat
+import numpy as np
 import pytest
 
 import diloco_jax
@@ -94,6 +97,99 @@ def test_loaded_code_has_constants_but_no_comments_or_results():
 
   assert digest(source) == digest(f'# A comment.\n{source}A().f()')
   assert len({digest(source.replace(x, '7')) for x in '237'}) == 3
+
+
+TASK = """
+import time
+from tests.comparisons import regression
+START, LOG, CACHE, GRID = time.time(), [], {}, [1.0]
+SHIFT, LATER, FROZEN = {0: 0.0, 1: 0.0}, [0.0], set()
+
+class Task(regression.Task):
+  def is_frozen(self, path):
+    return path in FROZEN
+
+  def batches(self, split, lease):
+    for k, x in enumerate(super().batches(split, lease)):
+      if k > 2:
+        LOG.append(time.time() - START)
+      shift = SHIFT[lease.lane] + LATER[0] * (k > 2) if split == 'train' else 0.0
+      yield x | {'y': x['y'] + shift}
+
+def make(config):
+  return CACHE.setdefault(config.outer.lr, Task())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+@pytest.mark.parametrize('kind', ['factory', 'object'])
+def test_only_an_edit_of_what_the_task_reads_trains_again(
+  tmp_path, monkeypatch, capfd, kind
+):
+  monkeypatch.syspath_prepend(tmp_path)
+  monkeypatch.setattr(sys, 'dont_write_bytecode', True)
+  text = TASK
+
+  def losses_after(old='', new=''):
+    """Returns the loss of each run that has been trained."""
+    nonlocal text
+    if old:
+      text = text.replace(old, new)
+      (tmp_path / 'swept_task.py').write_text(text)
+      monkeypatch.delitem(sys.modules, 'swept_task', raising=False)
+      importlib.invalidate_caches()
+    mine = importlib.import_module('swept_task')
+    diloco_jax.sweep(
+      regression.config_of(SMALL | {'steps': 8}),
+      tmp_path / 'sweep',
+      grid={'outer.lr': mine.GRID},
+      task=mine.make if kind == 'factory' else mine.Task(),
+      baseline=False,
+    )
+    return re.findall('seed 0: held-out loss (.*)', capfd.readouterr().out)
+
+  first = losses_after('import time', 'import time')
+  assert losses_after() == losses_after('import time', 'import time  # A') == []
+  edits = ('1: 0.0', '1: 1.0'), ('[0.0]', '[1.0]'), ('set()', "{'v'}")
+  found = first + [x for edit in edits for x in losses_after(*edit)]
+  assert len(set(found)) == 4
+  replaced = sorted(tmp_path.glob('sweep/replaced/*/summary.json'))
+  kept = [json.loads(x.read_text())['eval_loss'] for x in replaced]
+  assert [f'{x:.4f}' for x in kept] == found[:3]
+  assert len(losses_after('{}, [1.0]', '{}, [1.0, 0.5]')) == 1
+  assert losses_after() == []
+
+
+def test_a_factory_gets_its_task_args(tmp_path):
+  seen = set()
+
+  def make(config):
+    seen.add(config.task_args.shift)
+    return regression.Task()
+
+  config = regression.config_of(SMALL | {'steps': 4})
+  config.task_args = {'shift': 1.0}
+  grid = {'task_args.shift': [2.0]}
+  rows = diloco_jax.sweep(
+    config, tmp_path, grid=grid, task=make, baseline=False
+  )
+  assert [x['status'] for x in rows] == ['ok'] and seen == {2.0}
+
+
+@pytest.mark.parametrize('number', [np.float64, np.float32, float])
+def test_a_lazy_setting_with_a_numpy_value_follows_the_grid(number):
+  config = regression.config_of(SMALL)
+  config.outer.lr = config.get_ref('islands').to_float() * number(0.25)
+  config.inner.lr = config.outer.get_ref('lr') / 10
+  base = diloco_jax.config.conversion.editable(config)
+  for grid, rates in (
+    ({'islands': [2, 4]}, [0.5, 1.0]),
+    ({'outer.lr': [2.0]}, [2]),
+  ):
+    runs = design.runs(base, grid, {}, [0], baseline=False)
+    assert [x.config.outer.lr for x in runs] == rates
+    assert [10 * x.config.inner.lr for x in runs] == pytest.approx(rates)
 
 
 PARTS = """

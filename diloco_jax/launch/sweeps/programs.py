@@ -96,14 +96,13 @@ def _exchange(run: RunConfig, task: Task, setting: str) -> str:
   )
 
 
-def digest(run: RunConfig, task: Task, part: str, code: str) -> str:
-  """Returns a digest of a part's program and constants, or '' if it has none.
+def text(run: RunConfig, task: Task, part: str) -> str:
+  """Returns a part's program with its constants, or '' if it cannot be traced.
 
   Args:
     run: The configuration.
     task: Its task.
     part: `MODEL`, `TEST_LOSS`, or a setting that names a rule, codec or optimizer.
-    code: The digest of its code, which counts if the program calls back into it.
   """
   tracers: dict[str, Callable[[RunConfig, Task], str]] = {
     MODEL: functools.partial(_loss, train=True),
@@ -111,13 +110,20 @@ def digest(run: RunConfig, task: Task, part: str, code: str) -> str:
     OPTIMIZER: _inner_step,
   }
   try:
-    text = (
-      tracers[part](run, task)
-      if part in tracers
-      else _exchange(run, task, part)
-    )
+    if part in tracers:
+      return tracers[part](run, task)
+    return _exchange(run, task, part)
   except Exception:  # If it cannot run either, training reports the cause.
     return ''
-  if '_python_' in text:
-    text += code
-  return hashlib.sha256(text.encode()).hexdigest()
+
+
+def calls_python(program: str) -> bool:
+  return '_python_' in program
+
+
+def digest(run: RunConfig, task: Task, part: str, code: str) -> str:
+  """Returns a digest of `text`, and of `code` if the program calls back into it."""
+  program = text(run, task, part)
+  if calls_python(program):
+    program += code
+  return program and hashlib.sha256(program.encode()).hexdigest()

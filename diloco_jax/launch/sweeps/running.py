@@ -1,20 +1,23 @@
 """Trains the runs of a sweep that are not finished yet."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent import futures
 import contextlib
 import functools
+import itertools
 import multiprocessing
 import os
 import pathlib
 import queue
 import shutil
+import signal
 import time
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from diloco_jax import extensions
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.extensions import read_values
 from diloco_jax.launch.cluster import accelerators
 from diloco_jax.launch.sweeps import design
 from diloco_jax.protocol.settings import FAIR_BASELINES
@@ -23,26 +26,63 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import summary
 
+if TYPE_CHECKING:
+  from diloco_jax.launch.sweeps.inputs import Inputs
+
 Factory = Callable[[RunConfig], Task]
+_REPLACED = 'replaced'  # Beside the sweep's runs.
 _Item = TypeVar('_Item')
 _Result = TypeVar('_Result')
 
 
 def _prepared(
   task: Task | Factory | None, run: design.Run
-) -> tuple[RunConfig, Task]:
-  """Returns a run's configuration and its task."""
+) -> tuple[RunConfig, Task, 'Inputs']:
+  """Returns a run's configuration, its task and its inputs."""
   from diloco_jax import config as config_lib
   from diloco_jax.launch import assembly
+  from diloco_jax.launch.assembly import jax_context
   from diloco_jax.launch.assembly import settling
   from diloco_jax.launch.assembly import user_objects
+  from diloco_jax.launch.sweeps import inputs
 
+  before = {}
   if task is None:
-    resolved = settling.settled(config_lib.resolve(run.config), None)
+    resolved = config_lib.resolve(run.config)
+    if extensions.is_path(resolved.task):
+      factory = extensions.load(
+        'task', resolved.task, extensions.PARAMETERS['task']
+      )
+      before = read_values.of('task', factory)
+    resolved = settling.settled(resolved, None)
     made = assembly.make_task(resolved)
   else:
+    if user_objects.is_factory(task):
+      before = read_values.of('task', task)
     made, resolved = user_objects.resolve(task, run.config, {}, None)
-  return resolved, made
+  with jax_context.without_mesh(made, resolved):
+    return (
+      resolved,
+      made,
+      inputs.Inputs(resolved, made, task is not None, before),
+    )
+
+
+def _has_result(folder: pathlib.Path) -> bool:
+  status = summary.stored_value(folder, 'status')
+  return status in (summary.OK, summary.UNFINISHED)
+
+
+def _clear(folder: pathlib.Path) -> None:
+  """Moves a finished run aside, and deletes what an unfinished one has left."""
+  if not _has_result(folder):
+    shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
+    return
+  replaced = folder.parent.with_name(_REPLACED)
+  replaced.mkdir(exist_ok=True)
+  names = (replaced / f'{folder.name}_{k}' for k in itertools.count(1))
+  aside = shutil.move(folder, next(x for x in names if not x.exists()))
+  logs.tell('sweep', f'the earlier run was moved to {aside}')
 
 
 @contextlib.contextmanager
@@ -76,16 +116,12 @@ def _sharing_programs(folder: pathlib.Path) -> Iterator[None]:
 def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
-  from diloco_jax.launch.assembly import jax_context
   from diloco_jax.launch.in_process import running
-  from diloco_jax.launch.sweeps import inputs
 
   folder = root / run.folder
   with _sharing_programs(RunDir(root.parent).cache):
-    resolved, made = _prepared(task, run)
-    with jax_context.without_mesh(made, resolved):
-      digests = inputs.fingerprints(resolved, made, task is not None)
-    shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
+    resolved, made, inputs = _prepared(task, run)
+    _clear(folder)
     result = running.run(made, resolved, resolved.launch.runtime, folder)
   if (
     result.summary['status'] == summary.OK
@@ -93,32 +129,33 @@ def _train(
   ):
     RunDir(folder).summary.unlink()  # The same command then tries it again.
     raise RuntimeError('its evaluation failed, so it has no held-out loss')
-  inputs.record(folder, digests)
+  inputs.record(folder)
 
 
 def _is_finished(
-  root: pathlib.Path, task: Task | Factory | None, run: design.Run
+  root: pathlib.Path,
+  task: Task | Factory | None,
+  run: design.Run,
+  state: Collection[str],
 ) -> bool:
   """Returns whether a run has finished, with today's data and code."""
   from diloco_jax.launch.assembly import jax_context
   from diloco_jax.launch.sweeps import inputs
 
   folder = root / run.folder
-  if summary.stored_value(folder, 'status') not in (
-    summary.OK,
-    summary.UNFINISHED,
-  ):
+  if not _has_result(folder):
     return False
   try:
     if inputs.recorded(folder) is None:
       return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
-    resolved, made = _prepared(task, run)
+    resolved, made, now = _prepared(task, run)
     with jax_context.without_mesh(made, resolved):
-      changed = inputs.changed(folder, resolved, made, task is not None)
+      changed = now.changed(folder, state)
   except Exception:  # Training it again reports the cause.
     return False
   if changed:
-    part = min(changed, key=lambda x: x == 'task')  # Others are more specific.
+    # The other parts are more specific than the task's factory.
+    part = min(changed, key=lambda x: x.startswith('task'))
     text = f'{run.arm}, seed {run.seed}, runs again: {part} has changed'
     logs.tell('sweep', text)
   return not changed
@@ -135,8 +172,10 @@ def _attempt(
     return None, extensions.describe_error(error)
 
 
-def _set_environment(variables: Mapping[str, str]) -> None:
+def _start_job(variables: Mapping[str, str]) -> None:
   os.environ.update(variables)
+  # Without a handler, a run would turn SIGTERM into an interrupt of the whole sweep.
+  signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
 
 
 def attempts(
@@ -160,7 +199,7 @@ def attempts(
     own, context = free.get(), multiprocessing.get_context('spawn')
     try:
       with futures.ProcessPoolExecutor(
-        1, context, _set_environment, (environments[own],)
+        1, context, _start_job, (environments[own],)
       ) as process:
         return item, *process.submit(
           _attempt, work, item, cores[own::jobs]
@@ -186,9 +225,13 @@ def train_all(
   kind: str = 'runs',
 ) -> dict[str, str]:
   """Trains in `root`, and returns the error of each failed run by its folder."""
-  distinct = {x.folder: x for x in runs}
+  from diloco_jax.launch.sweeps import inputs
+
+  distinct, state = {x.folder: x for x in runs}, inputs.state_of(root)
   with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
-    todo = [x for x in distinct.values() if not _is_finished(root, task, x)]
+    todo = [
+      x for x in distinct.values() if not _is_finished(root, task, x, state)
+    ]
   logs.tell(
     'sweep',
     f'{len(distinct) - len(todo)} of {len(distinct)} {kind} are finished',

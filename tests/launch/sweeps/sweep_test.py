@@ -3,7 +3,9 @@
 import csv
 import dataclasses
 import importlib
+import os
 import re
+import signal
 import sys
 
 import jax
@@ -18,7 +20,9 @@ from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.errors import UserError
 from diloco_jax.launch.commands import sweep as sweep_lib
+from diloco_jax.launch.roles import process
 from diloco_jax.launch.sweeps import design
+from diloco_jax.launch.sweeps import running
 from tests.conformance import tasks
 from tests.conformance import trial
 from tests.island import optimizer_state_test as line
@@ -233,6 +237,26 @@ def test_the_command_with_processes(tmp_path):
   with (tmp_path / 'results.csv').open() as file:
     found = [x['arm'] for x in csv.DictReader(file) if x['eval_loss']]
   assert found == ['data parallelism', 'a, outer.lr=1.0', 'a, outer.lr=1.4']
+
+
+def _signaled(number):
+  with (
+    process.interrupted_by_sigterm(),
+    process.catching_signals(sys.exit, process.unclaimed()),
+  ):
+    os.kill(os.getpid(), number)
+  return 'finished'
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_sigterm_to_one_job_fails_only_its_run():
+  found = {
+    x: y for x, *y in running.attempts(_signaled, [signal.SIGTERM, 0], 2)
+  }
+  assert (
+    found[0] == ['finished', ''] and 'was killed' in found[signal.SIGTERM][1]
+  )
 
 
 def test_an_older_sweep_keeps_its_runs_and_defaults(tmp_path):
