@@ -24,6 +24,7 @@ RELEASES = (
   '25ae3249',
   'fb0ec495',
   'bf78f2da',
+  '3482ee0d',
 )
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (
@@ -46,6 +47,7 @@ RETURNED = (
   'launch.results:RunResult', 'launch.threads:ThreadRun',
   'tasks.language_model:LanguageModelTask',
 )  # fmt: skip
+RETURNED_FUNCTIONS = ('init', 'update', 'send', 'receive', 'merge')
 # Modules that are run with `python -m` or imported by the experiment scripts.
 IMPORTED = {
   '': 'config_json run_config',
@@ -152,6 +154,21 @@ def describe_all():
       names = defined(found, ast.parse(path.read_text('utf-8')).body)
       lines[where] = ' '.join([*names, *vars(found).get('__all__', ())])
   return lines
+
+
+def inner_functions():
+  """Returns the signatures of the functions in the optimizers that we return."""
+  found = {}
+  for package in 'algorithm', 'methods':
+    folder = pathlib.Path(module(package).__file__).parent
+    for path in sorted(folder.glob('*.py')):
+      for outer in ast.parse(path.read_text('utf-8')).body:
+        is_public = isinstance(outer, ast.FunctionDef) and outer.name[0] != '_'
+        for x in outer.body if is_public else ():
+          if isinstance(x, ast.FunctionDef) and x.name in RETURNED_FUNCTIONS:
+            names = (y.arg for y in x.args.args)
+            found[f'{path.stem}:{outer.name}.{x.name}'] = ' '.join(names)
+  return found
 
 
 def released_modules():
@@ -283,6 +300,13 @@ class ApiTest(absltest.TestCase):
     }
     self.assertEmpty(changed)
 
+  def test_returned_functions_keep_the_names_of_their_arguments(self):
+    old = json.loads((HERE / RELEASES[-1] / 'inner.json').read_text('utf-8'))
+    new = inner_functions()
+    self.assertNotEmpty(old)
+    for name, signature in old.items():
+      self.assertStartsWith(f'{new.get(name)} ', f'{signature} ', name)
+
   def test_released_modules_import(self):
     for package, names in IMPORTED.items():
       for name in names.split():
@@ -322,6 +346,8 @@ if __name__ == '__main__':
     print(json.dumps(describe(), indent=0))
   elif sys.argv[1:] == ['--describe-all']:
     print(json.dumps(describe_all(), indent=0))
+  elif sys.argv[1:] == ['--inner']:
+    print(json.dumps(inner_functions(), indent=0))
   elif sys.argv[1:] == ['--defaults']:
     print(json.dumps(default_values(), indent=0))
   elif sys.argv[1:2] == ['--import-first']:

@@ -27,6 +27,7 @@ RELEASES = (
   '25ae3249',
   'fb0ec495',
   'bf78f2da',
+  '3482ee0d',
 )
 # The modules that run with `python -m` and take flags of their own.
 PROGRAMS = ('launch.ray_manifest', 'launch.role', 'launch.tpu_vm')

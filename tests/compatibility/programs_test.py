@@ -63,7 +63,7 @@ from tests.pretrained import tiny_models
 pytestmark = pytest.mark.integration
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495', 'bf78f2da')  # fmt: skip
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495', 'bf78f2da', '3482ee0d')  # fmt: skip
 NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')
 GALLERY = (
   'muloco', 'isoloco', 'sparseloco', 'demo', 'eager', 'elastic', 'des_loc',
@@ -251,6 +251,11 @@ class CommandLinesTest(ProgramCase):
     self.check_out(release)
     self.patch(compare, 'compare')
     shutil.copy(stored('6b95758/docs/two_sites'), '.')
+    pathlib.Path('my_code.py').write_text(
+      blocks('3482ee0d/docs/asynchronous')[1].partition('\nmake(')[0]
+    )
+    sys.path.insert(0, str(self.folder))
+    pathlib.Path('trace.csv').write_text('minutes,count\n0,13\n')
     lines = pathlib.Path('commands.txt').read_text('utf-8').splitlines()
     self.assertNotEmpty(lines)
     for line in lines:
@@ -293,8 +298,8 @@ class CommandLinesTest(ProgramCase):
 
 
 class ConfigFilesTest(ProgramCase):
-  # Version 0.7.0 has the config files of the version before it.
-  @parameterized.parameters(x for x in RELEASES if x != 'bf78f2da')
+  # Later releases have the config files of version 0.6.0.
+  @parameterized.parameters(*RELEASES[:7])
   def test_they_resolve(self, release):
     self.check_out(release)
     self.mock_the_hub()
@@ -371,6 +376,21 @@ class UntimedProgramsTest(ProgramCase):
       loss=lambda params, x: x * (params['a'] + params['b']).sum(),
     )  # fmt: skip
     self.assertTrue(all((x < 1).all() for x in names['model'].values()))
+
+  def test_a_method_that_knows_the_staleness(self):
+    summary = execute('3482ee0d/docs/asynchronous')['result'].summary
+    self.assertEqual(
+      [x['staleness_max'] for x in summary['contributions']], [1, 4]
+    )
+
+  @pytest.mark.extended
+  def test_debugging_in_a_notebook(self):
+    execute(
+      '3482ee0d/docs/notebooks', jax=jax, jnp=jax.numpy, diloco_jax=diloco_jax,
+      make_model=lambda rngs: nnx.Linear(2, 1, rngs=rngs),
+      batches=line_task().batches, config=short_config(steps=4),
+    )  # fmt: skip
+    self.assertIn('largest error', self.output.getvalue())
 
   def test_downloading_a_run(self):
     store = self.enter_context(object_store.serve('gs'))
@@ -513,7 +533,7 @@ class TimedProgramsTest(ProgramCase):
     served = diloco_jax.load('runs/line', names['Line']()).params
     np.testing.assert_allclose(served['slope'], [1, -2], atol=0.5)
 
-  @parameterized.parameters(*RELEASES[1:5], 'bf78f2da')
+  @parameterized.parameters(*RELEASES[1:5], *RELEASES[7:])
   def test_the_api_page(self, release):
     names = execute(f'{release}/docs/api')
     np.testing.assert_allclose(names['result'].params['w'], [1, -2], atol=0.05)
@@ -726,14 +746,18 @@ class NotebooksTest(ProgramCase):
     self.assert_trained(names['result'])
     self.assertTrue((names['adapter'] / 'adapter_config.json').exists())
 
-  def test_writing_a_method(self):
+  @parameterized.parameters('bf78f2da', '3482ee0d')
+  def test_writing_a_method(self, release):
     from matplotlib import pyplot
 
     self.patch(pyplot, 'show', side_effect=lambda: pyplot.close('all'))
-    self.import_gallery()
+    source = HERE.parents[1]  # Later notebooks use today's `experiments`.
+    if release == 'bf78f2da':
+      self.import_gallery()
+      source = HERE / 'bf78f2da/programs'
     names = execute(
-      'bf78f2da/colabs/write_a_method', *range(3, 8), STEPS=96, SEEDS=[1],
-      SOURCE=HERE / 'bf78f2da/programs', pathlib=pathlib, sys=sys,
+      f'{release}/colabs/write_a_method', *range(3, 8), STEPS=96, SEEDS=[1],
+      SOURCE=source, pathlib=pathlib, sys=sys,
     )  # fmt: skip
     self.assert_trained(names['result'])
     self.assertNotEmpty(names['rows'])

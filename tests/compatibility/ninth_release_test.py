@@ -1,0 +1,82 @@
+"""The runs with methods and traces, and the sweep, of commit 3482ee0d keep working."""
+
+import csv
+import importlib
+import pathlib
+import sys
+
+import pytest
+
+import diloco_jax
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from tests.compatibility import archives
+from tests.compatibility import fourth_release_test
+from tests.compatibility.eighth_release_test import check_replay
+from tests.compatibility.stored_run_test import decisions
+from tests.compatibility.stored_run_test import digest
+from tests.compatibility.stored_run_test import of_kind
+from tests.compatibility.third_release_test import command
+from tests.compatibility.third_release_test import read
+
+pytestmark = pytest.mark.integration
+EVENT_LOGS = {'method': 3, 'async': 3, 'parallel': 2, 'trace': 3}
+
+
+@pytest.fixture(autouse=True)
+def mine(tmp_path, monkeypatch):
+  monkeypatch.chdir(archives.unpack('3482ee0d', tmp_path))
+  monkeypatch.syspath_prepend(tmp_path)
+  yield importlib.import_module('stored_task')
+  del sys.modules['stored_task']
+
+
+def test_the_runs_load_replay_and_report_the_same_totals(mine, capsys):
+  for name in mine.RUNS:
+    stored, run = read(name, 'summary.json'), serialization.load(name)
+    assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
+    params = diloco_jax.load(name, mine.make_task).params
+    assert digest(params) == stored['params_digest'], name
+    command('report', f'--workdir={name}')
+    fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+  for name, logs in EVENT_LOGS.items():
+    check_replay(name, logs, capsys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['method', 'program', 'async', 'parallel'])
+def test_a_run_resumes(mine, name, capsys):
+  before = decisions(pathlib.Path(name))
+  first = read(name, 'summary.json')['eval_loss']
+  summary = mine.train(name, steps=48).summary
+  assert summary['status'] == 'ok' and summary['global_step'] >= 48
+  assert summary['eval_loss'] < first + 0.1
+  assert serialization.load(name).sync.revision == 7
+  after = decisions(pathlib.Path(name))
+  assert after[: len(before)] == before
+  if name in EVENT_LOGS:
+    assert [x['merges_lost'] for x in of_kind(after, 'recovered')] == [0]
+    check_replay(name, EVENT_LOGS[name], capsys)
+
+
+@pytest.mark.skipif(
+  sys.version_info[:2] != (3, 11),
+  reason='the stored digests are of Python 3.11',
+)
+def test_the_sweep_keeps_its_runs_and_warns_once(mine, capfd):
+  def tables():
+    paths = (pathlib.Path('sweep', x) for x in ('results.csv', 'curves.csv'))
+    return [list(csv.DictReader(x.read_text().splitlines())) for x in paths]
+
+  before = tables()
+  for warnings in 1, 0:
+    mine.sweep()
+    said = ''.join(capfd.readouterr())
+    assert '2 of 2 runs are finished' in said and 'runs again' not in said
+    assert said.count('version 0.8 has trained') == warnings
+  for old, new in zip(before, tables(), strict=True):
+    assert all(x.items() <= y.items() for x, y in zip(old, new, strict=True))
+  assert len(list(pathlib.Path('sweep/runs').iterdir())) == len(before[0])
+  mine.SHIFT[1] = 2.0
+  mine.sweep()
+  assert '0 of 2 runs are finished' in ''.join(capfd.readouterr())
