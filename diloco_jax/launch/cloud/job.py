@@ -88,6 +88,7 @@ def make(options: argparse.Namespace, *, measure: bool = False) -> Job:
     code_flags=tuple(user_code.flags(for_islands)),
     values=values,
     problems=(
+      *_type_problems(options),
       *_copy_problems(options),
       *credentials.missing(values, options.env),
     ),
@@ -144,6 +145,17 @@ def _own_modules(config: str, paths: dict[str, str]) -> tuple[str, ...]:
   if taken := [x for x in modules if x.name in _RESERVED]:
     raise UserError([Problem(str(x), got, '', 'rename it') for x in taken])
   return tuple(map(str, modules))
+
+
+def _type_problems(options: argparse.Namespace) -> Iterator[Problem]:
+  if (options.accelerator_type or '').lower().startswith(('tpu7', 'v7')):
+    yield Problem(
+      f'--accelerator_type={options.accelerator_type}',
+      'a TPU7x, which the Cloud TPU API of `gcloud compute tpus` does not offer',
+      'a TPU up to v6e',
+      'create the machines with Compute Engine or GKE, and start'
+      ' `diloco-jax syncer` and `diloco-jax island` on them',
+    )
 
 
 def _copy_problems(options: argparse.Namespace) -> Iterator[Problem]:

@@ -91,7 +91,9 @@ def evaluate(
   if found is not None and data is None and field is None:
     recorded = provenance.fingerprint(RunDir(workdir).provenance)
     data_check.compare('the evaluation', found, recorded)
-  trainer = assembly.make_measurer(run, task, beside=True, workdir=workdir)
+  trainer = assembly.make_measurer(
+    assembly.without_optimizer(run), task, beside=True, workdir=workdir
+  )
   if tokens is None:
     tokens = run.metrics.final_eval_tokens
   measured = evaluator_role.measure(

@@ -78,6 +78,7 @@ def _state(
     return stored
   fix = "load a site's own folder, or pass a task that has data"
   island_data.refuse_demo(folder, task, 'to estimate the model state from', fix)
+  run = assembly.without_optimizer(run)
   with jax_context.without_mesh(task, run):
     trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
     return jax.device_get(trainer.state_for(trainer.put(params)))

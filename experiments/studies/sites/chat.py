@@ -1,4 +1,4 @@
-"""Two sites teach SmolLM2-135M-Instruct two tasks, with the README's commands.
+"""Two sites teach SmolLM2-135M-Instruct two tasks, with the command line.
 
   python -m experiments.studies.sites.chat --workdir=runs/sites_chat
 
@@ -11,7 +11,6 @@ import itertools
 import json
 import pathlib
 import random
-import re
 import socket
 import subprocess
 import time
@@ -20,6 +19,9 @@ from experiments.studies.chat import orders
 from experiments.studies.chat import run as chat
 
 CONVERSATIONS = {'orders': 150, 'rooms': 30}
+SYNCER = 'syncer --config=sites --workdir=run --advertise={address}'
+INVITE = 'invite --workdir=run --name={name} --out={name}.invite'
+ISLAND = 'island --invite={name}.invite --workdir=island --config.data.path=train.jsonl'
 
 
 def _write_data(folder: pathlib.Path) -> None:
@@ -54,11 +56,7 @@ def _write_data(folder: pathlib.Path) -> None:
 
 
 def _train(folder: pathlib.Path) -> None:
-  """Runs the README's commands, with their placeholders filled in."""
-  readme = (chat.ROOT / 'README.md').read_text('utf-8')
-  syncer, _, invite, island = re.findall(
-    r'^diloco-jax ((?:syncer|invite|island) .*)$', readme, re.M
-  )
+  """Runs a syncer on loopback, and an invited island for each site."""
   with socket.create_server(('127.0.0.1', 0)) as free:
     address = f'127.0.0.1:{free.getsockname()[1]}'
   with contextlib.ExitStack() as stack:
@@ -71,19 +69,14 @@ def _train(folder: pathlib.Path) -> None:
       stack.callback(made.kill)
       return made
 
-    running = [start(syncer.replace('HOST:8476', address), folder)]
+    running = [start(SYNCER.format(address=address), folder)]
     while 'syncer started' not in (folder / 'syncer.log').read_text():
       assert running[0].poll() is None
       time.sleep(1)
     for name in CONVERSATIONS:
-      assert start(invite.replace('site-b', name), folder).wait() == 0
+      assert start(INVITE.format(name=name), folder).wait() == 0
       (folder / f'{name}.invite').rename(folder / name / f'{name}.invite')
-      running.append(
-        start(
-          island.replace('site-b', name).replace('MY_DATA', 'train.jsonl'),
-          folder / name,
-        )
-      )
+      running.append(start(ISLAND.format(name=name), folder / name))
     assert not any(x.wait() for x in reversed(running))
     assert (
       start('export --workdir=run --out=adapter --adapter', folder).wait() == 0

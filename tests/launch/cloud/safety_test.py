@@ -232,6 +232,18 @@ def planned(*settings):
   return job.make(options, measure=True)
 
 
+@pytest.mark.parametrize(('name', 'count'), [('tpu7x-8', 1), ('v9z-8', 0)])
+def test_only_a_type_that_the_api_lacks_is_refused(name, count):
+  words = (
+    '--config=tiny',
+    '--project=p',
+    '--zone=a',
+    f'--accelerator_type={name}',
+  )
+  problems = job.make(tpu_vm.parse(words)).problems
+  assert ['Compute Engine' in x.fix for x in problems] == [True] * count
+
+
 def test_the_disk_must_hold_a_remote_corpus(monkeypatch):
   plain = planned().disk_gb
   with object_store.serve('gs') as store:

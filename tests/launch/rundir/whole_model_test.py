@@ -87,6 +87,19 @@ def test_a_missing_state_is_estimated(base, tmp_path):
   assert_as_reported(diloco_jax.load(copy, make_task()), base[1])
 
 
+@pytest.mark.parametrize('name', ['__object__:mine', 'not_importable:make'])
+def test_the_estimate_needs_no_optimizer_of_the_user(base, tmp_path, name):
+  copy = shutil.copytree(base[0], tmp_path / 'run')
+  shutil.rmtree(copy / 'model_state')
+  path = copy / 'config.json'
+  text = path.read_text()
+  assert '"optimizer": "adamw"' in text
+  path.write_text(
+    text.replace('"optimizer": "adamw"', f'"optimizer": "{name}"')
+  )
+  assert_as_reported(diloco_jax.load(copy, make_task()), base[1])
+
+
 def test_the_state_of_an_older_model_is_not_used(base, tmp_path):
   copy = shutil.copytree(base[0], tmp_path / 'run')
   parameters.save(copy / 'model', jax.tree.map(np.negative, base[1].params))
