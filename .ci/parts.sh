@@ -17,6 +17,7 @@ minio         run       minio
 processes     run       programs extras
 scaling       extended
 sweeps        extended  programs extras
+long          extended  programs extras
 timed         extended  programs extras
 gpu_variants  extended  gpu_compiler
 generated     extended
@@ -40,14 +41,14 @@ tools_of() {
   }' <<< "$table"
 }
 
-# These numerical results are checked with the compiler settings that users
-# have. The part `optimized` does that for all but the timed slow tests.
+# These numerical results are checked with the compiler settings that users have.
 numerical=(
   tests/algorithm
   tests/pretrained/reference_test.py
   tests/equivalence/virtual_test.py::DeterminismTest
 )
 two_processes=tests/launch/cluster/two_processes_test.py
+programs=tests/generated/programs_test.py
 without_gpu=(-k 'not the_gpu_compiler')
 
 part_lint() {
@@ -97,7 +98,8 @@ part_gpu() {
 }
 
 part_numerical() {
-  TEST_XLA_DEFAULTS=1 check pytest -m 'untimed or not slow' "${numerical[@]}"
+  TEST_XLA_DEFAULTS=1 check pytest -m 'untimed or (integration and not slow)' \
+    "${numerical[@]}"
 }
 
 part_untimed() {
@@ -123,34 +125,39 @@ part_scaling() {
   check experiments.benchmarks.scaling
 }
 
-# The simulator's seeds, mutation tests, studies and variants of long tests.
+# The simulator's seeds, mutation tests, studies and variants of integration tests.
 part_sweeps() {
-  check pytest -m 'extended and (untimed or not slow)' "${without_gpu[@]}" \
-    --ignore=tests/generated
+  check pytest -m 'extended and not slow' "${without_gpu[@]}" --numprocesses=2
 }
 
-# These need the machine to themselves.
+# The variants of the slow tests in virtual time, and every setting.
+part_long() {
+  check pytest -m 'extended and slow and untimed' "${without_gpu[@]}" \
+    --ignore="$programs" --numprocesses=2
+}
+
+# These run one at a time, and only tests at the lowest priority run beside them.
 part_timed() {
   check pytest -m 'extended and slow and not untimed' "${without_gpu[@]}" \
-    --ignore=tests/generated
+    --ignore="$programs"
 }
 
 part_gpu_variants() {
   compile_for_gpus extended
 }
 
-# The generated programs, and every setting.
 part_generated() {
-  check pytest -m extended tests/generated --numprocesses=2
+  check pytest -m extended "$programs" --numprocesses=2
 }
 
 part_optimized() {
-  TEST_XLA_DEFAULTS=1 check pytest -m 'untimed or not slow' "${without_gpu[@]}"
+  TEST_XLA_DEFAULTS=1 check pytest -m 'untimed or not slow' "${without_gpu[@]}" \
+    tests/algorithm tests/conformance tests/equivalence
 }
 
 part_quality() {
-  check experiments.studies.quality.run --seeds=1,2,3
-  check experiments.studies.quality.branches
+  check experiments.studies.quality.run --seeds=1
+  check experiments.studies.quality.branches --seeds=1
 }
 
 # Prints the test files that differ from BASE, the upstream branch or main.

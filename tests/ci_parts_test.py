@@ -58,6 +58,7 @@ def call(project, *words):
     'TMPDIR': str(project),
     'PYTEST_DISABLE_PLUGIN_AUTOLOAD': '1',
     'PYTEST_PLUGINS': 'xdist.plugin',
+    'PYTEST_ADDOPTS': '--rootdir=.',
   }
   return subprocess.run(
     words,
@@ -72,11 +73,29 @@ def call(project, *words):
 
 def test_a_part_that_is_killed_twice_repeats_no_passed_test(project):
   write(project, KILLING)
+  parts = project / '.ci/parts.sh'  # One process makes the order definite.
+  parts.write_text(parts.read_text().replace('--numprocesses=2', ''))
   codes = [call(project, '.ci/extended', 'sweeps').returncode for _ in range(4)]
   assert codes == [-signal.SIGKILL, -signal.SIGKILL, 0, 0]
   assert (project / 'ran').read_text() == '012' + '234' + '45'
   write(project, f'{KILLING}\n# The code has changed.')
   assert '= 6 passed' in call(project, '.ci/extended', 'sweeps').stdout
+
+
+def test_an_edit_of_the_docs_or_a_fix_repeats_few_tests(project):
+  def said(*options):
+    return call(project, '.ci/extended', *options, 'sweeps').stdout
+
+  write(
+    project, 'def test_docs(): open("README.md").close()', 'tests/b_test.py'
+  )
+  write(project, 'def test_good(): pass\ndef test_bad(): assert False')
+  (project / 'README.md').write_text('first')
+  assert '1 failed, 2 passed' in said()
+  write(project, 'def test_good(): pass\ndef test_bad(): pass')
+  assert '2 passed earlier' in said('--after-fix')
+  (project / 'README.md').write_text('second')
+  assert re.search('2 passed earlier.*= 1 passed', said(), re.S)
 
 
 def test_parallel_workers_repeat_only_what_has_failed(project):
@@ -89,7 +108,7 @@ class Case(unittest.TestCase):
     with self.subTest():
       assert os.path.exists('repaired')
 """
-  write(project, text, 'tests/generated/a_test.py')
+  write(project, text, 'tests/generated/programs_test.py')
   assert call(project, '.ci/extended', 'generated').returncode == 1
   (project / 'repaired').touch()
   for count in 1, 2:
@@ -125,5 +144,9 @@ def test_the_whole_run_has_the_parts_of_the_matrix(project):
   ran = re.findall(r'^ran (\w+)', call(project, '.ci/run').stdout, re.M)
   assert sorted(ran) == sorted(
     call(project, '.ci/run', '--list').stdout.split()
+  )
+  ran = re.findall(r'^ran (\w+)', call(project, '.ci/extended').stdout, re.M)
+  assert sorted(ran) == sorted(
+    re.findall(r'^(\w+) +extended', parts.read_text(), re.M)
   )
   assert call(project, '.ci/run', 'lint', 'unknown').returncode == 2

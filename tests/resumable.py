@@ -2,12 +2,15 @@
 
 The file `--passed` gets a line for each test as soon as its teardown has passed.
 Run as a script, this module prints the digest of the code to which that file belongs.
+Markdown files count only for the tests whose own file names one.
 """
 
+import functools
 import hashlib
 import importlib.metadata
 import json
 import pathlib
+import re
 import sys
 
 import pytest
@@ -18,21 +21,33 @@ ALLOWED_SKIPS = {
   'needs the extra tpu': 'The checks do not install libtpu.',
   'needs the package tensorflow-datasets': 'The extra tfds is not pinned.',
   'this CPU or compiler rounds differently': 'Stored merges replay bit for bit.',
+  'the stored digests are of Python 3.11': 'They depend on the bytecode.',
 }
 _FOLDERS = ('.ci', 'colabs', 'diloco_jax', 'docs', 'experiments', 'tests')
 _FILES = ('*.md', '*.py', '*.toml', 'constraints*.txt')
 
 
-def code_digest(root):
-  """Identifies the project's files, the interpreter and the installed packages."""
-  packages = {(x.name, x.version) for x in importlib.metadata.distributions()}
-  digest = hashlib.sha256(repr((sys.version, sorted(packages))).encode())
+def _digest(root, *, of_markdown):
+  digest = hashlib.sha256()
   patterns = *_FILES, *(f'{x}/**/*' for x in _FOLDERS)
   for path in sorted(x for pattern in patterns for x in root.glob(pattern)):
-    if path.is_file() and '__pycache__' not in path.parts:
+    is_wanted = (path.suffix == '.md') == of_markdown
+    if is_wanted and path.is_file() and '__pycache__' not in path.parts:
       digest.update(bytes(path.relative_to(root)))
       digest.update(hashlib.sha256(path.read_bytes()).digest())
   return digest.hexdigest()[:16]
+
+
+def code_digest(root):
+  """Identifies the project's code, the interpreter and the installed packages."""
+  packages = {(x.name, x.version) for x in importlib.metadata.distributions()}
+  parts = sys.version, sorted(packages), _digest(root, of_markdown=False)
+  return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
+
+
+@functools.cache
+def _reads_markdown(file):
+  return bool(re.search(r"""\.md['"]""", file.read_text('utf-8')))
 
 
 def _fail_if_skipped(report):
@@ -65,8 +80,14 @@ class _Record:
     else:
       self._path.touch()
       self._earlier = set(self._path.read_text().splitlines())
+    self._root, self._every = config.rootpath, config.option.every
+    self._markdown = _digest(self._root, of_markdown=True)
     self._not_passed = set()
     self._left_out = 0
+
+  def _line(self, nodeid):
+    is_of_docs = _reads_markdown(self._root / nodeid.partition('::')[0])
+    return json.dumps([nodeid, self._markdown] if is_of_docs else nodeid)
 
   @pytest.hookimpl(optionalhook=True)
   def pytest_configure_node(self, node):
@@ -74,8 +95,9 @@ class _Record:
 
   @pytest.hookimpl(trylast=True)
   def pytest_collection_modifyitems(self, config, items):
-    kept = [x for x in items if json.dumps(x.nodeid) not in self._earlier]
-    self._left_out = len(items) - len(kept)
+    chosen = items[:: self._every]
+    kept = [x for x in chosen if self._line(x.nodeid) not in self._earlier]
+    self._left_out = len(chosen) - len(kept)
     items[:] = kept
     if self._is_worker:
       config.workeroutput['left_out'] = self._left_out
@@ -92,7 +114,7 @@ class _Record:
     if is_over and report.nodeid not in self._not_passed:
       # The newline comes first, because a kill may have cut the last line short.
       with self._path.open('a') as file:
-        file.write(f'\n{json.dumps(report.nodeid)}')
+        file.write(f'\n{self._line(report.nodeid)}')
 
   def pytest_sessionfinish(self, session, exitstatus):
     if self._left_out and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
@@ -105,6 +127,7 @@ class _Record:
 
 def pytest_addoption(parser):
   parser.addoption('--passed', help='Lists the passed tests.')
+  parser.addoption('--every', type=int, default=1, help='Runs every Nth test.')
 
 
 def pytest_configure(config):

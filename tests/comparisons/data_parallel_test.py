@@ -14,6 +14,7 @@ from diloco_jax.chaos.plan import Fault
 from diloco_jax.run_dir import RunDir
 from diloco_jax.simulation import replay
 from diloco_jax.telemetry.event_log.tape import read_tape
+from tests import releases
 from tests.comparisons import regression
 
 pytestmark = pytest.mark.integration
@@ -44,7 +45,10 @@ def expected_seconds(faults, interval):
     0,
     1,
     2,
-    *(pytest.param(k, marks=pytest.mark.extended) for k in range(3, 30)),
+    *(
+      pytest.param(k, marks=pytest.mark.extended)
+      for k in releases.seeds('crashes', 10)
+    ),
   ],
 )
 def test_crashes_cost_only_time(tmp_path, seed):

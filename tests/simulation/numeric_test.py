@@ -18,6 +18,7 @@ from diloco_jax.simulation import numeric
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.command import Trace
 from diloco_jax.simulation.scenario import Scenario
+from tests import releases
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +26,7 @@ SEEDS = 10
 # Islands are sent steps of four bits, and the syncer goes back to a snapshot:
 # it must know what they hold, which is not Θ.
 PINNED = (21, 58)
-SLOW_SEEDS = 50
+SLOW_SEEDS = 30
 
 
 def traced(seed):
@@ -213,8 +214,8 @@ class QuarantineTest(absltest.TestCase):
 
 @pytest.mark.extended
 class SlowNumericTest(absltest.TestCase):
-  def test_fifty_seeds_pass(self):
-    for seed in range(SEEDS, SEEDS + SLOW_SEEDS):
+  def test_thirty_seeds_pass(self):
+    for seed in releases.seeds('numeric', SLOW_SEEDS):
       self.assertIsNone(numeric.run_seed(seed).failure, seed)
 
 

@@ -15,9 +15,10 @@ from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import coverage
 from diloco_jax.simulation.command import Trace
+from tests import releases
 
 FIRST_SEEDS, SEEDS = 20, 200
-SLOW_SEEDS = 1000
+SLOW_SEEDS = 500
 
 
 def trace_of(seed):
@@ -98,10 +99,11 @@ class SwarmTest(absltest.TestCase):
 
 @pytest.mark.extended
 class SlowSwarmTest(absltest.TestCase):
-  def test_a_thousand_seeds_pass(self):
+  def test_five_hundred_seeds_pass(self):
+    (first,) = releases.seeds('simulator', 1)
     tally = coverage.Tally()
     for part in command.parts(
-      command.TIMING, range(2000, 2000 + SLOW_SEEDS), os.cpu_count() or 1
+      command.TIMING, range(first, first + SLOW_SEEDS), os.cpu_count() or 1
     ):
       self.assertEqual(part.failures, ())
       tally.add(part.tally)

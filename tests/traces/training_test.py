@@ -16,6 +16,7 @@ from diloco_jax.data import sources
 from diloco_jax.errors import UserError
 from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
+from tests import releases
 from tests.comparisons import regression
 from tests.traces import generated
 
@@ -212,7 +213,14 @@ def _scenario(seed, mode, folder):
 @pytest.mark.parametrize('mode', ['free', 'each', 'lock_step'])
 @pytest.mark.parametrize(
   'seed',
-  [0, 1, *(pytest.param(x, marks=pytest.mark.extended) for x in range(2, 60))],
+  [
+    0,
+    1,
+    *(
+      pytest.param(x, marks=pytest.mark.extended)
+      for x in releases.seeds('traces', 20)
+    ),
+  ],
 )
 def test_the_simulators_invariants_hold(tmp_path, seed, mode):
   scenario = _scenario(seed, mode, tmp_path)

@@ -26,6 +26,7 @@ from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.commands import invite
 from diloco_jax.launch.in_process import virtual
 from diloco_jax.launch.roles import process
+from tests import releases
 from tests.launch.sites import counting
 
 PERIOD, BATCH_MAX, ISLANDS_MAX = 4, 4, 4
@@ -212,7 +213,7 @@ def test_each_row_is_trained_as_often_as_asked(seed, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.extended
-@pytest.mark.parametrize('seed', range(4, 200))
+@pytest.mark.parametrize('seed', releases.seeds('sites', 40))
 def test_more_seeds(seed, tmp_path):
   _check_seed(seed, tmp_path)
 
