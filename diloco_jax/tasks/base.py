@@ -5,6 +5,14 @@ from typing import Any, Protocol
 
 import jax
 
+# The members of a task that decide a run's result: those whose programs a sweep
+# traces, and the others.
+TRACED_MEMBERS = ('init', 'loss', 'inner_optimizer')
+OTHER_MEMBERS = (
+  'batches', 'batch_tokens', 'describe_data', 'is_frozen', 'microbatch_weight',
+  'places_itself', 'sharding_rules',
+)  # fmt: skip
+
 
 class Task(Protocol):
   """The model, the loss and the data of a run.

@@ -27,29 +27,27 @@ from diloco_jax.config import reporting
 from diloco_jax.config import schema
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data.samples import Lease
 from diloco_jax.extensions import loaded_code
 from diloco_jax.extensions import read_values
 from diloco_jax.fs import disk
 from diloco_jax.launch import assembly
 from diloco_jax.launch.corpus import preparation
+from diloco_jax.launch.corpus.positions import Position
 from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.launch.sweeps import programs
+from diloco_jax.protocol.messages import SampleRange
 from diloco_jax.run_dir import RunDir
+from diloco_jax.tasks import base
 from diloco_jax.tasks.base import Task
 
 _FILE = 'sweep_inputs.json'
 _VERSIONS = 'versions'  # The records of version 0.8 and later have this key,
 _STATE = 'state'  # and those after version 0.8 also have this one.
 _DATA_CODE = "the data's code"
-# The members of a task that are traced, and those that run in Python. The names with
-# an underscore are where `NnxTask` and `LinenTask` keep the user's functions.
-_TRACED = ('init', 'loss', 'inner_optimizer', '_loss', '_module')
-_UNTRACED = (
-  'batches', 'batch_tokens', 'describe_data', 'is_frozen', 'microbatch_weight',
-  'places_itself', 'sharding_rules', '_batches',
-)  # fmt: skip
+# The names with an underscore are where the Flax adapters keep the user's code.
+_TRACED = (*base.TRACED_MEMBERS, '_loss', '_module')
+_UNTRACED = (*base.OTHER_MEMBERS, '_batches')
 _MISSED_EDITS = (
   'version 0.8 has trained some of these runs, and has not recorded the lists,'
   ' dictionaries, arrays and attributes that your task reads. If you have edited one'
@@ -220,7 +218,9 @@ def _other_islands_data(run: RunConfig, task: Task) -> Iterator[bytes]:
     with contextlib.suppress(
       Exception
     ):  # Training reports it, if k takes part.
-      batch = next(iter(task.batches('train', Lease(k, run.lanes, 0, -1))))
+      batch = next(
+        Reader(task).open(Position(SampleRange(k, run.lanes, 0, -1)))
+      )
       yield from (np.asarray(x).tobytes() for x in jax.tree.leaves(batch))
 
 
