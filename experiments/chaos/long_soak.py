@@ -265,7 +265,7 @@ def main() -> int:
   args = parser.parse_args()
   folder = args.folder.absolute()
   if args.minutes:
-    folder.mkdir()
+    folder.mkdir(parents=True)
     with (
       object_store.serve('s3') as store,
       (folder / 'samples.jsonl').open('w') as file,
