@@ -1,6 +1,6 @@
 """Runs the conformance table on a release, and stores its results.
 
-  python -m tests.conformance.record 25ae3249
+  python -m tests.conformance.record 1297e14a
 
 It needs the git history. A second argument selects programs by a pattern, and
 keeps the stored results of the others.
@@ -16,7 +16,6 @@ import traceback
 
 import pytest
 
-from diloco_jax.config import schema
 from tests import conftest  # noqa: F401  It sets the compiler up as the tests do.
 from tests import releases
 from tests.conformance import programs
@@ -32,9 +31,6 @@ def stored(release):
 
 
 def _results_of(name, runtime):
-  """Returns None if this process's release lacks the runtime."""
-  if runtime == trial_lib.ONE_PROGRAM and not hasattr(schema, 'ONE_PROGRAM'):
-    return None
   program, trial = programs.TABLE[name, runtime], trial_lib.Trial(runtime)
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     try:
@@ -48,9 +44,8 @@ def _results_of(name, runtime):
 def _record(release, pattern):
   results = stored(release) if pattern else {}
   for name, runtime in programs.TABLE:
-    if runtime not in trial_lib.REPRODUCIBLE or not re.search(pattern, name):
-      continue
-    if found := releases.call(release, _results_of, name, runtime):
+    if runtime in trial_lib.REPRODUCIBLE and re.search(pattern, name):
+      found = releases.call(release, _results_of, name, runtime)
       results[f'{name}/{runtime}'] = found
       print('PASS' if found['passes'] else 'FAIL', name, runtime, flush=True)
   lines = (f'"{k}": {json.dumps(x)}' for k, x in sorted(results.items()))

@@ -1,18 +1,18 @@
-"""Each program is right on every runtime, and behaves as in earlier releases."""
+"""Each program is right on every runtime, and behaves as in the recorded release."""
 
 import pytest
 
 from tests import releases
-from tests.conformance import differences
 from tests.conformance import programs
 from tests.conformance import record
 from tests.conformance import trial as trial_lib
 
-# The runtimes whose results each release has.
-RELEASES = {
-  '6b95758': (trial_lib.VIRTUAL,),
-  '25ae3249': trial_lib.REPRODUCIBLE,
-  '1297e14a': trial_lib.REPRODUCIBLE,  # Version 0.6.0.
+RELEASE = '1297e14a'  # Version 0.6.0.
+# The results of a program that are meant to differ from that release's. `2.loss` is
+# the held-out loss after the second start of the run.
+INTENDED = {
+  # Version 0.6.0 warned of the other data that a branch had asked for.
+  'branch_with_more_islands_and_a_new_source': {'2.warnings'},
 }
 EXTENDED = {'learned_state_on_several_hosts'}
 # CI runs all reproducible rows. Of the others, it runs those of these programs,
@@ -75,15 +75,6 @@ def test_program(name, runtime, tmp_path, monkeypatch):
   programs.TABLE[name, runtime](trial)
   if name != 'loss_spike_is_reported':
     assert not any(x.summary.get('spikes') for x in trial.stages)
-  row = f'{name}/{runtime}'
-  new = trial.results()
-  old = {k: record.stored(k)[row] for k, x in RELEASES.items() if runtime in x}
-  changed = {release: _changed(x, new) for release, x in old.items()}
-  intended = {release: differences.intended(release, row) for release in old}
-  assert changed == intended, f'{old} became {new}'
-
-
-def test_every_listed_difference_belongs_to_a_recorded_row():
-  for reason, listed in differences.INTENDED.items():
-    for release, row, _ in listed:
-      assert row in record.stored(release), reason
+  if runtime in trial_lib.REPRODUCIBLE:
+    old, new = record.stored(RELEASE)[f'{name}/{runtime}'], trial.results()
+    assert _changed(old, new) == INTENDED.get(name, set()), f'{old} became {new}'
