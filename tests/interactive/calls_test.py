@@ -160,7 +160,10 @@ def test_twenty_runs_hold_what_one_holds(runtime, tmp_path, no_collections):
     found.append(
       (device_bytes(), threading.active_count(), psutil.Process().num_fds())
     )
-  assert found[-1] == found[0]
+  assert found[-1][:2] == found[0][:2]
+  # A checkpoint's file can stay open for a moment after `load` has returned.
+  files = [x[2] for x in found]
+  assert min(files[-3:]) == min(files[:3])
   assert found[0][0] - before < LARGE
   assert jax.config.values == settings
 
