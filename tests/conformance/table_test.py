@@ -77,4 +77,6 @@ def test_program(name, runtime, tmp_path, monkeypatch):
     assert not any(x.summary.get('spikes') for x in trial.stages)
   if runtime in trial_lib.REPRODUCIBLE:
     old, new = record.stored(RELEASE)[f'{name}/{runtime}'], trial.results()
-    assert _changed(old, new) == INTENDED.get(name, set()), f'{old} became {new}'
+    assert _changed(old, new) == INTENDED.get(name, set()), (
+      f'{old} became {new}'
+    )

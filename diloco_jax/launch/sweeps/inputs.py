@@ -206,7 +206,7 @@ def _changed_since_upgrade(
       return True
     return code == old_code and (is_upgraded or not program)
 
-  names = [x for x in now | then if x != _VERSIONS and not is_same(x)]
+  names = [x for x in {**now, **then} if x != _VERSIONS and not is_same(x)]
   if not names and _VERSIONS in then and _DATA_CODE in then:
     reporting.warn(_MISSED_EDITS)
   return names
