@@ -1,12 +1,13 @@
 """Checks generated programs of your choice against any release.
 
-  python -m tests.generated.compare 142 445 448 --release=bf78f2da
+  python -m tests.generated.compare 142 445 448 --release=bf78f2da --properties
   python -m tests.generated.compare --drawn=40 --scale=1.3
 
 It needs the git history, and exits with 1 if a program fails.
 """
 
 import argparse
+import functools
 import sys
 
 from tests import conftest  # noqa: F401  It sets the compiler up as the tests do.
@@ -26,26 +27,29 @@ def _parse():
     '--release', default=releases.PREVIOUS, help='The commit to compare with.'
   )
   add('--scale', type=float, default=1.0, help="Multiplies today's losses.")
-  add('--strict', action='store_true', help='Ignores accepted.json.')
+  add('--properties', action='store_true', help='Also checks the properties.')
   add(
-    '--properties',
-    choices=('today', 'release'),
-    help='Checks the properties of this version, instead of comparing the two.',
+    '--on_release',
+    action='store_true',
+    help="Only checks the release's own properties, to show its known faults.",
   )
   return parser.parse_args()
 
 
 def _failures(seed, args):
   program = programs.draw(seed)
-  if args.properties == 'release':
+  if args.on_release:
     return releases.call(args.release, properties.violated_by, program)
-  if args.properties == 'today':
-    return properties.violated_by(program)
-  results = running.run_apart(program, args.release)
-  accepted = () if args.strict else differences.ACCEPTED
-  return differences.unexplained(
-    seed, results, args.release, accepted, args.scale
+  results = running.run_once(program, args.release)
+  compare = functools.partial(
+    differences.unexplained, seed, results, args.release, scale=args.scale
   )
+  if found := compare(accepted=()):
+    print(f'Program {seed} differs from the release:', found, flush=True)
+    found = compare()
+  if args.properties:
+    found += properties.violations(program, results).items()
+  return found
 
 
 def main():

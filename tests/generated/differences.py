@@ -61,14 +61,12 @@ def unexplained(
   excused = {name for x in rows for name in x.get('results', ())}
   factor = max((x.get('loss_factor', 1.0) for x in rows), default=1.0)
 
-  @functools.cache
   def released(data_seed):
     varied = programs.with_data(program, data_seed)
-    return releases.call(release, running.run_apart, varied)
+    return running.run_once(varied, release, on_release=True)
 
-  @functools.cache
   def today(data_seed):
-    return running.run_apart(programs.with_data(program, data_seed), release)
+    return running.run_once(programs.with_data(program, data_seed), release)
 
   def other_results(old):
     return [

@@ -70,7 +70,7 @@ def _varied(program, stage, data_seed=None, settings=(), task_args=()):
   for x in stages:
     x['file'].update(settings)
     x['file'].get('task_args', {}).update(task_args)
-  return running.run_apart(program | {'stages': stages})[-1]
+  return running.run_once(program | {'stages': stages})[-1]
 
 
 def _beyond(bound, program, results):
@@ -82,8 +82,12 @@ def _beyond(bound, program, results):
     results: Those of its stages.
   """
 
+  # A past regression may have shown on the program's own data alone.
+  is_pinned = program in map(programs.draw, programs.REGRESSIONS)
+
   def measure(k, data_seed):
-    x = results[k] if data_seed is None else _varied(program, k, data_seed)
+    is_own = data_seed is None or is_pinned
+    x = results[k] if is_own else _varied(program, k, data_seed)
     most = bound(program['stages'][k], x) if x['status'] == 'ok' else None
     if most is None:
       return 1.0, 1.0

@@ -4,6 +4,7 @@ It uses only what every compared release offers, because it runs on those too.
 """
 
 import contextlib
+import functools
 import itertools
 import json
 import math
@@ -200,6 +201,20 @@ def run_apart(program, release=releases.PREVIOUS):
     jax.clear_caches()  # The compiled programs would accumulate.
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     return run(program, release)
+
+
+@functools.lru_cache(maxsize=256)
+def _remembered(text, release, on_release):
+  if on_release:
+    return releases.call(release, run_apart, json.loads(text))
+  return run_apart(json.loads(text), release)
+
+
+def run_once(program, release=releases.PREVIOUS, *, on_release=False):
+  """Like `run_apart`, but several checks of one program share their runs."""
+  if not on_release and not program['stages'][0].get('by_release'):
+    release = releases.PREVIOUS  # It plays no part.
+  return _remembered(json.dumps(program), release, on_release)
 
 
 def stage(results, index):
