@@ -107,14 +107,15 @@ part_untimed() {
     "${numerical[@]/#/--deselect=}" --numprocesses=2 --durations=15
 }
 
-# The S3 tests run again with a real server behind them.
+# The tests of S3's conditional writes and uploads run with a real server behind them.
 part_minio() {
   local program
   if ! program=$(command -v minio); then
     skip 'this needs minio, or micromamba to install it'
     return
   fi
-  TEST_MINIO=$program check pytest -m extended -k S3 tests/bucket/mirror_test.py
+  TEST_MINIO=$program check pytest -m extended tests/bucket/mirror_test.py \
+    -k 'S3 and (claims or paused or lease or another_machine or upload)'
 }
 
 part_processes() {

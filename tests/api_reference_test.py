@@ -1,7 +1,6 @@
 """Runs the examples of docs/api.md and of docstrings, and checks the names."""
 
 import ast
-from concurrent import futures
 import contextlib
 import doctest
 import functools
@@ -14,7 +13,6 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 from unittest import mock
 
 from absl.testing import absltest
@@ -30,6 +28,7 @@ from diloco_jax.launch.rundir import loading
 from diloco_jax.launch.rundir import results
 from diloco_jax.transport import grpc
 from tests.pretrained import tiny_models
+from tests.projects import in_background as start
 
 PAGE = pathlib.Path(__file__).parents[1] / 'docs' / 'api.md'
 TEXT = PAGE.read_text('utf-8')
@@ -76,20 +75,6 @@ def own_object(name):
     exec(CODE_BLOCK.search(TEXT)[2], owners)  # The page's imports.
   owner, *path = name.split('.')
   return functools.reduce(getattr, path, owners[owner])
-
-
-def start(function, *args):
-  """Runs a function in a daemon thread, so that a failure cannot hang."""
-  future = futures.Future()
-
-  def run():
-    try:
-      future.set_result(function(*args))
-    except Exception as error:
-      future.set_exception(error)
-
-  threading.Thread(target=run, daemon=True).start()
-  return future
 
 
 class EntriesTest(absltest.TestCase):

@@ -1,7 +1,9 @@
 """Temporary folders of a user's modules."""
 
+from concurrent import futures
 import pathlib
 import sys
+import threading
 from unittest import mock
 
 from diloco_jax.extensions import loader
@@ -23,3 +25,17 @@ def make(test, **modules):
 
   test.addCleanup(forget)
   return folder
+
+
+def in_background(function, *args):
+  """Returns the future of a daemon thread, so that a failure cannot hang."""
+  future = futures.Future()
+
+  def run():
+    try:
+      future.set_result(function(*args))
+    except Exception as error:
+      future.set_exception(error)
+
+  threading.Thread(target=run, daemon=True).start()
+  return future

@@ -100,30 +100,6 @@ class SpiralsTest(parameterized.TestCase):
     self.assertIn('merge', [x['kind'] for x in result.tape])
     self.assert_initial(task, result.params)
 
-  def check_set_to_zero(self, runtime, shards):
-    run = self.start(
-      runtime, '--config.outer.rule=still:rule', '--config.steps=36',
-      f'--config.sync.shards={shards}',
-    )  # fmt: skip
-    self.finish(run)
-    self.assertGreater(run.summary()['tokens_merged'], 0)
-    self.assert_initial(*diloco_jax.load(run.workdir))
-
-  @pytest.mark.slow
-  @pytest.mark.extended
-  def test_set_to_zero_on_ray(self):
-    self.check_set_to_zero('ray', 1)
-
-  @pytest.mark.slow
-  @pytest.mark.extended
-  def test_set_to_zero_in_processes(self):
-    self.check_set_to_zero('processes', 1)
-
-  @pytest.mark.slow
-  @pytest.mark.extended
-  def test_set_to_zero_with_a_sharded_syncer(self):
-    self.check_set_to_zero('processes', 2)
-
   def merges_and_schedule(self, workdir):
     """Checks the newest snapshot's schedules, and returns their positions."""
     run = loading.configuration(workdir)

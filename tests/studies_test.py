@@ -96,19 +96,11 @@ def smoke(path):
 
 
 class SmokeTest(absltest.TestCase):
-  @pytest.mark.slow
-  @pytest.mark.untimed
-  def test_one_study(self):
-    self.assertRuns(['experiments/studies/parity/run.py'])
-
   @pytest.mark.extended
   def test_every_study(self):
-    self.assertRuns(STUDIES)
-
-  def assertRuns(self, paths):
     """Each uses little more than one core, so there is one for each."""
     with concurrent.futures.ThreadPoolExecutor(os.cpu_count()) as pool:
-      for path, done in zip(paths, pool.map(smoke, paths), strict=True):
+      for path, done in zip(STUDIES, pool.map(smoke, STUDIES), strict=True):
         with self.subTest(path):
           self.assertEqual(done.returncode, 0, done.stderr[-2000:])
           for line in done.stdout.splitlines():

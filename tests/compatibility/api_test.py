@@ -15,17 +15,8 @@ from absl.testing import absltest
 import pytest
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = (
-  'v0_1_0',
-  'f1fb748',
-  'c79ef4d',
-  'd643459',
-  '6b95758',
-  '25ae3249',
-  'fb0ec495',
-  'bf78f2da',
-  '3482ee0d',
-)
+RELEASES = sorted(x.parent.name for x in HERE.glob('*/names.json'))
+NEWEST = '3482ee0d'
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (
   'flax.linen', 'flax.nnx', 'grain', 'grpc', 'matplotlib.figure',
@@ -291,7 +282,7 @@ class ApiTest(absltest.TestCase):
 
   @pytest.mark.integration
   def test_default_values_are_those_of_the_newest_release(self):
-    old = json.loads((HERE / RELEASES[-1] / 'defaults.json').read_text('utf-8'))
+    old = json.loads((HERE / NEWEST / 'defaults.json').read_text('utf-8'))
     new = default_values()
     changed = {
       name: f'{value} has become {new.get(name)}'
@@ -301,7 +292,7 @@ class ApiTest(absltest.TestCase):
     self.assertEmpty(changed)
 
   def test_returned_functions_keep_the_names_of_their_arguments(self):
-    old = json.loads((HERE / RELEASES[-1] / 'inner.json').read_text('utf-8'))
+    old = json.loads((HERE / NEWEST / 'inner.json').read_text('utf-8'))
     new = inner_functions()
     self.assertNotEmpty(old)
     for name, signature in old.items():

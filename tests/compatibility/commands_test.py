@@ -18,17 +18,7 @@ from diloco_jax import presets
 from diloco_jax.status import server
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = (
-  'v0_1_0',
-  'f1fb748',
-  'c79ef4d',
-  'd643459',
-  '6b95758',
-  '25ae3249',
-  'fb0ec495',
-  'bf78f2da',
-  '3482ee0d',
-)
+RELEASES = sorted(x.parent.name for x in HERE.glob('*/commands.json'))
 # The modules that run with `python -m` and take flags of their own.
 PROGRAMS = ('launch.ray_manifest', 'launch.role', 'launch.tpu_vm')
 # Commit 234ebf4 had no table of its flags.

@@ -10,7 +10,6 @@ import pytest
 import diloco_jax
 from diloco_jax.bucket import reading
 from diloco_jax.config import model_record
-from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.fs import folders
 from diloco_jax.fs import locations
@@ -68,12 +67,7 @@ def test_the_runs_replay(capsys):
 
 def test_the_runs_load_and_report_the_same_totals():
   for name in RUNS:
-    stored, run = read(name, 'summary.json'), serialization.load(name)
-    stored_hash = read(name, 'config.json')['config_hash']
-    assert schema.config_hash(run) == stored_hash, name
-    assert digest(diloco_jax.load(name).params) == stored['params_digest'], name
-    command('report', f'--workdir={name}')
-    fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+    fourth_release_test.check_loads_and_reports(name)
 
 
 def test_the_references_are_read_from_a_log_with_a_quarantine():
@@ -194,12 +188,4 @@ def test_the_sites_resume(capsys):
 
 @pytest.mark.extended
 def test_the_sweep_keeps_its_runs_and_its_revision():
-  def finished():
-    summaries = pathlib.Path('sweep/runs').glob('*/summary.json')
-    return {(x.parent, x.stat().st_mtime_ns) for x in summaries}
-
-  before = finished()
-  command(*write_runs.SWEEP[:-1], '--grid=outer.lr=0.7,0.4')
-  assert finished() > before
-  assert len(finished()) == len(before) + 1
-  assert {serialization.load(x).sync.revision for x, _ in finished()} == {6}
+  fourth_release_test.check_sweep_is_extended(write_runs.SWEEP, 6)

@@ -50,6 +50,27 @@ def check_replay(name, capsys):
   assert 'NOT VERIFIED' not in said
 
 
+def check_loads_and_reports(name, *task):
+  stored, run = read(name, 'summary.json'), serialization.load(name)
+  assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
+  assert digest(diloco_jax.load(name, *task).params) == stored['params_digest']
+  command('report', f'--workdir={name}')
+  check_contains(read(name, 'summary.json'), stored, name)
+
+
+def check_sweep_is_extended(words, revision):
+  def finished():
+    summaries = pathlib.Path('sweep/runs').glob('*/summary.json')
+    return {(x.parent, x.stat().st_mtime_ns) for x in summaries}
+
+  before = finished()
+  command(*words[:-1], '--grid=outer.lr=0.7,0.4')
+  assert finished() > before and len(finished()) == len(before) + 1
+  assert {serialization.load(x).sync.revision for x, _ in finished()} == {
+    revision
+  }
+
+
 def check_contains(found, stored, where):
   """Compares JSON values, whose objects may have gained keys."""
   if isinstance(stored, dict):

@@ -7,16 +7,12 @@ import sys
 
 import pytest
 
-import diloco_jax
-from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from tests.compatibility import archives
 from tests.compatibility import fourth_release_test
 from tests.compatibility.eighth_release_test import check_replay
 from tests.compatibility.stored_run_test import decisions
-from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import of_kind
-from tests.compatibility.third_release_test import command
 from tests.compatibility.third_release_test import read
 
 pytestmark = pytest.mark.integration
@@ -33,12 +29,7 @@ def mine(tmp_path, monkeypatch):
 
 def test_the_runs_load_replay_and_report_the_same_totals(mine, capsys):
   for name in mine.RUNS:
-    stored, run = read(name, 'summary.json'), serialization.load(name)
-    assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
-    params = diloco_jax.load(name, mine.make_task).params
-    assert digest(params) == stored['params_digest'], name
-    command('report', f'--workdir={name}')
-    fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+    fourth_release_test.check_loads_and_reports(name, mine.make_task)
   for name, logs in EVENT_LOGS.items():
     check_replay(name, logs, capsys)
 

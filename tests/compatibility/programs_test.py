@@ -1,6 +1,5 @@
 """The documented programs and command lines of every release run unchanged."""
 
-from concurrent import futures
 import contextlib
 import dataclasses
 import functools
@@ -18,7 +17,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import types
 from unittest import mock
 
@@ -59,6 +57,7 @@ from tests.compatibility.c79ef4d import write_runs
 from tests.compatibility.d643459 import write_runs as fourth_release
 from tests.data import object_store
 from tests.pretrained import tiny_models
+from tests.projects import in_background
 
 pytestmark = pytest.mark.integration
 
@@ -109,20 +108,6 @@ def execute_script(path):
   names = {'__name__': '__main__'}
   exec(compile(pathlib.Path(path).read_text('utf-8'), path, 'exec'), names)
   return names
-
-
-def in_background(function, *args):
-  """Returns the future of a daemon thread, so that a failure cannot hang."""
-  future = futures.Future()
-
-  def run():
-    try:
-      future.set_result(function(*args))
-    except Exception as error:
-      future.set_exception(error)
-
-  threading.Thread(target=run, daemon=True).start()
-  return future
 
 
 def short_config(**settings):

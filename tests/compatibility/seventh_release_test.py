@@ -5,8 +5,6 @@ import shutil
 
 import pytest
 
-import diloco_jax
-from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.launch import assembly
 from diloco_jax.launch.saved_models import progress
@@ -17,7 +15,6 @@ from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test
 from tests.compatibility.fb0ec495 import write_runs
 from tests.compatibility.stored_run_test import decisions
-from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import command
 from tests.compatibility.third_release_test import read
@@ -49,24 +46,11 @@ def test_it_replays(name, capsys):
   'name', ['parent', 'branch', 'outage', 'token_ids', 'sites']
 )
 def test_it_loads_and_reports_the_same_totals(name):
-  stored = read(name, 'summary.json')
-  run = serialization.load(name)
-  assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
-  assert digest(diloco_jax.load(name).params) == stored['params_digest']
-  command('report', f'--workdir={name}')
-  fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+  fourth_release_test.check_loads_and_reports(name)
 
 
 def test_the_sweep_keeps_its_runs_and_its_revision():
-  def finished():
-    summaries = pathlib.Path('sweep/runs').glob('*/summary.json')
-    return {(x.parent, x.stat().st_mtime_ns) for x in summaries}
-
-  before = finished()
-  command(*write_runs.SWEEP[:-1], '--grid=outer.lr=0.7,0.4')
-  assert finished() > before
-  assert len(finished()) == len(before) + 1
-  assert {serialization.load(x).sync.revision for x, _ in finished()} == {5}
+  fourth_release_test.check_sweep_is_extended(write_runs.SWEEP, 5)
 
 
 def test_a_milestone_gives_a_new_branch_its_outer_state(capsys):

@@ -7,15 +7,12 @@ import shutil
 
 import pytest
 
-import diloco_jax
-from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.data import order
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test
 from tests.compatibility.stored_run_test import decisions
-from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import command
 from tests.compatibility.third_release_test import python
@@ -55,12 +52,7 @@ def test_the_packed_merges_replay_bit_for_bit():
 
 @pytest.mark.parametrize('name', ['packed', 'program', 'sites'])
 def test_it_loads_and_reports_the_same_totals(name):
-  stored = read(name, 'summary.json')
-  run = serialization.load(name)
-  assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
-  assert digest(diloco_jax.load(name).params) == stored['params_digest']
-  command('report', f'--workdir={name}')
-  fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+  fourth_release_test.check_loads_and_reports(name)
 
 
 def test_the_sweep_keeps_its_runs_and_its_revision():

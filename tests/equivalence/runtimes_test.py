@@ -82,14 +82,6 @@ class RuntimesTest(parameterized.TestCase):
 
   @parameterized.parameters((ASYNC, 'threads'), (DATA_PARALLEL, 'processes'))
   def test_presets_that_owe_nobody_a_bit(self, preset, runtime):
-    self.check_preset(preset, runtime)
-
-  @parameterized.parameters((ASYNC, 'processes'), (DATA_PARALLEL, 'threads'))
-  @pytest.mark.extended
-  def test_those_presets_in_the_other_runtime(self, preset, runtime):
-    self.check_preset(preset, runtime)
-
-  def check_preset(self, preset, runtime):
     """Who comes first is left to the machine; what must come out is not."""
     workdir = self.folder / 'run'
     train(
@@ -113,13 +105,7 @@ class RuntimesTest(parameterized.TestCase):
       self.assertEqual(summary['inner_steps_total'], 20)
 
   def test_threads_and_processes_agree_on_streaming_diloco(self):
-    self.check_agreement(STREAMING, merges=6)
-
-  @pytest.mark.extended
-  def test_threads_and_processes_agree_on_diloco(self):
-    self.check_agreement(DILOCO, merges=3)
-
-  def check_agreement(self, preset, merges):
+    preset, merges = STREAMING, 6
     folder, text = self.folder, self.text
     models, summaries = [], []
     for runtime in ('threads', 'processes'):

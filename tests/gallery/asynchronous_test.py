@@ -362,7 +362,8 @@ def in_processes(folder, *flags):
 @pytest.mark.extended
 @pytest.mark.parametrize(
   'name',
-  sorted(methods.METHODS.keys() - {'eager', 'des_loc', 'scaffold', 'qsr'}),
+  # One of each kind. All of them are checked against their equations.
+  ['elastic', 'fedbuff', 'parallel_elastic', 'parallel_muon', 'sparseloco'],
 )
 def test_it_trains_from_flags_in_processes(tmp_path, name):
   # The task always has eight rows, which data parallelism shares among its workers.

@@ -28,7 +28,9 @@ def syncer(text):
 
 
 def island(text):
-  player = IslandPlayer()
+  """The line `started` stands for the whole start of an island of one fragment."""
+  start = 'found\nwelcome\nbroadcast p0 v0\nstaged p0\nbegin\n'
+  player, text = IslandPlayer(), text.replace(' started\n', start)
   return player, play(player, text)
 
 
@@ -39,6 +41,9 @@ def joined(name, versions, peer=None):
     f'hello {i} nonce={nonce}{peer}\n'
     f'report {name} versions={versions} state=restoring{peer}\n'
   )
+
+
+BOTH = joined('0.1', 'v0') + joined('1.1', 'v0')
 
 
 class DoubleMergeTest(absltest.TestCase):
@@ -54,8 +59,7 @@ class DoubleMergeTest(absltest.TestCase):
     # the island would drop the capture that Θ holds.
     player, _ = syncer(
       self.EACH
-      + joined('0.1', 'v0')
-      + joined('1.1', 'v0')
+      + BOTH
       + """
       report 0.1 step=2 captured=0
       give 0.1 r0 p0 capture=1 base=v0 steps=2
@@ -71,11 +75,7 @@ class DoubleMergeTest(absltest.TestCase):
     # The other half: even so, the version that names it must take it back.
     player, _ = island("""
       island sizes=1 period=2 overlap=1 mode=each adopt=rebase
-      found
-      welcome
-      broadcast p0 v0
-      staged p0
-      begin
+      started
       boundary 1
       boundary 2
       encoded p0
@@ -93,11 +93,7 @@ class DoubleMergeTest(absltest.TestCase):
   def restarted(self, mode):
     player, _ = island(f"""
       island sizes=1 period=2 overlap=1 mode={mode} adopt=rebase
-      found
-      welcome
-      broadcast p0 v0
-      staged p0
-      begin
+      started
       boundary 1
       boundary 2
       encoded p0
@@ -125,11 +121,7 @@ class DoubleMergeTest(absltest.TestCase):
     # v2 is another island's, of a later round: it says nothing of capture 2.
     player, _ = island("""
       island sizes=1 period=2 overlap=1 mode=each adopt=rebase
-      found
-      welcome
-      broadcast p0 v0
-      staged p0
-      begin
+      started
       boundary 1
       boundary 2
       pull r5 p0 slot=0
@@ -142,11 +134,7 @@ class DoubleMergeTest(absltest.TestCase):
   def test_each_the_named_capture_is_settled_whatever_the_round(self):
     player, _ = island("""
       island sizes=1 period=2 overlap=1 mode=each adopt=rebase
-      found
-      welcome
-      broadcast p0 v0
-      staged p0
-      begin
+      started
       boundary 1
       boundary 2
       pull r5 p0 slot=0
@@ -161,8 +149,7 @@ class DoubleMergeTest(absltest.TestCase):
     # broadcast must not tell island 0 of slot 5.
     player, _ = syncer(
       self.EACH
-      + joined('0.1', 'v0')
-      + joined('1.1', 'v0')
+      + BOTH
       + """
       report 0.1 step=2 captured=0
       give 0.1 r0 p0 capture=1 base=v0 steps=2
@@ -265,11 +252,7 @@ class StuckTest(absltest.TestCase):
     # Rule 2: welcomes carry sequence numbers.
     player, _ = island("""
       island sizes=1 period=2 overlap=1 mode=lock_step
-      found
-      welcome
-      broadcast p0 v0
-      staged p0
-      begin
+      started
       boundary 1
       boundary 2
     """)
@@ -458,11 +441,7 @@ class SmallTest(absltest.TestCase):
     # keeps it for ever.
     player, _ = island("""
       island sizes=1 period=2 overlap=0 mode=lock_step steps=40
-      found
-      welcome
-      broadcast p0 v0
-      staged p0
-      begin
+      started
       boundary 1
       pull r9 p0 drain=1
     """)
@@ -476,8 +455,7 @@ class SmallTest(absltest.TestCase):
       syncer islands=2 sizes=4 period=2 overlap=1 grace_steps_max=0
       seeded
       """
-      + joined('0.1', 'v0')
-      + joined('1.1', 'v0')
+      + BOTH
       + """
       report 0.1 step=1
       report 1.1 step=1
@@ -500,8 +478,7 @@ class SmallTest(absltest.TestCase):
       syncer islands=2 sizes=4 period=2 overlap=1 mode=lock_step
       seeded
       """
-      + joined('0.1', 'v0')
-      + joined('1.1', 'v0')
+      + BOTH
       + """
       report 0.1 step=2 captured=0
       report 1.1 step=2 captured=0
