@@ -6,8 +6,8 @@ import re
 import setuptools
 
 ROOT = pathlib.Path(__file__).parent
-INIT = (ROOT / 'diloco_jax' / '__init__.py').read_text(encoding='utf-8')
-VERSION = re.search(r"^__version__ = '([^']+)'$", INIT, re.MULTILINE).group(1)
+TEXT = (ROOT / 'diloco_jax' / 'version.py').read_text(encoding='utf-8')
+VERSION = re.search(r"^__version__ = '([^']+)'$", TEXT, re.MULTILINE).group(1)
 README = ROOT / 'README.md'
 
 setuptools.setup(

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Sequence
 import shlex
 from typing import NamedTuple
 
-from diloco_jax import __version__
 from diloco_jax.errors import UserError
+from diloco_jax.version import __version__
 
 WHEEL = f'diloco_jax-{__version__}-py3-none-any.whl'
 CONSTRAINTS = 'constraints.txt'

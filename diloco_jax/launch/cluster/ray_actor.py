@@ -7,8 +7,8 @@ import os
 import pathlib
 import subprocess
 
-import diloco_jax
 from diloco_jax.launch.cluster import hosts
+from diloco_jax.version import SOURCE
 
 
 class Starter:
@@ -40,7 +40,7 @@ class Starter:
     Returns:
       Its process id.
     """
-    source = str(pathlib.Path(diloco_jax.__file__).parents[1])
+    source = str(SOURCE)
     paths = [source, *filter(None, [os.environ.get('PYTHONPATH')])]
     process = hosts.start_here(
       order._replace(words=(*order.words, '--tied')),

@@ -16,12 +16,12 @@ import warnings
 
 import grpc
 
-import diloco_jax
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cluster import hosts
 from diloco_jax.launch.cluster import ray_actor
 from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
+from diloco_jax.version import SOURCE
 
 WHERE = 'launch.ray_address'
 ANSWER_S = 30.0  # for an actor that is there
@@ -302,7 +302,7 @@ class Cluster:
       fix = 'the address that `ray start --head` has printed'
       got = f'{address or "a cluster made here"}: {str(e).splitlines()[0]}'
       raise UserError([Problem(WHERE, got, 'a running cluster', fix)]) from e
-    source = str(pathlib.Path(diloco_jax.__file__).parents[1])
+    source = str(SOURCE)
     paths = [source, *filter(None, [os.environ.get('PYTHONPATH')])]
     self._environment = {'PYTHONPATH': os.pathsep.join(paths)}
 

@@ -19,7 +19,6 @@ import sys
 import jax
 import numpy as np
 
-import diloco_jax
 from diloco_jax import extensions
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import overrides
@@ -40,6 +39,7 @@ from diloco_jax.protocol.messages import SampleRange
 from diloco_jax.run_dir import RunDir
 from diloco_jax.tasks import base
 from diloco_jax.tasks.base import Task
+from diloco_jax.version import __version__
 
 _FILE = 'sweep_inputs.json'
 _VERSIONS = 'versions'  # The records of version 0.8 and later have this key,
@@ -171,7 +171,7 @@ def _fault_plan(run: RunConfig) -> dict[str, Iterable[bytes]]:
 
 def _versions() -> str:
   others = map(metadata.version, ('flax', 'optax'))
-  return ' '.join([jax.__version__, diloco_jax.__version__, *others])
+  return ' '.join([jax.__version__, __version__, *others])
 
 
 def fingerprints(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
