@@ -47,7 +47,7 @@ numerical=(
   tests/pretrained/reference_test.py
   tests/equivalence/virtual_test.py::DeterminismTest
 )
-two_processes=tests/launch/cluster/two_processes_test.py
+two_processes=tests/cluster/two_processes_test.py
 programs=tests/generated/programs_test.py
 without_gpu=(-k 'not the_gpu_compiler')
 
@@ -79,7 +79,7 @@ part_newest_jax() {
   fi
   "$python" -c 'import jax; print("JAX", jax.__version__)'
   "$python" -m pytest -m slow "$two_processes" \
-    tests/island/device_codec_test.py::test_in_two_processes
+    tests/island/exchange/device_codec_test.py::test_in_two_processes
 }
 
 part_docs() {

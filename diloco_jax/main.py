@@ -14,7 +14,7 @@ from diloco_jax.cli import dispatch
 from diloco_jax.cli import global_flags
 from diloco_jax.cli import parser
 from diloco_jax.launch import dependencies
-from diloco_jax.launch.roles import exiting
+from diloco_jax.runtimes.roles import exiting
 
 INTERRUPTED = 130  # as a shell reports Ctrl-C
 # JAX would take a TPU, or most of a GPU, from the islands on the same machine.

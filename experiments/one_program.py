@@ -27,28 +27,28 @@ import orbax.checkpoint as ocp
 
 from diloco_jax import config as config_lib
 from diloco_jax.bucket import reading
+from diloco_jax.commands import train_program
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import inner_optimizer
-from diloco_jax.island import sharding
-from diloco_jax.island import validation
-from diloco_jax.launch import assembly
-from diloco_jax.launch.assembly import settling
-from diloco_jax.launch.assembly import unused_settings
-from diloco_jax.launch.commands import train_program
-from diloco_jax.launch.corpus import held_out
-from diloco_jax.launch.one_program import hosts as hosts_lib
-from diloco_jax.launch.one_program import method
-from diloco_jax.launch.one_program.batches import Batches
-from diloco_jax.launch.one_program.program import Carry
-from diloco_jax.launch.one_program.program import Program
-from diloco_jax.launch.roles.multihost import Seat
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.assembly import settling
+from diloco_jax.runs.assembly import unused_settings
+from diloco_jax.runs.corpus import held_out
+from diloco_jax.runtimes.one_program import hosts as hosts_lib
+from diloco_jax.runtimes.one_program import method
+from diloco_jax.runtimes.one_program.batches import Batches
+from diloco_jax.runtimes.one_program.program import Carry
+from diloco_jax.runtimes.one_program.program import Program
+from diloco_jax.runtimes.roles.multihost import Seat
 from diloco_jax.tasks.base import Task
+from diloco_jax.training import inner_optimizer
+from diloco_jax.training import sharding
+from diloco_jax.training import validation
 
 
 def check(run: config_lib.RunConfig, task: Task) -> None:

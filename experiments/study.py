@@ -112,8 +112,8 @@ def share_compiled() -> None:
 def run_one(run: Run) -> Row:
   """One run in virtual time; returns its line."""
   from diloco_jax import config as config_lib
-  from diloco_jax.launch import assembly
-  from diloco_jax.launch.in_process import virtual
+  from diloco_jax.runs import assembly
+  from diloco_jax.runtimes.virtual import run as virtual
 
   config = run.arm.start()
   config.seed = run.seed
@@ -162,7 +162,7 @@ def do(study: Study, args: argparse.Namespace) -> None:
   if not missing(study, args):
     print('every run has its line; --again repeats those of other commits')
     return
-  from diloco_jax.launch.sweeps import running
+  from diloco_jax.sweeps import running
 
   while todo := missing(study, args):
     print(f'{len(todo)} runs, {_minutes(study, todo, args.jobs)}', flush=True)

@@ -24,8 +24,8 @@ from diloco_jax import algorithm
 from diloco_jax import config as config_lib
 from diloco_jax import tasks
 from diloco_jax.island.own_loop import islands
-from diloco_jax.launch.rundir import loading
-from diloco_jax.launch.rundir import results
+from diloco_jax.runs import loading
+from diloco_jax.runs.directory import results
 from diloco_jax.transport import grpc
 from tests.pretrained import tiny_models
 from tests.projects import in_background as start

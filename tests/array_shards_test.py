@@ -8,7 +8,7 @@ import numpy as np
 
 import diloco_jax
 from diloco_jax import array_shards
-from diloco_jax.runtime import collector
+from diloco_jax.host import collector
 
 
 def test_the_array_is_freed_without_a_collection():

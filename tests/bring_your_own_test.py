@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch import assembly
-from diloco_jax.launch.cluster import discovery
-from diloco_jax.launch.in_process import threads
-from diloco_jax.launch.roles.syncer import Syncer
-from diloco_jax.launch.rundir import results
-from diloco_jax.runtime.clock import RealClock
+from diloco_jax.cluster import discovery
+from diloco_jax.host.clock import RealClock
+from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import results
+from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import grpc
 
 pytestmark = pytest.mark.integration

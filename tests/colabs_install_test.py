@@ -231,7 +231,7 @@ def test_a_real_installation_from_a_wheel_and_from_git(tmp_path):
     'import diloco_jax\n'
     'from diloco_jax.config import resolve\n'
     'from diloco_jax.config.builtin import tiny\n'
-    'from diloco_jax.launch import assembly\n'
+    'from diloco_jax.runs import assembly\n'
     'run = resolve(tiny.get_config())\n'
     'result = diloco_jax.run(assembly.make_task(run), run)\n'
     'assert result.summary["status"] == "ok"\n'

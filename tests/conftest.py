@@ -17,7 +17,7 @@ import time
 from absl import flags
 import pytest
 
-from diloco_jax.runtime import cgroups
+from diloco_jax.host import cgroups
 from tests import atomic_cache
 from tests import long_variants
 from tests import real_time

@@ -9,7 +9,7 @@ import functools
 import re
 import sys
 
-from diloco_jax.runtime import loop
+from diloco_jax.host import loop
 
 uses = []  # What the current test has done, in words.
 

@@ -12,7 +12,7 @@ from tests import releases
 SUITE = """
 import time
 import pytest
-from diloco_jax.runtime import loop
+from diloco_jax.host import loop
 
 @pytest.mark.untimed
 def test_clock():

@@ -16,14 +16,14 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.config import files
-from diloco_jax.launch import assembly
-from diloco_jax.launch.rundir import checkpoints
-from diloco_jax.launch.rundir import loading
+from diloco_jax.runs import assembly
+from diloco_jax.runs import loading
+from diloco_jax.runs.directory import checkpoints
 from tests import docs_test
 from tests import projects
-from tests.launch.cluster import ray_cluster_test
-from tests.launch.cluster.multihost_test import wait_until
-from tests.launch.commands import train_test
+from tests.cluster import ray_cluster_test
+from tests.cluster.multihost_test import wait_until
+from tests.commands import train_test
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,8 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
-from diloco_jax.launch.commands import sweep
-from diloco_jax.launch.sweeps import design
+from diloco_jax.sweeps import design
+from diloco_jax.sweeps import sweep
 from experiments import results
 from experiments import study
 

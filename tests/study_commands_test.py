@@ -27,15 +27,15 @@ QUICK = ('scavenging/run.py', 'table4/run.py')  # They finish without any WORK.
 # A command has started once it calls one of these.
 WORK = (
   'diloco_jax.algorithm:diloco',
-  'diloco_jax.island.trainer:Trainer.__init__',
+  'diloco_jax.training.trainer:Trainer.__init__',
   'diloco_jax.simulation.engine.world:World.__init__',
   'diloco_jax.simulation.fleet.model:simulate',
   'huggingface_hub:snapshot_download',
   'multiprocessing.process:BaseProcess.start',
 )
 IMPORTED = (
-  'diloco_jax.launch.sweeps.inputs',
-  'diloco_jax.launch.in_process.running',
+  'diloco_jax.sweeps.inputs',
+  'diloco_jax.runtimes.running',
 )
 STARTED = 77
 

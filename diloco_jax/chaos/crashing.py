@@ -11,10 +11,10 @@ import pathlib
 import signal
 from typing import NamedTuple
 
+from diloco_jax.host.loop import AFTER
+from diloco_jax.host.loop import BEFORE
+from diloco_jax.host.loop import Loop
 from diloco_jax.protocol import actions as a
-from diloco_jax.runtime.loop import AFTER
-from diloco_jax.runtime.loop import BEFORE
-from diloco_jax.runtime.loop import Loop
 
 
 class Point(NamedTuple):

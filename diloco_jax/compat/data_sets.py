@@ -7,13 +7,13 @@ from diloco_jax.config import overrides
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.samples import Description
-from diloco_jax.launch import assembly
-from diloco_jax.launch.corpus import island_data
-from diloco_jax.launch.corpus.positions import Position
-from diloco_jax.launch.corpus.reader import Reader
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus import island_data
+from diloco_jax.runs.corpus.positions import Position
+from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.image_classification import ImageClassificationTask
 from diloco_jax.tasks.parameters_only import ParametersOnly

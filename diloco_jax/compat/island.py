@@ -5,22 +5,22 @@ import pathlib
 
 import jax
 
+from diloco_jax.cluster import discovery
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.host.clock import Clock
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
-from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch import assembly
-from diloco_jax.launch.cluster import discovery
-from diloco_jax.launch.roles import client
-from diloco_jax.launch.roles import island
-from diloco_jax.launch.roles.recorder import Recorder
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtime.clock import Clock
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes.roles import client
+from diloco_jax.runtimes.roles import island
+from diloco_jax.runtimes.roles.recorder import Recorder
 from diloco_jax.tasks.base import Task
+from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport.base import Endpoint
 
 

@@ -2,11 +2,11 @@
 
 from typing import TypeVar
 
+from diloco_jax.cluster import processes
 from diloco_jax.fs import disk
-from diloco_jax.launch.cluster import processes
-from diloco_jax.launch.roles import main
-from diloco_jax.launch.roles import process
-from diloco_jax.launch.sweeps import earlier_runs
+from diloco_jax.runtimes.roles import main
+from diloco_jax.runtimes.roles import process
+from diloco_jax.sweeps import earlier_runs
 
 NAMES: dict[str, dict[str, object]] = {
   'launch.cluster.accelerators': {'DEFAULT_MEMORY': 0.75},

@@ -1,1 +1,4 @@
-"""One island: inner training on its mesh, and the exchange with the syncer."""
+"""An island's part in the protocol: the hook, the exchange and the checkpoints.
+
+Its inner training is in `diloco_jax.training`.
+"""

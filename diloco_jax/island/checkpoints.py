@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diloco_jax.island.device_ops import on_host
+from diloco_jax.host.loop import Worker
+from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.island.multihost import checkpoints as sharded_checkpoints
 from diloco_jax.island.multihost import group as group_lib
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtime.loop import Worker
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import CancelledError

@@ -12,17 +12,17 @@ import logging
 import time
 from typing import Any, Protocol
 
+from diloco_jax.host import placing
+from diloco_jax.host.clock import Clock
+from diloco_jax.host.loop import Worker
+from diloco_jax.host.ports import Handles
+from diloco_jax.host.ports import outgoing
+from diloco_jax.host.ports import received
 from diloco_jax.island import inner_state
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.runtime import placing
-from diloco_jax.runtime.clock import Clock
-from diloco_jax.runtime.loop import Worker
-from diloco_jax.runtime.ports import Handles
-from diloco_jax.runtime.ports import outgoing
-from diloco_jax.runtime.ports import received
 from diloco_jax.transport import base as transport
 
 

@@ -3,6 +3,8 @@
 import threading
 from typing import Any, NamedTuple
 
+from diloco_jax.host.clock import Clock
+from diloco_jax.host.loop import Loop
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import NoJournal
 from diloco_jax.island.exchange.owner import Exchange
@@ -10,8 +12,6 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
 from diloco_jax.protocol.island import state as i
-from diloco_jax.runtime.clock import Clock
-from diloco_jax.runtime.loop import Loop
 from diloco_jax.transport import base as transport
 
 

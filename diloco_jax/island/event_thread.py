@@ -10,11 +10,11 @@ import math
 import threading
 import time
 
+from diloco_jax.host.clock import Clock
+from diloco_jax.host.loop import Loop
 from diloco_jax.island.timeouts import GOODBYE_S
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import shard_router as machine
-from diloco_jax.runtime.clock import Clock
-from diloco_jax.runtime.loop import Loop
 from diloco_jax.transport import base as transport
 
 WAIT_S = 0.05  # A waiting boundary is repeated this often, or after any event.

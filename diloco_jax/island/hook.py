@@ -26,8 +26,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diloco_jax.island import skipping
-from diloco_jax.island import validation
+from diloco_jax.host.clock import Clock
+from diloco_jax.host.clock import RealClock
+from diloco_jax.host.loop import Loop
+from diloco_jax.host.loop import Tape
 from diloco_jax.island.download_progress import DownloadProgress
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import Journal
@@ -52,15 +54,13 @@ from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtime.clock import Clock
-from diloco_jax.runtime.clock import RealClock
-from diloco_jax.runtime.loop import Loop
-from diloco_jax.runtime.loop import Tape
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.metrics import DataTimes
 from diloco_jax.telemetry.metrics import IslandMetrics
 from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.training import skipping
+from diloco_jax.training import validation
 from diloco_jax.transport import base as transport
 
 

@@ -19,15 +19,15 @@ import ml_dtypes
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import sharding
+from diloco_jax.host import priority
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtime import priority
 from diloco_jax.storage import named
+from diloco_jax.training import sharding
 from diloco_jax.transport import base as transport
 
 T = TypeVar('T')

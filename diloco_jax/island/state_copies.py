@@ -8,6 +8,7 @@ from collections.abc import Callable
 import logging
 import threading
 
+from diloco_jax.host.clock import Clock
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inner_state import InnerState
@@ -15,7 +16,6 @@ from diloco_jax.island.timeouts import LAST_SAVE_S
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.island import state as i
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtime.clock import Clock
 
 
 class StateCopies:

@@ -10,12 +10,12 @@ import math
 
 import numpy as np
 
-from diloco_jax.island import skipping
 from diloco_jax.island.inflight import Mark
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.metrics import IslandMetrics
+from diloco_jax.training import skipping
 
 
 class StepLog:

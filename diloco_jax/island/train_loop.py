@@ -6,13 +6,13 @@ import time
 from typing import Any
 
 from diloco_jax.data.feed import Feed
-from diloco_jax.island import validation
+from diloco_jax.island.follower import Follower
 from diloco_jax.island.hook import Island
-from diloco_jax.island.multihost.follower import Follower
-from diloco_jax.island.train_state import TrainState
-from diloco_jax.island.train_step import TrainStep
-from diloco_jax.island.trainer import Trainer
 from diloco_jax.pytrees import PyTree
+from diloco_jax.training import validation
+from diloco_jax.training.train_state import TrainState
+from diloco_jax.training.train_step import TrainStep
+from diloco_jax.training.trainer import Trainer
 
 
 class Rhythm:

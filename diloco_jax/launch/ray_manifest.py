@@ -14,14 +14,14 @@ from typing import Any
 
 import yaml
 
+from diloco_jax.cluster import credentials
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import topologies
 from diloco_jax.launch.cloud.flags import check_settings
 from diloco_jax.launch.cloud.flags import is_builtin
-from diloco_jax.launch.cluster import credentials
-from diloco_jax.launch.planner import hardware
-from diloco_jax.launch.planner import sizing
+from diloco_jax.planner import hardware
+from diloco_jax.planner import sizing
+from diloco_jax.training import topologies
 
 RUNS = '/runs'  # where every pod has the volume of run folders
 # GKE's names of the machines with each kind of chip.

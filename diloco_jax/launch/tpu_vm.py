@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 
+from diloco_jax.cluster import credentials
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cloud import cleanup
@@ -27,7 +28,6 @@ from diloco_jax.launch.cloud import supervisor
 from diloco_jax.launch.cloud.commands import BUILD
 from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
-from diloco_jax.launch.cluster import credentials
 
 # The names that version 0.1.0 defined here.
 GONE = slices.GONE

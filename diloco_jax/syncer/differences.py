@@ -11,7 +11,7 @@ from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm.packed import Floats
 from diloco_jax.algorithm.quantize import BLOCK
-from diloco_jax.runtime.threads import parallel_map
+from diloco_jax.host.threads import parallel_map
 
 PIECE = 1 << 18  # Values, which stay in the CPU's cache throughout.
 

@@ -20,7 +20,7 @@ from diloco_jax.algorithm import packed
 from diloco_jax.algorithm import pseudogradient
 from diloco_jax.algorithm.packed import Floats
 from diloco_jax.algorithm.quantize import BLOCK
-from diloco_jax.runtime.threads import parallel_map
+from diloco_jax.host.threads import parallel_map
 from diloco_jax.transport import frames
 
 Doubles = npt.NDArray[np.float64]

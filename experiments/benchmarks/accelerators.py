@@ -42,10 +42,10 @@ def compiled_case(name):
   """Returns the GPU compiler's figures for one case."""
   from diloco_jax import config as config_lib
   from diloco_jax.config.builtin import lm_1b_gpu
-  from diloco_jax.launch.planner import device_memory
-  from diloco_jax.launch.planner import estimate
-  from diloco_jax.launch.planner import gpu_compiler
-  from diloco_jax.launch.planner import tpu_compiler
+  from diloco_jax.planner import device_memory
+  from diloco_jax.planner import estimate
+  from diloco_jax.planner import gpu_compiler
+  from diloco_jax.planner import tpu_compiler
   from diloco_jax.storage import named
 
   topology, settings = COMPILED[name]
@@ -99,8 +99,8 @@ def host_seconds(devices, codec):
 
   from diloco_jax import algorithm as A
   from diloco_jax import config as config_lib
-  from diloco_jax.launch.exchange import layout
   from diloco_jax.protocol import messages as m
+  from diloco_jax.runs.method import layout
   from diloco_jax.transport.base import Payload
 
   config = config_lib.default_config()

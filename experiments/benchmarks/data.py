@@ -35,7 +35,7 @@ def measure(rounds: int) -> list[dict]:
   from diloco_jax import config as config_lib
   from diloco_jax.data import feed
   from diloco_jax.data.samples import Lease
-  from diloco_jax.launch import assembly
+  from diloco_jax.runs import assembly
   from experiments.configs import quickstart
 
   run = config_lib.resolve(quickstart.get_config())

@@ -20,8 +20,8 @@ import diloco_jax
 from diloco_jax import algorithm
 from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
-from diloco_jax.launch import assembly
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs import assembly
 from experiments.benchmarks import step_overhead
 from experiments.configs import quickstart
 

@@ -9,7 +9,7 @@ import jax
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
 from experiments.configs import study
 
 

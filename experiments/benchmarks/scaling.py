@@ -24,9 +24,9 @@ import diloco_jax
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.algorithm import outer
-from diloco_jax.launch import assembly
 from diloco_jax.protocol import settings
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs import assembly
 from diloco_jax.syncer import store as store_lib
 from experiments import methods
 

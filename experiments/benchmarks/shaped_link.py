@@ -27,9 +27,9 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.chaos import plan
-from diloco_jax.launch.exchange import layout
-from diloco_jax.launch.planner import links
+from diloco_jax.planner import links
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.method import layout
 from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.network import LinkSpeed
 from diloco_jax.simulation.engine.network import NetworkSettings

@@ -39,13 +39,13 @@ import numpy as np  # noqa: E402
 
 from diloco_jax import algorithm as A  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
+from diloco_jax.cluster import discovery  # noqa: E402
 from diloco_jax.config import serialization  # noqa: E402
-from diloco_jax.launch import assembly  # noqa: E402
-from diloco_jax.launch.assembly import shards as shards_lib  # noqa: E402
-from diloco_jax.launch.cluster import discovery  # noqa: E402
-from diloco_jax.launch.roles import main as role  # noqa: E402
-from diloco_jax.launch.rundir import results  # noqa: E402
 from diloco_jax.protocol import messages as m  # noqa: E402
+from diloco_jax.runs import assembly  # noqa: E402
+from diloco_jax.runs.assembly import shards as shards_lib  # noqa: E402
+from diloco_jax.runs.directory import results  # noqa: E402
+from diloco_jax.runtimes.roles import main as role  # noqa: E402
 from diloco_jax.transport import base as transport  # noqa: E402
 from diloco_jax.transport import grpc  # noqa: E402
 

@@ -31,7 +31,7 @@ from diloco_jax import algorithm as A  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
 from diloco_jax.algorithm.fragments import STRATEGIES  # noqa: E402
 from diloco_jax.config import serialization  # noqa: E402
-from diloco_jax.launch import assembly  # noqa: E402
+from diloco_jax.runs import assembly  # noqa: E402
 from diloco_jax.telemetry.event_log.tape import read_tape  # noqa: E402
 
 MODELS = {

@@ -16,8 +16,8 @@ import optax
 
 from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
-from diloco_jax.launch import assembly
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs import assembly
 from diloco_jax.tasks.base import Task
 from experiments import one_program
 from experiments.configs import study

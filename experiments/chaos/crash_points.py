@@ -21,8 +21,8 @@ import studies
 
 sys.path.insert(0, str(studies.ROOT))
 
-from diloco_jax.runtime.loop import AFTER
-from diloco_jax.runtime.loop import BEFORE
+from diloco_jax.host.loop import AFTER
+from diloco_jax.host.loop import BEFORE
 
 SYNCER, ISLAND = 'syncer', 'island_1'
 # Who emits what. A test holds it against the protocol: every action is here,

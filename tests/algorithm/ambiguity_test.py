@@ -10,8 +10,8 @@ import pytest
 from diloco_jax import algorithm
 from diloco_jax import config as config_lib
 from diloco_jax.algorithm import ambiguity
-from diloco_jax.launch import assembly
-from diloco_jax.launch.saved_models import tensor_list
+from diloco_jax.runs import assembly
+from diloco_jax.runs.saved_models import tensor_list
 
 GUESSED = {
   'layers/mlp/wi/kernel': ((32, 4, 64), 'ibo'),

@@ -13,9 +13,9 @@ from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm.tensors import Tensor
 from diloco_jax.config import resume
 from diloco_jax.errors import UserError
-from diloco_jax.island import inner_optimizer
-from diloco_jax.island import muon
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
+from diloco_jax.training import inner_optimizer
+from diloco_jax.training import muon
 
 MODELS = {
   'nanodo': {

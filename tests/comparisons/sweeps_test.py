@@ -15,7 +15,7 @@ import pytest
 import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.extensions import loaded_code
-from diloco_jax.launch.sweeps import design
+from diloco_jax.sweeps import design
 from tests.comparisons import regression
 
 pytestmark = pytest.mark.integration

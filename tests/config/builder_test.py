@@ -21,8 +21,8 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.config import validation
-from diloco_jax.launch import assembly
 from diloco_jax.protocol import settings
+from diloco_jax.runs import assembly
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 

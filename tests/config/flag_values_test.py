@@ -5,7 +5,7 @@ import pytest
 
 from diloco_jax import errors
 from diloco_jax.cli import parser
-from diloco_jax.launch.planner import sizing
+from diloco_jax.planner import sizing
 
 CONFIG = """
 from diloco_jax.config.builtin import tiny

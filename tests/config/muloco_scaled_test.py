@@ -5,7 +5,7 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.config.builtin import muloco_scaled
-from diloco_jax.launch.sweeps import design
+from diloco_jax.sweeps import design
 from experiments.studies.scaling import islands as study
 
 

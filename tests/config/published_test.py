@@ -8,7 +8,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import paper
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
 
 
 def test_the_papers_settings_fit_its_model():

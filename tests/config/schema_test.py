@@ -17,8 +17,8 @@ from diloco_jax.config import tasks
 from diloco_jax.config import validation
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.runs import assembly
 from tests.compatibility import archives
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]

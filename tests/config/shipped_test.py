@@ -25,11 +25,11 @@ from diloco_jax.config import shipped
 from diloco_jax.errors import UserError
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
-from diloco_jax.launch.assembly import departures
-from diloco_jax.launch.assembly import user_objects
-from diloco_jax.launch.planner import sizing
-from diloco_jax.launch.roles import client
-from diloco_jax.launch.sweeps import design
+from diloco_jax.planner import sizing
+from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runtimes.roles import client
+from diloco_jax.sweeps import design
 
 HERE = pathlib.Path(__file__).parent
 CONFIGS = HERE.parents[1] / 'experiments' / 'configs'

@@ -7,9 +7,9 @@ from absl.testing import absltest
 import numpy as np
 import pytest
 
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import threads
-from diloco_jax.launch.rundir import results
+from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import results
+from diloco_jax.runtimes import threads
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.equivalence import oracles

@@ -18,7 +18,7 @@ import jax
 import numpy as np
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
 from experiments import one_program
 
 
@@ -97,7 +97,7 @@ def _groups(line):
 
 def sends_only_the_due_fragment():
   """Checks what crosses the island axis, in each branch and outside of them."""
-  from diloco_jax.launch.planner import gpu_compiler
+  from diloco_jax.planner import gpu_compiler
 
   devices = gpu_compiler.devices('h100:8')
   with gpu_compiler.as_if_on('h100:8'):
@@ -132,7 +132,7 @@ def sends_only_the_due_fragment():
 
 
 def _compiled_update(params, inner, **settings):
-  from diloco_jax.launch.planner import gpu_compiler
+  from diloco_jax.planner import gpu_compiler
 
   (device,) = gpu_compiler.devices('h100:1')
   tx = algorithm.diloco(inner, optax.sgd(0.7, 0.9), 8, **settings)

@@ -10,8 +10,8 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.planner import gpu_compiler
+from diloco_jax.runs import assembly
 from experiments import one_program
 from tests import companions
 from tests.equivalence import one_program_companion as companion

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch.in_process import threads
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.virtual import run as virtual
 
 VOCAB, WIDTH, ROWS, LENGTH = 12, 8, 8, 3
 NOISE = 0.1

@@ -14,8 +14,8 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.chaos import plan
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation import replay
 from tests.equivalence import lock_step_test
 from tests.equivalence import oracles

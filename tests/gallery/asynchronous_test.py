@@ -21,9 +21,9 @@ from diloco_jax.chaos import plan
 from diloco_jax.chaos.plan import Fault
 from diloco_jax.config import schema
 from diloco_jax.errors import UserError
+from diloco_jax.host import host_memory
 from diloco_jax.methods import common
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtime import host_memory
 from diloco_jax.telemetry.event_log.tape import read_tape
 from tests.comparisons import regression
 from tests.gallery import asynchronous_equations as equations

@@ -7,19 +7,19 @@ import optax
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.island import device_codec
+from diloco_jax.compat.sharded_anchors import ShardedFragments
 from diloco_jax.island import inner_state
 from diloco_jax.island.download_progress import DownloadProgress
-from diloco_jax.island.initial_parameters import InitialParameters
+from diloco_jax.island.exchange import device_codec
+from diloco_jax.island.exchange.initial_parameters import InitialParameters
 from diloco_jax.island.own_loop.arguments import Arguments
-from diloco_jax.island.sharded_anchors import ShardedFragments
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import virtual
-from diloco_jax.launch.in_process import virtual_conditions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Held
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes.virtual import conditions as virtual_conditions
+from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.telemetry import logs
 

@@ -11,14 +11,14 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diloco_jax.cluster import discovery
+from diloco_jax.host.clock import RealClock
 from diloco_jax.island import hook
 from diloco_jax.island import inflight
-from diloco_jax.launch import assembly
-from diloco_jax.launch.cluster import discovery
-from diloco_jax.launch.roles import client
-from diloco_jax.launch.roles.syncer import Syncer
-from diloco_jax.launch.rundir import results
-from diloco_jax.runtime.clock import RealClock
+from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import results
+from diloco_jax.runtimes.roles import client
+from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess

@@ -7,10 +7,10 @@ from unittest import mock
 from absl.testing import absltest
 import pytest
 
-from diloco_jax.launch import assembly
-from diloco_jax.launch.corpus import preparation
-from diloco_jax.launch.roles import main as role
-from diloco_jax.launch.roles import process
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus import preparation
+from diloco_jax.runtimes.roles import main as role
+from diloco_jax.runtimes.roles import process
 
 
 class SignalsTest(absltest.TestCase):

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 from diloco_jax.data.samples import DataOptions
-from diloco_jax.island.inner_optimizer import InnerOptions
-from diloco_jax.island.sharding import MeshOptions
-from diloco_jax.island.trainer import Trainer
 from diloco_jax.models import transformer
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.sharding import MeshOptions
+from diloco_jax.training.trainer import Trainer
 
 pytestmark = pytest.mark.integration
 

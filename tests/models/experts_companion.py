@@ -11,9 +11,9 @@ jax.config.update('jax_num_cpu_devices', 8)
 from flax import nnx  # noqa: E402
 import numpy as np  # noqa: E402
 
-from diloco_jax.island import sharding  # noqa: E402
 from diloco_jax.models import experts  # noqa: E402
 from diloco_jax.models import placement  # noqa: E402
+from diloco_jax.training import sharding  # noqa: E402
 
 RULES = {
   'router': ('fsdp', None),

@@ -12,9 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diloco_jax.island import flops
 from diloco_jax.models import experts
 from diloco_jax.models import placement
+from diloco_jax.training import flops
 from tests import companions
 
 WIDTH, INNER, EXPERTS, USED = 6, 5, 4, 2

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch import assembly
 from diloco_jax.models import placement
+from diloco_jax.runs import assembly
 
 
 @pytest.mark.parametrize(

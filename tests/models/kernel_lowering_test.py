@@ -14,15 +14,15 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import builtin
 from diloco_jax.config import files
 from diloco_jax.data.options import MaskedDataOptions
-from diloco_jax.island import sharding
-from diloco_jax.island import topologies
-from diloco_jax.island.inner_optimizer import InnerOptions
-from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch.planner import estimate
-from diloco_jax.launch.planner import tpu_compiler
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.planner import estimate
+from diloco_jax.planner import tpu_compiler
 from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.tasks.masked_language_model import MaskedLanguageModelTask
+from diloco_jax.training import sharding
+from diloco_jax.training import topologies
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.trainer import Trainer
 from tests.models import meshes
 
 pytestmark = pytest.mark.integration

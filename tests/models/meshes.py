@@ -4,7 +4,7 @@ import dataclasses
 
 import jax
 
-from diloco_jax.island import sharding
+from diloco_jax.training import sharding
 
 EIGHT_DEVICES = '--xla_force_host_platform_device_count=8'
 

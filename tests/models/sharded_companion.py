@@ -10,11 +10,11 @@ import jax
 import numpy as np
 
 from diloco_jax.data.options import DataOptions
-from diloco_jax.island import sharding
-from diloco_jax.island.inner_optimizer import InnerOptions
-from diloco_jax.island.trainer import Trainer
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.training import sharding
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.trainer import Trainer
 
 # One key-value head cannot be split along the tensor axis.
 PLAIN = ModelOptions(

@@ -10,15 +10,15 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import launch
+from diloco_jax.commands import export
+from diloco_jax.commands import inference
 from diloco_jax.config import serialization
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.commands import export
-from diloco_jax.launch.commands import inference
-from diloco_jax.launch.planner import device_memory
 from diloco_jax.models.options import LoraOptions
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.planner import device_memory
+from diloco_jax.runs import assembly
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.pretrained import lora_test
 from tests.pretrained import tiny_models

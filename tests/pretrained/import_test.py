@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
+from diloco_jax.commands import export
 from diloco_jax.data import corpus
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.commands import export
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import weights
+from diloco_jax.runs import assembly
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.pretrained import tiny_models
 

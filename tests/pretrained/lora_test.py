@@ -12,12 +12,12 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.cli import dispatch as commands
+from diloco_jax.commands import export
 from diloco_jax.config import serialization
 from diloco_jax.config import unused
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.commands import export
+from diloco_jax.runs import assembly
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.pretrained import tiny_models
 

@@ -9,15 +9,15 @@ import safetensors.numpy
 
 from diloco_jax import algorithm
 from diloco_jax import config as config_lib
+from diloco_jax.commands import export
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.commands import export
-from diloco_jax.launch.saved_models import warm_start
 from diloco_jax.models import lora
 from diloco_jax.pretrained import files
 from diloco_jax.pretrained import weights
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.storage import parameters
 from tests.pretrained import published_configs
 from tests.pretrained import tiny_models

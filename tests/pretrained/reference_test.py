@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
+from diloco_jax.commands import export
 from diloco_jax.data import tokenizer
-from diloco_jax.launch.commands import export
 from diloco_jax.pretrained import files
 from tests.data import tokenizer_test
 from tests.pretrained import tiny_models

@@ -10,8 +10,8 @@ import tokenizers
 
 from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
-from diloco_jax.launch import assembly
-from diloco_jax.launch.saved_models import warm_start
+from diloco_jax.runs import assembly
+from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.storage import parameters
 
 BEGIN, END = 1, 2

@@ -22,9 +22,9 @@ from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.protocol.syncer.guard import weighting
 from diloco_jax.simulation import observer
-from tests.launch.sites import guards_test as guards
-from tests.launch.sites import trained_rows_test as rows
 from tests.protocol import site_weights_test as site_weights
+from tests.runtimes.sites import guards_test as guards
+from tests.runtimes.sites import trained_rows_test as rows
 from tests.simulation import catch_up_test as links
 from tests.simulation import guard_test as simulated
 

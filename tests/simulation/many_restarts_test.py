@@ -6,8 +6,8 @@ import dataclasses
 import pytest
 
 from diloco_jax.chaos import plan
-from diloco_jax.launch.roles import syncer
 from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.runtimes.roles import syncer
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.telemetry.analysis import accounting

@@ -8,8 +8,8 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.chaos import plan
-from diloco_jax.island.codec_memory import Memory
 from diloco_jax.island.exchange import plain
+from diloco_jax.island.exchange.codec_memory import Memory
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings

@@ -16,10 +16,10 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.cli import dispatch as commands
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import threads
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes import threads
 from diloco_jax.simulation import replay
 from tests.equivalence import toy
 

@@ -9,8 +9,8 @@ import urllib.request
 
 import pytest
 
-from diloco_jax.launch.commands import status
-from diloco_jax.launch.roles import process
+from diloco_jax.commands import status
+from diloco_jax.runtimes.roles import process
 from diloco_jax.status.dashboard import Board
 from diloco_jax.status.scrapes import Scrapes
 

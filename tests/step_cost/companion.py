@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.planner import gpu_compiler
 
 AXES = ('rows', 'columns')
 GROUPS = {'rows': 'rows', 'columns': 'columns', 'all': AXES}

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.planner import gpu_compiler
 from experiments.benchmarks.step_cost import cost
 from tests import companions
 

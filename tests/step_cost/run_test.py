@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.planner import gpu_compiler
 from experiments.benchmarks.step_cost import run
 
 # The product has 2e12 FLOPs and moves 6e8 bytes. The all-gather sends 2e8.

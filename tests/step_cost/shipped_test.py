@@ -5,7 +5,7 @@ import pathlib
 
 import pytest
 
-from diloco_jax.launch.planner import gpu_compiler
+from diloco_jax.planner import gpu_compiler
 from experiments.benchmarks.step_cost import table
 
 # The limits are about 5% above the counts. Muon without whole matrices sends three

@@ -11,8 +11,8 @@ from diloco_jax import algorithm as A
 from diloco_jax.algorithm import agreement
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import packed
+from diloco_jax.host import threads
 from diloco_jax.protocol import settings
-from diloco_jax.runtime import threads
 from diloco_jax.syncer import differences
 from diloco_jax.syncer import inspection
 from diloco_jax.syncer.store import Store

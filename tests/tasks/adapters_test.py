@@ -11,11 +11,11 @@ import pytest
 
 from diloco_jax import algorithm
 from diloco_jax.errors import UserError
-from diloco_jax.island.options import InnerOptions
-from diloco_jax.island.options import MeshOptions
-from diloco_jax.island.trainer import Trainer
 from diloco_jax.tasks import LinenTask
 from diloco_jax.tasks import NnxTask
+from diloco_jax.training.options import InnerOptions
+from diloco_jax.training.options import MeshOptions
+from diloco_jax.training.trainer import Trainer
 
 X = np.random.default_rng(0).normal(3, 2, (16, 8)).astype(np.float32)
 

@@ -9,11 +9,11 @@ import pytest
 from diloco_jax import errors
 from diloco_jax.data.images import ImageOptions
 from diloco_jax.data.samples import Lease
-from diloco_jax.island.inner_optimizer import InnerOptions
-from diloco_jax.island.sharding import MeshOptions
-from diloco_jax.island.trainer import Trainer
 from diloco_jax.models.resnet import ResNetOptions
 from diloco_jax.tasks.image_classification import ImageClassificationTask
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.sharding import MeshOptions
+from diloco_jax.training.trainer import Trainer
 
 SMALL = ResNetOptions(depth=10, width=4)
 

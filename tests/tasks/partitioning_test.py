@@ -8,7 +8,7 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import tasks
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
 
 INIT, BATCH = jax.nn.initializers.lecun_normal(), np.ones((8, 16), 'f')
 

@@ -11,9 +11,9 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax.chaos import proxy
-from diloco_jax.launch.corpus import data_check
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import serialization
+from diloco_jax.runs.corpus import data_check
 from diloco_jax.syncer.driver import SyncerDriver
 from diloco_jax.transport import base
 from diloco_jax.transport import progress

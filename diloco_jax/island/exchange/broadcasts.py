@@ -13,8 +13,8 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import host_decoding
-from diloco_jax.island import codec_programs
-from diloco_jax.island.device_ops import Device
+from diloco_jax.island.exchange import codec_programs
+from diloco_jax.island.exchange.device_ops import Device
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
 from diloco_jax.transport import base as transport

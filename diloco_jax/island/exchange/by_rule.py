@@ -17,15 +17,16 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm.island_rules import Merged
-from diloco_jax.island import codec_memory
-from diloco_jax.island import codec_programs
-from diloco_jax.island import rule_boundary
-from diloco_jax.island.codec_memory import Memory
-from diloco_jax.island.device_ops import Boundary
-from diloco_jax.island.device_ops import Device
-from diloco_jax.island.device_ops import on_host
+from diloco_jax.host import placing
 from diloco_jax.island.exchange import broadcasts
+from diloco_jax.island.exchange import codec_memory
+from diloco_jax.island.exchange import codec_programs
+from diloco_jax.island.exchange import rule_boundary
 from diloco_jax.island.exchange.broadcasts import Broadcast
+from diloco_jax.island.exchange.codec_memory import Memory
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.device_ops import Device
+from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.island.exchange.plain import Plain
 from diloco_jax.island.exchange.records import Anchor
 from diloco_jax.island.exchange.records import Capture
@@ -34,12 +35,11 @@ from diloco_jax.island.exchange.records import Held
 from diloco_jax.island.exchange.records import RuleState
 from diloco_jax.island.exchange.records import Sending
 from diloco_jax.island.exchange.records import Staged
+from diloco_jax.island.exchange.rule_boundary import RULE
 from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
-from diloco_jax.island.rule_boundary import RULE
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtime import placing
 from diloco_jax.storage import named
 from diloco_jax.telemetry import logs
 from diloco_jax.transport import base as transport

@@ -13,11 +13,11 @@ import weakref
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import device_codec
-from diloco_jax.island.device_ops import Boundary
-from diloco_jax.island.device_ops import Device
 from diloco_jax.island.exchange import broadcasts
+from diloco_jax.island.exchange import device_codec
 from diloco_jax.island.exchange.broadcasts import Broadcast
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.device_ops import Device
 from diloco_jax.island.exchange.records import Capture
 from diloco_jax.island.exchange.records import Fragment
 from diloco_jax.island.exchange.records import Held

@@ -30,23 +30,23 @@ import threading
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import codec_memory
-from diloco_jax.island.codec_memory import Memory
-from diloco_jax.island.device_ops import MODES
-from diloco_jax.island.device_ops import Boundary
-from diloco_jax.island.device_ops import on_host
 from diloco_jax.island.exchange import broadcasts
+from diloco_jax.island.exchange import codec_memory
 from diloco_jax.island.exchange.broadcasts import Broadcast
+from diloco_jax.island.exchange.codec_memory import Memory
+from diloco_jax.island.exchange.device_ops import MODES
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.device_ops import on_host
+from diloco_jax.island.exchange.initial_parameters import InitialParameters
 from diloco_jax.island.exchange.plain import Plain
 from diloco_jax.island.exchange.records import Anchor
 from diloco_jax.island.exchange.records import Capture
 from diloco_jax.island.exchange.records import Fragment
 from diloco_jax.island.exchange.records import Sending
 from diloco_jax.island.exchange.records import Staged
+from diloco_jax.island.exchange.rule_boundary import RULE
 from diloco_jax.island.exchange.strategy import Strategy
-from diloco_jax.island.initial_parameters import InitialParameters
 from diloco_jax.island.multihost.group import Host
-from diloco_jax.island.rule_boundary import RULE
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import KEEP
 from diloco_jax.protocol.settings import OVERWRITE

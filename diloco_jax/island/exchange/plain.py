@@ -15,14 +15,16 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island import codec_memory
-from diloco_jax.island import codec_programs
-from diloco_jax.island.codec_memory import Memory
-from diloco_jax.island.device_ops import Boundary
-from diloco_jax.island.device_ops import Device
-from diloco_jax.island.device_ops import on_host
+from diloco_jax.host import inherited
+from diloco_jax.host import placing
 from diloco_jax.island.exchange import broadcasts
+from diloco_jax.island.exchange import codec_memory
+from diloco_jax.island.exchange import codec_programs
 from diloco_jax.island.exchange.broadcasts import Broadcast
+from diloco_jax.island.exchange.codec_memory import Memory
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.device_ops import Device
+from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.island.exchange.records import Anchor
 from diloco_jax.island.exchange.records import Capture
 from diloco_jax.island.exchange.records import Fragment
@@ -34,8 +36,6 @@ from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtime import inherited
-from diloco_jax.runtime import placing
 from diloco_jax.transport import base as transport
 
 

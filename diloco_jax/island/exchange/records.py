@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm.island_rules import Merged
-from diloco_jax.island.codec_memory import Memory
-from diloco_jax.island.device_ops import Device
-from diloco_jax.island.device_ops import on_host
+from diloco_jax.island.exchange.codec_memory import Memory
+from diloco_jax.island.exchange.device_ops import Device
+from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import messages as m
 from diloco_jax.transport import base as transport

@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from diloco_jax import algorithm as A
-from diloco_jax.island.device_ops import Boundary
 from diloco_jax.island.exchange.broadcasts import Broadcast
+from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.exchange.records import Capture
 from diloco_jax.island.exchange.records import Fragment
 from diloco_jax.island.exchange.records import Held

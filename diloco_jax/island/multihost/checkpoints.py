@@ -13,14 +13,14 @@ import time
 
 import jax
 
-from diloco_jax.island import sharding
-from diloco_jax.island import validation
 from diloco_jax.island.multihost import group as group_lib
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Draft
 from diloco_jax.storage.checkpoints import Stored
+from diloco_jax.training import sharding
+from diloco_jax.training import validation
 
 PARAMS, INNER = 'params', 'inner'  # the groups that live on the devices
 POLL_S = 0.05

@@ -21,11 +21,11 @@ import jax
 from jax.sharding import Sharding
 import numpy as np
 
-from diloco_jax.island.multihost import local_shards
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
+from diloco_jax.training import local_shards
 
 Host = dict[str, np.ndarray]
 Shardings = Mapping[str, Sharding | None]

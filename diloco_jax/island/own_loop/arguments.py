@@ -9,11 +9,11 @@ import numpy as np
 from diloco_jax.algorithm import IslandRule
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import validation
 from diloco_jax.island.own_loop import extra_state
 from diloco_jax.island.own_loop import placement
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
+from diloco_jax.training import validation
 
 
 class Arguments:

@@ -14,10 +14,10 @@ from diloco_jax.algorithm import island_axis
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island import inner_state
-from diloco_jax.island import optimizer_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.telemetry import logs
+from diloco_jax.training import optimizer_state
 
 _Path = tuple[str, ...]
 # The fields in which Optax keeps the parameters, each with a field beside it.

@@ -11,11 +11,10 @@ import jax.numpy as jnp
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import validation
+from diloco_jax.island.follower import Follower
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.multihost import group
-from diloco_jax.island.multihost.follower import Follower
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import SITES
@@ -24,6 +23,7 @@ from diloco_jax.storage import named
 from diloco_jax.storage import structure
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
+from diloco_jax.training import validation
 from diloco_jax.transport import attachments
 
 # Orders to the other processes, beyond those of `group`.

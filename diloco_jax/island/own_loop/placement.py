@@ -19,11 +19,11 @@ from diloco_jax import algorithm as A
 from diloco_jax import array_shards
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import sharding
-from diloco_jax.island.device_ops import Boundary
-from diloco_jax.island.device_ops import Device
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.device_ops import Device
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
+from diloco_jax.training import sharding
 
 # The mesh axes of `flax.jax_utils.replicate` and of an unnamed `pmap`.
 _PMAP_AXES = {'_device_put_sharded', '_internal_pmap_axis_name'}

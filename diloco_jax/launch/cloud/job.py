@@ -7,21 +7,21 @@ import math
 import pathlib
 
 from diloco_jax import extensions
+from diloco_jax.cluster import credentials
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island import topologies
 from diloco_jax.launch.cloud import options as options_lib
 from diloco_jax.launch.cloud import preflight
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.flags import is_builtin
 from diloco_jax.launch.cloud.options import ACCELERATOR_TYPE
 from diloco_jax.launch.cloud.options import MACHINE_TYPE
-from diloco_jax.launch.cluster import credentials
-from diloco_jax.launch.planner import hardware
-from diloco_jax.launch.planner import sizing
+from diloco_jax.planner import hardware
+from diloco_jax.planner import sizing
+from diloco_jax.training import topologies
 
 DISK_GB = 200  # The least, because a disk's throughput grows with its size.
 # What the launcher itself keeps in the home directory of a machine.

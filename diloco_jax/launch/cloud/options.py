@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 import math
 import re
 
+from diloco_jax.cluster import credentials
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.launch.cloud.flags import check_settings
 from diloco_jax.launch.cloud.flags import is_builtin
-from diloco_jax.launch.cluster import credentials
 
 PROGRAM = 'python -m diloco_jax.launch.tpu_vm'
 

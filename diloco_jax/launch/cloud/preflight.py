@@ -13,7 +13,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import filesystems
 from diloco_jax.launch.cloud import gcloud
-from diloco_jax.launch.planner import sizing
+from diloco_jax.planner import sizing
 
 TOKENIZE = 'prepare it once with `diloco-jax tokenize --out=gs://BUCKET/FOLDER`'
 _TOKEN_BYTES_PER_BYTE = 1.2  # Four bytes for a token of 3.5 characters.

@@ -14,20 +14,20 @@ from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.corpus import preparation
-from diloco_jax.launch.corpus.reader import Reader
-from diloco_jax.launch.planner import estimate
-from diloco_jax.launch.planner import footprint
-from diloco_jax.launch.planner import sizing
-from diloco_jax.launch.rundir import report
 from diloco_jax.launch.slurm import hosts
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import succession
 from diloco_jax.launch.slurm import supervision
+from diloco_jax.planner import estimate
+from diloco_jax.planner import footprint
+from diloco_jax.planner import sizing
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.directory import report
 from diloco_jax.telemetry import logs
 
 GPU_RUNTIME_GIB = 12  # An allowance for CUDA and its compiler; not measured.

@@ -10,15 +10,15 @@ import shlex
 import socket
 import time
 
-from diloco_jax.launch.cluster import hosts
-from diloco_jax.launch.cluster.processes import EVALUATOR
-from diloco_jax.launch.cluster.processes import ISLAND
-from diloco_jax.launch.cluster.processes import SYNCER
-from diloco_jax.launch.cluster.processes import last_lines
-from diloco_jax.launch.roles import multihost
+from diloco_jax.cluster import hosts
+from diloco_jax.cluster.processes import EVALUATOR
+from diloco_jax.cluster.processes import ISLAND
+from diloco_jax.cluster.processes import SYNCER
+from diloco_jax.cluster.processes import last_lines
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.run_dir import island_name
+from diloco_jax.runtimes.roles import multihost
 from diloco_jax.telemetry import logs
 
 HOST = 'slurm'  # In processes.json, where the pid is then a job number.

@@ -15,19 +15,19 @@ import tempfile
 import time
 import types
 
+from diloco_jax.cluster import hosts
+from diloco_jax.cluster import processes
+from diloco_jax.commands import status
+from diloco_jax.commands import train
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
-from diloco_jax.launch.cluster import hosts
-from diloco_jax.launch.cluster import processes
-from diloco_jax.launch.commands import status
-from diloco_jax.launch.commands import train
-from diloco_jax.launch.roles import process
-from diloco_jax.launch.rundir import report
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import succession
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.directory import report
+from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED

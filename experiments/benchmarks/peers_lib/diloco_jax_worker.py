@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import optax
 
 import diloco_jax
+from diloco_jax.host import allocator
 from diloco_jax.protocol import messages
-from diloco_jax.runtime import allocator
 from experiments.benchmarks.peers_lib import spec as spec_lib
 from experiments.benchmarks.peers_lib import workload
 

@@ -21,8 +21,8 @@ HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[2]))
 
 from diloco_jax.config import serialization  # noqa: E402
-from diloco_jax.launch.planner import estimate  # noqa: E402
-from diloco_jax.launch.planner import footprint  # noqa: E402
+from diloco_jax.planner import estimate  # noqa: E402
+from diloco_jax.planner import footprint  # noqa: E402
 from diloco_jax.run_dir import RunDir  # noqa: E402
 from diloco_jax.telemetry import process_table  # noqa: E402
 from diloco_jax.telemetry.analysis import reader  # noqa: E402

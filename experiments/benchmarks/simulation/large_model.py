@@ -17,11 +17,10 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan as faults
 from diloco_jax.config.builtin import lm_12b
-from diloco_jax.island import topologies
-from diloco_jax.launch import assembly
-from diloco_jax.launch.planner import estimate
+from diloco_jax.planner import estimate
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runs import assembly
 from diloco_jax.simulation.checks import catching_up
 from diloco_jax.simulation.checks.suite import Checkers
 from diloco_jax.simulation.engine.compute import ComputeSettings
@@ -29,6 +28,7 @@ from diloco_jax.simulation.engine.disk import DiskSettings
 from diloco_jax.simulation.engine.network import NetworkSettings
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.training import topologies
 
 HOST_PARAMS_PER_S = 2.5e8  # Encoding, decoding or merging one fragment.
 DISK_BYTES_PER_S = 5e8

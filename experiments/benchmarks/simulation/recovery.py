@@ -14,7 +14,7 @@ import statistics
 from typing import NamedTuple
 
 from diloco_jax.config.builtin import lm_1b
-from diloco_jax.launch.planner import links
+from diloco_jax.planner import links
 from diloco_jax.simulation.engine import kernel
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario

@@ -13,7 +13,7 @@ import zlib
 import jax
 
 from diloco_jax import config as config_lib
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
 
 SIZES = {
   'bytes, width 64': {'model.width': 64},

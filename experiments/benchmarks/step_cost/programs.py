@@ -11,12 +11,12 @@ from diloco_jax.config import tasks
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch.one_program import planning
-from diloco_jax.launch.planner import estimate
-from diloco_jax.launch.planner import gpu_compiler
-from diloco_jax.launch.planner import report
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.planner import estimate
+from diloco_jax.planner import gpu_compiler
+from diloco_jax.planner import report
+from diloco_jax.runtimes.one_program import planning
+from diloco_jax.training.trainer import Trainer
 from experiments.benchmarks.step_cost import hlo
 
 

@@ -16,8 +16,8 @@ import time
 
 import diloco_jax
 from diloco_jax.chaos import plan
-from diloco_jax.launch.in_process import rigid_job
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runtimes.virtual import rigid_job
+from diloco_jax.runtimes.virtual import run as virtual
 from experiments import results
 from experiments.studies.elasticity import growing
 from experiments.studies.pretraining import check

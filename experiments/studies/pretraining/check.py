@@ -15,8 +15,8 @@ from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.config import pretraining
 from diloco_jax.config import schema
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes.virtual import run as virtual
 from experiments.studies.pretraining import trials
 from experiments.studies.pretraining import tune
 from experiments.studies.pretraining.trials import Settings

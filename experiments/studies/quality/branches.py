@@ -12,8 +12,8 @@ import tempfile
 
 import jax
 
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes.virtual import run as virtual
 from experiments import results
 from experiments.studies.quality import run
 from experiments.studies.quality import situations

@@ -19,9 +19,9 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
-from diloco_jax.launch import assembly
-from diloco_jax.launch.assembly import settling
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runs import assembly
+from diloco_jax.runs.assembly import settling
+from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation.engine.array_backend import ArrayIsland
 from experiments import results
 from experiments.studies.quality import situations as s

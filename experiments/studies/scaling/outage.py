@@ -13,8 +13,8 @@ import numpy as np
 
 from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
-from diloco_jax.launch import assembly
-from diloco_jax.launch.in_process import virtual
+from diloco_jax.runs import assembly
+from diloco_jax.runtimes.virtual import run as virtual
 from experiments import one_program
 from experiments.configs import study
 

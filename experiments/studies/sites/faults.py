@@ -16,9 +16,9 @@ import optax
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.island import inner_optimizer
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.training import inner_optimizer
 from experiments.studies.sites import texts
 
 

@@ -14,28 +14,28 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.compat.anchors import Fragments
 from diloco_jax.data.samples import DataOptions
-from diloco_jax.island.anchors import Fragments
+from diloco_jax.host import placing
 from diloco_jax.island.checkpoints import Keeper
-from diloco_jax.island.device_ops import Boundary
-from diloco_jax.island.inner_optimizer import InnerOptions
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.follower import Follower
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import checkpoints as sharded_checkpoints
 from diloco_jax.island.multihost import group
-from diloco_jax.island.multihost.follower import Follower
-from diloco_jax.island.sharding import MeshOptions
-from diloco_jax.island.trainer import Trainer
-from diloco_jax.launch.roles import multihost
-from diloco_jax.launch.roles import process
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
-from diloco_jax.runtime import placing
+from diloco_jax.runtimes.roles import multihost
+from diloco_jax.runtimes.roles import process
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.sharding import MeshOptions
+from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import base as transport
 
 IS_GANG = len(sys.argv) > 2

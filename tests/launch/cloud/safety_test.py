@@ -15,7 +15,7 @@ from diloco_jax.launch import tpu_vm
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job
 from diloco_jax.launch.cloud import slices
-from diloco_jax.launch.planner import sizing
+from diloco_jax.planner import sizing
 from tests.data import object_store
 from tests.launch.cloud import gcloud_stand_in
 from tests.launch.cloud import supervisor_test as base

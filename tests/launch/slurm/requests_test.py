@@ -11,15 +11,15 @@ from unittest import mock
 import pytest
 
 from diloco_jax import main
+from diloco_jax.cluster.hosts import Order
 from diloco_jax.config.schema import RestartOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch.cluster.hosts import Order
-from diloco_jax.launch.rundir import prepare
 from diloco_jax.launch.slurm import hosts
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import supervision
+from diloco_jax.runs.directory import prepare
 from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
 
 

@@ -1,0 +1,45 @@
+"""The background work that accompanies a run on every runtime."""
+
+from collections.abc import Callable, Iterator
+import contextlib
+import pathlib
+
+from diloco_jax.cluster import heartbeat
+from diloco_jax.cluster import tracking
+from diloco_jax.cluster.disk_space import DiskWatch
+from diloco_jax.cluster.summarizer import Summarizer
+from diloco_jax.config.schema import RunConfig
+
+DISK_EVERY_S = 5.0
+SUMMARY_EVERY_S = 30.0
+
+
+def _repeated(
+  check: Callable[[], None], every_s: float
+) -> contextlib.AbstractContextManager[None]:
+  def tolerant() -> None:
+    with contextlib.suppress(OSError):  # The next check may succeed.
+      check()
+
+  return heartbeat.repeated(tolerant, every_s)
+
+
+def watching_disk(
+  workdir: pathlib.Path | None,
+) -> contextlib.AbstractContextManager[None]:
+  """Warns during the block if the directory's disk is nearly full."""
+  if workdir is None:
+    return contextlib.nullcontext()
+  return _repeated(DiskWatch(workdir).check, DISK_EVERY_S)
+
+
+@contextlib.contextmanager
+def running(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
+  """Watches the disk, caches the run's history and uploads its metrics."""
+  with (
+    tracking.uploading(run, workdir),
+    watching_disk(workdir),
+    contextlib.closing(Summarizer(workdir, run.sync.shards)) as summarizer,
+    _repeated(summarizer.check, SUMMARY_EVERY_S),
+  ):
+    yield

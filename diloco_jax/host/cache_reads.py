@@ -1,0 +1,68 @@
+"""Keeps JAX 0.10.0 and 0.10.1 from reporting false errors in its compilation cache.
+
+On a CPU with AVX-512, XLA takes two tuning options for instructions that the machine
+lacks. It logs two long errors for every cached program, and then runs it correctly
+(jax-ml/jax#38445). JAX also warns when it finds a cached program for devices that are
+only described, as in `plan`, because it cannot load one.
+
+The private names below are used with those two versions only.
+"""
+
+from collections.abc import Iterator
+import contextlib
+import functools
+import importlib
+import os
+import threading
+from typing import Protocol
+
+import jax
+
+from diloco_jax.host import private_jax
+
+_VERSIONS = ('0.10.0', '0.10.1')
+_FATAL = 3
+_lock = threading.Lock()  # The log level belongs to the whole process.
+
+
+class _Backend(Protocol):
+  platform: str
+  runtime_type: str
+
+
+@contextlib.contextmanager
+def _without_error_logs() -> Iterator[None]:
+  set_level = importlib.import_module('jaxlib.utils').absl_set_min_log_level
+  level = os.environ.get('TF_CPP_MIN_LOG_LEVEL', '')
+  # A user who has asked for more logs gets them all.
+  is_chosen = jax.config.values['jax_logging_level'] not in (None, 'NOTSET')
+  if is_chosen or level not in ('1', '2'):
+    yield
+    return
+  with _lock:
+    set_level(_FATAL)
+    try:
+      yield
+    finally:
+      set_level(int(level))
+
+
+@functools.cache
+def silence_false_errors() -> None:
+  """Wraps JAX's reading of the cache, on the versions that need it."""
+  if jax.__version__ not in _VERSIONS:
+    return
+  cache = vars(private_jax.compilation_cache())
+  read = cache['get_executable_and_time']
+
+  def read_quietly(
+    key: str, options: object, backend: _Backend, devices: object
+  ) -> object:
+    if backend.runtime_type == 'compile_only_runtime':
+      return None, None
+    if backend.platform != 'cpu':
+      return read(key, options, backend, devices)
+    with _without_error_logs():
+      return read(key, options, backend, devices)
+
+  cache['get_executable_and_time'] = read_quietly

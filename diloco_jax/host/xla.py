@@ -1,0 +1,106 @@
+"""Options for the XLA compiler."""
+
+from collections.abc import Iterator
+import contextlib
+import functools
+import os
+import re
+
+import jax
+from jax.sharding import AbstractMesh
+from jax.sharding import Mesh
+
+from diloco_jax.host import cache_reads
+
+# Every role imports this module before it compiles anything.
+cache_reads.silence_false_errors()
+
+_THRESHOLD = 'jax_persistent_cache_min_compile_time_secs'
+_DEFAULT_THRESHOLD_S = 1.0
+# These let the collectives of a sharded step overlap with its computation. GPUs
+# can also pipeline collectives across layers, which takes far more memory.
+_OVERLAP = {
+  'gpu': ('xla_gpu_enable_latency_hiding_scheduler',),
+  'tpu': (
+    'xla_tpu_enable_async_collective_fusion',
+    'xla_tpu_enable_async_collective_fusion_fuse_all_gather',
+    'xla_tpu_enable_async_collective_fusion_multiple_steps',
+    'xla_tpu_overlap_compute_collective_tc',
+    'xla_enable_async_all_gather',
+  ),
+}
+# MaxText's benchmarks/xla_flags_library.py reports that libtpu rejects collective
+# fusion on v5p, which has these device kinds.
+_WITHOUT_FUSION = ('TPU v5', 'TPU v5p')
+
+
+def platform(mesh: Mesh | AbstractMesh) -> str:
+  """Returns 'cpu', 'gpu' or 'tpu', or '' for a mesh without devices."""
+  return mesh.devices.flat[0].platform if isinstance(mesh, Mesh) else ''
+
+
+def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
+  """Returns the compiler options of a training step on this mesh.
+
+  It leaves out those that the user has set, and those that this version of XLA
+  does not have.
+  """
+  if platform(mesh) == 'cpu':
+    return cpu_compiler_options()
+  if not isinstance(mesh, Mesh) or mesh.size == 1:
+    return {}
+  given = os.environ.get('XLA_FLAGS', '') + os.environ.get(
+    'LIBTPU_INIT_ARGS', ''
+  )
+  names = set(re.findall(r'xla_\w+', given))
+  wanted = [x for x in _OVERLAP.get(platform(mesh), ()) if x not in names]
+  if mesh.devices.flat[0].device_kind in _WITHOUT_FUSION:
+    wanted = [x for x in wanted if 'collective_fusion' not in x]
+  return {x: True for x in wanted if _accepts(mesh, x)}
+
+
+@functools.cache
+def _accepts(mesh: Mesh, option: str) -> bool:
+  whole = jax.NamedSharding(mesh, jax.P())
+  argument = jax.ShapeDtypeStruct((), 'float32', sharding=whole)
+  try:
+    jax.jit(lambda x: x).lower(argument).compile({option: True})
+  except (jax.errors.JaxRuntimeError, ValueError):
+    return False
+  return True
+
+
+@functools.cache
+def cpu_compiler_options() -> dict[str, str | bool]:
+  """Returns the options that make XLA schedule a CPU program for memory.
+
+  By default it keeps every gradient and every update alive at once, which
+  doubles the temporary memory of a step.
+  """
+  options: dict[str, str | bool] = {
+    'xla_cpu_scheduler_type': 'CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED'
+  }
+  try:
+    jax.jit(lambda: 0).lower().compile(options)
+  except (jax.errors.JaxRuntimeError, ValueError):
+    return {}  # This version of XLA does not have the option.
+  return options
+
+
+@contextlib.contextmanager
+def caching_small_programs() -> Iterator[None]:
+  """Writes every program to JAX's compilation cache, if the user has one.
+
+  By default JAX leaves out programs that compile within a second. An island has
+  dozens of those, and every restart would compile them again. A threshold that
+  the user has changed is respected.
+  """
+  is_default = getattr(jax.config, _THRESHOLD) == _DEFAULT_THRESHOLD_S
+  if not is_default or _THRESHOLD.upper() in os.environ:
+    yield
+    return
+  jax.config.update(_THRESHOLD, 0.0)
+  try:
+    yield
+  finally:
+    jax.config.update(_THRESHOLD, _DEFAULT_THRESHOLD_S)

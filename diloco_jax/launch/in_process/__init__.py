@@ -1,1 +1,0 @@
-"""Runs whose syncer and islands all live in this process."""

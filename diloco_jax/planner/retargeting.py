@@ -1,0 +1,42 @@
+"""Adapts a config to the devices that `plan --topology` names."""
+
+from collections.abc import Collection
+import dataclasses
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.planner import estimate
+from diloco_jax.planner import fitting
+from diloco_jax.telemetry import logs
+from diloco_jax.training import topologies
+
+
+def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
+  """Returns `run` with a mesh and batch for its topology, as `benchmark` does.
+
+  Args:
+    run: The configuration, with the topology that is planned.
+    own: The topology that the config was written for.
+    given: The settings on the command line, which are never changed.
+  """
+  name, processes = run.mesh.topology, run.mesh.processes
+  changes: dict[str, int] = {}
+  if name and 'mesh.processes' not in given:
+    processes = topologies.find(name).hosts
+  if name != own and own in topologies.Allowed():
+    chips = (
+      topologies.find(name).chips if name else len(estimate.local_devices(run))
+    )
+    mesh = dataclasses.replace(run.mesh, topology=own, processes=processes)
+    changes = fitting.adjustments(
+      dataclasses.replace(run, mesh=mesh), chips, processes, given
+    )
+  if processes != run.mesh.processes:
+    changes['mesh.processes'] = processes
+  # On a TPU slice the launchers set the processes themselves.
+  told = [
+    x for x in changes if x != 'mesh.processes' or not topologies.tpu(name)
+  ]
+  if told:
+    flags = ' '.join(f'--config.{path}={changes[path]}' for path in told)
+    logs.tell(logs.WARNING, f'the plan is for these settings: {flags}')
+  return fitting.replace(run, changes)

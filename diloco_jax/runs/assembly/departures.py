@@ -1,0 +1,107 @@
+"""Reports the values that a run uses in place of the configured ones."""
+
+from collections.abc import Mapping
+import functools
+import json
+import pathlib
+import sys
+
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import UserError
+from diloco_jax.protocol import settings
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape
+from diloco_jax.training.trainer import Trainer
+
+PERIOD_TOLERANCE = 1.1  # The syncer's own warning has the same.
+
+
+def tell_at_start(
+  asked: RunConfig, planned: assembly.Layout, is_resumed: bool = False
+) -> None:
+  """Reports what the model's layout and a resumed run have decided.
+
+  Args:
+    asked: The configuration as the user has given it.
+    planned: What the run uses.
+    is_resumed: Whether the run has trained before.
+  """
+  run, lines = planned.run, list(planned.messages)
+  mine, used = schema.to_flat(asked), schema.to_flat(run)
+  told = (
+    *resume.BOOKKEEPING,
+    'steps',
+    'inner.total_steps',
+    *(['sync.fragments'] if lines else []),
+  )
+  kept = [
+    f'{x}={json.dumps(used[x])} instead of {json.dumps(mine[x])}'
+    for x in mine
+    if x not in told and mine[x] != used[x]
+  ]
+  if kept:
+    lead = 'keeps the defaults it began with' if is_resumed else 'uses'
+    lines.append(f'the run {lead}: {", ".join(kept)}')
+  given = schema.as_given(asked)
+  lines += [
+    f'{x.path} is {json.dumps(used[x.path])}, because the shipped value '
+    f'{json.dumps(x.current)} conflicts with your settings'
+    for x in asked.revised
+    if given[x.path] == x.earlier
+  ]
+  if run.checkpoint.first_hash and run.lanes > run.places:
+    lines.append(
+      f'the run keeps its {run.lanes} data shards; islands also read those of '
+      'absent islands, unless their task cannot switch shards'
+    )
+  for line in lines:
+    logs.tell('departure', line, to=functools.partial(print, file=sys.stderr))
+
+
+def warn_of_copies(run: RunConfig, trainer: Trainer) -> None:
+  """Warns if `inner.relative_state` acts although the user has not chosen it."""
+  if trainer.moves_copies and 'inner.relative_state' not in run.given:
+    logs.tell(
+      logs.WARNING,
+      'the inner optimizer keeps a copy of the parameters, which will follow'
+      ' every merge. This cancels a drift correction, which needs'
+      ' inner.relative_state=false; set it to true to confirm the default',
+    )
+
+
+def warn_of_period(
+  workdir: pathlib.Path,
+  summary: Mapping[str, object],
+  *,
+  was_watched: bool = True,
+) -> None:
+  """Warns if the effective H of a run has exceeded `sync.period`.
+
+  Args:
+    workdir: The run directory.
+    summary: Its summary.
+    was_watched: Whether the syncer's warnings were shown, so that one about the
+      period need not be repeated.
+  """
+  reached = summary['effective_h']
+  try:
+    sync = serialization.load(workdir).sync
+  except (UserError, OSError):  # A report can be made without the settings.
+    return
+  if sync.mode != settings.FREE or not isinstance(reached, int | float):
+    return
+  if reached <= PERIOD_TOLERANCE * sync.period:
+    return
+  lines = tape.iterate_recent(RunDir(workdir).syncer_tape)
+  if was_watched and any(x['kind'] == 'pace_warning' for x in lines):
+    return
+  logs.tell(
+    logs.WARNING,
+    f'fragments were merged every {reached:.1f} steps instead of every '
+    f'sync.period={sync.period}',
+  )

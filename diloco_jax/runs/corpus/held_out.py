@@ -1,0 +1,161 @@
+"""Chooses a fixed sample of a task's held-out set and reads it."""
+
+from collections.abc import Iterator
+import itertools
+from typing import NamedTuple
+
+from diloco_jax.data import options
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.tasks.base import Task
+from diloco_jax.tasks.text import TextTask
+from diloco_jax.telemetry import scalars
+from diloco_jax.training import validation
+
+# Text is evaluated in batches with at most this many logits on each device,
+# which is 128 MiB in f32, or in single rows if one row has more.
+LOGITS_MAX = 1 << 25
+# A held-out set in an unknown order is counted up to this many batches.
+COUNTED_BATCHES_MAX = 10_000
+
+
+def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
+  """Returns how many rows of a batch of text are evaluated at once.
+
+  The result divides `batch`, so that one compiled program serves all rows.
+
+  Args:
+    batch: Rows in a batch of the task.
+    sequence: Tokens predicted in a row.
+    vocab: Size of the vocabulary.
+    parts: Devices that a batch is split across. It divides `batch`.
+  """
+  each = batch // parts
+  most = max(1, min(each, LOGITS_MAX // (sequence * vocab)))
+  return parts * next(n for n in range(most, 0, -1) if each % n == 0)
+
+
+def _all_batches(task: Task, parts: int, split: str) -> Iterator[PyTree]:
+  batches = task.batches(split, None)
+  if not (isinstance(task, TextTask) and Reader(task).text):
+    yield from batches
+    return
+  data = task.data
+  rows = text_rows(data.batch, data.sequence, task.model.vocab, parts)
+  for batch in batches:
+    for first in range(0, data.batch, rows):
+      piece = {name: x[first : first + rows] for name, x in batch.items()}
+      if task.batch_tokens(piece):  # the last batch ends in padding
+        yield piece
+
+
+class Sample(NamedTuple):
+  """The batches of a held-out set that an evaluation reads."""
+
+  task: Task
+  parts: int  # devices that a batch is split across
+  indices: frozenset[int] | None  # None: the whole set
+  tokens: int | None  # None: they were not counted
+  split: str = 'test'
+
+  @property
+  def capped(self) -> bool:
+    """Whether a part of the held-out set is left out."""
+    return self.indices is not None
+
+  def batches(self) -> Iterator[PyTree]:
+    """Yields the batches, and reads no further than the last of them."""
+    batches = _all_batches(self.task, self.parts, self.split)
+    if self.indices is None:
+      return batches
+    wanted = self.indices
+    first = itertools.islice(batches, max(wanted) + 1)
+    return (batch for k, batch in enumerate(first) if k in wanted)
+
+
+def choose(
+  task: Task, tokens_max: int, parts: int = 1, split: str = 'test'
+) -> Sample:
+  """Returns a sample of whole batches that is the same on every call.
+
+  Args:
+    task: The task whose held-out set is sampled.
+    tokens_max: The most tokens in the sample, which has at least one batch.
+      0 selects the whole set.
+    parts: Devices that a batch is split across.
+    split: The held-out split.
+  """
+  if tokens_max <= 0:
+    return Sample(task, parts, None, None, split)
+  # Any prefix of the built-in text is a fair sample.
+  # Other tasks may sort their examples, so the sample is spread over the set.
+  spread = Reader(task).text is None
+  sizes: list[int] = []
+  total = 0
+  for batch in _all_batches(task, parts, split):
+    sizes.append(validation.batch_tokens(task, batch))
+    total += sizes[-1]
+    if total > tokens_max and len(sizes) >= (
+      COUNTED_BATCHES_MAX if spread else 2
+    ):
+      break
+  if total <= tokens_max or len(sizes) == 1:
+    return Sample(task, parts, None, total, split)
+
+  indices = list(range(len(sizes)))
+  if spread:
+    count = max(1, tokens_max * len(sizes) // total)
+    indices = [k * len(sizes) // count for k in range(count)]
+  tokens = sum(sizes[k] for k in indices)
+  while tokens > tokens_max and len(indices) > 1:
+    tokens -= sizes[indices.pop()]
+  return Sample(task, parts, frozenset(indices), tokens, split)
+
+
+class Selection(NamedTuple):
+  """A sample of each source of a mixture, or one sample with the name ''."""
+
+  samples: dict[str, Sample]
+  weights: dict[str, float]  # They sum to 1.
+
+  @property
+  def capped(self) -> bool:
+    """Whether a part of any held-out set is left out."""
+    return any(x.capped for x in self.samples.values())
+
+  @property
+  def tokens(self) -> int | None:
+    """The tokens in all samples, or None if they were not counted."""
+    return sum(x.tokens or 0 for x in self.samples.values()) or None
+
+  def combine(self, measured: dict[str, dict[str, float]]) -> dict[str, float]:
+    """Returns the weighted means of the sources' results, and `loss/NAME`."""
+    if '' in measured:
+      return measured['']
+    weights = {name: x for name, x in self.weights.items() if x}
+    means = {
+      key: sum(x * measured[name][key] for name, x in weights.items())
+      for key in next(iter(measured.values()))
+      if key != scalars.SKIPPED_BATCHES
+    }
+    skipped = sum(x.get(scalars.SKIPPED_BATCHES, 0) for x in measured.values())
+    if skipped:
+      means[scalars.SKIPPED_BATCHES] = skipped
+    return {
+      **means,
+      'tokens': sum(x['tokens'] for x in measured.values()),
+      **{scalars.SOURCE_LOSS + name: x['loss'] for name, x in measured.items()},
+    }
+
+
+def select(task: Task, tokens_max: int, parts: int = 1) -> Selection:
+  """Like `choose`, but gives each source an equal share of `tokens_max`."""
+  text = Reader(task).text
+  if text is None or not text.data.mixture:
+    return Selection({'': choose(task, tokens_max, parts)}, {'': 1.0})
+  splits = text.held_out_splits()
+  each = max(1, tokens_max // len(splits)) if tokens_max > 0 else 0
+  return Selection(
+    {name: choose(task, each, parts, split) for name, split in splits.items()},
+    {x.name: x.weight for x in options.sources(text.data)},
+  )

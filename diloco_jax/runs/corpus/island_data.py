@@ -1,0 +1,128 @@
+"""Combines an island's reader with the run's rules for sharing data."""
+
+import functools
+import pathlib
+
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import feed
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.settings import POOLING
+from diloco_jax.protocol.settings import REBASE
+from diloco_jax.protocol.settings import SITES
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.corpus import data_check
+from diloco_jax.runs.corpus.positions import Position
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.tasks.base import Task
+
+
+class IslandData:
+  """What an island tells the syncer about its data, and how it evaluates it.
+
+  Attributes:
+    reader: The reader of its task.
+    is_divided: Whether the syncer divides the data among the islands that have
+      it. Otherwise the island reads one of the run's data shards.
+    is_own: Whether the data differs from the run's.
+  """
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Task,
+    *,
+    is_invited: bool = False,
+    has_own_data: bool | None = None,
+  ):
+    """Reads nothing yet.
+
+    Args:
+      run: The island's configuration.
+      task: Its task.
+      is_invited: Whether it has joined with an invitation.
+      has_own_data: Whether its data differs from the run's, if that is known.
+    """
+    self._run = run
+    self._is_invited = is_invited
+    self.reader = Reader(task)
+    self.is_divided = run.sync.revision >= SITES and self.reader.is_declared
+    self.is_own = run.names_own_data if has_own_data is None else has_own_data
+
+  @property
+  def data(self) -> m.DataSet | None:
+    """Its data set, if that is divided."""
+    found = self.reader.description if self.is_divided else None
+    if found is None:
+      return None
+    # Another island's task may declare other data with the same settings.
+    is_own = self._run.names_own_data or self.reader.pipeline is None
+    return m.DataSet(found.key, found.rows, is_own)
+
+  @property
+  def sources(self) -> m.Sources | None:
+    origin = self.reader.origin if self.is_divided else None
+    return origin.sources if origin else None
+
+  @property
+  def source_keys(self) -> tuple[str, ...]:
+    origin = self.reader.origin if self.is_divided else None
+    return origin.keys if origin else ()
+
+  @functools.cached_property
+  def borrows(self) -> bool:
+    """Whether it can read the shards of other islands."""
+    if self.is_divided:
+      return True
+    sync = self._run.sync
+    is_pooled = (sync.mode, sync.adopt) == (FREE, REBASE)
+    if self.is_own and is_pooled and sync.revision >= POOLING:
+      return False
+    samples = m.SampleRange(0, self._run.lanes, 0, -1)
+    return feed.can_turn(self.reader.open(Position(samples)), samples.lanes)
+
+  @functools.cached_property
+  def _islands(self) -> list[RunConfig]:
+    run = self._run
+    return [overrides.of_island(run, k) for k in range(run.island_count)]
+
+  @property
+  def is_site(self) -> bool:
+    """Whether it reports the held-out loss of its own data."""
+    run = self._run
+    if run.sync.revision < SITES or run.metrics.eval_on == 'evaluator':
+      return False
+    return self._is_invited or any(x.names_own_data for x in self._islands)
+
+  @property
+  def is_unused(self) -> bool:
+    """Whether this is demonstration data, while every island names its own."""
+    return (
+      self.reader.is_demo
+      and self._run.sync.revision >= SITES
+      and all(x.names_own_data and x.data_source for x in self._islands)
+    )
+
+  def site_key(self, index: int) -> str:
+    """Returns a key that islands share if their held-out losses are comparable."""
+    if self.data is not None:
+      return self.data.key
+    return f'island{index}' if self._run.names_own_data else 'run'
+
+  def first_batch(self, sharing: int = 1) -> PyTree:
+    """Returns a batch like the island's, if `sharing` islands have its data."""
+    if self.is_divided:
+      return self.reader.first_batch(sharing, shuffle=0)
+    return self.reader.first_batch(self._run.lanes)
+
+
+def refuse_demo(
+  workdir: pathlib.Path, task: Task, purpose: str, fix: str
+) -> None:
+  """Raises UserError if demonstration data would stand in for that of sites."""
+  if Reader(task).is_demo and data_check.trained_only_at_sites(workdir):
+    got = f'a run whose sites have all the data, so there is none {purpose}'
+    raise UserError([Problem(str(workdir), got, '', fix)])

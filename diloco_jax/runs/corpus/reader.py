@@ -1,0 +1,159 @@
+"""The one reader of training data, which every runtime uses.
+
+A task's batches come from a built-in pipeline, from its own code with a
+declaration (`describe_data`), or from its own code without one. `Reader` tells
+these apart once, so that no other module of `launch` has to.
+"""
+
+from collections.abc import Iterator
+import functools
+import hashlib
+import numbers
+import re
+
+from diloco_jax.data import feed
+from diloco_jax.data import options
+from diloco_jax.data.samples import Description
+from diloco_jax.data.samples import Lease
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import mixing
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.corpus.positions import Position
+from diloco_jax.tasks.base import Task
+from diloco_jax.tasks.image_classification import ImageClassificationTask
+from diloco_jax.tasks.text import TextTask
+from diloco_jax.training import validation
+
+Pipeline = TextTask | ImageClassificationTask
+
+
+def _built_in_owner(task: Task, name: str) -> Pipeline | None:
+  """Returns the object behind a method, unless the user has written the method."""
+  method = getattr(task, name, None)
+  built_in = getattr(TextTask, name), getattr(ImageClassificationTask, name)
+  if getattr(method, '__func__', None) not in built_in:
+    return None
+  return getattr(method, '__self__', None)
+
+
+def _names_data(pipeline: Pipeline) -> bool:
+  return bool(pipeline.data.path or getattr(pipeline.data, 'mixture', ''))
+
+
+class Reader:
+  """A task's training data. Creating it reads nothing, so a syncer can have one.
+
+  Attributes:
+    pipeline: The built-in task that reads the samples, if any.
+    text: The same, if it reads text and its batches are not regrouped.
+    declarer: The task whose `describe_data` applies to the batches, if any. An
+      inherited declaration says nothing about batches that a subclass replaces.
+    is_demo: Whether the pipeline falls back on its demonstration data.
+  """
+
+  def __init__(self, task: Task):
+    self._task = task
+    plain: Task = getattr(task, 'before_regrouping', task)
+    self.pipeline = _built_in_owner(plain, 'batches')
+    self.text: TextTask | None = None
+    if plain is task and isinstance(self.pipeline, TextTask):
+      self.text = self.pipeline
+    self.declarer: Task | Pipeline | None = self.pipeline
+    declares = callable(getattr(plain, 'describe_data', None))
+    if declares and _built_in_owner(plain, 'describe_data') is None:
+      self.declarer = plain
+    self.is_demo = self.pipeline is not None and not _names_data(self.pipeline)
+
+  @property
+  def function(self) -> object:
+    """The function that makes the batches, without the task that it is bound to."""
+    return getattr(self._task.batches, '__func__', self._task.batches)
+
+  @property
+  def is_declared(self) -> bool:
+    return self.declarer is not None
+
+  @functools.cached_property
+  def description(self) -> Description | None:
+    """The key and rows of declared data. Raises UserError if it is malformed."""
+    describe = getattr(self.declarer, 'describe_data', None)
+    if describe is None:
+      return None
+    match found := describe():
+      case (str(key), numbers.Integral() as rows) if int(rows) > 0:
+        if not re.fullmatch('[0-9a-f]{32,}', key):
+          key = hashlib.sha256(repr((key, int(rows))).encode()).hexdigest()
+        return Description(key[:16], int(rows))
+    expected = 'a string and a positive number of rows'
+    raise UserError(
+      [Problem('task.describe_data', repr(found)[:100], expected, '')]
+    )
+
+  @functools.cached_property
+  def origin(self) -> mixing.Origin | None:
+    """The keys and weights of the declared sources that are trained on."""
+    if self.description is None:
+      return None
+    key = self.description.key
+    text = self.declarer
+    if not (
+      isinstance(text, TextTask)
+      and _names_data(text)
+      and text.fingerprint().startswith(key)
+    ):
+      return mixing.Origin(m.Sources(key, (1.0,)), keys=(key,))
+    weights = tuple(x.weight for x in options.sources(text.data) if x.weight)
+    return mixing.Origin(
+      m.Sources(text.training_key()[:16], weights),
+      keys=tuple(x[:16] for x in TextTask.source_keys(text)),
+    )
+
+  @functools.cached_property
+  def batch_rows(self) -> int:
+    """The rows in the batches that the task really yields."""
+    if self.text is not None:
+      return self.text.data.batch
+    return validation.rows(self.first_batch())
+
+  def first_batch(self, shards: int = 1, shuffle: int | None = None) -> PyTree:
+    """Returns the first batch of shard 0. Raises UserError if there is none."""
+    position = Position(m.SampleRange(0, shards, 0, -1), shuffle)
+    return next(validation.endless(self.open(position)))
+
+  def open(self, position: Position, *, seeks: bool = True) -> Iterator[PyTree]:
+    """Returns the training batches from a position on.
+
+    With `seeks`, those of a divided data set can also turn to any other sample.
+    """
+    lease = Lease(*position.samples)
+    if position.shuffle is None or self.declarer is None:
+      return iter(self._task.batches('train', lease))
+    ordered = _ordered(self.declarer, position.shuffle, position)
+    regroup = getattr(self._task, 'regroup', None)
+
+    def read(shard: int, begin: int) -> Iterator[PyTree]:
+      part = lease._replace(lane=shard, begin=begin)
+      return iter(
+        regroup(ordered, part) if regroup else ordered.batches('train', part)
+      )
+
+    first = read(lease.lane, lease.begin)
+    if not seeks or feed.can_turn(first, lease.lanes):
+      return first
+    return feed.Reopened(first, read, lease.lane)
+
+
+def _ordered(
+  task: Task | Pipeline, shuffle: int, position: Position
+) -> Task | Pipeline:
+  """Returns a built-in task with a position's order; others have their own."""
+  if position.sources:  # A task without a mixture has only this one.
+    shuffle = position.sources[0].shuffle
+  if isinstance(task, TextTask):
+    if position.sources:
+      task = TextTask.with_sources_at(task, position.sources)
+    if position.mixtures:
+      return task.with_shuffle(shuffle, position.mixtures)
+  return task.with_shuffle(shuffle) if isinstance(task, Pipeline) else task

@@ -1,0 +1,128 @@
+"""The history of the settings that resumes of a run have changed."""
+
+import datetime
+import json
+import pathlib
+
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config import unused
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.config.serialization import Change
+from diloco_jax.protocol.syncer import machine
+from diloco_jax.protocol.syncer.tape_reader import Memory
+from diloco_jax.runs import assembly
+from diloco_jax.runs.assembly import shards
+from diloco_jax.runs.directory import learning_rates
+from diloco_jax.runs.directory import report
+from diloco_jax.runs.directory import resume as resume_lib
+from diloco_jax.runs.saved_models import newest
+from diloco_jax.runs.saved_models import progress
+from diloco_jax.runs.saved_models import saved_states
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
+
+_BUDGETS = ('steps', 'inner.total_steps', 'sync.token_budget')
+
+
+def are_void(run: RunConfig, workdir: pathlib.Path) -> bool:
+  """Returns whether a complete run is given other settings, and says so."""
+  old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
+  paths = [
+    x for x in new if x not in resume.BOOKKEEPING and new[x] != old.get(x)
+  ]
+  # Naming the tokenizer of token files changes nothing that was trained.
+  if paths in ([], ['data.tokenizer']) or not report.is_done(run, workdir):
+    return False
+  for line in unused.warning(
+    paths, 'on a complete run, which keeps its settings'
+  ):
+    logs.tell(logs.WARNING, line)
+  return True
+
+
+def updated(
+  planned: assembly.Layout,
+  workdir: pathlib.Path,
+  task: Task | None = None,
+  memory: Memory | None = None,
+) -> list[Change]:
+  """Returns the run's history with this resume's changes, and reports those.
+
+  Args:
+    planned: The run that resumes.
+    workdir: Its directory.
+    task: Its task.
+    memory: What the syncer will remember, if that is not all that it has logged.
+  """
+  history = serialization.load_changes(workdir)
+  before = serialization.load(workdir)
+  old = schema.to_flat(before)
+  new = schema.to_flat(planned.run)
+  paths = [
+    x for x in new if x not in resume.BOOKKEEPING and new[x] != old.get(x)
+  ]
+  if not paths:
+    return history
+  incarnation, step, tokens = _position(planned, workdir, memory)
+  time = datetime.datetime.now(datetime.UTC).isoformat(timespec='seconds')
+  added = [
+    Change(x, old.get(x), new[x], step, time, incarnation) for x in paths
+  ]
+  listed = ', '.join(
+    f'{x.setting} from {json.dumps(x.old)} to {json.dumps(x.new)}'
+    for x in added
+  )
+  fields = {'changes': [x._asdict() for x in added]}
+  logs.tell('changed', f'changed at global step {step}: {listed}', fields)
+  rates = [
+    progress.learning_rate(x, step, tokens) for x in (before, planned.run)
+  ]
+  is_extended = not set(paths).isdisjoint(_BUDGETS) and 'inner.lr' not in paths
+  if (
+    is_extended
+    and rates[1] > 1.05 * rates[0]
+    and not hasattr(task, 'inner_optimizer')
+  ):
+    logs.tell(
+      'changed',
+      f'the longer schedule raises the learning rate from {rates[0]:.3g} to {rates[1]:.3g},'
+      ' so the loss may rise at first; a branch from before the decay avoids that',
+    )
+  learning_rates.warn_of_zero(planned.run, task, step, tokens)
+  return history + added
+
+
+def _position(
+  planned: assembly.Layout, workdir: pathlib.Path, memory: Memory | None
+) -> tuple[int, int, int]:
+  """Returns the last incarnation, and the step and tokens that the run resumes at."""
+  first = planned.run.branch
+  if planned.run.is_one_program:
+    last = newest.last_decisions(workdir)
+    saved = saved_states.listed(workdir)
+    steps = [x.step for x in saved if x.kind == saved_states.CHECKPOINT]
+    step = max(
+      steps, default=last.get('exported', {}).get('global_step', first.step)
+    )
+    return last.get('run_started', {}).get('incarnation', 0), step, 0
+  settings = shards.of(planned, 0).settings
+  memory = memory or resume_lib.read_past(workdir, settings).memory
+  if memory is None:
+    return 0, first.step, first.tokens
+  state = machine.initial(
+    settings, incarnation=memory.incarnation + 1, memory=memory
+  )
+  tokens = first.tokens + sum(memory.merged.values()) // sum(settings.sizes)
+  return memory.incarnation, machine.begin(state, 0.0)[0].global_step, tokens
+
+
+def as_of(workdir: pathlib.Path, incarnation: int) -> RunConfig:
+  """Returns the settings with which an incarnation of the syncer has run."""
+  run = serialization.load(workdir)
+  flat = schema.to_flat(run)
+  for change in reversed(serialization.load_changes(workdir)):
+    if incarnation <= change.incarnation:
+      flat[change.setting] = change.old
+  return serialization.build(schema.unflatten(flat), run.given)

@@ -1,0 +1,551 @@
+"""A run folder before anything runs in it: new, taken up again, or refused."""
+
+from collections.abc import Callable, Iterator, Sequence
+import contextlib
+import json
+import os
+import pathlib
+import secrets
+import shutil
+import tempfile
+import time
+from typing import Any
+
+from diloco_jax import extensions
+from diloco_jax.chaos import real
+from diloco_jax.cluster import discovery
+from diloco_jax.cluster import heartbeat
+from diloco_jax.cluster import monitoring
+from diloco_jax.cluster import tracking
+from diloco_jax.config import overrides
+from diloco_jax.config import resume
+from diloco_jax.config import serialization
+from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.errors import check_all
+from diloco_jax.fs import disk
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.assembly import settling
+from diloco_jax.runs.assembly import unused_settings
+from diloco_jax.runs.corpus import data_check
+from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.directory import branching
+from diloco_jax.runs.directory import changes
+from diloco_jax.runs.directory import checkpoints
+from diloco_jax.runs.directory import code
+from diloco_jax.runs.directory import resume as resume_lib
+from diloco_jax.runs.directory import task_object
+from diloco_jax.runs.saved_models import best_model
+from diloco_jax.runs.saved_models import branch_start
+from diloco_jax.runs.saved_models import seeding
+from diloco_jax.runs.saved_models import tensor_list
+from diloco_jax.runs.saved_models import warm_start
+from diloco_jax.storage import parameters
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import process_table
+from diloco_jax.telemetry.event_log import tape as tape_lib
+from diloco_jax.training import frozen
+
+EXIT_LOST = 'lost'  # of a process whose launcher died before it
+LOOK_EVERY_S = 0.2  # for processes that are ending
+
+
+class Lock:
+  """Held by whoever runs in a folder; the system drops it with the process."""
+
+  def __init__(self, workdir: pathlib.Path):
+    """Takes it.
+
+    Raises:
+      UserError: somebody else has it.
+    """
+    path = RunDir(workdir).lock
+    path.parent.mkdir(parents=True, exist_ok=True)
+    self._file = path.open('a+', encoding='utf-8')
+    try:
+      is_taken = not disk.lock(self._file.fileno(), wait=False)
+    except OSError as e:
+      is_taken = False
+      text = f'nothing keeps a second run out of {workdir}: {e.strerror or e}'
+      logs.tell(logs.WARNING, text)
+    if is_taken:
+      self._file.seek(0)
+      owner = self._file.read().strip() or 'unknown'
+      self._file.close()
+      raise UserError(
+        [
+          Problem(
+            f'--workdir={workdir}',
+            f'a run that is going on, process {owner}',
+            'a folder in which nothing runs',
+            'wait for it, end it by that pid, or name another folder',
+          )
+        ]
+      )
+    try:
+      self._file.truncate(0)
+      os.write(self._file.fileno(), str(os.getpid()).encode())
+    except OSError:  # no room
+      self._file.close()
+      raise
+
+  def release(self) -> None:
+    self._file.close()
+
+
+class Prepared:
+  """A folder that is ready for a run."""
+
+  def __init__(self, run: RunConfig, task: Any, lock: Lock, again: bool):
+    self.run = run  # with its fragments settled
+    self.task = task
+    self.lock = lock
+    self.again = again  # the folder held this run before
+
+
+def prepare(
+  run: RunConfig,
+  workdir: pathlib.Path,
+  task: Any = None,
+  *,
+  has_islands: bool = True,
+  devices_each: int = 0,
+  params: PyTree = None,
+) -> Prepared:
+  """Check everything that can be checked, then make or take up the folder.
+
+  Args:
+    run: the configuration.
+    workdir: the folder.
+    task: what is trained; None: what the configuration names.
+    has_islands: false where all come from elsewhere, with their own devices.
+    devices_each: see `hosts.Hosts`.
+    params: The initial parameters, in place of those of `task.init`.
+
+  Raises:
+    UserError: the model, data, mesh or folder does not fit.
+  """
+  asked, run = run, resume.resumed(run, workdir)
+  paths = user_code.named(run)
+  is_in_process = run.launch.runtime == 'threads' or run.is_one_program
+  if not is_in_process if has_islands else run.sync.shards > 1:
+    user_code.check_importable(paths)
+  user_code.load(paths)
+  run = settling.settled(run, workdir, task, has_islands=has_islands)
+  described_in = None if has_islands else branching.model_folder(run, workdir)
+  task = task or assembly.make_task(run, described_in)
+  task_object.check_same(task, workdir)
+  shapes = assembly.param_shapes(task, run.seed)
+  whole = assembly.model_shapes(task, run.seed)
+  planned = assembly.layout(run, shapes)
+  checks: list[Callable[[], Any]] = [
+    lambda: resume.check_workdir(planned.run, workdir),
+    lambda: warm_start.check(run, task, whole, workdir),
+    lambda: assembly.check_extensions(planned.run, shapes),
+    lambda: tracking.check(run),
+  ]
+  if run.chaos:
+    checks.append(lambda: real.load(run.chaos, run.island_count, run.seed))
+  by_ray = run.launch.runtime == 'ray'
+  if not by_ray and not is_in_process:
+    checks.append(lambda: discovery.check_ports(run))
+  if has_islands and not run.is_one_program:
+    checks.append(lambda: assembly.check_gangs(run, task, devices_each))
+  if has_islands and not by_ray and not devices_each:
+    checks.append(lambda: assembly.check_mesh(run, task))
+  _check_before_data(checks, task if has_islands and not by_ray else None)
+  start = _branch_start(planned, task, workdir)
+  data = None
+  if has_islands and not by_ray:  # Islands elsewhere may have other files.
+    data = _prepare_data(run, task, workdir)
+    assembly.check_data(run, task)
+  elif has_islands and not run.launch.ray_address:  # It is this machine.
+    assembly.check_batch(run, task)
+  unused_settings.warn(run, task)
+  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
+  if params is not None and frozen.split(task, whole)[1] is not None:
+    got = 'initial parameters for a task with frozen ones'
+    fix = 'the syncer sends no frozen parameters; load them in task.init'
+    raise UserError([Problem('params', got, 'none', fix)])
+  return _open(
+    planned, task, workdir, has_islands, _run_id_of_token, params, data, start
+  )
+
+
+def _branch_start(
+  planned: assembly.Layout, task: Task, workdir: pathlib.Path
+) -> branching.Start | None:
+  is_new = branching.is_new(planned.run, workdir)
+  return branching.Start(planned, task, workdir) if is_new else None
+
+
+def _store_start(
+  workdir: pathlib.Path, params: PyTree, start: branching.Start | None
+) -> None:
+  """Stores what a new run starts from. A branch's `params` are its parent's."""
+  if start is not None:
+    if params is not None:
+      seeding.check_same(start.parent_folder, params)
+    start.write(workdir)
+  elif params is not None:
+    seeding.store(workdir, params)
+
+
+def _check_before_data(
+  checks: list[Callable[[], object]], task: Task | None
+) -> None:
+  """Runs the checks; a failure also lists obvious faults of the task's data.
+
+  They come first, because preparing the data can take hours.
+  """
+  try:
+    check_all(checks)
+  except UserError as e:
+    try:
+      if task is not None:
+        preparation.check_inputs(task)
+    except UserError as more:
+      added = [x for x in more.problems if x not in e.problems]
+      raise UserError([*added, *e.problems]) from e
+    raise
+
+
+def _prepare_data(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> Fingerprint | None:
+  """Tokenizes the text of every island, and returns the run's fingerprint."""
+  is_remade = type(task) is assembly.TASKS.get(run.task)
+  task = assembly.own_task(run, task) if is_remade else task
+  data = preparation.prepare(task)
+  if is_remade or extensions.is_path(run.task):
+    islands = (overrides.of_island(run, k) for k in range(run.island_count))
+    distinct = {x.data: x for x in islands if x.names_own_data}
+    for own in distinct.values():
+      preparation.prepare(assembly.make_task(own))
+  if not RunDir(
+    workdir
+  ).config.exists():  # Else only the syncer can count them.
+    settling.tell_epochs(run, task)
+  return data
+
+
+def in_threads(
+  run: RunConfig, task: Task, workdir: pathlib.Path, params: PyTree = None
+) -> Prepared:
+  """Like `prepare`, for `diloco_jax.run`, whose islands check their own data.
+
+  Raises:
+    UserError: The directory, `init_from` or the user's code cannot be used.
+  """
+  asked, run = run, branch_start.pinned(resume.resumed(run, workdir), workdir)
+  task_object.check_same(task, workdir)
+  shapes = assembly.param_shapes(task, run.seed)
+  planned = assembly.layout(run, shapes)
+  resume.check_workdir(planned.run, workdir)
+  tracking.check(run)
+  assembly.check_extensions(planned.run, shapes)
+  warm_start.check(run, task, assembly.model_shapes(task, run.seed), workdir)
+  assembly.warn_of_ignored_settings(run, task)
+  unused_settings.warn(run, task)
+  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
+  start = _branch_start(planned, task, workdir)
+  data = _prepare_data(run, task, workdir)
+  return _open(planned, task, workdir, True, run_id, params, data, start)
+
+
+def run_id(workdir: pathlib.Path) -> str:
+  """Returns the ID in the checkpoints of a run that `in_threads` prepared.
+
+  Runs in virtual time, and those of `diloco_jax.run` in version 0.1.0, have no
+  token and the empty ID.
+  """
+  return _run_id_of_token(workdir) if RunDir(workdir).token.exists() else ''
+
+
+def _run_id_of_token(workdir: pathlib.Path) -> str:
+  return checkpoints.run_id(discovery.read_token(RunDir(workdir).token))
+
+
+def _open(
+  planned: assembly.Layout,
+  task: Task,
+  workdir: pathlib.Path,
+  has_islands: bool,
+  read_id: Callable[[pathlib.Path], str],
+  params: PyTree,
+  data: Fingerprint | None,
+  start: branching.Start | None,
+) -> Prepared:
+  """Locks the directory, and initializes it or readies its run to resume."""
+  params = _fitted(planned.run, task, params)
+  with _told(workdir), contextlib.ExitStack() as undoing:
+    lock = Lock(workdir)
+    undoing.callback(lock.release)
+    _wait_for_the_last(workdir)
+    again = RunDir(workdir).config.exists()
+    identity = read_id(workdir) if again else checkpoints.run_id('')
+    parameters.check_location(workdir)
+    checkpoints.check(planned, workdir, identity)
+    memory = None
+    if not again:
+      _write_token(workdir)
+      _store_start(workdir, params, start)
+    elif not planned.run.is_one_program:
+      memory = resume_lib.check(planned, task, workdir, identity, has_islands)
+    if again and params is not None:
+      seeding.check_same(workdir, params)
+    if again and changes.are_void(planned.run, workdir):
+      if data is not None:
+        data_check.warn_of_change(workdir, data)
+      undoing.pop_all()
+      return Prepared(planned.run, task, lock, again)
+    if again and planned.run.checkpoint.every_s:
+      best_model.adopt_final(workdir)
+    history = changes.updated(planned, workdir, task, memory) if again else ()
+    _initialize(planned.run, workdir, again, history)
+    if data is not None:
+      data_check.check_resume(workdir, data)
+    is_unstarted_branch = (
+      planned.run.branch_from and not RunDir(workdir).syncer_tape.exists()
+    )
+    if not again or is_unstarted_branch:
+      task_object.record(planned.run, task, workdir)
+      tensor_list.record(
+        planned.run, assembly.param_shapes(task, planned.run.seed), workdir
+      )
+    run = planned.run
+    if not RunDir(workdir).frozen.exists():
+      run = assembly.store_frozen(run, task, workdir)
+    if run != planned.run:
+      serialization.save(run, workdir, history)
+    undoing.pop_all()
+  return Prepared(run, task, lock, again)
+
+
+def _fitted(run: RunConfig, task: Task, params: PyTree) -> PyTree:
+  if params is None:
+    return None
+  return seeding.fitted(run, params, assembly.model_shapes(task, run.seed))
+
+
+@contextlib.contextmanager
+def or_temporary(workdir: pathlib.Path | None) -> Iterator[pathlib.Path]:
+  """Yields `workdir`, or a temporary one that remains only after an interrupt."""
+  if workdir is not None:
+    yield workdir
+    return
+  with contextlib.ExitStack() as removing:
+    folder = pathlib.Path(tempfile.mkdtemp(prefix='diloco_jax_'))
+    removing.callback(shutil.rmtree, folder, ignore_errors=True)
+    try:
+      yield folder
+    except KeyboardInterrupt:
+      if any(RunDir(folder).model.glob('*')):
+        removing.pop_all()
+        logs.tell(logs.WARNING, f'the interrupted run is kept in {folder}')
+      raise
+
+
+@contextlib.contextmanager
+def new_run(
+  run: RunConfig,
+  task: Task,
+  workdir: pathlib.Path | None,
+  params: PyTree = None,
+) -> Iterator[pathlib.Path]:
+  """Yields the locked directory of a new run that stays in this process.
+
+  Args:
+    run: The configuration, with its fragments settled.
+    task: The task that is trained.
+    workdir: The run directory, or None for a temporary one.
+    params: The initial parameters, in place of those of `task.init`.
+
+  Raises:
+    UserError: `init_from` or the directory cannot be used.
+  """
+  tracking.check(run)
+  with or_temporary(workdir) as folder:
+    assembly.check_extensions(run, assembly.param_shapes(task, run.seed))
+    warm_start.check(run, task, assembly.model_shapes(task, run.seed), folder)
+    assembly.warn_of_ignored_settings(run, task)
+    unused_settings.warn(run, task)
+    params = _fitted(run, task, params)
+    _check_is_new(
+      folder, params
+    )  # First, because taking the lock writes to it.
+    start = None
+    if run.branch_from:
+      shapes = assembly.param_shapes(task, run.seed)
+      start = branching.Start(assembly.layout(run, shapes), task, folder)
+    data = _prepare_data(run, task, folder)
+    with contextlib.ExitStack() as locked:
+      with _told(folder):
+        locked.callback(Lock(folder).release)
+        _check_is_new(folder, params)
+        parameters.check_location(folder)
+        _store_start(folder, params, start)
+        _initialize(run, folder, again=False)
+        if data is not None:
+          data_check.check_resume(folder, data)
+        serialization.save(assembly.store_frozen(run, task, folder), folder)
+        task_object.record(run, task, folder)
+        tensor_list.record(run, assembly.param_shapes(task, run.seed), folder)
+      with monitoring.running(run, folder):
+        yield folder
+
+
+@contextlib.contextmanager
+def without_model(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
+  """Initializes and locks the directory of a run that waits for its model."""
+  is_new = not RunDir(workdir).config.exists()
+  resume.check_workdir(run, workdir)
+  user_code.load(user_code.named(run))
+  discovery.check_ports(run)
+  tracking.check(run)
+  with _told(workdir), contextlib.ExitStack() as locked:
+    locked.callback(Lock(workdir).release)
+    parameters.check_location(workdir)
+    if is_new:
+      _write_token(workdir)
+    _initialize(run, workdir, again=False)
+    yield
+
+
+def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Initializes the directory of a new run; the caller keeps others out.
+
+  Raises:
+    UserError: It belongs to another run, or cannot hold a model.
+  """
+  _check_is_new(workdir)
+  workdir.mkdir(parents=True, exist_ok=True)
+  parameters.check_location(workdir)
+  _initialize(run, workdir, again=False)
+
+
+def _check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
+  run_dir = RunDir(workdir)
+  is_seeded = run_dir.initial.exists() and not run_dir.branch.exists()
+  started = run_dir.syncer_tape.exists() or is_seeded
+  if started or any(run_dir.model.glob('*')):
+    fix = 'name another'
+    if run_dir.token.exists():
+      fix += ', or resume it with its own runtime'
+    elif any(run_dir.model.glob('*')):
+      fix += '' if params is None else ', remove params'
+      fix += f', and set branch_from={workdir} to continue from its model'
+    problem = Problem(
+      f'workdir={workdir}',
+      'the folder of another run',
+      'a new one, or an empty one',
+      f'{fix}; a run cannot be resumed in virtual time',
+    )
+    raise UserError([problem])
+
+
+def _initialize(
+  run: RunConfig,
+  workdir: pathlib.Path,
+  again: bool,
+  history: Sequence[serialization.Change] = (),
+) -> None:
+  """Writes what a run needs. The configuration comes last: it marks a run."""
+  run_dir = RunDir(workdir)
+  for folder in (run_dir.tapes, run_dir.metrics, run_dir.logs):
+    folder.mkdir(exist_ok=True)
+  if again:
+    _take_up(workdir)
+  else:
+    _set_start(workdir, time.time())
+  warm_start.record(run, workdir)
+  code.record(run, workdir)
+  serialization.save(run, workdir, history)
+
+
+def _wait_for_the_last(workdir: pathlib.Path) -> None:
+  """Until what a launcher that is gone had started has ended too.
+
+  Raises:
+    UserError: it does not end.
+  """
+  present = heartbeat.Presence(workdir)
+  deadline = time.monotonic() + heartbeat.WRITING_S
+  told = False
+  while present.is_anyone():
+    if not told:
+      logs.tell('waiting', f'processes of the last run in {workdir} are ending')
+      told = True
+    if time.monotonic() > deadline:
+      raise UserError(
+        [
+          Problem(
+            f'--workdir={workdir}',
+            'processes of the last run there do not end',
+            'a folder in which nothing runs',
+            f'see {RunDir(workdir).processes}, and end them by their pids',
+          )
+        ]
+      )
+    time.sleep(LOOK_EVERY_S)
+
+
+@contextlib.contextmanager
+def _told(workdir: pathlib.Path) -> Any:
+  """What the disk refuses, as a mistake that the user can mend."""
+  try:
+    yield
+  except OSError as e:
+    where = f' ({e.filename})' if e.filename else ''
+    raise UserError(
+      [
+        Problem(
+          f'--workdir={workdir}',
+          f'{e.strerror or e}{where}',
+          'a folder that can be written to, with room',
+          'mend its permissions, make room, or name another folder',
+        )
+      ]
+    ) from e
+
+
+def _write_token(workdir: pathlib.Path) -> None:
+  token = RunDir(workdir).token
+  if RunDir(workdir).uploads.exists() and token.exists():
+    return  # It came from the bucket, where islands may have read it already.
+  token.touch(mode=0o600)
+  token.chmod(0o600)
+  token.write_text(secrets.token_urlsafe(32), encoding='utf-8')
+
+
+def _set_start(workdir: pathlib.Path, wall_s: float) -> None:
+  disk.write_atomic(RunDir(workdir).started, json.dumps({'wall_s': wall_s}))
+
+
+def _take_up(workdir: pathlib.Path) -> None:
+  """The run's time goes on where it stopped; nobody of before is there."""
+  newest = 0.0
+  rows = []
+  if RunDir(workdir).processes.exists():
+    rows = process_table.read_processes(RunDir(workdir).processes)
+  times = [row.get(key) for row in rows for key in ('started_s', 'ended_s')]
+  newest = max([newest, *(x for x in times if isinstance(x, float))])
+  with contextlib.suppress(FileNotFoundError):
+    for line in tape_lib.iterate_recent(RunDir(workdir).syncer_tape):
+      newest = max(newest, line['t_s'])
+  _set_start(workdir, time.time() - newest - 1.0)
+  for row in rows:
+    if row['ended_s'] is None:
+      row['ended_s'], row['exit'] = round(newest, 3), EXIT_LOST
+  if rows:
+    text = process_table.as_text(rows)
+    disk.write_atomic(RunDir(workdir).processes, text)
+  for path in RunDir(workdir).ready_markers():
+    path.unlink()

@@ -1,0 +1,148 @@
+"""The end of a run: its summary, its report and its exit code."""
+
+import json
+import pathlib
+from typing import Any
+
+from diloco_jax.bucket import writing
+from diloco_jax.chaos import real
+from diloco_jax.cluster import fault_injection
+from diloco_jax.config import schema
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.fs import disk
+from diloco_jax.fs import folders
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.saved_models import newest
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import overview
+from diloco_jax.telemetry.analysis import sites
+from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.display import report
+
+OK = 'ok'
+INTERRUPTED = 'interrupted'
+FAILED = 'failed'
+EXIT_CODES = {
+  OK: 0,
+  FAILED: 1,
+  summary_lib.INCOMPLETE: 1,
+  summary_lib.UNFINISHED: 1,
+  INTERRUPTED: 130,
+}
+
+
+def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
+  """What to say of a run that has nothing left to do; '' if it has."""
+  try:
+    summary = json.loads(RunDir(workdir).summary.read_text('utf-8'))
+  except (OSError, ValueError):
+    return ''
+  if summary.get('status') != OK or not folders.locate(RunDir(workdir).model):
+    return ''
+  last = newest.last_decisions(workdir)
+  if (ended := last.get('exported')) is None:
+    return ''
+  epochs = getattr(run.data, 'epochs', 0)
+  setting = 'data.epochs' if epochs else 'steps'
+  key, wanted = (
+    ('epochs', epochs) if run.counts_epochs else ('steps', run.steps)
+  )
+  if ended['reason'] == 'token_budget':
+    setting = 'sync.token_budget'
+    is_changed = last['run_started']['config_hash'] != schema.config_hash(run)
+    if (
+      is_changed and not 0 <= run.sync.token_budget <= summary['tokens_merged']
+    ):
+      return ''
+  elif wanted > ended.get(key, 0):
+    return ''
+  return (
+    f'the run in {workdir} is complete: {ended["global_step"]} global '
+    f'steps; to continue it, raise --config.{setting}'
+  )
+
+
+def close_books(
+  workdir: pathlib.Path,
+  status: str | None = None,
+  plan: real.RunPlan | None = None,
+  islands: int = 0,
+) -> int:
+  """Summary and report of a run that has ended; returns the exit code.
+
+  Args:
+    workdir: of the run.
+    status: ok, interrupted or failed; None: as the folder tells, and what a
+      summary of this very end says that nothing else does.
+    plan: of faults; what it asks for decides the exit code too.
+    islands: configured.
+  """
+  writing.upload_soon(workdir)  # A preempted machine has only seconds left.
+  before = _last_summary(workdir) if status is None else {}
+  status = status or before.get('status')
+  try:
+    run = overview.load(
+      workdir, status == OK, may_rebuild=bool(before) or status != INTERRUPTED
+    )
+  except overview.FarBehindError:
+    logs.tell(
+      'summary',
+      'the summary is left out, so that the run can resume at once;'
+      ' `diloco-jax report` writes it',
+    )
+    return EXIT_CODES[INTERRUPTED]
+  if status == OK:
+    summary_lib.check_accounting(run)
+  summary = summary_lib.summary_of(run, status)
+  if 'chaos' in before:
+    summary['chaos'] = before['chaos']
+  if plan is not None:
+    summary['chaos'] = fault_injection.entry(
+      workdir, summary, plan.criteria, islands
+    )
+  summary_lib.write_summary(workdir, summary)
+  shown = {k: x for k, x in summary.items() if k != 'chaos'}
+  disk.write_atomic(RunDir(workdir).report, report.render(run, shown))
+  departures.warn_of_period(workdir, summary)
+  tell(workdir, summary)
+  code = EXIT_CODES.get(summary['status'], EXIT_CODES[FAILED])
+  missed = not summary.get('chaos', {'ok': True})['ok']
+  return code or (EXIT_CODES[FAILED] if missed else 0)
+
+
+def _last_summary(workdir: pathlib.Path) -> dict[str, Any]:
+  """That of the run as it ended last; {} where it has gone on since."""
+  path = RunDir(workdir).summary
+  try:
+    if path.stat().st_mtime_ns < RunDir(workdir).syncer_tape.stat().st_mtime_ns:
+      return {}
+    return dict(json.loads(path.read_text('utf-8')))
+  except (OSError, ValueError):
+    return {}
+
+
+def tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:
+  """Prints the main results of a run, and its warnings."""
+  shown = (
+    'status', 'merges', 'effective_h', 'eval_loss', 'tokens_trained',
+    'goodput', 'timely_share', 'wall_s',
+    *(x for x in summary if x.startswith(scalars.EVAL + scalars.SOURCE_LOSS)),
+  )  # fmt: skip
+  shown = [x for x in shown if summary.get(x) is not None]
+  parts = []
+  for key in shown:
+    value = summary[key]
+    text = f'{value:.4g}' if isinstance(value, float) else str(value)
+    parts.append(f'{key} {text}')
+  logs.tell('summary', ', '.join(parts), {key: summary[key] for key in shown})
+  for row in summary.get('sites', ()):
+    logs.tell('site', sites.describe(row), row)
+  for text in summary_lib.caveats(summary):
+    logs.tell(logs.WARNING, text)
+  for name, x in summary.get('chaos', {}).get('criteria', {}).items():
+    said = 'reached' if x['ok'] else 'MISSED'
+    text = f'chaos: {name} {said}: {x["got"]}, wanted {x["wanted"]}'
+    logs.tell('criterion', text, x)
+  logs.tell('folder', f'run directory: {workdir} (summary.json, report.html)')

@@ -1,0 +1,114 @@
+"""What a run in this process leaves behind."""
+
+from collections.abc import Iterable, Iterator, Sequence
+import contextlib
+import json
+import pathlib
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from diloco_jax.fs import deferred
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.directory import prepare
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary as summary_lib
+from diloco_jax.telemetry.display import report
+from diloco_jax.telemetry.event_log.tape import read_tape
+
+make_folder = prepare.make_folder  # Version 0.1.0 offered it here.
+
+
+class RunResult(NamedTuple):
+  """What a run in this process leaves behind."""
+
+  summary: dict[str, Any]  # as in summary.json
+  params: Any  # final Θ, NumPy f32
+  islands_mean: Any  # of the islands' own parameters at their end; None: none
+  history: dict[str, list[dict[str, Any]]]  # metrics rows by participant
+  tape: list[dict[str, Any]]  # the syncer's decisions
+
+
+def collect(
+  folder: pathlib.Path, params: Any, islands: Iterable[Any], status: str = 'ok'
+) -> RunResult:
+  """The result of a finished run, its summary.json among it.
+
+  Args:
+    folder: of the run.
+    params: Θ.
+    islands: parameters of each island at its end.
+    status: The status in its summary.
+  """
+  own = [jax.device_get(x) for x in islands if x is not None]
+  summary = summary_lib.summarize(folder, status)
+  summary_lib.write_summary(folder, summary)
+  for text in filter(
+    None,
+    [
+      summary['divergence'],
+      summary.get('token_warning'),
+      *summary.get('site_warnings', ()),
+    ],
+  ):
+    logs.tell(logs.WARNING, text)
+  mean = _mean(own) if own else None
+  return stored(folder, params)._replace(summary=summary, islands_mean=mean)
+
+
+def stored(folder: pathlib.Path, params: PyTree) -> RunResult:
+  """Returns the result of a finished run, as far as its directory holds it."""
+  return RunResult(
+    summary=json.loads(RunDir(folder).summary.read_text('utf-8')),
+    params=params,
+    islands_mean=None,
+    history=_history(folder),
+    tape=read_tape(RunDir(folder).syncer_tape, events=False),
+  )
+
+
+@contextlib.contextmanager
+def reported(workdir: pathlib.Path | None) -> Iterator[None]:
+  """Writes the report when a run ends, and its summary if it ends early.
+
+  Args:
+    workdir: The run directory, or None if it is temporary and needs neither.
+  """
+  if workdir is None:
+    yield
+    return
+  # An earlier summary would mark the run as complete, however it ends now.
+  deferred.delete(RunDir(workdir).summary)
+  try:
+    yield
+  except KeyboardInterrupt:
+    _write_report(workdir, 'interrupted')
+    raise
+  except Exception:
+    _write_report(workdir, 'failed')
+    raise
+  _write_report(workdir, 'ok')
+
+
+def _write_report(workdir: pathlib.Path, status: str) -> None:
+  if not RunDir(workdir).syncer_tape.exists():
+    return
+  try:
+    if status != 'ok':  # Otherwise `collect` has written the summary.
+      summary = summary_lib.summarize(workdir, status, strict=False)
+      summary_lib.write_summary(workdir, summary)
+    report.write_report(workdir)
+  except Exception as error:  # It must not hide the run's result or its error.
+    logs.tell(logs.WARNING, f'the report could not be written: {error!r}')
+
+
+def _mean(trees: Sequence[Any]) -> Any:
+  return jax.tree.map(lambda *x: np.mean(np.stack(x), 0), *trees)
+
+
+def _history(folder: pathlib.Path) -> dict[str, list[dict[str, Any]]]:
+  files = RunDir(folder).metrics_files()
+  return {who: reader.read_rows(path) for who, path in files.items()}

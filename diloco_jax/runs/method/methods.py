@@ -1,0 +1,292 @@
+"""Builds the outer optimizer, merge rule and codecs that a run names.
+
+Each is either built in or the user's own, which is tried out here so that a
+mistake is reported before the run starts.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+import dataclasses
+import functools
+import hashlib
+import math
+from typing import TYPE_CHECKING
+
+import jax
+import numpy as np
+import optax
+
+from diloco_jax import algorithm as A
+from diloco_jax import extensions
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import contributions
+from diloco_jax.algorithm import slice_labels
+from diloco_jax.algorithm import sparsify
+from diloco_jax.algorithm.checked_rule import CheckedRule
+from diloco_jax.config import method as method_lib
+from diloco_jax.config import presets
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.config.user_code import ISLAND_RULE
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.errors import check_all
+from diloco_jax.options.outer import OuterRuleOptions
+from diloco_jax.protocol import settings
+from diloco_jax.pytrees import PyTree
+from diloco_jax.training import validation
+
+if TYPE_CHECKING:  # `connect` imports neither Flax nor Grain.
+  from diloco_jax.tasks.base import Task
+
+Specs = Mapping[str, jax.ShapeDtypeStruct]
+
+
+def expected_merges(run: RunConfig, step_tokens: int = 0) -> int:
+  """Returns the most merges of any fragment, with equal, healthy islands.
+
+  Args:
+    run: The configuration, with its fragments settled.
+    step_tokens: The tokens in one step of one island, for `sync.token_budget`.
+  """
+  steps = run.steps - run.branch.step
+  if run.sync.token_budget >= 0 and step_tokens:
+    tokens = run.sync.token_budget - run.branch.tokens
+    steps = min(steps, math.ceil(tokens / (step_tokens * run.island_count)))
+  return run.branch.merges + _merges_in(run, steps)
+
+
+def _merges_in(run: RunConfig, steps: int) -> int:
+  period, mode = run.sync.period, run.sync.mode
+  stride = period // run.sync.fragments
+  if mode == settings.FREE and run.sync.stop == settings.STOP_ROUNDS:
+    return math.ceil(math.ceil(steps / stride) / run.sync.fragments) + 1
+  # The first fragment is sent after `stride` steps, and then once a period.
+  periods, rest = divmod(steps - stride, period)
+  rounds = run.island_count if mode == settings.EACH else 1
+  return max(1, (periods + 1) * rounds + (rest > 0))  # The drain merges `rest`.
+
+
+def total_merges(run: RunConfig, task: 'Task | None') -> int:
+  """Like `expected_merges`, with the tokens in a batch of the task."""
+  if task is None or run.sync.token_budget < 0:
+    return expected_merges(run)
+  from diloco_jax.runs.corpus import preparation
+  from diloco_jax.runs.corpus.reader import Reader
+
+  batch = preparation.blank_batch(task) or Reader(task).first_batch(run.lanes)
+  return expected_merges(run, validation.batch_tokens(task, batch))
+
+
+def outer_optimizer(
+  run: RunConfig, task: 'Task | None' = None
+) -> optax.GradientTransformation:
+  """Returns the optimizer of each fragment.
+
+  Args:
+    run: The configuration, with its fragments settled.
+    task: Converts `sync.token_budget` to steps; without it, `steps` counts.
+  """
+  if not extensions.is_path(run.outer.rule):
+    return A.from_options(run.outer, run.island_count)
+  outer = dataclasses.replace(
+    run.outer, buffer=run.outer.buffer or run.island_count
+  )
+  options = OuterRuleOptions(
+    **dataclasses.asdict(outer),
+    total_merges=total_merges(run, task),
+    islands=run.island_rows,
+  )
+  with extensions.blamed('outer.rule', outer.rule):
+    tx = _load(run, 'outer.rule', outer.rule)(options)
+  if not extensions.is_optimizer(tx):
+    got = f'a result of type {type(tx).__name__}'
+    raise _error('outer.rule', outer.rule, got, 'optax.GradientTransformation')
+  tx = contributions.for_islands(tx, options.islands)
+  if run.sync.revision >= settings.CATCH_UP:
+    tx = slice_labels.by_path(tx)
+  return A.counted(tx, outer.restart_every)
+
+
+def merge_rule(run: RunConfig) -> str | A.MergeFn:
+  """Returns the name of a built-in merge rule, or the user's function."""
+  value = run.sync.merge
+  return _load(run, 'sync.merge', value) if extensions.is_path(value) else value
+
+
+def upload(run: RunConfig) -> str | A.Codec:
+  """Returns the codec of contributions."""
+  if run.sync.upload == compress.TOPK:
+    return compress.topk_codec(run.sync.topk, bits=2)
+  return _codec(run, 'sync.upload', run.sync.upload)
+
+
+def download(run: RunConfig) -> str | A.Codec:
+  """Returns the codec of broadcasts."""
+  if run.sync.download == compress.TOPK:
+    # It has room for the values of all islands, whose sums differ more in size.
+    k = min(run.sync.topk * run.island_count, sparsify.BLOCK)
+    return compress.topk_codec(k, bits=4)
+  return _codec(run, 'sync.download', run.sync.download)
+
+
+def island_rule(run: RunConfig) -> A.IslandRule | None:
+  """Returns the user's island rule, if the run names one."""
+  value = run.sync.island_rule
+  if not value or run.preset == presets.DATA_PARALLEL:
+    return None
+  with extensions.blamed(ISLAND_RULE, value):
+    rule: A.IslandRule = _load(run, ISLAND_RULE, value)(run)
+    CheckedRule(rule, run.sync.adopt, run.sync.alpha)
+  return rule
+
+
+def checked_rule(
+  run: RunConfig, given: A.IslandRule | None = None
+) -> CheckedRule | None:
+  """Returns the given island rule or else the run's, ready to be called."""
+  rule = island_rule(run) if given is None else given
+  return (
+    None if rule is None else CheckedRule(rule, run.sync.adopt, run.sync.alpha)
+  )
+
+
+def wire_bytes(
+  partition: A.Partition, fragment: int, codec: str | A.Codec
+) -> int:
+  """Returns the size of an encoded fragment."""
+  return sum(
+    math.prod(shape) * np.dtype(dtype).itemsize
+    for shape, dtype in A.encoded_spec(partition.specs(fragment), codec)
+  )
+
+
+def check(run: RunConfig, partition: A.Partition) -> None:
+  """Raises UserError if the user's functions do not fit these fragments."""
+  fragments = [partition.specs(p) for p in range(len(partition.sizes))]
+  checks = (
+    (_check_optimizer, 'outer.rule', run.outer.rule),
+    (_check_merge, 'sync.merge', run.sync.merge),
+    (_check_codec, 'sync.upload', run.sync.upload),
+    (_check_codec, 'sync.download', run.sync.download),
+    (_check_island_rule, ISLAND_RULE, run.sync.island_rule),
+  )
+  check_all(
+    functools.partial(
+      extensions.blamed(setting, value)(one), setting, value, run, fragments
+    )
+    for one, setting, value in checks
+    if extensions.is_path(value)
+  )
+
+
+def part(run: RunConfig, setting: str) -> PyTree:
+  """Returns the part of the run's method that a setting stands for."""
+  return getattr(method_lib.made(run), method_lib.FIELDS[setting])
+
+
+def _load(run: RunConfig, setting: str, value: str) -> Callable[..., PyTree]:
+  if method_lib.is_part(value):
+    found: Callable[..., PyTree] = part(run, setting)
+    return found if setting == 'sync.merge' else lambda _: found
+  return extensions.load(setting, value, extensions.PARAMETERS[setting])
+
+
+def _error(setting: str, value: str, got: str, expected: str) -> UserError:
+  return UserError([Problem(f'{setting}={value}', got, expected, '')])
+
+
+def _codec(run: RunConfig, setting: str, value: str) -> str | A.Codec:
+  if not extensions.is_path(value):
+    return value
+  with extensions.blamed(setting, value):
+    if method_lib.is_part(value):
+      return compress.as_codec(part(run, setting))
+    codec = _load(run, setting, value)()
+  if not all(callable(getattr(codec, x, None)) for x in ('encode', 'decode')):
+    got = f'a result of type {type(codec).__name__}'
+    expected = 'an object with encode(x) and decode(arrays, shape)'
+    raise _error(setting, value, got, expected)
+  # Payloads carry this name, which is compared and never looked up.
+  name = f'custom-{hashlib.sha256(value.encode()).hexdigest()[:16]}'
+  return A.custom_codec(name, codec)
+
+
+def _described(leaf: PyTree) -> str:
+  if not isinstance(leaf, jax.ShapeDtypeStruct):
+    return f'a {type(leaf).__name__}'
+  return f'{leaf.dtype}{list(leaf.shape)}'
+
+
+def _check_like(setting: str, value: str, got: PyTree, specs: Specs) -> None:
+  """Raises UserError unless a result is a fragment of f32 tensors."""
+  if not isinstance(got, Mapping) or got.keys() != specs.keys():
+    found = f'keys {list(got)[:4]}' if isinstance(got, Mapping) else ''
+    expected = f'a dict with the keys of its input, such as {next(iter(specs))}'
+    raise _error(setting, value, found or _described(got), expected)
+  for name, spec in specs.items():
+    if _described(got[name]) != _described(spec):
+      found = f'{_described(got[name])} for {name}'
+      raise _error(setting, value, found, _described(spec))
+
+
+def _check_optimizer(
+  setting: str, value: str, run: RunConfig, fragments: Sequence[Specs]
+) -> None:
+  tx = outer_optimizer(run)
+
+  def step(theta: PyTree) -> PyTree:
+    updates, _ = tx.update(theta, tx.init(theta), theta)
+    return optax.apply_updates(theta, updates)
+
+  for specs in fragments:
+    _check_like(setting, value, jax.eval_shape(step, specs), specs)
+
+
+def _check_merge(
+  setting: str, value: str, run: RunConfig, fragments: Sequence[Specs]
+) -> None:
+  rule = jax.jit(_load(run, setting, value))
+  smallest = min(fragments, key=lambda x: sum(y.size for y in x.values()))
+  trials = [(specs, run.island_count) for specs in fragments]
+  trials += [(smallest, count) for count in range(1, run.lanes + 1)]
+  for specs, count in trials:
+    weights = jax.ShapeDtypeStruct((count,), np.float32)
+    _check_like(
+      setting, value, rule.eval_shape([specs] * count, weights), specs
+    )
+  # Any round may close with few islands, of which trimming can leave none.
+  delta = {name: np.ones(x.shape, np.float32) for name, x in smallest.items()}
+  for count in range(1, min(run.lanes, 2) + 1):
+    if not _is_finite(rule([delta] * count, np.ones(count, np.float32))):
+      got = f'NaN or infinity from a round with {count} of the islands'
+      raise _error(setting, value, got, 'finite values for any number of them')
+
+
+def _check_island_rule(
+  setting: str, value: str, run: RunConfig, fragments: Sequence[Specs]
+) -> None:
+  del setting, value
+  rule = checked_rule(run)
+  if rule is None:
+    return
+  for specs in fragments:
+    jax.eval_shape(rule.rehearse, specs, specs, specs)
+
+
+def _check_codec(
+  setting: str, value: str, run: RunConfig, fragments: Sequence[Specs]
+) -> None:
+  codec = _codec(run, setting, value)
+
+  def round_trip(tree: PyTree) -> PyTree:
+    return A.decode(A.encode(tree, codec))
+
+  for specs in fragments:
+    _check_like(setting, value, jax.eval_shape(round_trip, specs), specs)
+  shape = min((x.shape for y in fragments for x in y.values()), key=math.prod)
+  if not _is_finite(round_trip({'': np.zeros(shape, np.float32)})):
+    got = 'NaN or infinity from a tensor of zeros'
+    raise _error(setting, value, got, 'finite values')
+
+
+def _is_finite(tree: PyTree) -> bool:
+  return all(np.isfinite(x).all() for x in jax.tree.leaves(tree))

@@ -1,0 +1,268 @@
+"""An island evaluates the global model on its own devices, between two steps.
+
+Its anchors are the model that an evaluator would hold. The syncer lets one island
+do this, and another one when that has left. Where sites have their own data, it
+lets one island of each site.
+"""
+
+from collections.abc import Callable, Iterator
+from concurrent import futures
+import contextlib
+import functools
+import json
+import math
+import threading
+import time
+
+import jax
+import numpy as np
+
+from diloco_jax.cluster import heartbeat
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.host import placing
+from diloco_jax.island.hook import Island
+from diloco_jax.island.multihost import group
+from diloco_jax.protocol import messages as m
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.method import callbacks
+from diloco_jax.runtimes.roles import evaluator as evaluator_role
+from diloco_jax.storage import named
+from diloco_jax.storage import structure
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.analysis import sites
+from diloco_jax.training.trainer import Trainer
+from diloco_jax.transport import attachments
+
+
+class _AbandonedError(Exception):
+  """The island has to leave."""
+
+
+@contextlib.contextmanager
+def _tolerated(is_alone: bool) -> Iterator[None]:
+  """Lets an island of one process train on after a failed evaluation."""
+  try:
+    yield
+  except _AbandonedError:
+    pass
+  except Exception as error:
+    if not is_alone:  # The other processes would be in other collectives.
+      raise
+    evaluator_role.warn_of_failure(error)
+
+
+def follow(
+  trainer: Trainer, task: Task, link: group.Link, params: PyTree, tokens: int
+) -> None:
+  """Takes part in an evaluation, in any process but the first."""
+
+  def between() -> None:
+    if group.receive(link.orders)['abandons']:
+      raise _AbandonedError
+
+  with _tolerated(is_alone=False):
+    evaluator_role.measure(trainer, task, params, tokens, between=between)
+
+
+class Schedule:
+  """Decides when an island evaluates, and sends the results to the syncer."""
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Task,
+    trainer: Trainer,
+    island: Island,
+    *,
+    sender: attachments.Sender,
+    peers: group.Peers,
+    on_progress: Callable[[], None],
+    should_leave: Callable[[], str],
+    site: str = '',
+  ):
+    self._site = site
+    self._callback = callbacks.Callback(run)
+    self._state: PyTree = None  # The model state of the last evaluation.
+    self._first_loss: float | None = None  # Of the site.
+    self._is_over = False
+    self._metrics, self._limits = run.metrics, run.sync.limits
+    self._task, self._trainer, self._island = task, trainer, island
+    self._sender, self._peers = sender, peers
+    self._on_progress, self._should_leave = on_progress, should_leave
+    self._cost_s: float | None = None  # Of the last evaluation and its upload.
+    self._ended_at = self._advanced_at = time.monotonic()
+    self._step = island.global_step
+    self._claim: futures.Future[str] | None = None
+    self._sending = threading.Thread()
+
+  def _is_due(self) -> bool:
+    metrics, island, cost_s = self._metrics, self._island, self._cost_s
+    if every := metrics.eval_every_steps:
+      return island.global_step // every > self._step // every
+    if island.global_step == self._step:  # The run has made no progress since.
+      return False
+    if cost_s is None:  # A token takes about as long as in training.
+      steps = (
+        metrics.eval_tokens
+        * island.finished_step
+        / max(1, island.finished_tokens)
+      )
+      cost_s = steps * island.step_time_s
+    waited_s = time.monotonic() - self._ended_at
+    return metrics.eval_every_s > 0 and waited_s >= evaluator_role.pause_s(
+      metrics, cost_s
+    )
+
+  def begin(self) -> None:
+    """Evaluates the model that a site starts with, unless the syncer has that."""
+    if self._site:
+      with self._paused():
+        try:
+          self._first_loss = float(self._ask(attachments.SITE, self._site))
+        except ValueError:
+          self._evaluate(final=False)
+
+  def after_step(self) -> None:
+    """Evaluates if that is due, and the syncer has chosen this island."""
+    if self._claim is None:
+      if not self._sending.is_alive() and self._is_due():
+        self._claim = self._sender.post(
+          self._island.index, attachments.CLAIM, self._site
+        )
+    elif self._claim.done():
+      is_chosen, self._claim = not self._claim.result(), None
+      self._step, self._ended_at = self._island.global_step, time.monotonic()
+      if is_chosen:
+        with self._paused():
+          self._evaluate(final=False)
+
+  def finish(self) -> None:
+    """Does the final evaluation, for which the syncer waits."""
+    with self._paused():
+      self._is_over = True
+      self._wait_for_sending()
+      if not self._should_leave() and (
+        self._site or not self._ask(attachments.CLAIM, '')
+      ):
+        self._evaluate(final=True)
+        self._wait_for_sending()
+        self._send_model_state()
+
+  def _send_model_state(self) -> None:
+    """Sends statistics such as BatchNorm's, which only a site's data can give."""
+    trainer = self._trainer
+    _, _, shapes = trainer.carry
+    if not (self._site and self._peers.is_alone and jax.tree.leaves(shapes)):
+      return
+    _, model = self._island.global_model()
+    values = named.named(trainer.state_for(trainer.put(model), self._between))
+    state = jax.tree.unflatten(jax.tree.structure(shapes), values.values())
+    arrays = map(np.array, values.values())
+    self._ask(attachments.SITE_STATE, structure.to_json(state), *arrays)
+
+  def _wait_for_sending(self) -> None:
+    while self._sending.is_alive() and not self._should_leave():
+      self._sending.join(0.5)
+
+  def _ask(self, kind: str, text: str, *arrays: np.ndarray) -> str:
+    """Returns the answer, or ASK_AGAIN once nothing has moved for too long."""
+    answer, sent = self._sender.post(self._island.index, kind, text, arrays), -1
+    while sent != (sent := self._sender.traffic().bulk_out):
+      self._advanced_at = time.monotonic()
+      with contextlib.suppress(TimeoutError):
+        return answer.result(self._limits.leave_s)
+    return attachments.ASK_AGAIN
+
+  @contextlib.contextmanager
+  def _paused(self) -> Iterator[None]:
+    """Keeps the lease and the heartbeat for as long as batches complete."""
+
+    def show() -> None:
+      if time.monotonic() - self._advanced_at < self._limits.compiling_s:
+        self._on_progress()
+        self._island.declare(m.SAVING)  # A change of state renews its limit.
+        self._island.declare(m.EVALUATING)
+
+    self._advanced_at = time.monotonic()
+    show()
+    with heartbeat.repeated(show, 2.0), _tolerated(self._peers.is_alone):
+      yield
+    self._island.end_pause()
+
+  def _between(self) -> None:
+    self._advanced_at, abandons = time.monotonic(), bool(self._should_leave())
+    self._peers.order(group.GO_ON, abandons=abandons)
+    if abandons:
+      raise _AbandonedError
+
+  def _measure(self, model: PyTree, tokens: int) -> dict[str, float]:
+    trainer = self._trainer
+    given = self._peers.give(
+      named.named(model), named.leaves_by_name(trainer.param_shardings)
+    )
+    self._peers.order(group.EVALUATE, given=given, tokens=tokens)
+    params = trainer.put(model)
+    self._state = trainer.state_for(params, self._between)
+    return evaluator_role.measure(
+      trainer,
+      self._task,
+      params,
+      tokens,
+      state=self._state,
+      between=self._between,
+    )
+
+  def _tell(self, step: int, loss: float, final: bool) -> None:
+    first, who = self._first_loss, f'island {self._island.index}'
+    self._first_loss = loss if first is None else first
+    before = '' if first is None else f' (it began at {first:.4f})'
+    logs.remark(
+      'evaluation', f'{who}: held-out loss {loss:.4f} at step {step}{before}'
+    )
+    if (
+      final
+      and first is not None
+      and (text := sites.worsening(who, first, loss))
+    ):
+      logs.tell(logs.WARNING, text)
+
+  def _evaluate(self, *, final: bool) -> None:
+    metrics, began = self._metrics, time.monotonic()
+    step, model = self._island.global_model()
+    logs.remark('evaluation', f'evaluating the global model of step {step}')
+    measure = functools.partial(self._measure, model)
+    if self._site:
+      measured = evaluator_role.measure_site(measure, metrics, final)
+      self._tell(step, measured['sample_loss'], final)
+    else:
+      measured = measure(
+        metrics.final_eval_tokens if final else metrics.eval_tokens
+      )
+    self._advanced_at = math.inf  # A callback cannot report its progress.
+    with placing.on_host():
+      measured = self._callback.on_evaluation(
+        measured, step, model, self._trainer.frozen, self._state
+      )
+    self._advanced_at = time.monotonic()
+    row: dict[str, object] = {x: measured.pop(x) for x in ('tokens', 'capped')}
+    row |= {'global_step': step, 'final': final, 'metrics': measured}
+    row |= {'site': self._site} if self._site else {}
+
+    def send() -> None:
+      if (
+        self._ask(attachments.METRICS, json.dumps(row))
+        == attachments.SEND_VALUES
+      ):
+        for k, x in enumerate(jax.tree.leaves(model)):
+          # A site's uplink may be too slow for the end of the run to wait.
+          is_late = self._site and self._is_over and not final
+          if is_late or self._ask(attachments.VALUE, str(k), x):
+            break
+      self._ended_at = time.monotonic()
+      self._cost_s = self._ended_at - began
+
+    self._sending = threading.Thread(
+      target=send, name='evaluation', daemon=True
+    )
+    self._sending.start()

@@ -1,0 +1,1 @@
+"""Trains real models with a simulated clock, simulated links and injected faults."""

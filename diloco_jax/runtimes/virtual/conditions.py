@@ -1,0 +1,158 @@
+"""The links and faults that a configuration gives a run in virtual time."""
+
+from collections.abc import Sequence
+import dataclasses
+import sys
+
+from diloco_jax import algorithm
+from diloco_jax.chaos import plan
+from diloco_jax.chaos import real
+from diloco_jax.chaos import trace
+from diloco_jax.config import overrides
+from diloco_jax.config import presets
+from diloco_jax.config.schema import LaunchOptions
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.runs.method import methods
+from diloco_jax.runs.method.layout import Layout
+from diloco_jax.runtimes.virtual import rigid_job
+from diloco_jax.simulation.engine.network import LinkSpeed
+from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.telemetry import logs
+
+# The faults of a plan that virtual time can simulate.
+KINDS = (
+  plan.CRASH_ISLAND, plan.CRASH_SYNCER, plan.LEAVE, plan.PAUSE, plan.STRAGGLER,
+  plan.PARTITION, plan.JOIN_LATE,
+)  # fmt: skip
+_VALUE_BYTES = 4  # The simulator measures sizes in float32 values.
+_PER_MBIT = 1e6 / 8 / _VALUE_BYTES
+
+
+def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
+  """Returns the faults of the plan in `chaos`.
+
+  Raises:
+    UserError: The plan cannot be read, or has faults that are not simulated.
+  """
+  if not run.chaos or run.follows_trace:
+    return ()
+  places = sys.maxsize if run.is_rigid else run.places  # It ignores spare ones.
+  loaded = real.load(run.chaos, run.islands, run.seed, virtual_places=places)
+  others = [x.kind for x in loaded.faults if x.kind not in KINDS]
+  if others or loaded.crashes:
+    got = f'{run.chaos}: {others[0] if others else "crashes"} in virtual time'
+    raise UserError([Problem('chaos', got, ', '.join(KINDS), '')])
+  if loaded.criteria != real.Criteria():
+    logs.tell(logs.WARNING, "a plan's criteria are not judged in virtual time")
+  found = [_simulated(x) for x in loaded.faults]
+  if run.preset != presets.DATA_PARALLEL:
+    return tuple(found)
+  if run.is_rigid:
+    return tuple(x for x in found if 0 <= x.target < run.islands)
+  # Whatever stops one worker stops the whole program, which needs no syncer.
+  return tuple(
+    x._replace(
+      target=0, kind=plan.PAUSE if x.kind == plan.PARTITION else x.kind
+    )
+    for x in found
+    if x.target != plan.SYNCER
+  )
+
+
+def pool(run: RunConfig) -> tuple[trace.Stay, ...]:
+  """Returns when each island has a machine, if `chaos` is a trace."""
+  if not run.follows_trace:
+    return ()
+  return trace.load(run.chaos, run.chaos_speedup, run.places)
+
+
+def _simulated(fault: plan.Fault) -> plan.Fault:
+  if fault.kind == plan.JOIN_LATE:
+    return fault._replace(at=0.0, lasts=fault.at + fault.lasts)
+  if fault.kind in (plan.CRASH_ISLAND, plan.LEAVE):
+    return fault._replace(how=fault.how or 'checkpoint')
+  return fault
+
+
+def _link(launch: LaunchOptions, default_s: float) -> LinkSpeed:
+  return LinkSpeed(
+    latency_s=launch.latency_ms / 1000 or default_s,
+    up=(launch.uplink_mbps or launch.bandwidth_mbps) * _PER_MBIT,
+    down=launch.bandwidth_mbps * _PER_MBIT,
+  )
+
+
+def _ratio(
+  partition: algorithm.Partition, codec: str | algorithm.Codec
+) -> float:
+  """Returns the size of an encoded model relative to float32."""
+  fragments = range(len(partition.sizes))
+  size = sum(methods.wire_bytes(partition, p, codec) for p in fragments)
+  return size / (_VALUE_BYTES * sum(partition.sizes))
+
+
+def applied(calm: Scenario, planned: Layout) -> Scenario:
+  """Returns a scenario with the run's codecs and links."""
+  run, partition = planned.run, planned.partition
+  network = dataclasses.replace(
+    calm.network,
+    upload_ratio=_ratio(partition, methods.upload(run)),
+    download_ratio=_ratio(partition, methods.download(run)),
+    whole_ratio=0.5 if run.sync.download == 'bf16' else 1.0,
+  )
+  compute = calm.compute
+  own = [overrides.of_island(run, k).launch for k in range(run.places)]
+  if run.preset == presets.DATA_PARALLEL:
+    links = [_link(own[0], 0.0)] * run.islands
+    step_s = rigid_job.step_s(
+      compute.step_s, links, sum(partition.sizes), run.launch.all_reduce
+    )
+    compute = dataclasses.replace(compute, step_s=step_s)
+  else:
+    links = [_link(x, network.latency_s) for x in own]
+    common = _link(run.launch, network.latency_s)
+    plain = common._replace(up=common.down)
+    network = dataclasses.replace(
+      network,
+      latency_s=common.latency_s,
+      bandwidth=common.down,
+      queued=any(x.up for x in links) or run.launch.syncer_mbps > 0,
+      syncer_bandwidth=run.launch.syncer_mbps * _PER_MBIT,
+      links=tuple(links) if set(links) != {plain} else (),
+    )
+  return dataclasses.replace(calm, network=network, compute=compute)
+
+
+def as_rigid_job(
+  scenario: Scenario, planned: Layout, compute_s: Sequence[float]
+) -> Scenario:
+  """Combines the workers' faults, links and seconds per step into those of a job."""
+  run, size = planned.run, sum(planned.partition.sizes)
+  links = [
+    _link(overrides.of_island(run, k).launch, 0.0) for k in range(run.islands)
+  ]
+
+  def step_s(slowest_s: float) -> float:
+    return rigid_job.step_s(slowest_s, links, size, run.launch.all_reduce)
+
+  slowdowns = tuple(
+    (x.at, x.at + x.lasts, step_s(x.count * compute_s[x.target]))
+    for x in scenario.faults
+    if x.kind == plan.STRAGGLER
+  )
+  compute = dataclasses.replace(
+    scenario.compute,
+    step_s=step_s(max(compute_s)),
+    speeds=(1.0,),
+    slowdowns=slowdowns,
+  )
+  # The first checkpoint is complete before the first model is published.
+  saving_s = min(scenario.disk.checkpoint_s, compute.step_s)
+  return dataclasses.replace(
+    scenario,
+    compute=compute,
+    disk=dataclasses.replace(scenario.disk, checkpoint_s=saving_s),
+    faults=rigid_job.outages(scenario.faults),
+  )

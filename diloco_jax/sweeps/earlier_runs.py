@@ -1,0 +1,133 @@
+"""Lets a sweep that an earlier release began keep its runs and its defaults.
+
+The name of a run's folder depends on all settings, and so changes whenever a
+release adds one or changes a default. Such runs are found by their settings.
+"""
+
+import collections
+from collections.abc import Iterator, Mapping, Sequence
+import contextlib
+import pathlib
+
+from diloco_jax import config as config_lib
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config import shipped
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import UserError
+from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.sweeps.design import Run
+
+# The defaults of these settings depend on the release.
+_VERSIONED = (
+  'sync.revision',
+  'sync.tensors',
+  'inner.fixed_references',
+  'data.skip_unusable',
+  'data.reader',
+)
+
+
+def _stored(root: pathlib.Path) -> dict[str, RunConfig]:
+  found = {}
+  for folder in sorted(root.iterdir()):
+    with contextlib.suppress(UserError, OSError):
+      found[folder.name] = serialization.load(folder)
+  return found
+
+
+def _keep_defaults(run: Run, first: RunConfig) -> None:
+  """Gives a run the defaults of the release that has trained `first`."""
+  asked = config_lib.resolve(run.config)
+  now = schema.to_flat(asked)
+  then = schema.to_flat(first)
+  for path in _VERSIONED:
+    is_default = path not in asked.given and path not in first.given
+    if is_default and path in now and then.get(path, now[path]) != now[path]:
+      run.config.update_from_flattened_dict({path: then[path]})
+  if run.is_added and _is_old(run):
+    run.config.launch.unequal = ''
+  if _is_first_release(first):
+    # Sweeps are newer than revision 0, so they never had its values.
+    run.config.update_from_flattened_dict(
+      {
+        x.path: x.earlier if x.revision else x.current
+        for x in shipped.revised(run.config)
+      }
+    )
+
+
+def _is_old(run: Run) -> bool:
+  return run.config.sync.revision in range(FAIR_BASELINES)
+
+
+def outdated(runs: Sequence[Run]) -> Iterator[str]:
+  """Yields a warning if a sweep keeps baselines that have since been corrected."""
+  old = [x.config for x in runs if _is_old(x)]
+  has_baseline = any(x.preset != 'decoupled_diloco' for x in old)
+  if has_baseline and any(x.chaos or x.launch.unequal for x in old):
+    yield (
+      f'The baselines are outdated, because before sync.revision={FAIR_BASELINES}'
+      ' they mishandled faults and unequal islands. Sweep into a new directory,'
+      ' with the default revision, for a fair comparison.'
+    )
+
+
+def _is_first_release(run: RunConfig) -> bool:
+  return run.sync.tensors == 'legacy' and 'sync.tensors' not in run.given
+
+
+def _precedence(run: RunConfig) -> tuple[bool, bool, int]:
+  """Of several releases that have trained a sweep, the newest one counts."""
+  is_default = 'sync.revision' not in run.given
+  return _is_first_release(run), is_default, run.sync.revision
+
+
+def _settings(run: RunConfig, *ignored: str) -> str:
+  """Returns the settings as text, without those that only the data decides."""
+  if getattr(run.data, 'epochs', 0):
+    ignored += ('steps',)
+    if 'inner.total_steps' not in run.given:
+      ignored += ('inner.total_steps',)
+  flat = schema.to_flat(run)
+  paths = flat.keys() - {*ignored, 'checkpoint.first_hash'}
+  return repr([(x, flat[x]) for x in sorted(paths)])
+
+
+def _folders(
+  planned: Sequence[Run], stored: Mapping[str, RunConfig]
+) -> dict[str, str]:
+  """Maps the folder of each planned run to that of a stored one like it."""
+  filled_in = {*schema.GIVEN_PATHS, *resume.BOOKKEEPING} - {'sync.revision'}
+  candidates = collections.defaultdict(list)
+  for name in sorted(stored.keys() - {x.folder for x in planned}):
+    candidates[_settings(stored[name], *filled_in)].append(name)
+  found = {}
+  for run in planned:
+    if run.folder in stored or not candidates:
+      continue
+    asked = config_lib.resolve(run.config)
+    for name in candidates.get(_settings(asked, *filled_in), ()):
+      there = stored[name]
+      if _settings(resume.continued(asked, there)) == _settings(there):
+        found[run.folder] = name
+  return found
+
+
+def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
+  """Returns the planned runs with the folders and defaults of those in `root`."""
+  stored = _stored(root)
+  if not stored:
+    return list(planned)
+  first = max(stored.values(), key=_precedence)
+  for run in planned:
+    _keep_defaults(run, first)
+  names = _folders(planned, stored)
+  return [
+    x._replace(
+      folder=names.get(x.folder, x.folder),
+      baseline=names.get(x.baseline, x.baseline),
+    )
+    for x in planned
+  ]

@@ -1,0 +1,372 @@
+"""Identifies what a run depends on besides its settings: data and code.
+
+A run's record maps each part, by the name that a message gives it, to a digest of its
+files or of its traced program. A key `PART: NAME` has the digest of a variable that
+the part reads. The key `state` lists the variables that the code itself has changed,
+such as a log or a cache, which are not compared.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+import contextlib
+import functools
+import hashlib
+from importlib import metadata
+import inspect
+import json
+import pathlib
+import sys
+
+import jax
+import numpy as np
+
+from diloco_jax import extensions
+from diloco_jax.config import method as method_lib
+from diloco_jax.config import overrides
+from diloco_jax.config import reporting
+from diloco_jax.config import schema
+from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.extensions import loaded_code
+from diloco_jax.extensions import read_values
+from diloco_jax.fs import disk
+from diloco_jax.protocol.messages import SampleRange
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.corpus.positions import Position
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runtimes.virtual import conditions as virtual_conditions
+from diloco_jax.sweeps import programs
+from diloco_jax.tasks import base
+from diloco_jax.tasks.base import Task
+from diloco_jax.version import __version__
+
+_FILE = 'sweep_inputs.json'
+_VERSIONS = 'versions'  # The records of version 0.8 and later have this key,
+_STATE = 'state'  # and those after version 0.8 also have this one.
+_DATA_CODE = "the data's code"
+# The names with an underscore are where the Flax adapters keep the user's code.
+_TRACED = (*base.TRACED_MEMBERS, '_loss', '_module')
+_UNTRACED = (*base.OTHER_MEMBERS, '_batches')
+_MISSED_EDITS = (
+  'version 0.8 has trained some of these runs, and has not recorded the lists,'
+  ' dictionaries, arrays and attributes that your task reads. If you have edited one'
+  ' since then, sweep into a new directory. Edits from now on are detected.'
+)
+
+
+def _source(setting: str, path: str) -> bytes:
+  """Returns the file that defines a function, or its cell in a notebook."""
+  function = extensions.load(setting, path, extensions.PARAMETERS[setting])
+  module = path.partition(':')[0]
+  if module != '__main__' and (
+    file := getattr(sys.modules.get(module), '__file__', None)
+  ):
+    return pathlib.Path(file).read_bytes()
+  while isinstance(function, functools.partial):
+    function = function.func
+  try:
+    return inspect.getsource(function).encode()
+  except (OSError, TypeError):
+    code = getattr(function, '__code__', None)
+    return repr(code and (code.co_code, code.co_consts)).encode()
+
+
+def _data(run: RunConfig, task: Task) -> Iterator[bytes]:
+  if text := Reader(task).text:
+    with preparation.progress_bar() as show:
+      text.prepare(show)
+    yield text.fingerprint().encode()
+    return
+  for leaf in jax.tree.leaves(Reader(task).first_batch(run.lanes)):
+    yield np.asarray(leaf).tobytes()
+  for leaf in jax.tree.leaves(next(iter(task.batches('test', None)), None)):
+    yield np.asarray(leaf).tobytes()
+
+
+def _model(run: RunConfig, task: Task) -> Iterator[bytes]:
+  """Yields the programs of a user's task, wherever their code comes from."""
+  if type(task) in assembly.TASKS.values():
+    return
+  key = jax.random.key(0)
+  batch = Reader(task).first_batch(run.lanes)
+
+  def program(key: jax.Array, batch: object) -> object:
+    return task.loss(*task.init(key), batch, key, True)
+
+  yield jax.jit(program).lower(key, batch).as_text().encode()
+
+
+def _initial_model(init_from: str) -> Iterator[bytes]:
+  folder = pathlib.Path(init_from.partition('@')[0]).expanduser()
+  if not init_from or not folder.is_dir():
+    return
+  tape = RunDir(folder).syncer_tape
+  for file in [tape] if tape.exists() else sorted(folder.iterdir()):
+    yield f'{file.name} {file.stat().st_size} {file.stat().st_mtime}'.encode()
+
+
+def _files(
+  run: RunConfig, task: Task, is_given: bool
+) -> dict[str, Iterable[bytes]]:
+  data = list(_data(run, task))
+  for k in () if is_given else range(run.places):
+    own = overrides.of_island(run, k)
+    if own.names_own_data:
+      data += _data(own, assembly.make_task(own))
+  # A parent may train on, which changes its newest state and no earlier one.
+  moving = '' if '@' in run.branch_from else run.branch_from
+  return {
+    'the data': data,
+    'the initial model': _initial_model(moving or run.init_from),
+  }
+
+
+def _hashed(parts: Mapping[str, Iterable[bytes]]) -> dict[str, str]:
+  return {k: hashlib.sha256(b''.join(x)).hexdigest() for k, x in parts.items()}
+
+
+def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
+  """Returns what versions 0.3 to 0.7 have recorded in place of `fingerprints`."""
+  return _hashed({
+    **_files(run, task, is_given),
+    'the model': _model(run, task),
+    'the fault plan': [pathlib.Path(x).read_bytes() for x in [run.chaos] if x],
+    **{k: [_source(k, x)] for k, x in user_code.named(run).items()},
+  })  # fmt: skip
+
+
+def _code(run: RunConfig, task: Task) -> Iterator[tuple[str, str, bool]]:
+  """Yields each part of the user's, its code's digest, and whether to trace it."""
+  codes = {}
+  for setting, path in user_code.named(run).items():
+    found = extensions.load(setting, path, extensions.PARAMETERS[setting])
+    is_pure = setting not in ('task', user_code.CALLBACK)
+    codes[setting] = loaded_code.digest(found, with_mutable=is_pure)
+    if setting != 'method':
+      yield setting, codes[setting], is_pure
+  for setting, value in schema.to_flat(run).items():
+    if setting in extensions.PARAMETERS and method_lib.is_part(value):
+      yield setting, codes.get('method', ''), True
+  if type(task) in assembly.TASKS.values():
+    return
+  code = loaded_code.digest(task, with_mutable=False)
+  yield programs.MODEL, code, True
+  yield programs.TEST_LOSS, code, True
+  if hasattr(task, 'inner_optimizer'):
+    yield programs.OPTIMIZER, code, True
+  code = loaded_code.digest(Reader(task).function, with_mutable=False)
+  yield _DATA_CODE, code, False
+
+
+def _fault_plan(run: RunConfig) -> dict[str, Iterable[bytes]]:
+  faults = [
+    x._replace(at=float(x.at), lasts=float(x.lasts))
+    for x in virtual_conditions.faults(run)
+  ]
+  plan = [json.dumps(sorted(faults), default=int).encode()]
+  plan += [json.dumps(x).encode() for x in virtual_conditions.pool(run)]
+  return {'the fault plan': plan}
+
+
+def _versions() -> str:
+  others = map(metadata.version, ('flax', 'optax'))
+  return ' '.join([jax.__version__, __version__, *others])
+
+
+def fingerprints(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
+  """Returns what version 0.8 has recorded in place of `Inputs.record`.
+
+  A part that can be traced has two digests, of its code and of its program.
+
+  Args:
+    run: The configuration.
+    task: Its task.
+    is_given: Whether the task is the caller's, in place of the config's.
+  """
+  found = _hashed(_files(run, task, is_given) | _fault_plan(run))
+  for name, code, is_traced in _code(run, task):
+    program = programs.digest(run, task, name, code) if is_traced else ''
+    found[name] = f'{code} {program}'
+  return found | {_VERSIONS: _versions()}
+
+
+def _changed_since_upgrade(
+  then: Mapping[str, str], run: RunConfig, task: Task, is_given: bool
+) -> list[str]:
+  """Judges the record of an earlier version by that version's digests."""
+  now = (fingerprints if _VERSIONS in then else digests)(run, task, is_given)
+  # Other libraries may trace the same code to another program.
+  is_upgraded = then.get(_VERSIONS) != _versions()
+
+  def is_same(name: str) -> bool:
+    old_code, _, old_program = then.get(name, '').partition(' ')
+    code, _, program = now.get(name, '').partition(' ')
+    if program and program == old_program:
+      return True
+    return code == old_code and (is_upgraded or not program)
+
+  names = [x for x in {**now, **then} if x != _VERSIONS and not is_same(x)]
+  if not names and _VERSIONS in then and _DATA_CODE in then:
+    reporting.warn(_MISSED_EDITS)
+  return names
+
+
+def _other_islands_data(run: RunConfig, task: Task) -> Iterator[bytes]:
+  """Yields the first batches of the islands that `_data` does not read."""
+  for k in range(1, run.places) if Reader(task).pipeline is None else ():
+    with contextlib.suppress(
+      Exception
+    ):  # Training reports it, if k takes part.
+      batch = next(
+        Reader(task).open(Position(SampleRange(k, run.lanes, 0, -1)))
+      )
+      yield from (np.asarray(x).tobytes() for x in jax.tree.leaves(batch))
+
+
+def _variables(run: RunConfig, task: Task) -> dict[str, dict[str, str]]:
+  """Returns the digests of the variables that each part of the user's reads."""
+  found = {
+    k: read_values.of(k, extensions.load(k, x, extensions.PARAMETERS[k]))
+    for k, x in user_code.named(run).items()
+  }
+  of_method = found.pop('method', {})
+  for setting, value in schema.to_flat(run).items():
+    if setting in extensions.PARAMETERS and method_lib.is_part(value):
+      found[setting] = of_method
+  if type(task) in assembly.TASKS.values():
+    return found
+  traced = read_values.of_members(task, _TRACED)
+  found |= {programs.MODEL: traced, programs.TEST_LOSS: traced}
+  if hasattr(task, 'inner_optimizer'):
+    found[programs.OPTIMIZER] = traced
+  return found | {_DATA_CODE: read_values.of_members(task, _UNTRACED)}
+
+
+class Inputs:
+  """The inputs of one run, from before it trains.
+
+  It looks at the variables again after it has called the user's code, and once more
+  when the run is recorded. Those that have changed meanwhile are state.
+  """
+
+  def __init__(
+    self,
+    run: RunConfig,
+    task: Task,
+    is_given: bool,
+    before_factory: Mapping[str, str] | None = None,
+  ):
+    """Reads the first batches, and traces the user's parts.
+
+    Args:
+      run: The configuration.
+      task: Its task.
+      is_given: Whether the task is the caller's, in place of the config's.
+      before_factory: The variables of the task's factory, before it was called.
+    """
+    self._run, self._task, self._is_given = run, task, is_given
+    self._state: set[str] = set()
+    self._variables = {'task': dict(before_factory or {})}
+    self._look()
+    files = _files(run, task, is_given) | _fault_plan(run)
+    files['the data'] = [*files['the data'], *_other_islands_data(run, task)]
+    self._parts = _hashed(files)
+    self._only_traced = set()  # The parts that their program describes in full.
+    for part in self._variables:
+      is_traced = part not in ('task', user_code.CALLBACK, _DATA_CODE)
+      program = programs.text(run, task, part) if is_traced else ''
+      self._parts[part] = (
+        program and hashlib.sha256(program.encode()).hexdigest()
+      )
+      if program and not programs.calls_python(program):
+        self._only_traced.add(part)
+    self._look()
+
+  def _look(self) -> None:
+    before, self._variables = self._variables, _variables(self._run, self._task)
+    for part, now in self._variables.items():
+      then = before.get(part, {})
+      self._state.update(k for k, x in now.items() if then.get(k, x) != x)
+
+  def _entries(self) -> dict[str, str]:
+    variables = {
+      f'{part}: {name}': x
+      for part, own in self._variables.items()
+      for name, x in own.items()
+    }
+    state = '\n'.join(sorted(self._state))
+    return self._parts | variables | {_VERSIONS: _versions(), _STATE: state}
+
+  def record(self, folder: pathlib.Path) -> None:
+    """Stores the inputs of a run that has just finished."""
+    entries = self._entries()
+    self._look()
+    record(folder, entries | {_STATE: self._entries()[_STATE]})
+
+  def _changes(self, then: Mapping[str, str]) -> Iterator[str]:
+    is_upgraded = then[_VERSIONS] != _versions()
+    earlier = {x for x in then if ': ' not in x} - {_VERSIONS, _STATE}
+    yield from sorted(earlier ^ self._parts.keys())
+    for part in (x for x in self._parts if x in earlier):
+      is_same = self._parts[part] == then[part]
+      if part not in self._variables:
+        yield from [] if is_same else [part]
+      # Other libraries may trace the same code to another program.
+      elif not is_same and not is_upgraded:
+        yield part
+      elif not (is_same and part in self._only_traced):
+        yield from (
+          part if name == part else f'{part} ({name})'
+          for name, x in self._variables[part].items()
+          if then.get(f'{part}: {name}', x) != x and name not in self._state
+        )
+
+  def changed(
+    self, folder: pathlib.Path, state: Collection[str] = ()
+  ) -> list[str]:
+    """Returns the changed inputs of a finished run, or else updates its record.
+
+    Args:
+      folder: The run's directory.
+      state: The variables that other runs of the sweep have changed.
+    """
+    then = recorded(folder) or {}
+    self._state.update(state, then.get(_STATE, '').splitlines())
+    if _STATE in then:
+      names = list(self._changes(then))
+    else:
+      names = _changed_since_upgrade(
+        then, self._run, self._task, self._is_given
+      )
+    if not names and then != self._entries():
+      record(folder, self._entries())
+    return names
+
+
+def changed(
+  folder: pathlib.Path, run: RunConfig, task: Task, is_given: bool
+) -> list[str]:
+  """Returns the changed inputs of a finished run, and otherwise updates its record."""
+  return Inputs(run, task, is_given).changed(folder)
+
+
+def state_of(root: pathlib.Path) -> set[str]:
+  """Returns the variables that any run of a sweep has changed."""
+  found: set[str] = set()
+  for path in root.glob(f'*/{_FILE}'):
+    with contextlib.suppress(OSError, ValueError):  # That run trains again.
+      found.update((recorded(path.parent) or {}).get(_STATE, '').splitlines())
+  return found
+
+
+def record(folder: pathlib.Path, found: dict[str, str]) -> None:
+  disk.write_atomic(folder / _FILE, json.dumps(found))
+
+
+def recorded(folder: pathlib.Path) -> dict[str, str] | None:
+  """Returns the digests of a run; those of version 0.2.0 have none."""
+  try:
+    return dict(json.loads((folder / _FILE).read_text('utf-8')))
+  except FileNotFoundError:
+    return None

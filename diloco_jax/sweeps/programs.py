@@ -1,0 +1,129 @@
+"""Traces the user's parts of a run, so that a sweep can recognize them."""
+
+from collections.abc import Callable, Sequence
+import dataclasses
+import functools
+import hashlib
+
+import jax
+import jax.numpy as jnp
+
+from diloco_jax import algorithm
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import contributions
+from diloco_jax.algorithm.island_rules import Merged
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.method import methods
+from diloco_jax.tasks.base import Task
+from diloco_jax.training.sharding import MeshOptions
+
+MODEL, TEST_LOSS = 'the model', 'the held-out loss'
+OPTIMIZER = 'inner.optimizer'
+
+
+def _lowered(function: Callable[..., PyTree], *arguments: PyTree) -> str:
+  return jax.jit(lambda *x: function(*x)).lower(*arguments).as_text()
+
+
+def _loss(run: RunConfig, task: Task, train: bool) -> str:
+  def loss(key: jax.Array, batch: PyTree) -> PyTree:
+    return task.loss(*task.init(key), batch, key, train)
+
+  batch = (
+    Reader(task).first_batch(run.lanes)
+    if train
+    else next(iter(task.batches('test', None)))
+  )
+  return _lowered(loss, jax.random.key(0), batch)
+
+
+def _inner_step(run: RunConfig, task: Task) -> str:
+  run = dataclasses.replace(run, mesh=MeshOptions())
+  trainer = assembly.make_trainer(run, task, jax.local_devices()[:1])
+  tx = trainer.scheduled_optimizer()
+
+  def step(params: PyTree, index: jax.Array, x: jax.Array) -> PyTree:
+    known = {'rate': x, 'index': index, 'value': x, 'progress': x}
+    return tx.update(params, tx.init(params), params, **known)
+
+  return _lowered(step, trainer.param_shapes, 0, 0.0)
+
+
+def _exchange(run: RunConfig, task: Task, setting: str) -> str:
+  planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
+  run = planned.run
+
+  def apply(x: PyTree, others: Sequence[PyTree], weights: jax.Array) -> PyTree:
+    if setting == 'outer.rule':
+      tx = methods.outer_optimizer(run, task)
+      given = algorithm.Contributions(
+        weights[0], jnp.int32(weights[1]), weights[2], weights[3]
+      )
+      return contributions.offered(
+        tx,
+        others[0],
+        tx.init(x),
+        x,
+        {'contributions': given, 'progress': weights.sum()},
+      )
+    if setting == 'sync.merge':
+      merge = methods.merge_rule(run)
+      assert callable(merge)
+      counts = sorted({1, min(2, run.places), run.island_count, run.places})
+      return [merge(others[:k], weights[:k]) for k in counts]
+    if setting == 'sync.island_rule':
+      rule = methods.checked_rule(run)
+      assert rule is not None
+      merged = Merged(x, others[0], weights[0] > 0, others[1], others[2])
+      return rule.send(x, rule.init(x)), rule.receive(
+        others[3], merged, rule.init(x)
+      )
+    codec = {'sync.upload': methods.upload, 'sync.download': methods.download}[
+      setting
+    ](run)
+    encoded, state = compress.encode_with_state(
+      x, codec, compress.initial_state(x, codec)
+    )
+    return compress.decode(encoded), encoded.arrays, state
+
+  count = max(4, run.places if setting == 'sync.merge' else 0)
+  specs = map(planned.partition.specs, range(run.sync.fragments))
+  return ''.join(
+    _lowered(apply, x, [x] * count, jnp.ones(count)) for x in specs
+  )
+
+
+def text(run: RunConfig, task: Task, part: str) -> str:
+  """Returns a part's program with its constants, or '' if it cannot be traced.
+
+  Args:
+    run: The configuration.
+    task: Its task.
+    part: `MODEL`, `TEST_LOSS`, or a setting that names a rule, codec or optimizer.
+  """
+  tracers: dict[str, Callable[[RunConfig, Task], str]] = {
+    MODEL: functools.partial(_loss, train=True),
+    TEST_LOSS: functools.partial(_loss, train=False),
+    OPTIMIZER: _inner_step,
+  }
+  try:
+    if part in tracers:
+      return tracers[part](run, task)
+    return _exchange(run, task, part)
+  except Exception:  # If it cannot run either, training reports the cause.
+    return ''
+
+
+def calls_python(program: str) -> bool:
+  return '_python_' in program
+
+
+def digest(run: RunConfig, task: Task, part: str, code: str) -> str:
+  """Returns a digest of `text`, and of `code` if the program calls back into it."""
+  program = text(run, task, part)
+  if calls_python(program):
+    program += code
+  return program and hashlib.sha256(program.encode()).hexdigest()

@@ -1,0 +1,235 @@
+"""The table and the page of a sweep."""
+
+from collections.abc import Iterator, Mapping, Sequence
+import csv
+import html
+import io
+import pathlib
+import statistics
+from typing import NamedTuple
+
+from diloco_jax.fs import disk
+from diloco_jax.sweeps import design
+from diloco_jax.sweeps import earlier_runs
+from diloco_jax.sweeps import figures
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import comparison
+from diloco_jax.telemetry.analysis import overview
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.display import page
+
+RUNS, TABLE, PAGE = 'runs', 'results.csv', 'sweep.html'
+CURVES = 'curves.csv'
+# Wider than the differences for which `design` trains another baseline.
+_TOKENS_TOLERANCE = 0.02
+_STEPS_TOLERANCE = 5
+_KEYS = (
+  'status', 'eval_loss', 'tokens_trained', 'wall_s', 'effective_h', 'bytes_up',
+  'bytes_down', 'traffic',
+)  # fmt: skip
+_HEAD = (
+  'arm', 'seeds', 'held-out loss', 'gap to baseline, %', 'effective H',
+  '{clock} s', 'MB sent', 'traffic',
+)  # fmt: skip
+
+
+def _values(rows: Sequence[reader.Row], key: str) -> list[float]:
+  return [
+    x[key] for x in rows if x['status'] == summary.OK and x[key] is not None
+  ]
+
+
+def _by_arm(rows: Sequence[reader.Row]) -> dict[str, list[reader.Row]]:
+  """Groups the rows, with the lowest mean loss first."""
+  found: dict[str, list[reader.Row]] = {}
+  for row in rows:
+    found.setdefault(row['arm'], []).append(row)
+
+  def loss(arm: str) -> tuple[int, float]:
+    losses = _values(found[arm], 'eval_loss')
+    return len(found[arm]) - len(losses), statistics.fmean(losses or [0])
+
+  return {arm: found[arm] for arm in sorted(found, key=loss)}
+
+
+def _arms(rows: Sequence[reader.Row]) -> comparison.Table:
+  table: comparison.Table = []
+  for arm, own in _by_arm(rows).items():
+    losses = _values(own, 'eval_loss')
+    sent = zip(
+      _values(own, 'bytes_up'), _values(own, 'bytes_down'), strict=True
+    )
+    means = (
+      _values(own, 'effective_h'),
+      _values(own, 'wall_s'),
+      [(up + down) / 1e6 for up, down in sent],
+    )
+    table.append((
+      arm,
+      f'{len(losses)} of {len(own)}',
+      comparison.spread(losses, '.4f'),
+      comparison.spread([100 * x for x in _values(own, 'gap')], '+.2f'),
+      *(statistics.fmean(x) if x else None for x in means),
+      next((x['traffic'] for x in own if x['traffic']), None),
+    ))  # fmt: skip
+  return table
+
+
+def _notes(
+  rows: Sequence[reader.Row], grid: design.Grid, clock: str
+) -> Iterator[str]:
+  yield (
+    f'The clock is {clock}. Values are means over the seeds, with their range. '
+    'The traffic of data parallelism is computed for a ring all-reduce.'
+  )
+  on_grid = [x for x in rows if not x['arm'].startswith(design.BASELINE)]
+  best = next(iter(_by_arm(on_grid).values()), [])
+  for path, given in grid.items() if _values(best, 'eval_loss') else ():
+    numbers = [
+      x
+      for x in given
+      if isinstance(x, (int, float)) and not isinstance(x, bool)
+    ]
+    if len(set(numbers)) > 1 and best[0][path] in (min(numbers), max(numbers)):
+      yield f'The best {path}, {best[0][path]}, is at the edge of the grid.'
+  for row in rows:
+    if row['status'] == summary.UNFINISHED:
+      yield (
+        f'{row["arm"]}, seed {row["seed"]}, is unfinished and gives no gap,'
+        ' because one of its workers never returns.'
+      )
+    elif row['status'] != summary.OK:
+      yield f'{row["arm"]}, seed {row["seed"]}, failed: {row["error"]}'
+
+
+def _unequal_tokens(
+  runs: Sequence[design.Run], totals: Mapping[str, reader.Row]
+) -> Iterator[str]:
+  """Yields a sentence for each arm with other tokens than its baseline."""
+  ratios: dict[str, float] = {}
+  for run in runs:
+    if run.folder in totals and (other := totals.get(run.baseline)):
+      mine, theirs = totals[run.folder]['own_tokens'], other['own_tokens']
+      steps = (other['global_step'] or 0) - other.get('branch_step', 0)
+      allowed = theirs * max(
+        _TOKENS_TOLERANCE, _STEPS_TOLERANCE / max(1, steps)
+      )
+      if theirs and abs(mine - theirs) > allowed:
+        ratios.setdefault(run.arm, mine / theirs)
+  for arm, ratio in ratios.items():
+    yield (
+      f'{arm} has trained on {ratio:.2f} times the tokens of its baseline, so its '
+      'gap is no comparison at equal tokens.'
+    )
+
+
+def _without_effect(
+  runs: Sequence[design.Run],
+  grid: design.Grid,
+  totals: Mapping[str, reader.Row],
+) -> Iterator[str]:
+  """Yields a sentence for each setting of the grid that has changed no result."""
+  for path in grid:
+    groups: dict[str, list[tuple[object, ...]]] = {}
+    for run in runs:
+      if not run.is_added and (found := totals.get(run.folder)):
+        others = repr((run.seed, {**run.settings, path: None}))
+        is_simulated = run.config.launch.runtime == 'virtual'
+        result = (
+          found['params_digest'],
+          found['eval_loss'],
+          is_simulated and found['wall_s'],
+        )
+        groups.setdefault(others, []).append(result)
+    compared = [x for x in groups.values() if len(x) > 1]
+    if compared and all(len(set(x)) == 1 for x in compared):
+      yield f'All values of {path} give the same model, so it may have no effect.'
+
+
+class _Results(NamedTuple):
+  rows: list[reader.Row]
+  evaluations: list[reader.Row]
+  curves: dict[str, list[comparison.Curve]]  # By arm.
+  totals: dict[str, reader.Row]  # Of the complete runs, by folder.
+
+
+def _read(
+  runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
+) -> _Results:
+  paths = list(dict.fromkeys(path for x in runs for path in x.settings))
+  read = _Results([], [], {}, {})
+  for run in runs:
+    name = {'arm': run.arm, 'seed': run.seed} | {
+      x: run.settings.get(x) for x in paths
+    }
+    found: reader.Row = {'status': summary.FAILED}
+    if run.folder not in errors:
+      folder = overview.load(workdir / RUNS / run.folder)
+      found = comparison.totals(folder)
+      read.evaluations.extend(name | x for x in comparison.evaluations(folder))
+      if found['status'] != summary.UNFINISHED:
+        read.curves.setdefault(run.arm, []).append(
+          comparison.held_out_curve(folder)
+        )
+        tokens = (
+          found['tokens_merged'] or 0
+        ) - folder.history.totals.first_tokens
+        read.totals[run.folder] = found | {'own_tokens': tokens}
+    metrics = (x for x in found if x.startswith((scalars.EVAL, scalars.MERGE)))
+    read.rows.append({
+      **name,
+      **{x: found.get(x) for x in _KEYS},
+      'gap': None,
+      'error': errors.get(run.folder),
+      'workdir': f'{RUNS}/{run.folder}',
+      'tokens_merged': found.get('tokens_merged'),
+      **{x: found[x] for x in metrics if found[x] is not None},
+    })  # fmt: skip
+  for run, row in zip(runs, read.rows, strict=True):
+    other = read.totals.get(run.baseline, {}).get('eval_loss')
+    if row['eval_loss'] is not None and other:
+      row['gap'] = (row['eval_loss'] - other) / abs(other)
+  return read
+
+
+def _write_csv(path: pathlib.Path, rows: Sequence[reader.Row]) -> None:
+  text = io.StringIO()
+  columns = dict.fromkeys(k for x in rows for k in x)
+  writer = csv.DictWriter(text, columns, lineterminator='\n')
+  writer.writeheader()
+  writer.writerows(rows)
+  disk.write_atomic(path, text.getvalue())
+
+
+def write(
+  runs: Sequence[design.Run],
+  grid: design.Grid,
+  workdir: pathlib.Path,
+  errors: Mapping[str, str],
+) -> tuple[list[reader.Row], str]:
+  """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
+  rows, evaluations, curves, totals = _read(runs, workdir, errors)
+  _write_csv(workdir / TABLE, rows)
+  _write_csv(workdir / CURVES, evaluations)
+  clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
+  head = [x.format(clock=clock) for x in _HEAD]
+  arms, notes = _arms(rows), list(_notes(rows, grid, clock))
+  warnings = [
+    *_unequal_tokens(runs, totals),
+    *_without_effect(runs, grid, totals),
+    *earlier_runs.outdated(runs),
+  ]
+  for line in warnings:
+    logs.tell(logs.WARNING, line)
+  sections = (
+    page.section('Held-out loss', figures.write(curves, workdir, clock)),
+    page.section(
+      'Results',
+      page.table(head, arms),
+      *(f'<p>{html.escape(x)}</p>' for x in (*warnings, *notes)),
+    ),
+  )
+  disk.write_atomic(workdir / PAGE, page.document('Sweep', sections))
+  return rows, '\n'.join([comparison.as_text(head, arms), '', *notes])

@@ -1,0 +1,253 @@
+"""Trains the runs of a sweep that are not finished yet."""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent import futures
+import contextlib
+import functools
+import itertools
+import multiprocessing
+import os
+import pathlib
+import queue
+import shutil
+import signal
+import time
+from typing import TYPE_CHECKING, TypeVar
+
+from diloco_jax import extensions
+from diloco_jax.cluster import accelerators
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.extensions import read_values
+from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.run_dir import RunDir
+from diloco_jax.sweeps import design
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.analysis import summary
+
+if TYPE_CHECKING:
+  from diloco_jax.sweeps.inputs import Inputs
+
+Factory = Callable[[RunConfig], Task]
+_REPLACED = 'replaced'  # Beside the sweep's runs.
+_Item = TypeVar('_Item')
+_Result = TypeVar('_Result')
+
+
+def _prepared(
+  task: Task | Factory | None, run: design.Run
+) -> tuple[RunConfig, Task, 'Inputs']:
+  """Returns a run's configuration, its task and its inputs."""
+  from diloco_jax import config as config_lib
+  from diloco_jax.runs import assembly
+  from diloco_jax.runs.assembly import jax_context
+  from diloco_jax.runs.assembly import settling
+  from diloco_jax.runs.assembly import user_objects
+  from diloco_jax.sweeps import inputs
+
+  before = {}
+  if task is None:
+    resolved = config_lib.resolve(run.config)
+    if extensions.is_path(resolved.task):
+      factory = extensions.load(
+        'task', resolved.task, extensions.PARAMETERS['task']
+      )
+      before = read_values.of('task', factory)
+    resolved = settling.settled(resolved, None)
+    made = assembly.make_task(resolved)
+  else:
+    if user_objects.is_factory(task):
+      before = read_values.of('task', task)
+    made, resolved = user_objects.resolve(task, run.config, {}, None)
+  with jax_context.without_mesh(made, resolved):
+    return (
+      resolved,
+      made,
+      inputs.Inputs(resolved, made, task is not None, before),
+    )
+
+
+def _has_result(folder: pathlib.Path) -> bool:
+  status = summary.stored_value(folder, 'status')
+  return status in (summary.OK, summary.UNFINISHED)
+
+
+def _clear(folder: pathlib.Path) -> None:
+  """Moves a finished run aside, and deletes what an unfinished one has left."""
+  if not _has_result(folder):
+    shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
+    return
+  replaced = folder.parent.with_name(_REPLACED)
+  replaced.mkdir(exist_ok=True)
+  names = (replaced / f'{folder.name}_{k}' for k in itertools.count(1))
+  aside = shutil.move(folder, next(x for x in names if not x.exists()))
+  logs.tell('sweep', f'the earlier run was moved to {aside}')
+
+
+@contextlib.contextmanager
+def _sharing_programs(folder: pathlib.Path) -> Iterator[None]:
+  """Keeps compiled programs in `folder`, unless the user has a cache."""
+  import jax
+  from jax.experimental.compilation_cache import compilation_cache
+
+  settings = {
+    'jax_compilation_cache_dir': str(folder),
+    'jax_persistent_cache_min_compile_time_secs': 0.0,
+    'jax_persistent_cache_min_entry_size_bytes': -1,
+  }
+  before = {name: getattr(jax.config, name) for name in settings}
+  if before['jax_compilation_cache_dir']:
+    yield
+    return
+
+  def use(values: Mapping[str, object]) -> None:
+    for name, value in values.items():
+      jax.config.update(name, value)
+    compilation_cache.reset_cache()
+
+  use(settings)
+  try:
+    yield
+  finally:
+    use(before)
+
+
+def _train(
+  root: pathlib.Path, task: Task | Factory | None, run: design.Run
+) -> None:
+  from diloco_jax.runtimes import running
+
+  folder = root / run.folder
+  with _sharing_programs(RunDir(root.parent).cache):
+    resolved, made, inputs = _prepared(task, run)
+    _clear(folder)
+    result = running.run(made, resolved, resolved.launch.runtime, folder)
+  if (
+    result.summary['status'] == summary.OK
+    and result.summary['eval_loss'] is None
+  ):
+    RunDir(folder).summary.unlink()  # The same command then tries it again.
+    raise RuntimeError('its evaluation failed, so it has no held-out loss')
+  inputs.record(folder)
+
+
+def _is_finished(
+  root: pathlib.Path,
+  task: Task | Factory | None,
+  run: design.Run,
+  state: Collection[str],
+) -> bool:
+  """Returns whether a run has finished, with today's data and code."""
+  from diloco_jax.runs.assembly import jax_context
+  from diloco_jax.sweeps import inputs
+
+  folder = root / run.folder
+  if not _has_result(folder):
+    return False
+  try:
+    if inputs.recorded(folder) is None:
+      return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
+    resolved, made, now = _prepared(task, run)
+    with jax_context.without_mesh(made, resolved):
+      changed = now.changed(folder, state)
+  except Exception:  # Training it again reports the cause.
+    return False
+  if changed:
+    # The other parts are more specific than the task's factory.
+    part = min(changed, key=lambda x: x.startswith('task'))
+    text = f'{run.arm}, seed {run.seed}, runs again: {part} has changed'
+    logs.tell('sweep', text)
+  return not changed
+
+
+def _attempt(
+  work: Callable[[_Item], _Result], item: _Item, cores: Sequence[int] = ()
+) -> tuple[_Result | None, str]:
+  if cores:
+    os.sched_setaffinity(0, cores)
+  try:
+    return work(item), ''
+  except Exception as error:  # The other items go on.
+    return None, extensions.describe_error(error)
+
+
+def _start_job(variables: Mapping[str, str]) -> None:
+  os.environ.update(variables)
+  # Without a handler, a run would turn SIGTERM into an interrupt of the whole sweep.
+  signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
+def attempts(
+  work: Callable[[_Item], _Result], items: Sequence[_Item], jobs: int
+) -> Iterator[tuple[_Item, _Result | None, str]]:
+  """Yields each item with its result and its error or '', as they finish.
+
+  With several jobs, each item has a process, cores and GPUs of its own, so that
+  not even a crash affects the others.
+  """
+  if jobs == 1:
+    yield from ((x, *_attempt(work, x)) for x in items)
+    return
+  cores = sorted(getattr(os, 'sched_getaffinity', lambda _: ())(0))
+  environments = [accelerators.job_environment(k, jobs) for k in range(jobs)]
+  free: queue.SimpleQueue[int] = queue.SimpleQueue()
+  for k in range(jobs):
+    free.put(k)
+
+  def apart(item: _Item) -> tuple[_Item, _Result | None, str]:
+    own, context = free.get(), multiprocessing.get_context('spawn')
+    try:
+      with futures.ProcessPoolExecutor(
+        1, context, _start_job, (environments[own],)
+      ) as process:
+        return item, *process.submit(
+          _attempt, work, item, cores[own::jobs]
+        ).result()
+    except futures.BrokenExecutor:
+      return item, None, 'its process was killed, perhaps for lack of memory'
+    finally:
+      free.put(own)
+
+  threads = futures.ThreadPoolExecutor(jobs)
+  try:
+    for done in futures.as_completed([threads.submit(apart, x) for x in items]):
+      yield done.result()
+  finally:
+    threads.shutdown(cancel_futures=True)
+
+
+def train_all(
+  runs: Sequence[design.Run],
+  root: pathlib.Path,
+  jobs: int,
+  task: Task | Factory | None,
+  kind: str = 'runs',
+) -> dict[str, str]:
+  """Trains in `root`, and returns the error of each failed run by its folder."""
+  from diloco_jax.sweeps import inputs
+
+  distinct, state = {x.folder: x for x in runs}, inputs.state_of(root)
+  with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
+    todo = [
+      x for x in distinct.values() if not _is_finished(root, task, x, state)
+    ]
+  logs.tell(
+    'sweep',
+    f'{len(distinct) - len(todo)} of {len(distinct)} {kind} are finished',
+  )
+  results = attempts(functools.partial(_train, root, task), todo, jobs)
+  errors, began = {}, time.monotonic()
+  for count, (run, _, error) in enumerate(results, 1):
+    if error:
+      errors[run.folder], outcome = error, f'failed: {error}'
+    else:
+      loss = summary.stored_value(root / run.folder, 'eval_loss')
+      outcome = f'held-out loss {loss:.4f}' if loss is not None else 'finished'
+    left_s = (time.monotonic() - began) / count * (len(todo) - count)
+    logs.tell(
+      'sweep',
+      f'[{count}/{len(todo)}, about {left_s / 60:.0f} min left] {run.arm}, '
+      f'seed {run.seed}: {outcome}',
+    )
+  return errors

@@ -1,0 +1,200 @@
+"""`sweep`: trains a grid of runs and their baselines, and compares them."""
+
+from collections.abc import Callable, Mapping, Sequence
+import contextlib
+import os
+import pathlib
+import re
+import runpy
+import sys
+
+import jax
+from ml_collections import ConfigDict
+
+from diloco_jax import config as config_lib
+from diloco_jax import extensions
+from diloco_jax.config import conversion
+from diloco_jax.config import flag_values
+from diloco_jax.config import method as method_lib
+from diloco_jax.config import reporting
+from diloco_jax.config import task_args
+from diloco_jax.config import user_code
+from diloco_jax.config import validation
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.fs import locations
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runs.directory.prepare import Lock
+from diloco_jax.sweeps import design
+from diloco_jax.sweeps import earlier_runs
+from diloco_jax.sweeps import results
+from diloco_jax.sweeps import running
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry.analysis import reader
+
+_VALUE = re.compile(
+  r"""\s*(?:"([^"]*)"|'([^']*)'|(\[[^\]]*\]|\([^)]*\)|(?!["'\s])[^,]*?))\s*(?:,|$)"""
+)
+
+
+def _values(text: str) -> list[str]:
+  """Splits at commas outside of quotes and brackets, or raises ValueError."""
+  values, position = [], 0
+  while position <= len(text):
+    match = _VALUE.match(text, position)
+    if match is None:
+      raise ValueError(text)
+    values.append(next(x for x in match.groups() if x is not None))
+    position = match.end() + (not match[0].endswith(','))
+  return values
+
+
+def parse_grid(config: ConfigDict, words: Sequence[str]) -> design.Grid:
+  """Returns the grid that --grid=KEY=A,B flags give, or raises UserError."""
+  paths = (x.removeprefix('config.').partition('=')[0] for x in words)
+  method_lib.declare(config, paths)
+  types = config_lib.leaf_types(config)
+  grid: dict[str, list[object]] = {}
+  for word in words:
+    where = f'--grid={word}'
+    path, _, text = word.removeprefix('config.').partition('=')
+    if path not in types:
+      problem = validation.unknown_key(where, path, list(types), 'train --help')
+      raise UserError([problem])
+    try:
+      values = [flag_values.parse(types[path], x) for x in _values(text)]
+    except (TypeError, ValueError):
+      values = []
+    if not text or not values:
+      expected = f'KEY=A,B with values of type {types[path].__name__}'
+      fix = 'quote a value that contains a comma, or use --arms'
+      raise UserError([Problem(where, text or 'no values', expected, fix)])
+    grid.setdefault(path, []).extend(values)
+  return grid
+
+
+def load_arms(path: pathlib.Path) -> Mapping[str, design.Settings]:
+  """Returns what `get_arms()` in a Python file returns, or raises UserError."""
+  expected = 'a get_arms() that returns a dict of settings for each name'
+  extensions.add_folder(path.resolve().parent)
+  try:
+    arms = runpy.run_path(str(path))['get_arms']()
+    found = {str(name): dict(settings) for name, settings in arms.items()}
+  except Exception as e:  # A user's file may raise anything.
+    got = extensions.describe_error(e)
+    raise UserError([Problem(f'--arms={path}', got, expected, '')]) from e
+  if not found:
+    raise UserError([Problem(f'--arms={path}', 'no arms', expected, '')])
+  return found
+
+
+def _train(
+  runs: list[design.Run],
+  root: pathlib.Path,
+  jobs: int,
+  task: 'Task | running.Factory | None',
+) -> tuple[list[design.Run], dict[str, str]]:
+  """Trains the arms and then their baselines; returns both, and the errors."""
+  if task or any(user_code.named(x.config) for x in runs):
+    jax.clear_caches()  # A cached trace would hide an edited global constant.
+  runs = earlier_runs.continued(runs, root)
+  errors = running.train_all(
+    [x for x in runs if not x.is_added], root, jobs, task
+  )
+  runs = design.with_equal_tokens(runs, root, errors)
+  runs = earlier_runs.continued(runs, root)  # Some baselines are new.
+  if baselines := [x for x in runs if x.is_added]:
+    errors |= running.train_all(baselines, root, jobs, task, 'baselines')
+  return runs, errors
+
+
+def _check_importable(run: design.Run) -> None:
+  """Raises UserError if a job's process cannot load the run's code."""
+  paths = user_code.named(run.config)
+  if hasattr(sys.modules['__main__'], '__file__'):  # A job imports the script.
+    paths = {k: x for k, x in paths.items() if not x.startswith('__main__:')}
+  user_code.check_importable(paths)
+
+
+def _base(
+  config: conversion.AnyConfig, task: object, method: object
+) -> ConfigDict:
+  """Returns a copy of a config that names the given factory and method."""
+  base = conversion.editable(config)
+  if method is not None:
+    base.method = method_lib.named(method)
+  if user_objects.is_factory(task):
+    user_objects.name_factory(base, task)
+  return base
+
+
+@reporting.each_warning_once()
+def sweep(
+  config: conversion.AnyConfig,
+  workdir: str | os.PathLike[str],
+  *,
+  grid: design.Grid | None = None,
+  arms: Mapping[str, design.Settings] | None = None,
+  seeds: Sequence[int] | None = None,
+  baseline: bool = True,
+  jobs: int = 1,
+  task: Task | running.Factory | None = None,
+  method: Callable[..., object] | str | None = None,
+) -> list[reader.Row]:
+  """Trains each arm at each point of a grid in virtual time, and prints a table.
+
+  Finished runs are skipped unless their data or code has changed, and a run that
+  fails does not stop the others.
+
+  Args:
+    config: The settings that all runs share.
+    workdir: Receives the runs, `results.csv`, `curves.csv` and `sweep.html`.
+    grid: The values of each setting, by its dotted path.
+    arms: The settings of each arm, by its name.
+    seeds: The seeds of each arm; by default, that of the config.
+    baseline: Whether to add data-parallel runs with as many tokens.
+    jobs: The number of runs at once. Above 1, each has a process.
+    task: A task or a task factory, in place of the one that the config names.
+    method: Replaces `config.method`. A function is also accepted as the value of
+      `method` in the grid or in an arm.
+
+  Returns:
+    The rows of `results.csv`, one for each run.
+
+  Raises:
+    UserError: An arm is invalid, or `workdir` cannot be used.
+
+  Example:
+    >>> grid = {'outer.lr': [0.7]}
+    >>> rows = diloco_jax.sweep(config, 'runs/lr', grid=grid, task=task)
+    0 of 1 runs are finished...
+    >>> [row['arm'] for row in rows]
+    ['data parallelism', 'outer.lr=0.7']
+  """
+  if jobs > 1 and task is not None:
+    fix = 'name the task in config.task'
+    raise UserError([Problem('jobs', f'{jobs} with a task object', '1', fix)])
+  locations.require_local(os.fspath(workdir), 'workdir')
+  folder = pathlib.Path(workdir).expanduser().absolute()
+  if RunDir(folder).config.exists():
+    expected = 'a directory for a sweep'
+    raise UserError([Problem(str(folder), 'a run', expected, '')])
+  base = _base(config, task, method)
+  grid, arms, seeds = task_args.without_numpy((grid, arms, seeds))
+  seeds = [base.seed] if seeds is None else seeds
+  grid, arms = design.with_method_names(grid or {}, arms or {})
+  runs = design.runs(base, grid, arms, seeds, baseline=baseline)
+  for run in runs if jobs > 1 else ():
+    _check_importable(run)
+  with contextlib.ExitStack() as stack:
+    try:
+      (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
+      stack.callback(Lock(folder).release)
+    except OSError as e:
+      got, expected = e.strerror or str(e), 'a writable directory'
+      raise UserError([Problem(str(folder), got, expected, '')]) from e
+    runs, errors = _train(runs, folder / results.RUNS, jobs, task)
+    rows, text = results.write(runs, grid, folder, errors)
+  print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
+  return rows

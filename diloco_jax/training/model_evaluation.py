@@ -1,0 +1,182 @@
+"""Evaluates any parameters on held-out data, and estimates their model state.
+
+It needs no optimizer, donates nothing, and remembers only which warnings it has given.
+On a mesh of several devices, it must run on the training thread, between two steps.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+import itertools
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diloco_jax.data.samples import Lease
+from diloco_jax.pytrees import PyTree
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import scalars
+from diloco_jax.training import running_statistics
+from diloco_jax.training import sharding
+from diloco_jax.training import validation
+from diloco_jax.training.placed_model import PlacedModel
+from diloco_jax.training.placed_model import with_shardings
+from diloco_jax.training.placed_model import with_task_metrics
+
+# Training batches from which the model state is estimated for an evaluation.
+STATE_BATCHES = 50
+
+
+class _StateBatches:
+  """The numbered batches of an estimate, which are read anew for each pass."""
+
+  def __init__(self, read: Callable[[str, Lease], Iterable[PyTree]]) -> None:
+    self._read = read
+
+  def __iter__(self) -> Iterator[tuple[int, PyTree]]:
+    batches = self._read('train', Lease(0, 1, 0, -1))
+    return enumerate(itertools.islice(batches, STATE_BATCHES))
+
+
+class ModelEvaluation:
+  """The programs that evaluate a model."""
+
+  def __init__(self, model: PlacedModel, has_batch_keys: bool = True) -> None:
+    """With `has_batch_keys`, each held-out batch has a random key of its own."""
+    self._model = model
+    self._has_batch_keys = has_batch_keys
+    self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
+    self._measure = jax.jit(
+      self._evaluate_batch,
+      in_shardings=(
+        model.param_shardings,
+        model.state_shardings,
+        model.batch_sharding,
+        model.frozen_shardings,
+        model.replicated,
+      ),
+      out_shardings=model.replicated,
+    )
+    self._follow = jax.jit(
+      model.loss, out_shardings=(model.replicated, model.state_shardings)
+    )
+
+  def trace(self, batch: PyTree) -> jax.stages.Traced:
+    """Returns the evaluation of a batch of these shapes as a program."""
+    model = self._model
+    params = with_shardings(model.masters, model.param_shardings)
+    state = with_shardings(model.state_shapes, model.state_shardings)
+    return self._measure.trace(
+      params, state, batch, model.frozen_shapes, np.int32(0)
+    )
+
+  def _evaluate_batch(
+    self,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    frozen: PyTree,
+    number: jax.Array,
+  ) -> PyTree:
+    key = jax.random.key(0)
+    if self._has_batch_keys and not getattr(
+      self._model.task, 'has_row_keys', False
+    ):
+      key = jnp.where(number == 0, key, jax.random.fold_in(key, number))
+    params = self._model.whole(params, frozen)
+    loss, _, metrics = self._model.task_loss(params, state, batch, key, False)
+    return {'loss': loss.astype(jnp.float32), **metrics}
+
+  def state_for(
+    self,
+    params: PyTree,
+    find_trained: Callable[[], PyTree],
+    between: Callable[[], None] = lambda: None,
+  ) -> PyTree:
+    """Estimates the model state of parameters that belong to no one island.
+
+    Running statistics are not merged, so they come from training batches.
+    Learned state continues from an island's, if `find_trained` returns one.
+    `between` is called before each batch, and may raise to stop the estimate.
+    """
+    if not jax.tree.leaves(self._model.state_shapes):
+      return self._model.state_shapes
+
+    def forward(state: PyTree, numbered: tuple[int, PyTree]) -> PyTree:
+      between()
+      number, batch = numbered
+      placed = sharding.place_batch(batch, self._model.batch_sharding)
+      key = jax.random.key(number)
+      return self._follow(params, state, placed, key, self._model.frozen)
+
+    def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
+      between()
+      placed = sharding.place_batch(numbered[1], self._model.batch_sharding)
+      try:
+        measured = self._measure(
+          params, state, placed, self._model.frozen, np.int32(0)
+        )
+      except Exception:  # Evaluation may need fields that only test data has.
+        return math.nan
+      return float(measured['loss'])
+
+    trained = None
+    found = find_trained()
+    if found is not None:
+      trained = running_statistics.Trained(
+        self._model.put_state(found), forward, evaluate
+      )
+    return running_statistics.settled(
+      lambda state, batch: forward(state, batch)[1],
+      self._model.init_state(),
+      _StateBatches(self._model.task.batches),
+      trained,
+      evaluate,
+    )
+
+  def evaluate(
+    self, params: PyTree, batches: Iterable[PyTree], state: PyTree
+  ) -> dict[str, float]:
+    """Returns the means over the batches by tokens, and the number of tokens.
+
+    Batches whose loss is not finite are left out and counted as
+    `skipped_batches`. If they hold most of the tokens, the model is at fault
+    rather than the data, and the means are NaN.
+    """
+    params = self._model.trainable(params)
+    sums: dict[str, float] = {}
+    total = 0
+    skipped: dict[int, int] = {}  # The tokens of each batch that is left out.
+    for number, batch in enumerate(batches):
+      tokens = validation.batch_tokens(self._model.task, batch)
+      if not tokens:  # Its means are 0 / 0.
+        continue
+      placed = sharding.place_batch(batch, self._model.batch_sharding)
+      measured = self._measure(
+        params, state, placed, self._model.frozen, np.int32(number)
+      )
+      if not math.isfinite(measured['loss']):
+        skipped[number] = tokens
+        continue
+      for name, value in measured.items():
+        sums[name] = sums.get(name, 0.0) + float(value) * tokens
+      total += tokens
+    if sum(skipped.values()) > total:
+      total += sum(skipped.values())
+      sums = dict.fromkeys(measured, math.nan)
+      logs.tell(logs.WARNING, 'the loss is not finite on most held-out data')
+      skipped = {}
+    own = {'tokens': total}
+    if skipped:
+      own[scalars.SKIPPED_BATCHES] = len(skipped)
+      self._report_held_out(set(skipped))
+    return with_task_metrics(own, {k: x / total for k, x in sums.items()})
+
+  def _report_held_out(self, skipped: set[int]) -> None:
+    if new := sorted(skipped - self._reported_batches):
+      self._reported_batches |= skipped
+      logs.tell(
+        logs.WARNING,
+        f'the evaluation leaves out {len(new)} of its held-out batches, whose'
+        f' loss is not finite; the first is number {new[0]}, counted from 0',
+      )

@@ -1,0 +1,271 @@
+"""An island's inner optimizer, and the learning rate of each step.
+
+The optimizer is chosen once: a method's, the task's, the one that `inner.optimizer`
+names, or a built-in one. The *rate* multiplies its update. The host computes it from
+a `TrainState` alone, so this object holds no training state, and islands can share it.
+"""
+
+from collections.abc import Callable
+import dataclasses
+import functools
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from diloco_jax.algorithm import hyperparameters
+from diloco_jax.algorithm import island_axis
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.protocol import messages as m
+from diloco_jax.pytrees import PyTree
+from diloco_jax.telemetry import logs
+from diloco_jax.training import optimizer_state
+from diloco_jax.training import sharding
+from diloco_jax.training.inner_optimizer import Branched
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.inner_optimizer import inner_optimizer
+from diloco_jax.training.inner_optimizer import schedule
+from diloco_jax.training.inner_optimizer import unwrapped
+from diloco_jax.training.placed_model import Metrics
+from diloco_jax.training.placed_model import PlacedModel
+from diloco_jax.training.train_state import TrainState
+
+
+def _injected_rate(opt_state: PyTree) -> jax.Array | None:
+  """Returns the learning rate of `optax.inject_hyperparams`, if it is unique."""
+  found = optax.tree.get_all_with_path(opt_state, 'learning_rate')
+  rates = [x for _, x in found if isinstance(x, jax.Array) and x.shape == ()]
+  return rates[0] if len(rates) == 1 else None
+
+
+def _check_one_optimizer(of_task: object, inner: InnerOptions) -> None:
+  if of_task is not None and inner.optimizer != 'adamw':
+    expected = "the default, because the task's inner_optimizer replaces it"
+    fix = 'remove one of the two'
+    raise UserError(
+      [Problem('inner.optimizer', inner.optimizer, expected, fix)]
+    )
+
+
+class Length(NamedTuple):
+  """What the learning rate schedule knows of the run.
+
+  Attributes:
+    steps: A schedule of this length ends with the run's budget.
+    may_change: Whether only the syncer knows the length, as with `data.epochs`.
+    branched: The argument of `inner_optimizer.schedule` for a branch.
+  """
+
+  steps: int = 0
+  may_change: bool = False
+  branched: tuple[int, float] | Branched = (0, 0.0)
+
+
+class ScheduledOptimizer:
+  """The built-in optimizer or the user's, with the shardings of its state.
+
+  Attributes:
+    is_built_in: Whether it is ours. The user's has its own learning rate.
+    collectives_in: Names the optimizer if it uses the island axis.
+    moves_copies: Whether `inner.relative_state` has an effect.
+  """
+
+  def __init__(
+    self,
+    model: PlacedModel,
+    options: InnerOptions,
+    length: Length,
+    *,
+    tensors: str,
+    read_initial: Callable[[], PyTree] | None = None,
+    of_method: optax.GradientTransformation | None = None,
+  ) -> None:
+    """`read_initial` returns the parameters that the run began with."""
+    self._model, self.options, self._run = model, options, length
+    self._read_initial = read_initial
+    own = getattr(model.task, 'inner_optimizer', None)
+    _check_one_optimizer(own, options)
+    own = own if of_method is None else lambda _: of_method
+    self._has_schedule = own is None
+    self.is_built_in = own is None and ':' not in options.optimizer
+    self._tx = self._plain_tx = optax.with_extra_args_support(
+      unwrapped(own(options))
+      if own is not None
+      else inner_optimizer(options, tensors, model.param_shardings)
+    )
+    self._adapt_optimizer()
+    self.shapes = jax.eval_shape(self._tx.init, model.masters)
+    self.shardings = sharding.like_params(
+      self.shapes, model.param_shapes, model.param_shardings, model.mesh
+    )
+    self._init = jax.jit(self._tx.init, out_shardings=self.shardings)
+
+  def _adapt_optimizer(self) -> None:
+    self._extra_arguments: tuple[str, ...] = ('index',)
+    self.collectives_in = ''
+    self.moves_copies = False
+    # The parameter that each leaf of reference weights in the state copies.
+    self._references: dict[int, int] = {}
+    if self.is_built_in:
+      return
+    where = f'inner.optimizer={self.options.optimizer}'
+    if hasattr(self._model.task, 'inner_optimizer'):
+      where = "the task's inner_optimizer"
+    if optimizer_state.has_collectives(self._tx, self._model.masters):
+      self.collectives_in = where
+      self._tx = self._tx._replace(update=island_axis.alone(self._tx.update))
+    single = self._tx
+    self._extra_arguments = optimizer_state.extra_arguments(
+      self._tx, self._model.masters, where
+    )
+    if self.options.fixed_references:
+      self._references = optimizer_state.references(
+        self._plain_tx, self._model.masters, self._extra_arguments
+      )
+    if self.options.relative_state:
+      self._tx = optimizer_state.relative(
+        self._tx, self._model.masters, self._references
+      )
+      self.moves_copies = self._tx is not single
+
+  # Its state.
+
+  def init(self, params: PyTree, step: int = 0) -> PyTree:
+    """Returns a new state for an island that begins at this global step."""
+    state = self._init(params)
+    if self.is_built_in or not step:
+      return state
+    if (initial := self.reference_weights()) is not None:
+      state = self.with_references(
+        state,
+        initial,
+        lambda x, old: sharding.fresh(x, old.sharding, old.dtype),
+      )
+    if part := optimizer_state.restarting(state):
+      logs.tell(
+        logs.WARNING,
+        f'the optimizer state is new at step {step}, so any learning rate '
+        f'schedule within {part} starts again',
+      )
+    return state
+
+  def reference_weights(self) -> PyTree:
+    """Returns the run's initial parameters if the optimizer needs them, or None."""
+    if not (self._references and self._read_initial):
+      return None
+    try:
+      return self._read_initial()
+    except UserError as error:
+      text = (
+        f"the optimizer's reference weights are now the current ones: {error}"
+      )
+      logs.tell(logs.WARNING, text)
+      return None
+
+  def with_references(
+    self,
+    opt_state: PyTree,
+    initial: PyTree,
+    place: Callable[[jax.Array, jax.Array], jax.Array],
+  ) -> PyTree:
+    """Sets each reference in an optimizer state to `place(parameter, leaf)`."""
+    leaves, structure = jax.tree.flatten(opt_state)
+    params = jax.tree.leaves(initial)
+    for k, source in self._references.items():
+      leaves[k] = place(params[source], leaves[k])
+    return jax.tree.unflatten(structure, leaves)
+
+  def at_step(self, state: PyTree, step: int) -> PyTree:
+    """Returns a state whose own schedules are at this global step."""
+    if self.is_built_in:
+      return state
+    return optimizer_state.at_step(state, step, self._model.replicated)
+
+  def with_hyperparameters(self, state: PyTree) -> PyTree:
+    """Returns a restored state with this optimizer's hyperparameters."""
+    return hyperparameters.reset(
+      self._tx, state, self._model.masters, self._model.replicated
+    )
+
+  # Its update.
+
+  def transformation(
+    self, *, on_island: bool
+  ) -> optax.GradientTransformationExtraArgs:
+    """Returns the optimizer. Its `update` needs `rate`, `index`, `value` and `progress`.
+
+    Args:
+      on_island: False if the caller has an island axis, and handles
+        `inner.relative_state` itself.
+    """
+    tx = self._tx if on_island else self._plain_tx
+    return optax.GradientTransformationExtraArgs(
+      tx.init, functools.partial(self._update, tx)
+    )
+
+  def _update(
+    self,
+    tx: optax.GradientTransformationExtraArgs,
+    grads: PyTree,
+    opt_state: PyTree,
+    params: PyTree,
+    *,
+    rate: jax.Array,
+    **known: jax.Array,
+  ) -> tuple[PyTree, PyTree]:
+    updates, opt_state = tx.update(
+      grads, opt_state, params, **{x: known[x] for x in self._extra_arguments}
+    )
+    return jax.tree.map(lambda x: rate * x, updates), opt_state
+
+  def rate_metrics(self, rate: jax.Array, opt_state: PyTree) -> Metrics:
+    """Returns the `learning_rate` of a step, if it is known."""
+    if self.is_built_in:
+      return {'learning_rate': rate}
+    if (injected := _injected_rate(opt_state)) is not None:
+      return {'learning_rate': rate * injected.astype(jnp.float32)}
+    return {}
+
+  # Its schedule.
+
+  def rate(self, state: TrainState) -> float:
+    """Returns the factor of the next step's update."""
+    first, steps = state.warmup
+    warmup = min(1.0, (state.step - first + 1) / max(1, steps))
+    if not self._has_schedule:
+      return warmup
+    options, length = self.options, self._length(state.progress)
+    if length != self._run.steps:
+      options = dataclasses.replace(options, total_steps=length)
+    rate: float = schedule(options, branched=self._run.branched)(
+      self._position(state)
+    )
+    return rate * warmup
+
+  def progress(self, state: TrainState) -> tuple[int, float]:
+    """Returns the step of a user's schedule or -1, and the run's completed fraction."""
+    total = self._run.steps or self.options.total_steps
+    now = state.progress or m.Progress(-1, min(1.0, state.step / total))
+    # A user's schedule was built for `total_steps`, so it is stretched instead.
+    return now.position(
+      total if self._run.may_change and state.progress else 0
+    ), now.fraction
+
+  def _length(self, progress: m.Progress | None) -> int:
+    """Returns the run's steps. With `data.epochs`, only the syncer knows them."""
+    if self._run.may_change and progress and progress.fraction:
+      return max(1, round(progress.step / progress.fraction))
+    return self._run.steps
+
+  def _position(self, state: TrainState) -> int:
+    """Returns the step of the built-in schedule; the warm-up is never scaled."""
+    if state.progress is None:
+      return state.step
+    step, inner = state.progress.position(), self.options
+    if step < inner.warmup_steps or inner.total_steps != self._run.steps:
+      return step
+    return max(
+      inner.warmup_steps, state.progress.position(self._length(state.progress))
+    )

@@ -1,0 +1,281 @@
+"""Builds an island's programs, and offers them with one mutable state.
+
+The runtimes call `train_step` with states of their own. The methods here are for
+programs that want one object that trains, and they only delegate.
+"""
+
+from collections.abc import Callable, Iterable
+import copy
+from typing import Any
+
+import jax
+import optax
+
+from diloco_jax.algorithm.tensors import AUTO
+from diloco_jax.protocol import messages as m
+from diloco_jax.pytrees import PyTree
+from diloco_jax.training import sharding
+from diloco_jax.training import starting
+from diloco_jax.training import validation
+from diloco_jax.training.inner_optimizer import Branched
+from diloco_jax.training.inner_optimizer import InnerOptions
+from diloco_jax.training.model_evaluation import STATE_BATCHES as STATE_BATCHES
+from diloco_jax.training.model_evaluation import ModelEvaluation
+from diloco_jax.training.placed_model import Metrics as Metrics
+from diloco_jax.training.placed_model import PlacedModel
+from diloco_jax.training.placed_model import (
+  with_task_metrics as with_task_metrics,
+)
+from diloco_jax.training.scheduled_optimizer import Length
+from diloco_jax.training.scheduled_optimizer import ScheduledOptimizer
+from diloco_jax.training.train_state import Extra
+from diloco_jax.training.train_step import TrainStep
+
+
+def _field(name: str) -> property:
+  """Returns an attribute that stands for a field of the trainer's state."""
+  return property(
+    lambda self: getattr(self.state, name),
+    lambda self, value: self._set(**{name: value}),
+  )
+
+
+class Trainer:
+  """The programs of inner training, and a `TrainState`. Parameters pass through.
+
+  Attributes:
+    metrics: Those of the last call of `step`.
+    find_model_state: Returns an island's trained model state, or None. Without
+      it, `state_for` uses the trainer's own.
+  """
+
+  find_model_state: Callable[[], PyTree] | None = None
+  index = _field('step')
+  lane = _field('island')
+  progress = _field('progress')
+  gradient_history = _field('gradient_history')
+
+  def __init__(
+    self,
+    task: Any,
+    inner: InnerOptions,
+    mesh_options: sharding.MeshOptions,
+    *,
+    seed: int,
+    batch_size: int,
+    devices: Any = None,
+    frozen: Callable[[], PyTree] | None = None,
+    steps: int = 0,
+    tensors: str = AUTO,
+    initial: Callable[[], PyTree] | None = None,
+    steps_may_change: bool = False,
+    branched: tuple[int, float] | Branched = (0, 0.0),
+    optimizer: optax.GradientTransformation | None = None,
+    has_batch_keys: bool = True,
+  ):
+    """Checks the mesh and plans the shardings; allocates nothing.
+
+    `frozen` returns the frozen parameters; by default they come from the seed.
+    `initial` returns the trainable ones that the run began with.
+    A schedule that is as long as the run, `steps`, ends with the run's budget.
+    `branched` is passed on to `schedule`. `optimizer` is that of a method.
+
+    Raises:
+      UserError: mesh, batch, parameters or their sharding rules do not fit.
+    """
+    self.mesh = sharding.make_mesh(mesh_options, devices)
+    self.model = PlacedModel(
+      task,
+      inner,
+      self.mesh,
+      seed=seed,
+      batch_size=batch_size,
+      read_frozen=frozen,
+    )
+    self.param_shapes = self.model.param_shapes
+    self.param_shardings = self.model.param_shardings
+    self.frozen_shapes = self.model.frozen_shapes
+    validation.check_tensors(self.param_shapes, tensors)
+    length = Length(steps, steps_may_change, branched)
+    self.optimizer = ScheduledOptimizer(
+      self.model,
+      inner,
+      length,
+      tensors=tensors,
+      read_initial=initial,
+      of_method=optimizer,
+    )
+    self.collectives_in = self.optimizer.collectives_in
+    self.moves_copies = self.optimizer.moves_copies
+    self.train_step = TrainStep(self.model, self.optimizer)
+    self.evaluation = ModelEvaluation(self.model, has_batch_keys)
+    self.state = self.train_step.blank
+    self.metrics: Metrics = {}
+
+  # The state.
+
+  def _set(self, **fields: PyTree) -> None:
+    self.state = self.state._replace(**fields)
+
+  def init(self, *, random: bool = True) -> PyTree:
+    """Starts a new state, and returns parameters from the seed, or else zeros."""
+    params, extra = starting.placeholders(self.train_step, random=random)
+    self._set(optimizer=extra['optimizer'], model=extra['state'])
+    return params
+
+  def begin(self, start: m.Start, params: PyTree, *, is_fresh: bool) -> None:
+    """Prepares for a first step, with a new optimizer state if `is_fresh`."""
+    if is_fresh:
+      self.restart_optimizer(params, start.global_step)
+    self.state = starting.first_state(
+      self.train_step, start, params, self.extra, is_on_mesh=True
+    )
+
+  def step(self, params: PyTree, batch: PyTree) -> tuple[PyTree, jax.Array]:
+    """Takes a `TrainStep`, and returns the new parameters and the loss."""
+    params, self.state, loss, self.metrics = self.train_step(
+      params, self.state, batch
+    )
+    return params, loss
+
+  @property
+  def extra(self) -> Extra:
+    """The stored part of the state. Setting it copies the values to the mesh."""
+    return self.state.as_extra()
+
+  @extra.setter
+  def extra(self, value: Extra) -> None:
+    self.state = starting.on_mesh(self.train_step, self.state.with_extra(value))
+
+  def exchange(self, value: dict[str, PyTree]) -> None:
+    self.state = self.state.with_extra(value)
+
+  def set_model_state(self, state: PyTree) -> None:
+    self._set(model=self.model.put_state(state))
+
+  def restart_optimizer(self, params: PyTree, step: int) -> None:
+    if not self.optimizer.is_built_in:
+      self._set(optimizer=None)  # This frees the old one first.
+      self._set(optimizer=self.optimizer.init(params, step))
+
+  def continue_at(self, step: int) -> None:
+    self._set(
+      step=step, optimizer=self.optimizer.at_step(self.state.optimizer, step)
+    )
+
+  def rewarm(self, steps: int) -> None:
+    self._set(warmup=(self.state.step, steps))
+
+  def reset_hyperparameters(self) -> None:
+    self._set(
+      optimizer=self.optimizer.with_hyperparameters(self.state.optimizer)
+    )
+
+  def limit_gradients(self) -> None:
+    self.train_step.limit_gradients()
+    self._set(gradient_history=self.train_step.blank.gradient_history)
+
+  def rate(self) -> float:
+    return self.optimizer.rate(self.state)
+
+  def place(self, batch: PyTree) -> PyTree:
+    return self.train_step.place(batch, self.state.step)
+
+  # Evaluation.
+
+  def evaluating(self, find_model_state: Callable[[], PyTree]) -> 'Trainer':
+    """Returns a trainer with the same programs, for another island's model state."""
+    other = copy.copy(self)
+    other.find_model_state = find_model_state
+    return other
+
+  def state_for(
+    self, params: PyTree, between: Callable[[], None] = lambda: None
+  ) -> PyTree:
+    return self.evaluation.state_for(
+      params, self.find_model_state or (lambda: self.state.model), between
+    )
+
+  def evaluate(
+    self, params: PyTree, batches: Iterable[PyTree], state: PyTree = None
+  ) -> dict[str, float]:
+    if state is None:
+      state = self.state_for(self.model.trainable(params))
+    return self.evaluation.evaluate(params, batches, state)
+
+  def trace_evaluation(self, batch: PyTree) -> jax.stages.Traced:
+    return self.evaluation.trace(batch)
+
+  # The programs.
+
+  @property
+  def frozen(self) -> PyTree:
+    return self.model.frozen
+
+  @property
+  def carry(self) -> tuple[PyTree, PyTree, PyTree]:
+    return self.train_step.carry
+
+  @property
+  def batch_shapes(self) -> PyTree:
+    return self.train_step.batch_shapes
+
+  @property
+  def batch_rows(self) -> int:
+    return validation.rows(self.batch_shapes)
+
+  def expect(self, batch: PyTree) -> None:
+    self.train_step.expect(batch)
+
+  def compile(self, batch: PyTree) -> jax.stages.Compiled:
+    return self.train_step.compile(batch)
+
+  def trace(self, batch: PyTree) -> jax.stages.Traced:
+    return self.train_step.trace(batch)
+
+  def whole(self, params: PyTree) -> PyTree:
+    return self.model.whole(params, self.frozen)
+
+  def init_model(self, *, random: bool) -> tuple[PyTree, PyTree]:
+    return self.model.init(random=random)
+
+  def put(self, params: PyTree) -> PyTree:
+    return self.model.put(params)
+
+  def gradients(
+    self,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    key: jax.Array,
+    counts: jax.Array,
+    frozen: PyTree,
+  ) -> tuple[tuple[PyTree, jax.Array, Metrics], PyTree]:
+    return self.model.gradients(params, state, batch, key, counts, frozen)
+
+  def loss(
+    self,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    key: jax.Array,
+    frozen: PyTree = None,
+  ) -> PyTree:
+    return self.model.loss(params, state, batch, key, frozen)
+
+  def scheduled_optimizer(self) -> optax.GradientTransformationExtraArgs:
+    return self.optimizer.transformation(on_island=False)
+
+  def rate_metrics(self, rate: jax.Array, opt_state: PyTree) -> Metrics:
+    return self.optimizer.rate_metrics(rate, opt_state)
+
+  def reference_weights(self) -> PyTree:
+    return self.optimizer.reference_weights()
+
+  def with_references(
+    self,
+    opt_state: PyTree,
+    initial: PyTree,
+    place: Callable[[jax.Array, jax.Array], jax.Array],
+  ) -> PyTree:
+    return self.optimizer.with_references(opt_state, initial, place)

@@ -1,0 +1,59 @@
+"""Reference weights in an optimizer's state stay fixed through merges."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from diloco_jax import config as config_lib
+from diloco_jax.runs import assembly
+from diloco_jax.training import optimizer_state
+
+TOWARD_THE_START = optax.GradientTransformation(
+  lambda params: jax.tree.map(jnp.copy, params),
+  lambda _, first, params: (optax.tree.sub(first, params), first),
+)
+
+
+class Task:
+  def __init__(self, tx):
+    self.inner_optimizer = lambda _: tx
+
+  def init(self, key):
+    return {'w': jnp.ones(2)}, {}
+
+  def loss(self, params, state, batch, key, train):
+    return params['w'].sum(), (state, {})
+
+
+@pytest.mark.parametrize('rejoins', [False, True])
+@pytest.mark.parametrize(
+  'wrap',
+  [
+    optax.chain,
+    lambda x: optax.apply_if_finite(x, 3),
+    lambda x: optax.MultiSteps(x, 1),
+  ],
+)
+def test_a_merge_does_not_move_the_reference(wrap, rejoins):
+  run = config_lib.resolve(config_lib.default_config())
+  trainer = assembly.make_trainer(run, Task(wrap(TOWARD_THE_START)))
+  merged = trainer.put({'w': trainer.init()['w'] + 5})
+  if rejoins:
+    trainer.restart_optimizer(merged, 100)
+  params, _ = trainer.step(merged, np.ones(8))
+  np.testing.assert_allclose(params['w'], 1)
+
+
+@pytest.mark.parametrize(
+  'tx',
+  [
+    optax.contrib.schedule_free_adamw(),
+    optax.contrib.prodigy(),
+    optax.contrib.dog(),
+    optax.contrib.mechanize(optax.sgd(1.0)),
+  ],
+)
+def test_the_copies_of_other_optimizers_follow_merges(tx):
+  assert not optimizer_state.references(tx, {'w': jnp.ones(2)}, ())
