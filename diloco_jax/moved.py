@@ -4,14 +4,64 @@ Importing an old path gives the very module that is now at the new one. A name
 that it no longer defines is loaded from `compat` when it is asked for.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+import contextlib
 import importlib
 import importlib.abc
 import importlib.machinery
+import importlib.util
 import sys
 import types
 
 _PREFIX = 'diloco_jax.'
+
+# The packages of version 0.8.0 that have moved together with their modules.
+_PACKAGES = {
+  'launch.assembly': 'runs.assembly',
+  'launch.benchmark': 'commands.benchmark',
+  'launch.cluster': 'cluster',
+  'launch.commands': 'commands',
+  'launch.corpus': 'runs.corpus',
+  'launch.exchange': 'runs.method',
+  'launch.one_program': 'runtimes.one_program',
+  'launch.planner': 'planner',
+  'launch.roles': 'runtimes.roles',
+  'launch.rundir': 'runs.directory',
+  'launch.saved_models': 'runs.saved_models',
+  'launch.sites': 'runtimes.sites',
+  'launch.sweeps': 'sweeps',
+  'runtime': 'host',
+}
+# No package takes its place, because `runtimes.virtual` is not its module `virtual`.
+_DISSOLVED = 'launch.in_process'
+_FROM_ISLAND = {
+  'compat': ('anchors', 'rule_anchors', 'sharded_anchors'),
+  'island.exchange': (
+    'codec_memory', 'codec_programs', 'device_codec', 'device_ops',
+    'initial_parameters', 'rule_boundary',
+  ),
+  'training': (
+    'flops', 'frozen', 'gradient_limit', 'inner_optimizer', 'microbatches',
+    'model_evaluation', 'muon', 'optimizer_state', 'options', 'placed_model',
+    'profiling', 'running_statistics', 'scheduled_optimizer', 'sharding',
+    'skipping', 'starting', 'topologies', 'train_state', 'train_step',
+    'trainer', 'utilization', 'validation', 'whole_matrices',
+  ),
+}  # fmt: skip
+# The modules of version 0.8.0 that have moved on their own.
+_MODULES = {
+  'island.multihost.follower': 'island.follower',
+  'island.multihost.local_shards': 'training.local_shards',
+  'launch.commands.sweep': 'sweeps.sweep',
+  'launch.in_process.program': 'runtimes.one_program.entry',
+  'launch.in_process.rigid_job': 'runtimes.virtual.rigid_job',
+  'launch.in_process.running': 'runtimes.running',
+  'launch.in_process.threads': 'runtimes.threads',
+  'launch.in_process.virtual': 'runtimes.virtual.run',
+  'launch.in_process.virtual_conditions': 'runtimes.virtual.conditions',
+  'launch.rundir.loading': 'runs.loading',
+  **{f'island.{x}': f'{k}.{x}' for k, y in _FROM_ISLAND.items() for x in y},
+}
 
 # Old path -> new path, both below the package.
 MOVED: dict[str, str] = {
@@ -199,6 +249,9 @@ MOVED: dict[str, str] = {
   'protocol.syncer.quarantine': 'protocol.syncer.guard.quarantine',
   # Version 0.7.0.
   'launch.planner.host_memory': 'host.host_memory',
+  # Version 0.8.0.
+  **_MODULES,
+  **_PACKAGES,
 }
 
 # Module of `compat` -> the old paths of the modules that it has names for.
@@ -208,7 +261,10 @@ ADAPTERS = {
   'data_sets': (
     'launch.assembly', 'launch.corpus.data_check', 'launch.corpus.preparation',
   ),
-  'island': ('launch.connecting', 'launch.islanding'),
+  'island': (
+    'island.train_loop', 'launch.connecting', 'launch.islanding',
+    'launch.roles.island',
+  ),
   'moved_names': (
     'data.token_cache.folders', 'data.token_cache.manifest', 'launch.role',
     'launch.unused_settings', 'telemetry.jsonl', 'launch.cluster.accelerators',
@@ -244,6 +300,28 @@ _ADAPTER_OF = {old: name for name, paths in ADAPTERS.items() for old in paths}
 _EXTENDED = {*_ADAPTER_OF, *(old.rpartition('.')[0] for old in MOVED)}
 
 
+_IN_0_8 = {new: old for old, new in (_MODULES | _PACKAGES).items()}
+
+
+def _translated(path: str, table: Mapping[str, str]) -> str:
+  """Replaces the longest prefix of a dotted path that a table has."""
+  if path in table or '.' not in path:
+    return table.get(path, path)
+  package, _, name = path.rpartition('.')
+  return f'{_translated(package, table)}.{name}'
+
+
+def _new_path(old: str) -> str:
+  return MOVED.get(old) or _translated(old, _PACKAGES)
+
+
+def name_in_0_8(module: str) -> str:
+  """Returns the full name that a module had in version 0.8."""
+  if not module.startswith(_PREFIX):
+    return module
+  return _PREFIX + _translated(module.removeprefix(_PREFIX), _IN_0_8)
+
+
 def _adapter(old: str) -> types.ModuleType:
   return importlib.import_module(f'{_PREFIX}compat.{_ADAPTER_OF[old]}')
 
@@ -265,12 +343,16 @@ def _extend(module: types.ModuleType, old: str) -> None:
   own = vars(module).get('__getattr__')
 
   def find(name: str) -> object:
-    if (path := f'{old}.{name}'.lstrip('.')) in MOVED:
+    path = f'{old}.{name}'.lstrip('.')
+    if path in MOVED or path == _DISSOLVED:
       return importlib.import_module(_PREFIX + path)
     if old in _ADAPTER_OF and (name == '__all__' or not name.startswith('_')):
       names = _adapter(old).NAMES[old]
       if name == '__all__':  # For `import *`.
-        return [x for x in (*vars(module), *names) if not x.startswith('_')]
+        found = [*vars(module), *names]
+        with contextlib.suppress(AttributeError):  # It may have two old paths.
+          found += own(name) if own else ()
+        return [x for x in found if not x.startswith('_')]
       if name in names:
         return names[name]
     if own:
@@ -286,11 +368,11 @@ def _extend(module: types.ModuleType, old: str) -> None:
 
 
 class _ExtendingLoader(importlib.machinery.SourceFileLoader):
-  """Loads a module that has kept its path but not all of its names."""
+  """Loads a module that has lost some of its names or submodules."""
 
   def exec_module(self, module: types.ModuleType) -> None:
     super().exec_module(module)
-    _extend(module, self.name.removeprefix(_PREFIX))
+    _extend(module, name_in_0_8(self.name).removeprefix(_PREFIX))
 
 
 class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
@@ -303,9 +385,12 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     old = fullname.removeprefix(_PREFIX)
     if old == fullname:
       return None
-    if old in MOVED:
-      return importlib.machinery.ModuleSpec(fullname, self)
-    if old in _EXTENDED:
+    if old == _DISSOLVED:
+      return importlib.machinery.ModuleSpec(fullname, self, is_package=True)
+    if (new := _new_path(old)) != old:
+      exists = old in MOVED or importlib.util.find_spec(_PREFIX + new)
+      return importlib.machinery.ModuleSpec(fullname, self) if exists else None
+    if name_in_0_8(fullname).removeprefix(_PREFIX) in _EXTENDED:
       spec = importlib.machinery.PathFinder.find_spec(fullname, path)
       if spec and isinstance(spec.loader, importlib.machinery.SourceFileLoader):
         spec.loader = _ExtendingLoader(fullname, spec.loader.path)
@@ -315,10 +400,19 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
   def exec_module(self, module: types.ModuleType) -> None:
     # The import system returns whatever is in `sys.modules` afterwards.
     old = module.__name__.removeprefix(_PREFIX)
-    new = importlib.import_module(_PREFIX + MOVED[old])
-    sys.modules[module.__name__] = new
+    if old != _DISSOLVED:
+      new = importlib.import_module(_PREFIX + _new_path(old))
+      sys.modules[module.__name__] = new
+      module = new
     if old in _EXTENDED:
-      _extend(new, old)
+      _extend(module, old)
+
+  def get_code(self, fullname: str) -> types.CodeType | None:
+    """Lets `python -m` run a module by its old path."""
+    new = _PREFIX + _new_path(fullname.removeprefix(_PREFIX))
+    loader = getattr(importlib.util.find_spec(new), 'loader', None)
+    has_source = isinstance(loader, importlib.machinery.SourceFileLoader)
+    return loader.get_code(new) if loader and has_source else None
 
 
 def install() -> None:

@@ -1,1 +1,1 @@
-"""One module for each subcommand that works on a run."""
+"""One module for each subcommand that works on a run, except `sweep`."""

@@ -15,6 +15,7 @@ import types
 
 import numpy as np
 
+from diloco_jax import moved
 from diloco_jax.extensions import blame
 
 _PLAIN = (bool, int, float, complex, str, bytes, range, type(None), np.dtype)
@@ -77,7 +78,7 @@ def _parts(value: object, with_mutable: bool) -> Iterator[object]:
     yield value.__bases__
     yield from (x for x in vars(value).items() if x[0] not in _IGNORED)
   elif isinstance(value, (type, types.ModuleType, types.BuiltinFunctionType)):
-    yield value.__name__
+    yield moved.name_in_0_8(value.__name__)
   elif isinstance(value, property):
     yield value.fget
   elif isinstance(value, frozenset):

@@ -3,10 +3,13 @@
 import ast
 import functools
 import importlib
+import importlib.util
 import inspect
 import json
 import os
 import pathlib
+import pickle
+import runpy
 import subprocess
 import sys
 import traceback
@@ -297,6 +300,21 @@ class ApiTest(absltest.TestCase):
     self.assertNotEmpty(old)
     for name, signature in old.items():
       self.assertStartsWith(f'{new.get(name)} ', f'{signature} ', name)
+
+  @pytest.mark.integration
+  def test_pickles_find_the_released_classes_and_functions(self):
+    for path in dict(released_signatures()):
+      where, _, name = path.partition(':')
+      if where and '.' not in name and callable(found := find(path)):
+        stored = f'cdiloco_jax.{where}\n{name}\n.'.encode()
+        self.assertEqual(pickle.loads(stored), found, path)
+
+  def test_a_moved_module_runs_by_its_old_path(self):
+    names = runpy.run_module('diloco_jax.launch.cluster.summarizer')
+    self.assertIn('Summarizer', names)
+    self.assertIsNone(
+      importlib.util.find_spec('diloco_jax.launch.roles.nothing')
+    )
 
   def test_released_modules_import(self):
     for package, names in IMPORTED.items():
