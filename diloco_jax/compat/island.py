@@ -1,4 +1,4 @@
-"""Island start-up with the keyword arguments of version 0.1.0."""
+"""The start-up and the training loops of an island in earlier releases."""
 
 from collections.abc import Callable, Sequence
 import pathlib
@@ -7,7 +7,9 @@ import jax
 
 from diloco_jax.cluster import discovery
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.feed import Feed
 from diloco_jax.host.clock import Clock
+from diloco_jax.island import train_loop
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.hook import Island
@@ -18,8 +20,10 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles import island
+from diloco_jax.runtimes.roles.island import take_steps
 from diloco_jax.runtimes.roles.recorder import Recorder
 from diloco_jax.tasks.base import Task
+from diloco_jax.training.train_state import TrainState
 from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport.base import Endpoint
 
@@ -65,7 +69,49 @@ def make_island(
   )  # fmt: skip
 
 
+def train(
+  island: Island,
+  trainer: Trainer,
+  batches: Feed,
+  *,
+  tokens: Callable[[PyTree], int],
+  rhythm: train_loop.Rhythm,
+  on_step: Callable[[Island], None] | None = None,
+) -> PyTree:
+  """Runs `train_loop.steps` on the trainer's state, and returns the parameters."""
+  step, first = trainer.train_step, trainer.state
+  for state in train_loop.steps(
+    island, step, first, batches, tokens=tokens, rhythm=rhythm
+  ):
+    trainer.exchange(state.as_extra())
+    if on_step is not None:
+      on_step(island)
+  return island.params
+
+
+def go_on(
+  run: RunConfig,
+  task: Task,
+  trainer: Trainer,
+  island: Island,
+  after_step: Callable[[Island, Feed], None] | None = None,
+  is_fresh: bool = False,
+) -> None:
+  """Runs `take_steps` on the trainer's state."""
+  assert island.start is not None
+  trainer.begin(island.start, island.params, is_fresh=is_fresh)
+
+  def on_step(state: TrainState, batches: Feed) -> None:
+    trainer.exchange(state.as_extra())
+    if after_step is not None:
+      after_step(island, batches)
+
+  take_steps(run, task, trainer.train_step, trainer.state, island, on_step)
+
+
 NAMES: dict[str, dict[str, object]] = {
+  'island.train_loop': {'train': train},
+  'launch.roles.island': {'go_on': go_on},
   'launch.connecting': {
     'make_island': make_island,
     'newest_address': discovery.newest_address,

@@ -12,7 +12,6 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.training import validation
 from diloco_jax.training.train_state import TrainState
 from diloco_jax.training.train_step import TrainStep
-from diloco_jax.training.trainer import Trainer
 
 
 class Rhythm:
@@ -54,39 +53,6 @@ class Rhythm:
       # A step that took longer moves the rhythm; it is not caught up with.
       self._due -= left
     self._due += self._floor_s
-
-
-def train(
-  island: Island,
-  trainer: Trainer,
-  batches: Feed,
-  *,
-  tokens: Callable[[Any], int],
-  rhythm: Rhythm,
-  on_step: Callable[[Island], None] | None = None,
-) -> Any:
-  """Train until the run is over; returns the island's own parameters.
-
-  Args:
-    island: joined.
-    trainer: with parameters' shardings like the island's.
-    batches: of this island's lease, without end.
-    tokens: in a batch.
-    rhythm: of the steps.
-    on_step: called after each step.
-  """
-  for state in steps(
-    island,
-    trainer.train_step,
-    trainer.state,
-    batches,
-    tokens=tokens,
-    rhythm=rhythm,
-  ):
-    trainer.exchange(state.as_extra())
-    if on_step is not None:
-      on_step(island)
-  return island.params
 
 
 def steps(

@@ -79,6 +79,15 @@ class Found(NamedTuple):
   on_devices: bool = False  # Every process has read its own shards.
 
 
+class _Parts(NamedTuple):
+  """An island that is compiled and restored, but has not joined the run."""
+
+  trainer: Trainer
+  island: Island
+  inner: InnerState
+  found: Found | None
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Context:
   """What one incarnation of an island starts with, in any runtime."""
@@ -187,42 +196,54 @@ def run_incarnation(context: Context) -> Outcome:
   Raises:
     UserError: the syncer refuses it, or its checkpoints are another run's.
   """
+  context = _with_attachments(context)
+  with context.compiling, xla.caching_small_programs():
+    stopwatch = Stopwatch(context.launched)
+    recorder = _recorder(context)
+    prepare = _Preparation(context, recorder, stopwatch).run
+    parts = aside(prepare) if context.shares_core else prepare()
+  context.on_ready(parts.trainer)
+  _warn_of_old_sharding(context)
+  _join(context, parts, stopwatch)
+  island = parts.island
+  with _profiled(context.run, island, context.workdir) as profile:
+    if not island.should_stop:
+      _Training(context, parts, profile).run()
+  _end(context, island, recorder)
+  return Outcome(island.stop_reason, island.finished_step, island.params)
+
+
+def _with_attachments(context: Context) -> Context:
+  """Returns a context whose endpoint can also send evaluations and model state."""
   endpoint = context.endpoint
   if _evaluates(context):
     endpoint = connection.Complete(endpoint, keeps_model=True)
-  if endpoint is not context.endpoint or _offers_model_state(context):
-    context = dataclasses.replace(
-      context, endpoint=attachments.Sender(endpoint, is_supported=True)
-    )
+  elif not _offers_model_state(context):
+    return context
+  sender = attachments.Sender(endpoint, is_supported=True)
+  return dataclasses.replace(context, endpoint=sender)
 
-  def begin() -> tuple[Trainer, Island, InnerState, Found | None]:
-    return _prepared(context, recorder, parts)
 
-  with context.compiling, xla.caching_small_programs():
-    parts = Stopwatch(context.launched)
-    recorder = _recorder(context)
-    trainer, island, inner, found = (
-      aside(begin) if context.shares_core else begin()
-    )
-  context.on_ready(trainer)
-  _warn_of_old_sharding(context)
+def _join(context: Context, parts: _Parts, stopwatch: 'Stopwatch') -> None:
+  """Waits until the island may train, and opens its metrics."""
+  island = parts.island
   _tell_stage(context, 'joining the run')
   island.watch(context.should_leave)
   client.join(island, None, _arriving(context))
-  parts.lap('join_s')
+  stopwatch.lap('join_s')
   logs.name_island(island.index)
-  parts.write(context.workdir, context.index, island, context.clock)
-  island.log_to(_metrics(context, trainer))
-  with _profiled(context.run, island, context.workdir) as profile:
-    if not island.should_stop:
-      _train(context, trainer, island, inner, found, profile)
+  stopwatch.write(context.workdir, context.index, island, context.clock)
+  island.log_to(_metrics(context, parts.trainer))
+
+
+def _end(context: Context, island: Island, recorder: Recorder | None) -> None:
   context.peers.order(group.STOP, reason=island.stop_reason)
   # They would keep the trainer's memory alive.
-  island.on_complete = island.on_idle = None
+  island.on_complete = None
+  island.on_idle = None
   island.close_log()
   if recorder is not None:
     recorder.close()
-  return Outcome(island.stop_reason, island.finished_step, island.params)
 
 
 def _evaluates(context: Context) -> bool:
@@ -237,35 +258,56 @@ def _offers_model_state(context: Context) -> bool:
   return run.sync.revision >= POOLING and bool(jax.tree.leaves(state))
 
 
-def _prepared(
-  context: Context, recorder: Recorder | None, parts: 'Stopwatch'
-) -> tuple[Trainer, Island, InnerState, Found | None]:
-  """Compiles and restores. An island that rejoins downloads meanwhile."""
-  made: list[tuple[Island, InnerState, Found | None]] = []
+class _Preparation:
+  """Compiles the training step, and then restores the island.
 
-  def make(trainer: Trainer) -> None:
-    parts.lap('compile_s')
-    island, inner, found, on_devices = _made(context, trainer, recorder)
-    parts.lap('restore_s')
-    island.warm_up(island.params, on_devices)
-    parts.lap('warm_up_s')
-    made.append((island, inner, found))
+  An island that rejoins is restored first, so that it downloads the model while it
+  compiles. It is kept in `_early` until the step is compiled.
+  """
 
-  def prefetch(trainer: Trainer) -> None:
-    if not made and _rejoins_alone(context):
-      make(trainer)
-      made[0][0].prefetch()
+  def __init__(
+    self, context: Context, recorder: Recorder | None, stopwatch: 'Stopwatch'
+  ):
+    self._context = context
+    self._recorder = recorder
+    self._stopwatch = stopwatch
+    self._early: _Parts | None = None
 
-  try:
-    trainer = _compiled(context, prefetch)
-  except BaseException:
-    if made:
-      made[0][0].close()
-    raise
-  if not made:
-    make(trainer)
-  parts.lap('compile_s')
-  return trainer, *made[0]
+  def run(self) -> _Parts:
+    run, task = self._context.run, self._context.task
+    try:
+      trainer = checked_trainer(run, task, self._make_trainer, self._prefetch)
+    except BaseException:
+      if self._early is not None:
+        self._early.island.close()
+      raise
+    parts = self._early or self._restore(trainer)
+    self._stopwatch.lap('compile_s')
+    # A kernel that has failed to compile leads to another trainer.
+    return parts._replace(trainer=trainer)
+
+  def _make_trainer(self) -> Trainer:
+    context = self._context
+    trainer = assembly.make_trainer(
+      context.run, context.task, context.devices, context.workdir
+    )
+    _tell_stage(context, f'compiling for {devices_text(trainer)}')
+    if choice := kernels.attention(context.run, context.task, trainer.mesh):
+      _tell_stage(context, str(choice))
+    return trainer
+
+  def _prefetch(self, trainer: Trainer) -> None:
+    if self._early is None and _rejoins_alone(self._context):
+      self._early = self._restore(trainer)
+      self._early.island.prefetch()
+
+  def _restore(self, trainer: Trainer) -> _Parts:
+    self._stopwatch.lap('compile_s')
+    island, inner, found, extra = _made(self._context, trainer, self._recorder)
+    self._stopwatch.lap('restore_s')
+    island.warm_up(island.params, extra)
+    self._stopwatch.lap('warm_up_s')
+    return _Parts(trainer, island, inner, found)
 
 
 def _rejoins_alone(context: Context) -> bool:
@@ -276,21 +318,6 @@ def _rejoins_alone(context: Context) -> bool:
     and context.workdir is not None
     and RunDir(context.workdir).starts(context.index).exists()
   )
-
-
-def _compiled(
-  context: Context, before_compiling: Callable[[Trainer], None]
-) -> Trainer:
-  def make() -> Trainer:
-    trainer = assembly.make_trainer(
-      context.run, context.task, context.devices, context.workdir
-    )
-    _tell_stage(context, f'compiling for {devices_text(trainer)}')
-    if choice := kernels.attention(context.run, context.task, trainer.mesh):
-      _tell_stage(context, str(choice))
-    return trainer
-
-  return checked_trainer(context.run, context.task, make, before_compiling)
 
 
 def checked_trainer(
@@ -583,14 +610,9 @@ def _metrics(context: Context, trainer: Trainer) -> MetricsWriter | None:
   return writer
 
 
-def _first_state(
-  trainer: Trainer,
-  island: Island,
-  inner: InnerState,
-  found: Found | None,
-  context: Context,
-) -> TrainState:
+def _first_state(context: Context, parts: _Parts) -> TrainState:
   """Starts all hosts from the checkpoint, a peer or nothing, as `entry` says."""
+  trainer, island, inner, found = parts
   assert island.start is not None
   _, like = state_shapes(trainer)
   is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
@@ -623,64 +645,51 @@ def _first_state(
   return first
 
 
-def _train(
-  context: Context,
-  trainer: Trainer,
-  island: Island,
-  inner: InnerState,
-  found: Found | None,
-  profile: Profile | None,
-) -> None:
-  _say_how(island, found)
+class _Training:
+  """The steps of a joined island, and what it does between them."""
 
-  def between_steps() -> None:
-    context.on_step()
-    for chore in () if island.should_stop else chores:
-      chore.after_step()
+  def __init__(self, context: Context, parts: _Parts, profile: Profile | None):
+    self._context = context
+    self._parts = parts
+    self._profile = profile
+    self._chores: list[_Chore] = []
 
-  def finish() -> None:
-    for chore in chores:
+  def run(self) -> None:
+    context = self._context
+    trainer, island, _, found = self._parts
+    _say_how(island, found)
+    try:
+      state = _first_state(context, self._parts)
+      self._chores = _chores(context, trainer, island)
+      island.on_complete = self._finish
+      island.on_idle = self._between_steps
+      island.wait_for_samples(state.as_extra())
+      _release(context, island)
+      step = trainer.train_step
+      take_steps(
+        context.run, context.task, step, state, island, self._after_step
+      )
+    except UserError:
+      # The last step may have donated the parameters: there is nothing to save.
+      island.leave('failed', saves=False)
+      raise
+
+  def _between_steps(self) -> None:
+    self._context.on_step()
+    if not self._parts.island.should_stop:
+      for chore in self._chores:
+        chore.after_step()
+
+  def _after_step(self, *_: object) -> None:
+    island = self._parts.island
+    if self._profile is not None:
+      self._profile.before_step(island.finished_step)
+    self._between_steps()
+    _release(self._context, island)
+
+  def _finish(self) -> None:
+    for chore in self._chores:
       chore.finish()
-
-  def after_step(*_: object) -> None:
-    if profile is not None:
-      profile.before_step(island.finished_step)
-    between_steps()
-    _release(context, island)
-
-  try:
-    state = _first_state(trainer, island, inner, found, context)
-    chores = _chores(context, trainer, island)
-    island.on_complete = finish
-    island.on_idle = between_steps
-    island.wait_for_samples(state.as_extra())
-    _release(context, island)
-    _take_steps(
-      context.run, context.task, trainer.train_step, state, island, after_step
-    )
-  except UserError:
-    # The last step may have donated the parameters: there is nothing to save.
-    island.leave('failed', saves=False)
-    raise
-
-
-def go_on(
-  run: RunConfig,
-  task: Any,
-  trainer: Trainer,
-  island: Any,
-  after_step: Callable[[Any, feed.Feed], None] | None = None,
-  is_fresh: bool = False,
-) -> None:
-  """Train from where the syncer lets this island begin, to the end."""
-  trainer.begin(island.start, island.params, is_fresh=is_fresh)
-
-  def on_step(state: TrainState, batches: feed.Feed) -> None:
-    trainer.exchange(state.as_extra())
-    if after_step is not None:
-      after_step(island, batches)
-
-  _take_steps(run, task, trainer.train_step, trainer.state, island, on_step)
 
 
 def _enough_batches(
@@ -694,7 +703,7 @@ def _enough_batches(
   return settings.own_steps - earlier
 
 
-def _take_steps(
+def take_steps(
   run: RunConfig,
   task: Task,
   step: TrainStep,
@@ -702,6 +711,7 @@ def _take_steps(
   island: Island | Follower,
   after_step: Callable[[TrainState, feed.Feed], None] = lambda *_: None,
 ) -> None:
+  """Trains from the position that the syncer has assigned, until the island stops."""
   start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
   batches = feed.start(
@@ -727,6 +737,24 @@ def _take_steps(
       after_step(state, batches)
 
 
+def _prepare_follower(
+  run: RunConfig, task: Task, link: group.Link, workdir: pathlib.Path | None
+) -> tuple[Trainer, Follower]:
+  make = functools.partial(assembly.make_trainer, run, task, workdir=workdir)
+  trainer = checked_trainer(run, task, make)
+  planned = assembly.layout(run, trainer.param_shapes)
+  params_like, extra_like = state_shapes(trainer)
+  return trainer, Follower(
+    link,
+    layout.make_boundary(planned, trainer.param_shardings),
+    params=params_like,
+    extra=extra_like,
+    init=functools.partial(starting.placeholders, trainer.train_step),
+    put=trainer.put,
+    on_lost=multihost.on_lost,
+  )
+
+
 def follow(
   run: RunConfig,
   task: Any,
@@ -749,24 +777,8 @@ def follow(
   Raises:
     UserError: mesh or batch do not fit; process 0 says the same.
   """
-
-  def begin() -> tuple[Trainer, Follower]:
-    trainer = checked_trainer(
-      run, task, lambda: assembly.make_trainer(run, task, workdir=workdir)
-    )
-    planned = assembly.layout(run, trainer.param_shapes)
-    params_like, extra_like = state_shapes(trainer)
-    return trainer, Follower(
-      link,
-      layout.make_boundary(planned, trainer.param_shardings),
-      params=params_like,
-      extra=extra_like,
-      init=lambda: starting.placeholders(trainer.train_step),
-      put=trainer.put,
-      on_lost=multihost.on_lost,
-    )
-
-  trainer, follower = aside(begin) if shares_core else begin()
+  prepare = functools.partial(_prepare_follower, run, task, link, workdir)
+  trainer, follower = aside(prepare) if shares_core else prepare()
   follower.evaluate = functools.partial(
     island_evaluation.follow,
     trainer.evaluating(follower.trained_state),
@@ -785,5 +797,5 @@ def follow(
     )
     follower.given = None
     follower.wait_for_samples(state.as_extra())
-    _take_steps(run, task, step, state, follower)
+    take_steps(run, task, step, state, follower)
   return follower.stop_reason
