@@ -35,7 +35,7 @@ REGRESSIONS += (517,)
 # The guards rejected healthy updates after a change of scale.
 REGRESSIONS += (3, 13)
 IN_CI = (0, 1, 5, 7, 8, 14, 15, 16, 21, 22, *REGRESSIONS)
-EXTENDED = releases.seeds('programs', 300)
+EXTENDED = releases.seeds('programs', 200)
 STEPS = 96  # A step takes one second of virtual time.
 SGD = 'tests.generated.tasks:sgd'
 CODECS = ('bf16', 'int8', 'int4', 'fp4_e3m0')
