@@ -25,6 +25,16 @@ class _WithoutNumpy(FieldReference):  # type: ignore[misc]  # It has no types.
     return task_args.without_numpy(super().get())
 
 
+def _convert(section: ConfigDict, name: str) -> None:
+  """Replaces a NumPy value. A reference stays lazy, since a sweep can change it."""
+  field = dict(section.items(preserve_field_references=True))[name]
+  if isinstance(field, FieldReference):
+    field.set(_WithoutNumpy(copy.copy(field)), type_safe=False)
+    return
+  with section.ignore_type():
+    section[name] = task_args.without_numpy(field)
+
+
 def resolved(config: AnyConfig) -> RunConfig:
   return builder.resolve(config) if isinstance(config, ConfigDict) else config
 
@@ -38,10 +48,8 @@ def editable(config: AnyConfig) -> ConfigDict:
   made = copy.deepcopy(config)
   for path, value in schema.flatten(made.to_dict()).items():
     if hasattr(value, 'tolist'):
-      # The field may be computed from others, which a sweep can still change.
       prefix, _, name = path.rpartition('.')
-      field = (made[prefix] if prefix else made).get_ref(name)
-      field.set(_WithoutNumpy(copy.copy(field)), type_safe=False)
+      _convert(made[prefix] if prefix else made, name)
   return made
 
 

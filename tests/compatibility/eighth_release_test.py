@@ -21,6 +21,7 @@ from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test
 from tests.compatibility.bf78f2da import stored_rule
 from tests.compatibility.bf78f2da import write_runs
+from tests.compatibility.seventh_release_test import check_replay
 from tests.compatibility.seventh_release_test import last_version
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import digest
@@ -50,14 +51,6 @@ def bucket(tmp_path, monkeypatch):
   monkeypatch.setenv(locations.STAGING_VARIABLE, str(tmp_path / 'staging'))
   with object_store.serve('gs') as store:
     yield store.upload(tmp_path / 'bucket', 'run')
-
-
-def check_replay(location, logs, capsys):
-  capsys.readouterr()
-  command('replay', f'--workdir={location}')
-  said = capsys.readouterr().out
-  assert said.count('decisions, the same') == logs, said
-  assert 'NOT VERIFIED' not in said
 
 
 def test_the_runs_replay(capsys):

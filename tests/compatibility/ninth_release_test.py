@@ -10,7 +10,7 @@ import pytest
 from diloco_jax.config import serialization
 from tests.compatibility import archives
 from tests.compatibility import fourth_release_test
-from tests.compatibility.eighth_release_test import check_replay
+from tests.compatibility.seventh_release_test import check_replay
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import read

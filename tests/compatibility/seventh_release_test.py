@@ -34,12 +34,17 @@ def copy(tmp_path, monkeypatch):
     shutil.copy(archives.HERE / 'd643459' / name, tmp_path)
 
 
+def check_replay(location, logs, capsys):
+  capsys.readouterr()
+  command('replay', f'--workdir={location}')
+  said = capsys.readouterr().out
+  assert said.count('decisions, the same') == logs, said
+  assert 'NOT VERIFIED' not in said
+
+
 @pytest.mark.parametrize('name', EVENT_LOGS)
 def test_it_replays(name, capsys):
-  capsys.readouterr()
-  command('replay', f'--workdir={name}')
-  said = capsys.readouterr().out
-  assert said.count('decisions, the same') == EVENT_LOGS[name]
+  check_replay(name, EVENT_LOGS[name], capsys)
 
 
 @pytest.mark.parametrize(

@@ -134,6 +134,7 @@ class Process:
       key = dataclasses.replace(event, now=0.0)
       self.prepared[event.fragment, event.version] = self.staging[key]
     self.state, actions = island_machine.react(old, event)
+    self.reacted(old, event, actions)
     invariants.check_island(old, self.state)
     plan = None
     for action in actions:
@@ -146,6 +147,9 @@ class Process:
       self.follow(plan)
     elif self.waiting and self.alive:
       self.feed(a.Boundary(kernel.now, self.step, self.tokens))
+
+  def reacted(self, old, event, actions):
+    """Lets a subclass watch the state machine."""
 
   def perform(self, action):
     kernel, world = self.world.kernel, self.world

@@ -5,25 +5,15 @@ from absl.testing import parameterized
 import pytest
 
 from tests.protocol import chaos_test
-from tests.protocol import transcript
-from tests.protocol.transcript_island import IslandPlayer
+from tests.protocol.regression_test import island
 
 
 class ClosedCaptureTest(parameterized.TestCase):
   """Rule 11: a step enters Θ at most once."""
 
-  def play(self, text):
-    player = IslandPlayer()
-    lines = [x.strip() for x in text.splitlines() if x.strip()]
-    return player, player.run(transcript.Block([], lines, []))
-
   JOINED = """
     island sizes=1 period=2 overlap=1 mode=each adopt=rebase
-    found
-    welcome
-    broadcast p0 v0
-    staged p0
-    begin
+    started
     boundary 1
     boundary 2
     encoded p0
@@ -34,7 +24,7 @@ class ClosedCaptureTest(parameterized.TestCase):
     # slot 0 opens and is pulled. The island still gives the capture that the
     # Start voided, then drops it when it captures slot 0 anew: c1 is merged,
     # the version that names it finds it gone.
-    _, out = self.play(
+    _, out = island(
       self.JOINED
       + """
       begin slot=0
@@ -46,7 +36,7 @@ class ClosedCaptureTest(parameterized.TestCase):
   def test_a_given_capture_is_kept_when_its_slot_is_captured_anew(self):
     # The same, but the pull overtakes the Start: c1 is given before it is
     # voided. It must be kept until a version or a later pull settles it.
-    player, _ = self.play(
+    player, _ = island(
       self.JOINED
       + """
       pull r5 p0 slot=0

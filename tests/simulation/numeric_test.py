@@ -38,6 +38,21 @@ def traced(seed):
   return trace.digest, outcome
 
 
+def three_islands(steps, fault):
+  part = numeric.partition(2)
+  settings = Settings(
+    islands=3, sizes=part.sizes, fingerprint=part.fingerprint, config_hash='c',
+    period=4, overlap=1, steps=steps,
+  )  # fmt: skip
+  scenario = Scenario(seed=1, settings=settings, faults=(fault,))
+  contents = numeric.ToyContents(scenario)
+  return swarm.run(
+    scenario,
+    contents=contents,
+    watch=lambda books: numeric.ValuesAreTrue(contents, books, 'rebase'),
+  )
+
+
 class NumericTest(parameterized.TestCase):
   @parameterized.parameters(*range(SEEDS), *PINNED)
   def test_seed_passes(self, seed):
@@ -144,21 +159,7 @@ class SparseTest(parameterized.TestCase):
 class AwayTest(absltest.TestCase):
   def outcome(self):
     """One island of three is cut off for a hundred periods."""
-    part = numeric.partition(2)
-    scenario = Scenario(
-      seed=1,
-      settings=Settings(
-        islands=3, sizes=part.sizes, fingerprint=part.fingerprint,
-        config_hash='c', period=4, overlap=1, steps=700,
-      ),
-      faults=(plan.Fault(40.0, plan.PARTITION, 0, 400.0),),
-    )  # fmt: skip
-    contents = numeric.ToyContents(scenario)
-    return swarm.run(
-      scenario,
-      contents=contents,
-      watch=lambda books: numeric.ValuesAreTrue(contents, books, 'rebase'),
-    )
+    return three_islands(700, plan.Fault(40.0, plan.PARTITION, 0, 400.0))
 
   def test_the_work_of_many_steps_is_no_outlier(self):
     self.assertIsNone(self.outcome().failure)
@@ -179,20 +180,8 @@ class AwayTest(absltest.TestCase):
 class QuarantineTest(absltest.TestCase):
   def outcome(self):
     """One island of three gives outliers until it is healed."""
-    part = numeric.partition(2)
-    scenario = Scenario(
-      seed=1,
-      settings=Settings(
-        islands=3, sizes=part.sizes, fingerprint=part.fingerprint,
-        config_hash='c', period=4, overlap=1, steps=200,
-      ),
-      faults=(plan.Fault(60.0, plan.BAD_CONTRIBUTION, 0, how=plan.WILD),),
-    )  # fmt: skip
-    contents = numeric.ToyContents(scenario)
-    return swarm.run(
-      scenario,
-      contents=contents,
-      watch=lambda books: numeric.ValuesAreTrue(contents, books, 'rebase'),
+    return three_islands(
+      200, plan.Fault(60.0, plan.BAD_CONTRIBUTION, 0, how=plan.WILD)
     )
 
   def test_what_it_gives_afterwards_is_its_work_since(self):

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import serialization
-from diloco_jax.protocol.island import machine as island_machine
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.protocol.syncer import state as s
@@ -45,34 +44,14 @@ class Process(chaos_island.Process):
     self.digests = list(saved[0].digests)
     self.local.pending = [set(x) for x in saved[1]]
 
-  def feed(self, event):
-    kernel = self.world.kernel
-    if not self.alive:
-      return
-    if self.asleep(
-      lambda: self.feed(dataclasses.replace(event, now=kernel.now))
-    ):
-      return
-    old = self.state
-    self.world.trace(self.nonce, event)
-    if isinstance(event, a.Staged) and event.ok:
-      key = dataclasses.replace(event, now=0.0)
-      self.prepared[event.fragment, event.version] = self.staging[key]
-    self.state, actions = island_machine.react(old, event)
+  def check(self):
+    """The package's checkers take the place of the ledger's."""
+
+  def reacted(self, old, event, actions):
     self.world.observer.on_react(
       self.world, f'island/{self.index}', self.life, old, event, self.state,
       actions,
     )  # fmt: skip
-    invariants.check_island(old, self.state)
-    plan = None
-    for action in actions:
-      if isinstance(action, a.StepPlan):
-        plan = action
-      self.perform(action)
-    if plan is not None:
-      self.follow(plan)
-    elif self.waiting and self.alive:
-      self.feed(a.Boundary(kernel.now, self.step, self.tokens))
 
   def perform(self, action):
     kernel, world = self.world.kernel, self.world
