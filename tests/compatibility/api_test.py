@@ -20,6 +20,7 @@ import pytest
 HERE = pathlib.Path(__file__).parent
 RELEASES = sorted(x.parent.name for x in HERE.glob('*/names.json'))
 NEWEST = '3482ee0d'
+RELEASES.sort(key=NEWEST.__eq__)  # Its signatures replace the earlier ones.
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (
   'flax.linen', 'flax.nnx', 'grain', 'grpc', 'matplotlib.figure',
