@@ -18,9 +18,11 @@ from absl.testing import absltest
 import pytest
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = sorted(x.parent.name for x in HERE.glob('*/names.json'))
-NEWEST = '3482ee0d'
-RELEASES.sort(key=NEWEST.__eq__)  # Its signatures replace the earlier ones.
+RELEASES = (
+  'v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495',
+  'bf78f2da', '3482ee0d',
+)  # fmt: skip
+NEWEST = RELEASES[-1]
 # Their import takes seconds, and does not depend on this package.
 LIBRARIES = (
   'flax.linen', 'flax.nnx', 'grain', 'grpc', 'matplotlib.figure',
