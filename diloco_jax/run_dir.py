@@ -7,6 +7,7 @@ import re
 SYNCER = 'syncer'
 EVALUATOR = 'evaluator'
 PROGRAM = 'program'  # The owner of the checkpoints of `one_program`.
+VIRTUAL = 'virtual'  # The owner of the checkpoints of virtual time.
 SITES = 'eval_sites'  # The metrics of sites on their own held-out data.
 BEST = 'best'  # In place of a step, it selects `RunDir.best`.
 _CHECKPOINT = r'(shards/[0-9]+/)?checkpoints/[^/]+/[0-9]+'
@@ -116,6 +117,9 @@ class RunDir:
   model_record = _Entry('provenance/model.json')
   wandb = _Entry('wandb.json')  # The W&B run, and what it has received.
   checkpoints = _Entry('checkpoints')
+  resumable = _Entry(
+    f'checkpoints/{VIRTUAL}/unfinished'
+  )  # A virtual run's marker.
   cache = _Entry('cache')  # JAX's compilation cache.
   logs = _Entry('logs')
   tapes = _Entry('tape')

@@ -180,10 +180,7 @@ def put(
 
 
 def weighted_sum(deltas: PyTree, weights: jax.Array) -> PyTree:
-  # A product and a sum would take quadratic time on a CPU with JAX 0.10.2.
-  return jax.tree.map(
-    lambda x: jnp.tensordot(weights, x, 1, precision='highest'), deltas
-  )
+  return pseudogradient.stacked_sum(deltas, weights)
 
 
 def _radial_directional(deltas: PyTree, weights: jax.Array) -> PyTree:

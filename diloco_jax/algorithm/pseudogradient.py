@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from jax.typing import ArrayLike
 
 from diloco_jax.protocol import weights as weights_lib
+from diloco_jax.pytrees import PyTree
 
 # A mean direction shorter than this is no direction: the islands cancel.
 DIRECTION_MIN = 1e-6
@@ -127,6 +128,38 @@ def weighted_mean(
   """
   w = _normalized(weights)
   return jax.tree.map(lambda *x: _mean(x, w), *deltas)
+
+
+def stacked_sum(stacks: PyTree, factors: jax.Array) -> PyTree:
+  """Returns the sum over the leading axis, with a factor for each row."""
+  # A product and a sum would take quadratic time on a CPU with JAX 0.10.2.
+  return jax.tree.map(
+    lambda x: jnp.tensordot(factors, x, 1, precision='highest'), stacks
+  )
+
+
+def radial_sums(stacks: PyTree, shares: jax.Array) -> tuple[PyTree, jax.Array]:
+  """Returns the weighted sums of the directions and of the norms of a stack's rows.
+
+  Unlike `radial_directional_mean`, its program does not grow with the number of
+  rows, and the sums of several stacks can be added.
+  """
+  norms = jnp.where(shares > 0, jax.vmap(_scaled_norm)(stacks), 0.0)
+  usable = (norms > NORM_MIN) & (norms < 1.0 / NORM_MIN)
+  direction = stacked_sum(stacks, shares / jnp.where(usable, norms, jnp.inf))
+  return direction, jnp.sum(shares * norms)
+
+
+def from_radial_sums(
+  direction: PyTree, radius: jax.Array, mean: PyTree
+) -> PyTree:
+  """Returns the RDA, given `radial_sums` and the mean for shares that add up to 1."""
+  length = jnp.sqrt(_square_sum(direction))
+  factor = radius / jnp.maximum(length, DIRECTION_MIN)
+  is_good = (length > DIRECTION_MIN) & jnp.isfinite(factor)
+  return jax.tree.map(
+    lambda x, y: jnp.where(is_good, factor * x, y), direction, mean
+  )
 
 
 def radial_directional_mean(

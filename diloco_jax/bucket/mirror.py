@@ -32,7 +32,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape_segments
 
 _GLOBAL_CHECKPOINT = re.compile(
-  rf'checkpoints/({run_dir.SYNCER}|{run_dir.PROGRAM})/[0-9]+'
+  rf'checkpoints/({run_dir.SYNCER}|{run_dir.PROGRAM}|{run_dir.VIRTUAL})/[0-9]+'
 )
 
 
@@ -244,6 +244,10 @@ class Mirror:
 
   def _last_checkpoints(self, entries: Mapping[str, Entry]) -> dict[str, Entry]:
     """Returns the deleted checkpoints that no complete one has replaced."""
+    marker = RunDir().resumable
+    has_finished = (
+      marker.as_posix() not in entries
+    )  # If it ran in virtual time.
     replaced = {
       x.rpartition('/')[0]
       for x in filter(RunDir.is_checkpoint, entries)
@@ -253,6 +257,7 @@ class Mirror:
       k: x
       for k, x in self._entries.items()
       if RunDir.is_checkpoint(k)
+      and not (has_finished and k.startswith(f'{marker.parent.as_posix()}/'))
       and k.rpartition('/')[0] not in replaced
       and k not in entries
     }

@@ -39,6 +39,7 @@ from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
+from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runtimes import threads
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import process
@@ -322,8 +323,9 @@ def _train_in_virtual_time(run: RunConfig, workdir: pathlib.Path) -> int:
 
   platforms.require()
   user_code.load(user_code.named(run))
-  run = settling.settled(run, None)
-  task = assembly.make_task(run)
+  is_resumed = virtual_runs.is_unfinished(workdir)
+  run = settling.settled(run, workdir if is_resumed else None)
+  task = assembly.make_task(virtual_runs.resumed(run, workdir))
   process.choose_log(run, 'launcher', 0)
   logs.tell('virtual', 'training in virtual time; all times are simulated')
   try:

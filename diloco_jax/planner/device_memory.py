@@ -17,6 +17,7 @@ from diloco_jax.host import xla
 from diloco_jax.island.exchange import device_codec
 from diloco_jax.island.exchange.rule_boundary import RuleBoundary
 from diloco_jax.planner import tpu_compiler
+from diloco_jax.planner import virtual_memory
 from diloco_jax.planner.tpu_compiler import Compiled
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
@@ -45,7 +46,9 @@ class Sharing(NamedTuple):
 def sharing(run: RunConfig, devices: int, on_island: bool = False) -> Sharing:
   """Returns how a process with this many devices shares them."""
   if run.launch.runtime == 'virtual':
-    return Sharing(run.island_count)
+    return Sharing(
+      -(-run.island_count // virtual_memory.groups(run, devices)[1])
+    )
   if run.launch.runtime != 'threads':
     return Sharing(evaluates=on_island)
   return Sharing(
@@ -174,7 +177,7 @@ def advice(run: RunConfig, trainer: Trainer, most: int) -> str:
   }
   has_replicas = trainer.mesh.shape['data'] > 1
   helps = (of_a_step if held < most else {}) | {
-    'use fewer islands': run.is_one_program
+    'use fewer islands': (run.is_one_program or run.launch.runtime == 'virtual')
     and run.island_count > trainer.mesh.shape.get(sharding.ISLAND, 1),
     'set lora.rank': run.init_from and remat is not None and not run.lora.rank,
     'set lora.base_dtype=bfloat16': run.lora.base_dtype == 'float32',
@@ -211,15 +214,23 @@ def check(
       step = step._replace(evaluation_bytes=evaluated.bytes)
     run, partition, *_ = assembly.layout(run, trainer.param_shapes)
     found = moments(parts(run, trainer, partition, on_cpu=False), step, shared)
-  require(run, trainer, found)
+  mesh = ''
+  if run.launch.runtime == 'virtual' and 0 < most < max(found.values()):
+    planned = assembly.layout(run, trainer.param_shapes)
+    devices = jax.local_device_count()
+    mesh = virtual_memory.fitting_mesh(planned, trainer, devices, step, most)
+  require(run, trainer, found, mesh)
 
 
-def require(run: RunConfig, trainer: Trainer, found: Parts) -> None:
-  """Raises UserError unless the bytes of each moment fit on a device."""
+def require(
+  run: RunConfig, trainer: Trainer, found: Parts, mesh: str = ''
+) -> None:
+  """Raises UserError unless each moment fits on a device. `mesh` would fit."""
   most = limit(trainer)
   worst = max(found, key=found.__getitem__)
   if 0 < most < found[worst]:
-    fix = f'{advice(run, trainer, most)}; `diloco-jax plan` lists what takes the memory'
+    remedy = f'set {mesh}' if mesh else advice(run, trainer, most)
+    fix = f'{remedy}; `diloco-jax plan` lists what takes the memory'
     if xla.platform(trainer.mesh) == 'gpu':
       fix += ', and XLA_CLIENT_MEM_FRACTION sets the share that JAX may use'
     problem = Problem(

@@ -186,6 +186,7 @@ def _read(
       'workdir': f'{RUNS}/{run.folder}',
       'tokens_merged': found.get('tokens_merged'),
       **{x: found[x] for x in metrics if found[x] is not None},
+      'resumes': found.get('resumes', 0),
     })  # fmt: skip
   for run, row in zip(runs, read.rows, strict=True):
     other = read.totals.get(run.baseline, {}).get('eval_loss')

@@ -9,7 +9,7 @@ import optax
 from diloco_jax.algorithm import contributions
 from diloco_jax.protocol.actions import Origin
 from diloco_jax.pytrees import PyTree
-from diloco_jax.transport import frames
+from diloco_jax.syncer import combining
 
 Host = dict[str, np.ndarray]
 
@@ -43,23 +43,33 @@ class OuterArguments:
     decoded: Callable[[int], PyTree] = lambda _: {},
   ) -> dict[str, PyTree]:
     """Returns the keyword arguments. `decoded(k)` is the k-th pseudo-gradient."""
+
+    def stack(indices: Mapping[int, int], rows: int) -> Host:
+      pairs = ((row, decoded(k)) for row, k in indices.items())
+      return combining.stacked_on_host(self._specs, pairs, rows)
+
+    return self.of_merge(weights, origins, progress, range(len(weights)), stack)
+
+  def of_merge(
+    self,
+    weights: Sequence[float],
+    origins: Sequence[Origin],
+    progress: float,
+    deltas: Sequence[PyTree],
+    stack: Callable[[Mapping[int, PyTree], int], PyTree],
+  ) -> dict[str, PyTree]:
+    """Like `of`. `stack` takes the deltas by row, and the number of rows."""
     if not self._read:
       return {}
     table: PyTree = np.zeros((4, self._rows), np.float32)
-    stacks = None
-    if 'deltas' in self._read:
-      stacks = {
-        k: _zeros((self._rows, *x.shape)) for k, x in self._specs.items()
-      }
-    for k, (weight, (island, *counts)) in enumerate(
-      zip(weights, origins, strict=True)
+    by_row = {}
+    for delta, weight, (island, *counts) in zip(
+      deltas, weights, origins, strict=True
     ):
-      if weight <= 0:
-        continue
-      table[:, island] = weight, *counts
-      if stacks:
-        for name, x in decoded(k).items():
-          stacks[name][island] = x
+      if weight > 0:
+        table[:, island] = weight, *counts
+        by_row[island] = delta
+    stacks = stack(by_row, self._rows) if 'deltas' in self._read else None
     given = contributions.Contributions(
       table[0], table[1].astype(np.int32), table[2], table[3], stacks
     )
@@ -74,11 +84,3 @@ class OuterArguments:
         result[name] = np.array(fresh[name])
         result[name][tuple(map(slice, old.shape))] = old
     return result
-
-
-def _zeros(shape: tuple[int, ...]) -> np.ndarray:
-  """XLA shares aligned memory, and rows that are never written take none."""
-  size = int(np.prod(shape))
-  flat = np.zeros(size + frames.ALIGNMENT // 4, np.float32)
-  first = -flat.ctypes.data % frames.ALIGNMENT // 4
-  return flat[first : first + size].reshape(shape)

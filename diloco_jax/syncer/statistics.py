@@ -6,6 +6,7 @@ import math
 import numpy as np
 
 from diloco_jax.algorithm import agreement
+from diloco_jax.syncer.combining import Measurement
 
 
 class Statistics:
@@ -17,7 +18,7 @@ class Statistics:
   def __init__(self, sizes: Sequence[int]) -> None:
     self._sizes = sizes
     self._logged: dict[int, int] = {}
-    self._newest: dict[int, agreement.Measured] = {}
+    self._newest: dict[int, Measurement] = {}
     self.staleness: dict[
       int, int
     ] = {}  # Of each island's newest merged update.
@@ -39,7 +40,7 @@ class Statistics:
         [deltas[k] for k in trained], [norms[k] for k in trained]
       )
 
-  def put(self, fragment: int, measured: agreement.Measured) -> None:
+  def put(self, fragment: int, measured: Measurement) -> None:
     self._newest[fragment] = measured
 
   def row(self) -> dict[str, float]:

@@ -8,12 +8,13 @@ row; a small thread writes that row within a second even if no step follows.
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 import contextlib
+import copy
 import logging
 import math
 import os
 import threading
 import time
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from diloco_jax.telemetry import event_file
 from diloco_jax.telemetry import jsonl
@@ -54,6 +55,9 @@ class _TensorBoard:
     if now - self._flushed_at >= TENSORBOARD_FLUSH_S:
       self._writer.flush()
       self._flushed_at = now
+
+  def flush(self) -> None:
+    self._writer.flush()
 
   def close(self) -> None:
     self._writer.close()
@@ -109,6 +113,11 @@ class MetricsWriter:
       self._tensorboard = None
       self._reopen_at = time.monotonic() + _REOPEN_S
 
+  def flush(self) -> None:
+    """Hands the TensorBoard scalars to the operating system. Raises OSError."""
+    if self._tensorboard is not None:
+      self._tensorboard.flush()
+
   def close(self) -> None:
     self._file.close()
     if self._tensorboard is not None:
@@ -117,6 +126,14 @@ class MetricsWriter:
       except OSError as e:
         logging.warning('TensorBoard scalars are lost: %s: %s', self._path, e)
       self._tensorboard = None
+
+
+class RowWriter(Protocol):
+  """Takes rows, as `MetricsWriter` does."""
+
+  def row(self, **fields: object) -> None: ...
+
+  def close(self) -> None: ...
 
 
 class DataTimes(NamedTuple):
@@ -163,7 +180,7 @@ class IslandMetrics:
 
   def __init__(
     self,
-    writer: MetricsWriter,
+    writer: RowWriter,
     incarnation: int,
     clock: Callable[[], float],
     *,
@@ -265,6 +282,17 @@ class IslandMetrics:
         self._finish_row()
     if self._thread is None:
       self._write_rows()
+
+  def fork(self, writer: RowWriter) -> 'IslandMetrics':
+    """Returns a copy that writes elsewhere. Neither may have a thread."""
+    assert self._thread is None
+    other = copy.copy(self)
+    other._writer, other._has_warned = writer, True
+    other._skipped, other._queue = list(self._skipped), deque()
+    if (fold := copy.copy(self._fold)) is not None:
+      fold.metrics = copy.copy(fold.metrics)
+      other._fold = fold
+    return other
 
   def skip(self, step: int, samples: Iterable[Sequence[int]]) -> None:
     """Adds a skipped step and its sample ranges to the row that will hold it."""

@@ -74,6 +74,7 @@ class TrainStep:
   Attributes:
     blank: The state of step 0, without its optimizer state and model state.
     batch_shapes: The shapes of the batch that it is compiled for, or None.
+    compiled: Its program, or None before `compile`.
   """
 
   def __init__(self, model: PlacedModel, optimizer: ScheduledOptimizer) -> None:
@@ -81,6 +82,7 @@ class TrainStep:
     key = jax.random.fold_in(jax.random.key(model.seed), 1)
     self.blank = TrainState(key=np.asarray(jax.random.key_data(key)))
     self.batch_shapes: PyTree = None
+    self.compiled: jax.stages.Compiled | None = None
     self._accumulate = optimizer.options.accumulate
     self._counts = microbatches.TokenCounts(model.task, self._accumulate)
     self._jitted = self._jit_step()
@@ -154,6 +156,7 @@ class TrainStep:
     compiled: jax.stages.Compiled = (
       self.trace(self.batch_shapes).lower().compile()
     )
+    self.compiled = compiled
     self._step = self._debug if is_debugging() else compiled
     # The first step must not wait for it.
     jax.block_until_ready(self.model.frozen)

@@ -261,6 +261,10 @@ class Boundary:
     )
     return _replaced(params, whole | written)
 
+  def view(self, params: PyTree, fragment: int) -> Device:
+    """Returns a fragment for a program that is dispatched before the next step."""
+    return self._take(params, fragment)
+
   def capture(self, params: Any, fragment: int) -> tuple[Device, Any]:
     """The fragment as it is, and the parameters to go on with.
 

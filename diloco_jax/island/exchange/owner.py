@@ -228,6 +228,15 @@ class Exchange:
     for own, anchor in zip(self.fragments, anchors, strict=True):
       own.anchor = anchor
 
+  @property
+  def strategy(self) -> Strategy:
+    return self._strategy
+
+  def clear(self) -> None:
+    """Drops all arrays, because the island has ended."""
+    self.fragments = [Fragment(x.number) for x in self.fragments]
+    self.captures.clear()
+
   def release_anchors(self) -> None:
     for own in self.fragments:
       own.anchor = None

@@ -240,7 +240,7 @@ class Plain:
       operand = A.rebase_shift(
         value, fragment.host_anchor(), on_host(merged) if merged else None
       )
-    memory = _memory_after(fragment, broadcast.mode, included, value)
+    memory = memory_after(fragment, broadcast.mode, included, value)
     return Staged(
       broadcast.version,
       broadcast.mode,
@@ -304,8 +304,8 @@ class Plain:
     self.peers.drop(held.ticket)
 
 
-def _memory_after(
-  fragment: Fragment, mode: str, included: Capture | None, value: Host
+def memory_after(
+  fragment: Fragment, mode: str, included: Capture | None, value: Anchor
 ) -> Memory | None:
   """Returns the codec memory that goes with a version, if that changes."""
   if included is not None and included.memory is not None:
@@ -313,4 +313,4 @@ def _memory_after(
   memory = fragment.memory
   if memory is None or mode != OVERWRITE or not fragment.is_unsure:
     return None
-  return memory.unsent(fragment.host_anchor(), value)
+  return memory.unsent(fragment.host_anchor(), on_host(value))

@@ -13,6 +13,7 @@ from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import restarts
+from diloco_jax.protocol.syncer import resuming
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
@@ -239,6 +240,7 @@ def _new_island(
   # The moments of a checkpoint that is too old are not used.
   keeps_state = hello.has_inner_state and entry in (m.FRESH, m.OWN_CHECKPOINT)
   from_anchors = samples.leases_again(turn, turn.islands.get(index), hello)
+  from_anchors &= not resuming.keeps_steps(turn, hello)
   if turn.settings.data_parallel:
     from_anchors = hello.has_inner_state and not restarts.keeps_checkpoint(
       turn, hello
@@ -295,8 +297,9 @@ def _write_down(
   """An incarnation and its samples are durable before it hears of them."""
   spent_step = -1 if old is None else samples.spent_step(turn, old)
   keeps_checkpoint = restarts.keeps_checkpoint(turn, hello)
-  if keeps_checkpoint:
+  if keeps_checkpoint or resuming.keeps_steps(turn, hello):
     spent_step = max(spent_step, hello.step)
+  resuming.on_admitted(turn, island.id)
   takes_any_shard = turn.settings.revision >= POSITIONS
   if takes_any_shard and not hello.data:
     samples.free_a_shard(turn, island.id)

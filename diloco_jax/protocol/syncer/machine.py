@@ -21,6 +21,7 @@ from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import progress
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import reports
+from diloco_jax.protocol.syncer import resuming
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
@@ -34,6 +35,10 @@ from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.guard import quarantine
 from diloco_jax.protocol.syncer.turn import Turn
+
+# The name of a tick that follows others which its driver has left out, because they
+# would have changed nothing.
+TICK_AFTER_IDLING = 'tick_after_idling'
 
 
 def make_good(turn: Turn, away_s: float) -> None:
@@ -59,7 +64,8 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
   turn = Turn(state, event.now)
   away_s = turn.now - state.now
   if away_s > turn.limits.standstill_s:  # it ticks more often than that
-    make_good(turn, away_s)
+    if event != a.TimerFired(event.now, TICK_AFTER_IDLING):
+      make_good(turn, away_s)
   match event:
     case a.Received() if state.is_preempted:  # Its successor will answer.
       turn.release(getattr(event.message, 'payload', 0))
@@ -92,6 +98,8 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       snapshots.on_saved(turn, event)
     case a.GuardsUpgraded():
       guard.upgrade(turn, event.revision)
+    case a.Resumed():
+      resuming.on_resumed(turn, event.islands)
     case a.Revoked():
       epochs.on_revoked(turn, event.islands)
     case a.EndedElsewhere():
@@ -212,7 +220,7 @@ def _ask_again(turn: Turn, island: int) -> None:
 
 
 def _on_timer(turn: Turn, name: str) -> None:
-  if name == 'tick':
+  if name in ('tick', TICK_AFTER_IDLING):
     if turn.state.phase == s.RECOVERING:
       recovery.ask_all(turn)
     elif not turn.state.is_preempted:

@@ -206,6 +206,8 @@ def start_ready(turn: Turn) -> None:
     missing = (
       turn.settings.islands - len(ready) - epochs.finished_and_absent(turn)
     )
+    if state.resume.has_resumed:
+      missing = len(state.resume.returning - {x.id for x in ready})
     if missing > 0 and waited < turn.limits.start_timeout_s:
       return
     mark_started(turn)

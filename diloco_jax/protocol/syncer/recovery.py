@@ -268,7 +268,7 @@ def _complete(turn: Turn) -> bool:
     for x in turn.islands.values()
     if not x.is_evaluator and x.status != s.LEFT and x.id not in state.answers
   ]
-  if not away:
+  if not away or turn.state.resume.has_resumed:  # Its snapshot is the newest.
     return True
   waited_s = turn.now - state.since
   limits = turn.limits

@@ -371,12 +371,49 @@ def new_run(
   Raises:
     UserError: `init_from` or the directory cannot be used.
   """
+  with (
+    new_folder(run, task, workdir, params) as folder,
+    monitoring.running(run, folder),
+  ):
+    yield folder
+
+
+def _check_in_process(run: RunConfig, task: Task, folder: pathlib.Path) -> None:
   tracking.check(run)
+  assembly.check_extensions(run, assembly.param_shapes(task, run.seed))
+  warm_start.check(run, task, assembly.model_shapes(task, run.seed), folder)
+  assembly.warn_of_ignored_settings(run, task)
+  unused_settings.warn(run, task)
+
+
+@contextlib.contextmanager
+def same_folder(
+  run: RunConfig, task: Task, workdir: pathlib.Path, params: PyTree = None
+) -> Iterator[pathlib.Path]:
+  """Like `new_folder`, for a run that resumes with the settings that it had."""
+  task_object.check_same(task, workdir)
+  _check_in_process(run, task, workdir)
+  if (params := _fitted(run, task, params)) is not None:
+    seeding.check_same(workdir, params)
+  data = _prepare_data(run, task, workdir)
+  with contextlib.ExitStack() as locked:
+    with _told(workdir):
+      locked.callback(Lock(workdir).release)
+      if data is not None:
+        data_check.check_resume(workdir, data)
+    yield workdir
+
+
+@contextlib.contextmanager
+def new_folder(
+  run: RunConfig,
+  task: Task,
+  workdir: pathlib.Path | None,
+  params: PyTree = None,
+) -> Iterator[pathlib.Path]:
+  """Like `new_run`, without the background work that reads the logs."""
   with or_temporary(workdir) as folder:
-    assembly.check_extensions(run, assembly.param_shapes(task, run.seed))
-    warm_start.check(run, task, assembly.model_shapes(task, run.seed), folder)
-    assembly.warn_of_ignored_settings(run, task)
-    unused_settings.warn(run, task)
+    _check_in_process(run, task, folder)
     params = _fitted(run, task, params)
     _check_is_new(
       folder, params
@@ -398,8 +435,7 @@ def new_run(
         serialization.save(assembly.store_frozen(run, task, folder), folder)
         task_object.record(run, task, folder)
         tensor_list.record(run, assembly.param_shapes(task, run.seed), folder)
-      with monitoring.running(run, folder):
-        yield folder
+      yield folder
 
 
 @contextlib.contextmanager
@@ -446,7 +482,7 @@ def _check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
       f'workdir={workdir}',
       'the folder of another run',
       'a new one, or an empty one',
-      f'{fix}; a run cannot be resumed in virtual time',
+      f'{fix}; virtual time resumes only a run that it has left unfinished',
     )
     raise UserError([problem])
 

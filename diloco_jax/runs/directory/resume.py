@@ -33,6 +33,7 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import checkpoints as checkpoints_lib
 from diloco_jax.runs.method import methods
+from diloco_jax.runs.saved_models import progress
 from diloco_jax.storage import parameters
 from diloco_jax.storage.arrays import StoredArray
 from diloco_jax.storage.checkpoints import Checkpoints
@@ -332,7 +333,9 @@ class Resume:
   ) -> set[m.Version]:
     """Returns the versions of a fragment that have exactly these values."""
     recorded = self.past.versions[fragment]
-    versions = recorded.get(A.tree_digest(values), set())
+    model, digest = RunDir(self._workdir).model, A.tree_digest(values)
+    logged = progress.logged_digest(model, fragment, digest)
+    versions = recorded.get(digest, set()) | recorded.get(logged, set())
     download = methods.download(self._own.run)
     if not versions and not A.quantizes(download):
       # Of the initial values, the tape has only the digest after the codec.

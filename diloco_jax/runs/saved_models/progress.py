@@ -1,6 +1,8 @@
 """Describes how far a run is, for the states that it saves."""
 
+from collections.abc import Sequence
 import dataclasses
+import json
 import pathlib
 
 from diloco_jax.config.schema import RunConfig
@@ -16,6 +18,7 @@ from diloco_jax.training.inner_optimizer import Branched
 from diloco_jax.training.options import InnerOptions
 
 _NOTE = 'branch_point.json'  # In the folder of a milestone or a model.
+_ALIASES = 'digests.json'
 
 
 def _schedule_step(run: RunConfig, step: int, tokens: int) -> int:
@@ -105,6 +108,21 @@ def of_syncer(
 def notes(point: Point | None) -> dict[str, str]:
   """Returns the argument of `parameters.save` that stores a point."""
   return {} if point is None else {_NOTE: point.to_json()}
+
+
+def alias_notes(actual: Sequence[str], logged: Sequence[str]) -> dict[str, str]:
+  """Like `notes`, for a model whose fragments have other digests in the event log."""
+  return {_ALIASES: json.dumps([*zip(actual, logged, strict=True)])}
+
+
+def logged_digest(folder: pathlib.Path, fragment: int, actual: str) -> str:
+  """Returns the digest under which the event log knows a fragment of a model."""
+  try:
+    text = ((folders.locate(folder) or folder) / _ALIASES).read_text('utf-8')
+    stored, logged = json.loads(text)[fragment]
+  except (OSError, ValueError, LookupError, TypeError):
+    return actual
+  return str(logged) if stored == actual else actual
 
 
 def read(folder: pathlib.Path) -> Point | None:

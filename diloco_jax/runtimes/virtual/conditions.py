@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 import dataclasses
+import math
 import sys
 
 from diloco_jax import algorithm
@@ -14,23 +15,32 @@ from diloco_jax.config.schema import LaunchOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.protocol import messages as m
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method.layout import Layout
 from diloco_jax.runtimes.virtual import rigid_job
+from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.network import LinkSpeed
+from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.simulation.scenario import QUIET_S
 from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
+STEP_S = 1.0  # of virtual time, where the configuration gives no floor
 # The faults of a plan that virtual time can simulate.
 KINDS = (
   plan.CRASH_ISLAND, plan.CRASH_SYNCER, plan.LEAVE, plan.PAUSE, plan.STRAGGLER,
   plan.PARTITION, plan.JOIN_LATE,
 )  # fmt: skip
+_HARMLESS = (plan.PAUSE, plan.STRAGGLER, plan.PARTITION, plan.JOIN_LATE)
 _VALUE_BYTES = 4  # The simulator measures sizes in float32 values.
 _PER_MBIT = 1e6 / 8 / _VALUE_BYTES
 
 
-def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
+def faults(run: RunConfig, *, warns: bool = True) -> tuple[plan.Fault, ...]:
   """Returns the faults of the plan in `chaos`.
 
   Raises:
@@ -44,7 +54,7 @@ def faults(run: RunConfig) -> tuple[plan.Fault, ...]:
   if others or loaded.crashes:
     got = f'{run.chaos}: {others[0] if others else "crashes"} in virtual time'
     raise UserError([Problem('chaos', got, ', '.join(KINDS), '')])
-  if loaded.criteria != real.Criteria():
+  if warns and loaded.criteria != real.Criteria():
     logs.tell(logs.WARNING, "a plan's criteria are not judged in virtual time")
   found = [_simulated(x) for x in loaded.faults]
   if run.preset != presets.DATA_PARALLEL:
@@ -156,3 +166,95 @@ def as_rigid_job(
     disk=dataclasses.replace(scenario.disk, checkpoint_s=saving_s),
     faults=rigid_job.outages(scenario.faults),
   )
+
+
+def step_s_of(launch: LaunchOptions) -> float:
+  return launch.step_floor_ms / 1000 or STEP_S
+
+
+def scenario_of(planned: assembly.Layout) -> Scenario:
+  """A calm world: equal islands, fast links, no faults."""
+  run = planned.run
+  step_s = step_s_of(run.launch)
+  count = run.places if run.follows_trace else run.island_count
+  own = [overrides.of_island(run, k).launch for k in range(count)]
+  return Scenario(
+    seed=run.seed,
+    settings=planned.settings,
+    compute=ComputeSettings(
+      step_s=step_s,
+      speeds=tuple(x.speed * (step_s / step_s_of(x)) for x in own),
+      encode_s=0.01 * step_s,
+      merge_s=0.01 * step_s,
+    ),
+    network=NetworkSettings(latency_s=0.01 * step_s),
+  )
+
+
+def configured(
+  planned: assembly.Layout,
+  task: Task,
+  planned_faults: tuple[plan.Fault, ...],
+  state_size: m.StateSize,
+) -> Scenario:
+  """Returns the world that the configuration describes."""
+  run = planned.run
+  islands = assembly.island_tasks(run, task)
+  islands += [(run, task)] * (run.places - len(islands))
+  distinct = {(x.data, x.given): (x, own) for x, own in islands}
+  by_data = {key: IslandData(*x) for key, x in distinct.items()}
+  records = [by_data[x.data, x.given] for x, _ in islands]
+  scenario = applied(scenario_of(planned), planned)
+  borrows = any(x.borrows for x in records)
+  network = dataclasses.replace(
+    scenario.network,
+    state_ratio=state_size.whole / sum(planned.partition.sizes),
+    model_state_size=state_size.essential,
+  )
+  scenario = dataclasses.replace(
+    scenario,
+    network=network,
+    makes_start=assembly.makes_start(planned),
+    borrows=borrows,
+    own_data=tuple(
+      k for k, x in enumerate(records) if borrows and not x.borrows
+    ),
+    data=tuple(x.data for x in records),
+    sources=tuple(x.sources for x in records),
+    source_keys=tuple(x.source_keys for x in records),
+    faults=planned_faults,
+    pool=pool(run),
+  )
+  if not run.is_rigid:
+    return scenario
+  workers = [overrides.of_island(run, k).launch for k in range(run.islands)]
+  compute_s = [step_s_of(x) / x.speed for x in workers]
+  return as_rigid_job(scenario, planned, compute_s)
+
+
+def alters_payloads(scenario: Scenario) -> bool:
+  """Returns whether a world may need the bytes of its messages."""
+  is_known = all(x.kind in KINDS for x in scenario.faults)
+  return not (is_known and scenario.has_task)
+
+
+class Restarts:
+  """Tells until when a fault may make a process read its simulated checkpoint."""
+
+  def __init__(self, all_faults: Sequence[plan.Fault]) -> None:
+    is_known = all(x.kind in KINDS for x in all_faults)
+    self._always = not is_known
+    restarted = {x.target for x in all_faults if x.kind not in _HARMLESS}
+    self._until = {
+      k: plan.ends_at([x for x in all_faults if x.target == k]) + QUIET_S
+      for k in restarted
+    }
+
+  def may_read_snapshot(self, now: float) -> bool:
+    return self._always or now <= self._until.get(plan.SYNCER, -math.inf)
+
+  def may_read(self, index: int, now: float) -> bool:
+    """A restarted syncer may also need islands that have already ended."""
+    return self.may_read_snapshot(now) or now <= self._until.get(
+      index, -math.inf
+    )

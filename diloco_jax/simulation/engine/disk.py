@@ -1,5 +1,6 @@
 """Simulated disks: what is durable, what is torn, what had no room."""
 
+from collections.abc import Callable, Iterable
 import dataclasses
 import json
 import random
@@ -46,6 +47,8 @@ class TapeFile:
   def __init__(self) -> None:
     self.lines: list[dict[str, Any]] = []
     self.durable = 0
+    # Yields the lines from before a resume.
+    self.earlier: Callable[[], Iterable[dict[str, Any]]] = tuple
 
   def append(self, t_s: float, kind: str, fields: Any) -> int:
     """Write a line; returns how many are durable once this one is."""
@@ -63,7 +66,7 @@ class TapeFile:
 
   def read(self) -> list[dict[str, Any]]:
     """The lines as they come back from a file."""
-    result: list[dict[str, Any]] = []
+    result = list(self.earlier())
     for line in self.lines:
       result.append(json.loads(serialization.to_json(line)))
     return result

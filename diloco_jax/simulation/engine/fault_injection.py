@@ -1,5 +1,8 @@
 """Lets the faults of a plan strike a world."""
 
+import bisect
+import collections
+import math
 from typing import Protocol
 
 from diloco_jax.chaos import plan
@@ -10,6 +13,7 @@ from diloco_jax.simulation.engine.island_host import IslandHost
 from diloco_jax.simulation.engine.syncer_host import SyncerHost
 
 _EMPTY, _NEVER = 'empty', 'never'
+_LASTING = (plan.PAUSE, plan.STRAGGLER, plan.PARTITION)  # They end no process.
 
 
 class Target(Environment, Protocol):
@@ -33,11 +37,34 @@ class Striker:
     faults = world.scenario.faults
     self.late = {x.target for x in faults if x.kind == plan.JOIN_LATE}
     self.away: set[int] = set()  # islands that a fault keeps away
+    # When each island that is down returns, and whether from its checkpoint.
+    self.returns: dict[int, tuple[float, bool]] = {}
+    self._times: dict[int, list[float]] = collections.defaultdict(list)
+    for fault in sorted(faults):
+      self._times[fault.target].append(fault.at)
 
-  def schedule(self) -> None:
+  def strikes(self, index: int, until: float) -> bool:
+    """Returns whether a fault of an island begins between now and then."""
+    times = self._times[index]
+    first = bisect.bisect_left(times, self._world.kernel.now)
+    return first < len(times) and times[first] <= until
+
+  def under_way(self, now: float) -> list[plan.Fault]:
+    """Returns the rest of each fault that lasts beyond `now` and ends no process."""
+    return [
+      x._replace(at=now, lasts=x.at + x.lasts - now)
+      for x in self._world.scenario.faults
+      if x.kind in _LASTING and x.at <= now < x.at + x.lasts
+    ]
+
+  def schedule(self, after: float = -math.inf) -> None:
+    """Schedules what the plan has left after a time."""
+    for fault in self.under_way(after):
+      self._strike(fault)
     for fault in self._world.scenario.faults:
       at = fault.lasts if fault.kind == plan.JOIN_LATE else fault.at
-      self._world.kernel.at(at, lambda x=fault: self._strike(x))
+      if at > after:
+        self._world.kernel.at(at, lambda x=fault: self._strike(x))
     ends_at = plan.ends_at(self._world.scenario.faults)
     self._world.kernel.at(ends_at, self._disarm)
 
@@ -76,13 +103,19 @@ class Striker:
     if how == _NEVER and self._others_alive(index):
       self.away.add(index)
       return
+    self.return_at(index, self._world.kernel.now + after, how != _EMPTY)
+
+  def return_at(self, index: int, time: float, from_checkpoint: bool) -> None:
+    """Starts an island again at that time."""
+    self.returns[index] = time, from_checkpoint
 
     def launch() -> None:
       self.away.discard(index)
+      self.returns.pop(index, None)
       if not self._world.finished:
-        self._world.launch(index, from_checkpoint=how != _EMPTY)
+        self._world.launch(index, from_checkpoint=from_checkpoint)
 
-    self._world.kernel.after(after, launch)
+    self._world.kernel.at(time, launch)
 
   def _kill(self, fault: plan.Fault, host: 'IslandHost', kind: str) -> None:
     self._world.fault(kind)

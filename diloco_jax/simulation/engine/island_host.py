@@ -11,13 +11,16 @@ from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import machine
 from diloco_jax.protocol.island import state as i
+from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.simulation.engine import network
 from diloco_jax.simulation.engine.compute import StepTimes
+from diloco_jax.simulation.engine.host import ALIVE
 from diloco_jax.simulation.engine.host import Clock
 from diloco_jax.simulation.engine.host import Environment
 from diloco_jax.simulation.engine.host import Host
 from diloco_jax.simulation.engine.symbolic_backend import IslandContents
+from diloco_jax.simulation.engine.symbolic_backend import Overlapping
 
 SYNCER = 'syncer'
 GOES_OUT_S = 8.0  # what a process has sent still goes out after it stopped
@@ -43,6 +46,7 @@ class IslandHost(Host):
     )  # fmt: skip
     self.index = index
     self.contents = contents
+    self._overlapping = contents if isinstance(contents, Overlapping) else None
     self.restored = saved.machine if saved is not None else None
     self.state = self._first_state(saved)
     self.step, self.tokens = self.state.boundary, self.state.tokens
@@ -163,6 +167,8 @@ class IslandHost(Host):
   ) -> None:
     if self.connection is connection:
       self.feed(a.Received(self.now(), SYNCER, self.take(message, value)))
+      if type(message) is m.Pull:
+        self._expect_captures()
 
   def _send(self, action: a.Send) -> None:
     message, value = action.message, None
@@ -265,11 +271,35 @@ class IslandHost(Host):
     elif self.world.scenario.compute.ahead:
       self.after(0.0, self._enqueue)
     else:
-      self._run_step(self._step_done)
+      self._start_early(self._run_step(self._step_done))
 
-  def _run_step(self, done: Callable[[], None]) -> None:
+  def _start_early(self, ends_at: float) -> None:
+    """Has the devices begin a step, unless a fault may keep it from ending."""
+    if self._overlapping is None or self.crash_in != ALIVE:
+      return
+    if self.world.is_undisturbed(self.index, ends_at):
+      self._overlapping.start_step()
+      self._expect_captures()
+
+  def _expect_captures(self) -> None:
+    """Queues them behind this step, and so before other islands' next steps."""
+    state = self.state
+    if self._overlapping is None or not self.alive:
+      return
+    if self.world.settings.mode == FREE:
+      due = [p for p in sorted(state.waiting) if state.held[p].pull is not None]
+    else:
+      is_due = state.due == self.step + 1
+      due = [state.next_slot % len(state.held)] if is_due else []
+    for fragment in due:
+      self._overlapping.expect_capture(fragment)
+
+  def _run_step(self, done: Callable[[], None]) -> float:
+    """Returns when the step is expected to end."""
     self._since = self.kernel.now
-    self.after(self.times.next_s(self.kernel.now), done)
+    took = self.times.next_s(self.kernel.now)
+    self.after(took, done)
+    return self._since + took
 
   def _make_step(self) -> float | None:
     """Applies the next step to the arrays and returns its loss."""
@@ -351,6 +381,9 @@ class IslandHost(Host):
       return
     self.end()
     self.world.crashed(self)
+    if self._overlapping is not None:
+      self._overlapping.release()
+      self.values.clear()
     if self.connection is not None:
       self.world.network.end(self.connection)
 

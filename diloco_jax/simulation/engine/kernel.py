@@ -5,6 +5,7 @@ import contextlib
 import gc
 import hashlib
 import heapq
+import math
 import random
 from typing import Any
 
@@ -64,6 +65,11 @@ class Kernel:
     self, delay: float, callback: Callable[..., object], *args: Any
   ) -> None:
     self.at(self.now + delay, callback, *args)
+
+  @property
+  def next_at(self) -> float:
+    """The time of the next callback, or infinity."""
+    return self._heap[0][0] if self._heap else math.inf
 
   def run(self, until: float, events_max: int = 10_000_000) -> int:
     """Run until the heap is empty or the clock reaches `until`.

@@ -17,26 +17,40 @@ class Pool:
 
   Attributes:
     vacant: The island indices whose machine is gone and has no successor yet.
+    ends_at: When the machine of each index goes.
   """
 
   def __init__(self, world: Target):
     self._world = world
     self.vacant: set[int] = set()
+    self.ends_at: dict[int, float] = {}
 
-  def schedule(self) -> None:
-    """Simultaneous events keep this order, so an index is freed before its reuse."""
+  def schedule(self, after: float = -math.inf) -> None:
+    """Schedules the changes after a time, and takes the earlier ones as made.
+
+    Simultaneous events keep this order, so an index is freed before its reuse.
+    """
     stays, kernel = self._world.scenario.pool, self._world.kernel
     for stay in sorted(stays):
-      kernel.at(stay.begin, self._add, stay.island)
-      if stay.end < math.inf:
+      if stay.begin > after:
+        kernel.at(stay.begin, self._add, stay)
+      else:
+        self._occupy(stay)
+      if stay.end <= after:
+        self.vacant.add(stay.island)
+      elif stay.end < math.inf:
         kernel.at(stay.end, self._remove, stay.island)
     if stays and all(x.end < math.inf for x in stays):
       kernel.at(trace.last_change(stays), self._end_run)
 
-  def _add(self, index: int) -> None:
+  def _occupy(self, stay: trace.Stay) -> None:
+    self.vacant.discard(stay.island)
+    self.ends_at[stay.island] = stay.end
+
+  def _add(self, stay: trace.Stay) -> None:
     if not self._world.finished:
-      self.vacant.discard(index)
-      self._world.launch(index)
+      self._occupy(stay)
+      self._world.launch(stay.island)
 
   def _remove(self, index: int) -> None:
     if not self._world.finished:

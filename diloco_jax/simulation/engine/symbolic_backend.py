@@ -6,7 +6,7 @@ two classes answer with small tuples: a value is known by its digest.
 
 from collections.abc import Sequence
 import math
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -61,6 +61,20 @@ class IslandContents(Protocol):
   def take_donation(self, digest: str, value: Any) -> bool: ...
 
   def save(self) -> Any: ...
+
+
+@runtime_checkable
+class Overlapping(Protocol):
+  """`IslandContents` whose devices compute while simulated time passes."""
+
+  def start_step(self) -> None:
+    """Dispatches the step that the next call of `step` returns."""
+
+  def expect_capture(self, fragment: int) -> None:
+    """Dispatches a capture that the boundary after that step may order."""
+
+  def release(self) -> None:
+    """Frees the devices, because the process has ended."""
 
 
 class Theta(NamedTuple):

@@ -1,5 +1,6 @@
 """The syncer's process in virtual time."""
 
+import math
 from typing import Any
 
 from diloco_jax.chaos import plan
@@ -45,15 +46,12 @@ class SyncerHost(Host):
       a.Stop: self._stop,
     }
 
-  def begin(self) -> None:
-    """Read what earlier lives have left, and start."""
-    world = self.world
-    lines = world.tape.read()
-    memory, snapshot = None, world.snapshot
-    incarnation = 1
-    if self.life:
-      memory = tape_reader.read_tape(world.settings, lines)
-      incarnation = memory.incarnation + 1
+  def begin(self, memory: tape_reader.Memory | None = None) -> None:
+    """Reads what earlier lives have left, unless that is given, and starts."""
+    world, snapshot = self.world, self.world.snapshot
+    if self.life and memory is None:
+      memory = tape_reader.read_tape(world.settings, world.tape.read())
+    incarnation = 1 if memory is None else memory.incarnation + 1
     old = machine.initial(
       world.settings,
       incarnation=incarnation,
@@ -76,6 +74,28 @@ class SyncerHost(Host):
     if self.state.is_preempted:  # The process flushes its tape and exits.
       self.world.tape.sync(len(self.world.tape.lines))
       self.world.crash_syncer()
+
+  def _fire(self, action: a.SetTimer) -> None:
+    if action.name == 'tick' and (tick := self._tick_after_idling()):
+      self.kernel.at(tick.now, self.do, self.feed, tick)
+    else:
+      super()._fire(action)
+
+  def _tick_after_idling(self) -> a.TimerFired | None:
+    """Returns the last tick before an empty pool changes, if none has an effect."""
+    now, tick_s = self.kernel.now, self.world.settings.limits.tick_s
+    is_empty = self.world.scenario.pool and not any(
+      x.alive for x in self.world.islands.values()
+    )
+    idle_s = self.kernel.next_at - now
+    if not (is_empty and 2 * tick_s < idle_s < math.inf and self.now() == now):
+      return None
+    last = now + tick_s * (math.ceil(idle_s / tick_s) - 1)
+    tick = a.TimerFired(last, machine.TICK_AFTER_IDLING)
+    # A deadline that has passed at an earlier tick has also passed at this one.
+    state, actions = machine.react(self.state, tick)
+    is_same = state._replace(now=self.state.now) == self.state
+    return tick if is_same and len(actions) == 1 else None
 
   # Messages.
 
@@ -204,13 +224,16 @@ class SyncerHost(Host):
 
     self.after(self.world.delay(self.world.scenario.disk.snapshot_s), restored)
 
+  def stored_versions(
+    self, committed: tuple[m.Version, ...]
+  ) -> tuple[m.Version, ...]:
+    """Returns the versions of the arrays, which may be ahead of the durable ones."""
+    return tuple(self._ahead.get(p, x) for p, x in enumerate(committed))
+
   def _save(self, action: a.SaveSnapshot) -> None:
     world = self.world
     digests, arrays = self.contents.save()
-    # A merge may be done whose line is not durable yet: it is in there too.
-    versions = tuple(
-      self._ahead.get(p, told) for p, told in enumerate(action.versions)
-    )
+    versions = self.stored_versions(action.versions)
     saved = Snapshot(tuple(zip(versions, digests, strict=True)), arrays)
     disk = world.disk(plan.SYNCER)
 

@@ -5,8 +5,10 @@ take and what goes wrong; observers are told of every event.
 """
 
 from collections.abc import Callable, Sequence
+import math
 from typing import Any, Protocol
 
+from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.syncer import state as s
@@ -19,10 +21,13 @@ from diloco_jax.simulation.engine.fault_injection import Striker
 from diloco_jax.simulation.engine.host import Clock
 from diloco_jax.simulation.engine.host import Host
 from diloco_jax.simulation.engine.island_host import IslandHost
+from diloco_jax.simulation.engine.island_host import Saved
 from diloco_jax.simulation.engine.kernel import Kernel
 from diloco_jax.simulation.engine.kernel import collecting_rarely
 from diloco_jax.simulation.engine.network import Network
 from diloco_jax.simulation.engine.pool import Pool
+from diloco_jax.simulation.engine.restart import Moment
+from diloco_jax.simulation.engine.restart import Restart
 from diloco_jax.simulation.engine.syncer_host import SyncerHost
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
@@ -84,13 +89,16 @@ class World:
     observers: Sequence[Observer] = (),
     contents: Contents | None = None,
     on_fault: Callable[[Any, str], None] | None = None,
+    restart: Restart | None = None,
   ):
+    """Starts the run, or with `restart` continues it from a saved moment."""
     self.scenario = scenario
     self.settings = scenario.settings
     self.observers = tuple(observers)
     self.events = 0
     self.faults: dict[str, int] = {}
     self.kernel = Kernel(scenario.seed)
+    self.kernel.now = self._began_at = restart.moment.now if restart else 0.0
     self._rng = self.kernel.stream('delays')
     self._on_fault = on_fault
     self._contents = contents or Timing(
@@ -112,24 +120,83 @@ class World:
     if scenario.settings.revision >= CATCH_UP:
       self.network.on_undelivered = lambda *x: self.syncer.on_undelivered(*x)
     self.tape = TapeFile()
-    self.snapshot: Snapshot | None = None
+    self.snapshot: Snapshot | None = restart and restart.snapshot
     self._disks: dict[int, Disk] = {}
     self.checkpoints = [Checkpoints() for _ in range(self.settings.lanes)]
     self._lives = 0
     self._syncer_clock = self._clock()
-    self.syncer = SyncerHost(
-      self, 0, self._syncer_clock, self._contents.syncer(None)
-    )
-    self.network.to_syncer = self.syncer.receive
-    self.syncer.begin()
     self.islands: dict[int, IslandHost] = {}  # the newest process of each
     self.striker = Striker(self)
     self.pool = Pool(self)
+    self.syncer = self._new_syncer(0 if restart is None else 1)
+    if restart is None:
+      self._start()
+    else:
+      self._restart(restart)
+
+  def _new_syncer(self, life: int) -> SyncerHost:
+    saved = self.snapshot.arrays if self.snapshot else None
+    host = SyncerHost(
+      self, life, self._syncer_clock, self._contents.syncer(saved)
+    )
+    self.network.to_syncer = host.receive
+    return host
+
+  def _start(self) -> None:
+    self.syncer.begin()
     self.pool.schedule()
     for index in range(self.settings.islands):
-      if index not in self.striker.late and not scenario.pool:
+      if index not in self.striker.late and not self.scenario.pool:
         self.launch(index)
     self.striker.schedule()
+
+  # Saving and restarting.
+
+  def moment(self) -> Moment:
+    """Returns what a restart needs besides the syncer's and the islands' states."""
+    down = {k: x for k, x in self.islands.items() if not x.alive or x.stopped}
+    gone = self.striker.away | self.pool.vacant
+    relaunched = (
+      dict.fromkeys(down.keys() - gone, (self.kernel.now, True))
+      | self.striker.returns
+    )
+    return Moment(
+      now=self.kernel.now,
+      lives=self._lives,
+      running=tuple(sorted(self.islands.keys() - down.keys())),
+      returns=tuple((k, *x) for k, x in sorted(relaunched.items())),
+      away=tuple(sorted(self.striker.away)),
+      delivered=dict(self.network.delivered),
+    )
+
+  def _restart(self, restart: Restart) -> None:
+    moment = restart.moment
+    self._lives = moment.lives
+    self.network.delivered.update(moment.delivered)
+    self.tape.earlier = restart.lines
+    self.syncer.begin(restart.memory)
+    cut_off = {
+      x.target
+      for x in self.striker.under_way(moment.now)
+      if x.kind != plan.STRAGGLER
+    }
+    returning = tuple(x for x in moment.running if x not in cut_off)
+    self.syncer.feed(a.Resumed(self.syncer.now(), returning))
+    self.pool.schedule(after=moment.now)
+    for index in moment.running:
+      # Each state is freed once its island has a copy.
+      host = self._launch(index, restart.checkpoints.pop(index, None))
+      if host.restored is not None:
+        self.checkpoints[index].commit(
+          Saved(host.restored, host.contents.save())
+        )
+      host.after(0.0, host.connect)
+    for index, saved in restart.checkpoints.items():
+      self.checkpoints[index].commit(saved)
+    self.striker.away.update(moment.away)
+    for fields in moment.returns:
+      self.striker.return_at(*fields)
+    self.striker.schedule(after=moment.now)
 
   # Chance.
 
@@ -157,6 +224,11 @@ class World:
     if self._on_fault is not None:
       self._on_fault(self, kind)
 
+  def is_undisturbed(self, index: int, until: float) -> bool:
+    """Returns whether an island keeps its machine and has no new fault until then."""
+    has_machine = until < self.pool.ends_at.get(index, math.inf)
+    return has_machine and not self.striker.strikes(index, until)
+
   def crashed(self, host: Host) -> None:
     for observer in self.observers:
       observer.on_crash(self, host.who)
@@ -172,14 +244,20 @@ class World:
 
   def launch(self, index: int, *, from_checkpoint: bool = False) -> IslandHost:
     """Start a process of an island, which replaces the one before it."""
-    self._lives += 1
     saved = self.checkpoints[index].newest if from_checkpoint else None
+    # Contents leave out the arrays of a checkpoint that no planned fault needs.
+    is_whole = saved is not None and saved.arrays is not None
+    host = self._launch(index, saved if is_whole else None)
+    host.after(self.network.uniform(1.0), host.connect)
+    return host
+
+  def _launch(self, index: int, saved: Saved | None) -> IslandHost:
+    self._lives += 1
     contents = self._contents.island(index, saved.arrays if saved else None)
     host = IslandHost(self, index, self._lives, self._clock(), contents, saved)
     self.islands[index] = host
     for observer in self.observers:
       observer.on_start(self, host.who)
-    host.after(self.network.uniform(1.0), host.connect)
     return host
 
   def crash_island(self, host: IslandHost) -> None:
@@ -201,13 +279,7 @@ class World:
     self.kernel.after(self.striker.outage_s(), self._restart_syncer)
 
   def _restart_syncer(self) -> None:
-    self.syncer = SyncerHost(
-      self,
-      self.syncer.life + 1,
-      self._syncer_clock,
-      self._contents.syncer(self.snapshot.arrays if self.snapshot else None),
-    )
-    self.network.to_syncer = self.syncer.receive
+    self.syncer = self._new_syncer(self.syncer.life + 1)
     for observer in self.observers:
       observer.on_start(self, 'syncer')
     self.syncer.begin()
@@ -252,9 +324,10 @@ class World:
 
   def run_to_end(self) -> None:
     """Until the run is over, or for so long that it must be stuck."""
-    until = 0.0
+    until = self._began_at - self._began_at % SLICE_S
+    deadline_s = self._began_at + self.scenario.deadline_s
     with collecting_rarely():
-      while not self.finished and until < self.scenario.deadline_s:
+      while not self.finished and until < deadline_s:
         until += SLICE_S
         self.run(until)
       if self.finished:

@@ -117,6 +117,7 @@ def summary_of(
     **({'final_merges_lost': lost} if lost else {}),
     **({'stalled_fragments': stalled} if stalled else {}),
     **({'branch_step': totals.first_step} if totals.first_step else {}),
+    **({'resumes': totals.resumes} if totals.resumes else {}),
     **({'spikes': list(history.spikes)} if history.spikes else {}),
     **({'changes': list(run.changes)} if run.changes else {}),
   }

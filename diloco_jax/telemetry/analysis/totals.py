@@ -43,6 +43,7 @@ class Totals:
   def __init__(self) -> None:
     self._sizes: dict[int, list[int]] = {}  # of each shard's fragments
     self.merges = 0
+    self.resumes = 0  # Of a run in virtual time.
     self.refusals: dict[str, int] = {}
     self.rounds_closed: dict[str, int] = {}
     # By shard and fragment, the rounds since its last merge in which all updates
@@ -89,6 +90,8 @@ class Totals:
       self._participating.add(line['participating'])
     elif kind == 'refused':
       _count(self.refusals, line['reason'])
+    elif kind == 'resumed':
+      self.resumes += 1
     elif kind == 'finished' and not shard:
       self._finished = line
     elif kind == 'run_started':

@@ -1,0 +1,213 @@
+"""How a run in virtual time uses the devices of one machine, and their memory.
+
+The devices form *groups*, each as large as an island's mesh, and the islands are
+dealt out over them. The first device is the fullest, because it also merges.
+"""
+
+import math
+from typing import NamedTuple
+
+import jax
+
+from diloco_jax import extensions
+from diloco_jax.chaos import trace
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.planner.tpu_compiler import Compiled
+from diloco_jax.protocol.settings import EACH
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.method import methods
+from diloco_jax.runs.method import outer_rows
+from diloco_jax.runs.method.layout import Layout
+from diloco_jax.syncer import device_merge
+from diloco_jax.training import sharding
+from diloco_jax.training.trainer import Trainer
+
+Parts = dict[str, int]  # Bytes by purpose.
+
+TOO_LARGE = 'it does not fit on the devices beside the islands'
+MERGE, STEP = 'only while a merge runs', 'only while a step runs'
+_SUMS = 3  # A merge keeps this many sums, each as large as its fragment.
+
+
+class Placement(NamedTuple):
+  """What computes on the devices, in place of the host.
+
+  Attributes:
+    has_exchange: Whether anchors, residuals and messages stay on the devices.
+    has_syncer: Whether the first device merges.
+    reason: Why the exchange uses the host, if it does.
+  """
+
+  has_exchange: bool = True
+  has_syncer: bool = True
+  reason: str = ''
+
+
+def groups(run: RunConfig, devices: int) -> tuple[int, int]:
+  """Returns the devices that an island's mesh and batch can use, and the groups."""
+  sizes = run.mesh.sizes
+  fixed = math.prod(x for x in sizes if x > 0)
+  rest = max(1, devices // fixed) if -1 in sizes else 1
+  if run.mesh.tensor > 0:  # The other axes divide the batch.
+    parts = run.inner.accumulate * fixed // run.mesh.tensor
+    rest = math.gcd(rest, run.island_batch // parts)
+  each = max(1, min(devices, fixed * rest))
+  return each, max(1, devices // each)
+
+
+def islands(run: RunConfig) -> int:
+  """Returns the most islands that train at one time."""
+  if not run.follows_trace:
+    return int(run.island_count)
+  stays = trace.load(run.chaos, run.chaos_speedup, run.places)
+  return 1 + max(x.island for x in stays)
+
+
+def _bytes(tree: PyTree) -> int:
+  return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
+
+
+def _in_flight(run: RunConfig) -> int:
+  """Returns the rounds to which an island has contributed at one time."""
+  return int(min(max(1, run.sync.overlap), run.sync.fragments))
+
+
+def _syncer(planned: Layout, count: int, *, is_resident: bool) -> Parts:
+  run, partition = planned.run, planned.partition
+  every = [partition.specs(p) for p in range(len(partition.sizes))]
+  tx, largest = methods.outer_optimizer(run), max(partition.sizes)
+  wire = 4 * largest
+  if is_resident:
+    count = min(count, device_merge.stack_rows(largest))
+    fragment = partition.sizes.index(largest)
+    wire = methods.wire_bytes(partition, fragment, methods.upload(run))
+  outer = [jax.eval_shape(tx.init, x) for x in every]
+  stacked = outer_rows.stacked_bytes(run, partition)
+  return {
+    'the global model and its outer state': _bytes(every) + _bytes(outer),
+    'gathered contributions': count * wire + stacked,
+    MERGE: 4 * largest * (count * is_resident + _SUMS),
+  }
+
+
+def _exchange(planned: Layout, trainer: Trainer, sharing: int) -> Parts:
+  run, partition = planned.run, planned.partition
+  fragments = range(len(partition.sizes))
+  model = sharding.device_bytes(trainer.carry[0])
+  largest = max(
+    sharding.device_bytes(partition.take(trainer.carry[0], p))
+    for p in fragments
+  )
+  wire = max(
+    methods.wire_bytes(partition, p, methods.upload(run)) for p in fragments
+  )
+  rounds = _in_flight(run)
+  # Islands that merge one by one hold different versions.
+  anchors = sharing * model if run.sync.mode == EACH else model
+  found = {
+    'anchors': anchors + rounds * largest,
+    "the islands' contributions": sharing * rounds * wire,
+  }
+  if trainer.mesh.size > 1:
+    found['the newest broadcasts'] = 4 * sum(partition.sizes)
+  if run.sync.error_feedback:
+    found['error feedback'] = sharing * (model + 2 * rounds * largest)
+  return found
+
+
+def first_device(
+  planned: Layout, trainer: Trainer, devices: int, placement: Placement
+) -> Parts:
+  """Returns what the fullest device holds, besides the temporary memory of a step."""
+  run = planned.run
+  count = islands(run)
+  sharing = -(-count // groups(run, devices)[1])
+  params, *state = map(sharding.device_bytes, trainer.carry)
+  found = {
+    f'parameters of {sharing} of the {count} islands': sharing * params,
+    'their optimizer and model states': sharing * sum(state),
+    'frozen parameters': sharding.device_bytes(trainer.frozen_shapes),
+  }
+  if placement.has_exchange:
+    found |= _exchange(planned, trainer, sharing)
+  else:
+    share = max(planned.partition.sizes) / sum(planned.partition.sizes)
+    found['exchange'] = round(2 * sharing * _in_flight(run) * share * params)
+  if placement.has_syncer:
+    found |= _syncer(planned, count, is_resident=placement.has_exchange)
+  return {k: x for k, x in found.items() if x}
+
+
+def peak(parts: Parts, temporary_bytes: int) -> int:
+  """Returns the most that the first device holds. Steps and merges take turns."""
+  return sum(parts.values()) + max(0, temporary_bytes - parts.get(MERGE, 0))
+
+
+def host(planned: Layout, placement: Placement) -> Parts:
+  """Returns what the host holds, apart from saving and from planned crashes."""
+  count, model = islands(planned.run), 4 * sum(planned.partition.sizes)
+  found = {
+    'the initial and the exported model': 2 * model,
+    'the last parameters of each island': count * model,
+  }
+  if not placement.has_exchange:
+    copies = 2 + planned.run.sync.error_feedback
+    found['anchors and messages'] = count * copies * model
+  if not placement.has_syncer:
+    found |= _syncer(planned, count, is_resident=False)
+  return found
+
+
+def _reason(run: RunConfig) -> str:
+  if run.mesh.offload:
+    return 'mesh.offload keeps the anchors there'
+  if methods.island_rule(run) is not None:
+    return 'the method has an island rule'
+  is_users = any(map(extensions.is_path, (run.sync.upload, run.sync.download)))
+  if is_users and not all(
+    isinstance(x, str) for x in (methods.upload(run), methods.download(run))
+  ):
+    return 'the method has a codec of its own'
+  return ''
+
+
+def place(
+  planned: Layout,
+  trainer: Trainer,
+  devices: int,
+  temporary_bytes: int,
+  limit: int,
+) -> Placement:
+  """Returns the fastest placement that fits into `limit`, which is 0 if unknown."""
+  reason = _reason(planned.run)
+  candidates = [] if reason else [Placement()]
+  candidates.append(Placement(False, True, reason or TOO_LARGE))
+  for placement in candidates:
+    parts = first_device(planned, trainer, devices, placement)
+    if not 0 < limit < peak(parts, temporary_bytes):
+      return placement
+  return Placement(False, False, reason or TOO_LARGE)
+
+
+def fitting_mesh(
+  planned: Layout, trainer: Trainer, devices: int, step: Compiled, limit: int
+) -> str:
+  """Returns the flags of a mesh with which the islands would fit, or ''."""
+  run, count = planned.run, islands(planned.run)
+  params, held = _bytes(trainer.carry[0]), _bytes(trainer.carry)
+  share = max(planned.partition.sizes) / sum(planned.partition.sizes)
+  held += round(2 * _in_flight(run) * share * params)
+  gradient = sharding.device_bytes(trainer.carry[0])
+  activations = max(0, step.temporary_bytes - gradient)
+  activations *= sharding.batch_parts(trainer.mesh)
+  shared = params + activations + _bytes(trainer.frozen_shapes)
+  rows = run.island_batch // run.inner.accumulate
+  for size in (k for k in range(1, devices + 1) if not devices % k + rows % k):
+    sharing = -(-count // (devices // size))
+    is_new = (trainer.mesh.shape['fsdp'], trainer.mesh.size) != (size, size)
+    if is_new and (sharing * held + shared) / size <= limit:
+      others = (
+        f'mesh.{x}=1' for x in ('tensor', 'expert') if trainer.mesh.shape[x] > 1
+      )
+      return ' and '.join(['mesh.data=1', f'mesh.fsdp={size}', *others])
+  return ''

@@ -1,0 +1,42 @@
+"""Restarts all machines from states of the same moment, as virtual time saves them.
+
+After a crash, the syncer cannot know who returns, nor how recent a checkpoint is.
+Here its driver tells it, so that it waits for no other island and discards fewer
+steps. The state is `SyncerState.resume`.
+"""
+
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.syncer.turn import Turn
+
+
+def on_resumed(turn: Turn, islands: tuple[int, ...]) -> None:
+  returning = frozenset(islands)
+  turn.update(
+    'resume', has_resumed=True, returning=returning, unadmitted=returning
+  )
+  turn.note('resumed', islands=islands)
+
+
+def keeps_steps(turn: Turn, hello: m.Hello) -> bool:
+  """Returns whether an island continues with the unmerged steps of its checkpoint.
+
+  On a fixed schedule, it takes them again. It also does if the syncer does not know
+  which samples they have read.
+  """
+  if turn.settings.mode != FREE or not hello.versions:
+    return False
+  account = turn.state.ledger.accounts.get(hello.island)
+  return (
+    hello.island in turn.state.resume.unadmitted
+    and account is not None
+    and bool(account.ranges)
+    and account.offered is None
+    and account.since < hello.step
+  )
+
+
+def on_admitted(turn: Turn, index: int) -> None:
+  """A later checkpoint of this island may be from any time."""
+  if index in (unadmitted := turn.state.resume.unadmitted):
+    turn.update('resume', unadmitted=unadmitted - {index})

@@ -1,0 +1,92 @@
+"""Opens the directory of a run in virtual time, which is new or unfinished."""
+
+from collections.abc import Iterator
+import contextlib
+import json
+import pathlib
+
+from diloco_jax.config import resume
+from diloco_jax.config import schema
+from diloco_jax.config import serialization
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.directory import prepare
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry.analysis import summary
+
+# A resume may change these, because they do not affect what is simulated.
+_CHANGEABLE = (
+  'mesh.',
+  'checkpoint.wall_every_s',
+  'metrics.log_format',
+  'metrics.tensorboard',
+  'metrics.wandb_',
+  'data.cache_gib',
+  'data.workers',
+)
+_SHOWN_MAX = 8
+
+
+def is_unfinished(workdir: pathlib.Path | None) -> bool:
+  """Returns whether virtual time has begun a run here, and nothing has ended it."""
+  if workdir is None:
+    return False
+  run_dir = RunDir(workdir)
+  if not (run_dir.resumable.exists() and run_dir.syncer_tape.exists()):
+    return False
+  status = summary.stored_value(workdir, 'status')
+  if status in (summary.OK, summary.UNFINISHED, summary.INCOMPLETE):
+    return False
+  # Another runtime may have continued from its model.
+  return bool(serialization.load(workdir).launch.runtime == 'virtual')
+
+
+def resumed(run: RunConfig, workdir: pathlib.Path | None) -> RunConfig:
+  """Returns `run` with the recorded defaults of the unfinished run in `workdir`."""
+  if workdir is None or not is_unfinished(workdir):
+    return run
+  continued: RunConfig = resume.resumed(run, workdir)
+  return continued
+
+
+def _check_same(run: RunConfig, workdir: pathlib.Path) -> None:
+  here, there = map(schema.to_flat, (run, serialization.load(workdir)))
+  changed = [
+    f'{x} ({json.dumps(there.get(x))} there, {json.dumps(here.get(x))} here)'
+    for x in {**there, **here}
+    if here.get(x) != there.get(x)
+    and not x.startswith(_CHANGEABLE)
+    and x not in resume.BOOKKEEPING
+  ]
+  if changed:
+    problem = Problem(
+      f'workdir={workdir}',
+      f'an unfinished run with other settings: {", ".join(changed[:_SHOWN_MAX])}',
+      'the same settings, with which it resumes',
+      'restore them, or name another folder',
+    )
+    raise UserError([problem])
+
+
+@contextlib.contextmanager
+def opened(
+  run: RunConfig, task: Task, workdir: pathlib.Path | None, params: PyTree
+) -> Iterator[pathlib.Path]:
+  """Yields the locked directory, which is temporary without a `workdir`.
+
+  Raises:
+    UserError: It holds a finished run, or an unfinished one with other settings.
+  """
+  if workdir is not None and is_unfinished(workdir):
+    _check_same(run, workdir)
+    with prepare.same_folder(run, task, workdir, params) as folder:
+      yield folder
+    return
+  with prepare.new_folder(run, task, workdir, params) as folder:
+    if workdir is not None:
+      disk.write_atomic(RunDir(folder).resumable, 'The same command resumes.\n')
+    yield folder

@@ -1,0 +1,246 @@
+"""Makes the arrays of each process of a virtual run, and deals out the devices."""
+
+from collections.abc import Callable, Container, Sequence
+import dataclasses
+import pathlib
+
+import jax
+
+from diloco_jax import algorithm as A
+from diloco_jax.config import overrides
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.owner import Exchange
+from diloco_jax.island.inner_state import InnerState
+from diloco_jax.planner import device_memory
+from diloco_jax.planner import tpu_compiler
+from diloco_jax.planner import virtual_memory
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import POSITIONS
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.method import callbacks
+from diloco_jax.runs.method import methods
+from diloco_jax.runs.saved_models import island_health
+from diloco_jax.runs.saved_models import milestones
+from diloco_jax.runs.saved_models import model_state
+from diloco_jax.runs.saved_models import progress
+from diloco_jax.runtimes.roles import island as island_role
+from diloco_jax.runtimes.virtual import conditions
+from diloco_jax.runtimes.virtual import exchange
+from diloco_jax.runtimes.virtual import islands
+from diloco_jax.simulation.engine import array_backend
+from diloco_jax.simulation.engine.syncer_host import SyncerHost
+from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.storage import described
+from diloco_jax.storage import parameters
+from diloco_jax.syncer.store import Piece
+from diloco_jax.syncer.store import Store
+from diloco_jax.syncer.store import Watcher
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
+from diloco_jax.training import skipping
+from diloco_jax.training import starting
+from diloco_jax.training import train_step
+from diloco_jax.training.trainer import Trainer
+
+
+class Contents(array_backend.Arrays):
+  """The arrays of a run. Call `prepare` before a world uses it.
+
+  Attributes:
+    shared: The trainer of the first group of devices, which also evaluates.
+    placement: Where the exchange and the syncer compute.
+    trainings: The inner training of each island's newest process.
+    vacant: The islands whose machine a trace has taken.
+    now: Returns the simulated time.
+    last_state: The run's model state while no island has taken a step.
+  """
+
+  def __init__(
+    self, planned: assembly.Layout, task: Task, workdir: pathlib.Path
+  ) -> None:
+    run = self._run = planned.run
+    self._planned = planned
+    self._task = task
+    self._workdir = workdir
+    self.trainings: dict[int, islands.Training] = {}
+    self.skips = skipping.SharedSkips()
+    self.vacant: Container[int] = ()
+    self.now: Callable[[], float] = float
+    self.callback = callbacks.Callback(run)
+    self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
+    self.placement = virtual_memory.Placement()
+    self._restarts = conditions.Restarts(())
+    self._islands: dict[int, islands.Island] = {}
+    self._watcher: Watcher | None = None  # A new syncer repeats no warning.
+    # Islands with the same settings and devices share one compiled step.
+    self._trainers: dict[tuple[RunConfig, jax.Device], Trainer] = {}
+    self.shared = self.trainer_of(run)
+    start = self.initial = assembly.first_global_params(run, task, workdir)
+    narrows = run.sync.revision >= FAST_REJOIN
+    super().__init__(planned.partition, lambda: start, narrows)
+    _, extra = island_role.state_shapes(self.shared)
+    self._first_state = None
+    if run.branch_from:
+      self._first_state = model_state.read_trained(workdir, extra['state'])
+    self.last_state = self._first_state
+    inner = InnerState(
+      extra,
+      None,
+      narrows=narrows,
+      needs_model_state=run.sync.revision >= POSITIONS,
+    )
+    self.state_size = inner.size(can_restart=True)
+
+  @property
+  def state_bytes(self) -> int:
+    """The size of the parameters and the optimizer states of all islands."""
+    each = sum(
+      x.size * x.dtype.itemsize for x in jax.tree.leaves(self.shared.carry)
+    )
+    return int(each * virtual_memory.islands(self._run))
+
+  def prepare(self, scenario: Scenario) -> None:
+    """Decides where the exchange runs, and which checkpoints anything can read."""
+    self._restarts = conditions.Restarts(scenario.faults)
+    compiled = self.shared.train_step.compiled
+    self.placement = virtual_memory.place(
+      self._planned,
+      self.shared,
+      jax.local_device_count(),
+      tpu_compiler.describe(compiled).temporary_bytes if compiled else 0,
+      device_memory.limit(self.shared),
+    )
+    if self.placement.reason == virtual_memory.TOO_LARGE:
+      logs.tell(
+        logs.WARNING,
+        f'the exchange goes through the host, which is slow, because {self.placement.reason}',
+      )
+    if conditions.alters_payloads(scenario) or train_step.is_debugging():
+      self.placement = self.placement._replace(has_exchange=False)
+    where = island_role.devices_text(self.shared)
+    _, groups = virtual_memory.groups(self._run, jax.local_device_count())
+    if (used := min(groups, virtual_memory.islands(self._run))) > 1:
+      where = f'{used} groups of {where}'
+    logs.remark('starting', f'training in virtual time on {where}')
+
+  def trainer_of(self, run: RunConfig, index: int = 0) -> Trainer:
+    """Returns the programs of an island with these settings and this index."""
+    each, groups = virtual_memory.groups(run, jax.local_device_count())
+    devices = jax.local_devices()[index % groups * each :][:each]
+    # An island's speed and link change nothing in its steps.
+    like = dataclasses.replace(run, launch=self._run.launch)
+    if run.task in assembly.TASKS and (
+      text := Reader(assembly.own_task(run, self._task)).text
+    ):
+      # Nor does its text, as long as the batches have the same form.
+      text.prepare()
+      form = {'path': str(text.has_chat), 'mixture': '', 'eval_path': ''}
+      given = tuple(x for x in run.given if x.removeprefix('data.') not in form)
+      like = dataclasses.replace(
+        like, data=dataclasses.replace(run.data, **form), given=given
+      )
+    key = like, devices[0]
+    if key not in self._trainers:
+      task = assembly.own_task(run, self._task)
+      self._trainers[key] = island_role.checked_trainer(
+        run,
+        task,
+        lambda: assembly.make_trainer(run, task, devices, self._workdir),
+      ).evaluating(self.trained_state)
+    return self._trainers[key]
+
+  def step_of(self, index: int) -> train_step.TrainStep:
+    run = overrides.of_island(self._run, index)
+    return self.trainer_of(run, index).train_step
+
+  def make_fragments(self, index: int) -> Exchange:
+    run = overrides.of_island(self._run, index)
+    shardings = self.trainer_of(run, index).param_shardings
+    if not self.placement.has_exchange:
+      return assembly.make_fragments(self._planned._replace(run=run), shardings)
+    strategy = exchange.Resident(
+      self.partition,
+      Boundary(self.partition, run.sync.alpha, shardings),
+      methods.upload(run),
+      methods.download(run),
+      error_feedback=run.sync.error_feedback,
+      error_decay=run.sync.error_decay,
+    )
+    return Exchange(self.partition, strategy)
+
+  def make_store(self) -> Store:
+    store: Store = assembly.make_store(self._planned, self._task, self._workdir)
+    store.watcher = self._watcher = self._watcher or store.watcher
+    store.on_merge = lambda *merge: self.on_merge(*merge)
+    return store
+
+  def trainer(self, index: int, life: int) -> islands.Training:
+    del life
+    step = self.step_of(index)
+    _, fresh = starting.placeholders(step)
+    if self._first_state is not None:
+      fresh['state'] = step.model.put_state(self._first_state)
+    task = assembly.own_task(overrides.of_island(self._run, index), self._task)
+    own_steps = self._planned.settings.own_steps
+    made = islands.Training(step, task, fresh, self.skips, own_steps)
+    self.trainings[index] = made
+    return made
+
+  def island(
+    self, index: int, saved: array_backend.SavedIsland | None
+  ) -> islands.Island:
+    if (before := self._islands.get(index)) and before.is_released:
+      before.params = None  # The run's result has its successor's.
+    # An evaluation of data parallelism reads the parameters of the finished step.
+    is_alone = self._planned.settings.data_parallel
+    self._islands[index] = islands.Island(
+      index,
+      self,
+      self.make_fragments(index),
+      self.trainer(index, 0),
+      saved,
+      overlaps=not (is_alone or train_step.is_debugging()),
+      keeps_checkpoint=lambda: self._restarts.may_read(index, self.now()),
+    )
+    return self._islands[index]
+
+  def syncer(self, saved: Sequence[Piece] | None) -> array_backend.ArraySyncer:
+    store, revision = self.make_store(), self._run.sync.revision
+    made = array_backend.ArraySyncer(store, self.start, saved)
+    if self.placement.has_exchange:
+      device = self.shared.mesh.devices.flat[0]
+      made = exchange.ResidentSyncer(store, self.start, saved, device, revision)
+    made.keeps_snapshot = lambda: self._restarts.may_read_snapshot(self.now())
+    return made
+
+  def trained_state(self) -> PyTree:
+    """Returns the model state of the healthy island with the most steps."""
+    standings = {k: x.standing for k, x in self.trainings.items()}
+    if not any(x.steps for x in standings.values()):
+      return self.last_state
+    present = {k: x for k, x in standings.items() if k not in self.vacant}
+    if any(x.steps for x in present.values()):
+      standings = present
+    return self.trainings[island_health.healthy(standings)[0]].extra['state']
+
+  def export(self, syncer: SyncerHost) -> PyTree:
+    """Writes the global model and what a branch needs; returns the former."""
+    assert isinstance(syncer.contents, array_backend.ArraySyncer)
+    store, run_dir = syncer.contents.store, RunDir(self._workdir)
+    notes = progress.notes(progress.of_syncer(self._run, syncer.state))
+    pieces = store.copies()
+    outer = milestones.outer_by_name(enumerate(x.outer for x in pieces))
+    if outer and self._run.checkpoint.every_s:  # Snapshots are only simulated.
+      described.save(run_dir.outer, outer, notes)
+    if self.placement.has_exchange:
+      digests = [A.tree_digest(x.theta) for x in pieces]
+      notes |= progress.alias_notes(digests, syncer.contents.digests())
+    params = store.parameters(self.shared.param_shapes)
+    parameters.save(run_dir.model, params, notes)
+    model_state.save_trained(self._workdir, self.trained_state())
+    return params

@@ -1,0 +1,123 @@
+"""Evaluates the global model of a virtual run, which takes no simulated time."""
+
+from collections.abc import Iterator
+import contextlib
+import functools
+import pathlib
+
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import SITES
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus.island_data import IslandData
+from diloco_jax.runs.saved_models import best_model
+from diloco_jax.runtimes.roles import evaluator as evaluator_role
+from diloco_jax.runtimes.roles import recorder
+from diloco_jax.runtimes.virtual.contents import Contents
+from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import sites
+
+
+@contextlib.contextmanager
+def only_warning() -> Iterator[None]:
+  """Lets a run go on after a failed evaluation."""
+  try:
+    yield
+  except Exception as error:  # The task's code may raise anything.
+    evaluator_role.warn_of_failure(error)
+
+
+class Evaluation:
+  """Measures the held-out loss, and keeps the best model."""
+
+  def __init__(
+    self, run: RunConfig, task: Task, contents: Contents, workdir: pathlib.Path
+  ) -> None:
+    self._run = run
+    self._task = task
+    self._contents = contents
+    self._shared, self.callback = contents.shared, contents.callback
+    self._workdir = workdir
+    self._data = IslandData(run, task)
+    self._sites = sites.Sites()
+    if (path := RunDir(workdir).site_metrics).exists():  # The run has resumed.
+      for row in reader.read_rows(path):
+        self._sites.on_evaluation(row)
+
+  def evaluate_start(self) -> None:
+    with only_warning():
+      self.evaluate_sites(self._contents.initial, self._run.branch.step, 0.0)
+
+  def evaluate_sites(
+    self,
+    params: PyTree,
+    step: int,
+    now: float,
+    *,
+    final: bool = False,
+    keeps: bool = False,
+  ) -> None:
+    """Logs the held-out loss of each site's own data, if the run has sites."""
+    run, losses = self._run, {}
+    if not self._data.is_site:
+      return
+    for index, (own, task) in enumerate(assembly.island_tasks(run, self._task)):
+      key = IslandData(own, task).site_key(index)
+      if key in losses:
+        continue
+      trainer = self._contents.trainer_of(own)
+      measure = functools.partial(
+        evaluator_role.measure, trainer, task, trainer.put(params)
+      )
+      if final and not losses and self._data.is_unused:
+        evaluator_role.export_state(trainer, trainer.put(params), self._workdir)
+      found = evaluator_role.measure_site(measure, run.metrics, final)
+      if self.callback.wants_evaluations and self._data.is_unused:
+        state = trainer.state_for(trainer.put(params))
+        found = self.callback.on_evaluation(
+          found, step, params, trainer.frozen, state
+        )
+      row = {'t_s': round(now, 3), 'global_step': step, 'final': final}
+      row |= {'island': index, 'site': key, **evaluator_role.columns(found)}
+      writer = recorder.open_metrics(self._workdir, SITES)
+      with contextlib.closing(writer):
+        writer.row(**row)
+      self._sites.on_evaluation(row)
+      losses[key] = row[sites.LOSS]
+    if keeps and run.checkpoint.every_s:
+      if best_model.suits_sites(self._workdir, losses, self._sites):
+        best_model.keep(self._workdir, params, step, losses)
+
+  def evaluate(
+    self,
+    params: PyTree,
+    export_to: pathlib.Path | None,
+    step: int = 0,
+    keeps: bool = False,
+    now: float = 0.0,
+  ) -> dict[str, float]:
+    self.evaluate_sites(
+      params, step, now, final=export_to is not None, keeps=keeps
+    )
+    if self._sites.losses and self._data.is_unused:
+      return {}
+    placed = self._shared.put(params)
+    if export_to is None:
+      state = self._shared.state_for(placed)
+    else:
+      state = evaluator_role.export_state(self._shared, placed, export_to)
+    metrics = self._run.metrics
+    is_periodic = export_to is None and metrics.eval_every_steps
+    tokens_max = (
+      metrics.eval_tokens if is_periodic else metrics.final_eval_tokens
+    )
+    measured = evaluator_role.measure(
+      self._shared, self._task, placed, tokens_max, state=state
+    )
+    if keeps and self._run.checkpoint.every_s and not self._sites.losses:
+      best_model.offer(self._workdir, params, step, measured['loss'])
+    return self.callback.on_evaluation(
+      measured, step, params, self._shared.frozen, state
+    )

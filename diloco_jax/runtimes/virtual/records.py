@@ -1,0 +1,299 @@
+"""Writes the event logs, the metrics and the milestones of a virtual run."""
+
+from collections.abc import Callable, Sequence
+import math
+import pathlib
+from typing import Any
+
+import jax
+import numpy as np
+
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol.island.state import Checkpoint
+from diloco_jax.protocol.island.state import IslandState
+from diloco_jax.protocol.syncer import state as s
+from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import EVALUATOR
+from diloco_jax.run_dir import SYNCER
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
+from diloco_jax.runs.method import callbacks
+from diloco_jax.runs.saved_models import spike_warnings
+from diloco_jax.runs.saved_models.milestones import Milestones
+from diloco_jax.runtimes.roles import evaluator as evaluator_role
+from diloco_jax.runtimes.roles import recorder
+from diloco_jax.runtimes.roles import syncer as syncer_role
+from diloco_jax.runtimes.virtual import evaluation
+from diloco_jax.runtimes.virtual import islands
+from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.observer import Observer
+from diloco_jax.telemetry import jsonl
+from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.telemetry.event_log import tape_recovery
+from diloco_jax.telemetry.event_log.tape_segments import Sealing
+from diloco_jax.telemetry.metrics import IslandMetrics
+from diloco_jax.telemetry.metrics import MetricsWriter
+from diloco_jax.telemetry.metrics import RowWriter
+
+ROW_EVERY_S = 10.0  # of the syncer's metrics
+
+
+class _Rows(list[jsonl.Row]):
+  """Collects rows in place of a file."""
+
+  def row(self, **fields: object) -> None:
+    self.append(jsonl.finite(fields))
+
+  def close(self) -> None:
+    pass
+
+
+class Records(Observer):
+  """Observes a world and writes the run folder, as the roles would.
+
+  Args:
+    milestones: keeps the global model at regular steps.
+    workdir: the run folder.
+    evaluate: Returns the held-out metrics, given parameters or None for Θ, the
+      global step, and whether the evaluation is the final one.
+    every: global steps between two evaluations; 0: only the final one.
+    tensorboard: Whether to write event files too.
+    sealing: How the event logs are compacted.
+    spikes: Is told of every training loss.
+    first_step: The global step of the last evaluation, or of a branch's start.
+  """
+
+  def __init__(
+    self,
+    milestones: Milestones,
+    workdir: pathlib.Path,
+    evaluate: Callable[[PyTree, int, bool], dict[str, float]],
+    every: int,
+    tensorboard: bool = False,
+    sealing: Sealing | None = None,
+    spikes: spike_warnings.Watch | None = None,
+    first_step: int = 0,
+  ):
+    self._spikes = spikes
+    self._sealing = sealing
+    self._milestones = milestones
+    self._workdir = workdir
+    self._evaluate = evaluate
+    self._evaluate_every = every
+    self.evaluated_step = first_step
+    self._now = 0.0
+    self._tapes: dict[str, recorder.DirectRecorder] = {}
+    self._begun: set[str] = set()  # Their present machine is on the tape.
+    self._islands: dict[str, IslandMetrics] = {}
+    self._writers: dict[str, MetricsWriter] = {}  # Those of the islands.
+    self._restored: dict[str, Checkpoint | None] = {}
+    self._row_at = 0.0
+    self._tensorboard = tensorboard
+    self._syncer = recorder.open_metrics(workdir, SYNCER, tensorboard)
+    self._evaluations = recorder.open_metrics(workdir, EVALUATOR, tensorboard)
+
+  def on_start(self, world: Any, who: str) -> None:
+    """A process was started: its machine begins anew, on the same tape."""
+    name = who.replace('/', '_')
+    self._begun.discard(name)
+    if name != tape_records.SYNCER:
+      newest = world.islands[int(who.partition('/')[2])]
+      self._restored[name] = newest.restored
+    if name in self._islands:
+      self._islands.pop(name).close()
+
+  def on_react(
+    self,
+    world: Any,
+    who: str,
+    life: int,
+    old: Any,
+    event: Any,
+    new: Any,
+    actions: tuple[a.Action, ...],
+  ) -> None:
+    del life
+    self._now = world.kernel.now
+    name = who.replace('/', '_')
+    if name not in self._begun:
+      self._begin(name, old, new)
+    if event is not None:
+      self._tapes[name].record(event, actions)
+      if isinstance(event, a.StepsFinished):
+        host = world.islands[int(who.partition('/')[2])]
+        self._step(name, event, old, new, host.contents.trainer)
+        self._watch_loss(world, new.island, new.incarnation, event.loss)
+        if world.settings.data_parallel:  # It publishes its model only rarely.
+          step = world.settings.first_step + host.step - new.step_offset
+          self._evaluate_if_due(world, step, host.contents.params)
+    for kind, fields in tape_records.decisions(actions):
+      self._tapes[name].append(kind, fields)
+      if world.scenario.pool and kind in ('joined', 'lapsed'):
+        self._row_at = self._now  # The report draws each change of the pool.
+      if kind == 'checkpoint_unused':
+        logs.decide_warnings({'kind': kind, **dict(fields)})
+    if name == tape_records.SYNCER:
+      if self._now >= self._row_at:
+        self._row(new, world)
+      if self._milestones.has_gone_back(new):
+        self._row(new, world, abandoned_after=new.global_step)
+      if step := self._milestones.due(new):
+        self._milestones.keep(step, world.syncer.contents.store)
+      self._evaluate_if_due(world, new.global_step)
+
+  def _evaluate_if_due(
+    self, world: World, step: int, params: PyTree = None
+  ) -> None:
+    if 0 < self._evaluate_every <= step - self.evaluated_step:
+      self._row(world.syncer.state, world)  # It has the traffic so far.
+      self.evaluate(step, jax.tree.map(np.array, params), final=False)
+
+  def report_merge(
+    self,
+    world: World,
+    callback: callbacks.Callback,
+    action: a.Merge,
+    deltas: Sequence[PyTree],
+  ) -> None:
+    state, store = world.syncer.state, world.syncer.contents.store
+    if fields := callback.on_merge(
+      callbacks.deferred_merge(state, store, action, deltas)
+    ):
+      self._row(state, world, **fields)
+
+  def _watch_loss(
+    self, world: World, island: int, incarnation: int, loss: float | None
+  ) -> None:
+    state = world.syncer.state
+    if self._spikes is not None and loss is not None:
+      if fields := self._spikes.on_loss(state, island, incarnation, loss):
+        self._row(state, world, **fields)
+
+  def _begin(self, name: str, old: Any, new: Any) -> None:
+    if name not in self._tapes:
+      path = RunDir(self._workdir).tape_of(name)
+      sealing = self._sealing
+      if name == tape_records.SYNCER and sealing is not None:
+        # A resume then reads only the end of the log.
+        sealing = tape_recovery.with_cache(sealing, path, old.settings)
+      self._tapes[name] = recorder.DirectRecorder(path, sealing)
+    self._begun.add(name)
+    if name == tape_records.SYNCER:
+      fields = tape_records.syncer_fields(
+        old, remembers=old.recovering is not None
+      )
+    else:
+      fields = tape_records.island_fields(old, self._restored[name])
+    self._tapes[name].begin_at(new.now, fields)
+
+  def _new_metrics(
+    self, writer: RowWriter, before: IslandState, incarnation: int
+  ) -> IslandMetrics:
+    return IslandMetrics(
+      writer,
+      incarnation,
+      lambda: self._now,
+      step=before.step,
+      tokens=before.step_tokens,
+      background=False,
+    )
+
+  def _step(
+    self,
+    name: str,
+    event: a.StepsFinished,
+    old: Any,
+    new: Any,
+    trainer: islands.Training,
+  ) -> None:
+    if name not in self._islands:
+      writer = recorder.open_metrics(self._workdir, name, self._tensorboard)
+      self._writers[name] = writer
+      self._islands[name] = self._new_metrics(writer, old, new.incarnation)
+    while trainer.skipped:
+      step, samples = trainer.skipped.pop(0)
+      self._islands[name].skip(step, [samples])
+    self._islands[name].step(
+      step=event.step,
+      tokens=event.tokens,
+      loss=event.loss,
+      exchange_s=0.0,
+      step_time_s=event.step_time_s,
+      state=new.state,
+      metrics=trainer.metrics,
+    )
+
+  def _row(self, state: s.SyncerState, world: World, **fields: object) -> None:
+    self._row_at = self._now + ROW_EVERY_S
+    traffic = {
+      f'{name}_{way}': round(4 * values)
+      for way, values in world.network.delivered.items()
+      for name in ('bytes', 'bulk')
+    }
+    self._syncer.row(
+      **syncer_role.metrics_row(state, self._now),
+      **world.syncer.contents.store.statistics.row(),
+      **traffic,
+      **fields,
+    )
+
+  def evaluate(
+    self, global_step: int, params: PyTree = None, *, final: bool
+  ) -> None:
+    """Evaluates the parameters, or else Θ. No virtual time passes."""
+    found = {}
+    with evaluation.only_warning():
+      found = self._evaluate(params, global_step, final)
+    self.evaluated_step = global_step
+    if not found:
+      return
+    self._evaluations.row(
+      t_s=round(self._now, 3),
+      global_step=global_step,
+      **evaluator_role.columns(found),
+      final=final,
+      capped=found['capped'],
+    )
+
+  def unwritten_rows(self, world: World) -> dict[str, list[jsonl.Row]]:
+    """Returns what each island would still log if its dispatched step ended now."""
+    found: dict[str, list[jsonl.Row]] = {}
+    for index, host in world.islands.items():
+      name, rows, state = island_name(index), _Rows(), host.state
+      if name in self._islands:
+        metrics = self._islands[name].fork(rows)
+      else:
+        metrics = self._new_metrics(rows, state, state.incarnation)
+      if step := host.contents.trainer.pending:
+        is_finite = math.isfinite(loss := float(step.loss))
+        if not is_finite:
+          metrics.skip(state.boundary + 1, [step.samples])
+        metrics.step(
+          step=state.boundary + 1,
+          tokens=state.tokens + step.tokens,
+          loss=loss if is_finite else None,
+          exchange_s=0.0,
+          step_time_s=state.newest_step_s or world.scenario.compute.step_s,
+          metrics=step.metrics if is_finite else None,
+        )
+      metrics.close()
+      found[name] = rows
+    return found
+
+  def flush(self) -> None:
+    """Hands all that is written to the operating system."""
+    for writer in self._syncer, self._evaluations, *self._writers.values():
+      writer.flush()
+
+  def close(self, world: World) -> None:
+    state, store = world.syncer.state, world.syncer.contents.store
+    self._milestones.finish(state, store)
+    self._milestones.close()
+    self._row(state, world)
+    self._evaluations.close()
+    self._syncer.close()
+    for metrics in self._islands.values():
+      metrics.close()
+    for tape in self._tapes.values():
+      tape.close()

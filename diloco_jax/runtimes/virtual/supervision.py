@@ -1,0 +1,106 @@
+"""Attends to the wall clock during a virtual run: signals, checkpoints and progress."""
+
+import math
+import time
+
+from diloco_jax.protocol import actions as a
+from diloco_jax.runtimes.virtual.checkpoints import Checkpoints
+from diloco_jax.runtimes.virtual.contents import Contents
+from diloco_jax.runtimes.virtual.records import Records
+from diloco_jax.simulation.engine.world import World
+from diloco_jax.simulation.observer import Observer
+from diloco_jax.telemetry import logs
+
+PROGRESS_EVERY_S = 30.0
+
+
+class Supervisor(Observer):
+  """Acts between two events, so that it changes nothing in the simulated world."""
+
+  def __init__(
+    self, contents: Contents, records: Records, checkpoints: Checkpoints | None
+  ) -> None:
+    self._contents = contents
+    self._records = records
+    self._checkpoints = checkpoints
+    self._last_merge = math.inf
+    self._first: tuple[float, int] | None = None  # A time and its global step.
+    self._told_at = time.monotonic()
+
+  @property
+  def is_stopping(self) -> bool:
+    return self._last_merge < math.inf
+
+  def stop(self, world: World) -> None:
+    """Has the run save and raise KeyboardInterrupt. A signal handler may call it."""
+    if not self.is_stopping:
+      # Data parallelism first publishes its model, which it otherwise does rarely.
+      self._last_merge = (
+        world.syncer.state.merges + world.settings.data_parallel
+      )
+      world.kernel.after(0.0, self._stop_if_ready, world)
+
+  def _stop_if_ready(self, world: World) -> None:
+    if world.finished:
+      return
+    if (
+      world.settings.data_parallel
+      and world.syncer.state.merges < self._last_merge
+    ):
+      world.kernel.after(
+        world.scenario.compute.step_s / 2, self._stop_if_ready, world
+      )
+      return
+    self.save_before_ending(world)
+    raise KeyboardInterrupt
+
+  def save_before_ending(self, world: World) -> None:
+    if self._checkpoints is None:
+      return
+    if self._checkpoints.save(world, self._contents, self._records):
+      step = world.syncer.state.global_step
+      text = f'saved a checkpoint at step {step}; repeat the command to resume'
+    else:
+      text = 'this step cannot be saved, so a resume begins at an earlier one'
+    logs.remark('checkpoint', text)
+
+  def on_react(
+    self,
+    world: World,
+    who: str,
+    life: int,
+    old: object,
+    event: object,
+    new: object,
+    actions: tuple[a.Action, ...],
+  ) -> None:
+    if type(event) is not a.StepsFinished:
+      return
+    now = time.monotonic()
+    if self._first is None:
+      self._first = now, world.syncer.state.global_step
+    if now - self._told_at >= PROGRESS_EVERY_S:
+      self._told_at = now
+      logs.remark('progress', self._progress(world, now))
+    if self._checkpoints is not None and self._checkpoints.is_due:
+      world.kernel.after(0.0, self._save_if_due, world)
+
+  def _save_if_due(self, world: World) -> None:
+    if self._checkpoints is not None and self._checkpoints.is_due:
+      self._checkpoints.save(world, self._contents, self._records)
+
+  def _progress(self, world: World, now: float) -> str:
+    assert self._first is not None
+    state, (began, first_step) = world.syncer.state, self._first
+    step, live = (
+      state.global_step,
+      [x for x in world.islands.values() if x.alive],
+    )
+    parts = [f'step {step}/{state.length}', f'{len(live)} islands']
+    if losses := [x.state.loss for x in live if x.state.loss is not None]:
+      parts.append(f'training loss {sum(losses) / len(losses):.4g}')
+    parts.append(f'{logs.duration_text(world.kernel.now)} simulated')
+    if step > first_step:
+      left_s = (now - began) * max(0, state.length - step) / (step - first_step)
+      parts.append(f'about {logs.duration_text(left_s)} of wall time left')
+    return ', '.join(parts)

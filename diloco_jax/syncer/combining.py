@@ -1,0 +1,177 @@
+"""The ways in which a syncer brings a fragment's contributions to its outer step."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
+
+import jax
+import numpy as np
+
+from diloco_jax import algorithm as A
+from diloco_jax.algorithm import agreement
+from diloco_jax.algorithm import outer
+from diloco_jax.pytrees import PyTree
+from diloco_jax.syncer import piecewise
+from diloco_jax.transport import frames
+
+Arguments = tuple[
+  Sequence[PyTree], Sequence[float]
+]  # Deltas and their weights.
+
+
+class Measurement(Protocol):
+  """The statistics of one merge, as in `agreement.Measured`."""
+
+  @property
+  def norm(self) -> float: ...
+
+  @property
+  def cosine(self) -> float | None: ...
+
+
+def bucket(contributions: int, islands: int) -> int:
+  """How many contributions the compiled merge takes.
+
+  Absent ones repeat the first with weight 0, which adds nothing; so there is one
+  compilation for each fragment and not one for each number of islands. Above
+  the configured number of islands the bucket doubles.
+  """
+  size = max(1, islands)
+  while size < contributions:
+    size *= 2
+  return size
+
+
+def after_combining(rule: str) -> str:
+  """Returns what is left of a built-in rule for one combined pseudo-gradient."""
+  return rule if rule == outer.ISOTROPIC else outer.MEAN
+
+
+def _zeros(shape: tuple[int, ...]) -> np.ndarray:
+  """XLA shares aligned memory, and rows that are never written take none."""
+  size = int(np.prod(shape))
+  flat = np.zeros(size + frames.ALIGNMENT // 4, np.float32)
+  first = -flat.ctypes.data % frames.ALIGNMENT // 4
+  return flat[first : first + size].reshape(shape)
+
+
+def stacked_on_host(
+  specs: Mapping[str, jax.ShapeDtypeStruct],
+  deltas: Iterable[tuple[int, PyTree]],
+  rows: int,
+) -> dict[str, np.ndarray]:
+  """Returns pseudo-gradients in the rows that they come with, and zeros elsewhere."""
+  stacks = {name: _zeros((rows, *x.shape)) for name, x in specs.items()}
+  for row, delta in deltas:
+    for name, x in delta.items():
+      stacks[name][row] = x
+  return stacks
+
+
+class Combiner:
+  """Passes the decoded contributions to a user's rule, and defines the interface.
+
+  Attributes:
+    rule: The rule that the compiled merge applies to `arguments`.
+  """
+
+  def __init__(self, partition: A.Partition, rule: str | A.MergeFn) -> None:
+    self.partition = partition
+    self.rule = rule
+
+  def count(self, contributions: int) -> int:
+    """Returns how many pseudo-gradients `arguments` makes of this many."""
+    return contributions
+
+  def arguments(
+    self, fragment: int, deltas: Sequence[PyTree], weights: Sequence[float]
+  ) -> Arguments:
+    """Returns what the compiled merge takes."""
+    del fragment
+    # A median would count a contribution that holds no tokens.
+    trained = [k for k, x in enumerate(weights) if x > 0]
+    return [deltas[k] for k in trained], [weights[k] for k in trained]
+
+  def tensors(self, fragment: int, delta: PyTree) -> PyTree:
+    """Returns the values of one contribution."""
+    del fragment
+    return delta
+
+  def stacked(
+    self, fragment: int, deltas: Mapping[int, PyTree], rows: int
+  ) -> PyTree:
+    """Returns contributions in the rows of their islands, and zeros elsewhere."""
+    pairs = ((row, self.tensors(fragment, x)) for row, x in deltas.items())
+    return stacked_on_host(self.partition.specs(fragment), pairs, rows)
+
+  def measure(
+    self, fragment: int, deltas: Sequence[PyTree], norms: Sequence[float]
+  ) -> Measurement:
+    """Measures the contributions with tokens. Their norms may be left out."""
+    del fragment
+    return agreement.measure(deltas, norms or [*map(agreement.norm, deltas)])
+
+  def not_finite(self, values: Mapping[str, PyTree]) -> list[str]:
+    """Returns the names of the tensors that hold NaN or infinity."""
+    return [name for name, x in values.items() if not np.isfinite(x).all()]
+
+  def placed(self, state: PyTree) -> PyTree:
+    """Returns new parameters or a new outer state where merges expect them."""
+    return state
+
+
+class Padded(Combiner):
+  """Passes a fixed number of decoded contributions to a built-in rule."""
+
+  def __init__(self, partition: A.Partition, rule: str, islands: int) -> None:
+    super().__init__(partition, rule)
+    self._islands = islands
+
+  def count(self, contributions: int) -> int:
+    return bucket(contributions, self._islands)
+
+  def arguments(
+    self, fragment: int, deltas: Sequence[PyTree], weights: Sequence[float]
+  ) -> Arguments:
+    missing = self.count(len(deltas)) - len(deltas)
+    return [*deltas, *[deltas[0]] * missing], [*weights, *[0.0] * missing]
+
+
+class InPieces(Combiner):
+  """Combines encoded contributions on the host's cores."""
+
+  def __init__(
+    self, partition: A.Partition, rule: str, mergers: Sequence[piecewise.Merger]
+  ) -> None:
+    super().__init__(partition, after_combining(rule))
+    self._mergers = mergers
+
+  def _inspected(
+    self, fragment: int, deltas: Sequence[PyTree]
+  ) -> list[piecewise.Contribution]:
+    return [
+      x
+      if isinstance(x, piecewise.Contribution)
+      else self._mergers[fragment].inspect(A.encode(x, 'f32'))
+      for x in deltas
+    ]
+
+  def count(self, contributions: int) -> int:
+    return 1
+
+  def arguments(
+    self, fragment: int, deltas: Sequence[PyTree], weights: Sequence[float]
+  ) -> Arguments:
+    given = self._inspected(fragment, deltas)
+    return [self._mergers[fragment].combine(given, weights)], [1.0]
+
+  def tensors(
+    self, fragment: int, delta: Mapping[str, jax.Array] | piecewise.Contribution
+  ) -> PyTree:
+    if isinstance(delta, piecewise.Contribution):
+      return self._mergers[fragment].decoded(delta)
+    return delta
+
+  def measure(
+    self, fragment: int, deltas: Sequence[PyTree], norms: Sequence[float]
+  ) -> Measurement:
+    return self._mergers[fragment].measure(self._inspected(fragment, deltas))
