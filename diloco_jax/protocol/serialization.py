@@ -10,11 +10,12 @@ when it differs from its default, and may be missing. Records and digests from
 before the field existed therefore stay valid.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 import dataclasses
 import functools
 import json
 import math
+import operator
 import re
 import types
 import typing
@@ -64,18 +65,30 @@ def to_plain(value: Any) -> Any:
   raise TypeError(f'cannot record a {type(value).__name__}')
 
 
+@functools.cache
+def _reader(cls: type) -> Callable[[object], dict[str, Any]]:
+  """Returns `_shallow` for one class. Every event of a run passes through it."""
+  if not hasattr(cls, '__dataclass_fields__'):
+    raise TypeError(f'cannot record a {cls.__name__}')
+  keys, added = ('_', *_hints(cls)), tuple(_added(cls).items())
+  if len(keys) == 1:
+    return lambda _: {'_': cls.__name__}
+  values = operator.attrgetter('__class__.__name__', *keys[1:])
+
+  def read(value: object) -> dict[str, Any]:
+    fields = dict(zip(keys, values(value), strict=False))
+    for name, default in added:
+      if fields[name] == default:
+        del fields[name]
+    return fields
+
+  return read
+
+
 def _shallow(value: Any) -> dict[str, Any]:
   """A dataclass as a dict of its fields, for `json.dumps`."""
   cls: type = type(value)
-  if not hasattr(cls, '__dataclass_fields__'):
-    raise TypeError(f'cannot record a {cls.__name__}')
-  fields = {'_': cls.__name__}
-  for name in _hints(cls):
-    fields[name] = getattr(value, name)
-  for name, default in _added(cls).items():
-    if fields[name] == default:
-      del fields[name]
-  return fields
+  return _reader(cls)(value)
 
 
 _ENCODER = json.JSONEncoder(

@@ -3,6 +3,7 @@
 from collections.abc import Container, Mapping, Sequence
 import contextlib
 import copy
+import dataclasses
 import hashlib
 import itertools
 import math
@@ -106,7 +107,10 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
       x._replace(where=f'{x.where} in the arm {arm}') for x in e.problems
     ]
     raise UserError(named) from e
-  digest = hashlib.sha256(serialization.to_json(run).encode()).hexdigest()[:12]
+  # How often a run saves changes no result, so it must not change its folder.
+  saving = dataclasses.replace(run.checkpoint, wall_every_s=0.0)
+  text = serialization.to_json(dataclasses.replace(run, checkpoint=saving))
+  digest = hashlib.sha256(text.encode()).hexdigest()[:12]
   return Run(arm, seed, settings, config, f'seed{seed}_{digest}')
 
 
@@ -135,6 +139,16 @@ def _summed_batch(arm: RunConfig) -> Settings:
   return {'data.batch': unit * max(1, round(statistics.fmean(own) / unit))}
 
 
+def _spread(plain: ConfigDict) -> ConfigDict:
+  """Lets a virtual baseline use the devices over which the islands are dealt out."""
+  sizes = [plain.mesh[x] for x in ('data', 'fsdp', 'tensor', 'expert')]
+  if plain.launch.runtime == schema.ONE_PROGRAM or -1 in sizes:
+    return plain
+  made = copy.deepcopy(plain)
+  made.mesh.data = -1
+  return made
+
+
 def _baseline(arm: Run, plain: ConfigDict, of_method: tuple[str, ...]) -> Run:
   """Returns the data-parallel run that has an arm's settings and hardware."""
   shared = {
@@ -151,7 +165,7 @@ def _baseline(arm: Run, plain: ConfigDict, of_method: tuple[str, ...]) -> Run:
   timing = overrides.only_timing(arm.config.launch.unequal)
   if timing != plain.launch.unequal:
     shared['launch.unequal'] = timing
-  return _made(plain, _label(BASELINE, shared), shared, arm.seed)
+  return _made(_spread(plain), _label(BASELINE, shared), shared, arm.seed)
 
 
 def _equivalent_steps(

@@ -91,7 +91,11 @@ def _settings(run: RunConfig, *ignored: str) -> str:
     if 'inner.total_steps' not in run.given:
       ignored += ('inner.total_steps',)
   flat = schema.to_flat(run)
-  paths = flat.keys() - {*ignored, 'checkpoint.first_hash'}
+  paths = flat.keys() - {
+    *ignored,
+    'checkpoint.first_hash',
+    'checkpoint.wall_every_s',
+  }
   return repr([(x, flat[x]) for x in sorted(paths)])
 
 
@@ -100,6 +104,7 @@ def _folders(
 ) -> dict[str, str]:
   """Maps the folder of each planned run to that of a stored one like it."""
   filled_in = {*schema.GIVEN_PATHS, *resume.BOOKKEEPING} - {'sync.revision'}
+  filled_in.add('mesh.data')
   candidates = collections.defaultdict(list)
   for name in sorted(stored.keys() - {x.folder for x in planned}):
     candidates[_settings(stored[name], *filled_in)].append(name)
@@ -110,7 +115,10 @@ def _folders(
     asked = config_lib.resolve(run.config)
     for name in candidates.get(_settings(asked, *filled_in), ()):
       there = stored[name]
-      if _settings(resume.continued(asked, there)) == _settings(there):
+      # Before version 0.9, a baseline had the mesh of one island.
+      ignored = ['mesh.data'] if run.is_added else []
+      continued = resume.continued(asked, there)
+      if _settings(continued, *ignored) == _settings(there, *ignored):
         found[run.folder] = name
   return found
 

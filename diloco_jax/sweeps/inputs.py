@@ -267,6 +267,7 @@ class Inputs:
     """
     self._run, self._task, self._is_given = run, task, is_given
     self._state: set[str] = set()
+    self._first: dict[str, str] = {}  # What `record` has found first.
     self._variables = {'task': dict(before_factory or {})}
     self._look()
     files = _files(run, task, is_given) | _fault_plan(run)
@@ -299,8 +300,8 @@ class Inputs:
     return self._parts | variables | {_VERSIONS: _versions(), _STATE: state}
 
   def record(self, folder: pathlib.Path) -> None:
-    """Stores the inputs of a run that has just finished."""
-    entries = self._entries()
+    """Stores the inputs of a run, before it trains and again when it has ended."""
+    entries = self._first = self._first or self._entries()
     self._look()
     record(folder, entries | {_STATE: self._entries()[_STATE]})
 

@@ -18,6 +18,7 @@ from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import UserError
 from diloco_jax.extensions import read_values
 from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.run_dir import RunDir
@@ -76,7 +77,7 @@ def _has_result(folder: pathlib.Path) -> bool:
 def _clear(folder: pathlib.Path) -> None:
   """Moves a finished run aside, and deletes what an unfinished one has left."""
   if not _has_result(folder):
-    shutil.rmtree(folder, ignore_errors=True)  # Virtual time cannot resume.
+    shutil.rmtree(folder, ignore_errors=True)
     return
   replaced = folder.parent.with_name(_REPLACED)
   replaced.mkdir(exist_ok=True)
@@ -113,6 +114,23 @@ def _sharing_programs(folder: pathlib.Path) -> Iterator[None]:
     use(before)
 
 
+def _can_resume(folder: pathlib.Path, now: 'Inputs') -> bool:
+  """Returns whether a run was interrupted or killed, and has the same inputs."""
+  from diloco_jax.runs.directory import virtual_runs
+  from diloco_jax.sweeps import inputs
+
+  try:
+    has_failed = summary.stored_value(folder, 'status') == summary.FAILED
+    if has_failed or not virtual_runs.is_unfinished(folder):
+      return False
+    state = inputs.state_of(folder.parent)
+    return inputs.recorded(folder) is not None and not now.changed(
+      folder, state
+    )
+  except (UserError, OSError, ValueError):  # What it has left is damaged.
+    return False
+
+
 def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
@@ -121,8 +139,14 @@ def _train(
   folder = root / run.folder
   with _sharing_programs(RunDir(root.parent).cache):
     resolved, made, inputs = _prepared(task, run)
-    _clear(folder)
-    result = running.run(made, resolved, resolved.launch.runtime, folder)
+    if not _can_resume(folder, inputs):
+      _clear(folder)
+    inputs.record(folder)
+    try:
+      result = running.run(made, resolved, resolved.launch.runtime, folder)
+    except KeyboardInterrupt:
+      inputs.record(folder)  # This adds the variables that the run has changed.
+      raise
   if (
     result.summary['status'] == summary.OK
     and result.summary['eval_loss'] is None
@@ -162,10 +186,8 @@ def _is_finished(
 
 
 def _attempt(
-  work: Callable[[_Item], _Result], item: _Item, cores: Sequence[int] = ()
+  work: Callable[[_Item], _Result], item: _Item
 ) -> tuple[_Result | None, str]:
-  if cores:
-    os.sched_setaffinity(0, cores)
   try:
     return work(item), ''
   except Exception as error:  # The other items go on.
@@ -174,8 +196,22 @@ def _attempt(
 
 def _start_job(variables: Mapping[str, str]) -> None:
   os.environ.update(variables)
-  # Without a handler, a run would turn SIGTERM into an interrupt of the whole sweep.
-  signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
+def _attempt_apart(
+  work: Callable[[_Item], _Result], item: _Item, cores: Sequence[int]
+) -> tuple[_Result | None, str]:
+  """Like `_attempt`. SIGTERM lets the run save, and then ends only this process."""
+  if cores:
+    os.sched_setaffinity(0, cores)
+  from diloco_jax.runtimes.roles import process  # JAX must see those cores.
+
+  try:
+    return _attempt(work, item)
+  except KeyboardInterrupt:
+    if signal.SIGTERM in process.received:
+      os._exit(128 + signal.SIGTERM)
+    raise
 
 
 def attempts(
@@ -202,7 +238,7 @@ def attempts(
         1, context, _start_job, (environments[own],)
       ) as process:
         return item, *process.submit(
-          _attempt, work, item, cores[own::jobs]
+          _attempt_apart, work, item, cores[own::jobs]
         ).result()
     except futures.BrokenExecutor:
       return item, None, 'its process was killed, perhaps for lack of memory'

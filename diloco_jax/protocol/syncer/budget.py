@@ -53,12 +53,7 @@ def count(turn: Turn) -> None:
     return
   known = turn.state.ledger
   steps = turn.state.steps.step_offset + known.stint_steps
-  for index, account in known.accounts.items():
-    if not account.ranges:  # Its steps are in a stint.
-      continue
-    newest = samples.counted_step(turn, turn.islands[index])
-    if newest > account.since:
-      steps += newest - account.since
+  steps += samples.counted_steps(turn)
   # A checkpoint can bring back unmerged steps that were counted as lost.
   steps = max(steps, turn.state.steps.step_offset + _merged_steps(turn))
   steps = max(0, steps)  # The offset can outweigh what a restart has kept.

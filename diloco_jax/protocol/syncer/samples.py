@@ -45,6 +45,23 @@ def counted_step(turn: Turn, island: s.Island) -> int:
   return spent_step(turn, island)
 
 
+def counted_steps(turn: Turn) -> int:
+  """Sums `counted_step` over the steps that are in no stint, after every event."""
+  total, islands = 0, turn.islands
+  for index, account in turn.state.ledger.accounts.items():
+    if not account.ranges:
+      continue
+    island = islands[index]
+    if island.status == s.LIVE and island.peer:  # This saves most of the calls.
+      step, dispatched = island.report.step, island.report.dispatched
+      newest = step if step > dispatched else dispatched
+    else:
+      newest = counted_step(turn, island)
+    if newest > account.since:
+      total += newest - account.since
+  return total
+
+
 def enter(
   turn: Turn, kind: str, island: s.Island, **fields: Any
 ) -> tuple[tuple[str, Any], ...]:

@@ -121,6 +121,12 @@ class DirectRecorder:
 
   def _put(self, item: _Item) -> None:
     t_s, kind, content, _ = item
+    if kind == tape.EVENT:
+      digest, line = tape_records.event_line(self._digest, *content)
+      if line is not None:
+        self._digest = digest
+        self._writer.append_encoded(line)
+        return
     self._writer.append(kind, self._fields(kind, content), t_s)
 
   def _fields(self, kind: str, content: Any) -> dict[str, Any]:

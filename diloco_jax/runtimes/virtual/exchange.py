@@ -18,6 +18,7 @@ import xxhash
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
+from diloco_jax.host import xla
 from diloco_jax.island.exchange.broadcasts import Broadcast
 from diloco_jax.island.exchange.codec_memory import Memory
 from diloco_jax.island.exchange.device_ops import Device
@@ -122,13 +123,6 @@ def _received(theta: Tensors, before: Tensors, codec: str | A.Codec) -> Tensors:
   return found
 
 
-def settled(results: PyTree, where: jax.sharding.Sharding) -> PyTree:
-  """Waits on several CPUs, which abort if the collectives of programs overlap."""
-  is_cpu = next(iter(where.device_set)).platform == 'cpu'
-  must_wait = is_cpu and where.num_devices > 1
-  return jax.block_until_ready(results) if must_wait else results
-
-
 def _digest(*parts: object) -> str:
   return xxhash.xxh3_128_hexdigest(repr(parts).encode())
 
@@ -189,8 +183,16 @@ class Resident(Plain):
   def _shardings(self, fragment: int) -> dict[str, jax.NamedSharding]:
     return cast(dict[str, jax.NamedSharding], self.boundary.shardings[fragment])
 
-  def _whole(self, fragment: int) -> jax.NamedSharding:
-    return next(iter(self._shardings(fragment).values())).update(spec=jax.P())
+  @functools.cached_property
+  def _whole(self) -> jax.NamedSharding | None:
+    """Replicates over the island's devices, if it has several."""
+    first = next(iter(self._shardings(0).values()))
+    return first.update(spec=jax.P()) if first.num_devices > 1 else None
+
+  def _settled(self, results: PyTree) -> PyTree:
+    """Waits on several CPUs, which abort if the collectives of programs overlap."""
+    must_wait = self._whole and xla.platform(self._whole.mesh) == 'cpu'
+    return jax.block_until_ready(results) if must_wait else results
 
   def as_anchor(self, fragment: int, value: PyTree) -> Anchor:
     return Anchor(self.boundary.place(fragment, value), value.digest)
@@ -211,16 +213,15 @@ class Resident(Plain):
     p, anchor = fragment.number, fragment.anchor
     if p in self._expected or anchor is None:
       return
-    whole = self._whole(p)
     results = _encode(
       _in_order(anchor),
       _in_order(self.boundary.view(params, p)),
       _in_order(fragment.memory.residual) if fragment.memory else [],
       codec=self.upload,
       decay=self.error_decay if self.error_feedback else None,
-      whole=whole if whole.num_devices > 1 else None,
+      whole=self._whole,
     )
-    encoded, measured, delta, residual = settled(results, whole)
+    encoded, measured, delta, residual = self._settled(results)
     measured.copy_to_host_async()
     capture = Capture(p, None, sent=encoded)
     if self.error_feedback:
@@ -270,14 +271,13 @@ class Resident(Plain):
       return None
     if staged.mode == REBASE:
       assert fragment.anchor is not None
-      whole, shardings = self._whole(p), tuple(_in_order(self._shardings(p)))
       shift = _shift(
         _in_order(operand),
         _in_order(fragment.anchor),
         staged.operand.arrays['merged'],
-        shardings if whole.num_devices > 1 else (),
+        tuple(_in_order(self._shardings(p))) if self._whole else (),
       )
-      operand = _named(operand, settled(shift, whole))
+      operand = _named(operand, self._settled(shift))
     return self._apply(params, p, staged.mode, Held(operand, 0))
 
   def _spread(self, fragment: int, values: PyTree) -> Held:
@@ -288,7 +288,7 @@ class Resident(Plain):
   ) -> PyTree:
     self._expected.pop(fragment, None)
     params = super()._apply(params, fragment, mode, operand)
-    return settled(params, self._whole(fragment))
+    return self._settled(params)
 
   def repeat_merge(self, params: PyTree, fragment: Fragment) -> PyTree:
     """It is so rare that it may use the host."""

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax.data.feed import Feed
+from diloco_jax.host import xla
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -76,6 +77,8 @@ class Training:
     self.pending: Dispatched | None = None
     self.data_error: BaseException | None = None
     self._step = step
+    self._is_on_cpu = xla.platform(step.model.mesh) == 'cpu'
+    self._must_wait = self._is_on_cpu and step.model.mesh.size > 1
     self._task = task
     self._skips = skips
     self._own_steps = own_steps
@@ -155,12 +158,14 @@ class Training:
     params, self._state, loss, metrics = self._step(
       params, state._replace(progress=self.progress), batch
     )
-    for x in loss, *metrics.values():
-      x.copy_to_host_async()
+    if not self._is_on_cpu:  # The copies then wait for no later step.
+      for x in loss, *metrics.values():
+        x.copy_to_host_async()
     read = self._unread._replace(end=self._unread.begin + self.batch)
     self._unread = self._unread._replace(begin=read.end)
     self.pending = Dispatched(loss, metrics, tokens, read)
-    return exchange.settled(params, self._step.model.replicated)
+    # CPUs abort if the collectives of two programs overlap.
+    return jax.block_until_ready(params) if self._must_wait else params
 
   def start(self, params: PyTree) -> PyTree:
     """Dispatches a step, and returns its parameters. `step` raises its errors."""

@@ -52,6 +52,10 @@ class TapeWriter:
     line = {'t_s': round(float(t_s), 6), 'kind': kind, **fields}
     self._file.append(jsonl.encode_line(line), durable)
 
+  def append_encoded(self, line: bytes) -> None:
+    """Appends a line in the form that `append` gives it."""
+    self._file.append(line)
+
   def close(self) -> None:
     self._file.close()
 

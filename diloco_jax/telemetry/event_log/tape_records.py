@@ -140,6 +140,26 @@ def chained(before: str, event: a.Event, actions: Actions) -> str:
   return xxhash.xxh64_hexdigest(before.encode() + text.encode())
 
 
+def event_line(
+  before: str, event: a.Event, actions: Actions
+) -> tuple[str, bytes | None]:
+  """Returns `chained` and the encoded line of `event_fields`, in one pass.
+
+  The line is None if the event may hold a number that JSON does not have.
+  """
+  text = serialization.to_text(event)
+  decided = serialization.to_text(actions) if actions else '[]'
+  digest = xxhash.xxh64_hexdigest(f'{before}[{text},{decided}]'.encode())
+  if 'NaN' in text or 'Infinity' in text:
+    return digest, None
+  names = ','.join([f'"{type(x).__name__}"' for x in actions])
+  line = (
+    f'{{"t_s":{round(float(event.now), 6)!r},"kind":"event","event":{text},'
+    f'"actions":[{names}],"digest":"{digest}"}}\n'
+  )
+  return digest, line.encode()
+
+
 def event_fields(
   event: a.Event, actions: Actions, digest: str
 ) -> dict[str, Any]:
