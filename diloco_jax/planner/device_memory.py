@@ -218,7 +218,9 @@ def check(
   if run.launch.runtime == 'virtual' and 0 < most < max(found.values()):
     planned = assembly.layout(run, trainer.param_shapes)
     devices = jax.local_device_count()
-    mesh = virtual_memory.fitting_mesh(planned, trainer, devices, step, most)
+    mesh = virtual_memory.fitting_mesh(
+      planned, trainer, devices, step.temporary_bytes, most
+    )
   require(run, trainer, found, mesh)
 
 

@@ -24,6 +24,7 @@ from diloco_jax.planner import device_memory
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.planner import log_sizes
 from diloco_jax.planner import tpu_compiler
+from diloco_jax.planner import virtual_memory
 from diloco_jax.planner.tpu_compiler import Compiled
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import CATCH_UP
@@ -106,6 +107,7 @@ class Plan:
   merges_packed: bool = False  # It does not even decode them one by one.
   logs: int = 0  # The bytes of all logs at the end of the run.
   precision_advice: str = ''
+  virtual: virtual_memory.Machine | None = None  # If it runs in virtual time.
 
   @property
   def stride(self) -> int:
@@ -394,14 +396,47 @@ def chip_limit(run: RunConfig, trainer: Trainer) -> int:
 def _sharing(run: RunConfig, task: Task | None) -> device_memory.Sharing:
   # A topology names the devices of each island.
   devices = run.island_count if run.mesh.topology else jax.local_device_count()
+  if run.launch.runtime == 'virtual':
+    devices = _machine_devices(run)
   return device_memory.sharing(
     run, devices, task is not None and assembly.evaluates_on_island(run, task)
+  )
+
+
+def _machine_devices(run: RunConfig) -> int:
+  """In virtual time, a topology names the devices that all islands share."""
+  if not run.mesh.topology:
+    return jax.local_device_count()
+  topology = topologies.find(run.mesh.topology)
+  return topology.chips // topology.hosts
+
+
+def _in_virtual_time(
+  run: RunConfig, plan: Plan, trainer: Trainer, step: Compiled | None
+) -> Plan:
+  """Adds what the machine of a virtual run holds, and a mesh that would fit."""
+  if run.launch.runtime != 'virtual':
+    return plan
+  arguments = (
+    assembly.layout(run, trainer.param_shapes),
+    trainer,
+    _machine_devices(run),
+    step.temporary_bytes if step else plan.activations,
+    plan.chip_limit,
+  )
+  mesh = virtual_memory.fitting_mesh(*arguments)
+  return dataclasses.replace(
+    plan,
+    virtual=virtual_memory.machine(*arguments),
+    advice=f'set {mesh}' if mesh else plan.advice,
   )
 
 
 def local_devices(run: RunConfig) -> list[jax.Device]:
   """Returns the devices that `train` would give an island on this machine."""
   platforms.require()
+  if run.launch.runtime == 'virtual':
+    return jax.local_devices()
   if run.launch.runtime == 'threads' or jax.default_backend() == 'gpu':
     return assembly.device_parts(run.island_count)[0]
   return jax.devices()
@@ -425,14 +460,18 @@ def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
   name = run.mesh.topology
   devices = devices_of(name) if name else local_devices(run)
   can_compile = not isinstance(devices, int)
+  if run.launch.runtime == 'virtual':
+    each, _ = virtual_memory.groups(run, _machine_devices(run))
+    devices = devices[:each] if can_compile else each
   user_code.load(user_code.named(run))
   with gpu_compiler.as_if_on(name):
     island = make_island(run, devices)
     assembly.check_extensions(run, island.trainer.param_shapes)
     plan = make_plan(run, island)
     if not can_compile:
-      return plan, None
+      return _in_virtual_time(run, plan, island.trainer, None), None
     step = tpu_compiler.compile_step(island.step)
+    plan = _in_virtual_time(run, plan, island.trainer, step)
     if step.too_large or not _evaluates_on_chips(run, plan):
       return plan, step
     own = device_memory.evaluation(

@@ -9,6 +9,7 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host.host_memory import available_bytes as available_bytes
 from diloco_jax.planner import estimate
+from diloco_jax.planner import virtual_memory
 from diloco_jax.tasks.base import Task
 
 MIB = 1 << 20
@@ -57,6 +58,11 @@ def peaks(plan: estimate.Plan, temporary_bytes: int | None = None) -> Peaks:
 
 def machine_bytes(plan: estimate.Plan, temporary_bytes: int | None) -> int:
   """Returns the peak of a run of equal islands that is all on one machine."""
+  if virtual := plan.virtual:
+    total = RUNTIME_BYTES + sum(virtual.host.values())
+    step = plan.activations if temporary_bytes is None else temporary_bytes
+    devices = plan.on_cpu * virtual.groups * plan.chips  # At most this full.
+    return total + devices * virtual_memory.peak(virtual.first_device, step)
   peak = peaks(plan, temporary_bytes)
   return plan.islands * peak.island + plan.shards * peak.syncer + peak.evaluator
 

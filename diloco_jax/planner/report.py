@@ -14,6 +14,7 @@ from diloco_jax.planner import hardware
 from diloco_jax.planner import keeping_up
 from diloco_jax.planner import links as links_lib
 from diloco_jax.planner import sizing
+from diloco_jax.planner import virtual_memory
 from diloco_jax.planner import waste
 from diloco_jax.planner.estimate import LINKS_BITS_PER_S
 from diloco_jax.planner.estimate import SPEEDUP
@@ -21,6 +22,7 @@ from diloco_jax.planner.estimate import UTILISATION
 from diloco_jax.planner.estimate import Parts
 from diloco_jax.planner.estimate import Plan
 from diloco_jax.planner.tpu_compiler import Compiled
+from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
 
 _PREFIXES = ((1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k'))
@@ -194,6 +196,9 @@ def lines(
   if plan.attention:
     yield str(Choice(plan.attention, plan.attention_reason or ''))
   yield ''
+  if plan.virtual:
+    yield from _in_virtual_time(plan, plan.virtual, compiled)
+    return
   yield from table('each chip, besides what a step needs', plan.chip)
   yield from _compiled(plan, compiled)
   if leaner:
@@ -214,6 +219,36 @@ def lines(
     yield from _hosts(plan)
     yield ''
   yield from _exchange(plan)
+
+
+def _in_virtual_time(
+  plan: Plan, machine: virtual_memory.Machine, compiled: Compiled | None
+) -> Iterator[str]:
+  where = 'stays on the chips'
+  if reason := machine.placement.reason:
+    where = f'goes through the host, because {reason}'
+  yield f'islands train {machine.groups} at a time, and the exchange {where}'
+  title = 'the first chip, which is the fullest, besides what a step needs'
+  yield from table(title, machine.first_device)
+  yield from _compiled(plan, compiled)
+  if plan.precision_advice:
+    yield plan.precision_advice
+  yield ''
+  yield from table('the host', machine.host)
+  if not plan.topology:
+    total, free = _on_this_machine(plan, compiled)
+    verdict = 'fits' if total <= free else 'DOES NOT FIT'
+    yield f'  {gib(total)} GiB of its memory in all: {verdict} into {gib(free)}'
+  size = (
+    4 * plan.parameters * (1 + plan.chip['optimizer'] / plan.chip['parameters'])
+  )
+  yield f'a checkpoint takes about {count(plan.islands * size, "B")} of disk, and three may exist at once'
+  if plan.step_s is not None:
+    total_s = plan.steps * plan.islands * plan.step_s / machine.groups
+    yield (
+      f"a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the chips' peak,"
+      f' and all steps take {logs.duration_text(total_s)}'
+    )
 
 
 def _hosts(plan: Plan) -> Iterator[str]:
@@ -266,7 +301,7 @@ def _on_this_machine(plan: Plan, compiled: Compiled | None) -> tuple[int, int]:
 
 
 def _compiled(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
-  unit, shown = _unit(sum(plan.chip.values()))
+  unit, shown = _unit(sum(_held(plan).values()))
   if compiled is None:
     yield f'  {shown(plan.activations):>10}  activations, about'
     yield f'  not compiled: {missing_compiler(plan.topology)}'
@@ -291,7 +326,15 @@ def _compiled(plan: Plan, compiled: Compiled | None) -> Iterator[str]:
     yield f'  {_GPU_CAVEAT}'
 
 
+def _held(plan: Plan) -> Parts:
+  return plan.virtual.first_device if plan.virtual else plan.chip
+
+
 def _moments(plan: Plan, compiled: Compiled) -> Parts:
+  if plan.virtual:
+    merge = sum(_held(plan).values())
+    between = merge - _held(plan).get(virtual_memory.MERGE, 0)
+    return {'step': between + compiled.temporary_bytes, 'merge': merge}
   return device_memory.moments(plan.chip, compiled, plan.sharing)
 
 
@@ -299,8 +342,10 @@ def _verdict(plan: Plan, compiled: Compiled | None) -> str:
   if compiled is not None and compiled.too_large:
     return f'  DOES NOT FIT: {compiled.too_large}'
   total = needed(plan, compiled) + (plan.activations if compiled is None else 0)
+  if plan.virtual and compiled is None:
+    total = virtual_memory.peak(_held(plan), plan.activations)
   bound = 'estimated' if compiled is None else 'at most'
-  _, shown = _unit(sum(plan.chip.values()))
+  _, shown = _unit(sum(_held(plan).values()))
   used = f'  {shown(total):>10}  {bound}, in all'
   limit = plan.chip_limit
   if not limit:
@@ -319,7 +364,7 @@ def needed(plan: Plan, compiled: Compiled | None) -> int:
   Without a compiled step only what stays on the chip.
   """
   if compiled is None:
-    return sum(plan.chip.values())
+    return sum(_held(plan).values())
   return max(_moments(plan, compiled).values())
 
 
@@ -334,6 +379,9 @@ def fits(plan: Plan, compiled: Compiled | None) -> bool:
     return total <= free
   if not topologies.tpu(plan.topology):
     return True  # The hosts of GPUs vary.
+  if plan.virtual:
+    memory_gib = hardware.of_topology(plan.topology).memory_gib
+    return sum(plan.virtual.host.values()) <= memory_gib * 2**30
   needs = sizing.needs(plan)
   return (
     needs.island_gib <= hardware.of_topology(plan.topology).memory_gib
@@ -360,6 +408,9 @@ def as_json(
     'moments': _moments(plan, step) if step else None,
     **dataclasses.asdict(plan),
     'sharing': plan.sharing._asdict(),
+    'virtual': plan.virtual
+    and plan.virtual._asdict()
+    | {'placement': plan.virtual.placement._asdict()},
     'host_load': load._asdict() if load else None,
     'syncer_cores': keeping_up.syncer_cores(plan),
     'advised_cores': keeping_up.advised_cores(plan),

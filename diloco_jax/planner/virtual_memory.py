@@ -12,7 +12,6 @@ import jax
 from diloco_jax import extensions
 from diloco_jax.chaos import trace
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.planner.tpu_compiler import Compiled
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import methods
@@ -25,7 +24,7 @@ from diloco_jax.training.trainer import Trainer
 Parts = dict[str, int]  # Bytes by purpose.
 
 TOO_LARGE = 'it does not fit on the devices beside the islands'
-MERGE, STEP = 'only while a merge runs', 'only while a step runs'
+MERGE = 'only while a merge runs'
 _SUMS = 3  # A merge keeps this many sums, each as large as its fragment.
 
 
@@ -41,6 +40,15 @@ class Placement(NamedTuple):
   has_exchange: bool = True
   has_syncer: bool = True
   reason: str = ''
+
+
+class Machine(NamedTuple):
+  """What a whole run holds on its machine."""
+
+  groups: int
+  placement: Placement
+  first_device: Parts
+  host: Parts
 
 
 def groups(run: RunConfig, devices: int) -> tuple[int, int]:
@@ -189,8 +197,29 @@ def place(
   return Placement(False, False, reason or TOO_LARGE)
 
 
+def machine(
+  planned: Layout,
+  trainer: Trainer,
+  devices: int,
+  temporary_bytes: int,
+  limit: int,
+) -> Machine:
+  """Takes the arguments of `place`."""
+  placement = place(planned, trainer, devices, temporary_bytes, limit)
+  return Machine(
+    min(groups(planned.run, devices)[1], islands(planned.run)),
+    placement,
+    first_device(planned, trainer, devices, placement),
+    host(planned, placement),
+  )
+
+
 def fitting_mesh(
-  planned: Layout, trainer: Trainer, devices: int, step: Compiled, limit: int
+  planned: Layout,
+  trainer: Trainer,
+  devices: int,
+  temporary_bytes: int,
+  limit: int,
 ) -> str:
   """Returns the flags of a mesh with which the islands would fit, or ''."""
   run, count = planned.run, islands(planned.run)
@@ -198,7 +227,7 @@ def fitting_mesh(
   share = max(planned.partition.sizes) / sum(planned.partition.sizes)
   held += round(2 * _in_flight(run) * share * params)
   gradient = sharding.device_bytes(trainer.carry[0])
-  activations = max(0, step.temporary_bytes - gradient)
+  activations = max(0, temporary_bytes - gradient)
   activations *= sharding.batch_parts(trainer.mesh)
   shared = params + activations + _bytes(trainer.frozen_shapes)
   rows = run.island_batch // run.inner.accumulate

@@ -174,7 +174,7 @@ def of_plan(
   run: RunConfig, plan: estimate.Plan, step: tpu_compiler.Compiled | None
 ) -> Leaner | None:
   """Runs `search` for the results of `estimate.compiled_plan`."""
-  if plan.on_cpu:
+  if plan.on_cpu or plan.virtual:  # Its exchange needs the spare memory.
     return None
   name = run.mesh.topology
   devices = estimate.devices_of(name) if name else estimate.local_devices(run)

@@ -233,8 +233,10 @@ class Island(array_backend.ArrayIsland):
       overlaps: Whether a step may be dispatched before it ends in simulated time.
       keeps_checkpoint: Returns whether anything may read a checkpoint of now.
     """
-    super().__init__(f'island/{index}', world, fragments, trainer, saved)
     strategy = fragments.strategy
+    if saved is not None and not isinstance(strategy, exchange.Resident):
+      saved = saved._replace(anchors=[*map(dict, saved.anchors)])
+    super().__init__(f'island/{index}', world, fragments, trainer, saved)
     self._resident = (
       strategy if isinstance(strategy, exchange.Resident) else None
     )

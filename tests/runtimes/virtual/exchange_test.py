@@ -1,5 +1,6 @@
 """The exchange on the devices computes what the one through the host does."""
 
+import contextlib
 import gc
 import json
 import os
@@ -18,7 +19,7 @@ import diloco_jax
 from diloco_jax import algorithm
 from diloco_jax.chaos import plan
 from diloco_jax.planner import device_memory
-from diloco_jax.runtimes.virtual import contents
+from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.simulation import replay
 from diloco_jax.simulation.engine import syncer_host
 from diloco_jax.simulation.engine.island_host import IslandHost
@@ -29,18 +30,17 @@ from tests.runtimes.virtual import trial
 pytestmark = pytest.mark.integration
 
 
-def as_in_0_8():
+@contextlib.contextmanager
+def without_shortcuts():
   """Has islands take turns, exchange bytes, keep all checkpoints and never idle."""
-  return (
-    mock.patch.object(contents.conditions, 'alters_payloads', lambda _: True),
-    mock.patch.object(
-      contents.conditions.Restarts, 'may_read_snapshot', lambda *_: True
-    ),
-    mock.patch.object(IslandHost, '_start_early', lambda *_: None),
-    mock.patch.object(
-      syncer_host.SyncerHost, '_tick_after_idling', lambda _: None
-    ),
-  )
+  patch = mock.patch.object
+  with (
+    patch(conditions, 'alters_payloads', return_value=True),
+    patch(conditions.Restarts, 'may_read_snapshot', return_value=True),
+    patch(IslandHost, '_start_early'),
+    patch(syncer_host.SyncerHost, '_tick_after_idling', return_value=None),
+  ):
+    yield
 
 
 def by_rows(config):
@@ -98,8 +98,7 @@ CASES = {
 def test_a_run_is_the_one_that_the_host_computes(case, tmp_path):
   config = trial.config(tmp_path, **CASES[case])
   new = trial.run(config)
-  first, second, third, fourth = as_in_0_8()
-  with first, second, third, fourth:
+  with without_shortcuts():
     old = trial.run(config)
   assert trial.decisions(new) == trial.decisions(old)
   # A rounding error can move a value to the next level of its codec.
@@ -149,7 +148,7 @@ def test_merges_equal_the_reference_also_in_several_stacks(rule, rows):
     for x in deltas
   ]
   combiner = device_merge.OnDevice(partition, rule, 8, jax.devices()[0])
-  with mock.patch.object(device_merge, 'stack_rows', lambda _: rows):
+  with mock.patch.object(device_merge, 'stack_rows', return_value=rows):
     (found,), _ = combiner.arguments(0, given, weights)
   zeros, tx = optax.tree.zeros_like(deltas[0]), optax.sgd(-1.0)
   expected, _ = algorithm.merge(
@@ -166,7 +165,7 @@ def test_an_exchange_that_does_not_fit_goes_through_the_host(capsys):
   config = trial.config(steps=16)
   expected = trial.run(config)
   with (
-    mock.patch.object(device_memory, 'limit', lambda _: 1),
+    mock.patch.object(device_memory, 'limit', return_value=1),
     mock.patch.object(device_memory, 'require'),
   ):
     found = trial.run(config)

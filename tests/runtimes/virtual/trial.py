@@ -17,9 +17,10 @@ def get_plan(islands, seed):
   return real.RunPlan(tuple(plan.Fault(*x) for x in {!r}))
 """
 # The pool is empty from 30 to 70 s, and one machine stays until the end.
-TRACE = 'seconds,event,machine\n' + '\n'.join(
-  '0,add,a 0,add,b 0,add,c 14,remove,b 22,add,d 30,remove,a 30,remove,c'
-  ' 30,remove,d 70,add,e 70,add,f 85,add,g 100,remove,e'.split()
+TRACE = (
+  'seconds,event,machine\n0,add,a\n0,add,b\n0,add,c\n14,remove,b\n22,add,d\n'
+  '30,remove,a\n30,remove,c\n30,remove,d\n70,add,e\n70,add,f\n85,add,g\n'
+  '100,remove,e\n'
 )
 CRASHES = (
   plan.Fault(17.0, plan.CRASH_ISLAND, 1, 6.0),
