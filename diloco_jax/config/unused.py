@@ -26,7 +26,7 @@ APPLIED = (
   'data.skip_unusable',
   'data.skip_steps',
 )
-# Virtual time has neither real checkpoints nor separate processes.
+# Virtual time keeps a fixed number of checkpoints, and has no separate processes.
 _NOT_IN_VIRTUAL_TIME = (
   'checkpoint.keep',
   'metrics.eval_on',

@@ -2,7 +2,8 @@
 
 They stay encoded on their islands' devices until a merge gathers them. One program
 then stacks, decodes and combines them, and its size does not grow with their number.
-A large merge adds up several such stacks, one after the other. The programs see positions in place of names, so fragments of equal shapes share them.
+A large merge adds up several such stacks, one after the other. The programs see
+positions in place of names, so fragments of equal shapes share them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -65,8 +66,9 @@ def _decoded_stack(given: Sequence[A.Encoded]) -> Tensors:
 
 @jax.jit
 def _rows(given: Sequence[A.Encoded], is_present: jax.Array) -> Tensors:
-  keep = jax.vmap(lambda x, y: jnp.where(y, x, 0.0))
-  return {k: keep(x, is_present) for k, x in _decoded_stack(given).items()}
+  keep = jax.vmap(jnp.where, (0, 0, None))
+  stacks = _decoded_stack(given)
+  return {k: keep(is_present, x, 0.0) for k, x in stacks.items()}
 
 
 class _Group(NamedTuple):
@@ -111,11 +113,10 @@ def _result(
 ) -> tuple[Tensors, jax.Array]:
   """Returns the combination, and the squared norm of the sum of the directions."""
   sums = _added(parts)
-  merged, finish = dict(sums.mean), pseudogradient.from_radial_sums
-  for x, radial in zip(groups, sums.radial, strict=True):
-    merged |= (jax.vmap(finish) if x.by_layer else finish)(
-      *radial, x.of(merged)
-    )
+  merged, whole = dict(sums.mean), pseudogradient.from_radial_sums
+  for x, (direction, length) in zip(groups, sums.radial, strict=True):
+    finish = jax.vmap(whole) if x.by_layer else whole
+    merged |= finish(direction, length, x.of(merged))
   squares = [jnp.sum(x * x) for x in sums.directions.values()]
   return merged, jnp.stack(squares).sum()
 

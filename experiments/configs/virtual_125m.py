@@ -3,7 +3,8 @@ r"""A language model with 125 M parameters, on 32 islands in virtual time.
 Command:
   diloco-jax plan --config=experiments/configs/virtual_125m.py
   diloco-jax sweep --config=experiments/configs/virtual_125m.py \
-    --workdir=runs/125m --grid=method=decoupled_diloco,fedbuff,delayed_nesterov \
+    --workdir=runs/125m \
+    --grid=method=fedbuff,delayed_nesterov,decoupled_diloco,parallel_adamw \
     --config.data.path=TOKENS --config.data.tokenizer=TOKENIZER
 Expected time: Not measured; `plan` estimates it.
 Hardware: One machine with eight A100 GPUs of 40 GB.
@@ -18,6 +19,7 @@ from diloco_jax import config as config_lib
 def get_config() -> ConfigDict:
   """Trains on 20 tokens per parameter, summed over the islands."""
   config = config_lib.default_config()
+  config.method = 'fedbuff'
   config.islands = 32
   config.steps = 4800
   config.model.vocab = 32_768
@@ -29,8 +31,6 @@ def get_config() -> ConfigDict:
   config.data.sequence = 1024
   config.data.batch = 16
   config.inner.bf16 = True
-  config.inner.lr = 1e-3
-  config.inner.warmup_steps = 200
   config.launch.runtime = 'virtual'
   config.mesh.topology = 'a100:8'
   config.mesh.data = 1  # Each island has one chip.

@@ -171,7 +171,7 @@ def _second_stage(dice, first, changes, entry):
   }
   runtime = first['runtime']
   how = dice.pick('resume', 'resume', 'init_from', *ways, 'branch')
-  if how == 'resume' and runtime == 'virtual':  # Only threads can resume it.
+  if how == 'resume' and runtime == 'virtual':  # Only threads can extend it.
     is_reproducible = settings['preset'] in LOCK_STEP and not first['faults']
     if is_reproducible and 'launch.unequal' not in settings:
       runtime = 'threads'
@@ -281,7 +281,7 @@ def _made_unusual(seed, program):
   settings['steps'] = unusual.FIRST_STEPS
   runtime = first['runtime'].replace('virtual', 'threads')
   if runtime == 'threads':
-    if program['entry'] == 'command':  # It cannot resume virtual time.
+    if program['entry'] == 'command':  # It cannot extend a virtual run.
       first['runtime'] = runtime
     settings['islands'] = 2
     if settings['preset'] != 'data_parallel' and dice.maybe(0.5):

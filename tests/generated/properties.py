@@ -7,11 +7,15 @@ for each violation. `losses.excess` judges every comparison of two losses.
 import contextlib
 import copy
 import functools
+import itertools
 import json
 import pathlib
+import pkgutil
 import random
 import re
+import signal
 import tempfile
+from unittest import mock
 
 from tests import releases
 from tests.generated import losses
@@ -327,7 +331,65 @@ def a_trace_can_replace_the_faults(program, results):
       yield f'on the trace, its loss is {text}'
 
 
+def _interrupted_and_repeated(program, steps):
+  """Returns the result of a program that Ctrl-C stopped after this many steps."""
+  step = pkgutil.resolve_name(
+    'diloco_jax.runtimes.virtual.islands:Training.step'
+  )
+  count = itertools.count(1)
+
+  def interrupting(*arguments):
+    if next(count) == steps:
+      signal.raise_signal(signal.SIGINT)
+    return step(*arguments)
+
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    with (
+      mock.patch(f'{step.__module__}.{step.__qualname__}', interrupting),
+      contextlib.suppress(KeyboardInterrupt),
+    ):
+      running.run(program)
+    return running.run(program)[0]
+
+
+def an_interrupted_virtual_run_resumes(program, results, share=0.25):
+  """Some programs are interrupted at a drawn step, and are then started again."""
+  dice = random.Random(f'interrupt/{programs.digest(program)}')
+  stage, whole = program['stages'][0], results[0]
+  is_today = not releases.is_unpacked() and not stage.get('by_release')
+  if dice.random() > share or stage['runtime'] != 'virtual' or not is_today:
+    return
+  if whole['status'] != 'ok':
+    return
+  first = program | {'stages': [stage]}
+  steps = dice.randrange(1, programs.settings_of(stage)['steps'] * 9 // 10)
+
+  def measure(data_seed):
+    if data_seed is None:
+      pair = found, whole
+    else:
+      varied = programs.with_data(first, data_seed)
+      pair = (
+        _interrupted_and_repeated(varied, steps),
+        _varied(program, 0, data_seed),
+      )
+    resumed, plain = (losses.of(x, 'trained_loss') for x in pair)
+    return resumed, (1.5 * plain + 0.02) / losses.TOLERANCE
+
+  found = _interrupted_and_repeated(first, steps)
+  if found['status'] != 'ok':
+    yield found['output'][-600:]
+    return
+  if abs(found['tokens'] - whole['tokens']) > 0.1 * whole['tokens']:
+    yield f'it has merged {found["tokens"]} tokens, not {whole["tokens"]}'
+  if found['rejected'] and not whole['rejected'] and not _corrupt(program):
+    yield f'the islands {found["rejected"]} were rejected'
+  if text := losses.excess(measure):
+    yield f'after the resume, its loss is {text}'
+
+
 PROPERTIES = (
+  an_interrupted_virtual_run_resumes,
   a_trace_can_replace_the_faults,
   a_method_of_the_gallery_can_replace_the_settings,
   a_crash_costs_data_parallelism_only_time,

@@ -9,6 +9,7 @@ import jax
 from diloco_jax import algorithm as A
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.options import DataOptions
 from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inner_state import InnerState
@@ -139,11 +140,13 @@ class Contents(array_backend.Arrays):
     ):
       # Nor does its text, as long as the batches have the same form.
       text.prepare()
-      form = {'path': str(text.has_chat), 'mixture': '', 'eval_path': ''}
-      given = tuple(x for x in run.given if x.removeprefix('data.') not in form)
-      like = dataclasses.replace(
-        like, data=dataclasses.replace(run.data, **form), given=given
+      assert isinstance(run.data, DataOptions)
+      data = dataclasses.replace(
+        run.data, path=str(text.has_chat), mixture='', eval_path=''
       )
+      sources = 'data.path', 'data.mixture', 'data.eval_path'
+      given = tuple(x for x in run.given if x not in sources)
+      like = dataclasses.replace(like, data=data, given=given)
     key = like, devices[0]
     if key not in self._trainers:
       task = assembly.own_task(run, self._task)

@@ -16,6 +16,7 @@ from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual.contents import Contents
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
 
@@ -60,7 +61,8 @@ class Evaluation:
     keeps: bool = False,
   ) -> None:
     """Logs the held-out loss of each site's own data, if the run has sites."""
-    run, losses = self._run, {}
+    run = self._run
+    losses: dict[str, float] = {}
     if not self._data.is_site:
       return
     for index, (own, task) in enumerate(assembly.island_tasks(run, self._task)):
@@ -79,7 +81,11 @@ class Evaluation:
         found = self.callback.on_evaluation(
           found, step, params, trainer.frozen, state
         )
-      row = {'t_s': round(now, 3), 'global_step': step, 'final': final}
+      row: jsonl.Row = {
+        't_s': round(now, 3),
+        'global_step': step,
+        'final': final,
+      }
       row |= {'island': index, 'site': key, **evaluator_role.columns(found)}
       writer = recorder.open_metrics(self._workdir, SITES)
       with contextlib.closing(writer):

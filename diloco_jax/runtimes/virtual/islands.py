@@ -68,9 +68,8 @@ class Training:
   ) -> None:
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
-    self.extra = (
-      fresh  # Until the first step, a checkpoint or a peer can replace it.
-    )
+    # Until the first step, a checkpoint or a peer can replace this.
+    self.extra = fresh
     self.progress: m.Progress | None = None
     self.metrics: Metrics = {}
     self.skipped: list[tuple[int, m.SampleRange]] = []
@@ -89,9 +88,7 @@ class Training:
     self._feed = Feed(iter(()))
     self._batches: Iterator[PyTree] = self._feed
     self._following: PyTree = None  # A batch that `is_exhausted` has read.
-    self._error: BaseException | None = (
-      None  # Of a step that has not ended yet.
-    )
+    self._error: BaseException | None = None  # Of an unfinished step.
 
   def put(self, params: PyTree) -> PyTree:
     return self._step.model.put(params)
@@ -150,9 +147,8 @@ class Training:
     batch = self._next_batch()
     tokens = validation.batch_tokens(self._task, batch)
     state = self._state = self._state or self._first_state(params)
-    if (
-      is_early
-    ):  # An evaluation may need the model state that the step donates.
+    if is_early:
+      # An evaluation may need the model state that the step donates.
       has_state = bool(jax.tree.leaves(state.model))
       self.extra = {'state': _copied(state.model) if has_state else state.model}
     params, self._state, loss, metrics = self._step(

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 import math
 import pathlib
-from typing import Any
 
 import jax
 import numpy as np
@@ -25,8 +24,11 @@ from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.roles import syncer as syncer_role
 from diloco_jax.runtimes.virtual import evaluation
 from diloco_jax.runtimes.virtual import islands
+from diloco_jax.simulation.engine.array_backend import ArraySyncer
+from diloco_jax.simulation.engine.island_host import IslandHost
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.observer import Observer
+from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape_records
@@ -37,6 +39,18 @@ from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.telemetry.metrics import RowWriter
 
 ROW_EVERY_S = 10.0  # of the syncer's metrics
+State = IslandState | s.SyncerState
+
+
+def _store_of(world: World) -> Store:
+  assert isinstance(world.syncer.contents, ArraySyncer)
+  store: Store = world.syncer.contents.store
+  return store
+
+
+def _arrays_of(host: IslandHost) -> islands.Island:
+  assert isinstance(host.contents, islands.Island)
+  return host.contents
 
 
 class _Rows(list[jsonl.Row]):
@@ -93,7 +107,7 @@ class Records(Observer):
     self._syncer = recorder.open_metrics(workdir, SYNCER, tensorboard)
     self._evaluations = recorder.open_metrics(workdir, EVALUATOR, tensorboard)
 
-  def on_start(self, world: Any, who: str) -> None:
+  def on_start(self, world: World, who: str) -> None:
     """A process was started: its machine begins anew, on the same tape."""
     name = who.replace('/', '_')
     self._begun.discard(name)
@@ -105,12 +119,12 @@ class Records(Observer):
 
   def on_react(
     self,
-    world: Any,
+    world: World,
     who: str,
     life: int,
-    old: Any,
-    event: Any,
-    new: Any,
+    old: State,
+    event: a.Event | None,
+    new: State,
     actions: tuple[a.Action, ...],
   ) -> None:
     del life
@@ -121,25 +135,27 @@ class Records(Observer):
     if event is not None:
       self._tapes[name].record(event, actions)
       if isinstance(event, a.StepsFinished):
+        assert isinstance(old, IslandState) and isinstance(new, IslandState)
         host = world.islands[int(who.partition('/')[2])]
-        self._step(name, event, old, new, host.contents.trainer)
+        own = _arrays_of(host)
+        self._step(name, event, old, new, own.trainer)
         self._watch_loss(world, new.island, new.incarnation, event.loss)
         if world.settings.data_parallel:  # It publishes its model only rarely.
           step = world.settings.first_step + host.step - new.step_offset
-          self._evaluate_if_due(world, step, host.contents.params)
+          self._evaluate_if_due(world, step, own.params)
     for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields)
       if world.scenario.pool and kind in ('joined', 'lapsed'):
         self._row_at = self._now  # The report draws each change of the pool.
       if kind == 'checkpoint_unused':
         logs.decide_warnings({'kind': kind, **dict(fields)})
-    if name == tape_records.SYNCER:
+    if isinstance(new, s.SyncerState):
       if self._now >= self._row_at:
         self._row(new, world)
       if self._milestones.has_gone_back(new):
         self._row(new, world, abandoned_after=new.global_step)
       if step := self._milestones.due(new):
-        self._milestones.keep(step, world.syncer.contents.store)
+        self._milestones.keep(step, _store_of(world))
       self._evaluate_if_due(world, new.global_step)
 
   def _evaluate_if_due(
@@ -156,7 +172,7 @@ class Records(Observer):
     action: a.Merge,
     deltas: Sequence[PyTree],
   ) -> None:
-    state, store = world.syncer.state, world.syncer.contents.store
+    state, store = world.syncer.state, _store_of(world)
     if fields := callback.on_merge(
       callbacks.deferred_merge(state, store, action, deltas)
     ):
@@ -170,7 +186,7 @@ class Records(Observer):
       if fields := self._spikes.on_loss(state, island, incarnation, loss):
         self._row(state, world, **fields)
 
-  def _begin(self, name: str, old: Any, new: Any) -> None:
+  def _begin(self, name: str, old: State, new: State) -> None:
     if name not in self._tapes:
       path = RunDir(self._workdir).tape_of(name)
       sealing = self._sealing
@@ -179,7 +195,7 @@ class Records(Observer):
         sealing = tape_recovery.with_cache(sealing, path, old.settings)
       self._tapes[name] = recorder.DirectRecorder(path, sealing)
     self._begun.add(name)
-    if name == tape_records.SYNCER:
+    if isinstance(old, s.SyncerState):
       fields = tape_records.syncer_fields(
         old, remembers=old.recovering is not None
       )
@@ -203,8 +219,8 @@ class Records(Observer):
     self,
     name: str,
     event: a.StepsFinished,
-    old: Any,
-    new: Any,
+    old: IslandState,
+    new: IslandState,
     trainer: islands.Training,
   ) -> None:
     if name not in self._islands:
@@ -233,7 +249,7 @@ class Records(Observer):
     }
     self._syncer.row(
       **syncer_role.metrics_row(state, self._now),
-      **world.syncer.contents.store.statistics.row(),
+      **_store_of(world).statistics.row(),
       **traffic,
       **fields,
     )
@@ -265,7 +281,7 @@ class Records(Observer):
         metrics = self._islands[name].fork(rows)
       else:
         metrics = self._new_metrics(rows, state, state.incarnation)
-      if step := host.contents.trainer.pending:
+      if step := _arrays_of(host).trainer.pending:
         is_finite = math.isfinite(loss := float(step.loss))
         if not is_finite:
           metrics.skip(state.boundary + 1, [step.samples])
@@ -287,7 +303,7 @@ class Records(Observer):
       writer.flush()
 
   def close(self, world: World) -> None:
-    state, store = world.syncer.state, world.syncer.contents.store
+    state, store = world.syncer.state, _store_of(world)
     self._milestones.finish(state, store)
     self._milestones.close()
     self._row(state, world)
