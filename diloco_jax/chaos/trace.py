@@ -31,19 +31,41 @@ class Stay(NamedTuple):
   island: int
 
 
+def _last_count(path: str, rows: Sequence[Row], numbering: set[int]) -> Row:
+  """Returns the row that holds of those with one time."""
+  if len({x.value for x in rows}) == 1:
+    return rows[-1]
+  for earlier, row in itertools.pairwise(rows):
+    cells = enumerate(itertools.zip_longest(earlier.others, row.others))
+    if any(x != y for k, (x, y) in cells if k not in numbering):
+      expected = 'one count of the whole pool for each time'
+      raise trace_file.error(path, row.line, 'a second count', expected)
+  return rows[-1]
+
+
+def _numbering(rows: Sequence[Row]) -> set[int]:
+  """Returns the columns that only number the rows, like the index of a data frame."""
+  columns = enumerate(zip(*(x.others for x in rows), strict=False))
+  return {
+    k
+    for k, cells in columns
+    if len(set(cells)) == len(cells) and all(map(str.isdecimal, cells))
+  }
+
+
 def _of_counts(path: str, rows: Sequence[Row]) -> Iterator[Change]:
   """Counts do not say which machines are lost, so a fixed random choice does."""
   rows = rows[::-1] if rows[0].at > rows[-1].at else rows
   dice, names = random.Random(0), map(str, itertools.count())
   pool: list[str] = []
+  # With one time, a numbered zone would pass for a row's number.
+  numbering = _numbering(rows) if rows[0].at != rows[-1].at else set()
   previous = -math.inf
-  for at, line, _, value in rows:
+  for _, together in itertools.groupby(rows, lambda x: x.at):
+    at, line, _, value, _ = _last_count(path, list(together), numbering)
     if at < previous:  # Sorting would hide a change to winter time.
       expected = 'counts that are sorted by time'
       raise trace_file.error(path, line, 'a time out of order', expected)
-    if at == previous and int(value) != len(pool):
-      expected = 'one count of the whole pool for each time'
-      raise trace_file.error(path, line, 'a second count', expected)
     previous, count = at, int(value)
     while len(pool) < count:
       pool.append(next(names))
@@ -64,7 +86,7 @@ def _moments(rows: Iterable[Row]) -> Iterator[list[Row]]:
 def _of_additions(path: str, rows: Sequence[Row]) -> Iterator[Change]:
   pool: set[str] = set()
   for moment in _moments(rows):
-    at, line, _, name = moment[-1]
+    at, line, _, name, _ = moment[-1]
     balance = sum(1 if x.kind == trace_file.ADD else -1 for x in moment)
     if (count := (name in pool) + balance) not in (0, 1):
       got = 'added twice' if count > 0 else 'removed, but is not in the pool'
@@ -84,7 +106,7 @@ def _of_faults(path: str, rows: Sequence[Row]) -> Iterator[Change]:
   faults = dict.fromkeys(sorted(x.value for x in rows), 0)
   yield from (Change(start, name, True) for name in faults)
   for moment in _moments(rows):
-    at, line, _, name = moment[-1]
+    at, line, _, name, _ = moment[-1]
     if not faults[name]:
       yield Change(at, name, False)
     faults[name] += sum(
@@ -123,45 +145,94 @@ def _changes(path: str, data: bytes) -> tuple[Change, ...]:
   return tuple(x._replace(at=round(x.at - start, 6)) for x in found)
 
 
-def _placed(changes: Iterable[Change], limit: float) -> Iterator[Stay]:
-  """Gives each machine the lowest free index, or lets it wait for one."""
+class _Indices:
+  """The island indices that no machine is using."""
+
+  def __init__(self, limit: float) -> None:
+    self.kept: dict[
+      str, int
+    ] = {}  # For absent machines, the longest absent first.
+    self.free: list[int] = []  # A heap.
+    self.reassigned = 0
+    self._count = 0
+    self._limit = limit
+
+  def take(self) -> int | None:
+    """Returns an index for a newcomer, or None if all are in use."""
+    if self.free:
+      return heapq.heappop(self.free)
+    if self._count < self._limit:
+      self._count += 1
+      return self._count - 1
+    if not self.kept:
+      return None
+    self.reassigned += 1
+    return self.kept.pop(next(iter(self.kept)))
+
+
+def _placed(
+  changes: Sequence[Change], indices: _Indices, keeps_indices: bool
+) -> Iterator[Stay]:
+  """Gives each machine its earlier index or another one, or lets it wait."""
+  arrivals = collections.Counter(x.machine for x in changes if x.is_up)
   waiting: collections.OrderedDict[str, None] = collections.OrderedDict()
   islands: dict[str, Stay] = {}
-  free: list[int] = []
-  for at, together in itertools.groupby(changes, lambda x: x.at):
+  for at, moment in itertools.groupby(changes, lambda x: x.at):
+    together = list(moment)
     for _, name, is_up in together:
       if is_up:
         waiting[name] = None
+        arrivals[name] -= 1
       elif name in waiting:
         del waiting[name]
+        if name in indices.kept and not arrivals[name]:
+          heapq.heappush(indices.free, indices.kept.pop(name))
       else:
         stay = islands.pop(name)
-        heapq.heappush(free, stay.island)
+        if keeps_indices and arrivals[name]:
+          indices.kept[name] = stay.island
+        else:
+          heapq.heappush(indices.free, stay.island)
         yield stay._replace(end=at)
-    while waiting and len(islands) < limit:
-      index = heapq.heappop(free) if free else len(islands)
+    for _, name, _ in together:
+      if name in waiting and name in indices.kept:
+        del waiting[name]
+        islands[name] = Stay(at, math.inf, indices.kept.pop(name))
+    while waiting and (index := indices.take()) is not None:
       islands[waiting.popitem(last=False)[0]] = Stay(at, math.inf, index)
   yield from islands.values()
 
 
-def load(path: str, speedup: float = 1.0, limit: int = 0) -> tuple[Stay, ...]:
+def load(
+  path: str, speedup: float = 1.0, limit: int = 0, keeps_indices: bool = True
+) -> tuple[Stay, ...]:
   """Returns the stays of a trace, sorted by their beginning.
 
   Args:
     path: The trace.
     speedup: Divides its times.
-    limit: The most islands at a time, or 0 for no limit.
+    limit: The number of island indices, or 0 for no limit.
+    keeps_indices: Whether a machine that returns has its earlier index.
 
   Raises:
     UserError: The file cannot be read, is ambiguous or has no machine.
   """
   changes = _changes(path, trace_file.read(path))
-  stays = sorted(_placed(changes, limit or math.inf))
+  stays = sorted(_placed(changes, _Indices(limit or math.inf), keeps_indices))
   if not stays:
     raise trace_file.error(path, 0, 'no machine', 'at least one')
   return tuple(
     Stay(x.begin / speedup, x.end / speedup, x.island) for x in stays
   )
+
+
+def reassigned(path: str, limit: int) -> int:
+  """Returns how often a newcomer takes the index of a machine that will return."""
+  indices = _Indices(limit)
+  collections.deque(
+    _placed(_changes(path, trace_file.read(path)), indices, True), 0
+  )
+  return indices.reassigned
 
 
 def last_change(stays: Iterable[Stay]) -> float:

@@ -6,11 +6,13 @@ import csv
 import datetime
 import io
 import itertools
+import json
 import math
 import pathlib
 import re
 from typing import NamedTuple
 
+from diloco_jax.chaos import trace_dates
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -40,7 +42,9 @@ _PYTHON = re.compile(
   rb'\bget_plan\b|^(def |(from \S+ )?import |[\w.]+\([^)]*[(\'"])', re.MULTILINE
 )
 _FRACTION = re.compile(r'\d*\.\d*')  # Milliseconds would be whole numbers.
-_DATE = re.compile(r'\d{4}[-/]\d\d[-/]\d\d')
+_ERRORS = ('#N/A', '#REF!', '#VALUE!', '#DIV/0!', '#NAME?', '#NUM!', '#NULL!')
+# Spreadsheets translate these, and fill a column that is too narrow with '#'.
+_LIKE_AN_ERROR = re.compile(r'#(#{2,}|\W?[^\Wa-z]+(/\w+)?[!?]?)')
 
 
 class Row(NamedTuple):
@@ -50,6 +54,7 @@ class Row(NamedTuple):
   line: int
   kind: str
   value: str  # The machine's name, or the number of machines.
+  others: tuple[str, ...] = ()  # The remaining cells of a count's row.
 
 
 class _Columns(NamedTuple):
@@ -77,7 +82,7 @@ def is_trace(path: str) -> bool:
     with file.open('rb') as stream:
       return not _PYTHON.search(stream.read(1 << 20))
   except OSError:
-    return file.suffix in ('.csv', '.tsv')
+    return file.suffix in ('.csv', '.tsv', '.json')
 
 
 def read(path: str) -> bytes:
@@ -103,8 +108,20 @@ def _text(path: str, data: bytes) -> str:
   return data.decode('utf-8-sig', 'backslashreplace')
 
 
-def _cells(path: str, text: str) -> Iterator[tuple[int, list[str]]]:
-  """Yields each line's number and cells, except for empty lines and comments."""
+def _is_error(cells: Sequence[str]) -> bool:
+  """Returns whether a line that begins with '#' is a row with a broken cell."""
+  has_data = any(x.lower() in _EVENTS or x.isdecimal() for x in cells[1:])
+  is_like = has_data and _LIKE_AN_ERROR.fullmatch(cells[0])
+  return cells[0] in _ERRORS or bool(is_like)
+
+
+def _cells(
+  path: str, text: str, comments: list[list[str]]
+) -> Iterator[tuple[int, list[str]]]:
+  """Yields each line's number and cells, except for empty lines and comments.
+
+  It adds the cells of the comments before the first row to `comments`.
+  """
   sample = [x for x in text[:65536].splitlines() if not x.startswith('#')]
   delimiter = max(
     ',\t;|',
@@ -112,9 +129,24 @@ def _cells(path: str, text: str) -> Iterator[tuple[int, list[str]]]:
   )
   if delimiter == ';':  # Such a file may have decimal commas.
     text = text.replace(',', '.')
-  lines = io.StringIO(text, newline=None)
+  has_row = False
+
+  def uncommented(number: int, line: str) -> str:
+    if not line.startswith('#'):
+      return line
+    cells = [x.strip() for x in line.split(delimiter)]
+    if _is_error(cells):
+      raise error(
+        path, number, line.strip(), "a time, not a spreadsheet's error"
+      )
+    if not has_row:
+      comments.append([re.sub(r'^#+\s*(\w+:)?', '', cells[0]), *cells[1:]])
+    return ''
+
   reader = csv.reader(
-    ('' if x.startswith('#') else x for x in lines),
+    itertools.starmap(
+      uncommented, enumerate(io.StringIO(text, newline=None), 1)
+    ),
     delimiter=delimiter,
     skipinitialspace=True,
     strict=True,
@@ -122,6 +154,7 @@ def _cells(path: str, text: str) -> Iterator[tuple[int, list[str]]]:
   try:
     for row in reader:
       if any(cells := [x.strip() for x in row]):
+        has_row = has_row or _is_row(cells)
         yield reader.line_num, cells
   except csv.Error as e:
     raise error(path, reader.line_num, str(e), 'CSV') from e
@@ -175,16 +208,26 @@ def _implied(path: str, line: int, cells: Sequence[str]) -> _Columns:
   return _Columns(time, 0.0, None, rest[0])
 
 
-def _seconds(text: str, unit_s: float) -> tuple[float, str]:
+def _commented(
+  comments: Sequence[Sequence[str]], first: Sequence[str]
+) -> _Columns | None:
+  """Returns the columns of a header after '#', if it says how to read `first`."""
+  for cells in reversed(comments):
+    if len(cells) == len(first) and (columns := _header(cells)):
+      if columns.unit_s or math.isnan(_number(first[columns.time[0]])):
+        return columns
+  return None
+
+
+def _seconds(text: str, unit_s: float, order: str) -> tuple[float, str]:
   """Returns a time and its form. A ValueError says what was expected."""
   try:
-    if _DATE.match(text):
-      moment = datetime.datetime.fromisoformat(text.replace('/', '-'))
+    number = _number(text)
+    if math.isnan(number) and (moment := trace_dates.parse(text, order)):
       if moment.tzinfo:
         return moment.timestamp(), 'a date with a time zone'
       moment = moment.replace(tzinfo=datetime.UTC)
       return moment.timestamp(), 'a date without a time zone'
-    number = _number(text)
   except ValueError:
     number = math.nan
   if not math.isfinite(number * unit_s):
@@ -198,23 +241,22 @@ def _event(cells: Sequence[str], columns: _Columns) -> tuple[str, str]:
   """Returns a row's kind and value. A ValueError says what was expected."""
   value = cells[columns.value]
   if columns.event is None:
-    value = value.removesuffix('.0')
-    if not value.isdecimal() or len(value) > 9:
-      raise ValueError('a whole number of machines')
-    return COUNT, value
+    count = _number(value)
+    if not (count.is_integer() and 0 <= count < 1e9) or value[0] in '+-':
+      raise ValueError('a whole number of machines')  # A sign marks a change.
+    if re.fullmatch(r'[1-9]\d*\.000', value):  # It may be a thousand.
+      raise ValueError('a whole number of machines, without a separator')
+    return COUNT, str(int(count))
   kind = cells[columns.event].lower()
   if kind not in _EVENTS or not value:
     raise ValueError(f'a machine and one of {", ".join(_EVENTS)}')
   return kind, value
 
 
-def rows(path: str, data: bytes) -> list[Row]:
-  """Returns the rows in the order of the file.
-
-  Raises:
-    UserError: The file is malformed or ambiguous.
-  """
-  lines = _cells(path, _text(path, data))
+def _csv_rows(path: str, text: str, order: str) -> list[Row]:
+  """Takes one of `trace_dates.ORDERS`."""
+  comments: list[list[str]] = []
+  lines = _cells(path, text, comments)
   first = list(itertools.islice(lines, _TITLE_LINES_MAX))
   if not first:
     raise error(path, 0, 'an empty file', _HEADERS)
@@ -223,8 +265,11 @@ def rows(path: str, data: bytes) -> list[Row]:
   start = next(itertools.compress(itertools.count(), is_start), 0)
   named = _header(first[start][1])
   header = first[start][1] if named else None
+  named = named or _commented(comments, first[start][1])
   columns = named or _implied(path, *first[start])
   width = len(first[start][1])
+  rest = sorted(set(range(width)) - {*columns.time, columns.value})
+  rest = rest if columns.event is None else []
   found, first_form = [], ''
   for line, cells in itertools.chain(first[start:], lines):
     if cells == header:
@@ -234,11 +279,77 @@ def rows(path: str, data: bytes) -> list[Row]:
         raise ValueError(f'{width} columns')
       time = ' '.join([cells[k] for k in columns.time])
       is_doubtful = not named and _FRACTION.fullmatch(time)
-      at, form = _seconds(time, 0.0 if is_doubtful else columns.unit_s)
+      at, form = _seconds(time, 0.0 if is_doubtful else columns.unit_s, order)
       if form != (first_form := first_form or form):
         raise ValueError(f'{first_form}, as in the first row')
-      found.append(Row(at, line, *_event(cells, columns)))
+      others = tuple(cells[k] for k in rest if k < len(cells))
+      found.append(Row(at, line, *_event(cells, columns), others))
     except (IndexError, ValueError) as e:
       expected = f'{width} columns' if isinstance(e, IndexError) else str(e)
       raise error(path, line, ','.join(cells), expected) from None
   return found
+
+
+def _json_rows(path: str, text: str) -> list[Row] | None:
+  """Reads SkyPilot's samples of a count. Returns None unless the text is JSON."""
+  if not re.match(r'\s*(\{\s*["}]|\[\s*[-\d"{\[\]])', text):
+    return None
+  try:
+    found = json.loads(text)
+  except (ValueError, RecursionError):
+    if re.match(r'\s*\[\d', text):  # A title may begin like that.
+      return None
+    found = None
+  match found:
+    case {
+      'metadata': {'gap_seconds': int(gap) | float(gap)},
+      'data': [*counts],
+    }:
+      are_counts = all(x in range(10**9) for x in map(_as_count, counts))
+      if 0 < gap < 1e9 and are_counts and len(counts) <= LINES_MAX:
+        return [
+          Row(k * gap, 0, COUNT, str(int(x))) for k, x in enumerate(counts)
+        ]
+  expected = (
+    "SkyPilot's metadata.gap_seconds with a list of counts in data, or CSV with"
+    f' {_HEADERS}'
+  )
+  raise error(path, 0, 'JSON in another format', expected)
+
+
+def _as_count(value: object) -> int:
+  """Returns -1 unless the value is a whole number."""
+  if isinstance(value, float) and value.is_integer():
+    return int(value)
+  return value if type(value) is int else -1
+
+
+def rows(path: str, data: bytes) -> list[Row]:
+  """Returns the rows in the order of the file.
+
+  Raises:
+    UserError: The file is malformed or ambiguous.
+  """
+  text = _text(path, data)
+  if (counts := _json_rows(path, text)) is not None:
+    return counts
+  numeric = trace_dates.NUMERIC.search(text)
+  readings, errors = [], []
+  for order in trace_dates.ORDERS[: None if numeric else 1]:
+    try:
+      readings.append(_csv_rows(path, text, order))
+    except UserError as e:
+      errors.append(e)
+    if readings and numeric and numeric[1] == '.':  # Points follow the day.
+      break
+  if not readings:  # The order that has come furthest is the likeliest.
+    raise max(errors, key=_line_of)
+  if len({tuple(x.at - own[0].at for x in own) for own in readings}) > 1:
+    got = 'dates whose day and month could be in either order'
+    raise error(path, 0, got, 'dates such as 2025-01-31 12:00:00')
+  return readings[0]
+
+
+def _line_of(refusal: UserError) -> int:
+  found = re.search(r', line (\d+): ', refusal.problems[0].got)
+  return int(found[1]) if found else 0

@@ -48,6 +48,7 @@ from diloco_jax.runtimes.roles import start_up
 from diloco_jax.runtimes.sites import connection
 from diloco_jax.runtimes.sites import following
 from diloco_jax.runtimes.sites import local_files
+from diloco_jax.runtimes.sites import supplies
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_RESTART
@@ -161,6 +162,14 @@ class _Participant(contextlib.ExitStack):
         local_files.supplied(run, dict(self._given), ask, workdir)
       )
 
+  def fetch_model_state(self) -> pathlib.Path:
+    """Returns a folder with the syncer's newest model state, if it has one."""
+    folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
+    with self._open(self._first) as endpoint:
+      ask = functools.partial(client.ask_file, endpoint, self._first)
+      supplies.fetch_model_state(ask, folder)
+    return folder
+
   def with_own_base(self, run: RunConfig) -> RunConfig:
     """Makes an exported adapter name this machine's copy of a local base model."""
     own = dict(self._given).get('init_from')
@@ -273,6 +282,7 @@ def _train(
       has_own_data=has_own_data,
       is_invited=bool(me.access.name),
       supplied=files,
+      fetch_model_state=me.fetch_model_state,
     )
 
   def renew() -> island_role.Context:
@@ -361,10 +371,12 @@ def _task(run: RunConfig, task: Task | None) -> Task:
   """
   user_code.load(_needed_code(run, task))
   if task:
-    return regrouping.fit(run, user_objects.with_reader_of(run, task))
+    own = user_objects.with_reader_of(run, task)
+    pooled = assembly.with_workers(run, own)
+    return regrouping.fit(run, own) if pooled is own else pooled
   made = assembly.make_task(run)
   assembly.check_batch(run, made)
-  return made
+  return assembly.with_workers(run, made)
 
 
 def _warn_of_ignored_settings(

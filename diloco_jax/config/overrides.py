@@ -1,13 +1,15 @@
 """Settings that an island has for itself: its batch, mesh, speed."""
 
 from collections.abc import Sequence
+import dataclasses
 import json
-import re
 
 from diloco_jax.config import data as data_config
+from diloco_jax.config import presets
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
+from diloco_jax.config import unequal
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -23,6 +25,11 @@ _TIMING = (
   'launch.bandwidth_mbps',
   'launch.uplink_mbps',
 )
+# On every runtime, they may differ in these.
+_DATA = (
+  'data.batch', 'data.path', 'data.mixture', 'data.eval_path', 'data.field',
+  'data.split', 'data.limit', 'data.token_dtype',
+)  # fmt: skip
 
 
 def as_json(text: str) -> str:
@@ -49,7 +56,9 @@ def with_own_fields(run: RunConfig, given: Given) -> RunConfig:
   named = set(run.given)
   for path, text in given:
     if path in flat and not schema.is_run_field(path):
-      flat[path] = json.loads(as_json(text))
+      value = json.loads(as_json(text))
+      is_name = isinstance(flat[path], str) and not isinstance(value, str)
+      flat[path] = text if is_name else value  # A folder may be named 0.
       if path.startswith('data.'):
         named.add(path)
   # An island's own source replaces the run's, whichever form each has.
@@ -63,26 +72,36 @@ def with_own_fields(run: RunConfig, given: Given) -> RunConfig:
 
 def of_island(run: RunConfig, index: int) -> RunConfig:
   """The configuration as one island has it, by `launch.unequal`."""
-  own = [x[1:] for x in _items(run.launch.unequal) if x[0] == index]
+  own = [x[1:] for x in unequal.items(run.launch.unequal) if x[0] == index]
+  if run.has_workers:  # See `of_workers`.
+    own = [x for x in own if x[0] not in _DATA]
   return with_own_fields(run, own) if own else run
 
 
-def _items(text: str) -> list[tuple[int, str, str]]:
-  """'2.data.batch=4, 3.launch.speed=0.8' as (island, path, value)."""
-  found = []
-  for item in re.split(r'[,\s]+', text.strip()):
-    match = re.fullmatch(r'(\d+)\.([\w.]+)=(.+)', item)
-    if match is not None:
-      found.append((int(match[1]), match[2], match[3]))
-    elif item:
-      raise ValueError(item)
-  return found
+def as_islands(run: RunConfig) -> RunConfig:
+  """Returns a config whose islands are the workers of a data-parallel job."""
+  if not run.has_workers:
+    return run
+  return dataclasses.replace(run, preset=presets.DECOUPLED_DILOCO)
 
 
-def only_timing(text: str) -> str:
+def of_workers(run: RunConfig) -> list[RunConfig]:
+  """Returns the config of each island, or of each worker of a data-parallel job."""
+  run = as_islands(run)
+  return [of_island(run, k) for k in range(run.island_count)]
+
+
+def has_sites(run: RunConfig) -> bool:
+  """Returns whether any island has other data settings than its batch size."""
+  paths = {path for _, path, _ in unequal.items(run.launch.unequal)}
+  return bool(paths.intersection(_DATA) - {'data.batch'})
+
+
+def only_timing(text: str, *, with_data: bool = False) -> str:
   """Returns the speeds and the links in a value of `launch.unequal`."""
+  kept = (*_TIMING, *_DATA) if with_data else _TIMING
   return ','.join(
-    f'{k}.{path}={x}' for k, path, x in _items(text) if path in _TIMING
+    f'{k}.{path}={x}' for k, path, x in unequal.items(text) if path in kept
   )
 
 
@@ -90,7 +109,7 @@ def check(run: RunConfig) -> None:
   """Raises UserError with everything that is wrong in `launch.unequal`."""
   fix = 'for example 2.data.batch=4,3.launch.speed=0.8'
   try:
-    items = _items(run.launch.unequal)
+    items = unequal.items(run.launch.unequal)
   except ValueError as e:
     problem = Problem(WHERE, str(e), 'ISLAND.SETTING=VALUE', fix)
     raise UserError([problem]) from e
@@ -100,6 +119,7 @@ def check(run: RunConfig) -> None:
     is_worker = (
       run.is_rigid and run.launch.runtime == 'virtual' and path in _TIMING
     )
+    is_worker |= run.has_workers and path in _DATA
     count = run.islands if is_worker else run.island_count
     if run.follows_trace and path in _TIMING:
       count = run.places
@@ -123,12 +143,12 @@ def check(run: RunConfig) -> None:
     fix = 'islands of several processes need launch.runtime=processes'
     problems.append(Problem('mesh.processes', str(processes), expected, fix))
   for index in sorted({item[0] for item in items}):
-    own = of_island(run, index)
+    own = of_island(as_islands(run), index)
     flat = schema.to_flat(own)
     found = validation.check_values(
       flat, tasks.made_for(schema.to_tree(own))[0]
     )
-    found += check_island(flat, own.island_batch)
+    found += check_island(flat, (run if run.has_workers else own).island_batch)
     problems += [x._replace(where=f'{WHERE}, {index}.{x.where}') for x in found]
   if problems:
     raise UserError(problems)

@@ -23,8 +23,12 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
       warn(*unused.warning(['chaos_speedup'], 'without a trace in chaos'))
     flat['chaos_speedup'] = 0.0
     return []
+  keeps_indices = flat['sync.revision'] >= settings.OWN_DATA
   try:
-    peak = 1 + max(x.island for x in trace.load(path))
+    peak, wanted = (
+      1 + max(x.island for x in trace.load(path, keeps_indices=keeps))
+      for keeps in (False, keeps_indices)
+    )
   except UserError as e:
     return list(e.problems)
   if not flat['sync.islands_max']:
@@ -32,7 +36,13 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
       got = f'{path}: {peak:,} machines at once'
       fix = 'use a part of them with sync.islands_max'
       return [Problem('chaos', got, f'at most {most:,}', fix)]
-    flat['sync.islands_max'] = max(peak, flat['islands'])
+    flat['sync.islands_max'] = max(min(wanted, most), flat['islands'])
+  limit = max(flat['sync.islands_max'], flat['islands'])
+  if keeps_indices and limit < wanted and trace.reassigned(path, limit):
+    warn(
+      f'some machines of the trace return with another island index, and so with'
+      f' other data, speed and link; sync.islands_max={wanted} keeps their indices'
+    )
   flat['chaos_speedup'] = flat['chaos_speedup'] or 1.0
   limits = {'start_timeout_s': _START_TIMEOUT_S}
   if flat.get('data.epochs'):

@@ -140,12 +140,11 @@ class Batches(Iterator[dict[str, np.ndarray]]):
       collate: makes a batch of `batch` items; by default they are dicts.
 
     Raises:
-      UserError: there is less than one sample for each island.
+      UserError: The source is empty.
     """
     self._set_lease(batch, lease)
-    if len(source) < lease.lanes:
-      expected = f'at least one for each of {lease.lanes} islands'
-      raise UserError([Problem('data', f'{len(source)} samples', expected, '')])
+    if not len(source):
+      raise UserError([Problem('data', '0 samples', 'at least one', '')])
     self._collate = collate
     self._made_of = (source, batch, lease, seed, collate)
     self._dataset = (

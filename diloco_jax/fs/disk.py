@@ -8,6 +8,8 @@ import pathlib
 import secrets
 from typing import IO
 
+from diloco_jax.fs import room
+
 
 def sync(path: pathlib.Path) -> None:
   """Returns when a file's contents or a directory's entries are on disk."""
@@ -38,8 +40,12 @@ def replacing(path: str | os.PathLike[str]) -> Iterator[IO[bytes]]:
 
 def write_atomic(path: str | os.PathLike[str], text: str) -> None:
   """Replaces a file at once: a reader sees the old or the new text."""
-  with replacing(path) as file:
-    file.write(text.encode())
+
+  def write() -> None:
+    with replacing(path) as file:
+      file.write(text.encode())
+
+  room.retried(path, write)
 
 
 def lock(descriptor: int, *, shared: bool = False, wait: bool = True) -> bool:

@@ -64,10 +64,12 @@ def groups(run: RunConfig, devices: int) -> tuple[int, int]:
 
 
 def islands(run: RunConfig) -> int:
-  """Returns the most islands that train at one time."""
+  """Returns the number of island indices that a run uses."""
   if not run.follows_trace:
     return int(run.island_count)
-  stays = trace.load(run.chaos, run.chaos_speedup, run.places)
+  stays = trace.load(
+    run.chaos, run.chaos_speedup, run.places, run.keeps_indices
+  )
   return 1 + max(x.island for x in stays)
 
 

@@ -271,7 +271,7 @@ class ThreadRun:
   def _context(self, index: int) -> island_role.Context:
     run = overrides.of_island(self._run, index)
     with self._compiling:  # Islands may tokenize the same corpus.
-      task = assembly.own_task(run, self._task)
+      task = assembly.own_task(run, assembly.with_workers(run, self._task))
     return island_role.Context(
       run=run,
       task=task,
@@ -287,8 +287,9 @@ class ThreadRun:
     )
 
   def _evaluation(self) -> evaluator_role.Evaluation:
+    task = assembly.with_workers(self._run, self._task)
     return evaluator_role.open_evaluation(
-      self._run, self._task, self._workdir, self._endpoint(), beside=True
+      self._run, task, self._workdir, self._endpoint(), beside=True
     )
 
 

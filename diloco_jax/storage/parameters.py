@@ -13,6 +13,7 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import folders
+from diloco_jax.fs import room
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
@@ -67,7 +68,12 @@ def save(
     OSError, ValueError: They could not be written or did not read back. The
       previous parameters are unchanged.
   """
-  folder = folder.resolve()
+  room.retried(folder, lambda: _save(folder.resolve(), params, notes))
+
+
+def _save(
+  folder: pathlib.Path, params: PyTree, notes: Mapping[str, str] | None
+) -> None:
   partial = folder.with_name(folder.name + '.partial')
   shutil.rmtree(partial, ignore_errors=True)
   partial.mkdir(parents=True)

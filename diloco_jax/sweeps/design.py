@@ -22,10 +22,12 @@ from diloco_jax.config import presets
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import trace
+from diloco_jax.config import unequal
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.protocol.settings import REVISION
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview
@@ -129,9 +131,8 @@ def _without_method(config: ConfigDict, has_own_task: bool) -> ConfigDict:
   return made
 
 
-def _summed_batch(arm: RunConfig) -> Settings:
+def _summed_batch(arm: RunConfig, own: Sequence[int]) -> Settings:
   """Returns what gives a baseline the sum of an arm's unequal batches."""
-  own = [overrides.of_island(arm, k).data.batch for k in range(arm.islands)]
   if set(own) == {arm.data.batch}:
     return {}
   mesh = arm.mesh.data, arm.mesh.fsdp, arm.mesh.expert
@@ -149,7 +150,22 @@ def _spread(plain: ConfigDict) -> ConfigDict:
   return made
 
 
-def _baseline(arm: Run, plain: ConfigDict, of_method: tuple[str, ...]) -> Run:
+def without_own_data(baseline: ConfigDict) -> None:
+  """Gives a baseline the one data shard that it had before revision 8."""
+  own = baseline.launch.unequal
+  sizes = {
+    k: int(x) for k, path, x in unequal.items(own) if path == 'data.batch'
+  }
+  baseline.launch.unequal = overrides.only_timing(own)
+  batches = [sizes.get(k, baseline.data.batch) for k in range(baseline.islands)]
+  baseline.update_from_flattened_dict(
+    _summed_batch(config_lib.resolve(baseline), batches)
+  )
+
+
+def _baseline(
+  arm: Run, plain: ConfigDict, of_method: tuple[str, ...], has_object: bool
+) -> Run:
   """Returns the data-parallel run that has an arm's settings and hardware."""
   shared = {
     k: x for k, x in arm.settings.items() if not k.startswith(of_method)
@@ -161,11 +177,22 @@ def _baseline(arm: Run, plain: ConfigDict, of_method: tuple[str, ...]) -> Run:
     # Such a setting refers lazily to one of the method.
     if not path.startswith(of_method) and first.get(path, value) != value:
       shared[path] = value
-  shared |= _summed_batch(config_lib.resolve(arm.config))
-  timing = overrides.only_timing(arm.config.launch.unequal)
-  if timing != plain.launch.unequal:
-    shared['launch.unequal'] = timing
-  return _made(_spread(plain), _label(BASELINE, shared), shared, arm.seed)
+  run = config_lib.resolve(arm.config)
+  has_own_data = (
+    has_object or extensions.is_path(run.task) or overrides.has_sites(run)
+  )
+  if not has_own_data:
+    batches = [x.data.batch for x in overrides.of_workers(run)]
+    shared |= _summed_batch(run, batches)
+  own = overrides.only_timing(run.launch.unequal, with_data=has_own_data)
+  made = copy.deepcopy(_spread(plain))
+  if 'launch.unequal' not in arm.settings:
+    made.launch.unequal = own
+  elif own != plain.launch.unequal:
+    shared['launch.unequal'] = own
+  if run.branch_from:  # It would otherwise read like a data-parallel parent.
+    made.sync.revision = REVISION
+  return _made(made, _label(BASELINE, shared), shared, arm.seed)
 
 
 def _equivalent_steps(
@@ -205,7 +232,7 @@ def with_equal_tokens(
   for run in (x for x in planned if not x.is_added):
     if other := baselines.get(run.baseline):
       if run.folder not in failed:
-        batch = other.config.data.batch * other.config.islands
+        batch = config_lib.resolve(other.config).island_batch
         first, usual, steps = _equivalent_steps(root / run.folder, batch)
         if other.config.data.get('epochs') and run.config.launch.unequal:
           usual = 0  # The baseline's epochs would be those of other data.
@@ -248,10 +275,12 @@ def runs(
   seeds: Sequence[int],
   *,
   baseline: bool,
+  has_object: bool = False,
 ) -> list[Run]:
   """Returns each arm at each point of the grid with each seed, and baselines.
 
   A baseline shares all settings of its arm except those of the method.
+  `has_object` says that the caller supplies the task.
 
   Raises:
     UserError: An arm is invalid, or there are none or too many.
@@ -283,7 +312,7 @@ def runs(
     if baseline and resolved.follows_trace:
       on_trace.add(resolved.method)
     elif baseline and resolved.preset != presets.DATA_PARALLEL:
-      other = _baseline(run, plain, of_method)
+      other = _baseline(run, plain, of_method, has_object)
       baselines.setdefault(other.folder, other._replace(is_added=True))
       run = run._replace(baseline=other.folder)
     found[run.arm, seed] = run

@@ -10,6 +10,8 @@ import contextlib
 import pathlib
 
 from diloco_jax import config as config_lib
+from diloco_jax import extensions
+from diloco_jax.config import overrides
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
@@ -17,6 +19,8 @@ from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.protocol.settings import OWN_DATA
+from diloco_jax.sweeps import design
 from diloco_jax.sweeps.design import Run
 
 # The defaults of these settings depend on the release.
@@ -43,9 +47,14 @@ def _keep_defaults(run: Run, first: RunConfig) -> None:
   now = schema.to_flat(asked)
   then = schema.to_flat(first)
   for path in _VERSIONED:
-    is_default = path not in asked.given and path not in first.given
+    is_set = path in asked.given and not (
+      run.is_added and path == 'sync.revision'
+    )
+    is_default = not is_set and path not in first.given
     if is_default and path in now and then.get(path, now[path]) != now[path]:
       run.config.update_from_flattened_dict({path: then[path]})
+  if run.is_added and _lacks_own_data(run):
+    design.without_own_data(run.config)
   if run.is_added and _is_old(run):
     run.config.launch.unequal = ''
   if _is_first_release(first):
@@ -62,8 +71,38 @@ def _is_old(run: Run) -> bool:
   return run.config.sync.revision in range(FAIR_BASELINES)
 
 
-def outdated(runs: Sequence[Run]) -> Iterator[str]:
+def _lacks_own_data(run: Run) -> bool:
+  return run.config.sync.revision in range(OWN_DATA)
+
+
+def have_other_data(runs: Sequence[Run]) -> set[str]:
+  """Returns the folders of the arms whose stored baselines lack their sites' data."""
+  old = {x.folder for x in runs if _lacks_own_data(x)}
+  return {
+    x.folder
+    for x in runs
+    if x.baseline in old and overrides.has_sites(config_lib.resolve(x.config))
+  }
+
+
+def outdated(runs: Sequence[Run], has_object: bool = False) -> Iterator[str]:
   """Yields a warning if a sweep keeps baselines that have since been corrected."""
+  again = 'Sweep into a new directory, with the default revision,'
+  earlier = (config_lib.resolve(x.config) for x in runs if _lacks_own_data(x))
+  if have_other_data(runs):
+    yield (
+      f'Arms with sites have no gap, because before sync.revision={OWN_DATA} their'
+      f' baselines were trained and evaluated on other data. {again} to compare them.'
+    )
+  elif any(
+    x.island_count < x.islands and (has_object or extensions.is_path(x.task))
+    for x in earlier
+  ):
+    yield (
+      f'The baselines may be wrong, because before sync.revision={OWN_DATA} data'
+      f' parallelism read only lease.lane 0. {again} if your islands differ in'
+      ' their data.'
+    )
   old = [x.config for x in runs if _is_old(x)]
   has_baseline = any(x.preset != 'decoupled_diloco' for x in old)
   if has_baseline and any(x.chaos or x.launch.unequal for x in old):

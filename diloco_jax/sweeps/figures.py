@@ -1,7 +1,8 @@
-"""Draws each arm's mean held-out loss, with a band for the range of its seeds."""
+"""Draws each arm's mean held-out metrics, with a band for the range of its seeds."""
 
 from collections.abc import Mapping, Sequence
 import pathlib
+import re
 
 import numpy as np
 
@@ -9,7 +10,6 @@ from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
 
-_LOSS = 'held-out loss'
 _STYLES = ('-', '--', ':', '-.')  # The colors repeat after ten arms.
 
 
@@ -33,6 +33,7 @@ def _draw(
   lines: Sequence[svg.Series],
   bands: Mapping[str, svg.Band],
   x_label: str,
+  y_label: str,
 ) -> None:
   from matplotlib import figure
 
@@ -43,7 +44,8 @@ def _draw(
     style = _STYLES[k // 10 % len(_STYLES)]
     drawn += axes.plot(x.xs, np.array(x.ys, float), f'.{style}', color=f'C{k}')
     axes.fill_between(x.xs, *bands[x.name], color=f'C{k}', alpha=0.2, lw=0)
-  axes.set(xlabel=x_label, ylabel=_LOSS, xlim=(0, None))
+  axes.set(xlabel=x_label, xlim=(0, None))
+  axes.set_ylabel(y_label, parse_math=False)
   axes.grid(alpha=0.3)
   names = [x.name for x in lines]
   legend = axes.legend(drawn, names, loc='upper left', bbox_to_anchor=(1, 1))
@@ -57,6 +59,7 @@ def write(
   curves: Mapping[str, Sequence[comparison.Curve]],
   workdir: pathlib.Path,
   clock: str,
+  metric: str = 'loss',
 ) -> str:
   """Writes the figures for both x axes, and returns the same charts as HTML."""
   by_time, by_tokens, bands = [], [], {}
@@ -67,13 +70,13 @@ def write(
       by_time.append(svg.Series(arm, seconds, losses))
       by_tokens.append(svg.Series(arm, tokens, losses))
       bands[arm] = points.min(0)[2].tolist(), points.max(0)[2].tolist()
-  charts = []
+  charts, y_label = [], f'held-out {metric}'
+  stem = re.sub(r'\W', '_', metric)[:100]
   for name, lines, x_label in (
     ('time', by_time, f'{clock} time (s)'),
     ('tokens', by_tokens, 'tokens'),
   ):
-    _draw(workdir / f'loss_by_{name}', lines, bands, x_label)
-    charts.append(
-      svg.line_chart(f'Loss by {name}', lines, x_label, _LOSS, bands=bands)
-    )
+    _draw(workdir / f'{stem}_by_{name}', lines, bands, x_label, y_label)
+    title = f'{metric.capitalize()} by {name}'
+    charts.append(svg.line_chart(title, lines, x_label, y_label, bands=bands))
   return page.charts(*charts)

@@ -114,6 +114,9 @@ def _files(
     own = overrides.of_island(run, k)
     if own.names_own_data:
       data += _data(own, assembly.make_task(own))
+  for own in overrides.of_workers(run) if run.has_workers else ():
+    if own.names_own_data and not is_given:
+      data += _data(own, assembly.make_task(own))
   # A parent may train on, which changes its newest state and no earlier one.
   moving = '' if '@' in run.branch_from else run.branch_from
   return {
@@ -214,6 +217,7 @@ def _changed_since_upgrade(
 
 def _other_islands_data(run: RunConfig, task: Task) -> Iterator[bytes]:
   """Yields the first batches of the islands that `_data` does not read."""
+  run = overrides.as_islands(run)
   for k in range(1, run.places) if Reader(task).pipeline is None else ():
     with contextlib.suppress(
       Exception

@@ -1,6 +1,6 @@
 """The table and the page of a sweep."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 import csv
 import html
 import io
@@ -29,6 +29,10 @@ _KEYS = (
   'status', 'eval_loss', 'tokens_trained', 'wall_s', 'effective_h', 'bytes_up',
   'bytes_down', 'traffic',
 )  # fmt: skip
+_NOT_OF_THE_TASK = {
+  'eval_loss', 'eval_loss_reference', scalars.EVAL + scalars.SKIPPED_BATCHES,
+}  # fmt: skip
+_METRICS_MAX = 4  # In the table and the figures; the CSV files have all.
 _HEAD = (
   'arm', 'seeds', 'held-out loss', 'gap to baseline, %', 'effective H',
   '{clock} s', 'MB sent', 'traffic',
@@ -37,7 +41,7 @@ _HEAD = (
 
 def _values(rows: Sequence[reader.Row], key: str) -> list[float]:
   return [
-    x[key] for x in rows if x['status'] == summary.OK and x[key] is not None
+    x[key] for x in rows if x['status'] == summary.OK and x.get(key) is not None
   ]
 
 
@@ -54,7 +58,16 @@ def _by_arm(rows: Sequence[reader.Row]) -> dict[str, list[reader.Row]]:
   return {arm: found[arm] for arm in sorted(found, key=loss)}
 
 
-def _arms(rows: Sequence[reader.Row]) -> comparison.Table:
+def _task_metrics(rows: Sequence[reader.Row]) -> list[str]:
+  """Returns the first few held-out metrics that the task's loss reports."""
+  names = {k for x in rows for k in x if k.startswith(scalars.EVAL)}
+  own = (x for x in names - _NOT_OF_THE_TASK if '/' not in x)
+  return sorted(own, key=lambda x: (x != 'eval_accuracy', x))[:_METRICS_MAX]
+
+
+def _arms(
+  rows: Sequence[reader.Row], metrics: Sequence[str] = ()
+) -> comparison.Table:
   table: comparison.Table = []
   for arm, own in _by_arm(rows).items():
     losses = _values(own, 'eval_loss')
@@ -73,6 +86,7 @@ def _arms(rows: Sequence[reader.Row]) -> comparison.Table:
       comparison.spread([100 * x for x in _values(own, 'gap')], '+.2f'),
       *(statistics.fmean(x) if x else None for x in means),
       next((x['traffic'] for x in own if x['traffic']), None),
+      *(comparison.spread(_values(own, x), '.4g') for x in metrics),
     ))  # fmt: skip
   return table
 
@@ -188,11 +202,29 @@ def _read(
       **{x: found[x] for x in metrics if found[x] is not None},
       'resumes': found.get('resumes', 0),
     })  # fmt: skip
+  incomparable = earlier_runs.have_other_data(runs)
   for run, row in zip(runs, read.rows, strict=True):
     other = read.totals.get(run.baseline, {}).get('eval_loss')
-    if row['eval_loss'] is not None and other:
+    if (
+      row['eval_loss'] is not None and other and run.folder not in incomparable
+    ):
       row['gap'] = (row['eval_loss'] - other) / abs(other)
   return read
+
+
+def _metric_curves(
+  evaluations: Sequence[reader.Row], arms: Container[str], name: str
+) -> dict[str, list[comparison.Curve]]:
+  """Returns the curves of one metric, by arm."""
+  found: dict[str, dict[int, comparison.Curve]] = {}
+  for x in evaluations:
+    if x['arm'] in arms and x.get(name) is not None:
+      by_seed = found.setdefault(x['arm'], {})
+      curve = by_seed.setdefault(x['seed'], comparison.Curve([], [], []))
+      curve.seconds.append(x['time_s'])
+      curve.tokens.append(x['tokens_trained'])
+      curve.losses.append(x[name])
+  return {arm: list(x.values()) for arm, x in found.items()}
 
 
 def _write_csv(path: pathlib.Path, rows: Sequence[reader.Row]) -> None:
@@ -209,23 +241,31 @@ def write(
   grid: design.Grid,
   workdir: pathlib.Path,
   errors: Mapping[str, str],
+  has_object: bool = False,
 ) -> tuple[list[reader.Row], str]:
   """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
   rows, evaluations, curves, totals = _read(runs, workdir, errors)
   _write_csv(workdir / TABLE, rows)
   _write_csv(workdir / CURVES, evaluations)
   clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
-  head = [x.format(clock=clock) for x in _HEAD]
-  arms, notes = _arms(rows), list(_notes(rows, grid, clock))
+  metrics = _task_metrics(rows)
+  titles = {x: f'held-out {x.removeprefix(scalars.EVAL)}' for x in metrics}
+  head = [*(x.format(clock=clock) for x in _HEAD), *titles.values()]
+  arms, notes = _arms(rows, metrics), list(_notes(rows, grid, clock))
   warnings = [
     *_unequal_tokens(runs, totals),
     *_without_effect(runs, grid, totals),
-    *earlier_runs.outdated(runs),
+    *earlier_runs.outdated(runs, has_object),
   ]
   for line in warnings:
     logs.tell(logs.WARNING, line)
+  charts = [figures.write(curves, workdir, clock)]
+  for name in metrics:
+    own = _metric_curves(evaluations, curves, name)
+    metric = name.removeprefix(scalars.EVAL)
+    charts.append(figures.write(own, workdir, clock, metric))
   sections = (
-    page.section('Held-out loss', figures.write(curves, workdir, clock)),
+    page.section('Held-out loss', *charts),
     page.section(
       'Results',
       page.table(head, arms),

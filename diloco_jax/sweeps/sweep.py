@@ -184,7 +184,10 @@ def sweep(
   grid, arms, seeds = task_args.without_numpy((grid, arms, seeds))
   seeds = [base.seed] if seeds is None else seeds
   grid, arms = design.with_method_names(grid or {}, arms or {})
-  runs = design.runs(base, grid, arms, seeds, baseline=baseline)
+  has_object = task is not None and not user_objects.is_factory(task)
+  runs = design.runs(
+    base, grid, arms, seeds, baseline=baseline, has_object=has_object
+  )
   for run in runs if jobs > 1 else ():
     _check_importable(run)
   with contextlib.ExitStack() as stack:
@@ -195,6 +198,6 @@ def sweep(
       got, expected = e.strerror or str(e), 'a writable directory'
       raise UserError([Problem(str(folder), got, expected, '')]) from e
     runs, errors = _train(runs, folder / results.RUNS, jobs, task)
-    rows, text = results.write(runs, grid, folder, errors)
+    rows, text = results.write(runs, grid, folder, errors, has_object)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
   return rows

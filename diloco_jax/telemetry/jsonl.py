@@ -17,6 +17,7 @@ import numpy as np
 
 from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
+from diloco_jax.fs import room
 
 LINE_BYTES_MAX = 64 << 20  # of one line; a longer one is malformed
 POLL_BYTES_MAX = 8 << 20  # read by one poll of one file
@@ -104,7 +105,10 @@ class LineFile:
     path = pathlib.Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-    self._fd = os.open(path, flags, 0o644)
+    self._path = path
+    self._fd = room.retried(
+      path, lambda: os.open(path, flags, 0o644), room.LINES
+    )
     self._lock = threading.Lock()
     self._open = True
     self._mirrored = path.absolute() if deferred.is_mirrored(path) else None
@@ -138,7 +142,7 @@ class LineFile:
       if not self._open:
         raise ValueError('append to a closed file')
       self.keep_present()
-      self._write(line)
+      room.retried(self._path, lambda: self._write(line), room.LINES)
     if durable:
       os.fsync(self._fd)
 

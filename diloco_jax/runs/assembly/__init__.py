@@ -37,6 +37,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import frozen_sketch
 from diloco_jax.runs.assembly import regrouping
 from diloco_jax.runs.assembly import task_factory
+from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.reader import Reader
@@ -103,11 +104,39 @@ def own_task(run: RunConfig, task: Any) -> Any:
 
   The user's task objects cannot be made again, so their batches are regrouped.
   """
+  if isinstance(task, workers.Pooled):
+    return task if run.has_workers else own_task(run, task.of_one_island)
   if extensions.is_path(run.task):
     return make_task(run) if run.launch.unequal else task
   if _is_object(run, task):
     return regrouping.fit(run, task)
   return task if task.data == run.data else make_task(run)
+
+
+def with_workers(run: RunConfig, task: Task) -> Task:
+  """Returns the task of a data-parallel job with the data of its islands.
+
+  Any other task is returned as it is.
+
+  Raises:
+    UserError: The islands have their own data, and it cannot be read or joined.
+  """
+  if not run.has_workers or isinstance(task, (workers.Pooled, ParametersOnly)):
+    return task
+  is_object = _is_object(run, task)
+  has_sites = overrides.has_sites(run) and not is_object
+  if Reader(task).pipeline is not None and not has_sites:
+    return task  # Its one data shard has all rows.
+  islands = overrides.as_islands(run)
+  try:
+    whole = own_task(run, task)
+    if is_object and whole is task:  # It yields the whole batch.
+      return task
+    plain = task if is_object else make_task(islands)
+    return workers.pool(run, whole, plain, island_tasks(islands, plain))
+  except Exception as error:  # The task's code may raise anything.
+    workers.refuse_or_warn(error, has_sites=has_sites)
+    return task
 
 
 def _is_object(run: RunConfig, task: Task) -> bool:
@@ -121,7 +150,9 @@ def warn_of_ignored_settings(run: RunConfig, task: Task) -> None:
   """Reports each data setting that a task object cannot follow, once."""
   if not _is_object(run, task):
     return
-  islands = (overrides.of_island(run, k) for k in range(run.island_count))
+  islands = [overrides.of_island(run, k) for k in range(run.island_count)]
+  if run.has_workers:
+    islands += [x for x in overrides.of_workers(run) if x.names_own_data]
   distinct = {(own.data, own.given): own for own in islands}.values()
   texts = (x for own in distinct for x in regrouping.warnings(own, task))
   for text in dict.fromkeys(texts):
@@ -148,6 +179,7 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
   methods.check(planned.run, planned.partition)
   outer_rows.check(planned.run, planned.partition)
   method_warnings.warn_of_rebasing(run)
+  method_warnings.warn_of_buffer(run)
   callbacks.load(run)
 
 
@@ -171,6 +203,8 @@ def check_data(run: RunConfig, task: Any) -> None:
       samples than islands.
   """
   check_batch(run, task)
+  if run.has_workers and overrides.has_sites(run):
+    with_workers(run, task)
   islands = island_tasks(run, task)
   sources = [x.data_source for x, _ in islands]
   for k in {x.data: k for k, (x, _) in enumerate(islands)}.values():

@@ -11,6 +11,7 @@ from typing import Protocol, cast
 import jax
 import numpy as np
 
+from diloco_jax.config import unequal
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.samples import Lease
 from diloco_jax.protocol import messages as m
@@ -147,6 +148,8 @@ def fit(run: RunConfig, task: Task) -> Task:
     return task
   each = run.data.batch if 'data.batch' in run.given else rows
   batch = each * (run.islands // run.island_count)
+  if run.has_workers:
+    batch = unequal.total_batch(run.launch.unequal, run.islands, each)
   return cast(Task, _RegroupedTask(task, rows, batch))
 
 

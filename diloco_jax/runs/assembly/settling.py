@@ -134,6 +134,8 @@ def _corpora(
 ) -> list[_Corpus]:
   """Prepares the islands' data. Returns nothing if one of them declares none."""
   found: dict[object, _Corpus] = {}
+  if run.has_workers and overrides.has_sites(run):
+    task = assembly.with_workers(run, task)
   if not Reader(task).is_declared or not hasattr(run.data, 'epochs'):
     return []
   readers: dict[int, Reader] = {}

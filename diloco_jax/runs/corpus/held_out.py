@@ -150,6 +150,7 @@ class Selection(NamedTuple):
 
 def select(task: Task, tokens_max: int, parts: int = 1) -> Selection:
   """Like `choose`, but gives each source an equal share of `tokens_max`."""
+  task = getattr(task, 'evaluated_task', task)  # See `assembly.workers`.
   text = Reader(task).text
   if text is None or not text.data.mixture:
     return Selection({'': choose(task, tokens_max, parts)}, {'': 1.0})

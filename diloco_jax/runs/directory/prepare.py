@@ -225,8 +225,9 @@ def _prepare_data(
   task = assembly.own_task(run, task) if is_remade else task
   data = preparation.prepare(task)
   if is_remade or extensions.is_path(run.task):
-    islands = (overrides.of_island(run, k) for k in range(run.island_count))
-    distinct = {x.data: x for x in islands if x.names_own_data}
+    distinct = {
+      x.data: x for x in overrides.of_workers(run) if x.names_own_data
+    }
     for own in distinct.values():
       preparation.prepare(assembly.make_task(own))
   if not RunDir(

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from diloco_jax.fs import deferred
+from diloco_jax.fs import room
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import prepare
@@ -68,6 +69,13 @@ def stored(folder: pathlib.Path, params: PyTree) -> RunResult:
     history=_history(folder),
     tape=read_tape(RunDir(folder).syncer_tape, events=False),
   )
+
+
+def awaiting_room(
+  folder: pathlib.Path,
+) -> contextlib.AbstractContextManager[None]:
+  """Makes a run without a syncer process wait while its disk is full."""
+  return room.awaited(folder, lambda text: logs.tell(logs.WARNING, text))
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from diloco_jax.runs.method import methods
 from diloco_jax.telemetry import logs
 
 _PARTS = ('outer.rule', 'sync.merge', user_code.ISLAND_RULE)
+_UNAPPLIED_SHARE = 0.15
 _SLACK = 2  # Equal islands can exceed the expected merges by this number.
 
 
@@ -32,6 +33,21 @@ def warn_of_rebasing(run: RunConfig) -> None:
       " pseudo-gradient and your island rule's message in the island's"
       ' parameters. Set it to rebase if the message approximates the'
       ' pseudo-gradient, and otherwise to overwrite',
+    )
+
+
+def warn_of_buffer(run: RunConfig) -> None:
+  """Warns if FedBuff would leave many updates in its last buffer."""
+  if run.method.removesuffix(':make').rpartition('.')[2] != 'fedbuff':
+    return
+  size = run.method_args.get('buffer') or run.islands
+  updates = methods.expected_merges(run)
+  if updates % size > _UNAPPLIED_SHARE * updates:
+    logs.tell(
+      logs.WARNING,
+      f'about {updates % size} of the {updates} updates will not be in the model,'
+      f' because FedBuff never applies its last buffer of {size}, although their'
+      ' tokens count as merged; lower method_args.buffer, or raise steps',
     )
 
 

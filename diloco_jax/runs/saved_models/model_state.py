@@ -6,6 +6,8 @@ state of one island, of which the run keeps the newest copy.
 """
 
 from collections.abc import Mapping
+import contextlib
+import io
 import pathlib
 import zipfile
 
@@ -96,9 +98,23 @@ def read_trained(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
 
 def supply(folder: pathlib.Path, values: Mapping[str, np.ndarray]) -> None:
   """Writes a model state as the one file that the syncer sends to islands."""
+  (folder / SUPPLIED).write_bytes(_packed(values))
+
+
+def _packed(values: Mapping[str, np.ndarray]) -> bytes:
   # NumPy's format has no bfloat16, so it holds the bytes.
   raw = (np.frombuffer(values[x].tobytes(), np.uint8) for x in sorted(values))
-  np.savez(folder / SUPPLIED, *raw)
+  np.savez(file := io.BytesIO(), *raw)
+  return file.getvalue()
+
+
+def packed_trained(workdir: pathlib.Path) -> bytes:
+  """Returns what `save_trained` has stored, as `supply` would write it, or b''."""
+  for _ in range(2):  # The syncer may be replacing it.
+    with contextlib.suppress(UserError):
+      values = _read_described(RunDir(workdir).island_state)
+      return _packed(values) if values else b''
+  return b''
 
 
 def read_supplied(folder: pathlib.Path, shapes: PyTree) -> PyTree:
@@ -114,7 +130,7 @@ def read_supplied(folder: pathlib.Path, shapes: PyTree) -> PyTree:
       }
     return named.restored(like, values)
   except (OSError, ValueError, KeyError, zipfile.BadZipFile) as error:
-    logs.tell(logs.WARNING, f"the parent's model state cannot be used: {error}")
+    logs.tell(logs.WARNING, f"the syncer's model state cannot be used: {error}")
     return None
 
 

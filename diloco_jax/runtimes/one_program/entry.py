@@ -45,6 +45,7 @@ def run_as_program(
     if done := report.is_done(run, folder):
       logs.tell('complete', done)
       return results.stored(folder, threads.exported(run, task, folder))
+    stack.enter_context(results.awaiting_room(folder))
     with monitoring.running(run, folder), results.reported(workdir):
       loop = loop_lib.Loop(run, task, Hosts(), folder)
       if loop.train() != loop_lib.COMPLETE:

@@ -23,6 +23,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.assembly import kernels
+from diloco_jax.runs.directory import results
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import island_health
@@ -114,7 +115,8 @@ class Loop:
     """Compiles and restores. `workdir` is None if this process cannot see it."""
     self._run, self._hosts = run, hosts
     self._workdir = workdir if hosts.is_first else None
-    self._program = _compiled(run, assembly.own_task(run, task), workdir)
+    own = assembly.own_task(run, assembly.with_workers(run, task))
+    self._program = _compiled(run, own, workdir)
     self._saver = saving.Saver(self._program, hosts, workdir)
     self.carry, self._position = self._saver.restore()
     self._records: Records | None = None
@@ -174,6 +176,7 @@ class Loop:
       stack.callback(self._batches.close)
       profile = None
       if self._workdir is not None:
+        stack.enter_context(results.awaiting_room(self._workdir))
         self._records = Records(self._program, self._workdir, self._position)
         stack.callback(self._records.close)
         if steps := metrics_lib.steps_of(run.metrics.profile_steps):

@@ -30,6 +30,7 @@ from diloco_jax.planner import device_memory
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
@@ -114,6 +115,8 @@ class Context:
   may_evaluate: bool = True
   is_invited: bool = False
   supplied: pathlib.Path | None = None  # The files that the syncer has sent.
+  # Returns a folder with the model state of a syncer on another disk.
+  fetch_model_state: Callable[[], pathlib.Path] | None = None
 
   @property
   def is_site(self) -> bool:
@@ -610,6 +613,27 @@ def _metrics(context: Context, trainer: Trainer) -> MetricsWriter | None:
   return writer
 
 
+def _last_known_state(context: Context, island: Island, like: PyTree) -> PyTree:
+  """Returns the model state for an island that no peer has given one, or None."""
+  has_trained, state = island.entry == m.PARAMETERS_ONLY, None
+  is_current = context.run.sync.revision >= OWN_DATA
+  if has_trained and is_current and context.fetch_model_state is not None:
+    with contextlib.suppress(UserError, OSError):  # The warning below says so.
+      state = model_state.read_supplied(context.fetch_model_state(), like)
+  if state is None and context.workdir is not None:
+    state = model_state.read_trained(context.workdir, like)
+  if state is None and context.supplied is not None:
+    state = model_state.read_supplied(context.supplied, like)
+  if state is None and has_trained:
+    logs.tell(
+      logs.WARNING,
+      f'island {island.index} starts from the initial model state, because neither'
+      ' a peer nor the syncer has a trained one; lower checkpoint.every_s to let'
+      ' the syncer keep it sooner',
+    )
+  return state
+
+
 def _first_state(context: Context, parts: _Parts) -> TrainState:
   """Starts all hosts from the checkpoint, a peer or nothing, as `entry` says."""
   trainer, island, inner, found = parts
@@ -619,10 +643,8 @@ def _first_state(context: Context, parts: _Parts) -> TrainState:
   is_fresh = not is_own and island.entry != m.PEER_STATE
   peers = context.peers
   state = None if inner.is_donated else inner.model_state
-  if is_fresh and state is None and context.workdir is not None:
-    state = model_state.read_trained(context.workdir, like['state'])
-  if is_fresh and state is None and context.supplied is not None:
-    state = model_state.read_supplied(context.supplied, like['state'])
+  if is_fresh and state is None and jax.tree.leaves(like['state']):
+    state = _last_known_state(context, island, like['state'])
   if state is not None:
     group.give_model_state(peers, state, like['state'])
   is_on_mesh = is_own and found.on_devices

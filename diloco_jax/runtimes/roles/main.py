@@ -271,7 +271,7 @@ def _prepared_task(
   who = f'island {args.index}'
   start_up.prepare_data(run, task, who, recorded, on_progress)
   assembly.check_batch(run, task)
-  return task
+  return assembly.with_workers(run, task)
 
 
 def _load_in_turn(args: argparse.Namespace, shares_core: bool) -> None:
@@ -306,7 +306,7 @@ def _island(args: argparse.Namespace) -> int:
   seat = multihost.Seat(args.rank, run.mesh.processes, args.coordinator)
   peers = multihost.gather(seat, token)
   if isinstance(peers, group.Link):
-    task = assembly.make_task(run)
+    task = assembly.with_workers(run, assembly.make_task(run))
     return start_up.follow(run, task, peers, shares_core, args.workdir)
   leave: list[str] = []
   opened = client.open_endpoint(address, token, run.launch.transport)

@@ -7,7 +7,6 @@ line is on disk before its callback runs; lines keep their order.
 
 from collections.abc import Callable, Iterator
 import contextlib
-import errno
 import logging
 import math
 import os
@@ -20,6 +19,7 @@ from diloco_jax.cluster import discovery
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs.room import NO_ROOM as NO_ROOM
 from diloco_jax.host.clock import Clock
 from diloco_jax.island.hook import Island
 from diloco_jax.protocol import actions as a
@@ -35,7 +35,6 @@ from diloco_jax.telemetry.metrics import MetricsWriter
 # Lines waiting to be written. Beyond, a syncer waits for the disk, and the tape
 # of an island ends.
 QUEUE_MAX = 100_000
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # Lines that nobody waits for are written together: at a step boundary their
 # thread would take turns with the training thread.
 BATCH_S = 0.05

@@ -93,4 +93,4 @@ def evaluation_task(
   process.choose_log(run, 'evaluator', 0)
   task: Task = assembly.make_task(run)
   preparation.prepare(task, on_progress)
-  return task
+  return assembly.with_workers(run, task)

@@ -1,4 +1,4 @@
-"""Transfers a run's tokenizer and its base model's configuration as data."""
+"""Transfers a run's tokenizer, base model configuration and model state as data."""
 
 import base64
 from collections.abc import Callable, Sequence
@@ -21,6 +21,10 @@ from diloco_jax.runs.saved_models import model_state
 KEY = 'file'  # In AskConfig.given: OFFSET:NAME, or '' for the list of files.
 CHUNK_BYTES = 1 << 19
 BYTES_MAX, FILES_MAX = 1 << 28, 256
+_STATE = (
+  'state'  # The request for the list that has only the newest model state.
+)
+_STATES_MAX = 4
 _MODEL_RECORD = RunDir('').model_record.name
 _PATTERNS = (
   *provenance.BASE_FILES,
@@ -52,6 +56,8 @@ class Supplier:
 
   def __init__(self, folder: pathlib.Path, revision: int = 0) -> None:
     self._folder = folder
+    # The last few model states that islands have asked for, by their digests.
+    self._states: dict[str, bytes] = {}
     # An island of version 0.6.0 refuses a file that it does not know.
     self._withheld = () if revision >= LASTING_GUARD else (_MODEL_RECORD,)
 
@@ -62,12 +68,24 @@ class Supplier:
     names = (x for x in names if x not in self._withheld)
     return {x: _described(self._folder / x) for x in names if _is_allowed(x)}
 
+  def _listed_state(self) -> dict[str, list[int | str]]:
+    if not (data := model_state.packed_trained(self._folder.parent)):
+      return {}
+    digest = hashlib.sha256(data).hexdigest()
+    self._states = dict([*self._states.items(), (digest, data)][-_STATES_MAX:])
+    return {model_state.SUPPLIED: [len(data), digest]}
+
   def answer(self, request: str) -> str:
     """Returns the list of files, a chunk of one, or '' for a bad request."""
     offset, _, name = request.partition(':')
     with contextlib.suppress(OSError, ValueError, OverflowError):
       if not request:
         return json.dumps(self._files)
+      if request == _STATE:
+        return json.dumps(self._listed_state())
+      if name in self._states:
+        chunk = self._states[name][int(offset) : int(offset) + CHUNK_BYTES]
+        return base64.b64encode(chunk).decode()
       if name in self._files:
         with (self._folder / name).open('rb') as file:
           file.seek(int(offset))
@@ -116,6 +134,19 @@ def fetch(
     raise UserError(
       [Problem("the syncer's files", str(e), expected, '')]
     ) from e
+
+
+def fetch_model_state(ask: Callable[[str], str], target: pathlib.Path) -> None:
+  """Like `fetch`, for the newest model state. An earlier syncer sends nothing."""
+  listed = ask(_STATE) or '{}'
+
+  def ask_of_state(request: str) -> str:
+    if not request:
+      return listed
+    _, digest = json.loads(listed).get(model_state.SUPPLIED)
+    return ask(f'{request.partition(":")[0]}:{digest}')
+
+  fetch(ask_of_state, target, lambda _: [])
 
 
 def _holds(path: pathlib.Path, wanted: list[int | str]) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Container, Sequence
 import dataclasses
+import itertools
 import pathlib
 
 import jax
@@ -18,6 +19,7 @@ from diloco_jax.planner import tpu_compiler
 from diloco_jax.planner import virtual_memory
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import FAST_REJOIN
+from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -37,6 +39,7 @@ from diloco_jax.simulation.engine import array_backend
 from diloco_jax.simulation.engine.syncer_host import SyncerHost
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.storage import described
+from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Piece
 from diloco_jax.syncer.store import Store
@@ -69,6 +72,8 @@ class Contents(array_backend.Arrays):
     self._task = task
     self._workdir = workdir
     self.trainings: dict[int, islands.Training] = {}
+    self._order = itertools.count(1)
+    self._known_at = 0  # The recency of `last_state`.
     self.skips = skipping.SharedSkips()
     self.vacant: Container[int] = ()
     self.now: Callable[[], float] = float
@@ -182,15 +187,35 @@ class Contents(array_backend.Arrays):
     store.on_merge = lambda *merge: self.on_merge(*merge)
     return store
 
+  def _last_known_state(self) -> PyTree:
+    """Returns the model state with which a newcomer starts if no peer sends one."""
+    like = self.shared.model.state_shapes
+    newest = max((x.recency for x in self.trainings.values()), default=0)
+    if newest > self._known_at and jax.tree.leaves(like):
+      # These islands were still training during the last two steps of all.
+      since = max(0, newest - 2 * len(self.trainings))
+      recent = {
+        k: x.standing for k, x in self.trainings.items() if x.recency > since
+      }
+      state = self.trainings[island_health.healthy(recent)[0]].extra['state']
+      copy = model_state.on_host(state)
+      self.last_state = named.restored(model_state.with_keys(like), copy)
+      self._known_at = newest
+    return self.last_state
+
   def trainer(self, index: int, life: int) -> islands.Training:
     del life
     step = self.step_of(index)
     _, fresh = starting.placeholders(step)
-    if self._first_state is not None:
-      fresh['state'] = step.model.put_state(self._first_state)
+    is_current = self._run.sync.revision >= OWN_DATA
+    state = self._last_known_state() if is_current else self._first_state
+    if state is not None:
+      fresh['state'] = step.model.put_state(state)
     task = assembly.own_task(overrides.of_island(self._run, index), self._task)
     own_steps = self._planned.settings.own_steps
-    made = islands.Training(step, task, fresh, self.skips, own_steps)
+    made = islands.Training(
+      step, task, fresh, self.skips, own_steps, self._order
+    )
     self.trainings[index] = made
     return made
 

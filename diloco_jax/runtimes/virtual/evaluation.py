@@ -5,7 +5,11 @@ import contextlib
 import functools
 import pathlib
 
+import jax
+
+from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.planner import virtual_memory
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import SITES
 from diloco_jax.run_dir import RunDir
@@ -19,6 +23,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
+from diloco_jax.training.trainer import Trainer
 
 
 @contextlib.contextmanager
@@ -41,8 +46,11 @@ class Evaluation:
     self._contents = contents
     self._shared, self.callback = contents.shared, contents.callback
     self._workdir = workdir
-    self._data = IslandData(run, task)
+    # A data-parallel job is evaluated like the islands that it stands for.
+    self._islands = overrides.as_islands(run)
+    self._data = IslandData(self._islands, getattr(task, 'of_one_island', task))
     self._sites = sites.Sites()
+    self._trainers: dict[str, Trainer] = {}
     if (path := RunDir(workdir).site_metrics).exists():  # The run has resumed.
       for row in reader.read_rows(path):
         self._sites.on_evaluation(row)
@@ -50,6 +58,16 @@ class Evaluation:
   def evaluate_start(self) -> None:
     with only_warning():
       self.evaluate_sites(self._contents.initial, self._run.branch.step, 0.0)
+
+  def _trainer_of(self, site: str, run: RunConfig, task: Task) -> Trainer:
+    if not self._run.has_workers:
+      return self._contents.trainer_of(run)
+    if site not in self._trainers:  # No training step is compiled for it.
+      each, _ = virtual_memory.groups(run, jax.local_device_count())
+      devices = jax.local_devices()[:each]
+      made = assembly.make_trainer(run, task, devices, self._workdir)
+      self._trainers[site] = made.evaluating(self._contents.trained_state)
+    return self._trainers[site]
 
   def evaluate_sites(
     self,
@@ -65,11 +83,12 @@ class Evaluation:
     losses: dict[str, float] = {}
     if not self._data.is_site:
       return
-    for index, (own, task) in enumerate(assembly.island_tasks(run, self._task)):
+    islands = assembly.island_tasks(self._islands, self._task)
+    for index, (own, task) in enumerate(islands):
       key = IslandData(own, task).site_key(index)
       if key in losses:
         continue
-      trainer = self._contents.trainer_of(own)
+      trainer = self._trainer_of(key, own, task)
       measure = functools.partial(
         evaluator_role.measure, trainer, task, trainer.put(params)
       )

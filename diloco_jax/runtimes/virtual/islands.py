@@ -53,6 +53,7 @@ class Training:
     extra: The state after the last finished step. While the next one runs, it has
       only the model state.
     metrics: Those of the last finished step.
+    recency: It is higher for the island whose last step has finished later.
     skipped: The skipped steps that are not logged yet, each with its samples.
     pending: The step that has been dispatched and has not finished.
     data_error: What reading a batch has raised. It leaves the arrays intact.
@@ -65,6 +66,7 @@ class Training:
     fresh: Extra,
     skips: skipping.SharedSkips,
     own_steps: int,
+    order: Iterator[int],
   ) -> None:
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
@@ -72,6 +74,7 @@ class Training:
     self.extra = fresh
     self.progress: m.Progress | None = None
     self.metrics: Metrics = {}
+    self.recency = 0
     self.skipped: list[tuple[int, m.SampleRange]] = []
     self.pending: Dispatched | None = None
     self.data_error: BaseException | None = None
@@ -81,6 +84,7 @@ class Training:
     self._task = task
     self._skips = skips
     self._own_steps = own_steps
+    self._order = order
     self._is_fresh = True
     self._state: TrainState | None = None  # It is made for the first step.
     self._start: m.Start | None = None
@@ -184,6 +188,7 @@ class Training:
     self.extra, self.metrics = self._state.as_extra(), done.metrics
     if math.isfinite(loss := float(done.loss)):
       self._skips.applied()
+      self.recency = next(self._order)
       self.standing = self.standing.after(step, loss)
       return params, done.tokens, loss
     self.metrics = {}

@@ -27,6 +27,7 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runs.directory.results import RunResult
+from diloco_jax.runs.directory.results import awaiting_room
 from diloco_jax.runs.directory.results import collect
 from diloco_jax.runs.directory.results import reported
 from diloco_jax.runs.saved_models import branch_start
@@ -92,7 +93,11 @@ def run_in_virtual_time(
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   faults = conditions.faults(run)
   _warn_at_start(asked if virtual_runs.is_unfinished(workdir) else run, planned)
-  with virtual_runs.opened(planned.run, task, workdir, params) as folder:
+  with (
+    virtual_runs.opened(planned.run, task, workdir, params) as folder,
+    awaiting_room(folder),
+  ):
+    task = assembly.with_workers(planned.run, task)
     checkpoints = None if workdir is None else Checkpoints(planned, folder)
     resume = checkpoints.go_back() if checkpoints else None
     with monitoring.running(planned.run, folder), reported(workdir):

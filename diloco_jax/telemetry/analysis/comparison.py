@@ -11,6 +11,7 @@ import numpy as np
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 
 Values = Mapping[str, object]
@@ -233,6 +234,25 @@ def _averaged(curve: Curve, width: float) -> Curve:
   return result
 
 
+def _evaluated(run: overview.Overview) -> Sequence[reader.Row]:
+  """Returns the evaluations on the run's data, or else the means over its sites.
+
+  Sites evaluate at their own times, so each mean has the newest result of each site.
+  """
+  if run.evaluator or not run.sites:
+    return run.evaluator
+  count, found = len({x['site'] for x in run.sites}), {}
+  newest: dict[str, reader.Row] = {}
+  for row in sorted(run.sites, key=lambda x: (x['t_s'], bool(x.get('final')))):
+    newest[row['site']] = row
+    if len(newest) == count:
+      when = {k: row.get(k) for k in ('t_s', 'global_step', 'final')}
+      found[row.get('global_step'), row.get('final')] = when | sites.means(
+        [*newest.values()]
+      )
+  return list(found.values())
+
+
 def held_out_curve(run: reader.RunFolder) -> Curve:
   """Returns the held-out loss, at the time when its model was current.
 
@@ -241,8 +261,8 @@ def held_out_curve(run: reader.RunFolder) -> Curve:
   run = overview.of(run)
   # Each has the global step before the merge.
   merges = run.history.rounds.merges.rows('t_s', 'global_step')
-  seconds = []
-  for row in run.evaluator:
+  seconds, evaluated = [], _evaluated(run)
+  for row in evaluated:
     step = row.get('global_step') or 0
     if run.setting('launch.runtime') == 'virtual' and not row.get('final'):
       seconds.append(row['t_s'])  # The evaluation has taken no time.
@@ -259,7 +279,7 @@ def held_out_curve(run: reader.RunFolder) -> Curve:
       and (row.get('final') or x['global_step'] < step)
     ]
     seconds.append(max(times, default=0.0))
-  losses = [row.get('eval_loss') for row in run.evaluator]
+  losses = [row.get('eval_loss') for row in evaluated]
   return Curve(seconds, _tokens_at(run, seconds), losses)
 
 
@@ -267,7 +287,7 @@ def evaluations(run: overview.Overview) -> list[reader.Row]:
   """Returns each evaluation with its step, and the time, tokens and bytes so far."""
   curve, rows = held_out_curve(run), []
   for row, seconds, tokens in zip(
-    run.evaluator, curve.seconds, curve.tokens, strict=True
+    _evaluated(run), curve.seconds, curve.tokens, strict=True
   ):
     rows.append({
       'step': round(row.get('global_step') or 0),

@@ -15,7 +15,6 @@ from diloco_jax.telemetry import samples
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import faults
-from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import sketches
 from diloco_jax.telemetry.analysis import totals
 from diloco_jax.telemetry.event_log import shards
@@ -152,7 +151,7 @@ class Evaluations:
 
   def add(self, row: Row) -> None:
     if 'site' in row:
-      new = sketches.Curves(*_AXES, sites.LOSS)
+      new = sketches.Curves(*_AXES, 'final', scalars.EVAL)
       self.by_site.setdefault(row['site'], new).add(row)
       if not self.curves.count:
         self.last = accounting.newer_evaluation(self.last, row)

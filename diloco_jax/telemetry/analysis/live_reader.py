@@ -26,6 +26,7 @@ from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import history
+from diloco_jax.telemetry.analysis import live_islands
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import sketches
 from diloco_jax.telemetry.analysis import totals
@@ -61,8 +62,9 @@ TOLD = (
 )  # fmt: skip
 
 _CACHE = state_cache.StateCache(
-  accounting, contributions, faults, goodput, history, messages, sample_ranges,
-  samples, shards_lib, sites, sketches, totals, sys.modules[__name__],
+  accounting, contributions, faults, goodput, history, live_islands, messages,
+  sample_ranges, samples, shards_lib, sites, sketches, totals,
+  sys.modules[__name__],
 )  # fmt: skip
 # The attributes of a `RunView` that follow from the lines it has read.
 _STATE = (

@@ -1,6 +1,6 @@
 """How often each site's data was read, and what the model has gained on it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 import math
 import pathlib
 import statistics
@@ -31,6 +31,16 @@ def worsening(who: str, first: float, last: float) -> str:
     f'the model has become worse on the data of {who}: its held-out loss went'
     f' from {first:.4g} to {last:.4g}'
   )
+
+
+def means(rows: Sequence[Row]) -> Row:
+  """Returns the mean of each held-out metric that all these evaluations have."""
+  names = [k for k in rows[0] if k.startswith('eval_') and k != LOSS]
+  return {
+    k: statistics.fmean(x[k] for x in rows)
+    for k in names
+    if all(x.get(k) is not None for x in rows)
+  }
 
 
 class Sites:
@@ -104,13 +114,7 @@ class Sites:
     if not rows:
       return {}
     newest = max(rows, key=lambda x: (x['global_step'], x['final']))
-    names = [k for k in newest if k.startswith('eval_') and k != LOSS]
-    means = {
-      k: statistics.fmean(x[k] for x in rows)
-      for k in names
-      if all(x.get(k) is not None for x in rows)
-    }
-    return {k: newest[k] for k in ('global_step', 'final')} | means
+    return {k: newest[k] for k in ('global_step', 'final')} | means(rows)
 
   def _usage(self) -> dict[str, Usage]:
     return {x[0]: Usage(*x) for x in self._line.get('data', ())}

@@ -7,6 +7,7 @@ import pathlib
 from typing import Any
 
 from diloco_jax.fs import disk
+from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
@@ -105,7 +106,7 @@ def summary_of(
     **_time(history, work['tokens_trained']),
     'timely_share': totals.timely_share(work['inner_steps_total']),
     **{name: history.traffic(name) for name in TRAFFIC},
-    **totals.rounds(),
+    **_rounds(run),
     'contributions': by_island,
     'sites': totals.sites.rows(run.workdir),
     'site_warnings': list(totals.sites.warnings(run.workdir)),
@@ -124,6 +125,18 @@ def summary_of(
   if summary['status'] == OK and (text := token_use.warning(run, summary)):
     summary['token_warning'] = text
   return summary
+
+
+def _rounds(run: overview.Overview) -> reader.Row:
+  """Before revision 8, `islands_live` is the mean over the rounds."""
+  totals = run.history.totals
+  found = totals.rounds()
+  if (run.setting('sync.revision') or 0) < OWN_DATA:
+    return found
+  return found | {
+    'islands_live': totals.live_islands.mean,
+    'islands_live_in_rounds': found['islands_live'],
+  }
 
 
 def ending(run: reader.RunFolder) -> reader.Row:

@@ -10,6 +10,7 @@ from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
+from diloco_jax.telemetry.analysis import live_islands
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.event_log import shards
@@ -62,6 +63,7 @@ class Totals:
     self._evaluation: Row = {}
     self.sites = sites.Sites()
     self._finished: Row | None = None
+    self.live_islands = live_islands.LiveIslands()
     self.timing = goodput.Goodput()
     self.contributions = contributions.Contributions()
 
@@ -72,6 +74,7 @@ class Totals:
       self.timing.on_tape(line)
       self.contributions.on_tape(line)
       self.sites.on_tape(line)
+      self.live_islands.on_tape(line)
     if kind == 'merge':
       self.merges += 1
       self._rejected.pop((shard, line['fragment']), None)

@@ -19,6 +19,7 @@ from diloco_jax.telemetry.logs import count_text
 from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.telemetry.logs import number_text
 
+_SILENT_S = 2.0  # An island without a row for this long has stopped training.
 LINE_EVERY_S = 10.0  # status lines in a log
 LINES_MAX = 20  # decisions told by one poll
 ALIKE_MAX = 3  # lines of one kind about one island ...
@@ -191,12 +192,7 @@ class Progress:
   def status_line(self) -> str:
     """The state of the run in at most 80 columns."""
     view, info = self._view, self._info
-    losses = [
-      row['loss']
-      for row in view.islands.values()
-      if row.get('loss') is not None
-    ]
-    loss = sum(losses) / len(losses) if losses else None
+    loss = self._training_loss()
     standing = list(view.standing.values())
     rate, goodput = self._tokens_per_s(), self._view.goodput()
     left_s = view.left_s(info.steps)
@@ -211,6 +207,23 @@ class Progress:
       '' if view.islands or view.global_step else '(starting)',
     )
     return ' '.join(filter(None, parts))[:WIDTH]
+
+  def _training_loss(self) -> float | None:
+    """Returns the mean over the islands that train, or that were the last to."""
+    view = self._view
+    rows = [
+      row
+      for island, row in view.islands.items()
+      if row.get('loss') is not None
+      and view.standing.get(island) not in ('lapsed', 'quarantined')
+    ]
+    newest_s = max((x['t_s'] for x in rows), default=0.0)
+    losses = [
+      x['loss']
+      for x in rows
+      if newest_s - x['t_s'] <= max(_SILENT_S, 3 * (x.get('step_time_s') or 0))
+    ]
+    return sum(losses) / len(losses) if losses else None
 
   def _step(self) -> int:
     """Returns the global step. A lone island's steps count before a merge."""

@@ -10,6 +10,7 @@ import statistics
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import ADAPTING_GUARD
+from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
@@ -104,7 +105,10 @@ def observe(turn: Turn, island: s.Island, cause: str) -> None:
   if not cause and loss_verdict(
     _current_losses(turn, island), median_losses(island, alike)
   ):
-    cause = WORSE
+    # Islands whose task declares no data may well have chosen different rows.
+    is_declared = bool(turn.state.ledger.accounts[island.id].key)
+    is_certain = is_declared or turn.settings.revision < OWN_DATA
+    cause = WORSE if is_certain else HIGH_LOSS
   if cause or island.health.suspicion:
     count(turn, island, cause)
 

@@ -1,0 +1,265 @@
+"""Lets each worker of a data-parallel job read what its island would read.
+
+The job is a single island, whose task is made for the batch of all workers. That task
+supplies the training loss. The tasks of the islands supply the rows, and the held-out
+data.
+"""
+
+from collections.abc import Iterator, Sequence
+import itertools
+from typing import NamedTuple, Protocol, cast
+
+import jax
+import numpy as np
+
+from diloco_jax import extensions
+from diloco_jax.config import reporting
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.samples import Description
+from diloco_jax.data.samples import Lease
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.protocol import branch_point
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import sample_ranges
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.corpus.positions import Position
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.tasks.base import Task
+from diloco_jax.training import validation
+
+
+class _Share(NamedTuple):
+  """One worker's part of the job's samples.
+
+  Attributes:
+    rows: Its rows in each batch.
+    total: The rows of all workers.
+    offset: Is added to its position, in a branch of a run with several islands.
+  """
+
+  rows: int
+  total: int
+  offset: int
+
+  def position(self, of_job: int) -> int:
+    return max(0, self.offset - (-of_job * self.rows // self.total))
+
+
+class _Seekable(Protocol):
+  position: int
+
+
+class _Joined(Iterator[PyTree]):
+  """Concatenates the workers' batches."""
+
+  def __init__(self, sources: Sequence[Iterator[PyTree]]) -> None:
+    self._sources = sources
+
+  def __next__(self) -> PyTree:
+    # This copies, because a task may reuse its buffers.
+    parts = [jax.tree.map(np.array, next(x)) for x in self._sources]
+    return jax.tree.map(lambda *x: np.concatenate(x), *parts)
+
+
+class _SeekableJoined(_Joined):
+  """Has the attributes of `samples.Batches` that the syncer and `data.workers` use."""
+
+  lane, lanes = 0, 1
+
+  def __init__(
+    self,
+    sources: Sequence[Iterator[PyTree]],
+    shares: Sequence[_Share],
+    position: int,
+  ) -> None:
+    super().__init__(sources)
+    self.batch = shares[0].total
+    self.position = self._reached = position
+    self._shares = shares
+
+  def __next__(self) -> PyTree:
+    if self.position != self._reached:
+      for source, share in zip(self._sources, self._shares, strict=True):
+        cast(_Seekable, source).position = share.position(self.position)
+    batch = super().__next__()
+    self.position = self._reached = self.position + self.batch
+    return batch
+
+
+class _Worker(NamedTuple):
+  reader: Reader
+  shard: int
+  shards: int
+  shuffle: int | None
+
+  def open(self, begin: int) -> Iterator[PyTree]:
+    samples = m.SampleRange(self.shard, self.shards, begin, -1)
+    return self.reader.open(Position(samples, self.shuffle), seeks=False)
+
+
+def _workers(run: RunConfig, tasks: Sequence[Task]) -> list[_Worker]:
+  """Workers that declare the same data divide it, as the syncer has islands do."""
+  readers = {id(x): Reader(x) for x in tasks}
+  own = [readers[id(x)] for x in tasks]
+  keys = [x.description for x in own]
+  shuffles = [x for x in dict.fromkeys(keys) if x]
+  return [
+    _Worker(reader, keys[:k].count(key), keys.count(key), shuffles.index(key))
+    if key
+    else _Worker(reader, k, run.islands, None)
+    for k, (reader, key) in enumerate(zip(own, keys, strict=True))
+  ]
+
+
+def _offset(run: RunConfig, rows: int, total: int) -> int:
+  """Lets a branch's worker continue after what the parent's islands have read."""
+  if branch_point.lanes_of(run.branch.ledger) <= 1:
+    return 0
+  of_job, own = (
+    max(sample_ranges.frontiers(branch_point.with_lanes(run.branch, x).pool))
+    for x in (1, run.islands)
+  )
+  return own - _Share(rows, total, 0).position(of_job)
+
+
+class Pooled:
+  """The task of a data-parallel job, with the data of its islands.
+
+  Attributes:
+    of_one_island: The task of an island that has no settings of its own.
+    evaluated_task: The task whose held-out batches are evaluated.
+  """
+
+  def __init__(
+    self, run: RunConfig, whole: Task, plain: Task, tasks: Sequence[Task]
+  ) -> None:
+    self._whole = whole
+    self._tasks = list({id(x): x for x in tasks}.values())
+    self._workers = _workers(run, tasks)
+    self.of_one_island = plain
+    has_demo = Reader(plain).is_demo and not any(
+      x.reader.is_demo for x in self._workers
+    )
+    self.evaluated_task = cast(Task, self) if has_demo else plain
+    firsts = (next(validation.endless(x.open(0))) for x in self._workers)
+    self.rows = [validation.rows(x) for x in firsts]
+    self._total = sum(self.rows)
+    self._shares = [
+      _Share(n, self._total, _offset(run, n, self._total) * (x.shuffle is None))
+      for x, n in zip(self._workers, self.rows, strict=True)
+    ]
+    is_declared = all(x.reader.is_declared for x in self._workers)
+    self.describe_data = self._description if is_declared else None
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._whole, name)
+
+  def _description(self) -> Description:
+    found = {x.reader.description: x.reader for x in self._workers}
+    if len(found) == 1:  # It has the same key as in a run of islands.
+      declarer = self._workers[0].reader.declarer
+      return cast(Description, getattr(declarer, 'describe_data')())  # noqa: B009
+    keys, rows = zip(*filter(None, found), strict=True)
+    return Description(' '.join(keys), sum(rows))
+
+  def _made_for(self, batch: PyTree, *, train: bool = False) -> Task:
+    """A task may rely on the batch size that it was made for."""
+    is_whole = train or validation.rows(batch) == self._total
+    return self._whole if is_whole else self.of_one_island
+
+  def loss(
+    self,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    key: jax.Array,
+    train: bool,
+  ) -> tuple[jax.Array, tuple[PyTree, dict[str, jax.Array]]]:
+    task = self._made_for(batch, train=train)
+    return task.loss(params, state, batch, key, train)
+
+  def batches(self, split: str, lease: Lease) -> Iterator[PyTree]:
+    if split != 'train':
+      if self.evaluated_task is self.of_one_island:
+        return self.of_one_island.batches(split, lease)
+      # The sites take turns, so that the first batches are a fair sample.
+      turns = itertools.zip_longest(
+        *(x.batches(split, lease) for x in self._tasks)
+      )
+      return (x for turn in turns for x in turn if x is not None)
+    if lease.lanes > 1 and self.describe_data:
+      # A branch reads the shards of its parent's islands in turn.
+      return self._whole.batches(split, lease)
+    pairs = list(zip(self._workers, self._shares, strict=True))
+    sources = [x.open(share.position(lease.begin)) for x, share in pairs]
+    if lease.end >= 0:
+      count = (lease.end - lease.begin) // self._total
+      return itertools.islice(_Joined(sources), max(0, count))
+    if all(hasattr(x, 'position') for x in sources):
+      return _SeekableJoined(sources, self._shares, lease.begin)
+    return _Joined(sources)
+
+
+def _counts_rows(array: np.ndarray, rows: Sequence[int]) -> bool:
+  numbers = np.concatenate([np.arange(x) for x in rows])
+  return array.dtype.kind in 'iu' and np.array_equal(array, numbers)
+
+
+def _check(pooled: Pooled, whole: Task) -> None:
+  """Raises ValueError unless the joined batches are like those of `whole`."""
+  lease = Lease(0, 1, 0, -1)
+  both = pooled.batches('train', lease), whole.batches('train', lease)
+  has_positions = []
+  for joined, wanted in itertools.islice(zip(*both, strict=False), 2):
+    if jax.tree.structure(joined) != jax.tree.structure(wanted):
+      raise ValueError('they have other arrays than the whole batch')
+    leaves = jax.tree.leaves(joined), map(np.asarray, jax.tree.leaves(wanted))
+    has_positions.append(False)
+    for x, like in zip(*leaves, strict=True):
+      if x.shape != like.shape:
+        raise ValueError(f'one has the shape {x.shape} instead of {like.shape}')
+      if _counts_rows(x, pooled.rows) and _counts_rows(like, [len(x)]):
+        has_positions[-1] = True
+  if all(has_positions):  # The numbers of samples would have moved on.
+    raise ValueError('an array holds the positions of the rows in their batch')
+
+
+def pool(
+  run: RunConfig,
+  whole: Task,
+  plain: Task,
+  islands: Sequence[tuple[RunConfig, Task]],
+) -> Task:
+  """Returns the job's task, which is `whole` if that already has the right rows.
+
+  Args:
+    run: The job's configuration.
+    whole: The task with the batch of all workers.
+    plain: The task of an island that has no settings of its own.
+    islands: The configuration and the task of each island.
+
+  Raises:
+    ValueError: The islands' batches cannot be joined.
+  """
+  pooled = Pooled(run, whole, plain, [x for _, x in islands])
+  if min(pooled.rows) == run.island_batch:  # Each task yields the whole batch.
+    return whole
+  _check(pooled, whole)
+  return cast(Task, pooled)
+
+
+def refuse_or_warn(error: Exception, *, has_sites: bool) -> None:
+  """Reports that the workers' batches could not be read or joined."""
+  cause = extensions.describe_error(error)
+  if has_sites:
+    if isinstance(error, UserError):
+      raise error
+    got = f'islands whose batches cannot be joined into one: {cause}'
+    expected = 'the same arrays on all workers of a data-parallel job'
+    raise UserError([Problem('launch.unequal', got, expected, '')]) from error
+  reporting.warn(
+    'data parallelism reads whole batches with lease.lanes=1, because its'
+    f" workers' batches cannot be joined ({cause}). Your task must then yield"
+    ' the data of all islands'
+  )
