@@ -44,7 +44,7 @@ _PYTHON = re.compile(
 _FRACTION = re.compile(r'\d*\.\d*')  # Milliseconds would be whole numbers.
 _ERRORS = ('#N/A', '#REF!', '#VALUE!', '#DIV/0!', '#NAME?', '#NUM!', '#NULL!')
 # Spreadsheets translate these, and fill a column that is too narrow with '#'.
-_LIKE_AN_ERROR = re.compile(r'#(#{2,}|\W?[^\Wa-z]+(/\w+)?[!?]?)')
+_LIKE_AN_ERROR = re.compile(r'#(#{2,}|\W?[^\W\da-z]+(/\w+)?[!?]?)')
 
 
 class Row(NamedTuple):

@@ -23,7 +23,7 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
       warn(*unused.warning(['chaos_speedup'], 'without a trace in chaos'))
     flat['chaos_speedup'] = 0.0
     return []
-  keeps_indices = flat['sync.revision'] >= settings.OWN_DATA
+  keeps_indices = flat['sync.revision'] not in range(settings.OWN_DATA)
   try:
     peak, wanted = (
       1 + max(x.island for x in trace.load(path, keeps_indices=keeps))

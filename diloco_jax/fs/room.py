@@ -39,11 +39,10 @@ class _Waiting:
   def _pause(self, waited_s: float, error: Exception) -> None:
     if not self._has_warned:
       self._has_warned = True
-      with contextlib.suppress(OSError):  # The output may go to that disk too.
-        self._warn(
-          f'the disk of {self._folder} is full, so the run waits for free space'
-          f' for up to {PATIENCE_S / 60:g} minutes: {error!s:.200}'
-        )
+      self._warn(
+        f'the disk of {self._folder} is full, so the run waits for free space'
+        f' for up to {PATIENCE_S / 60:g} minutes: {error!s:.200}'
+      )
     try:
       time.sleep(min(max(_FIRST_PAUSE_S, waited_s / 4), _PAUSE_MAX_S))
     except BaseException:  # An interrupted run does not wait again.

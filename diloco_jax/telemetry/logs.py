@@ -1,6 +1,7 @@
 """Writes log lines as text or JSON, and describes the syncer's decisions."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import contextlib
 import datetime
 import functools
 import json
@@ -9,6 +10,7 @@ import sys
 import time
 from typing import Any, TextIO
 
+from diloco_jax.fs import room
 from diloco_jax.protocol import messages
 from diloco_jax.protocol.syncer.epochs import Usage
 from diloco_jax.telemetry import jsonl
@@ -365,6 +367,16 @@ def is_json() -> bool:
   return any(isinstance(x, _JsonHandler) for x in handlers)
 
 
+@contextlib.contextmanager
+def _unless_disk_is_full() -> Iterator[None]:
+  """A line that does not fit into a redirected output must not end a run."""
+  try:
+    yield
+  except OSError as error:
+    if error.errno not in room.NO_ROOM:
+      raise
+
+
 def tell(
   event: str,
   text: str,
@@ -384,12 +396,14 @@ def tell(
     extra = {'event': event, 'fields': dict(fields or {})}
     logging.getLogger(NAME).log(level, '%s', text, extra=extra)
   elif to is not None:
-    to(text)
+    with _unless_disk_is_full():
+      to(text)
   else:
     prefix = PREFIX if event == WARNING else ''
     stream = sys.stderr if event in (WARNING, FAILED) else sys.stdout
     # One write, so that the lines of threads do not mix.
-    print(f'{prefix}{text}\n', end='', file=stream, flush=True)
+    with _unless_disk_is_full():
+      print(f'{prefix}{text}\n', end='', file=stream, flush=True)
 
 
 def remark(event: str, text: str) -> None:

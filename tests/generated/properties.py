@@ -287,6 +287,52 @@ def a_method_of_the_gallery_can_replace_the_settings(program, results):
     yield f'{name}: {last["output"][-600:]}'
 
 
+def _trace(sizes, *, has_names):
+  """With names, the machines leave in the order in which they return."""
+  if not has_names:
+    return 'minutes,count\n' + ''.join(
+      f'{k},{x}\n' for k, x in enumerate(sizes)
+    )
+  rows, names = ['minutes,event,machine'], list(range(max(sizes)))
+  for minute, (before, size) in enumerate(itertools.pairwise([0, *sizes])):
+    rows += [f'{minute},add,m{x}' for x in names[before:size]]
+    leaving = max(0, before - size)
+    rows += [f'{minute},remove,m{x}' for x in names[:leaving]]
+    names = names[leaving:] + names[:leaving]
+  return '\n'.join(rows)
+
+
+def islands_may_differ_in_their_data(program, results):
+  """Some programs run again with targets whose offsets cancel over the islands."""
+  dice, args = (
+    random.Random(f'skew/{programs.digest(program)}'),
+    _task_args(program),
+  )
+  settings = program['stages'][0]['file']
+  is_alone = settings['preset'] == 'data_parallel'
+  is_suited = args.get('declared') is False and _is_healthy_and_equal(program)
+  if dice.random() > (1 if is_alone else 0.5) or not is_suited:
+    return
+  if results[0]['status'] != 'ok' or settings['islands'] % 2:
+    return
+
+  def measure(data_seed):
+    skewed = _varied(program, 0, data_seed, task_args={'skew': 0.7})
+    plain = results[0] if data_seed is None else _varied(program, 0, data_seed)
+    # A model of one island's data would have a loss that is higher by 0.49.
+    most = 1.5 * losses.of(plain, 'trained_loss') + 0.25
+    return losses.of(skewed, 'trained_loss'), most / losses.TOLERANCE
+
+  found = _varied(program, 0, task_args={'skew': 0.7})
+  if found.get('rejected') or 'hardware' in found['output']:
+    yield found['output'][-600:]
+  if (
+    settings['preset'] != 'async_diloco'
+  ):  # Its model leans to the last island.
+    if text := losses.excess(measure):
+      yield f'with different data, its loss is {text}'
+
+
 def a_trace_can_replace_the_faults(program, results):
   """Some healthy programs run again on a pool that grows, empties and returns."""
   dice, first = random.Random(f'trace/{programs.digest(program)}'), results[0]
@@ -303,10 +349,11 @@ def a_trace_can_replace_the_faults(program, results):
   settings |= {'chaos': 'trace.csv', 'chaos_speedup': 600 / settings['steps']}
   sizes = [*dice.sample([0, 1, 2, 5], 4), settings['islands']]
 
+  text = _trace(sizes, has_names=dice.random() < 0.5)
+
   def on_trace(data_seed):
-    rows = ''.join(f'{k},{x}\n' for k, x in enumerate(sizes))
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-      pathlib.Path('trace.csv').write_text(f'minutes,count\n{rows}')
+      pathlib.Path('trace.csv').write_text(text)
       return running.run(
         programs.with_data(program | {'stages': stages}, data_seed)
       )
@@ -327,8 +374,8 @@ def a_trace_can_replace_the_faults(program, results):
   elif can_follow and not changes_abruptly(program):
     if found[0]['rejected'] and not first['rejected']:
       yield f'the islands {found[0]["rejected"]} were rejected'
-    if text := losses.excess(measure):
-      yield f'on the trace, its loss is {text}'
+    if excess := losses.excess(measure):
+      yield f'on the trace, its loss is {excess}'
 
 
 def _interrupted_and_repeated(program, steps):
@@ -389,6 +436,7 @@ def an_interrupted_virtual_run_resumes(program, results, share=0.25):
 
 
 PROPERTIES = (
+  islands_may_differ_in_their_data,
   an_interrupted_virtual_run_resumes,
   a_trace_can_replace_the_faults,
   a_method_of_the_gallery_can_replace_the_settings,

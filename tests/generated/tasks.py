@@ -38,6 +38,7 @@ class Regression:
     self.batch = config.data.batch
     self.seed = config.task_args.get('seed', 1)  # Of the training data.
     # The labels of the site `noisy` give larger gradients.
+    self.skew = config.task_args.get('skew', 0.0)  # Of each island's targets.
     self.noise = 0.5 if config.data.path == 'noisy' else 0.1
 
   def init(self, key):
@@ -98,6 +99,8 @@ class Regression:
   def _training(self, lease):
     for step in itertools.count(lease.begin // self.batch):
       batch = examples([self.seed, lease.lane, step], self.batch, self.noise)
+      if self.skew:  # The offsets of two neighboring islands cancel.
+        batch['y'] += np.float32(self.skew * (-1) ** lease.lane)
       bad = self.corrupt
       if bad and (bad['shard'], bad['step']) == (lease.lane, step):
         batch[bad['field']] *= float(bad['factor'])

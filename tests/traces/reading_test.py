@@ -36,6 +36,11 @@ def live(stays, time):
     PLAIN.replace(',', '\t').replace('\n', '\r'),
     'Our pool\n\n' + PLAIN + ',,\n# The end, "for now\n',
     '0,add,a\n60000,add,b\n120000,remove,a\n180000,add,c',
+    '# time,event,node\n0,add,a\n60000,add,b\n120000,remove,a\n180000,add,c',
+    '# Our pool\n# ' + PLAIN,
+    '# hours,event,machine\n' + PLAIN,
+    '[1] Our pool\n#####,,\n#TODO!\n#NOTE, this is a comment\n' + PLAIN,
+    PLAIN + '#300,add,d\n# 400,add,e\n',
     'node,zone,Time (min),event\nc,x,4,add\na,x,3,remove\na,x,1,add\nb,x,2,add',
     PLAIN.replace(',', ';').replace('0;', '0,5;'),
     (
@@ -60,12 +65,33 @@ def test_the_islands_follow_an_independent_count(tmp_path, seed, limit):
     for time, size in enumerate(sizes):
       found = live(stays, time / 4)
       assert len(found) == len(set(found)) == min(size, limit or size)
-    assert max(x.island for x in stays) < (limit or max(sizes))
+    names = len({x[2] for x in events}) if len(file) == 1 else max(sizes)
+    assert max(x.island for x in stays) < (limit or names)
 
 
 def test_counts_with_dates(load):
   stays = load('2021-12-11, 23:59:00, 3\n2021-12-12, 00:01:00, 1\n')
   assert [len(live(stays, t)) for t in (0, 119, 120, 1e9)] == [3, 3, 1, 1]
+
+
+@pytest.mark.parametrize(
+  'text',
+  [
+    'seconds,count\n0,1\n0,3\n86400,0\n86400,1',
+    ',seconds,count\n0,0,1\n1,0,3\n2,86400,1',
+    '# seconds,count\n0.0e+00,3.000000e+00\n8.64e+04,1E+00',
+    '{"metadata": {"gap_seconds": 43200}, "data": [3, 3, 1]}',
+    'time,count\n14.03.2026 09:00:00,3\n15.03.2026 09:00:00,1',
+    'time;count\n01.03.2026 09:00;3\n02.03.2026 09:00;1',
+    'time,count\n3/12/2026 9:00:00 PM,3\n3/13/2026 21:00,1',
+    'time,count\n3/14/26 12:00 AM,3\n3/15/26,1',
+    'time,count\n12/03/2026 09:00,3\n13/03/2026 09:00,1',
+    'time,count\n14 Mar 2026 09:00:00,3\n15-Mar-26 09:00:00,1',
+    'time,count\n"Mar 14, 2026 9:00",3\n2026-03-15 9:00:00,1',
+  ],
+)
+def test_counts_as_tools_save_them(load, text):
+  assert load(text) == load('days,count\n0,3\n1,1')
 
 
 def test_faults_may_overlap_or_take_no_time(load):
@@ -90,7 +116,19 @@ def test_faults_may_overlap_or_take_no_time(load):
     ('seconds,count\n0,4\n9,-1', 'line 3.*whole number'),
     ('seconds,count\n0,4\n1,200,3', 'line 3.*2 columns'),
     ('seconds,count\n0,4\n9,3\n5,2', 'line 4.*out of order'),
-    ('date,count\n01/02/2025,4', 'line 2.*one time'),
+    ('date,count\n01/02/2025,4\n01/03/2025,4', 'either order'),
+    ('date,count\n1/13/2025,4\n1/14/2025,4\n15/1/2025,4', 'line 4.*one time'),
+    ('date,count\n26/03/14,4\n26/03/15,4', 'either order'),
+    (
+      'seconds,zone,count\n0,1,4\n0,2,1\n9,1,4\n9,2,1',
+      'line 3.*a second count',
+    ),
+    (PLAIN + '#REF!,add,d', "line 6.*spreadsheet's error"),
+    (PLAIN + '#WERT!,add,d', "line 6.*spreadsheet's error"),
+    (PLAIN + '######,add,d', "line 6.*spreadsheet's error"),
+    ('{"times": [0, 1]}', 'JSON in another format.*seconds,count'),
+    ('{"t": 0}\n{"t": 1}', 'JSON in another format'),
+    ('{"metadata": {"gap_seconds": 9}, "data": [1.5]}', 'JSON in another'),
     ('2025-01-01T00:00Z,4\n2025-01-02,3', 'line 2.*time zone'),
     (PLAIN + 'nan,add,d', 'line 6.*one time'),
     (PLAIN + '300,add', 'line 6.*3 columns'),

@@ -14,6 +14,16 @@ from diloco_jax.telemetry import logs
 PROGRESS_EVERY_S = 30.0
 
 
+def _step(world: World) -> int:
+  """Returns the global step, which a data-parallel job publishes only rarely."""
+  step: int = world.syncer.state.global_step
+  if world.settings.data_parallel:
+    host = world.islands[0]
+    own = world.settings.first_step + host.step - host.state.step_offset
+    step = max(step, own)
+  return step
+
+
 class Supervisor(Observer):
   """Acts between two events, so that it changes nothing in the simulated world."""
 
@@ -78,7 +88,7 @@ class Supervisor(Observer):
       return
     now = time.monotonic()
     if self._first is None:
-      self._first = now, world.syncer.state.global_step
+      self._first = now, _step(world)
     if now - self._told_at >= PROGRESS_EVERY_S:
       self._told_at = now
       logs.remark('progress', self._progress(world, now))
@@ -92,10 +102,7 @@ class Supervisor(Observer):
   def _progress(self, world: World, now: float) -> str:
     assert self._first is not None
     state, (began, first_step) = world.syncer.state, self._first
-    step, live = (
-      state.global_step,
-      [x for x in world.islands.values() if x.alive],
-    )
+    step, live = _step(world), [x for x in world.islands.values() if x.alive]
     parts = [f'step {step}/{state.length}', f'{len(live)} islands']
     if losses := [x.state.loss for x in live if x.state.loss is not None]:
       parts.append(f'training loss {sum(losses) / len(losses):.4g}')
