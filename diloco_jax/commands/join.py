@@ -244,6 +244,11 @@ def join(
     return code
 
 
+def _local_folder(workdir: locations.Location | None) -> pathlib.Path | None:
+  is_local = workdir is not None and not locations.url_of(workdir)
+  return pathlib.Path(str(workdir)) if is_local else None
+
+
 def _train(
   me: _Participant,
   workdir: locations.Location | None,
@@ -253,7 +258,7 @@ def _train(
   """Runs one process of an island, and returns its exit code."""
   index = me.access.island
   own = functools.partial(overrides.of_island, index=index)
-  is_local = workdir is not None and not locations.url_of(workdir)
+  kept_in = _local_folder(workdir)
 
   def context(endpoint: Endpoint, run: RunConfig) -> island_role.Context:
     process.on_signals(me.leave.append)
@@ -265,7 +270,7 @@ def _train(
     folder = staged and following.folder_for(
       run, staged, identity, has_followed=has_followed
     )
-    if folder and is_local and saves and index >= 0 and is_trusted:
+    if folder and kept_in and saves and index >= 0 and is_trusted:
       keeps_model = local_files.record(
         me.with_own_base(run), made, folder, files, identity
       )
@@ -301,7 +306,6 @@ def _train(
   process.choose_log(run, 'island', index)
   user_code.check_trusted(_needed_code(run, task))
   first_branch = run.branch.identity
-  kept_in = pathlib.Path(str(workdir)) if is_local else None
   files = me.fetch_files(run, kept_in)
   seat = multihost.Seat(seat.rank, run.mesh.processes, seat.coordinator)
   peers = multihost.gather(seat, me.access.credential)

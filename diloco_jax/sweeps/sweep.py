@@ -109,12 +109,14 @@ def _train(
   return runs, errors
 
 
-def _check_importable(run: design.Run) -> None:
-  """Raises UserError if a job's process cannot load the run's code."""
-  paths = user_code.named(run.config)
-  if hasattr(sys.modules['__main__'], '__file__'):  # A job imports the script.
-    paths = {k: x for k, x in paths.items() if not x.startswith('__main__:')}
-  user_code.check_importable(paths)
+def _check_importable(runs: Sequence[design.Run]) -> None:
+  """Raises UserError if a job's process cannot load a run's code."""
+  for paths in (user_code.named(x.config) for x in runs):
+    if hasattr(
+      sys.modules['__main__'], '__file__'
+    ):  # A job imports the script.
+      paths = {k: x for k, x in paths.items() if not x.startswith('__main__:')}
+    user_code.check_importable(paths)
 
 
 def _base(
@@ -188,8 +190,7 @@ def sweep(
   runs = design.runs(
     base, grid, arms, seeds, baseline=baseline, has_object=has_object
   )
-  for run in runs if jobs > 1 else ():
-    _check_importable(run)
+  _check_importable(runs if jobs > 1 else [])
   with contextlib.ExitStack() as stack:
     try:
       (folder / results.RUNS).mkdir(parents=True, exist_ok=True)

@@ -59,9 +59,11 @@ class SourcesTest(absltest.TestCase):
     self.assertEqual(problem.got, 'float64 of shape (3, 1)')
     self.assertStartsWith(problem.expected, 'float64 of shape (3,)')
 
-  def test_an_empty_part_is_told(self):
-    with self.assertRaisesRegex(UserError, '2 samples.*each of 3 islands'):
-      samples.Batches([{'x': 1}] * 2, 1, Lease(0, 3, 0, -1), seed=0)
+  def test_a_client_needs_only_one_row(self):
+    batches = samples.Batches([{'x': 1}, {'x': 2}], 16, Lease(5, 8, 0, -1), 0)
+    self.assertEqual(set(next(batches)['x']), {1, 2})
+    with self.assertRaisesRegex(UserError, '0 samples'):
+      samples.Batches([], 1, Lease(0, 3, 0, -1), seed=0)
 
   def test_workers_need_a_position(self):
     with self.assertRaisesRegex(UserError, 'without position and batch, of li'):

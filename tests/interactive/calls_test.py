@@ -99,19 +99,20 @@ def test_an_interrupt_keeps_the_model_without_a_workdir(
 
 
 @pytest.mark.parametrize('preset', ['decoupled_diloco', 'data_parallel'])
-def test_the_advice_after_an_interrupt_works(preset, tmp_path):
+def test_an_interrupted_run_branches_and_resumes(preset, tmp_path):
   task, settings = signalling(signal.SIGINT), {'steps': 100, 'preset': preset}
   params = task.init(jax.random.key(5))[0]
   with pytest.raises(KeyboardInterrupt):
     loss_of(task, 'virtual', settings, workdir=tmp_path / 'a', params=params)
-  with pytest.raises(UserError, match='branch_from') as error:
-    loss_of(task, 'virtual', settings, workdir=tmp_path / 'a', params=params)
-  assert 'remove params' in str(error.value)
-  settings['branch_from'] = re.search(r'branch_from=(\S+)', str(error.value))[1]
-  result = diloco_jax.run(task, config_of(settings), 'virtual', tmp_path / 'b')
+  branch = config_of(settings | {'branch_from': str(tmp_path / 'a')})
+  result = diloco_jax.run(task, branch, 'virtual', tmp_path / 'b')
   assert 36 <= result.history['island_0'][-1]['step'] <= 55
   kept = held_out(diloco_jax.load(tmp_path / 'a', task).params)
   assert result.summary['eval_loss'] < kept < held_out(params) / 2
+  again = loss_of(
+    task, 'virtual', settings, workdir=tmp_path / 'a', params=params
+  )
+  assert again < kept
 
 
 def test_a_handler_of_the_caller_keeps_its_signal():
@@ -121,12 +122,13 @@ def test_a_handler_of_the_caller_keeps_its_signal():
   signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def test_a_sweep_repeats_an_interrupted_run(tmp_path):
+def test_a_sweep_resumes_an_interrupted_run(tmp_path):
   task, config = signalling(signal.SIGINT), config_of({'steps': 80})
   with pytest.raises(KeyboardInterrupt):
     diloco_jax.sweep(config, tmp_path, task=task, baseline=False)
   (row,) = diloco_jax.sweep(config, tmp_path, task=task, baseline=False)
-  assert row['eval_loss'] == loss_of(task, settings={'steps': 80})
+  whole = loss_of(task, settings={'steps': 80})
+  assert (row['resumes'], row['eval_loss']) == (1, pytest.approx(whole, 0.01))
 
 
 def device_bytes():

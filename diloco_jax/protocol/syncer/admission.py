@@ -299,7 +299,7 @@ def _write_down(
   keeps_checkpoint = restarts.keeps_checkpoint(turn, hello)
   if keeps_checkpoint or resuming.keeps_steps(turn, hello):
     spent_step = max(spent_step, hello.step)
-  resuming.on_admitted(turn, island.id)
+  membership.mark_returned(turn, island.id)
   takes_any_shard = turn.settings.revision >= POSITIONS
   if takes_any_shard and not hello.data:
     samples.free_a_shard(turn, island.id)

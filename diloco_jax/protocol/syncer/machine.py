@@ -21,7 +21,6 @@ from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import progress
 from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import reports
-from diloco_jax.protocol.syncer import resuming
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import samples
@@ -99,7 +98,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.GuardsUpgraded():
       guard.upgrade(turn, event.revision)
     case a.Resumed():
-      resuming.on_resumed(turn, event.islands)
+      membership.expect_returning(turn, event.islands)
     case a.Revoked():
       epochs.on_revoked(turn, event.islands)
     case a.EndedElsewhere():

@@ -190,6 +190,19 @@ def _state_is_valid(
   return turn.now - since <= allowed
 
 
+def expect_returning(turn: Turn, islands: tuple[int, ...]) -> None:
+  """Makes the start wait only for the islands that a resume restores."""
+  own = frozenset(islands)
+  turn.update('first_start', has_resumed=True, returning=own, unadmitted=own)
+  turn.note('resumed', islands=islands)
+
+
+def mark_returned(turn: Turn, index: int) -> None:
+  """A later checkpoint of this island may be from any time."""
+  if index in (unadmitted := turn.state.first_start.unadmitted):
+    turn.update('first_start', unadmitted=unadmitted - {index})
+
+
 def start_ready(turn: Turn) -> None:
   """Let islands train that hold every fragment.
 
@@ -206,8 +219,8 @@ def start_ready(turn: Turn) -> None:
     missing = (
       turn.settings.islands - len(ready) - epochs.finished_and_absent(turn)
     )
-    if state.resume.has_resumed:
-      missing = len(state.resume.returning - {x.id for x in ready})
+    if state.first_start.has_resumed:
+      missing = len(state.first_start.returning - {x.id for x in ready})
     if missing > 0 and waited < turn.limits.start_timeout_s:
       return
     mark_started(turn)

@@ -268,7 +268,8 @@ def _complete(turn: Turn) -> bool:
     for x in turn.islands.values()
     if not x.is_evaluator and x.status != s.LEFT and x.id not in state.answers
   ]
-  if not away or turn.state.resume.has_resumed:  # Its snapshot is the newest.
+  # After a resume, its snapshot is the newest.
+  if not away or turn.state.first_start.has_resumed:
     return True
   waited_s = turn.now - state.since
   limits = turn.limits

@@ -2,20 +2,12 @@
 
 After a crash, the syncer cannot know who returns, nor how recent a checkpoint is.
 Here its driver tells it, so that it waits for no other island and discards fewer
-steps. The state is `SyncerState.resume`.
+steps. The state is `SyncerState.first_start`.
 """
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.syncer.turn import Turn
-
-
-def on_resumed(turn: Turn, islands: tuple[int, ...]) -> None:
-  returning = frozenset(islands)
-  turn.update(
-    'resume', has_resumed=True, returning=returning, unadmitted=returning
-  )
-  turn.note('resumed', islands=islands)
 
 
 def keeps_steps(turn: Turn, hello: m.Hello) -> bool:
@@ -28,15 +20,9 @@ def keeps_steps(turn: Turn, hello: m.Hello) -> bool:
     return False
   account = turn.state.ledger.accounts.get(hello.island)
   return (
-    hello.island in turn.state.resume.unadmitted
+    hello.island in turn.state.first_start.unadmitted
     and account is not None
     and bool(account.ranges)
     and account.offered is None
     and account.since < hello.step
   )
-
-
-def on_admitted(turn: Turn, index: int) -> None:
-  """A later checkpoint of this island may be from any time."""
-  if index in (unadmitted := turn.state.resume.unadmitted):
-    turn.update('resume', unadmitted=unadmitted - {index})

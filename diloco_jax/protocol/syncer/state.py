@@ -39,7 +39,6 @@ from diloco_jax.protocol.syncer.records.pacing import Estimates as Estimates
 from diloco_jax.protocol.syncer.records.pacing import IslandPace
 from diloco_jax.protocol.syncer.records.pacing import RunPace
 from diloco_jax.protocol.syncer.records.reports import Reported
-from diloco_jax.protocol.syncer.records.resuming import Resume
 from diloco_jax.protocol.syncer.records.shutdown import Ending
 from diloco_jax.protocol.syncer.records.slot_order import Slots
 from diloco_jax.protocol.syncer.records.snapshots import Snapshots
@@ -324,7 +323,6 @@ class SyncerState(WithFlatNames):
   progress: m.Progress = m.Progress(0.0, 0.0)
   roster: Roster = Roster()
   first_start: FirstStart = FirstStart()
-  resume: Resume = Resume()
   totals: RunTotals = RunTotals()
   pace: RunPace = RunPace()
   estimates: Estimates = Estimates()

@@ -5,7 +5,7 @@ supplies the training loss. The tasks of the islands supply the rows, and the he
 data.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 import itertools
 from typing import NamedTuple, Protocol, cast
 
@@ -149,19 +149,19 @@ class Pooled:
       _Share(n, self._total, _offset(run, n, self._total) * (x.shuffle is None))
       for x, n in zip(self._workers, self.rows, strict=True)
     ]
-    is_declared = all(x.reader.is_declared for x in self._workers)
-    self.describe_data = self._description if is_declared else None
 
   def __getattr__(self, name: str) -> object:
     return getattr(self._whole, name)
 
-  def _description(self) -> Description:
-    found = {x.reader.description: x.reader for x in self._workers}
-    if len(found) == 1:  # It has the same key as in a run of islands.
-      declarer = self._workers[0].reader.declarer
-      return cast(Description, getattr(declarer, 'describe_data')())  # noqa: B009
+  @property
+  def describe_data(self) -> Callable[[], Description] | None:
+    """Describes all the workers' data, if each of them declares its own."""
+    found = dict.fromkeys(x.reader.description for x in self._workers)
+    if None in found:
+      return None
     keys, rows = zip(*filter(None, found), strict=True)
-    return Description(' '.join(keys), sum(rows))
+    # `Reader` shortens a long hexadecimal key, so that a single one stays as it is.
+    return lambda: Description(' '.join(keys).ljust(32, '0'), sum(rows))
 
   def _made_for(self, batch: PyTree, *, train: bool = False) -> Task:
     """A task may rely on the batch size that it was made for."""
@@ -188,7 +188,7 @@ class Pooled:
         *(x.batches(split, lease) for x in self._tasks)
       )
       return (x for turn in turns for x in turn if x is not None)
-    if lease.lanes > 1 and self.describe_data:
+    if lease.lanes > 1 and Reader(cast(Task, self)).is_declared:
       # A branch reads the shards of its parent's islands in turn.
       return self._whole.batches(split, lease)
     pairs = list(zip(self._workers, self._shares, strict=True))
@@ -208,8 +208,8 @@ def _counts_rows(array: np.ndarray, rows: Sequence[int]) -> bool:
 
 def _check(pooled: Pooled, whole: Task) -> None:
   """Raises ValueError unless the joined batches are like those of `whole`."""
-  lease = Lease(0, 1, 0, -1)
-  both = pooled.batches('train', lease), whole.batches('train', lease)
+  start = Position(m.SampleRange(0, 1, 0, -1))
+  both = (Reader(x).open(start) for x in (cast(Task, pooled), whole))
   has_positions = []
   for joined, wanted in itertools.islice(zip(*both, strict=False), 2):
     if jax.tree.structure(joined) != jax.tree.structure(wanted):

@@ -158,7 +158,7 @@ def test_a_run_trains_and_records_unequal_batches(runtime):
 
 
 @pytest.mark.parametrize(
-  ('unequal', 'samples_per_step'), [('', 10), ('0.data.batch=3', 6)]
+  ('unequal', 'samples_per_step'), [('', 10), ('0.data.batch=3', 3 + 5)]
 )
 def test_join_regroups(unequal, samples_per_step, tmp_path, monkeypatch):
   monkeypatch.setattr(process, 'on_signals', lambda handler: None)

@@ -21,7 +21,13 @@ class FirstStart(Record):
   Attributes:
     started: Whether any island has trained under this syncer.
     first_ready_at: When the first island could have started, or -1.
+    has_resumed: Whether all machines restart from states of the same moment.
+    returning: The islands that restart in that way.
+    unadmitted: Those of them that this syncer has not admitted yet.
   """
 
   started: bool = False
   first_ready_at: float = -1.0
+  has_resumed: bool = False
+  returning: frozenset[int] = frozenset()
+  unadmitted: frozenset[int] = frozenset()
