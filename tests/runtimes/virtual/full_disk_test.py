@@ -56,7 +56,7 @@ def test_a_briefly_full_disk_loses_nothing(runtime, tmp_path, capsys):
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program'])
 def test_it_fails_after_ten_minutes_and_can_be_repeated(runtime, tmp_path):
   with (
-    pytest.raises(room.DiskFullError, match='10 minutes.*File too large'),
+    pytest.raises(room.DiskFullError, match=r'10 minutes.*File too large'),
     filling(1e9) as fill,
   ):
     _run(runtime, tmp_path, lambda k: k == 100 and fill())
