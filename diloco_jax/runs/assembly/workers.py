@@ -25,6 +25,7 @@ from diloco_jax.protocol import sample_ranges
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import validation
 
@@ -212,11 +213,11 @@ def _check(pooled: Pooled, whole: Task) -> None:
   both = (Reader(x).open(start) for x in (cast(Task, pooled), whole))
   has_positions = []
   for joined, wanted in itertools.islice(zip(*both, strict=False), 2):
-    if jax.tree.structure(joined) != jax.tree.structure(wanted):
+    ours, theirs = named.named(joined), named.named(wanted)
+    if ours.keys() != theirs.keys():
       raise ValueError('they have other arrays than the whole batch')
-    leaves = jax.tree.leaves(joined), map(np.asarray, jax.tree.leaves(wanted))
     has_positions.append(False)
-    for x, like in zip(*leaves, strict=True):
+    for x, like in ((x, np.asarray(theirs[k])) for k, x in ours.items()):
       if x.shape != like.shape:
         raise ValueError(f'one has the shape {x.shape} instead of {like.shape}')
       if _counts_rows(x, pooled.rows) and _counts_rows(like, [len(x)]):

@@ -483,7 +483,7 @@ def _check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
       f'workdir={workdir}',
       'the folder of another run',
       'a new one, or an empty one',
-      f'{fix}; virtual time resumes only a run that it has left unfinished',
+      f"{fix}; a finished run or another runtime's cannot be resumed in virtual time",
     )
     raise UserError([problem])
 

@@ -20,9 +20,14 @@ from diloco_jax.config import shards
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import placing
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol.settings import FAST_REJOIN as FAST_REJOIN
 from diloco_jax.protocol.settings import INTERRUPTED
+from diloco_jax.protocol.settings import POSITIONS as POSITIONS
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import EVALUATOR as EVALUATOR
+from diloco_jax.run_dir import SITES as SITES
+from diloco_jax.run_dir import SYNCER as SYNCER
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.directory import virtual_runs

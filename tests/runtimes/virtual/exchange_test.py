@@ -260,3 +260,19 @@ def test_the_number_of_devices_changes_no_result():
   assert pairs['devices'] == default['devices'] == 8
   assert pairs['loss'] == pytest.approx(alone['loss'], rel=0.01)
   assert default['loss'] == pytest.approx(alone['loss'], rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+@pytest.mark.parametrize(
+  'preset', ['decoupled_diloco', 'async_diloco', 'diloco']
+)
+def test_a_short_run_is_that_of_version_0_8(preset):
+  if not releases.is_in_history('3482ee0d'):
+    pytest.skip('this needs the git history')
+  merges, params = releases.call('3482ee0d', trial.short_run, preset)
+  found = json.loads(json.dumps(trial.short_run(preset)))
+  assert found[0] == merges
+  np.testing.assert_allclose(
+    *map(np.concatenate, (found[1], params)), atol=1e-5
+  )

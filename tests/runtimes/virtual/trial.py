@@ -92,3 +92,13 @@ def distance(params, other):
 def files(workdir, *patterns):
   paths = (x for y in patterns for x in sorted(workdir.glob(y)))
   return {str(x.relative_to(workdir)): x.read_bytes() for x in paths}
+
+
+def short_run(preset):
+  result = run(config(preset=preset, steps=32))
+  merges = [
+    [x['t_s'], x['fragment'], [y[:5] for y in x['inputs']]]
+    for x in result.tape
+    if x['kind'] == 'merge'
+  ]
+  return merges, [x.ravel().tolist() for x in jax.tree.leaves(result.params)]

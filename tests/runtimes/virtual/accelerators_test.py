@@ -1,0 +1,71 @@
+"""What can be checked of a virtual run on eight chips without having any."""
+
+import json
+import re
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+from diloco_jax import main
+from diloco_jax.planner import gpu_compiler
+from diloco_jax.runtimes.virtual import exchange
+from diloco_jax.syncer import device_merge
+from tests import releases
+
+pytestmark = pytest.mark.integration
+
+
+def _traced(codec, sharding=None):
+  """Yields the programs that encode, merge, broadcast and rebase a fragment."""
+
+  def placed(tree):
+    return jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), tree
+    )
+
+  tensors = placed([jnp.zeros((2, 256, 384)), jnp.zeros(384)])
+  encode = exchange._encode.trace(tensors, tensors, tensors, codec, 0.9, None)
+  encoded = placed(encode.out_info[0])
+  groups = device_merge._Group((0,), True), device_merge._Group((1,))
+  factors = placed(jnp.zeros((2, 8)))
+  yield encode
+  yield device_merge._combine.trace([encoded] * 8, factors, groups)
+  yield exchange._received.trace(tensors, tensors, codec)
+  yield exchange._shift.trace(tensors, tensors, encoded, ())
+
+
+@pytest.mark.parametrize('codec', ['bf16', 'int4', 'fp4_e3m0'])
+def test_the_exchange_lowers_for_tpus_at_the_highest_precision(codec):
+  for traced in _traced(codec):
+    text = traced.lower(lowering_platforms=('tpu',)).as_text()
+    assert 'callback' not in text
+    assert all('HIGHEST' in x for x in re.findall('.*dot_general .*', text))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+  not gpu_compiler.is_installed(), reason='needs the extra cuda'
+)
+def test_the_gpu_compiler_accepts_the_exchange():
+  with gpu_compiler.as_if_on('h100:1'):
+    device = gpu_compiler.devices('h100:1')[0]
+    for traced in _traced('int4', jax.sharding.SingleDeviceSharding(device)):
+      assert traced.lower().compile().memory_analysis().output_size_in_bytes
+
+
+def test_plan_counts_all_islands_and_names_a_mesh_that_fits(capsys):
+  def plan(*settings):
+    config = releases.ROOT / 'experiments/configs/virtual_125m.py'
+    flags = (f'--config.{x}' for x in settings)
+    code = main.main(['', 'plan', f'--config={config}', *flags, *form])
+    return code, capsys.readouterr().out
+
+  form = ['--json']
+  machine = json.loads(plan()[1])['virtual']
+  parameters = machine['first_device']['parameters of 4 of the 32 islands']
+  assert (machine['groups'], parameters) == (8, pytest.approx(16 * 123e6, 0.01))
+  form, large = [], ('islands=2', 'model.width=3072', 'model.depth=24')
+  code, text = plan(*large)
+  advice = re.search(r'mesh.data=1 and (mesh.fsdp=\d)', text)
+  assert (code, plan(*large, advice[1])[0]) == (1, 0)
