@@ -170,7 +170,7 @@ class TestOneBase:
     trainer = assembly.make_trainer(run, assembly.make_task(run), 2)
     assert (
       device_memory.advice(run, trainer, 1)
-      == 'set lora.base_dtype=bfloat16, or raise mesh.fsdp'
+      == 'use fewer islands, or set lora.base_dtype=bfloat16, or raise mesh.fsdp'
     )
     advice = device_memory.advice(run, trainer, 2**30)
     assert 'remat=True' in advice and 'accumulate' not in advice
