@@ -395,7 +395,12 @@ def _interrupted_and_repeated(program, steps):
       mock.patch(f'{step.__module__}.{step.__qualname__}', interrupting),
       contextlib.suppress(KeyboardInterrupt),
     ):
-      running.run(program)
+      # A shell's background job ignores SIGINT.
+      before = signal.signal(signal.SIGINT, signal.default_int_handler)
+      try:
+        running.run(program)
+      finally:
+        signal.signal(signal.SIGINT, before)
     return running.run(program)[0]
 
 

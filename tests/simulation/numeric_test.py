@@ -116,7 +116,7 @@ class SparseTest(parameterized.TestCase):
     self.assertEmpty(list(self.failures()))
 
   def test_a_lost_residual_is_found(self):
-    with mock.patch.object(plain, '_memory_after', return_value=None):
+    with mock.patch.object(plain, 'memory_after', return_value=None):
       self.assertIn('carries a residual', next(self.failures()))
 
   def test_a_residual_that_a_checkpoint_repeats_is_found(self):

@@ -11,6 +11,8 @@ import pytest
 import diloco_jax
 from diloco_jax import launch
 from diloco_jax.cluster import hosts
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.runtimes.roles import process
 from tests.runtimes.virtual import trial
 from tests.traces import returning_test
@@ -31,7 +33,7 @@ class Noting(returning_test.Counting):
   def _training(self, lease):
     for batch in super()._training(lease):
       if len(self.seen) > 8 and self._fails():
-        raise ConnectionError('the machine is lost')
+        raise UserError([Problem('data', 'a lost disk', '', '')])
       time.sleep(0.01)
       yield batch
 
@@ -54,7 +56,7 @@ def test_a_remote_newcomer_without_a_peer(
   with futures.ThreadPoolExecutor() as pool:
     syncer = pool.submit(launch.serve, run, tmp_path)
     assert is_up.wait(120), syncer.result(0)
-    with pytest.raises(ConnectionError):
+    with pytest.raises(UserError):
       launch.join(*access, index=0, task=first)
     if not is_kept:
       shutil.rmtree(tmp_path / 'island_state')

@@ -28,6 +28,14 @@ pytestmark = pytest.mark.integration
 CHECKPOINTS = 'checkpoints/virtual'
 
 
+@pytest.fixture(autouse=True)
+def as_in_a_terminal():
+  """A shell's background job ignores SIGINT."""
+  before = signal.signal(signal.SIGINT, signal.default_int_handler)
+  yield
+  signal.signal(signal.SIGINT, before)
+
+
 def interrupt(config, workdir, at, number=signal.SIGINT):
   with pytest.raises(KeyboardInterrupt):
     trial.run(
