@@ -39,9 +39,12 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
     flat['sync.islands_max'] = max(min(wanted, most), flat['islands'])
   limit = max(flat['sync.islands_max'], flat['islands'])
   if keeps_indices and limit < wanted and trace.reassigned(path, limit):
+    fix = 'sync.islands_max'
+    if wanted > flat['sync.limits.islands_max']:
+      fix += ' and sync.limits.islands_max'
     warn(
-      f'some machines of the trace return with another island index, and so with'
-      f' other data, speed and link; sync.islands_max={wanted} keeps their indices'
+      'some machines of the trace return with another island index, and so with'
+      f' other data, speed and link; to avoid that, set {fix} to {wanted}'
     )
   flat['chaos_speedup'] = flat['chaos_speedup'] or 1.0
   limits = {'start_timeout_s': _START_TIMEOUT_S}

@@ -4,6 +4,7 @@ The devices form *groups*, each as large as an island's mesh, and the islands ar
 dealt out over them. The first device is the fullest, because it also merges.
 """
 
+from collections.abc import Sequence
 import math
 from typing import NamedTuple
 
@@ -63,14 +64,24 @@ def groups(run: RunConfig, devices: int) -> tuple[int, int]:
   return each, max(1, devices // each)
 
 
-def islands(run: RunConfig) -> int:
-  """Returns the number of island indices that a run uses."""
+def _stays(run: RunConfig) -> Sequence[trace.Stay]:
   if not run.follows_trace:
-    return int(run.island_count)
-  stays = trace.load(
-    run.chaos, run.chaos_speedup, run.places, run.keeps_indices
+    return [trace.Stay(0.0, math.inf, k) for k in range(run.island_count)]
+  return trace.load(run.chaos, run.chaos_speedup, run.places, run.keeps_indices)
+
+
+def islands(run: RunConfig, groups: int = 1) -> int:
+  """Returns the most islands that train at one time on one of these groups."""
+  changes = sorted(
+    (at, change, x.island % groups)
+    for x in _stays(run)
+    for at, change in ((x.begin, 1), (x.end, -1))
   )
-  return 1 + max(x.island for x in stays)
+  counts, most = [0] * groups, 0
+  for _, change, group in changes:
+    counts[group] += change
+    most = max(most, counts[group])
+  return most
 
 
 def _bytes(tree: PyTree) -> int:
@@ -131,7 +142,7 @@ def first_device(
   """Returns what the fullest device holds, besides the temporary memory of a step."""
   run = planned.run
   count = islands(run)
-  sharing = -(-count // groups(run, devices)[1])
+  sharing = islands(run, groups(run, devices)[1])
   params, *state = map(sharding.device_bytes, trainer.carry)
   found = {
     f'parameters of {sharing} of the {count} islands': sharing * params,
@@ -156,9 +167,10 @@ def peak(parts: Parts, temporary_bytes: int) -> int:
 def host(planned: Layout, placement: Placement) -> Parts:
   """Returns what the host holds, apart from saving and from planned crashes."""
   count, model = islands(planned.run), 4 * sum(planned.partition.sizes)
+  indices = len({x.island for x in _stays(planned.run)})
   found = {
     'the initial and the exported model': 2 * model,
-    'the last parameters of each island': count * model,
+    'the last parameters of each island': indices * model,
   }
   if not placement.has_exchange:
     copies = 2 + planned.run.sync.error_feedback
@@ -224,7 +236,7 @@ def fitting_mesh(
   limit: int,
 ) -> str:
   """Returns the flags of a mesh with which the islands would fit, or ''."""
-  run, count = planned.run, islands(planned.run)
+  run = planned.run
   params, held = _bytes(trainer.carry[0]), _bytes(trainer.carry)
   share = max(planned.partition.sizes) / sum(planned.partition.sizes)
   held += round(2 * _in_flight(run) * share * params)
@@ -234,7 +246,7 @@ def fitting_mesh(
   shared = params + activations + _bytes(trainer.frozen_shapes)
   rows = run.island_batch // run.inner.accumulate
   for size in (k for k in range(1, devices + 1) if not devices % k + rows % k):
-    sharing = -(-count // (devices // size))
+    sharing = islands(run, devices // size)
     is_new = (trainer.mesh.shape['fsdp'], trainer.mesh.size) != (size, size)
     if is_new and (sharing * held + shared) / size <= limit:
       others = (

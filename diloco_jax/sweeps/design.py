@@ -247,10 +247,9 @@ def with_equal_tokens(
 def _with_steps(baseline: Run, steps: int) -> Run:
   settings = {**baseline.settings, 'steps': steps}
   settings.pop('data.epochs', None)
-  made = _made(
-    baseline.config, _label(BASELINE, settings), settings, baseline.seed
-  )
-  return made._replace(is_added=True)
+  label = _label(BASELINE, settings)
+  made = _made(baseline.config, label, {'steps': steps}, baseline.seed)
+  return made._replace(settings=settings, is_added=True)
 
 
 def with_method_names(

@@ -8,6 +8,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.chaos import trace
+from diloco_jax.planner import virtual_memory
 from tests.generated import tasks
 from tests.runtimes.virtual import trial
 from tests.traces import generated
@@ -47,8 +48,9 @@ def test_a_newcomer_takes_the_index_that_is_vacant_longest(tmp_path, capsys):
     ({'sync.revision': 7}, 2, False),
   ):
     config = trial.config(islands=2, chaos=path, **settings)
-    assert diloco_jax.config.resolve(config).places == places
-    assert ('sync.islands_max=3 keeps' in capsys.readouterr().err) == is_warned
+    run = diloco_jax.config.resolve(config)
+    assert (run.places, virtual_memory.islands(run)) == (places, 2)
+    assert ('set sync.islands_max to 3' in capsys.readouterr().err) == is_warned
 
 
 class Counting(tasks.Regression):

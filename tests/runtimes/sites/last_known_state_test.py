@@ -11,6 +11,7 @@ import pytest
 import diloco_jax
 from diloco_jax import launch
 from diloco_jax.cluster import hosts
+from diloco_jax.commands import invite
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.runtimes.roles import process
@@ -52,17 +53,15 @@ def test_a_remote_newcomer_without_a_peer(
   monkeypatch.setattr(process, 'on_signals', lambda _: is_up.set())
   first = Noting(run, (tmp_path / 'island_state').exists)
   second = Noting(run, lambda: False)
-  access = f'127.0.0.1:{port}', tmp_path / 'token'
   with futures.ThreadPoolExecutor() as pool:
-    syncer = pool.submit(launch.serve, run, tmp_path)
+    address, file = f'127.0.0.1:{port}', tmp_path / 'site.invite'
+    syncer = pool.submit(launch.serve, run, tmp_path, advertise=address)
     assert is_up.wait(120), syncer.result(0)
+    invite.issue(tmp_path, 'site', file)
     with pytest.raises(UserError):
-      launch.join(*access, index=0, task=first)
+      launch.join(invite=file, task=first)
     if not is_kept:
       shutil.rmtree(tmp_path / 'island_state')
-    assert [launch.join(*access, index=0, task=second), syncer.result()] == [
-      0,
-      0,
-    ]
+    assert [launch.join(invite=file, task=second), syncer.result()] == [0, 0]
   assert (second.seen[0] >= 8) == is_kept
   assert ('the initial model state' in capsys.readouterr().err) != is_kept
