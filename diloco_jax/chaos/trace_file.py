@@ -314,7 +314,7 @@ def _json_rows(path: str, text: str) -> list[Row] | None:
     "SkyPilot's metadata.gap_seconds with a list of counts in data, or CSV with"
     f' {_HEADERS}'
   )
-  raise error(path, 0, 'JSON in another format', expected)
+  raise error(path, 0, 'JSON in another format, or with a bad value', expected)
 
 
 def _as_count(value: object) -> int:

@@ -160,6 +160,11 @@ def warning_of(line: Row) -> str:
   """Returns the sentence for an `island_warning` of the syncer."""
   cause, refusal = line.get('cause', ''), line.get('refusal')
   text = f'{_who(line)} {_WARNINGS.get(cause, cause)}'
+  if line.get('data_may_differ'):
+    return (
+      f'{_who(line)} has a training loss far above that of its peers, and its'
+      ' updates keep their weight. That is expected if it has harder data'
+    )
   if way := {'uplink': 'upload', 'downlink': 'download'}.get(cause):
     return f'{text}; {_less_traffic(line, [way])}'
   if cause != 'left_out':

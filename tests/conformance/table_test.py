@@ -11,6 +11,8 @@ RELEASE = '1297e14a'  # Version 0.6.0.
 # The results of a program that are meant to differ from that release's. `2.loss` is
 # the held-out loss after the second start of the run.
 INTENDED = {
+  # Each batch has the same rows, which are now grouped by worker.
+  'declared_data_with_data_parallelism': {'1.order'},
   # Version 0.6.0 warned of the other data that a branch had asked for.
   'branch_with_more_islands_and_a_new_source': {'2.warnings'},
 }

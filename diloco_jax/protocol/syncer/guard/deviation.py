@@ -105,10 +105,7 @@ def observe(turn: Turn, island: s.Island, cause: str) -> None:
   if not cause and loss_verdict(
     _current_losses(turn, island), median_losses(island, alike)
   ):
-    # Islands whose task declares no data may well have chosen different rows.
-    is_declared = bool(turn.state.ledger.accounts[island.id].key)
-    is_certain = is_declared or turn.settings.revision < OWN_DATA
-    cause = WORSE if is_certain else HIGH_LOSS
+    cause = WORSE
   if cause or island.health.suspicion:
     count(turn, island, cause)
 
@@ -163,10 +160,17 @@ def _warn(turn: Turn, island: s.Island, cause: str) -> None:
       island.id, 'health', warned=(*island.health.warned, cause)
     )
     ways = turn.settings.compressible
+    # Islands whose task declares no data may well have chosen different rows.
+    may_differ = (
+      cause == WORSE
+      and turn.settings.revision >= OWN_DATA
+      and not turn.state.ledger.accounts[island.id].key
+    )
     turn.note(
       'island_warning',
       island=island.id,
       cause=cause,
       refusal=island.health.refusal,
       **({'compressible': ways} if ways else {}),
+      **({'data_may_differ': True} if may_differ else {}),
     )
