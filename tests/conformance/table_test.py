@@ -12,7 +12,9 @@ RELEASE = '1297e14a'  # Version 0.6.0.
 # the held-out loss after the second start of the run.
 INTENDED = {
   # Each batch has the same rows, which are now grouped by worker.
-  'declared_data_with_data_parallelism': {'1.order'},
+  'declared_data_with_data_parallelism/one_program': {'1.order'},
+  # A step is now computed when it begins, so unequal islands interleave otherwise.
+  'source_added_with_fewer_and_unequal_islands': {'1.order'},
   # Version 0.6.0 warned of the other data that a branch had asked for.
   'branch_with_more_islands_and_a_new_source': {'2.warnings'},
 }
@@ -79,6 +81,5 @@ def test_program(name, runtime, tmp_path, monkeypatch):
     assert not any(x.summary.get('spikes') for x in trial.stages)
   if runtime in trial_lib.REPRODUCIBLE:
     old, new = record.stored(RELEASE)[f'{name}/{runtime}'], trial.results()
-    assert _changed(old, new) == INTENDED.get(name, set()), (
-      f'{old} became {new}'
-    )
+    intended = INTENDED.get(f'{name}/{runtime}') or INTENDED.get(name, set())
+    assert _changed(old, new) == intended, f'{old} became {new}'
