@@ -240,11 +240,15 @@ def test_the_command_with_processes(tmp_path):
 
 
 def _signaled(number):
+  """Like a run, it notes a signal, and raises KeyboardInterrupt once it has saved."""
+  reasons = []
   with (
     process.interrupted_by_sigterm(),
-    process.catching_signals(sys.exit, process.unclaimed()),
+    process.catching_signals(reasons.append, process.unclaimed()),
   ):
     os.kill(os.getpid(), number)
+  if reasons:
+    raise KeyboardInterrupt
   return 'finished'
 
 
