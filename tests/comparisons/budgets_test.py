@@ -70,7 +70,7 @@ def test_each_island_can_still_take_all_steps(change):
   'settings',
   [
     ASYNC,
-    {'preset': 'data_parallel', 'steps': 70},
+    {'preset': 'data_parallel', 'steps': 70, 'sync.revision': 7},
     OVERWRITE | {'launch.unequal': '3.launch.latency_ms=1500'},
     OVERWRITE | {'launch.unequal': '3.launch.speed=0.15'},
   ],

@@ -77,7 +77,7 @@ class VirtualTest(absltest.TestCase):
     class Doubled(toy.ToyTask):
       def batch(self, lane, position):
         one = super().batch
-        halves = one(lane, 2 * position), one(lane, 2 * position + 1)
+        halves = one(0, position), one(1, position)
         return jax.tree.map(lambda *x: np.concatenate(x), *halves)
 
     result = toy.trained_in_virtual_time(
