@@ -48,7 +48,8 @@ def test_curves_metrics_and_figures(tmp_path, capfd):
     assert int(own[5]['tokens_trained']) == pytest.approx(12 * 16, abs=16)
     assert row['tokens_merged'] == row['tokens_trained']
   assert '<svg' in (tmp_path / 'loss_by_time.svg').read_text()
-  assert (tmp_path / 'sweep.html').read_text().count('opacity:0.2"') == 6
+  # Three arms have a band in two figures of the loss, and in two of their own metric.
+  assert (tmp_path / 'sweep.html').read_text().count('opacity:0.2"') == 12
 
 
 def test_an_unfinished_baseline_gives_no_gap(tmp_path, capfd):

@@ -93,7 +93,7 @@ def cell(tmp_path, monkeypatch):
 def test_a_working_day(cell):
   cell(SET_UP)
   cell(TRAIN, 'KeyboardInterrupt')
-  assert 'set branch_from=' in cell(TRAIN, 'UserError')
+  assert 'resuming at step' in cell(TRAIN, 'KeyboardInterrupt')
   cell(LOAD)
   assert '0 of 2 runs are finished' in cell(SWEEP.format(1.0))
   assert '2 of 2 runs are finished' in cell(SWEEP.format(1.0))

@@ -155,7 +155,7 @@ def test_contributions_are_not_kept(monkeypatch):
 
   def delta(self, capture):
     payload, healthy = encode(self, capture)
-    buffers.append(weakref.ref(payload.buffers[0]))
+    buffers.append(weakref.ref(payload))
     alive.append(sum(x() is not None for x in buffers))
     return payload, healthy
 
