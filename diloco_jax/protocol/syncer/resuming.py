@@ -6,7 +6,7 @@ steps. The state is `SyncerState.first_start`.
 """
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -16,7 +16,7 @@ def keeps_steps(turn: Turn, hello: m.Hello) -> bool:
   On a fixed schedule, it takes them again. It also does if the syncer does not know
   which samples they have read.
   """
-  if turn.settings.mode != FREE or not hello.versions:
+  if not policies.of(turn).resumes_unmerged_steps or not hello.versions:
     return False
   account = turn.state.ledger.accounts.get(hello.island)
   return (

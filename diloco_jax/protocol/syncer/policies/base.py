@@ -43,6 +43,8 @@ class Policy(abc.ABC):
   """
 
   has_fixed_schedule: bool
+  # Whether islands keep their unmerged steps when all machines resume together.
+  resumes_unmerged_steps = False
 
   @abc.abstractmethod
   def due(self, turn: Turn) -> Iterator[Opening]:

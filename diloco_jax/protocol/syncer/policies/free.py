@@ -33,6 +33,7 @@ class Free(Policy):
   """Opens rounds at the pace of the islands that do most of the work."""
 
   has_fixed_schedule = False
+  resumes_unmerged_steps = True
 
   def on_report(self, turn: Turn, before: s.Island, report: m.Report) -> None:
     steps = report.step - before.report.step
