@@ -141,12 +141,11 @@ def _summed_batch(arm: RunConfig, own: Sequence[int]) -> Settings:
 
 
 def _spread(plain: ConfigDict) -> ConfigDict:
-  """Lets a virtual baseline use the devices over which the islands are dealt out."""
-  sizes = [plain.mesh[x] for x in ('data', 'fsdp', 'tensor', 'expert')]
-  if plain.launch.runtime == schema.ONE_PROGRAM or -1 in sizes:
-    return plain
+  """Returns a copy that uses all devices over which virtual islands are dealt out."""
   made = copy.deepcopy(plain)
-  made.mesh.data = -1
+  sizes = [plain.mesh[x] for x in ('data', 'fsdp', 'tensor', 'expert')]
+  if plain.launch.runtime != schema.ONE_PROGRAM and -1 not in sizes:
+    made.mesh.data = -1
   return made
 
 
@@ -185,7 +184,7 @@ def _baseline(
     batches = [x.data.batch for x in overrides.of_workers(run)]
     shared |= _summed_batch(run, batches)
   own = overrides.only_timing(run.launch.unequal, with_data=has_own_data)
-  made = copy.deepcopy(_spread(plain))
+  made = _spread(plain)
   if 'launch.unequal' not in arm.settings:
     made.launch.unequal = own
   elif own != plain.launch.unequal:
