@@ -54,5 +54,6 @@ BASELINES: dict[str, common.Factory] = {
   'parallel_adamw': baselines.parallel_adamw,
   'parallel_muon': baselines.parallel_muon,
   'parallel_elastic': parallel_elastic.make,
+  'parallel_elastic_muon': parallel_elastic.with_muon,
 }
 METHODS = GALLERY | BASELINES

@@ -7,6 +7,7 @@
 
 This is the arithmetic of torchft, as lock step with a period of 1. The factor c is
 large, so that subtracting the parameters does not round a small gradient away.
+`parallel_elastic_muon` has the optimizer of `parallel_muon` in place of AdamW.
 
 Departures from torchft: the traffic crosses the syncer instead of a ring, the syncer
 holds the optimizer's state, and the mean is weighted by tokens.
@@ -20,6 +21,7 @@ import optax
 
 from diloco_jax import algorithm
 from diloco_jax.methods import common
+from diloco_jax.methods import muloco
 from diloco_jax.methods.common import Tensors
 from diloco_jax.pytrees import PyTree
 
@@ -82,3 +84,12 @@ def make(
   setup: common.Setup, lr: float = 0.02, b1: float = 0.8, b2: float = 0.99
 ) -> common.Method:
   return with_optimizer(setup, common.clipped(common.adamw(setup, lr, b1, b2)))
+
+
+def with_muon(
+  setup: common.Setup,
+  lr: float = 0.03,
+  adam_lr: float = 0.06,
+  momentum: float = 0.9,
+) -> common.Method:
+  return with_optimizer(setup, muloco.muon(setup, lr, adam_lr, momentum))

@@ -7,7 +7,7 @@ in results.jsonl are not repeated.
 """
 
 import argparse
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 import csv
 import functools
 import hashlib
@@ -55,7 +55,7 @@ STARTS: dict[str, Values] = {
   'fednova': {'lr': 0.5, 'outer_lr': 1.5},
   'fedstale': {'outer_lr': 1.5, 'beta': 0.25, 'lr': 0.01},
 }
-_SETTINGS = training.TASK | {
+SETTINGS = training.TASK | {
   'sync.period': 24,
   'sync.reconnect_s': 0.1,  # A preemption is noticed within a step.
   'checkpoint.every_s': 0.0,  # A machine is lost with its disk.
@@ -65,7 +65,7 @@ _SETTINGS = training.TASK | {
   'metrics.tensorboard': False,
   'metrics.tape_replay_mb': 0.0,
 }
-_KEPT = ('status', 'wall_s', 'tokens_trained', 'tokens_merged', 'bytes_up')
+KEPT = ('status', 'wall_s', 'tokens_trained', 'tokens_merged', 'bytes_up')
 
 
 def default_preset(setup: methods.Setup, **values: float) -> methods.Method:
@@ -77,7 +77,7 @@ def default_preset(setup: methods.Setup, **values: float) -> methods.Method:
 
 def _config(arm: str, values: Values) -> ConfigDict:
   config = diloco_jax.config.default_config()
-  config.update_from_flattened_dict(_SETTINGS)
+  config.update_from_flattened_dict(SETTINGS)
   if arm == RECIPE:
     config.update_from_flattened_dict(values | {'sync.fragments': 8})
     config.metrics.eval_tokens = config.metrics.final_eval_tokens
@@ -89,6 +89,13 @@ def _config(arm: str, values: Values) -> ConfigDict:
   return config
 
 
+def curve(points: Iterable[Mapping[str, str]]) -> list[tuple[int, float]]:
+  """Returns the seconds and the held-out loss of some rows of `curves.csv`."""
+  return [
+    (round(float(x['time_s'])), round(float(x['eval_loss']), 3)) for x in points
+  ]
+
+
 def _train(config: ConfigDict, arm: str, seed: int) -> results.Row:
   began_s = time.process_time()
   method = {RECIPE: None, 'default_preset': default_preset}.get(arm, arm)
@@ -97,15 +104,12 @@ def _train(config: ConfigDict, arm: str, seed: int) -> results.Row:
       config, folder, seeds=[seed], baseline=False, method=method
     )
     with pathlib.Path(folder, 'curves.csv').open(encoding='utf-8') as file:
-      curve = [*csv.DictReader(file)]
+      points = [*csv.DictReader(file)]
   loss = found['eval_loss']
-  row = {k: found[k] for k in _KEPT}
+  row = {k: found[k] for k in KEPT}
   row['eval_loss'] = loss if loss and math.isfinite(loss) else None
   if seed != TUNING_SEED:
-    row['curve'] = [
-      (round(float(x['time_s'])), round(float(x['eval_loss']), 3))
-      for x in curve
-    ]
+    row['curve'] = curve(points)
   if config.chaos and (end := row['wall_s']):
     stays = trace.load(config.chaos, SPEEDUP)
     machine_s = sum(max(0, min(x.end, end) - x.begin) for x in stays)
