@@ -12,7 +12,7 @@ WITH_IT = f'with launch.runtime={schema.ONE_PROGRAM}'
 FIXED = ('islands', 'data.batch', 'sync.download', 'sync.overlap')
 
 _NOT_APPLIED = re.compile(
-  r'sync\.(quorum|block|stop|guards|preemptible|reconnect_s|islands_max'
+  r'sync\.(quorum|pace|block|stop|guards|preemptible|reconnect_s|islands_max'
   r'|spare_islands|data_shards|(grace_|staleness_|adaptive_|limits\.).*)'
   r'|launch\.(?!runtime$).*|inner\.rewarm|mesh\.offload'
   r'|metrics\.(tape_payloads|tape_replay_mb|eval_on|profile_island)'

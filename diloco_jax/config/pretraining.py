@@ -3,10 +3,7 @@
 from ml_collections import ConfigDict
 from ml_collections import FieldReference
 
-# experiments/studies/pretraining tunes the recipe at these sizes.
-_ISLANDS = 16
-_PERIOD = 24
-_WIDTH = 32
+from diloco_jax import scaling_rules
 
 
 def _size(section: ConfigDict, name: str) -> FieldReference:
@@ -34,9 +31,9 @@ def apply_recipe(config: ConfigDict) -> None:
   they also follow a flag such as `--config.islands=16`.
   """
   config.inner.optimizer = 'muon'
-  config.inner.muon_momentum = 0.92
-  config.inner.beta1 = 0.7
-  config.inner.beta2 = 0.995
+  config.inner.muon_momentum = scaling_rules.MUON_MOMENTUM
+  config.inner.beta1 = scaling_rules.BETA1
+  config.inner.beta2 = scaling_rules.BETA2
   config.inner.schedule = 'wsd'
   config.inner.decay_fraction = 0.8
   config.inner.min_lr_ratio = 0.0
@@ -44,14 +41,13 @@ def apply_recipe(config: ConfigDict) -> None:
   config.sync.upload = 'int4'
   config.sync.download = 'int4'
 
-  islands = _size(config, 'islands')
-  period = _size(config.sync, 'period') / _PERIOD
-  width = _size(config.model, 'width') / _WIDTH
-  # This is min(islands, _ISLANDS), which references do not support.
-  capped = (islands + _ISLANDS - abs(islands - _ISLANDS)) / 2
-  scale = (capped / _ISLANDS) ** 0.25 / period**0.5
-  config.inner.muon_lr = 0.015 * scale
-  config.inner.lr = 0.035 * scale / width ** (1 / 6)
-  config.inner.weight_decay = 0.32 / islands / width
-  config.outer.lr = 1.2 - 0.5 / islands**0.5
-  config.outer.momentum = 1 - 0.63 / islands ** (1 / 3) / width**0.2
+  ruled = scaling_rules.values(
+    _size(config, 'islands'),
+    _size(config.sync, 'period'),
+    _size(config.model, 'width'),
+  )
+  config.inner.muon_lr = ruled.muon_lr
+  config.inner.lr = ruled.adam_lr
+  config.inner.weight_decay = ruled.weight_decay
+  config.outer.lr = ruled.outer_lr
+  config.outer.momentum = ruled.outer_momentum

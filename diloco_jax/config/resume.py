@@ -15,6 +15,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.protocol.settings import QUORUM_PACE
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
 
@@ -83,6 +84,9 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   if 'sync.revision' not in run.given:
     newest = max(there.sync.revision, SITES - 1)
     flat['sync.revision'] = min(flat['sync.revision'], newest)
+  is_chosen = not run.method or 'sync.pace' in run.method_overrides.split()
+  if flat['sync.revision'] < QUORUM_PACE and not is_chosen:
+    flat['sync.pace'] = there.sync.pace
   if run.lora.tokens == 'auto':
     flat['lora.tokens'] = there.lora.tokens
   run = serialization.build(schema.unflatten(flat), run.given)

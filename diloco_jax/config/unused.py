@@ -104,6 +104,8 @@ def _undeclared(run: RunConfig) -> dict[str, str]:
   for name in ('grace_gamma', 'grace_steps_min', 'grace_steps_max'):
     if getattr(sync, name) and sync.mode != settings.FREE:
       needs[f'sync.{name}'] = 'sync.block=false and sync.round_members=all'
+  if sync.revision < settings.QUORUM_PACE:
+    needs['sync.pace'] = f'sync.revision={settings.QUORUM_PACE}'
   if run.metrics.eval_every_s and run.metrics.eval_every_steps:
     needs['metrics.eval_every_s'] = 'metrics.eval_every_steps=0'
   is_known = not is_path(run.task) and 'data.path' not in run.launch.unequal

@@ -125,7 +125,7 @@ class Island:
     self._tokens = state.step_tokens
     self._should_leave: Callable[[], str] = str
     self._unfinished = Unfinished(
-      ahead_max(),
+      state.settings.steps_ahead(ahead_max()),
       state.step,
       lambda mark: self._log.judge(mark, self.index, self.params),
     )

@@ -4,6 +4,7 @@ from diloco_jax.methods import baselines
 from diloco_jax.methods import cgad
 from diloco_jax.methods import common
 from diloco_jax.methods import decoupled_diloco
+from diloco_jax.methods import decoupled_muloco
 from diloco_jax.methods import delayed_nesterov
 from diloco_jax.methods import demo
 from diloco_jax.methods import des_loc
@@ -46,6 +47,7 @@ ASYNCHRONOUS: dict[str, common.Factory] = {
   'fednova': fednova.make,
   'fedstale': fedstale.make,
   'decoupled_diloco': decoupled_diloco.make,
+  'decoupled_muloco': decoupled_muloco.make,
 }
 GALLERY = SYNCHRONOUS | ASYNCHRONOUS
 BASELINES: dict[str, common.Factory] = {

@@ -33,5 +33,9 @@ def make(
     adopt='overwrite',
     overlap=min(2, setup.period - 1),
     preset='decoupled_diloco',
-    settings={'sync.grace_steps_min': 0.0, 'sync.grace_steps_max': 1.0},
+    settings={
+      'sync.pace': 'quorum',
+      'sync.grace_steps_min': 0.0,
+      'sync.grace_steps_max': 1.0,
+    },
   )

@@ -93,7 +93,16 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
   scenario = _with_pooling(_with_preparation(scenario), is_default)
   scenario = _with_catch_up(_with_losses(_with_sites(scenario, is_default)))
   scenario = _with_unfreezing(_with_warm_up(_with_positions(scenario)))
-  return _with_baselines(scenario)
+  return _with_pace(_with_baselines(scenario))
+
+
+def _with_pace(scenario: Scenario) -> Scenario:
+  """From revision 8, lets the quorum set the pace of some runs in free mode."""
+  settings, rng = scenario.settings, random.Random(f'pace/{scenario.seed}')
+  is_able = settings.revision >= settings_lib.QUORUM_PACE
+  if is_able and settings.mode == settings_lib.FREE and rng.random() < 0.2:
+    return resized(scenario, pace=settings_lib.QUORUM)
+  return scenario
 
 
 def _with_baselines(scenario: Scenario) -> Scenario:

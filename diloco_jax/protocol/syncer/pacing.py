@@ -31,12 +31,25 @@ _TRAVELS_KEPT = 8  # One answer in time among so many keeps an island awaited.
 
 def step_s(turn: Turn) -> float:
   """Returns the step time of the island that sets the pace, or 0."""
-  times = [
+  settings, islands = turn.settings, turn.pacers()
+  if settings.follows_quorum:  # A fast island that has stalled sets no pace.
+    islands = [x for x in islands if is_active(turn, x)] or islands
+  times = sorted(
     max(x.speed.step_time_s, x.speed.interval_s)
-    for x in turn.pacers()
+    for x in islands
     if x.speed.step_time_s > 0
-  ]
+  )
+  if times and settings.follows_quorum:
+    return times[: settings.quorum or None][-1]
   return statistics.median_high(times) if times else 0.0
+
+
+def _awaited_step_s(turn: Turn) -> float:
+  """Returns the step time of the slowest island for which a round waits, or 0."""
+  slowest_s = turn.slowest_step_s()
+  if turn.settings.follows_quorum:
+    return min(slowest_s, step_s(turn))
+  return slowest_s
 
 
 def is_active(turn: Turn, island: s.Island) -> bool:
@@ -106,7 +119,7 @@ def _rounds(turn: Turn, round_s: float, gap_s: float) -> int:
 def grace_s(turn: Turn, rnd: s.Round) -> float:
   """Returns how long a round that has its quorum waits for the others."""
   settings = turn.settings
-  slowest_s = step = turn.slowest_step_s()
+  slowest_s = step = _awaited_step_s(turn)
   quorum_s = turn.now - rnd.opened_at
   sync_s = turn.state.estimates.sync_s
   least_s = settings.grace_steps_min * slowest_s
@@ -260,7 +273,7 @@ def warn_of_quorum(turn: Turn, rnd: s.Round) -> None:
 def warn_of_pace(turn: Turn) -> None:
   """Say once when rounds take too long for the period."""
   state, settings = turn.state, turn.settings
-  step_s = turn.slowest_step_s()
+  step_s = _awaited_step_s(turn)
   round_s = state.estimates.round_s
   if settings.mode != FREE or state.pace.warned_pace or not step_s:
     return

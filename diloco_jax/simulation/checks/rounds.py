@@ -220,6 +220,8 @@ class OpeningChargesAll(WorkChecker):
   ) -> bool:
     if len(holders) < min(len(pacers), self.settings.quorum or len(pacers)):
       return False
+    if self.settings.follows_quorum:
+      return True
     if not self.settings.pools:
       return 2 * len(holders) > len(pacers)
     due, total = (

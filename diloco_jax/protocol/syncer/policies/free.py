@@ -3,8 +3,9 @@
 A *pacer* is an island that `speeds` has not found to be slow. The next slot's round
 opens when a majority of the active pacers, and at least the quorum, have taken
 n = H/P steps since the last one, which `pacing` counts as credits. With
-`settings.pools`, that is a majority by tokens per second. A paid retry needs no new
-steps, and neither does a round for the last steps of an island whose loop has ended.
+`settings.pools`, that is a majority by tokens per second, and with
+`settings.follows_quorum`, the quorum suffices. A paid retry needs no new steps, and
+neither does a round for the last steps of an island whose loop has ended.
 
 A fragment has one round at a time, and `pacing` limits the rounds in flight. The
 members are the islands that can answer promptly, as `uploads.members` finds them. A
@@ -69,9 +70,11 @@ def _have_steps(turn: Turn, is_paid: bool) -> bool:
   active = [x for x in turn.pacers() if pacing.is_active(turn, x)]
   if is_paid or not active:
     return bool(active)
+  holders = sum(x.pace.credits >= settings.stride for x in active)
+  if settings.follows_quorum:
+    return holders >= min(len(active), settings.quorum or len(active))
   if settings.pools:  # The majority is one of tokens per second.
     return speeds.have_credits(turn, active)
-  holders = sum(x.pace.credits >= settings.stride for x in active)
   return holders >= schedule.holders_needed(len(active), settings.quorum)
 
 
