@@ -205,6 +205,9 @@ def fill_in(flat: Flat) -> Flat:
   flat.update(
     settings_of(flat['preset'], flat['steps'], given.get('sync.period'))
   )
+  if flat['preset'] == DATA_PARALLEL and flat['checkpoint.keep_every']:
+    every, most = flat['checkpoint.keep_every'], flat['sync.period']
+    flat['sync.period'] = max(x for x in range(1, most + 1) if not every % x)
   flat.update(given)
   return given
 

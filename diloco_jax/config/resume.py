@@ -12,6 +12,7 @@ from diloco_jax.config import pretrained
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
+from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -173,6 +174,8 @@ def check_workdir(run: RunConfig, workdir: pathlib.Path) -> None:
   else:
     run = resumed(run, workdir)
     data_config.check(run.data)  # The run may have an older reader.
+    if problems := validation.check_milestones(schema.to_flat(run)):
+      raise UserError(problems)  # Data parallelism keeps its period.
     keys = _refused_keys(run, there)
     if 'data.tokenizer' in keys:
       names = (getattr(x.data, 'tokenizer', '') for x in (there, run))

@@ -5,7 +5,8 @@ in copies of the config and in configs that build on it. A run uses the earlier
 value if it began with it, or if the current one conflicts with other settings.
 
 The RoPE base of a shipped config is marked in the same way, because it yields to
-that of a pretrained model, whereas a user's own value does not.
+that of a pretrained model, whereas a user's own value does not. So are its optimizers
+and its exchange, which a method replaces without a warning.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -17,6 +18,7 @@ from ml_collections import FieldReference
 
 from diloco_jax.config import builtin
 from diloco_jax.config import schema
+from diloco_jax.config.method import OWNED
 from diloco_jax.config.schema import Revised
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.options import Value
@@ -79,6 +81,20 @@ def _mark(config: ConfigDict, path: str, change: Revised | None = None) -> None:
   section[name] = field
 
 
+def _mark_choices(config: ConfigDict, prefix: str = '') -> None:
+  """Marks the settings that a method decides. References stay lazy."""
+  for name, field in [*config.items(preserve_field_references=True)]:
+    path = schema.join(prefix, name)
+    if isinstance(field, ConfigDict):
+      _mark_choices(field, path)
+    elif path in OWNED and config[name] is not None:
+      if not isinstance(field, _Field):
+        field = _Field(field, config.get_type(name))
+        del config[name]
+        config[name] = field
+      field.is_shipped = True
+
+
 def with_history(
   get_config: Callable[[], ConfigDict],
 ) -> Callable[[], ConfigDict]:
@@ -94,6 +110,7 @@ def with_history(
       _mark(config, change.path, change)
     if 'rope_theta' in config.model:
       _mark(config, 'model.rope_theta')
+    _mark_choices(config)
     return config
 
   return decorated
@@ -108,13 +125,13 @@ def revised(config: ConfigDict) -> Iterator[Revised]:
       yield field.revised
 
 
-def has_shipped_rope_base(config: ConfigDict) -> bool:
-  """Returns whether the user has left a shipped config's RoPE base unchanged."""
-  model = config.get('model')
-  if not isinstance(model, ConfigDict):
-    return False
-  field = dict(model.items(preserve_field_references=True)).get('rope_theta')
-  return isinstance(field, _Field) and field.is_shipped
+def unchanged(config: ConfigDict, prefix: str = '') -> Iterator[str]:
+  """Yields the marked settings that the user has left as they were shipped."""
+  for name, field in config.items(preserve_field_references=True):
+    if isinstance(field, ConfigDict):
+      yield from unchanged(field, schema.join(prefix, name))
+    elif isinstance(field, _Field) and field.is_shipped:
+      yield schema.join(prefix, name)
 
 
 def kept(changes: Iterable[Revised], stored: RunConfig) -> list[Revised]:

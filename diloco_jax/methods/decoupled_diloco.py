@@ -6,11 +6,21 @@
                   b ← μb + Δ;  Θ ← Θ - γ (Δ + μb);  θ_m ← Θ
 
 The weights are tokens² / steps, normalized, and embeddings use their mean. A round
-closes at most one step after its first contribution. This is the published method,
-whereas the preset of the same name has our own defaults and guards.
+opens once K = 1 island has taken its steps, and closes at most one such step after its
+first contribution. Slower islands miss it, and the merge overwrites their work.
 
-Departures from the paper: it gives no γ or μ, and the defaults suit a short run.
-Large tensors are split, unless you set `sync.split=false`.
+Departures from the paper:
+- Δ_m is measured from the value that island m last received. The paper measures it from
+  the syncer's previous value, which differs if the island has missed a broadcast.
+- The syncer asks for a fragment when a round opens, and an island answers when its
+  current step ends. At most τ = 2 rounds are in flight.
+- The norms are those of each tensor, which the paper leaves open. Large tensors are
+  split into slices with their own norms, unless you set `sync.split=false`.
+- A model with few tensors has fewer than H fragments, and a round every H/P steps.
+- The run ends when the islands together have taken `islands * steps` steps, and not at
+  a global step. A last round for each fragment then waits for all islands.
+- An island's learning rate schedule follows its own steps.
+- The paper gives no values for the outer optimizer, and the defaults suit a short run.
 """
 
 import optax

@@ -10,7 +10,8 @@ N is the number of islands, and the paper's c is 0.
 
 Departures from the paper: speeds are measured, so the first period has H steps. There
 is no grace period, and each island keeps its data shard. The authors' toy notebook differs
-from these equations, because it does not move between the Nth arrivals.
+from these equations, because it does not move between the Nth arrivals. The authors' outer
+momentum is 0.9, and the default here suits a short run.
 """
 
 from typing import NamedTuple

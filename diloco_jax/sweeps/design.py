@@ -41,7 +41,8 @@ EVALUATIONS = 12  # Of a run that does not set metrics.eval_every_steps.
 # An arm's tokens may differ from its baseline's by this share, or by the steps
 # that islands make while the last fragments are merged.
 _TOKENS_TOLERANCE, _DRAIN_STEPS = 0.01, 4
-_METHOD = ('method', 'preset', 'sync.', 'outer.', 'launch.unequal')
+_ALGORITHM = ('method', 'preset', 'sync.', 'outer.')
+_METHOD = (*_ALGORITHM, 'launch.unequal')
 _OWN = {'seed': 'use seeds', 'launch.runtime': 'all runs of a sweep share it'}
 
 
@@ -251,6 +252,24 @@ def _with_steps(baseline: Run, steps: int) -> Run:
   return made._replace(settings=settings, is_added=True)
 
 
+def beside_parallel_arms(planned: Sequence[Run]) -> list[list[Run]]:
+  """Groups the arms that differ only in their method, if one is `parallel_*`."""
+  groups: dict[str, list[Run]] = {}
+  for run in (x for x in planned if not x.is_added):
+    shared = (
+      (path, x)
+      for path, x in run.settings.items()
+      if not (path.startswith(_ALGORITHM) or path in method_lib.OWNED)
+    )
+    groups.setdefault(repr(sorted(shared)), []).append(run)
+  return [x for x in groups.values() if any(map(is_parallel, x))]
+
+
+def is_parallel(run: Run) -> bool:
+  name = run.config.method
+  return bool(name in schema.METHODS and name.startswith('parallel_'))
+
+
 def with_method_names(
   grid: Grid, arms: Mapping[str, Settings]
 ) -> tuple[Grid, Mapping[str, Settings]]:
@@ -314,7 +333,7 @@ def runs(
       baselines.setdefault(other.folder, other._replace(is_added=True))
       run = run._replace(baseline=other.folder)
     found[run.arm, seed] = run
-  if on_trace and 'parallel_elastic' not in on_trace:
+  if on_trace and not any(x.startswith('parallel_elastic') for x in on_trace):
     logs.tell(
       logs.WARNING,
       f'runs on a trace get no data-parallel baseline; in one arm, {trace.ELASTIC}',

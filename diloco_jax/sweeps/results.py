@@ -15,6 +15,7 @@ from diloco_jax.sweeps import figures
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
+from diloco_jax.telemetry.analysis import description
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
@@ -37,6 +38,7 @@ _HEAD = (
   'arm', 'seeds', 'held-out loss', 'gap to baseline, %', 'effective H',
   '{clock} s', 'MB sent', 'traffic',
 )  # fmt: skip
+_PARALLEL_GAP, _OPTIMIZER = 'gap_to_parallel', 'baseline_optimizer'
 
 
 def _values(rows: Sequence[reader.Row], key: str) -> list[float]:
@@ -91,6 +93,22 @@ def _arms(
   return table
 
 
+def _baseline_columns(rows: Sequence[reader.Row]) -> dict[str, list[object]]:
+  """Returns the columns that only a sweep with baselines has, by their titles."""
+  arms = _by_arm(rows).values()
+  columns: dict[str, list[object]] = {}
+  if any(x.get(_PARALLEL_GAP) is not None for x in rows):
+    columns['gap to best parallel_*, %'] = [
+      comparison.spread([100 * x for x in _values(own, _PARALLEL_GAP)], '+.2f')
+      for own in arms
+    ]
+  if any(x[_OPTIMIZER] for x in rows):
+    columns["baseline's optimizer"] = [
+      next(filter(None, (x[_OPTIMIZER] for x in own)), None) for own in arms
+    ]
+  return columns
+
+
 def _notes(
   rows: Sequence[reader.Row], grid: design.Grid, clock: str
 ) -> Iterator[str]:
@@ -119,7 +137,9 @@ def _notes(
 
 
 def _unequal_tokens(
-  runs: Sequence[design.Run], totals: Mapping[str, reader.Row]
+  runs: Sequence[design.Run],
+  totals: Mapping[str, reader.Row],
+  baseline: str = 'its baseline',
 ) -> Iterator[str]:
   """Yields a sentence for each arm with other tokens than its baseline."""
   ratios: dict[str, float] = {}
@@ -134,7 +154,7 @@ def _unequal_tokens(
         ratios.setdefault(run.arm, mine / theirs)
   for arm, ratio in ratios.items():
     yield (
-      f'{arm} has trained on {ratio:.2f} times the tokens of its baseline, so its '
+      f'{arm} has trained on {ratio:.2f} times the tokens of {baseline}, so its '
       'gap is no comparison at equal tokens.'
     )
 
@@ -169,6 +189,29 @@ class _Results(NamedTuple):
   totals: dict[str, reader.Row]  # Of the complete runs, by folder.
 
 
+def _against_parallel(
+  runs: Sequence[design.Run], totals: Mapping[str, reader.Row]
+) -> Iterator[design.Run]:
+  """Yields arms with the best `parallel_*` arm of their seed as the baseline."""
+  rows = {
+    x.folder: totals.get(x.folder, {'status': summary.FAILED}) for x in runs
+  }
+  for group in design.beside_parallel_arms(runs):
+    rivals = [x for x in group if design.is_parallel(x)]
+    best = next(
+      iter(_by_arm([rows[x.folder] | {'arm': x.arm} for x in rivals]))
+    )
+    by_seed = {x.seed: x.folder for x in rivals if x.arm == best}
+    yield from (x._replace(baseline=by_seed[x.seed]) for x in group)
+
+
+def _gap(
+  row: reader.Row, baseline: str, totals: Mapping[str, reader.Row]
+) -> float | None:
+  mine, other = row['eval_loss'], totals.get(baseline, {}).get('eval_loss')
+  return (mine - other) / abs(other) if mine is not None and other else None
+
+
 def _read(
   runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
 ) -> _Results:
@@ -182,6 +225,7 @@ def _read(
     if run.folder not in errors:
       folder = overview.load(workdir / RUNS / run.folder)
       found = comparison.totals(folder)
+      found[_OPTIMIZER] = description.of_baseline(folder)
       read.evaluations.extend(name | x for x in comparison.evaluations(folder))
       if found['status'] != summary.UNFINISHED:
         read.curves.setdefault(run.arm, []).append(
@@ -201,14 +245,15 @@ def _read(
       'tokens_merged': found.get('tokens_merged'),
       **{x: found[x] for x in metrics if found[x] is not None},
       'resumes': found.get('resumes', 0),
+      _OPTIMIZER: found.get(_OPTIMIZER),
     })  # fmt: skip
   incomparable = earlier_runs.have_other_data(runs)
+  best = {x.folder: x.baseline for x in _against_parallel(runs, read.totals)}
   for run, row in zip(runs, read.rows, strict=True):
-    other = read.totals.get(run.baseline, {}).get('eval_loss')
-    if (
-      row['eval_loss'] is not None and other and run.folder not in incomparable
-    ):
-      row['gap'] = (row['eval_loss'] - other) / abs(other)
+    if run.folder not in incomparable:
+      row['gap'] = _gap(row, run.baseline, read.totals)
+    if best:
+      row[_PARALLEL_GAP] = _gap(row, best.get(run.folder, ''), read.totals)
   return read
 
 
@@ -252,8 +297,13 @@ def write(
   titles = {x: f'held-out {x.removeprefix(scalars.EVAL)}' for x in metrics}
   head = [*(x.format(clock=clock) for x in _HEAD), *titles.values()]
   arms, notes = _arms(rows, metrics), list(_notes(rows, grid, clock))
+  further = _baseline_columns(rows)
+  head += further
+  arms = [(*x, *more) for x, *more in zip(arms, *further.values(), strict=True)]
+  against_parallel = [*_against_parallel(runs, totals)]
   warnings = [
     *_unequal_tokens(runs, totals),
+    *_unequal_tokens(against_parallel, totals, 'the best parallel_* arm'),
     *_without_effect(runs, grid, totals),
     *earlier_runs.outdated(runs, has_object),
   ]

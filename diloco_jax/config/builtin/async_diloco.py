@@ -11,9 +11,11 @@ at toy size.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import diloco
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """The quickstart's model, merged island by island with Delayed Nesterov."""
   config = diloco.get_config()

@@ -10,8 +10,10 @@ Result: None is published.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Two layers with two heads; 0.13 M parameters."""
   config = config_lib.default_config('masked_language_model')

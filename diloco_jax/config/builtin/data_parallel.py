@@ -12,9 +12,11 @@ tokens as the runs that it is compared with.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import diloco
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """The quickstart's model, data and tokens without any islands."""
   config = diloco.get_config()

@@ -11,8 +11,10 @@ Paper: DiLoCo, arXiv 2311.08105. It uses H=500; this short run uses H=30.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """The quickstart's model and data with the synchronous algorithm."""
   config = config_lib.default_config()

@@ -11,9 +11,11 @@ Paper: IsoLoCo, arXiv 2607.03011, here with asynchronous islands.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import quickstart
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """The settings that did best for four islands in the parity study."""
   config = quickstart.get_config()

@@ -12,8 +12,10 @@ Result: See experiments/studies/chat/README.md. It has not run on an accelerator
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Three epochs, in steps of one row of 2,048 tokens on each island."""
   config = config_lib.default_config()

@@ -13,8 +13,10 @@ Paper: MuLoCo, arXiv 2505.23725, here with asynchronous islands.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Interpolates between the settings that did best for 1, 4 and 16 islands."""
   config = config_lib.default_config()

@@ -8,14 +8,18 @@ Result: Not measured. Outer momentum of 0.9 is meant for long runs and raises
 the held-out loss of one this short; see experiments/studies/ablation/README.md.
 Paper: Decoupled DiLoCo, arXiv 2604.21428, sections 3 and 5.1.
 
-docs/methods.md says where the defaults differ and why.
+Unlike the paper, it keeps the norm guard, and its rounds wait for the median island.
+`sync.guards=false` and `sync.pace=quorum` remove these two departures, as
+`method=decoupled_diloco` does. The file of that method lists the others.
 """
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import quickstart
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Sets every published value, including those that are defaults."""
   config = quickstart.get_config()

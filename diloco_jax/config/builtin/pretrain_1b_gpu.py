@@ -11,9 +11,11 @@ Result: This config has been compiled, but not run.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import pretrain_1b
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Keeps the batch of `pretrain_1b`, in fewer microbatches."""
   config = pretrain_1b.get_config()

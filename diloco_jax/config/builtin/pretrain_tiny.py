@@ -11,8 +11,10 @@ from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
 from diloco_jax.config import pretraining
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Trains a byte-level model on two islands, with five milestones."""
   config = config_lib.default_config()

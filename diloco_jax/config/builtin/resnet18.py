@@ -15,8 +15,10 @@ The default data is scikit-learn's digits, which needs the extra `vision`. Pass
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """The 11M parameters are replicated on every chip."""
   config = config_lib.default_config('image_classification')

@@ -13,8 +13,10 @@ Pass `--config.data.path=FOLDER` to train on CIFAR-10 or MNIST files.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """11 M parameters; 17 epochs of 1,437 digits on all islands together.
 

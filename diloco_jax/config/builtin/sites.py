@@ -11,8 +11,10 @@ Result: See experiments/studies/sites/README.md.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Three epochs over each site's data, with frequent merges."""
   config = config_lib.default_config()

@@ -12,8 +12,10 @@ Result: See experiments/studies/finetune/README.md.
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax.config import shipped
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Each island trains on 88 steps of 512 tokens, 45,056 tokens in all."""
   config = config_lib.default_config()

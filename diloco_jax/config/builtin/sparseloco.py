@@ -11,9 +11,11 @@ Paper: SparseLoCo, arXiv 2508.15706, here with asynchronous islands.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import quickstart
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """Error feedback takes the place of outer momentum."""
   config = quickstart.get_config()

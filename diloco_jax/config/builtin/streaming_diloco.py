@@ -11,9 +11,11 @@ this config uses the preset's.
 
 from ml_collections import ConfigDict
 
+from diloco_jax.config import shipped
 from diloco_jax.config.builtin import diloco
 
 
+@shipped.with_history
 def get_config() -> ConfigDict:
   """The quickstart's model and data with the streaming algorithm."""
   config = diloco.get_config()

@@ -14,7 +14,9 @@ from diloco_jax.errors import UserError
 from diloco_jax.protocol import settings
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
+from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.analysis import description
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.training.trainer import Trainer
 
@@ -61,6 +63,13 @@ def tell_at_start(
     )
   for line in lines:
     logs.tell('departure', line, to=functools.partial(print, file=sys.stderr))
+
+
+def tell_algorithm(run: RunConfig, task: Task) -> None:
+  """Prints what the config, its method and its preset amount to."""
+  flat = schema.to_flat(run) | {'method_args': run.method_args.to_dict()}
+  text = description.line(flat.get, hasattr(task, 'inner_optimizer'))
+  logs.remark('algorithm', text)
 
 
 def warn_of_copies(run: RunConfig, trainer: Trainer) -> None:

@@ -25,6 +25,8 @@ def _task_warnings(run: RunConfig, task: Task) -> list[str]:
   ]
   if extensions.is_path(run.task):  # A factory may read any of them.
     return []
+  if run.method:  # It may read `setup.width`.
+    paths = [x for x in paths if x != 'model.width']
   flat = schema.to_flat(run)
 
   def held(path: str) -> object:

@@ -170,6 +170,7 @@ def prepare(
     assembly.check_batch(run, task)
   unused_settings.warn(run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
+  departures.tell_algorithm(planned.run, task)
   if params is not None and frozen.split(task, whole)[1] is not None:
     got = 'initial parameters for a task with frozen ones'
     fix = 'the syncer sends no frozen parameters; load them in task.init'
@@ -256,6 +257,7 @@ def in_threads(
   assembly.warn_of_ignored_settings(run, task)
   unused_settings.warn(run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
+  departures.tell_algorithm(planned.run, task)
   start = _branch_start(planned, task, workdir)
   data = _prepare_data(run, task, workdir)
   return _open(planned, task, workdir, True, run_id, params, data, start)

@@ -16,6 +16,9 @@ from diloco_jax.tasks.parameters_only import ParametersOnly
 
 def record(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
   """Writes the name of the task's class, unless `run.task` describes it."""
+  if hasattr(task, 'inner_optimizer'):
+    RunDir(workdir).provenance.mkdir(exist_ok=True)
+    disk.write_atomic(RunDir(workdir).own_optimizer, '')
   if run.task in assembly.TASKS and not isinstance(
     task, assembly.TASKS[run.task]
   ):

@@ -98,6 +98,7 @@ def run_in_virtual_time(
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   faults = conditions.faults(run)
   _warn_at_start(asked if virtual_runs.is_unfinished(workdir) else run, planned)
+  departures.tell_algorithm(planned.run, task)
   with (
     virtual_runs.opened(planned.run, task, workdir, params) as folder,
     awaiting_room(folder),

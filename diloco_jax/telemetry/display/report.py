@@ -17,6 +17,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
+from diloco_jax.telemetry.analysis import description
 from diloco_jax.telemetry.analysis import faults as faults_lib
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
@@ -575,6 +576,7 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
     _notices(run, summary),
     page.section(
       'Summary',
+      f'<p>{html.escape(description.of_run(run))}</p>' if run.config else '',
       _headline(summary),
       page.folded(
         'All figures', page.table(('metric', 'value'), list(flat.items()))
