@@ -19,7 +19,8 @@ Departures from the paper:
 - A model with few tensors has fewer than H fragments, and a round every H/P steps.
 - The run ends when the islands together have taken `islands * steps` steps, and not at
   a global step. A last round for each fragment then waits for all islands.
-- An island's learning rate schedule follows its own steps.
+- The global step, which each island's learning rate schedule follows, is the mean of
+  the islands' steps. The paper counts rounds.
 - The paper gives no values for the outer optimizer, and the defaults suit a short run.
 """
 

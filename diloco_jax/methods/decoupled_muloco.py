@@ -48,7 +48,7 @@ def make(
   )
   return common.Method(
     inner=common.clipped(
-      scaled_muon.optimizer(muon_lr, adam_lr, ruled.weight_decay)
+      scaled_muon.optimizer(muon_lr, adam_lr, ruled.weight_decay, setup.tensors)
     ),
     outer=optax.sgd(
       ruled.outer_lr if outer_lr is None else outer_lr,

@@ -22,9 +22,9 @@ def values(setup: common.Setup, width: int | None) -> scaling_rules.Values:
 
 
 def _by_tensor(
-  choose: Callable[[tensors.Tensor], object], params: PyTree
+  choose: Callable[[tensors.Tensor], object], params: PyTree, rules: str
 ) -> PyTree:
-  described = algorithm.describe(params)
+  described = algorithm.describe(params, rules)
   chosen = [choose(described[x]) for x in algorithm.leaf_names(params)]
   return jax.tree.unflatten(jax.tree.structure(params), chosen)
 
@@ -37,12 +37,15 @@ def _label(tensor: tensors.Tensor) -> str:
 
 
 def optimizer(
-  muon_lr: optax.Schedule, adam_lr: optax.Schedule, weight_decay: float
+  muon_lr: optax.Schedule,
+  adam_lr: optax.Schedule,
+  weight_decay: float,
+  rules: str,
 ) -> optax.GradientTransformation:
   """Returns Muon for the hidden matrices, and AdamW for the other tensors.
 
   Convolution kernels, attention projections and stacked layers count as matrices.
-  Embeddings and vectors have no weight decay.
+  Embeddings and vectors have no weight decay. `rules` are those of `sync.tensors`.
   """
   betas = scaling_rules.BETA1, scaling_rules.BETA2
 
@@ -55,6 +58,7 @@ def optimizer(
         else optax.MaskedNode()
       ),
       params,
+      rules,
     )
     hidden = optax.contrib.muon(
       muon_lr,
@@ -67,7 +71,7 @@ def optimizer(
       'decayed': optax.adamw(adam_lr, *betas, weight_decay=weight_decay),
       'other': optax.adam(adam_lr, *betas),
     }
-    return optax.partition(parts, lambda x: _by_tensor(_label, x))
+    return optax.partition(parts, lambda x: _by_tensor(_label, x, rules))
 
   def update(
     updates: PyTree, state: PyTree, params: PyTree = None

@@ -124,9 +124,10 @@ def _proceed(turn: Turn, event: a.Event) -> None:
   shutdown.maybe_drain(turn)
   if isinstance(event, a.Received) and isinstance(event.message, m.Report):
     budget.on_report(turn, event.message.island)
-    if turn.settings.pools and turn.state.phase == s.OPEN:
+    if turn.settings.tells_progress and turn.state.phase == s.OPEN:
       progress.on_report(turn, event.message.island)
-      uploads.request_due(turn)
+      if turn.settings.pools:
+        uploads.request_due(turn)
     elif turn.state.steps.is_shared and event.message.shares_budget:
       progress.on_report(turn, event.message.island)
   rounds.open_due(turn)

@@ -107,7 +107,7 @@ def _record(turn: Turn, before: s.Island, report: m.Report) -> s.Island:
   accounting.on_report(turn, report)
   policies.of(turn).on_report(turn, before, report)
   speeds.on_step_time(turn, before, report)
-  if turn.settings.pools or turn.settings.shares_budget:
+  if turn.settings.tells_progress or turn.settings.shares_budget:
     speeds.on_report(turn, before, report)
   broadcasts.on_report(turn, before, report)
   deviation.on_report(turn, before, report)
@@ -323,7 +323,7 @@ def _send_start(turn: Turn, index: int) -> None:
       sources=sources,
       idle=epochs.mostly_idles(turn, island),
       progress=progress_lib.current(turn)
-      if settings.pools or is_shared
+      if settings.tells_progress or is_shared
       else None,
     ),
   )

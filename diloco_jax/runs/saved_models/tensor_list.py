@@ -29,7 +29,7 @@ def record(run: RunConfig, shapes: PyTree, workdir: pathlib.Path) -> None:
     disk.write_atomic(
       path, structure.to_json(shapes, algorithm.describe(shapes, rules))
     )
-    if run.inner.optimizer == 'muon':
+    if run.inner.optimizer in ('muon', '__method__:decoupled_muloco'):
       _warn_of_guesses(shapes, rules)
 
 

@@ -116,7 +116,7 @@ class ProgressAdvances(WorkChecker):
         self._planned.pop(at.life, None)
 
   def island_does_step_plan(self, at: Moment, plan: a.StepPlan) -> None:
-    if not self.settings.pools or plan.wait or plan.stop:
+    if not self.settings.tells_progress or plan.wait or plan.stop:
       return
     assert plan.progress is not None
     old = self._planned.get(at.life, plan.progress)

@@ -7,7 +7,7 @@ from diloco_jax.protocol.syncer.records import NEVER
 class Speed(Record):
   """The measurements of one island. A time of 0 is unknown.
 
-  Only the first two are kept without `Settings.pools`.
+  Only the first two are kept without `Settings.tells_progress`.
 
   Attributes:
     step_time_s: The moving average of the time between two step boundaries.
