@@ -209,3 +209,61 @@ def test_the_tutorial_of_two_sites(tmp_path):
     '^loss: (.*)', run('bash', '-ec', evaluate, cwd=tmp_path), re.M
   )
   assert float(loss[1]) < 3
+
+
+OWN_MODEL = """
+import itertools
+
+import diloco_jax
+from diloco_jax.tasks import NnxTask
+from flax import nnx
+import numpy as np
+
+
+def batch(*seed):
+  x = np.float32(np.random.default_rng(seed).normal(size=(32, 8)))
+  return {'x': x, 'y': np.sin(x[:, :1] + x[:, 1:2])}
+
+
+def batches(split, lease):
+  if split != 'train':
+    return [batch(99)]
+  return (batch(lease.lane, k) for k in itertools.count(lease.begin // 32))
+
+
+class Model(nnx.Module):
+  def __init__(self, rngs):
+    self.hidden = nnx.Linear(8, 32, rngs=rngs)
+    self.head = nnx.Linear(32, 1, rngs=rngs)
+
+
+def loss(model, batch):
+  return ((model.head(nnx.tanh(model.hidden(batch['x']))) - batch['y']) ** 2).mean()
+
+
+def make_task(config):
+  return NnxTask(Model, loss, batches)
+
+
+def get_config():
+  config = diloco_jax.config.default_config()
+  config.task, config.islands, config.steps = 'mine:make_task', 2, 300
+  config.data.batch, config.launch.step_floor_ms = 32, 20.0
+  return config
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'runtime', ['virtual', pytest.param('processes', marks=pytest.mark.extended)]
+)
+def test_one_flag_trains_a_users_model_with_muon(prefix, tmp_path, runtime):
+  (tmp_path / 'mine.py').write_text(OWN_MODEL, 'utf-8')
+  run(
+    prefix / 'bin/diloco-jax', 'train', '--config=mine.py', '--workdir=run',
+    f'--config.launch.runtime={runtime}', '--config.method=decoupled_muloco',
+    cwd=tmp_path,
+  )  # fmt: skip
+  summary = json.loads((tmp_path / 'run/summary.json').read_text('utf-8'))
+  assert summary['status'] == 'ok'
+  assert summary['eval_loss'] < 0.1  # The best linear model has 0.22.

@@ -62,6 +62,9 @@ CASES = {
     'outer.buffer': 3, 'outer.share': 0.2, 'outer.restart_every': 2,
   }),
   **_cases({'chaos': 'trace.csv'}, {'chaos_speedup': 2.0}),
+  **_cases({'sync.adopt': 'overwrite', 'launch.unequal': '1.launch.speed=0.3'}, {
+    'sync.pace': 'quorum',
+  }),
   **_cases({'sync.adopt': 'blend'}, {'sync.alpha': 0.3}),
   **_cases({'sync.upload': 'topk'}, {'sync.topk': 1024, 'sync.error_feedback': True}),
   **_cases({'sync.upload': 'int2', 'sync.error_feedback': True}, {'sync.error_decay': 0.5}),

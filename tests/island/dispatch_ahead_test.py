@@ -151,8 +151,13 @@ class DispatchAheadTest(absltest.TestCase):
     )
 
   @pytest.mark.integration
-  def test_a_fixed_overlap_stretches_the_period_and_the_run(self):
-    steps, period = self.train(self.start(overlap=2, stop='rounds'))
+  def test_a_fixed_overlap_keeps_the_period(self):
+    _, period = self.train(self.start(overlap=2))
+    self.assertLessEqual(period, 1.125 * PERIOD)
+
+  @pytest.mark.integration
+  def test_in_revision_7_it_stretches_the_period_and_the_run(self):
+    steps, period = self.train(self.start(overlap=2, stop='rounds', revision=7))
     self.assertGreater(steps, 1.4 * STEPS)
     self.assertGreater(period, 1.4 * PERIOD)
 

@@ -33,13 +33,15 @@ def tell_at_start(
     planned: What the run uses.
     is_resumed: Whether the run has trained before.
   """
-  run, lines = planned.run, list(planned.messages)
+  run = planned.run
+  # `tell_algorithm` names the fragments of a method, which nobody has asked for.
+  lines = [] if run.method else list(planned.messages)
   mine, used = schema.to_flat(asked), schema.to_flat(run)
   told = (
     *resume.BOOKKEEPING,
     'steps',
     'inner.total_steps',
-    *(['sync.fragments'] if lines else []),
+    *(['sync.fragments'] if planned.messages else []),
   )
   kept = [
     f'{x}={json.dumps(used[x])} instead of {json.dumps(mine[x])}'

@@ -28,7 +28,8 @@ TRIALS = 12
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
 # One trial can be lucky, so the best few are repeated with further seeds.
 CANDIDATES, CONFIRMATION_SEEDS = 3, (4, 5)
-RECIPE = 'recipe'  # The pretraining study has tuned it.
+# The pretraining study has tuned these. The first has the settings of `pretrain_tiny`.
+RECIPE, MULOCO = 'recipe', 'decoupled_muloco'
 _ADAM = {'lr': 0.02, 'b1': 0.8, 'b2': 0.99}
 _OUTER = {'outer_momentum': 0.6, 'outer_lr': 1.0}
 STARTS: dict[str, Values] = {
@@ -47,6 +48,7 @@ STARTS: dict[str, Values] = {
   'parallel_adamw': _ADAM,
   'parallel_muon': {'lr': 0.03, 'adam_lr': 0.03, 'momentum': 0.9},
   RECIPE: {},
+  MULOCO: {},
 }
 # The search changes a value by this factor, or else by 2.
 _FACTORS = {
@@ -107,8 +109,8 @@ def trial(arm: str, seed: int, values: Values, text: str = '') -> results.Row:
   if key['text'] != results.text():
     raise LookupError(f'{key} is not stored, and this machine has another text')
   began_s = time.process_time()
-  if arm == RECIPE:
-    loss, sent = _trainer().train_recipe(seed)
+  if arm in (RECIPE, MULOCO):
+    loss, sent = _trainer().train_recipe(seed, '' if arm == RECIPE else arm)
   else:
     loss, sent = _trainer().train(methods.METHODS[arm], seed, **values)
   row = key | {
@@ -140,6 +142,8 @@ def confirmed(loss: Callable[[int, Values], float], start: Values) -> Values:
 
 
 def tuned(arm: str, text: str = '') -> Values:
+  if not STARTS[arm]:
+    return {}
   return confirmed(
     lambda seed, x: trial(arm, seed, x, text)['eval_loss'], STARTS[arm]
   )
