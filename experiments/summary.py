@@ -14,7 +14,7 @@ MARKER = '<!-- table -->'
 ORDER = (
   'studies/traces', 'headline',
   *(f'studies/{x}' for x in (
-    'methods', 'elasticity', 'parity', 'scaling', 'pretraining', 'ablation',
+    'methods', 'pace', 'elasticity', 'parity', 'scaling', 'pretraining', 'ablation',
     'quality', 'sites', 'recovery', 'finetune', 'chat', 'vision',
     'fleet/table1', 'fleet/table4', 'fleet/heterogeneous',
     'fleet/scavenging', 'fleet/claims',

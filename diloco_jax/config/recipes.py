@@ -20,6 +20,7 @@ def advice(run: RunConfig) -> str:
     return ''
   return (
     f'with AdamW, a small model gained almost nothing beyond {MANY_ISLANDS}'
-    ' islands. The recipe of the configs pretrain_1b, pretrain_1b_gpu and'
-    ' pretrain_tiny reached a much lower held-out loss; see docs/pretraining.md'
+    ' islands. method=decoupled_muloco, whose settings pretrain_1b, pretrain_1b_gpu'
+    ' and pretrain_tiny also have, reached a much lower held-out loss; see'
+    ' docs/pretraining.md'
   )

@@ -14,13 +14,15 @@ Departures from the paper:
   the syncer's previous value, which differs if the island has missed a broadcast.
 - The syncer asks for a fragment when a round opens, and an island answers when its
   current step ends. At most τ = 2 rounds are in flight.
+- A slower island may owe two rounds' steps, so that it opens no rounds of its own. If
+  the fastest island is lost, the next round therefore waits for up to 3 H/P steps.
 - The norms are those of each tensor, which the paper leaves open. Large tensors are
   split into slices with their own norms, unless you set `sync.split=false`.
 - A model with few tensors has fewer than H fragments, and a round every H/P steps.
 - The run ends when the islands together have taken `islands * steps` steps, and not at
   a global step. A last round for each fragment then waits for all islands.
 - The global step, which each island's learning rate schedule follows, is the mean of
-  the islands' steps. The paper counts rounds.
+  the islands' steps, as each island estimates it and rounded up. The paper counts rounds.
 - The paper gives no values for the outer optimizer, and the defaults suit a short run.
 """
 

@@ -173,6 +173,10 @@ def warning_of(line: Row) -> str:
     return f'{text}; raise sync.staleness_max'
   if refusal and refusal not in messages.UNJUDGED:
     return f'{text}, because its updates are rejected: {refusal}'
+  if line.get('outpaced'):
+    return (
+      f'{text}; with sync.adopt=rebase, later merges would include its steps'
+    )
   return f'{text}; {_less_traffic(line, ["upload", "download"])}'
 
 

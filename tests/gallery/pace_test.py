@@ -169,3 +169,16 @@ def test_stored_runs_and_sweeps_keep_their_pace_and_folders(tmp_path, capfd):
   assert (sync.pace, sync.revision) == ('majority', 7)
   changes = json.loads(pathlib.Path(tmp_path, 'run/config.json').read_text())
   assert [x['setting'] for x in changes['changes']] == ['steps']
+
+
+@pytest.mark.integration
+def test_the_advice_for_an_island_that_is_left_out(capfd):
+  """In rounds of two steps, its own steps always end just too late."""
+  settings = {'launch.unequal': '1.launch.speed=0.25', 'sync.period': 4}
+  settings |= {'method_overrides': 'sync.adopt', 'steps': 120}
+  shares = []
+  for adopt, count in ('overwrite', 1), ('rebase', 0):
+    result = regression.train(PUBLISHED | settings | {'sync.adopt': adopt})
+    shares.append(result.summary['contributions'][1]['token_share'])
+    assert ''.join(capfd.readouterr()).count('with sync.adopt=rebase') == count
+  assert shares[0] < 0.05 and shares[1] > 0.18

@@ -11,6 +11,7 @@ from experiments.methods import common
 from experiments.studies.elasticity import report as elasticity
 from experiments.studies.methods import report
 from experiments.studies.methods import run
+from experiments.studies.pace import run as pace
 from experiments.studies.traces import report as traces
 
 
@@ -39,6 +40,19 @@ def test_all_methods_had_as_many_trials_and_default_to_their_best():
     defaults = common.hyperparameters(run.methods.METHODS[name])
     assert defaults.pop('as_published', True)
     assert defaults == run.tuned(name, results.PUBLISHED_TEXT)
+
+
+def test_decoupled_muloco_matches_the_pretraining_configs():
+  method, recipe = (
+    [x['eval_loss'] for x in run.reported(arm, results.PUBLISHED_TEXT)]
+    for arm in (run.MULOCO, run.RECIPE)
+  )
+  assert method == pytest.approx(recipe, rel=0.01)
+
+
+def test_the_page_of_the_paces_has_the_rows_of_its_data():
+  lines = (pace.HERE / 'README.md').read_text('utf-8').splitlines()
+  assert set(pace.rows()) <= set(lines)
 
 
 def test_the_search_finds_a_minimum():

@@ -39,7 +39,8 @@ def get_config() -> ConfigDict:
   config.inner.lr = 3e-4
   config.inner.bf16 = True
   config.inner.warmup_steps = 1000
-  # As in INTELLECT-1, a published run with 10B parameters; see docs/methods.md.
+  # As in INTELLECT-1, a published run with 10B parameters; see
+  # docs/reference/methods.md.
   config.outer.lr = 0.7
   config.outer.momentum = 0.9
   # Larger fragments give IsoLoCo more matrices to merge in parallel.

@@ -74,8 +74,11 @@ class Contributions:
       for island in self._islands.values():
         island.limit = ''
 
-  def rows(self) -> list[Row]:
-    """Returns a row for each island; docs/metrics.md defines the columns."""
+  def rows(self, outpaced: bool = False) -> list[Row]:
+    """Returns a row for each island; docs/metrics.md defines the columns.
+
+    `outpaced` says that merges are meant to overwrite the work of slow islands.
+    """
     total = sum(x.token_params for x in self._islands.values())
     weight = sum(x.weight for x in self._islands.values())
     return [
@@ -87,7 +90,7 @@ class Contributions:
         'effective_h': x.steps / x.merges if x.merges else None,
         **_staleness(x.staleness),
         'limited_by': x.usual_limit or None,
-        'warnings': list(_warnings(index, x)),
+        'warnings': list(_warnings(index, x, outpaced)),
       }
       for index, x in sorted(self._islands.items())
     ]
@@ -100,14 +103,15 @@ def _staleness(counts: collections.Counter[int]) -> Row:
   return {'staleness_mean': mean, 'staleness_max': max(counts)}
 
 
-def _warnings(index: int, island: _Island) -> Iterator[str]:
+def _warnings(index: int, island: _Island, outpaced: bool) -> Iterator[str]:
   yield from (x for cause, x in island.warnings.items() if cause not in s.LINKS)
   if island.usual_limit in s.LINKS:
     line = {'island': index, 'cause': island.usual_limit}
     yield island.warnings.get(island.usual_limit) or logs.warning_of(line)
   is_left_out = island.missed >= max(_MISSED_MIN, 9 * island.merges)
   if is_left_out and deviation.LEFT_OUT not in island.warnings:
-    yield logs.warning_of({'island': index, 'cause': deviation.LEFT_OUT})
+    line = {'island': index, 'cause': deviation.LEFT_OUT}
+    yield logs.warning_of(line | {'outpaced': outpaced})
 
 
 def slow_islands(rows: Sequence[Row]) -> set[int]:

@@ -73,7 +73,11 @@ def summary_of(
   work = _work(history)
   finished = ending(run)
   closing = totals.evaluation
-  by_island = participants.named(totals.contributions.rows(), run.workdir)
+  outpaced = run.setting('sync.pace') == 'quorum'
+  outpaced &= run.setting('sync.adopt') != 'rebase'
+  by_island = participants.named(
+    totals.contributions.rows(outpaced), run.workdir
+  )
   slow = contributions.slow_islands(by_island)
   lost = history.final_merges_lost
   stalled = totals.stalled_fragments()

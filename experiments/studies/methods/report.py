@@ -32,11 +32,11 @@ NAMES = {
   'local_adamw': 'Local AdamW',
   'parallel_adamw': 'Data parallelism, AdamW',
   'parallel_muon': 'Data parallelism, Muon',
-  run.RECIPE: 'Decoupled DiLoCo, our recipe',
+  run.MULOCO: 'Decoupled MuLoCo',
 }
 _COLORS = {
   x: 'C0' if k in methods.GALLERY else 'gray' for k, x in NAMES.items()
-} | {NAMES[run.RECIPE]: 'C2'}
+} | {NAMES[run.MULOCO]: 'C2'}
 
 
 def _stored() -> dict[str, list[Result]]:
@@ -92,7 +92,7 @@ def draw(axes: axes_lib.Axes, found: Mapping[str, Sequence[Result]]) -> None:
     axes.plot(megabytes, mean, 'o', color=color)
     # A label goes to the free side, and moves up until it is clear of the others.
     is_left = any(2 < x / megabytes < 4 for *_, x in ranked)
-    is_left |= name in (NAMES[run.RECIPE], NAMES['qsr'])
+    is_left |= name in (NAMES[run.MULOCO], NAMES['qsr'])
     at = megabytes * (0.6 if is_left else 1.7)
     near = (y + line for x, y in labels if abs(math.log(x / at)) < 1)
     labels.append((at, max([mean, *near])))

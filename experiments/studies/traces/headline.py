@@ -25,6 +25,8 @@ Trial = tuple[
 ]  # The arm, the seed, the link and the values.
 
 SPEEDUP = 15.0  # A step stands for 15 seconds.
+# In Mbit/s. The slow link takes four steps to carry the model in float32.
+LINKS = {'fast': 0.0, 'slow': 0.333}
 POOL = 'g4dn_long'  # Tells these runs from the shorter ones in results.jsonl.
 # Each arm has two learning rates, and tries each at its default and one other value.
 GRIDS: dict[str, dict[str, tuple[float, float]]] = {
@@ -79,7 +81,7 @@ def reported(arm: str, link: str, text: str) -> list[Trial]:
 def _arm(trial: Trial) -> tuple[str, Mapping[str, object]]:
   """Returns the name and the settings of a trial's arm in a sweep."""
   method, _, link, values = trial
-  settings = {'method': method, 'launch.bandwidth_mbps': run.LINKS[link]}
+  settings = {'method': method, 'launch.bandwidth_mbps': LINKS[link]}
   settings |= {f'method_args.{k}': x for k, x in values.items()}
   return f'{method} {link} {values}', settings
 
@@ -128,9 +130,7 @@ def main() -> None:
   where = args.g4dn, args.workdir, args.jobs
   for arm in args.arms:
     train(tuning(arm), *where)
-    train(
-      [x for k in run.LINKS for x in reported(arm, k, results.text())], *where
-    )
+    train([x for k in LINKS for x in reported(arm, k, results.text())], *where)
 
 
 if __name__ == '__main__':

@@ -40,9 +40,6 @@ TRIALS, TUNING_SEED, SEEDS = 6, 0, (1, 2, 3)
 RECIPE, RECIPE_STEPS = 'recipe', 7800  # Of all islands together.
 TOKEN_BUDGET = 440_000
 STEPS_MAX = 800  # The token budget ends each run before that.
-# In Mbit/s. The slow link takes four steps to carry the model in float32.
-LINKS = {'fast': 0.0, 'slow': 0.333}
-BASELINES = ('diloco', 'parallel_elastic')
 STARTS: dict[str, Values] = {
   'diloco': {'outer_momentum': 0.6, 'lr': 0.01, 'outer_lr': 1.0},
   'parallel_elastic': {'lr': 0.02, 'b1': 0.8, 'b2': 0.99},
@@ -131,9 +128,9 @@ class Study:
     self._text = text
 
   def trial(
-    self, arm: str, seed: int, values: Values, pool: str, link: str = 'fast'
+    self, arm: str, seed: int, values: Values, pool: str
   ) -> results.Row:
-    key = {'arm': arm, 'seed': seed, 'pool': pool, 'link': link}
+    key = {'arm': arm, 'seed': seed, 'pool': pool, 'link': 'fast'}
     key |= {'values': json.dumps(values, sort_keys=True), 'text': self._text}
     for row in results.read(HERE):
       if key.items() <= row.items():
@@ -141,7 +138,6 @@ class Study:
     if not self._paths:
       raise LookupError(f'{key} is not stored; run the study first')
     config = _config(arm, values)
-    config.launch.bandwidth_mbps = LINKS[link]
     if pool != 'steady':
       config.chaos, config.chaos_speedup = str(self._paths[pool]), SPEEDUP
     results.keep(HERE, key | _train(config, arm, seed), key=[*key])
@@ -173,17 +169,9 @@ class Study:
       lambda x: self._tuning_loss(arm, x), STARTS[arm], TRIALS
     )
 
-  def reported(self, arm: str, link: str = 'fast') -> list[results.Row]:
+  def reported(self, arm: str) -> list[results.Row]:
     values = self.tuned(arm)
-    return [self.trial(arm, seed, values, 'g4dn', link) for seed in SEEDS]
-
-  def on_slow_link(self) -> dict[str, list[results.Row]]:
-    """Returns the baselines, and the method that was best on the tuning seed."""
-    best = min(
-      (x for x in STARTS if x not in BASELINES),
-      key=lambda x: self._tuning_loss(x, self.tuned(x)),
-    )
-    return {x: self.reported(x, 'slow') for x in (best, *BASELINES)}
+    return [self.trial(arm, seed, values, 'g4dn') for seed in SEEDS]
 
 
 def checked_path(pool: str, text: str) -> pathlib.Path:
@@ -198,7 +186,7 @@ def checked_path(pool: str, text: str) -> pathlib.Path:
 
 
 def main() -> None:
-  parts = [*SHA256, *STARTS, 'slow']
+  parts = [*SHA256, *STARTS]
   parser = argparse.ArgumentParser(description=__doc__)
   for pool in SHA256:
     parser.add_argument(
@@ -212,10 +200,8 @@ def main() -> None:
   for part in args.parts:
     if part in SHA256:
       study.recipe(part)
-    elif part in STARTS:
-      study.reported(part)
     else:
-      study.on_slow_link()
+      study.reported(part)
 
 
 if __name__ == '__main__':
