@@ -76,6 +76,7 @@ def optimizer(
   def update(
     updates: PyTree, state: PyTree, params: PyTree = None
   ) -> tuple[PyTree, PyTree]:
-    return fitted(params).update(updates, state, params)
+    updates, state = fitted(params).update(updates, state, params)
+    return updates, state
 
   return optax.GradientTransformation(lambda x: fitted(x).init(x), update)

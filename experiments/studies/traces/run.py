@@ -141,7 +141,7 @@ class Study:
     if pool != 'steady':
       config.chaos, config.chaos_speedup = str(self._paths[pool]), SPEEDUP
     results.keep(HERE, key | _train(config, arm, seed), key=[*key])
-    return self.trial(arm, seed, values, pool, link)
+    return self.trial(arm, seed, values, pool)
 
   def recipe(self, pool: str) -> list[list[results.Row]]:
     """Returns the runs on a trace, on its mean pool, and on a third of that.
