@@ -5,11 +5,15 @@ in copies of the config and in configs that build on it. A run uses the earlier
 value if it began with it, or if the current one conflicts with other settings.
 
 The RoPE base of a shipped config is marked in the same way, because it yields to
-that of a pretrained model, whereas a user's own value does not. So are its optimizers
-and its exchange, which a method replaces without a warning.
+that of a pretrained model, whereas a user's own value does not.
+
+A shipped config also carries a copy of its values, so that a method can replace them
+without a warning. The copy lives in a field that is a reference anyway, because
+`ConfigDict.update` and shallow copies treat references differently from values.
 """
 
 from collections.abc import Callable, Iterable, Iterator
+import copy
 import functools
 import pathlib
 
@@ -65,6 +69,59 @@ class _Field(FieldReference):  # type: ignore[misc]  # It has no types.
     self.__dict__.update(state)  # The base class would drop `revised`.
 
 
+class _Carrier(FieldReference):  # type: ignore[misc]  # It has no types.
+  """The field `sync.revision`, with the shipped values by their paths."""
+
+  shipped: dict[str, object]
+
+  def __setstate__(self, state: dict[str, object]) -> None:
+    self.__dict__.update(state)
+
+
+def _fields(
+  config: ConfigDict, prefix: str = ''
+) -> Iterator[tuple[str, object]]:
+  for name, field in config.items(preserve_field_references=True):
+    if isinstance(field, ConfigDict):
+      yield from _fields(field, schema.join(prefix, name))
+    else:
+      yield schema.join(prefix, name), field
+
+
+def _value(field: object) -> object:
+  return field.get() if isinstance(field, FieldReference) else field
+
+
+def _is_shipped(get_config: Callable[[], ConfigDict]) -> bool:
+  folder = pathlib.Path(get_config.__code__.co_filename).resolve().parent
+  return folder == pathlib.Path(builtin.__file__).resolve().parent
+
+
+def _remembered(config: ConfigDict) -> ConfigDict:
+  carrier = _Carrier(config.sync.revision, int)
+  del config.sync['revision']
+  # The copy of a reference keeps its formula when the user assigns to the field.
+  carrier.shipped = {k: copy.copy(x) for k, x in _fields(config) if k in OWNED}
+  config.sync['revision'] = carrier
+  return config
+
+
+def with_values(
+  get_config: Callable[[], ConfigDict],
+) -> Callable[[], ConfigDict]:
+  """Like `with_history`, for a shipped config that no release has changed."""
+  if not _is_shipped(get_config):
+    return get_config
+  return functools.wraps(get_config)(lambda: _remembered(get_config()))
+
+
+def unchanged(config: ConfigDict) -> set[str]:
+  """Returns the settings that still have the values of a shipped config."""
+  fields = dict(_fields(config))
+  shipped = getattr(fields.get('sync.revision'), 'shipped', {})
+  return {k for k, x in shipped.items() if _value(x) == _value(fields.get(k))}
+
+
 def _history(name: str, config: ConfigDict) -> Iterator[Revised]:
   for revision, values in _EARLIER.get(name, {}).items():
     for path, earlier in values.items():
@@ -81,27 +138,13 @@ def _mark(config: ConfigDict, path: str, change: Revised | None = None) -> None:
   section[name] = field
 
 
-def _mark_choices(config: ConfigDict, prefix: str = '') -> None:
-  """Marks the settings that a method decides. References stay lazy."""
-  for name, field in [*config.items(preserve_field_references=True)]:
-    path = schema.join(prefix, name)
-    if isinstance(field, ConfigDict):
-      _mark_choices(field, path)
-    elif path in OWNED and config[name] is not None:
-      if not isinstance(field, _Field):
-        field = _Field(field, config.get_type(name))
-        del config[name]
-        config[name] = field
-      field.is_shipped = True
-
-
 def with_history(
   get_config: Callable[[], ConfigDict],
 ) -> Callable[[], ConfigDict]:
   """Decorates a shipped config. It has no effect in a copy of the file."""
-  file = pathlib.Path(get_config.__code__.co_filename).resolve()
-  if file.parent != pathlib.Path(builtin.__file__).resolve().parent:
+  if not _is_shipped(get_config):
     return get_config
+  file = pathlib.Path(get_config.__code__.co_filename).resolve()
 
   @functools.wraps(get_config)
   def decorated() -> ConfigDict:
@@ -110,8 +153,7 @@ def with_history(
       _mark(config, change.path, change)
     if 'rope_theta' in config.model:
       _mark(config, 'model.rope_theta')
-    _mark_choices(config)
-    return config
+    return _remembered(config)
 
   return decorated
 
@@ -125,13 +167,13 @@ def revised(config: ConfigDict) -> Iterator[Revised]:
       yield field.revised
 
 
-def unchanged(config: ConfigDict, prefix: str = '') -> Iterator[str]:
-  """Yields the marked settings that the user has left as they were shipped."""
-  for name, field in config.items(preserve_field_references=True):
-    if isinstance(field, ConfigDict):
-      yield from unchanged(field, schema.join(prefix, name))
-    elif isinstance(field, _Field) and field.is_shipped:
-      yield schema.join(prefix, name)
+def has_shipped_rope_base(config: ConfigDict) -> bool:
+  """Returns whether the user has left a shipped config's RoPE base unchanged."""
+  model = config.get('model')
+  if not isinstance(model, ConfigDict):
+    return False
+  field = dict(model.items(preserve_field_references=True)).get('rope_theta')
+  return isinstance(field, _Field) and field.is_shipped
 
 
 def kept(changes: Iterable[Revised], stored: RunConfig) -> list[Revised]:

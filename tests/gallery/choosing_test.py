@@ -4,9 +4,11 @@ import copy
 import csv
 import html
 import importlib
+import pickle
 
 import jax
 import jax.numpy as jnp
+from ml_collections import ConfigDict
 import optax
 import pytest
 
@@ -39,6 +41,7 @@ def test_a_method_replaces_shipped_values_without_a_warning(name, warnings):
   for method in 'decoupled_muloco', 'parallel_adamw':
     config = copy.deepcopy(shipped(name))
     config.method, config.init_from = method, ''
+    config.islands += 1  # Some shipped values follow it.
     if config.lora.rank:  # It needs a model to adapt.
       config.lora.rank = 0
     run = diloco_jax.config.resolve(config, flags=['method'])
@@ -48,10 +51,20 @@ def test_a_method_replaces_shipped_values_without_a_warning(name, warnings):
 @pytest.mark.parametrize('name', ['quickstart', 'pretrain_tiny'])
 def test_it_still_warns_of_the_users_own_value(name, warnings):
   config = shipped(name)
-  config.method, config.inner.lr = 'fedbuff', 0.012
+  config.method, config.inner.lr = 'fedbuff', 0.013
   diloco_jax.config.resolve(config)
   (line,) = warnings
   assert line.startswith('inner.lr has no effect with method=fedbuff')
+
+
+def test_shipped_configs_can_still_be_copied_and_combined():
+  one, other = shipped('quickstart'), shipped('bert_tiny')
+  one.inner.update(other.inner)
+  other.inner.lr = 0.5
+  ConfigDict(one).preset = 'diloco'
+  assert (one.inner.lr, one.inner.warmup_steps) == (0.012, 400)
+  assert one.preset == 'decoupled_diloco'
+  assert pickle.loads(pickle.dumps(one)).to_dict() == one.to_dict()
 
 
 @pytest.mark.integration

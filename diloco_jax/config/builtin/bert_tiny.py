@@ -13,7 +13,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Two layers with two heads; 0.13 M parameters."""
   config = config_lib.default_config('masked_language_model')

@@ -16,7 +16,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import diloco
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """The quickstart's model, data and tokens without any islands."""
   config = diloco.get_config()

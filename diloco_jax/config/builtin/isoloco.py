@@ -15,7 +15,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import quickstart
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """The settings that did best for four islands in the parity study."""
   config = quickstart.get_config()

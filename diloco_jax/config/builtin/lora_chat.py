@@ -15,7 +15,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Three epochs, in steps of one row of 2,048 tokens on each island."""
   config = config_lib.default_config()

@@ -13,7 +13,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Two of four experts for each token; 0.16 M parameters."""
   config = config_lib.default_config()

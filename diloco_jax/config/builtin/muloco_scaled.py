@@ -16,7 +16,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Interpolates between the settings that did best for 1, 4 and 16 islands."""
   config = config_lib.default_config()

@@ -19,7 +19,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import quickstart
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Sets every published value, including those that are defaults."""
   config = quickstart.get_config()

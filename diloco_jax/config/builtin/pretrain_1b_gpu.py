@@ -15,7 +15,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import pretrain_1b
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Keeps the batch of `pretrain_1b`, in fewer microbatches."""
   config = pretrain_1b.get_config()

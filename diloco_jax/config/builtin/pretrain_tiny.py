@@ -14,7 +14,7 @@ from diloco_jax.config import pretraining
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Trains a byte-level model on two islands, with five milestones."""
   config = config_lib.default_config()

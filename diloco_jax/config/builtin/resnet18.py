@@ -18,7 +18,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """The 11M parameters are replicated on every chip."""
   config = config_lib.default_config('image_classification')

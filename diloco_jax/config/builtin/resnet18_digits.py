@@ -16,7 +16,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """11 M parameters; 17 epochs of 1,437 digits on all islands together.
 

@@ -14,7 +14,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Three epochs over each site's data, with frequent merges."""
   config = config_lib.default_config()

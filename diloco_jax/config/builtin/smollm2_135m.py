@@ -15,7 +15,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import shipped
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Each island trains on 88 steps of 512 tokens, 45,056 tokens in all."""
   config = config_lib.default_config()

@@ -15,7 +15,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import smollm2_135m
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Each island trains on 48 steps of 256 tokens of packed conversations."""
   config = smollm2_135m.get_config()

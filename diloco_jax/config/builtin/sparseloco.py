@@ -15,7 +15,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import quickstart
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """Error feedback takes the place of outer momentum."""
   config = quickstart.get_config()

@@ -15,7 +15,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.builtin import diloco
 
 
-@shipped.with_history
+@shipped.with_values
 def get_config() -> ConfigDict:
   """The quickstart's model and data with the streaming algorithm."""
   config = diloco.get_config()
