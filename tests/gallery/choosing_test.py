@@ -58,12 +58,11 @@ def test_it_still_warns_of_the_users_own_value(name, warnings):
 
 
 def test_shipped_configs_can_still_be_copied_and_combined():
-  one, other = shipped('quickstart'), shipped('bert_tiny')
-  one.inner.update(other.inner)
-  other.inner.lr = 0.5
+  one = shipped('pretrain_tiny')
+  one.model.update(shipped('muloco_scaled').model)
   ConfigDict(one).preset = 'diloco'
-  assert (one.inner.lr, one.inner.warmup_steps) == (0.012, 400)
-  assert one.preset == 'decoupled_diloco'
+  ConfigDict(one.inner).beta1 = 0.5
+  assert (one.preset, one.inner.beta1) == ('decoupled_diloco', 0.7)
   assert pickle.loads(pickle.dumps(one)).to_dict() == one.to_dict()
 
 
