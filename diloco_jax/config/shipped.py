@@ -122,6 +122,18 @@ def unchanged(config: ConfigDict) -> set[str]:
   return {k for k, x in shipped.items() if _value(x) == _value(fields.get(k))}
 
 
+def without_formulas(config: ConfigDict) -> ConfigDict:
+  """Returns a copy whose references hold values, so that it can be pickled."""
+  made = copy.deepcopy(config)
+  for _, field in _fields(made):
+    if isinstance(field, _Carrier):
+      field.shipped = {k: _value(x) for k, x in field.shipped.items()}
+    is_marked = isinstance(field, _Field) and field.is_shipped
+    if isinstance(field, FieldReference) and not is_marked:
+      field.set(field.get(), type_safe=False)
+  return made
+
+
 def _history(name: str, config: ConfigDict) -> Iterator[Revised]:
   for revision, values in _EARLIER.get(name, {}).items():
     for path, earlier in values.items():

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
 from diloco_jax.config import serialization
+from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.extensions import read_values
@@ -272,6 +273,8 @@ def train_all(
     'sweep',
     f'{len(distinct) - len(todo)} of {len(distinct)} {kind} are finished',
   )
+  if jobs > 1:
+    todo = [x._replace(config=shipped.without_formulas(x.config)) for x in todo]
   results = attempts(functools.partial(_train, root, task), todo, jobs)
   errors, began = {}, time.monotonic()
   for count, (run, _, error) in enumerate(results, 1):

@@ -17,6 +17,7 @@ from diloco_jax import methods
 from diloco_jax.config import builtin
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import reporting
+from diloco_jax.config import shipped as shipped_lib
 from diloco_jax.config import unused
 from diloco_jax.errors import UserError
 from diloco_jax.telemetry.analysis import description
@@ -63,7 +64,16 @@ def test_shipped_configs_can_still_be_copied_and_combined():
   ConfigDict(one).preset = 'diloco'
   ConfigDict(one.inner).beta1 = 0.5
   assert (one.preset, one.inner.beta1) == ('decoupled_diloco', 0.7)
-  assert pickle.loads(pickle.dumps(one)).to_dict() == one.to_dict()
+
+
+@pytest.mark.parametrize('name', ['pretrain_tiny', 'muloco_scaled', 'muloco'])
+@pytest.mark.parametrize('method', ['', 'fedbuff'])
+def test_the_job_of_a_sweep_gets_the_same_run(name, method, warnings):
+  config = shipped(name)
+  config.islands, config.method = 3, method
+  sent = pickle.loads(pickle.dumps(shipped_lib.without_formulas(config)))
+  assert diloco_jax.config.resolve(sent) == diloco_jax.config.resolve(config)
+  assert not warnings
 
 
 @pytest.mark.integration
