@@ -104,6 +104,18 @@ def test_the_names_of_the_optimizers_fit_their_states(name):
   assert ('TraceState' in outer) == (names[1] == 'Nesterov momentum')
 
 
+@pytest.mark.integration
+def test_elastic_data_parallelism_may_outlast_its_expected_merges(
+  tmp_path, capfd
+):
+  """Its schedule follows the run's progress, so a small pool is no cause to warn."""
+  (tmp_path / 'trace.csv').write_text('seconds,count\n0,1\n')
+  settings = {'method': 'parallel_elastic_muon', 'islands': 4, 'steps': 4}
+  result = regression.train(settings | {'chaos': str(tmp_path / 'trace.csv')})
+  assert result.summary['merges'] == 16
+  assert 'total_merges' not in capfd.readouterr().err
+
+
 class WithOptimizer(regression.Task):
   def inner_optimizer(self, options):
     return optax.inject_hyperparams(optax.sgd)(0.1)

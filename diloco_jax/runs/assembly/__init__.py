@@ -414,7 +414,9 @@ def make_store(
   allocator.configure(sum(planned.partition.sizes))
   is_own = extensions.is_path(run.outer.rule)
   watcher = method_warnings.MethodWarnings(
-    run, methods.total_merges(run, task if is_own else None)
+    run,
+    methods.total_merges(run, task if is_own else None),
+    lambda: outer_rows.reads_progress(run, planned.partition),
   )
   return Store(
     planned.partition,

@@ -1,6 +1,7 @@
 """Warns, once each, where a run does more to the user's method than its code says."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+import functools
 import math
 
 import jax
@@ -63,7 +64,13 @@ def _has_schedule(state: PyTree) -> bool:
 class MethodWarnings:
   """Observes the merges and the recovery of one syncer."""
 
-  def __init__(self, run: RunConfig, total_merges: int) -> None:
+  def __init__(
+    self,
+    run: RunConfig,
+    total_merges: int,
+    reads_progress: Callable[[], bool] = bool,
+  ) -> None:
+    self._reads_progress = functools.cache(reads_progress)
     self._run = run
     self._total_merges = total_merges
     # A whole method gets only the corrections that it asks for.
@@ -89,7 +96,7 @@ class MethodWarnings:
       isinstance(state, CountedState)
       and int(state.merges) >= self._total_merges + _SLACK
     )
-    if is_late and _has_schedule(state):
+    if is_late and _has_schedule(state) and not self._reads_progress():
       self._warn(
         f'the run has exceeded its expected total_merges={self._total_merges}, so an'
         ' outer schedule of that length has ended early; let `update` take'

@@ -23,6 +23,10 @@ def _read(run: RunConfig, partition: algorithm.Partition) -> frozenset[str]:
   )
 
 
+def reads_progress(run: RunConfig, partition: algorithm.Partition) -> bool:
+  return 'progress' in _read(run, partition)
+
+
 def stacked_bytes(run: RunConfig, partition: algorithm.Partition) -> int:
   """Returns the size of `contributions.deltas` on all shards, if they are read."""
   if 'deltas' not in _read(run, partition):
