@@ -53,17 +53,14 @@ def pretraining():
 
 
 def preemptions():
-  def runs(arm, pool='g4dn', **wanted):
-    name = 'studies/traces/results.jsonl'
-    rows = read(name, arm=arm, pool=pool, link='fast', **wanted)
-    return [x for x in rows if x['seed']]  # Seed 0 is for tuning.
+  def runs(link):
+    for arm in 'decoupled_muloco', 'parallel_elastic_muon':
+      rows = read('studies/traces/results.jsonl', arm=arm, link=link)
+      yield [x for x in rows if x['seed']]  # Seed 0 is for tuning.
 
-  traced = runs('recipe')
-  return len(traced), [
-    mean(traced, 'preemptions'),
-    gap(traced, runs('recipe', 'steady', values=traced[0]['values'])),
-    gap(runs('decoupled_diloco'), runs('parallel_elastic')),
-  ]
+  fast, slow = [*runs('fast')], [*runs('slow')]
+  hours = [mean(x, 'wall_s') * 15 / 3600 for x in slow]
+  return len(fast[0]), [gap(*fast), gap(*slow), *hours]
 
 
 def slow_link():

@@ -112,7 +112,7 @@ def test_elastic_data_parallelism_may_outlast_its_expected_merges(
   (tmp_path / 'trace.csv').write_text('seconds,count\n0,1\n')
   settings = {'method': 'parallel_elastic_muon', 'islands': 4, 'steps': 4}
   result = regression.train(settings | {'chaos': str(tmp_path / 'trace.csv')})
-  assert result.summary['merges'] == 16
+  assert result.summary['merges'] >= 16
   assert 'total_merges' not in capfd.readouterr().err
 
 

@@ -41,7 +41,7 @@ HEADLINE_NAMES = {
   'decoupled_diloco': 'Decoupled DiLoCo, as published',
   'diloco': 'DiLoCo in lock step',
 }
-TARGET_LOSS = 1.9
+TARGET_LOSS = 1.8  # Every run reaches it.
 _HEADLINE_COLORS = dict(
   zip(HEADLINE_NAMES, ('k', 'C0', 'C1', 'C2'), strict=True)
 )
@@ -196,7 +196,7 @@ def headline_figure(path: pathlib.Path) -> figure_lib.Figure:
     pool.step(hours, sizes, where='post', color='gray', lw=1)
     pool.axvspan(trace_h, hours[-1], color='0.92', label='after the trace')
     pool.set(xlabel='hours', xlim=(0, hours[-1]), ylim=0)
-    pool.legend(fontsize='small', loc='upper right')
+    pool.legend(fontsize='small', loc='lower center')
     loss.set(title=f'{link.capitalize()} link', ylim=(1.45, 3.0))
     loss.legend(fontsize='small', loc='upper right')
   panels[0, 0].set(ylabel=_LOSS)
