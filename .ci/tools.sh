@@ -14,7 +14,7 @@ prefer_optimized_python() {
   [ ! -e .venv ] || [ .venv/bin/python -ef "$other" ] || return 0
   if ! python3 -m sysconfig | grep -e --enable-optimizations > /dev/null &&
     "$other" -c 'import ensurepip' 2> /dev/null; then
-    mkdir "$scratch/bin"
+    mkdir "${scratch:?source .ci/jobs.sh first}/bin"
     printf '#!/bin/sh\nexec %s "$@"\n' "$other" > "$scratch/bin/python3"
     chmod +x "$scratch/bin/python3"
     PATH=$scratch/bin:$PATH

@@ -1,8 +1,8 @@
 """The runner of the studies whose runs depend on the results of earlier runs.
 
 A study is a folder with a `run.py` that names its arms. `main` hands the runs
-that results.jsonl lacks to the runner of `diloco-jax sweep`, and writes the
-tables of README.md from the rows.
+that results.jsonl lacks to the runner of `diloco-jax sweep`, and prints the
+tables of the rows.
 """
 
 import argparse
@@ -24,7 +24,6 @@ sys.path.insert(0, str(ROOT))
 
 from experiments import results  # noqa: E402
 
-MARKER = '<!-- tables -->'
 KEPT = (
   'eval_loss', 'merges', 'effective_h', 'islands_committed', 'goodput',
   'inner_steps_total', 'tokens_trained', 'tokens_merged', 'tokens_lost',
@@ -74,7 +73,7 @@ class Study:
   """A question with its runs.
 
   Attributes:
-    folder: where run.py, README.md and results.jsonl are.
+    folder: where run.py and results.jsonl are.
     runs: given steps and seeds, and the lines so far: what is still wanted.
       Called again when all of it is there, until it asks for nothing new.
     tables: of the lines, in Markdown.
@@ -204,10 +203,10 @@ def losses(rows: Iterable[Row], arm: str, steps: int) -> dict[int, float]:
   }
 
 
-def _draw(study: Study, rows: list[Row]) -> str:
-  """The picture of the runs of the usual length; returns its Markdown."""
+def _draw(study: Study, rows: list[Row]) -> None:
+  """The picture of the runs of the usual length."""
   if not rows:
-    return ''
+    return
   from experiments import plots
 
   steps = statistics.mode(row['steps'] for row in rows)
@@ -225,21 +224,6 @@ def _draw(study: Study, rows: list[Row]) -> str:
     for name, points in study.curves(rows).items()
   }
   plots.draw(study.folder / 'results.png', curves, study.xlabel, study.label)
-  return f'\n\n![{study.label}, after {steps} steps](results.png)'
-
-
-def write_tables(study: Study) -> None:
-  rows = results.read(study.folder)
-  put_tables(study.folder, study.tables(rows) + _draw(study, rows))
-
-
-def put_tables(folder: pathlib.Path, text: str) -> None:
-  """Put the tables of a study between the markers of its page."""
-  path = folder / 'README.md'
-  before, _, after = path.read_text('utf-8').split(MARKER)
-  path.write_text(
-    f'{before}{MARKER}\n\n{text}\n\n{MARKER}{after}', encoding='utf-8'
-  )
 
 
 def parse(
@@ -269,5 +253,5 @@ def main(study: Study, doc: str) -> None:
     return
   if not args.table:
     do(study, args)
-  write_tables(study)
+  _draw(study, results.read(study.folder))
   print(study.tables(results.read(study.folder)))

@@ -222,17 +222,6 @@ class ExamplesTest(absltest.TestCase):
     self.definitions()['fine_tune'](config, pathlib.Path('out'))
     self.assertNotEmpty(tiny_models.read(pathlib.Path('out')))
 
-  def test_the_transformation_in_the_readme(self):
-    text = (PAGE.parents[1] / 'README.md').read_text('utf-8')
-    (code,) = (x for _, x in CODE_BLOCK.findall(text) if '.diloco(' in x)
-    names = {
-      'params': {k: np.zeros(4, np.float32) for k in 'wb'},
-      'batches': np.ones((24, 4), np.float32),
-      'loss': lambda params, x: (params['w'] * x + params['b'] - 1) ** 2,
-    }
-    exec(code, names)
-    self.assertGreater(min(names['model'].values()), 0)
-
   def run_examples(self, page=PAGE):
     """Runs a page from top to bottom, and returns the names it defines."""
     names, text = {}, page.read_text('utf-8')

@@ -55,7 +55,7 @@ class DiffTest(absltest.TestCase):
       lines_of('digits_loop.py'), lines_of('digits_island.py'), n=1, lineterm=''
     )
     shown = '\n'.join(line for line in list(diff)[2:])
-    self.assertIn(shown, (ROOT / 'docs' / 'tasks.md').read_text('utf-8'))
+    self.assertIn(shown, (ROOT / 'docs' / 'loops.md').read_text('utf-8'))
 
 
 class SameResultTest(absltest.TestCase):

@@ -24,6 +24,14 @@ SOURCE_PATH = re.compile(
   r'(?<![\w/.-])(?:diloco_jax|tests|experiments|docs|colabs)/'
   r'[a-z0-9_/]+(?:\.(?:py|md|ipynb)\b|/(?=`))'
 )
+RELEASED_LINKS = """
+  docs/api.md#run docs/asynchronous.md docs/chaos.md docs/configuration.md
+  docs/extending.md#merge-rule docs/finetuning.md#chat-data docs/finetuning.md#export
+  docs/methods.md docs/pretraining.md docs/protocol.md docs/sweeps.md#results
+  docs/tasks.md docs/tpu_vm.md docs/traces.md docs/transformation.md
+  experiments/methods/README.md experiments/studies/chat/README.md
+  experiments/studies/methods/README.md
+"""
 
 
 def prose(page):
@@ -61,6 +69,25 @@ class ReferencesTest(absltest.TestCase):
         if not (ROOT / y).exists()
       ]
     )
+
+  def test_released_messages_and_notebooks_keep_their_pages(self):
+    for link in RELEASED_LINKS.split():
+      path, _, anchor = link.partition('#')
+      self.assertTrue((ROOT / path).is_file(), link)
+      if anchor:
+        self.assertIn(anchor, anchors(ROOT / path))
+
+  def test_the_pages_that_the_code_names_exist(self):
+    named = {
+      path
+      for folder in ('diloco_jax', 'experiments')
+      for file in ROOT.glob(f'{folder}/**/*.py')
+      for path in re.findall(
+        r'\b(?:docs|experiments)/[\w/]+\.md', file.read_text('utf-8')
+      )
+    }
+    self.assertIn('docs/chaos.md', named)
+    self.assertEmpty([x for x in named if not (ROOT / x).exists()])
 
   def test_the_installation_page_lists_every_extra(self):
     (extras,) = (
@@ -102,6 +129,13 @@ class ReferencesTest(absltest.TestCase):
       if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
     self.assertEmpty([x for x in quotes if x not in strings])
+
+
+class SizeTest(absltest.TestCase):
+  def test_the_readme_and_the_manual_are_short(self):
+    words = {x: len(x.read_text('utf-8').split()) for x in PAGES}
+    self.assertLessEqual(words[ROOT / 'README.md'], 900)
+    self.assertLessEqual(sum(words.values()), 60_000)
 
 
 if __name__ == '__main__':

@@ -183,7 +183,7 @@ class ReportTest(absltest.TestCase):
   def test_the_page_shows_the_committed_results(self):
     results = report.load(report.RESULTS)
     shown = report.PAGE.read_text('utf-8').split(report.MARKER)[1].strip()
-    self.assertEqual(shown, report.tables(results) if results else '')
+    self.assertEqual(shown, report.page_table(results))
 
 
 if __name__ == '__main__':

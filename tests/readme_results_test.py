@@ -40,7 +40,7 @@ def gap(rows, baseline):
 # Each function returns the seeds of a row, and the numbers in its result.
 
 
-def pretraining():
+def pretraining_runs():
   islands, baseline = (
     [
       x | x['settings']
@@ -49,7 +49,12 @@ def pretraining():
     for y in ('recipe', 'baseline')
   )
   islands = [x for x in islands if (x['islands'], x['sync.period']) == (16, 24)]
-  return len(islands), [24, 16, gap(islands, baseline)]
+  return islands, baseline
+
+
+def pretraining():
+  islands, baseline = pretraining_runs()
+  return len(islands), [16, gap(islands, baseline)]
 
 
 def preemptions():
@@ -63,41 +68,10 @@ def preemptions():
   return len(fast[0]), [gap(*fast), gap(*slow), *hours]
 
 
-def slow_link():
-  islands, baseline = (
-    read('headline/results.csv', arm=x)
-    for x in ('Decoupled DiLoCo, Muon, int4', 'Data parallelism, Muon')
-  )
-  time = mean(islands, 'wall_s') / mean(baseline, 'wall_s')
-  return len(islands), [
-    100,
-    mean(islands, 'sync.period'),
-    time,
-    gap(islands, baseline),
-  ]
-
-
 def fine_tune():
   path = ROOT / 'experiments/studies/finetune/results.json'
   loss = json.loads(path.read_text('utf-8'))['measure']['held_out_loss']
   return 1, [loss[x] for x in ('original', 'islands', 'data_parallel')]
-
-
-def torchft():
-  ours, theirs = (
-    read(
-      'benchmarks/results/peers.jsonl',
-      size='30M',
-      system=x,
-      timeouts=timeouts,
-    )
-    for x, timeouts in (('diloco_jax', 'default'), ('torchft', 'shortest'))
-  )
-  return len(ours), [
-    x['metrics'][metric]['mean']
-    for metric in ('stall_s', 'megabytes_per_step')
-    for x in ours + theirs
-  ]
 
 
 def storm():
@@ -112,10 +86,8 @@ def storm():
 
 FIGURES = {
   'studies/traces/README.md': preemptions,
-  'headline/README.md': slow_link,
-  'studies/pretraining/README.md': pretraining,
-  'studies/finetune/README.md': fine_tune,
-  'benchmarks/peers.md': torchft,
+  'studies/parity/README.md': pretraining,
+  'studies/chat/README.md': fine_tune,
   'chaos/README.md': storm,
 }
 
@@ -123,6 +95,7 @@ FIGURES = {
 def table():
   """Returns the page that each row links to, and the row's other cells."""
   text = (ROOT / 'README.md').read_text('utf-8').partition('\n## Results')[2]
+  text = text.partition('\n## ')[0]
   _, *rows = re.findall(r'^\| (.*?) \| (.*) \|$', text, re.M)
   return [
     (re.search(r'\(experiments/([^)#]+)', name)[1], cells.split(' | '))
@@ -146,3 +119,35 @@ def test_a_row_agrees_with_its_data(page):
     f'{value:.{len(text.partition(".")[2])}f}'
     for text, value in zip(printed, values, strict=True)
   ]
+
+
+def gaps_to_data_parallelism():
+  """Yields the runs of each row on that page, and those of its baseline."""
+  parity = [x for x in read('studies/parity/results.jsonl') if x['seed']]
+  yield (
+    [x for x in parity if x['arm'].startswith(name)]
+    for name in ('Muon, four islands', 'Data parallelism, Muon')
+  )
+  for islands in 1, 4, 16, 32:
+    yield (
+      read('studies/scaling/islands.jsonl', islands=x) for x in (islands, 0)
+    )
+  larger = read('studies/scaling/results.csv')
+  yield (
+    [x for x in larger if not x['arm'].startswith('Data')],
+    [x for x in larger if x['arm'].startswith('Data') and 'Muon' in x['arm']],
+  )
+  yield pretraining_runs()
+
+
+def test_the_gaps_to_data_parallelism_agree_with_their_data():
+  page = ROOT / 'experiments/studies/parity/README.md'
+  rows = re.findall(r'^\|.*% \|$', page.read_text('utf-8'), re.M)
+  for row, (own, baseline) in zip(
+    rows, gaps_to_data_parallelism(), strict=True
+  ):
+    paired = [x for x in baseline if x['seed'] in {y['seed'] for y in own}]
+    assert row.endswith(
+      f'| {len(own)} | {mean(own, "eval_loss"):.4f} '
+      f'| {mean(paired, "eval_loss"):.4f} | {gap(own, paired):+.1f}% |'
+    )

@@ -1,6 +1,5 @@
 """Runs the example of a user's task, outer optimizer and merge rule."""
 
-import doctest
 import os
 import shutil
 import signal
@@ -190,6 +189,9 @@ class ManualTest(absltest.TestCase):
     settings, *parts = [
       code for x, code in docs_test.CODE_BLOCK.findall(page) if x == 'python'
     ]
+    tasks = (train_test.ROOT / 'docs' / 'tasks.md').read_text('utf-8')
+    blocks = docs_test.CODE_BLOCK.findall(tasks)
+    parts += [code for _, code in blocks if 'def make_task' in code]
     project = projects.make(self, settings=settings, mine='\n'.join(parts))
     config, _ = files.load(str(project / 'settings.py'))
     config.islands, config.steps, config.inner.lr = 2, 72, 0.1
@@ -198,11 +200,6 @@ class ManualTest(absltest.TestCase):
     run = config_lib.resolve(config)
     result = diloco_jax.run(assembly.make_task(run), run, 'virtual')
     np.testing.assert_allclose(result.params['kernel'], 1.0, atol=0.2)
-    tutorial = doctest.DocTestParser().get_doctest(
-      page.replace('```', ''), {}, 'tutorial', None, 0
-    )
-    runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS)
-    self.assertEqual(runner.run(tutorial).failed, 0)
 
 
 if __name__ == '__main__':

@@ -22,7 +22,7 @@ import types
 import pytest
 
 ROOT = pathlib.Path(__file__).parents[1]
-READERS = ('.report', 'tables.py', 'summary.py', 'merged_once.py')
+READERS = ('.report', 'tables.py', 'merged_once.py')
 QUICK = ('scavenging/run.py', 'table4/run.py')  # They finish without any WORK.
 # A command has started once it calls one of these.
 WORK = (
@@ -41,7 +41,7 @@ STARTED = 77
 
 
 def commands():
-  pages = [*(ROOT / 'experiments').rglob('README.md')]
+  pages = [*(ROOT / 'experiments').rglob('*.md')]
   texts = (x.read_text() for x in pages if 'benchmarks' not in x.parts)
   pattern = r'(?m)^(?:python |diloco-jax sweep ).*experiments.*'
   lines = (x for y in texts for x in re.findall(pattern, y.replace('\\\n', '')))

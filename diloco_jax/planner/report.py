@@ -392,7 +392,22 @@ def fits(plan: Plan, compiled: Compiled | None) -> bool:
 def as_json(
   plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
 ) -> str:
-  """Returns the plan as one JSON object, which docs/planning.md describes."""
+  """Returns the plan as one JSON object; docs/planning.md has the main keys.
+
+  The others are the fields of `Plan`, and these:
+
+  - `leaner`: The `flags` for less recomputation or fewer microbatches, their
+    `chip_bytes` and whether they were `compiled`, or null.
+  - `virtual`: In virtual time, the number of device `groups`, the `placement` of the
+    exchange, and the memory of the `first_device` and the `host`, by purpose.
+  - `host_load`: The shares of a period that `encoding` and `merging` take on one core.
+  - `syncer_cores`, `advised_cores`, `advised_shards`: The cores for merging, the same
+    with room for a faster step and for snapshots, and the fewest shards that keep up.
+  - `advised_bits_per_s`, `recoveries`: The advised links, and the `seconds` and
+    `bytes` of the `start`, a `rejoin` and a `syncer_restart` on them.
+  - `link_bits_per_s`, `overlaps`: The payload rate that an island needs while nothing
+    fails, and the `sync.overlap` for each link speed, or null if it is too slow.
+  """
   reason = (
     missing_compiler(plan.topology) if compiled is None else compiled.too_large
   )

@@ -13,6 +13,11 @@ from diloco_jax.telemetry.display import svg
 _STYLES = ('-', '--', ':', '-.')  # The colors repeat after ten arms.
 
 
+def label(arm: str) -> str:
+  """Returns an arm's name without the prefix that marks a function object."""
+  return re.sub(r'(?<==)__object__:(?:__main___)?', '', arm)
+
+
 def over_seeds(curves: Sequence[comparison.Curve]) -> np.ndarray:
   """Returns the seeds' curves as an array of the shape [seed, field, point].
 
@@ -67,9 +72,9 @@ def write(
     if evaluated := [x for x in own if x.losses]:
       points = over_seeds(evaluated)
       seconds, tokens, losses = points.mean(0).tolist()
-      by_time.append(svg.Series(arm, seconds, losses))
-      by_tokens.append(svg.Series(arm, tokens, losses))
-      bands[arm] = points.min(0)[2].tolist(), points.max(0)[2].tolist()
+      by_time.append(svg.Series(label(arm), seconds, losses))
+      by_tokens.append(svg.Series(label(arm), tokens, losses))
+      bands[label(arm)] = points.min(0)[2].tolist(), points.max(0)[2].tolist()
   charts, y_label = [], f'held-out {metric}'
   stem = re.sub(r'\W', '_', metric)[:100]
   for name, lines, x_label in (

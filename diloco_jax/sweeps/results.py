@@ -38,6 +38,7 @@ _HEAD = (
   'arm', 'seeds', 'held-out loss', 'gap to baseline, %', 'effective H',
   '{clock} s', 'MB sent', 'traffic',
 )  # fmt: skip
+_STYLE = 'body{max-width:90rem}'  # The table has many columns.
 _PARALLEL_GAP, _OPTIMIZER = 'gap_to_parallel', 'baseline_optimizer'
 
 
@@ -318,9 +319,9 @@ def write(
     page.section('Held-out loss', *charts),
     page.section(
       'Results',
-      page.table(head, arms),
+      page.table(head, [(figures.label(x), *more) for x, *more in arms]),
       *(f'<p>{html.escape(x)}</p>' for x in (*warnings, *notes)),
     ),
   )
-  disk.write_atomic(workdir / PAGE, page.document('Sweep', sections))
+  disk.write_atomic(workdir / PAGE, page.document('Sweep', sections, _STYLE))
   return rows, '\n'.join([comparison.as_text(head, arms), '', *notes])

@@ -4,7 +4,7 @@
   python experiments/benchmarks/accelerators.py fragments  # one of them
 
 The GPU cases need the extra `cuda`, and no GPU. `fragments` needs Linux.
-experiments/benchmarks/README.md describes the method.
+The host's times are medians of seven rounds, with CPU devices in place of GPUs.
 """
 
 import argparse

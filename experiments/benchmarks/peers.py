@@ -128,11 +128,12 @@ def main() -> None:
     folder = tempfile.mkdtemp(prefix='peers_')
     print(f'The logs of the trials are in {folder}.')
     measure(args, folder)
-  tables = report.tables(report.load(args.out))
+  results = report.load(args.out)
+  tables = report.tables(results)
   print(tables)
   is_committed = args.out.resolve() == report.RESULTS
   if page := args.page or (report.PAGE if is_committed else None):
-    report.write_page(page, tables)
+    report.write_page(page, tables if args.page else report.page_table(results))
 
 
 if __name__ == '__main__':

@@ -2,8 +2,14 @@
 
   python experiments/benchmarks/syncer.py --baseline=../release --out=FILE
 
-The method and the other parts are described in syncer.md. With --out, the default
-part also replaces the table in that page. It needs Linux.
+A real syncer process merges the fixed pseudo-gradients of stand-in islands
+(syncer_load.py), with a full quorum, two rounds in flight and no snapshots. It merges
+every fragment once, and is then timed in windows of six merges. The cost is its CPU
+time, and a merge counts a fragment's parameters once for each island. A second server
+with the same traffic and no computation gives the transport's share. --baseline names
+another checkout, whose windows alternate with these.
+
+It needs Linux and about 18 GB of memory.
 """
 
 import argparse
@@ -21,8 +27,6 @@ from typing import NamedTuple
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-DOCUMENT = HERE / 'syncer.md'
-MARKER = '<!-- tables -->'
 SYNCER, TRANSPORT, BASELINE = 'syncer', 'transport', 'baseline'
 WINDOW_MERGES = 6
 
@@ -199,10 +203,6 @@ def merges(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
       groups.append(measure(setting, codec, scratch, servers))
       yield from map(dataclasses.asdict, groups[-1])
   print(table(groups))
-  if args.out and not args.smoke:
-    before, _, after = DOCUMENT.read_text(encoding='utf-8').split(MARKER)
-    parts = before, f'\n\n{table(groups)}\n', after
-    DOCUMENT.write_text(MARKER.join(parts), 'utf-8')
 
 
 def start(args: argparse.Namespace, scratch: pathlib.Path) -> Iterator[dict]:
@@ -261,9 +261,7 @@ def main() -> None:
     '--baseline', type=pathlib.Path, help='A checkout to compare with.'
   )
   parser.add_argument('--depth', type=int, default=9, help='For --part=large.')
-  parser.add_argument(
-    '--smoke', action='store_true', help='One tiny setting; keeps syncer.md.'
-  )
+  parser.add_argument('--smoke', action='store_true', help='One tiny setting.')
   args = parser.parse_args()
   lines = []
   with tempfile.TemporaryDirectory() as folder:

@@ -48,7 +48,6 @@ def storms() -> str:
     return span([x[key] for x in crashes if x[key] is not None], 1)
 
   lines = {
-    'seeds': ', '.join(map(str, sorted(storm))),
     'faults injected': span(
       [sum(x['chaos']['injected'].values()) for x in runs], 0
     ),
@@ -75,7 +74,7 @@ def storms() -> str:
       [calm[x]['eval_loss'] for x in both]
     )
     lines['loss increase, paired by seed'] = share(ratios)
-  return table(['', 'mean (range)'], [list(x) for x in lines.items()])
+  return table(['Metric', 'Mean (range)'], [list(x) for x in lines.items()])
 
 
 def main() -> None:

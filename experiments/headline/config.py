@@ -6,7 +6,7 @@ Command:
     --workdir=runs/headline
 Expected time: About 45 minutes.
 Hardware: One CPU core.
-Result: See README.md.
+Result: See experiments/studies/traces/README.md.
 """
 
 from ml_collections import ConfigDict

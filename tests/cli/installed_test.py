@@ -103,6 +103,23 @@ def activated(prefix, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.untimed
+@pytest.mark.usefixtures('activated')
+def test_each_python_block_of_the_readme(tmp_path):
+  printed = ''
+  for k, code in enumerate(blocks('../README.md', 'py(?:thon|con)')):
+    (folder := tmp_path / str(k)).mkdir()
+    printed += run('python', '-c', code, cwd=folder)
+  losses = re.findall(r'^(.*?) +1 of 1 +(\S+)', printed, re.M)
+  assert {name for name, loss in losses if float(loss) < 2.6} == {
+    'damped',
+    'Decoupled MuLoCo',
+    'data parallelism',
+  }
+  assert (tmp_path / '0/runs/mine/sweep.html').is_file()
+
+
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.usefixtures('activated')
 def test_the_tutorial_of_the_first_run(tmp_path):

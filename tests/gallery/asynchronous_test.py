@@ -413,9 +413,11 @@ def test_fedstale_merges_nothing_twice_after_kills(tmp_path):
 
 def test_the_tutorial_runs():
   page = pathlib.Path(__file__).parents[2] / 'docs/asynchronous.md'
-  text = page.read_text('utf-8').replace('```', '\n')
-  test = doctest.DocTestParser().get_doctest(text, {}, page.name, None, 0)
-  assert doctest.DocTestRunner().run(test) == (0, 9)
+  text, names = page.read_text('utf-8'), {}
+  exec(text.split('```python')[1].partition('```')[0], names)
+  text = text.replace('```', '\n')
+  test = doctest.DocTestParser().get_doctest(text, names, page.name, None, 0)
+  assert doctest.DocTestRunner().run(test) == (0, 6)
 
 
 def test_the_order_of_precedence():

@@ -1,4 +1,4 @@
-"""The pages of the comparison and of the study of elasticity follow from their data."""
+"""The pages of the studies of methods follow from their data."""
 
 import collections
 import math
@@ -20,10 +20,26 @@ def nothing_is_trained(monkeypatch):
   monkeypatch.delattr(run, '_trainer')
 
 
-@pytest.mark.parametrize('study', [report, elasticity, traces])
-def test_the_page_has_the_rows_of_its_data(study):
-  lines = (study.run.HERE / 'README.md').read_text('utf-8').splitlines()
-  assert set(study.rows()) <= set(lines)
+def table(page):
+  """Returns the rows of a page's one table."""
+  lines = (run.HERE.parent / page).read_text('utf-8').splitlines()
+  _, _, *rows = (x for x in lines if x.startswith('|'))
+  return rows
+
+
+@pytest.mark.parametrize(
+  ('study', 'page', 'count'),
+  [
+    (report, 'methods/README.md', 15),
+    (elasticity, 'elasticity/README.md', 9),
+    (traces, 'traces/README.md', 8),
+    (traces, 'traces/asynchronous.md', 10),
+    (pace, 'pace/README.md', 6),
+  ],
+)
+def test_the_page_has_the_rows_of_its_data(study, page, count):
+  assert set(table(page)) <= set(study.rows())
+  assert len(set(table(page))) == count
 
 
 def test_all_methods_had_as_many_trials_and_default_to_their_best():
@@ -48,11 +64,6 @@ def test_decoupled_muloco_matches_the_pretraining_configs():
     for arm in (run.MULOCO, run.RECIPE)
   )
   assert method == pytest.approx(recipe, rel=0.01)
-
-
-def test_the_page_of_the_paces_has_the_rows_of_its_data():
-  lines = (pace.HERE / 'README.md').read_text('utf-8').splitlines()
-  assert set(pace.rows()) <= set(lines)
 
 
 def test_the_search_finds_a_minimum():

@@ -4,7 +4,7 @@ Command:
   diloco-jax syncer --config=connect --workdir=runs/connect
 Expected time: As long as your loops take for `steps`.
 Hardware: A CPU machine with about 20 bytes of memory for each parameter.
-Result: `diloco_jax.load` returns the model; see docs/tasks.md.
+Result: `diloco_jax.load` returns the model; see docs/loops.md.
 """
 
 from ml_collections import ConfigDict

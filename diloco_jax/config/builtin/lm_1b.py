@@ -40,7 +40,7 @@ def get_config() -> ConfigDict:
   config.inner.bf16 = True
   config.inner.warmup_steps = 1000
   # As in INTELLECT-1, a published run with 10B parameters; see
-  # docs/reference/methods.md.
+  # docs/presets.md.
   config.outer.lr = 0.7
   config.outer.momentum = 0.9
   # Larger fragments give IsoLoCo more matrices to merge in parallel.

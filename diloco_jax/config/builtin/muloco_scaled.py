@@ -5,7 +5,7 @@ Command:
 Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded. For more
 islands, add --config.islands=16 --config.launch.runtime=virtual.
-Result: experiments/studies/scaling/README.md measures 1 to 32 islands at sequence
+Result: experiments/studies/parity/README.md measures 1 to 32 islands at sequence
 length 64 and a global batch of 32.
 Paper: MuLoCo, arXiv 2505.23725, here with asynchronous islands.
 """

@@ -4,7 +4,7 @@ Command:
   diloco-jax train --config=resnet18_digits --workdir=runs/resnet18
 Expected time: A few minutes.
 Hardware: Two CPU cores and 6 GiB of memory. It needs the extra `vision`.
-Result: See experiments/studies/vision/README.md.
+Result: See experiments/studies/parity/README.md.
 Paper: He et al., arXiv 1512.03385, with the standard stem on 32 x 32 images.
 
 Pass `--config.data.path=FOLDER` to train on CIFAR-10 or MNIST files.

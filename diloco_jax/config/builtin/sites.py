@@ -5,7 +5,7 @@ Command:
 Expected time: It depends on the data. A step takes about 10 s on one CPU core.
 Hardware: A GPU, or a CPU with 4 GiB of memory, at each of two sites. It needs
 the extra `hf`. Set `init_from` for another model and `islands` for more sites.
-Result: See experiments/studies/sites/README.md.
+Result: See experiments/studies/chat/README.md.
 """
 
 from ml_collections import ConfigDict

@@ -6,7 +6,7 @@ Command:
 Expected time: About 20 minutes.
 Hardware: Two CPU cores and 16 GiB of memory. It needs the extra `hf` and
 downloads 270 MB.
-Result: See experiments/studies/finetune/README.md.
+Result: See experiments/studies/chat/README.md.
 """
 
 from ml_collections import ConfigDict

@@ -1,7 +1,7 @@
 """Finds the files of a corpus and streams their documents or tokens.
 
 `find` lists the inputs of a path, and `read` yields one input in chunks of a
-few megabytes. docs/reference/data.md describes the formats.
+few megabytes. docs/data.md describes the formats.
 """
 
 from diloco_jax.data.inputs.base import Conversations

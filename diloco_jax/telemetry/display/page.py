@@ -62,9 +62,9 @@ def headed(
   return f'<h3>{html.escape(title)}</h3>{made}' if made else ''
 
 
-def document(title: str, sections: Sequence[str]) -> str:
-  """The whole page; sections are HTML."""
+def document(title: str, sections: Sequence[str], style: str = '') -> str:
+  """The whole page; sections are HTML, and `style` is further CSS."""
   template = string.Template((_FILES / 'page.html').read_text('utf-8'))
   return template.substitute(
-    title=html.escape(title), style=STYLE, sections=''.join(sections)
+    title=html.escape(title), style=STYLE + style, sections=''.join(sections)
   )

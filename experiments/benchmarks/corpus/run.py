@@ -2,8 +2,11 @@
 
   python experiments/benchmarks/corpus/run.py [--sizes=0.3,3] [--folder=DIR] [--smoke]
 
-Each size is measured in new processes. The results go to results.json and to
-the table in README.md.
+Each size is measured in new processes. The results go to results.json.
+
+The corpus is one JSON Lines file of generated documents, in the page cache, and the
+tokenizer is a BPE model for it. The memory is the resident anonymous memory of all
+processes. The library's rate is that of `encode_batch_fast` on 50 MB in memory.
 """
 
 import argparse
@@ -26,7 +29,6 @@ from diloco_jax.data import token_cache  # noqa: E402
 from diloco_jax.data.options import DataOptions  # noqa: E402
 from experiments import results  # noqa: E402
 
-MARKER = '<!-- table -->'
 VOCAB = 16384
 SAMPLE_BYTES = 50e6  # For the library's own rate, before and after.
 LIBRARY_BATCH = 1024  # Documents.
@@ -223,10 +225,6 @@ def main() -> None:
   cores, commit = len(os.sched_getaffinity(0)), results.commit()
   stored = {'commit': commit, 'cores': cores, 'sizes': rows}
   (HERE / 'results.json').write_text(json.dumps(stored, indent=2) + '\n')
-  page = HERE / 'README.md'
-  head, _, tail = page.read_text('utf-8').split(MARKER)
-  body = f'{table(rows)}\n\nMeasured on {cores} CPU cores at commit {commit}.'
-  page.write_text(f'{head}{MARKER}\n\n{body}\n\n{MARKER}{tail}', 'utf-8')
 
 
 if __name__ == '__main__':

@@ -3,7 +3,7 @@
   sudo python experiments/benchmarks/lossy_link/run.py
 
 It needs iproute2 and iperf3, uses two network namespaces of its own, and writes
-the table of README.md.
+results.csv. Each rate is one measurement of 12 seconds.
 """
 
 import collections
@@ -33,7 +33,6 @@ from diloco_jax.transport import grpc
 BITS_PER_S, DELAY_S, QUEUE_S = 100e6, 0.05, 0.1
 WARM_UP_S, MEASURED_S = 4, 12
 HOST = '10.78.0.1'
-MARKER = '<!-- table -->'
 _TUNSETIFF, _TUN_WITHOUT_HEADER = 0x400454CA, 0x1001
 
 
@@ -131,10 +130,7 @@ def iperf_mbps(link: Link) -> float:
 
 
 def main() -> None:
-  lines = [
-    '| packet loss | upload, Mbit/s | download, Mbit/s | iperf3, Mbit/s |',
-    '|---|---|---|---|',
-  ]
+  lines = ['packet_loss,upload_mbps,download_mbps,iperf3_mbps']
   with tempfile.TemporaryDirectory() as name, Link() as link:
     run, folder = config.resolve(config.default_config()), pathlib.Path(name)
     serialization.save(run, folder)
@@ -143,12 +139,11 @@ def main() -> None:
     for loss in (0.0, 0.001, 0.01):
       link.loss = loss
       rates = [transport_mbps(link, x, name) for x in ('island', 'syncer')]
-      cells = ' | '.join(f'{x:.0f}' for x in (*rates, iperf_mbps(link)))
-      lines.append(f'| {loss:.1%} | {cells} |')
+      cells = ','.join(f'{x:.0f}' for x in (*rates, iperf_mbps(link)))
+      lines.append(f'{loss},{cells}')
       print(lines[-1], flush=True)
-  page, table = pathlib.Path(__file__).with_name('README.md'), '\n'.join(lines)
-  before, _, after = page.read_text('utf-8').split(MARKER)
-  page.write_text(f'{before}{MARKER}\n\n{table}\n\n{MARKER}{after}', 'utf-8')
+  path = pathlib.Path(__file__).with_name('results.csv')
+  path.write_text('\n'.join(lines) + '\n', 'utf-8')
 
 
 if __name__ == '__main__':

@@ -162,6 +162,11 @@ def tables(lines: Iterable[analysis.Result]) -> str:
   )
 
 
+def page_table(lines: Iterable[analysis.Result]) -> str:
+  """Returns the comparison at the largest size on loopback."""
+  return _metric_table(_by_key(lines), ['30M'], _COMPARED, with_verdicts=True)
+
+
 def has_markers(page: pathlib.Path) -> bool:
   return page.is_file() and page.read_text('utf-8').count(MARKER) == 2
 

@@ -2,8 +2,8 @@
 
 For each bug of `planted.py` the simulator runs seed after seed, with all
 checkers on, until one of them fails. A row of raw results for each bug goes to
-mutations.jsonl, and the table made of them into README.md, both beside this
-file. Exit code 1: a bug was not caught within --seeds.
+mutations.jsonl beside this file, and the table made of them is
+printed. Exit code 1: a bug was not caught within --seeds.
 """
 
 import argparse
@@ -72,7 +72,7 @@ def main() -> int:
   if not args.only:
     raw = HERE / 'mutations.jsonl'
     raw.write_text(''.join(json.dumps(row) + '\n' for row in rows))
-    tables.write(HERE / 'README.md', 'planted bugs', tables.of_planted(rows))
+    print(tables.of_planted(rows))
   return int(any(row['seeds'] is None for row in rows))
 
 

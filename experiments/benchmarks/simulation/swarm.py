@@ -2,7 +2,7 @@
 
 Resumes: a row for each chunk of seeds is appended to swarm_MODE.jsonl beside
 this file as soon as it is done, and chunks that are there are not run again.
-The tables of README.md are made of all rows. Rows of an older protocol say
+The printed tables are made of all rows. Rows of an older protocol say
 nothing of the present one: delete them after a change.
 
 Exit code 1: a seed failed; it is in the rows, and printed.
@@ -71,7 +71,7 @@ def main() -> int:
         flush=True,
       )
   rows = tables.read(path)
-  tables.write(HERE / 'README.md', args.mode, tables.of_swarm(rows))
+  print(tables.of_swarm(rows))
   failures = [x for row in rows for x in row['failures']]
   for failure in failures:
     print('FAILED', *failure)

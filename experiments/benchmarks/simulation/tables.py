@@ -1,4 +1,4 @@
-"""Tables of README.md, made of raw rows."""
+"""Tables of what the simulator has covered, made of raw rows."""
 
 from collections import Counter
 import json
@@ -13,15 +13,6 @@ def read(path: pathlib.Path) -> list[dict[str, Any]]:
   if not path.exists():
     return []
   return [json.loads(x) for x in path.read_text().splitlines()]
-
-
-def write(readme: pathlib.Path, name: str, table: str) -> None:
-  """Put a table between its two marks."""
-  begin, end = f'<!-- table: {name} -->', '<!-- end of table -->'
-  before, found, rest = readme.read_text().partition(begin)
-  assert found, begin
-  _, _, after = rest.partition(end)
-  readme.write_text(f'{before}{begin}\n{table}\n{end}{after}')
 
 
 def _words(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Prints the tables of README.md, and draws results.png.
+"""Prints the table of all runs, and draws results.png.
 
 python -m experiments.studies.elasticity.report
 """
@@ -47,18 +47,7 @@ def _cells(arm: str) -> str:
 
 
 def rows() -> Iterator[str]:
-  for rate in run.RATES:
-    arm = f'islands, rate {rate}'
-    goodput, parallel_s = (
-      column(arm, 'goodput').mean(),
-      _parallel(rate).mean(),
-    )
-    yield f'| {rate} | {goodput:.0%} | {_cells(arm)} | {parallel_s:,.0f} |'
-  for grown, published in PUBLISHED.items():
-    yield f'| {grown} | {_cells(f"growth to {grown}")} | {published:+.2%} |'
-  for name, own in run.ARMS.items():
-    if own.changes or own.is_data_parallel:
-      yield f'| {name} | {_cells(name)} |'
+  return (f'| {name} | {_cells(name)} |' for name in run.ARMS)
 
 
 def _draw(
@@ -77,6 +66,9 @@ def _draw(
 
 def main() -> None:
   print(*rows(), sep='\n')
+  for failures in run.RATES:
+    goodput = column(f'islands, rate {failures}', 'goodput').mean()
+    print(f'goodput at rate {failures}: {goodput:.0%}')
   figure = figure_lib.Figure((11, 3.4), layout='constrained')
   loss, duration, growth = figure.subplots(1, 3)
   arms = [f'islands, rate {x}' for x in run.RATES]

@@ -18,7 +18,6 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
 from diloco_jax.simulation.fleet import command
 
-MARKER = '<!-- tables -->'
 Row = dict[str, Any]
 
 
@@ -27,7 +26,7 @@ class Study:
   """A question to the model.
 
   Attributes:
-    folder: where run.py, README.md and results.csv are.
+    folder: where run.py and results.csv are.
     rows: makes the raw lines, from seeds.
     tables: of the lines, in Markdown.
     draw: the picture of the lines, as results.png; None: there is none.
@@ -57,21 +56,8 @@ def read(path: pathlib.Path) -> list[Row]:
     ]
 
 
-def write_page(study: Study, rows: list[Row]) -> None:
-  """The tables between the markers of README.md, and the picture."""
-  path = study.folder / 'README.md'
-  before, _, after = path.read_text('utf-8').split(MARKER)
-  text = study.tables(rows)
-  if study.draw is not None:
-    study.draw(study.folder / 'results.png', rows)
-    text += '\n\n![results](results.png)'
-  path.write_text(
-    f'{before}{MARKER}\n\n{text}\n\n{MARKER}{after}', encoding='utf-8'
-  )
-
-
 def main(study: Study, doc: str) -> None:
-  """Without --out also the page is made anew, from the lines."""
+  """Without --out also the picture is made anew, from the lines."""
   parser = argparse.ArgumentParser(description=doc.splitlines()[0])
   parser.add_argument(
     '--out', type=pathlib.Path, help='only write the raw lines, to this file'
@@ -81,8 +67,8 @@ def main(study: Study, doc: str) -> None:
   out.parent.mkdir(parents=True, exist_ok=True)
   command.write(out, study.rows())
   rows = read(out)
-  if args.out is None:
-    write_page(study, rows)
+  if args.out is None and study.draw is not None:
+    study.draw(study.folder / 'results.png', rows)
   print(study.tables(rows))
 
 

@@ -37,6 +37,12 @@ NAMES = {
 _COLORS = {
   x: 'C0' if k in methods.GALLERY else 'gray' for k, x in NAMES.items()
 } | {NAMES[run.MULOCO]: 'C2'}
+_KINDS = {
+  'C0': 'Published method',
+  'C2': 'Our method',
+  'gray': 'Baseline',
+  'C3': 'New method',
+}
 
 
 def _stored() -> dict[str, list[Result]]:
@@ -84,12 +90,13 @@ def draw(axes: axes_lib.Axes, found: Mapping[str, Sequence[Result]]) -> None:
   ranked = _ranked(found)
   line = 0.04 * np.ptp([losses.mean() for _, losses, _ in ranked])
   labels: list[tuple[float, float]] = []
+  dots = {}
   for name, losses, megabytes in ranked:
     color, mean = _COLORS.get(name, 'C3'), losses.mean()
     axes.plot(
       [megabytes] * 2, [losses.min(), losses.max()], color=color, alpha=0.5
     )
-    axes.plot(megabytes, mean, 'o', color=color)
+    (dots[color],) = axes.plot(megabytes, mean, 'o', color=color)
     # A label goes to the free side, and moves up until it is clear of the others.
     is_left = any(2 < x / megabytes < 4 for *_, x in ranked)
     is_left |= name in (NAMES[run.MULOCO], NAMES['qsr'])
@@ -116,6 +123,7 @@ def draw(axes: axes_lib.Axes, found: Mapping[str, Sequence[Result]]) -> None:
     ylabel='held-out loss, nats per byte',
   )
   axes.set_xlim(right=24 * max(x for x, _ in labels))
+  axes.legend(dots.values(), [_KINDS[x] for x in dots], loc='upper right')
   axes.grid(alpha=0.3)
 
 

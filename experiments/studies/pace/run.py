@@ -2,7 +2,7 @@
 
   python -m experiments.studies.pace.run [virtual] [processes] [non_iid]
 
-It trains the named parts, and prints the tables of README.md. The part `non_iid` needs
+It trains the named parts, and prints the table of README.md. The part `non_iid` needs
 the extra `vision`.
 """
 
@@ -76,8 +76,8 @@ def rows() -> Iterator[str]:
     if part == 'non_iid':
       forms |= {'eval_loss': '.3f', 'eval_accuracy': '.1%'}
     cells = [spread([x[k] for x in own], form) for k, form in forms.items()]
-    first = [f'`{part}`'] * (part in RUNTIMES)
-    yield f'| {" | ".join([*first, f"`{pace}`", *cells])} |'
+    cells += [''] * (4 - len(cells))
+    yield f'| `{part}` | `{pace}` | {" | ".join(cells)} |'
 
 
 def main(parts: Sequence[str]) -> int:

@@ -79,6 +79,7 @@ def main() -> None:
     print(
       f'| {islands or "Data parallelism"} | {len(found)}'
       f' | {statistics.fmean(losses[islands]):.4f}'
+      f' | {statistics.fmean(losses[BASELINE][: len(found)]):.4f}'
       f' | {statistics.fmean(found):+.1f}% ({min(found):+.1f} to {max(found):+.1f}) |'
     )
   del gaps[BASELINE]

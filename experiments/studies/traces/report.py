@@ -1,4 +1,4 @@
-"""Prints the tables of README.md, and draws headline.png and recipe.png.
+"""Prints the tables of the study, and draws headline.png and recipe.png.
 
 python -m experiments.studies.traces.report --g4dn=PATH
 """
@@ -194,9 +194,12 @@ def headline_figure(path: pathlib.Path) -> figure_lib.Figure:
     hours = _hours(seconds, headline.SPEEDUP)
     sizes = [sum(x.begin <= t < x.end for x in stays) for t in seconds]
     pool.step(hours, sizes, where='post', color='gray', lw=1)
-    pool.axvspan(trace_h, hours[-1], color='0.92', label='after the trace')
+    pool.axvspan(trace_h, hours[-1], color='0.92')
+    pool.text(
+      (trace_h + hours[-1]) / 2, 16, 'after\nthe trace',
+      fontsize='small', ha='center', va='center',
+    )  # fmt: skip
     pool.set(xlabel='hours', xlim=(0, hours[-1]), ylim=0)
-    pool.legend(fontsize='small', loc='lower center')
     loss.set(title=f'{link.capitalize()} link', ylim=(1.45, 3.0))
     loss.legend(fontsize='small', loc='upper right')
   panels[0, 0].set(ylabel=_LOSS)

@@ -204,12 +204,7 @@ def tables() -> str:
     'run', 'seeds', 'held-out images', 'pooled accuracy',
     'accuracy per seed, %', 'training images', 'kills',
   )  # fmt: skip
-  return '\n\n'.join(
-    (
-      study.table(header, body),
-      f'![accuracy after {steps} steps](results.png)',
-    )
-  )
+  return study.table(header, body)
 
 
 def main() -> None:
@@ -223,7 +218,6 @@ def main() -> None:
     return
   if not args.table:
     run_missing(args.steps, args.seeds, args.again)
-  study.put_tables(HERE, tables())
   print(tables())
 
 

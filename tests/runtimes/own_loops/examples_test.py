@@ -1,4 +1,4 @@
-"""The examples of docs/tasks.md run as it says."""
+"""The examples of docs/loops.md run as it says."""
 
 import ast
 import difflib
