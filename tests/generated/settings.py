@@ -155,7 +155,4 @@ NO_EFFECT = {
   'The warm-up and the stable phase end before the branch point.': (
     'branch:inner.warmup_steps branch:inner.decay_fraction'
   ),
-  'The revisions differ in the protocol, which one program lacks.': (
-    'one_program:sync.revision'
-  ),
 }
