@@ -319,7 +319,7 @@ def write(
     page.section('Held-out loss', *charts),
     page.section(
       'Results',
-      page.table(head, [(figures.label(x), *more) for x, *more in arms]),
+      page.table(head, [(figures.label(str(x)), *more) for x, *more in arms]),
       *(f'<p>{html.escape(x)}</p>' for x in (*warnings, *notes)),
     ),
   )
