@@ -132,10 +132,9 @@ def gaps_to_data_parallelism():
     yield (
       read('studies/scaling/islands.jsonl', islands=x) for x in (islands, 0)
     )
-  larger = read('studies/scaling/results.csv')
   yield (
-    [x for x in larger if not x['arm'].startswith('Data')],
-    [x for x in larger if x['arm'].startswith('Data') and 'Muon' in x['arm']],
+    read('studies/scaling/results.csv', arm=f'1 M, {x}')
+    for x in ('Muon, four islands', 'data parallelism, Muon')
   )
   yield pretraining_runs()
 

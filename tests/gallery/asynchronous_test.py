@@ -417,7 +417,7 @@ def test_the_tutorial_runs():
   exec(text.split('```python')[1].partition('```')[0], names)
   text = text.replace('```', '\n')
   test = doctest.DocTestParser().get_doctest(text, names, page.name, None, 0)
-  assert doctest.DocTestRunner().run(test) == (0, 6)
+  assert doctest.DocTestRunner().run(test) == (0, 7)
 
 
 def test_the_order_of_precedence():
