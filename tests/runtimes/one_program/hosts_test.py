@@ -32,7 +32,8 @@ read = mixture.TrainingBatches._batch_at
 
 def watched(self, positions):
   if 'WATCHED' in os.environ and positions.start >= 8:
-    print('READ', self.lane, len(positions), flush=True)
+    with open(os.environ['WATCHED'], 'a') as file:  # Gloo also writes to stdout.
+      print(self.lane, len(positions), file=file)
   if positions.start // 8 == int(os.environ.get('STOP_AT', -1)):
     del os.environ['STOP_AT']
     signal.raise_signal(signal.SIGTERM)
@@ -103,10 +104,8 @@ def summary(folder):
   return json.loads((folder / 'summary.json').read_text())
 
 
-def reads(text):
-  return {
-    x.removeprefix('READ ') for x in text.splitlines() if x.startswith('READ')
-  }
+def reads(path):
+  return set(path.read_text().splitlines())
 
 
 @pytest.mark.filterwarnings('default')
@@ -115,14 +114,14 @@ def test_they_stop_together_resume_and_export(train, prefix, tmp_path):
   # Checkpoints are written in the background all the time.
   flags = '--workdir=run --config.mesh.fsdp=2 --config.checkpoint.every_s=0.01'
   apart = {'OWN_DISKS': '1'}
-  codes, said = train(flags, {}, {'STOP_AT': '9', 'WATCHED': '1'})
+  codes, _ = train(flags, {}, {'STOP_AT': '9', 'WATCHED': 'first'})
   assert (codes, summary(tmp_path / 'run')['global_step']) == ([130, 130], 9)
-  assert reads(said[1]) == {'2 4', '3 4'}
+  assert reads(tmp_path / 'first') == {'2 4', '3 4'}
   assert train(flags, apart | {'STOP_AT': '18'}, apart)[0] == [130, 130]
   # With fewer devices, each process has half of the rows of every island.
-  codes, said = train(flags, {}, {'WATCHED': '1'}, devices=1)
+  codes, _ = train(flags, {}, {'WATCHED': 'last'}, devices=1)
   assert codes == [0, 0]
-  assert reads(said[1]) == {f'{m} 4' for m in range(4)}
+  assert reads(tmp_path / 'last') == {f'{m} 4' for m in range(4)}
   resumed, whole = summary(tmp_path / 'run'), summary(tmp_path / 'whole')
   print(
     'difference in the held-out loss:',
