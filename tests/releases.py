@@ -40,9 +40,8 @@ def is_in_history(release):
   return not subprocess.call(words, cwd=ROOT, stderr=subprocess.DEVNULL)
 
 
-@functools.cache
-def _process(release):
-  """Starts a process that serves all calls, so that JAX is imported once."""
+def unpack(release):
+  """Returns a temporary folder that holds the release's package."""
   if not is_in_history(release):
     raise LookupError(f'this needs commit {release}; run git fetch --unshallow')
   archive = subprocess.check_output(
@@ -51,6 +50,13 @@ def _process(release):
   folder = tempfile.mkdtemp()
   atexit.register(shutil.rmtree, folder, ignore_errors=True)
   subprocess.run(['tar', '-xC', folder], input=archive, check=True)
+  return folder
+
+
+@functools.cache
+def _process(release):
+  """Starts a process that serves all calls, so that JAX is imported once."""
+  folder = unpack(release)
   variables = {
     _VARIABLE: release,
     'PYTHONPATH': f'{folder}{os.pathsep}{ROOT}',

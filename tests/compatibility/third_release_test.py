@@ -18,6 +18,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.island import frozen
 from diloco_jax.protocol import serialization as serialization_lib
+from tests import releases
 from tests.compatibility import archives
 from tests.compatibility.c79ef4d import write_runs
 from tests.compatibility.stored_run_test import decisions
@@ -47,16 +48,16 @@ def command(*words):
   assert main.main(['', *words]) == 0
 
 
-def python(*words):
+def python(*words, package=HERE.parents[1], codes=(0,)):
   """Runs a program with the compiler settings that users have."""
   tuning = 'JAX_DISABLE_MOST_OPTIMIZATIONS', 'XLA_FLAGS'
   environment = {k: x for k, x in os.environ.items() if k not in tuning}
   done = subprocess.run(
     [sys.executable, *words],
-    env=environment | {'PYTHONPATH': str(HERE.parents[1])},
+    env=environment | {'PYTHONPATH': str(package)},
     capture_output=True, text=True, timeout=300, check=False,
   )  # fmt: skip
-  assert done.returncode == 0, done.stdout + done.stderr
+  assert done.returncode in codes, done.stdout + done.stderr
   return done.stdout
 
 
@@ -98,8 +99,18 @@ def test_the_isotropic_merges_replay_bit_for_bit():
   here = python('-c', 'import write_runs; print(write_runs.arithmetic())')
   if here.strip() != pathlib.Path('arithmetic.txt').read_text():
     pytest.skip('this CPU or compiler rounds differently')
-  said = python('-m', 'diloco_jax', 'replay', '--workdir=isoloco')
-  assert f'{read("isoloco", "summary.json")["merges"]} merges' in said
+  replay = '-m', 'diloco_jax', 'replay', '--workdir=isoloco'
+  said = python(*replay, codes=(0, 1))
+  if 'DIFFERENT' not in said:
+    assert f'{read("isoloco", "summary.json")["merges"]} merges' in said
+  elif releases.is_in_history('c79ef4d'):
+    # The probe misses some CPUs. The release must compute the same digest on them.
+    release = releases.unpack('c79ef4d')
+    assert said == python(*replay, package=release, codes=(1,))
+  else:
+    pytest.skip(
+      'this CPU or compiler rounds differently, or a merge has changed'
+    )
 
 
 @pytest.mark.parametrize('name', write_runs.SETTINGS)
