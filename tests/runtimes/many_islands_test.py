@@ -39,5 +39,8 @@ def test_virtual_time_compiles_nothing_per_island(caplog):
       diloco_jax.run(task, config, 'virtual')
     return sum(x.startswith('Compiling') for x in caplog.messages)
 
-  compilations(2)  # This fills the caches that outlive a run.
-  assert 0 < compilations(8) <= compilations(2) + 2
+  # This fills the caches that outlive a run. With fewer islands, some variants of
+  # the rebase would not occur.
+  compilations(8)
+  # Each of the two fragments has a program that combines 16 contributions.
+  assert 0 < compilations(16) <= compilations(8) + 2
