@@ -25,7 +25,14 @@ RESUMED = {'sync.fragments': 1, 'sync.overlap': 0}
   ('adopt', 'feeds_back'),
   [('overwrite', False), ('blend', False), ('rebase', False), ('rebase', True)],
 )
-def test_a_copy_of_a_built_in_rule_on_unequal_islands(adopt, feeds_back):
+def test_a_copy_of_a_built_in_rule_on_unequal_islands(
+  adopt, feeds_back, monkeypatch
+):
+  # An own rule runs on the host. The devices would round a built-in one differently,
+  # which can move a value to the next level of its codec.
+  monkeypatch.setattr(
+    'diloco_jax.runtimes.virtual.conditions.alters_payloads', lambda _: True
+  )
   settings = UNEQUAL | {'sync.adopt': adopt}
   feedback = {'sync.error_feedback': True, 'sync.error_decay': 0.5}
   built_in = parts.run('virtual', settings | (feedback if feeds_back else {}))
