@@ -29,9 +29,14 @@ def _changed(stage, old, new):
   if old['status'] != new['status']:
     yield 'status'
   elif old['status'] == 'ok' and programs.is_reproducible(stage):
+    if old['rejected'] != new['rejected']:
+      yield 'rejected'
+    if old['rejected'] and stage['runtime'] == 'threads':
+      return  # Real time decides how many steps a quarantine costs.
     if abs(new['tokens'] - old['tokens']) > TOKENS_TOLERANCE * old['tokens']:
       yield 'tokens'
-    yield from (x for x in ('rejected', 'warnings') if old[x] != new[x])
+    if old['warnings'] != new['warnings']:
+      yield 'warnings'
 
 
 def _stages(program, old, new):

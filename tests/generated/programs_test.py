@@ -56,6 +56,25 @@ def test_a_worse_loss_or_another_warning_fails_unless_it_is_accepted():
   assert not differences.unexplained(21, results, scale=1.3, accepted=[row])
 
 
+@pytest.mark.parametrize(
+  ('runtime', 'rejected', 'expected'),
+  [
+    ('virtual', [0, 1], ['tokens', 'warnings']),
+    ('threads', [0, 1], []),
+    ('threads', [0], ['rejected']),
+    ('threads', [], ['rejected', 'tokens', 'warnings']),
+  ],
+)
+def test_only_a_quarantine_in_real_time_excuses_lost_tokens(
+  runtime, rejected, expected
+):
+  stage = {'runtime': runtime, 'file': {'preset': 'diloco'}, 'flags': {}}
+  same = {'status': 'ok', 'trained_loss': 0.2}
+  old = same | {'tokens': 5000, 'rejected': rejected, 'warnings': []}
+  new = same | {'tokens': 4500, 'rejected': [0, 1], 'warnings': ['a new one']}
+  assert list(differences._changed(stage, old, new)) == expected
+
+
 def test_every_accepted_difference_has_a_reason():
   required = {'release', 'programs', 'reason'}
   for row in differences.ACCEPTED:
