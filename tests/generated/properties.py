@@ -204,6 +204,8 @@ def no_healthy_run_reports_a_spike(program, results):
     has_learned = (
       program['config'] or x['trained_loss'] < tasks.UNTRAINED_LOSS / 2
     )
+    if x['rejected'] and changes_abruptly(program):
+      continue  # A quarantine resets the optimizer, and the training loss does jump.
     spikes = re.findall('loss spike.*', x['output'])
     if spikes and has_learned and not _corrupt(program):
       if not _is_unstable(program, k):
