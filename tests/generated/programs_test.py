@@ -36,9 +36,11 @@ def test_program(seed):
   assert not differences.unexplained(seed, results), program
   violated = properties.violations(program, results)
   if violated and seed not in programs.IN_CI:
-    shared = releases.call(RELEASE, properties.violated_by, program)
-    if violated.keys() <= shared.keys():
-      pytest.xfail(f'The release {RELEASE} has this fault too: {violated}')
+    # In real time, a single run of the release can miss a fault that it has.
+    for _ in range(5 if programs.uses_real_time(program) else 1):
+      shared = releases.call(RELEASE, properties.violated_by, program)
+      if violated.keys() <= shared.keys():
+        pytest.xfail(f'The release {RELEASE} has this fault too: {violated}')
   assert not violated, program
 
 
