@@ -108,9 +108,7 @@ def test_the_isotropic_merges_replay_bit_for_bit():
     release = releases.unpack('c79ef4d')
     assert said == python(*replay, package=release, codes=(1,))
   else:
-    pytest.skip(
-      'this CPU or compiler rounds differently, or a merge has changed'
-    )
+    pytest.skip('this needs commit c79ef4d; run git fetch --unshallow')
 
 
 @pytest.mark.parametrize('name', write_runs.SETTINGS)
