@@ -8,6 +8,7 @@ i % lanes == m, so islands never train on the same sample in one epoch.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+import functools
 import itertools
 import math
 import mmap
@@ -122,6 +123,10 @@ class Batches(Iterator[dict[str, np.ndarray]]):
   process gets the source as its class is pickled.
   """
 
+  # A subclass need not call this constructor.
+  _source: grain.RandomAccessDataSource | None = None
+  _is_stacked = False
+
   def __init__(
     self,
     source: Any,
@@ -145,12 +150,28 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self._set_lease(batch, lease)
     if not len(source):
       raise UserError([Problem('data', '0 samples', 'at least one', '')])
+    self._source = source
     self._collate = collate
+    self._is_stacked = collate is stacked
     self._made_of = (source, batch, lease, seed, collate)
     self._dataset = (
       grain.MapDataset.source(source).seed(seed).shuffle().repeat()
     )
     self._form: Any = None  # of every sample
+
+  # Unlike `property`, this lets a subclass have an attribute of the same name.
+  @functools.cached_property
+  def source(self) -> grain.RandomAccessDataSource | None:
+    """The source that the constructor was given, or None if there is none."""
+    return self._source
+
+  @property
+  def stacks_rows(self) -> bool:
+    """Whether each batch is just independent, shuffled rows, stacked."""
+    return self._is_stacked and all(
+      getattr(type(self), name) is getattr(Batches, name)
+      for name in ('__iter__', '__next__', '_batch_at')
+    )
 
   def _set_lease(self, batch: int, lease: Lease) -> None:
     assert 0 <= lease.lane < lease.lanes, lease

@@ -6,7 +6,8 @@ values, which survive flips and rotations, or else not at all.
 """
 
 import collections
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+import copy
 import functools
 import hashlib
 import logging
@@ -19,12 +20,39 @@ import xxhash
 
 _ROWS = 1024
 _READS_MIN = 256
+_COMPARED_ROWS = 16
 
 
 class _Pass(NamedTuple):
   key: str  # The digest of everything that was read.
   digests: dict[str, list[bytes]]  # Of each sample, by field.
   integers: dict[str, list[int]]  # The values of fields such as labels.
+
+
+def _leaves(value: object, name: str = '') -> Iterator[tuple[str, object]]:
+  """Yields the arrays, numbers and strings of a nested value, with paths."""
+  if isinstance(value, Mapping):
+    for key in sorted(value, key=str):
+      yield from _leaves(value[key], f'{name}/{key}')
+  elif isinstance(value, tuple) or (
+    isinstance(value, list) and not all(map(np.isscalar, value))
+  ):
+    for index, part in enumerate(value):
+      yield from _leaves(part, f'{name}/{index}')
+  else:
+    yield name, value
+
+
+def _fields(row: object) -> Iterator[tuple[str, object]]:
+  """Yields a sample's fields. Stored keys depend on how they are divided."""
+  named = row if isinstance(row, Mapping) else {'': row}
+  for name in sorted(named):
+    try:
+      np.asarray(named[name])
+    except ValueError:  # Its parts have different shapes.
+      yield from _leaves(named[name], name)
+    else:
+      yield name, named[name]
 
 
 def _read(
@@ -36,12 +64,10 @@ def _read(
   digests = collections.defaultdict(list)
   integers = collections.defaultdict(list)
   for k in indices:
-    row = source[k]
-    named = row if isinstance(row, Mapping) else {'': row}
-    for name in sorted(named):
-      array = np.asarray(named[name])
+    for name, value in _fields(source[k]):
+      array = np.asarray(value)
       if array.dtype.hasobject:  # Its bytes would be addresses.
-        data = repr(named[name]).encode()
+        data = repr(value).encode()
       else:
         data = (np.sort(array, axis=None) if sort else array).tobytes()
       whole.update(data)
@@ -62,6 +88,16 @@ def _follow_index(values: Sequence[int], indices: Sequence[int]) -> bool:
   ordered = [x for _, x in sorted(zip(indices, values, strict=True))]
   period = max(1, max(values) + 1)
   return ordered == sorted(values) or values == [k % period for k in indices]
+
+
+def _identify(
+  stable: Mapping[str, list[bytes]], first: _Pass, indices: Sequence[int]
+) -> bool:
+  """Returns whether other data would differ in one of the stable fields."""
+  return any(
+    len(set(digests)) > 1 and not _follow_index(first.integers[name], indices)
+    for name, digests in stable.items()
+  )
 
 
 @functools.lru_cache(maxsize=1)  # A run describes its source several times.
@@ -89,11 +125,49 @@ def of(source: grain.RandomAccessDataSource) -> str:
   first = _read(source, indices)
   stable = _stable(*(_read(source, indices, sort=True) for _ in range(2)))
   stable |= _stable(first, _read(source, indices))
-  if all(
-    len(set(digests)) == 1 or _follow_index(first.integers[name], indices)
-    for name, digests in stable.items()
-  ):
+  if not _identify(stable, first, indices):
     _warn(id(source), type(source).__name__)
   return hashlib.sha256(
     repr((count, sorted(stable.items()))).encode()
   ).hexdigest()
+
+
+def _sample(
+  source: grain.RandomAccessDataSource, indices: Sequence[int]
+) -> tuple[_Pass, _Pass]:
+  """Reads each row once, and digests its values as they are and sorted."""
+  # A source may refill one array for every row.
+  rows = [copy.deepcopy(dict(_leaves(source[k]))) for k in indices]
+  places = range(len(rows))
+  return _read(rows, places), _read(rows, places, sort=True)
+
+
+def are_equal(
+  one: grain.RandomAccessDataSource, other: grain.RandomAccessDataSource
+) -> bool:
+  """Returns whether two sources are known to hold the same rows.
+
+  Distinct sources of equal length are compared in 16 rows, which are read twice
+  from `one` and once from `other`. What random augmentation changes is left
+  out, and the result is False if the rest does not identify the data.
+  """
+  if one is other:
+    return True
+  count = len(one)
+  if count != len(other) or not count:
+    return count == len(other)
+  last = _COMPARED_ROWS - 1
+  indices = [k * (count - 1) // last for k in range(_COMPARED_ROWS)]
+  first, first_sorted = _sample(one, indices)
+  again, again_sorted = _sample(one, indices)
+  theirs, theirs_sorted = _sample(other, indices)
+  if first.key == again.key:
+    return first.digests == theirs.digests
+  stable = _stable(first_sorted, again_sorted) | _stable(first, again)
+  shared = _stable(first_sorted, theirs_sorted) | _stable(first, theirs)
+  return (
+    first.digests.keys() == theirs.digests.keys()
+    and _stable(first, again).keys() <= _stable(first, theirs).keys()
+    and stable.keys() <= shared.keys()
+    and _identify(stable, first, indices)
+  )
