@@ -171,3 +171,21 @@ def are_equal(
     and stable.keys() <= shared.keys()
     and _identify(stable, first, indices)
   )
+
+
+def sampled(source: grain.RandomAccessDataSource) -> str:
+  """Returns a key of the length and of 16 rows, or '' if they identify nothing.
+
+  What random augmentation changes is left out.
+  """
+  count = len(source)
+  last = _COMPARED_ROWS - 1
+  indices = [k * (count - 1) // last for k in range(_COMPARED_ROWS)]
+  first, first_sorted = _sample(source, indices)
+  again, again_sorted = _sample(source, indices)
+  stable = _stable(first_sorted, again_sorted) | _stable(first, again)
+  if first.key != again.key and not _identify(stable, first, indices):
+    return ''
+  return xxhash.xxh3_64_hexdigest(
+    repr((count, sorted(stable.items()))).encode()
+  )

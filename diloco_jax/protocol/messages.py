@@ -144,6 +144,9 @@ ISLAND_STATES = (
   PAUSED,
 )  # fmt: skip
 
+# In `Hello.source_keys`, for data that no other island is known to have.
+UNKNOWN_SOURCE = '?'
+
 ISLAND = 'island'
 EVALUATOR = 'evaluator'
 ROLES = (ISLAND, EVALUATOR)
@@ -200,7 +203,9 @@ class Hello:
   makes_start: bool = added(False)  # It may have the initial parameters.
   state_size: StateSize | None = added(None)
   sources: Sources | None = added(None)
-  source_keys: tuple[str, ...] = added(())  # One for each weight of `sources`.
+  # One for each weight of `sources`. From revision 9, an island that borrows
+  # undeclared data sends a key of its sampled rows, or UNKNOWN_SOURCE.
+  source_keys: tuple[str, ...] = added(())
 
 
 @frozen

@@ -79,6 +79,7 @@ class Account(NamedTuple):
   incarnation: int = 0
   skips: bool = False  # Of `offered`, see `messages.Offer`.
   data: m.DataSet | None = None
+  source: str = ''  # Identifies undeclared data; see `messages.Hello`.
 
   @property
   def key(self) -> str:
@@ -309,7 +310,11 @@ def entered(ledger: Ledger, kind: str, line: Mapping[str, Any]) -> Ledger:
     # These steps read samples before `begin`.
     step += int(line.get('repeats', 0))
     account = Account(batch, step, (own,), bool(line['borrows']), since=step)
-    account = account._replace(incarnation=int(line['incarnation']), data=data)
+    account = account._replace(
+      incarnation=int(line['incarnation']),
+      data=data,
+      source=str(line.get('source', '')),
+    )
   else:
     account = ledger.accounts[island]
     pool = ledger.pool_of(account.key)

@@ -80,7 +80,8 @@ def _state(
   island_data.refuse_demo(folder, task, 'to estimate the model state from', fix)
   run = assembly.without_optimizer(run)
   with jax_context.without_mesh(task, run):
-    trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
+    pooled = assembly.with_workers(run, task)
+    trainer = assembly.make_measurer(run, pooled, beside=True, workdir=folder)
     return jax.device_get(trainer.state_for(trainer.put(params)))
 
 

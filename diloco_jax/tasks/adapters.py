@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 import functools
 import inspect
 from typing import Generic, TypeVar
+import weakref
 
 from flax import linen
 from flax import nnx
@@ -17,6 +18,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks import partitioning
 from diloco_jax.tasks.flax_module import FlaxModule
 from diloco_jax.tasks.partitioning import Rules
+from diloco_jax.telemetry import logs
 
 M = TypeVar('M', bound=nnx.Module)
 Metrics = dict[str, jax.Array]
@@ -25,6 +27,8 @@ Batches = Callable[[str, Lease | None], Iterable[PyTree]]
 AxisRules = (
   Mapping[str, partitioning.Axes] | Iterable[tuple[str, partitioning.Axes]]
 )
+# This is no attribute of a task, because a sweep would take it for an edit.
+_warned_tasks: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 def _require(holds: bool, argument: str, got: str, expected: str) -> None:
@@ -192,6 +196,7 @@ class NnxTask(_Adapter, Generic[M]):
   ) -> tuple[jax.Array, tuple[PyTree, Metrics]]:
     """Returns the loss, the new model state and the metrics of a batch."""
     model = self._module.merged(params, state, key)
+    stored = self._stored_means(model)
     _set_mode(model, train)
     more = (
       {'rngs': nnx.Rngs(jax.random.fold_in(key, 1 << 30))}
@@ -199,7 +204,28 @@ class NnxTask(_Adapter, Generic[M]):
       else {}
     )
     loss, metrics = _with_metrics(self._loss(model, batch, **more))
+    replaced = [k for k, (x, old) in stored.items() if x.get_value() is not old]
+    if replaced and self not in _warned_tasks:
+      _warned_tasks.add(self)
+      logs.tell(
+        logs.WARNING,
+        f'the frozen layer {replaced[0]!r} has use_running_average=True, but'
+        ' training mode replaces its stored statistics. To keep them, call'
+        ' eval() on the layer in your loss. If they should change, build it with'
+        ' use_running_average=False',
+      )
     return loss, (self._module.statistics(model) if train else state, metrics)
+
+  def _stored_means(self, model: M) -> dict[str, tuple[nnx.Variable, PyTree]]:
+    """Returns the means of the frozen BatchNorm layers that are built to use them."""
+    found = {}
+    for path, layer in nnx.iter_modules(model) if self._frozen else ():
+      if isinstance(layer, nnx.BatchNorm) and layer.use_running_average:
+        own = nnx.state(layer, nnx.Param)
+        paths = ('/'.join(map(str, (*path, name))) for name in own)
+        if all(map(self.is_frozen, paths)):
+          found['/'.join(map(str, path))] = layer.mean, layer.mean.get_value()
+    return found
 
 
 def _is_sown(collection: PyTree) -> bool:

@@ -9,8 +9,8 @@ import jax
 # traces, and the others.
 TRACED_MEMBERS = ('init', 'loss', 'inner_optimizer')
 OTHER_MEMBERS = (
-  'batches', 'batch_tokens', 'describe_data', 'is_frozen', 'microbatch_weight',
-  'places_itself', 'sharding_rules',
+  'batches', 'batch_tokens', 'describe_data', 'is_frozen', 'joins_batches',
+  'microbatch_weight', 'places_itself', 'sharding_rules',
 )  # fmt: skip
 
 
@@ -33,6 +33,9 @@ class Task(Protocol):
   `microbatch_weight(batch, key)`
     Returns the traced number of terms in the training loss, where `batch_tokens`
     cannot know it.
+  `joins_batches`
+    Is true if data parallelism may give `loss` the concatenated batches of its
+    workers, and false if rows refer to each other. By default, that is checked.
   `is_frozen(path)`
     Returns whether a parameter is left out of training and merging.
   `describe_data()`

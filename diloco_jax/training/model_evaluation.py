@@ -4,7 +4,8 @@ It needs no optimizer, donates nothing, and remembers only which warnings it has
 On a mesh of several devices, it must run on the training thread, between two steps.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+import collections
+from collections.abc import Callable, Iterable, Iterator, Sequence
 import itertools
 import math
 
@@ -27,39 +28,106 @@ from diloco_jax.training.placed_model import with_task_metrics
 STATE_BATCHES = 50
 
 
-class _StateBatches:
-  """The numbered batches of an estimate, which are read anew for each pass."""
+def _copied(x: PyTree) -> PyTree:
+  """A task may fill a NumPy array again for its next batch."""
+  return x.copy() if isinstance(x, np.ndarray) else x
 
-  def __init__(self, read: Callable[[str, Lease], Iterable[PyTree]]) -> None:
+
+class _StateBatches:
+  """The numbered batches of an estimate, which are read anew for each pass.
+
+  The leases take turns. The number of batches does not depend on which of them
+  can be read, so the processes of one mesh run the same programs.
+  """
+
+  def __init__(
+    self,
+    read: Callable[[str, Lease], Iterable[PyTree]],
+    leases: Sequence[Lease],
+  ) -> None:
     self._read = read
+    self._leases = leases
+
+  def _of(self, lease: Lease) -> Iterator[PyTree]:
+    for batch in self._read('train', lease):
+      yield jax.tree.map(_copied, batch)
+
+  def _in_turn(self) -> Iterator[PyTree]:
+    waiting = collections.deque(map(self._of, self._leases))
+    errors = []
+    while waiting:
+      batches = waiting.popleft()
+      try:
+        batch = next(batches)
+      except StopIteration:
+        continue
+      except Exception as error:  # This machine may lack an island's data.
+        errors.append(error)
+        continue
+      waiting.append(batches)
+      yield batch
+    if len(errors) == len(self._leases):
+      raise errors[0]
 
   def __iter__(self) -> Iterator[tuple[int, PyTree]]:
-    batches = self._read('train', Lease(0, 1, 0, -1))
-    return enumerate(itertools.islice(batches, STATE_BATCHES))
+    count = STATE_BATCHES + -STATE_BATCHES % len(self._leases)
+    return enumerate(itertools.islice(self._in_turn(), count))
 
 
 class ModelEvaluation:
   """The programs that evaluate a model."""
 
-  def __init__(self, model: PlacedModel, has_batch_keys: bool = True) -> None:
-    """With `has_batch_keys`, each held-out batch has a random key of its own."""
+  def __init__(
+    self,
+    model: PlacedModel,
+    has_batch_keys: bool = True,
+    state_leases: Callable[[], Sequence[Lease]] | None = None,
+  ) -> None:
+    """Compiles nothing yet.
+
+    Args:
+      model: The model on its mesh.
+      has_batch_keys: Whether each held-out batch has a random key of its own.
+      state_leases: Returns the samples from which the model state is estimated,
+        with equal weights. By default, they are those of a single data shard.
+    """
     self._model = model
     self._has_batch_keys = has_batch_keys
+    self._state_leases = state_leases or (lambda: [Lease(0, 1, 0, -1)])
     self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
-    self._measure = jax.jit(
+    self._measure = self._jit_evaluation(model.batch_sharding)
+    self._measure_replicated = self._jit_evaluation(model.replicated)
+    self._follow = jax.jit(
+      model.loss, out_shardings=(model.replicated, model.state_shardings)
+    )
+
+  def _jit_evaluation(
+    self, batch_sharding: jax.sharding.Sharding
+  ) -> jax.stages.Wrapped:
+    model = self._model
+    return jax.jit(
       self._evaluate_batch,
       in_shardings=(
         model.param_shardings,
         model.state_shardings,
-        model.batch_sharding,
+        batch_sharding,
         model.frozen_shardings,
         model.replicated,
       ),
       out_shardings=model.replicated,
     )
-    self._follow = jax.jit(
-      model.loss, out_shardings=(model.replicated, model.state_shardings)
-    )
+
+  def _measured(
+    self, params: PyTree, state: PyTree, batch: PyTree, number: int
+  ) -> dict[str, jax.Array]:
+    """Evaluates a batch. If the devices do not divide it, each gets all rows."""
+    model = self._model
+    measure, where = self._measure, model.batch_sharding
+    parts = sharding.batch_parts(model.mesh)
+    if any(np.ndim(x) and len(x) % parts for x in jax.tree.leaves(batch)):
+      measure, where = self._measure_replicated, model.replicated
+    placed = sharding.place_batch(batch, where)
+    return measure(params, state, placed, model.frozen, np.int32(number))
 
   def trace(self, batch: PyTree) -> jax.stages.Traced:
     """Returns the evaluation of a batch of these shapes as a program."""
@@ -85,7 +153,7 @@ class ModelEvaluation:
       key = jnp.where(number == 0, key, jax.random.fold_in(key, number))
     params = self._model.whole(params, frozen)
     loss, _, metrics = self._model.task_loss(params, state, batch, key, False)
-    return {'loss': loss.astype(jnp.float32), **metrics}
+    return with_task_metrics({'loss': loss.astype(jnp.float32)}, metrics)
 
   def state_for(
     self,
@@ -111,11 +179,8 @@ class ModelEvaluation:
 
     def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
       between()
-      placed = sharding.place_batch(numbered[1], self._model.batch_sharding)
       try:
-        measured = self._measure(
-          params, state, placed, self._model.frozen, np.int32(0)
-        )
+        measured = self._measured(params, state, numbered[1], 0)
       except Exception:  # Evaluation may need fields that only test data has.
         return math.nan
       return float(measured['loss'])
@@ -126,12 +191,14 @@ class ModelEvaluation:
       trained = running_statistics.Trained(
         self._model.put_state(found), forward, evaluate
       )
+    leases = self._state_leases()
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._model.init_state(),
-      _StateBatches(self._model.task.batches),
+      _StateBatches(self._model.task.batches, leases),
       trained,
       evaluate,
+      are_alike=len(leases) == 1,
     )
 
   def evaluate(
@@ -151,10 +218,7 @@ class ModelEvaluation:
       tokens = validation.batch_tokens(self._model.task, batch)
       if not tokens:  # Its means are 0 / 0.
         continue
-      placed = sharding.place_batch(batch, self._model.batch_sharding)
-      measured = self._measure(
-        params, state, placed, self._model.frozen, np.int32(number)
-      )
+      measured = self._measured(params, state, batch, number)
       if not math.isfinite(measured['loss']):
         skipped[number] = tokens
         continue

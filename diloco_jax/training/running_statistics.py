@@ -6,7 +6,8 @@ decay, this module measures m and removes the remainder, as Adam's bias
 correction does.
 
 Other state is learned, such as the codebook of a VQ-VAE. The parameters were
-trained for it, so it continues from an island's trained state.
+trained for it, so it continues from an island's trained state. An average that no
+batch affects, such as one of the weights, is kept as the island has it.
 
 The estimate assumes that the momentum is constant and that the model uses the
 averages as they are. It is therefore compared with the island's state.
@@ -165,6 +166,28 @@ def _statistics(
   if are_unused(averages):
     return list(averages)
   return [k for k in averages if are_unused([k])]
+
+
+def _without_data(
+  update: Update, state: PyTree, sample: Sequence[PyTree], averages: list[int]
+) -> list[int]:
+  """Returns the averages that no batch affects, such as one of the weights."""
+  first = _on_host(update(state, sample[0]), averages)
+  # The batches may all be equal, as in full-batch training.
+  zeros = jax.tree.map(
+    lambda x: np.zeros_like(x) if isinstance(x, np.ndarray) else x, sample[0]
+  )
+  for batch in (*sample[1:], zeros):
+    if averages:
+      new = _on_host(update(state, batch), averages)
+      averages = [k for k in averages if np.array_equal(new[k], first[k])]
+  return averages
+
+
+def _keeping(
+  update: Update, leaves: Collection[int], state: PyTree, batch: PyTree
+) -> PyTree:
+  return _mixed(update(state, batch), state, leaves)
 
 
 def _contribution(
@@ -352,6 +375,7 @@ def _is_own_better(
   initial: PyTree,
   sample: Sequence[PyTree],
   batches: Iterable[PyTree],
+  are_alike: bool,
 ) -> bool:
   """Returns whether the island's state is clearly better than the estimate.
 
@@ -384,6 +408,8 @@ def _is_own_better(
   has_trained = _contribution(initial, trained.state, leaves) > 0
   if is_right and not (has_trained and 0 < _FAR * own < estimated):
     return False
+  if not are_alike:  # The sample may favor the island's own data.
+    return mean_loss(trained.state) < mean_loss(found.state)
   return not _is_clearly_lower(mean_loss(found.state), mean_loss(trained.state))
 
 
@@ -393,6 +419,7 @@ def settled(
   batches: Iterable[PyTree],
   trained: Trained | None = None,
   evaluate: _Evaluate | None = None,
+  are_alike: bool = True,
 ) -> PyTree:
   """Returns the state after `batches`, with no trace of its initial averages.
 
@@ -408,6 +435,8 @@ def settled(
     trained: Replaces all of the initial state except for mere statistics. It
       replaces those too if that is clearly better.
     evaluate: Stands in for `trained.evaluate` if there is no trained state.
+    are_alike: Is false if the batches come from islands whose data may differ.
+      They then get equal weights, because a moving average favors the last ones.
   """
   if isinstance(batches, Iterator):
     batches = list(batches)
@@ -429,7 +458,12 @@ def settled(
   if trained is not None:
     evaluate = trained.evaluate
     candidates = averages | _trained_momenta(step, trained.state, state)
-    statistics = _statistics(trained, state, usual, candidates)
+    before, after = (_on_host(x, candidates) for x in (state, trained.state))
+    moved = [k for k in candidates if not np.array_equal(before[k], after[k])]
+    kept = _without_data(update, state, sample, moved)
+    unused = _statistics(trained, state, usual, candidates)
+    statistics = [k for k in unused if k not in kept]
+    update = functools.partial(_keeping, update, kept)
     state = _mixed(trained.state, state, statistics)
     averages = _momenta(step, state)
 
@@ -444,11 +478,15 @@ def settled(
   if found.left_out:
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
+  if not are_alike:
+    found = found._replace(state=_replaced(found.state, found.means))
   own = trained.state if trained else found.state
   found = found._replace(
     state=_with_rare_variances(found, state, own, usual_loss)
   )
-  if trained and _is_own_better(found, trained, initial, sample, batches):
+  if trained and _is_own_better(
+    found, trained, initial, sample, batches, are_alike
+  ):
     # Its moving averages may have forgotten a value that the estimate has seen.
     better = found._replace(state=trained.state)
     return _with_rare_variances(better, state, found.state, usual_loss)

@@ -4,7 +4,7 @@ The runtimes call `train_step` with states of their own. The methods here are fo
 programs that want one object that trains, and they only delegate.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 import copy
 from typing import Any
 
@@ -12,6 +12,7 @@ import jax
 import optax
 
 from diloco_jax.algorithm.tensors import AUTO
+from diloco_jax.data.samples import Lease
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import sharding
@@ -72,6 +73,7 @@ class Trainer:
     branched: tuple[int, float] | Branched = (0, 0.0),
     optimizer: optax.GradientTransformation | None = None,
     has_batch_keys: bool = True,
+    state_leases: Callable[[], Sequence[Lease]] | None = None,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -79,6 +81,7 @@ class Trainer:
     `initial` returns the trainable ones that the run began with.
     A schedule that is as long as the run, `steps`, ends with the run's budget.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
+    `state_leases` is passed on to `ModelEvaluation`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -108,7 +111,7 @@ class Trainer:
     self.collectives_in = self.optimizer.collectives_in
     self.moves_copies = self.optimizer.moves_copies
     self.train_step = TrainStep(self.model, self.optimizer)
-    self.evaluation = ModelEvaluation(self.model, has_batch_keys)
+    self.evaluation = ModelEvaluation(self.model, has_batch_keys, state_leases)
     self.state = self.train_step.blank
     self.metrics: Metrics = {}
 

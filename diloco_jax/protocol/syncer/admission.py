@@ -3,6 +3,7 @@
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import SITES
@@ -309,6 +310,8 @@ def _write_down(
   if data and origin:
     sources = data_changes.logged(origin, known.origins.get(data.key))
     known = known.with_origin(data, origin)
+  elif not data and hello.source_keys and turn.settings.revision >= KNOWN_DATA:
+    sources = {'source': hello.source_keys[0][:64]}
   own = known.lane_for(island.id, data.key if data else '')
   if not (data or takes_any_shard or own.lane == island.id):
     own = sample_ranges.NO_LANE

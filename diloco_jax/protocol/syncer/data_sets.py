@@ -7,6 +7,7 @@ comes later takes over a free lane, or else reads ranges that the others skip.
 from collections.abc import Sequence
 import statistics
 
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -78,7 +79,8 @@ def are_alike(turn: Turn, one: int, other: int) -> bool:
   """Returns whether two islands are known to train on the same data."""
   x = turn.state.ledger.accounts[one]
   y = turn.state.ledger.accounts[other]
-  return x.borrows and y.borrows and x.key == y.key
+  is_known = x.source == y.source != m.UNKNOWN_SOURCE
+  return x.borrows and y.borrows and x.key == y.key and is_known
 
 
 def usual_step_s(turn: Turn) -> float:

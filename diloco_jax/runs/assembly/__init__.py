@@ -139,6 +139,13 @@ def with_workers(run: RunConfig, task: Task) -> Task:
     return task
 
 
+def settle_workers(task: Task, trainer: Trainer) -> Trainer:
+  """Lets a data-parallel job choose its loss on a trainer's mesh, and returns that."""
+  if isinstance(task, workers.Pooled):
+    task.settle(trainer.model)
+  return trainer
+
+
 def _is_object(run: RunConfig, task: Task) -> bool:
   """Returns whether `make_task` would make another kind of task."""
   return not extensions.is_path(run.task) and type(task) is not TASKS.get(
@@ -271,6 +278,7 @@ def make_trainer(
     branched=branched,
     has_batch_keys=run.sync.revision >= FAIR_BASELINES,
     optimizer=methods.part(run, 'inner.optimizer') if is_part else None,
+    state_leases=IslandData(run, task).state_leases,
   )
   placed.append(trainer.frozen_shapes)
   if trainer.collectives_in and not run.is_one_program:
@@ -318,6 +326,8 @@ def make_measurer(
     trainer = trainer_on(run, task, jax.local_devices()[0], workdir)
   if workdir is not None:
     _, _, shapes = trainer.carry
+    if jax.tree.leaves(shapes):  # Its estimate needs the training loss.
+      settle_workers(task, trainer)
     return trainer.evaluating(lambda: model_state.read_trained(workdir, shapes))
   return trainer
 

@@ -107,6 +107,15 @@ class Regrouped(Iterator[PyTree]):
   def lanes(self) -> int:
     return self._seekable.lanes
 
+  @property
+  def source(self) -> object:
+    """The source of the task's `samples.Batches`, if it has one."""
+    return getattr(self._source, 'source', None)
+
+  @property
+  def stacks_rows(self) -> bool:
+    return getattr(self._source, 'stacks_rows', False)
+
 
 class _RegroupedTask:
   """A task with another training batch size, and otherwise unchanged."""

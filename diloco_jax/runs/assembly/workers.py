@@ -1,8 +1,8 @@
 """Lets each worker of a data-parallel job read what its island would read.
 
 The job is a single island, whose task is made for the batch of all workers. That task
-supplies the training loss. The tasks of the islands supply the rows, and the held-out
-data.
+supplies the training loss, unless the rows of a batch refer to each other. The tasks of
+the islands supply the rows, and the held-out data.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from diloco_jax import extensions
+from diloco_jax.config import overrides
 from diloco_jax.config import reporting
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.samples import Description
@@ -22,12 +23,18 @@ from diloco_jax.errors import UserError
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.assembly import row_order
+from diloco_jax.runs.assembly import worker_losses
+from diloco_jax.runs.corpus import reader as reader_lib
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
 from diloco_jax.training import validation
+from diloco_jax.training.placed_model import PlacedModel
 
 
 class _Share(NamedTuple):
@@ -124,6 +131,18 @@ def _offset(run: RunConfig, rows: int, total: int) -> int:
   return own - _Share(rows, total, 0).position(of_job)
 
 
+def _state_shapes(task: Task) -> list[tuple[int, ...]]:
+  _, state = validation.init_shapes(task, jax.random.key(0))
+  return [x.shape for x in jax.tree.leaves(state)]
+
+
+def _are_copies(workers: Sequence[_Worker]) -> bool:
+  """Returns whether all workers begin with the same batches."""
+  beginnings = (reader_lib.beginning(x.open(0)) for x in workers)
+  first = next(beginnings)
+  return all(reader_lib.are_equal(first, x) for x in beginnings)
+
+
 class Pooled:
   """The task of a data-parallel job, with the data of its islands.
 
@@ -135,7 +154,9 @@ class Pooled:
   def __init__(
     self, run: RunConfig, whole: Task, plain: Task, tasks: Sequence[Task]
   ) -> None:
+    self._run = run
     self._whole = whole
+    self._by_worker = tasks
     self._tasks = list({id(x): x for x in tasks}.values())
     self._workers = _workers(run, tasks)
     self.of_one_island = plain
@@ -143,6 +164,16 @@ class Pooled:
       x.reader.is_demo for x in self._workers
     )
     self.evaluated_task = cast(Task, self) if has_demo else plain
+    self._has_row_state = _state_shapes(whole) != _state_shapes(plain)
+    if self._has_row_state:  # Only the job's own batches fit its state.
+      self.evaluated_task = whole
+    is_current = run.sync.revision >= KNOWN_DATA
+    # A task that ignores its data shard would give copies of one worker's rows.
+    self._reads_whole = (
+      is_current and not overrides.has_sites(run) and _are_copies(self._workers)
+    )
+    self._is_settled = self._reads_whole or not is_current
+    self._has_worker_losses = False
     firsts = (next(validation.endless(x.open(0))) for x in self._workers)
     self.rows = [validation.rows(x) for x in firsts]
     self._total = sum(self.rows)
@@ -164,9 +195,58 @@ class Pooled:
     # `Reader` shortens a long hexadecimal key, so that a single one stays as it is.
     return lambda: Description(' '.join(keys).ljust(32, '0'), sum(rows))
 
+  def settle(self, model: PlacedModel) -> None:
+    """Chooses between the loss of the whole batch and those of the workers, once."""
+    if self._is_settled:
+      return
+    self._is_settled = True
+    if self._can_join(model):
+      return
+    run = self._run
+    reads_shards = branch_point.lanes_of(run.branch.ledger) > 1
+    is_made_whole = not hasattr(self._whole, 'before_regrouping')
+    if reads_shards and is_made_whole and Reader(cast(Task, self)).is_declared:
+      self._reads_whole = True  # See `batches`.
+    elif any(x % run.inner.accumulate for x in self.rows):
+      error = ValueError("inner.accumulate does not divide a worker's batch")
+      refuse_or_warn(error, has_sites=overrides.has_sites(run))
+      self._reads_whole = True
+    else:
+      self._has_worker_losses = True
+      logs.remark(
+        'starting',
+        "data parallelism applies the loss to each worker's batch, because its"
+        ' rows refer to each other',
+      )
+
+  def _can_join(self, model: PlacedModel) -> bool:
+    if hasattr(self._whole, 'joins_batches'):
+      return bool(self._whole.joins_batches)
+    sources = [x.open(0) for x in self._workers]
+    if self._has_row_state or all(
+      x.reader.pipeline or getattr(source, 'stacks_rows', False)
+      for x, source in zip(self._workers, sources, strict=True)
+    ):
+      return True
+    try:
+      batch = next(_Joined(sources))
+      return not row_order.matters(model, batch, self._run.inner.accumulate)
+    except UserError:
+      raise
+    except Exception as error:  # The task's code may raise anything.
+      reporting.warn(
+        "data parallelism joins its workers' batches, but could not check that"
+        f' your loss allows it ({extensions.describe_error(error)}). Set your'
+        " task's joins_batches to False if its rows refer to each other, and"
+        ' otherwise to True'
+      )
+      return True
+
   def _made_for(self, batch: PyTree, *, train: bool = False) -> Task:
     """A task may rely on the batch size that it was made for."""
-    is_whole = train or validation.rows(batch) == self._total
+    is_whole = (
+      train or self._has_row_state or validation.rows(batch) == self._total
+    )
     return self._whole if is_whole else self.of_one_island
 
   def loss(
@@ -177,20 +257,24 @@ class Pooled:
     key: jax.Array,
     train: bool,
   ) -> tuple[jax.Array, tuple[PyTree, dict[str, jax.Array]]]:
+    if train and self._has_worker_losses:
+      workers = list(zip(self._by_worker, self.rows, strict=True))
+      return worker_losses.mean_loss(workers, params, state, batch, key)
     task = self._made_for(batch, train=train)
     return task.loss(params, state, batch, key, train)
 
   def batches(self, split: str, lease: Lease) -> Iterator[PyTree]:
     if split != 'train':
-      if self.evaluated_task is self.of_one_island:
-        return self.of_one_island.batches(split, lease)
+      if self.evaluated_task is not cast(Task, self):
+        return self.evaluated_task.batches(split, lease)
       # The sites take turns, so that the first batches are a fair sample.
       turns = itertools.zip_longest(
         *(x.batches(split, lease) for x in self._tasks)
       )
       return (x for turn in turns for x in turn if x is not None)
-    if lease.lanes > 1 and Reader(cast(Task, self)).is_declared:
-      # A branch reads the shards of its parent's islands in turn.
+    # A branch reads the shards of its parent's islands in turn.
+    is_branch = lease.lanes > 1 and Reader(cast(Task, self)).is_declared
+    if is_branch or self._reads_whole:
       return self._whole.batches(split, lease)
     pairs = list(zip(self._workers, self._shares, strict=True))
     sources = [x.open(share.position(lease.begin)) for x, share in pairs]
@@ -222,7 +306,8 @@ def _check(pooled: Pooled, whole: Task) -> None:
         raise ValueError(f'one has the shape {x.shape} instead of {like.shape}')
       if _counts_rows(x, pooled.rows) and _counts_rows(like, [len(x)]):
         has_positions[-1] = True
-  if all(has_positions):  # The numbers of samples would have moved on.
+  # The numbers of samples would have moved on.
+  if all(has_positions) and getattr(whole, 'joins_batches', True):
     raise ValueError('an array holds the positions of the rows in their batch')
 
 

@@ -4,12 +4,15 @@ import functools
 import pathlib
 
 from diloco_jax.config import overrides
+from diloco_jax.config import reporting
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
+from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.protocol.settings import SITES
@@ -69,8 +72,42 @@ class IslandData:
 
   @property
   def source_keys(self) -> tuple[str, ...]:
-    origin = self.reader.origin if self.is_divided else None
-    return origin.keys if origin else ()
+    """Identifies its data to the syncer, whose guard compares equal data."""
+    if not self.is_divided:
+      is_needed = self._run.sync.revision >= KNOWN_DATA and self.borrows
+      return (self._common_key or m.UNKNOWN_SOURCE,) if is_needed else ()
+    return self.reader.origin.keys if self.reader.origin else ()
+
+  @functools.cached_property
+  def _common_key(self) -> str:
+    return self.reader.common_key(self._run.places, self._run.lanes)
+
+  def state_leases(self) -> list[Lease]:
+    """Returns the samples from which the global model's statistics come."""
+    run = self._run
+    count = run.places if run.follows_trace else run.island_count
+    if (
+      count == 1
+      or run.sync.revision < KNOWN_DATA
+      or self.is_own
+      or overrides.has_sites(run)
+      or self.is_divided
+      or self._common_key
+    ):
+      return [Lease(0, 1, 0, -1)]
+    return [Lease(k, run.lanes, 0, -1) for k in range(count)]
+
+  def warn_of_equal_batches(self) -> None:
+    """Warns if the islands train on the same rows, whatever their lease."""
+    run = self._run
+    if run.places == 1 or self.reader.pipeline or overrides.has_sites(run):
+      return
+    if self.reader.repeats_shards(run.lanes):
+      reporting.warn(
+        'islands 0 and 1 begin with equal batches, so they repeat each other.'
+        ' Let your task read data shard lease.lane of lease.lanes, as'
+        ' samples.Batches does'
+      )
 
   @functools.cached_property
   def borrows(self) -> bool:

@@ -8,11 +8,16 @@ these apart once, so that no other module of `launch` has to.
 from collections.abc import Iterator
 import functools
 import hashlib
+import itertools
 import numbers
 import re
 
+import jax
+import numpy as np
+
 from diloco_jax.data import feed
 from diloco_jax.data import options
+from diloco_jax.data import source_key
 from diloco_jax.data.samples import Description
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
@@ -40,6 +45,20 @@ def _built_in_owner(task: Task, name: str) -> Pipeline | None:
 
 def _names_data(pipeline: Pipeline) -> bool:
   return bool(pipeline.data.path or getattr(pipeline.data, 'mixture', ''))
+
+
+def beginning(batches: Iterator[PyTree]) -> list[np.ndarray]:
+  """Returns copies of the arrays in the first two batches."""
+  return [
+    np.array(x)
+    for batch in itertools.islice(batches, 2)
+    for x in jax.tree.leaves(batch)
+  ]
+
+
+def are_equal(one: list[np.ndarray], other: list[np.ndarray]) -> bool:
+  """Returns whether two results of `beginning` have the same values."""
+  return [x.tobytes() for x in one] == [x.tobytes() for x in other]
 
 
 class Reader:
@@ -121,6 +140,32 @@ class Reader:
     """Returns the first batch of shard 0. Raises UserError if there is none."""
     position = Position(m.SampleRange(0, shards, 0, -1), shuffle)
     return next(validation.endless(self.open(position)))
+
+  def _begin(self, shard: int, shards: int) -> Iterator[PyTree]:
+    return self.open(Position(m.SampleRange(shard, shards, 0, -1)))
+
+  def common_key(self, islands: int, shards: int) -> str:
+    """Returns a key if all islands' `samples.Batches` have equal sources, or ''."""
+    try:
+      first = getattr(self._begin(0, shards), 'source', None)
+      key = '' if first is None else source_key.sampled(first)
+      for shard in range(1, islands if key else 0):
+        source = getattr(self._begin(shard, shards), 'source', ())
+        if source is not first and source_key.sampled(source) != key:
+          return ''
+    except Exception:  # This machine may lack the data of another island.
+      return ''
+    return key
+
+  def repeats_shards(self, shards: int) -> bool:
+    """Returns whether two data shards begin with the same, varied rows."""
+    try:
+      first, second = (beginning(self._begin(k, shards)) for k in (0, 1))
+    except Exception:  # This machine may lack the data of another island.
+      return False
+    # Equal rows are placeholders, as for a loss that draws its own data.
+    is_varied = any((x != x[:1]).any() for x in first if x.ndim)
+    return is_varied and are_equal(first, second)
 
   def open(self, position: Position, *, seeks: bool = True) -> Iterator[PyTree]:
     """Returns the training batches from a position on.

@@ -35,6 +35,7 @@ from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.directory import branching
 from diloco_jax.runs.directory import changes
 from diloco_jax.runs.directory import checkpoints
@@ -235,6 +236,7 @@ def _prepare_data(
     workdir
   ).config.exists():  # Else only the syncer can count them.
     settling.tell_epochs(run, task)
+    IslandData(run, task).warn_of_equal_batches()
   return data
 
 

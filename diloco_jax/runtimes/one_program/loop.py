@@ -86,6 +86,7 @@ def _compiled(
 
   def make() -> Program:
     program = Program(run, task, mesh, workdir)
+    assembly.settle_workers(task, program.trainer)
     devices = island_role.devices_text(program.trainer)
     logs.remark('starting', f'compiling all islands for {devices}')
     if choice := kernels.attention(run, task, mesh):

@@ -333,12 +333,16 @@ def checked_trainer(
   platforms.warn_of_backend()
   data = IslandData(run, task)
   batch = data.first_batch() if data.is_divided else data.reader.first_batch()
+
+  def make_settled() -> Trainer:
+    return assembly.settle_workers(task, make())
+
   if jax.config.jax_disable_jit:  # The loss may then need concrete values.
-    trainer = make()
+    trainer = make_settled()
     trainer.expect(batch)
     return trainer
   trainer, compiled = kernels.compile_step(
-    run, task, make, batch, before_compiling
+    run, task, make_settled, batch, before_compiling
   )
   device_memory.check(run, task, trainer, compiled)
   departures.warn_of_copies(run, trainer)
