@@ -68,10 +68,6 @@ def _all_observed():
 @pytest.mark.extended
 def test_no_shipped_config_has_a_new_warning_or_result(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
-  # The host rounds as that release did; runtimes/virtual compares the devices with it.
-  monkeypatch.setattr(
-    'diloco_jax.runtimes.virtual.conditions.alters_payloads', lambda _: True
-  )
   released = releases.call(releases.PREVIOUS, _all_observed)
   assert len(released) >= 29
   assert {name: _observed(name) for name in released} == released
