@@ -60,6 +60,7 @@ _MODULES = {
   'launch.in_process.virtual': 'runtimes.virtual.run',
   'launch.in_process.virtual_conditions': 'runtimes.virtual.conditions',
   'launch.rundir.loading': 'runs.loading',
+  'launch.sweeps.programs': 'runs.assembly.programs',
   **{f'island.{x}': f'{k}.{x}' for k, y in _FROM_ISLAND.items() for x in y},
 }
 
@@ -252,6 +253,8 @@ MOVED: dict[str, str] = {
   # Version 0.8.0.
   **_MODULES,
   **_PACKAGES,
+  # Version 0.9.0.
+  'sweeps.programs': 'runs.assembly.programs',
 }
 
 # Module of `compat` -> the old paths of the modules that it has names for.

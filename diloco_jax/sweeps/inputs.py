@@ -32,11 +32,11 @@ from diloco_jax.fs import disk
 from diloco_jax.protocol.messages import SampleRange
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
+from diloco_jax.runs.assembly import programs
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runtimes.virtual import conditions as virtual_conditions
-from diloco_jax.sweeps import programs
 from diloco_jax.tasks import base
 from diloco_jax.tasks.base import Task
 from diloco_jax.version import __version__

@@ -1,6 +1,7 @@
-"""Traces the user's parts of a run, so that a sweep can recognize them."""
+"""Traces the user's parts of a run, so that a sweep or a resume can recognize them."""
 
 from collections.abc import Callable, Sequence
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -18,9 +19,13 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.method import methods
 from diloco_jax.tasks.base import Task
+from diloco_jax.training import frozen
+from diloco_jax.training import sharding
+from diloco_jax.training import validation
 from diloco_jax.training.sharding import MeshOptions
 
 MODEL, TEST_LOSS = 'the model', 'the held-out loss'
+LOSS = 'the loss'
 OPTIMIZER = 'inner.optimizer'
 
 
@@ -38,6 +43,33 @@ def _loss(run: RunConfig, task: Task, train: bool) -> str:
     else next(iter(task.batches('test', None)))
   )
   return _lowered(loss, jax.random.key(0), batch)
+
+
+def _loss_without_init(run: RunConfig, task: Task, batch: PyTree) -> str:
+  """Traces the held-out loss, and the training loss with its gradient."""
+  key = jax.random.key(0)
+  params, state = validation.init_shapes(task, key)
+
+  def losses(
+    params: PyTree, state: PyTree, batch: PyTree, key: jax.Array
+  ) -> PyTree:
+    trainable, fixed = frozen.split(task, params)
+
+    def loss(trainable: PyTree, train: bool) -> tuple[jax.Array, PyTree]:
+      whole = frozen.join(trainable, fixed)
+      value, (new_state, _) = task.loss(whole, state, batch, key, train)
+      return value, new_state
+
+    found = [jax.value_and_grad(loss, has_aux=True)(trainable, True)]
+    with contextlib.suppress(Exception):  # Held-out batches may be different.
+      found.append(loss(trainable, False))
+    return jax.tree.leaves(found)
+
+  if not getattr(task, 'places_itself', False):
+    return _lowered(losses, params, state, batch, key)
+  mesh = sharding.make_mesh(MeshOptions(), jax.local_devices()[:1])
+  with jax.set_mesh(mesh):
+    return _lowered(losses, params, state, batch, key)
 
 
 def _inner_step(run: RunConfig, task: Task) -> str:
@@ -96,17 +128,20 @@ def _exchange(run: RunConfig, task: Task, setting: str) -> str:
   )
 
 
-def text(run: RunConfig, task: Task, part: str) -> str:
+def text(run: RunConfig, task: Task, part: str, batch: PyTree = None) -> str:
   """Returns a part's program with its constants, or '' if it cannot be traced.
 
   Args:
     run: The configuration.
     task: Its task.
-    part: `MODEL`, `TEST_LOSS`, or a setting that names a rule, codec or optimizer.
+    part: `MODEL`, `TEST_LOSS`, `LOSS`, or a setting that names a rule, codec or
+      optimizer. Of the first three, only `LOSS` leaves out the task's `init`.
+    batch: The shapes of a training batch, which `LOSS` needs.
   """
   tracers: dict[str, Callable[[RunConfig, Task], str]] = {
     MODEL: functools.partial(_loss, train=True),
     TEST_LOSS: functools.partial(_loss, train=False),
+    LOSS: functools.partial(_loss_without_init, batch=batch),
     OPTIMIZER: _inner_step,
   }
   try:
