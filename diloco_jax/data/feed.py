@@ -7,6 +7,7 @@ No other island has to do with it.
 
 from collections.abc import Callable, Iterator
 import contextlib
+import functools
 import json
 import logging
 import multiprocessing
@@ -15,6 +16,8 @@ import queue
 import threading
 import time
 from typing import Any
+
+import jax
 
 from diloco_jax.data import worker
 from diloco_jax.data.worker import Batch
@@ -34,6 +37,16 @@ _PROCESSES = multiprocessing.get_context('spawn')
 
 class _LostError(Exception):
   """A worker that has ended, or never began."""
+
+
+@functools.cache  # The islands of a process share the warning.
+def _warn_of_equal_draws() -> None:
+  logging.warning(
+    "The data workers repeat each other's random draws, because each has a copy"
+    ' of a seeded generator. Augment the samples with random_map of a Grain data'
+    ' set, call np.random.default_rng() without a seed for each sample, or set'
+    ' data.workers=0.'
+  )
 
 
 class Feed(Iterator[Any]):
@@ -87,6 +100,7 @@ class WorkerFeed(Feed):
     self._stall_s = stall_s
     self._due = Order(0, batches.position)  # the workers' threads read it
     self._failures = 0  # since the last batch that a worker made
+    self._example: PyTree = None  # A nested batch that was made here.
     self._workers = [self._start(k, workers) for k in range(workers)]
 
   @property
@@ -128,11 +142,27 @@ class WorkerFeed(Feed):
         break
       self._replace(place, made.failure)
     self._failures = 0
+    draws = [x.draws for x in self._workers[:2]]
+    if draws[0] and draws[1:] == draws[:1]:
+      _warn_of_equal_draws()
     if made.batch is None:
       raise StopIteration
     self.work_s += made.made_s / len(self._workers)
     self._due = due.later(1, self._batches.batch)
-    return made.batch
+    return self._nested(made.batch, due) if made.is_flattened else made.batch
+
+  def _nested(self, by_path: Batch, order: Order) -> PyTree:
+    """Restores a batch's structure, whose classes a worker cannot send."""
+    known = jax.tree.leaves_with_path(self._example)
+    if [jax.tree_util.keystr(path) for path, _ in known] != list(by_path):
+      order.point(self._batches)
+      self._example = next(self._batches)
+
+    def restore(path: jax.tree_util.KeyPath, like: PyTree) -> PyTree:
+      array = by_path[jax.tree_util.keystr(path)]
+      return array if hasattr(like, 'shape') else array.item()
+
+    return jax.tree.map_with_path(restore, self._example)
 
   def _next_of(self, place: int) -> Made:
     """What a worker sends next; without an answer it is replaced."""
@@ -170,7 +200,9 @@ class WorkerFeed(Feed):
         yield due.later(ahead, self._batches.batch)
         number = due.number + ahead + workers
 
-    return _Worker(self._batches, orders())
+    # The first two workers show whether they draw the same random numbers.
+    probes = workers > 1 and place < 2 and not self.restarts
+    return _Worker(self._batches, orders(), probes)
 
 
 class Reopened(Iterator[PyTree]):
@@ -225,7 +257,7 @@ def start(batches: Iterator[Any], workers: int, stall_s: float) -> Feed:
 class _Worker:
   """One process, and the thread that starts it and listens to it."""
 
-  def __init__(self, batches: Any, orders: Iterator[Order]):
+  def __init__(self, batches: Any, orders: Iterator[Order], probes: bool):
     """See `worker.work`; an order is taken when the process is free for it.
 
     Raises UserError where the batches cannot be sent.
@@ -233,6 +265,8 @@ class _Worker:
     self._made: queue.Queue[Made | _LostError] = queue.Queue(AHEAD)
     self._process: Any = None
     self._closed = False
+    self._probes = probes
+    self.draws = b''  # Their digest, if it has probed a random source.
     self.ready = threading.Event()  # there was a first answer
     threading.Thread(
       target=self._listen,
@@ -268,7 +302,7 @@ class _Worker:
     """Passes on what the process says, and returns how that ended."""
     ours, theirs = _PROCESSES.Pipe()
     process = _PROCESSES.Process(
-      target=worker.work, args=(theirs,), daemon=True
+      target=worker.work, args=(theirs, self._probes), daemon=True
     )
     try:
       process.start()
@@ -282,7 +316,7 @@ class _Worker:
       # Not an argument of the process: if that died while it is read, `start`
       # would never return.
       ours.send_bytes(packed.pop())
-      ours.recv_bytes()
+      self.draws = ours.recv_bytes()
       while not self._closed:
         ours.send_bytes(json.dumps(next(orders)).encode())
         self._made.put(worker.receive(ours))

@@ -17,10 +17,14 @@ from typing import Any, NamedTuple
 from grain import python as grain
 import numpy as np
 
+from diloco_jax.data import grain_epochs
 from diloco_jax.data import source_key
 from diloco_jax.data.options import DataOptions as DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.pytrees import PyTree
+
+_COLLATE = 'give samples.Batches a collate function that pads or converts them'
 
 
 class Lease(NamedTuple):
@@ -103,16 +107,43 @@ def _check_size(windows: Windows, needed: int) -> None:
     )
 
 
-def _form(row: Any) -> dict[str, tuple[tuple[int, ...], str]]:
-  """Shape and dtype of each array of a sample; a lone array has no name."""
-  named = row if isinstance(row, Mapping) else {'': row}
-  arrays = {name: np.asarray(x) for name, x in named.items()}
-  return {name: (x.shape, x.dtype.name) for name, x in arrays.items()}
+def _form(
+  row: PyTree, path: str = ''
+) -> dict[str, tuple[tuple[int, ...], str]]:
+  """Returns the shape and dtype of each array that `stacked` finds in a row."""
+  if isinstance(row, tuple) and not path:
+    row = dict(enumerate(row))
+  if isinstance(row, Mapping):
+    form = {}
+    for name, x in row.items():
+      form |= _form(x, f'{path}/{name}' if path else str(name))
+    return form
+  try:
+    array = np.asarray(row)
+  except ValueError as e:
+    where = f'data, {path}' if path else 'data'
+    problem = Problem(where, 'parts of different shapes', 'an array', _COLLATE)
+    raise UserError([problem]) from e
+  is_text = array.dtype.kind in 'SU'  # Its dtype includes its length.
+  return {path: (array.shape, 'text' if is_text else array.dtype.name)}
 
 
-def stacked(rows: list[dict[str, Any]]) -> dict[str, np.ndarray]:
-  """Samples of named arrays as a batch: [B, ...] under each name."""
-  return {name: np.stack([row[name] for row in rows]) for name in rows[0]}
+def _stack(values: Sequence[PyTree]) -> PyTree:
+  if isinstance(values[0], Mapping):
+    return {name: _stack([x[name] for x in values]) for name in values[0]}
+  return np.stack(values)
+
+
+def stacked(rows: list[PyTree]) -> PyTree:
+  """Stacks samples into a batch of the same structure, with arrays [B, ...].
+
+  A sample is an array, a dictionary, which may be nested, or a tuple of those.
+  Within it, a list or a tuple is one array.
+  """
+  if isinstance(rows[0], tuple):
+    make = getattr(rows[0], '_make', tuple)  # A named tuple keeps its class.
+    return make(_stack(x) for x in zip(*rows, strict=True))
+  return _stack(rows)
 
 
 class Batches(Iterator[dict[str, np.ndarray]]):
@@ -133,16 +164,18 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     batch: int,
     lease: Lease,
     seed: int,
-    collate: Callable[[list[Any]], dict[str, np.ndarray]] = stacked,
+    collate: Callable[[list[Any]], PyTree] = stacked,
   ):
     """One lease's part of a source.
 
     Args:
       source: has `__len__` and `__getitem__`: a list, an array, a data set.
+        A Grain data set draws new augmentations in each epoch.
       batch: samples in each batch.
       lease: which samples.
       seed: of the order.
-      collate: makes a batch of `batch` items; by default they are dicts.
+      collate: Makes a batch from a list of `batch` samples of any kind. The
+        default needs samples with equal shapes and dtypes.
 
     Raises:
       UserError: The source is empty.
@@ -154,9 +187,7 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self._collate = collate
     self._is_stacked = collate is stacked
     self._made_of = (source, batch, lease, seed, collate)
-    self._dataset = (
-      grain.MapDataset.source(source).seed(seed).shuffle().repeat()
-    )
+    self._dataset = grain_epochs.shuffled(source, seed)
     self._form: Any = None  # of every sample
 
   # Unlike `property`, this lets a subclass have an attribute of the same name.
@@ -197,7 +228,8 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     rows = []
     for k in positions:
       row = self._dataset[k * self.lanes + self.lane]
-      self._check(k, row)
+      if self._is_stacked:
+        self._check(k, row)
       rows.append(row)
     return self._collate(rows)
 
@@ -216,7 +248,7 @@ class Batches(Iterator[dict[str, np.ndarray]]):
             f'{where}, {name}' if name else where,
             _said(form.get(name)),
             f'{_said(self._form.get(name))}, as before',
-            'samples of one source have one form',
+            _COLLATE,
           )
           for name in differing
         ]

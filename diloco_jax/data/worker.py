@@ -1,5 +1,6 @@
 """The other end of `feed`: a process that makes batches and sends them."""
 
+from collections.abc import Iterator, Mapping
 import json
 from multiprocessing import connection
 from multiprocessing import process
@@ -12,11 +13,14 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import xxhash
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.pytrees import PyTree
 
 Batch = dict[str, np.ndarray]
+_PROBES = 8  # Independent draws rarely agree in so many batches.
 
 
 class Order(NamedTuple):
@@ -45,18 +49,19 @@ class Made(NamedTuple):
   batch: Batch | None = None  # None: there are no more
   problems: tuple[Problem, ...] = ()  # the user's mistakes
   failure: str = ''  # any other exception, as text
+  is_flattened: bool = False  # `batch` has the leaves of a pytree, by path.
 
 
-def work(link: connection.Connection) -> None:
+def work(link: connection.Connection, probes: bool = False) -> None:
   """Make the batches that are ordered, until nobody listens.
 
   It gets the island's batches, as `samples.Batches` for example, and says that
-  it is up.
+  it is up. With `probes`, that message is a digest of its random draws.
   """
   _settle()
   try:
     batches = link.recv()
-    link.send_bytes(b'up')
+    link.send_bytes(_digest_of_draws(batches) if probes else b'')
     while True:
       order = Order(*json.loads(link.recv_bytes()))
       began = time.perf_counter()
@@ -86,9 +91,34 @@ def _end_with_parent() -> None:
   os._exit(0)
 
 
+def _digest_of_draws(batches: Iterator[PyTree]) -> bytes:
+  """Makes one batch repeatedly. Returns b'' if it depends only on its position."""
+  order = Order(0, getattr(batches, 'position', 0))
+  digests = []
+  for _ in range(_PROBES):
+    order.point(batches)
+    digest = xxhash.xxh3_128()
+    for x in (_make(batches, 0).batch or {}).values():
+      digest.update(_array(x).tobytes())
+    digests.append(digest.digest())
+    if digests[1:] == digests[:1]:
+      return b''
+  return b''.join(digests)
+
+
+def _array(leaf: PyTree) -> np.ndarray:
+  array = np.asarray(leaf, order='C')
+  return np.array(array.tolist()) if array.dtype.hasobject else array
+
+
 def _make(batches: Any, number: int) -> Made:
   try:
-    return Made(number, 0.0, next(batches))
+    batch = next(batches)
+    if isinstance(batch, Mapping) and jax.tree_util.all_leaves(batch.values()):
+      return Made(number, 0.0, dict(batch))
+    leaves = jax.tree.leaves_with_path(batch)
+    by_path = {jax.tree_util.keystr(path): x for path, x in leaves}
+    return Made(number, 0.0, by_path, is_flattened=True)
   except StopIteration:
     return Made(number, 0.0)
   except UserError as e:
@@ -101,14 +131,18 @@ def _make(batches: Any, number: int) -> Made:
 # source is never unpickled.
 
 
+def _dtype_name(dtype: np.dtype) -> str:
+  return dtype.str if dtype.kind in 'SU' else dtype.name
+
+
 def send(link: connection.Connection, made: Made) -> None:
   arrays = None
   if made.batch is not None:
-    arrays = {k: np.ascontiguousarray(x) for k, x in made.batch.items()}
+    arrays = {k: _array(x) for k, x in made.batch.items()}
   head = made._replace(
     batch=None
     if arrays is None
-    else [(k, x.dtype.name, x.shape) for k, x in arrays.items()]
+    else [(k, _dtype_name(x.dtype), x.shape) for k, x in arrays.items()]
   )
   link.send_bytes(json.dumps(head).encode())
   for x in (arrays or {}).values():
@@ -117,10 +151,11 @@ def send(link: connection.Connection, made: Made) -> None:
 
 def receive(link: connection.Connection) -> Made:
   """Raises EOFError when the worker is gone."""
-  number, made_s, arrays, problems, failure = json.loads(link.recv_bytes())
+  head = json.loads(link.recv_bytes())
+  number, made_s, arrays, problems, failure, is_flattened = head
   batch = None if arrays is None else {}
   for name, dtype, shape in arrays or ():
     data: Any = np.frombuffer(link.recv_bytes(), np.uint8)
     batch[name] = data.view(np.dtype(dtype)).reshape(shape)
   told = tuple(Problem(*problem) for problem in problems)
-  return Made(number, made_s, batch, told, failure)
+  return Made(number, made_s, batch, told, failure, is_flattened)

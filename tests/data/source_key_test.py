@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from diloco_jax.data import samples
+from diloco_jax.data import source_key
 
 AUGMENTATIONS = {
   'flip': lambda x, rng: x[:: rng.choice([1, -1])],
@@ -57,4 +58,19 @@ def test_a_deterministic_source_keeps_its_key(caplog):
   rows = np.arange(6).reshape(3, 2)
   key = hashlib.sha256(b'3' + rows.tobytes()).hexdigest()
   assert samples.describe(rows) == (key, 3)
+  assert not caplog.text
+
+
+@pytest.mark.parametrize('augmentation', ['flip', 'noise', 'crop'])
+@pytest.mark.parametrize('labels', LABELS)
+def test_sources_are_equal_only_if_a_stable_field_shows_it(
+  augmentation, labels, caplog
+):
+  one, copy, other = (
+    Source(*x, 300, augmentation, labels) for x in ((0, 0), (0, 1), (1, 0))
+  )
+  is_known = augmentation == 'flip' or labels == 'random'
+  assert source_key.are_equal(one, one)
+  assert source_key.are_equal(one, copy) == is_known
+  assert not source_key.are_equal(one, other)
   assert not caplog.text
