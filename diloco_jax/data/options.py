@@ -26,6 +26,9 @@ _CORPUS = 'data.path or data.mixture, and data.reader!=1'
 # From this `data.reader`, the folders of other frameworks are recognized, and
 # `data.end_token` is appended to documents.
 KNOWS_LAYOUTS = 3
+# From this one, a stray quote in a .tsv file is part of the text.
+KEEPS_STRAY_QUOTES = 4
+NEWEST_READER = KEEPS_STRAY_QUOTES
 _TOKEN_DTYPES = ('', 'uint8', 'uint16', 'uint32', 'int32', 'int64')
 
 _SKIP_STEPS = (
@@ -111,11 +114,11 @@ class DataOptions:
     released=16.0,
   )
   reader: int = setting(
-    KNOWS_LAYOUTS,
+    NEWEST_READER,
     'The version of the file formats, held-out split and sample order. A run '
     'resumes with its own.',
-    (1, 2, KNOWS_LAYOUTS),
-    fallback=KNOWS_LAYOUTS,
+    (1, 2, KNOWS_LAYOUTS, KEEPS_STRAY_QUOTES),
+    fallback=NEWEST_READER,
     released=1,
   )
   tokenizer: str = setting(
@@ -152,8 +155,8 @@ class DataOptions:
     'end-of-text token.',
     OFF_OR_COUNT,
     released=-1,
-    needs='data.mask_documents or data.reader=3, and data.mask_documents or '
-    'data.path or data.mixture',
+    needs='data.mask_documents or data.reader=3 or data.reader=4, and '
+    'data.mask_documents or data.path or data.mixture',
   )
   chat_template: str = setting(
     '',

@@ -116,6 +116,7 @@ def _content(
   token_dtype: str,
   path: str,
   skips: bool,
+  repairs: bool,
 ) -> Generator[Chunk, None, None]:
   """Reads an uncompressed stream; `path` is its local file, if it has one."""
   head = _head(stream)
@@ -128,7 +129,9 @@ def _content(
     return
   if kind == 'text':
     whole = len(head) < _HEAD_BYTES
-    yield from text_formats.read(stream, head, whole, field, url, skips)
+    yield from text_formats.read(
+      stream, head, whole, field, url, skips, repairs
+    )
     return
   if kind == 'Parquet':
     rows = libraries.parquet(stream, field, url)
@@ -144,7 +147,7 @@ def _content(
 
 
 def _file(
-  url: str, field: str, token_dtype: str, skips: bool
+  url: str, field: str, token_dtype: str, skips: bool, repairs: bool
 ) -> Generator[tuple[Chunk, int], None, None]:
   """Yields a file's chunks, each with the stored bytes read so far."""
   with _blaming(lambda: url), contextlib.ExitStack() as stack:
@@ -155,7 +158,7 @@ def _file(
       kind = 'gzip'  # A damaged archive must not pass for token ids.
     if kind in _COMPRESSIONS:
       stream, path = stack.enter_context(_decompressed(stored, kind)), ''
-    chunks = _content(stream, url, field, token_dtype, path, skips)
+    chunks = _content(stream, url, field, token_dtype, path, skips, repairs)
     stack.callback(chunks.close)
     with _blaming(lambda: f'{url}, near byte {stored.tell()}'):
       for chunk in chunks:
@@ -163,7 +166,7 @@ def _file(
 
 
 def _chunks(
-  source: base.Input, field: str, token_dtype: str, skips: bool
+  source: base.Input, field: str, token_dtype: str, skips: bool, repairs: bool
 ) -> Generator[tuple[Chunk, int], None, None]:
   if source.url.startswith(listing.LIBRARIES) and not source.parts:
     with _blaming(lambda: source.url):
@@ -174,7 +177,8 @@ def _chunks(
     return
   before = position = 0
   for url in source.parts or (source.url,):
-    with contextlib.closing(_file(url, field, token_dtype, skips)) as chunks:
+    chunks = _file(url, field, token_dtype, skips, repairs)
+    with contextlib.closing(chunks):
       for chunk, offset in chunks:
         position = before + offset
         yield chunk, position
@@ -187,6 +191,7 @@ def read(
   token_dtype: str = '',
   progress: Callable[[int], None] | None = None,
   skips: bool = False,
+  repairs: bool = True,
 ) -> Iterator[Chunk]:
   """Yields an input's documents or token ids in chunks of a few megabytes.
 
@@ -196,13 +201,14 @@ def read(
     token_dtype: the type of a raw token file's ids; by default, it is inferred.
     progress: called with the number of stored bytes newly read.
     skips: whether unreadable records are left out; see `base.Texts`.
+    repairs: Whether a stray quote in a .tsv file is read as text.
 
   Raises:
     UserError: naming the file, the place and the cause.
   """
   reported, left = 0, source.limit
   with contextlib.closing(
-    _chunks(source, field or 'text', token_dtype, skips)
+    _chunks(source, field or 'text', token_dtype, skips, repairs)
   ) as all_:
     for chunk, position in all_:
       if progress and reported < position <= source.size:

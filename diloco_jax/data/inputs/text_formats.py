@@ -11,6 +11,7 @@ from typing import IO
 
 from diloco_jax.data.inputs import base
 from diloco_jax.data.inputs import names
+from diloco_jax.data.inputs import quotes
 from diloco_jax.data.inputs import records
 from diloco_jax.errors import UserError
 
@@ -163,7 +164,7 @@ def _looks_like_table(head: str, whole: bool, field: str) -> bool:
 
 
 def _table(
-  file: IO[str], head: str, kind: str, field: str, where: str
+  file: IO[str], head: str, kind: str, field: str, where: str, repairs: bool
 ) -> records.Records:
   first = head.lstrip().partition('\n')[0]
   guess = 0, max(_SEPARATORS, key=first.count)
@@ -183,18 +184,21 @@ def _table(
       yield text
 
   quoted = separator != '\t' or _quotes_cells(head)
-  reader = csv.reader(
-    bounded(),
+  dialect = csv.reader(
+    (),
     delimiter=separator,
     quoting=csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE,
     strict=True,
     skipinitialspace=padded,
-  )
+  ).dialect
+  start = io.StringIO(head).readlines()[skip:]
+  repairs = repairs and kind == '.tsv' and separator == '\t'
+  rows = quotes.rows(bounded(), start, dialect, where, repairs, line)
   header: list[str] = []
   try:
-    for row in reader:
+    for count, row in rows:
       place = f'line {line}'
-      line, size = skip + reader.line_num + 1, 0
+      line, size = line + count, 0
       if not any(x.strip() for x in row):
         continue
       if not header:
@@ -237,6 +241,7 @@ def read(
   field: str,
   where: str,
   skips: bool = False,
+  repairs: bool = True,
 ) -> Iterator[base.Documents | base.Conversations]:
   """Reads a stream that begins with `start`, which may be the `whole` of it."""
   csv.field_size_limit(max(csv.field_size_limit(), base.RECORD_BYTES_MAX))
@@ -254,7 +259,7 @@ def read(
     elif kind in names.JSON or _looks_like_json(head, whole, field):
       yield from records.chunks(_json(file, where), field, where, skips)
     elif kind in names.TABLES or _looks_like_table(head, whole, field):
-      rows = _table(file, head, kind, field, where)
+      rows = _table(file, head, kind, field, where, repairs)
       yield from records.chunks(rows, field, where, skips)
     else:
       yield from _plain(file)

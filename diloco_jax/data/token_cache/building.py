@@ -18,6 +18,7 @@ from diloco_jax.data import tokens as tokens_lib
 from diloco_jax.data.inputs import conversations
 from diloco_jax.data.inputs import reading
 from diloco_jax.data.options import EVERYTHING
+from diloco_jax.data.options import KEEPS_STRAY_QUOTES
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import damage
@@ -205,8 +206,9 @@ def read(
 ) -> Iterator[reading.Chunk]:
   """Yields the chunks of one of a job's inputs."""
   own = job.options
+  repairs = own.reader >= KEEPS_STRAY_QUOTES
   return inputs.read(
-    file, own.field, own.token_dtype, progress, own.skip_unusable
+    file, own.field, own.token_dtype, progress, own.skip_unusable, repairs
   )
 
 

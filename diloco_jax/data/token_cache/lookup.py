@@ -13,8 +13,10 @@ from diloco_jax.data import chat_template
 from diloco_jax.data import corpus_v1
 from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
+from diloco_jax.data.inputs import names
 from diloco_jax.data.inputs.listing import LIBRARIES
 from diloco_jax.data.options import EVERYTHING
+from diloco_jax.data.options import KEEPS_STRAY_QUOTES
 from diloco_jax.data.options import KNOWS_LAYOUTS
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
@@ -180,6 +182,9 @@ def _from_inputs(
   if options.end_token >= 0:
     end = tokenizer_lib.of_data(options).end
     made_of += (end,) * (end != tokenizer_lib.load(options.tokenizer).end)
+  urls = (y for x in listing.train + listing.test for y in x.parts or (x.url,))
+  if options.reader >= KEEPS_STRAY_QUOTES and '.tsv' in map(names.suffix, urls):
+    made_of += ('stray quotes',)
   recipe = _RECIPE, *made_of[3:]  # Without the inputs.
   job = building.Job(
     options,

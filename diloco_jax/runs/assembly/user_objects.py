@@ -25,7 +25,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data.options import KNOWS_LAYOUTS
+from diloco_jax.data.options import NEWEST_READER
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
@@ -123,8 +123,8 @@ def resolve(
 
 def with_reader_of(run: RunConfig, task: Task) -> Task:
   """Returns a text task that keeps the sample order of a resumed run."""
-  reader = getattr(run.data, 'reader', KNOWS_LAYOUTS)
-  is_kept = reader < KNOWS_LAYOUTS or run.data.first_shards
+  reader = getattr(run.data, 'reader', NEWEST_READER)
+  is_kept = reader < NEWEST_READER or run.data.first_shards
   if not is_kept or not isinstance(task, TextTask):
     return task
   older = copy.copy(task)

@@ -131,12 +131,17 @@ def test_a_released_run_keeps_its_reader_in_a_task_object():
   shutil.copytree(RELEASED, '.', dirs_exist_ok=True)
   config, _ = files.load('config.py')
   task = assembly.make_task(config_lib.resolve(config))
-  assert task.data.reader == 3
+  assert task.data.reader == 4
   older, _ = user_objects.resolve(task, config, {}, pathlib.Path('run'))
-  assert (older.data.reader, task.data.reader) == (1, 3)
+  assert (older.data.reader, task.data.reader) == (1, 4)
   assert diloco_jax.load('run').task.data.reader == 1
   assert open_run(config_lib.resolve(config)).task.data.reader == 1
   assert serialization.load(pathlib.Path('run')).data.reader == 1
+
+
+def test_a_task_object_keeps_the_third_reader():
+  task = assembly.make_task(resolved())
+  assert user_objects.with_reader_of(resolved(reader=3), task).data.reader == 3
 
 
 def test_plan_and_syncer_read_no_data():

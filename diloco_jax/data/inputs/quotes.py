@@ -1,0 +1,119 @@
+"""Tells a table's quoted cells from stray quotes, which would join its rows.
+
+A quote counts as stray if each line that it encloses could be a row of its own,
+and no other cell of the table needs its quotes.
+"""
+
+from collections.abc import Iterable, Iterator
+import csv
+import functools
+import logging
+import re
+
+Row = list[str]
+_NUMBER = re.compile(r'\s*[-+]?\d[\d.:/-]*\s*')  # Or a date.
+
+
+def _parse(
+  lines: Iterable[str], dialect: csv.Dialect
+) -> Iterator[tuple[list[str], Row | csv.Error]]:
+  """Yields the lines of each record, with its cells or its error."""
+  taken: list[str] = []
+
+  def noted() -> Iterator[str]:
+    for line in lines:
+      taken.append(line)
+      yield line
+
+  reader = csv.reader(noted(), dialect)
+  while True:
+    try:
+      row: Row | csv.Error = next(reader)
+    except StopIteration:
+      return
+    except csv.Error as error:
+      row = error
+    yield taken.copy(), row
+    taken.clear()
+
+
+def _are_rows(
+  lines: list[str], joined: Row, separator: str, width: int
+) -> bool:
+  """Returns whether the lines of one record look like rows of the table."""
+  cells = [x.rstrip('\n').split(separator) for x in lines if x.strip()]
+  if width < 2 or any(len(x) != width for x in cells):
+    return False
+  if not any(x[0] for x in cells[1:]) and cells[1:]:  # It is indented text.
+    return False
+  columns = list(zip(*cells, strict=True))
+  numeric = [
+    2 * sum(bool(_NUMBER.fullmatch(x)) for x in column) > len(column)
+    for cell, column in zip(joined, columns, strict=False)
+    if _NUMBER.fullmatch(cell) and len(joined) == width
+  ]
+  # Prose often has a comma in each line, so numbers or labels must confirm it.
+  has_labels = any(len(set(x)) < len(x) for x in columns)
+  return all(numeric) and (separator == '\t' or bool(numeric) or has_labels)
+
+
+@functools.lru_cache(maxsize=1)  # The start of a file is read twice.
+def _warn(where: str) -> None:
+  logging.warning(
+    '%s: a quoted cell contains lines that look like rows of the table, and is'
+    ' read as one cell. If its quotes belong to the text, double them and put'
+    ' each such cell in quotes.',
+    where,
+  )
+
+
+def rows(
+  lines: Iterable[str],
+  head: list[str],
+  dialect: csv.Dialect,
+  where: str,
+  repairs: bool,
+  first_line: int,
+) -> Iterator[tuple[int, Row]]:
+  """Yields the rows of a table, each with the number of its lines.
+
+  Args:
+    lines: The lines of the table, from its header on.
+    head: The first of those lines, which show whether the table quotes cells.
+    dialect: The separator and the quoting.
+    where: The name of the file, for a warning.
+    repairs: Whether stray quotes are read as text. Otherwise they join rows,
+      with a warning.
+    first_line: The number of the header's line in the file.
+
+  Raises:
+    csv.Error: If a record is invalid.
+  """
+  separator = dialect.delimiter
+  start = [x for x in _parse(head, dialect) if isinstance(x[1], list)]
+  width = next((len(row) for _, row in start if any(row)), 0)
+  quotes_cells = any(
+    (len(text) > 1 or separator in ''.join(row))
+    and not _are_rows(text, row, separator, width)
+    for text, row in start
+  )
+  number, has_warned = first_line, False
+  for text, row in _parse(lines, dialect):
+    joined = [] if isinstance(row, csv.Error) else row
+    is_stray = (
+      not quotes_cells
+      and (len(text) > 1 or len(joined) < width)
+      and not any('"' in x for x in joined)  # Someone has escaped it.
+      and _are_rows(text, joined, separator, width)
+    )
+    if is_stray and repairs:
+      for cells in csv.reader(text, dialect, quoting=csv.QUOTE_NONE):
+        yield 1, cells
+    elif isinstance(row, csv.Error):
+      raise row
+    else:
+      if is_stray and len(text) > 1 and not has_warned:
+        _warn(f'{where}, line {number}')
+        has_warned = True
+      yield len(text), row
+    number += len(text)
