@@ -34,13 +34,15 @@ def _plain(leaf: Any) -> Any:
   """A leaf as an array of numbers: random keys are shown as their data."""
   if isinstance(leaf, jax.Array):
     return jax.random.key_data(leaf) if _is_key(leaf) else leaf
+  if _is_key(leaf):
+    return jax.eval_shape(jax.random.key_data, leaf.update(sharding=None))
   if isinstance(leaf, jax.ShapeDtypeStruct | Lazy):
     return leaf
   return np.asarray(leaf)
 
 
 def _is_key(leaf: object) -> bool:
-  return isinstance(leaf, jax.Array) and jnp.issubdtype(
+  return isinstance(leaf, jax.Array | jax.ShapeDtypeStruct) and jnp.issubdtype(
     leaf.dtype, jax.dtypes.prng_key
   )
 
@@ -125,7 +127,8 @@ def restored(
 def as_leaf(old: Any, new: np.ndarray) -> Any:
   """A value in the kind of leaf that was there."""
   if _is_key(old):
-    return jax.random.wrap_key_data(new, impl=jax.random.key_impl(old))
+    example = old if isinstance(old, jax.Array) else jnp.zeros((), old.dtype)
+    return jax.random.wrap_key_data(new, impl=jax.random.key_impl(example))
   if isinstance(old, np.generic):
     return new[()]
   return new if hasattr(old, 'shape') else new.item()

@@ -17,6 +17,7 @@ import numpy as np
 
 # The keys of protocol buffer fields: (field number << 3) | wire type.
 _WALL_TIME, _STEP, _FILE_VERSION, _SUMMARY = b'\x09', b'\x10', b'\x1a', b'\x2a'
+_SESSION_LOG, _STATUS_START = b'\x3a', b'\x08\x01'
 _VALUE = b'\x0a'  # Of a Summary.
 _TAG, _SIMPLE_VALUE = b'\x0a', b'\x15'  # Of a Summary.Value.
 
@@ -75,6 +76,14 @@ class EventFile:
       for tag, x in zip(values, rounded, strict=True)
     )
     self._write(_STEP + _varint(step) + _delimited(_SUMMARY, summary))
+
+  def restart(self, step: int) -> None:
+    """Makes TensorBoard discard the earlier events of this and later steps."""
+    # TensorBoard takes a run's first such event for its start, and ignores it.
+    for _ in range(2):
+      self._write(
+        _STEP + _varint(step) + _delimited(_SESSION_LOG, _STATUS_START)
+      )
 
   def flush(self) -> None:
     """Makes the events so far visible to readers."""

@@ -36,10 +36,25 @@ class _TensorBoard:
   """Scalars of rows as one event file, written by the calling thread."""
 
   def __init__(self, folder: str | os.PathLike) -> None:
+    self._is_resuming = os.path.exists(folder)
     self._writer = event_file.EventFile(folder)
     self._flushed_at = -math.inf
 
+  def _discard_repeated(self, fields: jsonl.Row) -> None:
+    """Keeps curves from doubling back after a rollback or a resume."""
+    if 'abandoned_after' in fields:
+      self._writer.restart(fields['abandoned_after'] + 1)
+    elif self._is_resuming and 'eval_loss' in fields:
+      self._is_resuming = False
+      self._writer.restart(fields.get('global_step') or 0)
+    elif self._is_resuming and 'step' in fields and fields.get('steps'):
+      self._is_resuming = False
+      # An island without a checkpoint counts from 0, but repeats nothing.
+      if before := fields['step'] - fields['steps']:
+        self._writer.restart(before + 1)
+
   def row(self, fields: dict[str, Any]) -> None:
+    self._discard_repeated(fields)
     values = {
       name: value
       for name, value in fields.items()

@@ -62,6 +62,41 @@ def read_events(folder):
   return found
 
 
+def shown_steps(folder):
+  """Returns the steps that TensorBoard keeps. It ignores the first START."""
+  steps, starts = [], 0
+  for path in sorted(folder.iterdir()):
+    data = path.read_bytes()
+    while data:
+      (length,) = struct.unpack('<Q', data[:8])
+      event = event_pb2.Event.FromString(data[12 : 12 + length])
+      data = data[16 + length :]
+      if event.session_log.status == event_pb2.SessionLog.START:
+        starts += 1
+        steps = [x for x in steps if x < event.step or starts == 1]
+      elif event.summary.value:
+        steps.append(event.step)
+  return steps
+
+
+class ResumedCurvesTest(parameterized.TestCase):
+  @parameterized.named_parameters(
+    ('island', {'step': 3, 'steps': 1, 'loss': 1.0}, [1, 2, 3]),
+    ('new_machine', {'step': 1, 'steps': 1, 'loss': 1.0}, [1, 2, 3, 4, 1]),
+    ('evaluator', {'global_step': 2, 'eval_loss': 1.0}, [1, 2]),
+    ('rollback', {'global_step': 2, 'abandoned_after': 2}, [1, 2, 2]),
+    ('syncer', {'global_step': 0, 'steps': 9, 'live': 0}, [1, 2, 3, 4, 0]),
+  )
+  def test_only_repeated_steps_are_discarded(self, row, expected):
+    folder = pathlib.Path(self.create_tempdir().full_path)
+    for rows in [{'step': k, 'loss': 2.0} for k in range(1, 5)], [row]:
+      writer = metrics.MetricsWriter(folder / 'rows.jsonl', folder / 'events')
+      for fields in rows:
+        writer.row(t_s=0.0, **fields)
+      writer.close()
+    self.assertEqual(shown_steps(folder / 'events'), expected)
+
+
 class MetricsWriterTest(absltest.TestCase):
   def setUp(self):
     super().setUp()

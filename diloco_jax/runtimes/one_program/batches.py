@@ -108,8 +108,9 @@ class Batches:
     """Returns the pieces of the next batches, by island and first row."""
     found = {}
     for m, pieces in self._pieces.items():
+      # This copies, because the next island's batch may reuse the memory.
       batch = jax.tree.map(
-        lambda x: np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)),
+        lambda x: np.array(x, jax.dtypes.canonicalize_dtype(x.dtype)),
         next(self._endless[m]),
       )
       for k, rows in enumerate(pieces):

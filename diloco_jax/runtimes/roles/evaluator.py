@@ -17,6 +17,8 @@ from diloco_jax.cluster import discovery
 from diloco_jax.config.schema import MetricsOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import tokenizer
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.fs import deferred
 from diloco_jax.host import inherited
 from diloco_jax.host.clock import Clock
@@ -89,12 +91,19 @@ class _Meter:
     """Evaluates the sample, calling `between` between any two batches."""
     if state is None:
       state = trainer.state_for(params, between)
-    return self._sample.combine(
-      {
-        name: trainer.evaluate(params, self._batches(sample, between), state)
-        for name, sample in self._sample.samples.items()
-      }
-    )
+    measured = {
+      name: trainer.evaluate(params, self._batches(sample, between), state)
+      for name, sample in self._sample.samples.items()
+    }
+    if not any('loss' in x for x in measured.values()):
+      problem = Problem(
+        "task.batches('test', None)",
+        'no held-out data',
+        'the same batches from every call',
+        'return a list or a new iterator, because an iterator can be read only once',
+      )
+      raise UserError([problem])
+    return self._sample.combine(measured)
 
   def _batches(
     self, sample: held_out.Sample, between: Callable[[], None]
@@ -245,7 +254,8 @@ def _say(text: str) -> None:
 
 
 def warn_of_failure(error: BaseException) -> None:
-  logs.tell(logs.WARNING, f'the evaluation failed: {error!r}')
+  cause = str(error) if isinstance(error, UserError) else repr(error)
+  logs.tell(logs.WARNING, f'the evaluation failed: {cause}')
 
 
 class _AbandonedError(Exception):

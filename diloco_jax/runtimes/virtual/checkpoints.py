@@ -111,6 +111,10 @@ class Resume(NamedTuple):
   def evaluated_step(self) -> int:
     return int(self.stored.document['evaluated_step'])
 
+  @property
+  def global_step(self) -> int:
+    return int(self.stored.document['global_step'])
+
   def _snapshot(self) -> Snapshot:
     held = snapshots.held_by(self.stored)
     pieces = []
@@ -225,7 +229,7 @@ class Checkpoints:
     milestones.set_aside(run_dir, 0, after=step)
     for who, rows in document.get('rows', {}).items():
       with contextlib.closing(
-        recorder.open_metrics(self._workdir, who)
+        recorder.open_metrics(self._workdir, who, self._run.metrics.tensorboard)
       ) as file:
         for row in rows:
           file.row(**row)

@@ -8,6 +8,7 @@ import pathlib
 import jax
 
 from diloco_jax import algorithm as A
+from diloco_jax import extensions
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.options import DataOptions
@@ -85,6 +86,7 @@ class Contents(array_backend.Arrays):
     self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     # Islands with the same settings and devices share one compiled step.
     self._trainers: dict[tuple[RunConfig, jax.Device], Trainer] = {}
+    self._has_one_group = False
     self.shared = self.trainer_of(run)
     start = self.initial = assembly.first_global_params(run, task, workdir)
     narrows = run.sync.revision >= FAST_REJOIN
@@ -110,14 +112,31 @@ class Contents(array_backend.Arrays):
     )
     return int(each * virtual_memory.islands(self._run))
 
+  def _usable_devices(self) -> int:
+    """Keeps all islands on the first group if the task's code names its devices."""
+    each, groups = virtual_memory.groups(self._run, jax.local_device_count())
+    if min(groups, self._run.places) > 1:
+      try:
+        starting.placeholders(self.step_of(1))
+      except ValueError as error:
+        # JAX refuses a program that names two different sets of devices.
+        self._has_one_group = True
+        logs.remark(
+          'starting',
+          'the islands take turns on the first group of devices, because the'
+          f' task does not run on another: {extensions.describe_error(error)}',
+        )
+    return each if self._has_one_group else jax.local_device_count()
+
   def prepare(self, scenario: Scenario) -> None:
     """Decides where the exchange runs, and which checkpoints anything can read."""
     self._restarts = conditions.Restarts(scenario.faults)
+    devices = self._usable_devices()
     compiled = self.shared.train_step.compiled
     self.placement = virtual_memory.place(
       self._planned,
       self.shared,
-      jax.local_device_count(),
+      devices,
       tpu_compiler.describe(compiled).temporary_bytes if compiled else 0,
       device_memory.limit(self.shared),
     )
@@ -129,7 +148,7 @@ class Contents(array_backend.Arrays):
     if conditions.alters_payloads(scenario) or train_step.is_debugging():
       self.placement = self.placement._replace(has_exchange=False)
     where = island_role.devices_text(self.shared)
-    _, groups = virtual_memory.groups(self._run, jax.local_device_count())
+    _, groups = virtual_memory.groups(self._run, devices)
     if (used := min(groups, virtual_memory.islands(self._run))) > 1:
       where = f'{used} groups of {where}'
     logs.remark('starting', f'training in virtual time on {where}')
@@ -137,7 +156,8 @@ class Contents(array_backend.Arrays):
   def trainer_of(self, run: RunConfig, index: int = 0) -> Trainer:
     """Returns the programs of an island with these settings and this index."""
     each, groups = virtual_memory.groups(run, jax.local_device_count())
-    devices = jax.local_devices()[index % groups * each :][:each]
+    group = 0 if self._has_one_group else index % groups
+    devices = jax.local_devices()[group * each :][:each]
     # An island's speed and link change nothing in its steps.
     like = dataclasses.replace(run, launch=self._run.launch)
     if run.task in assembly.TASKS and (
@@ -214,7 +234,13 @@ class Contents(array_backend.Arrays):
     task = assembly.own_task(overrides.of_island(self._run, index), self._task)
     own_steps = self._planned.settings.own_steps
     made = islands.Training(
-      step, task, fresh, self.skips, own_steps, self._order
+      step,
+      task,
+      fresh,
+      self.skips,
+      own_steps,
+      self._order,
+      follows_trace=self._run.follows_trace,
     )
     self.trainings[index] = made
     return made

@@ -6,6 +6,7 @@ train at the same time, and the protocol sees what it would if they took turns.
 """
 
 from collections.abc import Callable, Iterator
+import contextlib
 import math
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax.data.feed import Feed
+from diloco_jax.errors import UserError
 from diloco_jax.host import xla
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol import actions as a
@@ -22,10 +24,12 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.saved_models import island_health
+from diloco_jax.runtimes.virtual import clients
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.simulation.engine import array_backend
 from diloco_jax.simulation.engine.array_backend import SavedIsland
 from diloco_jax.tasks.base import Task
+from diloco_jax.training import sharding
 from diloco_jax.training import skipping
 from diloco_jax.training import starting
 from diloco_jax.training import validation
@@ -67,6 +71,8 @@ class Training:
     skips: skipping.SharedSkips,
     own_steps: int,
     order: Iterator[int],
+    *,
+    follows_trace: bool = False,
   ) -> None:
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
@@ -85,6 +91,7 @@ class Training:
     self._skips = skips
     self._own_steps = own_steps
     self._order = order
+    self._follows_trace = follows_trace
     self._is_fresh = True
     self._state: TrainState | None = None  # It is made for the first step.
     self._start: m.Start | None = None
@@ -108,10 +115,22 @@ class Training:
   def follow(self, progress: m.Progress) -> None:
     self.progress = progress
 
+  @contextlib.contextmanager
+  def _naming_island(self) -> Iterator[None]:
+    """Explains the error of a task that has no data for an index of a trace."""
+    try:
+      yield
+    except Exception as error:  # The task's code may raise anything.
+      if not self._follows_trace or self._unread.begin or not self._start:
+        raise
+      problem = clients.without_data(self._start.island, error)
+      raise UserError([problem]) from error
+
   def begin(self, start: m.Start) -> None:
     self._start, self.progress = start, start.progress
     self._unread = start.samples
-    self._feed = Feed(Reader(self._task).open(Position.of(start)))
+    with self._naming_island():
+      self._feed = Feed(Reader(self._task).open(Position.of(start)))
     self._batches, self._following = validation.endless(self._feed), None
 
   def turn_to(self, samples: m.SampleRange) -> None:
@@ -122,7 +141,7 @@ class Training:
     if self._unread.begin < self._own_steps * self.batch:
       return False  # If the batches end this early, `step` raises an error.
     if self._following is None:
-      self._following = next(self._feed, None)
+      self._following = sharding.copy_batch(next(self._feed, None))
     return self._following is None
 
   def _first_state(self, params: PyTree) -> TrainState:
@@ -141,8 +160,11 @@ class Training:
 
   def _next_batch(self) -> PyTree:
     batch, self._following = self._following, None
+    if batch is not None:
+      return batch
     try:
-      return next(self._batches) if batch is None else batch
+      with self._naming_island():
+        return sharding.copy_batch(next(self._batches))
     except BaseException as error:
       self.data_error = error
       raise

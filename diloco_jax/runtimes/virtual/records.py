@@ -76,6 +76,7 @@ class Records(Observer):
     sealing: How the event logs are compacted.
     spikes: Is told of every training loss.
     first_step: The global step of the last evaluation, or of a branch's start.
+    resumed_step: The global step of the checkpoint from which the run resumes.
   """
 
   def __init__(
@@ -88,7 +89,9 @@ class Records(Observer):
     sealing: Sealing | None = None,
     spikes: spike_warnings.Watch | None = None,
     first_step: int = 0,
+    resumed_step: int = 0,
   ):
+    self._resumed_step = resumed_step
     self._spikes = spikes
     self._sealing = sealing
     self._milestones = milestones
@@ -247,8 +250,14 @@ class Records(Observer):
       for way, values in world.network.delivered.items()
       for name in ('bytes', 'bulk')
     }
+    row = syncer_role.metrics_row(state, self._now)
+    if state.global_step < self._resumed_step:
+      # The syncer knows only its last merge until the islands have rejoined.
+      row['global_step'] = self._resumed_step
+    else:
+      self._resumed_step = 0
     self._syncer.row(
-      **syncer_role.metrics_row(state, self._now),
+      **row,
       **_store_of(world).statistics.row(),
       **traffic,
       **fields,

@@ -40,6 +40,7 @@ from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles import recorder
+from diloco_jax.runtimes.virtual import clients
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import rigid_job
 from diloco_jax.runtimes.virtual.checkpoints import Checkpoints
@@ -93,12 +94,13 @@ def run_in_virtual_time(
   """
   shards.refuse(run.sync.shards, 'virtual time')
   launch = dataclasses.replace(run.launch, runtime='virtual')
-  asked = dataclasses.replace(run, launch=launch)
+  asked = clients.fitted(dataclasses.replace(run, launch=launch), task, workdir)
   run = branch_start.pinned(virtual_runs.resumed(asked, workdir), None)
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   faults = conditions.faults(run)
   _warn_at_start(asked if virtual_runs.is_unfinished(workdir) else run, planned)
   departures.tell_algorithm(planned.run, task)
+  clients.check(planned.run, task)
   with (
     virtual_runs.opened(planned.run, task, workdir, params) as folder,
     awaiting_room(folder),
@@ -148,6 +150,7 @@ class _Run:
       recorder.sealing_of(run),
       spike_warnings.Watch(run, self.folder),
       self.resume.evaluated_step if self.resume else first_step,
+      self.resume.global_step if self.resume else 0,
     )
 
   def train(

@@ -22,6 +22,7 @@ from diloco_jax.runtimes.virtual import contents
 from diloco_jax.simulation import replay
 from tests.commands import train_test
 from tests.runtimes.virtual import trial
+from tests.telemetry import metrics_test
 
 pytestmark = pytest.mark.integration
 
@@ -85,6 +86,19 @@ def check_logs(result, workdir, resumes):
   assert (summary['status'], summary.get('resumes', 0)) == ('ok', resumes)
   assert not (workdir / 'checkpoints').exists()
   replay.replay(workdir, set())
+
+
+def test_tensorboard_continues_its_curves(tmp_path):
+  config = trial.config(
+    steps=48,
+    **{'metrics.tensorboard': True, 'sync.period': 16, 'sync.fragments': 1},
+  )
+  interrupt(config, tmp_path, at=90)
+  history = trial.run(config, tmp_path).history
+  for who, axis in ('island_0', 'step'), ('syncer', 'global_step'):
+    steps = [x[axis] for x in history[who]]
+    events = tmp_path / 'metrics' / 'tensorboard' / who
+    assert metrics_test.shown_steps(events) == steps == sorted(steps)
 
 
 def on_host(arrays):
