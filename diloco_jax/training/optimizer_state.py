@@ -3,8 +3,10 @@ through merges, and which may join in the middle of a run.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+import re
 
 import jax
+from jax.extend import core
 import jax.numpy as jnp
 import optax
 
@@ -123,6 +125,41 @@ def has_collectives(
   return False
 
 
+def draws_shared_noise(
+  tx: optax.GradientTransformationExtraArgs, params: PyTree
+) -> bool:
+  """Returns whether `update` draws random numbers without its island's index."""
+  alone = tx._replace(update=island_axis.alone(tx.update))
+  extra = _examples(extra_arguments(alone, params, 'the optimizer'))
+  trace = jax.make_jaxpr(
+    lambda x, state: tx.update(x, state, x, **extra),
+    axis_env=[(island_axis.NAME, 2)],
+  )
+  used = set(_primitives(trace(params, jax.eval_shape(tx.init, params)).jaxpr))
+  return 'random_bits' in used and 'axis_index' not in used
+
+
+def _primitives(jaxpr: core.Jaxpr) -> Iterator[str]:
+  yield from (x.primitive.name for x in jaxpr.eqns)
+  for inner in core.subjaxprs(jaxpr):
+    yield from _primitives(inner)
+
+
+def _refusal(where: str, error: Exception, expected: str) -> UserError:
+  """Describes an error of the user's optimizer."""
+  if re.search(r"mismatch: expected type: <class 'flax\.nnx\.", str(error)):
+    problem = Problem(
+      where,
+      'a mask or labels of type nnx.State',
+      'a function of the parameters, or a dictionary like them',
+      'pass the function that made it, such as'
+      ' mask=lambda params: jax.tree.map(lambda x: x.ndim > 1, params)',
+    )
+    return UserError([problem])
+  got = extensions.describe_error(error)
+  return UserError([Problem(where, got, expected, '')])
+
+
 def extra_arguments(
   tx: optax.GradientTransformationExtraArgs, params: PyTree, where: str
 ) -> tuple[str, ...]:
@@ -138,8 +175,7 @@ def extra_arguments(
   try:
     state = jax.eval_shape(tx.init, params)
   except Exception as error:  # A user's code may raise anything.
-    got = extensions.describe_error(error)
-    raise UserError([Problem(where, got, 'an init that works', '')]) from error
+    raise _refusal(where, error, 'an init that works') from error
   if refused := [_REFUSED[x] for x in _nodes(state) if x in _REFUSED]:
     raise UserError([Problem(where, refused[0], 'another optimizer', '')])
   for names in _argument_lists():
@@ -150,8 +186,7 @@ def extra_arguments(
     else:
       return names
   assert failure is not None
-  got = extensions.describe_error(failure)
-  raise UserError([Problem(where, got, expected, '')]) from failure
+  raise _refusal(where, failure, expected) from failure
 
 
 def at_step(state: PyTree, step: int, where: jax.sharding.Sharding) -> PyTree:

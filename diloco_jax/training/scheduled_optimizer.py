@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diloco_jax import extensions
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
 from diloco_jax.errors import Problem
@@ -111,6 +112,8 @@ class ScheduledOptimizer:
     if self.is_built_in:
       return
     where = f'inner.optimizer={self.options.optimizer}'
+    if extensions.is_registered(self.options.optimizer):
+      where = 'inner_optimizer'
     if hasattr(self._model.task, 'inner_optimizer'):
       where = "the task's inner_optimizer"
     if optimizer_state.has_collectives(self._tx, self._model.masters):

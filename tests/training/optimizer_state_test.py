@@ -1,5 +1,6 @@
 """Users' own optimizers across pretrained starts, merges and rejoins."""
 
+from flax import nnx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -154,3 +155,15 @@ def test_common_wrappers_train(tx):
 def test_what_cannot_be_merged_is_refused_by_name(tx, name):
   with pytest.raises(UserError, match=name):
     virtually(settings(8), tx)
+
+
+def test_a_mask_of_nnx_state_is_refused_with_advice_that_works():
+  def train(mask):
+    tx = optax.adamw(0.1, mask=mask)
+    return diloco_jax.run(Line(), settings(8), 'virtual', inner_optimizer=tx)
+
+  with pytest.raises(UserError, match=r'^inner_optimizer.*function') as caught:
+    train(nnx.State({'w': nnx.Param(True), 'b': nnx.Param(False)}))
+  assert 'Tracer' not in str(caught.value)
+  result = train(lambda params: jax.tree.map(lambda x: x.ndim > 1, params))
+  assert result.summary['status'] == 'ok'
