@@ -121,6 +121,7 @@ class RunDir:
   resumable = _Entry(
     f'checkpoints/{VIRTUAL}/unfinished'
   )  # A virtual run's marker.
+  programs = _Entry(f'checkpoints/{VIRTUAL}/programs.json')  # Their digests.
   cache = _Entry('cache')  # JAX's compilation cache.
   logs = _Entry('logs')
   tapes = _Entry('tape')

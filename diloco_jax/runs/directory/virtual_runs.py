@@ -11,10 +11,13 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runs.directory import program_record
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry.analysis import summary
 
@@ -29,6 +32,10 @@ _CHANGEABLE = (
   'data.workers',
 )
 _SHOWN_MAX = 8
+
+
+class EditedError(UserError):
+  """An unfinished run was trained with another loss or optimizer."""
 
 
 def is_unfinished(workdir: pathlib.Path | None) -> bool:
@@ -72,6 +79,22 @@ def _check_same(run: RunConfig, workdir: pathlib.Path) -> None:
     raise UserError([problem])
 
 
+def _check_programs(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
+  run_dir = RunDir(workdir)
+  saved = deferred.names(run_dir.checkpoints_of(VIRTUAL))
+  if not any(x.isdecimal() for x in saved):
+    return  # The run starts again, so nothing of the earlier code remains.
+  if parts := program_record.edited(run, task, workdir):
+    problem = Problem(
+      f'workdir={workdir}',
+      f'an unfinished run with other code for {" and ".join(parts)}',
+      'the same code, with which it resumes',
+      'restore it, or name another folder; to continue with the new code, delete'
+      f' {run_dir.programs}',
+    )
+    raise EditedError([problem])
+
+
 @contextlib.contextmanager
 def opened(
   run: RunConfig, task: Task, workdir: pathlib.Path | None, params: PyTree
@@ -79,11 +102,13 @@ def opened(
   """Yields the locked directory, which is temporary without a `workdir`.
 
   Raises:
-    UserError: It holds a finished run, or an unfinished one with other settings.
+    UserError: It holds a finished run, or an unfinished one with other settings,
+      another loss or another optimizer.
   """
   if workdir is not None and is_unfinished(workdir):
     _check_same(run, workdir)
     with prepare.same_folder(run, task, workdir, params) as folder:
+      _check_programs(run, task, folder)
       yield folder
     return
   with prepare.new_folder(run, task, workdir, params) as folder:

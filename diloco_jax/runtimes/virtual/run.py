@@ -30,6 +30,7 @@ from diloco_jax.run_dir import SITES as SITES
 from diloco_jax.run_dir import SYNCER as SYNCER
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.directory import program_record
 from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runs.directory.results import RunResult
 from diloco_jax.runs.directory.results import awaiting_room
@@ -105,11 +106,13 @@ def run_in_virtual_time(
     virtual_runs.opened(planned.run, task, workdir, params) as folder,
     awaiting_room(folder),
   ):
+    record = functools.partial(program_record.write, planned.run, task, workdir)
     task = assembly.with_workers(planned.run, task)
     checkpoints = None if workdir is None else Checkpoints(planned, folder)
     resume = checkpoints.go_back() if checkpoints else None
     with monitoring.running(planned.run, folder), reported(workdir):
       contents = Contents(planned, task, folder)
+      record(contents.shared.batch_shapes)
       calm = conditions.configured(planned, task, faults, contents.state_size)
       scenario = world_of(calm)
       assert scenario.settings == planned.settings
