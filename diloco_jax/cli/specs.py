@@ -440,6 +440,8 @@ SUBCOMMANDS = {
            "The seeds from A to B-1. The default is the config's seed."),
       flags.BooleanFlag(
         'baseline', True, 'Add data-parallel runs with as many tokens.'),
+      flags.BooleanFlag(
+        'retrain', False, 'Move the finished runs aside, and train them again.'),
       flag('jobs', _number(int, 1, 1024),
            'The number of runs at once, on CPUs.', '1'),
     ),

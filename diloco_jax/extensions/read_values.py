@@ -6,18 +6,28 @@ constant keys and attributes, so code that reads `ARGS.shift` does not depend on
 and ignore those in which the code keeps its state.
 
 The statement that assigns a variable stands in for a value that cannot be compared:
-one that comes from the clock, or an object of a library.
+one that comes from the clock, or an object of a library. Such a variable is exempt,
+and has a second digest with which the caller can report that its value has changed.
 """
 
 import argparse
 import collections
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+  Callable,
+  Collection,
+  Iterable,
+  Iterator,
+  Mapping,
+  Sequence,
+)
+import datetime
 import dis
 import enum
 import functools
 import hashlib
 import inspect
 import itertools
+import pathlib
 import sys
 import types
 from typing import NamedTuple
@@ -27,6 +37,7 @@ import numpy as np
 
 from diloco_jax.extensions import assignments
 from diloco_jax.extensions import blame
+from diloco_jax.pytrees import PyTree
 
 _Step = tuple[str, object]  # An instruction and its argument.
 _Place = tuple[Mapping[str, object], str]  # A name for `assignments.Index`.
@@ -72,7 +83,15 @@ def _instructions(code: types.CodeType) -> Iterator[_Step]:
       yield x.opname, x.argval
 
 
-def _fields(value: object) -> dict[str, object]:
+def _attribute(value: object, name: str, default: object) -> object:
+  """Like `getattr`, without `__getattr__`, which may return or raise anything."""
+  try:
+    return object.__getattribute__(value, name)
+  except AttributeError:
+    return default
+
+
+def _attributes(value: object, get: Callable[..., PyTree]) -> dict[str, object]:
   """Returns an object's own attributes, without running a property."""
   slots = (
     name
@@ -80,9 +99,20 @@ def _fields(value: object) -> dict[str, object]:
     for name, x in vars(kind).items()
     if inspect.ismemberdescriptor(x) and not name.startswith('__')
   )
-  names = [*getattr(value, '_fields', ()), *slots]
-  found = {name: getattr(value, name, None) for name in names}
-  return found | dict(getattr(value, '__dict__', {}))
+  names = [*get(value, '_fields', ()), *slots]
+  found = {name: get(value, name, None) for name in names}
+  return found | dict(get(value, '__dict__', {}))
+
+
+def _fields(value: object, as_in_0_9: bool) -> dict[str, object]:
+  """Returns the attributes, and the items of a dictionary that offers them as such."""
+  if as_in_0_9:
+    return _attributes(value, getattr)
+  found, kind = _attributes(value, _attribute), type(value)
+  if isinstance(value, dict) and hasattr(kind, '__getattr__'):
+    items = ((k, x) for k, x in dict.items(value) if isinstance(k, str))
+    return {k: x for k, x in items if not hasattr(kind, k)} | found
+  return found
 
 
 def _global(namespace: Mapping[str, object], name: str) -> _Variable:
@@ -102,7 +132,9 @@ def _exporters(
         yield vars(module)
 
 
-def _narrowed(variable: _Variable, steps: Sequence[_Step]) -> _Variable:
+def _narrowed(
+  variable: _Variable, steps: Sequence[_Step], as_in_0_9: bool
+) -> _Variable:
   """Follows the attributes and constant keys that the next instructions read."""
   name, value, places = variable
   namespace, kind = places[-1][0], type(value)
@@ -113,21 +145,21 @@ def _narrowed(variable: _Variable, steps: Sequence[_Step]) -> _Variable:
       found, suffix = value.get(key), f'[{key!r}]'
     case [('LOAD_ATTR' | 'LOAD_METHOD', str(key)), *rest]:
       if _is_own_module(value):
-        return _narrowed(_global(vars(value), key), rest)
+        return _narrowed(_global(vars(value), key), rest, as_in_0_9)
       fields: Mapping[str, object] = {}
       if isinstance(value, ConfigDict):
         fields = dict(value.items())
       elif isinstance(value, type):
         fields = vars(value) if _is_own(value.__module__) else {}
       elif isinstance(value, _NAMESPACES) or _is_own(kind.__module__):
-        fields = _fields(value)
+        fields = _fields(value, as_in_0_9)
       if key not in fields or isinstance(fields[key], classmethod):
         return variable
       found, suffix = fields[key], f'.{key}'
     case _:
       return variable
   places += ((namespace, suffix),)
-  return _narrowed(_Variable(name + suffix, found, places), rest)
+  return _narrowed(_Variable(name + suffix, found, places), rest, as_in_0_9)
 
 
 class _Walk:
@@ -137,8 +169,13 @@ class _Walk:
   has used their name, which is then in `_read`.
   """
 
-  def __init__(self, owner: object = None):
+  def __init__(
+    self, owner: object, exempt: dict[str, str] | None, as_in_0_9: bool
+  ):
     self._owner = owner
+    self._exempt = {} if exempt is None else exempt
+    self._as_in_0_9 = as_in_0_9
+    self._left_out: list[str] = []  # The values that the current digest omits.
     self._pending: collections.deque[_Variable] = collections.deque()
     self._unread: list[tuple[str, _Variable]] = []
     self._read: set[object] = set()
@@ -171,7 +208,7 @@ class _Walk:
     for kind in own:
       self._offer(kind.__name__, vars(kind), [kind])
     if not isinstance(owner, type):
-      self._offer('self', _fields(owner), own)
+      self._offer('self', _fields(owner, self._as_in_0_9), own)
 
   def _offer(
     self, prefix: str, members: Mapping[str, object], kinds: Sequence[type]
@@ -202,6 +239,7 @@ class _Walk:
     result = hashlib.sha256()
     seen: dict[int, tuple[str, object]] = {}
     pending, is_opaque = [variable.value], False
+    self._left_out = []
     for _ in range(_OBJECTS_MAX):
       if not pending:
         break
@@ -219,6 +257,8 @@ class _Walk:
         except Exception:  # The attributes of an object may raise anything.
           parts = [_OPAQUE]
         pending.extend(reversed(parts))
+    if varies or self._left_out:
+      self._exempt[variable.name] = _hashed(result.hexdigest(), *self._left_out)
     if varies:
       return _hashed(text)
     return _hashed(result.hexdigest(), text if is_opaque else '')
@@ -254,12 +294,16 @@ class _Walk:
       )
     elif isinstance(value, _NAMESPACES) or _is_own(kind.__module__):
       yield kind
-      for name, field in _fields(value).items():
+      for name, field in _fields(value, self._as_in_0_9).items():
         text, varies = self._assigned([(_namespace(kind), f'.{name}')])
+        if varies and _is_constant(field):
+          self._left_out.append(repr(field))
         yield name, text if varies else field
     elif hasattr(value, '__wrapped__'):  # As from `jax.jit` and `staticmethod`.
       yield value.__wrapped__
     else:
+      if isinstance(value, (pathlib.PurePath, datetime.date)):
+        self._left_out.append(str(value))
       yield _OPAQUE
       yield value.__name__ if inspect.isroutine(value) else kind.__name__
 
@@ -315,11 +359,19 @@ class _Walk:
       elif op == 'IMPORT_NAME':
         self._pending.append(_Variable(argument, sys.modules.get(argument)))
       elif op in ('LOAD_GLOBAL', 'LOAD_NAME') and argument in namespace:
-        self._pending.append(_narrowed(_global(namespace, argument), later))
+        self._follow(_global(namespace, argument), later)
       elif op == 'LOAD_DEREF' and argument in closure:
         place = namespace, f'local {argument}'
         variable = _Variable(argument, closure[argument], (place,))
-        self._pending.append(_narrowed(variable, later))
+        self._follow(variable, later)
+
+  def _follow(self, variable: _Variable, steps: Sequence[_Step]) -> None:
+    try:
+      variable = _narrowed(variable, steps, self._as_in_0_9)
+    except Exception:  # This must not hide the function's other variables.
+      if self._as_in_0_9:
+        raise
+    self._pending.append(variable)
 
 
 def _is_constant(value: object) -> bool:
@@ -340,7 +392,13 @@ def _hashed(*parts: str | bytes) -> str:
   return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
-def of(name: str, root: object) -> dict[str, str]:
+def of(
+  name: str,
+  root: object,
+  *,
+  exempt: dict[str, str] | None = None,
+  as_in_0_9: bool = False,
+) -> dict[str, str]:
   """Returns a digest of a function or an object, and of each variable that it reads.
 
   Another process finds the same digests if it has the same code and values.
@@ -348,11 +406,21 @@ def of(name: str, root: object) -> dict[str, str]:
   Args:
     name: The key of the object's own digest.
     root: The function, class or other object.
+    exempt: Receives a digest of the value of each exempt variable.
+    as_in_0_9: Whether to give the digests of version 0.9, which skipped the rest of
+      a function if it could not inspect one of its variables.
   """
-  return _Walk().digests(_Variable(name, root))
+  return _Walk(None, exempt, as_in_0_9).digests(_Variable(name, root))
 
 
-def of_members(owner: object, members: Collection[str]) -> dict[str, str]:
+def of_members(
+  owner: object,
+  members: Collection[str],
+  *,
+  exempt: dict[str, str] | None = None,
+  as_in_0_9: bool = False,
+) -> dict[str, str]:
   """Returns the same for some members of an object, and the others that they use."""
   present = [x for x in members if hasattr(owner, x) and x[0] != '_']
-  return _Walk(owner).digests(_Variable('its members', present), members)
+  walk = _Walk(owner, exempt, as_in_0_9)
+  return walk.digests(_Variable('its members', present), members)

@@ -7,6 +7,8 @@ release adds one or changes a default. Such runs are found by their settings.
 import collections
 from collections.abc import Iterator, Mapping, Sequence
 import contextlib
+import copy
+import json
 import pathlib
 
 from diloco_jax import config as config_lib
@@ -18,10 +20,14 @@ from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
+from diloco_jax.fs import disk
 from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.protocol.settings import OWN_DATA
+from diloco_jax.run_dir import RunDir
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps.design import Run
+from diloco_jax.telemetry.analysis import summary
 
 # The defaults of these settings depend on the release.
 _VERSIONED = (
@@ -30,6 +36,11 @@ _VERSIONED = (
   'inner.fixed_references',
   'data.skip_unusable',
   'data.reader',
+)
+_DEFAULTS = 'defaults.json'  # Beside the sweep's runs.
+_AGAIN = 'Pass --retrain (retrain=True), with the default revision,'
+_WEIGHT_MIN = (
+  0.9  # Of an island's share of the tokens; less suggests the guard.
 )
 
 
@@ -87,12 +98,11 @@ def have_other_data(runs: Sequence[Run]) -> set[str]:
 
 def outdated(runs: Sequence[Run], has_object: bool = False) -> Iterator[str]:
   """Yields a warning if a sweep keeps baselines that have since been corrected."""
-  again = 'Sweep into a new directory, with the default revision,'
   earlier = (config_lib.resolve(x.config) for x in runs if _lacks_own_data(x))
   if have_other_data(runs):
     yield (
       f'Arms with sites have no gap, because before sync.revision={OWN_DATA} their'
-      f' baselines were trained and evaluated on other data. {again} to compare them.'
+      f' baselines were trained and evaluated on other data. {_AGAIN} to compare them.'
     )
   elif any(
     x.island_count < x.islands and (has_object or extensions.is_path(x.task))
@@ -100,7 +110,7 @@ def outdated(runs: Sequence[Run], has_object: bool = False) -> Iterator[str]:
   ):
     yield (
       f'The baselines may be wrong, because before sync.revision={OWN_DATA} data'
-      f' parallelism read only lease.lane 0. {again} if your islands differ in'
+      f' parallelism read only lease.lane 0. {_AGAIN} if your islands differ in'
       ' their data.'
     )
   old = [x.config for x in runs if _is_old(x)]
@@ -108,8 +118,45 @@ def outdated(runs: Sequence[Run], has_object: bool = False) -> Iterator[str]:
   if has_baseline and any(x.chaos or x.launch.unequal for x in old):
     yield (
       f'The baselines are outdated, because before sync.revision={FAIR_BASELINES}'
-      ' they mishandled faults and unequal islands. Sweep into a new directory,'
-      ' with the default revision, for a fair comparison.'
+      f' they mishandled faults and unequal islands. {_AGAIN} for a fair comparison.'
+    )
+
+
+def _has_lost_weight(folder: pathlib.Path) -> bool:
+  islands = summary.stored_value(folder, 'contributions')
+  return isinstance(islands, list) and any(
+    (x.get('weight_share') or 0) < _WEIGHT_MIN * (x.get('token_share') or 0)
+    for x in islands
+  )
+
+
+def biased(
+  runs: Sequence[Run], root: pathlib.Path, has_object: bool
+) -> Iterator[str]:
+  """Yields a warning for each rule before revision 9 that may have biased a result."""
+  earlier = {
+    root / x.folder: config_lib.resolve(x.config)
+    for x in runs
+    if x.config.sync.revision in range(KNOWN_DATA)
+    and (has_object or extensions.is_path(x.config.task))
+  }
+  islands = {k: x for k, x in earlier.items() if x.island_count > 1}
+  because = f'may be wrong, because before sync.revision={KNOWN_DATA}'
+  if any(x.has_workers for x in earlier.values()):
+    yield (
+      f"The baselines {because} data parallelism always joined its workers'"
+      f' batches. {_AGAIN} if the rows of a batch refer to each other, or if your'
+      ' task ignores lease.lane.'
+    )
+  if any(x.sync.guards and _has_lost_weight(k) for k, x in islands.items()):
+    yield (
+      f"The islands' weights {because} the guard took all samples.Batches for"
+      f' the same data. {_AGAIN} if your islands have different sources.'
+    )
+  if any(RunDir(x).model_state.exists() for x in islands):
+    yield (
+      f"The held-out metrics {because} the model's statistics came from one"
+      f' island. {_AGAIN} if your islands differ in their data.'
     )
 
 
@@ -162,12 +209,49 @@ def _folders(
   return found
 
 
+def _first(stored: Mapping[str, RunConfig], root: pathlib.Path) -> RunConfig:
+  """Returns the configuration whose defaults the sweep keeps."""
+  candidates = list(stored.values())
+  with contextlib.suppress(UserError, OSError, ValueError):
+    tree = json.loads(root.with_name(_DEFAULTS).read_text('utf-8'))
+    candidates.insert(0, serialization.from_stored(tree))
+  return max(candidates, key=_precedence)
+
+
+def record_defaults(root: pathlib.Path) -> None:
+  """Stores the sweep's defaults, which would be lost if all its runs were replaced.
+
+  A run that inherits them stores them like settings that the user has chosen.
+  """
+  path = root.with_name(_DEFAULTS)
+  if stored := _stored(root):
+    disk.write_atomic(path, serialization.to_json(_first(stored, root)))
+  else:
+    path.unlink(missing_ok=True)
+
+
+def with_earlier_defaults(
+  planned: Sequence[Run], root: pathlib.Path
+) -> set[str]:
+  """Returns all stored folders if the runs would inherit an earlier default."""
+  stored = _stored(root)
+  if not stored:
+    return set()
+  first = _first(stored, root)
+  for run in planned:
+    kept = run._replace(config=copy.deepcopy(run.config))
+    _keep_defaults(kept, first)
+    if config_lib.resolve(kept.config) != config_lib.resolve(run.config):
+      return set(stored)
+  return set()
+
+
 def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
   """Returns the planned runs with the folders and defaults of those in `root`."""
   stored = _stored(root)
   if not stored:
     return list(planned)
-  first = max(stored.values(), key=_precedence)
+  first = _first(stored, root)
   for run in planned:
     _keep_defaults(run, first)
   names = _folders(planned, stored)

@@ -37,6 +37,7 @@ from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runtimes.virtual import conditions as virtual_conditions
+from diloco_jax.sweeps import reuse
 from diloco_jax.tasks import base
 from diloco_jax.tasks.base import Task
 from diloco_jax.version import __version__
@@ -44,6 +45,7 @@ from diloco_jax.version import __version__
 _FILE = 'sweep_inputs.json'
 _VERSIONS = 'versions'  # The records of version 0.8 and later have this key,
 _STATE = 'state'  # and those after version 0.8 also have this one.
+_FORMAT = 'record: format'  # Those after version 0.9 have this one too.
 _DATA_CODE = "the data's code"
 # The names with an underscore are where the Flax adapters keep the user's code.
 _TRACED = (*base.TRACED_MEMBERS, '_loss', '_module')
@@ -228,10 +230,16 @@ def _other_islands_data(run: RunConfig, task: Task) -> Iterator[bytes]:
       yield from (np.asarray(x).tobytes() for x in jax.tree.leaves(batch))
 
 
-def _variables(run: RunConfig, task: Task) -> dict[str, dict[str, str]]:
+def _variables(
+  run: RunConfig, task: Task, exempt: dict[str, str], as_in_0_9: bool = False
+) -> dict[str, dict[str, str]]:
   """Returns the digests of the variables that each part of the user's reads."""
+  of = functools.partial(read_values.of, exempt=exempt, as_in_0_9=as_in_0_9)
+  of_members = functools.partial(
+    read_values.of_members, task, exempt=exempt, as_in_0_9=as_in_0_9
+  )
   found = {
-    k: read_values.of(k, extensions.load(k, x, extensions.PARAMETERS[k]))
+    k: of(k, extensions.load(k, x, extensions.PARAMETERS[k]))
     for k, x in user_code.named(run).items()
   }
   of_method = found.pop('method', {})
@@ -240,11 +248,15 @@ def _variables(run: RunConfig, task: Task) -> dict[str, dict[str, str]]:
       found[setting] = of_method
   if type(task) in assembly.TASKS.values():
     return found
-  traced = read_values.of_members(task, _TRACED)
+  traced = of_members(_TRACED)
   found |= {programs.MODEL: traced, programs.TEST_LOSS: traced}
   if hasattr(task, 'inner_optimizer'):
     found[programs.OPTIMIZER] = traced
-  return found | {_DATA_CODE: read_values.of_members(task, _UNTRACED)}
+  return found | {_DATA_CODE: of_members(_UNTRACED)}
+
+
+def has_user_code(run: RunConfig, task: Task) -> bool:
+  return bool(user_code.named(run)) or type(task) not in assembly.TASKS.values()
 
 
 class Inputs:
@@ -271,6 +283,7 @@ class Inputs:
     """
     self._run, self._task, self._is_given = run, task, is_given
     self._state: set[str] = set()
+    self._exempt: dict[str, str] = {}
     self._first: dict[str, str] = {}  # What `record` has found first.
     self._variables = {'task': dict(before_factory or {})}
     self._look()
@@ -288,8 +301,14 @@ class Inputs:
         self._only_traced.add(part)
     self._look()
 
+  @property
+  def exempt(self) -> dict[str, str]:
+    """The digests of the values that are not compared, other than state."""
+    return {k: x for k, x in self._exempt.items() if k not in self._state}
+
   def _look(self) -> None:
-    before, self._variables = self._variables, _variables(self._run, self._task)
+    before = self._variables
+    self._variables = _variables(self._run, self._task, self._exempt)
     for part, now in self._variables.items():
       then = before.get(part, {})
       self._state.update(k for k, x in now.items() if then.get(k, x) != x)
@@ -301,16 +320,22 @@ class Inputs:
       for name, x in own.items()
     }
     state = '\n'.join(sorted(self._state))
-    return self._parts | variables | {_VERSIONS: _versions(), _STATE: state}
+    about = {_VERSIONS: _versions(), _STATE: state, _FORMAT: '2'}
+    return self._parts | variables | about
 
   def record(self, folder: pathlib.Path) -> None:
     """Stores the inputs of a run, before it trains and again when it has ended."""
     entries = self._first = self._first or self._entries()
+    exempt = self.exempt
     self._look()
     record(folder, entries | {_STATE: self._entries()[_STATE]})
+    reuse.record(folder, exempt)
 
   def _changes(self, then: Mapping[str, str]) -> Iterator[str]:
     is_upgraded = then[_VERSIONS] != _versions()
+    variables = self._variables
+    if _FORMAT not in then:
+      variables = _variables(self._run, self._task, {}, as_in_0_9=True)
     earlier = {x for x in then if ': ' not in x} - {_VERSIONS, _STATE}
     yield from sorted(earlier ^ self._parts.keys())
     for part in (x for x in self._parts if x in earlier):
@@ -323,7 +348,7 @@ class Inputs:
       elif not (is_same and part in self._only_traced):
         yield from (
           part if name == part else f'{part} ({name})'
-          for name, x in self._variables[part].items()
+          for name, x in variables[part].items()
           if then.get(f'{part}: {name}', x) != x and name not in self._state
         )
 

@@ -12,6 +12,7 @@ from diloco_jax.fs import disk
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
+from diloco_jax.sweeps import reuse
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
@@ -288,16 +289,21 @@ def write(
   workdir: pathlib.Path,
   errors: Mapping[str, str],
   has_object: bool = False,
+  reused: Mapping[str, str] | None = None,
 ) -> tuple[list[reader.Row], str]:
   """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
   rows, evaluations, curves, totals = _read(runs, workdir, errors)
-  _write_csv(workdir / TABLE, rows)
+  reused = reused or {}
+  pairs = zip(rows, runs, strict=True)
+  marked = [row | {'reused': reused.get(x.folder)} for row, x in pairs]
+  _write_csv(workdir / TABLE, marked)
   _write_csv(workdir / CURVES, evaluations)
   clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
   metrics = _task_metrics(rows)
   titles = {x: f'held-out {x.removeprefix(scalars.EVAL)}' for x in metrics}
   head = [*(x.format(clock=clock) for x in _HEAD), *titles.values()]
   arms, notes = _arms(rows, metrics), list(_notes(rows, grid, clock))
+  notes += reuse.notes(runs, reused)
   further = _baseline_columns(rows)
   head += further
   arms = [(*x, *more) for x, *more in zip(arms, *further.values(), strict=True)]
@@ -307,6 +313,7 @@ def write(
     *_unequal_tokens(against_parallel, totals, 'the best parallel_* arm'),
     *_without_effect(runs, grid, totals),
     *earlier_runs.outdated(runs, has_object),
+    *earlier_runs.biased(runs, workdir / RUNS, has_object),
   ]
   for line in warnings:
     logs.tell(logs.WARNING, line)

@@ -1,6 +1,13 @@
 """Trains the runs of a sweep that are not finished yet."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import (
+  Callable,
+  Collection,
+  Iterable,
+  Iterator,
+  Mapping,
+  Sequence,
+)
 from concurrent import futures
 import contextlib
 import functools
@@ -24,11 +31,13 @@ from diloco_jax.extensions import read_values
 from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.sweeps import design
+from diloco_jax.sweeps import reuse
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import summary
 
 if TYPE_CHECKING:
+  from diloco_jax.runs.directory.results import RunResult
   from diloco_jax.sweeps.inputs import Inputs
 
 Factory = Callable[[RunConfig], Task]
@@ -77,14 +86,23 @@ def _has_result(folder: pathlib.Path) -> bool:
 
 def _clear(folder: pathlib.Path) -> None:
   """Moves a finished run aside, and deletes what an unfinished one has left."""
-  if not _has_result(folder):
+  if _has_result(folder):
+    move_aside(folder)
+  else:
     shutil.rmtree(folder, ignore_errors=True)
-    return
+
+
+def move_aside(folder: pathlib.Path) -> None:
   replaced = folder.parent.with_name(_REPLACED)
   replaced.mkdir(exist_ok=True)
   names = (replaced / f'{folder.name}_{k}' for k in itertools.count(1))
   aside = shutil.move(folder, next(x for x in names if not x.exists()))
   logs.tell('sweep', f'the earlier run was moved to {aside}')
+
+
+def unfinished(runs: Iterable[design.Run], root: pathlib.Path) -> set[str]:
+  """Returns the folders of the runs that have no result."""
+  return {x.folder for x in runs if not _has_result(root / x.folder)}
 
 
 @contextlib.contextmanager
@@ -132,22 +150,34 @@ def _can_resume(folder: pathlib.Path, now: 'Inputs') -> bool:
     return False
 
 
+def _run(
+  folder: pathlib.Path, run: RunConfig, task: Task, inputs: 'Inputs'
+) -> 'RunResult':
+  from diloco_jax.runtimes import running
+
+  inputs.record(folder)
+  try:
+    return running.run(task, run, run.launch.runtime, folder)
+  except KeyboardInterrupt:
+    inputs.record(folder)  # This adds the variables that the run has changed.
+    raise
+
+
 def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
-  from diloco_jax.runtimes import running
+  from diloco_jax.runs.directory import virtual_runs
 
   folder = root / run.folder
   with _sharing_programs(RunDir(root.parent).cache):
     resolved, made, inputs = _prepared(task, run)
     if not _can_resume(folder, inputs):
       _clear(folder)
-    inputs.record(folder)
     try:
-      result = running.run(made, resolved, resolved.launch.runtime, folder)
-    except KeyboardInterrupt:
-      inputs.record(folder)  # This adds the variables that the run has changed.
-      raise
+      result = _run(folder, resolved, made, inputs)
+    except virtual_runs.EditedError:  # Unlike `inputs`, it compares gradients.
+      _clear(folder)
+      result = _run(folder, resolved, made, inputs)
   if (
     result.summary['status'] == summary.OK
     and result.summary['eval_loss'] is None
@@ -162,6 +192,7 @@ def _is_finished(
   task: Task | Factory | None,
   run: design.Run,
   state: Collection[str],
+  reused: dict[str, str],
 ) -> bool:
   """Returns whether a run has finished, with today's data and code."""
   from diloco_jax.runs.assembly import jax_context
@@ -183,6 +214,8 @@ def _is_finished(
     part = min(changed, key=lambda x: x.startswith('task'))
     text = f'{run.arm}, seed {run.seed}, runs again: {part} has changed'
     logs.tell('sweep', text)
+  elif inputs.has_user_code(resolved, made):
+    reused[run.folder] = reuse.describe(folder, now.exempt)
   return not changed
 
 
@@ -260,14 +293,21 @@ def train_all(
   jobs: int,
   task: Task | Factory | None,
   kind: str = 'runs',
+  reused: dict[str, str] | None = None,
 ) -> dict[str, str]:
-  """Trains in `root`, and returns the error of each failed run by its folder."""
+  """Trains in `root`, and returns the error of each failed run by its folder.
+
+  `reused` receives `reuse.describe` of each finished run with the user's code.
+  """
   from diloco_jax.sweeps import inputs
 
+  reused = {} if reused is None else reused
   distinct, state = {x.folder: x for x in runs}, inputs.state_of(root)
   with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
     todo = [
-      x for x in distinct.values() if not _is_finished(root, task, x, state)
+      x
+      for x in distinct.values()
+      if not _is_finished(root, task, x, state, reused)
     ]
   logs.tell(
     'sweep',

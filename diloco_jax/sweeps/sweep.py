@@ -89,23 +89,41 @@ def load_arms(path: pathlib.Path) -> Mapping[str, design.Settings]:
   return found
 
 
+def _set_aside(runs: Sequence[design.Run], root: pathlib.Path) -> None:
+  """Moves all runs before any is trained, so that an interrupt leaves none stale."""
+  folders = earlier_runs.with_earlier_defaults(runs, root)
+  if not folders:
+    runs = earlier_runs.continued(runs, root)
+    failed = running.unfinished(runs, root)
+    adjusted = design.with_equal_tokens(runs, root, failed)
+    folders = {
+      x.folder for x in (*runs, *earlier_runs.continued(adjusted, root))
+    }
+  for name in sorted(x for x in folders if (root / x).exists()):
+    running.move_aside(root / name)
+
+
 def _train(
   runs: list[design.Run],
   root: pathlib.Path,
   jobs: int,
   task: 'Task | running.Factory | None',
+  reused: dict[str, str],
 ) -> tuple[list[design.Run], dict[str, str]]:
   """Trains the arms and then their baselines; returns both, and the errors."""
   if task or any(user_code.named(x.config) for x in runs):
     jax.clear_caches()  # A cached trace would hide an edited global constant.
+  earlier_runs.record_defaults(root)
   runs = earlier_runs.continued(runs, root)
   errors = running.train_all(
-    [x for x in runs if not x.is_added], root, jobs, task
+    [x for x in runs if not x.is_added], root, jobs, task, 'runs', reused
   )
   runs = design.with_equal_tokens(runs, root, errors)
   runs = earlier_runs.continued(runs, root)  # Some baselines are new.
   if baselines := [x for x in runs if x.is_added]:
-    errors |= running.train_all(baselines, root, jobs, task, 'baselines')
+    errors |= running.train_all(
+      baselines, root, jobs, task, 'baselines', reused
+    )
   return runs, errors
 
 
@@ -143,6 +161,7 @@ def sweep(
   jobs: int = 1,
   task: Task | running.Factory | None = None,
   method: Callable[..., object] | str | None = None,
+  retrain: bool = False,
 ) -> list[reader.Row]:
   """Trains each arm at each point of a grid in virtual time, and prints a table.
 
@@ -160,9 +179,11 @@ def sweep(
     task: A task or a task factory, in place of the one that the config names.
     method: Replaces `config.method`. A function is also accepted as the value of
       `method` in the grid or in an arm.
+    retrain: Whether to move the earlier runs to `replaced/`, and train them
+      afresh with the defaults of this release.
 
   Returns:
-    The rows of `results.csv`, one for each run.
+    The rows of `results.csv`, one for each run, without the column `reused`.
 
   Raises:
     UserError: An arm is invalid, or `workdir` cannot be used.
@@ -198,7 +219,10 @@ def sweep(
     except OSError as e:
       got, expected = e.strerror or str(e), 'a writable directory'
       raise UserError([Problem(str(folder), got, expected, '')]) from e
-    runs, errors = _train(runs, folder / results.RUNS, jobs, task)
-    rows, text = results.write(runs, grid, folder, errors, has_object)
+    if retrain:
+      _set_aside(runs, folder / results.RUNS)
+    reused: dict[str, str] = {}
+    runs, errors = _train(runs, folder / results.RUNS, jobs, task, reused)
+    rows, text = results.write(runs, grid, folder, errors, has_object, reused)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
   return rows

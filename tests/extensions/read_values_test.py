@@ -23,6 +23,7 @@ class Task:
     return ({read} for _ in range(lease))
 task = Task()
 """
+ATTRIBUTES = 'class D(dict): __getattr__ = dict.get\n'
 # Each has a 7, which the test changes. It is a task's setup, the expression that the
 # task reads, a later cell, and the module `helpers`.
 READ = [
@@ -59,6 +60,17 @@ READ = [
   ['def X():\n from helpers import A', 'X', '', 'A = [7]'],
   ['', 'self.a', 'task.a = [7]'],
   ['', 'getattr(self, "a")', 'Task.a = [7]'],
+  [f'{ATTRIBUTES}X = D(a=7)', 'X.a'],
+  [f'{ATTRIBUTES}X = D(a=1)\nY = 7', 'X.a + Y'],
+  [
+    'class D(dict): __getattr__ = dict.__getitem__\nX = D(a=1)\nY = 7',
+    'X.a + Y',
+  ],
+  [
+    'class C:\n def __getattr__(self, k): return {}[k]\nX = C()\nY = 7',
+    'X.a + Y',
+  ],
+  ['class D(dict): get = None\nX = D(a=1)\nY = 7', 'X["a"] + Y'],
 ]
 HARMLESS = [
   ['X = 1  # 7'],
@@ -74,6 +86,17 @@ HARMLESS = [
   ['def f():\n a = time.time()\n return lambda: a\nX = f()'],
   ['', 'self.a', 'task.a = time.time()'],
   ['from helpers import X', 'X', '', 'X = time.time()'],
+  [f'{ATTRIBUTES}X = D(a=1, grid=[7])', 'X.a'],
+]
+# The 7 stands for a value from the command line, which no assignment shows.
+OPTION = 'def option(): return 7\n'
+DATED = (
+  'X = collections.namedtuple("C", "a day")(option(), datetime.date.today())'
+)
+EXEMPT = [
+  [OPTION + DATED, 'X.a'],
+  [OPTION + DATED],
+  [OPTION + 'X = pathlib.Path(str(option()))'],
 ]
 _names = itertools.count()
 
@@ -94,10 +117,10 @@ def digests(request, tmp_path, monkeypatch):
     exec('\n'.join(cells), vars(module))
     return module
 
-  def find(setup, read='X', later='', helpers=''):
+  def find(setup, read='X', later='', helpers='', **options):
     load('helpers', 'import time', helpers)
     task = load('mine', IMPORTS, setup, TASK.format(read=read), later).task
-    return read_values.of_members(task, ['batches'])
+    return read_values.of_members(task, ['batches'], **options)
 
   return find
 
@@ -112,6 +135,15 @@ def test_an_edit_changes_a_digest(digests, case):
 @pytest.mark.parametrize('case', HARMLESS, ids=str)
 def test_the_clock_and_unread_values_change_nothing(digests, case):
   assert digests(*case) == digests(*(x.replace('7', '8') for x in case))
+
+
+@pytest.mark.parametrize('case', EXEMPT, ids=str)
+def test_an_exempt_value_is_reported_but_not_compared(digests, case):
+  before, same, after = {}, {}, {}
+  found = digests(*case, exempt=before)
+  assert found == digests(*case, exempt=same)
+  assert found == digests(*(x.replace('7', '8') for x in case), exempt=after)
+  assert before == same != after
 
 
 def test_a_log_has_another_digest_than_the_setting_beside_it(digests):
