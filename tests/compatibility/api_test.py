@@ -20,7 +20,7 @@ import pytest
 HERE = pathlib.Path(__file__).parent
 RELEASES = (
   'v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495',
-  'bf78f2da', '3482ee0d',
+  'bf78f2da', '3482ee0d', '4fe3ef9f',
 )  # fmt: skip
 NEWEST = RELEASES[-1]
 # Their import takes seconds, and does not depend on this package.

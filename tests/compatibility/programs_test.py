@@ -49,6 +49,7 @@ from diloco_jax.data import sources
 from diloco_jax.fs import locations
 from diloco_jax.launch import assembly
 from diloco_jax.launch.commands import compare
+from diloco_jax.tasks import NnxTask
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.transport import grpc
 from tests import projects
@@ -62,7 +63,7 @@ from tests.projects import in_background
 pytestmark = pytest.mark.integration
 
 HERE = pathlib.Path(__file__).parent
-RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495', 'bf78f2da', '3482ee0d')  # fmt: skip
+RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495', 'bf78f2da', '3482ee0d', '4fe3ef9f')  # fmt: skip
 NOTEBOOKS = ('bring_your_own_model', 'decoupled_diloco_explained', 'quickstart')
 GALLERY = (
   'muloco', 'isoloco', 'sparseloco', 'demo', 'eager', 'elastic', 'des_loc',
@@ -283,8 +284,8 @@ class CommandLinesTest(ProgramCase):
 
 
 class ConfigFilesTest(ProgramCase):
-  # Later releases have the config files of version 0.6.0.
-  @parameterized.parameters(*RELEASES[:7])
+  # Versions 0.7.0 and 0.8.0 have the config files of version 0.6.0.
+  @parameterized.parameters(*RELEASES[:7], *RELEASES[9:])
   def test_they_resolve(self, release):
     self.check_out(release)
     self.mock_the_hub()
@@ -349,10 +350,11 @@ class UntimedProgramsTest(ProgramCase):
     self.assertEqual({len(x) for x in jax.tree.leaves(batch)}, {8})
 
   def test_the_transformation(self):
-    names = execute('6b95758/docs/transformation')
-    names['train'](names['tx'], names['masks'])
+    for release in '6b95758', '4fe3ef9f':
+      names = execute(f'{release}/docs/transformation')
+      names['train'](names['tx'], names['masks'])
     self.assertEqual(
-      self.output.getvalue(), 'held-out MSE: 3.84 1.29 0.44 0.14\n'
+      self.output.getvalue(), 'held-out MSE: 3.84 1.29 0.44 0.14\n' * 2
     )
 
     names = execute(
@@ -367,6 +369,38 @@ class UntimedProgramsTest(ProgramCase):
     self.assertEqual(
       [x['staleness_max'] for x in summary['contributions']], [1, 4]
     )
+
+  def test_a_method_on_a_dirichlet_split(self):
+    x = np.random.default_rng(0).normal(size=(400, 2)).astype(np.float32)
+    y = np.int32(x[:, 0] > 0)
+    split = execute('4fe3ef9f/docs/tasks')['dirichlet_batches']
+    training_batches = split(x, y, 8, clients=2, alpha=1.0)
+
+    def batches(name, lease):
+      return training_batches(lease) if name == 'train' else [{'x': x, 'y': y}]
+
+    def loss(model, batch):
+      return optax.softmax_cross_entropy_with_integer_labels(
+        model(batch['x']), batch['y']
+      ).mean()
+
+    task = NnxTask(lambda rngs: nnx.Linear(2, 2, rngs=rngs), loss, batches)
+    shutil.copy(stored('4fe3ef9f/docs/asynchronous'), 'my_code.py')
+    sys.path.insert(0, str(self.folder))
+    config = short_config(method='my_code:make')
+    self.assert_trained(diloco_jax.run(task, config, 'virtual'))
+
+  @pytest.mark.extended
+  def test_the_federated_example(self):
+    pytest.importorskip('sklearn')
+    self.copy_examples()
+    loss = self.train_virtually('federated.py')
+    self.assertLess(loss, math.log(10))
+
+  @pytest.mark.extended
+  def test_a_sweep_of_three_methods(self):
+    execute('4fe3ef9f/README')
+    self.assertEqual(self.output.getvalue().count(' 1 of 1 '), 3)
 
   @pytest.mark.extended
   def test_debugging_in_a_notebook(self):
@@ -518,7 +552,7 @@ class TimedProgramsTest(ProgramCase):
     served = diloco_jax.load('runs/line', names['Line']()).params
     np.testing.assert_allclose(served['slope'], [1, -2], atol=0.5)
 
-  @parameterized.parameters(*RELEASES[1:5], *RELEASES[7:])
+  @parameterized.parameters(*RELEASES[1:5], *RELEASES[7:9])
   def test_the_api_page(self, release):
     names = execute(f'{release}/docs/api')
     np.testing.assert_allclose(names['result'].params['w'], [1, -2], atol=0.05)
@@ -704,6 +738,7 @@ class NotebooksTest(ProgramCase):
     ('d643459', 'quickstart'),
     ('6b95758', 'quickstart'),
     ('6b95758', 'decoupled_diloco_explained'),
+    *(('4fe3ef9f', x) for x in NOTEBOOKS),
   )
   def test_it_runs(self, release, name):
     from matplotlib import pyplot
