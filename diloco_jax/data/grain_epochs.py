@@ -22,7 +22,7 @@ from grain import python as grain
 _LONG_PERIOD = 0x2545F4914F6CDD1D
 
 
-class _Step(grain.MapDataset):
+class _Step(grain.MapDataset):  # type: ignore[misc]
   """One step of a data set, as the epochs after the first one read it.
 
   Attributes:
@@ -54,8 +54,8 @@ class _Step(grain.MapDataset):
         share = Fraction(weights[k], sum(weights))
       else:
         share = Fraction(1) if is_repeat else Fraction(len(parent), len(self))
-      is_chosen = reads is None or is_slice
-      self._inputs.append(_Step(parent, None if is_chosen else reads * share))
+      theirs = None if reads is None or is_slice else reads * share
+      self._inputs.append(_Step(parent, theirs))
 
     is_random = getattr(step, '_rng_pool', None) is not None
     has_rows = is_slice or not parents
@@ -83,7 +83,7 @@ class _Step(grain.MapDataset):
     return self._step[position]
 
 
-class _Epochs(grain.MapDataset):
+class _Epochs(grain.MapDataset):  # type: ignore[misc]
   """A data set whose first epoch is read as the user has built it."""
 
   def __init__(self, first: grain.MapDataset, later: _Step) -> None:

@@ -4,6 +4,7 @@ A quote counts as stray if each line that it encloses could be a row of its own,
 and no other cell of the table needs its quotes.
 """
 
+import _csv
 from collections.abc import Iterable, Iterator
 import csv
 import functools
@@ -15,7 +16,7 @@ _NUMBER = re.compile(r'\s*[-+]?\d[\d.:/-]*\s*')  # Or a date.
 
 
 def _parse(
-  lines: Iterable[str], dialect: csv.Dialect
+  lines: Iterable[str], dialect: _csv.Dialect
 ) -> Iterator[tuple[list[str], Row | csv.Error]]:
   """Yields the lines of each record, with its cells or its error."""
   taken: list[str] = []
@@ -70,7 +71,7 @@ def _warn(where: str) -> None:
 def rows(
   lines: Iterable[str],
   head: list[str],
-  dialect: csv.Dialect,
+  dialect: _csv.Dialect,
   where: str,
   repairs: bool,
   first_line: int,
@@ -90,7 +91,9 @@ def rows(
     csv.Error: If a record is invalid.
   """
   separator = dialect.delimiter
-  start = [x for x in _parse(head, dialect) if isinstance(x[1], list)]
+  start = [
+    (text, row) for text, row in _parse(head, dialect) if isinstance(row, list)
+  ]
   width = next((len(row) for _, row in start if any(row)), 0)
   quotes_cells = any(
     (len(text) > 1 or separator in ''.join(row))
