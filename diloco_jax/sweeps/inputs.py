@@ -53,7 +53,7 @@ _UNTRACED = (*base.OTHER_MEMBERS, '_batches')
 _MISSED_EDITS = (
   'version 0.8 has trained some of these runs, and has not recorded the lists,'
   ' dictionaries, arrays and attributes that your task reads. If you have edited one'
-  ' since then, sweep into a new directory. Edits from now on are detected.'
+  ' since then, pass --retrain (retrain=True). Edits from now on are detected.'
 )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import contextlib
 import functools
 import hashlib
+import inspect
 import json
 import pathlib
 import sys
@@ -25,7 +26,7 @@ _is_library = functools.cache(blame.is_library)
 def _file_of(module: str) -> str:
   """Returns the file of a loaded module of the user's, or ''."""
   top, own = (
-    getattr(sys.modules.get(x), '__dict__', {}).get('__file__')
+    inspect.getattr_static(sys.modules.get(x), '__file__', None)
     for x in (module.partition('.')[0], module)
   )
   if not isinstance(own, str) or _is_library(str(top or own)):

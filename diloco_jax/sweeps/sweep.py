@@ -149,6 +149,15 @@ def _base(
   return base
 
 
+def _locked(folder: pathlib.Path) -> Lock:
+  try:
+    (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
+    return Lock(folder)
+  except OSError as e:
+    got, expected = e.strerror or str(e), 'a writable directory'
+    raise UserError([Problem(str(folder), got, expected, '')]) from e
+
+
 @reporting.each_warning_once()
 def sweep(
   config: conversion.AnyConfig,
@@ -179,8 +188,7 @@ def sweep(
     task: A task or a task factory, in place of the one that the config names.
     method: Replaces `config.method`. A function is also accepted as the value of
       `method` in the grid or in an arm.
-    retrain: Whether to move the earlier runs to `replaced/`, and train them
-      afresh with the defaults of this release.
+    retrain: Whether to move the earlier runs to `replaced/` and train them again.
 
   Returns:
     The rows of `results.csv`, one for each run, without the column `reused`.
@@ -213,12 +221,7 @@ def sweep(
   )
   _check_importable(runs if jobs > 1 else [])
   with contextlib.ExitStack() as stack:
-    try:
-      (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
-      stack.callback(Lock(folder).release)
-    except OSError as e:
-      got, expected = e.strerror or str(e), 'a writable directory'
-      raise UserError([Problem(str(folder), got, expected, '')]) from e
+    stack.callback(_locked(folder).release)
     if retrain:
       _set_aside(runs, folder / results.RUNS)
     reused: dict[str, str] = {}

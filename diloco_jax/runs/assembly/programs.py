@@ -68,7 +68,7 @@ def _loss_without_init(run: RunConfig, task: Task, batch: PyTree) -> str:
   if not getattr(task, 'places_itself', False):
     return _lowered(losses, params, state, batch, key)
   mesh = sharding.make_mesh(MeshOptions(), jax.local_devices()[:1])
-  with jax.set_mesh(mesh):
+  with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
     return _lowered(losses, params, state, batch, key)
 
 

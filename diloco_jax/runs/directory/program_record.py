@@ -7,6 +7,7 @@ another order counts as an edit only if the code has changed too.
 """
 
 import hashlib
+import inspect
 import json
 import pathlib
 import re
@@ -70,7 +71,7 @@ def _traced(run: RunConfig, task: Task, part: str, batch: PyTree) -> list[str]:
 
 def _environment(run: RunConfig) -> dict[str, str]:
   found = {
-    name: getattr(module, '__dict__', {}).get('__version__')
+    name: inspect.getattr_static(module, '__version__', None)
     for name, module in list(sys.modules.items())
     if '.' not in name
   }
@@ -119,7 +120,8 @@ def _edited(run: RunConfig, task: Task, workdir: pathlib.Path) -> list[str]:
   batch = None
   if programs.LOSS in then['parts']:
     structure = jax.tree.structure(Reader(task).first_batch(run.lanes))
-    batch = structure.unflatten(jax.ShapeDtypeStruct(*x) for x in then['batch'])
+    leaves = [jax.ShapeDtypeStruct(*x) for x in then['batch']]
+    batch = jax.tree.unflatten(structure, leaves)
   codes, found = _code(run, task), []
   for part, (code, program, operations) in then['parts'].items():
     traced = _traced(run, task, part, batch)

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -75,10 +76,11 @@ def test_an_edit_is_refused_until_a_remedy_is_followed(tmp_path, remedy):
 
 
 def test_a_run_without_a_checkpoint_starts_again_with_the_new_code(tmp_path):
-  with pytest.raises(Exception, match='division by zero'):
-    train(Task(stop=lambda: 1 / 0), tmp_path)
+  whole, killed = tmp_path / 'whole', tmp_path / 'killed'
+  train(Task(stop=lambda: shutil.copytree(whole, killed)), whole)
+  assert RunDir(killed).programs.exists()
   regression.assert_same(
-    train(Task(), tmp_path, 0.5).params, train(Task(), None, 0.5).params
+    train(Task(), killed, 0.5).params, train(Task(), None, 0.5).params
   )
 
 
