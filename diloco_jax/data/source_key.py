@@ -142,37 +142,6 @@ def _sample(
   return _read(rows, places), _read(rows, places, sort=True)
 
 
-def are_equal(
-  one: grain.RandomAccessDataSource, other: grain.RandomAccessDataSource
-) -> bool:
-  """Returns whether two sources are known to hold the same rows.
-
-  Distinct sources of equal length are compared in 16 rows, which are read twice
-  from `one` and once from `other`. What random augmentation changes is left
-  out, and the result is False if the rest does not identify the data.
-  """
-  if one is other:
-    return True
-  count = len(one)
-  if count != len(other) or not count:
-    return count == len(other)
-  last = _COMPARED_ROWS - 1
-  indices = [k * (count - 1) // last for k in range(_COMPARED_ROWS)]
-  first, first_sorted = _sample(one, indices)
-  again, again_sorted = _sample(one, indices)
-  theirs, theirs_sorted = _sample(other, indices)
-  if first.key == again.key:
-    return first.digests == theirs.digests
-  stable = _stable(first_sorted, again_sorted) | _stable(first, again)
-  shared = _stable(first_sorted, theirs_sorted) | _stable(first, theirs)
-  return (
-    first.digests.keys() == theirs.digests.keys()
-    and _stable(first, again).keys() <= _stable(first, theirs).keys()
-    and stable.keys() <= shared.keys()
-    and _identify(stable, first, indices)
-  )
-
-
 def sampled(source: grain.RandomAccessDataSource) -> str:
   """Returns a key of the length and of 16 rows, or '' if they identify nothing.
 

@@ -287,9 +287,8 @@ class ThreadRun:
     )
 
   def _evaluation(self) -> evaluator_role.Evaluation:
-    task = assembly.with_workers(self._run, self._task)
     return evaluator_role.open_evaluation(
-      self._run, task, self._workdir, self._endpoint(), beside=True
+      self._run, self._task, self._workdir, self._endpoint(), beside=True
     )
 
 

@@ -204,7 +204,9 @@ class NnxTask(_Adapter, Generic[M]):
       else {}
     )
     loss, metrics = _with_metrics(self._loss(model, batch, **more))
-    replaced = [k for k, (x, old) in stored.items() if x.get_value() is not old]
+    replaced = [
+      k for k, (x, old) in stored.items() if x.mean.get_value() is not old
+    ]
     if replaced and self not in _warned_tasks:
       _warned_tasks.add(self)
       logs.tell(
@@ -216,15 +218,17 @@ class NnxTask(_Adapter, Generic[M]):
       )
     return loss, (self._module.statistics(model) if train else state, metrics)
 
-  def _stored_means(self, model: M) -> dict[str, tuple[nnx.Variable, PyTree]]:
-    """Returns the means of the frozen BatchNorm layers that are built to use them."""
+  def _stored_means(
+    self, model: M
+  ) -> dict[str, tuple[nnx.BatchNorm, jax.Array]]:
+    """Returns the frozen BatchNorm layers that use their stored means, and those."""
     found = {}
     for path, layer in nnx.iter_modules(model) if self._frozen else ():
       if isinstance(layer, nnx.BatchNorm) and layer.use_running_average:
         own = nnx.state(layer, nnx.Param)
         paths = ('/'.join(map(str, (*path, name))) for name in own)
         if all(map(self.is_frozen, paths)):
-          found['/'.join(map(str, path))] = layer.mean, layer.mean.get_value()
+          found['/'.join(map(str, path))] = layer, layer.mean.get_value()
     return found
 
 

@@ -127,7 +127,7 @@ class ModelEvaluation:
     if any(np.ndim(x) and len(x) % parts for x in jax.tree.leaves(batch)):
       measure, where = self._measure_replicated, model.replicated
     placed = sharding.place_batch(batch, where)
-    return measure(params, state, placed, model.frozen, np.int32(number))
+    return dict(measure(params, state, placed, model.frozen, np.int32(number)))
 
   def trace(self, batch: PyTree) -> jax.stages.Traced:
     """Returns the evaluation of a batch of these shapes as a program."""

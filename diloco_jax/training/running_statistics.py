@@ -169,9 +169,15 @@ def _statistics(
 
 
 def _without_data(
-  update: Update, state: PyTree, sample: Sequence[PyTree], averages: list[int]
-) -> list[int]:
-  """Returns the averages that no batch affects, such as one of the weights."""
+  update: Update,
+  state: PyTree,
+  trained: PyTree,
+  sample: Sequence[PyTree],
+  averages: Collection[int],
+) -> Collection[int]:
+  """Returns the trained averages that no batch affects, such as that of a weight."""
+  before, after = _on_host(state, averages), _on_host(trained, averages)
+  averages = [k for k in averages if not np.array_equal(before[k], after[k])]
   first = _on_host(update(state, sample[0]), averages)
   # The batches may all be equal, as in full-batch training.
   zeros = jax.tree.map(
@@ -215,6 +221,14 @@ def _median_batch(
 
 def _median_loss(losses: Iterable[float | jax.Array]) -> float:
   return float(np.median([math.inf if math.isnan(x) else x for x in losses]))
+
+
+def _usual_loss(
+  evaluate: _Evaluate | None, sample: Sequence[PyTree], state: PyTree
+) -> float:
+  if evaluate is None:
+    return math.inf
+  return _median_loss(evaluate(state, x) for x in sample)
 
 
 def _is_clearly_lower(loss: float, other: float) -> bool:
@@ -458,20 +472,12 @@ def settled(
   if trained is not None:
     evaluate = trained.evaluate
     candidates = averages | _trained_momenta(step, trained.state, state)
-    before, after = (_on_host(x, candidates) for x in (state, trained.state))
-    moved = [k for k in candidates if not np.array_equal(before[k], after[k])]
-    kept = _without_data(update, state, sample, moved)
-    unused = _statistics(trained, state, usual, candidates)
-    statistics = [k for k in unused if k not in kept]
+    kept = _without_data(update, state, trained.state, sample, candidates)
+    statistics = _statistics(trained, state, usual, candidates.keys() - kept)
     update = functools.partial(_keeping, update, kept)
     state = _mixed(trained.state, state, statistics)
     averages = _momenta(step, state)
-
-  def usual_loss(state: PyTree) -> float:
-    if evaluate is None:
-      return math.inf
-    return _median_loss(evaluate(state, x) for x in sample)
-
+  usual_loss = functools.partial(_usual_loss, evaluate, sample)
   estimate = functools.partial(_estimate, update, state, averages, statistics)
   size_max = _OUTLIER_FACTOR * _contribution(state, step(state), averages)
   found = estimate(itertools.chain(sample, unread), size_max or math.inf)

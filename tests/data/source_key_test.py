@@ -70,7 +70,8 @@ def test_sources_are_equal_only_if_a_stable_field_shows_it(
     Source(*x, 300, augmentation, labels) for x in ((0, 0), (0, 1), (1, 0))
   )
   is_known = augmentation == 'flip' or labels == 'random'
-  assert source_key.are_equal(one, one)
-  assert source_key.are_equal(one, copy) == is_known
-  assert not source_key.are_equal(one, other)
+  key = source_key.sampled(one)
+  assert bool(key) == is_known
+  assert source_key.sampled(copy) == key
+  assert (source_key.sampled(other) != key) == is_known
   assert not caplog.text

@@ -45,6 +45,24 @@ def test_program(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+  'runtime',
+  [
+    pytest.param('virtual', marks=pytest.mark.untimed),
+    pytest.param('one_program', marks=pytest.mark.extended),
+    pytest.param('threads', marks=pytest.mark.extended),
+  ],
+)
+def test_data_parallelism_with_an_awkward_pipeline(runtime):
+  program = programs.draw(76)
+  program['stages'] = [program['stages'][0] | {'runtime': runtime}]
+  results = running.run_apart(program)
+  assert results[0]['status'] == 'ok'
+  check = properties.rows_may_refer_to_each_other_and_share_their_arrays
+  assert not list(check(program, results))
+
+
+@pytest.mark.slow
 @pytest.mark.untimed
 def test_a_worse_loss_or_another_warning_fails_unless_it_is_accepted():
   _require_history()

@@ -337,6 +337,25 @@ def islands_may_differ_in_their_data(program, results):
       yield f'with different data, its loss is {text}'
 
 
+def rows_may_refer_to_each_other_and_share_their_arrays(program, results):
+  """Some programs run again on the same rows, which an awkward pipeline yields."""
+  stage, x = program['stages'][0], results[0]
+  is_suited = _task_args(program).get('declared') is False
+  if not is_suited or _corrupt(program) or x['status'] != 'ok':
+    return
+  is_alone = stage['file']['preset'] == 'data_parallel'
+
+  def measure(data_seed):
+    awkward = _varied(program, 0, data_seed, task_args={'awkward': True})
+    plain = x if data_seed is None else _varied(program, 0, data_seed)
+    # The workers of data parallelism now normalize their rows separately.
+    most = 1.1 * losses.of(plain, 'trained_loss') + 0.2 * is_alone
+    return losses.of(awkward, 'trained_loss'), most / losses.TOLERANCE
+
+  if text := losses.excess(measure):
+    yield f'with an awkward pipeline, its loss is {text}'
+
+
 def a_trace_can_replace_the_faults(program, results):
   """Some healthy programs run again on a pool that grows, empties and returns."""
   dice, first = random.Random(f'trace/{programs.digest(program)}'), results[0]
@@ -446,6 +465,7 @@ def an_interrupted_virtual_run_resumes(program, results, share=0.25):
 
 PROPERTIES = (
   islands_may_differ_in_their_data,
+  rows_may_refer_to_each_other_and_share_their_arrays,
   an_interrupted_virtual_run_resumes,
   a_trace_can_replace_the_faults,
   a_method_of_the_gallery_can_replace_the_settings,

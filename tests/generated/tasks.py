@@ -39,6 +39,8 @@ class Regression:
     self.seed = config.task_args.get('seed', 1)  # Of the training data.
     # The labels of the site `noisy` give larger gradients.
     self.skew = config.task_args.get('skew', 0.0)  # Of each island's targets.
+    # The targets are in reverse order, and an iterator refills its arrays.
+    self.is_awkward = config.task_args.get('awkward', False)
     self.noise = 0.5 if config.data.path == 'noisy' else 0.1
 
   def init(self, key):
@@ -63,6 +65,8 @@ class Regression:
     return ((outputs - batch['y']) ** 2).mean()
 
   def loss(self, params, state, batch, key, train):
+    if self.is_awkward and train:
+      batch = batch | {'y': batch['y'][::-1]}
     h = self._hidden(params, batch)
     if not self.norm:
       return self._error(params, h, batch), (state, {})
@@ -97,6 +101,7 @@ class Regression:
     return self._training(lease)
 
   def _training(self, lease):
+    arrays = examples(0, self.batch)
     for step in itertools.count(lease.begin // self.batch):
       batch = examples([self.seed, lease.lane, step], self.batch, self.noise)
       if self.skew:  # The offsets of two neighboring islands cancel.
@@ -104,6 +109,9 @@ class Regression:
       bad = self.corrupt
       if bad and (bad['shard'], bad['step']) == (lease.lane, step):
         batch[bad['field']] *= float(bad['factor'])
+      if self.is_awkward:
+        arrays['x'][:], arrays['y'][:] = batch['x'], batch['y'][::-1]
+        batch = arrays
       yield batch
 
 

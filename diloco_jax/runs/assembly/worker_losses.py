@@ -22,7 +22,7 @@ def _tokens(task: Task, parts: PyTree, keys: jax.Array) -> jax.Array:
 
   def on_host(parts: PyTree) -> np.ndarray:
     leaves, structure = jax.tree.flatten(jax.device_get(parts))
-    each = map(structure.unflatten, zip(*leaves, strict=True))
+    each = (jax.tree.unflatten(structure, x) for x in zip(*leaves, strict=True))
     return np.array([count(x) for x in each], np.float32)
 
   try:

@@ -27,9 +27,9 @@ from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.assembly import row_order
 from diloco_jax.runs.assembly import worker_losses
-from diloco_jax.runs.corpus import reader as reader_lib
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.corpus.reader import begin_alike
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -136,13 +136,6 @@ def _state_shapes(task: Task) -> list[tuple[int, ...]]:
   return [x.shape for x in jax.tree.leaves(state)]
 
 
-def _are_copies(workers: Sequence[_Worker]) -> bool:
-  """Returns whether all workers begin with the same batches."""
-  beginnings = (reader_lib.beginning(x.open(0)) for x in workers)
-  first = next(beginnings)
-  return all(reader_lib.are_equal(first, x) for x in beginnings)
-
-
 class Pooled:
   """The task of a data-parallel job, with the data of its islands.
 
@@ -170,7 +163,9 @@ class Pooled:
     is_current = run.sync.revision >= KNOWN_DATA
     # A task that ignores its data shard would give copies of one worker's rows.
     self._reads_whole = (
-      is_current and not overrides.has_sites(run) and _are_copies(self._workers)
+      is_current
+      and not overrides.has_sites(run)
+      and begin_alike(*(x.open(0) for x in self._workers))
     )
     self._is_settled = self._reads_whole or not is_current
     self._has_worker_losses = False

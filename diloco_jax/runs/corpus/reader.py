@@ -8,7 +8,6 @@ these apart once, so that no other module of `launch` has to.
 from collections.abc import Iterator
 import functools
 import hashlib
-import itertools
 import numbers
 import re
 
@@ -47,18 +46,17 @@ def _names_data(pipeline: Pipeline) -> bool:
   return bool(pipeline.data.path or getattr(pipeline.data, 'mixture', ''))
 
 
-def beginning(batches: Iterator[PyTree]) -> list[np.ndarray]:
-  """Returns copies of the arrays in the first two batches."""
-  return [
-    np.array(x)
-    for batch in itertools.islice(batches, 2)
-    for x in jax.tree.leaves(batch)
-  ]
+def _next_bytes(batches: Iterator[PyTree]) -> list[bytes]:
+  return [np.asarray(x).tobytes() for x in jax.tree.leaves(next(batches, None))]
 
 
-def are_equal(one: list[np.ndarray], other: list[np.ndarray]) -> bool:
-  """Returns whether two results of `beginning` have the same values."""
-  return [x.tobytes() for x in one] == [x.tobytes() for x in other]
+def begin_alike(first: Iterator[PyTree], *others: Iterator[PyTree]) -> bool:
+  """Returns whether iterators begin with the same two batches."""
+  for _ in range(2):
+    wanted = _next_bytes(first)
+    if any(_next_bytes(x) != wanted for x in others):
+      return False
+  return True
 
 
 class Reader:
@@ -160,12 +158,13 @@ class Reader:
   def repeats_shards(self, shards: int) -> bool:
     """Returns whether two data shards begin with the same, varied rows."""
     try:
-      first, second = (beginning(self._begin(k, shards)) for k in (0, 1))
+      if not begin_alike(self._begin(0, shards), self._begin(1, shards)):
+        return False
+      # Equal rows are placeholders, as for a loss that draws its own data.
+      arrays = jax.tree.leaves(self.first_batch(shards))
+      return any(np.any(x != x[:1]) for x in arrays)
     except Exception:  # This machine may lack the data of another island.
       return False
-    # Equal rows are placeholders, as for a loss that draws its own data.
-    is_varied = any((x != x[:1]).any() for x in first if x.ndim)
-    return is_varied and are_equal(first, second)
 
   def open(self, position: Position, *, seeks: bool = True) -> Iterator[PyTree]:
     """Returns the training batches from a position on.

@@ -542,6 +542,7 @@ def open_evaluation(
 
   Without an endpoint, it connects to the syncers that `workdir` names.
   """
+  task = assembly.with_workers(run, task)
   run_dir = RunDir(workdir)
   if endpoint is None:
     endpoint = client.open_endpoint(

@@ -1,0 +1,69 @@
+"""Every kind of task gets the result of a plain Optax loop."""
+
+import os
+import subprocess
+
+import numpy as np
+import pytest
+
+import diloco_jax
+from tests import companions
+from tests import releases
+from tests.own_tasks import kinds
+from tests.own_tasks import table
+
+pytestmark = pytest.mark.slow
+
+KINDS = [
+  *kinds.IN_CI,
+  *(pytest.param(x, marks=pytest.mark.extended) for x in kinds.EXTENDED),
+]
+
+
+@pytest.mark.untimed
+@pytest.mark.parametrize('role', table.ROLES)
+@pytest.mark.parametrize('kind', KINDS)
+def test_on_one_device(kind, role):
+  table.check(kind, role)
+
+
+@pytest.mark.untimed
+@pytest.mark.parametrize('kind', KINDS)
+def test_in_both_roles_on_four_devices(kind):
+  flags = os.environ.get('XLA_FLAGS', '')
+  variables = {
+    'XLA_FLAGS': f'{flags} --xla_force_host_platform_device_count=4',
+    'PYTHONPATH': str(releases.ROOT),
+  }
+  command = companions.command(table.__file__, kind.__name__)
+  done = subprocess.run(
+    command, env=os.environ | variables, capture_output=True, text=True
+  )
+  assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize('runtime', ['threads', 'one_program'])
+@pytest.mark.parametrize('role', table.ROLES)
+@pytest.mark.parametrize(
+  'kind',
+  [
+    kinds.PairedHalves,
+    *(
+      pytest.param(x, marks=pytest.mark.extended)
+      for x in (kinds.PaddedPairs, kinds.ShortHeldOut, kinds.Normalized)
+    ),
+  ],
+)
+def test_on_another_runtime(kind, role, runtime):
+  table.check(kind, role, runtime)
+
+
+@pytest.mark.untimed
+def test_placeholder_batches_get_no_warning(capsys):
+  class Placeholders(kinds.Plain):
+    def batch(self, shard, number):
+      return {'x': np.ones((self.rows, 4)), 'y': np.ones(self.rows)}
+
+  config = table.config_of(Placeholders, 'islands')
+  diloco_jax.run(Placeholders, config, 'virtual')
+  assert 'equal batches' not in capsys.readouterr().err
