@@ -16,6 +16,8 @@ import sys
 import threading
 from typing import NoReturn
 
+from diloco_jax.host import restoring
+
 
 def _repeat_lost_interrupts() -> None:
   """Python discards a Ctrl-C that arrives in a callback, such as JAX's for GC."""
@@ -57,6 +59,7 @@ def run(main: Callable[[], int]) -> NoReturn:
 
   atexit.register(exit_before_shutdown)
   _repeat_lost_interrupts()
+  restoring.owns_process = True
   try:
     code = main()
   except SystemExit as e:
