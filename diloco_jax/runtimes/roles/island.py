@@ -194,25 +194,26 @@ def run_with_restarts(
 
 
 def run_incarnation(context: Context) -> Outcome:
-  """One island from compiling to leaving.
+  """One island from compiling to leaving. It is closed even after an error.
 
   Raises:
     UserError: the syncer refuses it, or its checkpoints are another run's.
   """
   context = _with_attachments(context)
-  with context.compiling, xla.caching_small_programs():
-    stopwatch = Stopwatch(context.launched)
-    recorder = _recorder(context)
-    prepare = _Preparation(context, recorder, stopwatch).run
-    parts = aside(prepare) if context.shares_core else prepare()
-  context.on_ready(parts.trainer)
-  _warn_of_old_sharding(context)
-  _join(context, parts, stopwatch)
-  island = parts.island
-  with _profiled(context.run, island, context.workdir) as profile:
-    if not island.should_stop:
-      _Training(context, parts, profile).run()
-  _end(context, island, recorder)
+  with contextlib.ExitStack() as closing:
+    closing.callback(context.endpoint.close)
+    with context.compiling, xla.caching_small_programs():
+      stopwatch = Stopwatch(context.launched)
+      prepare = _Preparation(context, stopwatch, closing).run
+      parts = aside(prepare) if context.shares_core else prepare()
+    context.on_ready(parts.trainer)
+    _warn_of_old_sharding(context)
+    _join(context, parts, stopwatch)
+    island = parts.island
+    with _profiled(context.run, island, context.workdir) as profile:
+      if not island.should_stop:
+        _Training(context, parts, profile).run()
+    context.peers.order(group.STOP, reason=island.stop_reason)
   return Outcome(island.stop_reason, island.finished_step, island.params)
 
 
@@ -239,14 +240,15 @@ def _join(context: Context, parts: _Parts, stopwatch: 'Stopwatch') -> None:
   island.log_to(_metrics(context, parts.trainer))
 
 
-def _end(context: Context, island: Island, recorder: Recorder | None) -> None:
-  context.peers.order(group.STOP, reason=island.stop_reason)
+def _close(island: Island) -> None:
+  """Closes an island, which has already left the run unless something raised."""
   # They would keep the trainer's memory alive.
   island.on_complete = None
   island.on_idle = None
-  island.close_log()
-  if recorder is not None:
-    recorder.close()
+  # A failure here must not replace the error that has ended the training.
+  with contextlib.suppress(Exception), contextlib.closing(island):
+    # The last step may have donated the parameters: there is nothing to save.
+    island.leave('failed', saves=False)
 
 
 def _evaluates(context: Context) -> bool:
@@ -269,21 +271,20 @@ class _Preparation:
   """
 
   def __init__(
-    self, context: Context, recorder: Recorder | None, stopwatch: 'Stopwatch'
+    self,
+    context: Context,
+    stopwatch: 'Stopwatch',
+    closing: contextlib.ExitStack,
   ):
     self._context = context
-    self._recorder = recorder
+    self._closing = closing
+    self._recorder = _recorder(context, closing)
     self._stopwatch = stopwatch
     self._early: _Parts | None = None
 
   def run(self) -> _Parts:
     run, task = self._context.run, self._context.task
-    try:
-      trainer = checked_trainer(run, task, self._make_trainer, self._prefetch)
-    except BaseException:
-      if self._early is not None:
-        self._early.island.close()
-      raise
+    trainer = checked_trainer(run, task, self._make_trainer, self._prefetch)
     parts = self._early or self._restore(trainer)
     self._stopwatch.lap('compile_s')
     # A kernel that has failed to compile leads to another trainer.
@@ -306,11 +307,11 @@ class _Preparation:
 
   def _restore(self, trainer: Trainer) -> _Parts:
     self._stopwatch.lap('compile_s')
-    island, inner, found, extra = _made(self._context, trainer, self._recorder)
+    parts, extra = _made(self._context, trainer, self._recorder, self._closing)
     self._stopwatch.lap('restore_s')
-    island.warm_up(island.params, extra)
+    parts.island.warm_up(parts.island.params, extra)
     self._stopwatch.lap('warm_up_s')
-    return _Parts(trainer, island, inner, found)
+    return parts
 
 
 def _rejoins_alone(context: Context) -> bool:
@@ -392,24 +393,32 @@ def _arriving(context: Context) -> Callable[[], str]:
   return look
 
 
-def _recorder(context: Context) -> Recorder | None:
+def _recorder(
+  context: Context, closing: contextlib.ExitStack
+) -> Recorder | None:
   if context.workdir is None:
     return None
   path = RunDir(context.workdir).tape_of(island_name(context.index))
   sealing = sealing_of(context.run)
-  return Recorder(path, context.clock, _ignore, waits=False, sealing=sealing)
+  made = Recorder(path, context.clock, _ignore, waits=False, sealing=sealing)
+  return closing.enter_context(contextlib.closing(made))
 
 
 def _made(
-  context: Context, trainer: Trainer, recorder: Recorder | None
-) -> tuple[Island, InnerState, Found | None, PyTree]:
-  """Returns the island, new or restored, and last the state on its devices."""
+  context: Context,
+  trainer: Trainer,
+  journal: Recorder | None,
+  closing: contextlib.ExitStack,
+) -> tuple[_Parts, PyTree]:
+  """Returns the island, new or restored, and the state on its devices."""
   workdir, index = context.workdir, context.index
   run_id, peers = context.run_id, context.peers
   planned = assembly.layout(context.run, trainer.param_shapes)
   keeper, restored = None, None
   if workdir is not None:
     keeper = checkpoints.open_keeper(planned, workdir, index, run_id, peers)
+    if keeper is not None:
+      closing.callback(keeper.close)
     who = island_name(index)
     existing = checkpoints.open_existing(planned, workdir, who, run_id)
     if existing is not None and existing.numbers:
@@ -449,16 +458,17 @@ def _made(
       source_keys=context.data.source_keys,
       inner=inner,
       restored=restored,
-      journal=recorder,
+      journal=journal,
       initial=initial if assembly.makes_start(planned) else None,
       peers=peers,
     ),
   )
+  closing.callback(_close, island)
   # Of the rest nothing is kept: it is as large as all that is trained.
   found = restored and Found(
     restored.number, restored.machine.step, restored.on_devices
   )
-  return island, inner, found, extra
+  return _Parts(trainer, island, inner, found), extra
 
 
 def _warn_of_old_sharding(context: Context) -> None:
@@ -684,21 +694,14 @@ class _Training:
     context = self._context
     trainer, island, _, found = self._parts
     _say_how(island, found)
-    try:
-      state = _first_state(context, self._parts)
-      self._chores = _chores(context, trainer, island)
-      island.on_complete = self._finish
-      island.on_idle = self._between_steps
-      island.wait_for_samples(state.as_extra())
-      _release(context, island)
-      step = trainer.train_step
-      take_steps(
-        context.run, context.task, step, state, island, self._after_step
-      )
-    except UserError:
-      # The last step may have donated the parameters: there is nothing to save.
-      island.leave('failed', saves=False)
-      raise
+    state = _first_state(context, self._parts)
+    self._chores = _chores(context, trainer, island)
+    island.on_complete = self._finish
+    island.on_idle = self._between_steps
+    island.wait_for_samples(state.as_extra())
+    _release(context, island)
+    step = trainer.train_step
+    take_steps(context.run, context.task, step, state, island, self._after_step)
 
   def _between_steps(self) -> None:
     self._context.on_step()

@@ -1,13 +1,21 @@
-"""When an island whose loss is not finite is restarted."""
+"""When an island is restarted, and what it leaves behind after an error."""
 
+import threading
 from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import pytest
 
 from diloco_jax import config as config_lib
+from diloco_jax.config.builtin import tiny
+from diloco_jax.host.clock import RealClock
 from diloco_jax.protocol.island.state import UNHEALTHY
+from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import results
 from diloco_jax.runtimes.roles import island
+from diloco_jax.runtimes.roles.syncer import Syncer
+from diloco_jax.transport import inprocess
 
 
 class RestartTest(parameterized.TestCase):
@@ -45,6 +53,59 @@ class RestartTest(parameterized.TestCase):
     ):
       call.args[0].endpoint.close.assert_called_once()
       self.assertIsNone(outcome.params)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+  ('owner', 'name', 'error'),
+  [
+    (island, 'checked_trainer', RuntimeError),
+    (island.Island, 'warm_up', RuntimeError),
+    (island, '_first_state', KeyboardInterrupt),
+    (island, '_release', RuntimeError),
+    (island.train_loop.Rhythm, 'keep', RuntimeError),
+  ],
+)
+def test_no_thread_of_the_island_outlives_an_error(
+  owner, name, error, tmp_path
+):
+  config = tiny.get_config()
+  config.islands = 1
+  run = config_lib.resolve(config)
+  task = assembly.make_task(run)
+  planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
+  results.make_folder(planned.run, tmp_path)
+  hub, clock = inprocess.Hub(token='token'), RealClock()
+  syncer = Syncer(
+    planned, task, workdir=tmp_path, endpoint=hub.server(), clock=clock
+  )
+  serving = threading.Thread(target=syncer.run)
+  context = island.Context(
+    run=planned.run, task=task, index=0, workdir=tmp_path, clock=clock,
+    endpoint=hub.connect('token'), run_id='', should_leave=str,
+  )  # fmt: skip
+  started, start = [], threading.Thread.start
+
+  def record(thread):
+    own = [threading.main_thread(), *started]
+    if threading.current_thread() in own:
+      started.append(thread)
+    start(thread)
+
+  serving.start()
+  try:
+    with (
+      mock.patch.object(threading.Thread, 'start', record),
+      mock.patch.object(owner, name, side_effect=error('injected')),
+      pytest.raises(error, match='injected'),
+    ):
+      island.run_incarnation(context)
+    assert started
+    assert [x.name for x in started if x.is_alive()] == []
+    assert context.endpoint.closed
+  finally:
+    syncer.stop('interrupted')
+    serving.join()
 
 
 if __name__ == '__main__':
