@@ -1,8 +1,7 @@
 """What the settings mean when all islands are one JAX program."""
 
-import re
-
 from diloco_jax.config import schema
+from diloco_jax.config import tasks
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -11,12 +10,11 @@ WITH_IT = f'with launch.runtime={schema.ONE_PROGRAM}'
 # They determine the shapes of the state, or each island's position in its data.
 FIXED = ('islands', 'data.batch', 'sync.download', 'sync.overlap')
 
-_NOT_APPLIED = re.compile(
-  r'sync\.(quorum|pace|block|stop|guards|preemptible|reconnect_s|islands_max'
-  r'|spare_islands|data_shards|(grace_|staleness_|adaptive_|limits\.).*)'
-  r'|launch\.(?!runtime$).*|inner\.rewarm|mesh\.offload'
-  r'|metrics\.(tape_payloads|tape_replay_mb|eval_on|profile_island)'
-)
+# A sweep may name these, although they have no effect; their values are checked.
+_TOLERATED = (
+  'chaos', 'chaos_speedup', 'checkpoint.wall_every_s', 'sync.shards',
+  'sync.token_budget',
+)  # fmt: skip
 # Any other value would be another experiment than the one that is trained.
 _REQUIRED = {
   'chaos': '',
@@ -29,7 +27,10 @@ _REQUIRED = {
 
 def is_applied(path: str) -> bool:
   """Returns False for the settings of links, processes and failures."""
-  return not _NOT_APPLIED.fullmatch(path)
+  declared = schema.declarations(tasks.LANGUAGE_MODEL).get(path)
+  if declared is None or path in _TOLERATED:
+    return True
+  return declared.acts_on(schema.ONE_PROGRAM)
 
 
 def check(run: RunConfig) -> None:

@@ -54,6 +54,8 @@ A config file defines `get_config()`, which returns
 `diloco_jax.config.default_config(task)` with its changes. A flag such as
 `--config.inner.lr=0.003` overrides one setting. Most runs need only the twelve
 main settings. `train --helpfull` also gives the range of each number.
+
+A setting with runtimes has no effect on the others. Ray counts as `processes`.
 """
 
 
@@ -83,6 +85,7 @@ def _flags(task: str, paths: Iterable[str], *, scopes: bool) -> Iterator[str]:
   for path in (x for x in paths if x in declared):
     x = declared[path]
     notes = [validation.describe(x), *(f'needs {need}' for need in x.needs)]
+    notes.append(f'runtimes: {x.runtimes}' * (x.runtimes != 'all'))
     text = '; '.join(filter(None, [*notes, f'scope: {x.scope}' * scopes]))
     text = textwrap.fill(f'{x.help} [{text}]' if text else x.help, 74)
     yield f'  --config.{path}={task if path == "task" else _default(x)}'
@@ -121,8 +124,12 @@ def _settings(declared: Iterable[tuple[str, options.Setting]]) -> str:
       + scope
     )
 
-  rows = [[f'`{path}`', _default(x), text(x)] for path, x in settings.items()]
-  return _table(['Setting', 'Default', f'Description (scope: `{usual}`)'], rows)
+  head = ['Setting', 'Default', f'Description (scope: `{usual}`)', 'Runtimes']
+  rows = [  # Markdown leaves a missing last cell empty.
+    [f'`{path}`', _default(x), text(x), *[x.runtimes] * (x.runtimes != 'all')]
+    for path, x in settings.items()
+  ]
+  return _table(head[: max(map(len, rows))], rows)
 
 
 def _section(task: str, section: str) -> dict[str, options.Setting]:

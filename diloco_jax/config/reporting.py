@@ -19,7 +19,7 @@ def warn(text: str) -> None:
 @contextlib.contextmanager
 def each_warning_once() -> Iterator[None]:
   """Omits repeated warnings, for a caller that resolves many similar configs."""
-  token = _printed.set(set())
+  token = _printed.set(_printed.get(set()))
   try:
     yield
   finally:

@@ -1,12 +1,11 @@
-"""Finds settings that other settings keep from taking effect.
+"""Finds settings that the runtime or other settings keep from taking effect.
 
-Each setting declares what it `needs`. Version 0.1.0 accepted most of these
-combinations, so only those of the inner optimizer are errors.
+Each setting declares its `runtimes` and what it `needs`. Version 0.1.0 accepted
+most of these combinations, so only those of the inner optimizer are errors.
 """
 
 from collections.abc import Iterable, Mapping
 
-from diloco_jax.config import one_program
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options as data_options
@@ -25,14 +24,6 @@ APPLIED = (
   'data.epochs',
   'data.skip_unusable',
   'data.skip_steps',
-)
-# Virtual time keeps a fixed number of checkpoints, and has no separate processes.
-_NOT_IN_VIRTUAL_TIME = (
-  'checkpoint.keep',
-  'metrics.eval_on',
-  'metrics.profile_island',
-  'metrics.profile_steps',
-  'metrics.tape_payloads',
 )
 # The setting that may name the user's function for each section.
 _READERS = {
@@ -141,25 +132,18 @@ def _clamped(run: RunConfig) -> list[str]:
   return lines
 
 
-def _is_applied(run: RunConfig, path: str) -> bool:
-  """Returns whether the run's runtime uses a setting at all."""
-  if run.launch.runtime == 'virtual':
-    if path == 'metrics.eval_every_s':  # It evaluates by steps, and at the end.
-      return not run.metrics.eval_every_s
-    return path not in _NOT_IN_VIRTUAL_TIME
-  return not run.is_one_program or one_program.is_applied(path)
-
-
 def warnings(run: RunConfig) -> list[str]:
   """Returns a warning for each group of settings that cannot take effect."""
   flat, undeclared = schema.to_flat(run), _undeclared(run)
   groups: dict[str, list[str]] = {}
+  declared = schema.declarations(run.task)
   unapplied = []
   for path in changed(run):
     if run.branch_from and path in ('sync.data_shards', 'sync.spare_islands'):
       continue  # A branch records those of its parent.
-    if not _is_applied(run, path):
-      unapplied.append(path)
+    if not declared[path].acts_on(run.launch.runtime):
+      if flat[path] != declared[path].everywhere:
+        unapplied.append(path)
     elif needs := undeclared.get(path) or _unmet(path, flat):
       groups.setdefault(needs, []).append(path)
   first = warning(unapplied, f'with launch.runtime={run.launch.runtime}')

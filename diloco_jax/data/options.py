@@ -134,6 +134,7 @@ class DataOptions:
     0,
     "Processes that prefetch batches; 0 loads them in the island's process.",
     scope=ISLAND,
+    runtimes='not virtual',
   )
   stall_s: float = setting(
     10.0,
@@ -141,6 +142,7 @@ class DataOptions:
     POSITIVE,
     scope=ISLAND,
     needs='data.workers',
+    runtimes='not virtual',
   )
   first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
   skip_steps: int = setting(0, _SKIP_STEPS, released=0, needs='branch_from')
@@ -326,6 +328,7 @@ class ImageOptions:
     0,
     "Processes that prefetch batches; 0 loads them in the island's process.",
     scope=ISLAND,
+    runtimes='not virtual',
   )
   stall_s: float = setting(
     10.0,
@@ -333,6 +336,7 @@ class ImageOptions:
     POSITIVE,
     scope=ISLAND,
     needs='data.workers',
+    runtimes='not virtual',
   )
   first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
   skip_steps: int = setting(0, _SKIP_STEPS, released=0, needs='branch_from')

@@ -23,7 +23,7 @@ ADJUSTABLE = 'adjustable'
 ISLAND = 'island'  # May differ between islands and change on resume.
 
 REQUIRED: Any = dataclasses.MISSING  # The constructor has no default.
-PRESET = 'set by the preset'
+PRESET = 'by preset'
 
 
 class Range(NamedTuple):
@@ -94,6 +94,15 @@ class Setting(NamedTuple):
   released: Value
   kind: type = object  # Filled in from the annotation of the field.
   needs: tuple[str, ...] = ()
+  runtimes: str = ''
+  everywhere: Value = None
+
+  def acts_on(self, runtime: str) -> bool:
+    """Returns whether it has an effect with this value of `launch.runtime`."""
+    name = 'processes' if runtime == 'ray' else runtime
+    if self.runtimes.startswith('not '):
+      return self.runtimes != f'not {name}'
+    return self.runtimes == 'all' or name in self.runtimes.split(', ')
 
 
 def setting(
@@ -106,6 +115,8 @@ def setting(
   fallback: Value = None,
   released: Value = None,
   needs: str = '',
+  runtimes: str = '',
+  everywhere: Value = None,
 ) -> T:
   """Returns a dataclass field that declares a setting or a section.
 
@@ -124,10 +135,14 @@ def setting(
       does not enter the configuration hash.
     needs: What other settings must be for this one to take effect, as in
       `a or b=x, and c!=y`. A bare name must be nonzero or nonempty.
+    runtimes: The runtimes on which it has an effect: `all`, `a, b` or `not a`.
+      Ray counts as `processes`. The default is those of the section.
+    everywhere: A value that the other runtimes also honor, without a warning.
   """
   plain = not derived and fallback is None
   value = default if plain and isinstance(default, Value) else None
   declared = Setting(value, text, allowed, scope, derived, fallback, released)
+  declared = declared._replace(runtimes=runtimes, everywhere=everywhere)
   if needs:
     declared = declared._replace(needs=tuple(needs.split(', and ')))
   metadata: dict[str, object] = {'setting': declared}

@@ -106,6 +106,7 @@ class InnerOptions:
     'Warm-up steps of an island that joins without optimizer state. With 0, '
     "it takes ten if a peer's state was too large for its link; 1 means none.",
     scope=ADJUSTABLE,
+    runtimes='not one_program',
   )
   relative_state: bool = setting(
     False,
@@ -146,14 +147,18 @@ class MeshOptions:
     'Processes per island, each with equally many devices. With one_program, '
     'those of all islands.',
     COUNT,
+    runtimes='processes, one_program',
   )
   offload: bool = setting(
-    False, 'Keep anchors and pending updates in pinned host memory.'
+    False,
+    'Keep anchors and pending updates in pinned host memory.',
+    runtimes='not one_program',
   )
   peak_tflops: float = setting(
     0.0,
     'Peak dense bf16 TFLOP/s of one device, for MFU; 0 looks the device up.',
     released=0.0,
+    runtimes='not virtual',
   )
 
   @property
