@@ -273,10 +273,11 @@ ADAPTERS = {
     'launch.unused_settings', 'telemetry.jsonl', 'launch.cluster.accelerators',
     'launch.planner.device_memory', 'launch.sweeps.design',
   ),
+  'opening': ('launch.results', 'launch.workdir', 'runs.directory.virtual_runs'),
   'run_dir': (
     'config_workdir', 'launch.heartbeat', 'launch.injection', 'launch.meeting',
     'launch.saving', 'launch.shards', 'launch.status', 'launch.supervision',
-    'launch.workdir', 'storage.payloads', 'telemetry.folder',
+    'storage.payloads', 'telemetry.folder',
     'telemetry.report', 'telemetry.shards', 'telemetry.summary',
   ),
   'shipped': ('config.files', 'config.shipped'),

@@ -3,12 +3,16 @@
 from collections.abc import Callable, Iterator
 import contextlib
 import pathlib
+import sys
 
 from diloco_jax.cluster import heartbeat
 from diloco_jax.cluster import tracking
 from diloco_jax.cluster.disk_space import DiskWatch
 from diloco_jax.cluster.summarizer import Summarizer
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.telemetry.analysis.live_reader import RunView
+from diloco_jax.telemetry.display.progress import Progress
+from diloco_jax.telemetry.display.progress import RunInfo
 
 DISK_EVERY_S = 5.0
 SUMMARY_EVERY_S = 30.0
@@ -43,3 +47,17 @@ def running(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
     _repeated(summarizer.check, SUMMARY_EVERY_S),
   ):
     yield
+
+
+def follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
+  """Returns a view of the run and a display of its progress from now on."""
+  view = RunView(workdir, shards=run.sync.shards)
+  view.keep_up()
+  view.take_decisions()  # A resumed run does not repeat its earlier events.
+  info = RunInfo(
+    islands=run.island_count,
+    steps=run.steps,
+    period=run.sync.period,
+    preset=run.preset,
+  )
+  return view, Progress(view, info, sys.stderr)

@@ -1,12 +1,12 @@
 """`train`: one run, from an empty folder to a summary."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 import contextlib
+import dataclasses
 import os
 import pathlib
 import shutil
 import signal
-import sys
 import time
 from typing import Any
 
@@ -17,41 +17,38 @@ from diloco_jax.cluster import accelerators
 from diloco_jax.cluster import discovery
 from diloco_jax.cluster import fault_injection
 from diloco_jax.cluster import hosts as hosts_lib
-from diloco_jax.cluster import monitoring
 from diloco_jax.cluster import platforms
 from diloco_jax.cluster import processes
 from diloco_jax.cluster import ray_hosts
 from diloco_jax.cluster import supervision
+from diloco_jax.cluster.monitoring import follow as follow
 from diloco_jax.cluster.supervisor import Supervisor
 from diloco_jax.commands import status as status_lib
 from diloco_jax.config import overrides
-from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import restoring
 from diloco_jax.host.priority import aside
 from diloco_jax.planner import footprint
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
-from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import shards
-from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
-from diloco_jax.runs.directory import virtual_runs
+from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.execution import Ending
+from diloco_jax.runtimes.execution import Execution
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import process
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry.analysis.live_reader import RunView
-from diloco_jax.telemetry.display.progress import Progress
-from diloco_jax.telemetry.display.progress import RunInfo
 from diloco_jax.telemetry.process_table import EXIT_OK
 from diloco_jax.telemetry.process_table import ProcessTable
-from diloco_jax.training import skipping
 from diloco_jax.training import topologies
 
 # How long a syncer may be without islands that run or will; at its end it waits
@@ -60,20 +57,6 @@ ALONE_S = 40.0
 # A final evaluation with more operations takes minutes on a CPU.
 LONG_EVALUATION_FLOPS = 1e13
 ROOM_BYTES = 1 << 16  # with less than that, a disk is full
-
-
-def follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
-  """Returns a view of the run and a display of its progress from now on."""
-  view = RunView(workdir, shards=run.sync.shards)
-  view.keep_up()
-  view.take_decisions()  # A resumed run does not repeat its earlier events.
-  info = RunInfo(
-    islands=run.island_count,
-    steps=run.steps,
-    period=run.sync.period,
-    preset=run.preset,
-  )
-  return view, Progress(view, info, sys.stderr)
 
 
 class TrainingRun:
@@ -306,45 +289,66 @@ class TrainingRun:
         self._table.set_incarnation(child.process.pid, incarnation, child.host)
 
 
+@dataclasses.dataclass
+class _Processes(execution_lib.Runtime):
+  """The runtime whose islands are processes on some hosts."""
+
+  name: str
+  hosts: hosts_lib.Hosts
+  make: Callable[[RunConfig, Task], TrainingRun] | None
+
+  def open(
+    self,
+    run: RunConfig,
+    task: Task | None,
+    folder: pathlib.Path,
+    params: PyTree,
+  ) -> prepare.Prepared:
+    return prepare.prepare(run, folder, devices_each=self.hosts.devices_each)
+
+  def train(self, execution: Execution) -> Ending:
+    run, task, folder, *_ = execution
+    if self.make is None:
+      self._training = TrainingRun(run, task, folder, self.hosts)
+    else:
+      self._training = self.make(run, task)
+    plan = (
+      real.load(run.chaos, run.island_count, run.seed) if run.chaos else None
+    )
+    return Ending(self._training.train(), plan=plan)
+
+  def finish(self) -> None:
+    if refusals := self._training.refusals:
+      raise UserError([Problem(x, '', '', '') for x in refusals])
+
+
 def train(run: RunConfig, workdir: pathlib.Path) -> int:
   """Runs `train`; returns the exit code. For the main thread."""
   if run.launch.runtime == 'virtual':
-    return _train_in_virtual_time(run, workdir)
-  with contextlib.closing(_hosts(run)) as hosts:
+    from diloco_jax.runtimes.virtual import (
+      run as virtual,  # It is slow to import.
+    )
+
+    platforms.require()
+    process.choose_log(run, 'launcher', 0)
+    logs.tell('virtual', 'training in virtual time; all times are simulated')
+    command = execution_lib.Command(_serving_if_possible)
+    return execution_lib.execute(virtual.Virtual(), run, None, workdir, command)
+  with restoring.restoring(), contextlib.closing(_hosts(run)) as hosts:
     # The notice of a preemption ends a run in order, as Ctrl-C does.
     signal.signal(signal.SIGTERM, process.interrupt)
     return train_on(run, workdir, hosts)
 
 
-def _train_in_virtual_time(run: RunConfig, workdir: pathlib.Path) -> int:
-  from diloco_jax.runtimes.virtual import (
-    run as virtual,  # It imports the simulator.
-  )
-
-  platforms.require()
-  user_code.load(user_code.named(run))
-  is_resumed = virtual_runs.is_unfinished(workdir)
-  run = settling.settled(run, workdir if is_resumed else None)
-  task = assembly.make_task(virtual_runs.resumed(run, workdir))
-  process.choose_log(run, 'launcher', 0)
-  logs.tell('virtual', 'training in virtual time; all times are simulated')
-  try:
-    summary = virtual.run_in_virtual_time(task, run, workdir).summary
-  except (skipping.DivergedError, virtual.StalledError) as error:
-    logs.tell(logs.FAILED, str(error))
-    return report.EXIT_CODES[report.FAILED]
-  # The run has already printed these warnings.
-  report.tell(
-    workdir,
-    summary
-    | {
-      'divergence': None,
-      'token_warning': None,
-      'contributions': (),
-      'site_warnings': (),
-    },
-  )
-  return report.EXIT_CODES[summary['status']]
+@contextlib.contextmanager
+def _serving_if_possible(execution: Execution) -> Iterator[None]:
+  """A virtual run goes on without its page, as it did before it had one."""
+  with contextlib.ExitStack() as stack:
+    try:
+      stack.enter_context(status_lib.serving(execution.run, execution.folder))
+    except UserError as error:
+      logs.tell(logs.WARNING, f'there is no status page: {error}')
+    yield
 
 
 def _hosts(run: RunConfig) -> hosts_lib.Hosts:
@@ -364,15 +368,7 @@ def _hosts(run: RunConfig) -> hosts_lib.Hosts:
 
 def cache_programs(run: RunConfig, workdir: pathlib.Path) -> None:
   """Keeps compiled programs in the run directory, unless the user has a cache."""
-  if jax.config.jax_compilation_cache_dir:
-    return
-  # A TPU may halt on a cached program for chips without chip 0 (JAX issue 38004).
-  divides_tpus = (
-    run.launch.runtime == 'threads'
-    and jax.default_backend() == 'tpu'
-    and min(run.island_count, jax.local_device_count()) > 1
-  )
-  if not divides_tpus:
+  if not jax.config.jax_compilation_cache_dir:
     jax.config.update('jax_compilation_cache_dir', str(RunDir(workdir).cache))
 
 
@@ -383,67 +379,14 @@ def train_on(
   make: Callable[[RunConfig, Task], TrainingRun] | None = None,
 ) -> int:
   """Like `train` on the given hosts; `make` replaces `TrainingRun`."""
-  refusals: list[str] = []
-  prepared = prepare.prepare(run, workdir, devices_each=hosts.devices_each)
-  run, task = prepared.run, prepared.task
-  process.choose_log(run, 'launcher', 0)
-  if prepared.again:
-    done = report.is_done(run, workdir)
-    if done:
-      print(done)  # noqa: T201
-      prepared.lock.release()
-      return report.EXIT_CODES[report.OK]
-    logs.tell('resumed', f'resuming the run in {workdir}')
-  if too_large := footprint.warning(run, task, hosts):
-    logs.tell(logs.WARNING, too_large)
-  cache_programs(run, workdir)
-  with monitoring.running(run, workdir), status_lib.serving(run, workdir):
-    if run.launch.runtime == 'threads':
-      status = _train_in_threads(run, task, workdir)
-    else:
-      training = (
-        make(run, task) if make else TrainingRun(run, task, workdir, hosts)
-      )
-      status, refusals = training.train(), training.refusals
-    plan = None
-    if run.chaos:
-      plan = real.load(run.chaos, run.island_count, run.seed)
-    try:
-      code = report.close_books(workdir, status, plan, run.island_count)
-    except OSError as e:
-      raise UserError(
-        [
-          Problem(
-            f'the summary of {workdir}',
-            e.strerror or str(e),
-            'room for it',
-            f'make room, then: python -m diloco_jax report --workdir={workdir}',
-          )
-        ]
-      ) from e
-    finally:
-      prepared.lock.release()
-  if refusals:
-    raise UserError([Problem(x, '', '', '') for x in refusals])
-  return code
 
+  def serving(execution: Execution) -> contextlib.AbstractContextManager[None]:
+    if too_large := footprint.warning(execution.run, execution.task, hosts):
+      logs.tell(logs.WARNING, too_large)
+    return status_lib.serving(execution.run, workdir)
 
-def _train_in_threads(run: RunConfig, task: Any, workdir: pathlib.Path) -> str:
-  token = discovery.read_token(RunDir(workdir).token)
-  _, progress = follow(run, workdir)
-  with threads.short_switches():
-    try:
-      training = threads.ThreadRun(
-        run, task, workdir, run_id=checkpoints.run_id(token), progress=progress
-      )
-      progress.start()
-      try:
-        training.train()
-      finally:
-        progress.stop()
-    except KeyboardInterrupt:
-      return report.INTERRUPTED
-    except threads.DesertedError as error:
-      logs.tell(logs.FAILED, str(error))
-      return report.FAILED
-  return report.OK
+  runtime: execution_lib.Runtime = threads.Threads()
+  if run.launch.runtime != runtime.name:
+    runtime = _Processes(run.launch.runtime, hosts, make)
+  command = execution_lib.Command(serving)
+  return execution_lib.execute(runtime, run, None, workdir, command)

@@ -36,12 +36,6 @@ NAMES: dict[str, dict[str, object]] = {
   'launch.supervision': {
     'outcome_path': lambda workdir, index: RunDir(workdir).outcome(index)
   },
-  'launch.workdir': {
-    'LOCK_FILE': str(_RUN.lock),
-    'FOLDERS': tuple(
-      map(str, (_RUN.tapes, _RUN.metrics, _RUN.runtime, _RUN.logs))
-    ),
-  },
   'storage.payloads': {
     'FOLDER': _RUN.payloads,
     'keeper': lambda workdir: payloads.writer(RunDir(workdir).payloads),

@@ -1,14 +1,15 @@
-"""Keeps JAX 0.10.0 and 0.10.1 from reporting false errors in its compilation cache.
+"""Decides which programs are read from JAX's compilation cache, and reads quietly.
 
-On a CPU with AVX-512, XLA takes two tuning options for instructions that the machine
-lacks. It logs two long errors for every cached program, and then runs it correctly
-(jax-ml/jax#38445). JAX also warns when it finds a cached program for devices that are
-only described, as in `plan`, because it cannot load one.
+A TPU is reported to halt on a cached program for chips without chip 0
+(jax-ml/jax#38004), so those programs are always compiled.
 
-The private names below are used with those two versions only.
+JAX 0.10.0 and 0.10.1 report false errors. On a CPU with AVX-512, XLA takes two tuning
+options for instructions that the machine lacks. It logs two long errors for every
+cached program, and then runs it correctly (jax-ml/jax#38445). JAX also warns when it
+finds a cached program for devices that are only described, as in `plan`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 import contextlib
 import functools
 import importlib
@@ -49,20 +50,21 @@ def _without_error_logs() -> Iterator[None]:
 
 @functools.cache
 def silence_false_errors() -> None:
-  """Wraps JAX's reading of the cache, on the versions that need it."""
-  if jax.__version__ not in _VERSIONS:
-    return
+  """Wraps JAX's reading of the cache."""
   cache = vars(private_jax.compilation_cache())
   read = cache['get_executable_and_time']
+  is_noisy = jax.__version__ in _VERSIONS
 
-  def read_quietly(
-    key: str, options: object, backend: _Backend, devices: object
+  def read_safely(
+    key: str, options: object, backend: _Backend, devices: Iterable[jax.Device]
   ) -> object:
-    if backend.runtime_type == 'compile_only_runtime':
+    if jax.default_backend() == 'tpu' and all(x.id for x in devices):
       return None, None
-    if backend.platform != 'cpu':
+    if is_noisy and backend.runtime_type == 'compile_only_runtime':
+      return None, None
+    if not is_noisy or backend.platform != 'cpu':
       return read(key, options, backend, devices)
     with _without_error_logs():
       return read(key, options, backend, devices)
 
-  cache['get_executable_and_time'] = read_quietly
+  cache['get_executable_and_time'] = read_safely

@@ -15,6 +15,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.results import RunResult
+from diloco_jax.runtimes import execution
 from diloco_jax.runtimes import threads
 from diloco_jax.runtimes.one_program import entry as program
 from diloco_jax.runtimes.roles import process
@@ -47,20 +48,13 @@ def run(
   platforms.require()
   with writing.staged(workdir, has_token=runtime != 'virtual') as folder:
     task, resolved = user_objects.resolve(
-      task,
-      config,
-      objects or {},
-      folder,
-      as_one_program=runtime == ONE_PROGRAM,
-      in_virtual_time=runtime == 'virtual',
+      task, config, objects or {}, folder, runtime=runtime
     )
+    chosen = {
+      'threads': threads.Threads(during=during),
+      'virtual': virtual.Virtual(),
+      ONE_PROGRAM: program.OneProgram(),
+    }[runtime]
     with inherited.entered(*jax_context.contexts(task, resolved, runtime)):
-      if runtime == ONE_PROGRAM:
-        return program.run_as_program(task, resolved, folder, params)
-      if runtime == 'virtual':
-        return virtual.run_in_virtual_time(
-          task, resolved, folder, params=params
-        )
-      return threads.run_in_threads(
-        task, resolved, folder, during=during, params=params
-      )
+      call = execution.Call()
+      return execution.execute(chosen, resolved, task, folder, call, params)

@@ -27,18 +27,18 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
-from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
-from diloco_jax.runs.directory import results
 from diloco_jax.runs.directory.results import RunResult
-from diloco_jax.runs.directory.results import collect
+from diloco_jax.runtimes import execution as execution_lib
+from diloco_jax.runtimes.execution import Ending
+from diloco_jax.runtimes.execution import Execution
+from diloco_jax.runtimes.execution import exported as exported
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import island as island_role
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.storage import parameters
-from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_OK
 from diloco_jax.telemetry.process_table import ProcessTable
@@ -292,6 +292,47 @@ class ThreadRun:
     )
 
 
+@dataclasses.dataclass
+class Threads(execution_lib.Runtime):
+  """The runtime of a `ThreadRun`. See `run_in_threads` for its attributes."""
+
+  evaluate: bool = True
+  during: Callable[[ThreadRun], None] | None = None
+
+  name = 'threads'
+  failures = (DesertedError,)
+
+  def train(self, execution: Execution) -> Ending:
+    run, task, folder, *_ = execution
+    progress = None
+    if execution.is_command:
+      _, progress = monitoring.follow(run, folder)
+    try:
+      with short_switches(), contextlib.ExitStack() as stack:
+        threads = ThreadRun(
+          run,
+          task,
+          folder,
+          evaluate=self.evaluate,
+          run_id=prepare.run_id(folder),
+          progress=progress,
+        )
+        if progress is not None:
+          progress.start()
+          stack.callback(progress.stop)
+        threads.train(self.during)
+    except KeyboardInterrupt:
+      if not execution.is_command:
+        raise
+      return Ending(report.INTERRUPTED)
+    if execution.is_command:
+      return Ending(report.OK)
+    outcomes = threads.outcomes.values()
+    own = [x.params for x in outcomes if x.reason != island_state.UNHEALTHY]
+    final = assembly.with_frozen(run, task, folder, threads.final_parameters())
+    return Ending(report.OK, final, own)
+
+
 def run_in_threads(
   task: Any,
   run: RunConfig,
@@ -312,46 +353,8 @@ def run_in_threads(
     during: see `ThreadRun.train`.
     params: The initial parameters, in place of those of `task.init`.
   """
-  launch = dataclasses.replace(run.launch, runtime='threads')
-  run = dataclasses.replace(run, launch=launch)
-  with short_switches(), contextlib.ExitStack() as stack:
-    folder = stack.enter_context(prepare.or_temporary(workdir))
-    prepared = prepare.in_threads(run, task, folder, params)
-    stack.callback(prepared.lock.release)
-    run = prepared.run
-    if prepared.again and (done := report.is_done(run, folder)):
-      setting = done.rpartition('--')[2]
-      text = f'the run in {folder} is complete; raise {setting} to continue'
-      logs.tell('complete', text)
-      return results.stored(folder, exported(run, task, folder))
-    if prepared.again:
-      logs.tell('resumed', f'resuming the run in {folder}')
-    with monitoring.running(run, folder), results.reported(workdir):
-      threads = ThreadRun(
-        run, task, folder, evaluate=evaluate, run_id=prepare.run_id(folder)
-      )
-      threads.train(during)
-      own = [
-        x.params
-        for x in threads.outcomes.values()
-        if x.reason != island_state.UNHEALTHY
-      ]
-      final = assembly.with_frozen(
-        run, task, folder, threads.final_parameters()
-      )
-      result = collect(folder, final, own)
-      departures.warn_of_period(folder, result.summary)
-      return result
-
-
-def exported(run: RunConfig, task: Task, folder: pathlib.Path) -> PyTree:
-  """Returns the parameters that a finished run has returned."""
-  shapes = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, 'float32'),
-    assembly.param_shapes(task, run.seed),
-  )
-  params = jax.device_get(parameters.load(RunDir(folder).model, shapes))
-  return assembly.with_frozen(run, task, folder, params)
+  runtime, call = Threads(evaluate, during), execution_lib.Call()
+  return execution_lib.execute(runtime, run, task, workdir, call, params)
 
 
 @contextlib.contextmanager

@@ -105,34 +105,6 @@ def unfinished(runs: Iterable[design.Run], root: pathlib.Path) -> set[str]:
   return {x.folder for x in runs if not _has_result(root / x.folder)}
 
 
-@contextlib.contextmanager
-def _sharing_programs(folder: pathlib.Path) -> Iterator[None]:
-  """Keeps compiled programs in `folder`, unless the user has a cache."""
-  import jax
-  from jax.experimental.compilation_cache import compilation_cache
-
-  settings = {
-    'jax_compilation_cache_dir': str(folder),
-    'jax_persistent_cache_min_compile_time_secs': 0.0,
-    'jax_persistent_cache_min_entry_size_bytes': -1,
-  }
-  before = {name: getattr(jax.config, name) for name in settings}
-  if before['jax_compilation_cache_dir']:
-    yield
-    return
-
-  def use(values: Mapping[str, object]) -> None:
-    for name, value in values.items():
-      jax.config.update(name, value)
-    compilation_cache.reset_cache()
-
-  use(settings)
-  try:
-    yield
-  finally:
-    use(before)
-
-
 def _can_resume(folder: pathlib.Path, now: 'Inputs') -> bool:
   """Returns whether a run was interrupted or killed, and has the same inputs."""
   from diloco_jax.runs.directory import virtual_runs
@@ -166,10 +138,13 @@ def _run(
 def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
+  from diloco_jax.host import compile_cache
+  from diloco_jax.host import xla
   from diloco_jax.runs.directory import virtual_runs
 
   folder = root / run.folder
-  with _sharing_programs(RunDir(root.parent).cache):
+  cache = RunDir(root.parent).cache
+  with compile_cache.using(cache), xla.caching_small_programs():
     resolved, made, inputs = _prepared(task, run)
     if not _can_resume(folder, inputs):
       _clear(folder)

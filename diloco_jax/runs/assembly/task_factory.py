@@ -13,6 +13,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 
+READ_BATCH_SIZE = 'read the batch size from config.data.batch'
 _METHODS = ('init', 'loss', 'batches')
 
 
@@ -45,6 +46,6 @@ def check_batch(run: RunConfig, batch: PyTree) -> None:
       f'task={run.task}',
       f'a training batch of {min(sizes)} examples',
       f'{run.island_batch}, the config.data.batch that the factory was given',
-      'read the batch size from config.data.batch',
+      READ_BATCH_SIZE,
     )
     raise UserError([problem])

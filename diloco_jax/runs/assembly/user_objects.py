@@ -18,6 +18,7 @@ from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import conversion
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import presets
+from diloco_jax.config import reporting
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
@@ -65,6 +66,7 @@ def resolve(
   *,
   as_one_program: bool = False,
   in_virtual_time: bool = False,
+  runtime: str = '',
 ) -> tuple[Task, RunConfig]:
   """Returns the task, and a configuration that names the objects.
 
@@ -73,8 +75,9 @@ def resolve(
     config: The configuration, which is not modified.
     objects: The objects by the setting that they replace; None is skipped.
     workdir: The run directory, if there is one.
-    as_one_program: Selects that runtime, on which the run's length depends.
-    in_virtual_time: Selects that runtime, which allows more settings.
+    as_one_program: Is short for that value of `runtime`.
+    in_virtual_time: Likewise.
+    runtime: Replaces `launch.runtime` before the settings are validated.
 
   Raises:
     UserError: An object conflicts with a setting, or the factory fails.
@@ -86,29 +89,15 @@ def resolve(
   ):  # That one needs `config.task`.
     objects['task'] = task
   values = {k: _register(k, x) for k, x in objects.items()}
-  # The longest overlap depends on the runtime.
-  is_early = as_one_program and isinstance(config, ConfigDict)
-  runtime = {'launch.runtime': ONE_PROGRAM} if is_early else {}
-  if (
-    in_virtual_time
-    and isinstance(config, ConfigDict)
-    and (
-      config.get('preset') == presets.DATA_PARALLEL
-      or config.get('method')
-      or 'method' in values
-    )
-  ):
-    runtime = {'launch.runtime': 'virtual'}
-  run = _configured(config, values | runtime, workdir)
+  if as_one_program or in_virtual_time:
+    runtime = ONE_PROGRAM if as_one_program else 'virtual'
+  run = _configured_for(runtime, config, values, workdir)
   problems = list(_replaced(_chosen(config), values, run))
   for setting, obj in objects.items():
     if extensions.is_optimizer(obj) and setting != 'metrics.callback':
       problems += _unused_options(setting, run)
   if problems:
     raise UserError(problems)
-  if as_one_program:
-    launch = dataclasses.replace(run.launch, runtime=ONE_PROGRAM)
-    run = dataclasses.replace(run, launch=launch)
   run = settling.settled(run, workdir, None if is_made else cast(Task, task))
   stored = run if workdir is None else resume.resumed(run, workdir)
   made = assembly.make_task(stored) if is_made else cast(Task, task)
@@ -201,6 +190,28 @@ def _name_of(tx: optax.GradientTransformation) -> str:
     return 'optax'
   paths = [jax.tree_util.keystr(x) for x, _ in jax.tree.leaves_with_path(state)]
   return f'optax_{hashlib.sha256(" ".join(paths).encode()).hexdigest()[:8]}'
+
+
+def _configured_for(
+  runtime: str,
+  config: ConfigDict | RunConfig,
+  values: Mapping[str, str],
+  workdir: pathlib.Path | None,
+) -> RunConfig:
+  if not runtime:
+    return _configured(config, values, workdir)
+  own = {'launch.runtime': runtime} if isinstance(config, ConfigDict) else {}
+  with reporting.each_warning_once():
+    try:
+      run = _configured(config, {**values, **own}, workdir)
+    except UserError as error:
+      # A setting that suits the config's own runtime only gets a warning.
+      try:
+        run = _configured(config, values, workdir)
+      except UserError:
+        raise error from None
+  launch = dataclasses.replace(run.launch, runtime=runtime)
+  return dataclasses.replace(run, launch=launch)
 
 
 def _configured(

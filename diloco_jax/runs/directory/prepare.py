@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 import contextlib
+import functools
 import json
 import os
 import pathlib
@@ -9,13 +10,12 @@ import secrets
 import shutil
 import tempfile
 import time
-from typing import Any
+from typing import Any, NamedTuple
 
 from diloco_jax import extensions
 from diloco_jax.chaos import real
 from diloco_jax.cluster import discovery
 from diloco_jax.cluster import heartbeat
-from diloco_jax.cluster import monitoring
 from diloco_jax.cluster import tracking
 from diloco_jax.config import overrides
 from diloco_jax.config import resume
@@ -56,6 +56,8 @@ from diloco_jax.training import frozen
 
 EXIT_LOST = 'lost'  # of a process whose launcher died before it
 LOOK_EVERY_S = 0.2  # for processes that are ending
+
+_Check = Callable[[RunConfig], object]
 
 
 class Lock:
@@ -111,6 +113,16 @@ class Prepared:
     self.again = again  # the folder held this run before
 
 
+class Checked(NamedTuple):
+  """A run that has passed `check`, and whose directory is still untouched."""
+
+  planned: assembly.Layout
+  task: Task
+  workdir: pathlib.Path
+  data: Fingerprint | None
+  start: branching.Start | None  # Of a new branch.
+
+
 def prepare(
   run: RunConfig,
   workdir: pathlib.Path,
@@ -142,50 +154,78 @@ def prepare(
   run = settling.settled(run, workdir, task, has_islands=has_islands)
   described_in = None if has_islands else branching.model_folder(run, workdir)
   task = task or assembly.make_task(run, described_in)
-  task_object.check_same(task, workdir)
+  by_ray = run.launch.runtime == 'ray'
+  checks: list[_Check] = [lambda x: resume.check_workdir(x, workdir)]
+  if run.chaos:
+    checks.append(lambda x: real.load(x.chaos, x.island_count, x.seed))
+  if not by_ray and not is_in_process:
+    checks.append(discovery.check_ports)
+  if has_islands and not run.is_one_program:
+    checks.append(lambda x: assembly.check_gangs(x, task, devices_each))
+  if has_islands and not by_ray and not devices_each:
+    checks.append(lambda x: assembly.check_mesh(x, task))
+  # Islands elsewhere may have other files.
+  reads_data = has_islands and not by_ray
+  checked = check(asked, run, task, workdir, checks, reads_data=reads_data)
+  if reads_data:
+    assembly.check_data(run, task)
+  elif has_islands and not run.launch.ray_address:  # It is this machine.
+    assembly.check_batch(run, task)
+  if params is not None:
+    if frozen.split(task, assembly.model_shapes(task, run.seed))[1] is not None:
+      got = 'initial parameters for a task with frozen ones'
+      fix = 'the syncer sends no frozen parameters; load them in task.init'
+      raise UserError([Problem('params', got, 'none', fix)])
+  return _open(checked, has_islands, _run_id_of_token, params)
+
+
+def check(
+  asked: RunConfig,
+  run: RunConfig,
+  task: Task,
+  workdir: pathlib.Path,
+  own_checks: Sequence[_Check] = (),
+  *,
+  reads_data: bool = True,
+  starts_afresh: bool = False,
+) -> Checked:
+  """Makes the checks of every runtime, prints its warnings and prepares the data.
+
+  Args:
+    asked: The configuration as the user has given it.
+    run: The same with the settings that the directory has recorded.
+    task: The task that is trained.
+    workdir: The run directory, which is only read.
+    own_checks: Those of the runtime. Each gets the settled configuration.
+    reads_data: Whether this process has the islands' data.
+    starts_afresh: Whether what an earlier start has left is replaced.
+
+  Raises:
+    UserError: It lists the problems of all checks.
+  """
+  if not starts_afresh:
+    task_object.check_same(task, workdir)
   shapes = assembly.param_shapes(task, run.seed)
   whole = assembly.model_shapes(task, run.seed)
   planned = assembly.layout(run, shapes)
-  checks: list[Callable[[], Any]] = [
-    lambda: resume.check_workdir(planned.run, workdir),
+  checks: list[Callable[[], object]] = [
+    *(functools.partial(x, planned.run) for x in own_checks),
     lambda: warm_start.check(run, task, whole, workdir),
     lambda: assembly.check_extensions(planned.run, shapes),
     lambda: tracking.check(run),
   ]
-  if run.chaos:
-    checks.append(lambda: real.load(run.chaos, run.island_count, run.seed))
-  by_ray = run.launch.runtime == 'ray'
-  if not by_ray and not is_in_process:
-    checks.append(lambda: discovery.check_ports(run))
-  if has_islands and not run.is_one_program:
-    checks.append(lambda: assembly.check_gangs(run, task, devices_each))
-  if has_islands and not by_ray and not devices_each:
-    checks.append(lambda: assembly.check_mesh(run, task))
-  _check_before_data(checks, task if has_islands and not by_ray else None)
-  start = _branch_start(planned, task, workdir)
-  data = None
-  if has_islands and not by_ray:  # Islands elsewhere may have other files.
-    data = _prepare_data(run, task, workdir)
-    assembly.check_data(run, task)
-  elif has_islands and not run.launch.ray_address:  # It is this machine.
-    assembly.check_batch(run, task)
+  _check_before_data(checks, task if reads_data else None)
   unused_settings.warn(run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
   departures.tell_algorithm(planned.run, task)
-  if params is not None and frozen.split(task, whole)[1] is not None:
-    got = 'initial parameters for a task with frozen ones'
-    fix = 'the syncer sends no frozen parameters; load them in task.init'
-    raise UserError([Problem('params', got, 'none', fix)])
-  return _open(
-    planned, task, workdir, has_islands, _run_id_of_token, params, data, start
-  )
-
-
-def _branch_start(
-  planned: assembly.Layout, task: Task, workdir: pathlib.Path
-) -> branching.Start | None:
-  is_new = branching.is_new(planned.run, workdir)
-  return branching.Start(planned, task, workdir) if is_new else None
+  start = None
+  if branching.is_new(run, workdir) or (starts_afresh and run.branch_from):
+    start = branching.Start(planned, task, workdir)
+  data = None
+  if reads_data:
+    assembly.warn_of_ignored_settings(run, task)
+    data = _prepare_data(run, task, workdir)
+  return Checked(planned, task, workdir, data, start)
 
 
 def _store_start(
@@ -249,20 +289,10 @@ def in_threads(
     UserError: The directory, `init_from` or the user's code cannot be used.
   """
   asked, run = run, branch_start.pinned(resume.resumed(run, workdir), workdir)
-  task_object.check_same(task, workdir)
-  shapes = assembly.param_shapes(task, run.seed)
-  planned = assembly.layout(run, shapes)
-  resume.check_workdir(planned.run, workdir)
-  tracking.check(run)
-  assembly.check_extensions(planned.run, shapes)
-  warm_start.check(run, task, assembly.model_shapes(task, run.seed), workdir)
-  assembly.warn_of_ignored_settings(run, task)
-  unused_settings.warn(run, task)
-  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
-  departures.tell_algorithm(planned.run, task)
-  start = _branch_start(planned, task, workdir)
-  data = _prepare_data(run, task, workdir)
-  return _open(planned, task, workdir, True, run_id, params, data, start)
+  checks = [functools.partial(resume.check_workdir, workdir=workdir)]
+  checked = check(asked, run, task, workdir, checks)
+  assembly.warn_of_batch(run, task)
+  return _open(checked, True, run_id, params)
 
 
 def run_id(workdir: pathlib.Path) -> str:
@@ -279,16 +309,13 @@ def _run_id_of_token(workdir: pathlib.Path) -> str:
 
 
 def _open(
-  planned: assembly.Layout,
-  task: Task,
-  workdir: pathlib.Path,
+  checked: Checked,
   has_islands: bool,
   read_id: Callable[[pathlib.Path], str],
   params: PyTree,
-  data: Fingerprint | None,
-  start: branching.Start | None,
 ) -> Prepared:
   """Locks the directory, and initializes it or readies its run to resume."""
+  planned, task, workdir, data, start = checked
   params = _fitted(planned.run, task, params)
   with _told(workdir), contextlib.ExitStack() as undoing:
     lock = Lock(workdir)
@@ -358,89 +385,39 @@ def or_temporary(workdir: pathlib.Path | None) -> Iterator[pathlib.Path]:
       raise
 
 
-@contextlib.contextmanager
-def new_run(
-  run: RunConfig,
-  task: Task,
-  workdir: pathlib.Path | None,
-  params: PyTree = None,
-) -> Iterator[pathlib.Path]:
-  """Yields the locked directory of a new run that stays in this process.
-
-  Args:
-    run: The configuration, with its fragments settled.
-    task: The task that is trained.
-    workdir: The run directory, or None for a temporary one.
-    params: The initial parameters, in place of those of `task.init`.
-
-  Raises:
-    UserError: `init_from` or the directory cannot be used.
-  """
-  with (
-    new_folder(run, task, workdir, params) as folder,
-    monitoring.running(run, folder),
-  ):
-    yield folder
-
-
-def _check_in_process(run: RunConfig, task: Task, folder: pathlib.Path) -> None:
-  tracking.check(run)
-  assembly.check_extensions(run, assembly.param_shapes(task, run.seed))
-  warm_start.check(run, task, assembly.model_shapes(task, run.seed), folder)
-  assembly.warn_of_ignored_settings(run, task)
-  unused_settings.warn(run, task)
-
-
-@contextlib.contextmanager
-def same_folder(
-  run: RunConfig, task: Task, workdir: pathlib.Path, params: PyTree = None
-) -> Iterator[pathlib.Path]:
-  """Like `new_folder`, for a run that resumes with the settings that it had."""
-  task_object.check_same(task, workdir)
-  _check_in_process(run, task, workdir)
-  if (params := _fitted(run, task, params)) is not None:
+def lock_same(checked: Checked, params: PyTree) -> Prepared:
+  """Locks the directory of a run that resumes with the settings that it had."""
+  planned, task, workdir, data, _ = checked
+  if (params := _fitted(planned.run, task, params)) is not None:
     seeding.check_same(workdir, params)
-  data = _prepare_data(run, task, workdir)
-  with contextlib.ExitStack() as locked:
-    with _told(workdir):
-      locked.callback(Lock(workdir).release)
-      if data is not None:
-        data_check.check_resume(workdir, data)
-    yield workdir
+  with _told(workdir), contextlib.ExitStack() as undoing:
+    lock = Lock(workdir)
+    undoing.callback(lock.release)
+    if data is not None:
+      data_check.check_resume(workdir, data)
+    undoing.pop_all()
+  return Prepared(planned.run, task, lock, again=True)
 
 
-@contextlib.contextmanager
-def new_folder(
-  run: RunConfig,
-  task: Task,
-  workdir: pathlib.Path | None,
-  params: PyTree = None,
-) -> Iterator[pathlib.Path]:
-  """Like `new_run`, without the background work that reads the logs."""
-  with or_temporary(workdir) as folder:
-    _check_in_process(run, task, folder)
-    params = _fitted(run, task, params)
-    _check_is_new(
-      folder, params
-    )  # First, because taking the lock writes to it.
-    start = None
-    if run.branch_from:
-      shapes = assembly.param_shapes(task, run.seed)
-      start = branching.Start(assembly.layout(run, shapes), task, folder)
-    data = _prepare_data(run, task, folder)
-    with contextlib.ExitStack() as locked:
-      with _told(folder):
-        locked.callback(Lock(folder).release)
-        _check_is_new(folder, params)
-        parameters.check_location(folder)
-        _store_start(folder, params, start)
-        _initialize(run, folder, again=False)
-        if data is not None:
-          data_check.check_resume(folder, data)
-        serialization.save(assembly.store_frozen(run, task, folder), folder)
-        task_object.record(run, task, folder)
-        tensor_list.record(run, assembly.param_shapes(task, run.seed), folder)
-      yield folder
+def lock_new(checked: Checked, params: PyTree) -> Prepared:
+  """Locks and initializes the directory of a new run that needs no token."""
+  planned, task, workdir, data, start = checked
+  run = planned.run
+  params = _fitted(run, task, params)
+  with _told(workdir), contextlib.ExitStack() as undoing:
+    lock = Lock(workdir)
+    undoing.callback(lock.release)
+    check_is_new(workdir, params)
+    parameters.check_location(workdir)
+    _store_start(workdir, params, start)
+    _initialize(run, workdir, again=False)
+    if data is not None:
+      data_check.check_resume(workdir, data)
+    serialization.save(assembly.store_frozen(run, task, workdir), workdir)
+    task_object.record(run, task, workdir)
+    tensor_list.record(run, assembly.param_shapes(task, run.seed), workdir)
+    undoing.pop_all()
+  return Prepared(run, task, lock, again=False)
 
 
 @contextlib.contextmanager
@@ -466,13 +443,14 @@ def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
   Raises:
     UserError: It belongs to another run, or cannot hold a model.
   """
-  _check_is_new(workdir)
+  check_is_new(workdir)
   workdir.mkdir(parents=True, exist_ok=True)
   parameters.check_location(workdir)
   _initialize(run, workdir, again=False)
 
 
-def _check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
+def check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
+  """Raises UserError if a run has begun in a directory."""
   run_dir = RunDir(workdir)
   is_seeded = run_dir.initial.exists() and not run_dir.branch.exists()
   started = run_dir.syncer_tape.exists() or is_seeded

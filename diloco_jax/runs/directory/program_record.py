@@ -85,18 +85,16 @@ def _environment(run: RunConfig) -> dict[str, str]:
 
 
 def write(
-  run: RunConfig, task: Task, workdir: pathlib.Path | None, batch: PyTree
+  run: RunConfig, task: Task, workdir: pathlib.Path, batch: PyTree
 ) -> None:
   """Records the programs with which a run begins or resumes.
 
   Args:
     run: The configuration.
     task: Its task, as the caller has given it.
-    workdir: The run directory, or None if the run cannot be resumed.
+    workdir: The run directory.
     batch: The shapes of a training batch. Reading one here could change the run.
   """
-  if workdir is None:
-    return
   try:
     parts = {
       part: [code, *_traced(run, task, part, batch)]

@@ -1,8 +1,9 @@
 """The end of a run: its summary, its report and its exit code."""
 
+from collections.abc import Callable
 import json
 import pathlib
-from typing import Any
+from typing import Any, Literal
 
 from diloco_jax.bucket import writing
 from diloco_jax.chaos import real
@@ -20,6 +21,7 @@ from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import report
+from diloco_jax.telemetry.jsonl import Row
 
 OK = 'ok'
 INTERRUPTED = 'interrupted'
@@ -64,11 +66,58 @@ def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
   )
 
 
+def write(
+  workdir: pathlib.Path,
+  status: str | None,
+  *,
+  chaos: Callable[[Row], object] | None = None,
+  page: Literal['required', 'optional', 'none'] = 'required',
+  may_rebuild: bool = True,
+) -> Row:
+  """Writes the summary and the report of a run that has ended, and returns the former.
+
+  Args:
+    workdir: The run directory.
+    status: How it has ended, or None if the directory must tell.
+    chaos: Returns the summary's entry for the injected faults, given the rest.
+    page: Whether the report is written, and whether failing to is an error.
+    may_rebuild: See `overview.load`.
+  """
+  writing.upload_soon(workdir)  # A preempted machine has only seconds left.
+  run = overview.load(workdir, status == OK, may_rebuild=may_rebuild)
+  if status == OK:
+    summary_lib.check_accounting(run)
+  summary = summary_lib.summary_of(run, status)
+  faults = {'chaos': chaos(summary)} if chaos else {}
+  summary_lib.write_summary(workdir, summary | faults)
+  try:
+    if page != 'none':
+      disk.write_atomic(RunDir(workdir).report, report.render(run, summary))
+  except Exception as error:
+    if page == 'required':
+      raise
+    logs.tell(logs.WARNING, f'the report could not be written: {error!r}')
+  return summary | faults
+
+
+def warn(workdir: pathlib.Path, summary: Row, *, was_watched: bool) -> None:
+  """Prints the main warnings of a summary, and those that no syncer has printed."""
+  texts = [summary['divergence'], summary.get('token_warning')]
+  texts += summary.get('site_warnings', ())
+  if not was_watched:
+    texts += summary_lib.stall_warnings(summary)
+    texts += summary_lib.island_warnings(summary)
+  for text in filter(None, texts):
+    logs.tell(logs.WARNING, text)
+  departures.warn_of_period(workdir, summary, was_watched=was_watched)
+
+
 def close_books(
   workdir: pathlib.Path,
   status: str | None = None,
   plan: real.RunPlan | None = None,
   islands: int = 0,
+  was_watched: bool = True,
 ) -> int:
   """Summary and report of a run that has ended; returns the exit code.
 
@@ -78,13 +127,22 @@ def close_books(
       summary of this very end says that nothing else does.
     plan: of faults; what it asks for decides the exit code too.
     islands: configured.
+    was_watched: Whether a syncer has printed its warnings.
   """
-  writing.upload_soon(workdir)  # A preempted machine has only seconds left.
   before = _last_summary(workdir) if status is None else {}
   status = status or before.get('status')
+
+  def chaos(summary: Row) -> object:
+    if plan is None:
+      return before['chaos']
+    return fault_injection.entry(workdir, summary, plan.criteria, islands)
+
   try:
-    run = overview.load(
-      workdir, status == OK, may_rebuild=bool(before) or status != INTERRUPTED
+    summary = write(
+      workdir,
+      status,
+      chaos=chaos if plan is not None or 'chaos' in before else None,
+      may_rebuild=bool(before) or status != INTERRUPTED,
     )
   except overview.FarBehindError:
     logs.tell(
@@ -93,19 +151,7 @@ def close_books(
       ' `diloco-jax report` writes it',
     )
     return EXIT_CODES[INTERRUPTED]
-  if status == OK:
-    summary_lib.check_accounting(run)
-  summary = summary_lib.summary_of(run, status)
-  if 'chaos' in before:
-    summary['chaos'] = before['chaos']
-  if plan is not None:
-    summary['chaos'] = fault_injection.entry(
-      workdir, summary, plan.criteria, islands
-    )
-  summary_lib.write_summary(workdir, summary)
-  shown = {k: x for k, x in summary.items() if k != 'chaos'}
-  disk.write_atomic(RunDir(workdir).report, report.render(run, shown))
-  departures.warn_of_period(workdir, summary)
+  departures.warn_of_period(workdir, summary, was_watched=was_watched)
   tell(workdir, summary)
   code = EXIT_CODES.get(summary['status'], EXIT_CODES[FAILED])
   missed = not summary.get('chaos', {'ok': True})['ok']

@@ -14,11 +14,11 @@ from diloco_jax.fs import room
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runs.directory import report
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import reader
-from diloco_jax.telemetry.analysis import summary as summary_lib
-from diloco_jax.telemetry.display import report
 from diloco_jax.telemetry.event_log.tape import read_tape
+from diloco_jax.telemetry.jsonl import Row
 
 make_folder = prepare.make_folder  # Version 0.1.0 offered it here.
 
@@ -44,18 +44,16 @@ def collect(
     islands: parameters of each island at its end.
     status: The status in its summary.
   """
+  summary = report.write(folder, status, page='none')
+  report.warn(folder, summary, was_watched=True)
+  return of(folder, summary, params, islands)
+
+
+def of(
+  folder: pathlib.Path, summary: Row, params: PyTree, islands: Iterable[PyTree]
+) -> RunResult:
+  """Returns the result of a run whose summary has just been written."""
   own = [jax.device_get(x) for x in islands if x is not None]
-  summary = summary_lib.summarize(folder, status)
-  summary_lib.write_summary(folder, summary)
-  for text in filter(
-    None,
-    [
-      summary['divergence'],
-      summary.get('token_warning'),
-      *summary.get('site_warnings', ()),
-    ],
-  ):
-    logs.tell(logs.WARNING, text)
   mean = _mean(own) if own else None
   return stored(folder, params)._replace(summary=summary, islands_mean=mean)
 
@@ -79,8 +77,8 @@ def awaiting_room(
 
 
 @contextlib.contextmanager
-def reported(workdir: pathlib.Path | None) -> Iterator[None]:
-  """Writes the report when a run ends, and its summary if it ends early.
+def reported_on_error(workdir: pathlib.Path | None) -> Iterator[None]:
+  """Writes the summary and the report if the block raises.
 
   Args:
     workdir: The run directory, or None if it is temporary and needs neither.
@@ -92,25 +90,17 @@ def reported(workdir: pathlib.Path | None) -> Iterator[None]:
   deferred.delete(RunDir(workdir).summary)
   try:
     yield
-  except KeyboardInterrupt:
-    _write_report(workdir, 'interrupted')
+  except (KeyboardInterrupt, Exception) as error:
+    run_dir = RunDir(workdir)
+    status = (
+      report.FAILED if isinstance(error, Exception) else report.INTERRUPTED
+    )
+    if run_dir.syncer_tape.exists() and not run_dir.summary.exists():
+      try:
+        report.write(workdir, status)
+      except Exception as other:  # It must not hide the run's error.
+        logs.tell(logs.WARNING, f'the report could not be written: {other!r}')
     raise
-  except Exception:
-    _write_report(workdir, 'failed')
-    raise
-  _write_report(workdir, 'ok')
-
-
-def _write_report(workdir: pathlib.Path, status: str) -> None:
-  if not RunDir(workdir).syncer_tape.exists():
-    return
-  try:
-    if status != 'ok':  # Otherwise `collect` has written the summary.
-      summary = summary_lib.summarize(workdir, status, strict=False)
-      summary_lib.write_summary(workdir, summary)
-    report.write_report(workdir)
-  except Exception as error:  # It must not hide the run's result or its error.
-    logs.tell(logs.WARNING, f'the report could not be written: {error!r}')
 
 
 def _mean(trees: Sequence[Any]) -> Any:

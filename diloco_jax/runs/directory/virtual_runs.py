@@ -1,7 +1,5 @@
 """Opens the directory of a run in virtual time, which is new or unfinished."""
 
-from collections.abc import Iterator
-import contextlib
 import json
 import pathlib
 
@@ -16,6 +14,7 @@ from diloco_jax.fs import disk
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import program_record
 from diloco_jax.tasks.base import Task
@@ -95,23 +94,37 @@ def _check_programs(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
     raise EditedError([problem])
 
 
-@contextlib.contextmanager
-def opened(
-  run: RunConfig, task: Task, workdir: pathlib.Path | None, params: PyTree
-) -> Iterator[pathlib.Path]:
-  """Yields the locked directory, which is temporary without a `workdir`.
+def check(
+  asked: RunConfig,
+  run: RunConfig,
+  task: Task,
+  workdir: pathlib.Path,
+  params: PyTree,
+) -> prepare.Checked:
+  """Like `prepare.check`. The directory must be new, or hold the unfinished run."""
+  is_new = not is_unfinished(workdir)
 
-  Raises:
-    UserError: It holds a finished run, or an unfinished one with other settings,
-      another loss or another optimizer.
-  """
-  if workdir is not None and is_unfinished(workdir):
-    _check_same(run, workdir)
-    with prepare.same_folder(run, task, workdir, params) as folder:
-      _check_programs(run, task, folder)
-      yield folder
-    return
-  with prepare.new_folder(run, task, workdir, params) as folder:
-    if workdir is not None:
-      disk.write_atomic(RunDir(folder).resumable, 'The same command resumes.\n')
-    yield folder
+  def check_folder(settled: RunConfig) -> None:
+    if is_new:
+      prepare.check_is_new(workdir, params)
+    else:
+      _check_same(settled, workdir)
+
+  checked = prepare.check(
+    asked, run, task, workdir, [check_folder], starts_afresh=is_new
+  )
+  assembly.warn_of_batch(run, task)
+  if not is_new:
+    _check_programs(checked.planned.run, task, workdir)
+  return checked
+
+
+def lock(checked: prepare.Checked, params: PyTree) -> prepare.Prepared:
+  """Locks the directory, and initializes it unless its run is unfinished."""
+  if is_unfinished(checked.workdir):
+    return prepare.lock_same(checked, params)
+  return prepare.lock_new(checked, params)
+
+
+def mark_resumable(workdir: pathlib.Path) -> None:
+  disk.write_atomic(RunDir(workdir).resumable, 'The same command resumes.\n')

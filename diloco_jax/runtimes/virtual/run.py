@@ -15,8 +15,8 @@ from typing import Any
 from diloco_jax import algorithm as A  # noqa: F401  A name of version 0.1.0.
 from diloco_jax.chaos import trace
 from diloco_jax.chaos.plan import Fault
-from diloco_jax.cluster import monitoring
 from diloco_jax.config import shards
+from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import placing
 from diloco_jax.protocol import actions as a
@@ -29,16 +29,17 @@ from diloco_jax.run_dir import EVALUATOR as EVALUATOR
 from diloco_jax.run_dir import SITES as SITES
 from diloco_jax.run_dir import SYNCER as SYNCER
 from diloco_jax.runs import assembly
-from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.assembly import settling
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import program_record
 from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runs.directory.results import RunResult
-from diloco_jax.runs.directory.results import awaiting_room
-from diloco_jax.runs.directory.results import collect
-from diloco_jax.runs.directory.results import reported
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
+from diloco_jax.runtimes import execution as execution_lib
+from diloco_jax.runtimes.execution import Ending
+from diloco_jax.runtimes.execution import Execution
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual import clients
@@ -93,37 +94,78 @@ def run_in_virtual_time(
     RuntimeError: the run has not finished by the scenario's deadline, or its
       model has diverged.
   """
-  shards.refuse(run.sync.shards, 'virtual time')
-  launch = dataclasses.replace(run.launch, runtime='virtual')
-  asked = clients.fitted(dataclasses.replace(run, launch=launch), task, workdir)
-  run = branch_start.pinned(virtual_runs.resumed(asked, workdir), None)
-  planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-  faults = conditions.faults(run)
-  _warn_at_start(asked if virtual_runs.is_unfinished(workdir) else run, planned)
-  departures.tell_algorithm(planned.run, task)
-  clients.check(planned.run, task)
-  with (
-    virtual_runs.opened(planned.run, task, workdir, params) as folder,
-    awaiting_room(folder),
-  ):
-    record = functools.partial(program_record.write, planned.run, task, workdir)
-    task = assembly.with_workers(planned.run, task)
-    checkpoints = None if workdir is None else Checkpoints(planned, folder)
-    resume = checkpoints.go_back() if checkpoints else None
-    with monitoring.running(planned.run, folder), reported(workdir):
-      contents = Contents(planned, task, folder)
-      record(contents.shared.batch_shapes)
-      calm = conditions.configured(planned, task, faults, contents.state_size)
-      scenario = world_of(calm)
-      assert scenario.settings == planned.settings
-      contents.prepare(scenario)
-      whole = _Run(planned, task, contents, folder, checkpoints, resume)
-      has_syncer = contents.placement.has_syncer
-      with contextlib.nullcontext() if has_syncer else placing.on_host():
-        result = whole.train(scenario, faults, evaluate, evaluate_every)
-    if checkpoints is not None:
-      checkpoints.delete()
-    return result
+  runtime = Virtual(world_of, evaluate, evaluate_every)
+  call = execution_lib.Call()
+  return execution_lib.execute(runtime, run, task, workdir, call, params)
+
+
+@dataclasses.dataclass
+class Virtual(execution_lib.Runtime):
+  """The runtime that simulates time. See `run_in_virtual_time` for its attributes."""
+
+  world_of: Callable[[Scenario], Scenario] = lambda calm: calm
+  evaluate: bool = True
+  evaluate_every: int = 0
+
+  name = 'virtual'
+  has_syncer = False
+  failures = (skipping.DivergedError, StalledError)
+
+  def open(
+    self,
+    run: RunConfig,
+    task: Task | None,
+    folder: pathlib.Path,
+    params: PyTree,
+  ) -> prepare.Prepared:
+    shards.refuse(run.sync.shards, 'virtual time')
+    if task is None:
+      user_code.load(user_code.named(run))
+      is_resumed = virtual_runs.is_unfinished(folder)
+      run = settling.settled(run, folder if is_resumed else None)
+      task = assembly.make_task(virtual_runs.resumed(run, folder))
+    asked = clients.fitted(run, task, folder)
+    run = branch_start.pinned(virtual_runs.resumed(asked, folder), None)
+    self._faults = conditions.faults(run)
+    clients.check(run, task)
+    self._checked = virtual_runs.check(asked, run, task, folder, params)
+    return virtual_runs.lock(self._checked, params)
+
+  def cache(self, execution: Execution) -> None:
+    return None
+
+  def restore(self, execution: Execution) -> None:
+    self._checkpoints = self._resume = None
+    if execution.is_kept:
+      virtual_runs.mark_resumable(execution.folder)
+      self._checkpoints = Checkpoints(self._checked.planned, execution.folder)
+      self._resume = self._checkpoints.go_back()
+
+  def train(self, execution: Execution) -> Ending:
+    run, task, folder, *_ = execution
+    planned = self._checked.planned
+    _tell_of_trace(run)
+    pooled = assembly.with_workers(run, task)
+    contents = Contents(planned, pooled, folder)
+    if execution.is_kept:
+      program_record.write(run, task, folder, contents.shared.batch_shapes)
+    faults = self._faults
+    calm = conditions.configured(planned, pooled, faults, contents.state_size)
+    scenario = self.world_of(calm)
+    assert scenario.settings == planned.settings
+    contents.prepare(scenario)
+    whole = _Run(
+      planned, pooled, contents, folder, self._checkpoints, self._resume
+    )
+    has_syncer = contents.placement.has_syncer
+    with contextlib.nullcontext() if has_syncer else placing.on_host():
+      return whole.train(scenario, faults, self.evaluate, self.evaluate_every)
+
+  def finish(self) -> None:
+    if self._checkpoints is not None and not virtual_runs.is_unfinished(
+      self._checked.workdir
+    ):
+      self._checkpoints.delete()
 
 
 @dataclasses.dataclass
@@ -162,7 +204,7 @@ class _Run:
     faults: tuple[Fault, ...],
     evaluates: bool,
     evaluate_every: int,
-  ) -> RunResult:
+  ) -> Ending:
     run, contents = self.planned.run, self.contents
     evaluation = Evaluation(run, self.task, contents, self.folder)
     if evaluates and self.resume is None:
@@ -197,14 +239,13 @@ class _Run:
       records.evaluate(world.syncer.state.global_step, final=True)
     records.close(world)
     whole = assembly.with_frozen(run, self.task, self.folder, params)
-    return _result(world, self.folder, whole)
+    own = [host.contents.params for host in world.islands.values()]
+    is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
+    status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
+    return Ending(status, whole, own)
 
 
-def _warn_at_start(asked: RunConfig, planned: assembly.Layout) -> None:
-  run = planned.run
-  departures.tell_at_start(asked, planned)
-  if run.mesh.peak_tflops:
-    logs.tell(logs.WARNING, 'mesh.peak_tflops has no effect in virtual time.')
+def _tell_of_trace(run: RunConfig) -> None:
   if stays := conditions.pool(run):
     logs.remark(
       'starting',
@@ -270,16 +311,3 @@ def _train(
     records.close(world)
     raise KeyboardInterrupt
   return params
-
-
-def _result(world: World, folder: pathlib.Path, params: PyTree) -> RunResult:
-  """Also prints what the syncer of a real run would have warned of."""
-  own = [host.contents.params for host in world.islands.values()]
-  is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
-  status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
-  result = collect(folder, params, own, status)
-  departures.warn_of_period(folder, result.summary, was_watched=False)
-  stalls = summary_lib.stall_warnings(result.summary)
-  for text in *stalls, *summary_lib.island_warnings(result.summary):
-    logs.tell(logs.WARNING, text)
-  return result
