@@ -1,21 +1,25 @@
-"""The ways in which a syncer brings a fragment's contributions to its outer step."""
+"""The merge paths of `store.Store`: from encoded contributions to the outer step."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import jax
 import numpy as np
+import optax
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import agreement
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
+from diloco_jax.host import xla
 from diloco_jax.pytrees import PyTree
+from diloco_jax.syncer import parallel_isotropic
 from diloco_jax.syncer import piecewise
 from diloco_jax.transport import frames
 
-Arguments = tuple[
-  Sequence[PyTree], Sequence[float]
-]  # Deltas and their weights.
+Arguments = tuple[Sequence[PyTree], Sequence[float]]  # Deltas and weights.
+_Decode = Callable[[A.Encoded], PyTree]
 
 
 class Measurement(Protocol):
@@ -72,11 +76,46 @@ class Combiner:
 
   Attributes:
     rule: The rule that the compiled merge applies to `arguments`.
+    piecewise_codecs: The codecs whose blocks this path handles piece by piece.
   """
+
+  piecewise_codecs: Container[object] = ()
 
   def __init__(self, partition: A.Partition, rule: str | A.MergeFn) -> None:
     self.partition = partition
     self.rule = rule
+
+  def inspect(
+    self, fragment: int, encoded: A.Encoded, decode: _Decode
+  ) -> tuple[PyTree, float]:
+    """Returns a contribution in the form that this path combines, and its norm."""
+    delta = decode(encoded)
+    return delta, agreement.norm(delta)
+
+  def combine(
+    self, fragment: int, deltas: Sequence[PyTree], weights: Sequence[float]
+  ) -> tuple[tuple[PyTree, ...], np.ndarray]:
+    """Returns the pseudo-gradients and weights that the compiled step reduces."""
+    deltas, weights = self.arguments(fragment, deltas, weights)
+    return tuple(deltas), np.asarray(weights, np.float32)
+
+  def make_step(
+    self, fragment: int, tx: optax.GradientTransformation, is_cpu: bool
+  ) -> parallel_isotropic.Merge:
+    """Returns the compiled program that applies `rule`, and then `tx`."""
+    partition, tensors = self.partition, self.partition.tensors
+    if self.rule == outer.ISOTROPIC and tensors and is_cpu:
+      large = {
+        name: x.shape
+        for name, x in partition.specs(fragment).items()
+        if isotropic.is_large(x.shape, tensors[name])
+      }
+      if large:
+        return parallel_isotropic.make_merge(tx, tensors, large)
+    options = xla.cpu_compiler_options() if is_cpu else None
+    return A.make_merge(
+      tx, partition.is_embedding, self.rule, partition.stacked, options, tensors
+    )
 
   def count(self, contributions: int) -> int:
     """Returns how many pseudo-gradients `arguments` makes of this many."""
@@ -86,14 +125,12 @@ class Combiner:
     self, fragment: int, deltas: Sequence[PyTree], weights: Sequence[float]
   ) -> Arguments:
     """Returns what the compiled merge takes."""
-    del fragment
     # A median would count a contribution that holds no tokens.
     trained = [k for k, x in enumerate(weights) if x > 0]
     return [deltas[k] for k in trained], [weights[k] for k in trained]
 
   def tensors(self, fragment: int, delta: PyTree) -> PyTree:
     """Returns the values of one contribution."""
-    del fragment
     return delta
 
   def stacked(
@@ -107,7 +144,6 @@ class Combiner:
     self, fragment: int, deltas: Sequence[PyTree], norms: Sequence[float]
   ) -> Measurement:
     """Measures the contributions with tokens. Their norms may be left out."""
-    del fragment
     return agreement.measure(deltas, norms or [*map(agreement.norm, deltas)])
 
   def not_finite(self, values: Mapping[str, PyTree]) -> list[str]:
@@ -139,11 +175,19 @@ class Padded(Combiner):
 class InPieces(Combiner):
   """Combines encoded contributions on the host's cores."""
 
+  piecewise_codecs = compress.BLOCKWISE
+
   def __init__(
     self, partition: A.Partition, rule: str, mergers: Sequence[piecewise.Merger]
   ) -> None:
     super().__init__(partition, after_combining(rule))
     self._mergers = mergers
+
+  def inspect(
+    self, fragment: int, encoded: A.Encoded, decode: _Decode
+  ) -> tuple[PyTree, float]:
+    found = self._mergers[fragment].inspect(encoded)
+    return found, found.norm
 
   def _inspected(
     self, fragment: int, deltas: Sequence[PyTree]

@@ -232,11 +232,9 @@ class OnDevice(combining.Combiner):
     deltas: Sequence[Contribution],
     weights: Sequence[float],
   ) -> Tensors:
-    total, count, groups = (
-      math.fsum(weights),
-      len(deltas),
-      self._groups[fragment],
-    )
+    total = math.fsum(weights)
+    count = len(deltas)
+    groups = self._groups[fragment]
     if count == 1 and total:
       self._squares = None
       return self.tensors(fragment, deltas[0])

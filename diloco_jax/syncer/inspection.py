@@ -7,6 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import agreement
 from diloco_jax.syncer.piecewise import Contribution
 from diloco_jax.syncer.store import Fragment
 from diloco_jax.syncer.store import Store
@@ -29,22 +30,14 @@ def inspect(
 ) -> Inspection:
   """Decodes and checks a payload. A simulation injects faults by `corrupt`."""
   try:
-    if store.mergers and corrupt is None:
-      return _without_decoding(store, fragment, payload)
-    delta = store.unpack(fragment, payload, store.upload)
-    delta = corrupt(delta) if corrupt else delta
+    if corrupt is None:
+      delta, norm = store.inspect(fragment, payload)
+    else:
+      delta = corrupt(store.unpack(fragment, payload, store.upload))
+      norm = agreement.norm(delta)
   except ValueError:
     is_expected = payload.kind == A.codec_name(store.upload)
     return Inspection('shape' if is_expected else 'dtype')
-  finite, norm = store.look(delta)
-  return Inspection('', norm, delta) if finite else Inspection('nonfinite')
-
-
-def _without_decoding(
-  store: Store, fragment: int, payload: Payload
-) -> Inspection:
-  encoded = store.encoded(fragment, payload, store.upload)
-  found = store.mergers[fragment].inspect(encoded)
-  if not math.isfinite(found.norm):
+  if not math.isfinite(norm):
     return Inspection('nonfinite')
-  return Inspection('', min(found.norm, float(np.finfo(np.float32).max)), found)
+  return Inspection('', min(norm, float(np.finfo(np.float32).max)), delta)

@@ -19,9 +19,7 @@ class Statistics:
     self._sizes = sizes
     self._logged: dict[int, int] = {}
     self._newest: dict[int, Measurement] = {}
-    self.staleness: dict[
-      int, int
-    ] = {}  # Of each island's newest merged update.
+    self.staleness: dict[int, int] = {}  # Of each island's newest update.
 
   def add(
     self,
