@@ -54,6 +54,7 @@ class IslandDriver:
     on_seeds: Callable[[], list[transport.Payload]],
     on_donation: Callable[[str, transport.Payload], bool],
     on_failure: Callable[[BaseException], None],
+    feed: Callable[[a.Event], None] = lambda event: None,
   ):
     self._fragments = fragments
     self._endpoint = endpoint
@@ -70,7 +71,7 @@ class IslandDriver:
     self._dispatcher = Worker('dispatch', on_failure)
     placing.keep_on_host(self._worker)
     placing.keep_on_host(self._dispatcher)
-    self.feed: Callable[[a.Event], None] = lambda event: None
+    self.feed = feed
 
   def poll(self, timeout_s: float) -> list[a.Event]:
     events: list[a.Event] = []

@@ -1,12 +1,13 @@
 """The public hook: what turns a training loop into an island.
 
-```python
-island = diloco_jax.connect(address, params, token=token)
-params = island.params
-while not island.should_stop:
-  params, loss = train_step(params, ...)
-  params = island.step(params, tokens=tokens_in_batch, loss=loss)
-```
+The training thread makes these calls in this order, and `Island` has a section for
+each stage. `connect` takes a user's loop as far as its first `step`.
+
+1. Prepare: `prefetch` starts the download, while `warm_up` compiles.
+2. Join: `join` waits until it has `params` and `start`. Then `log_to` may follow.
+3. Train: `wait_for_samples` once, and then `step` until `should_stop`. A loop whose
+   batches have ended calls `wait_for_end`.
+4. Leave: `step` calls `leave` when the run is over, and `leave` calls `close`.
 
 `step` never waits for another island, for the syncer or for the network
 (except in lock-step presets, which are made of waiting). It may wait for this
@@ -74,11 +75,8 @@ class Island:
   run_progress: m.Progress | None = None  # Unless schedules follow own steps.
   _first_step = 0
   _call_steps = 1
-  on_complete: Callable[[], None] | None = (
-    None  # Before it leaves a complete run.
-  )
-  on_idle: Callable[[], None] | None = None  # Called often while it idles.
-  _watched: Callable[[], str] = str
+  on_complete: Callable[[], None] | None = None
+  on_idle: Callable[[], None] | None = None
   _is_checked = False  # what `step` is called with
   _is_exhausted = False  # Its batches have ended.
 
@@ -95,8 +93,18 @@ class Island:
     tape: Tape | None = None,
     inner: InnerState | None = None,
     restored: bool = False,
+    should_leave: Callable[[], str] = str,
+    on_idle: Callable[[], None] | None = None,
+    on_complete: Callable[[], None] | None = None,
   ):
-    """`inner` and `params` are those of a checkpoint if `restored`."""
+    """`inner` and `params` are those of a checkpoint if `restored`.
+
+    The event thread polls `should_leave`, as `watch` describes. The training thread
+    calls `on_idle` while it has no data, and `on_complete` at the end of the run.
+    """
+    self._watched = should_leave
+    self.on_idle = on_idle or self.on_idle
+    self.on_complete = on_complete or self.on_complete
     self.params = params
     self.start: m.Start | None = None
     self.turns_to: m.SampleRange | None = None  # samples, after this `step`
@@ -146,6 +154,7 @@ class Island:
       on_seeds=self._on_seeds,
       on_donation=self._inner.take,
       on_failure=lambda error: self._loop.fail(error),
+      feed=lambda event: self._events.feed(event),
     )
     self._loop: Loop[machine.State] = Loop(
       state=machine.split(state),
@@ -161,17 +170,24 @@ class Island:
       lambda: self._watched() if self._training else '',
       self._between_events,
     )
-    self._driver.feed = self._events.feed
     self._copies = StateCopies(
       self._inner, self._fragments, self._driver, self._clock
     )
 
-  # Joining.
+  # 1. Prepare.
 
   def prefetch(self) -> None:
     """Starts to receive the model. The run waits for nothing until `join`."""
     self.declare(m.PREPARING)
     self._events.start()
+
+  def warm_up(self, params: Any, extra: Any = None) -> None:
+    """Compile what happens at boundaries, for values as `step` gets them."""
+    self._fragments.warm_up(params, sorted({OVERWRITE, self._settings.adopt}))
+    self._probe(first_part(params))
+    self._inner.warm_up(params, extra)
+
+  # 2. Join.
 
   def join(
     self,
@@ -236,22 +252,6 @@ class Island:
     trouble = getattr(self._endpoint, 'trouble', '')
     wait.explain(f'the syncer ({trouble})' if trouble else what)
 
-  def watch(self, should_leave: Callable[[], str]) -> None:
-    """Tells the syncer of a departure even while a long step blocks the loop.
-
-    Args:
-      should_leave: Polled by another thread. If the loop has not called `leave`
-        soon after this returns a reason, the island leaves the run. `step` then
-        writes the last checkpoint and sets `should_stop`.
-    """
-    self._watched = should_leave
-
-  def warm_up(self, params: Any, extra: Any = None) -> None:
-    """Compile what happens at boundaries, for values as `step` gets them."""
-    self._fragments.warm_up(params, sorted({OVERWRITE, self._settings.adopt}))
-    self._probe(first_part(params))
-    self._inner.warm_up(params, extra)
-
   def log_to(
     self, writer: MetricsWriter | None, clock: Callable[[], float] | None = None
   ) -> None:
@@ -270,19 +270,7 @@ class Island:
     )
     self._log.open(rows, self.finished_step)
 
-  def declare(self, state: str) -> None:
-    """Say what this island is busy with other than steps: 'compiling', ..."""
-    self._events.feed(a.StateDeclared(self._clock.now(), state))
-
-  def end_pause(self) -> None:
-    """Keeps the time since the last step out of the measured step time."""
-    self._unfinished.reset_clock()
-
-  def global_model(self) -> tuple[int, PyTree]:
-    """Returns the global step and parameters that were last received."""
-    return self._loop.state.global_step, self._fragments.assembled(self.params)
-
-  # Training.
+  # 3. Train.
 
   def wait_for_samples(self, extra: PyTree) -> None:
     """Takes part in the run until there is data for a first step."""
@@ -290,13 +278,6 @@ class Island:
       self._inner.value = extra
       self._leave_if_over(self._wait(self._boundary()))
       self._unfinished.reset_clock()
-
-  def wait_for_end(self, extra: PyTree) -> None:
-    """Takes part in the rest of a run with a shared budget, without any step."""
-    self._is_exhausted, self._inner.value = True, extra
-    self._unfinished.settle(all_of_them=True)
-    self._tell()
-    self._leave_if_over(self._wait(self._boundary()))
 
   def step(
     self,
@@ -341,6 +322,12 @@ class Island:
         break
     return self.params
 
+  def wait_for_end(self, extra: PyTree) -> None:
+    """Takes part in the rest of a run with a shared budget, without any step."""
+    self._is_exhausted, self._inner.value = True, extra
+    self._report_steps(waits=True)
+    self._leave_if_over(self._wait(self._boundary()))
+
   def _advance(
     self,
     began: float,
@@ -365,9 +352,7 @@ class Island:
     self._events.raise_if_failed()
     self._inner.value = extra
     plan = self._boundary()
-    if plan.wait or plan.stop:
-      self._unfinished.settle(all_of_them=True)
-    self._tell()
+    self._report_steps(waits=plan.wait or plan.stop)
     drains = plan.wait and self._settings.stops_by_steps
     told = time.monotonic()
     plan = self._wait(plan)
@@ -431,6 +416,7 @@ class Island:
     return plan
 
   def _boundary(self, *, last: bool = False) -> a.StepPlan:
+    """Returns the state machine's plan, which `_on_plan` has carried out by then."""
     self._plan = None
     now = self._clock.now()
     last = last or self._is_exhausted
@@ -438,8 +424,10 @@ class Island:
     # There is none where the machine has stopped.
     return self._plan or a.StepPlan(step=self._step, stop=True)
 
-  def _tell(self) -> None:
-    """Tell the machine what the device has finished."""
+  def _report_steps(self, *, waits: bool) -> None:
+    """Reports the steps that the device has finished, after waiting for all if asked."""
+    if waits:
+      self._unfinished.settle(all_of_them=True)
     newest = self._unfinished.take()
     if newest is not None:
       loss = float(np.asarray(newest.scalar)) if newest.is_loss else None
@@ -460,6 +448,8 @@ class Island:
         )
       )
 
+  # 4. Leave.
+
   def leave(self, reason: str, *, saves: bool = True) -> None:
     """Reports the finished steps, says goodbye and writes a checkpoint.
 
@@ -468,8 +458,7 @@ class Island:
     """
     self._stop = True
     if not self._loop.stopped.is_set() or self._events.left_early:
-      self._unfinished.settle(all_of_them=True)
-      self._tell()
+      self._report_steps(waits=True)
       if not self._loop.state.finished:
         self._events.say_goodbye(reason)
       if saves:
@@ -524,8 +513,7 @@ class Island:
     if any(isinstance(x, jax.Array) and x.is_deleted() for x in leaves):
       logging.warning('unmerged steps are lost: the parameters were donated')
       return
-    self._unfinished.settle(all_of_them=True)
-    self._tell()
+    self._report_steps(waits=True)
     if self._log.is_unhealthy:
       return
     self.params = self._detached()
@@ -536,7 +524,29 @@ class Island:
     """Adoption donates the parameters, and the caller may still use its own."""
     return jax.tree.map(jnp.copy, self.params)
 
-  # What a loop may ask.
+  # What a loop may call at any time.
+
+  def watch(self, should_leave: Callable[[], str]) -> None:
+    """Tells the syncer of a departure even while a long step blocks the loop.
+
+    Args:
+      should_leave: Polled by another thread. If the loop has not called `leave`
+        soon after this returns a reason, the island leaves the run. `step` then
+        writes the last checkpoint and sets `should_stop`.
+    """
+    self._watched = should_leave
+
+  def declare(self, state: str) -> None:
+    """Say what this island is busy with other than steps: 'compiling', ..."""
+    self._events.feed(a.StateDeclared(self._clock.now(), state))
+
+  def end_pause(self) -> None:
+    """Keeps the time since the last step out of the measured step time."""
+    self._unfinished.reset_clock()
+
+  def global_model(self) -> tuple[int, PyTree]:
+    """Returns the global step and parameters that were last received."""
+    return self._loop.state.global_step, self._fragments.assembled(self.params)
 
   @property
   def extra(self) -> Any:
@@ -612,7 +622,7 @@ class Island:
     """Seconds since a fragment was last adopted."""
     return time.monotonic() - self.adopted_at
 
-  # What the driver asks.
+  # What the driver calls, on whichever thread has fed it an event.
 
   def _on_plan(self, plan: a.StepPlan) -> None:
     in_place = self._training or self._restored

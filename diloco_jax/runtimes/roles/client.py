@@ -282,6 +282,9 @@ class Setup:
   placed: placement.Placement | None = None  # Of a user's loop.
   initial: Callable[[], PyTree] | None = None  # Makes the run's first model.
   island_rule: IslandRule | None = None  # In place of the config's.
+  should_leave: Callable[[], str] = str  # These three are those of `Island`.
+  on_idle: Callable[[], None] | None = None
+  on_complete: Callable[[], None] | None = None
 
 
 def new_island(
@@ -352,6 +355,9 @@ def new_island(
     tape=journal,
     inner=inner,
     restored=restored is not None,
+    should_leave=setup.should_leave,
+    on_idle=setup.on_idle,
+    on_complete=setup.on_complete,
   )
 
 
@@ -377,10 +383,6 @@ def _check_arguments(
   params: PyTree, workdir: str | os.PathLike[str] | None
 ) -> None:
   locations.require_local(workdir or '', 'workdir')
-  _check_params(params)
-
-
-def _check_params(params: PyTree) -> None:
   platforms.warn_of_missing_extras()
   validation.check_params(params, 'connect, params')
   if text := validation.low_precision_warning(params):
@@ -479,11 +481,11 @@ def connect(
       endpoint = undoing.enter_context(_opened(access, config))
       run = accept(ask_config(endpoint, address=access.address))
       island = _loop_island(
-        run, endpoint, access, given, params, peers, timeout_s
+        run, endpoint, access, given, params, peers, lost, timeout_s
       )
       undoing.callback(island.close)
       _warm_up(island, params, extra, run, peers)
-      _join_loop(island, params, extra, run, lost, timeout_s, workdir)
+      _join_loop(island, params, extra, run, timeout_s, workdir)
   return island
 
 
@@ -492,12 +494,9 @@ def _join_loop(
   params: PyTree,
   extra: PyTree,
   run: RunConfig,
-  lost: Sequence[int],
   timeout_s: float | None,
   workdir: str | os.PathLike[str] | None,
 ) -> None:
-  """Joins the run. `lost` grows by the island's processes that end."""
-  island.watch(lambda: f'process {lost[0]} has ended' if lost else '')
   join(island, timeout_s)
   log_own_loop(island, workdir, run.metrics.tensorboard)
   _warn_if_replaced(params, island, run)
@@ -523,6 +522,7 @@ def _loop_island(
   given: Arguments,
   params: PyTree,
   peers: group.Peers,
+  lost: Sequence[int],  # It grows by the island's processes that end.
   timeout_s: float | None,
 ) -> islands.LoopIsland:
   """Returns the island of a loop whose model the syncer has accepted."""
@@ -573,6 +573,7 @@ def _loop_island(
       placed=placed,
       initial=initial if peers.is_alone else None,
       island_rule=given.island_rule,
+      should_leave=lambda: f'process {lost[0]} has ended' if lost else '',
     ),
   )
   assert isinstance(island, islands.LoopIsland)

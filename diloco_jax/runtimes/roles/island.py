@@ -70,6 +70,7 @@ from diloco_jax.transport import attachments
 from diloco_jax.transport import base as transport
 
 _NO_LOCK = contextlib.nullcontext()
+_Chore = trained_state.Offers | island_evaluation.Schedule
 
 
 class Found(NamedTuple):
@@ -87,6 +88,7 @@ class _Parts(NamedTuple):
   island: Island
   inner: InnerState
   found: Found | None
+  chores: list[_Chore]  # It is filled once the island has joined.
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -212,7 +214,7 @@ def run_incarnation(context: Context) -> Outcome:
     island = parts.island
     with _profiled(context.run, island, context.workdir) as profile:
       if not island.should_stop:
-        _Training(context, parts, profile).run()
+        _train(context, parts, profile)
     context.peers.order(group.STOP, reason=island.stop_reason)
   return Outcome(island.stop_reason, island.finished_step, island.params)
 
@@ -232,7 +234,6 @@ def _join(context: Context, parts: _Parts, stopwatch: 'Stopwatch') -> None:
   """Waits until the island may train, and opens its metrics."""
   island = parts.island
   _tell_stage(context, 'joining the run')
-  island.watch(context.should_leave)
   client.join(island, None, _arriving(context))
   stopwatch.lap('join_s')
   logs.name_island(island.index)
@@ -242,9 +243,6 @@ def _join(context: Context, parts: _Parts, stopwatch: 'Stopwatch') -> None:
 
 def _close(island: Island) -> None:
   """Closes an island, which has already left the run unless something raised."""
-  # They would keep the trainer's memory alive.
-  island.on_complete = None
-  island.on_idle = None
   # A failure here must not replace the error that has ended the training.
   with contextlib.suppress(Exception), contextlib.closing(island):
     # The last step may have donated the parameters: there is nothing to save.
@@ -400,7 +398,9 @@ def _recorder(
     return None
   path = RunDir(context.workdir).tape_of(island_name(context.index))
   sealing = sealing_of(context.run)
-  made = Recorder(path, context.clock, _ignore, waits=False, sealing=sealing)
+  clock = context.clock
+  # An island whose log has failed trains on.
+  made = Recorder(path, clock, lambda _: None, waits=False, sealing=sealing)
   return closing.enter_context(contextlib.closing(made))
 
 
@@ -442,7 +442,9 @@ def _made(
     run = warm_start.located(context.run)
     return assembly.initial_params(run, context.task, workdir)
 
-  island = client.new_island(
+  chores: list[_Chore] = []
+  closing.callback(chores.clear)  # They would keep the trainer's memory alive.
+  island: Island = client.new_island(
     planned,
     context.endpoint,
     params,
@@ -461,6 +463,9 @@ def _made(
       journal=journal,
       initial=initial if assembly.makes_start(planned) else None,
       peers=peers,
+      should_leave=context.should_leave,
+      on_idle=lambda: _do_chores(context, island, chores),
+      on_complete=lambda: _finish(chores),
     ),
   )
   closing.callback(_close, island)
@@ -468,7 +473,7 @@ def _made(
   found = restored and Found(
     restored.number, restored.machine.step, restored.on_devices
   )
-  return _Parts(trainer, island, inner, found), extra
+  return _Parts(trainer, island, inner, found, chores), extra
 
 
 def _warn_of_old_sharding(context: Context) -> None:
@@ -519,11 +524,6 @@ class Stopwatch:
         out.write(json.dumps(row) + '\n')
 
 
-def _ignore(error: BaseException) -> None:
-  """An island without a tape trains on; replay will miss the rest of it."""
-  del error
-
-
 @contextlib.contextmanager
 def _profiled(
   run: RunConfig, island: Island, workdir: pathlib.Path | None
@@ -540,13 +540,8 @@ def _profiled(
   folder = RunDir(workdir).profile(island.index)
   profile = Profile(steps, folder, island.finished_step)
   profile.before_step(island.finished_step)
-  try:
+  with contextlib.closing(profile):
     yield profile
-  finally:
-    profile.close()
-
-
-_Chore = trained_state.Offers | island_evaluation.Schedule
 
 
 def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
@@ -576,6 +571,18 @@ def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
     schedule.begin()
     chores.append(schedule)
   return chores
+
+
+def _do_chores(context: Context, island: Island, chores: list[_Chore]) -> None:
+  context.on_step()
+  if not island.should_stop:
+    for chore in chores:
+      chore.after_step()
+
+
+def _finish(chores: list[_Chore]) -> None:
+  for chore in chores:
+    chore.finish()
 
 
 def _release(context: Context, island: Island) -> None:
@@ -650,7 +657,7 @@ def _last_known_state(context: Context, island: Island, like: PyTree) -> PyTree:
 
 def _first_state(context: Context, parts: _Parts) -> TrainState:
   """Starts all hosts from the checkpoint, a peer or nothing, as `entry` says."""
-  trainer, island, inner, found = parts
+  trainer, island, inner, found, _ = parts
   assert island.start is not None
   _, like = state_shapes(trainer)
   is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
@@ -681,44 +688,23 @@ def _first_state(context: Context, parts: _Parts) -> TrainState:
   return first
 
 
-class _Training:
-  """The steps of a joined island, and what it does between them."""
+def _train(context: Context, parts: _Parts, profile: Profile | None) -> None:
+  """Takes the steps of a joined island."""
+  trainer, island, _, found, chores = parts
 
-  def __init__(self, context: Context, parts: _Parts, profile: Profile | None):
-    self._context = context
-    self._parts = parts
-    self._profile = profile
-    self._chores: list[_Chore] = []
-
-  def run(self) -> None:
-    context = self._context
-    trainer, island, _, found = self._parts
-    _say_how(island, found)
-    state = _first_state(context, self._parts)
-    self._chores = _chores(context, trainer, island)
-    island.on_complete = self._finish
-    island.on_idle = self._between_steps
-    island.wait_for_samples(state.as_extra())
+  def after_step(*_: object) -> None:
+    if profile is not None:
+      profile.before_step(island.finished_step)
+    _do_chores(context, island, chores)
     _release(context, island)
-    step = trainer.train_step
-    take_steps(context.run, context.task, step, state, island, self._after_step)
 
-  def _between_steps(self) -> None:
-    self._context.on_step()
-    if not self._parts.island.should_stop:
-      for chore in self._chores:
-        chore.after_step()
-
-  def _after_step(self, *_: object) -> None:
-    island = self._parts.island
-    if self._profile is not None:
-      self._profile.before_step(island.finished_step)
-    self._between_steps()
-    _release(self._context, island)
-
-  def _finish(self) -> None:
-    for chore in self._chores:
-      chore.finish()
+  _say_how(island, found)
+  state = _first_state(context, parts)
+  chores.extend(_chores(context, trainer, island))
+  island.wait_for_samples(state.as_extra())
+  _release(context, island)
+  step = trainer.train_step
+  take_steps(context.run, context.task, step, state, island, after_step)
 
 
 def _enough_batches(
