@@ -287,6 +287,13 @@ class Setup:
   on_complete: Callable[[], None] | None = None
 
 
+def _own_fields(setup: Setup, inner: InnerState) -> dict[str, Any]:
+  own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
+  own |= {'samples_per_step': setup.samples_per_step, 'data': setup.data}
+  own |= {'sources': setup.sources, 'source_keys': setup.source_keys}
+  return own | {'state_size': inner.size(can_restart=setup.placed is None)}
+
+
 def new_island(
   planned: layout.Layout,
   endpoint: transport.Endpoint,
@@ -313,11 +320,7 @@ def new_island(
   setup = setup or Setup()
   restored, journal = setup.restored, setup.journal
   inner = setup.inner or InnerState(None, None, setup.peers)
-  own: dict[str, Any] = {'nonce': uuid.uuid4().hex, 'borrows': setup.borrows}
-  own |= {'samples_per_step': setup.samples_per_step, 'data': setup.data}
-  own['sources'] = setup.sources
-  own['source_keys'] = setup.source_keys
-  own['state_size'] = inner.size(can_restart=setup.placed is None)
+  own = _own_fields(setup, inner)
   fragments = layout.make_fragments(
     planned, shardings, setup.peers, setup.island_rule
   )
