@@ -96,10 +96,12 @@ class DirectRecorder:
     self._writer = tape.TapeWriter(path, sealing)
     self._now = 0.0  # of the newest event
     self._digest = ''
+    self._has_begun = False
 
   def begin_at(self, now: float, fields: dict[str, Any]) -> None:
     """A machine begins, perhaps after another one on the same tape."""
     self._now = now
+    self._has_begun = True
     self._put((now, tape_records.MACHINE, {'now': now, **fields}, None))
 
   def append(self, kind: str, fields: dict[str, Any]) -> None:
@@ -197,7 +199,8 @@ class Recorder(DirectRecorder):
       logging.error('the tape ends: the disk does not take it')
 
   def close(self) -> None:
-    self._put((self._now, tape_records.CLOSED, {}, None))
+    if self._has_begun:  # Replay refuses the end of a machine without a start.
+      self._put((self._now, tape_records.CLOSED, {}, None))
     try:
       self._queue.put(None, timeout=CLOSE_S)
     except queue.Full:  # for lack of room: what is left is given up
