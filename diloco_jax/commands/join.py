@@ -26,6 +26,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.host.clock import RealClock
+from diloco_jax.host.restoring import restoring
 from diloco_jax.island.multihost import group
 from diloco_jax.pretrained.files import is_hub
 from diloco_jax.pretrained.files import pin
@@ -56,6 +57,14 @@ from diloco_jax.transport.base import Endpoint
 from diloco_jax.transport.base import TransportOptions
 
 LOOK_EVERY_S = 0.5
+
+
+class _Left(SystemExit):
+  """A signal has ended the wait for the syncer between two incarnations."""
+
+
+def _leave_now(reason: str) -> None:
+  raise _Left
 
 
 def _transport_options(given: overrides.Given) -> TransportOptions:
@@ -201,6 +210,7 @@ def _check_workdir(workdir: locations.Location | None, index: int) -> None:
     raise UserError([Problem('--index', 'nothing', expected, '')])
 
 
+@restoring()
 def join(
   address: str = '',
   token_file: locations.Location = '',
@@ -239,7 +249,10 @@ def join(
   me = _Participant(address, token_file, invite, given, index)
   me.follows = True
   with process.ending_at_once(), me:
-    code = _train(me, workdir, task, multihost.Seat(rank, 1, coordinator))
+    try:
+      code = _train(me, workdir, task, multihost.Seat(rank, 1, coordinator))
+    except _Left:
+      return 0
     me.raise_if_refused()
     return code
 
@@ -292,7 +305,7 @@ def _train(
 
   def renew() -> island_role.Context:
     nonlocal files, has_own_data, run
-    process.on_signals(lambda _: sys.exit(0))  # There is nothing to save.
+    process.on_signals(_leave_now)  # There is nothing to save.
     before = run
     endpoint, run = me.connect(own)
     user_code.check_trusted(_needed_code(run, task))
@@ -393,6 +406,7 @@ def _warn_of_ignored_settings(
     logs.tell(logs.WARNING, text)
 
 
+@restoring()
 def evaluate(
   address: str = '',
   token_file: locations.Location = '',
@@ -430,6 +444,7 @@ def evaluate(
       exported=False,
       on_row=lambda row: print(json.dumps(row), flush=True),  # noqa: T201
     )
+    me.callback(evaluation.close)
     evaluation.keeps_best &= staged is not None
     stop = me.leave
     process.on_signals(stop.append)

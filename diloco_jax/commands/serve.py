@@ -37,6 +37,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
+from diloco_jax.host import restoring as host_restoring
 from diloco_jax.island.own_loop import placement
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import TERMINATED
@@ -123,6 +124,7 @@ def serve(
   return _serve(prepared, workdir, advertise)
 
 
+@host_restoring.restoring()
 def _serve(
   prepared: prepare.Prepared, workdir: pathlib.Path, advertise: str
 ) -> int:
@@ -165,6 +167,7 @@ def _one_replica(
   return jax.tree.map(placement.first_replica, params)
 
 
+@host_restoring.restoring()
 def _with_model(
   run: RunConfig, workdir: pathlib.Path, advertise: str
 ) -> RunConfig:
@@ -239,8 +242,8 @@ def _serve_alone(
 ) -> str | None:
   """In this process; returns the same as `_serve_shards`."""
   endpoint = discovery.listen(run, workdir)
-  _invite(run, workdir, endpoint.address)
-  with contextlib.ExitStack() as page:
+  with contextlib.closing(endpoint), contextlib.ExitStack() as page:
+    _invite(run, workdir, endpoint.address)
     reason = main.run_syncer(
       run,
       task,

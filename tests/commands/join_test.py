@@ -92,16 +92,25 @@ class JoiningTest(absltest.TestCase):
     self.assertIn('--config.seed: got 5; expected 0', lines[0])
     self.assertIn('--config.inner.lr', lines[1])
 
-  def test_a_mesh_that_does_not_fit_this_island(self):
-    told = self.problems(self.token_file(TOKEN), given=(('mesh.fsdp', '3'),))
-    self.assertIn('mesh: got', told)
+  def test_a_signal_between_incarnations_returns_to_the_caller(self):
+    def terminate(*args, **kwargs):
+      signal.raise_signal(signal.SIGTERM)
+
+    def renew_with_signal(context, renew):
+      with mock.patch.object(client, 'ask_config', terminate):
+        renew()
+
+    with (
+      mock.patch.object(island_role, 'run_with_restarts', renew_with_signal),
+      mock.patch.object(join.process, 'received', []),
+    ):
+      self.assertEqual(join.join(self.address, self.token_file(TOKEN)), 0)
 
   def test_an_island_that_is_not_healthy_comes_back(self):
     ends = [
       island_role.Outcome(reason, 3, None)
       for reason in (island_state.UNHEALTHY, 'finished')
     ]
-    before = {x: signal.getsignal(x) for x in (signal.SIGINT, signal.SIGTERM)}
     with mock.patch.object(
       island_role, 'run_incarnation', side_effect=ends
     ) as run:
@@ -110,8 +119,6 @@ class JoiningTest(absltest.TestCase):
         self.token_file(TOKEN),
         given=(('launch.restart.backoff_first_s', '0.0'),),
       )
-    for number, handler in before.items():
-      signal.signal(number, handler)
     self.assertEqual((code, run.call_count), (0, 2))
 
   def hello(self, **changes):

@@ -349,7 +349,7 @@ class Evaluation:
 
   def close(self) -> None:
     """Stops without a final evaluation, after the batch that is in progress."""
-    if self._thread.ident is not None and not self._closing.is_set():
+    if self._thread.ident is not None:
       assert self._evaluator is not None
       self._closing.set()
       self._thread.join()

@@ -148,12 +148,13 @@ def run_syncer(
       on_line=on_line,
       shard=shard,
     )
-  gate.open(lambda: syncer.state)
-  process.on_signals(syncer.stop)
-  if on_made is not None:
-    on_made(syncer)
-  disk.write_atomic(discovery.address_path(workdir, shard), endpoint.address)
-  return syncer.run()
+  with contextlib.closing(syncer):
+    gate.open(lambda: syncer.state)
+    process.on_signals(syncer.stop)
+    if on_made is not None:
+      on_made(syncer)
+    disk.write_atomic(discovery.address_path(workdir, shard), endpoint.address)
+    return syncer.run()
 
 
 def _configuration(workdir: pathlib.Path) -> RunConfig:

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
+import contextlib
 import functools
 import pathlib
 import statistics
@@ -106,28 +107,45 @@ class Syncer:
     self._spikes = spike_warnings.Watch(planned.run, self._workdir)
     self._endpoint = endpoint = self._collecting(endpoint, tensorboard, on_line)
     self._pace = Pace(planned.settings.fragments)
-    self._recorder = self._open_log(RunDir(workdir).syncer_tape, on_line)
-    self._metrics = open_metrics(workdir, SYNCER, tensorboard)
-    self._store = assembly.make_store(planned, task, self._workdir)
-    self._reports = self._report_merges()
-    self._lacks_export = resume.lacks_export()
-    state, snapshot = _first_state(planned, resume, self._workdir)
-    self._driver = SyncerDriver(
+    with contextlib.ExitStack() as opened:
+      opened.callback(endpoint.close)
+      self._metrics = open_metrics(workdir, SYNCER, tensorboard)
+      opened.callback(self._metrics.close)
+      self._recorder = self._open_log(RunDir(workdir).syncer_tape, on_line)
+      opened.callback(self._recorder.close)
+      opened.callback(self._milestones.close)
+      self._store = assembly.make_store(planned, task, self._workdir)
+      self._lacks_export = resume.lacks_export()
+      state, snapshot = _first_state(planned, resume, self._workdir)
+      self._driver = self._new_driver(state, snapshot, workdir, run_id)
+      self._reports = self._report_merges()
+      opened.callback(self._end_reports)
+      opened.callback(self._driver.close)
+      self._opened = opened.pop_all()
+    self._loop = self._new_loop(state)
+    self._driver.post = self._loop.post
+
+  def _new_driver(
+    self,
+    state: s.SyncerState,
+    snapshot: Snapshot | None,
+    workdir: pathlib.Path,
+    run_id: str,
+  ) -> SyncerDriver:
+    return SyncerDriver(
       store=self._store,
-      endpoint=endpoint,
+      endpoint=self._endpoint,
       journal=self._recorder,
-      clock=clock,
+      clock=self._clock,
       export=self._export,
       on_failure=self._on_failure,
-      keep=_keeper(planned, workdir),
+      keep=_keeper(self._planned, workdir),
       incarnation=state.incarnation,
       start=self._start_fragments,
-      snapshots=checkpoints.open_snapshots(planned, workdir, run_id),
+      snapshots=checkpoints.open_snapshots(self._planned, workdir, run_id),
       snapshot=snapshot,
       point=lambda: self._point().to_json(),
     )
-    self._loop = self._new_loop(state)
-    self._driver.post = self._loop.post
 
   def _new_loop(self, state: s.SyncerState) -> Loop[s.SyncerState]:
     return Loop(
@@ -186,6 +204,12 @@ class Syncer:
   def _log_reports(self) -> None:
     while self._reports and self._reports.rows:
       self._row(**self._reports.rows.popleft())
+
+  def _end_reports(self) -> None:
+    if self._reports:
+      self._reports.close(0 if self.state.is_preempted else _CALLBACK_S)
+      self._log_reports()
+      self._row()
 
   def _open_log(
     self, path: pathlib.Path, on_line: Callable[[dict[str, Any]], None] | None
@@ -273,20 +297,16 @@ class Syncer:
         row_at = self._clock.now() + ROW_EVERY_S
     self._row()
     with heartbeat.kept(alive):  # the last snapshot is being written
-      self._driver.close()
-      if self._reports:
-        self._reports.close(0 if self.state.is_preempted else _CALLBACK_S)
-        self._log_reports()
-        self._row()
-      self._milestones.close()
-      self._recorder.close()
-      self._metrics.close()
-      self._endpoint.close()
+      self.close()
     if isinstance(self._loop.failure, NotFiniteError):
       raise self._loop.failure
     if self._loop.failure is not None:
       raise RuntimeError('the syncer failed') from self._loop.failure
     return self._loop.stop_reason
+
+  def close(self) -> None:
+    """Ends its threads and its endpoint, unless `run` has already done so."""
+    self._opened.close()
 
   @property
   def state(self) -> s.SyncerState:

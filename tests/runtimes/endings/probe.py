@@ -20,13 +20,13 @@ _POOLS = re.compile(r'(piece|data-\w+)_\d+')
 _GRACE_S = 3.0
 
 
-def _threads() -> set[threading.Thread]:
+def _threads(ignored: str) -> set[threading.Thread]:
   return {
     x
     for x in threading.enumerate()
     # A native thread that has once called Python is listed forever.
     if not isinstance(x, threading._DummyThread)
-    and not _POOLS.fullmatch(x.name)
+    and not (_POOLS.fullmatch(x.name) or re.fullmatch(ignored, x.name))
   }
 
 
@@ -65,8 +65,8 @@ def _children() -> set[str]:
   return found
 
 
-def _resources() -> set[object]:
-  return _threads() | _sockets_and_locks() | _children()
+def _resources(ignored_threads: str) -> set[object]:
+  return _threads(ignored_threads) | _sockets_and_locks() | _children()
 
 
 def _settings() -> dict[str, object]:
@@ -82,19 +82,22 @@ def _settings() -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def nothing_left() -> Iterator[None]:
+def nothing_left(ignored_threads: str = '') -> Iterator[None]:
   """Fails if the block leaves a resource behind, or changes a setting.
 
   Resources are threads and, on Linux, TCP sockets, file locks and child
   processes. Put `pytest.raises` inside the block: its traceback keeps garbage
   collection from hiding a leak, as a notebook's last error does.
+
+  Args:
+    ignored_threads: A regular expression for the names of the test's threads.
   """
-  settings, resources = _settings(), _resources()
+  settings, resources = _settings(), _resources(ignored_threads)
   yield
   now = _settings()
   changed = {k: (x, now[k]) for k, x in settings.items() if now[k] != x}
   deadline = time.monotonic() + _GRACE_S
-  while _resources() - resources and time.monotonic() < deadline:
+  while _resources(ignored_threads) - resources and time.monotonic() < deadline:
     time.sleep(0.02)
-  left = sorted(map(str, _resources() - resources))
+  left = sorted(map(str, _resources(ignored_threads) - resources))
   assert not (left or changed), f'left behind: {left}; changed: {changed}'
