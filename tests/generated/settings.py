@@ -2,7 +2,8 @@
 
 from typing import NamedTuple
 
-SITUATIONS = ('virtual', 'one_program', 'branch')
+REAL_TIME = ('threads', 'processes')
+SITUATIONS = ('virtual', 'one_program', 'branch', *REAL_TIME)
 
 
 class Case(NamedTuple):
@@ -28,7 +29,7 @@ CASES = {
     'method': 'local_adamw',
     'seed': 1, 'preset': 'diloco', 'islands': 3, 'steps': 40,
     'init_from': 'parent', 'branch_from': 'parent@24', 'chaos': 'faults.py',
-    'data.batch': 4, 'data.epochs': 1.0, 'data.skip_steps': 4,
+    'data.batch': 4, 'data.epochs': 1.0,
     'inner.optimizer': 'muon', 'inner.lr': 0.015, 'inner.decay_fraction': 0.5,
     'inner.warmup_steps': 8, 'inner.total_steps': 48, 'inner.min_lr_ratio': 0.2,
     'inner.weight_decay': 0.0, 'inner.beta1': 0.5, 'inner.beta2': 0.5,
@@ -51,9 +52,12 @@ CASES = {
     'checkpoint.every_s': 0.001, 'checkpoint.keep_every': 8,
     'metrics.reference': 0.5, 'metrics.eval_every_s': 0.001,
     'metrics.eval_every_steps': 8, 'metrics.tape_payloads': True,
-    'metrics.profile_steps': '22:24', 'metrics.profile_island': 1,
+    'metrics.profile_steps': '22:24', 'metrics.tensorboard': True,
     'metrics.final_eval_tokens': 8, 'metrics.eval_on': 'island',
+    'metrics.tape_segment_mb': 0.001,
   }),
+  **_cases({'branch_from': 'parent@24'}, {'data.skip_steps': 4}),
+  **_cases({'metrics.profile_steps': '22:24'}, {'metrics.profile_island': 1}),
   **_cases({'inner.optimizer': 'muon'}, {
     'inner.muon_lr': 0.01, 'inner.muon_momentum': 0.5, 'inner.muon_bf16': True,
     'sync.tensors': 'out/kernel=io:embedding',
@@ -81,7 +85,9 @@ CASES = {
   **_cases({'launch.latency_ms': 3000.0, 'sync.fragments': 4}, {
     'sync.adaptive_overlap': False,
   }),
-  **_cases({'checkpoint.every_s': 0.001}, {'checkpoint.keep': 1}),
+  **_cases({'checkpoint.every_s': 0.001}, {
+    'checkpoint.keep': 1, 'launch.island_checkpoints': False,
+  }),
   **_cases({'metrics.eval_every_steps': 8}, {'metrics.eval_tokens': 8}),
   **_cases(_TEXT, {
     'model.vocab': 384, 'model.width': 32, 'model.depth': 1, 'model.heads': 1,
@@ -95,7 +101,7 @@ CASES = {
     'data.path': 'other.txt', 'data.mixture': '1 text.jsonl, 1 other.txt',
     'data.sequence': 8, 'data.eval_path': 'other.txt', 'data.field': 'title',
     'data.limit': 50, 'data.reader': 1, 'data.tokenizer': 'tokenizer.json',
-    'lora.rank': 2,
+    'lora.rank': 2, 'mesh.peak_tflops': 1.0,
   }),
   **_cases(_SCALED, {'model.rope_factor': 2.0}),
   **_cases(_SCALED, {
@@ -135,10 +141,10 @@ EXCEPTIONS = {
   ),
   'They concern processes, connections and logs instead of training.': (
     'launch.transport. launch.restart. launch.address launch.port '
-    'launch.pin_cores launch.island_checkpoints launch.ray_address launch.ray_cpus '
-    'launch.ray_gpus launch.ray_wait_s mesh.peak_tflops metrics.log_format '
+    'launch.pin_cores launch.ray_address launch.ray_cpus '
+    'launch.ray_gpus launch.ray_wait_s metrics.log_format '
     'metrics.status_address metrics.status_port metrics.tape_replay_mb '
-    'metrics.tape_segment_mb metrics.tensorboard metrics.wandb_project'
+    'metrics.wandb_project'
   ),
   'They act after failures, joins or delays, which the simulator draws.': (
     'sync.limits. sync.adaptive_timeouts sync.islands_max sync.preemptible '
@@ -149,10 +155,38 @@ EXCEPTIONS = {
     'data.skip_unusable sync.guards method_overrides'
   ),
 }
-# Cases that cannot show an effect in one situation, under the reason.
+# Cases that show no effect where their setting declares one, under the reason.
 NO_EFFECT = {
-  'Nobody joins without an optimizer state.': 'virtual:inner.rewarm',
+  'Nobody joins without an optimizer state.': (
+    'virtual:inner.rewarm threads:inner.rewarm processes:inner.rewarm'
+  ),
+  'An island logs the same evaluation as the evaluator.': 'threads:metrics.eval_on processes:metrics.eval_on',
   'The warm-up and the stable phase end before the branch point.': (
     'branch:inner.warmup_steps branch:inner.decay_fraction'
   ),
 }
+# Cases in which noise would pass for an effect in real time, under the reason.
+# There they are trained only to see their warning.
+NOT_REPRODUCIBLE = {
+  'They need islands that do not wait. Virtual time has the same state machines.': (
+    'sync.block sync.round_members sync.quorum sync.pace sync.stop '
+    'sync.grace_gamma sync.grace_steps_min sync.grace_steps_max '
+    'sync.adaptive_grace sync.adaptive_overlap sync.dylu_min '
+    'sync.staleness_max sync.staleness_power'
+  ),
+  'With a trace, the first island waits for no other.': 'chaos_speedup',
+  'In lock step, they change only how long a run takes.': (
+    'chaos launch.speed launch.step_floor_ms'
+  ),
+}
+# In real time, these need a run that outlasts a few evaluations or checkpoints.
+NEED_TIME = (
+  'checkpoint.keep', 'metrics.eval_every_s', 'metrics.eval_every_steps',
+  'metrics.eval_tokens',
+)  # fmt: skip
+# A run in processes is expensive, and builds its task and its inner optimizer as
+# threads do. Of the settings of those, it therefore tries only these.
+IN_PROCESSES = (
+  'inner.lr', 'inner.optimizer', 'inner.rewarm', 'model.width', 'data.path',
+  'lora.alpha', 'mesh.peak_tflops',
+)  # fmt: skip

@@ -1,4 +1,4 @@
-"""A changed setting has an effect, or a warning or a refusal names it."""
+"""A changed setting has an effect on the runtimes that it declares, and no other."""
 
 import contextlib
 import functools
@@ -8,7 +8,6 @@ import json
 import pathlib
 import re
 import tempfile
-import zlib
 
 import jax
 import jax.numpy as jnp
@@ -18,9 +17,11 @@ import tokenizers
 
 import diloco_jax
 from diloco_jax import config as config_lib
+from diloco_jax import launch
 from diloco_jax.config import schema
 from diloco_jax.config import tasks as built_in
 from diloco_jax.errors import UserError
+from diloco_jax.runs.directory import results
 from tests.conformance import trial
 from tests.generated import settings
 
@@ -42,6 +43,9 @@ VIRTUAL = {
   'launch.step_floor_ms': 1000.0,
   'launch.unequal': '1.launch.speed=0.4',
 }
+# Islands that wait for each merge train the same model in every run.
+LOCK_STEP = {'sync.block': True, 'sync.limits.lease_s': 600.0}
+STARTS = {'virtual': VIRTUAL, 'threads': LOCK_STEP, 'processes': LOCK_STEP}
 # These repeat the config or measure real time, so they differ in any case.
 NOISE = 'changes|bytes'
 REAL_TIME = '_s$|_s_|time|goodput|mfu|utiliz|contributions'
@@ -121,7 +125,12 @@ def _train(values, runtime, folder):
     del values['data.path']
   config.update_from_flattened_dict(values)
   task = diloco_jax.make_task if name else layers
-  return diloco_jax.run(task, config, runtime, folder)
+  if runtime != 'processes':
+    return diloco_jax.run(task, config, runtime, folder)
+  if not name:
+    config.task = 'tests.generated.settings_test:layers'
+  assert launch.train(config_lib.resolve(config), folder) == 0
+  return results.stored(folder, diloco_jax.load(folder).params)
 
 
 @functools.cache
@@ -140,34 +149,61 @@ def _parent(needs, folder=None):
 def _observed(situation, needs, change='{}'):
   """Returns what a run has produced, and its warnings or its refusal."""
   runtime = situation.replace('branch', 'virtual')
-  values = (VIRTUAL if runtime == 'virtual' else {}) | json.loads(needs)
+  values = STARTS.get(runtime, {}) | json.loads(needs)
   if values.get('init_from'):
     _parent(
       json.dumps(settings.CASES['model.width'].needs), values['init_from']
     )
-  if situation == 'branch':
+  if situation == 'branch' and 'branch_from' not in values:
     values['branch_from'] = f'{_parent(needs)}@20'
-  folder = pathlib.Path(tempfile.mkdtemp(dir='.'))
+  folder = pathlib.Path(tempfile.mkdtemp(dir='.')).absolute()
   with trial.captured() as output:
     try:
       result = _train(values | json.loads(change), runtime, folder)
     except UserError as error:
       return None, str(error)
-  names = (str(x.relative_to(folder)) for x in folder.rglob('*'))
   params = b''.join(x.tobytes() for x in jax.tree.leaves(result.params))
+  saved = [list(x.glob('[0-9]*')) for x in folder.glob('checkpoints/*')]
+  seen = {
+    'keeps_several': any(len(x) > 1 for x in saved),
+    'params': hashlib.sha256(params).hexdigest(),
+    'has_mfu': any(
+      'mfu' in x for x in itertools.chain(*result.history.values())
+    ),
+  }
+  if runtime in settings.REAL_TIME:
+    seen |= _steady(result, folder)
+  else:
+    seen |= _everything(result, folder, runtime)
+  return seen, '\n'.join(re.findall('warning: (.*)', output.getvalue()))
+
+
+def _everything(result, folder, runtime):
+  names = (str(x.relative_to(folder)) for x in folder.rglob('*'))
+  # The clock decides at which steps one program saves.
+  names = (re.sub(r'^checkpoints/program/.*', '', x) for x in names)
   rows = itertools.chain(*result.history.values())
   noise = NOISE if runtime == 'virtual' else f'{NOISE}|{REAL_TIME}'
-  seen = {
-    'params': hashlib.sha256(params).hexdigest(),
+  return {
     'files': {re.sub(r'/[0-9a-f]{32}|/[0-9_]{19}.*', '', x) for x in names},
     'curve': [x['eval_loss'] for x in rows if 'eval_loss' in x],
-  }
-  seen |= {
+  } | {
     k: json.dumps(x)
     for k, x in result.summary.items()
     if not re.search(noise, k)
   }
-  return seen, '\n'.join(re.findall('warning: (.*)', output.getvalue()))
+
+
+def _steady(result, folder):
+  """Returns only what does not depend on the timing of a run in lock step."""
+  names = (str(x.relative_to(folder)) for x in folder.glob('*/*'))
+  rows = [x for x in itertools.chain(*result.history.values()) if 'final' in x]
+  return {
+    'files': {re.sub(r'^cache/.*|\d{3}.*', '', x) for x in names},
+    'evaluations': {(x['final'], x['tokens']) for x in rows},
+    'losses': [result.summary[x] for x in ('eval_loss', 'eval_loss_reference')],
+    'summary': set(result.summary),
+  }
 
 
 @pytest.fixture(scope='module')
@@ -181,36 +217,65 @@ def workspace(tmp_path_factory):
   _observed.cache_clear()
 
 
+def _listed(table):
+  return ' '.join(table.values()).split()
+
+
+def _acts(situation, path):
+  task = settings.CASES[path].needs.get('task', built_in.LANGUAGE_MODEL)
+  declared = schema.declarations(task)[path]
+  return declared.acts_on(situation.replace('branch', 'virtual'))
+
+
+def _is_noisy(situation, path):
+  is_listed = path in _listed(settings.NOT_REPRODUCIBLE)
+  return is_listed and situation in settings.REAL_TIME
+
+
+def _is_tried(situation, path):
+  is_shared = 'task' in settings.CASES[path].needs or path.startswith('inner.')
+  if situation == 'processes' and is_shared:
+    return path in settings.IN_PROCESSES
+  return not (_is_noisy(situation, path) and _acts(situation, path))
+
+
+def _marks(situation, is_in_ci):
+  marks = [] if is_in_ci else [pytest.mark.extended]
+  return marks + [pytest.mark.untimed] * (situation not in settings.REAL_TIME)
+
+
 def _row(situation, path):
-  """CI tries each setting of the small task in one situation."""
-  turn = zlib.crc32(path.encode()) % len(settings.SITUATIONS)
-  is_in_ci = situation == settings.SITUATIONS[turn] or (situation, path) == (
-    'branch',
-    'inner.lr',
+  return pytest.param(
+    situation, path, marks=_marks(situation, f'{situation}:{path}' in IN_CI)
   )
-  is_small = 'task' not in settings.CASES[path].needs
-  marks = [] if is_in_ci and is_small else [pytest.mark.extended]
-  return pytest.param(situation, path, marks=marks)
 
 
+IN_CI = [
+  'virtual:outer.lr', 'virtual:sync.upload', 'virtual:launch.latency_ms',
+  'virtual:launch.island_checkpoints', 'one_program:sync.period',
+  'one_program:sync.quorum', 'branch:inner.lr', 'threads:outer.lr',
+  'threads:launch.latency_ms', 'processes:outer.lr',
+]  # fmt: skip
 ROWS = [
-  _row(*x) for x in itertools.product(settings.SITUATIONS, settings.CASES)
+  _row(*x)
+  for x in itertools.product(settings.SITUATIONS, settings.CASES)
+  if _is_tried(*x)
 ]
 
 
 @pytest.mark.slow
-@pytest.mark.untimed
 @pytest.mark.parametrize(('situation', 'path'), ROWS)
 def test_a_change_has_an_effect_or_is_named(
   situation, path, workspace, monkeypatch
 ):
   monkeypatch.chdir(workspace)
   value, needs = settings.CASES[path]
+  if situation in settings.REAL_TIME and path in settings.NEED_TIME:
+    needs = needs | {'launch.step_floor_ms': 250.0}
   before, refusal = _observed(situation, json.dumps(needs))
   if before is None:  # This runtime refuses what the setting needs.
-    assert situation == 'one_program' and any(x in refusal for x in needs), (
-      refusal
-    )
+    assert situation not in ('virtual', 'branch'), refusal
+    assert any(x in refusal for x in needs), refusal
     return
   after, said = _observed(
     situation, json.dumps(needs), json.dumps({path: value})
@@ -219,27 +284,48 @@ def test_a_change_has_an_effect_or_is_named(
   is_named = path in said or (
     said.startswith(f'{section}: ') and f'{name}={value}' in said
   )
-  is_noticed = is_named or after not in (None, before)
-  is_excused = (
-    f'{situation}:{path}' in ' '.join(settings.NO_EFFECT.values()).split()
-  )
-  assert is_noticed != is_excused, said
+  if after is None:
+    assert is_named, said
+  elif not _acts(situation, path):
+    assert re.search(f'{path}.* no effect with launch.runtime', said), said
+    assert after == before or _is_noisy(situation, path)
+  else:
+    # A branch may instead say that it keeps its parent's value.
+    is_noticed = after != before or (situation == 'branch' and is_named)
+    is_excused = f'{situation}:{path}' in _listed(settings.NO_EFFECT)
+    assert is_noticed != is_excused, said
 
 
 @pytest.mark.slow
-@pytest.mark.untimed
-@pytest.mark.parametrize('situation', settings.SITUATIONS)
+@pytest.mark.parametrize(
+  'situation',
+  [
+    pytest.param(x, marks=_marks(x, is_in_ci=x == 'threads'))
+    for x in settings.SITUATIONS
+  ],
+)
 def test_a_run_without_a_change_looks_the_same(
   situation, workspace, monkeypatch
 ):
   monkeypatch.chdir(workspace)
-  same = json.dumps({'seed': 0})
-  assert _observed(situation, '{}') == _observed(situation, '{}', same)
+  before, _ = _observed(situation, '{}')
+  after, _ = _observed(situation, '{}', json.dumps({'seed': 0}))
+  assert before and before == after
+
+
+def test_each_reason_is_for_a_case_that_declares_an_effect():
+  rows = {row.values for row in ROWS}
+  for entry in IN_CI + _listed(settings.NO_EFFECT):
+    assert tuple(entry.split(':')) in rows, entry
+  for entry in _listed(settings.NO_EFFECT):
+    assert _acts(*entry.split(':')), entry
+  named = {*_listed(settings.NOT_REPRODUCIBLE), *settings.IN_PROCESSES}
+  assert named | set(settings.NEED_TIME) <= set(settings.CASES)
 
 
 def test_every_setting_has_a_case_or_a_reason():
   paths = {x for task in built_in.OPTIONS for x in schema.declarations(task)}
-  names = ' '.join(settings.EXCEPTIONS.values()).split()
+  names = _listed(settings.EXCEPTIONS)
   sections = tuple(x for x in names if x.endswith('.'))
   excepted = {x for x in paths if x.startswith(sections)} | set(names) - set(
     sections
