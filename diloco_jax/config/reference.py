@@ -22,17 +22,16 @@ RECORDED = (
   'checkpoint.first_hash', 'checkpoint.frozen_digest', 'data.first_shards',
   'sync.data_shards', 'sync.spare_islands', 'sync.limits.checkpoint_every_s',
   'sync.limits.snapshot_every_s', 'checkpoint.base_model',
-  'checkpoint.branch_point',
+  'checkpoint.branch_point', 'sync.setup_period',
 )  # fmt: skip
 # New runs should leave these alone.
 _FOR_OLDER_RUNS = ('sync.revision', 'data.reader', 'inner.fixed_references')
 _APPENDIX = ('sync.limits', 'launch.transport', 'launch.restart')
 # The settings of those sections that the page lists. `--helpfull` has them all.
 _LISTED = (
-  'lease_s', 'abandon_s', 'compiling_s', 'restoring_s', 'saving_s',
-  'evaluating_s', 'start_timeout_s', 'leave_s', 'alone_s', 'norm_factor_max',
-  'checkpoint_age_periods', 'momentum_merges_max', 'donation_params_max',
-  'message_bytes_max', 'tls_cert', 'tls_key', 'tls_ca', 'mutual_tls', 'proxy',
+  'lease_s', 'abandon_s', 'evaluating_s', 'start_timeout_s', 'leave_s',
+  'alone_s', 'checkpoint_age_periods', 'momentum_merges_max',
+  'donation_params_max', 'tls_cert', 'tls_key', 'tls_ca', 'mutual_tls', 'proxy',
   'enabled', 'tries_max', 'freeze_s',
 )  # fmt: skip
 
