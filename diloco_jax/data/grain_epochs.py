@@ -13,6 +13,7 @@ checks the names that this module relies on.
 
 import copy
 from fractions import Fraction
+import re
 import sys
 
 from grain import python as grain
@@ -20,6 +21,11 @@ from grain import python as grain
 # More than a run reads. Grain's generators take indices of 64 bits, and an
 # irregular number keeps the epochs of an infinite data set apart.
 _LONG_PERIOD = 0x2545F4914F6CDD1D
+# These steps give the same results wherever a row is in their parent.
+_MOVES_ROWS = re.compile(
+  '(Batch|Concatenate|Filter|Map|Mixed|RandomMap|Repeat|(Window)?Shuffle|_WithSeed)'
+  'MapDataset'
+)
 
 
 class _Step(grain.MapDataset):  # type: ignore[misc]
@@ -36,7 +42,7 @@ class _Step(grain.MapDataset):  # type: ignore[misc]
     Args:
       step: The user's data set, which is not modified.
       reads: The number of its rows that the first epoch reads, or None if a
-        slice has chosen the rows, which must then stay the same.
+        later step depends on which row is at a position, as a slice or a zip does.
     """
     super().__init__()
     self.offset = 0
@@ -54,7 +60,11 @@ class _Step(grain.MapDataset):  # type: ignore[misc]
         share = Fraction(weights[k], sum(weights))
       else:
         share = Fraction(1) if is_repeat else Fraction(len(parent), len(self))
-      theirs = None if reads is None or is_slice else reads * share
+      theirs = (
+        None
+        if reads is None or not _MOVES_ROWS.fullmatch(kind)
+        else reads * share
+      )
       self._inputs.append(_Step(parent, theirs))
 
     is_random = getattr(step, '_rng_pool', None) is not None

@@ -8,6 +8,7 @@ i % lanes == m, so islands never train on the same sample in one epoch.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+import contextlib
 import functools
 import itertools
 import math
@@ -110,13 +111,13 @@ def _check_size(windows: Windows, needed: int) -> None:
 def _form(
   row: PyTree, path: str = ''
 ) -> dict[str, tuple[tuple[int, ...], str]]:
-  """Returns the shape and dtype of each array that `stacked` finds in a row."""
+  """Returns the shape and dtype of each field of a row. A nested one is an object."""
   if isinstance(row, tuple) and not path:
     row = dict(enumerate(row))
-  if isinstance(row, Mapping):
+  if isinstance(row, Mapping) and not path:
     form = {}
     for name, x in row.items():
-      form |= _form(x, f'{path}/{name}' if path else str(name))
+      form |= _form(x, str(name))
     return form
   try:
     array = np.asarray(row)
@@ -130,7 +131,15 @@ def _form(
 
 def _stack(values: Sequence[PyTree]) -> PyTree:
   if isinstance(values[0], Mapping):
-    return {name: _stack([x[name] for x in values]) for name in values[0]}
+    return {name: _stack_field([x[name] for x in values]) for name in values[0]}
+  return np.stack(values)
+
+
+def _stack_field(values: Sequence[PyTree]) -> PyTree:
+  """Nested dictionaries that differ, such as metadata, stay objects."""
+  if isinstance(values[0], Mapping):
+    with contextlib.suppress(ValueError, KeyError):
+      return _stack(values)
   return np.stack(values)
 
 
@@ -142,7 +151,7 @@ def stacked(rows: list[PyTree]) -> PyTree:
   """
   if isinstance(rows[0], tuple):
     make = getattr(rows[0], '_make', tuple)  # A named tuple keeps its class.
-    return make(_stack(x) for x in zip(*rows, strict=True))
+    return make(_stack_field(x) for x in zip(*rows, strict=True))
   return _stack(rows)
 
 

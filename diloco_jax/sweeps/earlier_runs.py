@@ -37,7 +37,7 @@ _VERSIONED = (
   'data.skip_unusable',
   'data.reader',
 )
-_DEFAULTS = 'defaults.json'  # Beside the sweep's runs.
+_DEFAULTS = 'sweep_defaults.json'  # Beside the sweep's runs.
 _AGAIN = 'Pass --retrain (retrain=True), with the default revision,'
 _WEIGHT_MIN = (
   0.9  # Of an island's share of the tokens; less suggests the guard.

@@ -34,11 +34,17 @@ def _file_of(module: str) -> str:
   return own
 
 
+@functools.cache
 def _digest(file: str) -> str:
   try:
     return hashlib.sha256(pathlib.Path(file).read_bytes()).hexdigest()[:16]
   except OSError:
     return ''
+
+
+def begin() -> None:
+  """Reads each file anew, but only once: an edit during a sweep is not loaded."""
+  _digest.cache_clear()
 
 
 def record(folder: pathlib.Path, exempt: Mapping[str, str]) -> None:

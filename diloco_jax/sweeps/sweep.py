@@ -29,6 +29,7 @@ from diloco_jax.runs.directory.prepare import Lock
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import results
+from diloco_jax.sweeps import reuse
 from diloco_jax.sweeps import running
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry.analysis import reader
@@ -113,6 +114,7 @@ def _train(
   """Trains the arms and then their baselines; returns both, and the errors."""
   if task or any(user_code.named(x.config) for x in runs):
     jax.clear_caches()  # A cached trace would hide an edited global constant.
+  reuse.begin()
   earlier_runs.record_defaults(root)
   runs = earlier_runs.continued(runs, root)
   errors = running.train_all(

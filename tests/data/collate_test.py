@@ -131,3 +131,9 @@ def test_workers_carry_any_structure():
   assert jax.tree.structure(found) == jax.tree.structure(expected)
   jax.tree.map(np.testing.assert_array_equal, found, expected)
   assert type(found[0].x['texts'][0]) is str
+
+
+def test_nested_metadata_that_does_not_stack_stays_as_it_is():
+  rows = [{'x': k, 'meta': {'tags': ['a'] * k}} for k in range(4)]
+  batch = next(samples.Batches(rows, 4, WHOLE, 0))
+  assert [len(x['tags']) for x in batch['meta']] == batch['x'].tolist()

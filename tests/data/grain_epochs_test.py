@@ -45,6 +45,10 @@ UNCHANGED = {
   'mixture of a repeat': Dataset.mix([TEN.shuffle(0).repeat(), MANY]),
   'repeated mixture': Dataset.mix([TEN, MANY.shuffle(0)]).repeat(6),
   'split of a mixture': Dataset.mix([TEN, MANY])[:16],
+  'indexed mixture': Dataset.mix([TEN, MANY]).map_with_index(lambda *x: x),
+  'zipped mixture': grain.experimental.ZipMapDataset(
+    [Dataset.mix([TEN, MANY]), Dataset.range(20)]
+  ),
   'nearly infinite': augmented(TEN).repeat()[1:],
   'fixed draws': Dataset.source(augmented(TEN)),
   'not reseeded': augmented(TEN).repeat(2, reseed_each_epoch=False),

@@ -58,6 +58,16 @@ def _are_rows(
   return all(numeric) and (separator == '\t' or bool(numeric) or has_labels)
 
 
+def _fit_columns(lines: list[str], separator: str, known: list[Row]) -> bool:
+  """Returns whether a column has only numbers, or only values of `known` rows."""
+  cells = [x.rstrip('\n').split(separator) for x in lines if x.strip()]
+  return len(cells) == 1 or any(
+    all(map(_NUMBER.fullmatch, column))
+    or set(column) <= {x[k] for x in known if k < len(x)}
+    for k, column in enumerate(zip(*cells, strict=True))
+  )
+
+
 @functools.lru_cache(maxsize=1)  # The start of a file is read twice.
 def _warn(where: str) -> None:
   logging.warning(
@@ -83,8 +93,8 @@ def rows(
     head: The first of those lines, which show whether the table quotes cells.
     dialect: The separator and the quoting.
     where: The name of the file, for a warning.
-    repairs: Whether stray quotes are read as text. Otherwise they join rows,
-      with a warning.
+    repairs: Whether stray quotes are read as text, if a column of numbers or
+      labels confirms the rows. Otherwise they join rows, with a warning.
     first_line: The number of the header's line in the file.
 
   Raises:
@@ -100,6 +110,7 @@ def rows(
     and not _are_rows(text, row, separator, width)
     for text, row in start
   )
+  known = [row for text, row in start if len(text) == 1]
   number, has_warned = first_line, False
   for text, row in _parse(lines, dialect):
     joined = [] if isinstance(row, csv.Error) else row
@@ -109,7 +120,7 @@ def rows(
       and not any('"' in x for x in joined)  # Someone has escaped it.
       and _are_rows(text, joined, separator, width)
     )
-    if is_stray and repairs:
+    if is_stray and repairs and _fit_columns(text, separator, known):
       for cells in csv.reader(text, dialect, quoting=csv.QUOTE_NONE):
         yield 1, cells
     elif isinstance(row, csv.Error):

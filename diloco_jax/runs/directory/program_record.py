@@ -3,7 +3,7 @@
 The record has the shapes of a batch, the environment, and three digests for each
 part: of its traced program, of the operations in that program, and of its code. Code
 that iterates over a set gives each process another order of the same operations, so
-another order counts as an edit only if the code has changed too.
+another order counts as an edit only if the code or its values have changed too.
 """
 
 import hashlib
@@ -57,8 +57,7 @@ def _code(run: RunConfig, task: Task) -> dict[str, str]:
   found = {k: loaded_code.digest(x, with_mutable=False) for k, x in own.items()}
   if type(task) not in assembly.TASKS.values():
     read = read_values.of_members(task, ('loss', '_loss', '_module'))
-    functions = sorted(x for k, x in read.items() if k.startswith('def '))
-    found[programs.LOSS] = _hashed(' '.join(functions))
+    found[programs.LOSS] = _hashed(repr(sorted(read.items())))
   return found
 
 

@@ -81,3 +81,13 @@ def test_each_reader_has_its_own_cache_of_tsv_files(tmp_path):
   assert [prepare(tabs, x).documents for x in (3, 4, 3)] == [3, 5, 3]
   commas = unquoted(tmp_path / 'a.csv', ['One', 'Two'], '{k},{text}\n')
   assert prepare(commas, 3).root == prepare(commas, 4).root
+
+
+def test_a_dialogue_with_tabs_stays_whole_but_labelled_rows_do_not(tmp_path):
+  texts = ['Dialogue\nAnn:\thello\nBob:\thi'] * 2
+  with (tmp_path / 'a.tsv').open('w', newline='') as file:
+    rows = [('topic', 'text'), *(('chat', x) for x in texts)]
+    csv.writer(file, 'excel-tab').writerows(rows)
+  assert documents(tmp_path / 'a.tsv') == texts
+  labelled = unquoted(tmp_path / 'b.tsv', STRAY, 'news\t{text}\n')
+  assert documents(labelled) == STRAY

@@ -150,6 +150,10 @@ def constant(last):
   return with_term(lambda x: (x['v'][0] * values).sum())
 
 
+def element(index):
+  return with_term(lambda x: x['v'][index])
+
+
 def typed_key(seed):
   key = jax.random.key(seed)
   return with_term(lambda x: x['v'] @ jax.random.normal(key, (4,)))
@@ -192,6 +196,7 @@ CASES = {
     with_term(lambda x: x['v'][1] - x['v'][0]),
     LOSS,
   ),
+  'index': (element(0), element(1), LOSS),
   'order': (
     with_inner(optax.chain(CLIP, SCALE)),
     with_inner(optax.chain(SCALE, CLIP)),
