@@ -91,7 +91,8 @@ def evaluate(
   if found is not None and data is None and field is None:
     recorded = provenance.fingerprint(RunDir(workdir).provenance)
     data_check.compare('the evaluation', found, recorded)
-  task = assembly.with_workers(run, task)
+  if not overrides.has_sites(run):  # Their files may be gone.
+    task = assembly.with_workers(run, task)
   trainer = assembly.make_measurer(
     assembly.without_optimizer(run), task, beside=True, workdir=workdir
   )

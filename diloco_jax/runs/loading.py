@@ -10,6 +10,7 @@ import jax
 
 from diloco_jax.bucket import reading
 from diloco_jax.config import model_record
+from diloco_jax.config import overrides
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
@@ -80,8 +81,9 @@ def _state(
   island_data.refuse_demo(folder, task, 'to estimate the model state from', fix)
   run = assembly.without_optimizer(run)
   with jax_context.without_mesh(task, run):
-    pooled = assembly.with_workers(run, task)
-    trainer = assembly.make_measurer(run, pooled, beside=True, workdir=folder)
+    if not overrides.has_sites(run):  # Their files may be gone.
+      task = assembly.with_workers(run, task)
+    trainer = assembly.make_measurer(run, task, beside=True, workdir=folder)
     return jax.device_get(trainer.state_for(trainer.put(params)))
 
 

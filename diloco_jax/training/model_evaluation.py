@@ -28,11 +28,6 @@ from diloco_jax.training.placed_model import with_task_metrics
 STATE_BATCHES = 50
 
 
-def _copied(x: PyTree) -> PyTree:
-  """A task may fill a NumPy array again for its next batch."""
-  return x.copy() if isinstance(x, np.ndarray) else x
-
-
 class _StateBatches:
   """The numbered batches of an estimate, which are read anew for each pass.
 
@@ -49,8 +44,7 @@ class _StateBatches:
     self._leases = leases
 
   def _of(self, lease: Lease) -> Iterator[PyTree]:
-    for batch in self._read('train', lease):
-      yield jax.tree.map(_copied, batch)
+    yield from map(sharding.copy_batch, self._read('train', lease))
 
   def _in_turn(self) -> Iterator[PyTree]:
     waiting = collections.deque(map(self._of, self._leases))
@@ -189,7 +183,7 @@ class ModelEvaluation:
     found = find_trained()
     if found is not None:
       trained = running_statistics.Trained(
-        self._model.put_state(found), forward, evaluate
+        self._model.put_state(found), forward, evaluate, params
       )
     leases = self._state_leases()
     return running_statistics.settled(

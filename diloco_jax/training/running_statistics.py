@@ -6,8 +6,8 @@ decay, this module measures m and removes the remainder, as Adam's bias
 correction does.
 
 Other state is learned, such as the codebook of a VQ-VAE. The parameters were
-trained for it, so it continues from an island's trained state. An average that no
-batch affects, such as one of the weights, is kept as the island has it.
+trained for it, so it continues from an island's trained state. An average of the
+weights is kept as the island has it.
 
 The estimate assumes that the momentum is constant and that the model uses the
 averages as they are. It is therefore compared with the island's state.
@@ -31,6 +31,7 @@ import math
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import numpy.typing as npt
 
@@ -43,6 +44,7 @@ from diloco_jax.training import validation
 FIRST_BATCHES = 10
 _SHIFTS = (1024.0, 4096.0)  # Large, so that rounding hardly affects the slope.
 _TOLERANCE = 1e-6
+_SAME = 0.01  # A relative difference that rounding to bfloat16 explains.
 _SAMPLE_BATCHES = 7  # These show what is usual, and compare two states.
 _OUTLIER_FACTOR = 100.0  # Of a batch's statistics, relative to the median.
 _GAP = 10.0  # Statistics that are closer than this factor are of one kind.
@@ -66,6 +68,7 @@ class Trained(NamedTuple):
   ]  # With the loss.
   # Returns the loss of a state on a batch in evaluation mode, or NaN.
   evaluate: Callable[[PyTree, PyTree], float] | None = None
+  params: PyTree = None  # Those whose state is estimated.
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -168,26 +171,46 @@ def _statistics(
   return [k for k in averages if are_unused([k])]
 
 
-def _without_data(
+def _is_parameter(value: PyTree, params: PyTree) -> bool:
+  """Returns whether a value equals one parameter, or all of them flattened."""
+  leaves = jax.tree.leaves(params)
+  candidates = [x for x in leaves if x.size == value.size]
+  if len(leaves) > 1 and sum(x.size for x in leaves) == value.size:
+    candidates.append(jnp.concatenate([x.ravel() for x in leaves]))
+  return any(
+    jnp.linalg.norm(x.ravel() - np.float32(value).ravel())
+    <= _SAME * np.linalg.norm(value)
+    for x in candidates
+  )
+
+
+def _of_weights(
   update: Update,
   state: PyTree,
-  trained: PyTree,
+  trained: Trained,
   sample: Sequence[PyTree],
   averages: Collection[int],
-) -> Collection[int]:
-  """Returns the trained averages that no batch affects, such as that of a weight."""
-  before, after = _on_host(state, averages), _on_host(trained, averages)
-  averages = [k for k in averages if not np.array_equal(before[k], after[k])]
-  first = _on_host(update(state, sample[0]), averages)
-  # The batches may all be equal, as in full-batch training.
-  zeros = jax.tree.map(
-    lambda x: np.zeros_like(x) if isinstance(x, np.ndarray) else x, sample[0]
-  )
-  for batch in (*sample[1:], zeros):
-    if averages:
-      new = _on_host(update(state, batch), averages)
-      averages = [k for k in averages if np.array_equal(new[k], first[k])]
-  return averages
+) -> list[int]:
+  """Returns the trained averages that follow a parameter, whatever the batch.
+
+  Not depending on the batch is not enough, because the input of a normalization
+  may be fixed, as the features of a whole graph are.
+  """
+  initial = _on_host(state, averages)
+
+  def after(start: float, batch: PyTree) -> dict[int, PyTree]:
+    values = {k: np.full_like(x, start) for k, x in initial.items()}
+    return _on_host(update(_replaced(state, values), batch), averages)
+
+  added, other = after(0, sample[0]), after(0, sample[-1])
+  of_one, own = after(1, sample[0]), _on_host(trained.state, averages)
+  with np.errstate(all='ignore'):
+    return [
+      k
+      for k, x in added.items()
+      if np.array_equal(x, other[k]) and not np.array_equal(own[k], initial[k])
+      if _is_parameter(x / (1 - (of_one[k] - x)), trained.params)
+    ]
 
 
 def _keeping(
@@ -204,6 +227,12 @@ def _contribution(
   with np.errstate(invalid='ignore'):  # A state may start with infinite values.
     sizes = [np.abs(after[k] - m * before[k]).max() for k, m in momenta.items()]
   return float(np.max(sizes, initial=0.0))
+
+
+def _outlier_size(
+  state: PyTree, usual: PyTree, momenta: Mapping[int, float]
+) -> float:
+  return _OUTLIER_FACTOR * _contribution(state, usual, momenta) or math.inf
 
 
 def _median_batch(
@@ -449,8 +478,7 @@ def settled(
     trained: Replaces all of the initial state except for mere statistics. It
       replaces those too if that is clearly better.
     evaluate: Stands in for `trained.evaluate` if there is no trained state.
-    are_alike: Is false if the batches come from islands whose data may differ.
-      They then get equal weights, because a moving average favors the last ones.
+    are_alike: If not, the batches come from several islands and weigh equally.
   """
   if isinstance(batches, Iterator):
     batches = list(batches)
@@ -472,28 +500,29 @@ def settled(
   if trained is not None:
     evaluate = trained.evaluate
     candidates = averages | _trained_momenta(step, trained.state, state)
-    kept = _without_data(update, state, trained.state, sample, candidates)
+    kept = _of_weights(update, state, trained, sample, candidates)
     statistics = _statistics(trained, state, usual, candidates.keys() - kept)
     update = functools.partial(_keeping, update, kept)
     state = _mixed(trained.state, state, statistics)
     averages = _momenta(step, state)
   usual_loss = functools.partial(_usual_loss, evaluate, sample)
   estimate = functools.partial(_estimate, update, state, averages, statistics)
-  size_max = _OUTLIER_FACTOR * _contribution(state, step(state), averages)
-  found = estimate(itertools.chain(sample, unread), size_max or math.inf)
+  size_max = _outlier_size(state, step(state), averages)
+  if not are_alike:  # Far from their values, the means have rounding errors.
+    near = _mixed(state, estimate(sample, size_max).state, statistics)
+    estimate = functools.partial(_estimate, update, near, averages, statistics)
+  found = estimate(itertools.chain(sample, unread), size_max)
   if found.left_out:
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
   if not are_alike:
     found = found._replace(state=_replaced(found.state, found.means))
   own = trained.state if trained else found.state
-  found = found._replace(
-    state=_with_rare_variances(found, state, own, usual_loss)
-  )
-  if trained and _is_own_better(
-    found, trained, initial, sample, batches, are_alike
-  ):
+  raised = _with_rare_variances(found, state, own, usual_loss)
+  found = found._replace(state=raised)
+  others = initial, sample, batches, are_alike
+  if trained and _is_own_better(found, trained, *others):
     # Its moving averages may have forgotten a value that the estimate has seen.
     better = found._replace(state=trained.state)
-    return _with_rare_variances(better, state, found.state, usual_loss)
+    return _with_rare_variances(better, state, raised, usual_loss)
   return found.state

@@ -72,6 +72,27 @@ class Faulty(kinds.Plain):
     return samples.Batches(self.source_of(lease), self.rows, lease, 0, collate)
 
 
+class _Noisy:
+  """Augmentation changes every field of its rows."""
+
+  def __init__(self):
+    self.rng = np.random.default_rng(0)
+
+  def __len__(self):
+    return 512
+
+  def __getitem__(self, index):
+    x = np.float32(self.rng.normal(size=4))
+    return {'x': x, 'y': x @ kinds.TRUTH}
+
+
+class OneObject(Faulty):
+  source = _Noisy()
+
+  def source_of(self, lease):
+    return self.source
+
+
 class SplitByHand(Faulty):
   def source_of(self, lease):
     return sources.Arrays(**kinds.examples(0, lease.lane, 512))
@@ -84,7 +105,7 @@ class Declared(SplitByHand):
 
 @pytest.mark.parametrize(
   ('kind', 'is_protected'),
-  [(Faulty, True), (SplitByHand, False), (Declared, True)],
+  [(Faulty, True), (OneObject, True), (SplitByHand, False), (Declared, True)],
 )
 def test_a_faulty_island_is_weighted_down_on_known_data(kind, is_protected):
   share, _ = _share_of_the_last(kind)

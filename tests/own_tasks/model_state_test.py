@@ -64,6 +64,24 @@ def test_a_statistic_of_equal_batches_is_still_estimated(tmp_path):
   np.testing.assert_allclose(state['mean'], 1, atol=1e-3)
 
 
+class FixedInput(kinds.Plain):
+  """Its statistic has a small value and a high momentum, and no batch affects it."""
+
+  def init(self, key):
+    return super().init(key)[0], {'var': jnp.ones(4)}
+
+  def loss(self, params, state, batch, key, train):
+    state = {'var': 0.999 * state['var'] + 0.001 * jnp.full(4, 1e-5)}
+    return self.error(params, batch), (state, {})
+
+
+def test_a_statistic_of_a_fixed_input_is_estimated_precisely(tmp_path):
+  config = table.config_of(FixedInput, 'islands')
+  diloco_jax.run(FixedInput, config, 'virtual', tmp_path)
+  state = diloco_jax.load(tmp_path, FixedInput).state
+  np.testing.assert_allclose(state['var'], 1e-5, rtol=0.02)
+
+
 class Probe(nnx.Module):
   def __init__(self, rngs):
     self.backbone = nnx.BatchNorm(4, use_running_average=True, rngs=rngs)

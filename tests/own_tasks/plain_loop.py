@@ -104,5 +104,6 @@ def baseline(kind):
   for parts in steps:
     params, state, opt_state = _train(parts, params, state, opt_state)
   state = whole.evaluated_state(params, [state], joined[:1])
-  evaluated = whole if 'last' in state else tasks[0]
-  return params, [_held_out_loss(evaluated, params, state)]
+  if 'last' in state:  # It has a row for each example.
+    state = {'last': state['last'][:ROWS]}
+  return params, [_held_out_loss(tasks[0], params, state)]

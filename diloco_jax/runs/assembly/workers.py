@@ -136,6 +136,14 @@ def _state_shapes(task: Task) -> list[tuple[int, ...]]:
   return [x.shape for x in jax.tree.leaves(state)]
 
 
+def _cut(state: PyTree, shapes: Sequence[tuple[int, ...]]) -> PyTree:
+  """Returns the first worker's part of a state that has rows for each example."""
+  leaves, structure = jax.tree.flatten(state)
+  pairs = zip(leaves, shapes, strict=True)
+  parts = [x[tuple(map(slice, shape))] for x, shape in pairs]
+  return jax.tree.unflatten(structure, parts)
+
+
 class Pooled:
   """The task of a data-parallel job, with the data of its islands.
 
@@ -157,9 +165,8 @@ class Pooled:
       x.reader.is_demo for x in self._workers
     )
     self.evaluated_task = cast(Task, self) if has_demo else plain
-    self._has_row_state = _state_shapes(whole) != _state_shapes(plain)
-    if self._has_row_state:  # Only the job's own batches fit its state.
-      self.evaluated_task = whole
+    self._island_state = _state_shapes(plain)
+    self._has_row_state = _state_shapes(whole) != self._island_state
     is_current = run.sync.revision >= KNOWN_DATA
     # A task that ignores its data shard would give copies of one worker's rows.
     self._reads_whole = (
@@ -202,16 +209,20 @@ class Pooled:
     is_made_whole = not hasattr(self._whole, 'before_regrouping')
     if reads_shards and is_made_whole and Reader(cast(Task, self)).is_declared:
       self._reads_whole = True  # See `batches`.
-    elif any(x % run.inner.accumulate for x in self.rows):
-      error = ValueError("inner.accumulate does not divide a worker's batch")
+    elif self._has_row_state or any(
+      x % run.inner.accumulate for x in self.rows
+    ):
+      error = ValueError('its model state or its microbatches span all workers')
       refuse_or_warn(error, has_sites=overrides.has_sites(run))
       self._reads_whole = True
     else:
+      for task in self._tasks:  # Its `init` may prepare its `loss`.
+        _state_shapes(task)
       self._has_worker_losses = True
       logs.remark(
         'starting',
         "data parallelism applies the loss to each worker's batch, because its"
-        ' rows refer to each other',
+        ' rows refer to each other; joins_batches = True in your task joins them',
       )
 
   def _can_join(self, model: PlacedModel) -> bool:
@@ -239,9 +250,7 @@ class Pooled:
 
   def _made_for(self, batch: PyTree, *, train: bool = False) -> Task:
     """A task may rely on the batch size that it was made for."""
-    is_whole = (
-      train or self._has_row_state or validation.rows(batch) == self._total
-    )
+    is_whole = train or validation.rows(batch) == self._total
     return self._whole if is_whole else self.of_one_island
 
   def loss(
@@ -256,6 +265,10 @@ class Pooled:
       workers = list(zip(self._by_worker, self.rows, strict=True))
       return worker_losses.mean_loss(workers, params, state, batch, key)
     task = self._made_for(batch, train=train)
+    if self._has_row_state and task is not self._whole:
+      own = _cut(state, self._island_state)
+      loss, (_, metrics) = task.loss(params, own, batch, key, train)
+      return loss, (state, metrics)
     return task.loss(params, state, batch, key, train)
 
   def batches(self, split: str, lease: Lease) -> Iterator[PyTree]:

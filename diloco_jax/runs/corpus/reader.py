@@ -10,6 +10,7 @@ import functools
 import hashlib
 import numbers
 import re
+from typing import cast
 
 import jax
 import numpy as np
@@ -17,6 +18,7 @@ import numpy as np
 from diloco_jax.data import feed
 from diloco_jax.data import options
 from diloco_jax.data import source_key
+from diloco_jax.data.samples import Batches
 from diloco_jax.data.samples import Description
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
@@ -145,15 +147,20 @@ class Reader:
   def common_key(self, islands: int, shards: int) -> str:
     """Returns a key if all islands' `samples.Batches` have equal sources, or ''."""
     try:
-      first = getattr(self._begin(0, shards), 'source', None)
-      key = '' if first is None else source_key.sampled(first)
-      for shard in range(1, islands if key else 0):
-        source = getattr(self._begin(shard, shards), 'source', ())
-        if source is not first and source_key.sampled(source) != key:
+      sources = (
+        cast(Batches, self._begin(k, shards)).source for k in range(islands)
+      )
+      first = next(sources)
+      key = source_key.sampled(first)
+      for source in sources:
+        if source is not first and (
+          not key or source_key.sampled(source) != key
+        ):
           return ''
-    except Exception:  # This machine may lack the data of another island.
+    except Exception:  # There is no source, or this machine lacks an island's.
       return ''
-    return key
+    # Augmentation may hide all rows, but one object is surely the same data.
+    return key or f'{len(first)} rows'
 
   def repeats_shards(self, shards: int) -> bool:
     """Returns whether two data shards begin with the same, varied rows."""
