@@ -37,7 +37,6 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
-from diloco_jax.host import restoring as host_restoring
 from diloco_jax.island.own_loop import placement
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import TERMINATED
@@ -124,7 +123,6 @@ def serve(
   return _serve(prepared, workdir, advertise)
 
 
-@host_restoring.restoring()
 def _serve(
   prepared: prepare.Prepared, workdir: pathlib.Path, advertise: str
 ) -> int:
@@ -167,7 +165,6 @@ def _one_replica(
   return jax.tree.map(placement.first_replica, params)
 
 
-@host_restoring.restoring()
 def _with_model(
   run: RunConfig, workdir: pathlib.Path, advertise: str
 ) -> RunConfig:

@@ -28,7 +28,6 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.host import restoring
 from diloco_jax.host.priority import aside
 from diloco_jax.planner import footprint
 from diloco_jax.protocol.syncer import tape_reader
@@ -334,7 +333,7 @@ def train(run: RunConfig, workdir: pathlib.Path) -> int:
     logs.tell('virtual', 'training in virtual time; all times are simulated')
     command = execution_lib.Command(_serving_if_possible)
     return execution_lib.execute(virtual.Virtual(), run, None, workdir, command)
-  with restoring.restoring(), contextlib.closing(_hosts(run)) as hosts:
+  with contextlib.closing(_hosts(run)) as hosts:
     # The notice of a preemption ends a run in order, as Ctrl-C does.
     signal.signal(signal.SIGTERM, process.interrupt)
     return train_on(run, workdir, hosts)

@@ -14,7 +14,6 @@ from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.fs import locations
 from diloco_jax.host import compile_cache
-from diloco_jax.host import restoring
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -119,11 +118,7 @@ def train(
   """
   platforms.warn_of_missing_extras()
   command = execution_lib.Command(lambda x: status_lib.serving(x.run, x.folder))
-  with (
-    restoring.restoring(),
-    process.ending_at_once(),
-    interrupts.joined(seat) as hosts,
-  ):
+  with process.ending_at_once(), interrupts.joined(seat) as hosts:
     hosts.require_same('the flags', flags, 'run the same command on every host')
     runtime = _First(hosts, on_step, save_every)
     code = 0  # All processes return the first one's.

@@ -140,7 +140,7 @@ def execute(
     stack.enter_context(restoring.restoring())
     stack.enter_context(process.interrupted_by_sigterm())
     folder = stack.enter_context(prepare.or_temporary(workdir))
-    prepared = runtime.open(on(runtime.name, run), task, folder, params)
+    prepared = runtime.open(run.on(runtime.name), task, folder, params)
     stack.callback(prepared.lock.release)
     run = prepared.run
     execution = Execution(
@@ -163,12 +163,6 @@ def execute(
       outcome = caller.train(runtime, execution)
     runtime.finish()
     return outcome
-
-
-def on(runtime: str, run: RunConfig) -> RunConfig:
-  """Returns `run` with this value of `launch.runtime`."""
-  launch = dataclasses.replace(run.launch, runtime=runtime)
-  return dataclasses.replace(run, launch=launch)
 
 
 def exported(run: RunConfig, task: Task, folder: pathlib.Path) -> PyTree:

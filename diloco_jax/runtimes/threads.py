@@ -317,6 +317,8 @@ class Threads(execution_lib.Runtime):
           run_id=prepare.run_id(folder),
           progress=progress,
         )
+        for syncer in threads.syncers:
+          stack.callback(syncer.close)
         if progress is not None:
           progress.start()
           stack.callback(progress.stop)

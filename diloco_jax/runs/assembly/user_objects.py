@@ -210,8 +210,7 @@ def _configured_for(
         run = _configured(config, values, workdir)
       except UserError:
         raise error from None
-  launch = dataclasses.replace(run.launch, runtime=runtime)
-  return dataclasses.replace(run, launch=launch)
+  return run.on(runtime)
 
 
 def _configured(

@@ -215,7 +215,9 @@ def check(
     lambda: tracking.check(run),
   ]
   _check_before_data(checks, task if reads_data else None)
-  unused_settings.warn(run, task)
+  # A syncer's islands are processes, whatever runtime its config names.
+  is_elsewhere = not reads_data and run.launch.runtime != 'ray'
+  unused_settings.warn(run.on('processes') if is_elsewhere else run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
   departures.tell_algorithm(planned.run, task)
   start = None

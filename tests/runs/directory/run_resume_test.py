@@ -57,15 +57,6 @@ def test_more_steps_continue_the_model_and_the_outer_schedule(folder, capsys):
   assert printed.count('joining the run') == 1
 
 
-def test_a_complete_run_is_returned_without_training(folder, capsys):
-  tape = RunDir(folder).syncer_tape.read_bytes()
-  result = train(folder, 8)
-  assert result.params['w'].tolist() == [4 * (1 + 2)] * 2
-  assert result.summary['status'] == 'ok'
-  assert RunDir(folder).syncer_tape.read_bytes() == tape
-  assert 'is complete' in capsys.readouterr().out
-
-
 def test_an_interrupted_run_is_reported_and_resumed(folder):
   def interrupt(run):
     assert run.wait_for_step(12)

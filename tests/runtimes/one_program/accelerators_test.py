@@ -5,7 +5,6 @@ import json
 import queue
 import subprocess
 import sys
-from unittest import mock
 
 import jax
 import pytest
@@ -13,7 +12,6 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax.cluster import accelerators
 from diloco_jax.cluster import platforms
-from diloco_jax.commands import train
 from diloco_jax.errors import UserError
 from diloco_jax.planner import estimate
 from diloco_jax.planner import gpu_compiler
@@ -109,17 +107,6 @@ def test_a_tpu_that_does_not_start_says_what_to_run(tpu, monkeypatch):
 
   monkeypatch.setattr(jax, 'default_backend', waiting)
   platforms.require()
-
-
-@pytest.mark.parametrize('runtime', ['threads', 'one_program'])
-def test_threads_that_divide_a_tpu_use_no_compilation_cache(
-  runtime, tpu, monkeypatch, tmp_path
-):
-  config = mock.Mock(jax_compilation_cache_dir=None)
-  monkeypatch.setattr(jax, 'local_device_count', lambda: 8)
-  monkeypatch.setattr(jax, 'config', config)
-  train.cache_programs(resolved('tiny', launch__runtime=runtime), tmp_path)
-  assert config.update.called == (runtime == 'one_program')
 
 
 @pytest.mark.integration

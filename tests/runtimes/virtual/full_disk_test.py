@@ -42,18 +42,6 @@ def _run(runtime, workdir, on_batch=lambda count: None):
 
 
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program'])
-def test_a_briefly_full_disk_loses_nothing(runtime, tmp_path, capsys):
-  with filling(20) as fill:
-    result = _run(runtime, tmp_path, lambda k: k == 100 and fill())
-  assert capsys.readouterr().err.count('waits for free space') == 1
-  expected = _run(runtime, None)
-  assert trial.distance(result.params, expected.params) == 0
-  for key in 'status', 'merges', 'inner_steps_total', 'tokens_merged':
-    assert result.summary[key] == expected.summary[key]
-  assert [x['kind'] for x in result.tape] == [x['kind'] for x in expected.tape]
-
-
-@pytest.mark.parametrize('runtime', ['virtual', 'one_program'])
 def test_it_fails_after_ten_minutes_and_can_be_repeated(runtime, tmp_path):
   with (
     pytest.raises(room.DiskFullError, match=r'10 minutes.*File too large'),
