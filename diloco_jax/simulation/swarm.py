@@ -139,12 +139,12 @@ def as_data_parallel(scenario: Scenario) -> Scenario:
 
 
 def _with_unfreezing(scenario: Scenario) -> Scenario:
-  """Moves the seeds of revision 6 to revision 8, some with a jump of all norms."""
+  """Moves the seeds of revision 6 to revision 9, some with a jump of all norms."""
   rng = random.Random(f'unfreezing/{scenario.seed}')
   if scenario.settings.revision < settings_lib.LASTING_GUARD:
     return scenario
   settings = dataclasses.replace(
-    scenario.settings, revision=settings_lib.FINITE_DATA
+    scenario.settings, revision=settings_lib.KNOWN_DATA
   )
   compute = scenario.compute
   places = max([settings.islands, *(x.target + 1 for x in scenario.faults)])

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import threading
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -21,6 +22,7 @@ from diloco_jax.config import unused
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.host import host_memory
+from diloco_jax.runtimes.one_program import batches
 from diloco_jax.runtimes.one_program import loop
 from diloco_jax.runtimes.one_program import program
 from diloco_jax.storage import arrays
@@ -37,7 +39,6 @@ integration = pytest.mark.integration
 class Regression:
   """Each island has its own labels, and batches have unequal numbers of tokens."""
 
-  signal_at = None
   corrupt = ()
   corrupt_lanes = (1,)
 
@@ -64,8 +65,6 @@ class Regression:
       yield self.batch(0, 1000)
       return
     for step in itertools.count(lease.begin // 4):
-      if (lease.lane, step) == (1, self.signal_at):
-        signal.raise_signal(signal.SIGTERM)
       batch = self.batch(lease.lane, step)
       if lease.lane in self.corrupt_lanes and step in self.corrupt:
         batch['x'] *= np.nan
@@ -82,15 +81,24 @@ def configured(**settings):
   return config
 
 
-def train(config, workdir=None, signal_at=None, **arguments):
+def train(config, workdir=None, **arguments):
   task = Regression()
-  task.signal_at = signal_at
   return diloco_jax.run(task, config, 'one_program', workdir, **arguments)
 
 
 def interrupt(config, workdir, step, **arguments):
-  with pytest.raises(KeyboardInterrupt):
-    train(config, workdir, step, **arguments)
+  read = batches.Batches._read
+
+  def signalling(self):
+    if self._step == step:
+      signal.raise_signal(signal.SIGTERM)
+    return read(self)
+
+  with (
+    mock.patch.object(batches.Batches, '_read', signalling),
+    pytest.raises(KeyboardInterrupt),
+  ):
+    train(config, workdir, **arguments)
 
 
 def assert_close(one, other, atol=1e-5):

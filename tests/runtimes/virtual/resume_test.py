@@ -158,7 +158,7 @@ def test_a_killed_run_ends_like_the_whole_one(case, tmp_path):
     return made
 
   with mock.patch.object(checkpoints, '_islands', note_saved):
-    whole, workdir = killed(config, tmp_path, [65], 110)
+    whole, workdir = killed(config, tmp_path, [67], 125)
   with mock.patch.object(contents.Contents, 'island', note_restored):
     resumed = trial.run(config, workdir)
   assert len(saved) >= 2
@@ -187,7 +187,7 @@ def test_a_killed_run_ends_like_the_whole_one(case, tmp_path):
 def test_islands_continue_with_their_next_batch_and_lose_no_step(tmp_path):
   config = trial.config()
   first = trial.Task(
-    config, lambda k: k == 70 and signal.raise_signal(signal.SIGTERM)
+    config, lambda k: k == 72 and signal.raise_signal(signal.SIGTERM)
   )
   with pytest.raises(KeyboardInterrupt):
     diloco_jax.run(first, config, 'virtual', tmp_path)
