@@ -51,7 +51,8 @@ def killed(config, folder, saves, kill):
   def on_batch(count):
     if count in saves:
       due.append(True)
-    if count == kill:
+    # An evaluation reads batches too, and a save waits for its end.
+    if 0 < kill <= count and not due and not (folder / 'killed').exists():
       shutil.copytree(folder / 'whole', folder / 'killed')
 
   with (
@@ -158,7 +159,7 @@ def test_a_killed_run_ends_like_the_whole_one(case, tmp_path):
     return made
 
   with mock.patch.object(checkpoints, '_islands', note_saved):
-    whole, workdir = killed(config, tmp_path, [67], 125)
+    whole, workdir = killed(config, tmp_path, [65], 110)
   with mock.patch.object(contents.Contents, 'island', note_restored):
     resumed = trial.run(config, workdir)
   assert len(saved) >= 2
