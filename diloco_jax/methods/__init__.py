@@ -24,8 +24,19 @@ from diloco_jax.methods import splus
 from diloco_jax.methods.common import Factory
 from diloco_jax.methods.common import Method
 from diloco_jax.methods.common import Setup
+from diloco_jax.methods.scales import Log
+from diloco_jax.methods.scales import Momentum
 
-__all__ = ['BASELINES', 'GALLERY', 'METHODS', 'Factory', 'Method', 'Setup']
+__all__ = [
+  'BASELINES',
+  'GALLERY',
+  'METHODS',
+  'Factory',
+  'Log',
+  'Method',
+  'Momentum',
+  'Setup',
+]
 
 SYNCHRONOUS: dict[str, common.Factory] = {
   'muloco': muloco.make,

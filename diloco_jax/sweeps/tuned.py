@@ -1,0 +1,95 @@
+"""What `tune` has found for each arm, from which its tables and figures are made."""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from diloco_jax.sweeps import design
+
+OK, DIVERGED, FAILED = 'ok', 'diverged', 'failed'
+
+
+class Goal(NamedTuple):
+  """What the search optimizes.
+
+  Attributes:
+    metric: A key of a run's summary, such as 'eval_loss'.
+    maximize: Whether higher values are better.
+    target: The held-out loss whose time is reported, or None for a default.
+  """
+
+  metric: str = 'eval_loss'
+  maximize: bool = False
+  target: float | None = None
+
+
+class Trial(NamedTuple):
+  """One run of the search.
+
+  Attributes:
+    values: The tuned values, by their dotted paths.
+    seed: The seed of the run.
+    confirms: Whether it repeats a point on another seed, which counts as no trial.
+    status: OK, DIVERGED or FAILED.
+    score: The metric on which the search selects, or None unless the status is OK.
+    folder: The name of its directory in `runs/`.
+  """
+
+  values: Mapping[str, float]
+  seed: int
+  confirms: bool
+  status: str
+  score: float | None
+  folder: str
+
+
+class Arm(NamedTuple):
+  """The result of one arm's search.
+
+  Attributes:
+    name: The user's name for it.
+    settings: Its fixed settings as the user gave them. A method may be a function.
+    searched: The paths that were searched. It is empty if the arm ran as it is.
+    best: The winner's values by path, also of those that follow a searched one.
+    is_bracketed: Whether the winner has a worse neighbor on each side, or is at a limit.
+    trials: Its runs, in order.
+    has_validation: Whether it was selected on the task's validation split.
+    error: Why the search has stopped without a winner, or ''.
+    finals: The winner's runs in each scenario, one for each seed. There are none
+      after an error.
+  """
+
+  name: str
+  settings: design.Settings
+  searched: Sequence[str]
+  best: Mapping[str, float]
+  is_bracketed: bool
+  trials: Sequence[Trial]
+  has_validation: bool
+  error: str
+  finals: Mapping[str, Sequence[design.Run]]
+
+
+class Comparison(NamedTuple):
+  """Everything that one call of `tune` has produced.
+
+  Attributes:
+    arms: The arms, in the user's order.
+    scenarios: The settings of each scenario. The search has used the first.
+    goal: What was optimized.
+    trials: The limit on each arm's trials.
+    errors: The message of each final run that has failed or diverged, by its folder.
+    diverged: The folders among them whose runs have diverged.
+    reused: `reuse.describe` of each final run that an earlier call has trained.
+    config: The settings that all runs share and that differ from the defaults.
+    command: The command line or the call, as text.
+  """
+
+  arms: Sequence[Arm]
+  scenarios: Mapping[str, design.Settings]
+  goal: Goal
+  trials: int
+  errors: Mapping[str, str]
+  diverged: frozenset[str]
+  reused: Mapping[str, str]
+  config: Mapping[str, object]
+  command: str
