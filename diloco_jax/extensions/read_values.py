@@ -28,6 +28,7 @@ import hashlib
 import inspect
 import itertools
 import pathlib
+import random
 import sys
 import types
 from typing import NamedTuple
@@ -47,6 +48,13 @@ _PLAIN = (
   np.dtype, np.generic,
 )  # fmt: skip
 _NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
+_CONSUMED = (
+  Iterator,
+  random.Random,
+  np.random.Generator,
+  np.random.RandomState,
+  np.random.SeedSequence,
+)
 _ATTRIBUTE_OPS = ('LOAD_ATTR', 'LOAD_METHOD', 'LOAD_SUPER_ATTR', 'IMPORT_FROM')
 _OBJECTS_MAX = 100_000  # A variable may hold a whole data set.
 _OPAQUE = object()  # Marks a value whose content is unknown.
@@ -181,6 +189,7 @@ class _Walk:
     self._read: set[object] = set()
     self._visited: dict[int, object] = {}  # The values keep their ids in use.
     self._indices: dict[int, assignments.Index] = {}
+    self.has_hidden_state = False  # Reading some value changes it invisibly.
 
   def digests(
     self, root: _Variable, members: Iterable[str] = ()
@@ -304,6 +313,7 @@ class _Walk:
     else:
       if isinstance(value, (pathlib.PurePath, datetime.date)):
         self._left_out.append(str(value))
+      self.has_hidden_state |= issubclass(kind, _CONSUMED)
       yield _OPAQUE
       yield value.__name__ if inspect.isroutine(value) else kind.__name__
 
@@ -411,6 +421,17 @@ def of(
       a function if it could not inspect one of its variables.
   """
   return _Walk(None, exempt, as_in_0_9).digests(_Variable(name, root))
+
+
+def snapshot(root: object) -> object:
+  """Returns a value that equals a later one only if no variable has changed.
+
+  That is never certain if the code reads an iterator or a random generator.
+  """
+  exempt: dict[str, str] = {}
+  walk = _Walk(None, exempt, as_in_0_9=False)
+  digests = walk.digests(_Variable('', root))
+  return object() if walk.has_hidden_state else (digests, exempt)
 
 
 def of_members(

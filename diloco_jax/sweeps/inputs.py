@@ -6,14 +6,17 @@ the part reads. The key `state` lists the variables that the code itself has cha
 such as a log or a cache, which are not compared.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 import contextlib
 import functools
 import hashlib
 from importlib import metadata
 import inspect
 import json
+import os
 import pathlib
+import pickle
+import random
 import sys
 
 import jax
@@ -257,6 +260,31 @@ def _variables(
 
 def has_user_code(run: RunConfig, task: Task) -> bool:
   return bool(user_code.named(run)) or type(task) not in assembly.TASKS.values()
+
+
+def _process_state(run: RunConfig) -> object:
+  """Returns what a run could leave behind for the next one in its process."""
+  variables = [
+    read_values.snapshot(extensions.load(k, x, extensions.PARAMETERS[k]))
+    for k, x in user_code.named(run).items()
+  ]
+  torch = sys.modules.get('torch')
+  generators = (
+    random.getstate(),
+    pickle.dumps(np.random.get_state()),  # noqa: NPY002
+    torch and torch.get_rng_state().tolist(),
+  )
+  return variables, generators, dict(os.environ), os.getcwd()
+
+
+def watch_process(run: RunConfig) -> Callable[[], bool]:
+  """Returns a function that says whether the process is still as it is now."""
+  state, settings = _process_state(run), dict(jax.config.values)
+  # A later import may define further settings.
+  return lambda: (
+    _process_state(run) == state
+    and settings.items() <= jax.config.values.items()
+  )
 
 
 class Inputs:

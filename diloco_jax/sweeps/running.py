@@ -19,7 +19,7 @@ import queue
 import shutil
 import signal
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 Factory = Callable[[RunConfig], Task]
 _REPLACED = 'replaced'  # Beside the sweep's runs.
+_first_sigint_handler = functools.cache(lambda: signal.getsignal(signal.SIGINT))
 _Item = TypeVar('_Item')
 _Result = TypeVar('_Result')
 
@@ -162,6 +163,18 @@ def _train(
   inputs.record(folder)
 
 
+def _train_apart(
+  root: pathlib.Path, task: Task | Factory | None, run: design.Run
+) -> bool:
+  """Like `_train`. Returns whether the next run would find the process unchanged."""
+  from diloco_jax import config as config_lib
+  from diloco_jax.sweeps import inputs
+
+  is_unchanged = inputs.watch_process(config_lib.resolve(run.config))
+  _train(root, task, run)
+  return is_unchanged()
+
+
 def _is_finished(
   root: pathlib.Path,
   task: Task | Factory | None,
@@ -215,40 +228,76 @@ def _attempt_apart(
     os.sched_setaffinity(0, cores)
   from diloco_jax.runtimes.roles import process  # JAX must see those cores.
 
+  signal.signal(signal.SIGINT, _first_sigint_handler())
   try:
     return _attempt(work, item)
   except KeyboardInterrupt:
     if signal.SIGTERM in process.received:
       os._exit(128 + signal.SIGTERM)
     raise
+  finally:  # Ctrl-C also reaches an idle process, which the sweep then ends.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+class JobProcesses:
+  """Keeps the processes of idle jobs for further runs, until its block ends."""
+
+  def __init__(self) -> None:
+    # A job's index and the number of jobs decide its cores and GPUs.
+    self._idle: dict[tuple[int, int], futures.Executor] = {}
+
+  def __enter__(self) -> Self:
+    return self
+
+  def __exit__(self, *_: object) -> None:
+    while self._idle:
+      self._idle.popitem()[1].shutdown()
 
 
 def attempts(
-  work: Callable[[_Item], _Result], items: Sequence[_Item], jobs: int
+  work: Callable[[_Item], _Result],
+  items: Sequence[_Item],
+  jobs: int,
+  processes: JobProcesses | None = None,
 ) -> Iterator[tuple[_Item, _Result | None, str]]:
   """Yields each item with its result and its error or '', as they finish.
 
   With several jobs, each item has a process, cores and GPUs of its own, so that
-  not even a crash affects the others.
+  not even a crash affects the others. If its result is True, `processes` keeps
+  that process for the job's next item.
   """
   if jobs == 1:
     yield from ((x, *_attempt(work, x)) for x in items)
     return
   cores = sorted(getattr(os, 'sched_getaffinity', lambda _: ())(0))
   environments = [accelerators.job_environment(k, jobs) for k in range(jobs)]
+  idle = processes._idle if processes else {}
   free: queue.SimpleQueue[int] = queue.SimpleQueue()
   for k in range(jobs):
     free.put(k)
 
+  def process_of(job: int) -> futures.Executor:
+    if process := idle.pop((job, jobs), None):
+      with contextlib.suppress(futures.BrokenExecutor):
+        process.submit(os.getpid).result()  # It may have been killed meanwhile.
+        return process
+    context = multiprocessing.get_context('spawn')
+    return futures.ProcessPoolExecutor(
+      1, context, _start_job, (environments[job],)
+    )
+
   def apart(item: _Item) -> tuple[_Item, _Result | None, str]:
-    own, context = free.get(), multiprocessing.get_context('spawn')
+    own = free.get()
     try:
-      with futures.ProcessPoolExecutor(
-        1, context, _start_job, (environments[own],)
-      ) as process:
-        return item, *process.submit(
+      with contextlib.ExitStack() as stack:
+        process = stack.enter_context(process_of(own))
+        result, error = process.submit(
           _attempt_apart, work, item, cores[own::jobs]
         ).result()
+        if processes and result is True:
+          idle[own, jobs] = process
+          stack.pop_all()
+        return item, result, error
     except futures.BrokenExecutor:
       return item, None, 'its process was killed, perhaps for lack of memory'
     finally:
@@ -269,15 +318,22 @@ def train_all(
   task: Task | Factory | None,
   kind: str = 'runs',
   reused: dict[str, str] | None = None,
+  processes: JobProcesses | None = None,
 ) -> dict[str, str]:
   """Trains in `root`, and returns the error of each failed run by its folder.
 
   `reused` receives `reuse.describe` of each finished run with the user's code.
+  With `processes`, the jobs' processes also serve the caller's next call.
   """
   from diloco_jax.sweeps import inputs
 
+  if processes is None:
+    with JobProcesses() as own:
+      return train_all(runs, root, jobs, task, kind, reused, own)
   reused = {} if reused is None else reused
-  distinct, state = {x.folder: x for x in runs}, inputs.state_of(root)
+  distinct = {x.folder: x for x in runs}
+  has_results = any(_has_result(root / x) for x in distinct)
+  state = inputs.state_of(root) if has_results else set()
   with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
     todo = [
       x
@@ -290,7 +346,8 @@ def train_all(
   )
   if jobs > 1:
     todo = [x._replace(config=shipped.without_formulas(x.config)) for x in todo]
-  results = attempts(functools.partial(_train, root, task), todo, jobs)
+  train = functools.partial(_train_apart if jobs > 1 else _train, root, task)
+  results = attempts(train, todo, jobs, processes)
   errors, began = {}, time.monotonic()
   for count, (run, _, error) in enumerate(results, 1):
     if error:

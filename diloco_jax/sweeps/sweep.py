@@ -117,15 +117,17 @@ def _train(
   reuse.begin()
   earlier_runs.record_defaults(root)
   runs = earlier_runs.continued(runs, root)
-  errors = running.train_all(
-    [x for x in runs if not x.is_added], root, jobs, task, 'runs', reused
-  )
-  runs = design.with_equal_tokens(runs, root, errors)
-  runs = earlier_runs.continued(runs, root)  # Some baselines are new.
-  if baselines := [x for x in runs if x.is_added]:
-    errors |= running.train_all(
-      baselines, root, jobs, task, 'baselines', reused
+  with running.JobProcesses() as processes:
+    arms = [x for x in runs if not x.is_added]
+    errors = running.train_all(
+      arms, root, jobs, task, 'runs', reused, processes
     )
+    runs = design.with_equal_tokens(runs, root, errors)
+    runs = earlier_runs.continued(runs, root)  # Some baselines are new.
+    if baselines := [x for x in runs if x.is_added]:
+      errors |= running.train_all(
+        baselines, root, jobs, task, 'baselines', reused, processes
+      )
   return runs, errors
 
 
