@@ -449,6 +449,33 @@ SUBCOMMANDS = {
     'Finished runs are skipped, and a run that fails does not stop the others.',
     '1 if a run failed',
   ),
+  'tune': Subcommand(
+    'Tune several methods in virtual time, and compare the winners.',
+    (
+      _CONFIG,
+      flag('workdir', Kind('DIR', 'a local directory', _local),
+           'Receives the runs, the tables and the figures.'),
+      flag('methods', Kind('A,B', 'A,B'), 'Methods, each of which is an arm.'),
+      flag('arms', Kind('FILE', 'a file', _local),
+           'A Python file with get_arms(), as for sweep.'),
+      flag('scenarios', Kind('FILE', 'a file', _local),
+           'A Python file whose get_scenarios() returns the settings of each '
+           'scenario by its name. The search uses the first.'),
+      flag('trials', _number(int, 1, 10_000), 'The most trials of an arm.', '16'),
+      flag('seeds', Kind('A:B', 'A:B with 0 <= A < B', _seeds),
+           'The winners are reported on the seeds from A to B-1.', '1:4'),
+      flag('metric', Kind('KEY', 'a key of the summary'), 'The goal.', 'eval_loss'),
+      flags.BooleanFlag('maximize', False, 'Higher values of it are better.'),
+      flag('target', _number(float, -(10**9), 10**9),
+           'The held-out loss whose time is reported.'),
+      flags.BooleanFlag(
+        'retrain', False, 'Move the finished runs aside, and train them again.'),
+      flag('jobs', _number(int, 1, 1024), 'The number of runs at once.', '1'),
+    ),
+    ('config', 'workdir'), 'Overrides a setting of all runs; see train --help.',
+    'The same command continues, and extends to more trials, arms or seeds.',
+    '1 if an arm or a final run failed with an error',
+  ),
   'compare': Subcommand(
     'Compare the settings, results and loss curves of runs.',
     (flag('out', Kind('FILE', 'a file', _or_url(_expand)),

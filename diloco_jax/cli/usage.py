@@ -23,7 +23,7 @@ Use --config=FILE for your own config, SUBCOMMAND --help for the flags, and
 --version for the version."""
 _GROUPS = {
   'Prepare': ('tokenize', 'plan', 'benchmark'),
-  'Train': ('train', 'slurm', 'sweep'),
+  'Train': ('train', 'slurm', 'sweep', 'tune'),
   'Train across machines': ('syncer', 'invite', 'island', 'evaluator'),
   'Inspect runs': ('status', 'report', 'compare'),
   'Use a model': ('evaluate', 'sample', 'export'),

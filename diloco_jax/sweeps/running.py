@@ -28,6 +28,7 @@ from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.extensions import read_values
+from diloco_jax.fs import disk
 from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.sweeps import design
@@ -37,10 +38,10 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import summary
 
 if TYPE_CHECKING:
-  from diloco_jax.runs.directory.results import RunResult
   from diloco_jax.sweeps.inputs import Inputs
 
 Factory = Callable[[RunConfig], Task]
+_DIVERGED = 'diverged.txt'  # In a run's directory. It holds the error.
 _REPLACED = 'replaced'  # Beside the sweep's runs.
 _first_sigint_handler = functools.cache(lambda: signal.getsignal(signal.SIGINT))
 _Item = TypeVar('_Item')
@@ -85,6 +86,14 @@ def _has_result(folder: pathlib.Path) -> bool:
   return status in (summary.OK, summary.UNFINISHED)
 
 
+def divergence(folder: pathlib.Path) -> str:
+  """Returns the error of a run that has diverged, or ''."""
+  try:
+    return (folder / _DIVERGED).read_text('utf-8')
+  except FileNotFoundError:
+    return ''
+
+
 def _clear(folder: pathlib.Path) -> None:
   """Moves a finished run aside, and deletes what an unfinished one has left."""
   if _has_result(folder):
@@ -125,14 +134,29 @@ def _can_resume(folder: pathlib.Path, now: 'Inputs') -> bool:
 
 def _run(
   folder: pathlib.Path, run: RunConfig, task: Task, inputs: 'Inputs'
-) -> 'RunResult':
+) -> None:
   from diloco_jax.runtimes import running
+  from diloco_jax.storage import arrays
+  from diloco_jax.syncer import store
+  from diloco_jax.training.skipping import DivergedError
 
+  (folder / _DIVERGED).unlink(missing_ok=True)
   inputs.record(folder)
   try:
-    return running.run(task, run, run.launch.runtime, folder)
+    result = running.run(task, run, run.launch.runtime, folder)
+    found = result.summary
+    if found['status'] == summary.OK and found['eval_loss'] is None:
+      RunDir(folder).summary.unlink()  # The same command then tries it again.
+      text = 'its evaluation failed, so it has no held-out loss'
+      if found['evaluated_step'] == found['global_step']:
+        raise DivergedError(f'{text} that is finite; the model has diverged')
+      raise RuntimeError(text)
   except KeyboardInterrupt:
     inputs.record(folder)  # This adds the variables that the run has changed.
+    raise
+  except (DivergedError, store.NotFiniteError, arrays.NotFiniteError) as error:
+    inputs.record(folder)
+    disk.write_atomic(folder / _DIVERGED, extensions.describe_error(error))
     raise
 
 
@@ -150,16 +174,10 @@ def _train(
     if not _can_resume(folder, inputs):
       _clear(folder)
     try:
-      result = _run(folder, resolved, made, inputs)
+      _run(folder, resolved, made, inputs)
     except virtual_runs.EditedError:  # Unlike `inputs`, it compares gradients.
       _clear(folder)
-      result = _run(folder, resolved, made, inputs)
-  if (
-    result.summary['status'] == summary.OK
-    and result.summary['eval_loss'] is None
-  ):
-    RunDir(folder).summary.unlink()  # The same command then tries it again.
-    raise RuntimeError('its evaluation failed, so it has no held-out loss')
+      _run(folder, resolved, made, inputs)
   inputs.record(folder)
 
 
@@ -182,13 +200,11 @@ def _is_finished(
   state: Collection[str],
   reused: dict[str, str],
 ) -> bool:
-  """Returns whether a run has finished, with today's data and code."""
+  """Returns whether a run that has ended had today's data and code."""
   from diloco_jax.runs.assembly import jax_context
   from diloco_jax.sweeps import inputs
 
   folder = root / run.folder
-  if not _has_result(folder):
-    return False
   try:
     if inputs.recorded(folder) is None:
       return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
@@ -311,6 +327,56 @@ def attempts(
     threads.shutdown(cancel_futures=True)
 
 
+def pending(
+  runs: Sequence[design.Run],
+  root: pathlib.Path,
+  jobs: int,
+  task: Task | Factory | None,
+  reused: dict[str, str],
+  *,
+  retries: bool = True,
+) -> list[design.Run]:
+  """Returns the distinct runs that must train. `retries` applies to diverged ones."""
+  from diloco_jax.sweeps import inputs
+
+  distinct = {x.folder: x for x in runs}
+  ended = {
+    x
+    for x in distinct
+    if _has_result(root / x) or (not retries and divergence(root / x))
+  }
+  state = inputs.state_of(root) if ended else set()
+  with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
+    return [
+      x
+      for name, x in distinct.items()
+      if not (name in ended and _is_finished(root, task, x, state, reused))
+    ]
+
+
+def train(
+  runs: Sequence[design.Run],
+  root: pathlib.Path,
+  jobs: int,
+  task: Task | Factory | None,
+  processes: JobProcesses,
+) -> Iterator[tuple[design.Run, str]]:
+  """Trains runs, and yields each with its error or '' as it ends."""
+  if jobs > 1:
+    runs = [x._replace(config=shipped.without_formulas(x.config)) for x in runs]
+  work = functools.partial(_train_apart if jobs > 1 else _train, root, task)
+  for run, _, error in attempts(work, runs, jobs, processes):
+    yield run, error
+
+
+def outcome(folder: pathlib.Path, error: str) -> str:
+  """Describes how a run has ended, for a line of progress."""
+  if error:
+    return f'failed: {error}'
+  loss = summary.stored_value(folder, 'eval_loss')
+  return 'finished' if loss is None else f'held-out loss {loss:.4f}'
+
+
 def train_all(
   runs: Sequence[design.Run],
   root: pathlib.Path,
@@ -325,40 +391,21 @@ def train_all(
   `reused` receives `reuse.describe` of each finished run with the user's code.
   With `processes`, the jobs' processes also serve the caller's next call.
   """
-  from diloco_jax.sweeps import inputs
-
   if processes is None:
     with JobProcesses() as own:
       return train_all(runs, root, jobs, task, kind, reused, own)
-  reused = {} if reused is None else reused
-  distinct = {x.folder: x for x in runs}
-  has_results = any(_has_result(root / x) for x in distinct)
-  state = inputs.state_of(root) if has_results else set()
-  with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
-    todo = [
-      x
-      for x in distinct.values()
-      if not _is_finished(root, task, x, state, reused)
-    ]
-  logs.tell(
-    'sweep',
-    f'{len(distinct) - len(todo)} of {len(distinct)} {kind} are finished',
-  )
-  if jobs > 1:
-    todo = [x._replace(config=shipped.without_formulas(x.config)) for x in todo]
-  train = functools.partial(_train_apart if jobs > 1 else _train, root, task)
-  results = attempts(train, todo, jobs, processes)
+  todo = pending(runs, root, jobs, task, {} if reused is None else reused)
+  total = len({x.folder for x in runs})
+  logs.tell('sweep', f'{total - len(todo)} of {total} {kind} are finished')
   errors, began = {}, time.monotonic()
-  for count, (run, _, error) in enumerate(results, 1):
+  results = train(todo, root, jobs, task, processes)
+  for count, (run, error) in enumerate(results, 1):
     if error:
-      errors[run.folder], outcome = error, f'failed: {error}'
-    else:
-      loss = summary.stored_value(root / run.folder, 'eval_loss')
-      outcome = f'held-out loss {loss:.4f}' if loss is not None else 'finished'
+      errors[run.folder] = error
     left_s = (time.monotonic() - began) / count * (len(todo) - count)
     logs.tell(
       'sweep',
       f'[{count}/{len(todo)}, about {left_s / 60:.0f} min left] {run.arm}, '
-      f'seed {run.seed}: {outcome}',
+      f'seed {run.seed}: {outcome(root / run.folder, error)}',
     )
   return errors

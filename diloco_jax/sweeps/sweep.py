@@ -1,6 +1,6 @@
 """`sweep`: trains a grid of runs and their baselines, and compares them."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 import contextlib
 import os
 import pathlib
@@ -75,18 +75,20 @@ def parse_grid(config: ConfigDict, words: Sequence[str]) -> design.Grid:
   return grid
 
 
-def load_arms(path: pathlib.Path) -> Mapping[str, design.Settings]:
-  """Returns what `get_arms()` in a Python file returns, or raises UserError."""
-  expected = 'a get_arms() that returns a dict of settings for each name'
+def load_arms(
+  path: pathlib.Path, kind: str = 'arms'
+) -> Mapping[str, design.Settings]:
+  """Returns what `get_KIND()` in a Python file returns, or raises UserError."""
+  expected = f'a get_{kind}() that returns a dict of settings for each name'
   extensions.add_folder(path.resolve().parent)
   try:
-    arms = runpy.run_path(str(path))['get_arms']()
+    arms = runpy.run_path(str(path))[f'get_{kind}']()
     found = {str(name): dict(settings) for name, settings in arms.items()}
   except Exception as e:  # A user's file may raise anything.
     got = extensions.describe_error(e)
-    raise UserError([Problem(f'--arms={path}', got, expected, '')]) from e
+    raise UserError([Problem(f'--{kind}={path}', got, expected, '')]) from e
   if not found:
-    raise UserError([Problem(f'--arms={path}', 'no arms', expected, '')])
+    raise UserError([Problem(f'--{kind}={path}', f'no {kind}', expected, '')])
   return found
 
 
@@ -112,9 +114,6 @@ def _train(
   reused: dict[str, str],
 ) -> tuple[list[design.Run], dict[str, str]]:
   """Trains the arms and then their baselines; returns both, and the errors."""
-  if task or any(user_code.named(x.config) for x in runs):
-    jax.clear_caches()  # A cached trace would hide an edited global constant.
-  reuse.begin()
   earlier_runs.record_defaults(root)
   runs = earlier_runs.continued(runs, root)
   with running.JobProcesses() as processes:
@@ -153,13 +152,44 @@ def _base(
   return base
 
 
-def _locked(folder: pathlib.Path) -> Lock:
+def checked(
+  config: conversion.AnyConfig,
+  workdir: str | os.PathLike[str],
+  jobs: int,
+  task: object,
+  method: object = None,
+) -> tuple[pathlib.Path, ConfigDict]:
+  """Returns the directory and the config of a sweep, or raises UserError."""
+  if jobs > 1 and task is not None:
+    fix = 'name the task in config.task'
+    raise UserError([Problem('jobs', f'{jobs} with a task object', '1', fix)])
+  locations.require_local(os.fspath(workdir), 'workdir')
+  folder = pathlib.Path(workdir).expanduser().absolute()
+  if RunDir(folder).config.exists():
+    expected = 'a directory for a sweep'
+    raise UserError([Problem(str(folder), 'a run', expected, '')])
+  return folder, _base(config, task, method)
+
+
+@contextlib.contextmanager
+def opened(
+  folder: pathlib.Path, runs: Sequence[design.Run], jobs: int, task: object
+) -> Iterator[pathlib.Path]:
+  """Locks a sweep's directory for such runs, and yields the one that holds them."""
+  _check_importable(runs if jobs > 1 else [])
   try:
     (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
-    return Lock(folder)
+    lock = Lock(folder)
   except OSError as e:
     got, expected = e.strerror or str(e), 'a writable directory'
     raise UserError([Problem(str(folder), got, expected, '')]) from e
+  try:
+    if task or any(user_code.named(x.config) for x in runs):
+      jax.clear_caches()  # A cached trace would hide an edited global constant.
+    reuse.begin()
+    yield folder / results.RUNS
+  finally:
+    lock.release()
 
 
 @reporting.each_warning_once()
@@ -207,15 +237,7 @@ def sweep(
     >>> [row['arm'] for row in rows]
     ['data parallelism', 'outer.lr=0.7']
   """
-  if jobs > 1 and task is not None:
-    fix = 'name the task in config.task'
-    raise UserError([Problem('jobs', f'{jobs} with a task object', '1', fix)])
-  locations.require_local(os.fspath(workdir), 'workdir')
-  folder = pathlib.Path(workdir).expanduser().absolute()
-  if RunDir(folder).config.exists():
-    expected = 'a directory for a sweep'
-    raise UserError([Problem(str(folder), 'a run', expected, '')])
-  base = _base(config, task, method)
+  folder, base = checked(config, workdir, jobs, task, method)
   grid, arms, seeds = task_args.without_numpy((grid, arms, seeds))
   seeds = [base.seed] if seeds is None else seeds
   grid, arms = design.with_method_names(grid or {}, arms or {})
@@ -223,13 +245,11 @@ def sweep(
   runs = design.runs(
     base, grid, arms, seeds, baseline=baseline, has_object=has_object
   )
-  _check_importable(runs if jobs > 1 else [])
-  with contextlib.ExitStack() as stack:
-    stack.callback(_locked(folder).release)
+  with opened(folder, runs, jobs, task) as root:
     if retrain:
-      _set_aside(runs, folder / results.RUNS)
+      _set_aside(runs, root)
     reused: dict[str, str] = {}
-    runs, errors = _train(runs, folder / results.RUNS, jobs, task, reused)
+    runs, errors = _train(runs, root, jobs, task, reused)
     rows, text = results.write(runs, grid, folder, errors, has_object, reused)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
   return rows

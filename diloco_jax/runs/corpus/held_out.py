@@ -17,6 +17,9 @@ from diloco_jax.training import validation
 LOGITS_MAX = 1 << 25
 # A held-out set in an unknown order is counted up to this many batches.
 COUNTED_BATCHES_MAX = 10_000
+VALIDATION = (
+  'validation_'  # Begins the names of the validation split's metrics.
+)
 
 
 def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
@@ -113,7 +116,10 @@ def choose(
 
 
 class Selection(NamedTuple):
-  """A sample of each source of a mixture, or one sample with the name ''."""
+  """A sample of each source of a mixture, or else one with the name ''.
+
+  Beside that one, VALIDATION names the sample of a task's validation split.
+  """
 
   samples: dict[str, Sample]
   weights: dict[str, float]  # They sum to 1.
@@ -131,7 +137,11 @@ class Selection(NamedTuple):
   def combine(self, measured: dict[str, dict[str, float]]) -> dict[str, float]:
     """Returns the weighted means of the sources' results, and `loss/NAME`."""
     if '' in measured:
-      return measured['']
+      further = measured.get(VALIDATION, {}).items()
+      own = 'tokens', scalars.SKIPPED_BATCHES
+      return measured[''] | {
+        VALIDATION + k: x for k, x in further if k not in own
+      }
     weights = {name: x for name, x in self.weights.items() if x}
     means = {
       key: sum(x * measured[name][key] for name, x in weights.items())
@@ -153,7 +163,10 @@ def select(task: Task, tokens_max: int, parts: int = 1) -> Selection:
   task = getattr(task, 'evaluated_task', task)  # See `assembly.workers`.
   text = Reader(task).text
   if text is None or not text.data.mixture:
-    return Selection({'': choose(task, tokens_max, parts)}, {'': 1.0})
+    samples = {'': choose(task, tokens_max, parts)}
+    if split := getattr(task, 'validation_split', ''):
+      samples[VALIDATION] = choose(task, tokens_max, parts, split)
+    return Selection(samples, {'': 1.0})
   splits = text.held_out_splits()
   each = max(1, tokens_max // len(splits)) if tokens_max > 0 else 0
   return Selection(
