@@ -10,7 +10,9 @@ from diloco_jax.methods import demo
 from diloco_jax.methods import des_loc
 from diloco_jax.methods import eager
 from diloco_jax.methods import elastic
+from diloco_jax.methods import fedadam
 from diloco_jax.methods import fedasync
+from diloco_jax.methods import fedavg
 from diloco_jax.methods import fedbuff
 from diloco_jax.methods import fednova
 from diloco_jax.methods import fedstale
@@ -68,5 +70,7 @@ BASELINES: dict[str, common.Factory] = {
   'parallel_muon': baselines.parallel_muon,
   'parallel_elastic': parallel_elastic.make,
   'parallel_elastic_muon': parallel_elastic.with_muon,
+  'fedavg': fedavg.make,
+  'fedadam': fedadam.make,
 }
 METHODS = GALLERY | BASELINES

@@ -276,6 +276,8 @@ def a_method_of_the_gallery_can_replace_the_settings(program, results):
     'sparseloco',
     'decoupled_muloco',
     'parallel_elastic_muon',
+    'fedavg',
+    'fedadam',
   ]
   if all(x['runtime'] != 'one_program' for x in program['stages']):
     names += ['fedasync', 'fedbuff', 'delayed_nesterov', 'cgad']

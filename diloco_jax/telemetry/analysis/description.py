@@ -36,6 +36,8 @@ OPTIMIZERS = {
   'parallel_muon': (_MUON, 'SGD'),
   'parallel_elastic': ('SGD', _ADAMW),
   'parallel_elastic_muon': ('SGD', _MUON),
+  'fedavg': ('SGD', 'SGD'),
+  'fedadam': ('SGD', 'FedAdam'),
 }
 
 
