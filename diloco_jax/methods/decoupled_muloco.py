@@ -19,6 +19,7 @@ import optax
 
 from diloco_jax.methods import common
 from diloco_jax.methods import scaled_muon
+from diloco_jax.methods import scales
 
 
 def make(
@@ -42,6 +43,10 @@ def make(
   if lr_scale <= 0 or warmup_steps < 1:
     raise ValueError('lr_scale and warmup_steps must be positive')
   ruled = scaled_muon.values(setup, width)
+  if outer_lr is None:
+    outer_lr = ruled.outer_lr
+  if isinstance(outer_lr, int):  # `tune` would search only whole numbers.
+    outer_lr = float(outer_lr)
   muon_lr, adam_lr = (
     setup.schedule(lr_scale * x, warmup_steps)
     for x in (ruled.muon_lr, ruled.adam_lr)
@@ -51,7 +56,7 @@ def make(
       scaled_muon.optimizer(muon_lr, adam_lr, ruled.weight_decay, setup.tensors)
     ),
     outer=optax.sgd(
-      ruled.outer_lr if outer_lr is None else outer_lr,
+      outer_lr,
       ruled.outer_momentum if outer_momentum is None else outer_momentum,
       nesterov=True,
     ),
@@ -61,4 +66,5 @@ def make(
     adopt='rebase',
     preset='decoupled_diloco',
     settings={'sync.download': 'int4', 'sync.guards': True},
+    tuned={'lr_scale': scales.Log(), 'outer_lr': scales.Log(start=outer_lr)},
   )

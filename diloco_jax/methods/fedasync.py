@@ -15,6 +15,7 @@ import optax
 
 from diloco_jax import algorithm
 from diloco_jax.methods import common
+from diloco_jax.methods import scales
 from diloco_jax.methods.common import Tensors
 
 # Its state is the anchor, from which the pseudo-gradient was measured.
@@ -42,4 +43,5 @@ def make(
     island_rule=SEND_PARAMETERS,
     adopt='overwrite',
     preset='async_diloco',
+    tuned={'lr': scales.Log(), 'mixing': scales.Log(high=1.0)},
   )

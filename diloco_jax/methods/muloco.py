@@ -15,6 +15,7 @@ The messages are not quantized.
 import optax
 
 from diloco_jax.methods import common
+from diloco_jax.methods import scales
 
 
 def muon(
@@ -39,4 +40,5 @@ def make(
     outer=optax.sgd(outer_lr, outer_momentum, nesterov=True),
     period=setup.period,
     messages=setup.merges,
+    tuned=common.INNER_RATES | {'outer_lr': scales.Log()},
   )

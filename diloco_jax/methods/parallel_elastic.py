@@ -92,4 +92,5 @@ def with_muon(
   adam_lr: float = 0.06,
   momentum: float = 0.9,
 ) -> common.Method:
-  return with_optimizer(setup, muloco.muon(setup, lr, adam_lr, momentum))
+  method = with_optimizer(setup, muloco.muon(setup, lr, adam_lr, momentum))
+  return method._replace(tuned=common.INNER_RATES)

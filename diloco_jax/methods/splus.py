@@ -19,6 +19,7 @@ import jax.numpy as jnp
 import optax
 
 from diloco_jax.methods import common
+from diloco_jax.methods import scales
 
 B1, B2 = 0.9, 0.999
 REFRESH_EVERY = 100
@@ -87,4 +88,5 @@ def make(
     outer=optax.sgd(outer_lr, outer_momentum, nesterov=True),
     period=setup.period,
     messages=setup.merges,
+    tuned=common.INNER_RATES | {'outer_lr': scales.Log()},
   )
