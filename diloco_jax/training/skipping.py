@@ -86,7 +86,8 @@ class Skips:
       raise DivergedError(
         f'{where}: the loss or the gradient was not finite in'
         f' {self._consecutive} consecutive steps; the model has diverged (lower'
-        ' inner.lr or outer.lr), or all of these batches are corrupt'
+        ' the inner or the outer learning rate, which a method takes from'
+        ' method_args), or all of these batches are corrupt'
       )
     if self.count <= _WARNINGS_MAX or self.count % 100 == 0:
       logs.tell(

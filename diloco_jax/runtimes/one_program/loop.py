@@ -351,7 +351,8 @@ class Loop:
       self._hosts.gather(skipping.are_finite(self.carry.state.global_params))
     ):
       raise skipping.DivergedError(
-        'the global model is not finite; check outer.lr and the merge rule'
+        'the global model is not finite, so it has diverged; check the merge rule'
+        ' and the outer learning rate, which a method takes from method_args'
       )
     params = self._collected_model()
     if self._saver.saved_step != self._position.step:

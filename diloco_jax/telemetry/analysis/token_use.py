@@ -27,6 +27,9 @@ _REPEATED = (
   'the job repeated the steps since its checkpoint after each crash; lower'
   ' checkpoint.every_s'
 )
+_WITH_A_METHOD = (
+  "; to replace a method's setting, use a flag or list it in method_overrides"
+)
 
 
 def _budget_steps(run: overview.Overview, steps: int) -> int:
@@ -85,6 +88,8 @@ def warning(run: overview.Overview, summary: reader.Row) -> str:
   cause = max(causes, key=causes.__getitem__)
   if summary['preset'] == 'data_parallel' and summary['faults']:
     cause = _REPEATED
+  if run.setting('method') and cause not in (_CRASHED, _REPEATED):
+    cause += _WITH_A_METHOD
   whole = "budget's" if budget > trained else 'trained'
   return (
     f'only {merged / expected:.0%} of the {whole} tokens are in the model, mainly'
