@@ -1,21 +1,78 @@
-"""Draws each arm's mean held-out metrics, with a band for the range of its seeds."""
+"""Draws the figures of sweeps and searches at the width of a paper's page."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+import contextlib
+import math
 import pathlib
 import re
+import statistics
+import textwrap
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from diloco_jax.sweeps import tuned
+from diloco_jax.sweeps import winners
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
 
+if TYPE_CHECKING:
+  from matplotlib.artist import Artist
+  from matplotlib.axes import Axes
+  from matplotlib.axis import Axis
+
 _STYLES = ('-', '--', ':', '-.')  # The colors repeat after ten arms.
+_MARKERS = 'os^vDP<>Xp'  # They tell the arms apart without color.
+_SUFFIXES = ('.pdf', '.png', '.svg')
+# The style, the color and the size of each kind of trial.
+_TRIALS = {
+  'others differ': ('o', '0.7', 3), 'another seed': ('+', 'C0', 4),
+  'others as chosen': ('o-', 'C0', 3), 'chosen': ('*', 'C1', 9),
+  'off the scale': ('d', '0.4', 4), tuned.DIVERGED: ('x', 'C3', 5),
+  tuned.FAILED: ('s', 'k', 4),
+}  # fmt: skip
+_WIDTH_IN = 6.5
+_LINE_CHARACTERS = 100  # About so many fit into the width.
+_SETTINGS = {
+  'font.size': 8, 'axes.titlesize': 8, 'xtick.labelsize': 7, 'ytick.labelsize': 7,
+  'axes.spines.top': False, 'axes.spines.right': False, 'axes.grid': True,
+  'grid.alpha': 0.3, 'lines.linewidth': 1.1, 'lines.markersize': 3,
+  'text.parse_math': False, 'text.usetex': False,
+  'axes.formatter.use_mathtext': False, 'axes.formatter.useoffset': False,
+  'pdf.fonttype': 42,  # Many publishers reject the default, Type 3.
+}  # fmt: skip
+
+
+class Panel(NamedTuple):
+  """The curves of one scenario.
+
+  Attributes:
+    curves: The curve of each seed, by arm. An arm without any keeps its color.
+    title: The name of the scenario.
+    target: A loss that a dotted line marks.
+    absent: A line of text for each arm that has no result.
+  """
+
+  curves: Mapping[str, Sequence[comparison.Curve]]
+  title: str = ''
+  target: float | None = None
+  absent: Sequence[str] = ()
 
 
 def label(arm: str) -> str:
   """Returns an arm's name without the prefix that marks a function object."""
   return re.sub(r'(?<==)__object__:(?:__main___)?', '', arm)
+
+
+def title(metric: str, split: str = 'held-out') -> str:
+  """Returns the words for a key of a run's summary."""
+  return re.sub('^eval_', f'{split} ', metric)
+
+
+def short(path: str) -> str:
+  """Returns a tuned setting's path as tables and figures show it."""
+  return path.removeprefix('method_args.')
 
 
 def over_seeds(curves: Sequence[comparison.Curve]) -> np.ndarray:
@@ -33,31 +90,150 @@ def over_seeds(curves: Sequence[comparison.Curve]) -> np.ndarray:
   return np.array([[resampled(x) for x in np.array(y, float)] for y in curves])
 
 
-def _draw(
-  stem: pathlib.Path,
-  lines: Sequence[svg.Series],
-  bands: Mapping[str, svg.Band],
-  x_label: str,
-  y_label: str,
-) -> None:
+@contextlib.contextmanager
+def _figure(
+  stem: pathlib.Path, count: int, columns_max: int
+) -> Iterator[tuple[list['Axes'], dict[str, 'Artist']]]:
+  """Yields panels and a legend to fill in, and then saves the figure."""
+  import matplotlib as mpl
   from matplotlib import figure
 
-  drawing = figure.Figure((6.4, 3.6))
-  axes = drawing.subplots()
-  drawn = []
-  for k, x in enumerate(lines):
-    style = _STYLES[k // 10 % len(_STYLES)]
-    drawn += axes.plot(x.xs, np.array(x.ys, float), f'.{style}', color=f'C{k}')
-    axes.fill_between(x.xs, *bands[x.name], color=f'C{k}', alpha=0.2, lw=0)
-  axes.set(xlabel=x_label, xlim=(0, None))
-  axes.set_ylabel(y_label, parse_math=False)
-  axes.grid(alpha=0.3)
-  names = [x.name for x in lines]
-  legend = axes.legend(drawn, names, loc='upper left', bbox_to_anchor=(1, 1))
-  for text in legend.get_texts():
-    text.set_parse_math(False)
-  for suffix in ('.png', '.svg'):
-    drawing.savefig(stem.with_suffix(suffix), dpi=110, bbox_inches='tight')
+  rows = math.ceil(count / columns_max)
+  columns = math.ceil(count / rows)
+  size = _WIDTH_IN, rows * (0.85 + 3 / max(1.5, columns))
+  legend: dict[str, Artist] = {}
+  with mpl.rc_context(_SETTINGS):
+    drawing = figure.Figure(size, layout='constrained')
+    yield (
+      [drawing.add_subplot(rows, columns, k + 1) for k in range(count)],
+      legend,
+    )
+    if legend:
+      fitting = max(1, _LINE_CHARACTERS // (6 + max(map(len, legend))))
+      drawing.legend(
+        legend.values(), legend, loc='upper center', bbox_to_anchor=(0.5, 0),
+        ncols=fitting, frameon=False, columnspacing=1.2,
+      )  # fmt: skip
+    for suffix in _SUFFIXES:
+      drawing.savefig(stem.with_suffix(suffix), dpi=200, bbox_inches='tight')
+
+
+def _scale(axis: 'Axis', values: Sequence[float], ratio: float) -> None:
+  """Makes an axis logarithmic if its values differ by more than a ratio."""
+  from matplotlib import ticker
+
+  low, high = min(values, default=0), max(values, default=0)
+  if low <= 0 or high <= ratio * low:
+    axis.set_major_locator(ticker.MaxNLocator('auto', steps=[1, 2, 5, 10]))
+    return
+  axis.axes.set(**{f'{axis.axis_name}scale': 'log'})
+  steps = (1, 2, 5) if high < 12 * low else (1, 3) if high < 100 * low else (1,)
+  axis.set_major_locator(ticker.LogLocator(subs=steps))
+  axis.set_major_formatter('{x:g}')
+  axis.set_minor_formatter(ticker.NullFormatter())
+
+
+def draw_curves(
+  stem: pathlib.Path,
+  panels: Sequence[Panel],
+  x_label: str,
+  y_label: str = 'held-out loss',
+) -> None:
+  """Draws each arm's mean, with a band for the range of its seeds."""
+  with _figure(stem, len(panels), 3) as (grid, legend):
+    for axes, panel in zip(grid, panels, strict=True):
+      ends, starts, values = [], [], []
+      for k, (arm, own) in enumerate(panel.curves.items()):
+        if not (own and all(x.losses for x in own)):
+          continue
+        points = over_seeds(own)
+        seconds, tokens, means = points.mean(0)
+        xs, color = tokens if x_label == 'tokens' else seconds, f'C{k}'
+        style = _MARKERS[k % 10] + _STYLES[k // 10 % len(_STYLES)]
+        every = max(1, len(xs) // 12)
+        (legend[arm],) = axes.plot(xs, means, style, c=color, markevery=every)
+        band = points.min(0)[2], points.max(0)[2]
+        axes.fill_between(xs, *band, color=color, alpha=0.2, lw=0)
+        ends.append(xs[-1])
+        starts.extend(xs[xs > 0])
+        values.extend(means[np.isfinite(means)])
+      if ends and max(ends) > 5 * min(ends):  # A fast arm would be a sliver.
+        _scale(axes.xaxis, starts, 5)
+      else:
+        axes.set_xlim(left=0)
+      _scale(axes.yaxis, values, 10)
+      if panel.target is not None:
+        target = axes.axhline(panel.target, c='0.3', ls=':', lw=0.8, zorder=1)
+        legend.pop('target loss', None)  # It comes after all arms.
+        legend['target loss'] = target
+      below = '\n'.join([x_label, *panel.absent])
+      axes.set(title=panel.title, xlabel=below, ylabel=y_label)
+
+
+def _draw_search(
+  axes: 'Axes', arm: tuned.Arm, path: str, maximize: bool
+) -> dict[str, 'Artist']:
+  """Draws the score against one value, and returns the entries of the legend."""
+  scores = [x.score for x in arm.trials if x.score is not None]
+  best = (max if maximize else min)(scores, default=0.0)
+  distances = [abs(x - best) for x in scores if x != best] or [0.0]
+  limit = max(abs(best), 5 * statistics.median_low(distances))
+  groups: dict[str, list[tuple[float, float]]] = {x: [] for x in _TRIALS}
+  shown = []
+  for trial in arm.trials:
+    differing = {k for k in arm.searched if trial.values[k] != arm.best.get(k)}
+    value, score = trial.values[path], trial.score
+    if score is None or abs(score - best) > limit:
+      kind = 'off the scale' if trial.status == tuned.OK else trial.status
+      groups[kind].append((value, float(not maximize)))
+      continue
+    shown.append(score)
+    if trial.confirms:
+      groups['another seed'].append((value, score))
+      continue
+    kind = 'others as chosen' if differing <= {path} else 'others differ'
+    groups[kind].append((value, score))
+    if not differing:
+      groups['chosen'].append((value, score))
+  legend: dict[str, Artist] = {}
+  for kind, points in groups.items():
+    if points:
+      is_at_edge = kind in ('off the scale', tuned.DIVERGED, tuned.FAILED)
+      place = axes.get_xaxis_transform() if is_at_edge else axes.transData
+      style, color, size = _TRIALS[kind]
+      (legend[kind],) = axes.plot(
+        *zip(*sorted(points), strict=True), style, c=color, ms=size,
+        transform=place, clip_on=False,
+      )  # fmt: skip
+  axes.margins(0.1, 0.15)
+  _scale(axes.xaxis, [x.values[path] for x in arm.trials], 3.9)
+  _scale(axes.yaxis, shown, 10)
+  return legend
+
+
+def draw_trials(stem: pathlib.Path, found: tuned.Comparison) -> bool:
+  """Draws a panel for each arm's searched values, and returns whether any exist."""
+  pairs = [(x, path) for x in found.arms if x.trials for path in x.searched]
+  if not pairs:
+    for suffix in _SUFFIXES:  # They would show the search of an earlier call.
+      stem.with_suffix(suffix).unlink(missing_ok=True)
+    return False
+  with _figure(stem, len(pairs), 4) as (grid, legend):
+    for axes, (arm, path) in zip(grid, pairs, strict=True):
+      legend |= _draw_search(axes, arm, path, found.goal.maximize)
+      mark = [f'({x})' for x in [winners.caveat(arm)] if x]
+      axes.set_title('\n'.join([*textwrap.wrap(arm.name, 24), *mark]))
+      axes.set(
+        xlabel=short(path), ylabel=title(found.goal.metric, winners.split(arm))
+      )
+  return True
+
+
+def as_html(stem: pathlib.Path, caption: str) -> str:
+  """Returns a figure that has been drawn, for a self-contained page."""
+  text = stem.with_suffix('.svg').read_text('utf-8')
+  drawing = text[text.index('<svg') :]
+  return f'<figure>{drawing}{page.paragraphs([caption])}</figure>'
 
 
 def write(
@@ -67,9 +243,10 @@ def write(
   metric: str = 'loss',
 ) -> str:
   """Writes the figures for both x axes, and returns the same charts as HTML."""
-  by_time, by_tokens, bands = [], [], {}
+  by_time, by_tokens, bands, panel = [], [], {}, {}
   for arm, own in curves.items():
     if evaluated := [x for x in own if x.losses]:
+      panel[label(arm)] = evaluated
       points = over_seeds(evaluated)
       seconds, tokens, losses = points.mean(0).tolist()
       by_time.append(svg.Series(label(arm), seconds, losses))
@@ -81,7 +258,7 @@ def write(
     ('time', by_time, f'{clock} time (s)'),
     ('tokens', by_tokens, 'tokens'),
   ):
-    _draw(workdir / f'{stem}_by_{name}', lines, bands, x_label, y_label)
-    title = f'{metric.capitalize()} by {name}'
-    charts.append(svg.line_chart(title, lines, x_label, y_label, bands=bands))
+    draw_curves(workdir / f'{stem}_by_{name}', [Panel(panel)], x_label, y_label)
+    heading = f'{metric.capitalize()} by {name}'
+    charts.append(svg.line_chart(heading, lines, x_label, y_label, bands=bands))
   return page.charts(*charts)

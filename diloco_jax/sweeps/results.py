@@ -1,9 +1,6 @@
 """The table and the page of a sweep."""
 
 from collections.abc import Container, Iterator, Mapping, Sequence
-import csv
-import html
-import io
 import pathlib
 import statistics
 from typing import NamedTuple
@@ -13,6 +10,7 @@ from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
 from diloco_jax.sweeps import reuse
+from diloco_jax.sweeps import tables
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
@@ -75,13 +73,10 @@ def _arms(
   table: comparison.Table = []
   for arm, own in _by_arm(rows).items():
     losses = _values(own, 'eval_loss')
-    sent = zip(
-      _values(own, 'bytes_up'), _values(own, 'bytes_down'), strict=True
-    )
     means = (
       _values(own, 'effective_h'),
       _values(own, 'wall_s'),
-      [(up + down) / 1e6 for up, down in sent],
+      [x / 1e6 for x in _values(own, 'bytes_up')],
     )
     table.append((
       arm,
@@ -111,6 +106,32 @@ def _baseline_columns(rows: Sequence[reader.Row]) -> dict[str, list[object]]:
   return columns
 
 
+def _edges(rows: Sequence[reader.Row], grid: design.Grid) -> Iterator[str]:
+  """Yields a sentence for each method's best value that is at the grid's edge."""
+  numbers = {
+    path: {
+      x for x in given if isinstance(x, int | float) and not isinstance(x, bool)
+    }
+    for path, given in grid.items()
+  }
+  edges = {k: (min(x), max(x)) for k, x in numbers.items() if len(x) > 1}
+  methods: dict[str, list[list[reader.Row]]] = {}
+  for arm, own in _by_arm(rows).items():
+    if not arm.startswith(design.BASELINE) and _values(own, 'eval_loss'):
+      point = {f'{path}={own[0][path]}' for path in edges}
+      name = ', '.join(x for x in arm.split(', ') if x not in point)
+      methods.setdefault(name, []).append(own)
+  for name, points in methods.items():
+    losses = _values(points[0], 'eval_loss')
+    ties = [x[0] for x in points if _values(x, 'eval_loss') == losses]
+    which = f' for {figures.label(name)}' if name and len(methods) > 1 else ''
+    for path, ends in edges.items():
+      best = ties[0][path]
+      # Values tie if the method does not read the setting.
+      if best in ends and all(x[path] == best for x in ties):
+        yield f'The best {path}, {best}, is at the edge of the grid{which}.'
+
+
 def _notes(
   rows: Sequence[reader.Row], grid: design.Grid, clock: str
 ) -> Iterator[str]:
@@ -118,16 +139,7 @@ def _notes(
     f'The clock is {clock}. Values are means over the seeds, with their range. '
     'The traffic of data parallelism is computed for a ring all-reduce.'
   )
-  on_grid = [x for x in rows if not x['arm'].startswith(design.BASELINE)]
-  best = next(iter(_by_arm(on_grid).values()), [])
-  for path, given in grid.items() if _values(best, 'eval_loss') else ():
-    numbers = [
-      x
-      for x in given
-      if isinstance(x, (int, float)) and not isinstance(x, bool)
-    ]
-    if len(set(numbers)) > 1 and best[0][path] in (min(numbers), max(numbers)):
-      yield f'The best {path}, {best[0][path]}, is at the edge of the grid.'
+  yield from _edges(rows, grid)
   for row in rows:
     if row['status'] == summary.UNFINISHED:
       yield (
@@ -138,7 +150,7 @@ def _notes(
       yield f'{row["arm"]}, seed {row["seed"]}, failed: {row["error"]}'
 
 
-def _unequal_tokens(
+def unequal_tokens(
   runs: Sequence[design.Run],
   totals: Mapping[str, reader.Row],
   baseline: str = 'its baseline',
@@ -184,7 +196,9 @@ def _without_effect(
       yield f'All values of {path} give the same model, so it may have no effect.'
 
 
-class _Results(NamedTuple):
+class Results(NamedTuple):
+  """What the folders of some runs contain."""
+
   rows: list[reader.Row]
   evaluations: list[reader.Row]
   curves: dict[str, list[comparison.Curve]]  # By arm.
@@ -207,18 +221,20 @@ def _against_parallel(
     yield from (x._replace(baseline=by_seed[x.seed]) for x in group)
 
 
-def _gap(
+def gap(
   row: reader.Row, baseline: str, totals: Mapping[str, reader.Row]
 ) -> float | None:
+  """Returns a run's relative excess of held-out loss over its baseline."""
   mine, other = row['eval_loss'], totals.get(baseline, {}).get('eval_loss')
   return (mine - other) / abs(other) if mine is not None and other else None
 
 
-def _read(
+def read_runs(
   runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
-) -> _Results:
+) -> Results:
+  """Reads the folder of each run that has no error."""
   paths = list(dict.fromkeys(path for x in runs for path in x.settings))
-  read = _Results([], [], {}, {})
+  read = Results([], [], {}, {})
   for run in runs:
     name = {'arm': run.arm, 'seed': run.seed} | {
       x: run.settings.get(x) for x in paths
@@ -253,9 +269,9 @@ def _read(
   best = {x.folder: x.baseline for x in _against_parallel(runs, read.totals)}
   for run, row in zip(runs, read.rows, strict=True):
     if run.folder not in incomparable:
-      row['gap'] = _gap(row, run.baseline, read.totals)
+      row['gap'] = gap(row, run.baseline, read.totals)
     if best:
-      row[_PARALLEL_GAP] = _gap(row, best.get(run.folder, ''), read.totals)
+      row[_PARALLEL_GAP] = gap(row, best.get(run.folder, ''), read.totals)
   return read
 
 
@@ -274,13 +290,10 @@ def _metric_curves(
   return {arm: list(x.values()) for arm, x in found.items()}
 
 
-def _write_csv(path: pathlib.Path, rows: Sequence[reader.Row]) -> None:
-  text = io.StringIO()
-  columns = dict.fromkeys(k for x in rows for k in x)
-  writer = csv.DictWriter(text, columns, lineterminator='\n')
-  writer.writeheader()
-  writer.writerows(rows)
-  disk.write_atomic(path, text.getvalue())
+def clock_of(runs: Sequence[design.Run]) -> str:
+  """Returns the word for the time that these runs measure."""
+  is_real = any(x.config.launch.runtime != 'virtual' for x in runs)
+  return 'real' if is_real else 'simulated'
 
 
 def write(
@@ -292,31 +305,33 @@ def write(
   reused: Mapping[str, str] | None = None,
 ) -> tuple[list[reader.Row], str]:
   """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
-  rows, evaluations, curves, totals = _read(runs, workdir, errors)
+  rows, evaluations, curves, totals = read_runs(runs, workdir, errors)
   reused = reused or {}
   pairs = zip(rows, runs, strict=True)
   marked = [row | {'reused': reused.get(x.folder)} for row, x in pairs]
-  _write_csv(workdir / TABLE, marked)
-  _write_csv(workdir / CURVES, evaluations)
-  clock = 'simulated' if runs[0].config.launch.runtime == 'virtual' else 'real'
+  tables.write_csv(workdir / TABLE, marked)
+  tables.write_csv(workdir / CURVES, evaluations)
+  clock = clock_of(runs)
   metrics = _task_metrics(rows)
   titles = {x: f'held-out {x.removeprefix(scalars.EVAL)}' for x in metrics}
   head = [*(x.format(clock=clock) for x in _HEAD), *titles.values()]
   arms, notes = _arms(rows, metrics), list(_notes(rows, grid, clock))
-  notes += reuse.notes(runs, reused)
   further = _baseline_columns(rows)
   head += further
   arms = [(*x, *more) for x, *more in zip(arms, *further.values(), strict=True)]
   against_parallel = [*_against_parallel(runs, totals)]
   warnings = [
-    *_unequal_tokens(runs, totals),
-    *_unequal_tokens(against_parallel, totals, 'the best parallel_* arm'),
+    *unequal_tokens(runs, totals),
+    *unequal_tokens(against_parallel, totals, 'the best parallel_* arm'),
     *_without_effect(runs, grid, totals),
     *earlier_runs.outdated(runs, has_object),
     *earlier_runs.biased(runs, workdir / RUNS, has_object),
   ]
   for line in warnings:
     logs.tell(logs.WARNING, line)
+  cells = [(figures.label(str(x)), *more) for x, *more in arms]
+  tables.write(workdir, head, cells, [*notes, *warnings])
+  notes += reuse.notes(runs, reused)
   charts = [figures.write(curves, workdir, clock)]
   for name in metrics:
     own = _metric_curves(evaluations, curves, name)
@@ -325,9 +340,7 @@ def write(
   sections = (
     page.section('Held-out loss', *charts),
     page.section(
-      'Results',
-      page.table(head, [(figures.label(str(x)), *more) for x, *more in arms]),
-      *(f'<p>{html.escape(x)}</p>' for x in (*warnings, *notes)),
+      'Results', page.table(head, cells), page.paragraphs([*warnings, *notes])
     ),
   )
   disk.write_atomic(workdir / PAGE, page.document('Sweep', sections, _STYLE))

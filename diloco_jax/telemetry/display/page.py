@@ -5,14 +5,23 @@ import html
 from importlib import resources
 import json
 import string
-from typing import Any
+from typing import Any, NamedTuple
 
 _FILES = resources.files('diloco_jax.telemetry.display')
 STYLE = (_FILES / 'page.css').read_text('utf-8')
 
 
+class Link(NamedTuple):
+  """A cell that links to a path, which is relative to the page."""
+
+  path: str
+
+
 def cell_text(value: Any) -> str:
   """A value as escaped text."""
+  if isinstance(value, Link):
+    path = html.escape(value.path)
+    return f'<a href="./{path}">{path}</a>'
   if value is None:
     return '–'
   if isinstance(value, bool):
@@ -42,6 +51,10 @@ def section(title: str, *parts: str) -> str:
   """A section; it says so where there is nothing to show."""
   content = ''.join(parts) or '<p>Nothing was recorded.</p>'
   return f'<section><h2>{html.escape(title)}</h2>{content}</section>'
+
+
+def paragraphs(texts: Iterable[str]) -> str:
+  return ''.join(f'<p>{html.escape(x)}</p>' for x in texts)
 
 
 def charts(*charts: str) -> str:

@@ -1,0 +1,64 @@
+"""Writes the winners of a search as a file of arms, which `--arms` loads."""
+
+from collections.abc import Iterator, Sequence
+import pathlib
+import sys
+
+from diloco_jax import methods
+from diloco_jax.fs import disk
+from diloco_jax.sweeps import tuned
+
+FILE = 'best_arms.py'
+
+
+def caveat(arm: tuned.Arm) -> str:
+  """Returns the mark of an arm whose values may not be its best ones, or ''."""
+  if not arm.searched:
+    return '' if arm.error else 'not tuned'
+  return '' if arm.is_bracketed or arm.error else 'not bracketed'
+
+
+def label(arm: tuned.Arm) -> str:
+  """Returns an arm's name with its mark."""
+  return f'{arm.name} ({caveat(arm)})' if caveat(arm) else arm.name
+
+
+def split(arm: tuned.Arm) -> str:
+  """Returns the name of the data on which an arm's winner was selected."""
+  return 'validation' if arm.has_validation else 'held-out'
+
+
+def import_path(function: object) -> str:
+  """Returns the text that names a function in a config, or a placeholder."""
+  for name, known in methods.METHODS.items():
+    if known is function:
+      return name
+  module = getattr(function, '__module__', '')
+  name = getattr(function, '__name__', '')
+  if getattr(sys.modules.get(module), name, None) is function:
+    return f'{module}:{name}'
+  return 'MODULE:FUNCTION'  # It is a closure, a lambda or a partial function.
+
+
+def _entry(arm: tuned.Arm) -> Iterator[str]:
+  if arm.error:
+    yield f'# {arm.name!r} has no winner, because its search has failed.'
+    return
+  yield f'{arm.name!r}: {{' + (f'  # It is {caveat(arm)}.' * bool(caveat(arm)))
+  for path, given in {**arm.settings, **arm.best}.items():
+    value = import_path(given) if callable(given) else given
+    if callable(given) and str(value).startswith(('__main__:', 'MODULE:')):
+      yield '  # Another program cannot import this function. Define it at the top'
+      yield '  # level of a module, and write its import path here.'
+    yield f'  {path!r}: {value!r},'
+  yield '},'
+
+
+def write(arms: Sequence[tuned.Arm], workdir: pathlib.Path) -> None:
+  """Writes each arm's fixed settings and chosen values to FILE."""
+  entries = ''.join(f'    {line}\n' for x in arms for line in _entry(x))
+  disk.write_atomic(
+    workdir / FILE,
+    '"""The winners of a search, for --arms."""\n\n\n'
+    f'def get_arms():\n  return {{\n{entries}  }}\n',
+  )
