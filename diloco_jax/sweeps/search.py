@@ -25,6 +25,8 @@ _STRIDE_MAX = 3 * OCTAVE
 
 
 class Winner(NamedTuple):
+  """The best point of a search, and whether it has worse neighbors on all sides."""
+
   point: Point
   is_bracketed: bool
 

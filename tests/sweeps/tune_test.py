@@ -200,8 +200,10 @@ def test_an_unknown_metric_is_named(tmp_path):
         'method_args.outer_momentum': Momentum(0.5),
         'sync.period': Log(),
       },
-      'method_args.lr from 0.01, method_args.outer_momentum from 0.5,'
-      ' sync.period from 4',
+      (
+        'method_args.lr from 0.01, method_args.outer_momentum from 0.5,'
+        ' sync.period from 4'
+      ),
     ),
   ],
 )
