@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 import contextlib
+import logging
 import math
 import pathlib
 import re
@@ -27,8 +28,8 @@ _MARKERS = 'os^vDP<>Xp'  # They tell the arms apart without color.
 _SUFFIXES = ('.pdf', '.png', '.svg')
 # The style, the color and the size of each kind of trial.
 _TRIALS = {
-  'others differ': ('o', '0.7', 3), 'another seed': ('+', 'C0', 4),
-  'others as chosen': ('o-', 'C0', 3), 'chosen': ('*', 'C1', 9),
+  'other trials': ('o', '0.7', 3), 'further seeds': ('+', 'C0', 4),
+  'only this value varies': ('o-', 'C0', 3), 'chosen': ('*', 'C1', 9),
   'off the scale': ('d', '0.4', 4), tuned.DIVERGED: ('x', 'C3', 5),
   tuned.FAILED: ('s', 'k', 4),
 }  # fmt: skip
@@ -92,7 +93,7 @@ def over_seeds(curves: Sequence[comparison.Curve]) -> np.ndarray:
 
 @contextlib.contextmanager
 def _figure(
-  stem: pathlib.Path, count: int, columns_max: int
+  stem: pathlib.Path, count: int, columns_max: int, text_lines: int = 0
 ) -> Iterator[tuple[list['Axes'], dict[str, 'Artist']]]:
   """Yields panels and a legend to fill in, and then saves the figure."""
   import matplotlib as mpl
@@ -100,9 +101,14 @@ def _figure(
 
   rows = math.ceil(count / columns_max)
   columns = math.ceil(count / rows)
-  size = _WIDTH_IN, rows * (0.85 + 3 / max(1.5, columns))
+  size = _WIDTH_IN, rows * (0.85 + 3 / max(1.5, columns) + 0.13 * text_lines)
   legend: dict[str, Artist] = {}
-  with mpl.rc_context(_SETTINGS):
+  with mpl.rc_context(_SETTINGS), contextlib.ExitStack() as stack:
+    fonts = logging.getLogger(
+      'fontTools'
+    )  # It logs each table of a PDF's font.
+    stack.callback(fonts.setLevel, fonts.level)
+    fonts.setLevel(logging.ERROR)
     drawing = figure.Figure(size, layout='constrained')
     yield (
       [drawing.add_subplot(rows, columns, k + 1) for k in range(count)],
@@ -128,8 +134,10 @@ def _scale(axis: 'Axis', values: Sequence[float], ratio: float) -> None:
     return
   axis.axes.set(**{f'{axis.axis_name}scale': 'log'})
   steps = (1, 2, 5) if high < 12 * low else (1, 3) if high < 100 * low else (1,)
-  axis.set_major_locator(ticker.LogLocator(subs=steps))
-  axis.set_major_formatter('{x:g}')
+  axis.set_major_locator(ticker.LogLocator(subs=steps, numticks=7))
+  axis.set_major_formatter(
+    lambda x, _: f'{x:g}' if x > 9e-4 else f'{x:.0e}'.replace('-0', '-')
+  )
   axis.set_minor_formatter(ticker.NullFormatter())
 
 
@@ -140,8 +148,12 @@ def draw_curves(
   y_label: str = 'held-out loss',
 ) -> None:
   """Draws each arm's mean, with a band for the range of its seeds."""
-  with _figure(stem, len(panels), 3) as (grid, legend):
-    for axes, panel in zip(grid, panels, strict=True):
+  width = _LINE_CHARACTERS // min(3, len(panels))
+  notes = [
+    [y for x in own.absent for y in textwrap.wrap(x, width)] for own in panels
+  ]
+  with _figure(stem, len(panels), 3, max(map(len, notes))) as (grid, legend):
+    for axes, panel, note in zip(grid, panels, notes, strict=True):
       ends, starts, values = [], [], []
       for k, (arm, own) in enumerate(panel.curves.items()):
         if not (own and all(x.losses for x in own)):
@@ -166,7 +178,7 @@ def draw_curves(
         target = axes.axhline(panel.target, c='0.3', ls=':', lw=0.8, zorder=1)
         legend.pop('target loss', None)  # It comes after all arms.
         legend['target loss'] = target
-      below = '\n'.join([x_label, *panel.absent])
+      below = '\n'.join([x_label, *note])
       axes.set(title=panel.title, xlabel=below, ylabel=y_label)
 
 
@@ -185,13 +197,13 @@ def _draw_search(
     value, score = trial.values[path], trial.score
     if score is None or abs(score - best) > limit:
       kind = 'off the scale' if trial.status == tuned.OK else trial.status
-      groups[kind].append((value, float(not maximize)))
+      groups[kind].append((value, 0.04 if maximize else 0.96))
       continue
     shown.append(score)
     if trial.confirms:
-      groups['another seed'].append((value, score))
+      groups['further seeds'].append((value, score))
       continue
-    kind = 'others as chosen' if differing <= {path} else 'others differ'
+    kind = 'only this value varies' if differing <= {path} else 'other trials'
     groups[kind].append((value, score))
     if not differing:
       groups['chosen'].append((value, score))
@@ -205,7 +217,7 @@ def _draw_search(
         *zip(*sorted(points), strict=True), style, c=color, ms=size,
         transform=place, clip_on=False,
       )  # fmt: skip
-  axes.margins(0.1, 0.15)
+  axes.margins(0.1, 0.2)
   _scale(axes.xaxis, [x.values[path] for x in arm.trials], 3.9)
   _scale(axes.yaxis, shown, 10)
   return legend
@@ -222,7 +234,7 @@ def draw_trials(stem: pathlib.Path, found: tuned.Comparison) -> bool:
     for axes, (arm, path) in zip(grid, pairs, strict=True):
       legend |= _draw_search(axes, arm, path, found.goal.maximize)
       mark = [f'({x})' for x in [winners.caveat(arm)] if x]
-      axes.set_title('\n'.join([*textwrap.wrap(arm.name, 24), *mark]))
+      axes.set_title('\n'.join([*textwrap.wrap(arm.name, 22), *mark]))
       axes.set(
         xlabel=short(path), ylabel=title(found.goal.metric, winners.split(arm))
       )

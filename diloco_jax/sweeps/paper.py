@@ -23,6 +23,7 @@ from diloco_jax.version import __version__
 
 PAGE = 'tune.html'
 _MEANS = ('wall_s', 'tokens_trained', 'bytes_up', 'bytes_down')
+_OF_A_RUN = ('scenario', 'arm', 'bracketed', 'seed', 'status', 'eval_loss')
 _STYLE = 'body{max-width:80rem}figure{max-width:56rem;margin:1rem 0}'
 _CAVEATS = {
   'not bracketed': 'the search has not found a worse value on each side of the'
@@ -79,7 +80,7 @@ def _row(
     **dict.fromkeys(('gap', 'baseline', 'target_loss', 'time_to_target_s')),
     **{key: _mean([x[key] for x in found]) for key in _MEANS},
     'best': dict(arm.best),
-    'bracketed': arm.is_bracketed if arm.searched else None,
+    'bracketed': winners.bracketed(arm),
     'trials': sum(not x.confirms for x in arm.trials),
     'selected_on': winners.split(arm) if arm.searched else None,
     'error': None if found else arm.error or next(errors, None),
@@ -109,7 +110,9 @@ def _add_targets(
   rows: Sequence[Row], read: results.Results, target: float | None
 ) -> None:
   """Fills in the target loss of one scenario, and each arm's time to it."""
-  curves = {x['arm']: read.curves[x['arm']] for x in rows if not x['error']}
+  curves = {
+    x['arm']: read.curves[x['arm']] for x in rows if x['status'] == tuned.OK
+  }
   if target is None:
     runs = (x for own in curves.values() for x in own)
     losses = ([y for y in x.losses if y is not None] for x in runs)
@@ -132,7 +135,7 @@ def _add_gaps(
     if design.is_parallel(x)
     or totals.get(x.folder, {}).get('preset') == presets.DATA_PARALLEL
   }
-  finished = [x for x in rows if not x['error']]
+  finished = [x for x in rows if x['status'] == tuned.OK]
   choose = max if comparison.goal.maximize else min
   rivals = [x for x in finished if x['arm'] in parallel]
   if not rivals:
@@ -164,8 +167,8 @@ def _cells(
   row: Row, arm: tuned.Arm, goal: tuned.Goal, clock: str
 ) -> dict[str, str]:
   """Returns a row as it is shown, by the titles of its columns."""
-  is_late = not row['error'] and row['time_to_target_s'] is None
-  chosen = (f'{figures.short(k)}={x:.3g}' for k, x in arm.best.items())
+  is_late = row['status'] == tuned.OK and row['time_to_target_s'] is None
+  chosen = (f'{figures.short(k)}={x:g}' for k, x in arm.best.items())
   return {
     'scenario': row['scenario'],
     'arm': winners.label(arm),
@@ -198,8 +201,11 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
     f' {"higher" if goal.maximize else "lower"} is better). Each search had at'
     f' most {comparison.trials} trials{where * (len(comparison.scenarios) > 1)}.'
   )
+  labels = {x.name: winners.label(x) for x in comparison.arms}
   baselines = dict.fromkeys(comparison.scenarios, 'none')
-  baselines |= {x['scenario']: x['baseline'] for x in rows if x['baseline']}
+  baselines |= {
+    x['scenario']: labels[x['baseline']] for x in rows if x['baseline']
+  }
   if any(x['baseline'] for x in rows):
     yield (
       'The gap is the relative difference from the mean of the best data-parallel'
@@ -213,7 +219,8 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
     yield (
       f'The target is a held-out loss of {_by_scenario(targets)}'
       f'{default * (goal.target is None)}. The time at which a run first reaches'
-      ' it is interpolated linearly between evaluations, and averaged over the seeds.'
+      ' it is interpolated linearly between evaluations, is never before the first'
+      ' one, and is averaged over the seeds.'
     )
   yield 'MB sent is what all workers upload, or send in a ring all-reduce.'
   splits = {x['selected_on'] for x in rows}
@@ -246,10 +253,24 @@ def _trial_rows(arms: Sequence[tuned.Arm]) -> list[Row]:
   ]
 
 
-def _linked(rows: Sequence[Row], head: Sequence[str]) -> str:
+def _linked(rows: Sequence[Row], keys: Sequence[str]) -> str:
   """Returns an HTML table of runs, with a link to the folder of each."""
+  head = [x for x in dict.fromkeys(keys) if x != 'workdir']
   cells = [[*(x.get(k) for k in head), page.Link(x['workdir'])] for x in rows]
   return page.table([*head, 'folder'], cells)
+
+
+def _panel(
+  comparison: tuned.Comparison, rows: Sequence[Row], read: results.Results
+) -> figures.Panel:
+  """Returns one scenario's panel, in which only an arm with a result has curves."""
+  named = dict(zip(map(winners.label, comparison.arms), rows, strict=True))
+  return figures.Panel(
+    {k: [] if x['error'] else read.curves[x['arm']] for k, x in named.items()},
+    rows[0]['scenario'] if len(comparison.scenarios) > 1 else '',
+    rows[0]['target_loss'],
+    [f'{k}: {_score(x)}' for k, x in named.items() if x['error']],
+  )
 
 
 def _figures(
@@ -324,17 +345,13 @@ def write(
       row['status'] = _outcome(comparison, run, read.totals)[0]
       row['gap'] = results.gap(row, run.baseline, read.totals)
       row['reused'] = comparison.reused.get(run.folder)
+      row['bracketed'] = winners.bracketed(arms[run.arm])
       finals.append({'scenario': scenario} | row)
     evaluations += [{'scenario': scenario} | x for x in read.evaluations]
-    curves = {
-      winners.label(arms[x['arm']]): [] if x['error'] else read.curves[x['arm']]
-      for x in own
-    }
-    absent = [f'{x["arm"]}: {_score(x)}' for x in own if x['error']]
-    name = scenario if len(comparison.scenarios) > 1 else ''
-    panels.append(figures.Panel(curves, name, own[0]['target_loss'], absent))
+    panels.append(_panel(comparison, own, read))
     rows += own
-    all_runs += runs
+    where = f' in "{scenario}"' * (len(comparison.scenarios) > 1)
+    all_runs += [x._replace(arm=x.arm + where) for x in runs]
 
   clock, trials = results.clock_of(all_runs), _trial_rows(comparison.arms)
   shown = [_cells(x, arms[x['arm']], comparison.goal, clock) for x in rows]
@@ -349,20 +366,16 @@ def write(
   tables.write_csv(workdir / results.CURVES, evaluations)
   winners.write(comparison.arms, workdir)
   notes += reuse.notes(all_runs, comparison.reused)
-  columns = [
-    k for k in dict.fromkeys(k for x in trials for k in x) if k != 'workdir'
-  ]
   sections = (
     page.section('Results', page.table(head, cells), page.paragraphs(notes)),
     _figures(comparison, panels, clock, workdir),
     _provenance(comparison),
     page.section(
       'Runs',
-      _linked(finals, ('scenario', 'arm', 'seed', 'status', 'eval_loss')),
-      page.folded('Trials', _linked(trials, columns)),
+      _linked(finals, _OF_A_RUN),
+      page.folded('Trials', _linked(trials, [k for x in trials for k in x])),
     ),
   )
-  disk.write_atomic(
-    workdir / PAGE, page.document('Comparison', sections, _STYLE)
-  )
+  document = page.document('Comparison', sections, _STYLE)
+  disk.write_atomic(workdir / PAGE, document)
   return rows, '\n'.join([comparison_lib.as_text(head, cells), '', *notes])

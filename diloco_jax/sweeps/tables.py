@@ -74,6 +74,7 @@ def _markdown(cell: object) -> str:
 
 def _latex(cell: object) -> str:
   text = re.sub('-(?=-)', '-{}', _text(cell).translate(_LATEX))
+  text = re.sub('"([^"]*)"', r"``\1''", text)
   return re.sub(r'(?<![^ (])-(?=\d)', '$-$', text)
 
 
@@ -99,6 +100,6 @@ def write(
     'columns': 'l' * len(head),
     'head': ' &\n'.join(map(_latex_title, head)),
     'body': '\n'.join(' & '.join(map(_latex, x)) + r' \\' for x in rows),
-    'notes': '\n'.join(map(_latex, notes[1:])),
+    'notes': '\n'.join(_latex(x).removesuffix('.') + '.' for x in notes[1:]),
   }
   disk.write_atomic(workdir / 'table.tex', _LATEX_TABLE % parts)

@@ -11,11 +11,16 @@ from diloco_jax.sweeps import tuned
 FILE = 'best_arms.py'
 
 
+def bracketed(arm: tuned.Arm) -> bool | None:
+  """Returns whether the winner is bracketed, or None if nothing was searched."""
+  return arm.is_bracketed if arm.searched else None
+
+
 def caveat(arm: tuned.Arm) -> str:
   """Returns the mark of an arm whose values may not be its best ones, or ''."""
-  if not arm.searched:
-    return '' if arm.error else 'not tuned'
-  return '' if arm.is_bracketed or arm.error else 'not bracketed'
+  if arm.error or bracketed(arm):
+    return ''
+  return 'not bracketed' if arm.searched else 'not tuned'
 
 
 def label(arm: tuned.Arm) -> str:
