@@ -1,4 +1,14 @@
-"""Unpacks the runs that the releases stored."""
+"""Unpacks the runs that the releases stored.
+
+Each folder's `write_runs.py` wrote its runs in `/tmp/run`, with copies of the folder's
+other files and with a checkout of that commit on `PYTHONPATH`. From version 0.4.0 on,
+that includes the config and the corpus of `d643459/`. The two oldest runs come from
+this command, and the second has a token folder from `tokenize` and the objects of
+`write_bucket.py` beside it:
+
+  python -m diloco_jax train --config=config.py --workdir=run
+    --config.chaos=faults.py --config.launch.step_floor_ms=1000
+"""
 
 import atexit
 import functools
