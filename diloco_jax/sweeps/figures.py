@@ -186,9 +186,11 @@ def _draw_search(
   axes: 'Axes', arm: tuned.Arm, path: str, maximize: bool
 ) -> dict[str, 'Artist']:
   """Draws the score against one value, and returns the entries of the legend."""
-  scores = [x.score for x in arm.trials if x.score is not None]
+  first = [x for x in arm.trials if not x.confirms]
+  scores = [x.score for x in first if x.score is not None]
   best = (max if maximize else min)(scores, default=0.0)
   distances = [abs(x - best) for x in scores if x != best] or [0.0]
+  # A trial that has nearly diverged would flatten all others.
   limit = max(abs(best), 5 * statistics.median_low(distances))
   groups: dict[str, list[tuple[float, float]]] = {x: [] for x in _TRIALS}
   shown = []

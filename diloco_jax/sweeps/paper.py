@@ -117,7 +117,9 @@ def _add_targets(
     runs = (x for own in curves.values() for x in own)
     losses = ([y for y in x.losses if y is not None] for x in runs)
     target = max((min(x) for x in losses if x), default=None)
-  for row in rows if target is not None else ():
+  if target is None:
+    return
+  for row in rows:
     times = [_time_to(target, x) for x in curves.get(row['arm'], ())]
     row.update(target_loss=target, time_to_target_s=_mean(times))
 
@@ -328,7 +330,8 @@ def write(
   finals: list[Row] = []
   evaluations: list[Row] = []
   all_runs: list[design.Run] = []
-  panels, warnings = [], []
+  warnings: list[str] = []
+  panels = []
   for scenario in comparison.scenarios:
     runs = [
       x._replace(arm=name, baseline='')
@@ -356,7 +359,7 @@ def write(
   clock, trials = results.clock_of(all_runs), _trial_rows(comparison.arms)
   shown = [_cells(x, arms[x['arm']], comparison.goal, clock) for x in rows]
   head = list(shown[0])[len(comparison.scenarios) == 1 :]
-  cells = [tuple(x[k] for k in head) for x in shown]
+  cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   notes = [*_notes(comparison, rows), *warnings]
   tables.write(workdir, head, cells, notes)
   flat = [{k: y for k, y in x.items() if k != 'best'} | x['best'] for x in rows]
