@@ -253,13 +253,18 @@ class Island:
     wait.explain(f'the syncer ({trouble})' if trouble else what)
 
   def log_to(
-    self, writer: MetricsWriter | None, clock: Callable[[], float] | None = None
+    self,
+    writer: MetricsWriter | None,
+    clock: Callable[[], float] | None = None,
+    *,
+    brief: bool = False,
   ) -> None:
     """Logs every step from now on; call it after joining.
 
     Args:
       writer: Is closed with the island. None discards metrics without warning.
       clock: Seconds since the start of the run; by default the island's clock.
+      brief: Whether slow steps share a row too, as with `metrics.brief`.
     """
     rows = writer and IslandMetrics(
       writer,
@@ -267,6 +272,7 @@ class Island:
       clock or self._clock.now,
       step=self.finished_step,
       tokens=self.finished_tokens,
+      brief=brief,
     )
     self._log.open(rows, self.finished_step)
 

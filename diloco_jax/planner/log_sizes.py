@@ -21,15 +21,15 @@ def total(run: RunConfig, parameters: int, step_s: float | None) -> int:
   """
   metrics = run.metrics
   islands = run.island_count
-  rows = run.steps * (islands + run.sync.shards * (step_s or 1.0))
+  island_rows = islands / 10 if metrics.brief else islands
+  rows = run.steps * (island_rows + run.sync.shards * (step_s or 1.0))
   size = rows * (_ROW_BYTES + metrics.tensorboard * _TENSORBOARD_ROW_BYTES)
   periods = run.steps / run.sync.period
   decisions = (
     periods * run.sync.fragments * (_MERGE_BYTES + islands * _DECISION_BYTES)
   )
-  events = (
-    0.0 if run.is_one_program else 2.0 * run.steps * islands * _EVENT_BYTES
-  )
+  has_events = not (run.is_one_program or metrics.brief)
+  events = 2.0 * run.steps * islands * _EVENT_BYTES if has_events else 0.0
   if metrics.tape_segment_mb:
     decisions /= _COMPRESSION
     each_mb = metrics.tape_segment_mb + metrics.tape_replay_mb / _COMPRESSION

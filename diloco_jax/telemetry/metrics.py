@@ -24,6 +24,7 @@ from diloco_jax.telemetry import scalars
 STEPS_MAX = 10  # steps in a row
 # Of a row. Steps of a quarter of a second and more have rows of their own.
 AGE_MAX_S = 0.2
+_STEADY_FACTOR = 1.25  # Between the times of two steps at a steady pace.
 QUEUE_MAX = 64  # rows waiting to be written
 TENSORBOARD_FLUSH_S = 5.0
 _REOPEN_S = 60.0  # After a failure to write an event file.
@@ -163,13 +164,14 @@ class _Fold:
   """The steps of the next row."""
 
   __slots__ = (
-    'age_s', 'at_s', 'began_s', 'data', 'exchange_s', 'loss_sum', 'losses', 'metrics',
-    'state', 'step', 'steps', 'time_s', 'tokens',
+    'age_s', 'at_s', 'began_s', 'data', 'exchange_s', 'is_steady', 'loss_sum', 'losses',
+    'metrics', 'state', 'step', 'steps', 'time_s', 'tokens',
   )  # fmt: skip
 
   def __init__(self, began_s: float, state: str) -> None:
     self.began_s = self.at_s = began_s
     self.state = state
+    self.is_steady = True
     self.steps = self.losses = 0
     self.loss_sum = self.exchange_s = self.time_s = 0.0
     self.step = self.tokens = 0
@@ -191,6 +193,9 @@ class IslandMetrics:
   A step that follows a pause longer than a row gets its own row, so that the
   gap can be seen. A row without steps tells of a state, or of a time in which
   the device finished none.
+
+  Brief rows may be older than 0.2 s while their steps keep a steady pace. Stalls
+  and pauses still get their own rows, from which the summary computes goodput.
   """
 
   def __init__(
@@ -202,6 +207,7 @@ class IslandMetrics:
     step: int = 0,
     tokens: int = 0,
     background: bool = True,
+    brief: bool = False,
   ) -> None:
     """Starts the writing thread.
 
@@ -214,9 +220,12 @@ class IslandMetrics:
       background: write from a thread. Without it `step` writes full rows and
         `flush` the rest: for virtual time, where no thread may decide what a
         row holds.
+      brief: Whether to write brief rows.
     """
     self._writer = writer
     self._incarnation = incarnation
+    self._brief = brief
+    self._stepped_at = self._step_time_s = 0.0  # Of the last finished step.
     self._clock = clock
     self._tokens = tokens
     self._step = step
@@ -268,8 +277,9 @@ class IslandMetrics:
       fold = self._fold
       rise = step - (self._step if fold is None else fold.step)
       assert rise >= 0, (step, rise)
+      is_steady = self._brief and self._keeps_pace(now, rise, step_time_s)
       if fold is not None and (
-        now - fold.began_s >= AGE_MAX_S
+        (now - fold.began_s >= AGE_MAX_S and not (is_steady and fold.is_steady))
         or state != fold.state
         or fold.steps + rise > STEPS_MAX
       ):
@@ -279,13 +289,15 @@ class IslandMetrics:
         fold = self._fold = _Fold(now, state)
         self._changed.notify()
       fold.state = state
+      fold.is_steady &= is_steady
       fold.step, fold.tokens = step, tokens
       fold.age_s = anchors_age_s
       fold.data = data
       if exchange_s > fold.exchange_s:
         fold.exchange_s = exchange_s
       if rise:
-        fold.at_s = now
+        fold.at_s = self._stepped_at = now
+        self._step_time_s = step_time_s
         fold.steps += rise
         fold.time_s += step_time_s * rise
         if loss is not None:
@@ -297,6 +309,17 @@ class IslandMetrics:
         self._finish_row()
     if self._thread is None:
       self._write_rows()
+
+  def _keeps_pace(self, now: float, steps: int, step_time_s: float) -> bool:
+    """Returns whether steps took as long as the last one, without a pause."""
+    if not steps:
+      return True
+    longest_s = max(step_time_s, (now - self._stepped_at) / steps)
+    return (
+      longest_s / _STEADY_FACTOR
+      <= self._step_time_s
+      <= step_time_s * _STEADY_FACTOR
+    )
 
   def fork(self, writer: RowWriter) -> 'IslandMetrics':
     """Returns a copy that writes elsewhere. Neither may have a thread."""
@@ -414,7 +437,10 @@ class IslandMetrics:
           if fold is None:
             self._changed.wait()
             continue
-          left_s = fold.began_s + AGE_MAX_S - self._clock()
+          due_s = fold.began_s + AGE_MAX_S
+          if fold.is_steady:  # The row waits until the next step is overdue.
+            due_s = max(due_s, fold.at_s + 2 * self._step_time_s)
+          left_s = due_s - self._clock()
           if left_s <= 0:
             self._finish_row()
           else:

@@ -463,7 +463,26 @@ def an_interrupted_virtual_run_resumes(program, results, share=0.25):
     yield f'after the resume, its loss is {text}'
 
 
+def brief_logs_change_no_result(program, results, share=0.25):
+  """Some reproducible programs run again with `metrics.brief`."""
+  dice = random.Random(f'brief/{programs.digest(program)}')
+  stages = program['stages']
+  is_today = not releases.is_unpacked() and not stages[0].get('by_release')
+  if dice.random() > share or not is_today or programs.uses_real_time(program):
+    return
+  new = running.new_settings(program) | {'metrics.brief': True}
+  found = running.run_apart(program | {'new': new})
+  for stage, full, brief in zip(stages, results, found, strict=False):
+    for name in 'status', 'tokens', 'loss', 'rejected', 'warnings':
+      if brief.get(name) != full.get(name):
+        yield f'{name} has changed from {full.get(name)} to {brief.get(name)}'
+    if stage['runtime'] == 'virtual' and brief.get('train_s'):
+      if abs(brief['train_s'] - full['train_s']) > 0.01 * full['train_s']:
+        yield f'train_s is {brief["train_s"]}, not {full["train_s"]}'
+
+
 PROPERTIES = (
+  brief_logs_change_no_result,
   islands_may_differ_in_their_data,
   rows_may_refer_to_each_other_and_share_their_arrays,
   an_interrupted_virtual_run_resumes,

@@ -67,7 +67,8 @@ def _write_config(program, stage, name):
     del settings['task']  # It is an argument of `run`.
   if stage['runtime'] == 'virtual':
     settings['launch.step_floor_ms'] = 1000.0
-    settings['metrics.tape_replay_mb'] = 0.0  # It halves the time.
+    if not settings.get('metrics.brief'):
+      settings['metrics.tape_replay_mb'] = 0.0  # It halves the time.
   if not programs.is_reproducible(stage):
     settings['launch.step_floor_ms'] = (
       25.0  # The merges keep up with the steps.

@@ -56,6 +56,7 @@ CASES = {
     'metrics.final_eval_tokens': 8, 'metrics.eval_on': 'island',
     'metrics.tape_segment_mb': 0.001,
   }),
+  **_cases({'metrics.tensorboard': True}, {'metrics.brief': True}),
   **_cases({'branch_from': 'parent@24'}, {'data.skip_steps': 4}),
   **_cases({'metrics.profile_steps': '22:24'}, {'metrics.profile_island': 1}),
   **_cases({'inner.optimizer': 'muon'}, {

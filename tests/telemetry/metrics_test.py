@@ -97,6 +97,36 @@ class ResumedCurvesTest(parameterized.TestCase):
     self.assertEqual(shown_steps(folder / 'events'), expected)
 
 
+class BriefRowsTest(parameterized.TestCase):
+  @parameterized.named_parameters(
+    ('steady', [(0.0, 1.0), (0.0, 1.1)] * 12, [1, 10, 10, 3]),
+    ('stall', [(0.0, 1.0)] * 5 + [(0.0, 3.0)] + [(0.0, 1.0)] * 5, [1, 4, 1, 1, 4]),
+    ('pause', [(0.0, 1.0)] * 5 + [(2.0, 1.0)] + [(0.0, 1.0)] * 5, [1, 4, 1, 5]),
+    ('fast and uneven', [(0.0, 0.001), (0.0, 0.01)] * 10, [10, 10]),
+  )  # fmt: skip
+  def test_steady_steps_share_a_row(self, times, expected):
+    clock, writer = Clock(), StandIn()
+    rows = metrics.IslandMetrics(writer, 1, clock, background=False, brief=True)
+    for step, (pause_s, step_s) in enumerate(times, 1):
+      clock.now_s += pause_s + step_s
+      rows.step(step, 8 * step, 1.0, 0.0, step_s)
+    rows.close()
+    self.assertEqual([x['steps'] for x in writer.rows], expected)
+
+  def test_the_thread_writes_a_row_whose_next_step_is_overdue(self):
+    clock, writer = Clock(), StandIn()
+    rows = metrics.IslandMetrics(writer, 1, clock, brief=True)
+    self.addCleanup(rows.close)
+    for step in range(1, 5):
+      clock.now_s += 0.25
+      rows.step(step, 8 * step, 1.0, 0.0, 0.25)
+    clock.now_s += 0.6
+    while len(writer.rows) < 2:
+      self.assertTrue(writer.wrote.wait(WAIT_S))
+      writer.wrote.clear()
+    self.assertEqual([x['steps'] for x in writer.rows], [1, 3])
+
+
 class MetricsWriterTest(absltest.TestCase):
   def setUp(self):
     super().setUp()

@@ -78,6 +78,7 @@ class Records:
           step=start.step,
           tokens=tokens,
           background=False,
+          brief=run.metrics.brief,
         )
       )
       self._opened.callback(self._islands[-1].flush)

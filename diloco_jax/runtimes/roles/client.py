@@ -501,7 +501,7 @@ def _join_loop(
   workdir: str | os.PathLike[str] | None,
 ) -> None:
   join(island, timeout_s)
-  log_own_loop(island, workdir, run.metrics.tensorboard)
+  log_own_loop(island, workdir, run.metrics.tensorboard, run.metrics.brief)
   _warn_if_replaced(params, island, run)
   island.begin(extra)
 

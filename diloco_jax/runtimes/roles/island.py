@@ -238,7 +238,8 @@ def _join(context: Context, parts: _Parts, stopwatch: 'Stopwatch') -> None:
   stopwatch.lap('join_s')
   logs.name_island(island.index)
   stopwatch.write(context.workdir, context.index, island, context.clock)
-  island.log_to(_metrics(context, parts.trainer))
+  writer = _metrics(context, parts.trainer)
+  island.log_to(writer, brief=context.run.metrics.brief)
 
 
 def _close(island: Island) -> None:

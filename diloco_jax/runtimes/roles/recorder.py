@@ -54,7 +54,10 @@ def open_metrics(
 
 
 def log_own_loop(
-  island: Island, workdir: str | os.PathLike[str] | None, tensorboard: bool
+  island: Island,
+  workdir: str | os.PathLike[str] | None,
+  tensorboard: bool,
+  brief: bool = False,
 ) -> None:
   """Makes a joined island log to `workdir`, by the run's clock if it is there.
 
@@ -70,7 +73,8 @@ def log_own_loop(
     got, expected = e.strerror or str(e), 'a writable directory'
     raise UserError([Problem(f'workdir={workdir}', got, expected, '')]) from e
   is_run = RunDir(workdir).started.exists()
-  island.log_to(writer, discovery.clock(workdir).now if is_run else None)
+  clock = discovery.clock(workdir).now if is_run else None
+  island.log_to(writer, clock, brief=brief)
 
 
 def sealing_of(run: RunConfig) -> Sealing:
@@ -78,6 +82,7 @@ def sealing_of(run: RunConfig) -> Sealing:
   return Sealing(
     segment_bytes=math.ceil(run.metrics.tape_segment_mb * 1e6),
     replay_bytes=math.ceil(run.metrics.tape_replay_mb * 1e6),
+    records_events=not run.metrics.brief,
   )
 
 
@@ -94,6 +99,7 @@ class DirectRecorder:
   def __init__(self, path: pathlib.Path, sealing: Sealing | None = None):
     path.parent.mkdir(parents=True, exist_ok=True)
     self._writer = tape.TapeWriter(path, sealing)
+    self._records_events = sealing is None or sealing.records_events
     self._now = 0.0  # of the newest event
     self._digest = ''
     self._has_begun = False
@@ -114,7 +120,8 @@ class DirectRecorder:
     What it decided follows, at the time of the event.
     """
     self._now = event.now
-    self._put((self._now, tape.EVENT, (event, actions), None))
+    if self._records_events:
+      self._put((self._now, tape.EVENT, (event, actions), None))
 
   def close(self) -> None:
     self._put((self._now, tape_records.CLOSED, {}, None))

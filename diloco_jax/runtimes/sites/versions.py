@@ -28,6 +28,7 @@ _NEWER = {
   'inner.muon_bf16': False,
   'sync.island_rule': '',
   'metrics.callback': '',
+  'metrics.brief': False,
 }
 
 

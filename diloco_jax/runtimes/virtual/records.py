@@ -77,6 +77,7 @@ class Records(Observer):
     spikes: Is told of every training loss.
     first_step: The global step of the last evaluation, or of a branch's start.
     resumed_step: The global step of the checkpoint from which the run resumes.
+    brief: Whether ten steps share a row, however long they take.
   """
 
   def __init__(
@@ -90,7 +91,9 @@ class Records(Observer):
     spikes: spike_warnings.Watch | None = None,
     first_step: int = 0,
     resumed_step: int = 0,
+    brief: bool = False,
   ):
+    self._brief = brief
     self._resumed_step = resumed_step
     self._spikes = spikes
     self._sealing = sealing
@@ -150,6 +153,10 @@ class Records(Observer):
       self._tapes[name].append(kind, fields)
       if world.scenario.pool and kind in ('joined', 'lapsed'):
         self._row_at = self._now  # The report draws each change of the pool.
+      if self._brief and kind == 'lapsed':
+        # The summary tells a partition from a freeze by the island's last row.
+        if rows := self._islands.get(island_name(fields['island'])):
+          rows.flush()
       if kind == 'checkpoint_unused':
         logs.decide_warnings({'kind': kind, **dict(fields)})
     if isinstance(new, s.SyncerState):
@@ -216,6 +223,7 @@ class Records(Observer):
       step=before.step,
       tokens=before.step_tokens,
       background=False,
+      brief=self._brief,
     )
 
   def _step(
@@ -267,6 +275,9 @@ class Records(Observer):
     self, global_step: int, params: PyTree = None, *, final: bool
   ) -> None:
     """Evaluates the parameters, or else Θ. No virtual time passes."""
+    if self._brief:  # The held-out curve counts the tokens in the rows so far.
+      for metrics in self._islands.values():
+        metrics.flush()
     found = {}
     with evaluation.only_warning():
       found = self._evaluate(params, global_step, final)

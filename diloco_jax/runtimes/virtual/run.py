@@ -19,6 +19,7 @@ from diloco_jax.config import shards
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import placing
+from diloco_jax.host import shared_cache
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import FAST_REJOIN as FAST_REJOIN
 from diloco_jax.protocol.settings import INTERRUPTED
@@ -131,8 +132,8 @@ class Virtual(execution_lib.Runtime):
     self._checked = virtual_runs.check(asked, run, task, folder, params)
     return virtual_runs.lock(self._checked, params)
 
-  def cache(self, execution: Execution) -> None:
-    return None
+  def cache(self, execution: Execution) -> pathlib.Path | None:
+    return shared_cache.folder()
 
   def restore(self, execution: Execution) -> None:
     self._checkpoints = self._resume = None
@@ -196,6 +197,7 @@ class _Run:
       spike_warnings.Watch(run, self.folder),
       self.resume.evaluated_step if self.resume else first_step,
       self.resume.global_step if self.resume else 0,
+      run.metrics.brief,
     )
 
   def train(

@@ -184,6 +184,7 @@ class Sealing(NamedTuple):
   replay_bytes: int  # Segments that start before this offset keep their events.
   # Called with the next header's digest, just before that header is committed.
   on_seal: Callable[[str], None] | None = None
+  records_events: bool = True  # Otherwise, not even the current file has any.
 
 
 def _seal(path: pathlib.Path, sealing: Sealing) -> None:
