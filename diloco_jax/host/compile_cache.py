@@ -7,6 +7,8 @@ import pathlib
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
+from diloco_jax.host import shared_cache
+
 
 def _set(folder: str | None) -> None:
   jax.config.update('jax_compilation_cache_dir', folder)
@@ -19,6 +21,10 @@ def using(folder: pathlib.Path | None) -> Iterator[None]:
   before = jax.config.values['jax_compilation_cache_dir']
   if before or folder is None:
     yield
+    return
+  if isinstance(folder, shared_cache.Folder):
+    with shared_cache.using(folder):
+      yield
     return
   _set(str(folder))
   try:
