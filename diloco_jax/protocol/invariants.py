@@ -5,11 +5,13 @@ Each function raises InvariantError with a sentence that says what broke.
 
 from collections.abc import Iterator, Sequence
 import itertools
+import math
 import operator
 
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import FREE
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import state as s
 
 _BEING_MERGED = (s.MERGING, s.TAPING)
@@ -38,8 +40,8 @@ def check_syncer(old: s.SyncerState, new: s.SyncerState) -> None:
   if new.rounds is not old.rounds:
     _check_rounds(old, new)
   if new.islands is not old.islands:
-    for key, island in new.islands.items():
-      before_island = old.islands.get(key)
+    for key in columns.changed(old.islands, new.islands):
+      island, before_island = new.islands[key], old.islands.get(key)
       if before_island is not island and before_island is not None:
         _check_known_island(before_island, island)
   if new.merges - old.merges not in (0, 1):
@@ -97,16 +99,19 @@ def _check_rounds(old: s.SyncerState, new: s.SyncerState) -> None:
     if len(set(merging)) != len(merging):
       _broken('two merges of one fragment at once')
   for key, rnd in new.rounds.items():
-    if old.rounds.get(key) is not rnd:
-      _check_round(rnd)
+    if (before := old.rounds.get(key)) is not rnd:
+      _check_round(rnd, before.members if before else ())
 
 
-def _check_round(rnd: s.Round) -> None:
-  before = -1
-  for member in rnd.members:
-    if member.island <= before:
+def _check_round(rnd: s.Round, checked: Sequence[s.Member]) -> None:
+  members = rnd.members
+  is_same_size = len(checked) == len(members)
+  for k in changed(checked, members) if is_same_size else range(len(members)):
+    member = members[k]
+    before = members[k - 1].island if k else -1
+    after = members[k + 1].island if k + 1 < len(members) else math.inf
+    if not before < member.island < after:
       _broken(f'{rnd.id}: members not in order')
-    before = member.island
     if member.status in (s.CONTRIBUTED, s.INSPECTING):
       c = member.contribution
       if (

@@ -55,6 +55,7 @@ FAST = {
   'take_back_too_old_a_version': 'MergedWorkComesBack',
   'forget_the_steps_of_earlier_incarnations': 'BudgetIsKept',
   'step_through_the_drain': 'DrainNeedsNoSteps',
+  'forget_stale_values_in_a_copy': 'ColumnsEqualAScan',
 }
 
 

@@ -12,7 +12,11 @@ step do the same if a trace decides their number. An island whose batches end ta
 further step, and the run also ends once that holds for all live islands.
 """
 
+from collections.abc import Mapping
+
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s
@@ -24,24 +28,40 @@ _LEVEL_STEPS = 3  # Islands are level if they differ by at most these steps,
 _LEVEL_SHARE = 0.05  # or by at most a period and this share of the run.
 
 
+def _sharing(
+  island: s.Island, accounts: Mapping[int, sample_ranges.Account]
+) -> tuple[str | None, bool] | None:
+  """Returns the data set whose budget it can share, and whether it has restarted."""
+  if island.is_evaluator or island.report.seq < 0:
+    return None
+  key = accounts[island.id].key if island.report.shares_budget else None
+  return key, island.incarnation > 1
+
+
+def _level_step(island: s.Island) -> int | None:
+  is_known = not island.is_evaluator and island.report.seq >= 0
+  is_there = is_known and island.status in (s.READY, s.LIVE)
+  return island.report.step if is_there else None
+
+
 def _begins_to_share(turn: Turn) -> bool:
   """Returns whether islands on a fixed schedule can and must share their budget."""
   state, settings = turn.state, turn.settings
-  islands = [
-    x for x in turn.islands.values() if not x.is_evaluator and x.report.seq >= 0
-  ]
-  data_sets = {state.ledger.accounts[x.id].key for x in islands}
-  if len(data_sets) != 1 or not all(x.report.shares_budget for x in islands):
+  kinds = turn.column(_sharing, state.ledger.accounts).groups
+  if not 0 < len(kinds) <= 2:  # One data set makes at most two kinds.
     return False
-  if state.incarnation > 1 or any(x.incarnation > 1 for x in islands):
+  data_sets = {key for key, _ in kinds}
+  if len(data_sets) != 1 or None in data_sets:
+    return False
+  if state.incarnation > 1 or any(restarted for _, restarted in kinds):
     return True
   if not state.first_start.started:
     return False
-  steps = [x.report.step for x in islands if x.status in (s.READY, s.LIVE)]
+  steps = turn.column(_level_step).groups
+  if sum(map(len, steps.values())) != settings.islands:
+    return True
   allowed = min(settings.period, _LEVEL_SHARE * settings.own_steps)
-  return len(steps) != settings.islands or max(steps) - min(steps) > max(
-    _LEVEL_STEPS, allowed
-  )
+  return max(steps) - min(steps) > max(_LEVEL_STEPS, allowed)
 
 
 def count(turn: Turn) -> None:
@@ -105,14 +125,14 @@ def is_closing(turn: Turn, island: s.Island) -> bool:
   )
 
 
+def _reports_closing(island: s.Island) -> bool:
+  return island.report.closing and columns.is_live(island)
+
+
 def is_work_left_behind(turn: Turn) -> bool:
   """Returns whether a closing island has steps that a fragment still lacks."""
-  for island in turn.live():
-    if (
-      not island.report.closing
-      or not island.peer
-      or not is_closing(turn, island)
-    ):
+  for island in turn.where(_reports_closing):
+    if not island.peer or not is_closing(turn, island):
       continue
     if not uploads.answers_promptly(turn, island):
       continue

@@ -215,7 +215,8 @@ def _ask_again(turn: Turn, island: int) -> None:
   for rnd in list(turn.rounds.values()):
     if rnd.phase != s.COLLECTING:
       continue
-    if island in [x.island for x in rnd.members if x.status == s.PENDING]:
+    member = rnd.member(island)
+    if member and member.status == s.PENDING:
       rounds.ask_members(turn, rnd.id)
 
 

@@ -28,17 +28,16 @@ def current(turn: Turn) -> m.Progress:
 
 def _per_step(turn: Turn, island: s.Island) -> m.Progress:
   """Returns how far the run advances during one step of an island."""
-  settings, islands = turn.settings, speeds.working(turn) or [island]
+  settings, own_s = turn.settings, island.speed.usual_s
   if turn.state.counts_steps:
-    steps = (
-      sum(island.speed.usual_s / x.speed.usual_s for x in islands)
-      / settings.islands
-    )
+    times = speeds.working_step_times(turn) or [own_s]
+    steps = sum([own_s / x for x in times]) / settings.islands
   else:
-    steps = island.speed.usual_s / speeds.pace_s(islands)
+    steps = own_s / speeds.pace_s(speeds.working(turn) or [island])
   fraction = steps / turn.state.length
   if settings.token_budget > 0:
-    tokens = island.speed.usual_s * sum(map(speeds.tokens_per_s, islands))
+    islands = speeds.working(turn) or [island]
+    tokens = own_s * sum(map(speeds.tokens_per_s, islands))
     fraction = max(fraction, tokens / settings.token_budget)
   return m.Progress(steps, fraction)
 

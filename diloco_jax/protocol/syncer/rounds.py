@@ -15,6 +15,7 @@ import dataclasses
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import merging
@@ -160,7 +161,7 @@ def _carry(turn: Turn, index: int, fragment: int) -> None:
     return
   uploads.put(turn, index, fragment, None)
   c = dataclasses.replace(upload.contribution, round=rnd.id)
-  if all(x.island != index for x in rnd.members):
+  if rnd.member(index) is None:
     members = (*rnd.members, s.Member(index, c.incarnation, carried=True))
     turn.round(rnd.id, members=tuple(sorted(members, key=lambda x: x.island)))
     turn.note('carried', round=rnd.id, island=index, incarnation=c.incarnation)
@@ -170,9 +171,7 @@ def _carry(turn: Turn, index: int, fragment: int) -> None:
 def _inspect(turn: Turn, c: m.Contribution) -> None:
   """Has a contribution inspected for its round, or refuses it."""
   rnd = turn.rounds.get(c.round)
-  member = None
-  if rnd is not None:
-    member = next((x for x in rnd.members if x.island == c.island), None)
+  member = rnd.member(c.island) if rnd else None
   if member is not None and member.status in (s.INSPECTING, s.CONTRIBUTED):
     turn.release(c.payload)  # a repeat of what is already here
     return
@@ -228,7 +227,7 @@ def on_inspected(turn: Turn, event: a.Inspected) -> None:
   rnd = turn.rounds.get(event.round)
   if rnd is None:
     return
-  member = next((x for x in rnd.members if x.island == event.island), None)
+  member = rnd.member(event.island)
   if member is None or member.status != s.INSPECTING:
     return
   contribution = member.contribution
@@ -250,9 +249,8 @@ def on_declined(turn: Turn, message: m.Declined) -> None:
   rnd = turn.rounds.get(message.round)
   if rnd is None or rnd.phase != s.COLLECTING:
     return
-  for member in rnd.members:
-    if member.island != message.island or member.status != s.ASKED:
-      continue
+  member = rnd.member(message.island)
+  if member and member.status == s.ASKED:
     if member.incarnation == message.incarnation:
       turn.member(rnd, member.island, status=s.DECLINED, why='no_steps')
       evaluate(turn, message.round)
@@ -393,7 +391,6 @@ def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
     turn.end_round(rnd.id)
     if not rnd.drain:
       slot_order.skip_or_retry(turn, rnd)
-  live = turn.live()
   turn.note(
     'round_closed',
     round=rnd.id,
@@ -403,14 +400,18 @@ def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
     members=len(rnd.members),
     contributed=len(rnd.contributed),
     left_out=left_out,
-    live=len(live),
-    participating=sum(x.participating for x in live),
+    live=turn.live_count(),
+    participating=turn.column(_participates).total,
     duration_s=round(turn.now - rnd.opened_at, 6),
     grace_s=round(rnd.grace_s, 6),
     global_step=turn.state.global_step,
   )
   if reason != s.EMPTY:
     merging.merge_next(turn, rnd.fragment)
+
+
+def _participates(island: s.Island) -> bool:
+  return columns.is_live(island) and island.participating
 
 
 def on_started(turn: Turn, index: int) -> None:

@@ -7,9 +7,12 @@ from typing import Any
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
+
+_Accounts = Mapping[int, sample_ranges.Account]
 
 
 def spent_step(turn: Turn, island: s.Island) -> int:
@@ -45,20 +48,28 @@ def counted_step(turn: Turn, island: s.Island) -> int:
   return spent_step(turn, island)
 
 
+def _steps_if_connected(
+  island: s.Island, accounts: _Accounts
+) -> int | str | None:
+  """Returns an island's counted steps, or 'away' if they depend on the merges."""
+  account = accounts.get(island.id)
+  if account is None or not account.ranges:
+    return None
+  if island.status != s.LIVE or not island.peer:
+    return 'away'
+  newest = max(island.report.step, island.report.dispatched)
+  return max(0, newest - account.since)
+
+
 def counted_steps(turn: Turn) -> int:
   """Sums `counted_step` over the steps that are in no stint, after every event."""
-  total, islands = 0, turn.islands
-  for index, account in turn.state.ledger.accounts.items():
-    if not account.ranges:
-      continue
-    island = islands[index]
-    if island.status == s.LIVE and island.peer:  # This saves most of the calls.
-      step, dispatched = island.report.step, island.report.dispatched
-      newest = step if step > dispatched else dispatched
-    else:
-      newest = counted_step(turn, island)
-    if newest > account.since:
-      total += newest - account.since
+  accounts = turn.state.ledger.accounts
+  steps = turn.column(_steps_if_connected, accounts)
+  total = steps.total
+  has_merges = any(x.included for x in turn.fragments)
+  if has_merges or turn.rounds or turn.state.recovering:
+    for k in steps.groups.get('away', ()):
+      total += max(0, spent_step(turn, turn.islands[k]) - accounts[k].since)
   return total
 
 
@@ -194,6 +205,8 @@ def _displace(turn: Turn, island: s.Island) -> None:
 def free_a_shard(turn: Turn, newcomer: int) -> None:
   """Frees an absent island's shard of undeclared data, if the newcomer has none."""
   ledger = turn.state.ledger
+  if len(ledger.accounts) < turn.settings.lanes:
+    return
   owners = [
     turn.islands[k]
     for k, x in ledger.accounts.items()
@@ -305,15 +318,24 @@ def _shortfalls(
   return needed, spare
 
 
+def _data_without_lane(island: s.Island, accounts: _Accounts) -> str | None:
+  """Returns the data set of a connected borrower that has no lane."""
+  if not island.peer or _position(island, accounts) is None:
+    return None
+  account = accounts[island.id]
+  return account.key if account.ranges[-1].lane < 0 else None
+
+
 def _supply(turn: Turn, island: s.Island) -> bool:
   """Finds samples for islands that run out; returns whether any of them does."""
   accounts = turn.state.ledger.accounts
-  peers = [x for x in _borrowers(turn, island) if x.peer]
-  have_lanes = all(accounts[x.id].ranges[-1].lane >= 0 for x in peers)
+  lacking = turn.column(_data_without_lane, accounts).groups
+  have_lanes = accounts[island.id].key not in lacking
   if (have_lanes and not turn.settings.epochs) or not data_sets.is_divided(
     turn, island.id
   ):
     return False
+  peers = [x for x in _borrowers(turn, island) if x.peer]
   needed, spare = _shortfalls(turn, peers)
   unit, missing = _common_batch(turn, island), 0
   for x in peers:
@@ -364,6 +386,15 @@ def _lend(turn: Turn, island: s.Island, count: int) -> bool:
   return False
 
 
+def _position(island: s.Island, accounts: _Accounts) -> tuple[str, int] | None:
+  """Returns the data set of a live borrower, and how far it has read its lane."""
+  account = accounts.get(island.id)
+  if account is None or not account.borrows or not columns.is_live(island):
+    return None
+  unread = account.cut(island.report.step)[1]
+  return (account.key, unread[-1].begin) if unread else None
+
+
 def _arrears(
   turn: Turn, island: s.Island, account: sample_ranges.Account
 ) -> int:
@@ -373,14 +404,13 @@ def _arrears(
   """
   ledger = turn.state.ledger
   own = account.after(island.report.dispatched).ranges
-  readers = [
-    ledger.accounts[x.id].after(x.report.step) for x in _borrowers(turn, island)
-  ]
-  leader = max(readers, key=lambda x: x.ranges[-1].begin)
+  readers = turn.column(_position, ledger.accounts).groups
+  furthest = max(begin for key, begin in readers if key == account.key)
+  leader = ledger.accounts[min(readers[account.key, furthest])]
   pool = ledger.pool_of(account.key)
   # Islands without a lane may have read far into a free one.
   ahead = [x.begin for x in pool if x.is_open and account.key]
-  count = max([leader.ranges[-1].begin, *ahead]) - own[-1].begin
+  count = max([furthest, *ahead]) - own[-1].begin
   if own[-1].lane < 0 or not _batches_in(turn, account, own[-1]):
     return 0
   if len(own) > 1 or count < ARREARS * turn.settings.period * leader.batch:

@@ -24,6 +24,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.policies.base import at_its_end
+from diloco_jax.protocol.syncer.policies.base import unfinished_slots
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -44,7 +45,7 @@ def maybe_drain(turn: Turn) -> None:
     reason = 'steps'
   elif 0 <= tokens <= state.tokens_merged:
     reason = 'token_budget'
-  elif is_fixed:
+  elif is_fixed and not unfinished_slots(turn):
     live = turn.live()
     if live and all(at_its_end(turn, x) for x in live):
       reason = 'steps'

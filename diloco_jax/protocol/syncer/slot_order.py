@@ -19,7 +19,7 @@ def upcoming(turn: Turn) -> int | None:
   is_busy = slot % len(turn.fragments) in [
     x.fragment for x in turn.rounds.values()
   ]
-  return None if is_busy or not turn.live() else slot
+  return None if is_busy or not turn.live_count() else slot
 
 
 def is_paid(turn: Turn, slot: int) -> bool:

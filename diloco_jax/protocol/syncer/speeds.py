@@ -8,6 +8,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import catch_up
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -133,6 +134,26 @@ def working(turn: Turn) -> list[s.Island]:
     and turn.now - x.report.stepped_at
     <= (steps + 3 * (x.speed.call_steps - 1)) * x.speed.usual_s
   ]
+
+
+def _usual_s(island: s.Island) -> float | None:
+  is_connected = columns.is_live(island) and island.peer
+  return (island.speed.usual_s or None) if is_connected else None
+
+
+def _working_until(island: s.Island, steps: float) -> float | None:
+  if not (usual_s := _usual_s(island)):
+    return None
+  steps += 3 * (island.speed.call_steps - 1)
+  return island.report.stepped_at + steps * usual_s - columns.MARGIN_S
+
+
+def working_step_times(turn: Turn) -> list[float]:
+  """Returns the step time of each `working` island, usually without a scan."""
+  steps = max(turn.limits.active_steps, turn.settings.period)
+  if turn.now < min(turn.column(_working_until, steps).groups, default=s.NEVER):
+    return list(filter(None, turn.column(_usual_s).values.values()))
+  return [x.speed.usual_s for x in working(turn)]
 
 
 def is_silent(turn: Turn, island: s.Island, least_s: float) -> bool:

@@ -5,6 +5,7 @@ a `Round` for each merge in progress. Every field of the first three is written 
 one rule only, and most are records that `records/` defines and explains.
 """
 
+import bisect
 from collections.abc import Mapping
 
 from diloco_jax.protocol import actions as a
@@ -245,6 +246,16 @@ class Round(Record):
   handle: int = 0
   # The island, norm and steps of each peak that this round has changed.
   peaks: tuple[tuple[int, float, int], ...] = ()
+
+  def place_of(self, island: int) -> int | None:
+    """Returns an island's position among the members, if it is one."""
+    k = bisect.bisect_left(self.members, island, key=lambda x: x.island)
+    is_member = k < len(self.members) and self.members[k].island == island
+    return k if is_member else None
+
+  def member(self, island: int) -> Member | None:
+    place = self.place_of(island)
+    return None if place is None else self.members[place]
 
   @property
   def contributed(self) -> tuple[Member, ...]:

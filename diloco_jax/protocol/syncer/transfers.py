@@ -17,13 +17,18 @@ from diloco_jax.protocol.syncer.turn import Turn
 REPEATS_MAX = 3
 
 
+def _peer(island: s.Island) -> str:
+  return island.peer
+
+
 def on_transferring(turn: Turn, peer: str, message: m.Message) -> None:
   """Handles a message to or from a peer that has advanced but not arrived."""
   if not turn.settings.adaptive_timeouts:
     return
-  island = next((x for x in turn.islands.values() if x.peer == peer), None)
-  if island is None:
+  connected = turn.column(_peer).groups.get(peer)
+  if not connected:
     return
+  island = turn.islands[min(connected)]
   if isinstance(message, m.Broadcast):
     _postpone_resends(turn, island, message.fragment)
   if island.broadcasts.repeats >= REPEATS_MAX:
@@ -65,7 +70,8 @@ def _awaiting(turn: Turn, island: s.Island, status: str) -> list[s.Round]:
     rnd
     for rnd in turn.rounds.values()
     if rnd.phase == s.COLLECTING
-    and any(x.island == island.id and x.status == status for x in rnd.members)
+    and (member := rnd.member(island.id))
+    and member.status == status
   ]
 
 

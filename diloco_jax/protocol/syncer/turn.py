@@ -4,18 +4,20 @@
 and `close` freezes it. The state that went in is never changed.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.immutable import replaced
 from diloco_jax.protocol.syncer import catch_up
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 
 # A slow host copies, digests and decodes this many parameters per second.
 HANDLED_PER_S = 2e7
+_V = TypeVar('_V', bound=Hashable)
 
 
 class Turn:
@@ -36,7 +38,7 @@ class Turn:
     self.fragments: Sequence[s.Fragment] = state.fragments
     self.islands: Mapping[int, s.Island] = state.islands  # by id
     self.rounds: Mapping[m.RoundId, s.Round] = state.rounds
-    self._own_islands: dict[int, s.Island] | None = None
+    self._own_islands: columns.Islands | None = None
     self._own_rounds: dict[m.RoundId, s.Round] | None = None
     self._live: list[s.Island] | None = None  # until an island changes
     self.actions: list[a.Action] = []
@@ -116,13 +118,9 @@ class Turn:
 
   def put_island(self, island: s.Island) -> None:
     """A new island, or a new state of one."""
-    islands = self._own_islands
-    if islands is None:
-      islands = self.islands = self._own_islands = dict(self.islands)
-    is_new = island.id not in islands
-    islands[island.id] = island
-    if is_new:
-      self.islands = self._own_islands = dict(sorted(islands.items()))
+    if self._own_islands is None:
+      self.islands = self._own_islands = columns.Islands(self.islands)
+    self._own_islands.put(island)
     self._live = None
 
   def round(self, round_id: m.RoundId, **fields: Any) -> s.Round:
@@ -142,9 +140,9 @@ class Turn:
     return self._own_rounds
 
   def member(self, rnd: s.Round, island: int, **fields: Any) -> s.Round:
-    members = [
-      replaced(x, fields) if x.island == island else x for x in rnd.members
-    ]
+    members = list(rnd.members)
+    if (place := rnd.place_of(island)) is not None:
+      members[place] = replaced(members[place], fields)
     return self.round(rnd.id, members=tuple(members))
 
   # Small questions.
@@ -154,6 +152,20 @@ class Turn:
     for key, island in self.islands.items():
       if key >= 0 and island.status in statuses:
         yield island
+
+  def column(
+    self, of: Callable[..., _V | None], *given: object
+  ) -> columns.Column[_V]:
+    """Returns `of(island, *given)` for all islands, without a scan."""
+    return columns.column(self.islands, of, given)
+
+  def where(self, test: Callable[..., bool], *given: object) -> list[s.Island]:
+    """Returns the islands that pass a test, by id and without a scan."""
+    found = self.column(test, *given).groups.get(True)
+    return [self.islands[k] for k in sorted(found)] if found else []
+
+  def live_count(self) -> int:
+    return self.column(columns.is_live).total
 
   def live(self) -> list[s.Island]:
     if self._live is None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 import math
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -35,8 +36,7 @@ def _asked(turn: Turn, island: int) -> list[tuple[s.Round, s.Member]]:
   return [
     (rnd, x)
     for rnd in turn.rounds.values()
-    for x in rnd.members
-    if x.island == island and x.status == s.ASKED
+    if (x := rnd.member(island)) and x.status == s.ASKED
   ]
 
 
@@ -91,11 +91,14 @@ def answers_promptly(turn: Turn, island: s.Island) -> bool:
 # Asking.
 
 
+def _is_slow(island: s.Island) -> bool:
+  is_limited = island.speed.limit not in ('', s.DATA)
+  return is_limited and columns.is_live(island) and bool(island.peer)
+
+
 def request_due(turn: Turn) -> None:
   """Asks slow islands for what would arrive just in time for its round."""
-  slow = [
-    x for x in turn.live() if x.speed.limit not in ('', s.DATA) and x.peer
-  ]
+  slow = turn.where(_is_slow)
   if not slow or not turn.state.pace.opened_at or turn.state.phase != s.OPEN:
     return
   gap_s = speeds.interval_s(turn)
@@ -132,10 +135,9 @@ def _has_room(turn: Turn, island: s.Island) -> bool:
 def _unmerged_steps(turn: Turn, island: s.Island, fragment: int) -> int:
   """Returns the steps that a pull would bring, or 0 if none may be sent."""
   is_member = any(
-    x.island == island.id
+    rnd.member(island.id)
     for rnd in turn.rounds.values()
     if rnd.fragment == fragment
-    for x in rnd.members
   )
   if is_member or fragment in of(turn, island.id):
     return 0

@@ -7,6 +7,7 @@ Each says in its docstring what it holds. They keep books of their own
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation.checks import bounds
 from diloco_jax.simulation.checks import budget
+from diloco_jax.simulation.checks import columns
 from diloco_jax.simulation.checks import outliers
 from diloco_jax.simulation.checks import pooling
 from diloco_jax.simulation.checks import rounds
@@ -30,6 +31,7 @@ CHECKERS: tuple[type[WorkChecker], ...] = (
   *versions.CHECKERS, *budget.CHECKERS, *pooling.CHECKERS,
   outliers.OutliersAreRejected,
   outliers.SharedRisesAreAccepted,
+  columns.ColumnsEqualAScan,
 )  # fmt: skip
 
 

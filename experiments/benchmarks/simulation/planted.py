@@ -20,6 +20,7 @@ from diloco_jax.protocol.island import turn as island_turn
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import machine as syncer
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
@@ -650,4 +651,18 @@ def reuse_the_syncers_incarnation():
 def admit_without_ending_the_old_one():
   """A rejoined island's old books are forgotten."""
   with replace(accounting, 'end_incarnation', lambda turn, old: None):
+    yield
+
+
+@bug
+def forget_stale_values_in_a_copy():
+  """The columns keep their old values for the changes of earlier events."""
+  real = columns.Islands.__init__
+
+  def wrong(self, before):
+    real(self, before)
+    for column in self.columns.values():
+      column.stale.clear()
+
+  with replace(columns.Islands, '__init__', wrong):
     yield

@@ -6,12 +6,14 @@ incarnation. The state is `Island.health`, whose losses the guard's checks read 
 """
 
 from collections.abc import Iterable
+import math
 import statistics
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.protocol.settings import POSITIONS
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import speeds
@@ -99,13 +101,26 @@ def _current_losses(turn: Turn, island: s.Island) -> s.Losses | None:
   return s.Losses(own.first, min(own.mean, newest), own.best)
 
 
+def _mean_loss(island: s.Island) -> float | None:
+  losses = island.health.losses
+  if losses is None or not columns.is_live(island):
+    return None
+  return -math.inf if math.isnan(losses.mean) else losses.mean
+
+
+def _may_be_worse(turn: Turn, island: s.Island) -> bool:
+  """No median is below the lowest loss, which saves most comparisons."""
+  lowest = min(turn.column(_mean_loss).groups, default=math.inf)
+  own = island.health.losses
+  return own is not None and not own.mean <= LOSS_FACTOR * lowest
+
+
 def observe(turn: Turn, island: s.Island, cause: str) -> None:
   """Counts a contribution that deviates for this cause, or by its loss."""
   alike = (x for x in turn.live() if data_sets.are_alike(turn, x.id, island.id))
-  if not cause and loss_verdict(
-    _current_losses(turn, island), median_losses(island, alike)
-  ):
-    cause = WORSE
+  if not cause and _may_be_worse(turn, island):
+    own, peers = _current_losses(turn, island), median_losses(island, alike)
+    cause = WORSE if loss_verdict(own, peers) else cause
   if cause or island.health.suspicion:
     count(turn, island, cause)
 

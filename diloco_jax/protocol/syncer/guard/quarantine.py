@@ -7,6 +7,7 @@ islands are reset to confirm larger updates; see `consensus`.
 """
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import state as s
@@ -14,14 +15,15 @@ from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.turn import Turn
 
 
+def _has_offended(island: s.Island, offences_max: int) -> bool:
+  return island.trust.offences >= offences_max and columns.is_live(island)
+
+
 def begin(turn: Turn) -> None:
   """Put whoever was refused too often in a row in quarantine."""
   if turn.islands is turn.before.islands:
     return  # nobody has offended
-  offences_max = turn.limits.offences_max
-  for island in turn.live():
-    if island.trust.offences < offences_max:
-      continue
+  for island in turn.where(_has_offended, turn.limits.offences_max):
     presence.change(turn, island.id, s.QUARANTINED)
     island = turn.update_island(island.id, 'trust', wild=True)
     turn.note(

@@ -5,10 +5,11 @@ rule its quorum and its timeout.
 """
 
 import abc
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -98,6 +99,18 @@ class Policy(abc.ABC):
 
   def _merges_per_period(self, turn: Turn) -> int:
     return 1
+
+
+def _captured_on_the_way(island: s.Island) -> int | None:
+  report = island.report
+  may_be_done = report.state == m.WAITING and report.slot < 0
+  is_on_the_way = columns.is_live(island) and not may_be_done
+  return report.captured_slot if is_on_the_way else None
+
+
+def unfinished_slots(turn: Turn) -> Collection[int]:
+  """Returns the newest captured slots of live islands that cannot be at their end."""
+  return turn.column(_captured_on_the_way).groups
 
 
 def at_its_end(turn: Turn, island: s.Island) -> bool:

@@ -13,6 +13,7 @@ unless its version becomes too old to contribute from.
 from collections.abc import Iterator
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer.policies.base import Opening
@@ -26,10 +27,8 @@ class Each(Policy):
   has_fixed_schedule = True
 
   def due(self, turn: Turn) -> Iterator[Opening]:
-    for island in turn.live():
+    for island in turn.where(_has_captured):
       slot = island.opened_slot + 1
-      if island.report.captured_slot < slot:
-        continue
       if len(_open_slots(turn, island)) < max(1, turn.settings.overlap):
         turn.island(island.id, opened_slot=slot)
         yield Opening(
@@ -71,7 +70,12 @@ class Each(Policy):
     return wanted
 
   def _merges_per_period(self, turn: Turn) -> int:
-    return max(1, len(turn.live()))
+    return max(1, turn.live_count())
+
+
+def _has_captured(island: s.Island) -> bool:
+  is_ahead = island.report.captured_slot > island.opened_slot
+  return is_ahead and columns.is_live(island)
 
 
 def _open_slots(turn: Turn, island: s.Island) -> list[int]:

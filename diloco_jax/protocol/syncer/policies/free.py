@@ -13,9 +13,13 @@ round waits for `settings.quorum` contributions until its timeout.
 """
 
 from collections.abc import Iterator
+import itertools
+import operator
 
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import budget
+from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import slot_order
@@ -60,13 +64,49 @@ class Free(Policy):
       yield _opening(turn, slot)
 
 
+def _speed_if_due(island: s.Island, stride: int) -> float | None:
+  is_due = columns.is_live(island) and island.pace.credits >= stride
+  return speeds.tokens_per_s(island) if is_due else None
+
+
+def _active_until(island: s.Island, settings: Settings) -> float:
+  """Returns a time until which an island is certainly an active pacer."""
+  speed, report = island.speed, island.report
+  if not columns.is_live(island) or speed.limit or speed.step_time_s <= 0:
+    return -s.NEVER
+  adaptive = settings.adaptive_overlap
+  seen_at = report.stepped_at if adaptive else report.reported_at
+  step_s = max(speed.step_time_s, speed.interval_s)
+  return seen_at + settings.limits.active_steps * step_s - columns.MARGIN_S
+
+
+def _are_too_few(turn: Turn) -> bool:
+  """Returns whether all islands with credits together cannot open a round."""
+  settings = turn.settings
+  due = turn.column(_speed_if_due, settings.stride)
+  if not due.groups:
+    return True
+  until = turn.column(_active_until, settings).values.values()
+  is_active = map(operator.lt, itertools.repeat(turn.now), until)
+  rates = turn.column(speeds.tokens_per_s).values.values()
+  active = list(itertools.compress(rates, is_active))
+  holders = sum(map(len, due.groups.values()))
+  if holders < min(len(active), settings.quorum or len(active)):
+    return True
+  if settings.follows_quorum:
+    return False
+  if not settings.pools:
+    return holders < len(active) / 2
+  due_rate = sum(filter(None, due.values.values()))
+  # The factor allows for the rounding of sums over other islands.
+  return due_rate < 0.999 * speeds.MAJORITY * sum(filter(None, active))
+
+
 def _have_steps(turn: Turn, is_paid: bool) -> bool:
   """Returns whether the islands have trained enough for another round."""
   settings = turn.settings
-  if (
-    not is_paid and max([x.pace.credits for x in turn.live()]) < settings.stride
-  ):
-    return False  # This answers most events without a look at the speeds.
+  if not is_paid and _are_too_few(turn):
+    return False  # This answers most events without a scan.
   active = [x for x in turn.pacers() if pacing.is_active(turn, x)]
   if is_paid or not active:
     return bool(active)

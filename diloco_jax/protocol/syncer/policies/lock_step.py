@@ -16,6 +16,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.policies.base import Policy
 from diloco_jax.protocol.syncer.policies.base import at_its_end
+from diloco_jax.protocol.syncer.policies.base import unfinished_slots
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -50,6 +51,8 @@ class LockStep(Policy):
 
 
 def _is_captured(turn: Turn, slot: int) -> bool:
+  if any(x < slot for x in unfinished_slots(turn)):
+    return False
   missing = [x for x in turn.live() if x.report.captured_slot < slot]
   return len(missing) < len(turn.live()) and all(
     at_its_end(turn, x) for x in missing
