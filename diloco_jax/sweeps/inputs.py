@@ -40,6 +40,7 @@ from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runtimes.virtual import conditions as virtual_conditions
+from diloco_jax.sweeps import lowering
 from diloco_jax.sweeps import reuse
 from diloco_jax.tasks import base
 from diloco_jax.tasks.base import Task
@@ -321,7 +322,9 @@ class Inputs:
     self._only_traced = set()  # The parts that their program describes in full.
     for part in self._variables:
       is_traced = part not in ('task', user_code.CALLBACK, _DATA_CODE)
-      program = programs.text(run, task, part) if is_traced else ''
+      program = (
+        programs.text(run, task, part, lower=lowering.text) if is_traced else ''
+      )
       self._parts[part] = (
         program and hashlib.sha256(program.encode()).hexdigest()
       )

@@ -20,6 +20,7 @@ from diloco_jax.sweeps.design import Run
 _FILE = 'sweep_sources.json'
 _SHOWN_MAX = 8
 
+lowered: dict[object, str] = {}  # Those that `lowering` has made in this sweep.
 _is_library = functools.cache(blame.is_library)
 
 
@@ -45,6 +46,7 @@ def _digest(file: str) -> str:
 def begin() -> None:
   """Reads each file anew, but only once: an edit during a sweep is not loaded."""
   _digest.cache_clear()
+  lowered.clear()
 
 
 def record(folder: pathlib.Path, exempt: Mapping[str, str]) -> None:

@@ -33,7 +33,9 @@ def _lowered(function: Callable[..., PyTree], *arguments: PyTree) -> str:
   return jax.jit(lambda *x: function(*x)).lower(*arguments).as_text()
 
 
-def _loss(run: RunConfig, task: Task, train: bool) -> str:
+def _loss(
+  run: RunConfig, task: Task, train: bool, lower: Callable[..., str]
+) -> str:
   def loss(key: jax.Array, batch: PyTree) -> PyTree:
     return task.loss(*task.init(key), batch, key, train)
 
@@ -42,7 +44,7 @@ def _loss(run: RunConfig, task: Task, train: bool) -> str:
     if train
     else next(iter(task.batches('test', None)))
   )
-  return _lowered(loss, jax.random.key(0), batch)
+  return lower(loss, jax.random.key(0), batch)
 
 
 def _loss_without_init(run: RunConfig, task: Task, batch: PyTree) -> str:
@@ -128,7 +130,13 @@ def _exchange(run: RunConfig, task: Task, setting: str) -> str:
   )
 
 
-def text(run: RunConfig, task: Task, part: str, batch: PyTree = None) -> str:
+def text(
+  run: RunConfig,
+  task: Task,
+  part: str,
+  batch: PyTree = None,
+  lower: Callable[..., str] = _lowered,
+) -> str:
   """Returns a part's program with its constants, or '' if it cannot be traced.
 
   Args:
@@ -137,10 +145,11 @@ def text(run: RunConfig, task: Task, part: str, batch: PyTree = None) -> str:
     part: `MODEL`, `TEST_LOSS`, `LOSS`, or a setting that names a rule, codec or
       optimizer. Of the first three, only `LOSS` leaves out the task's `init`.
     batch: The shapes of a training batch, which `LOSS` needs.
+    lower: Returns the text of a function and its arguments, for the first two parts.
   """
   tracers: dict[str, Callable[[RunConfig, Task], str]] = {
-    MODEL: functools.partial(_loss, train=True),
-    TEST_LOSS: functools.partial(_loss, train=False),
+    MODEL: functools.partial(_loss, train=True, lower=lower),
+    TEST_LOSS: functools.partial(_loss, train=False, lower=lower),
     LOSS: functools.partial(_loss_without_init, batch=batch),
     OPTIMIZER: _inner_step,
   }
