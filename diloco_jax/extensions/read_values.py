@@ -299,7 +299,7 @@ class _Walk:
       first = array.flat[:_OBJECTS_MAX]
       yield array.shape, array.dtype
       yield (
-        first.tolist() if array.dtype == object else _hashed(first.tobytes())
+        first.tolist() if array.dtype == object else _of_bytes(first.tobytes())
       )
     elif isinstance(value, _NAMESPACES) or _is_own(kind.__module__):
       yield kind
@@ -400,6 +400,10 @@ def _closure(function: types.FunctionType) -> dict[str, object]:
 
 def _hashed(*parts: str | bytes) -> str:
   return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
+
+
+# Every run of a sweep reads the same arrays, and their `repr` is slow.
+_of_bytes = functools.lru_cache(maxsize=32)(_hashed)
 
 
 def of(

@@ -8,6 +8,7 @@ import collections
 from collections.abc import Iterator, Mapping, Sequence
 import contextlib
 import copy
+import functools
 import json
 import pathlib
 
@@ -37,6 +38,9 @@ _VERSIONED = (
   'data.skip_unusable',
   'data.reader',
 )
+_FILLED_IN = {*schema.GIVEN_PATHS, *resume.BOOKKEEPING, 'mesh.data'} - {
+  'sync.revision'
+}
 _DEFAULTS = 'sweep_defaults.json'  # Beside the sweep's runs.
 _AGAIN = 'Pass --retrain (retrain=True), with the default revision,'
 _WEIGHT_MIN = (
@@ -44,11 +48,17 @@ _WEIGHT_MIN = (
 )
 
 
+@functools.lru_cache(maxsize=design.RUNS_MAX)
+def _loaded(folder: pathlib.Path, content: bytes) -> RunConfig:
+  del content  # An edited file is parsed again.
+  return serialization.load(folder)
+
+
 def _stored(root: pathlib.Path) -> dict[str, RunConfig]:
   found = {}
   for folder in sorted(root.iterdir()):
     with contextlib.suppress(UserError, OSError):
-      found[folder.name] = serialization.load(folder)
+      found[folder.name] = _loaded(folder, RunDir(folder).config.read_bytes())
   return found
 
 
@@ -185,21 +195,25 @@ def _settings(run: RunConfig, *ignored: str) -> str:
   return repr([(x, flat[x]) for x in sorted(paths)])
 
 
+@functools.lru_cache(maxsize=design.RUNS_MAX)
+def _stored_settings(folder: pathlib.Path, content: bytes) -> str:
+  return _settings(_loaded(folder, content), *_FILLED_IN)
+
+
 def _folders(
-  planned: Sequence[Run], stored: Mapping[str, RunConfig]
+  planned: Sequence[Run], stored: Mapping[str, RunConfig], root: pathlib.Path
 ) -> dict[str, str]:
   """Maps the folder of each planned run to that of a stored one like it."""
-  filled_in = {*schema.GIVEN_PATHS, *resume.BOOKKEEPING} - {'sync.revision'}
-  filled_in.add('mesh.data')
   candidates = collections.defaultdict(list)
   for name in sorted(stored.keys() - {x.folder for x in planned}):
-    candidates[_settings(stored[name], *filled_in)].append(name)
+    content = RunDir(root / name).config.read_bytes()
+    candidates[_stored_settings(root / name, content)].append(name)
   found = {}
   for run in planned:
     if run.folder in stored or not candidates:
       continue
     asked = config_lib.resolve(run.config)
-    for name in candidates.get(_settings(asked, *filled_in), ()):
+    for name in candidates.get(_settings(asked, *_FILLED_IN), ()):
       there = stored[name]
       # Before version 0.9, a baseline had the mesh of one island.
       ignored = ['mesh.data'] if run.is_added else []
@@ -254,7 +268,7 @@ def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
   first = _first(stored, root)
   for run in planned:
     _keep_defaults(run, first)
-  names = _folders(planned, stored)
+  names = _folders(planned, stored, root)
   return [
     x._replace(
       folder=names.get(x.folder, x.folder),

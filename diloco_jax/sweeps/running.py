@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
+from diloco_jax.config import reporting
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
@@ -164,6 +165,7 @@ def _train(
   inputs.record(folder)
 
 
+@reporting.each_warning_once()
 def _train_apart(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> bool:

@@ -35,3 +35,12 @@ def test_a_tpu_reads_only_programs_that_include_chip_0(monkeypatch):
 
   assert read('tpu', 0, 1) == read('gpu', 2, 3) == 'hit'
   assert read('tpu', 2, 3) is None
+
+
+def test_further_arguments_of_later_versions_reach_jax(monkeypatch):
+  module = private_jax.compilation_cache()
+  monkeypatch.setattr(module, 'get_executable_and_time', lambda *x: x[4:])
+  cache_reads.silence_false_errors.__wrapped__()
+  backend = types.SimpleNamespace(platform='cpu', runtime_type='pjrt')
+  found = module.get_executable_and_time('key', None, backend, [], 'callbacks')
+  assert found == ('callbacks',)

@@ -131,7 +131,7 @@ def test_a_result_is_reused_only_for_the_same_work(
 
 @pytest.mark.integration
 def test_other_seeds_and_outer_optimizers_reuse_the_compiled_step(
-  tmp_path, request
+  tmp_path, request, monkeypatch
 ):
   own = jax.config.jax_compilation_cache_dir
   request.addfinalizer(
@@ -141,6 +141,8 @@ def test_other_seeds_and_outer_optimizers_reuse_the_compiled_step(
     )
   )
   jax.config.update('jax_compilation_cache_dir', None)
+  # Without the user's cache folder, a sweep has a cache of its own.
+  monkeypatch.setenv('XDG_CACHE_HOME', os.devnull)
 
   def steps():
     return {x.name for x in tmp_path.glob('cache/*step*')}
