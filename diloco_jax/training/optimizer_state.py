@@ -3,6 +3,7 @@ through merges, and which may join in the middle of a run.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+import functools
 import re
 
 import jax
@@ -189,6 +190,12 @@ def extra_arguments(
   raise _refusal(where, failure, expected) from failure
 
 
+@functools.lru_cache(maxsize=256)
+def _cast(dtype: jnp.dtype, where: jax.sharding.Sharding) -> jax.stages.Wrapped:
+  """Returns a program that all islands of a device share."""
+  return jax.jit(lambda x: x.astype(dtype), out_shardings=where)
+
+
 def at_step(state: PyTree, step: int, where: jax.sharding.Sharding) -> PyTree:
   """Returns a state whose Optax schedules continue at a step of the run.
 
@@ -196,8 +203,7 @@ def at_step(state: PyTree, step: int, where: jax.sharding.Sharding) -> PyTree:
   """
 
   def count(old: jax.Array) -> jax.Array:
-    cast = jax.jit(lambda x: x.astype(old.dtype), out_shardings=where)
-    new: jax.Array = cast(jnp.asarray(step))
+    new: jax.Array = _cast(old.dtype, where)(jnp.asarray(step))
     return new
 
   return with_counts(state, count)

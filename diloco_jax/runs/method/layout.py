@@ -107,8 +107,11 @@ def make_fragments(
   shardings: PyTree = None,
   peers: group.Peers = group.ALONE,
   island_rule: A.IslandRule | None = None,
+  boundary: Boundary | None = None,
 ) -> Exchange:
   """An island's anchors, or an evaluator's, which has no shardings.
+
+  Islands on one thread may share a result of `make_boundary`, and so its programs.
 
   Raises:
     UserError: its devices do not have the memory that is asked for.
@@ -121,7 +124,7 @@ def make_fragments(
   partition = planned.partition
   codecs = methods.upload(planned.run), methods.download(planned.run)
   if shardings is not None:
-    boundary = make_boundary(planned, shardings, island_rule)
+    boundary = boundary or make_boundary(planned, shardings, island_rule)
     if isinstance(boundary, RuleBoundary):
       return Exchange(partition, ByRule(partition, boundary, *codecs, peers))
     if isinstance(boundary, device_codec.DeviceCodec):

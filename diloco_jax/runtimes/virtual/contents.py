@@ -27,6 +27,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.method import callbacks
+from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models import milestones
@@ -86,6 +87,7 @@ class Contents(array_backend.Arrays):
     self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     # Islands with the same settings and devices share one compiled step.
     self._trainers: dict[tuple[RunConfig, jax.Device], Trainer] = {}
+    self._boundaries: dict[tuple[RunConfig, Trainer], Boundary] = {}
     self._has_one_group = False
     self.shared = self.trainer_of(run)
     start = self.initial = assembly.first_global_params(run, task, workdir)
@@ -188,9 +190,14 @@ class Contents(array_backend.Arrays):
 
   def make_fragments(self, index: int) -> Exchange:
     run = overrides.of_island(self._run, index)
-    shardings = self.trainer_of(run, index).param_shardings
+    trainer = self.trainer_of(run, index)
+    shardings = trainer.param_shardings
     if not self.placement.has_exchange:
-      return assembly.make_fragments(self._planned._replace(run=run), shardings)
+      planned, key = self._planned._replace(run=run), (run, trainer)
+      if key not in self._boundaries:  # It has the programs of an island rule.
+        self._boundaries[key] = layout.make_boundary(planned, shardings)
+      boundary = self._boundaries[key]
+      return assembly.make_fragments(planned, shardings, boundary=boundary)
     strategy = exchange.Resident(
       self.partition,
       Boundary(self.partition, run.sync.alpha, shardings),
