@@ -7,6 +7,7 @@ clients wherever they are installed, and every restart would wait for that.
 """
 
 from collections.abc import Mapping
+import io
 import os
 import pathlib
 import socket
@@ -55,13 +56,15 @@ def _delimited(key: bytes, data: bytes) -> bytes:
 
 
 class EventFile:
-  """A new event file in a directory. Its methods may raise OSError."""
+  """A new event file, open only while it is written. Methods may raise OSError."""
 
   def __init__(self, folder: str | os.PathLike[str]) -> None:
     path = pathlib.Path(folder)
     path.mkdir(parents=True, exist_ok=True)
     suffix = f'{int(time.time())}.{socket.gethostname()}.{os.getpid()}'
-    self._file = (path / f'events.out.tfevents.{suffix}').open('ab')
+    self._path = path.absolute() / f'events.out.tfevents.{suffix}'
+    self._path.touch()
+    self._unwritten = bytearray()
     self._write(_delimited(_FILE_VERSION, b'brain.Event:2'))
 
   def scalars(self, step: int, values: Mapping[str, float]) -> None:
@@ -87,12 +90,17 @@ class EventFile:
 
   def flush(self) -> None:
     """Makes the events so far visible to readers."""
-    self._file.flush()
+    records, self._unwritten = self._unwritten, bytearray()
+    if records:
+      with self._path.open('ab') as file:
+        file.write(records)
 
   def close(self) -> None:
-    self._file.close()
+    self.flush()
 
   def _write(self, fields: bytes) -> None:
     event = _WALL_TIME + struct.pack('<d', time.time()) + fields
     length = struct.pack('<Q', len(event))
-    self._file.write(_with_checksum(length) + _with_checksum(event))
+    self._unwritten += _with_checksum(length) + _with_checksum(event)
+    if len(self._unwritten) >= io.DEFAULT_BUFFER_SIZE:
+      self.flush()

@@ -105,12 +105,13 @@ class LineFile:
     path = pathlib.Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-    self._path = path
+    self._path = path.absolute()
     self._fd = room.retried(
       path, lambda: os.open(path, flags, 0o644), room.LINES
     )
     self._lock = threading.Lock()
     self._open = True
+    self._is_released = False
     self._mirrored = path.absolute() if deferred.is_mirrored(path) else None
     _cut_torn_line(self._fd)
 
@@ -146,26 +147,36 @@ class LineFile:
     if durable:
       os.fsync(self._fd)
 
+  def release(self) -> None:
+    """Closes the descriptor until it is next used. Only a sole thread may call it."""
+    # A mirrored file needs its descriptor for `keep_present`.
+    if self._open and not self._is_released and self._mirrored is None:
+      self._is_released = True
+      os.close(self._fd)
+
   def _write(self, line: bytes) -> None:
-    done = 0
+    done, fd = 0, self.fileno()
     try:
       while done < len(line):
-        done += os.write(self._fd, line[done:])
+        done += os.write(fd, line[done:])
     except OSError:
       # A full disk may take a part. Take it back, unless an older process
       # that still lives has appended behind it.
-      end = os.lseek(self._fd, 0, os.SEEK_CUR)
-      if done and os.fstat(self._fd).st_size == end:
-        os.ftruncate(self._fd, end - done)
+      end = os.lseek(fd, 0, os.SEEK_CUR)
+      if done and os.fstat(fd).st_size == end:
+        os.ftruncate(fd, end - done)
       raise
 
   def fileno(self) -> int:
+    if self._is_released:
+      self._fd = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+      self._is_released = False
     return self._fd
 
   def close(self) -> None:
     with self._lock:
-      if self._open:
-        self._open = False
+      was_open, self._open = self._open, False
+      if was_open and not self._is_released:
         os.close(self._fd)
 
 

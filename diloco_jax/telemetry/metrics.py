@@ -134,6 +134,10 @@ class MetricsWriter:
     if self._tensorboard is not None:
       self._tensorboard.flush()
 
+  def release(self) -> None:
+    """Closes the file until the next row."""
+    self._file.release()
+
   def close(self) -> None:
     self._file.close()
     if self._tensorboard is not None:

@@ -123,6 +123,10 @@ class DirectRecorder:
     if self._records_events:
       self._put((self._now, tape.EVENT, (event, actions), None))
 
+  def release(self) -> None:
+    """Closes the file until the next line. A `Recorder` must not be released."""
+    self._writer.release()
+
   def close(self) -> None:
     self._put((self._now, tape_records.CLOSED, {}, None))
     self._writer.close()

@@ -39,6 +39,9 @@ from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.telemetry.metrics import RowWriter
 
 ROW_EVERY_S = 10.0  # of the syncer's metrics
+# The files of further islands are open only while they are written, because macOS
+# allows a process 256 open files by default.
+_OPEN_ISLANDS_MAX = 32
 State = IslandState | s.SyncerState
 
 
@@ -155,8 +158,7 @@ class Records(Observer):
         self._row_at = self._now  # The report draws each change of the pool.
       if self._brief and kind == 'lapsed':
         # The summary tells a partition from a freeze by the island's last row.
-        if rows := self._islands.get(island_name(fields['island'])):
-          rows.flush()
+        self._end_row(island_name(fields['island']))
       if kind == 'checkpoint_unused':
         logs.decide_warnings({'kind': kind, **dict(fields)})
     if isinstance(new, s.SyncerState):
@@ -167,6 +169,15 @@ class Records(Observer):
       if step := self._milestones.due(new):
         self._milestones.keep(step, _store_of(world))
       self._evaluate_if_due(world, new.global_step)
+    elif int(who.partition('/')[2]) >= _OPEN_ISLANDS_MAX:
+      self._tapes[name].release()
+      if name in self._writers:
+        self._writers[name].release()
+
+  def _end_row(self, name: str) -> None:
+    if name in self._islands:
+      self._islands[name].flush()
+      self._writers[name].release()
 
   def _evaluate_if_due(
     self, world: World, step: int, params: PyTree = None
@@ -276,8 +287,8 @@ class Records(Observer):
   ) -> None:
     """Evaluates the parameters, or else Θ. No virtual time passes."""
     if self._brief:  # The held-out curve counts the tokens in the rows so far.
-      for metrics in self._islands.values():
-        metrics.flush()
+      for name in self._islands:
+        self._end_row(name)
     found = {}
     with evaluation.only_warning():
       found = self._evaluate(params, global_step, final)

@@ -56,6 +56,10 @@ class TapeWriter:
     """Appends a line in the form that `append` gives it."""
     self._file.append(line)
 
+  def release(self) -> None:
+    """Closes the file until the next line."""
+    self._file.release()
+
   def close(self) -> None:
     self._file.close()
 

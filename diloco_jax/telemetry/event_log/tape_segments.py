@@ -289,6 +289,11 @@ class SealingFile:
       self._with_room().append(line, durable)
       self._room -= len(line)
 
+  def release(self) -> None:
+    """Gives up the descriptor and its lock, which only a sole writer may do."""
+    if self._file is not None:
+      self._file.release()
+
   def close(self) -> None:
     with self._mutex:
       self._is_closed = True
