@@ -82,6 +82,9 @@ class TrainStep:
     key = jax.random.fold_in(jax.random.key(model.seed), 1)
     self.blank = TrainState(key=np.asarray(jax.random.key_data(key)))
     self.batch_shapes: PyTree = None
+    self._accepted_layout: object = (
+      None  # It spares most batches the full check.
+    )
     self.compiled: jax.stages.Compiled | None = None
     self._accumulate = optimizer.options.accumulate
     self._counts = microbatches.TokenCounts(model.task, self._accumulate)
@@ -137,8 +140,13 @@ class TrainStep:
     return placed
 
   def _check(self, batch: PyTree, step: int) -> None:
-    if self.batch_shapes is not None:
+    if self.batch_shapes is None:
+      return
+    leaves, structure = jax.tree.flatten(batch)
+    layout = structure, [(x.shape, x.dtype) for x in leaves]
+    if layout != self._accepted_layout:
       validation.check_alike(_shapes(batch), self.batch_shapes, step)
+      self._accepted_layout = layout
 
   @property
   def carry(self) -> tuple[PyTree, PyTree, PyTree]:
@@ -177,7 +185,7 @@ class TrainStep:
     """Notes the shapes of every batch. Raises UserError if they do not divide."""
     parts = sharding.batch_parts(self.model.mesh)
     validation.check_batch(batch, parts * self._accumulate)
-    self.batch_shapes = _shapes(batch)
+    self.batch_shapes, self._accepted_layout = _shapes(batch), None
 
   def trace(self, batch: PyTree) -> jax.stages.Traced:
     """Returns the step as a program, for batches of these shapes."""

@@ -79,7 +79,7 @@ class Training:
     # Until the first step, a checkpoint or a peer can replace this.
     self.extra = fresh
     self.progress: m.Progress | None = None
-    self.metrics: Metrics = {}
+    self.metrics: dict[str, np.ndarray] = {}
     self.recency = 0
     self.skipped: list[tuple[int, m.SampleRange]] = []
     self.pending: Dispatched | None = None
@@ -207,8 +207,10 @@ class Training:
       params = self._dispatch(params, is_early=False)
     assert self.pending and self._state and self._start
     done, self.pending = self.pending, None
-    self.extra, self.metrics = self._state.as_extra(), done.metrics
-    if math.isfinite(loss := float(done.loss)):
+    self.extra = self._state.as_extra()
+    # NumPy reads a scalar in half the time that `float` takes.
+    self.metrics = {k: np.asarray(x) for k, x in done.metrics.items()}
+    if math.isfinite(loss := float(np.asarray(done.loss))):
       self._skips.applied()
       self.recency = next(self._order)
       self.standing = self.standing.after(step, loss)
