@@ -215,11 +215,13 @@ def idle():
 
 
 def peer():
-  """Our side of `peer.py`."""
+  """Our side of `peer.py`, with full and with brief logs."""
   sizes = {'width': 128, 'batch': 8}
   for method in 'fedasync', 'fedbuff':
-    task = _train(16, 4, {'method': method}, **sizes)
-    yield _cost(f"the peer's model, {method}", task.per_step('cpu_s'), **sizes)
+    for logs, brief in ('', False), (', brief logs', True):
+      task = _train(16, 4, {'method': method, 'metrics.brief': brief}, **sizes)
+      case = f"the peer's model, {method}{logs}"
+      yield _cost(case, task.per_step('cpu_s'), **sizes)
 
 
 def report(rows):
