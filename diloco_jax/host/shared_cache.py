@@ -13,19 +13,17 @@ import hashlib
 import os
 import pathlib
 import re
-import tempfile
 from typing import Protocol
 
 import jax
 
+from diloco_jax.fs import disk
 from diloco_jax.host import private_jax
 from diloco_jax.host import xla
 
 _BYTES_MAX = 2**30
 _ENTRIES_MAX = 2**14
-_PROGRAM_BYTES_MAX = (
-  2**27
-)  # A larger program has a data set among its constants.
+_PROGRAM_BYTES_MAX = 2**27  # A larger one has a data set among its constants.
 _PROCESSOR = re.compile(
   r'^(?:model|flags|Features|CPU part|isa|cpu\s*:).*', re.M
 )
@@ -91,14 +89,10 @@ class _Store:
 
   def put(self, key: str, value: bytes) -> None:
     path = self._path(key)
-    # Trimming also removes such a file if its process has been killed.
-    descriptor, partial = tempfile.mkstemp('.program', dir=self._folder)
-    try:
-      with open(descriptor, 'wb') as file:
-        file.write(hashlib.sha256(path.name.encode() + value).digest() + value)
-      os.replace(partial, path)
-    finally:
-      pathlib.Path(partial).unlink(missing_ok=True)
+    self._folder.mkdir(0o700, exist_ok=True)  # The user may have deleted it.
+    with disk.replacing(path) as file:
+      os.fchmod(file.fileno(), 0o600)
+      file.write(hashlib.sha256(path.name.encode() + value).digest() + value)
     self._room -= max(len(value), _BYTES_MAX // _ENTRIES_MAX)
     if self._room < 0:
       self._trim()
@@ -108,7 +102,7 @@ class _Store:
     room = jax.config.values['jax_compilation_cache_max_size']
     room = _BYTES_MAX if room < 0 else room
     self._room, found = room // 16, []
-    for path in self._folder.glob('*.program'):
+    for path in self._folder.glob('*.program*'):  # Partial files count too.
       with contextlib.suppress(OSError):  # Another process may have deleted it.
         status = path.stat()
         found.append((status.st_mtime_ns, status.st_size, path))

@@ -15,7 +15,6 @@ import inspect
 import json
 import os
 import pathlib
-import pickle
 import random
 import sys
 
@@ -269,10 +268,11 @@ def _process_state(run: RunConfig) -> object:
     read_values.snapshot(extensions.load(k, x, extensions.PARAMETERS[k]))
     for k, x in user_code.named(run).items()
   ]
+  numpy = np.random.get_state(legacy=False)  # noqa: NPY002
   torch = sys.modules.get('torch')
   generators = (
     random.getstate(),
-    pickle.dumps(np.random.get_state()),  # noqa: NPY002
+    [np.asarray(x).tolist() for x in jax.tree.leaves(numpy)],
     torch and torch.get_rng_state().tolist(),
   )
   return variables, generators, dict(os.environ), os.getcwd()

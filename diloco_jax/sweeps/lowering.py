@@ -56,7 +56,7 @@ def text(function: Callable[..., PyTree], *arguments: PyTree) -> str:
     key = tuple(_parts((traced.jaxpr, about), {}))
     found = reuse.lowered.get(key)
   except Exception:  # Such as for a random key among the constants.
-    return traced.lower().as_text()
+    return str(traced.lower().as_text())
   found = found or traced.lower().as_text()
   # The key of a callback would keep its task alive.
   if len(found) <= _CHARACTERS_MAX and not programs.calls_python(found):
