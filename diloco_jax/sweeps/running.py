@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
+from diloco_jax.config import reporting
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config.schema import RunConfig
@@ -164,11 +165,12 @@ def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
   from diloco_jax.host import compile_cache
+  from diloco_jax.host import shared_cache
   from diloco_jax.host import xla
   from diloco_jax.runs.directory import virtual_runs
 
   folder = root / run.folder
-  cache = RunDir(root.parent).cache
+  cache = shared_cache.folder() or RunDir(root.parent).cache
   with compile_cache.using(cache), xla.caching_small_programs():
     resolved, made, inputs = _prepared(task, run)
     if not _can_resume(folder, inputs):
@@ -181,6 +183,7 @@ def _train(
   inputs.record(folder)
 
 
+@reporting.each_warning_once()
 def _train_apart(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> bool:

@@ -39,6 +39,9 @@ from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.telemetry.metrics import RowWriter
 
 ROW_EVERY_S = 10.0  # of the syncer's metrics
+# The files of further islands are open only while they are written, because macOS
+# allows a process 256 open files by default.
+_OPEN_ISLANDS_MAX = 32
 State = IslandState | s.SyncerState
 
 
@@ -77,6 +80,7 @@ class Records(Observer):
     spikes: Is told of every training loss.
     first_step: The global step of the last evaluation, or of a branch's start.
     resumed_step: The global step of the checkpoint from which the run resumes.
+    brief: Whether ten steps share a row, however long they take.
   """
 
   def __init__(
@@ -90,7 +94,9 @@ class Records(Observer):
     spikes: spike_warnings.Watch | None = None,
     first_step: int = 0,
     resumed_step: int = 0,
+    brief: bool = False,
   ):
+    self._brief = brief
     self._resumed_step = resumed_step
     self._spikes = spikes
     self._sealing = sealing
@@ -150,6 +156,9 @@ class Records(Observer):
       self._tapes[name].append(kind, fields)
       if world.scenario.pool and kind in ('joined', 'lapsed'):
         self._row_at = self._now  # The report draws each change of the pool.
+      if self._brief and kind == 'lapsed':
+        # The summary tells a partition from a freeze by the island's last row.
+        self._end_row(island_name(fields['island']))
       if kind == 'checkpoint_unused':
         logs.decide_warnings({'kind': kind, **dict(fields)})
     if isinstance(new, s.SyncerState):
@@ -160,6 +169,15 @@ class Records(Observer):
       if step := self._milestones.due(new):
         self._milestones.keep(step, _store_of(world))
       self._evaluate_if_due(world, new.global_step)
+    elif int(who.partition('/')[2]) >= _OPEN_ISLANDS_MAX:
+      self._tapes[name].release()
+      if name in self._writers:
+        self._writers[name].release()
+
+  def _end_row(self, name: str) -> None:
+    if name in self._islands:
+      self._islands[name].flush()
+      self._writers[name].release()
 
   def _evaluate_if_due(
     self, world: World, step: int, params: PyTree = None
@@ -216,6 +234,7 @@ class Records(Observer):
       step=before.step,
       tokens=before.step_tokens,
       background=False,
+      brief=self._brief,
     )
 
   def _step(
@@ -267,6 +286,9 @@ class Records(Observer):
     self, global_step: int, params: PyTree = None, *, final: bool
   ) -> None:
     """Evaluates the parameters, or else Θ. No virtual time passes."""
+    if self._brief:  # The held-out curve counts the tokens in the rows so far.
+      for name in self._islands:
+        self._end_row(name)
     found = {}
     with evaluation.only_warning():
       found = self._evaluate(params, global_step, final)

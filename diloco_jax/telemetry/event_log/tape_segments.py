@@ -184,6 +184,7 @@ class Sealing(NamedTuple):
   replay_bytes: int  # Segments that start before this offset keep their events.
   # Called with the next header's digest, just before that header is committed.
   on_seal: Callable[[str], None] | None = None
+  records_events: bool = True  # Otherwise, not even the current file has any.
 
 
 def _seal(path: pathlib.Path, sealing: Sealing) -> None:
@@ -287,6 +288,11 @@ class SealingFile:
         raise ValueError('append to a closed file')
       self._with_room().append(line, durable)
       self._room -= len(line)
+
+  def release(self) -> None:
+    """Gives up the descriptor and its lock, which only a sole writer may do."""
+    if self._file is not None:
+      self._file.release()
 
   def close(self) -> None:
     with self._mutex:
