@@ -273,7 +273,10 @@ ADAPTERS = {
     'launch.unused_settings', 'telemetry.jsonl', 'launch.cluster.accelerators',
     'launch.planner.device_memory', 'launch.sweeps.design',
   ),
-  'opening': ('launch.results', 'launch.workdir', 'runs.directory.virtual_runs'),
+  'opening': (
+    'launch.results', 'launch.rundir.prepare', 'launch.rundir.results',
+    'launch.rundir.virtual_runs', 'launch.workdir',
+  ),
   'run_dir': (
     'config_workdir', 'launch.heartbeat', 'launch.injection', 'launch.meeting',
     'launch.saving', 'launch.shards', 'launch.status', 'launch.supervision',

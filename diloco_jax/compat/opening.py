@@ -1,6 +1,6 @@
 """The context managers that opened a run's directory before `execution.execute`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 import contextlib
 import pathlib
 
@@ -55,16 +55,17 @@ def reported(workdir: pathlib.Path | None) -> Iterator[None]:
     report.write_report(workdir)
 
 
-NAMES: dict[str, dict[str, object]] = {
+_OPENING = {'new_run': new_run, 'new_folder': opened, 'same_folder': opened}
+NAMES: dict[str, Mapping[str, object]] = {
   'launch.results': {'reported': reported},
+  'launch.rundir.prepare': _OPENING,
+  'launch.rundir.results': {'reported': reported},
+  'launch.rundir.virtual_runs': {'opened': opened},
   'launch.workdir': {
     'LOCK_FILE': str(_RUN.lock),
     'FOLDERS': tuple(
       map(str, (_RUN.tapes, _RUN.metrics, _RUN.runtime, _RUN.logs))
     ),
-    'new_run': new_run,
-    'new_folder': opened,
-    'same_folder': opened,
+    **_OPENING,
   },
-  'runs.directory.virtual_runs': {'opened': opened},
 }

@@ -53,7 +53,8 @@ class Feed(Iterator[Any]):
   """Any iterator of batches, with what it costs the island.
 
   `wait_s` is what the island has waited for batches, `work_s` what making
-  them has taken, divided by the workers; both only grow.
+  them has taken, divided by the workers; both only grow. A `watcher` sees each
+  batch until it returns False.
   """
 
   def __init__(self, batches: Iterator[Any]):
@@ -61,11 +62,14 @@ class Feed(Iterator[Any]):
     self.wait_s = 0.0
     self.work_s = 0.0
     self.restarts = 0  # of workers
+    self.watcher: Callable[[PyTree], bool] | None = None
 
   def __next__(self) -> Any:
     began = time.perf_counter()
     batch = self._take()
     self.wait_s += time.perf_counter() - began
+    if self.watcher and not self.watcher(batch):
+      self.watcher = None
     return batch
 
   def _take(self) -> Any:

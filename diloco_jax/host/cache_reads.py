@@ -56,15 +56,19 @@ def silence_false_errors() -> None:
   is_noisy = jax.__version__ in _VERSIONS
 
   def read_safely(
-    key: str, options: object, backend: _Backend, devices: Iterable[jax.Device]
+    key: str,
+    options: object,
+    backend: _Backend,
+    devices: Iterable[jax.Device],
+    *callbacks: object,  # Later versions of JAX pass these.
   ) -> object:
     if jax.default_backend() == 'tpu' and all(x.id for x in devices):
       return None, None
     if is_noisy and backend.runtime_type == 'compile_only_runtime':
       return None, None
     if not is_noisy or backend.platform != 'cpu':
-      return read(key, options, backend, devices)
+      return read(key, options, backend, devices, *callbacks)
     with _without_error_logs():
-      return read(key, options, backend, devices)
+      return read(key, options, backend, devices, *callbacks)
 
   cache['get_executable_and_time'] = read_safely

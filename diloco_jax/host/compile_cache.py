@@ -7,6 +7,8 @@ import pathlib
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
+from diloco_jax.host import xla
+
 
 def _set(folder: str | None) -> None:
   jax.config.update('jax_compilation_cache_dir', folder)
@@ -14,7 +16,9 @@ def _set(folder: str | None) -> None:
 
 
 @contextlib.contextmanager
-def using(folder: pathlib.Path | None) -> Iterator[None]:
+def using(
+  folder: pathlib.Path | None, *, keeps_small: bool = False
+) -> Iterator[None]:
   """Keeps compiled programs in a folder, if any, unless the user has a cache."""
   before = jax.config.values['jax_compilation_cache_dir']
   if before or folder is None:
@@ -22,6 +26,9 @@ def using(folder: pathlib.Path | None) -> Iterator[None]:
     return
   _set(str(folder))
   try:
-    yield
+    with (
+      xla.caching_small_programs() if keeps_small else contextlib.nullcontext()
+    ):
+      yield
   finally:
     _set(before)

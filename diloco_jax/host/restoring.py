@@ -19,7 +19,8 @@ _SETTINGS = (
   'jax_cpu_enable_async_dispatch',
   'jax_check_proxy_envs',
 )
-# `jax.distributed` outlives a call, and its processes still depend on these.
+# `jax.distributed` outlives a call, and its processes still depend on these. The
+# package only turns them off, so any other value is the user's.
 _DISTRIBUTED_SETTINGS = (
   'jax_enable_preemption_service',
   'jax_traceback_in_locations_limit',
@@ -54,8 +55,9 @@ def _shared_state() -> Iterator[None]:
   root, logger = logging.getLogger(), logging.getLogger('diloco_jax')
   handlers, level = list(root.handlers), logger.level
   yield
+  turned_off = [x for x in _DISTRIBUTED_SETTINGS if not jax.config.values[x]]
   is_distributed = jax.distributed.is_initialized()
-  for name in _SETTINGS + (() if is_distributed else _DISTRIBUTED_SETTINGS):
+  for name in *_SETTINGS, *(() if is_distributed else turned_off):
     jax.config.update(name, settings[name])
   # Python truncates the interval to microseconds, which could lose one.
   sys.setswitchinterval(interval + 1e-7)

@@ -212,7 +212,7 @@ class Command:
         status, plan = report.FAILED, None
       try:
         return report.close_books(
-          folder, status, plan, run.island_count, runtime.has_syncer
+          folder, status, plan, run.island_count, runtime.has_syncer, 'optional'
         )
       except OSError as e:
         fix = f'make room, then: python -m diloco_jax report --workdir={folder}'

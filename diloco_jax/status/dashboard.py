@@ -246,6 +246,7 @@ class Board:
       or syncer.get('period_steps'),
       'global_step': self._view.global_step,
       'now_s': self._view.now_s,
+      'is_simulated': self._setting('launch.runtime') == 'virtual',
       'left_s': None if steps is None else self._view.left_s(steps),
       'bad_lines': self._view.bad_lines,
       'tensorboard': events,

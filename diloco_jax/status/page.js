@@ -133,19 +133,21 @@ function take(answer) {
 
 function draw({run, figures, islands, faults, behind}) {
   document.title = `${run.global_step ?? 0}/${run.steps} · ${run.name}`;
+  const simulated = run.is_simulated ? 'simulated ' : '';
   at('name').textContent = run.name;
   at('state').className = figures.status === 'failed' ? 'bad' : '';
   at('state').textContent = behind ? 'Loading the history …' :
-    `${figures.status}, ${duration(run.now_s)} elapsed`;
+    `${figures.status}, ${duration(run.now_s)} ${simulated && 'of simulated time '}elapsed`;
   at('done').value = (run.global_step ?? 0) / (run.steps || 1);
   const up = islands.filter(x => x.up), sum = key => up.some(x => x[key] !== null)
     ? up.reduce((total, x) => total + (x[key] || 0), 0) : null;
   const tiles = {
     'global step': `${run.global_step ?? 0} / ${run.steps ?? '–'}`,
-    'time remaining': figures.status === 'running' ? duration(run.left_s) : '–',
+    [`${simulated}time remaining`]:
+      figures.status === 'running' ? duration(run.left_s) : '–',
     'live islands': `${up.length} / ${Math.max(run.islands ?? 0, islands.length)}`,
     'held-out loss': fixed(figures.eval_loss, 4),
-    'tokens/s': short(sum('tokens_per_s')),
+    [`${simulated}tokens/s`]: short(sum('tokens_per_s')),
     'goodput': fixed(figures.goodput, 3),
     'merges': figures.merges ?? '–',
     'faults': figures.faults ?? '–',

@@ -68,7 +68,7 @@ OF_ISLAND = (
   Metric('island_up', 'gauge', 'up', '1 while the island holds a lease.'),
   Metric('island_step', 'gauge', 'step', 'Inner steps of the island.'),
   Metric('island_loss', 'gauge', 'loss', 'Training loss, nats per token.'),
-  Metric('island_tokens_per_second', 'gauge', 'tokens_per_s', 'Throughput.'),
+  Metric('island_tokens_per_second', 'gauge', 'tokens_per_s', 'Throughput, which virtual time simulates.'),
   Metric('island_mfu_ratio', 'gauge', 'mfu', 'Model FLOPs utilization.'),
   Metric('island_anchor_age_seconds', 'gauge', 'anchors_age_s',
          'Time since a fragment was last adopted.'),

@@ -139,12 +139,11 @@ def _train(
   root: pathlib.Path, task: Task | Factory | None, run: design.Run
 ) -> None:
   from diloco_jax.host import compile_cache
-  from diloco_jax.host import xla
   from diloco_jax.runs.directory import virtual_runs
 
   folder = root / run.folder
   cache = RunDir(root.parent).cache
-  with compile_cache.using(cache), xla.caching_small_programs():
+  with compile_cache.using(cache, keeps_small=True):
     resolved, made, inputs = _prepared(task, run)
     if not _can_resume(folder, inputs):
       _clear(folder)

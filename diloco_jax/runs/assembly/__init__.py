@@ -179,15 +179,6 @@ def check_batch(run: RunConfig, task: Task) -> None:
     task_factory.check_batch(run, batch)
 
 
-def warn_of_batch(run: RunConfig, task: Task) -> None:
-  """Like `check_batch`, for the ways of starting that have always accepted it."""
-  try:
-    check_batch(run, task)
-  except UserError as error:
-    if error.problems[0].fix == task_factory.READ_BATCH_SIZE:
-      logs.tell(logs.WARNING, str(error))
-
-
 def check_extensions(run: RunConfig, shapes: PyTree) -> None:
   """Raises UserError if the code that the settings name cannot be used."""
   user_code.load(user_code.named(run))

@@ -13,7 +13,6 @@ from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 
-READ_BATCH_SIZE = 'read the batch size from config.data.batch'
 _METHODS = ('init', 'loss', 'batches')
 
 
@@ -46,6 +45,6 @@ def check_batch(run: RunConfig, batch: PyTree) -> None:
       f'task={run.task}',
       f'a training batch of {min(sizes)} examples',
       f'{run.island_batch}, the config.data.batch that the factory was given',
-      READ_BATCH_SIZE,
+      'read the batch size from config.data.batch',
     )
     raise UserError([problem])

@@ -200,7 +200,8 @@ def _configured_for(
 ) -> RunConfig:
   if not runtime:
     return _configured(config, values, workdir)
-  own = {'launch.runtime': runtime} if isinstance(config, ConfigDict) else {}
+  has_launch = isinstance(config, ConfigDict) and 'launch' in config
+  own = {'launch.runtime': runtime} if has_launch else {}
   with reporting.each_warning_once():
     try:
       run = _configured(config, {**values, **own}, workdir)

@@ -5,7 +5,7 @@ supplies the training loss, unless the rows of a batch refer to each other. The 
 the islands supply the rows, and the held-out data.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 import itertools
 from typing import NamedTuple, Protocol, cast
 
@@ -29,7 +29,6 @@ from diloco_jax.runs.assembly import row_order
 from diloco_jax.runs.assembly import worker_losses
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
-from diloco_jax.runs.corpus.reader import begin_alike
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -120,6 +119,18 @@ def _workers(run: RunConfig, tasks: Sequence[Task]) -> list[_Worker]:
   ]
 
 
+def _batch_of(worker: _Worker, number: int) -> PyTree:
+  """Returns a copy of one of its first batches. Only the very first must exist."""
+  batches = worker.open(0)
+  batch = next(validation.endless(batches))
+  return jax.tree.map(np.array, next(batches, None) if number else batch)
+
+
+def _are_equal(batches: Iterable[PyTree]) -> bool:
+  contents = (tuple(x.tobytes() for x in jax.tree.leaves(b)) for b in batches)
+  return len(set(contents)) == 1
+
+
 def _offset(run: RunConfig, rows: int, total: int) -> int:
   """Lets a branch's worker continue after what the parent's islands have read."""
   if branch_point.lanes_of(run.branch.ledger) <= 1:
@@ -168,16 +179,18 @@ class Pooled:
     self._island_state = _state_shapes(plain)
     self._has_row_state = _state_shapes(whole) != self._island_state
     is_current = run.sync.revision >= KNOWN_DATA
+    # All checks share these, because a read may advance the task's own generator.
+    self._firsts = [_batch_of(x, 0) for x in self._workers]
+    self.rows = [validation.rows(x) for x in self._firsts]
     # A task that ignores its data shard would give copies of one worker's rows.
     self._reads_whole = (
       is_current
       and not overrides.has_sites(run)
-      and begin_alike(*(x.open(0) for x in self._workers))
+      and _are_equal(self._firsts)
+      and _are_equal(_batch_of(x, 1) for x in self._workers)
     )
     self._is_settled = self._reads_whole or not is_current
     self._has_worker_losses = False
-    firsts = (next(validation.endless(x.open(0))) for x in self._workers)
-    self.rows = [validation.rows(x) for x in firsts]
     self._total = sum(self.rows)
     self._shares = [
       _Share(n, self._total, _offset(run, n, self._total) * (x.shuffle is None))
@@ -228,14 +241,13 @@ class Pooled:
   def _can_join(self, model: PlacedModel) -> bool:
     if hasattr(self._whole, 'joins_batches'):
       return bool(self._whole.joins_batches)
-    sources = [x.open(0) for x in self._workers]
     if self._has_row_state or all(
-      x.reader.pipeline or getattr(source, 'stacks_rows', False)
-      for x, source in zip(self._workers, sources, strict=True)
+      x.reader.pipeline or getattr(x.open(0), 'stacks_rows', False)
+      for x in self._workers
     ):
       return True
     try:
-      batch = next(_Joined(sources))
+      batch = jax.tree.map(lambda *x: np.concatenate(x), *self._firsts)
       return not row_order.matters(model, batch, self._run.inner.accumulate)
     except UserError:
       raise

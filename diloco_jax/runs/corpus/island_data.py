@@ -4,7 +4,6 @@ import functools
 import pathlib
 
 from diloco_jax.config import overrides
-from diloco_jax.config import reporting
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
 from diloco_jax.data.samples import Lease
@@ -96,18 +95,6 @@ class IslandData:
     ):
       return [Lease(0, 1, 0, -1)]
     return [Lease(k, run.lanes, 0, -1) for k in range(count)]
-
-  def warn_of_equal_batches(self) -> None:
-    """Warns if the islands train on the same rows, whatever their lease."""
-    run = self._run
-    if run.places == 1 or self.reader.pipeline or overrides.has_sites(run):
-      return
-    if self.reader.repeats_shards(run.lanes):
-      reporting.warn(
-        'islands 0 and 1 begin with equal batches, so they repeat each other.'
-        ' Let your task read data shard lease.lane of lease.lanes, as'
-        ' samples.Batches does'
-      )
 
   @functools.cached_property
   def borrows(self) -> bool:

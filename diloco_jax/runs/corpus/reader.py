@@ -12,9 +12,6 @@ import numbers
 import re
 from typing import cast
 
-import jax
-import numpy as np
-
 from diloco_jax.data import feed
 from diloco_jax.data import options
 from diloco_jax.data import source_key
@@ -46,19 +43,6 @@ def _built_in_owner(task: Task, name: str) -> Pipeline | None:
 
 def _names_data(pipeline: Pipeline) -> bool:
   return bool(pipeline.data.path or getattr(pipeline.data, 'mixture', ''))
-
-
-def _next_bytes(batches: Iterator[PyTree]) -> list[bytes]:
-  return [np.asarray(x).tobytes() for x in jax.tree.leaves(next(batches, None))]
-
-
-def begin_alike(first: Iterator[PyTree], *others: Iterator[PyTree]) -> bool:
-  """Returns whether iterators begin with the same two batches."""
-  for _ in range(2):
-    wanted = _next_bytes(first)
-    if any(_next_bytes(x) != wanted for x in others):
-      return False
-  return True
 
 
 class Reader:
@@ -161,17 +145,6 @@ class Reader:
       return ''
     # Augmentation may hide all rows, but one object is surely the same data.
     return key or f'{len(first)} rows'
-
-  def repeats_shards(self, shards: int) -> bool:
-    """Returns whether two data shards begin with the same, varied rows."""
-    try:
-      if not begin_alike(self._begin(0, shards), self._begin(1, shards)):
-        return False
-      # Equal rows are placeholders, as for a loss that draws its own data.
-      arrays = jax.tree.leaves(self.first_batch(shards))
-      return any(np.any(x != x[:1]) for x in arrays)
-    except Exception:  # This machine may lack the data of another island.
-      return False
 
   def open(self, position: Position, *, seeks: bool = True) -> Iterator[PyTree]:
     """Returns the training batches from a position on.

@@ -31,11 +31,11 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus import preparation
-from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.directory import branching
 from diloco_jax.runs.directory import changes
 from diloco_jax.runs.directory import checkpoints
@@ -166,11 +166,24 @@ def prepare(
     checks.append(lambda x: assembly.check_mesh(x, task))
   # Islands elsewhere may have other files.
   reads_data = has_islands and not by_ray
-  checked = check(asked, run, task, workdir, checks, reads_data=reads_data)
-  if reads_data:
-    assembly.check_data(run, task)
-  elif has_islands and not run.launch.ray_address:  # It is this machine.
-    assembly.check_batch(run, task)
+
+  def check_data() -> None:
+    if reads_data:
+      assembly.check_data(run, task)
+      if not is_in_process:
+        first_batches.check_spare(run, task)
+    elif has_islands and not run.launch.ray_address:  # It is this machine.
+      assembly.check_batch(run, task)
+
+  checked = check(
+    asked,
+    run,
+    task,
+    workdir,
+    checks,
+    reads_data=reads_data,
+    check_data=check_data,
+  )
   if params is not None:
     if frozen.split(task, assembly.model_shapes(task, run.seed))[1] is not None:
       got = 'initial parameters for a task with frozen ones'
@@ -188,6 +201,7 @@ def check(
   *,
   reads_data: bool = True,
   starts_afresh: bool = False,
+  check_data: Callable[[], None] = lambda: None,
 ) -> Checked:
   """Makes the checks of every runtime, prints its warnings and prepares the data.
 
@@ -199,6 +213,7 @@ def check(
     own_checks: Those of the runtime. Each gets the settled configuration.
     reads_data: Whether this process has the islands' data.
     starts_afresh: Whether what an earlier start has left is replaced.
+    check_data: The runtime's check of the prepared data.
 
   Raises:
     UserError: It lists the problems of all checks.
@@ -215,11 +230,6 @@ def check(
     lambda: tracking.check(run),
   ]
   _check_before_data(checks, task if reads_data else None)
-  # A syncer's islands are processes, whatever runtime its config names.
-  is_elsewhere = not reads_data and run.launch.runtime != 'ray'
-  unused_settings.warn(run.on('processes') if is_elsewhere else run, task)
-  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
-  departures.tell_algorithm(planned.run, task)
   start = None
   if branching.is_new(run, workdir) or (starts_afresh and run.branch_from):
     start = branching.Start(planned, task, workdir)
@@ -227,6 +237,12 @@ def check(
   if reads_data:
     assembly.warn_of_ignored_settings(run, task)
     data = _prepare_data(run, task, workdir)
+  check_data()
+  # A syncer's islands are processes, whatever runtime its config names.
+  is_elsewhere = not reads_data and run.launch.runtime != 'ray'
+  unused_settings.warn(run.on('processes') if is_elsewhere else run, task)
+  departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
+  departures.tell_algorithm(planned.run, task)
   return Checked(planned, task, workdir, data, start)
 
 
@@ -278,7 +294,6 @@ def _prepare_data(
     workdir
   ).config.exists():  # Else only the syncer can count them.
     settling.tell_epochs(run, task)
-    IslandData(run, task).warn_of_equal_batches()
   return data
 
 
@@ -293,7 +308,6 @@ def in_threads(
   asked, run = run, branch_start.pinned(resume.resumed(run, workdir), workdir)
   checks = [functools.partial(resume.check_workdir, workdir=workdir)]
   checked = check(asked, run, task, workdir, checks)
-  assembly.warn_of_batch(run, task)
   return _open(checked, True, run_id, params)
 
 

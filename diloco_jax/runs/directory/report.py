@@ -118,6 +118,7 @@ def close_books(
   plan: real.RunPlan | None = None,
   islands: int = 0,
   was_watched: bool = True,
+  page: Literal['required', 'optional'] = 'required',
 ) -> int:
   """Summary and report of a run that has ended; returns the exit code.
 
@@ -128,6 +129,7 @@ def close_books(
     plan: of faults; what it asks for decides the exit code too.
     islands: configured.
     was_watched: Whether a syncer has printed its warnings.
+    page: Whether failing to write the report is an error.
   """
   before = _last_summary(workdir) if status is None else {}
   status = status or before.get('status')
@@ -142,6 +144,7 @@ def close_books(
       workdir,
       status,
       chaos=chaos if plan is not None or 'chaos' in before else None,
+      page=page,
       may_rebuild=bool(before) or status != INTERRUPTED,
     )
   except overview.FarBehindError:

@@ -14,7 +14,6 @@ from diloco_jax.fs import disk
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import program_record
 from diloco_jax.tasks.base import Task
@@ -25,6 +24,7 @@ _CHANGEABLE = (
   'mesh.',
   'checkpoint.wall_every_s',
   'metrics.log_format',
+  'metrics.status_',
   'metrics.tensorboard',
   'metrics.wandb_',
   'data.cache_gib',
@@ -113,7 +113,6 @@ def check(
   checked = prepare.check(
     asked, run, task, workdir, [check_folder], starts_afresh=is_new
   )
-  assembly.warn_of_batch(run, task)
   if not is_new:
     _check_programs(checked.planned.run, task, workdir)
   return checked

@@ -12,6 +12,7 @@ from diloco_jax.data import samples
 from diloco_jax.data import worker
 from diloco_jax.protocol import mixing
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.corpus.positions import CommonPosition
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runtimes.one_program.program import Program
@@ -96,6 +97,7 @@ class Batches:
           batches = mixture.Pieces(batches, pieces)
         self._feeds[m] = feed.start(batches, run.data.workers, run.data.stall_s)
         opened.callback(self._feeds[m].close)
+        first_batches.watch(self._feeds[m], run, task, m)
       self.close = opened.pop_all().close
     self._endless = {m: validation.endless(x) for m, x in self._feeds.items()}
     self._piece_rows = len(pieces[0])

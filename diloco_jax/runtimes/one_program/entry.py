@@ -57,7 +57,8 @@ class OneProgram(execution_lib.Runtime):
 
   def restore(self, execution: Execution) -> None:
     run, task, folder, *_ = execution
-    self._loop = loop_lib.Loop(run, task, self.hosts, folder)
+    if execution.is_command:  # Its progress must not see the abandoned steps.
+      self._loop = loop_lib.Loop(run, task, self.hosts, folder)
 
   def train(self, execution: Execution) -> Ending:
     run, task, folder, *_ = execution
@@ -66,10 +67,10 @@ class OneProgram(execution_lib.Runtime):
         reason = self._loop.train(on_step, self.save_every)
       is_complete = reason == loop_lib.COMPLETE
       return Ending(report.OK if is_complete else report.INTERRUPTED)
-    if self._loop.train() != loop_lib.COMPLETE:
+    loop = loop_lib.Loop(run, task, self.hosts, folder)
+    if loop.train() != loop_lib.COMPLETE:
       raise KeyboardInterrupt
-    params = self._loop.carry.params
-    mean = jax.tree.map(lambda x: np.asarray(x).mean(0), params)
+    mean = jax.tree.map(lambda x: np.asarray(x).mean(0), loop.carry.params)
     return Ending(report.OK, execution_lib.exported(run, task, folder), [mean])
 
   @contextlib.contextmanager

@@ -39,6 +39,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
+from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.positions import Position
@@ -734,6 +735,7 @@ def take_steps(
     run.data.workers,
     run.data.stall_s,
   )
+  first_batches.watch(batches, run, task, start.samples.lane)
   island.data_times = lambda: DataTimes(
     batches.wait_s, batches.work_s, batches.restarts
   )

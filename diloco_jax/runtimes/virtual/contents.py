@@ -231,7 +231,8 @@ class Contents(array_backend.Arrays):
     state = self._last_known_state() if is_current else self._first_state
     if state is not None:
       fresh['state'] = step.model.put_state(state)
-    task = assembly.own_task(overrides.of_island(self._run, index), self._task)
+    own = overrides.of_island(self._run, index)
+    task = assembly.own_task(own, self._task)
     own_steps = self._planned.settings.own_steps
     made = islands.Training(
       step,
@@ -241,6 +242,7 @@ class Contents(array_backend.Arrays):
       own_steps,
       self._order,
       follows_trace=self._run.follows_trace,
+      run=own,
     )
     self.trainings[index] = made
     return made

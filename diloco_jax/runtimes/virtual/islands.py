@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
 from diloco_jax.errors import UserError
 from diloco_jax.host import xla
@@ -21,6 +22,7 @@ from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.saved_models import island_health
@@ -73,6 +75,7 @@ class Training:
     order: Iterator[int],
     *,
     follows_trace: bool = False,
+    run: RunConfig | None = None,
   ) -> None:
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
@@ -87,7 +90,7 @@ class Training:
     self._step = step
     self._is_on_cpu = xla.platform(step.model.mesh) == 'cpu'
     self._must_wait = self._is_on_cpu and step.model.mesh.size > 1
-    self._task = task
+    self._task, self._run = task, run
     self._skips = skips
     self._own_steps = own_steps
     self._order = order
@@ -131,6 +134,8 @@ class Training:
     self._unread = start.samples
     with self._naming_island():
       self._feed = Feed(Reader(self._task).open(Position.of(start)))
+    if self._run:
+      first_batches.watch(self._feed, self._run, self._task, start.samples.lane)
     self._batches, self._following = validation.endless(self._feed), None
 
   def turn_to(self, samples: m.SampleRange) -> None:

@@ -110,6 +110,11 @@ class Virtual(execution_lib.Runtime):
   name = 'virtual'
   has_syncer = False
   failures = (skipping.DivergedError, StalledError)
+  # `open` and `restore` leave these for `train`.
+  _faults: tuple[Fault, ...] = dataclasses.field(init=False)
+  _checked: prepare.Checked = dataclasses.field(init=False)
+  _checkpoints: Checkpoints | None = dataclasses.field(init=False, default=None)
+  _resume: Resume | None = dataclasses.field(init=False, default=None)
 
   def open(
     self,
@@ -135,7 +140,6 @@ class Virtual(execution_lib.Runtime):
     return None
 
   def restore(self, execution: Execution) -> None:
-    self._checkpoints = self._resume = None
     if execution.is_kept:
       virtual_runs.mark_resumable(execution.folder)
       self._checkpoints = Checkpoints(self._checked.planned, execution.folder)
@@ -293,7 +297,7 @@ def _train(
     lambda _: supervisor.stop(world), process.unclaimed()
   ):
     try:
-      world.run_to_end()
+      world.run_to_end()  # It calls `islands.Training.step` for each inner step.
     except BaseException as error:
       with contextlib.suppress(Exception):  # It must not hide the cause.
         if any(x.data_error is error for x in contents.trainings.values()):
