@@ -134,7 +134,8 @@ class Reader:
       sources = (
         cast(Batches, self._begin(k, shards)).source for k in range(islands)
       )
-      first = next(sources)
+      if (first := next(sources)) is None:
+        return ''
       key = source_key.sampled(first)
       for source in sources:
         if source is not first and (
