@@ -49,8 +49,6 @@ RETURNED = {
   'trained': loading.Trained,
   'island': islands.LoopIsland,
 }
-# Only launchers need these, so the reference alone describes them.
-OF_LAUNCHERS = 'Flat Section check leaf_types protocol_settings resolve_layout'
 TIMEOUT_S = 120
 
 
@@ -83,7 +81,6 @@ class EntriesTest(absltest.TestCase):
   def test_every_public_name_has_an_example(self):
     names = {f'{k}.{x}' for k in PACKAGES for x in PACKAGES[k].__all__}
     names |= {f'result.{x}' for x in results.RunResult._fields}
-    names -= {f'config_lib.{x}' for x in OF_LAUNCHERS.split()}
     used = {
       ast.unparse(x).replace('resumed.', 'result.')
       for x in example_nodes()

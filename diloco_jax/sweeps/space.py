@@ -8,6 +8,7 @@ import jax
 
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import presets
+from diloco_jax.config import reporting
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -81,10 +82,16 @@ def fixed(settings: design.Settings) -> dict[str, object]:
 
 def _of_method(run: RunConfig) -> dict[str, Scale]:
   made = []
-  jax.eval_shape(
-    lambda: made.append(method_lib.made(run))
-  )  # It needs no device.
-  if (declared := made[0].tuned) is None:
+  # Tracing needs no device.
+  jax.eval_shape(lambda: made.append(method_lib.made(run)))
+  declared = made[0].tuned
+  # A function that wraps another method also gets that one's declaration.
+  if unknown := sorted((declared or {}).keys() - run.method_args.keys()):
+    reporting.warn(
+      f'a method declares {", ".join(unknown)} as tuned, which its function does'
+      ' not take, so its arguments lr, lr_scale and *_lr are tuned instead'
+    )
+  if declared is None or unknown:
     rates = [
       name
       for name, x in run.method_args.items()

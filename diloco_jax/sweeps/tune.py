@@ -83,6 +83,8 @@ class _Arm:
         got = f'a value in the arm {name} and in the scenario {scenario}'
         raise UserError([Problem(both[0], got, 'one of them', '')])
       self.first_runs.append(self._run({**own, **self._best}, base.seed))
+    # The search would take a refused start for a limit.
+    self._trial((0,) * len(self.space.axes), base.seed)
     units = [x.unit for x in self.space.axes]
     self._search = search.Search(units, self._is_allowed, trials).requests()
     self._requests = next(self._search) if units else []

@@ -11,6 +11,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.errors import UserError
+from diloco_jax.methods import GALLERY
 from diloco_jax.methods import Log
 from diloco_jax.methods import Method
 from diloco_jax.methods import Momentum
@@ -44,6 +45,10 @@ def sgd(setup, lr=0.01):
 
 def fixed(setup, rate=0.1):
   return sgd(setup, rate)
+
+
+def wrapped(setup, outer_lr=0.5):
+  return GALLERY['muloco'](setup, outer_lr=outer_lr)
 
 
 def get_config(task=Task):
@@ -189,6 +194,7 @@ def test_an_unknown_metric_is_named(tmp_path):
   [
     ({}, 'inner.lr from 0.006, outer.lr from 1'),
     ({'preset': 'data_parallel'}, 'inner.lr from 0.006'),
+    ({'method': wrapped}, 'method_args.outer_lr from 0.5'),
     (
       {'inner.optimizer': 'muon', 'outer.lr': 0.7},
       'inner.muon_lr from 0.02, inner.lr in proportion to inner.muon_lr',
