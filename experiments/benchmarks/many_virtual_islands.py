@@ -54,10 +54,12 @@ class _Mlp:
     return jnp.mean((y - batch['x'][:, ::-1] / 4) ** 2), (state, {})
 
   def batches(
-    self, split: str, lease: SampleRange
+    self, split: str, lease: SampleRange | None
   ) -> Iterator[dict[str, np.ndarray]]:
-    first = 37 * lease.lane + lease.begin // 16
-    for row in itertools.count(first) if split == 'train' else [0]:
+    if split != 'train' or lease is None:
+      yield {'x': _ROWS[0]}
+      return
+    for row in itertools.count(37 * lease.lane + lease.begin // 16):
       yield {'x': _ROWS[row % len(_ROWS)]}
 
 
