@@ -29,7 +29,7 @@ _SUFFIXES = ('.pdf', '.png', '.svg')
 # The style, the color and the size of each kind of trial.
 _TRIALS = {
   'other trials': ('o', '0.7', 3), 'further seeds': ('+', 'C0', 4),
-  'only this value varies': ('o-', 'C0', 3), 'chosen': ('*', 'C1', 9),
+  'only this value varies': ('o-', 'C0', 3), 'chosen on all seeds': ('*', 'C1', 9),
   'off the scale': ('d', '0.4', 4), tuned.DIVERGED: ('x', 'C3', 5),
   tuned.FAILED: ('s', 'k', 4),
 }  # fmt: skip
@@ -104,9 +104,8 @@ def _figure(
   size = _WIDTH_IN, rows * (0.85 + 3 / max(1.5, columns) + 0.13 * text_lines)
   legend: dict[str, Artist] = {}
   with mpl.rc_context(_SETTINGS), contextlib.ExitStack() as stack:
-    fonts = logging.getLogger(
-      'fontTools'
-    )  # It logs each table of a PDF's font.
+    # This library logs each table of a PDF's font.
+    fonts = logging.getLogger('fontTools')
     stack.callback(fonts.setLevel, fonts.level)
     fonts.setLevel(logging.ERROR)
     drawing = figure.Figure(size, layout='constrained')
@@ -152,6 +151,7 @@ def draw_curves(
   notes = [
     [y for x in own.absent for y in textwrap.wrap(x, width)] for own in panels
   ]
+  has_bands = False
   with _figure(stem, len(panels), 3, max(map(len, notes))) as (grid, legend):
     for axes, panel, note in zip(grid, panels, notes, strict=True):
       ends, starts, values = [], [], []
@@ -166,6 +166,7 @@ def draw_curves(
         (legend[arm],) = axes.plot(xs, means, style, c=color, markevery=every)
         band = points.min(0)[2], points.max(0)[2]
         axes.fill_between(xs, *band, color=color, alpha=0.2, lw=0)
+        has_bands |= len(own) > 1
         ends.append(xs[-1])
         starts.extend(xs[xs > 0])
         values.extend(means[np.isfinite(means)])
@@ -180,6 +181,8 @@ def draw_curves(
         legend['target loss'] = target
       below = '\n'.join([x_label, *note])
       axes.set(title=panel.title, xlabel=below, ylabel=y_label)
+    if has_bands:
+      (legend['range of the seeds'],) = axes.fill([], [], c='0.8', lw=0)
 
 
 def _draw_search(
@@ -208,7 +211,7 @@ def _draw_search(
     kind = 'only this value varies' if differing <= {path} else 'other trials'
     groups[kind].append((value, score))
     if not differing:
-      groups['chosen'].append((value, score))
+      groups['chosen on all seeds'].append((value, score))
   legend: dict[str, Artist] = {}
   for kind, points in groups.items():
     if points:
@@ -227,7 +230,8 @@ def _draw_search(
 
 def draw_trials(stem: pathlib.Path, found: tuned.Comparison) -> bool:
   """Draws a panel for each arm's searched values, and returns whether any exist."""
-  pairs = [(x, path) for x in found.arms if x.trials for path in x.searched]
+  arms = [x for x in found.arms if x.trials]
+  pairs = [(x, path) for x in arms for path in x.varied or x.searched[:1]]
   if not pairs:
     for suffix in _SUFFIXES:  # They would show the search of an earlier call.
       stem.with_suffix(suffix).unlink(missing_ok=True)

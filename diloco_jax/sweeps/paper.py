@@ -24,10 +24,11 @@ from diloco_jax.version import __version__
 PAGE = 'tune.html'
 _MEANS = ('wall_s', 'tokens_trained', 'bytes_up', 'bytes_down')
 _OF_A_RUN = ('scenario', 'arm', 'bracketed', 'seed', 'status', 'eval_loss')
+_EQUAL_TOKENS = 1.01  # The table shows the tokens if they differ by more.
 _STYLE = 'body{max-width:80rem}figure{max-width:56rem;margin:1rem 0}'
 _CAVEATS = {
   'not bracketed': 'the search has not found a worse value on each side of the'
-  ' chosen one, so more trials may improve the result.',
+  ' chosen one, within a factor of two, so more trials may improve the result.',
   'not tuned': 'the arm had nothing to tune, and ran as it is.',
 }
 
@@ -159,9 +160,8 @@ def _score(row: Row) -> str:
   mean, error = row['mean'], row['standard_error']
   if not error or not 1e-6 < error < 1e6:
     return tables.number(mean) + ('' if error is None else f' ± {error:.2g}')
-  decimals = max(
-    0, 1 - math.floor(math.log10(error))
-  )  # Two digits of the error.
+  # The error has two significant digits.
+  decimals = max(0, 1 - math.floor(math.log10(error)))
   return f'{mean:.{decimals}f} ± {error:.{decimals}f}'
 
 
@@ -180,6 +180,7 @@ def _cells(
     'time to target (s)': (
       'not reached' if is_late else tables.number(row['time_to_target_s'])
     ),
+    'tokens': tables.number(row['tokens_trained']),
     'MB sent': tables.number(row['bytes_up'] and row['bytes_up'] / 1e6),
     'chosen values': ', '.join(chosen) or '-',
     'trials': str(row['trials']),
@@ -237,6 +238,11 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
   yield from (
     f'{k.capitalize()}: {x}' for k, x in _CAVEATS.items() if k in marks
   )
+  for arm in (x for x in comparison.arms if x.best):
+    if untried := [
+      figures.short(x) for x in arm.searched if x not in arm.varied
+    ]:
+      yield f'{arm.name} had too few trials to vary {" and ".join(untried)}.'
   yield from (f'{x.name} failed: {x.error}' for x in comparison.arms if x.error)
   for x in (x for x in rows if x['error'] and x['seeds']):
     yield f'{x["arm"]} has no result in "{x["scenario"]}", {x["error"]}'
@@ -288,6 +294,7 @@ def _figures(
   parts = [figures.as_html(by_time, caption)]
   if figures.draw_trials(by_value, comparison):
     caption = 'A line joins the trials whose other values are the chosen ones.'
+    caption += ' It shows the first seed, whereas the choice uses all three.'
     parts.append(figures.as_html(by_value, caption))
   return page.section('Figures', *parts)
 
@@ -359,6 +366,9 @@ def write(
   clock, trials = results.clock_of(all_runs), _trial_rows(comparison.arms)
   shown = [_cells(x, arms[x['arm']], comparison.goal, clock) for x in rows]
   head = list(shown[0])[len(comparison.scenarios) == 1 :]
+  tokens = [x['tokens_trained'] for x in rows if x['tokens_trained']]
+  if not tokens or max(tokens) <= _EQUAL_TOKENS * min(tokens):
+    head.remove('tokens')
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   notes = [*_notes(comparison, rows), *warnings]
   tables.write(workdir, head, cells, notes)

@@ -42,6 +42,7 @@ from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import summary
 
 # Only the final evaluation of a trial counts.
 _OF_A_TRIAL = {'metrics.brief': True, 'metrics.eval_every_steps': 10**9}
@@ -60,6 +61,10 @@ class _Call(NamedTuple):
   trials: int
   seeds: Sequence[int]
   goal: tuned.Goal
+
+
+def _on_validation(metric: str) -> str:
+  return metric.replace(scalars.EVAL, scalars.EVAL + held_out.VALIDATION, 1)
 
 
 class _Arm:
@@ -114,7 +119,7 @@ class _Arm:
     """Returns a finished run's metric, or None if it is not finite."""
     found = comparison.totals(overview.load(folder))
     name = self._goal.metric
-    own = name.replace(scalars.EVAL, scalars.EVAL + held_out.VALIDATION, 1)
+    own = _on_validation(name)
     self._has_validation = own != name and own in found
     value = found.get(own if self._has_validation else name)
     is_missing = name not in found or (
@@ -199,8 +204,9 @@ class _Rounds:
     jobs: int,
     task: Task | running.Factory | None,
     processes: running.JobProcesses,
+    metric: str,
   ) -> None:
-    self.root, self._jobs = root, jobs
+    self.root, self._jobs, self._metric = root, jobs, metric
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
     self.errors: dict[str, str] = {}
@@ -226,17 +232,24 @@ class _Rounds:
       logs.tell(
         'tune',
         f'[{self._trained}/{self._trained + left} at most,'
-        f' {logs.duration_text(left_s)} left] {_described(run)}:'
-        f' {running.outcome(root / run.folder, error)}',
+        f' {logs.duration_text(left_s)} left] {self._described(run, error)}',
       )
     return runs
 
-
-def _described(run: design.Run) -> str:
-  own = {k: x for k, x in run.settings.items() if k not in _OF_A_TRIAL}
-  kind = 'final run' if own == run.settings else 'trial'
-  values = [f'{k}={x}' for k, x in own.items() if k != 'method']
-  return ', '.join([f'{run.arm} {kind}', *values, f'seed {run.seed}'])
+  def _described(self, run: design.Run, error: str) -> str:
+    """Describes a run with the number that counts, which a trial is selected by."""
+    own = {k: x for k, x in run.settings.items() if k not in _OF_A_TRIAL}
+    is_final, folder = own == run.settings, self.root / run.folder
+    kind = 'final run' if is_final else 'search'
+    values = [f'{k}={x}' for k, x in own.items() if k != 'method']
+    outcome = running.outcome(folder, error)
+    selected = self._metric if is_final else _on_validation(self._metric)
+    for key in self._metric, selected:
+      value = None if error else summary.stored_value(folder, key)
+      if isinstance(value, float):
+        outcome = f'{key} {value:.4g}'
+    parts = [f'{run.arm} {kind}', *values, f'seed {run.seed}: {outcome}']
+    return ', '.join(parts)
 
 
 def _delete_models(folder: pathlib.Path) -> None:
@@ -351,7 +364,7 @@ def _execute(
     for earlier in sorted(root.iterdir()) if retrain else ():
       running.move_aside(earlier)
     earlier_runs.record_defaults(root)
-    rounds = _Rounds(root, jobs, task, processes)
+    rounds = _Rounds(root, jobs, task, processes, goal.metric)
     tuning_seeds = _tuning_seeds(base.seed, seeds)
     _search_all(own, rounds, tuning_seeds, trials, len(scenarios) * len(seeds))
     found = _report_all(own, rounds, seeds)

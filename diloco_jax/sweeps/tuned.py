@@ -68,6 +68,12 @@ class Arm(NamedTuple):
   error: str
   finals: Mapping[str, Sequence[design.Run]]
 
+  @property
+  def varied(self) -> list[str]:
+    """The searched paths for which its trials have more than one value."""
+    values = {k: {x.values[k] for x in self.trials} for k in self.searched}
+    return [k for k, x in values.items() if len(x) > 1]
+
 
 class Comparison(NamedTuple):
   """Everything that one call of `tune` has produced.
