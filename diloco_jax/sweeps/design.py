@@ -89,6 +89,10 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
     if path not in types:
       problem = validation.unknown_key(where, path, list(types), 'train --help')
       raise UserError([problem])
+    if path.startswith(f'{method_lib.ARGS}.') and types[path] is int:
+      with config.ignore_type():  # Its method may take a float.
+        config.update_from_flattened_dict({path: value})
+      continue
     try:
       config.update_from_flattened_dict({path: value})
     except (TypeError, ValueError) as e:

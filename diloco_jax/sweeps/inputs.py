@@ -35,6 +35,7 @@ from diloco_jax.protocol.messages import SampleRange
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import programs
+from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
@@ -85,8 +86,9 @@ def _data(run: RunConfig, task: Task) -> Iterator[bytes]:
     return
   for leaf in jax.tree.leaves(Reader(task).first_batch(run.lanes)):
     yield np.asarray(leaf).tobytes()
-  for leaf in jax.tree.leaves(next(iter(task.batches('test', None)), None)):
-    yield np.asarray(leaf).tobytes()
+  for split in filter(None, ['test', held_out.tuning_split(task)]):
+    for leaf in jax.tree.leaves(next(iter(task.batches(split, None)), None)):
+      yield np.asarray(leaf).tobytes()
 
 
 def _model(run: RunConfig, task: Task) -> Iterator[bytes]:

@@ -371,7 +371,7 @@ def write(
     head.remove('tokens')
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   notes = [*_notes(comparison, rows), *warnings]
-  tables.write(workdir, head, cells, notes)
+  tables.write(workdir / 'table', head, cells, notes)
   flat = [{k: y for k, y in x.items() if k != 'best'} | x['best'] for x in rows]
   tables.write_csv(workdir / 'table.csv', flat)
   tables.write_csv(workdir / 'trials.csv', trials)

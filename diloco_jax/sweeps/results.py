@@ -330,7 +330,7 @@ def write(
   for line in warnings:
     logs.tell(logs.WARNING, line)
   cells = [(figures.label(str(x)), *more) for x, *more in arms]
-  tables.write(workdir, head, cells, [*notes, *warnings])
+  tables.write(workdir / 'sweep_table', head, cells, [*notes, *warnings])
   notes += reuse.notes(runs, reused)
   charts = [figures.write(curves, workdir, clock)]
   for name in metrics:

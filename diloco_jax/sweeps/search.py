@@ -22,6 +22,7 @@ SEEDS = 3
 CONFIRMED = 3  # One seed misleads, so this many points get all seeds.
 OCTAVE = 2
 _STRIDE_MAX = 3 * OCTAVE
+_PLATEAU_MAX = 4 * _STRIDE_MAX  # A value is then taken to have no effect.
 
 
 class Winner(NamedTuple):
@@ -44,11 +45,29 @@ def _gap(
   return min((sign * d for d in on_line if sign * d > 0), default=0)
 
 
+def _beyond_ties(
+  tried: Mapping[Point, float], best: Point, axis: int
+) -> Iterator[Point]:
+  """Yields the points beyond a plateau's ends, such as an accuracy of zero."""
+  line = {
+    x[axis] - best[axis]: score
+    for x, score in tried.items()
+    if _moved(best, axis, x[axis] - best[axis]) == x
+  }
+  ties = [d for d, score in line.items() if score == tried[best]]
+  ends = [(-min(ties), -1), (max(ties), 1)] if len(ties) > 1 else []
+  for extent, sign in sorted(ends):
+    if extent == max(sign * d for d in line) and extent < _PLATEAU_MAX:
+      stride = _STRIDE_MAX if extent else OCTAVE
+      yield _moved(best, axis, sign * (extent + stride))
+
+
 def _around(
   tried: Mapping[Point, float], best: Point, units: Sequence[int]
 ) -> Iterator[Point]:
   """Yields the untried points around the best one, the most useful first."""
   order = list(tried)
+  yield from _beyond_ties(tried, best, 0)
   for step in OCTAVE, 1:
     for axis in (k for k, unit in enumerate(units) if unit <= step):
       for sign in -1, 1:
@@ -66,6 +85,8 @@ def _around(
         point = _moved(_moved(best, 0, sign * step), 1, -sign * step)
         if point not in tried:
           yield point
+  for axis in range(1, len(units)):
+    yield from _beyond_ties(tried, best, axis)
 
 
 def _next(tried: Mapping[Point, float], units: Sequence[int]) -> Point | None:

@@ -67,7 +67,10 @@ class Space(NamedTuple):
     return all(x.has(k) for x, k in zip(self.axes, point, strict=True))
 
   def __str__(self) -> str:
-    parts = [f'{x.path} from {x.start:g}' for x in self.axes]
+    parts = [
+      f'{x.path} from {x.start:g}' + ' (whole numbers)' * (x.unit > 1)
+      for x in self.axes
+    ]
     parts += [
       f'{x.path} in proportion to {self.axes[k].path}'
       for x, k in self.followers.items()
@@ -85,6 +88,12 @@ def _of_method(run: RunConfig) -> dict[str, Scale]:
   # Tracing needs no device.
   jax.eval_shape(lambda: made.append(method_lib.made(run)))
   declared = made[0].tuned
+  if declared is not None and not (
+    isinstance(declared, Mapping)
+    and all(isinstance(x, Scale) for x in declared.values())
+  ):
+    expected = 'a Log or a Momentum for each name'
+    raise UserError([Problem('Method.tuned', repr(declared), expected, '')])
   # A function that wraps another method also gets that one's declaration.
   if unknown := sorted((declared or {}).keys() - run.method_args.keys()):
     reporting.warn(
@@ -168,7 +177,8 @@ def of(arm: str, settings: design.Settings, run: RunConfig) -> Space:
   every = [_axis(arm, k, x, run) for k, x in (scales | own).items()]
   paths = [x.path for x in every if not _leader(x.scale)]
   for axis in every:
-    if axis.path in own and _leader(axis.scale) not in ('', *paths):
+    known = paths if axis.path in own else defaults
+    if _leader(axis.scale) not in ('', *known):
       where, got = f'{axis.path} in the arm {arm}', repr(axis.scale)
       raise UserError([Problem(where, got, f'to follow one of {paths}', '')])
   # A value whose leader the arm has fixed stays as it is.

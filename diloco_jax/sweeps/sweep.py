@@ -28,6 +28,7 @@ from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.prepare import Lock
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
+from diloco_jax.sweeps import paper
 from diloco_jax.sweeps import results
 from diloco_jax.sweeps import reuse
 from diloco_jax.sweeps import running
@@ -245,6 +246,8 @@ def sweep(
   runs = design.runs(
     base, grid, arms, seeds, baseline=baseline, has_object=has_object
   )
+  if (folder / paper.PAGE).exists():
+    reporting.warn(f'this replaces results.csv and figures of tune in {folder}')
   with opened(folder, runs, jobs, task) as root:
     if retrain:
       _set_aside(runs, root)

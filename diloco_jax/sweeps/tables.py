@@ -85,16 +85,16 @@ def _latex_title(title: str) -> str:
 
 
 def write(
-  workdir: pathlib.Path,
+  stem: pathlib.Path,
   head: Sequence[str],
   rows: Sequence[Sequence[object]],
   notes: Sequence[str],
 ) -> None:
-  """Writes `table.md` and `table.tex`, whose caption is the first note."""
+  """Writes a Markdown and a LaTeX file, whose caption is the first note."""
   lines = (head, ['---'] * len(head), *rows)
   table = '\n'.join(f'| {" | ".join(map(_markdown, x))} |' for x in lines)
   markdown = '\n\n'.join([table, *map(_markdown, notes)])
-  disk.write_atomic(workdir / 'table.md', markdown + '\n')
+  disk.write_atomic(stem.with_suffix('.md'), markdown + '\n')
   parts = {
     'caption': _latex(notes[0]),
     'columns': 'l' * len(head),
@@ -102,4 +102,4 @@ def write(
     'body': '\n'.join(' & '.join(map(_latex, x)) + r' \\' for x in rows),
     'notes': '\n'.join(_latex(x).removesuffix('.') + '.' for x in notes[1:]),
   }
-  disk.write_atomic(workdir / 'table.tex', _LATEX_TABLE % parts)
+  disk.write_atomic(stem.with_suffix('.tex'), _LATEX_TABLE % parts)

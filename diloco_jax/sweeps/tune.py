@@ -5,7 +5,6 @@ stores no state of its own. Repeating it replays each search from the finished r
 """
 
 from collections.abc import Mapping, Sequence
-import contextlib
 import itertools
 import math
 import os
@@ -31,6 +30,7 @@ from diloco_jax.runs.corpus import held_out
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
+from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps import search
 from diloco_jax.sweeps import space
@@ -67,13 +67,20 @@ def _on_validation(metric: str) -> str:
   return metric.replace(scalars.EVAL, scalars.EVAL + held_out.VALIDATION, 1)
 
 
+def _is_refusal(error: BaseException) -> bool:
+  """Returns false if a method's function has failed in another way than a check."""
+  if error.__cause__ is not None and isinstance(error, UserError):
+    return _is_refusal(error.__cause__)
+  return isinstance(error, UserError | ValueError | AssertionError)
+
+
 class _Arm:
   """One arm and its search, which alternates between `runs` and `learn`."""
 
   def __init__(self, name: str, settings: design.Settings, call: _Call) -> None:
     """Trains nothing. Raises UserError if it cannot run in every scenario."""
-    base, _, scenarios, trials, _, goal = call
-    self.name = name
+    base, _, scenarios, trials, seeds, goal = call
+    self.name, self.error = name, ''
     self._base, self._scenarios, self._goal = base, scenarios, goal
     self._given = space.fixed(settings)
     _, named = design.with_method_names({}, {name: self._given})
@@ -87,7 +94,7 @@ class _Arm:
       if both := sorted(own.keys() & {*self._fixed, *self._best}):
         got = f'a value in the arm {name} and in the scenario {scenario}'
         raise UserError([Problem(both[0], got, 'one of them', '')])
-      self.first_runs.append(self._run({**own, **self._best}, base.seed))
+      self.first_runs += [self._run({**own, **self._best}, x) for x in seeds]
     # The search would take a refused start for a limit.
     self._trial((0,) * len(self.space.axes), base.seed)
     units = [x.unit for x in self.space.axes]
@@ -95,7 +102,6 @@ class _Arm:
     self._requests = next(self._search) if units else []
     self._is_bracketed = self._has_validation = False
     self.trials: list[tuned.Trial] = []
-    self.error = ''
 
   def _run(self, settings: design.Settings, seed: int) -> design.Run:
     arms = {self.name: {**self._fixed, **settings}}
@@ -107,13 +113,24 @@ class _Arm:
 
   def _is_allowed(self, point: search.Point) -> bool:
     """A value that the config or the method refuses lies beyond a limit."""
-    with contextlib.suppress(UserError):
-      return self.space.has(point) and bool(self._trial(point, self._base.seed))
-    return False
+    if self.error or not self.space.has(point):
+      return False
+    values = self.space.values(point)
+    try:
+      for own in self._scenarios.values():
+        self._run({**own, **values}, self._base.seed)
+    except UserError as error:
+      if _is_refusal(error):
+        logs.tell('tune', f'{self.name} leaves out {values}: {error}')
+      else:
+        self.error = str(error)
+      return False
+    return True
 
   def runs(self, seeds: Sequence[int]) -> list[design.Run]:
     """Returns the runs of its next round, or none once the search has ended."""
-    return [self._trial(point, seeds[k]) for point, k in self._requests]
+    requests = [] if self.error else self._requests
+    return [self._trial(point, seeds[k]) for point, k in requests]
 
   def _score(self, folder: pathlib.Path) -> float | None:
     """Returns a finished run's metric, or None if it is not finite."""
@@ -162,7 +179,7 @@ class _Arm:
     except StopIteration as end:
       self._requests = []
       if end.value is None:
-        self.error = 'all its trials have diverged'
+        self.error = self.error or 'all its trials have diverged'
       else:
         self._best = self.space.values(end.value.point)
         self._is_bracketed = end.value.is_bracketed
@@ -209,6 +226,7 @@ class _Rounds:
     self.root, self._jobs, self._metric = root, jobs, metric
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
+    self.stale: set[str] = set()  # These are moved aside when they are needed.
     self.errors: dict[str, str] = {}
     self.reused: dict[str, str] = {}
 
@@ -216,6 +234,9 @@ class _Rounds:
     """Returns the runs with their stored folders. `left` counts them and all later."""
     root, jobs, task = self.root, self._jobs, self._task
     runs = earlier_runs.continued(runs, root)
+    for name in sorted(self.stale.intersection(x.folder for x in runs)):
+      running.move_aside(root / name)
+      self.stale.remove(name)
     todo = running.pending(runs, root, jobs, task, self.reused, retries=False)
     for name in {x.folder for x in runs} - {x.folder for x in todo}:
       if text := running.divergence(root / name):
@@ -231,8 +252,8 @@ class _Rounds:
       left_s = self._trained_s / self._trained * left
       logs.tell(
         'tune',
-        f'[{self._trained}/{self._trained + left} at most,'
-        f' {logs.duration_text(left_s)} left] {self._described(run, error)}',
+        f'[{self._trained}/{self._trained + left},'
+        f' about {logs.duration_text(left_s)} left] {self._described(run, error)}',
       )
     return runs
 
@@ -303,19 +324,29 @@ def _tuning_seeds(first: int, reported: Sequence[int]) -> list[int]:
   return list(itertools.islice(unused, search.SEEDS))
 
 
-def _check(
-  arms: Mapping[str, design.Settings], trials: int, seeds: Sequence[int]
-) -> None:
-  problems = []
-  if not arms or not all(isinstance(x, Mapping) for x in arms.values()):
-    expected = 'a dictionary of settings for each name'
-    problems.append(Problem('arms', repr(arms)[:200], expected, ''))
-  if not isinstance(trials, int) or not 1 <= trials <= design.RUNS_MAX:
-    expected = f'from 1 to {design.RUNS_MAX:,}'
-    problems.append(Problem('trials', repr(trials), expected, ''))
-  if not seeds or len(set(seeds)) < len(seeds):
-    problems.append(Problem('seeds', repr(seeds), 'distinct integers', ''))
-  if problems:
+def _has_settings(named: object) -> bool:
+  values = named.values() if isinstance(named, Mapping) else ()
+  return bool(values) and all(isinstance(x, Mapping) for x in values)
+
+
+def _check(call: _Call, jobs: int) -> None:
+  _, arms, scenarios, trials, seeds, (_, _, target) = call
+  named = 'a dictionary of settings for each name'
+  is_few = type(trials) is int and 1 <= trials <= design.RUNS_MAX
+  are_seeds = isinstance(seeds, Sequence) and {*map(type, seeds)} == {int}
+  checks = (
+    ('arms', arms, _has_settings(arms), named),
+    ('scenarios', scenarios, _has_settings(scenarios), named),
+    ('trials', trials, is_few, f'from 1 to {design.RUNS_MAX:,}'),
+    ('seeds', seeds, are_seeds and len({*seeds}) == len(seeds), 'distinct integers'),
+    ('target', target, isinstance(target, int | float | None), 'a held-out loss'),
+    ('jobs', jobs, jobs >= 1, 'at least 1'),
+  )  # fmt: skip
+  if problems := [
+    Problem(name, repr(value)[:200], expected, '')
+    for name, value, is_valid, expected in checks
+    if not is_valid
+  ]:
     raise UserError(problems)
 
 
@@ -361,10 +392,9 @@ def _execute(
     running.JobProcesses() as processes,
   ):
     _tell_plan(own, goal, trials)
-    for earlier in sorted(root.iterdir()) if retrain else ():
-      running.move_aside(earlier)
     earlier_runs.record_defaults(root)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
+    rounds.stale = {x.name for x in root.iterdir() if retrain}
     tuning_seeds = _tuning_seeds(base.seed, seeds)
     _search_all(own, rounds, tuning_seeds, trials, len(scenarios) * len(seeds))
     found = _report_all(own, rounds, seeds)
@@ -415,7 +445,7 @@ def tune(
     target: The held-out loss whose time is reported. By default, all arms reach it.
     jobs: The number of runs at once. Above 1, each has a process.
     task: A task or a task factory, in place of the one that the config names.
-    retrain: Whether to move all earlier runs to `replaced/` and train them again.
+    retrain: Whether to move its earlier runs to `replaced/` and train them again.
 
   Returns:
     A row for each scenario and arm. `best` holds the winner's values.
@@ -432,12 +462,14 @@ def tune(
     >>> sorted(rows[0]['best'])
     ['method_args.lr', 'method_args.outer_lr']
   """
-  arms, scenarios, seeds = task_args.without_numpy((arms, scenarios, seeds))
-  _check(arms, trials, seeds)
-  scenarios = scenarios or {'default': {}}
+  given = arms, scenarios or {'default': {}}, trials, seeds, target
+  arms, scenarios, trials, seeds, target = task_args.without_numpy(given)
   folder, base = sweep_lib.checked(config, workdir, jobs, task)
   goal = tuned.Goal(metric, maximize, target)
   call = _Call(base, arms, scenarios, trials, seeds, goal)
+  _check(call, jobs)
+  if (folder / results.PAGE).exists():
+    reporting.warn(f"this replaces the sweep's tables and figures in {folder}")
   rows, text = _execute(call, folder, jobs, task, retrain)
   print(text)  # noqa: T201
   return rows

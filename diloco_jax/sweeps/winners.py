@@ -9,6 +9,7 @@ from diloco_jax.fs import disk
 from diloco_jax.sweeps import tuned
 
 FILE = 'best_arms.py'
+_OF_A_FILE = '<run_path>'  # The module of the functions in a file of arms.
 
 
 def bracketed(arm: tuned.Arm) -> bool | None:
@@ -40,9 +41,21 @@ def import_path(function: object) -> str:
       return name
   module = getattr(function, '__module__', '')
   name = getattr(function, '__name__', '')
+  scope = getattr(function, '__globals__', {})
   if getattr(sys.modules.get(module), name, None) is function:
     return f'{module}:{name}'
+  if module == _OF_A_FILE and scope.get(name) is function:
+    return f'{pathlib.Path(scope["__file__"]).stem}:{name}'
   return 'MODULE:FUNCTION'  # It is a closure, a lambda or a partial function.
+
+
+def _folder(method: object) -> str:
+  """Returns the folder of a user's module that is in no package, or ''."""
+  module = sys.modules.get(str(method).partition(':')[0])
+  scope = getattr(method, '__globals__', vars(module) if module else {})
+  if scope.get('__package__') or not scope.get('__file__'):
+    return ''
+  return str(pathlib.Path(scope['__file__']).resolve().parent)
 
 
 def _entry(arm: tuned.Arm) -> Iterator[str]:
@@ -62,8 +75,10 @@ def _entry(arm: tuned.Arm) -> Iterator[str]:
 def write(arms: Sequence[tuned.Arm], workdir: pathlib.Path) -> None:
   """Writes each arm's fixed settings and chosen values to FILE."""
   entries = ''.join(f'    {line}\n' for x in arms for line in _entry(x))
+  folders = sorted({_folder(x.settings.get('method')) for x in arms} - {''})
+  imports = f'\nimport sys\n\nsys.path += {folders!r}\n' if folders else ''
   disk.write_atomic(
     workdir / FILE,
-    '"""The winners of a search, for --arms."""\n\n\n'
+    f'"""The winners of a search, for --arms."""\n{imports}\n\n'
     f'def get_arms():\n  return {{\n{entries}  }}\n',
   )

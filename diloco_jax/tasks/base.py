@@ -10,7 +10,7 @@ import jax
 TRACED_MEMBERS = ('init', 'loss', 'inner_optimizer')
 OTHER_MEMBERS = (
   'batches', 'batch_tokens', 'describe_data', 'is_frozen', 'joins_batches',
-  'microbatch_weight', 'places_itself', 'sharding_rules', 'validation_split',
+  'microbatch_weight', 'places_itself', 'sharding_rules', 'tuning_split',
 )  # fmt: skip
 
 
@@ -41,7 +41,7 @@ class Task(Protocol):
   `describe_data()`
     Returns a key and the number of rows, as `samples.describe` does. Only islands
     with the same key divide their data, and `data.epochs` needs it.
-  `validation_split`
+  `tuning_split`
     Names a further held-out split of `batches`, on which `tune` then selects. Its
     metrics are reported as `eval_validation_loss` and so on.
   `sample(params, count, key)`

@@ -4,8 +4,10 @@ import csv
 import functools
 import html
 import json
+import pkgutil
 import re
 import shutil
+import sys
 
 import numpy as np
 import pytest
@@ -210,6 +212,19 @@ def test_a_seed_without_a_result_never_vanishes(
   assert [*sweep.load_arms(tmp_path / winners.FILE)] == ['ring', 'mine']
 
 
+def test_the_winners_name_a_function_of_the_file_of_arms(tmp_path, monkeypatch):
+  monkeypatch.setattr(sys, 'path', [*sys.path])
+  (tmp_path / 'own_arms.py').write_text(
+    "def mine(setup): return 7\ndef get_arms(): return {'a': {'method': mine}}\n"
+  )
+  given = sweep.load_arms(tmp_path / 'own_arms.py')
+  sys.path.remove(str(tmp_path))
+  (folder := tmp_path / 'paper').mkdir()
+  winners.write([arm('a', settings=given['a'])], folder)
+  path = sweep.load_arms(folder / winners.FILE)['a']['method']
+  assert pkgutil.resolve_name(path)(None) == 7
+
+
 def test_a_comparison_without_any_result_shows_its_errors(write):
   (row,), text = write([arm('broken', error='a bug', best={})])
   assert row['mean'] is None and 'broken failed: a bug' in text
@@ -270,6 +285,6 @@ def test_the_file_of_winners_names_functions(tmp_path):
 
 def test_a_sweep_writes_the_same_formats_and_counts_bytes_once(trained):
   folder, _ = trained
-  assert '| 0.00096 | computed |' in (folder / 'table.md').read_text()
-  assert '& 0.00096 & computed &' in (folder / 'table.tex').read_text()
+  assert '| 0.00096 | computed |' in (folder / 'sweep_table.md').read_text()
+  assert '& 0.00096 & computed &' in (folder / 'sweep_table.tex').read_text()
   assert (folder / 'loss_by_tokens.pdf').read_bytes().startswith(b'%PDF')

@@ -42,6 +42,21 @@ def test_random_valleys_are_bracketed_near_their_optimum():
     assert len(set(asked)) == len(asked)
 
 
+@pytest.mark.parametrize('optimum', [-20, 14, 22])
+@pytest.mark.parametrize('units', [(1,), (1, 1)])
+def test_the_search_leaves_a_plateau(optimum, units):
+  def score(point, seed):
+    return min(50, (point[0] - optimum) ** 2 + sum(x * x for x in point[1:]))
+
+  winner, _ = searched(score, units, trials=30)
+  assert winner.is_bracketed and score(winner.point, 0) == 0
+
+
+def test_a_value_without_effect_ends_the_search_unbracketed():
+  winner, asked = searched(lambda *_: 1.0, trials=1000)
+  assert not winner.is_bracketed and len(asked) < 40
+
+
 def test_a_bracket_is_claimed_only_with_worse_neighbors_on_all_sides():
   dice = random.Random(1)
   claims = []

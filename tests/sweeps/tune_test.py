@@ -158,7 +158,7 @@ def test_an_error_stops_only_its_arm(tmp_path, trained, capsys):
 class Validated(Task):
   """On the validation split, the untrained model is the best."""
 
-  validation_split = 'valid'
+  tuning_split = 'valid'
 
   def batches(self, split, lease):
     if split != 'valid':
@@ -180,7 +180,48 @@ def test_the_goal_decides(task, goal, best, tmp_path, capsys):
     get_config(task), tmp_path, arms=arms, trials=2, seeds=[1], **goal
   )
   assert row['best'] == {'method_args.lr': best}
-  assert ('share their held-out' in capsys.readouterr().out) == (task is Task)
+  out, err = capsys.readouterr()
+  assert ('share their held-out' in out) == (task is Task)
+  assert ('seed 0: eval_validation_loss' in err + out) == (task is Validated)
+
+
+def buggy(setup, lr=0.01):
+  return sgd(setup, lr if lr < 0.015 else {}['bug'])
+
+
+def limited(setup, lr=0.01):
+  if lr > 0.015:
+    raise ValueError('lr is too high')
+  return sgd(setup, lr)
+
+
+def test_only_a_refused_value_is_a_limit(tmp_path):
+  arms = {x.__name__: {'method': x} for x in (buggy, limited)}
+  config = get_config()
+  config.method_args = {'lr': 0.01}
+  bug, limit = diloco_jax.tune(config, tmp_path, arms=arms, trials=3, seeds=[1])
+  assert bug['status'] == 'failed' and 'KeyError' in bug['error']
+  assert limit['status'] == 'ok' and limit['best']['method_args.lr'] < 0.015
+
+
+@pytest.mark.parametrize(
+  'wrong',
+  [
+    {'scenarios': {'launch.unequal': '1.launch.speed=0.5'}},
+    {'scenarios': [{}]},
+    {'arms': ['diloco']},
+    {'seeds': 3},
+    {'seeds': [1.5]},
+    {'seeds': [-1]},
+    {'target': '1.0'},
+    {'jobs': 0},
+  ],
+)
+def test_a_wrong_argument_is_refused_before_training(wrong, tmp_path, trained):
+  call = {'arms': {'a': {'method': sgd}}} | wrong
+  with pytest.raises(UserError, match=next(iter(wrong)).removesuffix('s')):
+    diloco_jax.tune(get_config(), tmp_path, **call)
+  assert not trained
 
 
 def test_an_unknown_metric_is_named(tmp_path):
@@ -208,7 +249,7 @@ def test_an_unknown_metric_is_named(tmp_path):
       },
       (
         'method_args.lr from 0.01, method_args.outer_momentum from 0.5,'
-        ' sync.period from 4'
+        ' sync.period from 4 (whole numbers)'
       ),
     ),
   ],

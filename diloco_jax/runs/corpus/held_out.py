@@ -158,13 +158,19 @@ class Selection(NamedTuple):
     }
 
 
+def tuning_split(task: Task) -> str:
+  """Returns the further held-out split that a task declares, or ''."""
+  split = getattr(task, 'tuning_split', '')
+  return split if isinstance(split, str) and split != 'test' else ''
+
+
 def select(task: Task, tokens_max: int, parts: int = 1) -> Selection:
   """Like `choose`, but gives each source an equal share of `tokens_max`."""
   task = getattr(task, 'evaluated_task', task)  # See `assembly.workers`.
   text = Reader(task).text
   if text is None or not text.data.mixture:
     samples = {'': choose(task, tokens_max, parts)}
-    if split := getattr(task, 'validation_split', ''):
+    if split := tuning_split(task):
       samples[VALIDATION] = choose(task, tokens_max, parts, split)
     return Selection(samples, {'': 1.0})
   splits = text.held_out_splits()
