@@ -28,7 +28,6 @@ import hashlib
 import inspect
 import itertools
 import pathlib
-import random
 import sys
 import types
 from typing import NamedTuple
@@ -48,13 +47,10 @@ _PLAIN = (
   np.dtype, np.generic,
 )  # fmt: skip
 _NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
-_CONSUMED = (
-  Iterator,
-  random.Random,
-  np.random.Generator,
-  np.random.RandomState,
-  np.random.SeedSequence,
-)
+# The objects of these libraries cannot change, or cannot affect a result.
+_STATELESS = (
+  'datetime', 'jax', 'jaxlib', 'logging', 'pathlib', 're', 'typing', '__future__',
+)  # fmt: skip
 _ATTRIBUTE_OPS = ('LOAD_ATTR', 'LOAD_METHOD', 'LOAD_SUPER_ATTR', 'IMPORT_FROM')
 _OBJECTS_MAX = 100_000  # A variable may hold a whole data set.
 _OPAQUE = object()  # Marks a value whose content is unknown.
@@ -189,7 +185,12 @@ class _Walk:
     self._read: set[object] = set()
     self._visited: dict[int, object] = {}  # The values keep their ids in use.
     self._indices: dict[int, assignments.Index] = {}
-    self.has_hidden_state = False  # Reading some value changes it invisibly.
+    self.has_hidden_state = (
+      False  # Some value could change without being noticed.
+    )
+    self.long_arrays: list[
+      np.ndarray
+    ] = []  # The digests cover only their start.
 
   def digests(
     self, root: _Variable, members: Iterable[str] = ()
@@ -266,6 +267,7 @@ class _Walk:
         except Exception:  # The attributes of an object may raise anything.
           parts = [_OPAQUE]
         pending.extend(reversed(parts))
+    self.has_hidden_state |= bool(pending)
     if varies or self._left_out:
       self._exempt[variable.name] = _hashed(result.hexdigest(), *self._left_out)
     if varies:
@@ -297,6 +299,7 @@ class _Walk:
     elif isinstance(value, np.ndarray) or hasattr(kind, 'addressable_shards'):
       array = np.asarray(value)
       first = array.flat[:_OBJECTS_MAX]
+      self.long_arrays += [array] * (array.size > first.size)
       yield array.shape, array.dtype
       yield (
         first.tolist() if array.dtype == object else _of_bytes(first.tobytes())
@@ -309,11 +312,12 @@ class _Walk:
           self._left_out.append(repr(field))
         yield name, text if varies else field
     elif hasattr(value, '__wrapped__'):  # As from `jax.jit` and `staticmethod`.
+      self.has_hidden_state |= hasattr(value, 'cache_info')
       yield value.__wrapped__
     else:
       if isinstance(value, (pathlib.PurePath, datetime.date)):
         self._left_out.append(str(value))
-      self.has_hidden_state |= issubclass(kind, _CONSUMED)
+      self.has_hidden_state |= not _is_stateless(value)
       yield _OPAQUE
       yield value.__name__ if inspect.isroutine(value) else kind.__name__
 
@@ -384,6 +388,14 @@ class _Walk:
     self._pending.append(variable)
 
 
+def _is_stateless(value: object) -> bool:
+  if inspect.isroutine(value):  # It may be the method of a generator.
+    owner = getattr(value, '__self__', None)
+    return isinstance(owner, (types.ModuleType, type, type(None)))
+  library = type(value).__module__.partition('.')[0]
+  return isinstance(value, np.ufunc) or library in _STATELESS
+
+
 def _is_constant(value: object) -> bool:
   if isinstance(value, tuple):
     return all(map(_is_constant, value))
@@ -430,12 +442,16 @@ def of(
 def snapshot(root: object) -> object:
   """Returns a value that equals a later one only if no variable has changed.
 
-  That is never certain if the code reads an iterator or a random generator.
+  That is never certain if the code reads an object of a library, such as an iterator,
+  a random generator or a cached function.
   """
   exempt: dict[str, str] = {}
   walk = _Walk(None, exempt, as_in_0_9=False)
   digests = walk.digests(_Variable('', root))
-  return object() if walk.has_hidden_state else (digests, exempt)
+  if walk.has_hidden_state or any(x.dtype == object for x in walk.long_arrays):
+    return object()
+  writable = (x for x in walk.long_arrays if x.flags.writeable)
+  return digests, exempt, [_of_bytes(x.tobytes()) for x in writable]
 
 
 def of_members(

@@ -103,7 +103,8 @@ def _figure(
   columns = math.ceil(count / rows)
   size = _WIDTH_IN, rows * (0.85 + 3 / max(1.5, columns) + 0.13 * text_lines)
   legend: dict[str, Artist] = {}
-  with mpl.rc_context(_SETTINGS), contextlib.ExitStack() as stack:
+  with mpl.rc_context(), contextlib.ExitStack() as stack:
+    mpl.rcParams.update(mpl.RcParams(_SETTINGS))
     # This library logs each table of a PDF's font.
     fonts = logging.getLogger('fontTools')
     stack.callback(fonts.setLevel, fonts.level)
@@ -131,7 +132,8 @@ def _scale(axis: 'Axis', values: Sequence[float], ratio: float) -> None:
   if low <= 0 or high <= ratio * low:
     axis.set_major_locator(ticker.MaxNLocator('auto', steps=[1, 2, 5, 10]))
     return
-  axis.axes.set(**{f'{axis.axis_name}scale': 'log'})
+  axes = axis.axes
+  (axes.set_xscale if axis is axes.xaxis else axes.set_yscale)('log')
   steps = (1, 2, 5) if high < 12 * low else (1, 3) if high < 100 * low else (1,)
   axis.set_major_locator(ticker.LogLocator(subs=steps, numticks=7))
   axis.set_major_formatter(

@@ -26,6 +26,7 @@ from diloco_jax.cluster import accelerators
 from diloco_jax.config import reporting
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
+from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.extensions import read_values
@@ -262,14 +263,14 @@ class JobProcesses:
 
   def __init__(self) -> None:
     # A job's index and the number of jobs decide its cores and GPUs.
-    self._idle: dict[tuple[int, int], futures.Executor] = {}
+    self._idle: dict[tuple[int, int], tuple[futures.Executor, object]] = {}
 
   def __enter__(self) -> Self:
     return self
 
   def __exit__(self, *_: object) -> None:
     while self._idle:
-      self._idle.popitem()[1].shutdown()
+      self._idle.popitem()[1][0].shutdown()
 
 
 def attempts(
@@ -277,12 +278,13 @@ def attempts(
   items: Sequence[_Item],
   jobs: int,
   processes: JobProcesses | None = None,
+  kind: Callable[[_Item], object] = lambda _: None,
 ) -> Iterator[tuple[_Item, _Result | None, str]]:
   """Yields each item with its result and its error or '', as they finish.
 
   With several jobs, each item has a process, cores and GPUs of its own, so that
   not even a crash affects the others. If its result is True, `processes` keeps
-  that process for the job's next item.
+  that process for the job's next item of the same `kind`.
   """
   if jobs == 1:
     yield from ((x, *_attempt(work, x)) for x in items)
@@ -294,11 +296,14 @@ def attempts(
   for k in range(jobs):
     free.put(k)
 
-  def process_of(job: int) -> futures.Executor:
-    if process := idle.pop((job, jobs), None):
+  def process_of(job: int, item: _Item) -> futures.Executor:
+    if (job, jobs) in idle:
+      process, served = idle.pop((job, jobs))
       with contextlib.suppress(futures.BrokenExecutor):
         process.submit(os.getpid).result()  # It may have been killed meanwhile.
-        return process
+        if served == kind(item):
+          return process
+      process.shutdown()
     context = multiprocessing.get_context('spawn')
     return futures.ProcessPoolExecutor(
       1, context, _start_job, (environments[job],)
@@ -308,12 +313,12 @@ def attempts(
     own = free.get()
     try:
       with contextlib.ExitStack() as stack:
-        process = stack.enter_context(process_of(own))
+        process = stack.enter_context(process_of(own, item))
         result, error = process.submit(
           _attempt_apart, work, item, cores[own::jobs]
         ).result()
         if processes and result is True:
-          idle[own, jobs] = process
+          idle[own, jobs] = process, kind(item)
           stack.pop_all()
         return item, result, error
     except futures.BrokenExecutor:
@@ -356,6 +361,11 @@ def pending(
     ]
 
 
+def _modules(run: design.Run) -> set[str]:
+  """Returns the user's modules, whose import may change a process for good."""
+  return {x.partition(':')[0] for x in user_code.named(run.config).values()}
+
+
 def train(
   runs: Sequence[design.Run],
   root: pathlib.Path,
@@ -367,7 +377,7 @@ def train(
   if jobs > 1:
     runs = [x._replace(config=shipped.without_formulas(x.config)) for x in runs]
   work = functools.partial(_train_apart if jobs > 1 else _train, root, task)
-  for run, _, error in attempts(work, runs, jobs, processes):
+  for run, _, error in attempts(work, runs, jobs, processes, _modules):
     yield run, error
 
 

@@ -7,6 +7,7 @@ clients wherever they are installed, and every restart would wait for that.
 """
 
 from collections.abc import Mapping
+import contextlib
 import io
 import os
 import pathlib
@@ -92,7 +93,11 @@ class EventFile:
     """Makes the events so far visible to readers."""
     records, self._unwritten = self._unwritten, bytearray()
     if records:
-      with self._path.open('ab') as file:
+      # A user may have deleted the folder.
+      with (
+        contextlib.suppress(FileNotFoundError),
+        self._path.open('ab') as file,
+      ):
         file.write(records)
 
   def close(self) -> None:

@@ -1,5 +1,6 @@
 """A job's process serves many runs, unless one could affect the next."""
 
+import functools
 import itertools
 import multiprocessing
 from multiprocessing import connection
@@ -24,6 +25,8 @@ from tests.conformance import trial
 _CALLS = []
 _COUNTER = itertools.count()
 _GENERATOR = np.random.default_rng(0)
+_BUFFER = bytearray(1)
+_LONG = np.zeros(200_000)
 _TIMES = {'began': time.time()}
 
 
@@ -33,6 +36,7 @@ class Healthy(tasks.Line):
   def __init__(self, run):
     super().__init__()
     self.draws = [np.random.default_rng(run.seed).random(), _TIMES['began']]
+    self.total = _LONG.sum()
 
 
 class Counting(tasks.Line):
@@ -70,6 +74,23 @@ def reads_the_clock(run):
   _TIMES['began'] += 1
 
 
+@functools.cache
+def _load():
+  return [0]
+
+
+def edits_cached_data(run):
+  _load().append(0)
+
+
+def edits_a_library_object(run):
+  _BUFFER[0] += 1
+
+
+def edits_the_end_of_an_array(run):
+  _LONG[-1] += 1
+
+
 def sets_a_variable(run):
   os.environ['SWEPT'] = 'after'
 
@@ -94,6 +115,9 @@ def configured(factory):
     draws_from_numpy,
     draws_from_python,
     reads_the_clock,
+    edits_cached_data,
+    edits_a_library_object,
+    edits_the_end_of_an_array,
     sets_a_variable,
     configures_jax,
   ],
@@ -133,7 +157,9 @@ def test_only_a_process_whose_item_has_succeeded_is_kept():
     assert not error and second != first
     error, kept = kept_after(int, 'no number')
     assert error.startswith('ValueError') and not kept
-    kept_after(bool, 1)
+    _, kept = kept_after(bool, 1)
+    list(running.attempts(bool, [1], 2, processes, lambda _: 'other modules'))
+    assert not kept & _children().keys()
   assert _children().keys() == others
 
 

@@ -300,7 +300,7 @@ def _results(folder):
   losses = {
     k: json.loads(x.read_text())['eval_loss'] for k, x in summaries.items()
   }
-  return losses, (folder / 'winners.py').read_text().partition('def ')[2]
+  return losses, (folder / 'best_arms.py').read_text().partition('def ')[2]
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import math
 import pathlib
+import shutil
 from unittest import mock
 
 from absl.testing import absltest
@@ -39,6 +40,14 @@ class EventFileTest(absltest.TestCase):
     (written,), (expected,) = ours.iterdir(), theirs.iterdir()
     self.assertStartsWith(written.name, expected.name)
     self.assertEqual(written.read_bytes(), expected.read_bytes())
+
+
+def test_a_deleted_folder_is_no_error(tmp_path):
+  events = event_file.EventFile(tmp_path / 'events')
+  events.scalars(1, {'loss': 1.0})
+  shutil.rmtree(tmp_path / 'events')
+  events.close()
+  assert not (tmp_path / 'events').exists()
 
 
 if __name__ == '__main__':

@@ -111,7 +111,7 @@ def make_fragments(
 ) -> Exchange:
   """An island's anchors, or an evaluator's, which has no shardings.
 
-  Islands on one thread may share a result of `make_boundary`, and so its programs.
+  Islands on one thread may share the `boundary` of an island rule, which has no state.
 
   Raises:
     UserError: its devices do not have the memory that is asked for.

@@ -194,6 +194,8 @@ class Contents(array_backend.Arrays):
     shardings = trainer.param_shardings
     if not self.placement.has_exchange:
       planned, key = self._planned._replace(run=run), (run, trainer)
+      if not run.sync.island_rule:  # A codec on the devices holds the anchors.
+        return assembly.make_fragments(planned, shardings)
       if key not in self._boundaries:  # It has the programs of an island rule.
         self._boundaries[key] = layout.make_boundary(planned, shardings)
       boundary = self._boundaries[key]

@@ -242,10 +242,14 @@ def test_the_number_of_devices_changes_no_result():
     'sync.download': 'int8',
     'sync.error_feedback': True,
   }
+  upload = {'mesh.data': 1, 'mesh.fsdp': 2, 'sync.upload': 'int8'}
   meshes = [
     {'mesh.data': 1} | codecs,
     {'mesh.data': 1, 'mesh.fsdp': 2} | codecs,
     {},
+    # With offloading, each island's codec keeps its anchors on the devices.
+    upload | {'mesh.offload': True},
+    upload,
   ]
   code = f'import json, {__name__} as x; print(json.dumps([*map(x.on_devices, {meshes})]))'
   flags = f'{os.environ.get("XLA_FLAGS", "")} --xla_force_host_platform_device_count=8'
@@ -254,11 +258,12 @@ def test_the_number_of_devices_changes_no_result():
     cwd=releases.ROOT,
     env=os.environ | {'XLA_FLAGS': flags},
   )
-  spread, pairs, default = json.loads(output)
+  spread, pairs, default, offloaded, resident = json.loads(output)
   alone = json.loads(json.dumps(on_devices(meshes[0])))
   assert spread == alone | {'devices': 8}
   assert pairs['devices'] == default['devices'] == 8
   assert pairs['loss'] == pytest.approx(alone['loss'], rel=0.01)
+  assert offloaded['loss'] == pytest.approx(resident['loss'], rel=0.01)
   assert default['loss'] == pytest.approx(alone['loss'], rel=0.05)
 
 

@@ -12,9 +12,10 @@ members are the islands that can answer promptly, as `uploads.members` finds the
 round waits for `settings.quorum` contributions until its timeout.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 import itertools
 import operator
+from typing import cast
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
@@ -87,7 +88,8 @@ def _are_too_few(turn: Turn) -> bool:
   if not due.groups:
     return True
   until = turn.column(_active_until, settings).values.values()
-  is_active = map(operator.lt, itertools.repeat(turn.now), until)
+  now = itertools.repeat(turn.now)
+  is_active = map(operator.lt, now, cast(Iterable[float], until))
   rates = turn.column(speeds.tokens_per_s).values.values()
   active = list(itertools.compress(rates, is_active))
   holders = sum(map(len, due.groups.values()))
