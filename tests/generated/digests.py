@@ -2,8 +2,8 @@
 
   python -m tests.generated.digests 200
 
-They are those of each shipped config's lowered step, and of the final parameters and
-the checkpoint keys of this many reproducible programs.
+They are those of each shipped config's lowered step, and of the final parameters, the
+checkpoint keys and the merges of this many reproducible programs.
 """
 
 import contextlib
@@ -47,6 +47,7 @@ def of_step(name):
 
 
 def of_program(program):
+  is_virtual = all(x['runtime'] == 'virtual' for x in program['stages'])
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     losses = [x.get('loss') for x in running.run(program)]
     root = pathlib.Path(folder)
@@ -59,7 +60,13 @@ def of_program(program):
       for path in root.glob('*/checkpoints/island_*/**/_METADATA')
       for x in json.loads(path.read_text())['tree_metadata']
     }
-  return losses, models, len(keys), _digest(str(sorted(keys)))
+    merges = [
+      [line['t_s'] * is_virtual, line['fragment'], line['inputs'] * is_virtual]
+      for path in sorted(root.glob('*/tape/syncer.jsonl'))
+      for line in map(json.loads, path.read_text().splitlines())
+      if line['kind'] == 'merge'
+    ]
+  return losses, models, _digest(str(sorted(keys))), _digest(str(merges))
 
 
 def _is_reproducible(seed):
