@@ -101,9 +101,12 @@ def warn_of_period(
   """
   reached = summary['effective_h']
   try:
-    sync = serialization.load(workdir).sync
+    run = serialization.load(workdir)
   except (UserError, OSError):  # A report can be made without the settings.
     return
+  if run.is_one_program:  # It merges on its schedule.
+    return
+  sync = run.sync
   if sync.mode != settings.FREE or not isinstance(reached, int | float):
     return
   if reached <= PERIOD_TOLERANCE * sync.period:
