@@ -30,6 +30,13 @@ _LONG = np.zeros(200_000)
 _TIMES = {'began': time.time()}
 
 
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path_factory, monkeypatch):
+  monkeypatch.chdir(
+    tmp_path_factory.mktemp('rows')
+  )  # The tasks log their rows.
+
+
 class Healthy(tasks.Line):
   """It has a generator and a log, but each run makes its own."""
 
