@@ -49,7 +49,8 @@ _PLAIN = (
 _NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
 # The objects of these libraries cannot change, or cannot affect a result.
 _STATELESS = (
-  'datetime', 'jax', 'jaxlib', 'logging', 'pathlib', 're', 'typing', '__future__',
+  'datetime', 'dis', 'jax', 'jaxlib', 'logging', 'pathlib', 're', 'typing',
+  '__future__',
 )  # fmt: skip
 _ATTRIBUTE_OPS = ('LOAD_ATTR', 'LOAD_METHOD', 'LOAD_SUPER_ATTR', 'IMPORT_FROM')
 _OBJECTS_MAX = 100_000  # A variable may hold a whole data set.

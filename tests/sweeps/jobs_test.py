@@ -43,7 +43,7 @@ class Healthy(tasks.Line):
   def __init__(self, run):
     super().__init__()
     self.draws = [np.random.default_rng(run.seed).random(), _TIMES['began']]
-    self.total = _LONG.sum()
+    self.total = _LONG.sum(axis=0) + jax.numpy.tanh(np.float32(0))
 
 
 class Counting(tasks.Line):

@@ -19,6 +19,7 @@ from diloco_jax.config import shards
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import placing
+from diloco_jax.host import compile_cache
 from diloco_jax.host import shared_cache
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import FAST_REJOIN as FAST_REJOIN
@@ -134,7 +135,8 @@ class Virtual(execution_lib.Runtime):
     run = branch_start.pinned(virtual_runs.resumed(asked, folder), None)
     self._faults = conditions.faults(run)
     clients.check(run, task)
-    self._checked = virtual_runs.check(asked, run, task, folder, params)
+    with compile_cache.using(shared_cache.folder()):  # The checks compile too.
+      self._checked = virtual_runs.check(asked, run, task, folder, params)
     return virtual_runs.lock(self._checked, params)
 
   def cache(self, execution: Execution) -> pathlib.Path | None:
