@@ -18,8 +18,8 @@ from diloco_jax.chaos.plan import Fault
 from diloco_jax.config import shards
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.host import placing
 from diloco_jax.host import compile_cache
+from diloco_jax.host import placing
 from diloco_jax.host import shared_cache
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import FAST_REJOIN as FAST_REJOIN
