@@ -187,6 +187,15 @@ def _cells(
   }
 
 
+def _needless_columns(rows: Sequence[Row]) -> Iterator[str]:
+  """Yields the titles of the columns that would say the same in every row."""
+  if len({x['scenario'] for x in rows}) == 1:
+    yield 'scenario'
+  tokens = [x['tokens_trained'] for x in rows if x['tokens_trained']]
+  if not tokens or max(tokens) <= _EQUAL_TOKENS * min(tokens):
+    yield 'tokens'
+
+
 def _by_scenario(values: Mapping[str, str]) -> str:
   """Names the scenarios only if their values differ."""
   if len(set(values.values())) == 1:
@@ -365,10 +374,7 @@ def write(
 
   clock, trials = results.clock_of(all_runs), _trial_rows(comparison.arms)
   shown = [_cells(x, arms[x['arm']], comparison.goal, clock) for x in rows]
-  head = list(shown[0])[len(comparison.scenarios) == 1 :]
-  tokens = [x['tokens_trained'] for x in rows if x['tokens_trained']]
-  if not tokens or max(tokens) <= _EQUAL_TOKENS * min(tokens):
-    head.remove('tokens')
+  head = [x for x in shown[0] if x not in _needless_columns(rows)]
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   notes = [*_notes(comparison, rows), *warnings]
   tables.write(workdir / 'table', head, cells, notes)
