@@ -154,9 +154,7 @@ def _tokens_at(run: overview.Overview, seconds: list[float]) -> list[float]:
   are_here = {k for k, _ in run.history.joined_at} <= run.islands.keys()
   if not are_here:
     parts = [run.syncer]
-  elif run.setting('metrics.brief') or any(
-    x.curves.is_thinned for x in run.history.islands.values()
-  ):
+  elif any(x.curves.is_thinned for x in run.history.islands.values()):
     parts = list(run.islands.values())  # Their bins overlap in time.
   else:
     parts = [_steps(run)]
