@@ -28,7 +28,7 @@ _MOVES_ROWS = re.compile(
 )
 
 
-class _Step(grain.MapDataset):  # type: ignore[misc]
+class _Step(grain.MapDataset):  # type: ignore[misc]  # Grain has no types.
   """One step of a data set, as the epochs after the first one read it.
 
   Attributes:
@@ -93,7 +93,7 @@ class _Step(grain.MapDataset):  # type: ignore[misc]
     return self._step[position]
 
 
-class _Epochs(grain.MapDataset):  # type: ignore[misc]
+class _Epochs(grain.MapDataset):  # type: ignore[misc]  # Grain has no types.
   """A data set whose first epoch is read as the user has built it."""
 
   def __init__(self, first: grain.MapDataset, later: _Step) -> None:

@@ -137,7 +137,8 @@ class _Arm:
     found = comparison.totals(overview.load(folder))
     name = self._goal.metric
     own = _on_validation(name)
-    self._has_validation = own != name and own in found
+    # A diverged trial may lack the key that the earlier ones had.
+    self._has_validation |= own != name and own in found
     value = found.get(own if self._has_validation else name)
     is_missing = name not in found or (
       value is None and name == 'eval_accuracy'
