@@ -98,6 +98,7 @@ class RunDir:
   status_address = _Entry('status.address')
   processes = _Entry('processes.json')
   summary = _Entry('summary.json')
+  diverged = _Entry('diverged.txt')  # The error of a sweep's run.
   report = _Entry('report.html')
   model = _Entry('model')
   best = _Entry('best')  # The model with the lowest held-out loss.

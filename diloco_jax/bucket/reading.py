@@ -85,7 +85,9 @@ def _is_needed(
     )
   if want is MODEL and RunDir.is_archived(path):
     return False
-  if path == _CACHE:
+  if _is_below(
+    path, _RELATIVE.progress, _RELATIVE.resumable, _RELATIVE.diverged
+  ):
     return want is not MODEL
   if want is MODEL and RunDir.is_sealed(path):
     program = _RELATIVE.checkpoints_of(PROGRAM)

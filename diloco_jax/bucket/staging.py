@@ -14,6 +14,7 @@ from diloco_jax.bucket import upkeep
 from diloco_jax.bucket.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
 from diloco_jax.fs import folders
 from diloco_jax.fs import locations
@@ -40,6 +41,11 @@ def rollbacks(folder: pathlib.Path) -> int:
   """Returns how often a run may have lost its last files; 0 for a local run."""
   count = _read_record(folder).get('rollbacks')
   return count if isinstance(count, int) else 0
+
+
+def is_uploaded(folder: pathlib.Path) -> bool:
+  """Returns whether the last process in a staging folder has uploaded everything."""
+  return bool(_read_record(folder).get('is_uploaded'))
 
 
 def durable_times(folder: pathlib.Path) -> tuple[float, float] | None:
@@ -118,7 +124,11 @@ class Staging:
     # A folder that was partly deleted must not replace the complete copy.
     run_dir = RunDir()
     needed = run_dir.config, run_dir.tapes, run_dir.checkpoints, run_dir.model
-    stored = _top_level(head.entries) & set(map(str, needed))
+    moved = deferred.moves(self.folder)
+    deleted = tuple(f'{k}/' for k, x in moved.items() if not x)
+    # A virtual run that has finished deletes all its checkpoints.
+    kept = (x for x in head.entries if not f'{x}/'.startswith(deleted))
+    stored = _top_level(kept) & set(map(str, needed))
     present = capture.scan(self.folder)
     has_logs = upkeep.syncer_logs(head.entries) <= present.keys()
     return has_logs and stored <= _top_level(present)

@@ -178,6 +178,11 @@ def upload_soon(folder: pathlib.Path) -> None:
     background.wake.set()
 
 
+def confirm_ownership(folder: pathlib.Path) -> None:
+  """Renews the lease of a staging folder. Raises TakenOverError or StoreError."""
+  _active[folder].mirror.renew()
+
+
 def url_behind(folder: pathlib.Path) -> str | None:
   """Returns the URL of the run that is staged in `folder`, if there is one."""
   background = _active.get(folder)

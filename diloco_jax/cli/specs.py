@@ -428,8 +428,8 @@ SUBCOMMANDS = {
     'Train a grid of runs in virtual time, beside data parallelism.',
     (
       _CONFIG,
-      flag('workdir', Kind('DIR', 'a local directory', _local),
-           'Receives the runs, results.csv and sweep.html.'),
+      flag('workdir', _DIR,
+           'Receives the runs, results.csv and sweep.html.' + _URL),
       flags.MultiFlag[object](  # type: ignore[no-untyped-call]
         Kind('KEY=A,B', 'KEY=A,B'), flags.ArgumentSerializer[object](), 'grid',
         None, 'The values of one setting. Repeat it for more settings.'),
@@ -453,8 +453,8 @@ SUBCOMMANDS = {
     'Tune several methods in virtual time, and compare the winners.',
     (
       _CONFIG,
-      flag('workdir', Kind('DIR', 'a local directory', _local),
-           'Receives the runs, the tables and the figures.'),
+      flag('workdir', _DIR,
+           'Receives the runs, the tables and the figures.' + _URL),
       flag('methods', Kind('A,B', 'A,B'), 'Methods, each of which is an arm.'),
       flag('arms', Kind('FILE', 'a file', _local),
            'A Python file with get_arms(), as for sweep.'),

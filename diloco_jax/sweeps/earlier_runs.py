@@ -26,6 +26,7 @@ from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.run_dir import RunDir
+from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps.design import Run
 from diloco_jax.telemetry.analysis import summary
@@ -41,7 +42,7 @@ _VERSIONED = (
 _FILLED_IN = {*schema.GIVEN_PATHS, *resume.BOOKKEEPING, 'mesh.data'} - {
   'sync.revision'
 }
-_DEFAULTS = 'sweep_defaults.json'  # Beside the sweep's runs.
+DEFAULTS = 'sweep_defaults.json'  # Beside the sweep's runs.
 _AGAIN = 'Pass --retrain (retrain=True), with the default revision,'
 _WEIGHT_MIN = (
   0.9  # Of an island's share of the tokens; less suggests the guard.
@@ -191,6 +192,7 @@ def _settings(run: RunConfig, *ignored: str) -> str:
     *ignored,
     'checkpoint.first_hash',
     'checkpoint.wall_every_s',
+    'mesh.topology',  # Only `plan` and the launchers read it.
   }
   return repr([(x, flat[x]) for x in sorted(paths)])
 
@@ -215,8 +217,8 @@ def _folders(
     asked = config_lib.resolve(run.config)
     for name in candidates.get(_settings(asked, *_FILLED_IN), ()):
       there = stored[name]
-      # Before version 0.9, a baseline had the mesh of one island.
-      ignored = ['mesh.data'] if run.is_added else []
+      # Earlier releases gave data parallelism the mesh of one island.
+      ignored = ['mesh.data'] if run.is_added or design.is_spread(run) else []
       continued = resume.continued(asked, there)
       if _settings(continued, *ignored) == _settings(there, *ignored):
         found[run.folder] = name
@@ -227,7 +229,7 @@ def _first(stored: Mapping[str, RunConfig], root: pathlib.Path) -> RunConfig:
   """Returns the configuration whose defaults the sweep keeps."""
   candidates = list(stored.values())
   with contextlib.suppress(UserError, OSError, ValueError):
-    tree = json.loads(root.with_name(_DEFAULTS).read_text('utf-8'))
+    tree = json.loads(root.with_name(DEFAULTS).read_text('utf-8'))
     candidates.insert(0, serialization.from_stored(tree))
   return max(candidates, key=_precedence)
 
@@ -237,11 +239,12 @@ def record_defaults(root: pathlib.Path) -> None:
 
   A run that inherits them stores them like settings that the user has chosen.
   """
-  path = root.with_name(_DEFAULTS)
+  path = root.with_name(DEFAULTS)
   if stored := _stored(root):
     disk.write_atomic(path, serialization.to_json(_first(stored, root)))
   else:
     path.unlink(missing_ok=True)
+  buckets.publish(root.parent, DEFAULTS)
 
 
 def with_earlier_defaults(

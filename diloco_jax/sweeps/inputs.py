@@ -50,6 +50,7 @@ _FILE = 'sweep_inputs.json'
 _VERSIONS = 'versions'  # The records of version 0.8 and later have this key,
 _STATE = 'state'  # and those after version 0.8 also have this one.
 _FORMAT = 'record: format'  # Those after version 0.9 have this one too.
+_PLATFORM = 'record: platform'  # Each platform lowers a program in its own way.
 _DATA_CODE = "the data's code"
 # The names with an underscore are where the Flax adapters keep the user's code.
 _TRACED = (*base.TRACED_MEMBERS, '_loss', '_module')
@@ -104,17 +105,28 @@ def _model(run: RunConfig, task: Task) -> Iterator[bytes]:
   yield jax.jit(program).lower(key, batch).as_text().encode()
 
 
-def _initial_model(init_from: str) -> Iterator[bytes]:
+@functools.cache
+def _content(file: pathlib.Path, version: tuple[int, int]) -> bytes:
+  del version  # It is only a key of the cache.
+  with file.open('rb') as opened:
+    return hashlib.file_digest(opened, 'sha256').digest()
+
+
+def _initial_model(init_from: str, is_portable: bool) -> Iterator[bytes]:
   folder = pathlib.Path(init_from.partition('@')[0]).expanduser()
   if not init_from or not folder.is_dir():
     return
   tape = RunDir(folder).syncer_tape
   for file in [tape] if tape.exists() else sorted(folder.iterdir()):
-    yield f'{file.name} {file.stat().st_size} {file.stat().st_mtime}'.encode()
+    if not is_portable:
+      yield f'{file.name} {file.stat().st_size} {file.stat().st_mtime}'.encode()
+    elif not file.name.startswith('.'):  # Git and the Hub record times there.
+      for x in filter(pathlib.Path.is_file, [file, *sorted(file.rglob('*'))]):
+        yield _content(x, (x.stat().st_size, x.stat().st_mtime_ns))
 
 
 def _files(
-  run: RunConfig, task: Task, is_given: bool
+  run: RunConfig, task: Task, is_given: bool, is_portable: bool = False
 ) -> dict[str, Iterable[bytes]]:
   data = list(_data(run, task))
   for k in () if is_given else range(run.places):
@@ -128,7 +140,7 @@ def _files(
   moving = '' if '@' in run.branch_from else run.branch_from
   return {
     'the data': data,
-    'the initial model': _initial_model(moving or run.init_from),
+    'the initial model': _initial_model(moving or run.init_from, is_portable),
   }
 
 
@@ -303,6 +315,7 @@ class Inputs:
     task: Task,
     is_given: bool,
     before_factory: Mapping[str, str] | None = None,
+    is_portable: bool = False,
   ):
     """Reads the first batches, and traces the user's parts.
 
@@ -311,6 +324,8 @@ class Inputs:
       task: Its task.
       is_given: Whether the task is the caller's, in place of the config's.
       before_factory: The variables of the task's factory, before it was called.
+      is_portable: Whether another machine may read the record. The initial model is
+        then compared by its content, and not by the times of its files.
     """
     self._run, self._task, self._is_given = run, task, is_given
     self._state: set[str] = set()
@@ -318,7 +333,7 @@ class Inputs:
     self._first: dict[str, str] = {}  # What `record` has found first.
     self._variables = {'task': dict(before_factory or {})}
     self._look()
-    files = _files(run, task, is_given) | _fault_plan(run)
+    files = _files(run, task, is_given, is_portable) | _fault_plan(run)
     files['the data'] = [*files['the data'], *_other_islands_data(run, task)]
     self._parts = _hashed(files)
     self._only_traced = set()  # The parts that their program describes in full.
@@ -354,6 +369,7 @@ class Inputs:
     }
     state = '\n'.join(sorted(self._state))
     about = {_VERSIONS: _versions(), _STATE: state, _FORMAT: '2'}
+    about[_PLATFORM] = jax.default_backend()
     return self._parts | variables | about
 
   def record(self, folder: pathlib.Path) -> None:
@@ -365,7 +381,8 @@ class Inputs:
     reuse.record(folder, exempt)
 
   def _changes(self, then: Mapping[str, str]) -> Iterator[str]:
-    is_upgraded = then[_VERSIONS] != _versions()
+    is_moved = then.get(_PLATFORM) not in (None, jax.default_backend())
+    is_upgraded = is_moved or then[_VERSIONS] != _versions()
     variables = self._variables
     if _FORMAT not in then:
       variables = _variables(self._run, self._task, {}, as_in_0_9=True)

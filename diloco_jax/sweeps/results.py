@@ -6,6 +6,7 @@ import statistics
 from typing import NamedTuple
 
 from diloco_jax.fs import disk
+from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
@@ -20,7 +21,7 @@ from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.display import page
 
-RUNS, TABLE, PAGE = 'runs', 'results.csv', 'sweep.html'
+RUNS, TABLE, PAGE = buckets.RUNS, 'results.csv', 'sweep.html'
 CURVES = 'curves.csv'
 # Wider than the differences for which `design` trains another baseline.
 _TOKENS_TOLERANCE = 0.02

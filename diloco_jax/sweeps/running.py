@@ -30,9 +30,11 @@ from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.extensions import read_values
+from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
 from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.run_dir import RunDir
+from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import reuse
 from diloco_jax.tasks.base import Task
@@ -43,15 +45,14 @@ if TYPE_CHECKING:
   from diloco_jax.sweeps.inputs import Inputs
 
 Factory = Callable[[RunConfig], Task]
-_DIVERGED = 'diverged.txt'  # In a run's directory. It holds the error.
-_REPLACED = 'replaced'  # Beside the sweep's runs.
+_STARTS_AGAIN = 'starts again, and its checkpoints are deleted'
 _first_sigint_handler = functools.cache(lambda: signal.getsignal(signal.SIGINT))
 _Item = TypeVar('_Item')
 _Result = TypeVar('_Result')
 
 
 def _prepared(
-  task: Task | Factory | None, run: design.Run
+  task: Task | Factory | None, run: design.Run, folder: pathlib.Path
 ) -> tuple[RunConfig, Task, 'Inputs']:
   """Returns a run's configuration, its task and its inputs."""
   from diloco_jax import config as config_lib
@@ -75,12 +76,10 @@ def _prepared(
     if user_objects.is_factory(task):
       before = read_values.of('task', task)
     made, resolved = user_objects.resolve(task, run.config, {}, None)
+  is_portable = bool(buckets.url_of_run(folder))
   with jax_context.without_mesh(made, resolved):
-    return (
-      resolved,
-      made,
-      inputs.Inputs(resolved, made, task is not None, before),
-    )
+    found = inputs.Inputs(resolved, made, task is not None, before, is_portable)
+  return resolved, made, found
 
 
 def _has_result(folder: pathlib.Path) -> bool:
@@ -91,7 +90,7 @@ def _has_result(folder: pathlib.Path) -> bool:
 def divergence(folder: pathlib.Path) -> str:
   """Returns the error of a run that has diverged, or ''."""
   try:
-    return (folder / _DIVERGED).read_text('utf-8')
+    return RunDir(folder).diverged.read_text('utf-8')
   except FileNotFoundError:
     return ''
 
@@ -100,15 +99,20 @@ def _clear(folder: pathlib.Path) -> None:
   """Moves a finished run aside, and deletes what an unfinished one has left."""
   if _has_result(folder):
     move_aside(folder)
+  elif buckets.url_of_run(folder):
+    buckets.remove(folder)
   else:
     shutil.rmtree(folder, ignore_errors=True)
 
 
 def move_aside(folder: pathlib.Path) -> None:
-  replaced = folder.parent.with_name(_REPLACED)
-  replaced.mkdir(exist_ok=True)
-  names = (replaced / f'{folder.name}_{k}' for k in itertools.count(1))
-  aside = shutil.move(folder, next(x for x in names if not x.exists()))
+  if buckets.url_of_run(folder):
+    aside = buckets.remove(folder, keeps_copy=True)
+  else:
+    replaced = folder.parent.with_name(buckets.REPLACED)
+    replaced.mkdir(exist_ok=True)
+    names = (replaced / f'{folder.name}_{k}' for k in itertools.count(1))
+    aside = str(shutil.move(folder, next(x for x in names if not x.exists())))
   logs.tell('sweep', f'the earlier run was moved to {aside}')
 
 
@@ -117,7 +121,13 @@ def unfinished(runs: Iterable[design.Run], root: pathlib.Path) -> set[str]:
   return {x.folder for x in runs if not _has_result(root / x.folder)}
 
 
-def _can_resume(folder: pathlib.Path, now: 'Inputs') -> bool:
+def _tell_of_change(run: design.Run, what: str, parts: Iterable[str]) -> None:
+  # The other parts are more specific than the task's factory.
+  part = min(parts, key=lambda x: x.startswith('task'))
+  logs.tell('sweep', f'{run.arm}, seed {run.seed}, {what}: {part} has changed')
+
+
+def _can_resume(folder: pathlib.Path, run: design.Run, now: 'Inputs') -> bool:
   """Returns whether a run was interrupted or killed, and has the same inputs."""
   from diloco_jax.runs.directory import virtual_runs
   from diloco_jax.sweeps import inputs
@@ -126,12 +136,23 @@ def _can_resume(folder: pathlib.Path, now: 'Inputs') -> bool:
     has_failed = summary.stored_value(folder, 'status') == summary.FAILED
     if has_failed or not virtual_runs.is_unfinished(folder):
       return False
-    state = inputs.state_of(folder.parent)
-    return inputs.recorded(folder) is not None and not now.changed(
-      folder, state
-    )
+    if inputs.recorded(folder) is None:
+      return False
+    changed = now.changed(folder, inputs.state_of(folder.parent))
   except (UserError, OSError, ValueError):  # What it has left is damaged.
     return False
+  if changed:
+    _tell_of_change(run, _STARTS_AGAIN, changed)
+  return not changed
+
+
+def _delete_models(folder: pathlib.Path) -> None:
+  own = RunDir(folder)
+  for path in (
+    own.model, own.best, own.model_state, own.island_state, own.frozen,
+    own.milestones, own.outer, own.branch_model, own.branch_outer,
+  ):  # fmt: skip
+    deferred.delete(path)
 
 
 def _run(
@@ -142,13 +163,15 @@ def _run(
   from diloco_jax.syncer import store
   from diloco_jax.training.skipping import DivergedError
 
-  (folder / _DIVERGED).unlink(missing_ok=True)
+  deferred.delete(RunDir(folder).diverged)
   inputs.record(folder)
   try:
     result = running.run(task, run, run.launch.runtime, folder)
     found = result.summary
     if found['status'] == summary.OK and found['eval_loss'] is None:
-      RunDir(folder).summary.unlink()  # The same command then tries it again.
+      deferred.delete(
+        RunDir(folder).summary
+      )  # The next call then tries it again.
       text = 'its evaluation failed, so it has no held-out loss'
       if found['evaluated_step'] == found['global_step']:
         raise DivergedError(f'{text} that is finite; the model has diverged')
@@ -158,41 +181,56 @@ def _run(
     raise
   except (DivergedError, store.NotFiniteError, arrays.NotFiniteError) as error:
     inputs.record(folder)
-    disk.write_atomic(folder / _DIVERGED, extensions.describe_error(error))
+    disk.write_atomic(RunDir(folder).diverged, extensions.describe_error(error))
     raise
 
 
 def _train(
-  root: pathlib.Path, task: Task | Factory | None, run: design.Run
+  root: pathlib.Path,
+  task: Task | Factory | None,
+  run: design.Run,
+  keeps_models: bool = True,
 ) -> None:
   from diloco_jax.host import compile_cache
   from diloco_jax.host import shared_cache
   from diloco_jax.runs.directory import virtual_runs
 
+  def attempt() -> None:
+    with buckets.training(folder) as local:
+      try:
+        _run(local, resolved, made, inputs)
+        inputs.record(local)
+      finally:
+        if not keeps_models and (_has_result(local) or divergence(local)):
+          _delete_models(local)
+
   folder = root / run.folder
   cache = shared_cache.folder() or RunDir(root.parent).cache
   with compile_cache.using(cache, keeps_small=True):
-    resolved, made, inputs = _prepared(task, run)
-    if not _can_resume(folder, inputs):
+    resolved, made, inputs = _prepared(task, run, folder)
+    if not _can_resume(folder, run, inputs):
       _clear(folder)
     try:
-      _run(folder, resolved, made, inputs)
+      attempt()
     except virtual_runs.EditedError:  # Unlike `inputs`, it compares gradients.
+      _tell_of_change(run, _STARTS_AGAIN, ['its loss or optimizer'])
       _clear(folder)
-      _run(folder, resolved, made, inputs)
-  inputs.record(folder)
+      attempt()
 
 
 @reporting.each_warning_once()
 def _train_apart(
-  root: pathlib.Path, task: Task | Factory | None, run: design.Run
+  root: pathlib.Path,
+  task: Task | Factory | None,
+  run: design.Run,
+  keeps_models: bool = True,
 ) -> bool:
   """Like `_train`. Returns whether the next run would find the process unchanged."""
   from diloco_jax import config as config_lib
   from diloco_jax.sweeps import inputs
 
   is_unchanged = inputs.watch_process(config_lib.resolve(run.config))
-  _train(root, task, run)
+  _train(root, task, run, keeps_models)
   return is_unchanged()
 
 
@@ -211,16 +249,13 @@ def _is_finished(
   try:
     if inputs.recorded(folder) is None:
       return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
-    resolved, made, now = _prepared(task, run)
+    resolved, made, now = _prepared(task, run, folder)
     with jax_context.without_mesh(made, resolved):
       changed = now.changed(folder, state)
   except Exception:  # Training it again reports the cause.
     return False
   if changed:
-    # The other parts are more specific than the task's factory.
-    part = min(changed, key=lambda x: x.startswith('task'))
-    text = f'{run.arm}, seed {run.seed}, runs again: {part} has changed'
-    logs.tell('sweep', text)
+    _tell_of_change(run, 'runs again', changed)
   elif inputs.has_user_code(resolved, made):
     reused[run.folder] = reuse.describe(folder, now.exempt)
   return not changed
@@ -372,11 +407,14 @@ def train(
   jobs: int,
   task: Task | Factory | None,
   processes: JobProcesses,
+  keeps_models: bool = True,
 ) -> Iterator[tuple[design.Run, str]]:
   """Trains runs, and yields each with its error or '' as it ends."""
   if jobs > 1:
     runs = [x._replace(config=shipped.without_formulas(x.config)) for x in runs]
-  work = functools.partial(_train_apart if jobs > 1 else _train, root, task)
+  work = functools.partial(
+    _train_apart if jobs > 1 else _train, root, task, keeps_models=keeps_models
+  )
   for run, _, error in attempts(work, runs, jobs, processes, _modules):
     yield run, error
 

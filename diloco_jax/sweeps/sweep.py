@@ -26,6 +26,7 @@ from diloco_jax.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.prepare import Lock
+from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
@@ -159,12 +160,13 @@ def checked(
   jobs: int,
   task: object,
   method: object = None,
-) -> tuple[pathlib.Path, ConfigDict]:
-  """Returns the directory and the config of a sweep, or raises UserError."""
+) -> tuple[locations.Location, ConfigDict]:
+  """Returns the directory or URL, and the config of a sweep, or raises UserError."""
   if jobs > 1 and task is not None:
     fix = 'name the task in config.task'
     raise UserError([Problem('jobs', f'{jobs} with a task object', '1', fix)])
-  locations.require_local(os.fspath(workdir), 'workdir')
+  if url := locations.url_of(workdir):
+    return url, _base(config, task, method)
   folder = pathlib.Path(workdir).expanduser().absolute()
   if RunDir(folder).config.exists():
     expected = 'a directory for a sweep'
@@ -174,23 +176,28 @@ def checked(
 
 @contextlib.contextmanager
 def opened(
-  folder: pathlib.Path, runs: Sequence[design.Run], jobs: int, task: object
+  workdir: locations.Location,
+  runs: Sequence[design.Run],
+  jobs: int,
+  task: object,
 ) -> Iterator[pathlib.Path]:
-  """Locks a sweep's directory for such runs, and yields the one that holds them."""
+  """Locks a sweep for such runs, and yields the local directory that holds them."""
   _check_importable(runs if jobs > 1 else [])
-  try:
-    (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
-    lock = Lock(folder)
-  except OSError as e:
-    got, expected = e.strerror or str(e), 'a writable directory'
-    raise UserError([Problem(str(folder), got, expected, '')]) from e
-  try:
-    if task or any(user_code.named(x.config) for x in runs):
-      jax.clear_caches()  # A cached trace would hide an edited global constant.
-    reuse.begin()
-    yield folder / results.RUNS
-  finally:
-    lock.release()
+  read = earlier_runs.DEFAULTS, results.PAGE, paper.PAGE
+  with buckets.viewed(workdir, read) as folder:
+    try:
+      (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
+      lock = Lock(folder)
+    except OSError as e:
+      got, expected = e.strerror or str(e), 'a writable directory'
+      raise UserError([Problem(str(folder), got, expected, '')]) from e
+    try:
+      if task or any(user_code.named(x.config) for x in runs):
+        jax.clear_caches()  # A cached trace would hide an edited global constant.
+      reuse.begin()
+      yield folder / results.RUNS
+    finally:
+      lock.release()
 
 
 @reporting.each_warning_once()
@@ -214,7 +221,8 @@ def sweep(
 
   Args:
     config: The settings that all runs share.
-    workdir: Receives the runs, `results.csv`, `curves.csv` and `sweep.html`.
+    workdir: Receives the runs, `results.csv`, `curves.csv` and `sweep.html`. It may
+      be a `gs://` or `s3://` URL.
     grid: The values of each setting, by its dotted path.
     arms: The settings of each arm, by its name.
     seeds: The seeds of each arm; by default, that of the config.
@@ -238,7 +246,7 @@ def sweep(
     >>> [row['arm'] for row in rows]
     ['data parallelism', 'outer.lr=0.7']
   """
-  folder, base = checked(config, workdir, jobs, task, method)
+  where, base = checked(config, workdir, jobs, task, method)
   grid, arms, seeds = task_args.without_numpy((grid, arms, seeds))
   seeds = [base.seed] if seeds is None else seeds
   grid, arms = design.with_method_names(grid or {}, arms or {})
@@ -246,13 +254,16 @@ def sweep(
   runs = design.runs(
     base, grid, arms, seeds, baseline=baseline, has_object=has_object
   )
-  if (folder / paper.PAGE).exists():
-    reporting.warn(f'this replaces results.csv and figures of tune in {folder}')
-  with opened(folder, runs, jobs, task) as root:
+  with opened(where, runs, jobs, task) as root:
+    folder = root.parent
+    if (folder / paper.PAGE).exists():
+      reporting.warn(
+        f'this replaces results.csv and figures of tune in {where}'
+      )
     if retrain:
       _set_aside(runs, root)
     reused: dict[str, str] = {}
     runs, errors = _train(runs, root, jobs, task, reused)
     rows, text = results.write(runs, grid, folder, errors, has_object, reused)
-  print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {folder}')  # noqa: T201
+  print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {where}')  # noqa: T201
   return rows

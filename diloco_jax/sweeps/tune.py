@@ -11,7 +11,6 @@ import os
 import pathlib
 import re
 import shlex
-import shutil
 import sys
 import time
 from typing import NamedTuple
@@ -25,7 +24,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import task_args
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.run_dir import RunDir
+from diloco_jax.fs import locations
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
@@ -231,7 +230,9 @@ class _Rounds:
     self.errors: dict[str, str] = {}
     self.reused: dict[str, str] = {}
 
-  def train(self, runs: Sequence[design.Run], left: int) -> list[design.Run]:
+  def train(
+    self, runs: Sequence[design.Run], left: int, *, keeps_models: bool
+  ) -> list[design.Run]:
     """Returns the runs with their stored folders. `left` counts them and all later."""
     root, jobs, task = self.root, self._jobs, self._task
     runs = earlier_runs.continued(runs, root)
@@ -244,7 +245,8 @@ class _Rounds:
         self.errors[name] = text
     left -= len(runs) - len(todo)
     began = time.monotonic() - self._trained_s
-    for run, error in running.train(todo, root, jobs, task, self._processes):
+    ended = running.train(todo, root, jobs, task, self._processes, keeps_models)
+    for run, error in ended:
       if error:
         self.errors[run.folder] = error
       left -= 1
@@ -274,15 +276,6 @@ class _Rounds:
     return ', '.join(parts)
 
 
-def _delete_models(folder: pathlib.Path) -> None:
-  own = RunDir(folder)
-  for path in (
-    own.model, own.best, own.model_state, own.island_state, own.frozen,
-    own.milestones, own.outer, own.branch_model, own.branch_outer,
-  ):  # fmt: skip
-    shutil.rmtree(path, ignore_errors=True)
-
-
 def _search_all(
   arms: Sequence[_Arm],
   rounds: _Rounds,
@@ -294,12 +287,10 @@ def _search_all(
   while planned := {x: runs for x in arms if (runs := x.runs(seeds))}:
     left = sum(x.runs_left(trials) + finals for x in arms if not x.error)
     every = [run for runs in planned.values() for run in runs]
-    stored = iter(rounds.train(every, left))
+    stored = iter(rounds.train(every, left, keeps_models=False))
     for arm, runs in planned.items():
       own = list(itertools.islice(stored, len(runs)))
       arm.learn(own, rounds.root, rounds.errors)
-      for run in own:
-        _delete_models(rounds.root / run.folder)
       if arm.error:
         logs.tell(logs.WARNING, f'the arm {arm.name} stops: {arm.error}')
 
@@ -312,7 +303,7 @@ def _report_all(
   rounds.reused.clear()
   planned = [x.finals(seeds) for x in arms]
   every = [run for x in planned for runs in x.values() for run in runs]
-  stored = iter(rounds.train(every, len(every)))
+  stored = iter(rounds.train(every, len(every), keeps_models=True))
   return [
     arm.result({k: list(itertools.islice(stored, len(seeds))) for k in finals})
     for arm, finals in zip(arms, planned, strict=True)
@@ -380,7 +371,7 @@ def _tell_plan(arms: Sequence[_Arm], goal: tuned.Goal, trials: int) -> None:
 
 def _execute(
   call: _Call,
-  folder: pathlib.Path,
+  workdir: locations.Location,
   jobs: int,
   task: Task | running.Factory | None,
   retrain: bool,
@@ -389,9 +380,13 @@ def _execute(
   own = [_Arm(str(k), x, call) for k, x in arms.items()]
   firsts = [run for x in own for run in x.first_runs]
   with (
-    sweep_lib.opened(folder, firsts, jobs, task) as root,
+    sweep_lib.opened(workdir, firsts, jobs, task) as root,
     running.JobProcesses() as processes,
   ):
+    if root.with_name(results.PAGE).exists():
+      reporting.warn(
+        f"this replaces the sweep's tables and figures in {workdir}"
+      )
     _tell_plan(own, goal, trials)
     earlier_runs.record_defaults(root)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
@@ -410,7 +405,7 @@ def _execute(
       _changed(base),
       _command(call),
     )
-    return paper.write(compared, folder)
+    return paper.write(compared, root.parent)
 
 
 @reporting.each_warning_once()
@@ -435,7 +430,8 @@ def tune(
 
   Args:
     config: The settings that all runs share.
-    workdir: Receives the runs, the tables, the figures and the winners.
+    workdir: Receives the runs, the tables, the figures and the winners. It may be a
+      `gs://` or `s3://` URL.
     arms: The settings of each arm, by its name. Its learning rates are tuned. A
       `methods.Log` or `methods.Momentum` adds a value, and a number fixes one.
     scenarios: The settings of each scenario, by its name. The search uses the first.
@@ -465,12 +461,10 @@ def tune(
   """
   given = arms, scenarios or {'default': {}}, trials, seeds, target
   arms, scenarios, trials, seeds, target = task_args.without_numpy(given)
-  folder, base = sweep_lib.checked(config, workdir, jobs, task)
+  where, base = sweep_lib.checked(config, workdir, jobs, task)
   goal = tuned.Goal(metric, maximize, target)
   call = _Call(base, arms, scenarios, trials, seeds, goal)
   _check(call, jobs)
-  if (folder / results.PAGE).exists():
-    reporting.warn(f"this replaces the sweep's tables and figures in {folder}")
-  rows, text = _execute(call, folder, jobs, task, retrain)
+  rows, text = _execute(call, where, jobs, task, retrain)
   print(text)  # noqa: T201
   return rows
