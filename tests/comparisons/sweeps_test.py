@@ -74,13 +74,38 @@ def test_the_baseline_has_the_hardware_and_the_lazy_settings_of_its_arm():
   assert {x.launch.unequal for x in baselines} == {'1.launch.speed=0.5'}
 
 
-def test_an_upgrade_alone_trains_nothing(tmp_path, capfd):
+def test_a_data_parallel_arm_gets_all_devices_unless_it_chooses():
+  config = regression.config_of(SMALL)
+  config.data.batch = config.mesh.get_ref('data') * 8
+  arms = {
+    'islands': {'method': 'fedbuff'},
+    'method': {'method': 'parallel_adamw'},
+    'preset': {'preset': 'data_parallel'},
+    'chosen': {'method': 'parallel_adamw', 'mesh.data': 1},
+    'sharded': {'method': 'parallel_adamw', 'mesh.fsdp': -1},
+  }
+  runs = design.runs(config, {}, arms, [0], baseline=False)
+  assert [x.config.mesh.data for x in runs] == [1, -1, -1, 1, 1]
+  assert {x.config.data.batch for x in runs} == {8}
+  assert [x.settings for x in runs] == [*arms.values()]
+
+
+def test_a_data_parallel_arm_that_had_one_device_is_kept(tmp_path):
+  own = {'method': 'parallel_adamw'}
+  (then,) = sweep(tmp_path, arms={'arm': own | {'mesh.data': 1}})
+  (now,) = sweep(tmp_path, arms={'arm': own})
+  assert now['workdir'] == then['workdir']
+  assert len(list(tmp_path.glob('r*/seed*'))) == 1
+
+
+@pytest.mark.parametrize('key', ['versions', 'record: platform'])
+def test_an_upgrade_or_a_move_alone_trains_nothing(tmp_path, capfd, key):
   (row,) = sweep(tmp_path, baseline=False)
   path = tmp_path / row['workdir'] / 'sweep_inputs.json'
   record = json.loads(path.read_text())
   other_program = {'the model': record['the model'] + '0'}
-  for versions, is_kept in ('older', True), (record['versions'], False):
-    path.write_text(json.dumps(record | other_program | {'versions': versions}))
+  for value, is_kept in ('other', True), (record[key], False):
+    path.write_text(json.dumps(record | other_program | {key: value}))
     capfd.readouterr()
     sweep(tmp_path, baseline=False)
     assert (
