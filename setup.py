@@ -4,11 +4,53 @@ import pathlib
 import re
 
 import setuptools
+from setuptools.command import build_py
 
 ROOT = pathlib.Path(__file__).parent
 TEXT = (ROOT / 'diloco_jax' / 'version.py').read_text(encoding='utf-8')
 VERSION = re.search(r"^__version__ = '([^']+)'$", TEXT, re.MULTILINE).group(1)
 README = ROOT / 'README.md'
+
+FINDER = '''\
+"""Finds the editable diloco_jax, unless sys.path has a real package of that name."""
+
+from importlib.machinery import PathFinder
+import sys
+
+
+class Finder:
+  @staticmethod
+  def find_spec(name, path=None, target=None):
+    if name != 'diloco_jax':
+      return None
+    found = PathFinder.find_spec(name)
+    if found is not None and found.origin is None:  # A namespace package.
+      return PathFinder.find_spec(name, [{root!r}])
+    return None
+
+
+sys.meta_path.insert(sys.meta_path.index(PathFinder), Finder)
+'''
+
+
+class BuildPy(build_py.build_py):
+  """Lets a script beside the clone import an editable installation.
+
+  Python asks setuptools' finder last, after it has taken the clone's own folder
+  for an empty namespace package. Putting the clone on sys.path would cure that,
+  but would also expose `tests`, `experiments` and `docs` to every program.
+  """
+
+  def run(self):
+    """Adds a finder to an editable wheel, and nothing to any other."""
+    super().run()
+    if self.editable_mode:
+      wheel = pathlib.Path(self.get_finalized_command('install').install_lib)
+      name = '_diloco_jax_editable'
+      finder = FINDER.format(root=str(ROOT.resolve()))
+      (wheel / f'{name}.py').write_text(finder, encoding='utf-8')
+      (wheel / f'{name}.pth').write_text(f'import {name}\n', encoding='utf-8')
+
 
 setuptools.setup(
   name='diloco_jax',
@@ -25,6 +67,7 @@ setuptools.setup(
     '': ['**/*.css', '**/*.html', '**/*.js', '**/*.yml', 'py.typed']
   },
   entry_points={'console_scripts': ['diloco-jax = diloco_jax.main:run']},
+  cmdclass={'build_py': BuildPy},
   python_requires='>=3.11',
   install_requires=[
     'absl-py>=2.1',
@@ -108,7 +151,7 @@ setuptools.setup(
     's3': ['s3fs'],
     'tfds': ['tensorflow-datasets'],
     'cuda': ['jax[cuda13]'],
-    'cuda12': ['jax[cuda12]'],  # for older drivers, and for Colab
+    'cuda12': ['jax[cuda12]'],  # for older drivers and GPUs, and for Colab
     'vision': ['scikit-learn'],
     'ray': ['ray'],
     'wandb': ['wandb>=0.19'],

@@ -24,6 +24,21 @@ def environment():
   return {k: v for k, v in os.environ.items() if k != 'PYTHONPATH'}
 
 
+def copy_source(target):
+  caches = shutil.ignore_patterns('__pycache__')
+  shutil.copytree(ROOT / 'diloco_jax', target / 'diloco_jax', ignore=caches)
+  for name in ('setup.py', 'pyproject.toml', 'README.md', 'LICENSE'):
+    shutil.copy(ROOT / name, target)
+
+
+def borrow_dependencies(prefix):
+  # Python does not follow the .pth files in these directories, so an editable
+  # installation of the source tree stays invisible.
+  packages = sysconfig.get_path('purelib', 'venv', {'base': str(prefix)})
+  paths = '\n'.join(site.getsitepackages())
+  pathlib.Path(packages, 'dependencies.pth').write_text(paths, 'utf-8')
+
+
 def run(*words, cwd):
   done = subprocess.run(
     words,
@@ -50,10 +65,7 @@ def prefix(tmp_path_factory):
   """A virtual environment with the wheel and this one's dependencies."""
   folder = tmp_path_factory.mktemp('installed')
   source, prefix = folder / 'source', folder / 'env'
-  caches = shutil.ignore_patterns('__pycache__')
-  shutil.copytree(ROOT / 'diloco_jax', source / 'diloco_jax', ignore=caches)
-  for name in ('setup.py', 'pyproject.toml', 'README.md', 'LICENSE'):
-    shutil.copy(ROOT / name, source)
+  copy_source(source)
   pip = (sys.executable, '-m', 'pip', '--disable-pip-version-check')
   offline = ('--no-deps', '--no-index', '--no-cache-dir')
   run(*pip, 'wheel', *offline, '--no-build-isolation', source, cwd=folder)
@@ -62,11 +74,7 @@ def prefix(tmp_path_factory):
   venv.create(prefix, symlinks=True)
   target = f'--python={prefix}/bin/python'
   run(*pip, target, 'install', *offline, '--no-compile', wheel, cwd=folder)
-  # Python does not follow the .pth files in these directories, so an editable
-  # installation of the source tree stays invisible.
-  packages = sysconfig.get_path('purelib', 'venv', {'base': str(prefix)})
-  paths = '\n'.join(site.getsitepackages())
-  pathlib.Path(packages, 'dependencies.pth').write_text(paths, 'utf-8')
+  borrow_dependencies(prefix)
   return prefix
 
 
@@ -77,6 +85,31 @@ def test_the_wheel_is_complete(prefix, tmp_path):
   assert files_in(package) == files_in(ROOT / 'diloco_jax')
   text = run(prefix / 'bin/diloco-jax', 'train', '--help', cwd=tmp_path)
   assert 'quickstart' in text
+  assert not list(prefix.rglob('*editable*'))
+
+
+def test_an_editable_installation_is_found_beside_its_clone(tmp_path):
+  clone, prefix, other = (tmp_path / x for x in ('diloco_jax', 'env', 'other'))
+  copy_source(clone)
+  (clone / 'experiments').mkdir()
+  (other / 'diloco_jax').mkdir(parents=True)
+  (other / 'diloco_jax/__init__.py').touch()
+  venv.create(prefix, symlinks=True)
+  borrow_dependencies(prefix)
+  python = prefix / 'bin/python'
+  run(
+    python, '-m', 'pip', 'install', '--no-deps', '--no-index', '--no-compile',
+    '--no-build-isolation', '--ignore-installed', '--editable', clone,
+    cwd=tmp_path,
+  )  # fmt: skip
+  code = (
+    'import diloco_jax, importlib.util as x; '
+    'print(diloco_jax.__file__, x.find_spec("experiments"), end="")'
+  )
+  # Another checkout in the current folder still takes precedence.
+  for folder, found in (tmp_path, clone), (prefix, clone), (other, other):
+    printed = run(python, '-c', code, cwd=folder)
+    assert printed == f'{found}/diloco_jax/__init__.py None'
 
 
 @pytest.mark.slow
