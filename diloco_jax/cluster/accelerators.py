@@ -26,6 +26,10 @@ DEV = pathlib.Path('/dev')
 CUDA_PLUGINS = ('jax_cuda13_plugin', 'jax_cuda12_plugin')
 SHARED_MEMORY = 0.9  # of a GPU, for all islands on it together
 GPU, TPU = 'GPU', 'TPU'
+CUDA_EXTRA = (
+  '`cuda` (`cuda12` for a driver older than 580 or a compute capability below '
+  '7.5, as on a V100)'
+)
 _GPU_NAME = re.compile(r'[0-9]+|(GPU|MIG)-.+')
 
 
@@ -135,10 +139,10 @@ def missing_extras(dev: pathlib.Path = DEV) -> Iterator[str]:
     x.read_bytes().strip() == b'0x1ae0' for x in makers
   )
   if has_tpus or _present(dev):
-    kind, extra = ('TPUs', 'tpu') if has_tpus else ('NVIDIA GPUs', 'cuda')
+    kind, extra = ('TPUs', '`tpu`') if has_tpus else ('NVIDIA GPUs', CUDA_EXTRA)
     yield (
       f'this machine has {kind}, but the run uses the CPU; install the '
-      f'extra `{extra}`, or set JAX_PLATFORMS=cpu'
+      f'extra {extra}, or set JAX_PLATFORMS=cpu'
     )
 
 

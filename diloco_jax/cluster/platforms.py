@@ -20,8 +20,8 @@ from diloco_jax.telemetry import logs
 
 _SLOW_START_S = 30.0
 _ADVICE = {
-  accelerators.GPU: 'check `nvidia-smi`, and install the extra `cuda` or, for a '
-  'driver older than 580, `cuda12`',
+  accelerators.GPU: 'check `nvidia-smi`, and install the extra '
+  f'{accelerators.CUDA_EXTRA}',
   accelerators.TPU: 'install the extra `tpu`, and end any other process that '
   'uses the chips',
 }

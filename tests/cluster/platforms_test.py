@@ -74,8 +74,9 @@ def test_the_error_names_what_the_plugin_logged(monkeypatch):
 
   monkeypatch.setattr(accelerators, 'expected_platform', lambda _: 'GPU')
   monkeypatch.setattr(jax, 'default_backend', backend)
-  with pytest.raises(UserError, match='the driver is too old'):
+  with pytest.raises(UserError, match='the driver is too old') as caught:
     platforms.require()
+  assert 'compute capability below 7.5' in str(caught.value)
 
 
 def test_what_a_process_is_expected_to_use(machine, monkeypatch, tmp_path):
