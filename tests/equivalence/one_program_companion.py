@@ -143,7 +143,9 @@ def _compiled_update(params, inner, **settings):
 
   wide = jax.tree.map(lambda x: x.update(dtype='float32'), params)
   arguments = jax.tree.map(
-    lambda x: x.update(sharding=jax.sharding.SingleDeviceSharding(device)),
+    lambda x: x.update(
+      sharding=jax.sharding.make_single_device_sharding(device)
+    ),
     (params, jax.eval_shape(tx.init, wide), params),
   )
   return jax.jit(step, donate_argnums=(1, 2)).lower(*arguments).compile()

@@ -55,7 +55,7 @@ def collectives(devices, groups):
 
 def gpu_kernels(device):
   def array(*shape, dtype=jnp.bfloat16):
-    sharding = jax.sharding.SingleDeviceSharding(device)
+    sharding = jax.sharding.make_single_device_sharding(device)
     return jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)
 
   texts = {}

@@ -126,7 +126,7 @@ def test_a_schedule_continues_at_a_rejoin(tmp_path):
 
 def test_at_step_moves_schedules_and_not_bias_corrections():
   tx = optax.adam(optax.linear_schedule(0.1, 0.0, 100))
-  where = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+  where = jax.sharding.make_single_device_sharding(jax.devices()[0])
   adam, schedule = optimizer_state.at_step(tx.init({'w': W}), 40, where)
   assert (adam.count, schedule.count) == (0, 40)
 

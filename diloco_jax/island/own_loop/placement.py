@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import NamedSharding
 from jax.sharding import Sharding
-from jax.sharding import SingleDeviceSharding
+from jax.sharding import make_single_device_sharding
 import numpy as np
 
 from diloco_jax import algorithm as A
@@ -110,12 +110,12 @@ def common_sharding(
   each = [
     x.sharding for x in jax.tree.leaves(params) if isinstance(x, jax.Array)
   ]
-  default = SingleDeviceSharding(jax.local_devices()[0])
+  default = make_single_device_sharding(jax.local_devices()[0])
   widest = max(each, key=lambda x: x.num_devices, default=default)
   if is_distributed and (has_replicas or widest.is_fully_addressable):
     return NamedSharding(Mesh(np.array(jax.devices()), ('devices',)), jax.P())
   if has_replicas or not isinstance(widest, NamedSharding):
-    return SingleDeviceSharding(min(widest.device_set, key=str))
+    return make_single_device_sharding(min(widest.device_set, key=str))
   return NamedSharding(
     Mesh(widest.mesh.devices, widest.mesh.axis_names), jax.P()
   )
@@ -137,7 +137,8 @@ def _assembled(
   """Builds an array from the part at each index that this process holds."""
   shards = [
     jax.device_put(
-      part(index), SingleDeviceSharding(device, memory_kind=where.memory_kind)
+      part(index),
+      make_single_device_sharding(device, memory_kind=where.memory_kind),
     )
     for device, index in where.addressable_devices_indices_map(shape).items()
   ]

@@ -50,7 +50,9 @@ def test_the_exchange_lowers_for_tpus_at_the_highest_precision(codec):
 def test_the_gpu_compiler_accepts_the_exchange():
   with gpu_compiler.as_if_on('h100:1'):
     device = gpu_compiler.devices('h100:1')[0]
-    for traced in _traced('int4', jax.sharding.SingleDeviceSharding(device)):
+    for traced in _traced(
+      'int4', jax.sharding.make_single_device_sharding(device)
+    ):
       assert traced.lower().compile().memory_analysis().output_size_in_bytes
 
 
