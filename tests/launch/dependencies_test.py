@@ -30,7 +30,9 @@ PINS = pins('constraints.txt')
 def declared():
   """Returns the arguments of `setuptools.setup` in setup.py."""
   setuptools = mock.Mock()
-  with mock.patch.dict(sys.modules, setuptools=setuptools):
+  setuptools.command.build_py.build_py = object
+  modules = {'setuptools': setuptools, 'setuptools.command': setuptools.command}
+  with mock.patch.dict(sys.modules, modules):
     runpy.run_path(str(ROOT / 'setup.py'))
   return setuptools.setup.call_args.kwargs
 
