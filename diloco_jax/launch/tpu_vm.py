@@ -134,6 +134,8 @@ def launch(options: argparse.Namespace, shell: Shell) -> None:
   ]:
     raise UserError(problems)
   project = gcloud.Project(options, shell)
+  if options_lib.needs_alpha(options):
+    preflight.check_alpha(shell, options.project, project.zones[0])
   if text := preflight.check_addresses(
     project, options.slices, job.slice.hosts
   ):

@@ -49,6 +49,51 @@ def test_a_bad_value_is_refused(word, capsys):
   assert word.partition('=')[0] in capsys.readouterr().err.splitlines()[-1]
 
 
+@pytest.mark.parametrize(
+  'words',
+  [
+    '--flex_start_hours=0',
+    '--flex_start_hours=169',
+    '--flex_start_hours=6 --spot',
+    '--reservation=mine --spot',
+    '--reservation=mine --flex_start_hours=6',
+    '--reservation=',
+    '--reservation_bound',
+  ],
+)
+def test_an_impossible_request_for_capacity_is_refused(words, capsys):
+  with pytest.raises(SystemExit, match='2'):
+    tpu_vm.parse([*WORDS[:-1], *words.split()])
+  flag = '--reservation' if 'reservation' in words else '--flex_start_hours'
+  assert flag in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+  ('words', 'wanted'),
+  [
+    (
+      '--flex_start_hours=6',
+      {'provisioning-model': 'flex-start', 'max-run-duration': '6h'},
+    ),
+    ('--reservation=mine', {'reservation': 'mine'}),
+    (
+      '--reservation=mine --reservation_bound',
+      {'reservation': 'mine', 'provisioning-model': 'reservation-bound'},
+    ),
+  ],
+)
+def test_flex_start_and_reservations_are_queued(words, wanted):
+  options = tpu_vm.parse(
+    [*WORDS[:-1], '--accelerator_type=v9-8', *words.split()]
+  )
+  machines = tpu_vm.Machines(options)
+  command, _, flags = gcloud_stand_in.parse(shlex.split(machines.create(0))[1:])
+  assert command == 'tpus queued-resources create'
+  usual = 'accelerator-type node-id runtime-version labels project zone'
+  assert {k: x for k, x in flags.items() if k not in usual.split()} == wanted
+  assert 'queued-resources delete' in machines.delete(0)
+
+
 def test_the_options_of_the_release_give_valid_commands():
   options = argparse.Namespace(
     config='quickstart', project='example.com:mine', zone='z', slices=1,

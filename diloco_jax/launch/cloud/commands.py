@@ -10,6 +10,7 @@ import zipfile
 from diloco_jax.fs import locations
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job as job_lib
+from diloco_jax.launch.cloud import options as options_lib
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.flags import is_builtin
 from diloco_jax.run_dir import RunDir
@@ -231,9 +232,22 @@ class Commands:
       host.name,
       f'--accelerator-type={self.job.slice.name}',
       *flags,
-      *(['--spot'] if options.spot else []),
+      *self._capacity_flags(),
       *self._create_flags('subnetwork'),
+      alpha=options_lib.needs_alpha(options),
     )
+
+  def _capacity_flags(self) -> Iterator[str]:
+    options = self._options
+    if options.spot:
+      yield '--spot'
+    if options.flex_start_hours:
+      yield '--provisioning-model=flex-start'
+      yield f'--max-run-duration={options.flex_start_hours}h'
+    if options.reservation:
+      yield f'--reservation={options.reservation}'
+    if options.reservation_bound:
+      yield '--provisioning-model=reservation-bound'
 
   def install_slice(self, host: gcloud.Host, digest: str) -> Iterator[str]:
     yield host.ssh(services.uninstall(services.UNIT))

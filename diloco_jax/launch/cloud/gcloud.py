@@ -32,6 +32,7 @@ _REFUSED = re.compile(
   r"Quota (limit )?'[^']+' (has been )?(exceeded|exhausted)|reached \w+ limit"
   r'|INVALID_ARGUMENT'
   r'|NOT_FOUND|FAILED_PRECONDITION|BILLING_DISABLED|SERVICE_DISABLED'
+  r'|unrecognized arguments|Invalid choice'  # From a gcloud that is too old.
 )
 # Ends a connection to a host that has vanished.
 _KEEP_ALIVE = '-oServerAliveInterval=30'
@@ -65,10 +66,13 @@ def is_permanent(text: str) -> bool:
   return is_locked_out(text) or bool(_REFUSED.search(text))
 
 
-def command(project: str, zone: str, group: str, *words: str) -> str:
+def command(
+  project: str, zone: str, group: str, *words: str, alpha: bool = False
+) -> str:
   """Returns a `gcloud compute` line for one zone."""
+  program = ['gcloud', *(['alpha'] if alpha else []), 'compute']
   place = [f'--project={project}', f'--zone={zone}']
-  return shlex.join(['gcloud', 'compute', *group.split(), *words, *place])
+  return shlex.join([*program, *group.split(), *words, *place])
 
 
 @dataclasses.dataclass(frozen=True)

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 import dataclasses
 import math
 import pathlib
+import re
 
 from diloco_jax import extensions
 from diloco_jax.cluster import credentials
@@ -28,6 +29,15 @@ DISK_GB = 200  # The least, because a disk's throughput grows with its size.
 _RESERVED = ('config.py', 'env', 'island', 'run', 'token', services.SECRETS)
 # The extra that a setting needs if its value contains the key.
 _EXTRAS = {'gs://': 'gcs', 's3://': 's3', 'hf:': 'hf', 'tfds:': 'tfds'}
+# Compute Engine's name for a TPU host, without the optional suffix `-tpu`.
+_TPU_MACHINE = re.compile(r'(ct\d|tpu\d)\w*-[a-z]+-\d+t')
+# The accelerator types that have the chips of one such host.
+_ACCELERATOR_TYPES = {
+  'ct4p-hightpu-4t': 'v4-8',
+  'ct5p-hightpu-4t': 'v5p-8',
+  **{f'ct5lp-hightpu-{x}t': f'v5litepod-{x}' for x in (1, 4, 8)},
+  **{f'ct6e-standard-{x}t': f'v6e-{x}' for x in (1, 4, 8)},
+}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -156,6 +166,20 @@ def _type_problems(options: argparse.Namespace) -> Iterator[Problem]:
       'create the machines with Compute Engine or GKE, and start'
       ' `diloco-jax syncer` and `diloco-jax island` on them',
     )
+    return
+  for flag in 'accelerator_type', 'machine_type':
+    value = getattr(options, flag) or ''
+    if found := _TPU_MACHINE.match(value.lower()):
+      name = _ACCELERATOR_TYPES.get(found[0])
+      instead = f'--accelerator_type={name}' if name else '--accelerator_type'
+      yield Problem(
+        f'--{flag}={value}',
+        "a TPU's machine type in Compute Engine",
+        "the syncer's machine, which has no TPU"
+        if flag == 'machine_type'
+        else 'an accelerator type of the Cloud TPU API, such as v6e-8',
+        f'use {instead} instead, or create an instance as in docs/tpu_vm.md',
+      )
 
 
 def _copy_problems(options: argparse.Namespace) -> Iterator[Problem]:

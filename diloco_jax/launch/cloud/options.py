@@ -26,6 +26,7 @@ _RANGES = {
   'look_every_s': (0, 86_400),
   'stall_s': (0, math.inf),
   'disk_gb': (10, math.inf),
+  'flex_start_hours': (1, 7 * 24),
 }
 
 
@@ -50,6 +51,7 @@ def _parser() -> argparse.ArgumentParser:
     description='Trains on Cloud TPU VMs. Add settings as --config.KEY=VALUE.',
   )
   _add_flags(parser)
+  _add_capacity_flags(parser)
   return parser
 
 
@@ -81,8 +83,6 @@ def _add_flags(parser: argparse.ArgumentParser) -> None:
   add('--slices', 'The number of islands.', 4, int)
   add('--accelerator_type', 'Default: that of mesh.topology, or v5litepod-8.')
   add('--version', 'The image of the slices. Default: the one for their type.')
-  switch('--spot', 'Use spot slices, which are cheaper and can be preempted.')
-  switch('--queued', 'Request the slices as queued resources.')
   add('--machine_type', "The syncer's machine type. Default: from `plan`.")
   add(
     '--disk_gb',
@@ -122,6 +122,38 @@ def _add_flags(parser: argparse.ArgumentParser) -> None:
   switch('--dry_run', 'Print the commands instead of running them.')
 
 
+def _add_capacity_flags(parser: argparse.ArgumentParser) -> None:
+  parser.add_argument(
+    '--queued',
+    action='store_true',
+    help='Request the slices as queued resources.',
+  )
+  choice = parser.add_mutually_exclusive_group()
+  choice.add_argument(
+    '--spot',
+    action='store_true',
+    help='Use spot slices, which are cheaper and can be preempted.',
+  )
+  choice.add_argument(
+    '--flex_start_hours',
+    type=int,
+    help='Queue for flex-start slices, each of which lasts this many hours.',
+  )
+  choice.add_argument(
+    '--reservation', help='Queue for slices of the reservation with this name.'
+  )
+  parser.add_argument(
+    '--reservation_bound',
+    action='store_true',
+    help='Needed if the reservation was made in calendar mode.',
+  )
+
+
+def needs_alpha(options: argparse.Namespace) -> bool:
+  """Returns whether only `gcloud alpha` can request the slices, in a queue."""
+  return bool(options.flex_start_hours or options.reservation)
+
+
 def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   """Returns the flags, or exits with code 2 if they are invalid."""
   parser = _parser()
@@ -148,7 +180,9 @@ def with_defaults(options: argparse.Namespace) -> argparse.Namespace:
   defaults = vars(_parser().parse_args([], argparse.Namespace(settings=[])))
   values = defaults | vars(options)
   values |= {k: None for k, x in values.items() if isinstance(x, _Derived)}
-  return argparse.Namespace(**values)
+  complete = argparse.Namespace(**values)
+  complete.queued = complete.queued or needs_alpha(complete)
+  return complete
 
 
 def _problems(options: argparse.Namespace) -> Iterator[Problem]:
@@ -164,6 +198,10 @@ def _problems(options: argparse.Namespace) -> Iterator[Problem]:
     if value is not None and not low <= value <= high:
       expected = f'at least {low}' if high == math.inf else f'{low} to {high}'
       yield Problem(f'--{flag}', str(value), expected, '')
+  if not options.reservation and (
+    options.reservation_bound or options.reservation is not None
+  ):
+    yield Problem('--reservation', 'nothing', 'the name of a reservation', '')
   if options.workdir and not options.workdir.startswith(('gs://', 'gcs://')):
     fix = "omit it to keep the run on the syncer's disk"
     yield Problem('--workdir', options.workdir, 'gs://BUCKET/FOLDER', fix)

@@ -1,4 +1,4 @@
-"""Checks the corpus and the address quota before any machine is billed."""
+"""Checks the corpus, gcloud and the address quota before any machine is billed."""
 
 from collections.abc import Iterator, Mapping
 import math
@@ -77,6 +77,20 @@ def _sizes(url: str) -> tuple[float, float]:
     for x in files
   )
   return _TOKEN_BYTES_PER_BYTE * (text - tokens), tokens
+
+
+def check_alpha(shell: gcloud.Shell, project: str, zone: str) -> None:
+  """Raises UserError if gcloud's component `alpha` does not work."""
+  group = f'{gcloud.REQUEST} list'
+  line = gcloud.command(project, zone, group, '--format=json', alpha=True)
+  try:
+    shell(line)
+  except UserError as e:
+    expected = 'a working one, for flex-start and reservations'
+    fix = 'if it is missing, run `gcloud components install alpha`'
+    raise UserError(
+      [Problem('`gcloud alpha`', gcloud.output_of(e), expected, fix)]
+    ) from e
 
 
 def address_problems(

@@ -39,6 +39,12 @@ FLAGS = {
   f'valid-until-duration {_SLICE}',
   'tpus queued-resources delete': 'quiet! force',
 }
+# The commands of `gcloud alpha`.
+ALPHA_FLAGS = {
+  'tpus queued-resources list': 'format!',
+  'tpus queued-resources create': 'provisioning-model max-run-duration '
+  f'reservation {FLAGS["tpus queued-resources create"]}',
+}
 PARTIAL_ERROR = 'CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR'
 HOSTS = {'v5litepod-8': 1, 'v5litepod-16': 4, 'v5p-8': 1, 'v5p-16': 2}
 
@@ -51,14 +57,17 @@ def parse(words):
   """Returns the command, its positional arguments and its flags."""
   plain = [x for x in words if not x.startswith('--')]
   flags = dict(x[2:].partition('=')[::2] for x in words if x.startswith('--'))
-  for command in FLAGS:
-    prefix = ['compute', *command.split()]
+  track, known = (
+    (['alpha'], ALPHA_FLAGS) if plain[0] == 'alpha' else ([], FLAGS)
+  )
+  for command in known:
+    prefix = [*track, 'compute', *command.split()]
     if plain[: len(prefix)] == prefix:
       break
   else:
     raise AssertionError(f'invalid choice: {plain}')
   zone = [] if command in ('instances list', 'regions describe') else ['zone!']
-  names = [*FLAGS[command].split(), *zone, 'project!', 'quiet']
+  names = [*known[command].split(), *zone, 'project!', 'quiet']
   unknown = flags.keys() - {x.rstrip('!') for x in names}
   missing = {x[:-1] for x in names if x.endswith('!')} - flags.keys()
   assert not unknown, f'unrecognized arguments: {unknown}'
@@ -151,6 +160,8 @@ class Cloud:
   def run(self, words, environment=os.environ):
     """Returns what a gcloud command prints. Raises GcloudError."""
     command, plain, flags = parse(words)
+    if words[0] == 'alpha' and (self.root / 'no_alpha').exists():
+      raise GcloudError('This command group is not installed.')
     if command == 'regions describe':
       return json.dumps({'quotas': [{'metric': 'CPUS'}, self._addresses()]})
     if command.startswith(INSTANCE) and (self.root / 'outage').exists():

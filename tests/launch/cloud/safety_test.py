@@ -182,6 +182,7 @@ def test_the_cause_of_a_failed_command_can_be_judged():
   with pytest.raises(UserError) as caught:
     tpu_vm.run_line(f'echo {shlex.quote(text)} >&2; exit 1')
   assert gcloud.is_permanent(gcloud.output_of(caught.value))
+  assert gcloud.is_permanent('unrecognized arguments: --reservation=mine')
   assert not gcloud.is_permanent("Quota exceeded for quota metric 'Requests'")
 
 
@@ -242,6 +243,30 @@ def test_only_a_type_that_the_api_lacks_is_refused(name, count):
   )
   problems = job.make(tpu_vm.parse(words)).problems
   assert ['Compute Engine' in x.fix for x in problems] == [True] * count
+
+
+@pytest.mark.parametrize(
+  ('flag', 'fix'),
+  [
+    ('--accelerator_type=ct6e-standard-4t', '--accelerator_type=v6e-4'),
+    ('--accelerator_type=ct5p-hightpu-4t-tpu', '--accelerator_type=v5p-8'),
+    ('--accelerator_type=ct9z-standard-2t', 'docs/tpu_vm.md'),
+    ('--machine_type=ct6e-standard-8t', '--accelerator_type=v6e-8'),
+  ],
+)
+def test_a_machine_type_of_a_tpu_creates_nothing(cloud, capsys, flag, fix):
+  cloud.start(*FLAGS, flag)
+  assert cloud.wait() == 2
+  assert fix in capsys.readouterr().err
+  assert not cloud.lines
+
+
+def test_a_gcloud_without_alpha_creates_nothing(cloud, capsys):
+  (cloud.root / 'no_alpha').touch()
+  cloud.start(*FLAGS, '--reservation=mine')
+  assert cloud.wait() == 2
+  assert 'gcloud components install alpha' in capsys.readouterr().err
+  assert not cloud.names()
 
 
 def test_the_disk_must_hold_a_remote_corpus(monkeypatch):

@@ -150,6 +150,20 @@ def test_queued_resources_move_on_and_are_cancelled_at_the_end(cloud, capsys):
   assert 'diloco-1: WAITING_FOR_RESOURCES in a' in said
 
 
+def test_an_expired_flex_start_slice_is_requested_again(cloud):
+  cloud.start(FITS, '--flex_start_hours=6', '--auto_delete')
+  cloud.until(lambda: cloud.get(REQUEST, 'a', 'diloco-0'))
+  with cloud.paused:
+    cloud.grant('a', 'diloco-0')
+  until_running(cloud, 'diloco-0')
+  with cloud.paused:
+    cloud.remove(NODE, 'a', 'diloco-0')
+    cloud.put(REQUEST, 'a', 'diloco-0', state={'state': 'SUSPENDED'})
+  cloud.until(lambda: cloud.count('create diloco-0', 'flex-start') == 2)
+  finish(cloud)
+  assert cloud.names() == {f'{INSTANCE}/a/{SYNCER}'}
+
+
 @pytest.mark.parametrize('code', [2, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_syncer_that_fails_shows_its_log(cloud, capsys, code):
   cloud.start(FITS, '--auto_delete', '--noevaluator')
