@@ -115,7 +115,8 @@ def common_sharding(
   if is_distributed and (has_replicas or widest.is_fully_addressable):
     return NamedSharding(Mesh(np.array(jax.devices()), ('devices',)), jax.P())
   if has_replicas or not isinstance(widest, NamedSharding):
-    return make_single_device_sharding(min(widest.device_set, key=str))
+    one: Sharding = make_single_device_sharding(min(widest.device_set, key=str))
+    return one
   return NamedSharding(
     Mesh(widest.mesh.devices, widest.mesh.axis_names), jax.P()
   )
