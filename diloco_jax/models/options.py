@@ -133,6 +133,12 @@ class ModelOptions:
     'Attention scores are divided by its root; 0 means the head size.',
     released=0.0,
   )
+  init_std: float = setting(
+    0.0,
+    'Standard deviation of all initial matrices and embeddings; 0 scales each by '
+    'its shape and the depth.',
+    released=0.0,
+  )
   # These four change only the rounding, so stored runs get the defaults.
   attention: str = setting(
     AUTO,

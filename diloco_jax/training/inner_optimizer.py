@@ -85,7 +85,8 @@ def schedule(
 
   def rate(index: int) -> float:
     if index < options.warmup_steps:
-      return options.lr * index / options.warmup_steps
+      first = options.lr * options.warmup_lr_ratio
+      return first + (options.lr - first) * index / options.warmup_steps
     if options.schedule == 'constant' or index < start:
       return high
     done = min(1.0, (index - start) / decay)
@@ -106,6 +107,11 @@ def decayed(params: Any) -> Any:
     return len(leaf.shape) >= 2 and 'embed' not in name and not is_vector
 
   return jax.tree_util.tree_map_with_path(choose, params)
+
+
+def _every_tensor(params: PyTree) -> PyTree:
+  """As a mask, this gives the optimizer's state the same layout as `decayed`."""
+  return jax.tree.map(lambda _: True, params)
 
 
 def unwrapped(tx: optax.GradientTransformation) -> optax.GradientTransformation:
@@ -134,14 +140,15 @@ def inner_optimizer(
   """The optimizer without `schedule`, which the trainer multiplies in.
 
   The gradient is clipped by its global norm first. Weight decay is decoupled
-  (Loshchilov and Hutter, 1711.05101) and leaves out norms, biases and
+  (Loshchilov and Hutter, 1711.05101) and by default leaves out norms, biases and
   embeddings, see `decayed`. Muon uses the `shardings` of the parameters.
   """
   if extensions.is_path(options.optimizer):
     return _users_optimizer(options)
+  mask = _every_tensor if options.decay_all else decayed
   steps = [
     optax.scale_by_adam(options.beta1, options.beta2),
-    optax.add_decayed_weights(options.weight_decay, decayed),
+    optax.add_decayed_weights(options.weight_decay, mask),
     optax.scale(-1.0),
   ]
   if options.optimizer == 'muon':

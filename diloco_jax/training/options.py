@@ -72,6 +72,14 @@ class InnerOptions:
   warmup_steps: int = setting(
     50, 'Inner steps of linear warm-up.', scope=ADJUSTABLE
   )
+  warmup_lr_ratio: float = setting(
+    0.0,
+    'First learning rate of the warm-up as a fraction of the peak.',
+    SHARE,
+    released=0.0,
+    scope=ADJUSTABLE,
+    needs='inner.warmup_steps',
+  )
   total_steps: int = setting(
     600,
     'Inner steps until the decay ends.',
@@ -89,6 +97,13 @@ class InnerOptions:
   )
   weight_decay: float = setting(
     0.1, 'Weight decay of matrices other than embeddings.', scope=ADJUSTABLE
+  )
+  decay_all: bool = setting(
+    False,
+    'Also apply weight decay to embeddings, gains and biases.',
+    released=False,
+    scope=ADJUSTABLE,
+    needs='inner.weight_decay',
   )
   beta1: float = setting(0.9, 'Decay of the first moment.', FRACTION)
   beta2: float = setting(0.95, 'Decay of the second moment.', FRACTION)

@@ -4,7 +4,8 @@ Each is either built in or the user's own, which is tried out here so that a
 mistake is reported before the run starts.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -254,9 +255,19 @@ def _check_merge(
       setting, value, rule.eval_shape([specs] * count, weights), specs
     )
   # Any round may close with few islands, of which trimming can leave none.
-  delta = {name: np.ones(x.shape, np.float32) for name, x in smallest.items()}
+  by_size = sorted(smallest, key=lambda x: -smallest[x].size)
+  few = {smallest[x].ndim: x for x in by_size}.values()
+
+  def is_finite(names: Iterable[str], count: int) -> bool:
+    delta = {x: np.ones(smallest[x].shape, np.float32) for x in names}
+    return _is_finite(rule([delta] * count, np.ones(count, np.float32)))
+
   for count in range(1, min(run.lanes, 2) + 1):
-    if not _is_finite(rule([delta] * count, np.ones(count, np.float32))):
+    # Merging a whole model can take minutes, but a rule may need all tensors.
+    with contextlib.suppress(Exception):
+      if is_finite(few, count):
+        continue
+    if not is_finite(smallest, count):
       got = f'NaN or infinity from a round with {count} of the islands'
       raise _error(setting, value, got, 'finite values for any number of them')
 
