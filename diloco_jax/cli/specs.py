@@ -157,6 +157,18 @@ _PROCESS = (
 _JSON = flags.BooleanFlag(
   'json', False, 'Print one JSON object, and nothing else, on standard output.'
 )
+_DESIGN = (
+  flags.MultiFlag[object](  # type: ignore[no-untyped-call]
+    Kind('KEY=A,B', 'KEY=A,B'), flags.ArgumentSerializer[object](), 'grid',
+    None, 'The values of one setting. Repeat it for more settings.'),
+  flag('arms', Kind('FILE', 'a file', _local),
+       'A Python file whose get_arms() returns the settings of each arm by '
+       'its name.'),
+  flag('seeds', Kind('A:B', 'A:B with 0 <= A < B', _seeds),
+       "The seeds from A to B-1. The default is the config's seed."),
+  flags.BooleanFlag(
+    'baseline', True, 'Add data-parallel runs with as many tokens.'),
+)  # fmt: skip
 _RUN = flag('workdir', _DIR, 'The run directory.' + _URL)
 _TOKENIZER = flag(
   'tokenizer',
@@ -386,18 +398,20 @@ SUBCOMMANDS = {
     (
       _CONFIG,
       flag('topology', Kind('NAME', 'a topology', allow_empty=True),
-           "Each island's devices: a TPU slice such as v5e:4x4, or GPUs such "
-           'as h100:8 or, on two hosts, h100:2x8. The GPUs are h100, a100, '
-           'a100-80gb, l4 and t4. The default is mesh.topology, or this '
+           "Each island's devices: a TPU slice such as v6e-8 or v5e:4x4, or "
+           'GPUs such as h100:8 or, on two hosts, h100:2x8. The GPUs are h100, '
+           'a100, a100-80gb, l4 and t4. The default is mesh.topology, or this '
            'machine if that is empty.'),
       _ASYNC_MODE,
       _JSON,
+      *_DESIGN,
     ),
     ('config',), 'Overrides a setting; see train --help.',
     'With the extra `cuda` or `tpu`, the real compiler compiles the training '
     'step, on any machine. With --topology, a mesh and batch for another number '
-    'of devices are scaled to it.',
-    '1 if the run does not fit in the memory of a chip or a host',
+    'of devices are scaled to it. With --grid, --arms, --seeds or --baseline, it '
+    'plans all runs of that sweep instead, and scales nothing.',
+    '1 if a run does not fit in the memory of a chip or a host',
   ),
   'benchmark': Subcommand(
     "Check and time a training step on this machine's devices.",
@@ -430,16 +444,7 @@ SUBCOMMANDS = {
       _CONFIG,
       flag('workdir', Kind('DIR', 'a local directory', _local),
            'Receives the runs, results.csv and sweep.html.'),
-      flags.MultiFlag[object](  # type: ignore[no-untyped-call]
-        Kind('KEY=A,B', 'KEY=A,B'), flags.ArgumentSerializer[object](), 'grid',
-        None, 'The values of one setting. Repeat it for more settings.'),
-      flag('arms', Kind('FILE', 'a file', _local),
-           'A Python file whose get_arms() returns the settings of each arm by '
-           'its name.'),
-      flag('seeds', Kind('A:B', 'A:B with 0 <= A < B', _seeds),
-           "The seeds from A to B-1. The default is the config's seed."),
-      flags.BooleanFlag(
-        'baseline', True, 'Add data-parallel runs with as many tokens.'),
+      *_DESIGN,
       flags.BooleanFlag(
         'retrain', False, 'Move the finished runs aside, and train them again.'),
       flag('jobs', _number(int, 1, 1024),

@@ -25,6 +25,7 @@ from diloco_jax.planner import gpu_compiler
 from diloco_jax.planner import log_sizes
 from diloco_jax.planner import tpu_compiler
 from diloco_jax.planner import virtual_memory
+from diloco_jax.planner import virtual_time
 from diloco_jax.planner.tpu_compiler import Compiled
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import CATCH_UP
@@ -108,6 +109,8 @@ class Plan:
   logs: int = 0  # The bytes of all logs at the end of the run.
   precision_advice: str = ''
   virtual: virtual_memory.Machine | None = None  # If it runs in virtual time.
+  work: virtual_time.Work | None = None  # Likewise, if its length is known.
+  first_checkpoint_s: float | None = None  # Likewise, in wall time.
 
   @property
   def stride(self) -> int:
@@ -425,9 +428,15 @@ def _in_virtual_time(
     plan.chip_limit,
   )
   mesh = virtual_memory.fitting_mesh(*arguments)
+  machine = virtual_memory.machine(*arguments)
+  due_s = virtual_memory.first_checkpoint_s(run, machine.checkpoint_bytes)
   return dataclasses.replace(
     plan,
-    virtual=virtual_memory.machine(*arguments),
+    virtual=machine,
+    first_checkpoint_s=due_s if due_s < math.inf else None,
+    work=virtual_time.work(
+      arguments[0], machine.groups, plan.step_tokens, plan.step_s
+    ),
     advice=f'set {mesh}' if mesh else plan.advice,
   )
 

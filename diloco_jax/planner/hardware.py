@@ -26,7 +26,7 @@ class _Generation(NamedTuple):
 _GENERATIONS = {
   'v2': _Generation('', 'tpu-ubuntu2204-base', 1, 8, 0),
   'v3': _Generation('', 'tpu-ubuntu2204-base', 1, 8, 0),
-  'v4': _Generation('', 'tpu-ubuntu2204-base', 2, 8, 0),
+  'v4': _Generation('v4', 'tpu-ubuntu2204-base', 2, 8, 50),
   'v5litepod': _Generation('v5e', 'v2-alpha-tpuv5-lite', 1, 4, 48),
   'v5p': _Generation('v5p', 'v2-alpha-tpuv5', 2, 8, 56),
   'v6e': _Generation('v6e', 'v2-alpha-tpuv6e', 1, 4, 176),
@@ -63,11 +63,8 @@ def find(accelerator_type: str) -> Slice | None:
 
 
 def of_topology(topology: str) -> Slice:
-  """Returns the slice for one of `topologies.NAMES`."""
-  kind = topology.partition(':')[0]
-  (prefix,) = (name for name, x in _GENERATIONS.items() if x.kind == kind)
-  chips = topologies.find(topology).chips
-  found = find(f'{prefix}-{chips * _GENERATIONS[prefix].cores_per_device}')
+  """Returns the slice for a `mesh.topology` that names TPUs."""
+  found = find(topologies.accelerator_type(topologies.tpu(topology)))
   assert found is not None
   return found
 

@@ -243,11 +243,13 @@ def _in_virtual_time(
     4 * plan.parameters * (1 + plan.chip['optimizer'] / plan.chip['parameters'])
   )
   yield f'a checkpoint takes about {count(plan.islands * size, "B")} of disk, and three may exist at once'
+  if plan.first_checkpoint_s is not None:
+    yield f'the first is due after {logs.duration_text(plan.first_checkpoint_s)}'
   if plan.step_s is not None:
-    total_s = plan.steps * plan.islands * plan.step_s / machine.groups
+    total = logs.duration_text(plan.work.seconds) if plan.work else ''
     yield (
-      f"a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the chips' peak,"
-      f' and all steps take {logs.duration_text(total_s)}'
+      f"a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the chips' peak"
+      + (total and f', and all steps take {total}')
     )
 
 
@@ -341,9 +343,7 @@ def _moments(plan: Plan, compiled: Compiled) -> Parts:
 def _verdict(plan: Plan, compiled: Compiled | None) -> str:
   if compiled is not None and compiled.too_large:
     return f'  DOES NOT FIT: {compiled.too_large}'
-  total = needed(plan, compiled) + (plan.activations if compiled is None else 0)
-  if plan.virtual and compiled is None:
-    total = virtual_memory.peak(_held(plan), plan.activations)
+  total = estimated(plan, compiled)
   bound = 'estimated' if compiled is None else 'at most'
   _, shown = _unit(sum(_held(plan).values()))
   used = f'  {shown(total):>10}  {bound}, in all'
@@ -366,6 +366,13 @@ def needed(plan: Plan, compiled: Compiled | None) -> int:
   if compiled is None:
     return sum(_held(plan).values())
   return max(_moments(plan, compiled).values())
+
+
+def estimated(plan: Plan, compiled: Compiled | None) -> int:
+  """Like `needed`, but with estimated activations if the step is not compiled."""
+  if plan.virtual and compiled is None:
+    return virtual_memory.peak(_held(plan), plan.activations)
+  return needed(plan, compiled) + (plan.activations if compiled is None else 0)
 
 
 def fits(plan: Plan, compiled: Compiled | None) -> bool:
@@ -400,6 +407,7 @@ def as_json(
     `chip_bytes` and whether they were `compiled`, or null.
   - `virtual`: In virtual time, the number of device `groups`, the `placement` of the
     exchange, and the memory of the `first_device` and the `host`, by purpose.
+  - `work`: In virtual time, the `island_steps`, `tokens` and `seconds` of the run.
   - `host_load`: The shares of a period that `encoding` and `merging` take on one core.
   - `syncer_cores`, `advised_cores`, `advised_shards`: The cores for merging, the same
     with room for a faster step and for snapshots, and the fewest shards that keep up.
@@ -426,6 +434,7 @@ def as_json(
     'virtual': plan.virtual
     and plan.virtual._asdict()
     | {'placement': plan.virtual.placement._asdict()},
+    'work': plan.work and plan.work._asdict(),
     'host_load': load._asdict() if load else None,
     'syncer_cores': keeping_up.syncer_cores(plan),
     'advised_cores': keeping_up.advised_cores(plan),

@@ -2,12 +2,20 @@
 
 from collections.abc import Collection
 import dataclasses
+import math
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.planner import estimate
 from diloco_jax.planner import fitting
 from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
+
+
+def _is_dealt(run: RunConfig, own: str) -> bool:
+  """Returns whether virtual islands each take a fixed part of the topology."""
+  if run.launch.runtime != 'virtual' or not own:
+    return False
+  return 0 < math.prod(run.mesh.sizes) < topologies.find(own).chips
 
 
 def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
@@ -22,7 +30,7 @@ def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
   changes: dict[str, int] = {}
   if name and 'mesh.processes' not in given:
     processes = topologies.find(name).hosts
-  if name != own and own in topologies.Allowed():
+  if name != own and own in topologies.Allowed() and not _is_dealt(run, own):
     chips = (
       topologies.find(name).chips if name else len(estimate.local_devices(run))
     )

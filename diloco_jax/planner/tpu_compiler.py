@@ -8,6 +8,7 @@ import jax
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.training import topologies
 
 # The library looks for a TPU when it is loaded; there is none to be found, and
 # none to be kept from others.
@@ -41,13 +42,15 @@ def devices(topology: str) -> list[Any]:
   Raises:
     UserError: this compiler does not know the slice.
   """
-  from jax.experimental import topologies
+  from jax.experimental import topologies as jax_topologies
 
   os.environ.update(_NO_TPU)
+  # The compiler assumes hosts of four chips, so a single chip is one of those.
+  wanted = topologies.find(topology)
   try:
-    return topologies.get_topology_desc(
-      platform='tpu', topology_name=topology
-    ).devices
+    return jax_topologies.get_topology_desc(
+      platform='tpu', topology_name=wanted.name.replace(':1x1', ':2x2')
+    ).devices[: wanted.chips]
   except jax.errors.JaxRuntimeError as e:
     problem = Problem(
       'mesh.topology', topology, 'a slice that this TPU compiler knows', str(e)

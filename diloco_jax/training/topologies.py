@@ -1,6 +1,7 @@
 """The TPU slices and GPUs that an island can be planned for; imports no jax."""
 
 from collections.abc import Collection, Iterator
+import math
 import re
 from typing import NamedTuple
 
@@ -31,7 +32,7 @@ class Chip(NamedTuple):
 
 _GIB = 1 << 30
 _FLAT = (
-  '2x2', '2x4', '4x4', '4x8', '8x8', '8x16', '16x16',
+  '1x1', '2x2', '2x4', '4x4', '4x8', '8x8', '8x16', '16x16',
 )  # fmt: skip
 _SOLID = (
   '2x2x1', '2x2x2', '2x2x4', '2x4x4', '4x4x4', '4x4x8', '4x8x8', '8x8x8',
@@ -39,11 +40,13 @@ _SOLID = (
 )  # fmt: skip
 
 CHIPS = {
+  'v4': Chip(32 * _GIB, 275e12, _SOLID, 'TPU v4'),
   'v5e': Chip(16 * _GIB, 197e12, _FLAT, 'TPU v5 lite'),
   'v5p': Chip(95 * _GIB, 459e12, _SOLID, 'TPU v5'),
   'v6e': Chip(32 * _GIB, 918e12, _FLAT, 'TPU v6 lite'),
 }
 ONE_HOST = ('v5e', 'v6e')  # there up to eight chips are one machine's
+_TWO_CORES = ('v4', 'v5p')  # The other chips have one TensorCore.
 NAMES = tuple(f'{kind}:{size}' for kind, x in CHIPS.items() for size in x.sizes)
 
 _A100 = Gpu((8, 0), 108, 64, 2048, 164, 163, 40, 1.41, 1555)
@@ -74,12 +77,13 @@ def _gpu_hosts(name: str) -> int:
 
 
 class Allowed(Collection[str]):
-  """The values of `mesh.topology`. It lists only examples for GPUs."""
+  """The values of `mesh.topology`. It lists only examples of other forms."""
 
-  _LISTED = ('', *NAMES, *(f'{x}:8' for x in GPUS), 'h100:1', 'h100:2x4')
+  _EXAMPLES = ('v6e-8', *(f'{x}:8' for x in GPUS), 'h100:1', 'h100:2x4')
+  _LISTED = ('', *NAMES, *_EXAMPLES)
 
   def __contains__(self, name: object) -> bool:
-    return name in self._LISTED or bool(_gpu_hosts(str(name)))
+    return name == '' or bool(tpu(str(name)) or _gpu_hosts(str(name)))
 
   def __iter__(self) -> Iterator[str]:
     return iter(self._LISTED)
@@ -89,8 +93,22 @@ class Allowed(Collection[str]):
 
 
 def tpu(name: str) -> str:
-  """Returns the name if it is that of a TPU slice, and otherwise ''."""
-  return name if name in NAMES else ''
+  """Returns which of `NAMES` a name such as v6e-8 stands for, or '' if none."""
+  if name in NAMES:
+    return name
+  wanted = name.replace('v5e-', 'v5litepod-')
+  return next((x for x in NAMES if accelerator_type(x) == wanted), '')
+
+
+def accelerator_type(name: str) -> str:
+  """Returns Google's name for one of `NAMES`, whose number counts TensorCores."""
+  kind = name.partition(':')[0]
+  cores = _chips(name) * (2 if kind in _TWO_CORES else 1)
+  return f'{kind.replace("v5e", "v5litepod")}-{cores}'
+
+
+def _chips(name: str) -> int:
+  return math.prod(map(int, name.partition(':')[2].split('x')))
 
 
 class Topology(NamedTuple):
@@ -112,8 +130,5 @@ class Topology(NamedTuple):
 
 def find(name: str) -> Topology:
   """A value of `mesh.topology`, taken apart."""
-  kind, _, size = name.partition(':')
-  chips = 1
-  for length in size.split('x'):
-    chips *= int(length)
-  return Topology(name, (CHIPS | GPUS)[kind], chips)
+  name = tpu(name) or name
+  return Topology(name, (CHIPS | GPUS)[name.partition(':')[0]], _chips(name))

@@ -24,7 +24,7 @@ UNCOUNTED_STEPS = 10
 # sparsity" are halved. A MIG instance has only a part of its GPU's peak.
 _PEAKS = {
   r'.*\bMIG\b.*': None,
-  r'TPU v4': 275e12,
+  r'TPU v4': topologies.CHIPS['v4'].flops_per_s,
   r'TPU (v5e|v5 lite)': topologies.CHIPS['v5e'].flops_per_s,
   r'TPU v5p?': topologies.CHIPS['v5p'].flops_per_s,
   r'TPU (v6e|v6 lite)': topologies.CHIPS['v6e'].flops_per_s,
