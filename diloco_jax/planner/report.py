@@ -239,10 +239,7 @@ def _in_virtual_time(
     total, free = _on_this_machine(plan, compiled)
     verdict = 'fits' if total <= free else 'DOES NOT FIT'
     yield f'  {gib(total)} GiB of its memory in all: {verdict} into {gib(free)}'
-  size = (
-    4 * plan.parameters * (1 + plan.chip['optimizer'] / plan.chip['parameters'])
-  )
-  yield f'a checkpoint takes about {count(plan.islands * size, "B")} of disk, and three may exist at once'
+  yield f'a checkpoint takes about {count(machine.checkpoint_bytes, "B")} of disk, and three may exist at once'
   if plan.step_s is not None:
     total_s = plan.steps * plan.islands * plan.step_s / machine.groups
     yield (
@@ -399,7 +396,8 @@ def as_json(
   - `leaner`: The `flags` for less recomputation or fewer microbatches, their
     `chip_bytes` and whether they were `compiled`, or null.
   - `virtual`: In virtual time, the number of device `groups`, the `placement` of the
-    exchange, and the memory of the `first_device` and the `host`, by purpose.
+    exchange, the memory of the `first_device` and the `host`, by purpose, and the
+    `checkpoint_bytes`.
   - `host_load`: The shares of a period that `encoding` and `merging` take on one core.
   - `syncer_cores`, `advised_cores`, `advised_shards`: The cores for merging, the same
     with room for a faster step and for snapshots, and the fewest shards that keep up.

@@ -1,17 +1,21 @@
 """How a run in virtual time uses the devices of one machine, and their memory.
 
-The devices form *groups*, each as large as an island's mesh, and the islands are
-dealt out over them. The first device is the fullest, because it also merges.
+The devices form *groups*, each as large as an island's mesh, and an arriving island
+gets the group with the fewest islands. The first device is the fullest, because it
+also merges.
 """
 
 from collections.abc import Sequence
+import itertools
 import math
 from typing import NamedTuple
 
 import jax
 
+from diloco_jax import algorithm as A
 from diloco_jax import extensions
 from diloco_jax.chaos import trace
+from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.pytrees import PyTree
@@ -26,7 +30,10 @@ Parts = dict[str, int]  # Bytes by purpose.
 
 TOO_LARGE = 'it does not fit on the devices beside the islands'
 MERGE = 'only while a merge runs'
+_GLOBAL = 'the global model and its outer state'
 _SUMS = 3  # A merge keeps this many sums, each as large as its fragment.
+SAVING_SHARE = 0.05  # Of the wall time, at most, with the default interval.
+_SAVED_BYTES_PER_S = 1e8  # The assumed speed of the first save.
 
 
 class Placement(NamedTuple):
@@ -50,6 +57,7 @@ class Machine(NamedTuple):
   placement: Placement
   first_device: Parts
   host: Parts
+  checkpoint_bytes: int = 0
 
 
 def groups(run: RunConfig, devices: int) -> tuple[int, int]:
@@ -73,15 +81,10 @@ def _stays(run: RunConfig) -> Sequence[trace.Stay]:
 def islands(run: RunConfig, groups: int = 1) -> int:
   """Returns the most islands that train at one time on one of these groups."""
   changes = sorted(
-    (at, change, x.island % groups)
-    for x in _stays(run)
-    for at, change in ((x.begin, 1), (x.end, -1))
+    change for x in _stays(run) for change in ((x.begin, 1), (x.end, -1))
   )
-  counts, most = [0] * groups, 0
-  for _, change, group in changes:
-    counts[group] += change
-    most = max(most, counts[group])
-  return most
+  most = max(itertools.accumulate(x for _, x in changes), default=0)
+  return math.ceil(most / groups)
 
 
 def _bytes(tree: PyTree) -> int:
@@ -105,7 +108,7 @@ def _syncer(planned: Layout, count: int, *, is_resident: bool) -> Parts:
   outer = [jax.eval_shape(tx.init, x) for x in every]
   stacked = outer_rows.stacked_bytes(run, partition)
   return {
-    'the global model and its outer state': _bytes(every) + _bytes(outer),
+    _GLOBAL: _bytes(every) + _bytes(outer),
     'gathered contributions': count * wire + stacked,
     MERGE: 4 * largest * (count * is_resident + _SUMS),
   }
@@ -180,6 +183,32 @@ def host(planned: Layout, placement: Placement) -> Parts:
   return found
 
 
+def checkpoint_bytes(planned: Layout, trainer: Trainer) -> int:
+  """Returns the size of a checkpoint while the most islands train."""
+  run, partition = planned.run, planned.partition
+  count, model = islands(run), 4 * sum(partition.sizes)
+  each = _bytes(trainer.carry) + run.sync.error_feedback * model
+  anchors = count * model if run.sync.mode == EACH else model
+  syncer = _syncer(planned, count, is_resident=False)[_GLOBAL]
+  sent = A.quantizes(methods.download(run)) * model
+  return count * each + anchors + syncer + sent
+
+
+def checkpoint_interval_s(run: RunConfig, saving_s: float) -> float:
+  """Returns the wall time between two saves that take this long, or infinity."""
+  every_s = run.checkpoint.wall_every_s
+  if (
+    every_s == schema.declarations(run.task)['checkpoint.wall_every_s'].default
+  ):
+    return max(every_s, saving_s / SAVING_SHARE)
+  return every_s or math.inf
+
+
+def first_checkpoint_s(run: RunConfig, size: int) -> float:
+  """Returns the wall time until the first checkpoint of `size` bytes, or infinity."""
+  return checkpoint_interval_s(run, size / _SAVED_BYTES_PER_S)
+
+
 def _reason(run: RunConfig) -> str:
   if run.mesh.offload:
     return 'mesh.offload keeps the anchors there'
@@ -225,6 +254,7 @@ def machine(
     placement,
     first_device(planned, trainer, devices, placement),
     host(planned, placement),
+    checkpoint_bytes(planned, trainer),
   )
 
 

@@ -30,6 +30,9 @@ from diloco_jax.pytrees import PyTree
 
 CHUNK_BYTES = 4 << 20
 WRITERS = 4  # arrays that are written concurrently
+BATCH_BYTES = (
+  1 << 30
+)  # The arrays that share a file, and are in memory at once.
 
 Host: TypeAlias = npt.NDArray[np.generic]
 Shape: TypeAlias = tuple[int, ...]
@@ -233,6 +236,7 @@ class Folder:
     self.path = path.resolve()
     self._packed = packed
     self._context = ts.Context()
+    self._transaction: ts.Transaction | None = None
     self._database = self.path
     # Orbax leaves its database unmerged below a path with glob characters.
     unmerged = self.path / 'ocdbt.process_0'
@@ -301,6 +305,7 @@ class Folder:
         },
         create=True,
         context=self._context,
+        transaction=self._transaction,
       )
       for key, x in sources.items()
     ]
@@ -335,6 +340,23 @@ class Folder:
     with concurrent.futures.ThreadPoolExecutor(WRITERS, 'array') as pool:
       return dict(zip(keys, pool.map(write_one, keys), strict=True))
 
+  def pack(self, sources: dict[str, Source]) -> dict[str, Digests]:
+    """Like `create` and `write`, but a packed folder gets one file for each batch."""
+    digests: dict[str, Digests] = {}
+    while sources:
+      batch, size = {}, 0
+      while sources and size < BATCH_BYTES:
+        key = next(iter(sources))
+        x = batch[key] = sources.pop(key)
+        size += math.prod(x.shape) * x.dtype.itemsize
+      try:
+        with ts.Transaction(atomic=True) as self._transaction:
+          self.create(batch)
+          digests |= self.write(batch)
+      finally:
+        self._transaction = None
+    return digests
+
   def _write(self, key: str, x: Source, must_be_finite: bool) -> Digests:
     stored = self.open(key)
     must_be_finite &= bool(jnp.issubdtype(x.dtype, jnp.inexact))
@@ -355,7 +377,12 @@ class Folder:
   ) -> StoredArray:
     """Opens an array without reading its values. Raises UnreadableError."""
     with _reading(key):
-      store = ts.open(self._spec(key), open=True, context=self._context)
+      store = ts.open(
+        self._spec(key),
+        open=True,
+        context=self._context,
+        transaction=self._transaction,
+      )
       return StoredArray(key, store.result(), digests)
 
 

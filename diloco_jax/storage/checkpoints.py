@@ -29,6 +29,7 @@ from diloco_jax.storage.arrays import StoredArray
 Arrays = Mapping[str, Mapping[str, Any]]  # group -> name -> array
 T = TypeVar('T')
 FORMAT = 2  # Format 1 has no number in its manifest, and one digest per group.
+PACKED_FORMAT = 3  # Like format 2, with all arrays in one OCDBT database.
 _ARRAYS, _MANIFEST = 'arrays', pathlib.Path('manifest', 'metadata')
 _UNFINISHED = '.orbax-checkpoint-tmp'
 
@@ -53,13 +54,13 @@ class Stored:
     digest = manifest.pop('digest', '') if isinstance(manifest, dict) else ''
     if not digest or _digest(manifest) != digest:
       raise ValueError('its manifest was altered')
-    if manifest.get('format', 1) > FORMAT:
+    if manifest.get('format', 1) > PACKED_FORMAT:
       raise UserError(
         [
           Problem(
             str(path),
             f'a checkpoint in format {manifest["format"]}',
-            f'format {FORMAT} or older',
+            f'format {PACKED_FORMAT} or older',
             'upgrade diloco_jax',
           )
         ]
@@ -71,7 +72,7 @@ class Stored:
     self._manifest = manifest
     self._is_first_format = 'format' not in manifest
     self._folder = arrays_lib.Folder(
-      path / _ARRAYS, packed=self._is_first_format
+      path / _ARRAYS, packed=manifest.get('format') != FORMAT
     )
 
   @property
@@ -188,6 +189,7 @@ class Checkpoints:
     owner: Mapping[str, str],
     keep: int,
     on_skip: Callable[[int, str], None],
+    packed: bool = False,
   ):
     """Opens or makes the folder; leftovers of cut saves are removed.
 
@@ -197,6 +199,8 @@ class Checkpoints:
       keep: the newest so many stay.
       on_skip: told number and reason of a checkpoint that cannot be used, or
         could not be written.
+      packed: Whether the arrays share a few large files. Only one process can then
+        write them.
 
     Raises:
       UserError: the folder is a file or cannot be written to.
@@ -204,6 +208,7 @@ class Checkpoints:
     self.folder = folder.absolute()
     self._owner = dict(owner)
     self._keep = keep
+    self._packed = packed
     self._last = 0  # The number of the last checkpoint that was written here.
     self._on_skip = on_skip
     check_folder(self.folder)
@@ -233,6 +238,8 @@ class Checkpoints:
       Exception: it is not there (disk full, ...); the earlier ones are.
     """
     draft = Draft(arrays)
+    if self._packed:
+      return self.commit(draft, document, lambda x: [x.pack(draft.sources)])
     return self.commit(draft, document, draft.write)
 
   def commit(
@@ -255,14 +262,15 @@ class Checkpoints:
     try:
       shutil.rmtree(unfinished, ignore_errors=True)
       (unfinished / _ARRAYS).mkdir(parents=True)
-      folder = arrays_lib.Folder(unfinished / _ARRAYS, packed=False)
-      folder.create(dict(draft.sources))
+      folder = arrays_lib.Folder(unfinished / _ARRAYS, packed=self._packed)
+      if not self._packed:
+        folder.create(dict(draft.sources))
       draft.complete(write(folder))
       keys = [x['key'] for y in draft.entries.values() for x in y.values()]
       folder.describe(dict.fromkeys(keys, 0))
       folders.sync(folder.path)
       manifest = {
-        'format': FORMAT,
+        'format': PACKED_FORMAT if self._packed else FORMAT,
         'owner': self._owner,
         'number': number,
         'document': dict(document),

@@ -22,6 +22,7 @@ from diloco_jax.bucket import writing
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import deferred
+from diloco_jax.planner import virtual_memory
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.syncer import state as s
@@ -57,8 +58,6 @@ from diloco_jax.telemetry.event_log import tape
 from diloco_jax.training import starting
 
 _KEEP = 2
-_TIME_SHARE = 0.05  # Of the wall time, at most.
-_BYTES_PER_S = 1e8  # The assumed speed of the first save.
 _STATE = 'model_state'
 
 Groups = dict[str, Mapping[str, PyTree]]
@@ -73,7 +72,16 @@ def _read(stored: Stored, group: str) -> dict[str, PyTree]:
   return {name: x.read() for name, x in stored.open(group).items()}
 
 
-def _is_between_states(world: World) -> bool:
+def reached_step(world: World) -> int:
+  """Returns the global step, which a data-parallel job publishes only rarely."""
+  step: int = world.syncer.state.global_step
+  if world.settings.data_parallel and (host := world.islands.get(0)):
+    own = world.settings.first_step + host.step - host.state.step_offset
+    step = max(step, own)
+  return step
+
+
+def is_between_states(world: World) -> bool:
   """Returns whether a machine is restarting, so that it has no state to save."""
   syncer = world.syncer
   if not syncer.alive or syncer.stands or syncer.state.phase != s.OPEN:
@@ -154,6 +162,8 @@ class Resume(NamedTuple):
     document, path = self.stored.document, RunDir(self.workdir).syncer_tape
     moment = Moment(**document['moment'])
     anchors: dict[str, exchange.Anchor] = {}
+    for index in moment.running:
+      contents.assign_devices(index)
     try:
       saved = {
         k: self._island(contents, k, anchors, is_running=k in moment.running)
@@ -187,6 +197,7 @@ class Checkpoints:
     run = self._run = planned.run
     self._workdir = workdir
     self._due_at = math.inf
+    self._has_told = False  # Of slow saves.
     plan = [conditions.faults(run, warns=False), conditions.pool(run)]
     text = json.dumps(plan, default=float)
     self._folder = checkpoints.Checkpoints(
@@ -196,6 +207,7 @@ class Checkpoints:
         'faults': hashlib.sha256(text.encode()).hexdigest()[:16],
       },
       keep=_KEEP,
+      packed=True,
       on_skip=lambda number, reason: logs.tell(
         logs.WARNING, f'checkpoint {number} is skipped: {reason}'
       ),
@@ -236,6 +248,7 @@ class Checkpoints:
     if stored is None:
       logs.remark('resuming', 'the run has no checkpoint, so it starts again')
       return None
+    step = document.get('reached_step', step)
     now = logs.duration_text(document['moment']['now'])
     logs.remark(
       'resuming', f'resuming at step {step}, after {now} of simulated time'
@@ -245,12 +258,32 @@ class Checkpoints:
   # Saving.
 
   def _wait(self, saving_s: float) -> None:
-    if every_s := self._run.checkpoint.wall_every_s:
-      self._due_at = time.monotonic() + max(every_s, saving_s / _TIME_SHARE)
+    interval_s = virtual_memory.checkpoint_interval_s(self._run, saving_s)
+    self._due_at = time.monotonic() + interval_s
+    share = saving_s / (saving_s + interval_s)
+    if share > virtual_memory.SAVING_SHARE and not self._has_told:
+      self._has_told = True
+      logs.remark(
+        'checkpoint',
+        f'saving takes {share:.0%} of the time with'
+        f' checkpoint.wall_every_s={interval_s:g}',
+      )
+    self._tell_of_delay(interval_s)
+
+  def _tell_of_delay(self, interval_s: float) -> None:
+    if 0 < self._run.checkpoint.wall_every_s < interval_s:
+      logs.remark(
+        'checkpoint',
+        f'the next checkpoint is due in {logs.duration_text(interval_s)}, because'
+        ' it is large; to choose the interval, change checkpoint.wall_every_s'
+        ' from its default',
+      )
 
   def begin(self, state_bytes: int) -> None:
-    """Starts the first interval, given the size of all islands' states."""
-    self._wait(state_bytes / _BYTES_PER_S)
+    """Starts the first interval, given the size of a checkpoint."""
+    interval_s = virtual_memory.first_checkpoint_s(self._run, state_bytes)
+    self._due_at = time.monotonic() + interval_s
+    self._tell_of_delay(interval_s)
 
   @property
   def is_due(self) -> bool:
@@ -280,6 +313,7 @@ class Checkpoints:
     return groups, {
       'moment': moment._asdict(),
       'global_step': syncer.state.global_step,
+      'reached_step': reached_step(world),
       'evaluated_step': records.evaluated_step,
       'held': [[*version, digest] for version, digest in held],
       'islands': machines,
@@ -289,7 +323,7 @@ class Checkpoints:
 
   def save(self, world: World, contents: Contents, records: Records) -> bool:
     """Writes a checkpoint between two events, and returns whether it is on disk."""
-    if _is_between_states(world):
+    if is_between_states(world):
       return False
     began, is_saved = time.monotonic(), False
     try:

@@ -1,5 +1,6 @@
 """Makes the arrays of each process of a virtual run, and deals out the devices."""
 
+import collections
 from collections.abc import Callable, Container, Sequence
 import dataclasses
 import itertools
@@ -89,6 +90,7 @@ class Contents(array_backend.Arrays):
     self._trainers: dict[tuple[RunConfig, jax.Device], Trainer] = {}
     self._boundaries: dict[tuple[RunConfig, Trainer], Boundary] = {}
     self._has_one_group = False
+    self._devices: dict[int, list[jax.Device]] = {}  # Of the live islands.
     self.shared = self.trainer_of(run)
     start = self.initial = assembly.first_global_params(run, task, workdir)
     narrows = run.sync.revision >= FAST_REJOIN
@@ -108,11 +110,8 @@ class Contents(array_backend.Arrays):
 
   @property
   def state_bytes(self) -> int:
-    """The size of the parameters and the optimizer states of all islands."""
-    each = sum(
-      x.size * x.dtype.itemsize for x in jax.tree.leaves(self.shared.carry)
-    )
-    return int(each * virtual_memory.islands(self._run))
+    """The expected size of a checkpoint."""
+    return virtual_memory.checkpoint_bytes(self._planned, self.shared)
 
   def _usable_devices(self) -> int:
     """Keeps all islands on the first group if the task's code names its devices."""
@@ -155,11 +154,32 @@ class Contents(array_backend.Arrays):
       where = f'{used} groups of {where}'
     logs.remark('starting', f'training in virtual time on {where}')
 
-  def trainer_of(self, run: RunConfig, index: int = 0) -> Trainer:
-    """Returns the programs of an island with these settings and this index."""
+  def _groups(self, run: RunConfig, first: int) -> list[list[jax.Device]]:
+    """Returns the groups of devices in turn, beginning with the one at `first`."""
     each, groups = virtual_memory.groups(run, jax.local_device_count())
-    group = 0 if self._has_one_group else index % groups
-    devices = jax.local_devices()[group * each :][:each]
+    count, devices = 1 if self._has_one_group else groups, jax.local_devices()
+    return [devices[(first + k) % count * each :][:each] for k in range(count)]
+
+  def assign_devices(self, index: int) -> None:
+    """Gives an island the group with the fewest live islands, unless it has one."""
+    for k, island in self._islands.items():
+      if island.is_released:
+        self._devices.pop(k, None)
+    if index not in self._devices:
+      load = collections.Counter(itertools.chain(*self._devices.values()))
+      groups = self._groups(overrides.of_island(self._run, index), index)
+      self._devices[index] = min(groups, key=lambda x: max(load[y] for y in x))
+
+  def trainer_of(self, run: RunConfig, index: int = 0) -> Trainer:
+    """Returns the programs for these settings on the group at `index`."""
+    return self._trainer_on(run, self._groups(run, index)[0])
+
+  def _trainer_of_island(self, index: int) -> Trainer:
+    run = overrides.of_island(self._run, index)
+    devices = self._devices.get(index) or self._groups(run, index)[0]
+    return self._trainer_on(run, devices)
+
+  def _trainer_on(self, run: RunConfig, devices: list[jax.Device]) -> Trainer:
     # An island's speed and link change nothing in its steps.
     like = dataclasses.replace(run, launch=self._run.launch)
     if run.task in assembly.TASKS and (
@@ -185,12 +205,11 @@ class Contents(array_backend.Arrays):
     return self._trainers[key]
 
   def step_of(self, index: int) -> train_step.TrainStep:
-    run = overrides.of_island(self._run, index)
-    return self.trainer_of(run, index).train_step
+    return self._trainer_of_island(index).train_step
 
   def make_fragments(self, index: int) -> Exchange:
     run = overrides.of_island(self._run, index)
-    trainer = self.trainer_of(run, index)
+    trainer = self._trainer_of_island(index)
     shardings = trainer.param_shardings
     if not self.placement.has_exchange:
       planned, key = self._planned._replace(run=run), (run, trainer)
@@ -261,6 +280,7 @@ class Contents(array_backend.Arrays):
   ) -> islands.Island:
     if (before := self._islands.get(index)) and before.is_released:
       before.params = None  # The run's result has its successor's.
+    self.assign_devices(index)
     # An evaluation of data parallelism reads the parameters of the finished step.
     is_alone = self._planned.settings.data_parallel
     self._islands[index] = islands.Island(
@@ -280,6 +300,7 @@ class Contents(array_backend.Arrays):
     if self.placement.has_exchange:
       device = self.shared.mesh.devices.flat[0]
       made = exchange.ResidentSyncer(store, self.start, saved, device, revision)
+      made.receiver = lambda index: self._islands[index].resident
     made.keeps_snapshot = lambda: self._restarts.may_read_snapshot(self.now())
     return made
 

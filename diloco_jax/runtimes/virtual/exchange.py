@@ -1,8 +1,8 @@
 """An exchange whose arrays stay on the devices. Only their norms reach the host.
 
 A simulated link needs no bytes, so a broadcast is the value that its receiver would
-decode. Each group of devices gets one copy of it, which its islands share as their
-anchor. A digest then names a version without hashing its values.
+decode. It moves to the receiver's group of devices when it is sent, and the islands of
+that group share this copy as their anchor. A digest then names a version without hashing its values.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -167,7 +167,7 @@ class _Version:
 class _Delivery(NamedTuple):
   """The payload of a broadcast."""
 
-  version: _Version
+  anchor: Anchor  # On the receiver's devices.
   base: str  # The digest of the anchor that its receiver must have, if any.
 
 
@@ -244,13 +244,15 @@ class Resident(Plain):
 
   # Receiving.
 
+  def received(self, fragment: int, version: _Version) -> Anchor:
+    return version.on(self._shardings(fragment))
+
   def stage(
     self, fragment: Fragment, broadcast: Broadcast, included: Capture | None
   ) -> Callable[[], Staged | None]:
-    p, (version, base) = fragment.number, cast(_Delivery, broadcast.payload)
+    p, (value, base) = fragment.number, cast(_Delivery, broadcast.payload)
     if base and base != getattr(fragment.anchor, 'digest', _first_digest(p)):
       return lambda: None
-    value = version.on(self._shardings(p))
     merged: PyTree = []
     if included is not None:
       # The residual keeps what was not sent, so the parameters must not.
@@ -299,7 +301,11 @@ class Resident(Plain):
 
 
 class ResidentSyncer(ArraySyncer):
-  """Merges on one device, which also has the value that islands were sent last."""
+  """Merges on one device, which also has the value that islands were sent last.
+
+  Attributes:
+    receiver: Returns the exchange of an island, or None if it has ended.
+  """
 
   def __init__(
     self,
@@ -311,6 +317,7 @@ class ResidentSyncer(ArraySyncer):
   ) -> None:
     store.merge_on(device)
     super().__init__(store, start, saved)
+    self.receiver: Callable[[int], Resident | None] = lambda index: None
     self._device = device
     self._sends_differences = A.quantizes(store.download)
     self._newest: dict[int, _Version] = {}
@@ -371,7 +378,10 @@ class ResidentSyncer(ArraySyncer):
       message.base, message.version, len(value.earlier)
     )
     digests = *value.earlier, value.anchor.digest
-    return _Delivery(value, '' if count is None else digests[-1 - count])
+    receiver, anchor = self.receiver(message.island), value.anchor
+    if receiver is not None:
+      anchor = receiver.received(message.fragment, value)
+    return _Delivery(anchor, '' if count is None else digests[-1 - count])
 
   def take_anchor(self, action: a.TakeAnchor, value: Anchor) -> bool:
     if value.digest != action.digest:

@@ -274,6 +274,11 @@ class Island(array_backend.ArrayIsland):
     self._overlaps = overlaps
     self._keeps_checkpoint = keeps_checkpoint
 
+  @property
+  def resident(self) -> exchange.Resident | None:
+    """The exchange on its devices, if it has one and is live."""
+    return None if self.is_released else self._resident
+
   def _forget_expected(self) -> None:
     if self._resident is not None and self.trainer.pending is None:
       self._resident.forget_expected()

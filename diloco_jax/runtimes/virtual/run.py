@@ -117,6 +117,7 @@ class Virtual(execution_lib.Runtime):
   _checked: prepare.Checked = dataclasses.field(init=False)
   _checkpoints: Checkpoints | None = dataclasses.field(init=False, default=None)
   _resume: Resume | None = dataclasses.field(init=False, default=None)
+  _is_interrupted: bool = dataclasses.field(init=False, default=False)
 
   def open(
     self,
@@ -166,13 +167,18 @@ class Virtual(execution_lib.Runtime):
     )
     has_syncer = contents.placement.has_syncer
     with contextlib.nullcontext() if has_syncer else placing.on_host():
-      return whole.train(scenario, faults, self.evaluate, self.evaluate_every)
+      ending = whole.train(scenario, faults, self.evaluate, self.evaluate_every)
+    self._is_interrupted = whole.is_interrupted
+    return ending
 
   def finish(self) -> None:
     if self._checkpoints is not None and not virtual_runs.is_unfinished(
       self._checked.workdir
     ):
       self._checkpoints.delete()
+    if self._is_interrupted:
+      logs.remark('checkpoint', 'the run was at its end, and has finished')
+      raise KeyboardInterrupt
 
 
 @dataclasses.dataclass
@@ -185,6 +191,7 @@ class _Run:
   folder: pathlib.Path
   checkpoints: Checkpoints | None  # None if the directory is temporary.
   resume: Resume | None
+  is_interrupted: bool = False  # A signal has arrived too late to stop the run.
 
   def _records(
     self, evaluate: Callable[[PyTree, int, bool], dict[str, float]], every: int
@@ -243,6 +250,7 @@ class _Run:
     if self.checkpoints is not None:
       self.checkpoints.begin(contents.state_bytes)
     params = _train(world, contents, records, supervisor)
+    self.is_interrupted = supervisor.is_stopping
     if evaluates:
       records.evaluate(world.syncer.state.global_step, final=True)
     records.close(world)
@@ -314,8 +322,4 @@ def _train(
       raise
     if not world.finished:
       raise StalledError(f'the run stands still: {world.syncer.state.phase}')
-    params = contents.export(world.syncer)
-  if supervisor.is_stopping:
-    records.close(world)
-    raise KeyboardInterrupt
-  return params
+    return contents.export(world.syncer)

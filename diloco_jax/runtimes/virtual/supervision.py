@@ -1,10 +1,12 @@
 """Attends to the wall clock during a virtual run: signals, checkpoints and progress."""
 
-import math
 import time
 
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.runtimes.virtual.checkpoints import Checkpoints
+from diloco_jax.runtimes.virtual.checkpoints import is_between_states
+from diloco_jax.runtimes.virtual.checkpoints import reached_step
 from diloco_jax.runtimes.virtual.contents import Contents
 from diloco_jax.runtimes.virtual.records import Records
 from diloco_jax.simulation.engine.world import World
@@ -12,16 +14,6 @@ from diloco_jax.simulation.observer import Observer
 from diloco_jax.telemetry import logs
 
 PROGRESS_EVERY_S = 30.0
-
-
-def _step(world: World) -> int:
-  """Returns the global step, which a data-parallel job publishes only rarely."""
-  step: int = world.syncer.state.global_step
-  if world.settings.data_parallel:
-    host = world.islands[0]
-    own = world.settings.first_step + host.step - host.state.step_offset
-    step = max(step, own)
-  return step
 
 
 class Supervisor(Observer):
@@ -33,30 +25,26 @@ class Supervisor(Observer):
     self._contents = contents
     self._records = records
     self._checkpoints = checkpoints
-    self._last_merge = math.inf
+    self._is_stopping = False
     self._first: tuple[float, int] | None = None  # A time and its global step.
     self._told_at = time.monotonic()
 
   @property
   def is_stopping(self) -> bool:
-    return self._last_merge < math.inf
+    return self._is_stopping
 
   def stop(self, world: World) -> None:
     """Has the run save and raise KeyboardInterrupt. A signal handler may call it."""
     if not self.is_stopping:
-      # Data parallelism first publishes its model, which it otherwise does rarely.
-      self._last_merge = (
-        world.syncer.state.merges + world.settings.data_parallel
-      )
+      self._is_stopping = True
       world.kernel.after(0.0, self._stop_if_ready, world)
 
   def _stop_if_ready(self, world: World) -> None:
     if world.finished:
       return
-    if (
-      world.settings.data_parallel
-      and world.syncer.state.merges < self._last_merge
-    ):
+    # The final merges cannot be saved, so the run finishes instead.
+    is_ending = world.syncer.state.phase in (s.DRAINING, s.EXPORTING)
+    if is_ending or (world.settings.data_parallel and is_between_states(world)):
       world.kernel.after(
         world.scenario.compute.step_s / 2, self._stop_if_ready, world
       )
@@ -68,7 +56,7 @@ class Supervisor(Observer):
     if self._checkpoints is None:
       return
     if self._checkpoints.save(world, self._contents, self._records):
-      step = world.syncer.state.global_step
+      step = reached_step(world)
       text = f'saved a checkpoint at step {step}; repeat the command to resume'
     else:
       text = 'this step cannot be saved, so a resume begins at an earlier one'
@@ -88,7 +76,7 @@ class Supervisor(Observer):
       return
     now = time.monotonic()
     if self._first is None:
-      self._first = now, _step(world)
+      self._first = now, reached_step(world)
     if now - self._told_at >= PROGRESS_EVERY_S:
       self._told_at = now
       logs.remark('progress', self._progress(world, now))
@@ -102,7 +90,10 @@ class Supervisor(Observer):
   def _progress(self, world: World, now: float) -> str:
     assert self._first is not None
     state, (began, first_step) = world.syncer.state, self._first
-    step, live = _step(world), [x for x in world.islands.values() if x.alive]
+    step, live = (
+      reached_step(world),
+      [x for x in world.islands.values() if x.alive],
+    )
     parts = [f'step {step}/{state.length}', f'{len(live)} islands']
     if losses := [x.state.loss for x in live if x.state.loss is not None]:
       parts.append(f'training loss {sum(losses) / len(losses):.4g}')

@@ -7,7 +7,8 @@ class LiveIslands:
   """Follows the syncer's decisions.
 
   The time counts from the first join until the final merges, but not while the syncer
-  is down. An island that lapses was live until it fell silent.
+  is down. An island that lapses was live until it fell silent, and one that a resume
+  does not restore was live until the resume.
   """
 
   def __init__(self) -> None:
@@ -32,6 +33,9 @@ class LiveIslands:
         self._last_s = line['t_s']
     elif kind in ('lapsed', 'left', 'quarantined'):
       self._end(island, line.get('silent_s', 0.0))
+    elif kind == 'resumed':
+      for lost in self._since.keys() - set(line.get('islands', self._since)):
+        self._end(lost)
     elif kind in ('draining', 'finished'):
       self._last_s = None
     elif kind == 'reopened':
