@@ -239,12 +239,9 @@ def _in_virtual_time(
     total, free = _on_this_machine(plan, compiled)
     verdict = 'fits' if total <= free else 'DOES NOT FIT'
     yield f'  {gib(total)} GiB of its memory in all: {verdict} into {gib(free)}'
-  size = (
-    4 * plan.parameters * (1 + plan.chip['optimizer'] / plan.chip['parameters'])
-  )
-  yield f'a checkpoint takes about {count(plan.islands * size, "B")} of disk, and three may exist at once'
+  yield f'a checkpoint takes about {count(machine.checkpoint_bytes, "B")} of disk, and three may exist at once'
   if plan.first_checkpoint_s is not None:
-    yield f'the first is due after {logs.duration_text(plan.first_checkpoint_s)}'
+    yield f'the first one is due after {logs.duration_text(plan.first_checkpoint_s)}'
   if plan.step_s is not None:
     total = logs.duration_text(plan.work.seconds) if plan.work else ''
     yield (
@@ -406,7 +403,8 @@ def as_json(
   - `leaner`: The `flags` for less recomputation or fewer microbatches, their
     `chip_bytes` and whether they were `compiled`, or null.
   - `virtual`: In virtual time, the number of device `groups`, the `placement` of the
-    exchange, and the memory of the `first_device` and the `host`, by purpose.
+    exchange, the memory of the `first_device` and the `host`, by purpose, and the
+    `checkpoint_bytes`.
   - `work`: In virtual time, the `island_steps`, `tokens` and `seconds` of the run.
   - `host_load`: The shares of a period that `encoding` and `merging` take on one core.
   - `syncer_cores`, `advised_cores`, `advised_shards`: The cores for merging, the same
