@@ -65,3 +65,22 @@ def test_accelerator_types_agree_with_topologies():
     assert (found.devices, found.hosts) == (topology.chips, topology.hosts)
   assert hardware.of_topology('v5p:2x2x2').name == 'v5p-16'
   assert hardware.find('v5litepod-16').memory_gib == 192
+
+
+@pytest.mark.parametrize(
+  ('name', 'topology', 'chips'),
+  [
+    ('v6e-8', 'v6e:2x4', 8),
+    ('v5e-1', 'v5e:1x1', 1),
+    ('v5e:1x1', 'v5e:1x1', 1),
+    ('v5litepod-8', 'v5e:2x4', 8),
+    ('v5p-8', 'v5p:2x2x1', 4),
+    ('v4-32', 'v4:2x2x4', 16),
+  ],
+)
+def test_the_names_of_googles_console(name, topology, chips):
+  assert name in topologies.Allowed() and topologies.tpu(name) == topology
+  assert (
+    topologies.find(name).chips == hardware.of_topology(name).devices == chips
+  )
+  assert f'{name}0' not in topologies.Allowed()
