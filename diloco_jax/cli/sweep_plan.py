@@ -113,7 +113,7 @@ def _row(arm: Arm) -> dict[str, object]:
 
 def lines(found: Sequence[Arm], topology: str) -> Iterator[str]:
   rows = [_row(x) for x in found]
-  yield comparison.as_text(list(rows[0]), [list(x.values()) for x in rows])
+  yield comparison.as_text(list(rows[0]), [tuple(x.values()) for x in rows])
   yield ''
   if limit := found[0].chip_limit:
     where = topology or 'this machine'

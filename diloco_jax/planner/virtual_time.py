@@ -47,7 +47,7 @@ def work(
     step_s: The wall time of that step.
   """
   run, protocol = planned.run, planned.settings
-  if run.branch_from or getattr(run.data, 'epochs', 0):
+  if run.branch_from or bool(getattr(run.data, 'epochs', 0)):
     return None
   islands = [overrides.of_island(run, k) for k in range(run.island_count)]
   rates = [_rate(planned, x) for x in islands]
