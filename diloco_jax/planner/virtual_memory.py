@@ -15,6 +15,7 @@ import jax
 from diloco_jax import algorithm as A
 from diloco_jax import extensions
 from diloco_jax.chaos import trace
+from diloco_jax.config import overrides
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.protocol.settings import EACH
@@ -114,6 +115,23 @@ def _syncer(planned: Layout, count: int, *, is_resident: bool) -> Parts:
   }
 
 
+def _download_share(planned: Layout) -> float:
+  """Returns the share of a period in which an island downloads the model."""
+  run, partition = planned.run, planned.partition
+  bits = 8 * sum(
+    methods.wire_bytes(partition, p, methods.download(run))
+    for p in range(len(partition.sizes))
+  )
+  shares = []
+  for k in range(run.island_count):
+    own = overrides.of_island(run, k).launch
+    rates = own.bandwidth_mbps, own.syncer_mbps / islands(run)
+    mbps = min(filter(None, rates), default=math.inf)
+    period_s = run.sync.period * (own.step_floor_ms / 1000 or 1) / own.speed
+    shares.append(min(1, bits / 1e6 / mbps / period_s))
+  return sum(shares) / len(shares)
+
+
 def _exchange(planned: Layout, trainer: Trainer, sharing: int) -> Parts:
   run, partition = planned.run, planned.partition
   fragments = range(len(partition.sizes))
@@ -132,6 +150,9 @@ def _exchange(planned: Layout, trainer: Trainer, sharing: int) -> Parts:
     'anchors': anchors + rounds * largest,
     "the islands' contributions": sharing * rounds * wire,
   }
+  if run.sync.mode == EACH:
+    waiting = sharing * _download_share(planned)
+    found['broadcasts on their way'] = round(waiting * model)
   if trainer.mesh.size > 1:
     found['the newest broadcasts'] = 4 * sum(partition.sizes)
   if run.sync.error_feedback:
@@ -188,6 +209,9 @@ def checkpoint_bytes(planned: Layout, trainer: Trainer) -> int:
   run, partition = planned.run, planned.partition
   count, model = islands(run), 4 * sum(partition.sizes)
   each = _bytes(trainer.carry) + run.sync.error_feedback * model
+  if rule := methods.checked_rule(run):
+    fragments = map(partition.specs, range(len(partition.sizes)))
+    each += _bytes([jax.eval_shape(rule.init, x) for x in fragments])
   anchors = count * model if run.sync.mode == EACH else model
   syncer = _syncer(planned, count, is_resident=False)[_GLOBAL]
   sent = A.quantizes(methods.download(run)) * model

@@ -2,7 +2,9 @@
 
 import collections
 import csv
+import itertools
 import json
+import math
 import os
 import shutil
 import signal
@@ -17,8 +19,10 @@ import pytest
 import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
+from diloco_jax.planner import virtual_memory
 from diloco_jax.runtimes.virtual import checkpoints
 from diloco_jax.runtimes.virtual import contents
+from diloco_jax.runtimes.virtual import supervision
 from diloco_jax.simulation import replay
 from tests.commands import train_test
 from tests.runtimes.virtual import trial
@@ -221,6 +225,112 @@ def test_data_parallelism_resumes_exactly_after_an_error_in_the_data(tmp_path):
   assert trial.distance(resumed.params, trial.run(config).params) == 0
 
 
+@pytest.mark.parametrize('at', [9, 24])
+def test_data_parallelism_stops_at_once_and_resumes_exactly(at, tmp_path):
+  """Its next publication is its last step."""
+  config = trial.config(preset='data_parallel', steps=24)
+  task = trial.Task(
+    config, lambda k: k == at and signal.raise_signal(signal.SIGTERM)
+  )
+  with pytest.raises(KeyboardInterrupt):
+    diloco_jax.run(task, config, 'virtual', tmp_path)
+  assert len(task.read) <= at + 2
+  resumed = trial.run(config, tmp_path)
+  check_logs(resumed, tmp_path, 1)
+  assert trial.distance(resumed.params, trial.run(config).params) == 0
+
+
+def interrupted_at_event(config, workdir, number):
+  """Returns whether the run has as many events, and so is interrupted."""
+  on_react = supervision.Supervisor.on_react
+
+  def react(self, world, *arguments):
+    if world.events == number:
+      signal.raise_signal(signal.SIGINT)
+    on_react(self, world, *arguments)
+
+  with mock.patch.object(supervision.Supervisor, 'on_react', react):
+    try:
+      trial.run(config, workdir)
+    except KeyboardInterrupt:
+      return True
+  return False
+
+
+@pytest.mark.extended
+def test_no_moment_of_an_interrupt_loses_data_parallelism(tmp_path):
+  config = trial.config(preset='data_parallel', steps=4, **{'sync.period': 2})
+  expected = trial.run(config).params
+  for number in itertools.count(1):
+    workdir = tmp_path / str(number)
+    if not interrupted_at_event(config, workdir, number):
+      break
+    if (workdir / CHECKPOINTS).exists():
+      resumed = trial.run(config, workdir)
+      check_logs(resumed, workdir, 1)
+      assert trial.distance(resumed.params, expected) == 0, number
+    else:
+      assert read_summary(workdir)['status'] == 'ok', number
+
+
+def read_summary(workdir):
+  return json.loads((workdir / 'summary.json').read_text())
+
+
+@pytest.mark.parametrize('preset', ['data_parallel', 'decoupled_diloco'])
+def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path):
+  export = contents.Contents.export
+
+  def interrupted(*arguments):
+    signal.raise_signal(signal.SIGINT)
+    return export(*arguments)
+
+  with (
+    mock.patch.object(contents.Contents, 'export', interrupted),
+    pytest.raises(KeyboardInterrupt),
+  ):
+    trial.run(trial.config(preset=preset, steps=16), tmp_path)
+  summary = read_summary(tmp_path)
+  assert (summary['status'], summary['evaluated_step']) == ('ok', 16)
+
+
+@pytest.mark.parametrize(
+  ('every_s', 'first_s', 'later_s'),
+  [(600.0, 12_800, 2000), (60.0, 60, 60), (0.0, math.inf, math.inf)],
+)
+def test_only_the_default_interval_grows(every_s, first_s, later_s):
+  config = trial.config(**{'checkpoint.wall_every_s': every_s})
+  run = diloco_jax.config.resolve(config)
+  assert virtual_memory.first_checkpoint_s(run, 64 * 10**9) == first_s
+  assert virtual_memory.checkpoint_interval_s(run, 100.0) == later_s
+
+
+def test_a_large_run_saves_when_asked_or_says_when_it_will(tmp_path, capsys):
+  def saves(every_s):
+    config = trial.config(steps=8, **{'checkpoint.wall_every_s': every_s})
+    with (
+      mock.patch.object(contents.Contents, 'state_bytes', 64 * 10**9),
+      mock.patch.object(checkpoints.Checkpoints, 'save') as save,
+    ):
+      trial.run(config, tmp_path / str(every_s))
+    return save.called, 'checkpoint is due in' in capsys.readouterr().err
+
+  assert (saves(1e-9), saves(600.0)) == ((True, False), (False, True))
+
+
+def test_machines_that_were_lost_before_a_resume_are_not_live(tmp_path):
+  config = trial.config(
+    tmp_path,
+    trace='seconds,count\n0,4\n10,1\n',
+    steps=36,
+    **{'sync.reconnect_s': 10.0},
+  )
+  interrupt(config, tmp_path / 'run', 42)
+  summary = trial.run(config, tmp_path / 'run').summary
+  mean = 1 + 3 * 10 / summary['wall_s']
+  assert summary['islands_live'] == pytest.approx(mean, rel=0.15)
+
+
 def test_saving_changes_no_file(tmp_path):
   config = trial.config(
     tmp_path,
@@ -241,7 +351,7 @@ def test_a_damaged_checkpoint_falls_back_across_sealed_logs(tmp_path, capsys):
   sealing = {'metrics.tape_segment_mb': 0.01, 'metrics.tape_replay_mb': 0.05}
   config = trial.config(**sealing, **{'checkpoint.keep_every': 16})
   whole, workdir = killed(config, tmp_path, [40, 100], 150)
-  chunk = max((workdir / CHECKPOINTS / '2').glob('arrays/*island_1*/0.0'))
+  (chunk,) = (workdir / CHECKPOINTS / '2').glob('arrays/d/*')
   chunk.write_bytes(bytes(chunk.stat().st_size))
   resumed = trial.run(config, workdir)
   assert 'checkpoint 2 is skipped' in capsys.readouterr().err
