@@ -21,6 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import diloco_jax
+from diloco_jax.chaos import trace
 from diloco_jax.runtimes.virtual import contents
 from experiments import results
 from experiments.studies.traces import run as traces
@@ -51,8 +52,8 @@ class Task:
     yield {'x': np.ones((1, 4), np.float32)}
 
 
-def placements(trace):
-  """Returns the device of each live island, for each simulated second."""
+def placements(path):
+  """Returns the device of each live island, for each second of the trace."""
   make, islands, found = contents.Contents.island, {}, {}
 
   def note(self, index, saved):
@@ -70,11 +71,12 @@ def placements(trace):
   config = diloco_jax.config.default_config()
   config.method, config.sync.period = 'fedbuff', 24
   config.islands, config.steps = traces.MEAN_SIZE['g4dn'], traces.STEPS_MAX
-  config.chaos, config.chaos_speedup = str(trace), traces.SPEEDUP
+  config.chaos, config.chaos_speedup = str(path), traces.SPEEDUP
   config.data.batch = config.mesh.data = 1
   with mock.patch.object(contents.Contents, 'island', note):
     diloco_jax.run(Task(on_step), config, 'virtual')
-  return [*found.values()]
+  end_s = trace.last_change(trace.load(str(path), traces.SPEEDUP))
+  return [x for at, x in found.items() if at <= end_s]
 
 
 def main():

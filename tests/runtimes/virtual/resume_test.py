@@ -241,11 +241,11 @@ def test_data_parallelism_stops_at_once_and_resumes_exactly(at, tmp_path):
 
 
 def interrupted_at_event(config, workdir, number):
-  """Returns whether the run has as many events, and so is interrupted."""
-  on_react = supervision.Supervisor.on_react
+  """Counts events from step 50, and returns whether the run has that many."""
+  on_react, events = supervision.Supervisor.on_react, itertools.count(1)
 
   def react(self, world, *arguments):
-    if world.events == number:
+    if checkpoints.reached_step(world) >= 50 and next(events) == number:
       signal.raise_signal(signal.SIGINT)
     on_react(self, world, *arguments)
 
@@ -259,9 +259,10 @@ def interrupted_at_event(config, workdir, number):
 
 @pytest.mark.extended
 def test_no_moment_of_an_interrupt_loses_data_parallelism(tmp_path):
-  config = trial.config(preset='data_parallel', steps=4, **{'sync.period': 2})
+  """It publishes its model after 50 steps, and at its end."""
+  config = trial.config(preset='data_parallel', steps=52)
   expected = trial.run(config).params
-  for number in itertools.count(1):
+  for number in itertools.count(1, 4):
     workdir = tmp_path / str(number)
     if not interrupted_at_event(config, workdir, number):
       break
