@@ -26,6 +26,7 @@ from diloco_jax.training import topologies
 RUNS = '/runs'  # where every pod has the volume of run folders
 # GKE's names of the machines with each kind of chip.
 ACCELERATORS = {
+  'v4': 'tpu-v4-podslice',
   'v5e': 'tpu-v5-lite-podslice',
   'v5p': 'tpu-v5p-slice',
   'v6e': 'tpu-v6e-slice',
@@ -76,7 +77,7 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
     is_builtin(options.config)
   except UserError as e:
     problems += e.problems
-  if options.topology not in (None, *topologies.NAMES):
+  if options.topology is not None and not topologies.tpu(options.topology):
     expected = f'one of {", ".join(topologies.NAMES)}'
     problems.append(Problem('--topology', options.topology, expected, ''))
   if options.slices < 1:
@@ -103,7 +104,7 @@ def _fill_in_sizes(options: argparse.Namespace) -> None:
   settings = [f'--config.islands={most}', *options.settings]
   try:
     config = sizing.load(options.config, settings)
-    if config.mesh.topology in topologies.NAMES:
+    if topologies.tpu(config.mesh.topology):
       options.topology = options.topology or config.mesh.topology
     host = hardware.of_topology(options.topology or _TOPOLOGY)
     plan = sizing.plan_on(config, settings, host)

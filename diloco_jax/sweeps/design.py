@@ -41,7 +41,7 @@ RUNS_MAX = 10_000
 EVALUATIONS = 12  # Of a run that does not set metrics.eval_every_steps.
 # An arm's tokens may differ from its baseline's by this share, or by the steps
 # that islands make while the last fragments are merged.
-_TOKENS_TOLERANCE, _DRAIN_STEPS = 0.01, 4
+TOKENS_TOLERANCE, _DRAIN_STEPS = 0.01, 4
 _ALGORITHM = ('method', 'preset', 'sync.', 'outer.')
 _METHOD = (*_ALGORITHM, 'launch.unequal')
 _OWN = {'seed': 'use seeds', 'launch.runtime': 'all runs of a sweep share it'}
@@ -255,15 +255,15 @@ def with_equal_tokens(
         first, usual, steps = _equivalent_steps(root / run.folder, batch)
         if other.config.data.get('epochs') and run.config.launch.unequal:
           usual = 0  # The baseline's epochs would be those of other data.
-        if abs(steps - usual) > max(_DRAIN_STEPS, _TOKENS_TOLERANCE * usual):
+        if abs(steps - usual) > max(_DRAIN_STEPS, TOKENS_TOLERANCE * usual):
           rounded = max(1, round(float(f'{steps:.3g}')))
-          other = _with_steps(other, first + rounded)
+          other = with_steps(other, first + rounded)
       needed.setdefault(other.folder, other)
     arms.append(run._replace(baseline=other.folder) if other else run)
   return [*(x for x in needed.values() if x.is_added), *arms]
 
 
-def _with_steps(baseline: Run, steps: int) -> Run:
+def with_steps(baseline: Run, steps: int) -> Run:
   settings = {**baseline.settings, 'steps': steps}
   settings.pop('data.epochs', None)
   label = _label(BASELINE, settings)

@@ -120,7 +120,7 @@ def copied_files(path: str) -> list[pathlib.Path]:
 
 def _slice(options: argparse.Namespace, topology: object) -> hardware.Slice:
   name = options.accelerator_type
-  if not name and topology in topologies.NAMES:
+  if not name and topologies.tpu(str(topology)):
     name = hardware.of_topology(str(topology)).name
   unknown = hardware.Slice(name, 'tpu-ubuntu2204-base', 1, 0, 0, 0)
   found = hardware.find(name or ACCELERATOR_TYPE) or unknown
