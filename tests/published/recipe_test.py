@@ -85,7 +85,7 @@ def test_a_row_agrees_with_the_authors_trainer(
   config = shrunk(row, write_tokens(tmp_path, *rows))
   config.launch.runtime = runtime
   params = traverse_util.unflatten_dict(weights, sep='/')
-  result = diloco_jax.run(task_lib.Task, config, runtime, params=params)
+  result = diloco_jax.run(diloco_jax.make_task, config, runtime, params=params)
   expected = EXPECTED[row]
   assert result.summary['eval_loss'] == pytest.approx(
     expected['held_out'], abs=1e-4
@@ -119,7 +119,7 @@ def test_the_merge_of_isoloco_is_an_exact_svd_at_width_384(runtime):
     })  # fmt: skip
     run = config_lib.resolve(config)
     first = assembly.initial_params(run, assembly.make_task(run))
-    last = diloco_jax.run(task_lib.Task, config, runtime).params
+    last = diloco_jax.run(diloco_jax.make_task, config, runtime).params
     return jax.tree.leaves(
       jax.tree.map(lambda x, y: np.float64(x) - y, last, first)
     )
