@@ -32,6 +32,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.telemetry.event_log import tape
 from tests.data import object_store
+from tests.runtimes.virtual import trial
 
 TIMEOUT_S = 300
 
@@ -70,6 +71,22 @@ class CommandsTest(BucketCase):
       self.assertEqual(code, 2, said)
       self.assertRegex(said, r'\A.*(a local path|an index).*\n\Z')
     self.assertEmpty(list(self.root.iterdir()))
+
+  @pytest.mark.slow
+  def test_another_machine_resumes_a_run_in_virtual_time(self):
+    config = trial.config(preset='data_parallel', steps=24)
+    with self.assertRaises(KeyboardInterrupt):
+      trial.run(
+        config,
+        self.url,
+        lambda k: k == 12 and signal.raise_signal(signal.SIGTERM),
+      )
+    shutil.rmtree(self.disks)
+    resumed = trial.run(config, self.url)
+    self.assertEqual(resumed.summary['resumes'], 1)
+    self.assertEqual(
+      trial.distance(resumed.params, trial.run(config).params), 0
+    )
 
   @pytest.mark.slow
   def test_another_machine_reads_and_continues_a_run(self):

@@ -37,6 +37,8 @@ def arrays(value):
   'ignore:coroutine .* was never awaited:RuntimeWarning',
 )
 class CheckpointsTest(parameterized.TestCase):
+  PACKED = False
+
   def setUp(self):
     super().setUp()
     self.folder = pathlib.Path(self.create_tempdir().full_path) / 'island_1'
@@ -48,6 +50,7 @@ class CheckpointsTest(parameterized.TestCase):
       owner={**OWNER, **owner},
       keep=keep,
       on_skip=lambda number, reason: self.skipped.append((number, reason)),
+      packed=self.PACKED,
     )
     self.addCleanup(made.close)
     return made
@@ -160,6 +163,17 @@ class CheckpointsTest(parameterized.TestCase):
       self.open()
     self.assertLen(caught.exception.problems, 1)
     self.assertEqual(self.folder.read_text(), 'mine')
+
+
+class PackedCheckpointsTest(CheckpointsTest):
+  PACKED = True
+
+  @mock.patch('diloco_jax.storage.arrays.BATCH_BYTES', 40_000)
+  def test_each_batch_of_arrays_is_one_file(self):
+    given = {str(k): np.full(1000, k, np.float32) for k in range(30)}
+    self.open().save({'many': given}, {})
+    self.assertLen(list(self.folder.glob('1/arrays/d/*')), 3)
+    np.testing.assert_equal(self.open().newest().arrays, {'many': given})
 
 
 if __name__ == '__main__':

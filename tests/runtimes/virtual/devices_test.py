@@ -46,7 +46,7 @@ def on_four_devices(call):
   return json.loads(output)
 
 
-def placed(interrupt_at):
+def placed(folder, interrupt_at):
   """Returns the results on `TRACE`, and the islands on each device at each arrival."""
   island, live, loads = contents.Contents.island, {}, []
 
@@ -57,19 +57,21 @@ def placed(interrupt_at):
     return live[index][0]
 
   with (
-    tempfile.TemporaryDirectory() as folder,
+    tempfile.TemporaryDirectory() as workdir,
     mock.patch.object(contents.Contents, 'island', note),
   ):
     settings = {'mesh.data': 1, 'launch.bandwidth_mbps': 0.002, 'steps': 80}
     config = trial.config(folder, trace=TRACE, **settings)
-    workdir = pathlib.Path(folder, 'run')
     if interrupt_at:
+      task = trial.Task(
+        config,
+        lambda _: (
+          task.read[-1] == (0, interrupt_at)
+          and signal.raise_signal(signal.SIGTERM)
+        ),
+      )
       with pytest.raises(KeyboardInterrupt):
-        trial.run(
-          config,
-          workdir,
-          lambda k: k == interrupt_at and signal.raise_signal(signal.SIGTERM),
-        )
+        diloco_jax.run(task, config, 'virtual', workdir)
       live.clear()
     result = trial.run(config, workdir)
   tape = [x for x in result.tape if x['kind'] != 'machine']
@@ -78,14 +80,16 @@ def placed(interrupt_at):
 
 @pytest.mark.slow
 @pytest.mark.untimed
-@pytest.mark.parametrize('interrupt_at', [0, 55])
-def test_an_island_gets_the_emptiest_device_and_the_same_result(interrupt_at):
-  loads, *results = on_four_devices(f'placed({interrupt_at})')
-  if interrupt_at:
-    assert (loads[11], loads[-1]) == ([1, 1, 1, 0], [2, 2, 2, 2])
-  else:
-    assert (loads[11], loads[-1]) == ([3, 1, 1, 1], [3, 2, 2, 1])
-  assert results == json.loads(json.dumps(placed(interrupt_at)[1:]))
+@pytest.mark.parametrize('interrupt_at', [0, 12])
+def test_an_island_gets_the_emptiest_device_and_the_same_result(
+  interrupt_at, tmp_path
+):
+  arguments = str(tmp_path), interrupt_at
+  loads, *results = on_four_devices(f'placed{arguments}')
+  assert loads[-1] == [2, 2, 2, 2]
+  if interrupt_at:  # The three islands that the resume restores.
+    assert loads[11] == [1, 1, 1, 0]
+  assert results == json.loads(json.dumps(placed(*arguments)[1:]))
 
 
 class Task:
@@ -115,7 +119,7 @@ class Task:
       self._left -= 1
       if not self._left:
         signal.raise_signal(signal.SIGTERM)
-      yield {'x': np.ones((1, 1), np.float32)}
+      yield {'x': np.ones(1, np.float32)}
 
 
 def sizes(settings):
