@@ -25,26 +25,36 @@ class Supervisor(Observer):
     self._contents = contents
     self._records = records
     self._checkpoints = checkpoints
-    self._is_stopping = False
+    self._merges_at_stop: int | None = None
     self._first: tuple[float, int] | None = None  # A time and its global step.
     self._told_at = time.monotonic()
 
   @property
   def is_stopping(self) -> bool:
-    return self._is_stopping
+    return self._merges_at_stop is not None
 
   def stop(self, world: World) -> None:
     """Has the run save and raise KeyboardInterrupt. A signal handler may call it."""
     if not self.is_stopping:
-      self._is_stopping = True
+      self._merges_at_stop = world.syncer.state.merges
       world.kernel.after(0.0, self._stop_if_ready, world)
+
+  def _must_continue(self, world: World) -> bool:
+    """Returns whether stopping now would lose what the run has trained."""
+    if world.syncer.state.phase in (s.DRAINING, s.EXPORTING):
+      return (
+        True  # The final merges cannot be saved, so the run finishes instead.
+      )
+    if not world.settings.data_parallel:
+      return False
+    if self._checkpoints is None:  # Only a published model would remain.
+      return bool(world.syncer.state.merges == self._merges_at_stop)
+    return is_between_states(world)
 
   def _stop_if_ready(self, world: World) -> None:
     if world.finished:
       return
-    # The final merges cannot be saved, so the run finishes instead.
-    is_ending = world.syncer.state.phase in (s.DRAINING, s.EXPORTING)
-    if is_ending or (world.settings.data_parallel and is_between_states(world)):
+    if self._must_continue(world):
       world.kernel.after(
         world.scenario.compute.step_s / 2, self._stop_if_ready, world
       )

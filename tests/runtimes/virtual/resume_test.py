@@ -240,6 +240,15 @@ def test_data_parallelism_stops_at_once_and_resumes_exactly(at, tmp_path):
   assert trial.distance(resumed.params, trial.run(config).params) == 0
 
 
+@pytest.mark.parametrize('steps', [24, 120])
+def test_data_parallelism_without_a_workdir_first_publishes(
+  steps, tmp_path, monkeypatch
+):
+  monkeypatch.setattr('tempfile.tempdir', str(tmp_path))
+  interrupt(trial.config(preset='data_parallel', steps=steps), None, 9)
+  assert list(tmp_path.rglob('model'))
+
+
 def interrupted_at_event(config, workdir, number):
   """Counts events from step 50, and returns whether the run has that many."""
   on_react, events = supervision.Supervisor.on_react, itertools.count(1)
