@@ -100,8 +100,9 @@ def test_an_interrupt_keeps_the_model_without_a_workdir(
 
 @pytest.mark.parametrize('preset', ['decoupled_diloco', 'data_parallel'])
 def test_an_interrupted_run_branches_and_resumes(preset, tmp_path):
-  # Data parallelism has last published its model at step 50.
-  task, settings = signalling(signal.SIGINT), {'steps': 100, 'preset': preset}
+  # After the signal, data parallelism trains on until it publishes at step 100.
+  steps = 150 if preset == 'data_parallel' else 100
+  task, settings = signalling(signal.SIGINT), {'steps': steps, 'preset': preset}
   params = task.init(jax.random.key(5))[0]
   with pytest.raises(KeyboardInterrupt):
     loss_of(task, 'virtual', settings, workdir=tmp_path / 'a', params=params)

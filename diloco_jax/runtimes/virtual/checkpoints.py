@@ -259,8 +259,10 @@ class Checkpoints:
 
   def _wait(self, saving_s: float) -> None:
     interval_s = virtual_memory.checkpoint_interval_s(self._run, saving_s)
-    self._due_at = time.monotonic() + interval_s
-    share = saving_s / (saving_s + interval_s)
+    # Whatever the interval is, at least half of the time remains for training.
+    pause_s = max(interval_s, saving_s)
+    self._due_at = time.monotonic() + pause_s
+    share = saving_s / (saving_s + pause_s)
     if share > virtual_memory.SAVING_SHARE and not self._has_told:
       self._has_told = True
       logs.remark(

@@ -2,7 +2,8 @@
 
 A simulated link needs no bytes, so a broadcast is the value that its receiver would
 decode. It moves to the receiver's group of devices when it is sent, and the islands of
-that group share this copy as their anchor. A digest then names a version without hashing its values.
+that group share this copy as their anchor. A digest then names a version without
+hashing its values.
 """
 
 from collections.abc import Callable, Mapping, Sequence

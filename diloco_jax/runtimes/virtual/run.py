@@ -306,7 +306,8 @@ def _train(
   contents.vacant = world.pool.vacant
   # A signal takes effect between two events, and so never within a merge.
   with process.catching_signals(
-    lambda _: supervisor.stop(world), process.unclaimed()
+    lambda reason: supervisor.stop(world, is_urgent=reason != INTERRUPTED),
+    process.unclaimed(),
   ):
     try:
       world.run_to_end()  # It calls `islands.Training.step` for each inner step.

@@ -26,6 +26,7 @@ class Supervisor(Observer):
     self._records = records
     self._checkpoints = checkpoints
     self._merges_at_stop: int | None = None
+    self._is_urgent = False
     self._first: tuple[float, int] | None = None  # A time and its global step.
     self._told_at = time.monotonic()
 
@@ -33,8 +34,13 @@ class Supervisor(Observer):
   def is_stopping(self) -> bool:
     return self._merges_at_stop is not None
 
-  def stop(self, world: World) -> None:
-    """Has the run save and raise KeyboardInterrupt. A signal handler may call it."""
+  def stop(self, world: World, *, is_urgent: bool = False) -> None:
+    """Has the run save and raise KeyboardInterrupt. A signal handler may call it.
+
+    Data parallelism first publishes its model, unless the stop is urgent and a
+    checkpoint will keep its steps.
+    """
+    self._is_urgent |= is_urgent
     if not self.is_stopping:
       self._merges_at_stop = world.syncer.state.merges
       world.kernel.after(0.0, self._stop_if_ready, world)
@@ -42,12 +48,11 @@ class Supervisor(Observer):
   def _must_continue(self, world: World) -> bool:
     """Returns whether stopping now would lose what the run has trained."""
     if world.syncer.state.phase in (s.DRAINING, s.EXPORTING):
-      return (
-        True  # The final merges cannot be saved, so the run finishes instead.
-      )
+      # The final merges cannot be saved, so the run finishes instead.
+      return True
     if not world.settings.data_parallel:
       return False
-    if self._checkpoints is None:  # Only a published model would remain.
+    if self._checkpoints is None or not self._is_urgent:
       return bool(world.syncer.state.merges == self._merges_at_stop)
     return is_between_states(world)
 

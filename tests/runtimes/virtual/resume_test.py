@@ -240,6 +240,18 @@ def test_data_parallelism_stops_at_once_and_resumes_exactly(at, tmp_path):
   assert trial.distance(resumed.params, trial.run(config).params) == 0
 
 
+def test_after_ctrl_c_data_parallelism_leaves_a_model(tmp_path):
+  config = trial.config(preset='data_parallel', steps=120)
+  task = trial.Task(
+    config, lambda k: k == 9 and signal.raise_signal(signal.SIGINT)
+  )
+  with pytest.raises(KeyboardInterrupt):
+    diloco_jax.run(task, config, 'virtual', tmp_path)
+  assert (tmp_path / 'model').exists()
+  resumed = trial.run(config, tmp_path)
+  assert trial.distance(resumed.params, trial.run(config).params) == 0
+
+
 @pytest.mark.parametrize('steps', [24, 120])
 def test_data_parallelism_without_a_workdir_first_publishes(
   steps, tmp_path, monkeypatch
@@ -249,13 +261,13 @@ def test_data_parallelism_without_a_workdir_first_publishes(
   assert list(tmp_path.rglob('model'))
 
 
-def interrupted_at_event(config, workdir, number):
+def interrupted_at_event(config, workdir, number, sent):
   """Counts events from step 50, and returns whether the run has that many."""
   on_react, events = supervision.Supervisor.on_react, itertools.count(1)
 
   def react(self, world, *arguments):
     if checkpoints.reached_step(world) >= 50 and next(events) == number:
-      signal.raise_signal(signal.SIGINT)
+      signal.raise_signal(sent)
     on_react(self, world, *arguments)
 
   with mock.patch.object(supervision.Supervisor, 'on_react', react):
@@ -267,13 +279,14 @@ def interrupted_at_event(config, workdir, number):
 
 
 @pytest.mark.extended
-def test_no_moment_of_an_interrupt_loses_data_parallelism(tmp_path):
+@pytest.mark.parametrize('sent', [signal.SIGINT, signal.SIGTERM])
+def test_no_moment_of_an_interrupt_loses_data_parallelism(tmp_path, sent):
   """It publishes its model after 50 steps, and at its end."""
   config = trial.config(preset='data_parallel', steps=52)
   expected = trial.run(config).params
   for number in itertools.count(1, 4):
     workdir = tmp_path / str(number)
-    if not interrupted_at_event(config, workdir, number):
+    if not interrupted_at_event(config, workdir, number, sent):
       break
     if (workdir / CHECKPOINTS).exists():
       resumed = trial.run(config, workdir)
@@ -426,7 +439,7 @@ def _interrupt_if_asked(count):
     signal.raise_signal(signal.SIGINT)
 
 
-def test_a_sweep_resumes_only_unchanged_runs(tmp_path):
+def test_a_sweep_resumes_only_unchanged_runs(tmp_path, capsys):
   def sweep(workdir, seed=1):
     def make(config):
       task = trial.Task(config, _interrupt_if_asked)
@@ -446,6 +459,8 @@ def test_a_sweep_resumes_only_unchanged_runs(tmp_path):
     ):
       sweep(tmp_path / name)
     assert sweep(tmp_path / name, seed=seed) == resumes
+    is_told = 'its checkpoints are deleted: ' in capsys.readouterr().out
+    assert is_told == (name == 'edited')
 
 
 @pytest.mark.slow
