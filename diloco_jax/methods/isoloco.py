@@ -8,7 +8,7 @@
 For other tensors, G is the mean. It runs on all runtimes.
 
 Departures from the paper: none are known. The built-in `merge='isotropic'` also
-handles fragments and stacked layers, and keeps singular values of zero at zero.
+handles fragments and stacked layers, but drops the smallest singular values.
 """
 
 from collections.abc import Sequence
@@ -25,7 +25,8 @@ def isotropic(x: jax.Array) -> jax.Array:
   if x.ndim != 2:
     return x
   u, singular_values, vt = jnp.linalg.svd(x, full_matrices=False)
-  return singular_values.mean() * u @ vt
+  # By default, accelerators would round both factors to about three digits.
+  return jnp.matmul(singular_values.mean() * u, vt, precision='highest')
 
 
 def merge(

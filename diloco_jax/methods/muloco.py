@@ -8,8 +8,11 @@
 Here c = √max(1, outputs / inputs), and AdamW trains the other tensors. With one
 island, the outer step is SNOO (arXiv 2510.15830). It runs on all runtimes.
 
-Departures from the paper: Optax's Muon has Nesterov momentum and a bias correction.
-The messages are not quantized.
+Departures from the paper and its code:
+- Optax's Muon has Nesterov momentum and a bias correction.
+- Its five Newton-Schulz iterations share one polynomial. The authors' each have their own.
+- The authors' c is √(outputs / inputs), which may be below one.
+- The messages are not quantized.
 """
 
 import optax

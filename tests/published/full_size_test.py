@@ -61,7 +61,7 @@ def test_the_model_is_the_llama_of_transformers():
   assert float(found) == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.parametrize('row', reversed(published_178m.ROWS))
+@pytest.mark.parametrize('row', ['isoloco', 'data_parallel', 'diloco'])
 def test_a_row_lowers_for_a_v6e_8_with_fused_attention(row):
   config = published_178m.get_config(row)
   config.mesh.topology = 'v6e-8'

@@ -38,6 +38,24 @@ def test_schedules(name, expected):
   assert list(rates) == pytest.approx(expected)
 
 
+def test_the_warm_up_starts_at_its_ratio():
+  options = InnerOptions(lr=2.0, warmup_steps=4, warmup_lr_ratio=0.2)
+  rates = map(schedule(options), (0, 1, 4))
+  assert list(rates) == pytest.approx([0.4, 0.8, 2])
+
+
+@pytest.mark.parametrize('name', ['adamw', 'muon'])
+def test_decay_all_reaches_every_tensor_with_the_same_state(name):
+  params = {'embed': jnp.ones((2, 2)), 'scale': jnp.ones(2)}
+  zeros, states = jax.tree.map(jnp.zeros_like, params), []
+  for decay_all, expected in (False, 0.0), (True, -0.1):
+    tx = inner_optimizer(InnerOptions(optimizer=name, decay_all=decay_all))
+    updates, state = tx.update(zeros, tx.init(params), params)
+    assert [x.mean() for x in updates.values()] == pytest.approx([expected] * 2)
+    states.append(jax.tree.structure(state))
+  assert states[0] == states[1]
+
+
 def test_muon_takes_only_the_hidden_matrices_of_the_transformer():
   options = ModelOptions(depth=1, experts=4, tie_embeddings=False)
   model = nnx.eval_shape(lambda: Transformer(options, nnx.Rngs(0)))

@@ -225,3 +225,43 @@ class MethodsTest(parameterized.TestCase):
 
 if __name__ == '__main__':
   absltest.main()
+
+
+def _trims_matrices(deltas, weights):
+  def one(*x):
+    return jnp.stack(x)[1:].mean(0) if x[0].ndim == 2 else x[0]
+
+  return jax.tree.map(one, *deltas)
+
+
+def _reads_a_name(deltas, weights):
+  return {k: x * deltas[0]['large'].mean() for k, x in deltas[0].items()}
+
+
+def _divides_by_others(deltas, weights):
+  others = sum(x.sum() for k, x in deltas[0].items() if k == 'large')
+  return {k: x / others for k, x in deltas[0].items()}
+
+
+def _calls_back(deltas, weights):
+  jax.debug.callback(lambda x: _MERGED.append(sorted(x)), deltas[0])
+  return deltas[0]
+
+
+_MERGED = []
+
+
+def test_a_merge_rule_is_first_tried_on_the_smallest_tensor_of_each_rank():
+  shapes = {'large': (8, 8), 'small': (2, 2), 'bias': (8,)}
+  specs = {k: jax.ShapeDtypeStruct(x, np.float32) for k, x in shapes.items()}
+  run = config_lib.resolve(config_lib.default_config())
+
+  def check(rule):
+    methods._check_merge('sync.merge', f'{__name__}:{rule}', run, [specs])
+
+  with pytest.raises(UserError, match='NaN or infinity from a round with 1'):
+    check('_trims_matrices')
+  for healthy in '_reads_a_name', '_divides_by_others', '_calls_back':
+    check(healthy)
+  jax.effects_barrier()
+  assert _MERGED == 2 * [['bias', 'small']]
