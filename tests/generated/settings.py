@@ -34,7 +34,7 @@ CASES = {
     'inner.warmup_steps': 8, 'inner.total_steps': 48, 'inner.min_lr_ratio': 0.2,
     'inner.weight_decay': 0.0, 'inner.beta1': 0.5, 'inner.beta2': 0.5,
     'inner.clip': 0.1, 'inner.accumulate': 2, 'inner.bf16': True,
-    'inner.warmup_lr_ratio': 0.5, 'inner.decay_all': True,
+    'inner.warmup_lr_ratio': 0.5,
     'inner.rewarm': 3, 'inner.schedule': 'constant',
     'outer.rule': 'adam', 'outer.lr': 0.5, 'outer.momentum': 0.5,
     'sync.fragments': 1, 'sync.period': 8, 'sync.strategy': 'sequential',
@@ -96,7 +96,7 @@ CASES = {
     'model.mlp_ratio': 2.0, 'model.tie_embeddings': True, 'model.qk_norm': True,
     'model.rope_theta': 1e4, 'model.experts': 4, 'model.kv_heads': 1,
     'model.head_size': 4, 'model.mlp_size': 8, 'model.norm_eps': 0.1,
-    'model.init_std': 0.02,
+    'model.init_std': 0.02, 'inner.decay_all': True,
     'model.embedding_scale': 3.0, 'model.qkv_bias': True,
     'model.output_bias': True, 'model.nope_interval': 2,
     'model.gemma_layers': True, 'model.window': 4, 'model.query_size': 2.0,
@@ -165,7 +165,8 @@ NO_EFFECT = {
   ),
   'An island logs the same evaluation as the evaluator.': 'threads:metrics.eval_on processes:metrics.eval_on',
   'The warm-up and the stable phase end before the branch point.': (
-    'branch:inner.warmup_steps branch:inner.decay_fraction'
+    'branch:inner.warmup_steps branch:inner.warmup_lr_ratio '
+    'branch:inner.decay_fraction'
   ),
 }
 # Cases in which noise would pass for an effect in real time, under the reason.

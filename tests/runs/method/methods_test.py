@@ -254,10 +254,13 @@ _MERGED = []
 def test_a_merge_rule_is_first_tried_on_the_smallest_tensor_of_each_rank():
   shapes = {'large': (8, 8), 'small': (2, 2), 'bias': (8,)}
   specs = {k: jax.ShapeDtypeStruct(x, np.float32) for k, x in shapes.items()}
-  run = config_lib.resolve(config_lib.default_config())
 
   def check(rule):
-    methods._check_merge('sync.merge', f'{__name__}:{rule}', run, [specs])
+    config = config_lib.default_config()
+    config.sync.merge = path = f'{__name__}:{rule}'
+    methods._check_merge(
+      'sync.merge', path, config_lib.resolve(config), [specs]
+    )
 
   with pytest.raises(UserError, match='NaN or infinity from a round with 1'):
     check('_trims_matrices')
