@@ -24,6 +24,7 @@ import pytest
 ROOT = pathlib.Path(__file__).parents[1]
 READERS = ('.report', 'tables.py', 'merged_once.py')
 QUICK = ('scavenging/run.py', 'table4/run.py')  # They finish without any WORK.
+TOO_LARGE = 'published.run'  # It refuses a CPU, before it needs the network.
 # A command has started once it calls one of these.
 WORK = (
   'diloco_jax.algorithm:diloco',
@@ -106,7 +107,7 @@ def main(folder, pattern=''):
       try:
         _run(line, own)
       except SystemExit as error:
-        os._exit(bool(error.code))
+        os._exit(error.code if TOO_LARGE in line else bool(error.code))
       except BaseException:
         traceback.print_exc()
         os._exit(1)
@@ -114,15 +115,18 @@ def main(folder, pattern=''):
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), line, flush=True)
 
 
+def _exit_code(line):
+  if TOO_LARGE in line:
+    return 2
+  return 0 if any(x in line for x in READERS + QUICK) else STARTED
+
+
 @pytest.mark.slow
 @pytest.mark.untimed
 def test_each_command_starts(tmp_path):
   words = sys.executable, __file__, tmp_path
   done = subprocess.run(words, capture_output=True, text=True, check=True)
-  expected = [
-    f'{0 if any(x in line for x in READERS + QUICK) else STARTED} {line}'
-    for line in commands()
-  ]
+  expected = [f'{_exit_code(line)} {line}' for line in commands()]
   assert len(expected) > 30
   assert done.stdout.splitlines() == expected, done.stderr[-5000:]
 
