@@ -6,6 +6,7 @@ do. A command that only reads results must finish.
 
 import hashlib
 import importlib
+import importlib.util
 import os
 import pathlib
 import pkgutil
@@ -46,6 +47,8 @@ def commands():
   texts = (x.read_text() for x in pages if 'benchmarks' not in x.parts)
   pattern = r'(?m)^(?:python |diloco-jax sweep ).*experiments.*'
   lines = (x for y in texts for x in re.findall(pattern, y.replace('\\\n', '')))
+  if not importlib.util.find_spec('datasets'):  # It is in the extra `hf`.
+    lines = (x for x in lines if TOO_LARGE not in x)
   return sorted(set(lines))
 
 

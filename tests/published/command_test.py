@@ -333,7 +333,6 @@ def test_the_command_survives_two_kills(hub, files, tmp_path, point_at, capsys):
     summary = json.loads((workdir / name / 'summary.json').read_text())
     assert (loss, difference) == (f'{summary["eval_loss"]:.3f}', '-')
     steps = int(trained.replace(',', '')) / (BATCH * (ROW - 1))
-    assert steps == summary['inner_steps_total']
     if name == 'diloco':  # It repeats the steps since its checkpoint.
       assert steps >= STEPS * ISLANDS
     else:

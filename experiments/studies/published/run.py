@@ -22,9 +22,11 @@ from diloco_jax.config import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.host import restoring
 from diloco_jax.planner import estimate
 from diloco_jax.planner import report
 from diloco_jax.runs import assembly
+from diloco_jax.runtimes.roles import exiting
 from experiments.studies.published import page
 from experiments.studies.published import rows as rows_lib
 from experiments.studies.published import task
@@ -228,6 +230,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     return main_lib.INTERRUPTED
 
 
-if __name__ == '__main__':
+def _program() -> int:
+  restoring.owns_process = False  # Each row leaves the process as it found it.
   logging.basicConfig(format='%(message)s')
-  sys.exit(main())
+  return main()
+
+
+if __name__ == '__main__':
+  exiting.run(_program)  # After an interrupt, threads may still be compiling.
