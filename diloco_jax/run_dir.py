@@ -98,6 +98,7 @@ class RunDir:
   status_address = _Entry('status.address')
   processes = _Entry('processes.json')
   summary = _Entry('summary.json')
+  unreturned = _Entry('unreturned')  # A virtual run finished after a signal.
   diverged = _Entry('diverged.txt')  # The error of a sweep's run.
   report = _Entry('report.html')
   model = _Entry('model')

@@ -429,11 +429,10 @@ def _in_virtual_time(
   )
   mesh = virtual_memory.fitting_mesh(*arguments)
   machine = virtual_memory.machine(*arguments)
-  due_s = virtual_memory.first_checkpoint_s(run, machine.checkpoint_bytes)
   return dataclasses.replace(
     plan,
     virtual=machine,
-    first_checkpoint_s=due_s if due_s < math.inf else None,
+    first_checkpoint_s=run.checkpoint.wall_every_s or None,
     work=virtual_time.work(
       arguments[0], machine.groups, plan.step_tokens, plan.step_s
     ),

@@ -16,7 +16,6 @@ from diloco_jax import algorithm as A
 from diloco_jax import extensions
 from diloco_jax.chaos import trace
 from diloco_jax.config import overrides
-from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.pytrees import PyTree
@@ -33,8 +32,6 @@ TOO_LARGE = 'it does not fit on the devices beside the islands'
 MERGE = 'only while a merge runs'
 _GLOBAL = 'the global model and its outer state'
 _SUMS = 3  # A merge keeps this many sums, each as large as its fragment.
-SAVING_SHARE = 0.05  # Of the wall time, at most, with the default interval.
-_SAVED_BYTES_PER_S = 1e8  # The assumed speed of the first save.
 
 
 class Placement(NamedTuple):
@@ -216,21 +213,6 @@ def checkpoint_bytes(planned: Layout, trainer: Trainer) -> int:
   syncer = _syncer(planned, count, is_resident=False)[_GLOBAL]
   sent = A.quantizes(methods.download(run)) * model
   return count * each + anchors + syncer + sent
-
-
-def checkpoint_interval_s(run: RunConfig, saving_s: float) -> float:
-  """Returns the wall time between two saves that take this long, or infinity."""
-  every_s = run.checkpoint.wall_every_s
-  if (
-    every_s == schema.declarations(run.task)['checkpoint.wall_every_s'].default
-  ):
-    return max(every_s, saving_s / SAVING_SHARE)
-  return every_s or math.inf
-
-
-def first_checkpoint_s(run: RunConfig, size: int) -> float:
-  """Returns the wall time until the first checkpoint of `size` bytes, or infinity."""
-  return checkpoint_interval_s(run, size / _SAVED_BYTES_PER_S)
 
 
 def _reason(run: RunConfig) -> str:

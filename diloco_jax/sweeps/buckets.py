@@ -57,8 +57,14 @@ def url_of_run(folder: pathlib.Path) -> str:
 def _refusing(url: str) -> Iterator[None]:
   try:
     yield
-  except (store_lib.StoreError, manifest.DamagedError, TakenOverError) as e:
+  except (store_lib.StoreError, TakenOverError) as e:
     raise store_lib.refusal(url, e) from e
+  except (manifest.DamagedError, UserError) as e:
+    cause = e.__cause__ if isinstance(e, UserError) else e
+    if not isinstance(cause, manifest.DamagedError):
+      raise
+    fix = 'restore its objects, or delete them to train it again'
+    raise UserError([Problem(url, str(cause), 'an intact run', fix)]) from None
 
 
 def _refresh(folder: pathlib.Path) -> None:
@@ -105,10 +111,10 @@ def remove(folder: pathlib.Path, *, keeps_copy: bool = False) -> str:
 
 
 def publish(view: pathlib.Path, *names: str) -> None:
-  """Writes or deletes the named files beside `runs/`, and by default writes all."""
+  """Writes these files beside `runs/`, and deletes those that the view lacks."""
   if not (url := _url_of(view)):
     return
-  paths = [view / x for x in names] or [*view.glob('[!.]*')]
+  paths = [view / x for x in names]
   with _refusing(url):
     writing.confirm_ownership(locations.staging(url, _PART))
     Store(url).write_all({x.name: x.read_bytes() for x in paths if x.is_file()})
@@ -140,7 +146,7 @@ def viewed(
 
   Args:
     workdir: A URL. A local path is yielded as it is.
-    files: The files beside `runs/` that the sweep reads.
+    files: The files beside `runs/` that the sweep reads or may delete.
 
   Raises:
     UserError: The store cannot be used, or the sweep has another caller.
@@ -157,4 +163,4 @@ def viewed(
     with _refusing(url):
       _fill(view, store, files)
     yield view
-    publish(view)
+    publish(view, *{*files, *(x.name for x in view.glob('[!.]*'))})

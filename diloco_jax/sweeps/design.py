@@ -21,7 +21,6 @@ from diloco_jax.config import overrides
 from diloco_jax.config import presets
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.config import shipped
 from diloco_jax.config import trace
 from diloco_jax.config import unequal
 from diloco_jax.config import validation
@@ -155,18 +154,16 @@ def _spread(plain: ConfigDict) -> ConfigDict:
   return made
 
 
-def is_spread(arm: Run) -> bool:
-  """Returns whether an arm is data-parallel, and leaves its devices to the sweep."""
-  preset = config_lib.resolve(arm.config).preset
-  return preset == presets.DATA_PARALLEL and 'mesh.data' not in arm.settings
+def on_all_devices(arm: Run, run: RunConfig) -> RunConfig:
+  """Spreads a data-parallel run like a baseline, unless its arm sets `mesh.data`."""
+  is_fixed = 'mesh.data' in arm.settings or -1 in run.mesh.sizes
+  if is_fixed or run.is_one_program or run.preset != presets.DATA_PARALLEL:
+    return run
+  return with_data_axis(run, -1)
 
 
-def _on_all_devices(arm: Run) -> Run:
-  if arm.config.mesh.data == -1 or not is_spread(arm):
-    return arm
-  # Another setting may refer lazily to `mesh.data`.
-  config = _spread(shipped.without_formulas(arm.config))
-  return _made(config, arm.arm, {}, arm.seed)._replace(settings=arm.settings)
+def with_data_axis(run: RunConfig, size: int) -> RunConfig:
+  return dataclasses.replace(run, mesh=dataclasses.replace(run.mesh, data=size))
 
 
 def without_own_data(baseline: ConfigDict) -> None:
@@ -343,7 +340,7 @@ def runs(
     seeds, (arms or {'': {}}).items(), points
   ):
     settings = {**own, **point}
-    run = _on_all_devices(_made(config, _label(name, point), settings, seed))
+    run = _made(config, _label(name, point), settings, seed)
     resolved = config_lib.resolve(run.config)
     if baseline and resolved.follows_trace:
       on_trace.add(resolved.method)

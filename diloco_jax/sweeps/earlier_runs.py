@@ -217,8 +217,12 @@ def _folders(
     asked = config_lib.resolve(run.config)
     for name in candidates.get(_settings(asked, *_FILLED_IN), ()):
       there = stored[name]
-      # Earlier releases gave data parallelism the mesh of one island.
-      ignored = ['mesh.data'] if run.is_added or design.is_spread(run) else []
+      spread = design.on_all_devices(run, asked).mesh.data
+      # Before version 0.9, a baseline had the mesh of one island.
+      is_free = run.is_added or (
+        there.mesh.data == spread and run.folder not in found
+      )
+      ignored = ['mesh.data'] if is_free else []
       continued = resume.continued(asked, there)
       if _settings(continued, *ignored) == _settings(there, *ignored):
         found[run.folder] = name

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _STYLES = ('-', '--', ':', '-.')  # The colors repeat after ten arms.
 _MARKERS = 'os^vDP<>Xp'  # They tell the arms apart without color.
-_SUFFIXES = ('.pdf', '.png', '.svg')
+SUFFIXES = ('.pdf', '.png', '.svg')
 # The style, the color and the size of each kind of trial.
 _TRIALS = {
   'other trials': ('o', '0.7', 3), 'further seeds': ('+', 'C0', 4),
@@ -120,7 +120,7 @@ def _figure(
         legend.values(), legend, loc='upper center', bbox_to_anchor=(0.5, 0),
         ncols=fitting, frameon=False, columnspacing=1.2,
       )  # fmt: skip
-    for suffix in _SUFFIXES:
+    for suffix in SUFFIXES:
       drawing.savefig(stem.with_suffix(suffix), dpi=200, bbox_inches='tight')
 
 
@@ -235,7 +235,7 @@ def draw_trials(stem: pathlib.Path, found: tuned.Comparison) -> bool:
   arms = [x for x in found.arms if x.trials]
   pairs = [(x, path) for x in arms for path in x.varied or x.searched[:1]]
   if not pairs:
-    for suffix in _SUFFIXES:  # They would show the search of an earlier call.
+    for suffix in SUFFIXES:  # They would show the search of an earlier call.
       stem.with_suffix(suffix).unlink(missing_ok=True)
     return False
   with _figure(stem, len(pairs), 4) as (grid, legend):

@@ -21,7 +21,8 @@ from diloco_jax.telemetry.analysis.reader import Row
 from diloco_jax.telemetry.display import page
 from diloco_jax.version import __version__
 
-PAGE = 'tune.html'
+PAGE, _TUNING = 'tune.html', 'tuning'
+TUNING_FILES = tuple(_TUNING + x for x in figures.SUFFIXES)
 _MEANS = ('wall_s', 'tokens_trained', 'bytes_up', 'bytes_down')
 _OF_A_RUN = ('scenario', 'arm', 'bracketed', 'seed', 'status', 'eval_loss')
 _EQUAL_TOKENS = 1.01  # The table shows the tokens if they differ by more.
@@ -297,7 +298,7 @@ def _figures(
   workdir: pathlib.Path,
 ) -> str:
   """Draws the figures, and returns their section of the page."""
-  by_time, by_value = workdir / 'loss_by_time', workdir / 'tuning'
+  by_time, by_value = workdir / 'loss_by_time', workdir / _TUNING
   figures.draw_curves(by_time, panels, f'{clock} time (s)')
   caption = 'Lines are means over the seeds, and bands show their range.'
   parts = [figures.as_html(by_time, caption)]

@@ -32,7 +32,8 @@ class Arm(NamedTuple):
 
 def _arm(run: design.Run, runs: int) -> Arm:
   try:
-    plan, compiled = estimate.compiled_plan(config_lib.resolve(run.config))
+    resolved = design.on_all_devices(run, config_lib.resolve(run.config))
+    plan, compiled = estimate.compiled_plan(resolved)
   except UserError as e:
     where = f' in the arm {run.arm}'
     named = [x._replace(where=x.where + where) for x in e.problems]

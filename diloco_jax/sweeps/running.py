@@ -185,21 +185,41 @@ def _run(
     raise
 
 
+class _SpreadError(Exception):
+  """A run has failed on more devices than its config gives it."""
+
+
+def _is_current(folder: pathlib.Path, now: 'Inputs') -> bool:
+  """Returns whether a run has a result with these inputs."""
+  from diloco_jax.sweeps import inputs
+
+  with contextlib.suppress(OSError, ValueError):
+    if _has_result(folder) and inputs.recorded(folder) is not None:
+      return not now.changed(folder, inputs.state_of(folder.parent))
+  return False
+
+
 def _train(
   root: pathlib.Path,
   task: Task | Factory | None,
   run: design.Run,
   keeps_models: bool = True,
 ) -> None:
+  import jax
+
   from diloco_jax.host import compile_cache
   from diloco_jax.host import shared_cache
   from diloco_jax.runs.directory import virtual_runs
 
-  def attempt() -> None:
+  def attempt(chosen: RunConfig, *, may_fall_back: bool = False) -> None:
     with buckets.training(folder) as local:
       try:
-        _run(local, resolved, made, inputs)
+        _run(local, chosen, made, inputs)
         inputs.record(local)
+      except Exception as error:
+        if may_fall_back and not divergence(local):
+          raise _SpreadError(extensions.describe_error(error)) from error
+        raise
       finally:
         if not keeps_models and (_has_result(local) or divergence(local)):
           _delete_models(local)
@@ -208,14 +228,31 @@ def _train(
   cache = shared_cache.folder() or RunDir(root.parent).cache
   with compile_cache.using(cache, keeps_small=True):
     resolved, made, inputs = _prepared(task, run, folder)
-    if not _can_resume(folder, run, inputs):
-      _clear(folder)
+    if _is_current(
+      folder, inputs
+    ):  # An error has kept `pending` from seeing it.
+      return
+    if _can_resume(folder, run, inputs):
+      size = serialization.load(folder).mesh.data
+      try:
+        attempt(design.with_data_axis(resolved, size))
+        return
+      except (
+        virtual_runs.EditedError
+      ):  # Unlike `inputs`, it compares gradients.
+        _tell_of_change(run, _STARTS_AGAIN, ['its loss or optimizer'])
+    _clear(folder)
+    spread = design.on_all_devices(run, resolved)
     try:
-      attempt()
-    except virtual_runs.EditedError:  # Unlike `inputs`, it compares gradients.
-      _tell_of_change(run, _STARTS_AGAIN, ['its loss or optimizer'])
+      attempt(
+        spread, may_fall_back=spread != resolved and jax.device_count() > 1
+      )
+    except _SpreadError as error:
+      text = f'{run.arm} keeps mesh.data={resolved.mesh.data}, because it fails'
+      logs.tell('sweep', f'{text} on all devices: {error}')
       _clear(folder)
-      attempt()
+      resolved, made, inputs = _prepared(task, run, folder)
+      attempt(resolved)
 
 
 @reporting.each_warning_once()

@@ -183,8 +183,8 @@ def opened(
 ) -> Iterator[pathlib.Path]:
   """Locks a sweep for such runs, and yields the local directory that holds them."""
   _check_importable(runs if jobs > 1 else [])
-  read = earlier_runs.DEFAULTS, results.PAGE, paper.PAGE
-  with buckets.viewed(workdir, read) as folder:
+  files = earlier_runs.DEFAULTS, results.PAGE, paper.PAGE, *paper.TUNING_FILES
+  with buckets.viewed(workdir, files) as folder:
     try:
       (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
       lock = Lock(folder)

@@ -3,8 +3,10 @@
 import csv
 import importlib
 import json
+import os
 import pathlib
 import re
+import subprocess
 import sys
 
 import nbclient
@@ -14,8 +16,11 @@ import pytest
 
 import diloco_jax
 from diloco_jax.chaos import plan
+from diloco_jax.config import serialization
 from diloco_jax.extensions import loaded_code
 from diloco_jax.sweeps import design
+from diloco_jax.sweeps import inputs
+from tests import releases
 from tests.comparisons import regression
 
 pytestmark = pytest.mark.integration
@@ -85,9 +90,67 @@ def test_a_data_parallel_arm_gets_all_devices_unless_it_chooses():
     'sharded': {'method': 'parallel_adamw', 'mesh.fsdp': -1},
   }
   runs = design.runs(config, {}, arms, [0], baseline=False)
-  assert [x.config.mesh.data for x in runs] == [1, -1, -1, 1, 1]
-  assert {x.config.data.batch for x in runs} == {8}
-  assert [x.settings for x in runs] == [*arms.values()]
+  found = [
+    design.on_all_devices(x, diloco_jax.config.resolve(x.config)) for x in runs
+  ]
+  assert [x.mesh.data for x in found] == [1, -1, -1, 1, 1]
+  assert {x.data.batch for x in found} == {8}
+
+
+class WithoutRows(regression.Task):
+  def batches(self, split, lease):
+    return (x | {'c': np.ones(3)} for x in super().batches(split, lease))
+
+
+def spread_meshes(folder):
+  """Returns `mesh.data` of each arm's run, for a task that divides and another."""
+  arms = {'a': {}, 'b': {'mesh.data': 2}}
+  config = regression.config_of(SMALL | {'method': 'parallel_adamw'})
+  found = []
+  for name, task, own in (
+    ('one', regression.Task, arms),
+    ('two', WithoutRows, {}),
+  ):
+    workdir = pathlib.Path(folder, name)
+    rows = diloco_jax.sweep(config, workdir, arms=own, task=task())
+    assert {x['status'] for x in rows} == {'ok'}
+    # Another release would give all runs other names.
+    for run in list(workdir.glob('runs/*')):
+      run.rename(run.with_name(run.name[::-1]))
+    rows = diloco_jax.sweep(config, workdir, arms=own, task=task())
+    assert len(list(workdir.glob('r*/*/config.json'))) == len(rows)
+    found += [
+      serialization.load(workdir / x['workdir']).mesh.data for x in rows
+    ]
+  return found
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_an_arm_is_spread_if_its_task_allows_it(tmp_path):
+  code = f'import {__name__} as x; print(x.spread_meshes({str(tmp_path)!r}))'
+  output = subprocess.check_output(
+    [sys.executable, '-c', code],
+    cwd=releases.ROOT,
+    env=os.environ | {'JAX_NUM_CPU_DEVICES': '4'},
+    text=True,
+  )
+  assert output.splitlines()[-1] == '[-1, 2, 1]'
+  assert output.count('keeps mesh.data=1, because it fails on all devices') == 1
+
+
+def test_one_error_in_reading_the_data_replaces_no_run(tmp_path, monkeypatch):
+  (first,) = sweep(tmp_path, baseline=False)
+  read, errors = inputs._data, [OSError('the store is busy')]
+
+  def flaky(*arguments):
+    if errors:
+      raise errors.pop()
+    return read(*arguments)
+
+  monkeypatch.setattr(inputs, '_data', flaky)
+  assert sweep(tmp_path, baseline=False) == [first]
+  assert not errors and not (tmp_path / 'replaced').exists()
 
 
 def test_a_data_parallel_arm_that_had_one_device_is_kept(tmp_path):

@@ -9,6 +9,7 @@ import pytest
 from diloco_jax import __version__
 from diloco_jax.launch import tpu_vm
 from diloco_jax.launch.cloud import job
+from diloco_jax.planner import hardware
 from tests.launch.cloud import gcloud_stand_in
 
 TRANSCRIPT = pathlib.Path(__file__).parent / 'tpu_vm.txt'
@@ -138,3 +139,8 @@ def test_a_large_config_gets_its_slices_and_sizes(tmp_path):
   assert '--workdir=island --config.launch.island_checkpoints=false' in start
   assert ['islands write no checkpoints' in x for x in found.warnings] == [True]
   assert [x.where for x in found.problems] == [flags[-1]]
+
+
+def test_the_consoles_name_of_a_v5e_is_translated_for_the_api():
+  options = argparse.Namespace(accelerator_type='v5e-8', version='')
+  assert job._slice(options, '') == hardware.find('v5litepod-8')

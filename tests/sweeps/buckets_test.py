@@ -154,6 +154,22 @@ def test_what_is_no_sweep_is_refused_and_kept(bucket):
   assert bucket.store.names('runs/seed0_a') == ['config.json']
 
 
+def test_a_damaged_run_is_named(bucket):
+  bucket.emulator.put(
+    'comparison/runs/a/main/manifests/000000000001.json', b'{'
+  )
+  with pytest.raises(UserError, match=r'runs/a: .* delete them to train it'):
+    bucket.sweep()
+
+
+def test_a_deleted_figure_leaves_the_bucket(bucket):
+  for name in 'tuning.pdf', 'notes.txt':
+    bucket.emulator.put(f'comparison/{name}', b'old')
+  with buckets.viewed(bucket.url, ['tuning.pdf']) as view:
+    (view / 'tuning.pdf').unlink()
+  assert bucket.store.names() == ['notes.txt', 'sweep']
+
+
 def test_an_initial_model_that_was_downloaded_again_is_the_same(tmp_path):
   def digest():
     return list(inputs._initial_model(str(tmp_path), is_portable=True))

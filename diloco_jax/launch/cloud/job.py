@@ -122,6 +122,8 @@ def _slice(options: argparse.Namespace, topology: object) -> hardware.Slice:
   name = options.accelerator_type
   if not name and topologies.tpu(str(topology)):
     name = hardware.of_topology(str(topology)).name
+  if name and name.startswith('v5e-'):  # The console's name is not the API's.
+    name = name.replace('v5e', 'v5litepod', 1)
   unknown = hardware.Slice(name, 'tpu-ubuntu2204-base', 1, 0, 0, 0)
   found = hardware.find(name or ACCELERATOR_TYPE) or unknown
   return found._replace(image=options.version or found.image)

@@ -51,9 +51,14 @@ def is_unfinished(workdir: pathlib.Path | None) -> bool:
   return bool(serialization.load(workdir).launch.runtime == 'virtual')
 
 
+def continues(workdir: pathlib.Path) -> bool:
+  """Returns whether the same call resumes a run here, or gets its result."""
+  return is_unfinished(workdir) or RunDir(workdir).unreturned.exists()
+
+
 def resumed(run: RunConfig, workdir: pathlib.Path | None) -> RunConfig:
   """Returns `run` with the recorded defaults of the unfinished run in `workdir`."""
-  if workdir is None or not is_unfinished(workdir):
+  if workdir is None or not continues(workdir):
     return run
   continued: RunConfig = resume.resumed(run, workdir)
   return continued
@@ -102,7 +107,7 @@ def check(
   params: PyTree,
 ) -> prepare.Checked:
   """Like `prepare.check`. The directory must be new, or hold the unfinished run."""
-  is_new = not is_unfinished(workdir)
+  is_new = not continues(workdir)
 
   def check_folder(settled: RunConfig) -> None:
     if is_new:
@@ -120,9 +125,16 @@ def check(
 
 def lock(checked: prepare.Checked, params: PyTree) -> prepare.Prepared:
   """Locks the directory, and initializes it unless its run is unfinished."""
-  if is_unfinished(checked.workdir):
-    return prepare.lock_same(checked, params)
-  return prepare.lock_new(checked, params)
+  if not continues(checked.workdir):
+    return prepare.lock_new(checked, params)
+  prepared = prepare.lock_same(checked, params)
+  deferred.delete(RunDir(checked.workdir).unreturned)
+  return prepared
+
+
+def mark_unreturned(workdir: pathlib.Path) -> None:
+  if summary.stored_value(workdir, 'status') == summary.OK:
+    disk.write_atomic(RunDir(workdir).unreturned, 'The same call returns it.\n')
 
 
 def mark_resumable(workdir: pathlib.Path) -> None:

@@ -19,10 +19,10 @@ from typing import NamedTuple
 import jax
 
 from diloco_jax.bucket import writing
+from diloco_jax.config import schema
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import deferred
-from diloco_jax.planner import virtual_memory
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.syncer import state as s
@@ -58,6 +58,8 @@ from diloco_jax.telemetry.event_log import tape
 from diloco_jax.training import starting
 
 _KEEP = 2
+# The most of the wall time that saving takes, by where its interval comes from.
+_DEFAULT_SHARE, _CHOSEN_SHARE = 0.05, 0.5
 _STATE = 'model_state'
 
 Groups = dict[str, Mapping[str, PyTree]]
@@ -258,34 +260,25 @@ class Checkpoints:
   # Saving.
 
   def _wait(self, saving_s: float) -> None:
-    interval_s = virtual_memory.checkpoint_interval_s(self._run, saving_s)
-    # Whatever the interval is, at least half of the time remains for training.
-    pause_s = max(interval_s, saving_s)
+    every_s = self._run.checkpoint.wall_every_s or math.inf
+    declared = schema.declarations(self._run.task)['checkpoint.wall_every_s']
+    is_default = every_s == declared.default
+    share = _DEFAULT_SHARE if is_default else _CHOSEN_SHARE
+    pause_s = max(every_s, saving_s * (1 - share) / share)
     self._due_at = time.monotonic() + pause_s
-    share = saving_s / (saving_s + pause_s)
-    if share > virtual_memory.SAVING_SHARE and not self._has_told:
+    if pause_s > every_s and not self._has_told:
       self._has_told = True
+      fix = '; any other checkpoint.wall_every_s allows it half' * is_default
       logs.remark(
         'checkpoint',
-        f'saving takes {share:.0%} of the time with'
-        f' checkpoint.wall_every_s={interval_s:g}',
-      )
-    self._tell_of_delay(interval_s)
-
-  def _tell_of_delay(self, interval_s: float) -> None:
-    if 0 < self._run.checkpoint.wall_every_s < interval_s:
-      logs.remark(
-        'checkpoint',
-        f'the next checkpoint is due in {logs.duration_text(interval_s)}, because'
-        ' it is large; to choose the interval, change checkpoint.wall_every_s'
-        ' from its default',
+        f'the next checkpoint is due in {logs.duration_text(pause_s)}, so that'
+        f' saving takes at most {share:.0%} of the time{fix}',
       )
 
-  def begin(self, state_bytes: int) -> None:
-    """Starts the first interval, given the size of a checkpoint."""
-    interval_s = virtual_memory.first_checkpoint_s(self._run, state_bytes)
-    self._due_at = time.monotonic() + interval_s
-    self._tell_of_delay(interval_s)
+  def begin(self, state_bytes: int = 0) -> None:
+    """Starts the first interval, which does not depend on the checkpoint's size."""
+    del state_bytes
+    self._wait(0.0)
 
   @property
   def is_due(self) -> bool:

@@ -129,7 +129,7 @@ class Virtual(execution_lib.Runtime):
     shards.refuse(run.sync.shards, 'virtual time')
     if task is None:
       user_code.load(user_code.named(run))
-      is_resumed = virtual_runs.is_unfinished(folder)
+      is_resumed = virtual_runs.continues(folder)
       run = settling.settled(run, folder if is_resumed else None)
       task = assembly.make_task(virtual_runs.resumed(run, folder))
     asked = clients.fitted(run, task, folder)
@@ -177,6 +177,7 @@ class Virtual(execution_lib.Runtime):
     ):
       self._checkpoints.delete()
     if self._is_interrupted:
+      virtual_runs.mark_unreturned(self._checked.workdir)
       logs.remark('checkpoint', 'the run was at its end, and has finished')
       raise KeyboardInterrupt
 
@@ -248,7 +249,7 @@ class _Run:
     if lost := run.is_rigid and rigid_job.first_loss(faults):
       _abandon(world, lost)
     if self.checkpoints is not None:
-      self.checkpoints.begin(contents.state_bytes)
+      self.checkpoints.begin()
     params = _train(world, contents, records, supervisor)
     self.is_interrupted = supervisor.is_stopping
     if evaluates:

@@ -19,7 +19,7 @@ import pytest
 import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
-from diloco_jax.planner import virtual_memory
+from diloco_jax.runs import assembly
 from diloco_jax.runtimes.virtual import checkpoints
 from diloco_jax.runtimes.virtual import contents
 from diloco_jax.runtimes.virtual import supervision
@@ -315,30 +315,32 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
   summary = read_summary(tmp_path)
   assert (summary['status'], summary['evaluated_step']) == ('ok', 16)
+  assert (
+    trial.run(trial.config(preset=preset, steps=16), tmp_path).summary
+    == summary
+  )
+  with pytest.raises(UserError, match='another run'):
+    trial.run(trial.config(preset=preset, steps=16), tmp_path)
 
 
 @pytest.mark.parametrize(
-  ('every_s', 'first_s', 'later_s'),
-  [(600.0, 12_800, 2000), (60.0, 60, 60), (0.0, math.inf, math.inf)],
+  ('every_s', 'later_s'),
+  [(600.0, 1900), (300.0, 300), (60.0, 100), (0.0, math.inf)],
 )
-def test_only_the_default_interval_grows(every_s, first_s, later_s):
+def test_only_a_slow_save_lengthens_the_interval(
+  every_s, later_s, tmp_path, capsys
+):
   config = trial.config(**{'checkpoint.wall_every_s': every_s})
   run = diloco_jax.config.resolve(config)
-  assert virtual_memory.first_checkpoint_s(run, 64 * 10**9) == first_s
-  assert virtual_memory.checkpoint_interval_s(run, 100.0) == later_s
-
-
-def test_a_large_run_saves_when_asked_or_says_when_it_will(tmp_path, capsys):
-  def saves(every_s):
-    config = trial.config(steps=8, **{'checkpoint.wall_every_s': every_s})
-    with (
-      mock.patch.object(contents.Contents, 'state_bytes', 64 * 10**9),
-      mock.patch.object(checkpoints.Checkpoints, 'save') as save,
-    ):
-      trial.run(config, tmp_path / str(every_s))
-    return save.called, 'checkpoint is due in' in capsys.readouterr().err
-
-  assert (saves(1e-9), saves(600.0)) == ((True, False), (False, True))
+  planned = assembly.layout(run, assembly.param_shapes(trial.Task(run), 0))
+  saving = checkpoints.Checkpoints(planned, tmp_path)
+  with mock.patch.object(checkpoints.time, 'monotonic', return_value=0.0):
+    saving.begin()
+    assert saving._due_at == (every_s or math.inf)
+    saving._wait(100.0)
+    assert saving._due_at == pytest.approx(later_s)
+  is_told = 'checkpoint is due in' in capsys.readouterr().err
+  assert is_told == (0 < every_s < later_s)
 
 
 def test_machines_that_were_lost_before_a_resume_are_not_live(tmp_path):
