@@ -186,7 +186,7 @@ def _run(
 
 
 class _SpreadError(Exception):
-  """A run has failed on more devices than its config gives it."""
+  """A run cannot step or evaluate on more devices than its config gives it."""
 
 
 def _is_current(folder: pathlib.Path, now: 'Inputs') -> bool:
@@ -217,7 +217,8 @@ def _train(
         _run(local, chosen, made, inputs)
         inputs.record(local)
       except Exception as error:
-        if may_fall_back and not divergence(local):
+        has_trained = summary.stored_value(local, 'tokens_trained')
+        if may_fall_back and not (has_trained or divergence(local)):
           raise _SpreadError(extensions.describe_error(error)) from error
         raise
       finally:

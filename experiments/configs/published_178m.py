@@ -11,9 +11,12 @@ Result: This config has not been run at full size.
 experiments/studies/published makes the tokens and trains all rows.
 """
 
+import pathlib
+
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
+from diloco_jax import extensions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
@@ -70,5 +73,11 @@ def get_config(row: str = 'diloco') -> ConfigDict:
     raise UserError([Problem('row', row, f'one of {", ".join(ROWS)}', '')])
   config = config_lib.default_config()
   config.update_from_flattened_dict(_SHARED | ROWS[row])
-  config.task_args = {'repeats': True}  # False reads each row once.
+  config.task_args = {
+    'repeats': True,  # False reads each row once.
+    'shuffles_each_step': row == 'data_parallel',  # Otherwise, each round.
+  }
+  extensions.add_folder(
+    pathlib.Path(__file__).resolve().parents[2]
+  )  # It has the task.
   return config

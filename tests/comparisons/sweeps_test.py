@@ -2,6 +2,7 @@
 
 import csv
 import importlib
+import itertools
 import json
 import os
 import pathlib
@@ -102,6 +103,13 @@ class WithoutRows(regression.Task):
     return (x | {'c': np.ones(3)} for x in super().batches(split, lease))
 
 
+class FailingLate(regression.Task):
+  def batches(self, split, lease):
+    yield from itertools.islice(super().batches(split, lease), 10)
+    if split == 'train':
+      raise OSError('the store is busy')
+
+
 def spread_meshes(folder):
   """Returns `mesh.data` of each arm's run, for a task that divides and another."""
   arms = {'a': {}, 'b': {'mesh.data': 2}}
@@ -122,6 +130,8 @@ def spread_meshes(folder):
     found += [
       serialization.load(workdir / x['workdir']).mesh.data for x in rows
     ]
+  (row,) = diloco_jax.sweep(config, f'{folder}/late', task=FailingLate())
+  assert 'the store is busy' in row['error']
   return found
 
 

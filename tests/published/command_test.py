@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 import types
+from unittest import mock
 import urllib.parse
 
 import numpy as np
@@ -25,6 +26,7 @@ import tokenizers
 datasets = pytest.importorskip('datasets')
 
 from diloco_jax.errors import UserError  # noqa: E402
+from diloco_jax.runtimes.roles import evaluator  # noqa: E402
 from experiments.studies.published import page  # noqa: E402
 from experiments.studies.published import rows as rows_lib  # noqa: E402
 from experiments.studies.published import run  # noqa: E402
@@ -273,13 +275,40 @@ def test_only_the_published_experiment_has_differences(tmp_path, monkeypatch):
   assert not changes('--config.seed=1', '--config.inner.accumulate=2')
   for flag in '--read_once', '--train_tokens=9', '--config.steps=9':
     assert changes(flag) == [flag]
-  summary = {'eval_loss': 2.9, 'tokens_trained': 7}
+  summary = {'tokens_trained': 7}
   monkeypatch.setattr(page, 'speed', lambda _: (None, None))
   row = types.SimpleNamespace(name='diloco', is_finished=True, folder=None)
-  row.summary = lambda: summary
+  row.summary, row.held_out_loss = lambda: summary, lambda: 2.9
   cells = page._result(row, is_comparable=True)
   assert cells[1:4] == ['2.900', '2.950', '-0.050']
   assert page._result(row, is_comparable=False)[3] == '-'
+
+
+def test_a_cpu_can_prepare_the_tokens(hub, files, tmp_path, monkeypatch):
+  monkeypatch.setattr(run, '_CPU_FLOPS_MAX', 0)
+  assert run.main([f'--workdir={tmp_path}', *FLAGS]) == 2
+  assert run.main([f'--workdir={tmp_path}', '--only_tokens', *FLAGS]) == 0
+  assert written(tmp_path / 'tokens') == described(files)
+
+
+@pytest.mark.integration
+def test_a_failed_evaluation_is_repeated(hub, tmp_path, monkeypatch):
+  given = {k: str(x) for k, x in (SMALL | {'steps': 10}).items()}
+  record = tokens.find(tmp_path / 'tokens', WANTED)
+  tokens.complete(tmp_path / 'tokens', record)
+  losses = []
+  for name in 'healthy', 'failing':
+    (tmp_path / name).mkdir()
+    row = rows_lib.make(tmp_path / name, given, repeats=True, decoupled=False)[
+      0
+    ]
+    with monkeypatch.context() as patch:
+      if name == 'failing':
+        patch.setattr(evaluator, 'measure', mock.Mock(side_effect=OSError))
+      row.train(tmp_path / 'tokens', record.sha256)
+    assert (row.summary()['eval_loss'] is None) == (name == 'failing')
+    losses.append(row.held_out_loss())
+  assert losses[0] == pytest.approx(losses[1], abs=1e-5)
 
 
 def kill_when(command, is_due):

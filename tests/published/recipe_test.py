@@ -168,6 +168,19 @@ def test_each_worker_samples_its_own_part(
   np.testing.assert_array_equal(rows_read(run, 2, 40, 17 * BATCH), read[17:57])
 
 
+def test_data_parallel_workers_shuffle_at_each_step(tmp_path):
+  steps = 100
+  rows = np.arange(ISLANDS * steps * BATCH).repeat(2)
+  own = {'model.vocab': 32_000, 'data.sequence': 2}
+  config = shrunk('data_parallel', write_tokens(tmp_path, rows, rows) | own)
+  run = config_lib.resolve(config)
+  job = assembly.with_workers(run, assembly.make_task(run))
+  batches = job.batches('train', Lease(0, 1, 0, -1))
+  read = np.array([next(batches)['tokens'][:, 0] for _ in range(steps)])
+  assert (read // (steps * BATCH) == np.arange(ISLANDS).repeat(BATCH)).all()
+  assert len(np.unique(read)) / read.size == pytest.approx(0.634, abs=0.025)
+
+
 def test_all_matrices_start_with_one_deviation():
   own = {'model.width': 64, 'model.experts': 32}
   for settings in {}, own:

@@ -1,5 +1,7 @@
 """Opens the directory of a run in virtual time, which is new or unfinished."""
 
+from collections.abc import Iterator
+import contextlib
 import json
 import pathlib
 
@@ -86,7 +88,7 @@ def _check_same(run: RunConfig, workdir: pathlib.Path) -> None:
 def _check_programs(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
   run_dir = RunDir(workdir)
   saved = deferred.names(run_dir.checkpoints_of(VIRTUAL))
-  if not any(x.isdecimal() for x in saved):
+  if not (any(x.isdecimal() for x in saved) or run_dir.unreturned.exists()):
     return  # The run starts again, so nothing of the earlier code remains.
   if parts := program_record.edited(run, task, workdir):
     problem = Problem(
@@ -132,9 +134,17 @@ def lock(checked: prepare.Checked, params: PyTree) -> prepare.Prepared:
   return prepared
 
 
-def mark_unreturned(workdir: pathlib.Path) -> None:
-  if summary.stored_value(workdir, 'status') == summary.OK:
-    disk.write_atomic(RunDir(workdir).unreturned, 'The same call returns it.\n')
+@contextlib.contextmanager
+def left_unreturned(workdir: pathlib.Path) -> Iterator[None]:
+  """Lets the same code get a finished run's result. The block deletes checkpoints."""
+  run_dir = RunDir(workdir)
+  is_ok = summary.stored_value(workdir, 'status') == summary.OK
+  programs = run_dir.programs.read_text() if run_dir.programs.exists() else ''
+  yield
+  if is_ok:
+    disk.write_atomic(run_dir.unreturned, 'The same call returns the result.\n')
+  if is_ok and programs:
+    disk.write_atomic(run_dir.programs, programs)
 
 
 def mark_resumable(workdir: pathlib.Path) -> None:

@@ -39,6 +39,8 @@ if TYPE_CHECKING:  # `connect` imports neither Flax nor Grain.
   from diloco_jax.tasks.base import Task
 
 Specs = Mapping[str, jax.ShapeDtypeStruct]
+# A larger fragment is first tried with the smallest tensor of each rank.
+_MERGED_VALUES_MAX = 1 << 24
 
 
 def expected_merges(run: RunConfig, step_tokens: int = 0) -> int:
@@ -257,6 +259,7 @@ def _check_merge(
   # Any round may close with few islands, of which trimming can leave none.
   by_size = sorted(smallest, key=lambda x: -smallest[x].size)
   few = {smallest[x].ndim: x for x in by_size}.values()
+  is_large = sum(x.size for x in smallest.values()) > _MERGED_VALUES_MAX
 
   def is_finite(names: Iterable[str], count: int) -> bool:
     delta = {x: np.ones(smallest[x].shape, np.float32) for x in names}
@@ -265,7 +268,7 @@ def _check_merge(
   for count in range(1, min(run.lanes, 2) + 1):
     # Merging a whole model can take minutes, but a rule may need all tensors.
     with contextlib.suppress(Exception):
-      if is_finite(few, count):
+      if is_large and is_finite(few, count):
         continue
     if not is_finite(smallest, count):
       got = f'NaN or infinity from a round with {count} of the islands'

@@ -172,12 +172,15 @@ class Virtual(execution_lib.Runtime):
     return ending
 
   def finish(self) -> None:
+    workdir = self._checked.workdir
     if self._checkpoints is not None and not virtual_runs.is_unfinished(
-      self._checked.workdir
+      workdir
     ):
-      self._checkpoints.delete()
+      with contextlib.ExitStack() as stack:
+        if self._is_interrupted:
+          stack.enter_context(virtual_runs.left_unreturned(workdir))
+        self._checkpoints.delete()
     if self._is_interrupted:
-      virtual_runs.mark_unreturned(self._checked.workdir)
       logs.remark('checkpoint', 'the run was at its end, and has finished')
       raise KeyboardInterrupt
 

@@ -72,9 +72,9 @@ def _result(row: rows_lib.Row, *, is_comparable: bool) -> list[str]:
     status = row.summary().get('status', 'unfinished')
     return [row.name, status, *[_NONE] * (len(_HEAD) - 2)]
   summary, target = row.summary(), rows_lib.TARGETS.get(row.name)
-  loss = summary['eval_loss']
+  loss = row.held_out_loss()
   rate, mfu = speed(row.folder) if target else (None, None)
-  difference = loss - target if is_comparable and loss and target else None
+  difference = loss - target if is_comparable and target else None
   return [
     row.name,
     _cell(loss, '.3f'),

@@ -16,6 +16,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main as main_lib
 from diloco_jax.cli import parser
+from diloco_jax.commands import inference
 from diloco_jax.config import method
 from diloco_jax.config import presets
 from diloco_jax.errors import Problem
@@ -73,6 +74,16 @@ class Row:
   @property
   def is_finished(self) -> bool:
     return self.summary().get('status') == report.OK
+
+  def held_out_loss(self) -> float:
+    """Evaluates a finished row's model, if its own evaluation has failed."""
+    path = self.folder / 'held_out_loss.txt'
+    if (loss := self.summary()['eval_loss']) is not None:
+      return float(loss)
+    if not path.exists():
+      print(f'Evaluating {self.name} again.', flush=True)
+      disk.write_atomic(path, repr(inference.evaluate(self.folder)['loss']))
+    return float(path.read_text())
 
   @property
   def _log(self) -> pathlib.Path:

@@ -49,6 +49,7 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, rows_lib.Settings]:
   add = parser.add_argument
   add('--workdir', required=True, help='the local folder of runs and page')
   add('--tokens', help='the folder of the tokens; by default, WORKDIR/tokens')
+  add('--only_tokens', action='store_true', help='train nothing, as on a CPU')
   add('--read_once', action='store_true', help='read no row of data twice')
   add('--decoupled', action='store_true', help='add the decoupled methods')
   add('--train_tokens', type=int, help='by default, 20 for each parameter')
@@ -99,7 +100,7 @@ def _check_devices(run: RunConfig, parameters: int) -> None:
   flops = 6 * parameters * trained
   if jax.default_backend() == 'cpu' and flops > _CPU_FLOPS_MAX:
     expected = f'GPUs or TPUs, because a row takes {flops:.1e} FLOPs'
-    fix = 'install JAX for them, or shrink the study with --config flags'
+    fix = 'install JAX for them, pass --only_tokens, or shrink the study'
     raise UserError([Problem('devices', 'only a CPU', expected, fix)])
 
 
@@ -187,7 +188,7 @@ def _study(args: argparse.Namespace, given: rows_lib.Settings) -> int:
   runs = [x.resolve() for x in rows]
   parameters = count_parameters(runs[0])
   wanted = _wanted(args, runs, parameters)
-  if not all(x.is_finished for x in rows):
+  if not (args.only_tokens or all(x.is_finished for x in rows)):
     _check_devices(runs[0], parameters)
   record = tokens.find(args.tokens, wanted)
   if record.is_complete:
@@ -195,6 +196,9 @@ def _study(args: argparse.Namespace, given: rows_lib.Settings) -> int:
       row.check_same(record.sha256)
   needs = [(args.tokens, _announce_tokens(args.tokens, record))]
   _check_disk(needs)
+  if args.only_tokens:
+    tokens.complete(args.tokens, record)
+    return 0
   needs.append((args.workdir, _announce_rows(rows)))
   _check_disk(needs)
   total = report.with_unit(sum(size for _, size in needs))
@@ -209,6 +213,7 @@ def _study(args: argparse.Namespace, given: rows_lib.Settings) -> int:
       print(f'Training {row.name}.', flush=True)
       code = max(code, row.train(args.tokens, record.sha256))
     if row.is_finished:
+      row.held_out_loss()  # An error must not wait for the other rows.
       row.delete_checkpoints()
     if code > 1:  # A row that has only diverged does not stop the others.
       break

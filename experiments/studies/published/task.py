@@ -66,7 +66,7 @@ class Task(LanguageModelTask):
 
   def __init__(self, config: RunConfig) -> None:
     super().__init__(config.model, config.data, config.seed, lora=config.lora)
-    steps = 1 if config.preset == 'data_parallel' else config.sync.period
+    steps = 1 if config.task_args.shuffles_each_step else config.sync.period
     self._drawn = steps * config.data.batch if config.task_args.repeats else 0
 
   def _tokens(self, split: str) -> np.ndarray:

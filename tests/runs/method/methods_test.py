@@ -234,6 +234,11 @@ def _trims_matrices(deltas, weights):
   return jax.tree.map(one, *deltas)
 
 
+def _trims_by_name(deltas, weights):
+  trimmed = _trims_matrices(deltas, weights)
+  return {k: trimmed[k] if k == 'large' else x for k, x in deltas[0].items()}
+
+
 def _reads_a_name(deltas, weights):
   return {k: x * deltas[0]['large'].mean() for k, x in deltas[0].items()}
 
@@ -251,7 +256,9 @@ def _calls_back(deltas, weights):
 _MERGED = []
 
 
-def test_a_merge_rule_is_first_tried_on_the_smallest_tensor_of_each_rank():
+def test_a_large_merge_is_first_tried_on_the_smallest_tensor_of_each_rank(
+  monkeypatch,
+):
   shapes = {'large': (8, 8), 'small': (2, 2), 'bias': (8,)}
   specs = {k: jax.ShapeDtypeStruct(x, np.float32) for k, x in shapes.items()}
 
@@ -262,6 +269,9 @@ def test_a_merge_rule_is_first_tried_on_the_smallest_tensor_of_each_rank():
       'sync.merge', path, config_lib.resolve(config), [specs]
     )
 
+  with pytest.raises(UserError, match='NaN or infinity from a round with 1'):
+    check('_trims_by_name')
+  monkeypatch.setattr(methods, '_MERGED_VALUES_MAX', 64)
   with pytest.raises(UserError, match='NaN or infinity from a round with 1'):
     check('_trims_matrices')
   for healthy in '_reads_a_name', '_divides_by_others', '_calls_back':
