@@ -90,7 +90,7 @@ def compare(arms, **changes):
 @pytest.fixture(name='write')
 def _write(trained, tmp_path, monkeypatch):
   monkeypatch.setattr(
-    figures, '_SUFFIXES', ('.svg',)
+    figures, 'SUFFIXES', ('.svg',)
   )  # The others take seconds.
   shutil.copytree(trained[0] / 'runs', tmp_path / 'runs')
   return lambda arms, **changes: paper.write(compare(arms, **changes), tmp_path)
