@@ -17,6 +17,7 @@ import signal
 import tempfile
 from unittest import mock
 
+from diloco_jax.config import history
 from tests import releases
 from tests.generated import losses
 from tests.generated import programs
@@ -228,7 +229,9 @@ def a_later_stage_keeps_the_model_or_says_so(program, results):
     for name, value in x['model'].items():
       path = f'model.{name}'
       is_named = re.search(f'warning: .*{path}', x['output'])
-      if value != parent['model'][name] and not is_named:
+      # A release has no value for a setting that was added after it.
+      earlier = history.added('language_model').get(path)
+      if value != parent['model'].get(name, earlier) and not is_named:
         if path not in stage['flags']:
           yield f'{path} has changed from {parent["model"][name]} to {value}'
 
