@@ -17,7 +17,6 @@ import signal
 import tempfile
 from unittest import mock
 
-from diloco_jax.config import history
 from tests import releases
 from tests.generated import losses
 from tests.generated import programs
@@ -223,6 +222,8 @@ def a_callback_sees_the_merges_and_the_final_model(program, results):
 
 
 def a_later_stage_keeps_the_model_or_says_so(program, results):
+  from diloco_jax.config import history
+
   finished = _finished(program, results)
   if len(finished) == 2:
     (_, parent), (stage, x) = finished
