@@ -289,12 +289,10 @@ def test_no_moment_of_an_interrupt_loses_data_parallelism(tmp_path, sent):
     workdir = tmp_path / str(number)
     if not interrupted_at_event(config, workdir, number, sent):
       break
-    if (workdir / CHECKPOINTS).exists():
-      resumed = trial.run(config, workdir)
-      check_logs(resumed, workdir, 1)
-      assert trial.distance(resumed.params, expected) == 0, number
-    else:
-      assert read_summary(workdir)['status'] == 'ok', number
+    has_finished = read_summary(workdir)['status'] == 'ok'
+    repeated = trial.run(config, workdir)
+    check_logs(repeated, workdir, int(not has_finished))
+    assert trial.distance(repeated.params, expected) == 0, number
 
 
 def read_summary(workdir):
