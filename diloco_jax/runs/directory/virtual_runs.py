@@ -130,7 +130,13 @@ def lock(checked: prepare.Checked, params: PyTree) -> prepare.Prepared:
   if not continues(checked.workdir):
     return prepare.lock_new(checked, params)
   prepared = prepare.lock_same(checked, params)
-  deferred.delete(RunDir(checked.workdir).unreturned)
+  run_dir = RunDir(checked.workdir)
+  if run_dir.unreturned.exists():
+    deferred.delete(run_dir.unreturned)
+    deferred.delete(run_dir.programs)
+    with contextlib.suppress(OSError):
+      run_dir.programs.parent.rmdir()
+      run_dir.checkpoints.rmdir()
   return prepared
 
 
