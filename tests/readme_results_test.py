@@ -60,7 +60,8 @@ def pretraining():
 def preemptions():
   def runs(link):
     for arm in 'decoupled_muloco', 'parallel_elastic_muon':
-      rows = read('studies/traces/results.jsonl', arm=arm, link=link)
+      wanted = {'arm': arm, 'link': link, 'pool': 'g4dn_long'}
+      rows = read('studies/traces/results.jsonl', **wanted)
       yield [x for x in rows if x['seed']]  # Seed 0 is for tuning.
 
   fast, slow = [*runs('fast')], [*runs('slow')]
