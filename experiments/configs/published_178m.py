@@ -2,8 +2,8 @@ r"""The rows of the table of arXiv 2607.03011 at 178 M parameters.
 
 Command:
   diloco-jax plan --config=experiments/configs/published_178m.py:isoloco
-  diloco-jax train --config=experiments/configs/published_178m.py:isoloco \
-    --workdir=runs/isoloco --config.data.path=TOKENS
+  diloco-jax train --config=experiments/configs/published_178m.py \
+    --workdir=runs/diloco --config.data.path=TOKENS
 Expected time: Not measured; `plan` estimates it.
 Hardware: One machine with eight H100 GPUs.
 Result: This config has not been run at full size.

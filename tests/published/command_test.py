@@ -32,6 +32,8 @@ from experiments.studies.published import rows as rows_lib  # noqa: E402
 from experiments.studies.published import run  # noqa: E402
 from experiments.studies.published import tokens  # noqa: E402
 
+# CI has `datasets` only for the slow tests.
+pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 ROOT = pathlib.Path(__file__).parents[2]
 FIRST, SECOND = 'a' * 40, 'b' * 40
 WANTED = {'train.bin': 100_001, 'val.bin': 15_000}
@@ -291,7 +293,6 @@ def test_a_cpu_can_prepare_the_tokens(hub, files, tmp_path, monkeypatch):
   assert written(tmp_path / 'tokens') == described(files)
 
 
-@pytest.mark.integration
 def test_a_failed_evaluation_is_repeated(hub, tmp_path, monkeypatch):
   given = {k: str(x) for k, x in (SMALL | {'steps': 10}).items()}
   record = tokens.find(tmp_path / 'tokens', WANTED)
