@@ -30,9 +30,8 @@ from diloco_jax.pytrees import PyTree
 
 CHUNK_BYTES = 4 << 20
 WRITERS = 4  # arrays that are written concurrently
-BATCH_BYTES = (
-  1 << 30
-)  # The arrays that share a file, and are in memory at once.
+# The size of the arrays that share a file, and are in memory at once.
+BATCH_BYTES = 1 << 30
 
 Host: TypeAlias = npt.NDArray[np.generic]
 Shape: TypeAlias = tuple[int, ...]

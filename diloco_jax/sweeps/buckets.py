@@ -42,11 +42,6 @@ def _url_of(view: pathlib.Path) -> str:
   return ''
 
 
-def location(view: pathlib.Path) -> str:
-  """Returns the URL behind a sweep's directory, or else its path."""
-  return _url_of(view) or str(view)
-
-
 def url_of_run(folder: pathlib.Path) -> str:
   """Returns the URL behind the directory of a sweep's run, or ''."""
   url = _url_of(folder.parent.parent)

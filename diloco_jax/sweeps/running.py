@@ -169,9 +169,8 @@ def _run(
     result = running.run(task, run, run.launch.runtime, folder)
     found = result.summary
     if found['status'] == summary.OK and found['eval_loss'] is None:
-      deferred.delete(
-        RunDir(folder).summary
-      )  # The next call then tries it again.
+      # The next call then tries it again.
+      deferred.delete(RunDir(folder).summary)
       text = 'its evaluation failed, so it has no held-out loss'
       if found['evaluated_step'] == found['global_step']:
         raise DivergedError(f'{text} that is finite; the model has diverged')
@@ -229,18 +228,15 @@ def _train(
   cache = shared_cache.folder() or RunDir(root.parent).cache
   with compile_cache.using(cache, keeps_small=True):
     resolved, made, inputs = _prepared(task, run, folder)
-    if _is_current(
-      folder, inputs
-    ):  # An error has kept `pending` from seeing it.
-      return
+    if _is_current(folder, inputs):
+      return  # An error has kept `pending` from seeing that it is finished.
     if _can_resume(folder, run, inputs):
       size = serialization.load(folder).mesh.data
       try:
         attempt(design.with_data_axis(resolved, size))
         return
-      except (
-        virtual_runs.EditedError
-      ):  # Unlike `inputs`, it compares gradients.
+      except virtual_runs.EditedError:
+        # Unlike `inputs`, a resume compares the gradients.
         _tell_of_change(run, _STARTS_AGAIN, ['its loss or optimizer'])
     _clear(folder)
     spread = design.on_all_devices(run, resolved)

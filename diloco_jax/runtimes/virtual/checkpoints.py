@@ -268,7 +268,7 @@ class Checkpoints:
     self._due_at = time.monotonic() + pause_s
     if pause_s > every_s and not self._has_told:
       self._has_told = True
-      fix = '; any other checkpoint.wall_every_s allows it half' * is_default
+      fix = '; another checkpoint.wall_every_s allows up to 50%' * is_default
       logs.remark(
         'checkpoint',
         f'the next checkpoint is due in {logs.duration_text(pause_s)}, so that'
