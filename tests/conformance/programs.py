@@ -46,8 +46,6 @@ TABLE = {}  # Each program, by its name and runtime.
 UNTRAINED = (
   7.0  # The held-out loss of a regression with zero weights is higher.
 )
-# At the usual rate, a long run on text turns a CPU's rounding into another loss.
-STABLE = {'inner.lr': 0.03}
 
 
 def on(*runtimes):
@@ -95,6 +93,8 @@ def sites(*sizes):
   paths = ','.join(f'{k}.data.path={k}.txt' for k in range(len(sizes)))
   return tasks.write_texts(*sizes) | {
     'islands': len(sizes),
+    # The default corpus would make the held-out loss depend on Python's version.
+    'data.path': '0.txt',
     'launch.unequal': paths,
     'data.epochs': 1.0,
   }
@@ -402,7 +402,7 @@ def lost_island(trial):
 
 @on(VIRTUAL)
 def lost_large_site(trial):
-  settings = sites(640, 640, 128) | {'sync.limits.abandon_s': 12.0} | STABLE
+  settings = sites(640, 640, 128) | {'sync.limits.abandon_s': 12.0}
   stage = trial.train(tasks.text, settings, Absence(55, None))
   assert set(stage.rows) >= {*rows_of(0, 640), *rows_of(2, 128)}
   assert stage.summary['wall_s'] <= 1.1 * 640 / tasks.BATCH
@@ -432,7 +432,7 @@ def large_updates_return_after_a_resume(trial):
 
 @on(VIRTUAL)
 def quorum_with_an_idle_site(trial):
-  stage = trial.train(tasks.text, sites(256, 32) | {'sync.quorum': 2} | STABLE)
+  stage = trial.train(tasks.text, sites(256, 32) | {'sync.quorum': 2})
   assert_trained(trial, rows_of(0, 256) + rows_of(1, 32))
   assert stage.warns('lower sync.quorum')
 
