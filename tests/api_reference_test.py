@@ -49,6 +49,13 @@ RETURNED = {
   'trained': loading.Trained,
   'island': islands.LoopIsland,
 }
+# Releases have exported these for launchers, so only the reference describes them.
+FOR_LAUNCHERS = {
+  f'config_lib.{x}'
+  for x in (
+    'Flat', 'Section', 'check', 'leaf_types', 'protocol_settings', 'resolve_layout',
+  )
+}  # fmt: skip
 TIMEOUT_S = 120
 
 
@@ -86,7 +93,7 @@ class EntriesTest(absltest.TestCase):
       for x in example_nodes()
       if isinstance(x, ast.Attribute)
     }
-    self.assertEmpty((names | entries(OWN)) - used)
+    self.assertEmpty((names | entries(OWN)) - used - FOR_LAUNCHERS)
 
   def test_the_reference_describes_every_function_and_class(self):
     text = (PAGE.parent / 'reference' / 'api.rst').read_text('utf-8')

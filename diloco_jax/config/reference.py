@@ -14,8 +14,9 @@ from diloco_jax.config import validation
 
 # Most runs change no other settings.
 MAIN = (
-  'preset', 'islands', 'steps', 'task', 'init_from', 'data.path', 'data.batch',
-  'data.sequence', 'inner.lr', 'outer.lr', 'sync.period', 'sync.upload',
+  'method', 'preset', 'islands', 'steps', 'task', 'init_from', 'data.path',
+  'data.batch', 'data.sequence', 'inner.lr', 'outer.lr', 'sync.period',
+  'sync.upload', 'launch.runtime', 'chaos',
 )  # fmt: skip
 # A run records these for itself, so they are not choices.
 RECORDED = (
@@ -51,7 +52,7 @@ _INTRODUCTION = """\
 
 A config file defines `get_config()`, which returns
 `diloco_jax.config.default_config(task)` with its changes. A flag such as
-`--config.inner.lr=0.003` overrides one setting. Most runs need only the twelve
+`--config.inner.lr=0.003` overrides one setting. Most runs need only the
 main settings. `train --helpfull` also gives the range of each number.
 
 A setting with runtimes has no effect on the others. Ray counts as `processes`.

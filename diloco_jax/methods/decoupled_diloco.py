@@ -14,6 +14,8 @@ Departures from the paper:
   the syncer's previous value, which differs if the island has missed a broadcast.
 - The syncer asks for a fragment when a round opens, and an island answers when its
   current step ends. At most τ = 2 rounds are in flight.
+- Islands never block, even if the quorum is the whole pool. A round then waits for the
+  slowest island while the others keep training, which is not DiLoCo in lock step.
 - A slower island may owe two rounds' steps, so that it opens no rounds of its own. If
   the fastest island is lost, the next round therefore waits for up to 3 H/P steps.
 - The norms are those of each tensor, which the paper leaves open. Large tensors are

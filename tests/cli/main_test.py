@@ -152,17 +152,17 @@ class VerbTest(parameterized.TestCase):
     self.assertEqual(caught.exception.code, 0)
     return out.getvalue()
 
-  def test_help_begins_with_the_twelve_main_settings(self):
+  def test_help_begins_with_the_main_settings(self):
     short, full = (
       re.findall(r'^  --config\.([a-z][\w.]*)=', self.printed('train', x), re.M)
       for x in ('--help', '--helpfull')
     )
-    self.assertLen(short, 12)
+    self.assertLen(short, 15)
     self.assertEqual(short, list(reference.MAIN))
-    self.assertEqual(full[:12], short)
+    self.assertEqual(full[:15], short)
     self.assertIn('sync.limits.lease_s', full)
     self.assertEqual(
-      re.findall(r'(?m)^\| `(.*?)`', reference.markdown())[:12], short
+      re.findall(r'(?m)^\| `(.*?)`', reference.markdown())[:15], short
     )
 
   @parameterized.parameters(['--version'], ['train', '--version'])
