@@ -474,7 +474,7 @@ SUBCOMMANDS = {
       flag('target', _number(float, -(10**9), 10**9),
            'The held-out loss whose time is reported.'),
       flags.BooleanFlag(
-        'retrain', False, 'Move the finished runs aside, and train them again.'),
+        'retrain', False, 'Move all runs in --workdir aside, and start again.'),
       flag('jobs', _number(int, 1, 1024), 'The number of runs at once.', '1'),
     ),
     ('config', 'workdir'), 'Overrides a setting of all runs; see train --help.',

@@ -22,6 +22,7 @@ APPLIED = (
   'data.stall_s',
   'data.first_shards',
   'data.epochs',
+  'data.reader',
   'data.skip_unusable',
   'data.skip_steps',
 )

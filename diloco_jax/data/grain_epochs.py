@@ -86,7 +86,9 @@ class _Step(grain.MapDataset):  # type: ignore[misc]  # Grain has no types.
   def __len__(self) -> int:
     return self._length
 
-  def __getitem__(self, index: int) -> object:
+  def __getitem__(self, index: int | slice) -> object:
+    if isinstance(index, slice):
+      return self.slice(index)
     epoch, position = divmod(int(index) + self.offset, self._period)
     for parent, stride in zip(self._inputs, self._strides, strict=True):
       parent.offset = epoch * stride

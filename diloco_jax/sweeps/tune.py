@@ -5,6 +5,7 @@ stores no state of its own. Repeating it replays each search from the finished r
 """
 
 from collections.abc import Mapping, Sequence
+import copy
 import itertools
 import math
 import os
@@ -25,6 +26,7 @@ from diloco_jax.config import task_args
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
@@ -47,6 +49,7 @@ from diloco_jax.telemetry.analysis import summary
 _OF_A_TRIAL = {'metrics.brief': True, 'metrics.eval_every_steps': 10**9}
 # Far from the seeds that users report, so that adding one of those changes no trial.
 _FURTHER_SEEDS = 1000
+_ALL_TOKENS = 10**15
 _ADDRESS = re.compile(r' at 0x[0-9a-f]+')
 _CONFIRMATIONS = search.CONFIRMED * (search.SEEDS - 1)
 
@@ -86,6 +89,8 @@ class _Arm:
     self._fixed = named[name]
     first = next(iter(scenarios.values()))
     start = config_lib.resolve(self._run(first, base.seed).config)
+    # The curves, the target and the table must share one held-out sample.
+    self._eval_tokens = start.metrics.final_eval_tokens or _ALL_TOKENS
     self.space = space.of(name, settings, start)
     self._best = self.space.values((0,) * len(self.space.axes))
     self.first_runs = []
@@ -93,7 +98,7 @@ class _Arm:
       if both := sorted(own.keys() & {*self._fixed, *self._best}):
         got = f'a value in the arm {name} and in the scenario {scenario}'
         raise UserError([Problem(both[0], got, 'one of them', '')])
-      self.first_runs += [self._run({**own, **self._best}, x) for x in seeds]
+      self.first_runs += [self._final(own, x) for x in seeds]
     # The search would take a refused start for a limit.
     self._trial((0,) * len(self.space.axes), base.seed)
     units = [x.unit for x in self.space.axes]
@@ -105,6 +110,12 @@ class _Arm:
   def _run(self, settings: design.Settings, seed: int) -> design.Run:
     arms = {self.name: {**self._fixed, **settings}}
     return design.runs(self._base, {}, arms, [seed], baseline=False)[0]
+
+  def _final(self, scenario: design.Settings, seed: int) -> design.Run:
+    base = copy.deepcopy(self._base)
+    base.metrics.eval_tokens = self._eval_tokens
+    arms = {self.name: {**self._fixed, **scenario, **self._best}}
+    return design.runs(base, {}, arms, [seed], baseline=False)[0]
 
   def _trial(self, point: search.Point, seed: int) -> design.Run:
     first = next(iter(self._scenarios.values()))
@@ -187,7 +198,7 @@ class _Arm:
   def finals(self, seeds: Sequence[int]) -> dict[str, list[design.Run]]:
     """Returns the winner's runs in each scenario."""
     return {
-      name: [self._run({**own, **self._best}, x) for x in seeds]
+      name: [self._final(own, x) for x in seeds]
       for name, own in self._scenarios.items()
       if not self.error
     }
@@ -226,7 +237,6 @@ class _Rounds:
     self.root, self._jobs, self._metric = root, jobs, metric
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
-    self.stale: set[str] = set()  # These are moved aside when they are needed.
     self.errors: dict[str, str] = {}
     self.reused: dict[str, str] = {}
 
@@ -236,9 +246,6 @@ class _Rounds:
     """Returns the runs with their stored folders. `left` counts them and all later."""
     root, jobs, task = self.root, self._jobs, self._task
     runs = earlier_runs.continued(runs, root)
-    for name in sorted(self.stale.intersection(x.folder for x in runs)):
-      running.move_aside(root / name)
-      self.stale.remove(name)
     todo = running.pending(runs, root, jobs, task, self.reused, retries=False)
     for name in {x.folder for x in runs} - {x.folder for x in todo}:
       if text := running.divergence(root / name):
@@ -367,6 +374,7 @@ def _tell_plan(arms: Sequence[_Arm], goal: tuned.Goal, trials: int) -> None:
   for arm in arms:
     text = str(arm.space) or 'nothing to tune, so it runs as it is'
     logs.tell('tune', f'  {arm.name}: {text}')
+  logs.tell('tune', 'all evaluations read metrics.final_eval_tokens')
 
 
 def _execute(
@@ -388,9 +396,13 @@ def _execute(
         f"this replaces the sweep's tables and figures in {workdir}"
       )
     _tell_plan(own, goal, trials)
+    if (
+      retrain
+    ):  # All are moved at once, so that an interrupt leaves none stale.
+      for folder in sorted(root.iterdir()):
+        running.move_aside(folder)
     earlier_runs.record_defaults(root)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
-    rounds.stale = {x.name for x in root.iterdir() if retrain}
     tuning_seeds = _tuning_seeds(base.seed, seeds)
     _search_all(own, rounds, tuning_seeds, trials, len(scenarios) * len(seeds))
     found = _report_all(own, rounds, seeds)
@@ -404,6 +416,7 @@ def _execute(
       rounds.reused,
       _changed(base),
       _command(call),
+      has_object=task is not None and not user_objects.is_factory(task),
     )
     return paper.write(compared, root.parent)
 
@@ -442,7 +455,7 @@ def tune(
     target: The held-out loss whose time is reported. By default, all arms reach it.
     jobs: The number of runs at once. Above 1, each has a process.
     task: A task or a task factory, in place of the one that the config names.
-    retrain: Whether to move its earlier runs to `replaced/` and train them again.
+    retrain: Whether to move all runs in `workdir` to `replaced/` and start again.
 
   Returns:
     A row for each scenario and arm. `best` holds the winner's values.

@@ -88,6 +88,7 @@ class Comparison(NamedTuple):
     reused: `reuse.describe` of each final run that an earlier call has trained.
     config: The settings that all runs share and that differ from the defaults.
     command: The command line or the call, as text.
+    has_object: Whether the caller has passed a task object.
   """
 
   arms: Sequence[Arm]
@@ -99,3 +100,4 @@ class Comparison(NamedTuple):
   reused: Mapping[str, str]
   config: Mapping[str, object]
   command: str
+  has_object: bool = False

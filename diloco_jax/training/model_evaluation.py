@@ -76,6 +76,7 @@ class ModelEvaluation:
     model: PlacedModel,
     has_batch_keys: bool = True,
     state_leases: Callable[[], Sequence[Lease]] | None = None,
+    prefers_metric: bool = False,
   ) -> None:
     """Compiles nothing yet.
 
@@ -84,8 +85,11 @@ class ModelEvaluation:
       has_batch_keys: Whether each held-out batch has a random key of its own.
       state_leases: Returns the samples from which the model state is estimated,
         with equal weights. By default, they are those of a single data shard.
+      prefers_metric: Whether a task's metric named `loss` replaces its loss, as it
+        does before revision 9, so that a stored run's results stay comparable.
     """
     self._model = model
+    self._prefers_metric = prefers_metric
     self._has_batch_keys = has_batch_keys
     self._state_leases = state_leases or (lambda: [Lease(0, 1, 0, -1)])
     self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
@@ -147,7 +151,10 @@ class ModelEvaluation:
       key = jnp.where(number == 0, key, jax.random.fold_in(key, number))
     params = self._model.whole(params, frozen)
     loss, _, metrics = self._model.task_loss(params, state, batch, key, False)
-    return with_task_metrics({'loss': loss.astype(jnp.float32)}, metrics)
+    own = {'loss': loss.astype(jnp.float32)}
+    if self._prefers_metric:
+      return own | metrics
+    return with_task_metrics(own, metrics)
 
   def state_for(
     self,

@@ -74,6 +74,7 @@ class Trainer:
     optimizer: optax.GradientTransformation | None = None,
     has_batch_keys: bool = True,
     state_leases: Callable[[], Sequence[Lease]] | None = None,
+    prefers_metric: bool = False,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -81,7 +82,7 @@ class Trainer:
     `initial` returns the trainable ones that the run began with.
     A schedule that is as long as the run, `steps`, ends with the run's budget.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
-    `state_leases` is passed on to `ModelEvaluation`.
+    `state_leases` and `prefers_metric` are passed on to `ModelEvaluation`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -111,7 +112,9 @@ class Trainer:
     self.collectives_in = self.optimizer.collectives_in
     self.moves_copies = self.optimizer.moves_copies
     self.train_step = TrainStep(self.model, self.optimizer)
-    self.evaluation = ModelEvaluation(self.model, has_batch_keys, state_leases)
+    self.evaluation = ModelEvaluation(
+      self.model, has_batch_keys, state_leases, prefers_metric
+    )
     self.state = self.train_step.blank
     self.metrics: Metrics = {}
 

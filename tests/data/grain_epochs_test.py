@@ -62,7 +62,19 @@ def test_other_data_sets_keep_their_batches(name):
   assert read(source, count) == released(source, count)
 
 
+class Windows(Dataset):
+  """A user's step that slices its parent."""
+
+  def __len__(self):
+    return len(self._parent) - 1
+
+  def __getitem__(self, index):
+    first, second = self._parent[index % len(self) :][:2]
+    return first[0], second[1]
+
+
 AUGMENTED = {
+  'windows': Windows(augmented(TEN)),
   'plain': augmented(TEN),
   'shuffled before': augmented(TEN.shuffle(0)),
   'shuffled after': augmented(TEN).shuffle(0),

@@ -1,11 +1,13 @@
 """Data parallelism joins batches unless their rows refer to each other."""
 
+import itertools
 import json
 import os
 import subprocess
 import sys
 
 import jax
+from jax.experimental import io_callback
 import jax.numpy as jnp
 import numpy as np
 import portpicker
@@ -70,6 +72,34 @@ def test_noise_neither_hides_pairs_nor_passes_for_them(kind, is_split, capsys):
 def test_a_task_object_keeps_its_pairs():
   config = table.config_of(kinds.PairedHalves, 'baseline')
   result = _run(kinds.PairedHalves(config))
+  loss = result.summary['eval_loss']
+  table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
+
+
+def test_a_task_object_that_ignores_its_shard_keeps_its_pairs():
+  class OneStream(kinds.PairedHalves):
+    def training(self, lease):
+      return (self.batch(0, k) for k in itertools.count())
+
+  class Dealt(kinds.PairedHalves):
+    def training(self, lease):
+      numbers = itertools.count(lease.lane, lease.lanes)
+      return (self.batch(0, k) for k in numbers)
+
+  config = table.config_of(kinds.PairedHalves, 'baseline')
+  found, wanted = (_run(x(config)).params['w'] for x in (OneStream, Dealt))
+  np.testing.assert_allclose(found, wanted, atol=1e-6)
+
+
+def test_the_workers_losses_may_have_an_ordered_callback():
+  class Ordered(kinds.PairedHalves):
+    joins_batches = False
+
+    def error(self, params, batch):
+      io_callback(lambda _: None, None, batch['x'], ordered=True)
+      return super().error(params, batch)
+
+  result = _run(Ordered)
   loss = result.summary['eval_loss']
   table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
 

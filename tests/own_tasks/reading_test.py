@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 import diloco_jax
+from diloco_jax.data import samples
 from tests.own_tasks import kinds
 from tests.own_tasks import plain_loop
 from tests.own_tasks import table
@@ -42,6 +43,36 @@ def test_only_the_released_reads_precede_training(
   runtime, role, is_object, extra, tmp_path
 ):
   assert extra_batches(runtime, role, is_object, tmp_path / 'run') == extra
+
+
+class Counting:
+  """A source that counts how often its rows are read."""
+
+  def __init__(self, length):
+    self.length, self.reads = length, 0
+
+  def __len__(self):
+    return self.length
+
+  def __getitem__(self, index):
+    self.reads += 1
+    return {k: x[0] for k, x in kinds.examples(0, index, 1).items()}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('lengths', [[64], [64, 65, 66, 67]])
+def test_no_check_reads_one_source_or_sources_of_unequal_length(lengths):
+  sources = [Counting(x) for x in lengths]
+
+  class Sourced(kinds.Plain):
+    def training(self, lease):
+      own = sources[lease.lane % len(sources)]
+      return samples.Batches(own, self.rows, lease, 0)
+
+  config = table.config_of(Sourced, 'islands')
+  summary = diloco_jax.run(Sourced, config, 'virtual').summary
+  extra = sum(x.reads for x in sources) - summary['tokens_trained']
+  assert extra == config.data.batch
 
 
 class FourRows(kinds.OneStream):

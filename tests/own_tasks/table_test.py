@@ -58,6 +58,18 @@ def test_on_another_runtime(kind, role, runtime):
   table.check(kind, role, runtime)
 
 
+@pytest.mark.integration
+def test_an_earlier_revision_keeps_its_meaning_of_the_held_out_loss():
+  def summary(revision):
+    config = table.config_of(kinds.ShortHeldOut, 'islands')
+    config.sync.revision = revision
+    return diloco_jax.run(kinds.ShortHeldOut, config, 'virtual').summary
+
+  earlier, now = summary(8), summary(9)
+  assert earlier['eval_loss'] == now['eval_task_loss']
+  assert 'eval_task_loss' not in earlier
+
+
 @pytest.mark.untimed
 def test_placeholder_batches_get_no_warning(capsys):
   class Placeholders(kinds.Plain):

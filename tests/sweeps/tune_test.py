@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from unittest import mock
 
 import optax
 import pytest
@@ -17,6 +18,7 @@ from diloco_jax.methods import Method
 from diloco_jax.methods import Momentum
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runtimes import running
+from diloco_jax.sweeps import earlier_runs
 from tests import releases
 from tests.own_tasks import kinds
 
@@ -101,6 +103,39 @@ def test_it_tunes_reports_and_extends(tmp_path, trained, capsys):
   best = tune(trials=12, seeds=[0])[0]
   assert best['bracketed'] and 0.1 < best['best']['method_args.lr'] < 0.5
   assert not any(x in trials for x in trained)
+
+
+class Uneven(Task):
+  """Its first held-out batch is much easier than its second."""
+
+  def batches(self, split, lease):
+    if split == 'train':
+      return super().batches(split, lease)
+    return iter([kinds.examples(99, 0, 8), kinds.examples(98, 0, 8)])
+
+
+def test_the_target_and_the_table_share_their_held_out_rows(tmp_path):
+  config = get_config(Uneven)
+  config.metrics.eval_tokens = 8
+  arms = {'slow': {'method': sgd, 'method_args.lr': 0.01}}
+  (row,) = diloco_jax.tune(config, tmp_path, arms=arms, seeds=[1])
+  assert row['target_loss'] == pytest.approx(row['mean'], rel=1e-5)
+
+
+def test_an_interrupted_retrain_leaves_no_earlier_run(tmp_path, trained):
+  def tune(**more):
+    trained.clear()
+    arms = {'as is': {'method': fixed}}
+    diloco_jax.tune(get_config(), tmp_path, arms=arms, seeds=[1, 2], **more)
+
+  tune()
+  with (
+    mock.patch.object(earlier_runs, 'continued', side_effect=KeyboardInterrupt),
+    pytest.raises(KeyboardInterrupt),
+  ):
+    tune(retrain=True)
+  tune()
+  assert len(trained) == 2
 
 
 def test_a_diverged_trial_is_the_worst_and_is_not_repeated(tmp_path, trained):

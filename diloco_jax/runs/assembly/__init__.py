@@ -28,6 +28,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.host import allocator
 from diloco_jax.host import xla
 from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import POSITIONS
@@ -279,6 +280,7 @@ def make_trainer(
     has_batch_keys=run.sync.revision >= FAIR_BASELINES,
     optimizer=methods.part(run, 'inner.optimizer') if is_part else None,
     state_leases=IslandData(run, task).state_leases,
+    prefers_metric=run.sync.revision < KNOWN_DATA,
   )
   placed.append(trainer.frozen_shapes)
   if trainer.collectives_in and not run.is_one_program:

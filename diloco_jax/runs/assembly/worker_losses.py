@@ -56,7 +56,7 @@ def _of_group(
 
   try:
     return tokens, jax.vmap(one)((parts, keys))
-  except NotImplementedError:  # Some callbacks cannot be vectorized.
+  except (NotImplementedError, ValueError):  # Some callbacks refuse `vmap`.
     return tokens, jax.lax.map(one, (parts, keys))
 
 

@@ -189,7 +189,11 @@ class Pooled:
       and _are_equal(self._firsts)
       and _are_equal(_batch_of(x, 1) for x in self._workers)
     )
-    self._is_settled = self._reads_whole or not is_current
+    # The whole batch of a task object still consists of that object's batches.
+    self._is_made_whole = not hasattr(whole, 'before_regrouping')
+    self._is_settled = not is_current or (
+      self._reads_whole and self._is_made_whole
+    )
     self._has_worker_losses = False
     self._total = sum(self.rows)
     self._shares = [
@@ -219,8 +223,11 @@ class Pooled:
       return
     run = self._run
     reads_shards = branch_point.lanes_of(run.branch.ledger) > 1
-    is_made_whole = not hasattr(self._whole, 'before_regrouping')
-    if reads_shards and is_made_whole and Reader(cast(Task, self)).is_declared:
+    if (
+      reads_shards
+      and self._is_made_whole
+      and Reader(cast(Task, self)).is_declared
+    ):
       self._reads_whole = True  # See `batches`.
     elif self._has_row_state or any(
       x % run.inner.accumulate for x in self.rows
@@ -259,6 +266,15 @@ class Pooled:
         ' otherwise to True'
       )
       return True
+
+  def given_shapes(self, joined: PyTree) -> PyTree:
+    """Returns the shapes of the batches that suit the loss of the caller's task."""
+    if self._is_made_whole or not self._has_worker_losses:
+      return joined
+    return jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct((self.rows[0], *x.shape[1:]), x.dtype),
+      joined,
+    )
 
   def _made_for(self, batch: PyTree, *, train: bool = False) -> Task:
     """A task may rely on the batch size that it was made for."""

@@ -79,7 +79,11 @@ class IslandData:
 
   @functools.cached_property
   def _common_key(self) -> str:
-    return self.reader.common_key(self._run.places, self._run.lanes)
+    run = self._run
+    is_shared = run.launch.runtime in ('virtual', 'one_program') and not (
+      self.is_own or overrides.has_sites(run)
+    )
+    return self.reader.common_key(run.places, run.lanes, is_shared=is_shared)
 
   def state_leases(self) -> list[Lease]:
     """Returns the samples from which the global model's statistics come."""

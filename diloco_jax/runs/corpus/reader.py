@@ -128,20 +128,33 @@ class Reader:
   def _begin(self, shard: int, shards: int) -> Iterator[PyTree]:
     return self.open(Position(m.SampleRange(shard, shards, 0, -1)))
 
-  def common_key(self, islands: int, shards: int) -> str:
-    """Returns a key if all islands' `samples.Batches` have equal sources, or ''."""
+  def common_key(self, islands: int, shards: int, *, is_shared: bool) -> str:
+    """Returns a key if all islands' `samples.Batches` have equal sources, or ''.
+
+    Reading a row may advance a source's own random generator, so rows are read
+    only if neither the identity nor the length of the sources decides.
+
+    Args:
+      islands: The number of island indices.
+      shards: The number of data shards.
+      is_shared: Whether all islands have this task, so that the key need not
+        tell its data from another task's.
+    """
     try:
       sources = (
         cast(Batches, self._begin(k, shards)).source for k in range(islands)
       )
       if (first := next(sources)) is None:
         return ''
-      key = source_key.sampled(first)
+      sampled = functools.cache(lambda: source_key.sampled(first))
       for source in sources:
-        if source is not first and (
-          not key or source_key.sampled(source) != key
+        if source is not first and not (
+          len(source) == len(first)
+          and sampled()
+          and source_key.sampled(source) == sampled()
         ):
           return ''
+      key = '' if is_shared else sampled()
     except Exception:  # There is no source, or this machine lacks an island's.
       return ''
     # Augmentation may hide all rows, but one object is surely the same data.

@@ -60,9 +60,12 @@ def is_done(run: RunConfig, workdir: pathlib.Path) -> str:
       return ''
   elif wanted > ended.get(key, 0):
     return ''
+  advice = f'raise --config.{setting}'
+  if run.launch.runtime == 'virtual':
+    advice += f' in another folder, with --config.branch_from={workdir}'
   return (
     f'the run in {workdir} is complete: {ended["global_step"]} global '
-    f'steps; to continue it, raise --config.{setting}'
+    f'steps; to continue it, {advice}'
   )
 
 

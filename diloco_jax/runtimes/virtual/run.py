@@ -32,6 +32,7 @@ from diloco_jax.run_dir import SITES as SITES
 from diloco_jax.run_dir import SYNCER as SYNCER
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
+from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import program_record
 from diloco_jax.runs.directory import virtual_runs
@@ -156,7 +157,10 @@ class Virtual(execution_lib.Runtime):
     pooled = assembly.with_workers(run, task)
     contents = Contents(planned, pooled, folder)
     if execution.is_kept:
-      program_record.write(run, task, folder, contents.shared.batch_shapes)
+      shapes = contents.shared.batch_shapes
+      if isinstance(pooled, workers.Pooled):
+        shapes = pooled.given_shapes(shapes)
+      program_record.write(run, task, folder, shapes)
     faults = self._faults
     calm = conditions.configured(planned, pooled, faults, contents.state_size)
     scenario = self.world_of(calm)

@@ -98,7 +98,8 @@ class _Frame:
     if x_high <= x_low:
       x_high = x_low + 1.0
     if y_high - y_low <= 1e-4 * abs(y_high):  # The labels would all be equal.
-      y_low, y_high = y_low - 0.5, y_high + 0.5
+      margin = max(0.5, 1e-3 * abs(y_high))
+      y_low, y_high = y_low - margin, y_high + margin
     self.x_range = x_low, x_high
     self.y_range = y_low, y_high
 

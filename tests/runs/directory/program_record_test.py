@@ -75,6 +75,23 @@ def test_an_edit_is_refused_until_a_remedy_is_followed(tmp_path, remedy):
   assert (result.summary['status'], result.summary['resumes']) == ('ok', 1)
 
 
+def test_an_edit_of_a_loss_for_one_worker_is_refused(tmp_path):
+  class FixedRows(Task):
+    joins_batches = False
+
+    def loss(self, params, state, batch, key, train):
+      batch = jax.tree.map(lambda x, y: x.reshape(y.shape), batch, BATCH)
+      return super().loss(params, state, batch, key, train)
+
+  config = regression.config_of({'preset': 'data_parallel', 'steps': 16})
+  task = FixedRows(stop=lambda: signal.raise_signal(signal.SIGTERM))
+  with pytest.raises(KeyboardInterrupt):
+    diloco_jax.run(task, config, 'virtual', tmp_path)
+  edited = FixedRows(lambda x: x['v'].sum())
+  with pytest.raises(UserError, match='other code for the loss'):
+    diloco_jax.run(edited, config, 'virtual', tmp_path)
+
+
 def test_a_run_without_a_checkpoint_starts_again_with_the_new_code(tmp_path):
   whole, killed = tmp_path / 'whole', tmp_path / 'killed'
   train(Task(stop=lambda: shutil.copytree(whole, killed)), whole)

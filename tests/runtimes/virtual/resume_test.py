@@ -300,7 +300,7 @@ def read_summary(workdir):
 
 
 @pytest.mark.parametrize('preset', ['data_parallel', 'decoupled_diloco'])
-def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path):
+def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path, capsys):
   export = contents.Contents.export
 
   def interrupted(*arguments):
@@ -324,6 +324,7 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path):
     trial.run(trial.config(preset=preset, steps=16), tmp_path).summary
     == summary
   )
+  assert f'branch_from={tmp_path}' in ''.join(capsys.readouterr())
   with pytest.raises(UserError, match='another run'):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
 

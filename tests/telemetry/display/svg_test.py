@@ -47,6 +47,12 @@ class SvgTest(parameterized.TestCase):
         first, bottom - share * (bottom - svg.TOP), delta=0.051
       )
 
+  def test_a_huge_constant_is_drawn_in_the_middle(self):
+    chart = svg.line_chart('T', [svg.Series('a', [0, 1], [1e30] * 2)], 'x', 'y')
+    (((_, y), _),) = paths(chart)[0]
+    middle = (svg.TOP + svg.HEIGHT - svg.BOTTOM) / 2
+    self.assertAlmostEqual(y, middle, delta=0.051)
+
   def test_gaps_break_the_line(self):
     chart = svg.line_chart(
       'T',
