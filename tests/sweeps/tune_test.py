@@ -111,7 +111,8 @@ class Uneven(Task):
   def batches(self, split, lease):
     if split == 'train':
       return super().batches(split, lease)
-    return iter([kinds.examples(99, 0, 8), kinds.examples(98, 0, 8)])
+    batch = kinds.examples(99, 0, 8)
+    return iter([{k: 0 * x for k, x in batch.items()}, batch])
 
 
 def test_the_target_and_the_table_share_their_held_out_rows(tmp_path):
