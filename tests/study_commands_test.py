@@ -54,7 +54,8 @@ def commands():
 
 def _write_trace(pool, name):
   """Writes a small trace that passes for the public one, which is not shipped."""
-  data = f'# {pool}\nminutes,count\n0,2\n60,3\n120,2\n'.encode()
+  events = '0,add,a', '0,add,b', f'3600000,add,{pool}', '7200000,remove,a'
+  data = ''.join(f'{x}\n' for x in events).encode()
   pathlib.Path(name).write_bytes(data)
   wanted = runpy.run_path('experiments/studies/traces/run.py')['SHA256'][pool]
   sha256, fake = hashlib.sha256, types.SimpleNamespace(hexdigest=lambda: wanted)

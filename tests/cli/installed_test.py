@@ -146,7 +146,7 @@ def test_each_python_block_of_the_readme(tmp_path):
   losses = re.findall(r'^(.*?) +1 of 1 +(\S+)', printed, re.M)
   assert {name for name, loss in losses if float(loss) < 2.6} == {
     'damped',
-    'Decoupled MuLoCo',
+    'FedBuff',
     'data parallelism',
   }
   assert (tmp_path / '0/runs/mine/sweep.html').is_file()

@@ -9,6 +9,7 @@ import functools
 import itertools
 import json
 import pathlib
+import tempfile
 
 from matplotlib import axes as axes_lib
 from matplotlib import figure as figure_lib
@@ -17,8 +18,8 @@ import numpy as np
 from diloco_jax.chaos import trace
 from diloco_jax.telemetry.analysis.comparison import spread
 from experiments import results
-from experiments.studies.traces import headline
 from experiments.studies.traces import run
+from experiments.studies.traces import tuned
 
 Runs = Sequence[results.Row]
 
@@ -36,15 +37,16 @@ NAMES = {
   'fedstale': 'FedStale',
 }
 HEADLINE_NAMES = {
-  'parallel_elastic_muon': 'Elastic data parallelism, Muon',
+  'parallel_elastic': 'Data parallelism',
+  'diloco': 'DiLoCo',
+  'decoupled_diloco': 'Decoupled DiLoCo',
+  'parallel_elastic_muon': 'Data parallelism',
+  'muloco': 'MuLoCo',
   'decoupled_muloco': 'Decoupled MuLoCo',
-  'decoupled_diloco': 'Decoupled DiLoCo, as published',
-  'diloco': 'DiLoCo in lock step',
 }
-TARGET_LOSS = 1.8  # Every run reaches it.
-_HEADLINE_COLORS = dict(
-  zip(HEADLINE_NAMES, ('k', 'C0', 'C1', 'C2'), strict=True)
-)
+TARGET_LOSS = 2.0  # Every run reaches it.
+_HEADLINE_COLORS = 'k', 'C1', 'C0'  # Of the arms in a group.
+_LINK_TITLES = {'fast': 'unlimited bandwidth', 'slow': 'slow link'}
 _LOSS, _TIME = 'held-out loss, nats per byte', 'hours of the trace'
 
 
@@ -60,12 +62,26 @@ def _hours(seconds: np.ndarray, speedup: float = run.SPEEDUP) -> np.ndarray:
   return seconds * speedup / 3600
 
 
-def headline_runs(link: str) -> dict[str, Runs]:
-  text = results.reported_text(run.HERE)
-  return {
-    arm: headline.rows(headline.reported(arm, link, text), text)
-    for arm in HEADLINE_NAMES
-  }
+def headline_runs(arm: str, link: str) -> Runs:
+  """Returns the final runs of an arm's winner, in the order of their seeds."""
+  found = tuned.stored(arm, tuned.FINAL, results.reported_text(run.HERE))
+  runs = sorted(
+    (x for x in found if x['link'] == link), key=lambda x: x['seed']
+  )
+  if len(runs) < len(run.SEEDS):
+    raise LookupError(f'{arm} is not stored; run the study first')
+  return runs
+
+
+def _headline_name(arm: str) -> str:
+  is_bracketed = headline_runs(arm, 'fast')[0]['bracketed']
+  return HEADLINE_NAMES[arm] + ' (not bracketed)' * (not is_bracketed)
+
+
+def _megabytes(runs: Runs) -> float:
+  return (
+    float(np.mean(column(runs, 'bytes_up') + column(runs, 'bytes_down'))) / 1e6
+  )
 
 
 def seconds_to(row: results.Row, target: float) -> float:
@@ -77,24 +93,23 @@ def seconds_to(row: results.Row, target: float) -> float:
 
 
 def _headline_rows() -> Iterator[str]:
-  for link in headline.LINKS:
-    found = headline_runs(link)
-    for arm, runs in found.items():
-      gaps = column(runs) / column(found['parallel_elastic_muon']) - 1
+  for link, (optimizer, arms) in itertools.product(
+    tuned.LINKS, tuned.GROUPS.items()
+  ):
+    for arm in arms:
+      runs = headline_runs(arm, link)
+      gaps = column(runs) / column(headline_runs(arms[0], link)) - 1
       seconds = (
         [seconds_to(x, TARGET_LOSS) for x in runs],
         column(runs, 'wall_s'),
       )
-      sent = column(runs, 'bytes_up') + column(runs, 'bytes_down')
-      merged = column(runs, 'tokens_merged') / column(runs, 'tokens_trained')
       cells = (
         link.capitalize(),
-        HEADLINE_NAMES[arm],
-        spread(column(runs).tolist(), '.3f'),
+        f'{HEADLINE_NAMES[arm]}, {optimizer}',
+        f'{column(runs).mean():.3f}',
         spread(gaps.tolist(), '+.1%'),
-        *(f'{_hours(np.mean(x), headline.SPEEDUP):.1f}' for x in seconds),
-        f'{sent.mean() / 1e6:,.0f}',
-        f'{merged.mean():.0%}',
+        *(f'{_hours(np.mean(x), tuned.SPEEDUP):.1f}' for x in seconds),
+        f'{_megabytes(runs):,.0f}',
       )
       yield f'| {" | ".join(cells)} |'
 
@@ -170,40 +185,42 @@ def recipe_figure(path: pathlib.Path) -> figure_lib.Figure:
   return figure
 
 
+def _draw_pool(axes: axes_lib.Axes, path: pathlib.Path, end_s: float) -> None:
+  with tempfile.TemporaryDirectory() as folder:
+    repeated = pathlib.Path(folder, 'trace.csv')
+    repeated.write_text(tuned.repeated(path), encoding='utf-8')
+    stays = trace.load(str(repeated), tuned.SPEEDUP)
+  seconds = np.arange(end_s)
+  hours = _hours(seconds, tuned.SPEEDUP)
+  sizes = sum((x.begin <= seconds) & (seconds < x.end) for x in stays)
+  axes.step(hours, sizes, where='post', color='gray', lw=1)
+  axes.set(xlabel='simulated hours', xlim=(0, hours[-1]), ylim=0)
+
+
 def headline_figure(path: pathlib.Path) -> figure_lib.Figure:
-  """Each panel ends with its last arm of islands, so data parallelism may go on."""
-  figure = figure_lib.Figure((11, 5), layout='constrained')
+  """Has a row for each inner optimizer, and a column for each link."""
+  figure = figure_lib.Figure((11, 7), layout='constrained')
   panels = figure.subplots(
-    2, 2, sharex='col', sharey='row', height_ratios=(7, 2)
+    3, 2, sharex='col', sharey='row', height_ratios=(7, 7, 2)
   )
-  stays = trace.load(str(path), headline.SPEEDUP)
-  trace_h = _hours(np.array(trace.last_change(stays)), headline.SPEEDUP)
-  for (loss, pool), link in zip(panels.T, headline.LINKS, strict=True):
-    found = headline_runs(link)
-    ends = {k: column(x, 'wall_s').max() for k, x in found.items()}
-    end_s = 1.25 * max(
-      x for k, x in ends.items() if not k.startswith('parallel')
-    )
-    for arm, runs in found.items():
-      label = HEADLINE_NAMES[arm]
-      if ends[arm] > end_s:
-        hours = _hours(column(runs, 'wall_s').mean(), headline.SPEEDUP)
-        label += f' (reaches {column(runs).mean():.2f} after {hours:.0f} hours)'
-      _draw(loss, runs, label, _HEADLINE_COLORS[arm], headline.SPEEDUP)
-    seconds = np.arange(end_s)
-    hours = _hours(seconds, headline.SPEEDUP)
-    sizes = [sum(x.begin <= t < x.end for x in stays) for t in seconds]
-    pool.step(hours, sizes, where='post', color='gray', lw=1)
-    pool.axvspan(trace_h, hours[-1], color='0.92')
-    pool.text(
-      (trace_h + hours[-1]) / 2, 16, 'after\nthe trace',
-      fontsize='small', ha='center', va='center',
-    )  # fmt: skip
-    pool.set(xlabel='hours', xlim=(0, hours[-1]), ylim=0)
-    loss.set(title=f'{link.capitalize()} link', ylim=(1.45, 3.0))
-    loss.legend(fontsize='small', loc='upper right')
-  panels[0, 0].set(ylabel=_LOSS)
-  panels[1, 0].set(ylabel='machines')
+  for (*losses, pool), link in zip(panels.T, tuned.LINKS, strict=True):
+    ends = []
+    for axes, (name, arms) in zip(losses, tuned.GROUPS.items(), strict=True):
+      for arm, color in zip(arms, _HEADLINE_COLORS, strict=True):
+        runs = headline_runs(arm, link)
+        ends.append(column(runs, 'wall_s').mean())
+        label = (
+          f'{_headline_name(arm)}: {column(runs).mean():.2f},'
+          f' {_hours(ends[-1], tuned.SPEEDUP):.1f} h, {_megabytes(runs):,.0f} MB'
+        )
+        _draw(axes, runs, label, color, tuned.SPEEDUP)
+      axes.set(title=f'{name}, {_LINK_TITLES[link]}', ylim=(1.55, 2.85))
+      axes.legend(
+        title='final loss, time, traffic in both directions', loc='upper right'
+      )
+    _draw_pool(pool, path, 1.03 * max(ends))
+  for axes, label in zip(panels[:, 0], (_LOSS, _LOSS, 'machines'), strict=True):
+    axes.set(ylabel=label)
   return figure
 
 
