@@ -1,5 +1,6 @@
 """Notebooks run from top to bottom, and are committed with their outputs."""
 
+import csv
 import pathlib
 import re
 
@@ -90,11 +91,27 @@ def test_runs(name, monkeypatch, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.untimed
-def test_the_new_method_is_compared_with_the_gallery(tmp_path):
-  printed = execute(METHOD, tmp_path, STEPS=96, SEEDS=[1])
-  loss, sent = re.search(r'1-bit MuLoCo: .* (\S+), (\S+) MB', printed).groups()
-  # Four messages have one bit for each of 41,632 parameters.
-  assert float(loss) < 4 and sent == '0.02'
+def test_the_new_method_is_tuned_against_two_others(tmp_path):
+  execute(METHOD, tmp_path, STEPS=48, TRIALS=1, SEEDS=[1])
+  with (tmp_path / 'runs/paper/table.csv').open(encoding='utf-8-sig') as file:
+    parallel, *asynchronous = rows = [*csv.DictReader(file)]
+  assert len(rows) == 3 and all(float(x['mean']) < 3.5 for x in rows)
+  for row in asynchronous:  # Only data parallelism waits for the straggler.
+    assert float(row['wall_s']) < float(parallel['wall_s']) / 2
+
+
+def test_no_notebook_imports_from_the_clone():
+  for (name,) in NOTEBOOKS:
+    code = '\n'.join(
+      x.source for x in read(name).cells if x.cell_type == 'code'
+    )
+    assert not re.search(r'(import|from) (experiments|tests)\b', code), name
+
+
+def test_every_installer_is_collapsed_in_colab_and_in_jupyter():
+  for (name,) in NOTEBOOKS:
+    metadata = read(name).cells[1].metadata
+    assert metadata.cellView == 'form' and metadata.jupyter.source_hidden, name
 
 
 @pytest.mark.slow

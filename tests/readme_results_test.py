@@ -52,21 +52,31 @@ def pretraining_runs():
   return islands, baseline
 
 
-def pretraining():
-  islands, baseline = pretraining_runs()
-  return len(islands), [16, gap(islands, baseline)]
+def many_islands():
+  baseline, four, sixteen = (
+    read('studies/scaling/islands.jsonl', islands=x) for x in (0, 4, 16)
+  )
+  return len(sixteen), [gap(four, baseline), gap(sixteen, baseline), 16]
 
 
 def preemptions():
-  def runs(link):
-    for arm in 'decoupled_muloco', 'parallel_elastic_muon':
-      wanted = {'arm': arm, 'link': link, 'pool': 'g4dn_long'}
-      rows = read('studies/traces/results.jsonl', **wanted)
-      yield [x for x in rows if x['seed']]  # Seed 0 is for tuning.
+  def runs(arm):
+    wanted = {'arm': arm, 'link': 'slow', 'pool': 'g4dn_repeated/final'}
+    return read('studies/traces/results.jsonl', **wanted)
 
-  fast, slow = [*runs('fast')], [*runs('slow')]
-  hours = [mean(x, 'wall_s') * 15 / 3600 for x in slow]
-  return len(fast[0]), [gap(*fast), gap(*slow), *hours]
+  def traffic(rows):
+    return mean(rows, 'bytes_up') + mean(rows, 'bytes_down')
+
+  pairs = [
+    (runs('decoupled_diloco'), runs('parallel_elastic')),
+    (runs('decoupled_muloco'), runs('parallel_elastic_muon')),
+  ]
+  timed = pairs[0][0], pairs[1][0], pairs[1][1]
+  return len(timed[0]), [
+    *(gap(*x) for x in pairs),
+    *(mean(x, 'wall_s') * 15 / 3600 for x in timed),
+    *(100 * traffic(own) / traffic(baseline) for own, baseline in pairs),
+  ]
 
 
 def fine_tune():
@@ -87,7 +97,7 @@ def storm():
 
 FIGURES = {
   'studies/traces/README.md': preemptions,
-  'studies/parity/README.md': pretraining,
+  'studies/parity/README.md': many_islands,
   'studies/chat/README.md': fine_tune,
   'chaos/README.md': storm,
 }
@@ -120,6 +130,15 @@ def test_a_row_agrees_with_its_data(page):
     f'{value:.{len(text.partition(".")[2])}f}'
     for text, value in zip(printed, values, strict=True)
   ]
+
+
+@pytest.mark.parametrize('page', list(FIGURES)[:2])
+def test_a_comparison_agrees_with_the_verdict_of_its_page(page):
+  text = (ROOT / 'experiments' / page).read_text('utf-8')
+  verdict = re.search(r'\*\*Verdict.*', text)[0]
+  assert {*NUMBER.findall(dict(table())[page][-1])} <= {
+    *NUMBER.findall(verdict)
+  }
 
 
 def gaps_to_data_parallelism():

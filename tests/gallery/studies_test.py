@@ -32,7 +32,7 @@ def table(page):
   [
     (report, 'methods/README.md', 15),
     (elasticity, 'elasticity/README.md', 9),
-    (traces, 'traces/README.md', 8),
+    (traces, 'traces/README.md', 12),
     (traces, 'traces/asynchronous.md', 10),
     (pace, 'pace/README.md', 6),
   ],

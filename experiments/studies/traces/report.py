@@ -105,7 +105,8 @@ def _headline_rows() -> Iterator[str]:
       )
       cells = (
         link.capitalize(),
-        f'{HEADLINE_NAMES[arm]}, {optimizer}',
+        optimizer,
+        HEADLINE_NAMES[arm],
         f'{column(runs).mean():.3f}',
         spread(gaps.tolist(), '+.1%'),
         *(f'{_hours(np.mean(x), tuned.SPEEDUP):.1f}' for x in seconds),
