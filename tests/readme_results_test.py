@@ -59,6 +59,14 @@ def many_islands():
   return len(sixteen), [gap(four, baseline), gap(sixteen, baseline), 16]
 
 
+def catching_up(own, baseline):
+  """Returns when the baseline's curve first reaches a run's held-out loss."""
+  assert own['seed'] == baseline['seed']
+  seconds = np.arange(baseline['wall_s'])
+  losses = np.interp(seconds, *np.transpose(baseline['curve']))
+  return seconds[losses <= own['eval_loss']][0]
+
+
 def preemptions():
   def runs(arm):
     wanted = {'arm': arm, 'link': 'slow', 'pool': 'g4dn_repeated/final'}
@@ -71,11 +79,12 @@ def preemptions():
     (runs('decoupled_diloco'), runs('parallel_elastic')),
     (runs('decoupled_muloco'), runs('parallel_elastic_muon')),
   ]
-  timed = pairs[0][0], pairs[1][0], pairs[1][1]
-  return len(timed[0]), [
+  hours = 15 / 3600
+  return len(pairs[0][0]), [
     *(gap(*x) for x in pairs),
-    *(mean(x, 'wall_s') * 15 / 3600 for x in timed),
+    *(mean(own, 'wall_s') * hours for own, _ in pairs),
     *(100 * traffic(own) / traffic(baseline) for own, baseline in pairs),
+    *(np.mean([*map(catching_up, *x)]) * hours for x in pairs),
   ]
 
 
@@ -88,10 +97,17 @@ def fine_tune():
 def storm():
   rows = read('chaos/storms.jsonl', arm='storm')
   faults = np.mean([sum(x['chaos']['injected'].values()) for x in rows])
+  crashes = [
+    x
+    for row in rows
+    for x in row['faults']
+    if x['kind'] == 'death' and x['target'].startswith('island')
+  ]
   return len(rows), [
     faults,
     mean(rows, 'train_s') / 60,
     100 * mean(rows, 'goodput'),
+    mean([x for x in crashes if x['back_s']], 'back_s'),
   ]
 
 

@@ -211,7 +211,7 @@ def headline_figure(path: pathlib.Path) -> figure_lib.Figure:
         runs = headline_runs(arm, link)
         ends.append(column(runs, 'wall_s').mean())
         label = (
-          f'{_headline_name(arm)}: {column(runs).mean():.2f},'
+          f'{_headline_name(arm)}: {column(runs).mean():.3f},'
           f' {_hours(ends[-1], tuned.SPEEDUP):.1f} h, {_megabytes(runs):,.0f} MB'
         )
         _draw(axes, runs, label, color, tuned.SPEEDUP)
