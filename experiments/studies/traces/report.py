@@ -104,8 +104,7 @@ def _headline_rows() -> Iterator[str]:
         column(runs, 'wall_s'),
       )
       cells = (
-        link.capitalize(),
-        optimizer,
+        f'{link.capitalize()}, {optimizer}',
         HEADLINE_NAMES[arm],
         f'{column(runs).mean():.3f}',
         spread(gaps.tolist(), '+.1%'),
