@@ -89,8 +89,6 @@ class _Arm:
     self._fixed = named[name]
     first = next(iter(scenarios.values()))
     start = config_lib.resolve(self._run(first, base.seed).config)
-    # The curves, the target and the table must share one held-out sample.
-    self._eval_tokens = start.metrics.final_eval_tokens or _ALL_TOKENS
     self.space = space.of(name, settings, start)
     self._best = self.space.values((0,) * len(self.space.axes))
     self.first_runs = []
@@ -112,9 +110,12 @@ class _Arm:
     return design.runs(self._base, {}, arms, [seed], baseline=False)[0]
 
   def _final(self, scenario: design.Settings, seed: int) -> design.Run:
+    """Returns a winner's run, whose curve has the table's held-out sample."""
+    settings = {**scenario, **self._best}
+    metrics = config_lib.resolve(self._run(settings, seed).config).metrics
     base = copy.deepcopy(self._base)
-    base.metrics.eval_tokens = self._eval_tokens
-    arms = {self.name: {**self._fixed, **scenario, **self._best}}
+    base.metrics.eval_tokens = metrics.final_eval_tokens or _ALL_TOKENS
+    arms = {self.name: {**self._fixed, **settings}}
     return design.runs(base, {}, arms, [seed], baseline=False)[0]
 
   def _trial(self, point: search.Point, seed: int) -> design.Run:
@@ -374,7 +375,9 @@ def _tell_plan(arms: Sequence[_Arm], goal: tuned.Goal, trials: int) -> None:
   for arm in arms:
     text = str(arm.space) or 'nothing to tune, so it runs as it is'
     logs.tell('tune', f'  {arm.name}: {text}')
-  logs.tell('tune', 'all evaluations read metrics.final_eval_tokens')
+  logs.tell(
+    'tune', "final_eval_tokens replaces the config's metrics.eval_tokens"
+  )
 
 
 def _execute(

@@ -6,7 +6,10 @@ Command:
     --workdir=runs/headline
 Expected time: About 45 minutes.
 Hardware: One CPU core.
-Result: See experiments/studies/traces/README.md.
+Result: Against Muon data parallelism with a perfectly overlapped all-reduce, islands
+  with Muon need 0.47 times the time, for a held-out loss that is 1.2% higher. That
+  ratio follows from the model's size and the link. Version 0.8 made results.csv and
+  loss_by_time.png.
 """
 
 from ml_collections import ConfigDict

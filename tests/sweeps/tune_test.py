@@ -119,7 +119,10 @@ def test_the_target_and_the_table_share_their_held_out_rows(tmp_path):
   config = get_config(Uneven)
   config.metrics.eval_tokens = 8
   arms = {'slow': {'method': sgd, 'method_args.lr': 0.01}}
-  (row,) = diloco_jax.tune(config, tmp_path, arms=arms, seeds=[1])
+  scenarios = {str(x): {'metrics.final_eval_tokens': x} for x in (8, 0)}
+  _, row = diloco_jax.tune(
+    config, tmp_path, arms=arms, scenarios=scenarios, seeds=[1]
+  )
   assert row['target_loss'] == pytest.approx(row['mean'], rel=1e-5)
 
 
