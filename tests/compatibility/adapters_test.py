@@ -229,7 +229,8 @@ def test_a_codec_unpacks_into_its_released_fields():
 def test_the_predicates_about_data(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   data_sets = old('launch.corpus.data_sets')
-  run = old('config').resolve(trial.configured(programs.sites(8, 12)))
+  only_sites = programs.sites(8, 12) | {'data.path': ''}
+  run = old('config').resolve(trial.configured(only_sites))
   site = old('config.overrides').of_island(run, 1)
   task = old('launch.assembly').make_task(site)
   data, sources, borrows, is_site = data_sets.of_island(site, task)
