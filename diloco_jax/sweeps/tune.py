@@ -467,13 +467,13 @@ def tune(
     UserError: An arm or a scenario is invalid, or `workdir` cannot be used.
 
   Example:
-    >>> arms = {'DiLoCo': {'method': 'diloco'}}
+    >>> arms = {'DiLoCo': {'preset': 'diloco'}}
     >>> rows = diloco_jax.tune(
     ...   config, 'runs/paper', arms=arms, trials=1, seeds=[1], task=task
     ... )
     minimizing eval_loss...
     >>> sorted(rows[0]['best'])
-    ['method_args.lr', 'method_args.outer_lr']
+    ['inner.lr', 'outer.lr']
   """
   given = arms, scenarios or {'default': {}}, trials, seeds, target
   arms, scenarios, trials, seeds, target = task_args.without_numpy(given)
