@@ -149,7 +149,8 @@ class Reader:
       sampled = functools.cache(lambda: source_key.sampled(first))
       for source in sources:
         if source is not first and not (
-          len(source) == len(first)
+          source is not None
+          and len(source) == len(first)
           and sampled()
           and source_key.sampled(source) == sampled()
         ):
