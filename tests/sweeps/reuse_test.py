@@ -157,3 +157,22 @@ def test_a_sweep_of_a_release_trains_only_when_it_must(
     (0, False),
   ]
   assert revisions(folder / 'sweep') == [REVISION] * 2
+
+
+def test_tune_warns_of_the_baselines_in_a_releases_folder(folder):
+  if not releases.is_in_history('4fe3ef9f'):
+    pytest.skip('this needs the git history')
+  releases.call('4fe3ef9f', _stored_by_a_release, str(folder))
+  config = regression.config_of({
+    'task': 'reused_task:Task', 'islands': 2, 'steps': 8,
+    'data.batch': regression.ROWS, 'sync.period': 2,
+  })  # fmt: skip
+
+  def warns(**more):
+    arms = {'baseline': {'method': 'parallel_adamw'}}
+    diloco_jax.tune(
+      config, folder / 'sweep', arms=arms, trials=1, seeds=[1], **more
+    )
+    return 'baselines may be wrong' in (folder / 'sweep/table.md').read_text()
+
+  assert warns() and not warns(retrain=True)

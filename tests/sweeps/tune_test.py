@@ -224,6 +224,13 @@ def test_the_goal_decides(task, goal, best, tmp_path, capsys):
   assert ('seed 0: eval_validation_loss' in err + out) == (task is Validated)
 
 
+def test_a_failed_arm_does_not_hide_the_validation_split(tmp_path):
+  arms = {'broken': {'method': broken}, 'fine': {'method': sgd}}
+  config = get_config(Validated)
+  diloco_jax.tune(config, tmp_path, arms=arms, trials=1, seeds=[1])
+  assert 'a separate validation split' in (tmp_path / 'table.md').read_text()
+
+
 def buggy(setup, lr=0.01):
   return sgd(setup, lr if lr < 0.015 else {}['bug'])
 

@@ -111,3 +111,8 @@ def test_settings_that_a_task_object_does_not_have(capsys):
   unused_settings.warn(resolved({'model.width': 32, 'model.depth': 5}), task)
   (line,) = capsys.readouterr().err.splitlines()
   assert line.startswith('warning: model.depth has no effect on a task object')
+
+
+def test_the_reader_of_an_earlier_run_acts_on_a_task_object(capsys):
+  unused_settings.warn(resolved({'data.reader': 3}), Lazy(resolved({})))
+  assert not capsys.readouterr().err
