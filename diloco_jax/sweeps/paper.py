@@ -254,6 +254,11 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
       figures.short(x) for x in arm.searched if x not in arm.varied
     ]:
       yield f'{arm.name} had too few trials to vary {" and ".join(untried)}.'
+    for path in filter(arm.is_indifferent_to, arm.searched):
+      yield (
+        f'{figures.short(path)} changed the result of no trial of {arm.name}.'
+        ' Check that the task or the method reads it.'
+      )
   yield from (f'{x.name} failed: {x.error}' for x in comparison.arms if x.error)
   for x in (x for x in rows if x['error'] and x['seeds']):
     yield f'{x["arm"]} has no result in "{x["scenario"]}", {x["error"]}'

@@ -114,6 +114,8 @@ class _Arm:
     settings = {**scenario, **self._best}
     metrics = config_lib.resolve(self._run(settings, seed).config).metrics
     base = copy.deepcopy(self._base)
+    # It may refer lazily to the setting that changes next.
+    base.metrics.final_eval_tokens = metrics.final_eval_tokens
     base.metrics.eval_tokens = metrics.final_eval_tokens or _ALL_TOKENS
     arms = {self.name: {**self._fixed, **settings}}
     return design.runs(base, {}, arms, [seed], baseline=False)[0]
@@ -467,13 +469,13 @@ def tune(
     UserError: An arm or a scenario is invalid, or `workdir` cannot be used.
 
   Example:
-    >>> arms = {'DiLoCo': {'preset': 'diloco'}}
+    >>> arms = {'DiLoCo': {'preset': 'diloco', 'inner.lr': 0.1}}
     >>> rows = diloco_jax.tune(
     ...   config, 'runs/paper', arms=arms, trials=1, seeds=[1], task=task
     ... )
     minimizing eval_loss...
     >>> sorted(rows[0]['best'])
-    ['inner.lr', 'outer.lr']
+    ['outer.lr']
   """
   given = arms, scenarios or {'default': {}}, trials, seeds, target
   arms, scenarios, trials, seeds, target = task_args.without_numpy(given)

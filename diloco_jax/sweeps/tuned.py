@@ -1,5 +1,6 @@
 """What `tune` has found for each arm, from which its tables and figures are made."""
 
+import collections
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -73,6 +74,17 @@ class Arm(NamedTuple):
     """The searched paths for which its trials have more than one value."""
     values = {k: {x.values[k] for x in self.trials} for k in self.searched}
     return [k for k, x in values.items() if len(x) > 1]
+
+  def is_indifferent_to(self, path: str) -> bool:
+    """Returns whether trials differ only in this path, and then always tie."""
+    scores = collections.defaultdict(list)
+    for trial in self.trials:
+      others = [trial.values[k] for k in self.searched if k != path]
+      scores[trial.seed, *others].append(trial.score)
+    compared = [set(x) for x in scores.values() if len(x) > 1]
+    return bool(compared) and all(
+      len(x) == 1 and None not in x for x in compared
+    )
 
 
 class Comparison(NamedTuple):

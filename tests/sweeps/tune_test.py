@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -124,6 +125,26 @@ def test_the_target_and_the_table_share_their_held_out_rows(tmp_path):
     config, tmp_path, arms=arms, scenarios=scenarios, seeds=[1]
   )
   assert row['target_loss'] == pytest.approx(row['mean'], rel=1e-5)
+
+
+def test_a_lazy_sample_is_shared_too(tmp_path):
+  config = get_config(Uneven)
+  config.metrics.eval_tokens = 4
+  config.metrics.final_eval_tokens = config.metrics.get_ref('eval_tokens') * 2
+  arms = {'a': {'method': fixed}}
+  (row,) = diloco_jax.tune(config, tmp_path, arms=arms, seeds=[1])
+  assert row['target_loss'] == pytest.approx(row['mean'], rel=1e-5)
+
+
+def deaf(setup, lr=0.01, outer_lr=1.0):
+  return sgd(setup, lr)
+
+
+def test_a_value_without_effect_is_named(tmp_path):
+  arms = {'a': {'method': deaf, 'method_args.lr': Log(start=0.25)}}
+  diloco_jax.tune(get_config(), tmp_path, arms=arms, trials=5, seeds=[1])
+  text = (tmp_path / 'table.md').read_text().replace('\\', '')
+  assert re.findall(r'(\w+) changed the result of no', text) == ['outer_lr']
 
 
 def test_an_interrupted_retrain_leaves_no_earlier_run(tmp_path, trained):
