@@ -168,10 +168,13 @@ def cases() -> dict[str, Callable[[int], Work]]:
 
 
 def cpu_s(work: Work) -> float:
-  """Returns the shortest of a few calls, after one that compiles."""
+  """Returns the shortest of five calls, after one that compiles.
+
+  A call in which the heap grows can take five times as long, also twice in a row.
+  """
   jax.block_until_ready(work())
   times = []
-  while len(times) < 2 or (len(times) < 5 and sum(times) < 1):
+  for _ in range(5):
     began = time.process_time()
     jax.block_until_ready(work())
     times.append(time.process_time() - began)
