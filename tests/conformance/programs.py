@@ -10,7 +10,9 @@ import contextlib
 import dataclasses
 import os
 import pathlib
+import pkgutil
 import shutil
+import threading
 import time
 from unittest import mock
 
@@ -526,6 +528,7 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
         stack.enter_context(
           mock.patch(f'diloco_jax.launch.cluster.{name}', value)
         )
+      stack.enter_context(_checks_after_the_last_step())
     stage = trial.train(tasks.generator, {'steps': 40})
   assert stage.status == 'ok' and stage.warns('has only')
   assert (RUN / 'tape/progress.json.gz').exists()
@@ -533,6 +536,27 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
   assert cached == summary.summary_of(reader.load(RUN))
   if trial.runtime != INVITATIONS:  # Their rows begin at the first report.
     assert cached['inner_steps_total'] == len(stage.steps)
+
+
+def _checks_after_the_last_step():
+  """A run whose programs are cached can end between two periodic checks."""
+  name = 'diloco_jax.launch.cluster.monitoring._repeated'
+  original = pkgutil.resolve_name(name)
+
+  @contextlib.contextmanager
+  def repeated(check, every_s):
+    has_begun = threading.Event()
+
+    def noted():
+      has_begun.set()
+      check()
+
+    with original(noted, every_s):
+      yield
+      has_begun.clear()
+      assert has_begun.wait(60)
+
+  return mock.patch(name, repeated)
 
 
 def _finish_update(summarizer):
