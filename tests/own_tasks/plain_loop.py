@@ -59,8 +59,11 @@ def _held_out_loss(task, params, state):
   return np.average(losses, weights=tokens)
 
 
-def islands(kind):
-  """Returns the parameters, and the held-out losses that the islands may report."""
+def islands(kind, counts_skipped=True):
+  """Returns the parameters, and the held-out losses that the islands may report.
+
+  A weight is tokens^2 / steps. One program does not count a skipped step.
+  """
   tasks = _workers(kind)
   data = [_read(x, k, ISLANDS) for k, x in enumerate(tasks)]
   params, _ = tasks[0].init(_KEY)
@@ -75,7 +78,9 @@ def islands(kind):
           [(task, batch)], own, states[k], moments[k]
         )
       ends.append(own)
-      weights.append(sum(_tokens(task, x) for x in batches) ** 2)
+      tokens = [_tokens(task, x) for x in batches]
+      steps = PERIOD if counts_skipped else np.count_nonzero(tokens)
+      weights.append(sum(tokens) ** 2 / steps)
     params = jax.tree.map(np.float32, _mean(ends, weights))
   firsts = [x[0] for x in data]
   # Learned state may come from any island.

@@ -37,8 +37,11 @@ def config_of(kind, role):
   return config
 
 
-def assert_right(kind, role, params, loss):
-  right, losses = getattr(plain_loop, role)(kind)
+def assert_right(kind, role, params, loss, runtime='virtual'):
+  if role == 'islands':
+    right, losses = plain_loop.islands(kind, runtime != 'one_program')
+  else:
+    right, losses = plain_loop.baseline(kind)
   for name, x in right.items():
     np.testing.assert_allclose(params[name], x, atol=2e-5)
   assert np.isclose(loss, losses, rtol=1e-4).any(), (loss, losses)
@@ -49,7 +52,7 @@ def check(kind, role, runtime='virtual'):
   config.sync.guards |= runtime == 'one_program'  # It has no guard to turn off.
   with contextlib.redirect_stderr(io.StringIO()) as output:
     result = diloco_jax.run(kind, config, runtime)
-  assert_right(kind, role, result.params, result.summary['eval_loss'])
+  assert_right(kind, role, result.params, result.summary['eval_loss'], runtime)
   lines = output.getvalue().splitlines()
   warnings = [x for x in lines if x.startswith('warning')]
   if role == 'islands' and kind.warning:
