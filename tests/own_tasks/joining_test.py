@@ -104,6 +104,23 @@ def test_the_workers_losses_may_have_an_ordered_callback():
   table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
 
 
+def test_the_workers_statistics_need_no_rank_promotion():
+  class Counting(kinds.PairedHalves):
+    joins_batches = False
+
+    def init(self, key):
+      return super().init(key)[0], {'mean': jnp.zeros(4)}
+
+    def loss(self, params, state, batch, key, train):
+      new = {'mean': batch['x'].mean(0)} if train else state
+      return self.error(params, batch), (new, {})
+
+  with jax.numpy_rank_promotion('raise'):
+    result = _run(Counting)
+  loss = result.summary['eval_loss']
+  table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
+
+
 class Printing(kinds.PairedHalves):
   def error(self, params, batch):
     jax.debug.callback(lambda _: None, batch['x'])

@@ -70,7 +70,7 @@ def _mean_state(weights: jax.Array, x: jax.Array) -> jax.Array:
   one = x[jnp.argmax(weights)]
   if not validation.is_float(x):
     return one
-  return jnp.where((x == one).all(0), one, _mean(weights, x))
+  return jnp.where((x == one[None]).all(0), one, _mean(weights, x))
 
 
 def mean_loss(
