@@ -12,6 +12,7 @@ from tests.generated import tasks
 TOLERANCE = 1.1
 THRESHOLD = 1.14  # On a logarithmic scale, it is halfway to 1.3.
 STANDARD_ERRORS = 4
+SIGNIFICANCE = 2  # A failure is this many standard errors above a ratio of 1.
 DATA_SEEDS = range(2000, 2064)  # Programs have lower ones.
 LOOKS = (8, 16, 32, 64)
 # Rounding decides how far beyond this a diverged run ends.
@@ -46,7 +47,7 @@ def excess(measure):
     f'{loss:.4g} against {reference:.4g}, and {math.exp(mean):.3f} times the'
     f' reference over {count} seeds of the data, with a standard error of {error:.1%}'
   )
-  if mean > math.log(THRESHOLD):
+  if mean > max(math.log(THRESHOLD), SIGNIFICANCE * error):
     return text
   print('A higher loss was noise:', text)
   return ''

@@ -27,6 +27,11 @@ def test_it_confirms_a_worse_loss_and_dismisses_noise(deviation):
   assert failures(1.3, deviation) >= (0.99 if deviation < 0.1 else 0.6)
 
 
+def test_a_very_noisy_program_fails_only_if_it_is_much_worse():
+  assert failures(1.0, 1.25) <= 0.02
+  assert failures(2.0, 1.25, first=2.0) >= 0.98
+
+
 @pytest.mark.parametrize(('loss', 'count'), [(0.1, 0), (1.1, 0), (1.3, 8)])
 def test_a_quiet_program_needs_few_runs(loss, count):
   asked = []
