@@ -99,7 +99,9 @@ class MethodsTest(parameterized.TestCase):
       self.assertIn('recovered', [x['kind'] for x in result.tape])
     start = assembly.start_params(task, run.seed)
     jax.tree.map(np.testing.assert_array_equal, result.params, start)
-    self.assertGreater(result.history['syncer'][-1]['pseudo_gradient_norm'], 0)
+    # In real time, the last merge can directly follow an overwrite.
+    rows = result.history['syncer']
+    self.assertGreater(max(x.get('pseudo_gradient_norm', 0) for x in rows), 0)
 
   @parameterized.product(
     (
