@@ -516,7 +516,11 @@ def settled(
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
   if not are_alike:
-    found = found._replace(state=_replaced(found.state, found.means))
+    # The moving average is a second opinion on the variance of a rare feature.
+    even = found._replace(state=_replaced(found.state, found.means))
+    found = found._replace(
+      state=_with_rare_variances(even, state, found.state, usual_loss)
+    )
   own = trained.state if trained else found.state
   raised = _with_rare_variances(found, state, own, usual_loss)
   found = found._replace(state=raised)

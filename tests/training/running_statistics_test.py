@@ -139,6 +139,38 @@ def test_a_heavy_tail_is_kept():
   assert _variances(tail)[0] > 4.0**6 / 50
 
 
+def _of_islands(variances, evaluate):
+  """Estimates one variance from the batches of several islands."""
+  return running_statistics.settled(
+    lambda state, batch: {'var': 0.9 * state['var'] + 0.1 * batch},
+    {'var': jnp.ones(1)},
+    [np.float32([x]) for x in variances],
+    evaluate=evaluate,
+    are_alike=False,
+  )['var'][0]
+
+
+def test_several_islands_keep_the_moving_average_of_a_heavy_tail():
+  variances = [50.0 if k == 47 else 1.0 for k in range(50)]
+  moving = 1 + 49 * 0.1 * 0.9**2
+  found = _of_islands(variances, lambda state, batch: 1.0)
+  assert found == pytest.approx(moving, rel=0.02)
+
+
+@pytest.mark.parametrize(
+  ('last', 'evaluate'),
+  [
+    (4.0, lambda state, batch: 1.0),
+    (50.0, lambda state, batch: float(state['var'][0])),
+  ],
+  ids=['a regular feature', 'a higher variance does harm'],
+)
+def test_otherwise_the_last_island_has_no_larger_weight(last, evaluate):
+  variances = [*[1.0] * 45, *[last] * 5]
+  found = _of_islands(variances, evaluate)
+  assert found == pytest.approx(np.mean(variances), rel=1e-3)
+
+
 def test_many_corrupt_batches_that_the_island_has_not_read_are_left_out():
   corrupt = dict.fromkeys(range(3, 50, 7), (1e8, 0))
   assert _variances(corrupt, own=(1.1, 0))[0] == pytest.approx(1, rel=1e-3)
