@@ -469,6 +469,12 @@ def an_interrupted_virtual_run_resumes(program, results, share=0.25):
     yield f'after the resume, its loss is {text}'
 
 
+def _without_the_last_loss(result):
+  """A run can fail within one line of metrics, and one line causes no warning."""
+  others = [x for x in result['warnings'] if 'training loss ended' not in x]
+  return result | {'warnings': others}
+
+
 def brief_logs_change_no_result(program, results, share=0.25):
   """Some reproducible programs run again with `metrics.brief`."""
   dice = random.Random(f'brief/{programs.digest(program)}')
@@ -479,6 +485,8 @@ def brief_logs_change_no_result(program, results, share=0.25):
   new = running.new_settings(program) | {'metrics.brief': True}
   found = running.run_apart(program | {'new': new})
   for stage, full, brief in zip(stages, results, found, strict=False):
+    if full['status'] == 'failed':
+      full, brief = map(_without_the_last_loss, (full, brief))
     for name in 'status', 'tokens', 'loss', 'rejected', 'warnings':
       if brief.get(name) != full.get(name):
         yield f'{name} has changed from {full.get(name)} to {brief.get(name)}'
