@@ -260,6 +260,20 @@ def _usual_loss(
   return _median_loss(evaluate(state, x) for x in sample)
 
 
+def _mean_loss(
+  evaluate: _Evaluate | None,
+  batches: Iterable[PyTree],
+  state: PyTree,
+  omitted: int,
+) -> float:
+  """Unlike the median it shows rare rows. The worst batches may be omitted."""
+  if evaluate is None:
+    return math.inf
+  losses = sorted(filter(math.isfinite, (evaluate(state, x) for x in batches)))
+  kept = losses[: len(losses) - omitted]
+  return float(np.mean(kept)) if kept else math.inf
+
+
 def _is_clearly_lower(loss: float, other: float) -> bool:
   return loss + _CLEARLY_BETTER * abs(loss) < other
 
@@ -412,6 +426,34 @@ def _with_rare_variances(
   return found.state
 
 
+def _of_several_islands(
+  found: _Estimate,
+  initial: PyTree,
+  evaluate: _Evaluate | None,
+  sample: Sequence[PyTree],
+  batches: Iterable[PyTree],
+) -> _Estimate:
+  """Gives all batches equal weights, except where their moving average is better.
+
+  That average may have forgotten a corrupt batch that is too small for an outlier,
+  or have a higher variance for a rare feature. The mean loss has to confirm either,
+  because the usual loss ignores what a minority of the islands needs.
+  """
+  usual_loss = functools.partial(_usual_loss, evaluate, sample)
+  mean_loss = functools.partial(_mean_loss, evaluate, batches)
+  even = found._replace(state=_replaced(found.state, found.means))
+  if _is_clearly_lower(usual_loss(found.state), usual_loss(even.state)):
+    losses = (mean_loss(x.state, _CORRUPT_MAX) for x in (found, even))
+    if _is_clearly_lower(*losses):
+      return found
+  raised = _with_rare_variances(even, initial, found.state, usual_loss)
+  if raised is even.state or _is_clearly_lower(
+    mean_loss(even.state, 0), mean_loss(raised, 0)
+  ):
+    return even
+  return found._replace(state=raised)
+
+
 def _is_own_better(
   found: _Estimate,
   trained: Trained,
@@ -428,15 +470,8 @@ def _is_own_better(
   evaluate = trained.evaluate
   if evaluate is None:
     return False
-
-  def mean_loss(state: PyTree) -> float:
-    """Unlike the median it shows rare rows. It omits those that may be corrupt."""
-    losses = sorted(
-      filter(math.isfinite, (evaluate(state, x) for x in batches))
-    )
-    kept = losses[: len(losses) - min(len(found.left_out), _CORRUPT_MAX)]
-    return float(np.mean(kept)) if kept else math.inf
-
+  corrupt = min(len(found.left_out), _CORRUPT_MAX)
+  mean_loss = functools.partial(_mean_loss, evaluate, batches, omitted=corrupt)
   if len(found.left_out) > _CORRUPT_MAX:
     # The island has read such batches too, and only its state fits them.
     if _GAP * abs(mean_loss(trained.state)) < mean_loss(found.state):
@@ -516,11 +551,7 @@ def settled(
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
   if not are_alike:
-    # The moving average is a second opinion on the variance of a rare feature.
-    even = found._replace(state=_replaced(found.state, found.means))
-    found = found._replace(
-      state=_with_rare_variances(even, state, found.state, usual_loss)
-    )
+    found = _of_several_islands(found, state, evaluate, sample, batches)
   own = trained.state if trained else found.state
   raised = _with_rare_variances(found, state, own, usual_loss)
   found = found._replace(state=raised)

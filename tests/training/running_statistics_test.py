@@ -171,6 +171,35 @@ def test_otherwise_the_last_island_has_no_larger_weight(last, evaluate):
   assert found == pytest.approx(np.mean(variances), rel=1e-3)
 
 
+def _needs_unit_variance(state, batch):
+  """A wrong variance raises a batch's loss in proportion to its own variance."""
+  return 0.1 + float(batch[0] * (abs(state['var'][0]) ** 0.5 - 1) ** 2)
+
+
+@pytest.mark.parametrize('islands', [5, 10, 25, 50])
+def test_a_higher_variance_may_not_harm_the_one_island_with_a_feature(islands):
+  variances = ([0.0] * (islands - 1) + [float(islands)]) * (50 // islands)
+  found = _of_islands(variances, _needs_unit_variance)
+  assert found == pytest.approx(1, rel=0.02)
+
+
+def test_several_islands_forget_a_corrupt_batch_that_is_no_outlier():
+  variances = [64.0 if k == 10 else 1.0 for k in range(50)]
+  moving = 1 + 63 * 0.1 * 0.9**39
+  found = _of_islands(variances, _needs_unit_variance)
+  assert found == pytest.approx(moving, rel=0.02)
+
+
+def test_an_island_with_large_values_is_not_forgotten_as_corrupt():
+  variances = ([1.0] * 2 + [64.0] + [1.0] * 13) * 3 + [1.0] * 2
+
+  def evaluate(state, batch):
+    return 0.1 + (np.sqrt(float(batch[0] / state['var'][0])) - 1) ** 2
+
+  found = _of_islands(variances, evaluate)
+  assert found == pytest.approx(np.mean(variances), rel=1e-3)
+
+
 def test_many_corrupt_batches_that_the_island_has_not_read_are_left_out():
   corrupt = dict.fromkeys(range(3, 50, 7), (1e8, 0))
   assert _variances(corrupt, own=(1.1, 0))[0] == pytest.approx(1, rel=1e-3)
