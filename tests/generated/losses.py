@@ -13,6 +13,9 @@ TOLERANCE = 1.1
 THRESHOLD = 1.14  # On a logarithmic scale, it is halfway to 1.3.
 STANDARD_ERRORS = 4
 SIGNIFICANCE = 2  # A failure is this many standard errors above a ratio of 1.
+# A mean hides a fault that ruins a few runs, because it also widens the error.
+RUINED = 30  # The ratio of the losses of such a run.
+RUINED_MIN = 2  # So many fail a program whose reference is never nearly as bad.
 DATA_SEEDS = range(2000, 2064)  # Programs have lower ones.
 LOOKS = (8, 16, 32, 64)
 # Rounding decides how far beyond this a diverged run ends.
@@ -49,5 +52,8 @@ def excess(measure):
   )
   if mean > max(math.log(THRESHOLD), SIGNIFICANCE * error):
     return text
+  ruined = sum(x > math.log(RUINED) for x in ratios)
+  if ruined >= RUINED_MIN and min(ratios) > -math.log(RUINED) / 3:
+    return f'{text}, and over {RUINED} times the reference on {ruined} seeds'
   print('A higher loss was noise:', text)
   return ''

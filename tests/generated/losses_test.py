@@ -32,6 +32,15 @@ def test_a_very_noisy_program_fails_only_if_it_is_much_worse():
   assert failures(2.0, 1.25, first=2.0) >= 0.98
 
 
+@pytest.mark.parametrize(('reference', 'fails'), [(1.0, True), (10.0, False)])
+def test_a_few_ruined_runs_fail_unless_the_reference_has_bad_ones_too(
+  reference, fails
+):
+  pairs = {None: (1.3, 1.0), 2001: (100.0, 1.0), 2040: (100.0, 1.0)}
+  pairs[2020] = 1.0, reference
+  assert bool(losses.excess(lambda x: pairs.get(x, (1.0, 1.0)))) == fails
+
+
 @pytest.mark.parametrize(('loss', 'count'), [(0.1, 0), (1.1, 0), (1.3, 8)])
 def test_a_quiet_program_needs_few_runs(loss, count):
   asked = []
