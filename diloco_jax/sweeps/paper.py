@@ -257,7 +257,8 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
     for path in filter(arm.is_indifferent_to, arm.searched):
       yield (
         f'{figures.short(path)} changed the result of no trial of {arm.name}.'
-        ' Check that the task or the method reads it.'
+        ' Check that the task or the method reads it. If it does, the loss is flat'
+        ' there, so start from another value or allow more trials.'
       )
   yield from (f'{x.name} failed: {x.error}' for x in comparison.arms if x.error)
   for x in (x for x in rows if x['error'] and x['seeds']):
