@@ -199,7 +199,7 @@ class ModelEvaluation:
       _StateBatches(self._model.task.batches, leases),
       trained,
       evaluate,
-      are_alike=len(leases) == 1,
+      islands=len(leases),
     )
 
   def evaluate(

@@ -426,12 +426,13 @@ def _with_rare_variances(
   return found.state
 
 
-def _of_several_islands(
+def _of_islands(
   found: _Estimate,
   initial: PyTree,
   evaluate: _Evaluate | None,
   sample: Sequence[PyTree],
   batches: Iterable[PyTree],
+  islands: int,
 ) -> _Estimate:
   """Gives all batches equal weights, except where their moving average is better.
 
@@ -443,7 +444,10 @@ def _of_several_islands(
   mean_loss = functools.partial(_mean_loss, evaluate, batches)
   even = found._replace(state=_replaced(found.state, found.means))
   if _is_clearly_lower(usual_loss(found.state), usual_loss(even.state)):
-    losses = (mean_loss(x.state, _CORRUPT_MAX) for x in (found, even))
+    # What most batches of an island have in common is a part of its data.
+    of_each = sum(1 for _ in batches) // islands
+    corrupt = min(max(of_each - 1, 0) // 2, _CORRUPT_MAX)
+    losses = (mean_loss(x.state, corrupt) for x in (found, even))
     if _is_clearly_lower(*losses):
       return found
   raised = _with_rare_variances(even, initial, found.state, usual_loss)
@@ -497,7 +501,7 @@ def settled(
   batches: Iterable[PyTree],
   trained: Trained | None = None,
   evaluate: _Evaluate | None = None,
-  are_alike: bool = True,
+  islands: int = 1,
 ) -> PyTree:
   """Returns the state after `batches`, with no trace of its initial averages.
 
@@ -513,7 +517,7 @@ def settled(
     trained: Replaces all of the initial state except for mere statistics. It
       replaces those too if that is clearly better.
     evaluate: Stands in for `trained.evaluate` if there is no trained state.
-    are_alike: If not, the batches come from several islands and weigh equally.
+    islands: How many islands, whose data may differ, supply the batches in turn.
   """
   if isinstance(batches, Iterator):
     batches = list(batches)
@@ -543,19 +547,19 @@ def settled(
   usual_loss = functools.partial(_usual_loss, evaluate, sample)
   estimate = functools.partial(_estimate, update, state, averages, statistics)
   size_max = _outlier_size(state, step(state), averages)
-  if not are_alike:  # Far from their values, the means have rounding errors.
+  if islands > 1:  # Far from their values, the means have rounding errors.
     near = _mixed(state, estimate(sample, size_max).state, statistics)
     estimate = functools.partial(_estimate, update, near, averages, statistics)
   found = estimate(itertools.chain(sample, unread), size_max)
   if found.left_out:
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
-  if not are_alike:
-    found = _of_several_islands(found, state, evaluate, sample, batches)
+  if islands > 1:
+    found = _of_islands(found, state, evaluate, sample, batches, islands)
   own = trained.state if trained else found.state
   raised = _with_rare_variances(found, state, own, usual_loss)
   found = found._replace(state=raised)
-  others = initial, sample, batches, are_alike
+  others = initial, sample, batches, islands == 1
   if trained and _is_own_better(found, trained, *others):
     # Its moving averages may have forgotten a value that the estimate has seen.
     better = found._replace(state=trained.state)

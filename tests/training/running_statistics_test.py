@@ -139,14 +139,14 @@ def test_a_heavy_tail_is_kept():
   assert _variances(tail)[0] > 4.0**6 / 50
 
 
-def _of_islands(variances, evaluate):
+def _of_islands(variances, evaluate, islands=5):
   """Estimates one variance from the batches of several islands."""
   return running_statistics.settled(
     lambda state, batch: {'var': 0.9 * state['var'] + 0.1 * batch},
     {'var': jnp.ones(1)},
     [np.float32([x]) for x in variances],
     evaluate=evaluate,
-    are_alike=False,
+    islands=islands,
   )['var'][0]
 
 
@@ -179,7 +179,7 @@ def _needs_unit_variance(state, batch):
 @pytest.mark.parametrize('islands', [5, 10, 25, 50])
 def test_a_higher_variance_may_not_harm_the_one_island_with_a_feature(islands):
   variances = ([0.0] * (islands - 1) + [float(islands)]) * (50 // islands)
-  found = _of_islands(variances, _needs_unit_variance)
+  found = _of_islands(variances, _needs_unit_variance, islands)
   assert found == pytest.approx(1, rel=0.02)
 
 
@@ -190,13 +190,18 @@ def test_several_islands_forget_a_corrupt_batch_that_is_no_outlier():
   assert found == pytest.approx(moving, rel=0.02)
 
 
-def test_an_island_with_large_values_is_not_forgotten_as_corrupt():
-  variances = ([1.0] * 2 + [64.0] + [1.0] * 13) * 3 + [1.0] * 2
+@pytest.mark.parametrize(
+  ('islands', 'turns'), [(10, 5), (17, 3), (25, 2), (50, 1)]
+)
+def test_an_island_with_large_values_is_not_forgotten_as_corrupt(
+  islands, turns
+):
+  variances = ([64.0] + [1.0] * (islands - 1)) * turns
 
   def evaluate(state, batch):
     return 0.1 + (np.sqrt(float(batch[0] / state['var'][0])) - 1) ** 2
 
-  found = _of_islands(variances, evaluate)
+  found = _of_islands(variances, evaluate, islands)
   assert found == pytest.approx(np.mean(variances), rel=1e-3)
 
 
