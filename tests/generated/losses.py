@@ -15,7 +15,8 @@ STANDARD_ERRORS = 4
 SIGNIFICANCE = 2  # A failure is this many standard errors above a ratio of 1.
 # A mean hides a fault that ruins a few runs, because it also widens the error.
 RUINED = 30  # The ratio of the losses of such a run.
-RUINED_MIN = 2  # So many fail a program whose reference is never nearly as bad.
+RUINED_MIN = 2  # This many such runs fail a program, unless it is noisy.
+NOISY = 3  # It is noisy if any reference is this many times its loss.
 DATA_SEEDS = range(2000, 2064)  # Programs have lower ones.
 LOOKS = (8, 16, 32, 64)
 # Rounding decides how far beyond this a diverged run ends.
@@ -53,7 +54,7 @@ def excess(measure):
   if mean > max(math.log(THRESHOLD), SIGNIFICANCE * error):
     return text
   ruined = sum(x > math.log(RUINED) for x in ratios)
-  if ruined >= RUINED_MIN and min(ratios) > -math.log(RUINED) / 3:
+  if ruined >= RUINED_MIN and min(ratios) > -math.log(NOISY):
     return f'{text}, and over {RUINED} times the reference on {ruined} seeds'
   print('A higher loss was noise:', text)
   return ''

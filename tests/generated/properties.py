@@ -469,7 +469,7 @@ def an_interrupted_virtual_run_resumes(program, results, share=0.25):
     yield f'after the resume, its loss is {text}'
 
 
-def _without_the_last_loss(result):
+def _without_the_rising_loss_warning(result):
   """A run can fail within one line of metrics, and one line causes no warning."""
   others = [x for x in result['warnings'] if 'training loss ended' not in x]
   return result | {'warnings': others}
@@ -486,7 +486,7 @@ def brief_logs_change_no_result(program, results, share=0.25):
   found = running.run_apart(program | {'new': new})
   for stage, full, brief in zip(stages, results, found, strict=False):
     if full['status'] == 'failed':
-      full, brief = map(_without_the_last_loss, (full, brief))
+      full, brief = map(_without_the_rising_loss_warning, (full, brief))
     for name in 'status', 'tokens', 'loss', 'rejected', 'warnings':
       if brief.get(name) != full.get(name):
         yield f'{name} has changed from {full.get(name)} to {brief.get(name)}'
