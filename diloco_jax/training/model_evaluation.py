@@ -64,7 +64,8 @@ class _StateBatches:
       raise errors[0]
 
   def __iter__(self) -> Iterator[tuple[int, PyTree]]:
-    count = STATE_BATCHES + -STATE_BATCHES % len(self._leases)
+    turns = math.ceil(STATE_BATCHES / len(self._leases))
+    count = max(turns, running_statistics.ISLAND_BATCHES) * len(self._leases)
     return enumerate(itertools.islice(self._in_turn(), count))
 
 
@@ -199,7 +200,7 @@ class ModelEvaluation:
       _StateBatches(self._model.task.batches, leases),
       trained,
       evaluate,
-      islands=len(leases),
+      are_alike=len(leases) == 1,
     )
 
   def evaluate(

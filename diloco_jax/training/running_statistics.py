@@ -49,6 +49,8 @@ _SAMPLE_BATCHES = 7  # These show what is usual, and compare two states.
 _OUTLIER_FACTOR = 100.0  # Of a batch's statistics, relative to the median.
 _GAP = 10.0  # Statistics that are closer than this factor are of one kind.
 _CORRUPT_MAX = 2  # More outliers than this may be a part of the data.
+# Most of an island's batches must count, or its unusual data would look corrupt.
+ISLAND_BATCHES = 2 * _CORRUPT_MAX + 1
 _CLEARLY_BETTER = 0.1  # A difference of losses, relative to the lower one.
 _FAR = 1.5  # A ratio of two losses that noise does not explain.
 _LARGER = 1.1  # The loss of a rare row is very sensitive to its variance.
@@ -266,7 +268,7 @@ def _mean_loss(
   state: PyTree,
   omitted: int,
 ) -> float:
-  """Unlike the median it shows rare rows. The worst batches may be omitted."""
+  """Returns the mean of the finite losses, without the `omitted` highest ones."""
   if evaluate is None:
     return math.inf
   losses = sorted(filter(math.isfinite, (evaluate(state, x) for x in batches)))
@@ -432,7 +434,6 @@ def _of_islands(
   evaluate: _Evaluate | None,
   sample: Sequence[PyTree],
   batches: Iterable[PyTree],
-  islands: int,
 ) -> _Estimate:
   """Gives all batches equal weights, except where their moving average is better.
 
@@ -444,10 +445,7 @@ def _of_islands(
   mean_loss = functools.partial(_mean_loss, evaluate, batches)
   even = found._replace(state=_replaced(found.state, found.means))
   if _is_clearly_lower(usual_loss(found.state), usual_loss(even.state)):
-    # What most batches of an island have in common is a part of its data.
-    of_each = sum(1 for _ in batches) // islands
-    corrupt = min(max(of_each - 1, 0) // 2, _CORRUPT_MAX)
-    losses = (mean_loss(x.state, corrupt) for x in (found, even))
+    losses = (mean_loss(x.state, _CORRUPT_MAX) for x in (found, even))
     if _is_clearly_lower(*losses):
       return found
   raised = _with_rare_variances(even, initial, found.state, usual_loss)
@@ -474,6 +472,7 @@ def _is_own_better(
   evaluate = trained.evaluate
   if evaluate is None:
     return False
+  # Unlike the median, the mean shows rare rows.
   corrupt = min(len(found.left_out), _CORRUPT_MAX)
   mean_loss = functools.partial(_mean_loss, evaluate, batches, omitted=corrupt)
   if len(found.left_out) > _CORRUPT_MAX:
@@ -501,7 +500,7 @@ def settled(
   batches: Iterable[PyTree],
   trained: Trained | None = None,
   evaluate: _Evaluate | None = None,
-  islands: int = 1,
+  are_alike: bool = True,
 ) -> PyTree:
   """Returns the state after `batches`, with no trace of its initial averages.
 
@@ -517,7 +516,7 @@ def settled(
     trained: Replaces all of the initial state except for mere statistics. It
       replaces those too if that is clearly better.
     evaluate: Stands in for `trained.evaluate` if there is no trained state.
-    islands: How many islands, whose data may differ, supply the batches in turn.
+    are_alike: If not, several islands supply `ISLAND_BATCHES` or more each.
   """
   if isinstance(batches, Iterator):
     batches = list(batches)
@@ -547,19 +546,19 @@ def settled(
   usual_loss = functools.partial(_usual_loss, evaluate, sample)
   estimate = functools.partial(_estimate, update, state, averages, statistics)
   size_max = _outlier_size(state, step(state), averages)
-  if islands > 1:  # Far from their values, the means have rounding errors.
+  if not are_alike:  # Far from their values, the means have rounding errors.
     near = _mixed(state, estimate(sample, size_max).state, statistics)
     estimate = functools.partial(_estimate, update, near, averages, statistics)
   found = estimate(itertools.chain(sample, unread), size_max)
   if found.left_out:
     up_to = functools.partial(estimate, batches)
     found = _with_rare_batches(found, up_to, usual_loss)
-  if islands > 1:
-    found = _of_islands(found, state, evaluate, sample, batches, islands)
+  if not are_alike:
+    found = _of_islands(found, state, evaluate, sample, batches)
   own = trained.state if trained else found.state
   raised = _with_rare_variances(found, state, own, usual_loss)
   found = found._replace(state=raised)
-  others = initial, sample, batches, islands == 1
+  others = initial, sample, batches, are_alike
   if trained and _is_own_better(found, trained, *others):
     # Its moving averages may have forgotten a value that the estimate has seen.
     better = found._replace(state=trained.state)

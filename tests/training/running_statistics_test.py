@@ -1,10 +1,14 @@
 """An estimate of the model state keeps what an island has learned."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diloco_jax.data.samples import Lease
+from diloco_jax.training import model_evaluation
 from diloco_jax.training import running_statistics
 
 
@@ -139,14 +143,14 @@ def test_a_heavy_tail_is_kept():
   assert _variances(tail)[0] > 4.0**6 / 50
 
 
-def _of_islands(variances, evaluate, islands=5):
+def _of_islands(variances, evaluate):
   """Estimates one variance from the batches of several islands."""
   return running_statistics.settled(
     lambda state, batch: {'var': 0.9 * state['var'] + 0.1 * batch},
     {'var': jnp.ones(1)},
     [np.float32([x]) for x in variances],
     evaluate=evaluate,
-    islands=islands,
+    are_alike=False,
   )['var'][0]
 
 
@@ -179,29 +183,43 @@ def _needs_unit_variance(state, batch):
 @pytest.mark.parametrize('islands', [5, 10, 25, 50])
 def test_a_higher_variance_may_not_harm_the_one_island_with_a_feature(islands):
   variances = ([0.0] * (islands - 1) + [float(islands)]) * (50 // islands)
-  found = _of_islands(variances, _needs_unit_variance, islands)
+  found = _of_islands(variances, _needs_unit_variance)
   assert found == pytest.approx(1, rel=0.02)
 
 
-def test_several_islands_forget_a_corrupt_batch_that_is_no_outlier():
-  variances = [64.0 if k == 10 else 1.0 for k in range(50)]
-  moving = 1 + 63 * 0.1 * 0.9**39
-  found = _of_islands(variances, _needs_unit_variance)
-  assert found == pytest.approx(moving, rel=0.02)
+def _in_turn(islands, variance):
+  """Returns the variances of the batches that an evaluation reads."""
+
+  def read(split, lease):
+    return (np.float32(variance(lease.lane, k)) for k in itertools.count())
+
+  leases = [Lease(k, islands, 0, -1) for k in range(islands)]
+  return [x for _, x in model_evaluation._StateBatches(read, leases)]
 
 
-@pytest.mark.parametrize(
-  ('islands', 'turns'), [(10, 5), (17, 3), (25, 2), (50, 1)]
-)
-def test_an_island_with_large_values_is_not_forgotten_as_corrupt(
-  islands, turns
+@pytest.mark.parametrize('islands', [5, 16, 25, 50])
+@pytest.mark.parametrize('corrupt', [{3}, {1, 3}])
+def test_several_islands_forget_corrupt_batches_that_are_no_outliers(
+  islands, corrupt
 ):
-  variances = ([64.0] + [1.0] * (islands - 1)) * turns
+  variances = _in_turn(
+    islands,
+    lambda island, turn: 64.0 if island in corrupt and turn == 0 else 1.0,
+  )
+  found = _of_islands(variances, _needs_unit_variance)
+  assert found == pytest.approx(1, rel=0.02)
+
+
+@pytest.mark.parametrize('islands', [10, 17, 25, 50])
+def test_an_island_with_large_values_is_not_forgotten_as_corrupt(islands):
+  variances = _in_turn(
+    islands, lambda island, turn: 64.0 if island == 0 else 1.0
+  )
 
   def evaluate(state, batch):
     return 0.1 + (np.sqrt(float(batch[0] / state['var'][0])) - 1) ** 2
 
-  found = _of_islands(variances, evaluate, islands)
+  found = _of_islands(variances, evaluate)
   assert found == pytest.approx(np.mean(variances), rel=1e-3)
 
 
