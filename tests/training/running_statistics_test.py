@@ -187,6 +187,10 @@ def test_a_higher_variance_may_not_harm_the_one_island_with_a_feature(islands):
   assert found == pytest.approx(1, rel=0.02)
 
 
+def _needs_its_own_variance(state, batch):
+  return 0.1 + 4 * (np.sqrt(float(batch[0] / state['var'][0])) - 1) ** 2
+
+
 def _in_turn(islands, variance):
   """Returns the variances of the batches that an evaluation reads."""
 
@@ -206,7 +210,7 @@ def test_several_islands_forget_corrupt_batches_that_are_no_outliers(
     islands,
     lambda island, turn: 64.0 if island in corrupt and turn == 0 else 1.0,
   )
-  found = _of_islands(variances, _needs_unit_variance)
+  found = _of_islands(variances, _needs_its_own_variance)
   assert found == pytest.approx(1, rel=0.02)
 
 
@@ -215,11 +219,7 @@ def test_an_island_with_large_values_is_not_forgotten_as_corrupt(islands):
   variances = _in_turn(
     islands, lambda island, turn: 64.0 if island == 0 else 1.0
   )
-
-  def evaluate(state, batch):
-    return 0.1 + (np.sqrt(float(batch[0] / state['var'][0])) - 1) ** 2
-
-  found = _of_islands(variances, evaluate)
+  found = _of_islands(variances, _needs_its_own_variance)
   assert found == pytest.approx(np.mean(variances), rel=1e-3)
 
 
