@@ -11,7 +11,7 @@ import pathlib
 import subprocess
 from typing import Any
 
-from diloco_jax.data import corpus_v1
+from diloco_jax.data import corpus as corpus_lib
 from diloco_jax.fs import disk
 
 Row = dict[str, Any]
@@ -36,7 +36,7 @@ def commit() -> str:
 @functools.cache
 def text() -> str:
   """Returns a hash of the default corpus, which differs between Python versions."""
-  return corpus_v1.load('').sha256[:12]
+  return corpus_lib.default('').sha256[:12]
 
 
 def reported_text(folder: pathlib.Path) -> str:

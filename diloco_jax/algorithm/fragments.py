@@ -18,11 +18,8 @@ from diloco_jax.algorithm import tensors as tensors_lib
 from diloco_jax.algorithm.slices import Shape
 from diloco_jax.algorithm.slices import Slice
 from diloco_jax.algorithm.tensors import AUTO
-from diloco_jax.algorithm.tensors import EMBEDDING_MARKS as EMBEDDING_MARKS
 from diloco_jax.algorithm.tensors import Tensor
-from diloco_jax.algorithm.tensors import (
-  looks_like_embedding as looks_like_embedding,
-)
+from diloco_jax.migrations.settings import FIRST_TENSORS
 from diloco_jax.pytrees import PyTree
 
 # Tensors are split until the largest fragment is at most this times the mean.
@@ -88,7 +85,7 @@ class Partition:
     is_embedding: Whether a tensor is merged by the plain mean, by name.
     slices: The names that denote slices, and which elements each one has.
     stacked: The names whose first axis counts layers.
-    tensors: The description of each name; empty under the legacy rules.
+    tensors: The description of each name.
 
   Example:
     >>> params = {'w': np.ones(4), 'b': np.zeros(2)}
@@ -276,17 +273,14 @@ class _Cutter:
     marks: Callable[[str], bool] | None = None,
   ):
     self.shapes = _shapes(params)
-    self.described: dict[str, Tensor] = {}
-    if tensors == tensors_lib.LEGACY:
-      stacked = slices_lib.stacked_tensors(self.shapes)
-      marks = marks or looks_like_embedding
-    else:
-      self.described = described = describe(params, tensors)
-      stacked = frozenset(k for k, x in described.items() if 'l' in x.axes)
-      marks = marks or (lambda x: described[x].role == tensors_lib.EMBEDDING)
+    self.described = described = describe(params, tensors)
+    stacked = frozenset(k for k, x in described.items() if 'l' in x.axes)
+    if tensors == FIRST_TENSORS:
+      stacked, whole_matrices = slices_lib.stacked_tensors(self.shapes), False
+    marks = marks or (lambda x: described[x].role == tensors_lib.EMBEDDING)
     self.stacked = stacked if split else frozenset()
     self.embeddings = frozenset(filter(marks, self.shapes))
-    self.keeps_matrices = whole_matrices and bool(self.described)
+    self.keeps_matrices = whole_matrices
 
   def steps(self, name: str, size: float, any_rows: bool) -> Shape:
     """Returns how many ways to split each axis for slices of about `size`."""
@@ -480,5 +474,5 @@ def partition(
     is_embedding={name: x in cutter.embeddings for name, x in whole.items()},
     slices=slices,
     stacked=frozenset(name for name, x in whole.items() if x in stacked),
-    tensors={name: described[x] for name, x in whole.items() if described},
+    tensors={name: described[x] for name, x in whole.items()},
   )

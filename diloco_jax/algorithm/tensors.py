@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 from diloco_jax.algorithm import slices
 from diloco_jax.algorithm.slices import Shape
+from diloco_jax.migrations import tensor_axes
+from diloco_jax.migrations.settings import FIRST_TENSORS
 
 AUTO = 'auto'
-LEGACY = 'legacy'  # Up to version 0.2.0, each of the three had its own rule.
 HIDDEN, EMBEDDING, OTHER = 'hidden', 'embedding', 'other'
 
 # Names that mark a tensor as an embedding, whose pseudo-gradients are merged
@@ -154,6 +155,13 @@ def described(shapes: Mapping[str, Shape], rules: str) -> dict[str, Tensor]:
   Raises:
     ValueError: A rule is malformed, matches nothing or has the wrong rank.
   """
+  if rules == FIRST_TENSORS:
+    # Muon has read a stack of vectors as one matrix.
+    stacked = slices.stacked_tensors(shapes)
+    layered = {x for x in stacked if NOT_HIDDEN.search(x.lower())}
+    return {
+      k: _tensor(k, x) for k, x in tensor_axes.of(shapes, layered).items()
+    }
   found = inferred(shapes)
   for rule in () if rules == AUTO else rules.split():
     if not (parts := _RULE.fullmatch(rule)):

@@ -111,10 +111,3 @@ def text(name: str = '', *, full: bool = False) -> str:
   if name == 'goodput':
     parts.append(_FLEET_SETTINGS)
   return '\n\n'.join(parts) + '\n'
-
-
-def __getattr__(name: str) -> str:
-  # Version 0.1.0 had the constants HELP, TRAIN_HELP and so on.
-  if not name.endswith('HELP'):
-    raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
-  return text(name.removesuffix('_HELP').lower(), full=True)

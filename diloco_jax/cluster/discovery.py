@@ -13,8 +13,6 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 
-TOKEN_FILE = RunDir().token.name  # Version 0.1.0 offered it here.
-
 
 def started_wall_s(workdir: pathlib.Path) -> float:
   """When the run started, on the wall clock: the origin of every `t_s`."""

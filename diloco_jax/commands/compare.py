@@ -5,9 +5,7 @@ import os
 import pathlib
 
 from diloco_jax.bucket import reading
-from diloco_jax.config import history
-from diloco_jax.config import schema
-from diloco_jax.config import tasks
+from diloco_jax.config import serialization
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
@@ -41,10 +39,8 @@ def _load(folders: Sequence[pathlib.Path]) -> list[reader.RunFolder]:
 
 def _settings(run: reader.RunFolder) -> dict[str, object]:
   """Returns the run's settings, including those that are newer than the run."""
-  flat = schema.flatten(run.config)
+  flat = serialization.upgraded(run.config)
   flat.pop('given', None)
-  task = str(flat.get('task'))
-  flat = {**(history.added(task) if task in tasks.OPTIONS else {}), **flat}
   flat.pop('checkpoint.branch_point', None)
   return flat
 

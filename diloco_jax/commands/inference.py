@@ -26,6 +26,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.migrations import readers
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs import loading
@@ -109,8 +110,9 @@ def evaluate(
 
 def _holding_out_everything(run: RunConfig) -> RunConfig:
   own = cast(DataOptions, run.data)
+  reader = own.reader if own.reading.uses_token_cache else readers.NEWEST
   whole = dataclasses.replace(
-    own, eval_path=data_options.EVERYTHING, reader=max(2, own.reader)
+    own, eval_path=data_options.EVERYTHING, reader=reader
   )
   return dataclasses.replace(run, data=whole)
 

@@ -17,7 +17,6 @@ from typing import Any
 import jax
 
 from diloco_jax import extensions
-from diloco_jax.algorithm import tensors
 from diloco_jax.bucket import writing
 from diloco_jax.cluster import discovery
 from diloco_jax.cluster import hosts
@@ -38,7 +37,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
 from diloco_jax.island.own_loop import placement
-from diloco_jax.protocol.settings import POOLING
+from diloco_jax.migrations.settings import FIRST_TENSORS
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -158,7 +157,7 @@ def _one_replica(
   run: RunConfig, params: PyTree, replicated: bool | None
 ) -> PyTree:
   validation.check_params(params, 'params')
-  if run.sync.tensors == tensors.LEGACY and replicated is None:
+  if run.sync.tensors == FIRST_TENSORS and replicated is None:
     return params  # An older run has any device axis in its model.
   if not placement.replicas(params, replicated):
     return params
@@ -171,10 +170,9 @@ def _with_model(
   """Waits for the first island's model, unless the directory has one."""
   if RunDir(workdir).tensors.exists() or RunDir(workdir).syncer_tape.exists():
     return run
-  if run.init_from or run.sync.revision < POOLING:
-    got = 'init_from' if run.init_from else f'sync.revision={run.sync.revision}'
+  if run.init_from:
     fix = 'omit it; the first island sends the initial parameters'
-    raise UserError([Problem('task=connect', got, '', fix)])
+    raise UserError([Problem('task=connect', 'init_from', '', fix)])
   if RunDir(
     workdir
   ).config.exists():  # Invitations may have used its spare indices.
@@ -250,7 +248,7 @@ def _serve_alone(
         status.serving(run, workdir, status.newest_rows(lambda: syncer.state))
       ),
     )
-  return _PREEMPTED if reason == TERMINATED and run.sync.preemptible else None
+  return _PREEMPTED if reason == TERMINATED else None
 
 
 class _Tied(hosts.ThisHost):
@@ -309,9 +307,7 @@ def _serve_shards(
         should_stop=lambda: bool(stop),
       )
   finally:
-    is_preempted = (
-      TERMINATED in stop and run.sync.preemptible and not supervisor.over
-    )
+    is_preempted = TERMINATED in stop and not supervisor.over
     supervisor.stop_syncers(signal.SIGTERM if is_preempted else signal.SIGINT)
     processes.stop(processes.running(SYNCER), STOP_TIMEOUT_S)
   is_whole = True

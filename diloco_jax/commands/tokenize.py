@@ -84,9 +84,6 @@ def _text_options(run: RunConfig) -> DataOptions:
   elif not data.path and not data.mixture:
     fix = 'the default corpus needs no preparation'
     problem = Problem('data.path', 'nothing', 'the text to tokenize', fix)
-  elif data.reader == 1:
-    fix = 'reader 1 cannot read a tokenized folder'
-    problem = Problem('data.reader', '1', 'a later one', fix)
   else:
     return data
   raise UserError([problem])

@@ -365,12 +365,6 @@ def _hosts(run: RunConfig) -> hosts_lib.Hosts:
   return ray_hosts.connect(run) if by_ray else accelerators.GpuHost(gpus, run)
 
 
-def cache_programs(run: RunConfig, workdir: pathlib.Path) -> None:
-  """Keeps compiled programs in the run directory, unless the user has a cache."""
-  if not jax.config.jax_compilation_cache_dir:
-    jax.config.update('jax_compilation_cache_dir', str(RunDir(workdir).cache))
-
-
 def train_on(
   run: RunConfig,
   workdir: pathlib.Path,

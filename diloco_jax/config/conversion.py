@@ -1,7 +1,6 @@
 """Converts between the forms in which callers may pass a configuration."""
 
 import copy
-import dataclasses
 from typing import TypeAlias
 
 from ml_collections import ConfigDict
@@ -56,7 +55,7 @@ def editable(config: AnyConfig) -> ConfigDict:
 def _unresolved(run: RunConfig) -> ConfigDict:
   config = builder.default_config(run.task)
   config.update(schema.unflatten(schema.as_given(run)))
-  if builder.resolve(config) != dataclasses.replace(run, revised=()):
+  if builder.resolve(config) != run:
     got = (
       'a resolved config whose own settings cannot be told from derived ones'
     )

@@ -15,12 +15,12 @@ def check(data: object) -> None:
     got = f'a mixture, and also data.path={data.path}'
     fix = "list that path in the mixture, or set data.path=''"
     problems.append(Problem('data.mixture', got, 'one of the two', fix))
-  if data.reader == 1:
+  if not data.reading.uses_token_cache:
     problems += [
       Problem(
         f'data.{name}',
         str(getattr(data, name)),
-        'its default with data.reader=1, which runs of version 0.1.0 keep',
+        'its default in a run that began with version 0.1.0',
         'start a new run, with init_from set to this one to keep its model',
       )
       for name in ('mixture', *options.SOURCE_SETTINGS)

@@ -91,7 +91,7 @@ def _has_token_ids(run: RunConfig, data: options.DataOptions) -> bool:
     has_more_than_bytes = getattr(run.model, 'vocab', 0) > tokenizer.Bytes.size
     return layouts.is_token_file(path) or has_more_than_bytes
 
-  if data.tokenizer or data.reader == 1:
+  if data.tokenizer or not data.reading.uses_token_cache:
     return False
   paths = (x.options.path for x in options.sources(data))
   return any(is_token_ids(x) for x in paths if x)

@@ -14,7 +14,7 @@ from diloco_jax.options import Value
 from diloco_jax.pretrained import files
 
 # They define the model, its reference weights and the order of the data.
-_KEPT = ('seed', 'init_from', 'data.tokenizer', 'data.reader')
+_KEPT = ('seed', 'init_from', 'data.tokenizer')
 _RECORDED = ('checkpoint.base_model', 'checkpoint.frozen_digest')
 
 
@@ -84,12 +84,7 @@ def inherit(
         expected = f'{parent[path]!r}, which a branch keeps from its parent'
         fix = 'remove the setting, or use init_from instead of branch_from'
         problems.append(Problem(path, repr(flat[path]), expected, fix))
-      # The newest reader is a default, which need not be recorded as given.
-      is_default = (
-        flat[path] is None and parent[path] == declared[path].fallback
-      )
-      if not is_default:
-        flat[path] = cast(Value, parent[path])
+      flat[path] = cast(Value, parent[path])
     elif path in _RECORDED:
       flat[path] = cast(Value, parent[path])
   if problems:

@@ -6,11 +6,11 @@ import dataclasses
 import pathlib
 from typing import NamedTuple, cast
 
-from diloco_jax.config import history
 from diloco_jax.config import lora
 from diloco_jax.config import model_record
 from diloco_jax.config import parent
 from diloco_jax.config import schema
+from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
@@ -203,7 +203,7 @@ def source_run(
 def _stored_settings(folder: pathlib.Path) -> dict[str, object]:
   tree = files.read_json(folder / files.CONFIG)['config']
   assert isinstance(tree, dict)
-  return history.completed(schema.flatten(tree))
+  return serialization.upgraded(tree)
 
 
 def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:

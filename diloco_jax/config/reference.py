@@ -25,8 +25,6 @@ RECORDED = (
   'sync.limits.snapshot_every_s', 'checkpoint.base_model',
   'checkpoint.branch_point', 'sync.setup_period',
 )  # fmt: skip
-# New runs should leave these alone.
-_FOR_OLDER_RUNS = ('sync.revision', 'data.reader', 'inner.fixed_references')
 _APPENDIX = ('sync.limits', 'launch.transport', 'launch.restart')
 # The settings of those sections that the page lists. `--helpfull` has them all.
 _LISTED = (
@@ -133,7 +131,7 @@ def _settings(declared: Iterable[tuple[str, options.Setting]]) -> str:
 
 
 def _section(task: str, section: str) -> dict[str, options.Setting]:
-  found = (x for x in _others(task).items() if x[0] not in _FOR_OLDER_RUNS)
+  found = _others(task).items()
   return {k: x for k, x in found if k.rpartition('.')[0] == section}
 
 
@@ -186,8 +184,6 @@ def _parts() -> Iterator[str]:
     for path, x in _section(tasks.LANGUAGE_MODEL, section).items()
     if path.rpartition('.')[2] in _LISTED
   )
-  yield '## Settings for older runs\n\nA resumed run sets these by itself.\n'
-  yield _settings((x, declared[x]) for x in _FOR_OLDER_RUNS)
 
 
 def markdown() -> str:

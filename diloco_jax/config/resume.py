@@ -1,5 +1,6 @@
 """Whether a run may begin, or go on, in a folder."""
 
+import dataclasses
 import json
 import pathlib
 import shlex
@@ -11,13 +12,11 @@ from diloco_jax.config import parent
 from diloco_jax.config import pretrained
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.config import shipped
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.protocol.settings import QUORUM_PACE
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
 
 # A resume fills these in, so they are not reported as the user's changes.
@@ -68,7 +67,8 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   """Like `resumed`, given the configuration that the run has had so far."""
   if there.preset != run.preset or there.task != run.task:
     return run
-  run, recorded = _as_shipped_then(run, there), schema.to_flat(there)
+  run = with_recorded(run, there)
+  recorded = schema.to_flat(there)
   given = {*run.given, *there.given, 'inner.total_steps'}
   defaults = {
     path: value
@@ -82,12 +82,6 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest
   flat['checkpoint.base_model'] = there.checkpoint.base_model
   flat['checkpoint.branch_point'] = there.checkpoint.branch_point
-  if 'sync.revision' not in run.given:
-    newest = max(there.sync.revision, SITES - 1)
-    flat['sync.revision'] = min(flat['sync.revision'], newest)
-  is_chosen = not run.method or 'sync.pace' in run.method_overrides.split()
-  if flat['sync.revision'] < QUORUM_PACE and not is_chosen:
-    flat['sync.pace'] = there.sync.pace
   if run.lora.tokens == 'auto':
     flat['lora.tokens'] = there.lora.tokens
   run = serialization.build(schema.unflatten(flat), run.given)
@@ -98,26 +92,21 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   return serialization.build(schema.unflatten(flat), run.given)
 
 
+def with_recorded(run: RunConfig, there: RunConfig) -> RunConfig:
+  """Returns `run` with the values that only a stored run can have."""
+  data = run.data
+  if isinstance(data, DataOptions) and isinstance(there.data, DataOptions):
+    data = dataclasses.replace(data, reader=there.data.reader)
+  return dataclasses.replace(run, data=data, migrated=there.migrated)
+
+
 def as_branch(run: RunConfig) -> RunConfig:
   """Returns a new branch's configuration with the data shards of its parent."""
   there = serialization.load(parent.Parent.of(run.branch_from).folder())
-  flat = schema.to_flat(run) | _data_shards(run, there)
-  if there.sync.revision < SITES and 'sync.revision' not in run.given:
-    flat['sync.revision'] = SITES - 1  # Later ones divide the data otherwise.
+  flat = schema.to_flat(with_recorded(run, there)) | _data_shards(run, there)
   flat['checkpoint.branch_point'] = ''
-  return serialization.build(schema.unflatten(flat), run.given)
-
-
-def _as_shipped_then(run: RunConfig, there: RunConfig) -> RunConfig:
-  """Undoes what has changed in a shipped config since `there` began."""
-  asked, recorded = schema.as_given(run), schema.to_flat(there)
-  unedited = (x for x in run.revised if asked[x.path] == x.current)
-  paths = {x.path for x in shipped.kept(unedited, there)}
-  if not paths:
-    return run
-  flat = schema.to_flat(run) | {x: recorded[x] for x in paths}
-  given = (set(run.given) - paths) | (set(there.given) & paths)
-  return serialization.build(schema.unflatten(flat), tuple(sorted(given)))
+  branch = serialization.build(schema.unflatten(flat), run.given)
+  return dataclasses.replace(branch, migrated=there.migrated.of_branch())
 
 
 def _data_shards(run: RunConfig, there: RunConfig) -> dict[str, int]:
@@ -140,8 +129,6 @@ def _refused_keys(run: RunConfig, there: RunConfig) -> tuple[str, ...]:
     key
     for key in schema.differing_keys(run, there)
     if schema.is_fixed(key)
-    # The positions in the data have another meaning from this revision on.
-    or (key == 'sync.revision' and (mine[key] < SITES) != (theirs[key] < SITES))
     or (key in _SWITCHES and bool(mine[key]) != bool(theirs[key]))
   )
 

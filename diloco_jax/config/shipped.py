@@ -1,18 +1,15 @@
-"""Remembers the values that earlier releases had in the shipped configs.
+"""Tells the values of a shipped config from those that the user has chosen.
 
-A changed setting carries its earlier value until something assigns to it, also
-in copies of the config and in configs that build on it. A run uses the earlier
-value if it began with it, or if the current one conflicts with other settings.
-
-The RoPE base of a shipped config is marked in the same way, because it yields to
-that of a pretrained model, whereas a user's own value does not.
+The RoPE base of a shipped config is marked until something assigns to it, also in
+copies of the config and in configs that build on it. It yields to that of a pretrained
+model, whereas a user's own value does not.
 
 A shipped config also carries a copy of its values, so that a method can replace them
 without a warning. The copy lives in a field that is a reference anyway, because
 `ConfigDict.update` and shallow copies treat references differently from values.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Set
 import copy
 import functools
 import pathlib
@@ -22,55 +19,28 @@ from ml_collections import FieldReference
 
 from diloco_jax.config import builtin
 from diloco_jax.config import schema
+from diloco_jax.config import serialization
 from diloco_jax.config.method import OWNED
-from diloco_jax.config.schema import Revised
-from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import UserError
+from diloco_jax.migrations import settings as migrations
 from diloco_jax.options import Value
-
-# The earlier values of each config, by the `sync.revision` of the last release
-# that had them. None means that a setting was not set.
-_EARLIER: dict[str, dict[int, dict[str, Value]]] = {
-  'lm_1b': {
-    0: {'outer.lr': None, 'outer.momentum': None},
-    1: {'sync.fragments': None},
-  },
-  'lm_12b': {0: {'inner.rewarm': 0}},
-  'lm_1b_gpu': {1: {'sync.fragments': None}},
-  'lm_moe': {0: {'inner.rewarm': 0}, 1: {'sync.period': None}},
-  'muloco': {
-    1: {
-      'inner.muon_lr': 0.04,
-      'inner.lr': 0.012,
-      'inner.min_lr_ratio': 0.1,
-      'inner.weight_decay': 0.1,
-      'sync.period': 24,
-      'sync.upload': 'f32',
-      'sync.download': 'f32',
-      'outer.momentum': 0.5,
-    }
-  },
-  'quickstart': {0: {'metrics.final_eval_tokens': None, 'sync.overlap': 2}},
-  'tiny': {0: {'metrics.final_eval_tokens': None}},
-}
 
 
 class _Field(FieldReference):  # type: ignore[misc]  # It has no types.
-  """A field of a ConfigDict whose history ends with the next assignment."""
+  """A field of a ConfigDict whose mark ends with the next assignment."""
 
-  revised: Revised | None = None
   is_shipped: bool = False
 
   def set(self, value: object, type_safe: bool = True) -> None:
     super().set(value, type_safe)
-    self.revised = None
     self.is_shipped = False
 
   def __setstate__(self, state: dict[str, object]) -> None:
-    self.__dict__.update(state)  # The base class would drop `revised`.
+    self.__dict__.update(state)  # The base class would drop the mark.
 
 
 class _Carrier(FieldReference):  # type: ignore[misc]  # It has no types.
-  """The field `sync.revision`, with the shipped values by their paths."""
+  """The field `sync.tensors`, with the shipped values by their paths."""
 
   shipped: dict[str, object]
 
@@ -98,28 +68,62 @@ def _is_shipped(get_config: Callable[[], ConfigDict]) -> bool:
 
 
 def _remembered(config: ConfigDict) -> ConfigDict:
-  carrier = _Carrier(config.sync.revision, int)
-  del config.sync['revision']
+  carrier = _Carrier(config.sync.tensors, str)
+  del config.sync['tensors']
   # The copy of a reference keeps its formula when the user assigns to the field.
   carrier.shipped = {k: copy.copy(x) for k, x in _fields(config) if k in OWNED}
-  config.sync['revision'] = carrier
+  config.sync['tensors'] = carrier
   return config
 
 
 def with_values(
   get_config: Callable[[], ConfigDict],
 ) -> Callable[[], ConfigDict]:
-  """Like `with_history`, for a shipped config that no release has changed."""
+  """Decorates a shipped config. It has no effect in a copy of the file."""
   if not _is_shipped(get_config):
     return get_config
   return functools.wraps(get_config)(lambda: _remembered(get_config()))
 
 
+def with_history(
+  get_config: Callable[[], ConfigDict],
+) -> Callable[[], ConfigDict]:
+  """Like `with_values`, and marks the RoPE base."""
+  if not _is_shipped(get_config):
+    return get_config
+
+  @functools.wraps(get_config)
+  def decorated() -> ConfigDict:
+    config = get_config()
+    if 'rope_theta' in config.model:
+      field = _Field(config.model.rope_theta, float)
+      field.is_shipped = True
+      del config.model['rope_theta']
+      config.model['rope_theta'] = field
+    return _remembered(config)
+
+  return decorated
+
+
 def unchanged(config: ConfigDict) -> set[str]:
   """Returns the settings that still have the values of a shipped config."""
   fields = dict(_fields(config))
-  shipped = getattr(fields.get('sync.revision'), 'shipped', {})
+  shipped = getattr(fields.get('sync.tensors'), 'shipped', {})
   return {k for k, x in shipped.items() if _value(x) == _value(fields.get(k))}
+
+
+def as_stored(
+  config: ConfigDict, flags: Set[str], workdir: pathlib.Path | None
+) -> dict[str, Value]:
+  """Returns the shipped values that were different when a stored run began."""
+  if workdir is None:
+    return {}
+  try:
+    run = serialization.load(workdir)
+  except (UserError, OSError):  # The run is new, or a later check refuses it.
+    return {}
+  values = {path: config[path] for path in unchanged(config) - flags}
+  return migrations.as_shipped_then(values, schema.as_given(run), run.migrated)
 
 
 def without_formulas(config: ConfigDict) -> ConfigDict:
@@ -134,51 +138,6 @@ def without_formulas(config: ConfigDict) -> ConfigDict:
   return made
 
 
-def _history(name: str, config: ConfigDict) -> Iterator[Revised]:
-  for revision, values in _EARLIER.get(name, {}).items():
-    for path, earlier in values.items():
-      yield Revised(path, config[path], earlier, revision)
-
-
-def _mark(config: ConfigDict, path: str, change: Revised | None = None) -> None:
-  prefix, _, name = path.rpartition('.')
-  section = config[prefix] if prefix else config
-  field = _Field(section[name], section.get_type(name))
-  field.revised = change
-  field.is_shipped = True
-  del section[name]
-  section[name] = field
-
-
-def with_history(
-  get_config: Callable[[], ConfigDict],
-) -> Callable[[], ConfigDict]:
-  """Decorates a shipped config. It has no effect in a copy of the file."""
-  if not _is_shipped(get_config):
-    return get_config
-  file = pathlib.Path(get_config.__code__.co_filename).resolve()
-
-  @functools.wraps(get_config)
-  def decorated() -> ConfigDict:
-    config = get_config()
-    for change in _history(file.stem, config):
-      _mark(config, change.path, change)
-    if 'rope_theta' in config.model:
-      _mark(config, 'model.rope_theta')
-    return _remembered(config)
-
-  return decorated
-
-
-def revised(config: ConfigDict) -> Iterator[Revised]:
-  """Yields the changed settings that the user has left as they were shipped."""
-  for _, field in config.items(preserve_field_references=True):
-    if isinstance(field, ConfigDict):
-      yield from revised(field)
-    elif isinstance(field, _Field) and field.revised:
-      yield field.revised
-
-
 def has_shipped_rope_base(config: ConfigDict) -> bool:
   """Returns whether the user has left a shipped config's RoPE base unchanged."""
   model = config.get('model')
@@ -186,19 +145,3 @@ def has_shipped_rope_base(config: ConfigDict) -> bool:
     return False
   field = dict(model.items(preserve_field_references=True)).get('rope_theta')
   return isinstance(field, _Field) and field.is_shipped
-
-
-def kept(changes: Iterable[Revised], stored: RunConfig) -> list[Revised]:
-  """Returns the changes that must be undone to resume the stored run.
-
-  A run from after a change has the earlier value by the user's choice, unless
-  the setting was not set at all.
-  """
-  began = 0 if 'sync.revision' in stored.given else stored.sync.revision
-  values = schema.as_given(stored)
-  return [
-    x
-    for x in changes
-    if values[x.path] == x.earlier
-    and (began <= x.revision or x.earlier is None)
-  ]

@@ -23,11 +23,10 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
       warn(*unused.warning(['chaos_speedup'], 'without a trace in chaos'))
     flat['chaos_speedup'] = 0.0
     return []
-  keeps_indices = flat['sync.revision'] not in range(settings.OWN_DATA)
   try:
     peak, wanted = (
       1 + max(x.island for x in trace.load(path, keeps_indices=keeps))
-      for keeps in (False, keeps_indices)
+      for keeps in (False, True)
     )
   except UserError as e:
     return list(e.problems)
@@ -38,7 +37,7 @@ def apply(flat: Flat, warn: Callable[[str], None]) -> list[Problem]:
       return [Problem('chaos', got, f'at most {most:,}', fix)]
     flat['sync.islands_max'] = max(min(wanted, most), flat['islands'])
   limit = max(flat['sync.islands_max'], flat['islands'])
-  if keeps_indices and limit < wanted and trace.reassigned(path, limit):
+  if limit < wanted and trace.reassigned(path, limit):
     fix = 'sync.islands_max'
     if wanted > flat['sync.limits.islands_max']:
       fix += ' and sync.limits.islands_max'

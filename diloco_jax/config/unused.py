@@ -1,7 +1,7 @@
 """Finds settings that the runtime or other settings keep from taking effect.
 
-Each setting declares its `runtimes` and what it `needs`. Version 0.1.0 accepted
-most of these combinations, so only those of the inner optimizer are errors.
+Each setting declares its `runtimes` and what it `needs`. An unused setting of the
+inner optimizer is an error, and any other gets a warning.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,7 +22,6 @@ APPLIED = (
   'data.stall_s',
   'data.first_shards',
   'data.epochs',
-  'data.reader',
   'data.skip_unusable',
   'data.skip_steps',
 )
@@ -96,8 +95,6 @@ def _undeclared(run: RunConfig) -> dict[str, str]:
   for name in ('grace_gamma', 'grace_steps_min', 'grace_steps_max'):
     if getattr(sync, name) and sync.mode != settings.FREE:
       needs[f'sync.{name}'] = 'sync.block=false and sync.round_members=all'
-  if sync.revision < settings.QUORUM_PACE:
-    needs['sync.pace'] = f'sync.revision={settings.QUORUM_PACE}'
   if run.metrics.eval_every_s and run.metrics.eval_every_steps:
     needs['metrics.eval_every_s'] = 'metrics.eval_every_steps=0'
   is_known = not is_path(run.task) and 'data.path' not in run.launch.unequal

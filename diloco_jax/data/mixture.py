@@ -131,7 +131,7 @@ class _Reader:
 
 
 class TrainingBatches(samples.Batches):
-  """Batches {'tokens': [B, S + 1] int32} in the order of `data.reader=2`.
+  """Batches {'tokens': [B, S + 1] int32} in the order of `data.order`.
 
   With chat data, they have the form of `chat_rows.batch`.
 

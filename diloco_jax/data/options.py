@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import readers
 from diloco_jax.options import ADJUSTABLE
 from diloco_jax.options import CHANGEABLE
 from diloco_jax.options import COUNT
@@ -22,13 +23,7 @@ from diloco_jax.options import setting
 SOURCE_SETTINGS = ('field', 'eval_path', 'split', 'limit', 'token_dtype')
 # As `eval_path`: nothing is trained on, and no part of a file is split off.
 EVERYTHING = ':all'
-_CORPUS = 'data.path or data.mixture, and data.reader!=1'
-# From this `data.reader`, the folders of other frameworks are recognized, and
-# `data.end_token` is appended to documents.
-KNOWS_LAYOUTS = 3
-# From this one, a stray quote in a .tsv file is part of the text.
-KEEPS_STRAY_QUOTES = 4
-NEWEST_READER = KEEPS_STRAY_QUOTES
+_CORPUS = 'data.path or data.mixture'
 _TOKEN_DTYPES = ('', 'uint8', 'uint16', 'uint32', 'int32', 'int64')
 
 _SKIP_STEPS = (
@@ -57,14 +52,12 @@ class DataOptions:
     "Several sources in place of data.path, as in '3 web/, 1 code/ "
     "field=content'. Commas or line breaks separate the sources.",
     scope=ISLAND,
-    released='',
   )
   eval_path: str = setting(
     '',
     'The held-out data. If empty, the validation or test files in data.path, '
     'or else a part of its documents.',
     scope=ISLAND,
-    released='',
     needs=_CORPUS,
   )
   field: str = setting(
@@ -72,21 +65,18 @@ class DataOptions:
     'The field or column that holds the text or the messages, in any letter '
     'case, or QUESTION+ANSWER. If empty, `text` or the fields of chat data.',
     scope=ISLAND,
-    released='',
     needs=_CORPUS,
   )
   split: str = setting(
     '',
     'The split of the corpus to train on. If empty, `train`.',
     scope=ISLAND,
-    released='',
     needs=_CORPUS,
   )
   limit: int = setting(
     0,
     'The number of training documents to read; 0 reads all.',
     scope=ISLAND,
-    released=0,
     needs=_CORPUS,
   )
   token_dtype: str = setting(
@@ -95,7 +85,6 @@ class DataOptions:
     'is inferred.',
     _TOKEN_DTYPES,
     scope=ISLAND,
-    released='',
     needs=_CORPUS,
   )
   cache_dir: str = setting(
@@ -103,7 +92,6 @@ class DataOptions:
     'The folder of the token cache. If empty, diloco_jax in the cache folder '
     'of the user.',
     scope=ISLAND,
-    released='',
     needs=_CORPUS,
   )
   cache_gib: float = setting(
@@ -111,15 +99,11 @@ class DataOptions:
     'The disk space in GiB for local copies of remote token shards.',
     POSITIVE,
     scope=ISLAND,
-    released=16.0,
   )
   reader: int = setting(
-    NEWEST_READER,
-    'The version of the file formats, held-out split and sample order. A run '
-    'resumes with its own.',
-    (1, 2, KNOWS_LAYOUTS, KEEPS_STRAY_QUOTES),
-    fallback=NEWEST_READER,
-    released=1,
+    readers.NEWEST,
+    'The version of the file formats, held-out split and sample order.',
+    is_recorded=True,
   )
   tokenizer: str = setting(
     '',
@@ -144,27 +128,23 @@ class DataOptions:
     needs='data.workers',
     runtimes='not virtual',
   )
-  first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
-  skip_steps: int = setting(0, _SKIP_STEPS, released=0, needs='branch_from')
+  first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE)
+  skip_steps: int = setting(0, _SKIP_STEPS, needs='branch_from')
   mask_documents: bool = setting(
     False,
     'Keep tokens from attending to other documents in their sequence.',
-    released=False,
   )
   end_token: int = setting(
     -1,
     "The id of the token that ends a document; -1 means the tokenizer's "
     'end-of-text token.',
     OFF_OR_COUNT,
-    released=-1,
-    needs='data.mask_documents or data.reader=3 or data.reader=4, and '
-    'data.mask_documents or data.path or data.mixture',
+    needs='data.mask_documents or data.path or data.mixture',
   )
   chat_template: str = setting(
     '',
     'The template of chat data: chatml, a Jinja file, a model folder, hf:NAME or the '
     "text itself. If empty, the tokenizer's.",
-    released='',
   )
   skip_unusable: bool = setting(
     False,
@@ -172,14 +152,17 @@ class DataOptions:
     'malformed tool calls or with answers that the template drops.',
     scope=ADJUSTABLE,
     fallback=False,
-    released=True,
   )
   epochs: float = setting(
     0.0,
     "Passes over each site's data. If set, it replaces `steps`.",
     scope=CHANGEABLE,
-    released=0.0,
   )
+
+  @property
+  def reading(self) -> readers.Reading:
+    """How the run turns files into tokens."""
+    return readers.of(self.reader)
 
 
 class Source(NamedTuple):
@@ -338,5 +321,5 @@ class ImageOptions:
     needs='data.workers',
     runtimes='not virtual',
   )
-  first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE, released=0)
-  skip_steps: int = setting(0, _SKIP_STEPS, released=0, needs='branch_from')
+  first_shards: int = setting(0, _FIRST_SHARDS, scope=ADJUSTABLE)
+  skip_steps: int = setting(0, _SKIP_STEPS, needs='branch_from')

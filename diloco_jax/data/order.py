@@ -6,7 +6,7 @@ blocks and shuffles the windows within each group. An island therefore needs
 only a few blocks at a time, and shares only the two at the ends of its part.
 
 Stored positions refer to this order, so a change to it, including its
-constants, needs a new value of `data.reader`.
+constants, needs a new reader in `migrations.readers`.
 """
 
 from collections.abc import Iterator

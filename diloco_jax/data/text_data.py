@@ -7,7 +7,6 @@ import hashlib
 import numpy as np
 
 from diloco_jax.data import corpus
-from diloco_jax.data import corpus_v1
 from diloco_jax.data import mixture
 from diloco_jax.data import options as options_lib
 from diloco_jax.data import order
@@ -22,6 +21,7 @@ from diloco_jax.data.token_cache import chat_building
 from diloco_jax.data.token_cache import damage
 from diloco_jax.data.token_cache import folders
 from diloco_jax.fs import locations
+from diloco_jax.migrations import whole_corpus
 
 LOST_SHARE_MAX = 0.1  # Of the conversations, before a warning.
 
@@ -58,7 +58,7 @@ def source_warnings(
 class TextData:
   """Prepares the sources on first use, and makes batches of their tokens.
 
-  The default corpus and `data.reader=1` are read whole and shuffled globally.
+  The default corpus, and the text of a run of version 0.1.0, are read whole and shuffled globally.
   All other sources go through the token cache.
   """
 
@@ -71,8 +71,8 @@ class TextData:
     self._vocab = vocab
     self._sources = options_lib.sources(options)
     self._trained = [x for x in self._sources if x.weight]
-    self._is_whole = options.reader == 1 or not (
-      options.path or options.mixture
+    self._is_whole = not (
+      options.reading.uses_token_cache and (options.path or options.mixture)
     )
     self._manifests: dict[str, token_cache.Manifest] = {}
     self._streams: dict[tuple[str, str], token_stream.TokenStream] = {}
@@ -227,8 +227,9 @@ class TextData:
     return mixture.held_out([self._part(x, TEST) for x in chosen], self.options)
 
   def _whole(self) -> corpus.Corpus:
-    load = corpus_v1.load if self.options.path else corpus.load
-    return load(self.options.path, self.options.tokenizer)
+    if self.options.path:
+      return whole_corpus.load(self.options.path, self.options.tokenizer)
+    return corpus.default(self.options.tokenizer)
 
   def _manifest(
     self,

@@ -162,7 +162,7 @@ def is_bytes(path: str) -> bool:
 def of_data(data: options.DataOptions) -> Tokenizer:
   """Returns the tokenizer of these settings, with the end token that they name."""
   known = load(data.tokenizer)
-  if data.end_token < 0 or data.reader < options.KNOWS_LAYOUTS:
+  if data.end_token < 0 or not data.reading.appends_end_token:
     return known
   # The mask may also end documents at a token within the text, such as a newline.
   lacks_end = known.end is None and not is_bytes(data.tokenizer)

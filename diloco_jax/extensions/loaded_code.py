@@ -15,8 +15,8 @@ import types
 
 import numpy as np
 
-from diloco_jax import moved
 from diloco_jax.extensions import blame
+from diloco_jax.migrations import modules
 
 _PLAIN = (bool, int, float, complex, str, bytes, range, type(None), np.dtype)
 _IGNORED = ('__doc__', '__module__', '__firstlineno__', '__slotnames__')
@@ -78,7 +78,7 @@ def _parts(value: object, with_mutable: bool) -> Iterator[object]:
     yield value.__bases__
     yield from (x for x in vars(value).items() if x[0] not in _IGNORED)
   elif isinstance(value, (type, types.ModuleType, types.BuiltinFunctionType)):
-    yield moved.name_in_0_8(value.__name__)
+    yield modules.name_in_0_8(value.__name__)
   elif isinstance(value, property):
     yield value.fget
   elif isinstance(value, frozenset):

@@ -35,7 +35,6 @@ from diloco_jax.island.download_progress import DownloadProgress
 from diloco_jax.island.driver import IslandDriver
 from diloco_jax.island.driver import Journal
 from diloco_jax.island.driver import NoJournal
-from diloco_jax.island.event_thread import WAIT_S as WAIT_S
 from diloco_jax.island.event_thread import EventThread
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inflight import Mark
@@ -45,8 +44,6 @@ from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.state_copies import StateCopies
 from diloco_jax.island.step_log import StepLog
-from diloco_jax.island.timeouts import GOODBYE_S as GOODBYE_S
-from diloco_jax.island.timeouts import LAST_SAVE_S as LAST_SAVE_S
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
@@ -561,10 +558,6 @@ class Island:
     After joining: what to go on with, if `entry` is a checkpoint or a peer.
     """
     return self._inner.value
-
-  def place_extra(self, like: Any) -> None:
-    """Put `extra` where the arrays of `like` are."""
-    self._inner.place(like)
 
   @property
   def global_step(self) -> int:

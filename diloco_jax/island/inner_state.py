@@ -139,7 +139,6 @@ class InnerState:
     value: Any,
     keeper: Keeper | None,
     peers: group.Peers = group.ALONE,
-    narrows: bool = False,
     view: Callable[[PyTree], PyTree] = lambda x: x,
     needs_model_state: bool = False,
   ):
@@ -149,7 +148,6 @@ class InnerState:
       value: a pytree; None: this training loop hands none over.
       keeper: of checkpoints; None: none are written.
       peers: the other processes of the island.
-      narrows: Whether large moments travel in bfloat16.
       view: Converts later values to the form of the first.
       needs_model_state: The value is a `Trainer.extra`, of which a peer sends
         only the model state if the whole would take too long.
@@ -166,7 +164,6 @@ class InnerState:
     self._skipped = False  # the last checkpoint
     self._keeper = keeper
     self._peers = peers
-    self._narrows = narrows
     self._view = view
     self._room: futures.Future[Host] | None = None  # For the next copy.
 
@@ -187,8 +184,7 @@ class InnerState:
       self._keeper.warm_up(params, value)
 
   def _sent_specs(self, tree: PyTree) -> dict[str, named.Spec]:
-    specs = named.specs(tree)
-    return _narrowed(specs) if self._narrows else specs
+    return _narrowed(named.specs(tree))
 
   def size(self, *, can_restart: bool) -> m.StateSize:
     """Returns what a peer would send.

@@ -29,17 +29,6 @@ from diloco_jax.launch.cloud.commands import BUILD
 from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
 
-# The names that version 0.1.0 defined here.
-GONE = slices.GONE
-PYTHON = services.PYTHON
-Shell = gcloud.Shell
-UNIT = services.UNIT
-UV = services.UV
-WHEEL = services.WHEEL
-install = services.install
-parse = options_lib.parse
-start = services.start
-
 _DIGEST = 'DIGEST'  # Stands for a digest of files that do not exist yet.
 _ERROR_LINES = 20  # Of a failed command, from which its cause is judged.
 
@@ -66,8 +55,8 @@ class Machines:
     yield commands.start_syncer()
     yield commands.syncer.ssh(
       f'until {services.listens(self._options.port)}; do '
-      f'case {services.state(UNIT)} in running) sleep 1;; exited) exit 0;; '
-      f'*) {services.log(UNIT)}; exit 2;; esac; done'
+      f'case {services.state(services.UNIT)} in running) sleep 1;; exited) exit 0;; '
+      f'*) {services.log(services.UNIT)}; exit 2;; esac; done'
     )
     yield from commands.fetch_for_islands()
 
@@ -99,26 +88,21 @@ class Machines:
 
   def is_over(self) -> str:
     """Prints something once the run is complete."""
-    code = services.state(UNIT, 'ExecMainStatus')
+    code = services.state(services.UNIT, 'ExecMainStatus')
     return self.commands.syncer.ssh(
-      f'test {services.state(UNIT)}{code} != exited0 || echo complete'
+      f'test {services.state(services.UNIT)}{code} != exited0 || echo complete'
     )
 
   def fetch(self) -> str:
     """Fetches the results."""
     return self.commands.fetch_results()
 
-  def delete_all(self) -> Iterator[str]:
-    """Deletes the slices and the syncer's machine, with the results on it."""
-    yield from map(self.delete, range(self._options.slices))
-    yield self.commands.on_syncer('delete', '--quiet')
 
-
-def launch(options: argparse.Namespace, shell: Shell) -> None:
+def launch(options: argparse.Namespace, shell: gcloud.Shell) -> None:
   """Starts the run, and replaces what is lost until the run is complete.
 
   Args:
-    options: The result of `parse`.
+    options: The result of `options.parse`.
     shell: Runs a line, like `run_line`. Several threads call it at once.
 
   Raises:
@@ -174,7 +158,7 @@ def script(options: argparse.Namespace) -> Iterator[str]:
   for index in range(options.slices):
     yield f'# Island {index}, in parallel with the others and {every}.'
     yield machines.state(index)
-    yield f'# If its slice is {", ".join(GONE)}:'
+    yield f'# If its slice is {", ".join(slices.GONE)}:'
     yield machines.delete(index)
     yield '# If it has no slice:'
     yield machines.create(index)
@@ -221,7 +205,7 @@ def run_line(line: str) -> str:
 
 def main(words: Sequence[str] | None = None) -> int:
   """Runs a command line, and returns the exit code."""
-  options = parse(words)
+  options = options_lib.parse(words)
   try:
     if options.delete:
       cleanup.delete_run(options, run_line)

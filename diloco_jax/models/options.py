@@ -56,88 +56,69 @@ class ModelOptions:
     False, 'Compile one layer and scan over the depth.', scope=ISLAND
   )
   kv_heads: int = setting(
-    0, 'Key-value heads, a divisor of heads; 0 means heads.', released=0
+    0, 'Key-value heads, a divisor of heads; 0 means heads.'
   )
-  head_size: int = setting(
-    0, 'Features per head, even; 0 means width / heads.', released=0
-  )
+  head_size: int = setting(0, 'Features per head, even; 0 means width / heads.')
   mlp_size: int = setting(
-    0, 'Features of the gated MLP; 0 means width * mlp_ratio.', released=0
+    0, 'Features of the gated MLP; 0 means width * mlp_ratio.'
   )
-  norm_eps: float = setting(
-    1e-6, 'Epsilon of RMSNorm.', POSITIVE, released=1e-6
-  )
+  norm_eps: float = setting(1e-6, 'Epsilon of RMSNorm.', POSITIVE)
   embedding_scale: float = setting(
     0.0,
     'Scale of the input embeddings; 0 means sqrt(width) if tied, else 1.',
-    released=0.0,
   )
-  qkv_bias: bool = setting(
-    False, 'Add biases to queries, keys and values.', released=False
-  )
-  output_bias: bool = setting(
-    False, 'Add a bias to the attention output.', released=False
-  )
+  qkv_bias: bool = setting(False, 'Add biases to queries, keys and values.')
+  output_bias: bool = setting(False, 'Add a bias to the attention output.')
   rope_factor: float = setting(
-    1.0, 'Llama 3 RoPE scaling factor; 1 disables it.', POSITIVE, released=1.0
+    1.0, 'Llama 3 RoPE scaling factor; 1 disables it.', POSITIVE
   )
   rope_low_freq_factor: float = setting(
     1.0,
     'Frequencies with fewer turns in rope_original_length are fully scaled.',
-    released=1.0,
   )
   rope_high_freq_factor: float = setting(
     4.0,
     'Frequencies with more turns in rope_original_length are not scaled.',
-    released=4.0,
   )
   rope_original_length: int = setting(
     8192,
     'Context length in tokens before RoPE scaling.',
     POSITIVE,
-    released=8192,
   )
   nope_interval: int = setting(
     0,
     'Every layer whose number, counted from 1, this divides has no RoPE, as in '
     'SmolLM3; 0 means none.',
-    released=0,
   )
   gemma_layers: bool = setting(
     False,
     'Use GELU, norms after attention and the MLP, and gains of 1 + scale.',
-    released=False,
   )
   window: int = setting(
     0,
     'Positions that a sliding-window layer attends to; 0 means all.',
-    released=0,
   )
   global_interval: int = setting(
     0,
     'Every layer whose number this divides has no window.',
-    released=0,
     needs='model.window',
   )
   window_rope_theta: float = setting(
     0.0,
     'The unscaled RoPE base of layers with a window; 0 treats all alike.',
-    released=0.0,
     needs='model.window',
   )
   rope_linear_factor: float = setting(
-    1.0, 'Divides the positions in RoPE.', POSITIVE, released=1.0
+    1.0, 'Divides the positions in RoPE.', POSITIVE
   )
   query_size: float = setting(
     0.0,
     'Attention scores are divided by its root; 0 means the head size.',
-    released=0.0,
   )
   init_std: float = setting(
     0.0,
     'Standard deviation of all initial matrices and embeddings; 0 scales each by '
     'its shape and the depth.',
-    released=0.0,
   )
   # These four change only the rounding, so stored runs get the defaults.
   attention: str = setting(
@@ -145,14 +126,12 @@ class ModelOptions:
     'The attention kernel; auto takes a fused one where it can run.',
     KERNELS,
     scope=ISLAND,
-    released=AUTO,
   )
   splash_block: int = setting(
     512,
     'Largest tile of splash attention in positions.',
     (128, 256, 512, 1024, 2048),
     scope=ISLAND,
-    released=512,
   )
   remat_policy: str = setting(
     'input',
@@ -160,7 +139,6 @@ class ModelOptions:
     'attention, or also the outputs of its matrix products.',
     ('input', 'attention', 'matmuls'),
     scope=ISLAND,
-    released='input',
     needs='model.remat',
   )
   loss_chunk: int = setting(
@@ -169,7 +147,6 @@ class ModelOptions:
     '128 MiB but at least 1,024, and -1 means all.',
     OFF_OR_COUNT,
     scope=ISLAND,
-    released=0,
   )
 
   def rotates(self, layer: int) -> bool:
@@ -218,19 +195,15 @@ LORA_TARGETS = {
 class LoraOptions:
   """Low-rank adapters, which are trained in place of the model in init_from."""
 
-  rank: int = setting(
-    0, 'Rank of the adapters; 0 trains the whole model.', released=0
-  )
+  rank: int = setting(0, 'Rank of the adapters; 0 trains the whole model.')
   alpha: float = setting(
     0.0,
     'The adapters are scaled by alpha / rank; 0 means twice the rank.',
-    released=0.0,
     needs='lora.rank',
   )
   targets: str = setting(
     'all',
     f'The matrices that get an adapter: all, or some of {",".join(LORA_TARGETS)}.',
-    released='all',
     needs='lora.rank',
   )
   base_dtype: str = setting(
@@ -238,20 +211,17 @@ class LoraOptions:
     'How the frozen model is held. auto takes bfloat16 if the checkpoint has '
     'that type, and otherwise float32.',
     ('auto', 'float32', 'bfloat16'),
-    released='auto',
     needs='lora.rank',
   )
   tokens: str = setting(
     'auto',
     'Ids of the tokens whose embeddings are trained too, with commas. auto finds '
     "the chat template's untrained tokens.",
-    released='auto',
     needs='lora.rank',
   )
   adapter: str = setting(
     '',
     'A PEFT adapter of init_from to continue.',
-    released='',
     needs='lora.rank',
   )
 

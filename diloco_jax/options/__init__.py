@@ -91,11 +91,11 @@ class Setting(NamedTuple):
   scope: str
   derived: str
   fallback: Value
-  released: Value
   kind: type = object  # Filled in from the annotation of the field.
   needs: tuple[str, ...] = ()
   runtimes: str = ''
   everywhere: Value = None
+  is_recorded: bool = False
 
   def acts_on(self, runtime: str) -> bool:
     """Returns whether it has an effect with this value of `launch.runtime`."""
@@ -113,7 +113,7 @@ def setting(
   scope: str = '',
   derived: str = '',
   fallback: Value = None,
-  released: Value = None,
+  is_recorded: bool = False,
   needs: str = '',
   runtimes: str = '',
   everywhere: Value = None,
@@ -130,9 +130,8 @@ def setting(
       configuration then holds a placeholder instead of `default`.
     fallback: Like `derived`, for a constant. A resumed run keeps its recorded
       value of both kinds unless the user has set one.
-    released: For a setting added after version 0.1.0, the value that reproduces
-      that version. Stored runs that lack the setting get this value, and it
-      does not enter the configuration hash.
+    is_recorded: Whether only a stored run has another value than the default. A
+      user cannot set it, and a resume keeps it.
     needs: What other settings must be for this one to take effect, as in
       `a or b=x, and c!=y`. A bare name must be nonzero or nonempty.
     runtimes: The runtimes on which it has an effect: `all`, `a, b` or `not a`.
@@ -141,11 +140,9 @@ def setting(
   """
   plain = not derived and fallback is None
   value = default if plain and isinstance(default, Value) else None
-  declared = Setting(value, text, allowed, scope, derived, fallback, released)
-  declared = declared._replace(runtimes=runtimes, everywhere=everywhere)
+  declared = Setting(value, text, allowed, scope, derived, fallback)._replace(
+    runtimes=runtimes, everywhere=everywhere, is_recorded=is_recorded
+  )
   if needs:
     declared = declared._replace(needs=tuple(needs.split(', and ')))
-  metadata: dict[str, object] = {'setting': declared}
-  if released is not None and released == default:
-    metadata['added'] = True  # As `protocol.immutable.added` does for limits.
-  return dataclasses.field(default=default, metadata=metadata)
+  return dataclasses.field(default=default, metadata={'setting': declared})

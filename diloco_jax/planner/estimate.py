@@ -28,7 +28,6 @@ from diloco_jax.planner import virtual_memory
 from diloco_jax.planner import virtual_time
 from diloco_jax.planner.tpu_compiler import Compiled
 from diloco_jax.protocol import payload_sizes
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import kernels
@@ -324,7 +323,7 @@ def _with_exchange(
 ) -> Plan:
   """Adds the costs of merging and of joining."""
   run = planned.run
-  state = InnerState(trainer.carry[1:], None, narrows=True)
+  state = InnerState(trainer.carry[1:], None)
   state_bytes = 4 * state.size(can_restart=True).whole
   sends_differences = A.quantizes(methods.download(run))
   return dataclasses.replace(
@@ -342,7 +341,7 @@ def _with_exchange(
 
 
 def _merges_in_pieces(run: RunConfig) -> bool:
-  return run.sync.revision >= CATCH_UP and run.sync.merge in outer.MERGE_RULES
+  return run.sync.merge in outer.MERGE_RULES
 
 
 def _merges_packed(run: RunConfig) -> bool:
@@ -352,17 +351,13 @@ def _merges_packed(run: RunConfig) -> bool:
 def _merge_flops(run: RunConfig, partition: A.Partition) -> int:
   if run.sync.merge != outer.ISOTROPIC:
     return 0
-  shapes, stacked = partition.shapes, partition.stacked
-  if partition.tensors:
-    return sum(
-      isotropic.cost(shapes[k], x) for k, x in partition.tensors.items()
-    )
-  return sum(isotropic.flops(x, name in stacked) for name, x in shapes.items())
+  shapes = partition.shapes
+  return sum(isotropic.cost(shapes[k], x) for k, x in partition.tensors.items())
 
 
 def _merge_serial_flops(run: RunConfig, partition: A.Partition) -> int:
   """Sums the longest decomposition of each fragment, as they merge in turn."""
-  if run.sync.merge != outer.ISOTROPIC or not partition.tensors:
+  if run.sync.merge != outer.ISOTROPIC:
     return 0
   return sum(
     max(
@@ -655,8 +650,7 @@ def _syncer_parts(
   snapshot = _bytes(every) + outer
   if A.quantizes(methods.download(run)):
     snapshot += _bytes(every)
-    if run.sync.revision >= CATCH_UP:
-      download *= payload_sizes.history_length(download / _bytes(every))
+    download *= payload_sizes.history_length(download / _bytes(every))
     download += _bytes(every)  # whole, for those that are far behind
   elif run.sync.download == 'f32':
     download = 0  # They are views of the parameters.

@@ -161,7 +161,7 @@ def _keeping_up(plan: Plan) -> Iterator[str]:
     assert packed is not None
     yield (
       f'  {packed.merging:>10.0%}  if the syncer need not decode: with a built-in'
-      ' sync.merge, 4-bit uploads and sync.revision 4'
+      ' sync.merge and 4-bit uploads'
     )
   saving = keeping_up.snapshot_cores(plan)
   snapshots = ', and a core for the snapshots of each shard' if saving else ''

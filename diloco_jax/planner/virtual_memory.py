@@ -73,7 +73,7 @@ def groups(run: RunConfig, devices: int) -> tuple[int, int]:
 def _stays(run: RunConfig) -> Sequence[trace.Stay]:
   if not run.follows_trace:
     return [trace.Stay(0.0, math.inf, k) for k in range(run.island_count)]
-  return trace.load(run.chaos, run.chaos_speedup, run.places, run.keeps_indices)
+  return trace.load(run.chaos, run.chaos_speedup, run.places)
 
 
 def islands(run: RunConfig, groups: int = 1) -> int:

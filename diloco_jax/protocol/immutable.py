@@ -40,9 +40,6 @@ class Record:
     """The same record with some fields changed."""
     return replaced(self, fields)
 
-  def _nest(self, values: dict[str, object]) -> None:
-    """Lets a subclass move values with other names into its own fields."""
-
   def __setattr__(self, name: str, value: Any) -> None:
     raise AttributeError(f'{type(self).__name__} is frozen: {name}')
 
@@ -66,11 +63,7 @@ def replaced(record: T, fields: dict[str, Any]) -> T:
   values = known | fields
   # Copies and attribute reads are faster than with the instance's own dictionary.
   _set(changed, '__dict__', values)
-  if len(values) != len(known):
-    record._nest(values)
-    assert len(values) == len(known), (
-      f'{type(record).__name__}: {fields.keys()}'
-    )
+  assert len(values) == len(known), f'{type(record).__name__}: {fields.keys()}'
   return changed
 
 
@@ -80,14 +73,11 @@ ADDED = 'added'  # Key in the metadata of a field.
 
 
 def added(default: C) -> C:
-  """Declares a field that the first release's records do not have.
-
-  The field is left out of messages, tapes and replay digests while it has its
-  default, and a record without it is read as having the default.
+  """Declares a field that messages and event logs omit while it has its default.
 
   Args:
-    default: The value that reproduces the behaviour without the field. It must
-      never change.
+    default: The value of the field in a record that lacks it. Stored logs rely on
+      it, so it must never change.
   """
   return dataclasses.field(default=default, metadata={ADDED: True})
 

@@ -120,10 +120,10 @@ class Progress(NamedTuple):
     return Progress(max(self.step, other.step), fraction)
 
 
-# A field declared with `frozen.added` needs no new version if only a new setting
-# makes it differ from its default: that setting changes the configuration's
-# hash, and the syncer refuses an island whose hash differs from its own.
-PROTOCOL_VERSION = 3
+# The version of the messages and of the rules. It rises with every change after which
+# an event log would replay differently. Each log records it, and a syncer refuses an
+# island that has another one.
+PROTOCOL_VERSION = 4
 # In `Superseded`: the island has no successor, and should join again.
 FORGOTTEN = 2**31 - 1
 
@@ -203,8 +203,8 @@ class Hello:
   makes_start: bool = added(False)  # It may have the initial parameters.
   state_size: StateSize | None = added(None)
   sources: Sources | None = added(None)
-  # One for each weight of `sources`. From revision 9, an island that borrows
-  # undeclared data sends a key of its sampled rows, or UNKNOWN_SOURCE.
+  # One for each weight of `sources`. An island that borrows undeclared data
+  # sends a key of its sampled rows, or UNKNOWN_SOURCE.
   source_keys: tuple[str, ...] = added(())
 
 

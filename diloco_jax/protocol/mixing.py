@@ -75,7 +75,7 @@ class Origin(NamedTuple):
 
   sources: m.Sources
   earlier: tuple[m.Mixture, ...] = ()
-  keys: tuple[str, ...] = ()  # Of the sources; unknown before revision 5.
+  keys: tuple[str, ...] = ()  # Of the sources, if they are known.
   carried: Positions = ()
 
   def positions(self, shuffle: int, samples: Sequence[int]) -> Positions:

@@ -199,10 +199,6 @@ class Ledger(NamedTuple):
     free = [x for x in self.pool_of(key) if x.is_open]
     return min(free, key=lambda x: x.lane != island, default=NO_LANE)
 
-  def rest_of(self, lane: int) -> m.SampleRange:
-    """What follows everything that was leased of a lane without an island."""
-    return next(x for x in self.pool if x.lane == lane and x.is_open)
-
 
 def untouched(lanes: int) -> Ledger:
   """The ledger before the first island."""

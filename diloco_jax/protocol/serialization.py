@@ -6,8 +6,7 @@ type raises MalformedError. Nothing but the classes in `messages.MESSAGES` can
 be made.
 
 The one exception is a field declared with `frozen.added`: it is written only
-when it differs from its default, and may be missing. Records and digests from
-before the field existed therefore stay valid.
+when it differs from its default, and may be missing.
 """
 
 from collections.abc import Callable, Mapping

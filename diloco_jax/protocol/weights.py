@@ -25,7 +25,6 @@ def by_length(
   lengths: Sequence[float],
   *,
   averages: bool,
-  continuous: bool = False,
 ) -> tuple[list[float], float]:
   """Corrects `token_weight` for contributions of unequal length.
 
@@ -33,23 +32,21 @@ def by_length(
   noisier, so its weight falls with its length. A short one is discounted
   twice in a mean, by its weight and by its norm, and shortens the outer step.
   The square root of both effects is undone, except for RDA, which normalizes
-  each contribution and then overshoots.
+  each contribution and then overshoots. The corrections set in gradually, between
+  the factors `UNEQUAL` and `UNEQUAL**2`.
 
   Args:
     weights: The `token_weight` of each contribution.
     lengths: Its steps, relative to those of the islands that set the pace.
     averages: Whether the merge rule begins with the weighted mean.
-    continuous: Whether the corrections set in gradually, between the factors
-      `UNEQUAL` and `UNEQUAL**2`.
 
   Returns:
     The weights, and a factor for the merged pseudo-gradient.
   """
   short = [x if averages and x * UNEQUAL < 1 else 1.0 for x in lengths]
   long = [x * x if x > UNEQUAL else 1.0 for x in lengths]
-  if continuous:
-    short = [min(1.0, max(x, (x * UNEQUAL) ** 2)) for x in short]
-    long = [max(1.0, min(x, (x / UNEQUAL**2) ** 2)) for x in long]
+  short = [min(1.0, max(x, (x * UNEQUAL) ** 2)) for x in short]
+  long = [max(1.0, min(x, (x / UNEQUAL**2) ** 2)) for x in long]
   new = [
     w / (math.sqrt(x) * y) for w, x, y in zip(weights, short, long, strict=True)
   ]

@@ -19,6 +19,7 @@ from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
+from diloco_jax.migrations import script_checkpoints
 from diloco_jax.pretrained import architecture
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -29,7 +30,6 @@ from diloco_jax.runs.corpus import island_data
 from diloco_jax.runs.directory import code
 from diloco_jax.runs.directory import task_object
 from diloco_jax.runs.saved_models import model_state
-from diloco_jax.runs.saved_models import script_checkpoints
 from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task

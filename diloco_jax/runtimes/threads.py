@@ -24,17 +24,14 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import inherited
 from diloco_jax.protocol.island import state as island_state
-from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
-from diloco_jax.runs.directory.results import RunResult
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
-from diloco_jax.runtimes.execution import exported as exported
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import island as island_role
 from diloco_jax.runtimes.roles.syncer import Syncer
@@ -333,30 +330,6 @@ class Threads(execution_lib.Runtime):
     own = [x.params for x in outcomes if x.reason != island_state.UNHEALTHY]
     final = assembly.with_frozen(run, task, folder, threads.final_parameters())
     return Ending(report.OK, final, own)
-
-
-def run_in_threads(
-  task: Any,
-  run: RunConfig,
-  workdir: pathlib.Path | None = None,
-  *,
-  evaluate: bool = True,
-  during: Callable[[ThreadRun], None] | None = None,
-  params: PyTree = None,
-) -> RunResult:
-  """A whole run in this process; see `RunResult`.
-
-  Args:
-    task: what is trained, one object for all.
-    run: the configuration.
-    workdir: The run directory, whose run is resumed if it holds one. None means
-      a temporary one that is removed.
-    evaluate: measure the held-out loss.
-    during: see `ThreadRun.train`.
-    params: The initial parameters, in place of those of `task.init`.
-  """
-  runtime, call = Threads(evaluate, during), execution_lib.Call()
-  return execution_lib.execute(runtime, run, task, workdir, call, params)
 
 
 @contextlib.contextmanager

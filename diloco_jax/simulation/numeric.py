@@ -19,6 +19,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer.state import Round
+from diloco_jax.pytrees import PyTree
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import residuals
 from diloco_jax.simulation.checks.coverage import Tally
@@ -90,6 +91,15 @@ class ToyTrainer:
     pass
 
   def begin(self, start: m.Start) -> None:
+    pass
+
+  def inherit(self, extra: dict[str, PyTree]) -> None:
+    self.extra = extra
+
+  def inherit_model_state(self, state: PyTree) -> None:
+    self.extra['state'] = state
+
+  def follow(self, progress: m.Progress) -> None:
     pass
 
   def step(self, params: Any, step: int) -> tuple[Any, int, float | None]:
@@ -179,7 +189,6 @@ class ToyContents(array_backend.Contents):
       merges=merges,
       islands=4,
       start=start_params,
-      revision=scenario.settings.revision,
     )
 
   def trainer(self, index: int, life: int) -> ToyTrainer:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import logs as migrations
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
@@ -47,6 +48,22 @@ def _shown(thing: Any) -> str:
   return text if len(text) <= SHOWN else f'{text[:SHOWN]}...'
 
 
+class Gap(NamedTuple):
+  """A part of a log that cannot be verified."""
+
+  begin_s: float
+  end_s: float
+  release: str = (
+    ''  # The one that can verify it, if other rules have written it.
+  )
+
+  @property
+  def cause(self) -> str:
+    if self.release:
+      return f'other rules have written it, which {self.release} replays'
+    return 'events beyond metrics.tape_replay_mb were dropped'
+
+
 class Told(NamedTuple):
   """What one tape holds."""
 
@@ -60,8 +77,7 @@ class Told(NamedTuple):
   got: list[tuple[int, m.Contribution]]
   cut: set[tuple[int, int]]  # island and incarnation of processes that died
   lines: int = 0
-  # The times from which and until which nothing could be verified.
-  gaps: tuple[tuple[float, float], ...] = ()
+  gaps: tuple[Gap, ...] = ()
   # Each file of the log, after the number of lines in the files before it.
   files: tuple[tuple[int, pathlib.Path], ...] = ()
   shards: Mapping[int, int] = {}  # The sender of each of `heard`, by its line.
@@ -176,7 +192,8 @@ class _Replay:
   """The replay of one log, file by file.
 
   Once events are missing, the state of the machine is unknown. Nothing can be
-  verified from there until another process starts in a file that has events.
+  verified from there until another process starts in a file that has events. The
+  same holds for a process with another version of the protocol.
   """
 
   def __init__(self, path: pathlib.Path):
@@ -187,7 +204,7 @@ class _Replay:
     self._machine: _Machine | None = None
     self._before: list[jsonl.Row] = []  # The decisions of all machines so far.
     self._files: list[tuple[int, pathlib.Path]] = []
-    self._gaps: list[tuple[float, float]] = []
+    self._gaps: list[Gap] = []
     self._in_gap = False
     self._ended = False
     self._now = 0.0
@@ -197,19 +214,20 @@ class _Replay:
     path, offset = segment.path, self._lines
     self._files.append((offset, path))
     if not segment.header.has_events and not self._in_gap:
-      _keep_cut(self._told, self._machine)
-      self._machine, self._in_gap = None, True
-      self._gaps.append((self._now, self._now))
+      self._begin_gap(self._now)
     if self._machine is not None:
       self._machine.path = path
     for number, line in tape_lib.parse(segment):
       self._lines, kind = offset + number, line['kind']
-      if kind == tape_records.MACHINE and segment.header.has_events:
+      is_start = kind == tape_records.MACHINE
+      if is_start and (release := _other_release(line)):
+        self._begin_gap(line['t_s'], release)
+      elif is_start and segment.header.has_events:
         _keep_cut(self._told, self._machine)
         self._machine = _begin(path, number, line, self._before)
         self._in_gap = False
       elif self._in_gap:
-        self._gaps[-1] = self._gaps[-1][0], line['t_s']
+        self._gaps[-1] = self._gaps[-1]._replace(end_s=line['t_s'])
       else:
         self._verify(path, number, line)
       if kind not in (
@@ -220,6 +238,12 @@ class _Replay:
         _keep_digest(self._told, line)
         self._before.append(line)
       self._now, self._ended = line['t_s'], kind == tape_records.CLOSED
+
+  def _begin_gap(self, now: float, release: str = '') -> None:
+    _keep_cut(self._told, self._machine)
+    if not (self._in_gap and self._gaps[-1].release == release):
+      self._gaps.append(Gap(now, now, release))
+    self._machine, self._in_gap = None, True
 
   def _verify(self, path: pathlib.Path, number: int, line: jsonl.Row) -> None:
     if self._machine is None:
@@ -247,6 +271,14 @@ class _Replay:
       gaps=tuple(self._gaps),
       files=tuple(self._files),
     )
+
+
+def _other_release(line: jsonl.Row) -> str:
+  """Names the release that replays a process, unless it had today's rules."""
+  version = migrations.protocol_version(line)
+  return (
+    '' if version == m.PROTOCOL_VERSION else migrations.release_for(version)
+  )
 
 
 def replay_tape(path: pathlib.Path) -> Told:
@@ -445,10 +477,15 @@ def main(
   began = time.monotonic()
   try:
     told = replay(workdir, killed(workdir))
-    merges = reproduce() if reproduce is not None else None
+    releases = [x.release for one in told for x in one.gaps if x.release]
+    merges = reproduce() if reproduce is not None and not releases else None
   except (DifferenceError, ValueError, OSError) as e:
     print(f'DIFFERENT {e}')  # noqa: T201
     return DIFFERENT
+  if releases and not any(x.events for x in told):
+    got = 'event logs that were written under other rules'
+    fix = f'replay them with {releases[0]}'
+    raise UserError([Problem(f'--workdir={workdir}', got, '', fix)])
   for one in told:
     is_shard = one.path.is_relative_to(RunDir(workdir).shards)
     name = one.path.relative_to(workdir) if is_shard else one.path.name
@@ -457,10 +494,10 @@ def main(
       f'{name}: {one.events} events and {one.decisions} decisions, '
       f'the same{end}'
     )
-    for begin_s, end_s in one.gaps:
+    for gap in one.gaps:
       print(  # noqa: T201
-        f'{name}: NOT VERIFIED from {begin_s:.1f} s to {end_s:.1f} s, '
-        'because events beyond metrics.tape_replay_mb were dropped'
+        f'{name}: NOT VERIFIED from {gap.begin_s:.1f} s to {gap.end_s:.1f} s, '
+        f'because {gap.cause}'
       )
   lost = sum(
     len(_lost_broadcasts(syncer, x))

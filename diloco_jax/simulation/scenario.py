@@ -7,9 +7,9 @@ from typing import Any
 from diloco_jax.chaos import plan
 from diloco_jax.chaos import trace
 from diloco_jax.chaos.plan import Fault
+from diloco_jax.migrations import logs as migrations
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.simulation.checks import liveness
@@ -50,8 +50,6 @@ class Scenario:
   @property
   def difference_ratio(self) -> float:
     """What the syncer's driver reports as `Merged.ratio`."""
-    if self.settings.revision < CATCH_UP:
-      return 1.0
     return self.network.download_ratio / self.network.whole_ratio
 
   @property
@@ -142,7 +140,7 @@ def _sources(key: str, weights: list[float]) -> m.Sources:
 def from_json(text: str) -> Scenario:
   """Raises ValueError, KeyError or TypeError where it is not one."""
   plain = json.loads(text)
-  settings = dict(plain['settings'])
+  settings = dict(migrations.settings(plain['settings']))
   settings['sizes'] = tuple(settings['sizes'])
   settings['compressible'] = tuple(settings.get('compressible', ()))
   compute = dict(plain['compute'])

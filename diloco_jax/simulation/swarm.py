@@ -97,24 +97,21 @@ def draw(seed: int, length: int = 1, default_share: float = 0.5) -> Scenario:
 
 
 def _with_pace(scenario: Scenario) -> Scenario:
-  """From revision 8, lets the quorum set the pace of some runs in free mode."""
+  """Lets the quorum set the pace of some runs in free mode."""
   settings, rng = scenario.settings, random.Random(f'pace/{scenario.seed}')
-  is_able = settings.revision >= settings_lib.QUORUM_PACE
-  if is_able and settings.mode == settings_lib.FREE and rng.random() < 0.2:
+  if settings.mode == settings_lib.FREE and rng.random() < 0.2:
     return resized(scenario, pace=settings_lib.QUORUM)
   return scenario
 
 
 def _with_baselines(scenario: Scenario) -> Scenario:
-  """From revision 7, shares the budget of mode `each`, and adds data parallelism."""
+  """Shares the budget of mode `each`, and adds data parallelism."""
   settings = scenario.settings
-  if settings.revision < settings_lib.FAIR_BASELINES:
-    return scenario
   if settings.mode == settings_lib.EACH:
     scenario = resized(
       scenario, stop=settings_lib.STOP_STEPS, shares_budget=True
     )
-    if scenario.settings.allows_finite_data and scenario.seed % 3 == 0:
+    if scenario.seed % 3 == 0:
       # Each island has only a few more batches than its own steps.
       batches = settings.own_steps + scenario.seed % 4
       scenario = dataclasses.replace(scenario, loop_steps=batches)
@@ -139,13 +136,9 @@ def as_data_parallel(scenario: Scenario) -> Scenario:
 
 
 def _with_unfreezing(scenario: Scenario) -> Scenario:
-  """Moves the seeds of revision 6 to revision 9, some with a jump of all norms."""
+  """For some seeds, lets all norms jump."""
   rng = random.Random(f'unfreezing/{scenario.seed}')
-  if scenario.settings.revision < settings_lib.LASTING_GUARD:
-    return scenario
-  settings = dataclasses.replace(
-    scenario.settings, revision=settings_lib.KNOWN_DATA
-  )
+  settings = scenario.settings
   compute = scenario.compute
   places = max([settings.islands, *(x.target + 1 for x in scenario.faults)])
   if rng.random() < 0.3:
@@ -155,19 +148,14 @@ def _with_unfreezing(scenario: Scenario) -> Scenario:
       norm_jump_at=rng.randint(3, 12),
       loss_slopes=(-0.3,) * places,
     )
-  return dataclasses.replace(scenario, settings=settings, compute=compute)
+  return dataclasses.replace(scenario, compute=compute)
 
 
 def _with_warm_up(scenario: Scenario) -> Scenario:
-  """Moves the seeds of revision 5 to revision 6, most with growing updates."""
+  """For most seeds, lets the updates grow."""
   rng = random.Random(f'warm-up/{scenario.seed}')
-  if scenario.settings.revision < settings_lib.POSITIONS:
-    return scenario
   return dataclasses.replace(
     scenario,
-    settings=dataclasses.replace(
-      scenario.settings, revision=settings_lib.LASTING_GUARD
-    ),
     compute=dataclasses.replace(
       scenario.compute, norm_growth=rng.choice([1.0, 1.05, 1.1])
     ),
@@ -175,15 +163,10 @@ def _with_warm_up(scenario: Scenario) -> Scenario:
 
 
 def _with_positions(scenario: Scenario) -> Scenario:
-  """Moves the seeds of revision 4 to revision 5, some with model state."""
+  """Names the sources of the data, and gives some seeds a model state."""
   rng = random.Random(f'positions/{scenario.seed}')
-  if scenario.settings.revision < settings_lib.CATCH_UP:
-    return scenario
   return dataclasses.replace(
     scenario,
-    settings=dataclasses.replace(
-      scenario.settings, revision=settings_lib.POSITIONS
-    ),
     network=dataclasses.replace(
       scenario.network, model_state_size=rng.choice([0, 1])
     ),
@@ -193,13 +176,11 @@ def _with_positions(scenario: Scenario) -> Scenario:
 
 
 def _with_catch_up(scenario: Scenario) -> Scenario:
-  """Moves most seeds of revision 3 to revision 4, some on a shared link."""
+  """For most seeds, compresses the broadcasts or shares the link of the syncer."""
   rng = random.Random(f'catch up/{scenario.seed}')
-  if scenario.settings.revision < settings_lib.SITES or rng.random() < 0.2:
+  if rng.random() < 0.2:
     return scenario
-  settings = dataclasses.replace(
-    scenario.settings, revision=settings_lib.CATCH_UP
-  )
+  settings = scenario.settings
   network = scenario.network
   if network.queued:
     shared = rng.choice([0.0, 0.7]) * settings.islands * network.bandwidth
@@ -208,14 +189,12 @@ def _with_catch_up(scenario: Scenario) -> Scenario:
     ratio = rng.choice([1.0, 0.25, 0.125])
     network = dataclasses.replace(network, download_ratio=ratio)
   return dataclasses.replace(
-    scenario, settings=settings, network=network, makes_start=rng.random() < 0.5
+    scenario, network=network, makes_start=rng.random() < 0.5
   )
 
 
 def _with_losses(scenario: Scenario) -> Scenario:
   """Lets islands report losses that fall, stay or rise, which only warrant warnings."""
-  if scenario.settings.revision < settings_lib.SITES:
-    return scenario
   rng = random.Random(f'losses/{scenario.seed}')
   slopes = rng.choices([-1.0, -1.0, -0.2, 0.0, 0.5], k=scenario.settings.lanes)
   compute = dataclasses.replace(scenario.compute, loss_slopes=tuple(slopes))
@@ -223,13 +202,11 @@ def _with_losses(scenario: Scenario) -> Scenario:
 
 
 def _with_sites(scenario: Scenario, always: bool) -> Scenario:
-  """For most seeds, uses revision 3 with shared, private or mixed data."""
+  """For most seeds, declares shared, private or mixed data."""
   rng = random.Random(f'sites/{scenario.seed}')
-  if rng.random() < 0.25 and not always:
+  if (rng.random() < 0.25 and not always) or not scenario.borrows:
     return scenario
-  settings = dataclasses.replace(scenario.settings, revision=settings_lib.SITES)
-  if not scenario.borrows:
-    return dataclasses.replace(scenario, settings=settings)
+  settings = scenario.settings
   epochs = rng.choice([0.0, 1.0, 2.5])
   if settings.pools and epochs:
     settings = dataclasses.replace(
@@ -257,7 +234,6 @@ def _with_pooling(scenario: Scenario, always: bool) -> Scenario:
     return scenario
   settings = dataclasses.replace(
     scenario.settings,
-    revision=settings_lib.POOLING,
     adopt=settings_lib.REBASE,
     averages=rng.random() < 0.5,
     quorum=rng.choice([1, scenario.settings.quorum]),
@@ -319,16 +295,14 @@ def _with_preemptions(scenario: Scenario) -> Scenario:
     else x
     for x in scenario.faults
   )
-  settings = dataclasses.replace(scenario.settings, preemptible=True)
-  return dataclasses.replace(scenario, settings=settings, faults=faults)
+  return dataclasses.replace(scenario, faults=faults)
 
 
 def _with_transfers(scenario: Scenario) -> Scenario:
-  """Draws `adaptive_timeouts`, and for some seeds payloads that take seconds."""
+  """For some seeds, draws payloads that take seconds."""
   rng = random.Random(f'transfers/{scenario.seed}')
-  settings = dataclasses.replace(
-    scenario.settings, adaptive_timeouts=rng.random() < 0.5
-  )
+  settings = scenario.settings
+  rng.random()  # Published seeds depend on the position of the next draw.
   network = scenario.network
   if network.streams and rng.random() < 0.3:
     sizes = tuple(x * LARGE for x in settings.sizes)
@@ -509,9 +483,7 @@ def run(
   """One scenario with all checkers; what is wrong is returned, not raised."""
   alive = EveryFragmentAdvances(scenario.settings, scenario.bound_s)
   alive.heal(scenario.healed_s)
-  liveness = [alive]
-  if scenario.settings.revision >= settings_lib.CATCH_UP:
-    liveness.append(IslandsCatchUp(scenario))
+  liveness = [alive, IslandsCatchUp(scenario)]
   checkers = Checkers(scenario.settings, *liveness, tally=tally)
   watches = (*observers, checkers)
   if watch is not None:

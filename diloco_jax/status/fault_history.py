@@ -16,8 +16,7 @@ LEASE_S = 15.0  # where the configuration does not say
 class Evidence:
   """Combines a `faults.Finder` with the run's process table."""
 
-  def __init__(self, workdir: pathlib.Path, lease_s: float = LEASE_S) -> None:
-    del lease_s  # Callers of earlier releases pass it.
+  def __init__(self, workdir: pathlib.Path) -> None:
     self._workdir = workdir
     self._table_at: int | None = None  # when processes.json was changed
     self._found_from: object = None

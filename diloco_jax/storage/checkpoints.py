@@ -17,18 +17,18 @@ from typing import Any, NamedTuple, TypeVar
 import jax
 import numpy as np
 
-from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import deferred
 from diloco_jax.fs import folders
+from diloco_jax.migrations.checkpoints import FirstFormat
 from diloco_jax.storage import arrays as arrays_lib
 from diloco_jax.storage.arrays import Digests
 from diloco_jax.storage.arrays import StoredArray
 
 Arrays = Mapping[str, Mapping[str, Any]]  # group -> name -> array
 T = TypeVar('T')
-FORMAT = 2  # Format 1 has no number in its manifest, and one digest per group.
+FORMAT = 2
 PACKED_FORMAT = 3  # Like format 2, with all arrays in one OCDBT database.
 _ARRAYS, _MANIFEST = 'arrays', pathlib.Path('manifest', 'metadata')
 _UNFINISHED = '.orbax-checkpoint-tmp'
@@ -70,27 +70,25 @@ class Stored:
     self.owner: dict[str, str] = manifest['owner']
     self.document: dict[str, Any] = manifest['document']
     self._manifest = manifest
-    self._is_first_format = 'format' not in manifest
     self._folder = arrays_lib.Folder(
       path / _ARRAYS, packed=manifest.get('format') != FORMAT
     )
+    self._first_format = None
+    if 'format' not in manifest:
+      self._first_format = FirstFormat(self._folder, manifest)
 
   @property
   def groups(self) -> list[str]:
-    return list(self._manifest['dtypes' if self._is_first_format else 'arrays'])
+    if self._first_format:
+      return self._first_format.groups
+    return list(self._manifest['arrays'])
 
   def open(self, group: str) -> dict[str, StoredArray]:
     """Returns the arrays of a group by name. Raises ValueError."""
     if group not in self.groups:
       raise ValueError(f'it has no {group!r}')
-    if self._is_first_format:
-      members = {
-        name: self._folder.open(f'{group}.{name}')
-        for name in self._manifest['dtypes'][group]
-      }
-      if A.tree_digest(_Reading(members)) != self._manifest['digests'][group]:
-        raise ValueError(f'the values of {group!r} were altered')
-      return members
+    if self._first_format:
+      return self._first_format.open(group)
     members = {}
     for name, entry in self._manifest['arrays'][group].items():
       x = members[name] = self._folder.open(entry['key'], entry['digests'])
@@ -100,24 +98,11 @@ class Stored:
 
   def read(self) -> Saved:
     """Reads all arrays to the host. Raises ValueError."""
-    arrays = {group: dict(_Reading(self.open(group))) for group in self.groups}
+    arrays = {
+      group: {name: x.read() for name, x in self.open(group).items()}
+      for group in self.groups
+    }
     return Saved(self.number, arrays, self.document)
-
-
-class _Reading(Mapping[str, np.ndarray]):
-  """Stored arrays as NumPy arrays, read one at a time."""
-
-  def __init__(self, members: Mapping[str, StoredArray]):
-    self._members = members
-
-  def __getitem__(self, name: str) -> np.ndarray:
-    return self._members[name].read()
-
-  def __iter__(self) -> Iterator[str]:
-    return iter(self._members)
-
-  def __len__(self) -> int:
-    return len(self._members)
 
 
 class Draft:

@@ -22,12 +22,10 @@ from diloco_jax.config import presets
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import trace
-from diloco_jax.config import unequal
 from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.protocol.settings import REVISION
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview
@@ -166,19 +164,6 @@ def with_data_axis(run: RunConfig, size: int) -> RunConfig:
   return dataclasses.replace(run, mesh=dataclasses.replace(run.mesh, data=size))
 
 
-def without_own_data(baseline: ConfigDict) -> None:
-  """Gives a baseline the one data shard that it had before revision 8."""
-  own = baseline.launch.unequal
-  sizes = {
-    k: int(x) for k, path, x in unequal.items(own) if path == 'data.batch'
-  }
-  baseline.launch.unequal = overrides.only_timing(own)
-  batches = [sizes.get(k, baseline.data.batch) for k in range(baseline.islands)]
-  baseline.update_from_flattened_dict(
-    _summed_batch(config_lib.resolve(baseline), batches)
-  )
-
-
 def _baseline(
   arm: Run, plain: ConfigDict, of_method: tuple[str, ...], has_object: bool
 ) -> Run:
@@ -206,8 +191,6 @@ def _baseline(
     made.launch.unequal = own
   elif own != plain.launch.unequal:
     shared['launch.unequal'] = own
-  if run.branch_from:  # It would otherwise read like a data-parallel parent.
-    made.sync.revision = REVISION
   return _made(made, _label(BASELINE, shared), shared, arm.seed)
 
 

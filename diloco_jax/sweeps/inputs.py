@@ -11,7 +11,6 @@ import contextlib
 import functools
 import hashlib
 from importlib import metadata
-import inspect
 import json
 import os
 import pathlib
@@ -24,13 +23,12 @@ import numpy as np
 from diloco_jax import extensions
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import overrides
-from diloco_jax.config import reporting
 from diloco_jax.config import schema
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.extensions import loaded_code
 from diloco_jax.extensions import read_values
 from diloco_jax.fs import disk
+from diloco_jax.migrations import sweep_inputs as migrations
 from diloco_jax.protocol.messages import SampleRange
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -55,28 +53,6 @@ _DATA_CODE = "the data's code"
 # The names with an underscore are where the Flax adapters keep the user's code.
 _TRACED = (*base.TRACED_MEMBERS, '_loss', '_module')
 _UNTRACED = (*base.OTHER_MEMBERS, '_batches')
-_MISSED_EDITS = (
-  'version 0.8 has trained some of these runs, and has not recorded the lists,'
-  ' dictionaries, arrays and attributes that your task reads. If you have edited one'
-  ' since then, pass --retrain (retrain=True). Edits from now on are detected.'
-)
-
-
-def _source(setting: str, path: str) -> bytes:
-  """Returns the file that defines a function, or its cell in a notebook."""
-  function = extensions.load(setting, path, extensions.PARAMETERS[setting])
-  module = path.partition(':')[0]
-  if module != '__main__' and (
-    file := getattr(sys.modules.get(module), '__file__', None)
-  ):
-    return pathlib.Path(file).read_bytes()
-  while isinstance(function, functools.partial):
-    function = function.func
-  try:
-    return inspect.getsource(function).encode()
-  except (OSError, TypeError):
-    code = getattr(function, '__code__', None)
-    return repr(code and (code.co_code, code.co_consts)).encode()
 
 
 def _data(run: RunConfig, task: Task) -> Iterator[bytes]:
@@ -90,19 +66,6 @@ def _data(run: RunConfig, task: Task) -> Iterator[bytes]:
   for split in filter(None, ['test', held_out.tuning_split(task)]):
     for leaf in jax.tree.leaves(next(iter(task.batches(split, None)), None)):
       yield np.asarray(leaf).tobytes()
-
-
-def _model(run: RunConfig, task: Task) -> Iterator[bytes]:
-  """Yields the programs of a user's task, wherever their code comes from."""
-  if type(task) in assembly.TASKS.values():
-    return
-  key = jax.random.key(0)
-  batch = Reader(task).first_batch(run.lanes)
-
-  def program(key: jax.Array, batch: object) -> object:
-    return task.loss(*task.init(key), batch, key, True)
-
-  yield jax.jit(program).lower(key, batch).as_text().encode()
 
 
 @functools.cache
@@ -148,39 +111,6 @@ def _hashed(parts: Mapping[str, Iterable[bytes]]) -> dict[str, str]:
   return {k: hashlib.sha256(b''.join(x)).hexdigest() for k, x in parts.items()}
 
 
-def digests(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
-  """Returns what versions 0.3 to 0.7 have recorded in place of `fingerprints`."""
-  return _hashed({
-    **_files(run, task, is_given),
-    'the model': _model(run, task),
-    'the fault plan': [pathlib.Path(x).read_bytes() for x in [run.chaos] if x],
-    **{k: [_source(k, x)] for k, x in user_code.named(run).items()},
-  })  # fmt: skip
-
-
-def _code(run: RunConfig, task: Task) -> Iterator[tuple[str, str, bool]]:
-  """Yields each part of the user's, its code's digest, and whether to trace it."""
-  codes = {}
-  for setting, path in user_code.named(run).items():
-    found = extensions.load(setting, path, extensions.PARAMETERS[setting])
-    is_pure = setting not in ('task', user_code.CALLBACK)
-    codes[setting] = loaded_code.digest(found, with_mutable=is_pure)
-    if setting != 'method':
-      yield setting, codes[setting], is_pure
-  for setting, value in schema.to_flat(run).items():
-    if setting in extensions.PARAMETERS and method_lib.is_part(value):
-      yield setting, codes.get('method', ''), True
-  if type(task) in assembly.TASKS.values():
-    return
-  code = loaded_code.digest(task, with_mutable=False)
-  yield programs.MODEL, code, True
-  yield programs.TEST_LOSS, code, True
-  if hasattr(task, 'inner_optimizer'):
-    yield programs.OPTIMIZER, code, True
-  code = loaded_code.digest(Reader(task).function, with_mutable=False)
-  yield _DATA_CODE, code, False
-
-
 def _fault_plan(run: RunConfig) -> dict[str, Iterable[bytes]]:
   faults = [
     x._replace(at=float(x.at), lasts=float(x.lasts))
@@ -194,44 +124,6 @@ def _fault_plan(run: RunConfig) -> dict[str, Iterable[bytes]]:
 def _versions() -> str:
   others = map(metadata.version, ('flax', 'optax'))
   return ' '.join([jax.__version__, __version__, *others])
-
-
-def fingerprints(run: RunConfig, task: Task, is_given: bool) -> dict[str, str]:
-  """Returns what version 0.8 has recorded in place of `Inputs.record`.
-
-  A part that can be traced has two digests, of its code and of its program.
-
-  Args:
-    run: The configuration.
-    task: Its task.
-    is_given: Whether the task is the caller's, in place of the config's.
-  """
-  found = _hashed(_files(run, task, is_given) | _fault_plan(run))
-  for name, code, is_traced in _code(run, task):
-    program = programs.digest(run, task, name, code) if is_traced else ''
-    found[name] = f'{code} {program}'
-  return found | {_VERSIONS: _versions()}
-
-
-def _changed_since_upgrade(
-  then: Mapping[str, str], run: RunConfig, task: Task, is_given: bool
-) -> list[str]:
-  """Judges the record of an earlier version by that version's digests."""
-  now = (fingerprints if _VERSIONS in then else digests)(run, task, is_given)
-  # Other libraries may trace the same code to another program.
-  is_upgraded = then.get(_VERSIONS) != _versions()
-
-  def is_same(name: str) -> bool:
-    old_code, _, old_program = then.get(name, '').partition(' ')
-    code, _, program = now.get(name, '').partition(' ')
-    if program and program == old_program:
-      return True
-    return code == old_code and (is_upgraded or not program)
-
-  names = [x for x in {**now, **then} if x != _VERSIONS and not is_same(x)]
-  if not names and _VERSIONS in then and _DATA_CODE in then:
-    reporting.warn(_MISSED_EDITS)
-  return names
 
 
 def _other_islands_data(run: RunConfig, task: Task) -> Iterator[bytes]:
@@ -416,19 +308,12 @@ class Inputs:
     if _STATE in then:
       names = list(self._changes(then))
     else:
-      names = _changed_since_upgrade(
-        then, self._run, self._task, self._is_given
-      )
+      run, task = self._run, self._task
+      files = _hashed(_files(run, task, self._is_given) | _fault_plan(run))
+      names = migrations.changed(then, run, task, files)
     if not names and then != self._entries():
       record(folder, self._entries())
     return names
-
-
-def changed(
-  folder: pathlib.Path, run: RunConfig, task: Task, is_given: bool
-) -> list[str]:
-  """Returns the changed inputs of a finished run, and otherwise updates its record."""
-  return Inputs(run, task, is_given).changed(folder)
 
 
 def state_of(root: pathlib.Path) -> set[str]:

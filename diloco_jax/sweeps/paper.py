@@ -265,14 +265,6 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
     yield f'{x["arm"]} has no result in "{x["scenario"]}", {x["error"]}'
 
 
-def _of_earlier_rules(
-  comparison: tuned.Comparison, runs: Sequence[design.Run], root: pathlib.Path
-) -> Iterator[str]:
-  """Yields warnings if the runs follow the revision of an earlier sweep in `root`."""
-  yield from earlier_runs.outdated(runs, comparison.has_object)
-  yield from earlier_runs.biased(runs, root, comparison.has_object)
-
-
 def _trial_rows(arms: Sequence[tuned.Arm]) -> list[Row]:
   return [
     {
@@ -392,7 +384,7 @@ def write(
   shown = [_cells(x, arms[x['arm']], comparison.goal, clock) for x in rows]
   head = [x for x in shown[0] if x not in _needless_columns(rows)]
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
-  warnings += _of_earlier_rules(comparison, all_runs, workdir / results.RUNS)
+  warnings += earlier_runs.warnings(all_runs, workdir / results.RUNS)
   notes = [*_notes(comparison, rows), *warnings]
   tables.write(workdir / 'table', head, cells, notes)
   flat = [{k: y for k, y in x.items() if k != 'best'} | x['best'] for x in rows]

@@ -266,11 +266,9 @@ def read_runs(
       'resumes': found.get('resumes', 0),
       _OPTIMIZER: found.get(_OPTIMIZER),
     })  # fmt: skip
-  incomparable = earlier_runs.have_other_data(runs)
   best = {x.folder: x.baseline for x in _against_parallel(runs, read.totals)}
   for run, row in zip(runs, read.rows, strict=True):
-    if run.folder not in incomparable:
-      row['gap'] = gap(row, run.baseline, read.totals)
+    row['gap'] = gap(row, run.baseline, read.totals)
     if best:
       row[_PARALLEL_GAP] = gap(row, best.get(run.folder, ''), read.totals)
   return read
@@ -302,7 +300,6 @@ def write(
   grid: design.Grid,
   workdir: pathlib.Path,
   errors: Mapping[str, str],
-  has_object: bool = False,
   reused: Mapping[str, str] | None = None,
 ) -> tuple[list[reader.Row], str]:
   """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
@@ -325,8 +322,7 @@ def write(
     *unequal_tokens(runs, totals),
     *unequal_tokens(against_parallel, totals, 'the best parallel_* arm'),
     *_without_effect(runs, grid, totals),
-    *earlier_runs.outdated(runs, has_object),
-    *earlier_runs.biased(runs, workdir / RUNS, has_object),
+    *earlier_runs.warnings(runs, workdir / RUNS),
   ]
   for line in warnings:
     logs.tell(logs.WARNING, line)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
 from diloco_jax.config import reporting
+from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config import user_code
@@ -32,7 +33,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.extensions import read_values
 from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
-from diloco_jax.protocol.settings import FAIR_BASELINES
+from diloco_jax.migrations.settings import Migrated
 from diloco_jax.run_dir import RunDir
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
@@ -76,6 +77,9 @@ def _prepared(
     if user_objects.is_factory(task):
       before = read_values.of('task', task)
     made, resolved = user_objects.resolve(task, run.config, {}, None)
+  with contextlib.suppress(UserError, OSError):  # It may hold no run.
+    resolved = resume.with_recorded(resolved, serialization.load(folder))
+    made = user_objects.with_reader_of(resolved, made)
   is_portable = bool(buckets.url_of_run(folder))
   with jax_context.without_mesh(made, resolved):
     found = inputs.Inputs(resolved, made, task is not None, before, is_portable)
@@ -239,6 +243,8 @@ def _train(
         # Unlike `inputs`, a resume compares the gradients.
         _tell_of_change(run, _STARTS_AGAIN, ['its loss or optimizer'])
     _clear(folder)
+    if resolved.migrated != Migrated():  # The new run keeps nothing of it.
+      resolved, made, inputs = _prepared(task, run, folder)
     spread = design.on_all_devices(run, resolved)
     try:
       attempt(
@@ -282,7 +288,7 @@ def _is_finished(
   folder = root / run.folder
   try:
     if inputs.recorded(folder) is None:
-      return bool(serialization.load(folder).sync.revision < FAIR_BASELINES)
+      return bool(serialization.load(folder).migrated.may_lack_sweep_inputs)
     resolved, made, now = _prepared(task, run, folder)
     with jax_context.without_mesh(made, resolved):
       changed = now.changed(folder, state)

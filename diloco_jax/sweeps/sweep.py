@@ -96,14 +96,11 @@ def load_arms(
 
 def _set_aside(runs: Sequence[design.Run], root: pathlib.Path) -> None:
   """Moves all runs before any is trained, so that an interrupt leaves none stale."""
-  folders = earlier_runs.with_earlier_defaults(runs, root)
-  if not folders:
-    runs = earlier_runs.continued(runs, root)
-    failed = running.unfinished(runs, root)
-    adjusted = design.with_equal_tokens(runs, root, failed)
-    folders = {
-      x.folder for x in (*runs, *earlier_runs.continued(adjusted, root))
-    }
+  runs = earlier_runs.continued(runs, root)
+  adjusted = design.with_equal_tokens(
+    runs, root, running.unfinished(runs, root)
+  )
+  folders = {x.folder for x in (*runs, *earlier_runs.continued(adjusted, root))}
   for name in sorted(x for x in folders if (root / x).exists()):
     running.move_aside(root / name)
 
@@ -116,7 +113,6 @@ def _train(
   reused: dict[str, str],
 ) -> tuple[list[design.Run], dict[str, str]]:
   """Trains the arms and then their baselines; returns both, and the errors."""
-  earlier_runs.record_defaults(root)
   runs = earlier_runs.continued(runs, root)
   with running.JobProcesses() as processes:
     arms = [x for x in runs if not x.is_added]
@@ -183,7 +179,7 @@ def opened(
 ) -> Iterator[pathlib.Path]:
   """Locks a sweep for such runs, and yields the local directory that holds them."""
   _check_importable(runs if jobs > 1 else [])
-  files = earlier_runs.DEFAULTS, results.PAGE, paper.PAGE, *paper.TUNING_FILES
+  files = results.PAGE, paper.PAGE, *paper.TUNING_FILES
   with buckets.viewed(workdir, files) as folder:
     try:
       (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
@@ -264,6 +260,6 @@ def sweep(
       _set_aside(runs, root)
     reused: dict[str, str] = {}
     runs, errors = _train(runs, root, jobs, task, reused)
-    rows, text = results.write(runs, grid, folder, errors, has_object, reused)
+    rows, text = results.write(runs, grid, folder, errors, reused)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {where}')  # noqa: T201
   return rows

@@ -26,7 +26,6 @@ from diloco_jax.config import task_args
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
-from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
@@ -406,7 +405,6 @@ def _execute(
     ):  # All are moved at once, so that an interrupt leaves none stale.
       for folder in sorted(root.iterdir()):
         running.move_aside(folder)
-    earlier_runs.record_defaults(root)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
     tuning_seeds = _tuning_seeds(base.seed, seeds)
     _search_all(own, rounds, tuning_seeds, trials, len(scenarios) * len(seeds))
@@ -421,7 +419,6 @@ def _execute(
       rounds.reused,
       _changed(base),
       _command(call),
-      has_object=task is not None and not user_objects.is_factory(task),
     )
     return paper.write(compared, root.parent)
 

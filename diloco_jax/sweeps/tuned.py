@@ -100,7 +100,6 @@ class Comparison(NamedTuple):
     reused: `reuse.describe` of each final run that an earlier call has trained.
     config: The settings that all runs share and that differ from the defaults.
     command: The command line or the call, as text.
-    has_object: Whether the caller has passed a task object.
   """
 
   arms: Sequence[Arm]
@@ -112,4 +111,3 @@ class Comparison(NamedTuple):
   reused: Mapping[str, str]
   config: Mapping[str, object]
   command: str
-  has_object: bool = False

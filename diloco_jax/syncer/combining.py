@@ -104,7 +104,7 @@ class Combiner:
   ) -> parallel_isotropic.Merge:
     """Returns the compiled program that applies `rule`, and then `tx`."""
     partition, tensors = self.partition, self.partition.tensors
-    if self.rule == outer.ISOTROPIC and tensors and is_cpu:
+    if self.rule == outer.ISOTROPIC and is_cpu:
       large = {
         name: x.shape
         for name, x in partition.specs(fragment).items()

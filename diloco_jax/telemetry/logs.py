@@ -132,10 +132,6 @@ _WARNINGS = {
   'left_out': 'trains but is left out of the merges',
   'updates': 'sends much larger updates than its peers, so they get less weight;'
   ' check its learning rate and its hardware',
-  'diverged': "has a training loss far above its peers' that rises or does not"
-  ' fall, so its updates get almost no weight; check its data and its hardware',
-  'high_loss': "has a training loss far above its peers'; its updates keep their"
-  ' weight, because it may have harder data',
 }
 
 
@@ -269,9 +265,6 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     f'{PREFIX}{_who(x)} shares data shard {x.get("lane")} with another island,'
     ' because it does not declare its data; if they have the same data, raise'
     ' sync.islands_max'
-  ),
-  'guards_upgraded': lambda x: (
-    f'from now on, this run uses the guards of revision {x.get("revision", 3)}'
   ),
   'reference_raised': lambda x: (
     f'larger updates of fragment {x.get("fragment")} are accepted from now on,'

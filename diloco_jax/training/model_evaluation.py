@@ -75,23 +75,16 @@ class ModelEvaluation:
   def __init__(
     self,
     model: PlacedModel,
-    has_batch_keys: bool = True,
     state_leases: Callable[[], Sequence[Lease]] | None = None,
-    prefers_metric: bool = False,
   ) -> None:
     """Compiles nothing yet.
 
     Args:
       model: The model on its mesh.
-      has_batch_keys: Whether each held-out batch has a random key of its own.
       state_leases: Returns the samples from which the model state is estimated,
         with equal weights. By default, they are those of a single data shard.
-      prefers_metric: Whether a task's metric named `loss` replaces its loss, as it
-        does before revision 9, so that a stored run's results stay comparable.
     """
     self._model = model
-    self._prefers_metric = prefers_metric
-    self._has_batch_keys = has_batch_keys
     self._state_leases = state_leases or (lambda: [Lease(0, 1, 0, -1)])
     self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
     self._measure = self._jit_evaluation(model.batch_sharding)
@@ -146,15 +139,11 @@ class ModelEvaluation:
     number: jax.Array,
   ) -> PyTree:
     key = jax.random.key(0)
-    if self._has_batch_keys and not getattr(
-      self._model.task, 'has_row_keys', False
-    ):
+    if not getattr(self._model.task, 'has_row_keys', False):
       key = jnp.where(number == 0, key, jax.random.fold_in(key, number))
     params = self._model.whole(params, frozen)
     loss, _, metrics = self._model.task_loss(params, state, batch, key, False)
     own = {'loss': loss.astype(jnp.float32)}
-    if self._prefers_metric:
-      return own | metrics
     return with_task_metrics(own, metrics)
 
   def state_for(

@@ -6,7 +6,6 @@ MuLoCo (arXiv 2505.23725) for Muon as the inner optimizer of DiLoCo.
 
 from collections.abc import Mapping
 import math
-import re
 from typing import cast
 
 import jax
@@ -29,32 +28,6 @@ _ITERATIONS = 5
 _EPSILON = 1e-8
 
 
-def _is_flax_attention(module: str, shapes: Mapping[str, Shape]) -> bool:
-  """Returns whether a module's kernels have a separate axis for the heads."""
-  query = shapes.get(f'{module}query/kernel', ())
-  out = shapes.get(f'{module}out/kernel', ())
-  return len(query) >= 3 and query[-2:] == out[-3:-1]
-
-
-def _legacy_axes(
-  name: str, shapes: Mapping[str, Shape]
-) -> MuonDimensionNumbers | None:
-  """Returns the input and output axes of a parameter, or None for AdamW."""
-  shape = shapes[name]
-  if len(shape) < 2 or tensors_lib.NOT_HIDDEN.search(name.lower()):
-    return None
-  inputs, outputs = 1, 1
-  projection = re.fullmatch(r'(.*/|)(query|key|value|out)/kernel', name)
-  if projection and _is_flax_attention(projection[1], shapes):
-    inputs, outputs = (2, 1) if projection[2] == 'out' else (1, 2)
-  elif 'conv' in name.lower():
-    inputs = min(3, len(shape) - 1)
-  elif name.endswith('kernel') and len(shape) >= 4 and shape[-4] == shape[-3]:
-    inputs = 3  # A square window.
-  axes = tuple(range(len(shape)))[-inputs - outputs :]
-  return MuonDimensionNumbers(axes[:inputs], axes[inputs:])
-
-
 def matrix_axes(
   params: PyTree, tensors: str = tensors_lib.AUTO
 ) -> dict[str, MuonDimensionNumbers | None]:
@@ -67,8 +40,6 @@ def matrix_axes(
   shapes = {
     _name(path): x.shape for path, x in jax.tree.leaves_with_path(params)
   }
-  if tensors == tensors_lib.LEGACY:
-    return {name: _legacy_axes(name, shapes) for name in shapes}
   return {
     name: MuonDimensionNumbers(x.where('i'), x.where('o'))
     if x.role == tensors_lib.HIDDEN

@@ -33,7 +33,6 @@ class InnerOptions:
     0.02,
     'Peak learning rate of Muon.',
     POSITIVE,
-    released=0.02,
     scope=ADJUSTABLE,
     needs='inner.optimizer=muon',
   )
@@ -41,7 +40,6 @@ class InnerOptions:
     0.95,
     'Nesterov momentum of Muon.',
     FRACTION,
-    released=0.95,
     scope=ADJUSTABLE,
     needs='inner.optimizer=muon',
   )
@@ -49,7 +47,6 @@ class InnerOptions:
     False,
     "Multiply in bfloat16 within Muon's Newton-Schulz iteration, as TPUs "
     'do by default.',
-    released=False,
     scope=ADJUSTABLE,
     needs='inner.optimizer=muon',
   )
@@ -58,14 +55,12 @@ class InnerOptions:
     'The learning rate after the warm-up. `wsd` (warmup-stable-decay) holds '
     'the peak and then decays linearly.',
     ('cosine', 'constant', 'wsd'),
-    released='cosine',
     scope=ADJUSTABLE,
   )
   decay_fraction: float = setting(
     0.2,
     'Fraction of `total_steps` over which the `wsd` schedule decays.',
     POSITIVE_SHARE,
-    released=0.2,
     scope=ADJUSTABLE,
     needs='inner.schedule=wsd',
   )
@@ -76,7 +71,6 @@ class InnerOptions:
     0.0,
     'First learning rate of the warm-up as a fraction of the peak.',
     SHARE,
-    released=0.0,
     scope=ADJUSTABLE,
     needs='inner.warmup_steps',
   )
@@ -101,7 +95,6 @@ class InnerOptions:
   decay_all: bool = setting(
     False,
     'Also apply weight decay to embeddings, gains and biases.',
-    released=False,
     scope=ADJUSTABLE,
     needs='inner.weight_decay',
   )
@@ -128,14 +121,6 @@ class InnerOptions:
     'Let any copy of the parameters in the optimizer state follow the merges. '
     'A drift correction needs false.',
     fallback=True,
-    released=False,
-  )
-  fixed_references: bool = setting(
-    False,
-    'Exempt the copies that your optimizer never updates. Only older runs resume '
-    'without this.',
-    fallback=True,
-    released=False,
   )
 
 
@@ -172,7 +157,6 @@ class MeshOptions:
   peak_tflops: float = setting(
     0.0,
     'Peak dense bf16 TFLOP/s of one device, for MFU; 0 looks the device up.',
-    released=0.0,
     runtimes='not virtual',
   )
 

@@ -64,6 +64,10 @@ class Length(NamedTuple):
   branched: tuple[int, float] | Branched = (0, 0.0)
 
 
+def _placed_like(value: jax.Array, old: jax.Array) -> jax.Array:
+  return sharding.fresh(value, old.sharding, old.dtype)
+
+
 class ScheduledOptimizer:
   """The built-in optimizer or the user's, with the shardings of its state.
 
@@ -82,8 +86,13 @@ class ScheduledOptimizer:
     tensors: str,
     read_initial: Callable[[], PyTree] | None = None,
     of_method: optax.GradientTransformation | None = None,
+    resets_references: bool = False,
   ) -> None:
-    """`read_initial` returns the parameters that the run began with."""
+    """`read_initial` returns the parameters that the run began with.
+
+    With `resets_references`, the reference weights of a stored state are not used.
+    """
+    self._resets_references = resets_references
     self._model, self.options, self._run = model, options, length
     self._read_initial = read_initial
     own = getattr(model.task, 'inner_optimizer', None)
@@ -123,10 +132,9 @@ class ScheduledOptimizer:
     self._extra_arguments = optimizer_state.extra_arguments(
       self._tx, self._model.masters, where
     )
-    if self.options.fixed_references:
-      self._references = optimizer_state.references(
-        self._plain_tx, self._model.masters, self._extra_arguments
-      )
+    self._references = optimizer_state.references(
+      self._plain_tx, self._model.masters, self._extra_arguments
+    )
     if self.options.relative_state:
       self._tx = optimizer_state.relative(
         self._tx, self._model.masters, self._references
@@ -141,11 +149,7 @@ class ScheduledOptimizer:
     if self.is_built_in or not step:
       return state
     if (initial := self.reference_weights()) is not None:
-      state = self.with_references(
-        state,
-        initial,
-        lambda x, old: sharding.fresh(x, old.sharding, old.dtype),
-      )
+      state = self.with_references(state, initial, _placed_like)
     if part := optimizer_state.restarting(state):
       logs.tell(
         logs.WARNING,
@@ -153,6 +157,15 @@ class ScheduledOptimizer:
         f'schedule within {part} starts again',
       )
     return state
+
+  def inherited(self, state: PyTree, params: PyTree) -> PyTree:
+    """Returns the state of a checkpoint or a peer, as this optimizer reads it."""
+    if not self._resets_references:
+      return state
+    initial = self.reference_weights()
+    return self.with_references(
+      state, params if initial is None else initial, _placed_like
+    )
 
   def reference_weights(self) -> PyTree:
     """Returns the run's initial parameters if the optimizer needs them, or None."""

@@ -77,6 +77,8 @@ def first_state(
   else:
     state = step.blank.with_extra(inherited)
     state = state if is_on_mesh else on_mesh(step, state)
+    kept = optimizer.inherited(state.optimizer, params)
+    state = state._replace(optimizer=kept)
   if model_state is not None:
     state = state._replace(model=step.model.put_state(model_state))
   moved = state.optimizer

@@ -20,13 +20,9 @@ from diloco_jax.training import starting
 from diloco_jax.training import validation
 from diloco_jax.training.inner_optimizer import Branched
 from diloco_jax.training.inner_optimizer import InnerOptions
-from diloco_jax.training.model_evaluation import STATE_BATCHES as STATE_BATCHES
 from diloco_jax.training.model_evaluation import ModelEvaluation
-from diloco_jax.training.placed_model import Metrics as Metrics
+from diloco_jax.training.placed_model import Metrics
 from diloco_jax.training.placed_model import PlacedModel
-from diloco_jax.training.placed_model import (
-  with_task_metrics as with_task_metrics,
-)
 from diloco_jax.training.scheduled_optimizer import Length
 from diloco_jax.training.scheduled_optimizer import ScheduledOptimizer
 from diloco_jax.training.train_state import Extra
@@ -72,9 +68,8 @@ class Trainer:
     steps_may_change: bool = False,
     branched: tuple[int, float] | Branched = (0, 0.0),
     optimizer: optax.GradientTransformation | None = None,
-    has_batch_keys: bool = True,
     state_leases: Callable[[], Sequence[Lease]] | None = None,
-    prefers_metric: bool = False,
+    resets_references: bool = False,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -82,7 +77,8 @@ class Trainer:
     `initial` returns the trainable ones that the run began with.
     A schedule that is as long as the run, `steps`, ends with the run's budget.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
-    `state_leases` and `prefers_metric` are passed on to `ModelEvaluation`.
+    `state_leases` is passed on to `ModelEvaluation`, and `resets_references` to
+    `ScheduledOptimizer`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -108,13 +104,12 @@ class Trainer:
       tensors=tensors,
       read_initial=initial,
       of_method=optimizer,
+      resets_references=resets_references,
     )
     self.collectives_in = self.optimizer.collectives_in
     self.moves_copies = self.optimizer.moves_copies
     self.train_step = TrainStep(self.model, self.optimizer)
-    self.evaluation = ModelEvaluation(
-      self.model, has_batch_keys, state_leases, prefers_metric
-    )
+    self.evaluation = ModelEvaluation(self.model, state_leases)
     self.state = self.train_step.blank
     self.metrics: Metrics = {}
 
@@ -156,26 +151,13 @@ class Trainer:
   def exchange(self, value: dict[str, PyTree]) -> None:
     self.state = self.state.with_extra(value)
 
-  def set_model_state(self, state: PyTree) -> None:
-    self._set(model=self.model.put_state(state))
-
   def restart_optimizer(self, params: PyTree, step: int) -> None:
     if not self.optimizer.is_built_in:
       self._set(optimizer=None)  # This frees the old one first.
       self._set(optimizer=self.optimizer.init(params, step))
 
-  def continue_at(self, step: int) -> None:
-    self._set(
-      step=step, optimizer=self.optimizer.at_step(self.state.optimizer, step)
-    )
-
   def rewarm(self, steps: int) -> None:
     self._set(warmup=(self.state.step, steps))
-
-  def reset_hyperparameters(self) -> None:
-    self._set(
-      optimizer=self.optimizer.with_hyperparameters(self.state.optimizer)
-    )
 
   def limit_gradients(self) -> None:
     self.train_step.limit_gradients()
@@ -241,9 +223,6 @@ class Trainer:
 
   def whole(self, params: PyTree) -> PyTree:
     return self.model.whole(params, self.frozen)
-
-  def init_model(self, *, random: bool) -> tuple[PyTree, PyTree]:
-    return self.model.init(random=random)
 
   def put(self, params: PyTree) -> PyTree:
     return self.model.put(params)

@@ -104,7 +104,7 @@ def check_params(params: Any, where: str) -> None:
 def check_tensors(params: PyTree, rules: str) -> None:
   """Raises UserError if the rules of `sync.tensors` do not fit a model."""
   try:
-    if rules not in (tensors.AUTO, tensors.LEGACY):
+    if rules != tensors.AUTO:
       A.describe(params, rules)
   except ValueError as e:
     expected = 'PATTERN=AXES[:ROLE], with one of l, b, i and o for each axis'

@@ -37,9 +37,8 @@ def contents(payload: base.Payload) -> tuple[str, Sequence[np.ndarray]]:
 class Sender(base.Wrapper):
   """An island's endpoint that resends attachments until they are answered."""
 
-  def __init__(self, inner: base.Endpoint, *, is_supported: bool) -> None:
+  def __init__(self, inner: base.Endpoint) -> None:
     super().__init__(inner)
-    self._is_supported, self._has_warned = is_supported, False
     self._numbers = itertools.count(1)
     self._pending: dict[
       int, tuple[m.Attachment, base.Payload, futures.Future[str]]
@@ -72,8 +71,6 @@ class Sender(base.Wrapper):
       TimeoutError: There is none at the monotonic time `until`.
       ConnectionRefusedError: The token is refused.
     """
-    if not self._is_supported:
-      return ''
     message, payload = self._made(island, kind, text, arrays)
     is_sent = False
     while time.monotonic() < until:
@@ -93,11 +90,6 @@ class Sender(base.Wrapper):
   ) -> futures.Future[str]:
     """Sends in the background. Newer arrays replace older ones of their kind."""
     answer: futures.Future[str] = futures.Future()
-    if not self._is_supported:
-      if not self._has_warned:
-        logging.warning('the run keeps no %s below sync.revision=2', kind)
-      self._has_warned = True
-      return answer
     message, payload = self._made(island, kind, text, arrays)
     with self._changed:
       kept = [

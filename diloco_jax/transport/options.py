@@ -49,7 +49,6 @@ class TransportOptions:
     '',
     'The HTTP proxy through which an island reaches the syncer: '
     'http://HOST:PORT, or env for the one in https_proxy.',
-    released='',
   )
 
   @property

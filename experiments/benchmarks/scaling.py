@@ -23,12 +23,12 @@ import threadpoolctl
 import diloco_jax
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
+from diloco_jax import methods
 from diloco_jax.algorithm import outer
 from diloco_jax.protocol import settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.syncer import store as store_lib
-from experiments import methods
 
 ISLANDS = 8
 SIDES = (256, 1024)  # Of a square matrix.
@@ -67,7 +67,7 @@ def transformation(
 
 
 def gallery(side: int, name: str) -> Work:
-  x = methods.GALLERY[name](methods.common.Setup(ISLANDS, 48))
+  x = methods.SYNCHRONOUS[name](methods.common.Setup(ISLANDS, 48))
   tx = A.diloco(
     x.inner,
     x.outer,
@@ -75,8 +75,8 @@ def gallery(side: int, name: str) -> Work:
     merge=x.merge,
     upload=x.upload,
     island_rule=x.island_rule,
-    adopt=x.adopt,
-    overlap=x.overlap,
+    adopt=x.adopt or 'overwrite',
+    overlap=x.overlap or 0,
   )
   return _update(tx, side, index=1, drain=True)
 
@@ -151,7 +151,7 @@ def cases() -> dict[str, Callable[[int], Work]]:
   )
   found |= {f'syncer {x}': case(syncer, rule=x) for x in outer.RULES}
   found['syncer int4'] = case(syncer, merge='rda', sent_as='int4')
-  found |= {f'gallery {x}': case(gallery, name=x) for x in methods.GALLERY}
+  found |= {f'gallery {x}': case(gallery, name=x) for x in methods.SYNCHRONOUS}
   text = {'model.depth': 1, 'data.sequence': 64, 'data.batch': 8}
   large_vocabulary = text | {'model.vocab': 2048, 'data.batch': 2}
   for name, task, grows, changes in (

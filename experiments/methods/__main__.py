@@ -8,9 +8,12 @@ from collections.abc import Sequence
 import math
 
 from diloco_jax import errors
-from experiments import methods
-from experiments.methods import common
+from diloco_jax import methods
+from diloco_jax.methods import common
 from experiments.methods import training
+
+_BASELINES = 'diloco', 'local_adamw', 'parallel_adamw', 'parallel_muon'
+METHODS = methods.SYNCHRONOUS | {x: methods.BASELINES[x] for x in _BASELINES}
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -19,12 +22,13 @@ def _parser() -> argparse.ArgumentParser:
   )
   names = parser.add_subparsers(dest='method', required=True)
   setup = common.Setup()
-  for name, make in methods.METHODS.items():
+  for name, make in METHODS.items():
     own = names.add_parser(name)
     own.add_argument(
       '--runtime', choices=make(setup).runtimes, default='transformation'
     )
     defaults = {'seed': 1} | setup._asdict() | common.hyperparameters(make)
+    defaults.pop('as_published', None)
     for flag, x in defaults.items():
       own.add_argument(
         f'--{flag}', type=type(x), default=x, help=f'default: {x}'
@@ -35,8 +39,8 @@ def _parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> None:
   parser = _parser()
   args = vars(parser.parse_args(argv))
-  make = methods.METHODS[args.pop('method')]
-  for name in 'seed', *common.hyperparameters(make):
+  make = METHODS[args.pop('method')]
+  for name in args.keys() - {'runtime', *common.Setup._fields}:
     if not 0 <= args[name] < math.inf:
       parser.error(f'--{name} must be finite and not negative')
   setup = common.Setup(*map(args.pop, common.Setup._fields))

@@ -9,6 +9,7 @@ import pathlib
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations.settings import RENAMED_CONFIGS
 
 FILES = {
   path.stem: path
@@ -27,6 +28,12 @@ def find(name: str) -> pathlib.Path:
     return path
   if name in FILES:
     return FILES[name]
+  if path.stem in RENAMED_CONFIGS:
+    fix = (
+      f'--config={RENAMED_CONFIGS[path.stem]} has the settings that had this name,'
+      f" and --config.method={path.stem} selects the paper's method"
+    )
+    raise UserError([Problem(f'--config={name}', 'no such config', '', fix)])
   close = difflib.get_close_matches(path.stem, FILES, n=1)
   problem = Problem(
     f'--config={name}',

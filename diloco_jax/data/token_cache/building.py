@@ -11,14 +11,13 @@ from typing import NamedTuple
 import numpy as np
 import xxhash
 
-from diloco_jax.data import corpus_v1
+from diloco_jax.data import corpus
 from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data import tokens as tokens_lib
 from diloco_jax.data.inputs import conversations
 from diloco_jax.data.inputs import reading
 from diloco_jax.data.options import EVERYTHING
-from diloco_jax.data.options import KEEPS_STRAY_QUOTES
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import damage
@@ -130,7 +129,7 @@ def build(job: Job, folder: pathlib.Path) -> Manifest:
         out.add(batch)
         job.report(state.position.done, state.train + state.test)
     elif not state.train:
-      text = corpus_v1.load('', job.options.tokenizer)
+      text = corpus.default(job.options.tokenizer)
       end = encoding.Position()
       out.add(encoding.Encoded(text.train, text.test, text.documents, 0, end))
   only_ids = bool(layouts or (named and all(named)))
@@ -206,7 +205,7 @@ def read(
 ) -> Iterator[reading.Chunk]:
   """Yields the chunks of one of a job's inputs."""
   own = job.options
-  repairs = own.reader >= KEEPS_STRAY_QUOTES
+  repairs = own.reading.keeps_stray_quotes
   return inputs.read(
     file, own.field, own.token_dtype, progress, own.skip_unusable, repairs
   )

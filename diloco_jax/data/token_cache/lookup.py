@@ -10,14 +10,12 @@ import pathlib
 import re
 
 from diloco_jax.data import chat_template
-from diloco_jax.data import corpus_v1
+from diloco_jax.data import corpus
 from diloco_jax.data import inputs
 from diloco_jax.data import tokenizer as tokenizer_lib
 from diloco_jax.data.inputs import names
 from diloco_jax.data.inputs.listing import LIBRARIES
 from diloco_jax.data.options import EVERYTHING
-from diloco_jax.data.options import KEEPS_STRAY_QUOTES
-from diloco_jax.data.options import KNOWS_LAYOUTS
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.token_cache import building
@@ -149,7 +147,7 @@ def _chat_problems(options: DataOptions, made: Manifest) -> list[Problem]:
 
 def _list(options: DataOptions) -> inputs.Listing:
   find = functools.partial(
-    inputs.find, knows_layouts=options.reader >= KNOWS_LAYOUTS
+    inputs.find, knows_layouts=options.reading.knows_layouts
   )
   if options.eval_path == EVERYTHING:
     found = find(options.path, '')
@@ -175,7 +173,7 @@ def _from_inputs(
   made_of: tuple[object, ...] = (
     _RECIPE, listing.train, listing.test, tokenizer, options.field,
     options.token_dtype, not out,
-    '' if options.path else corpus_v1.load('', '').sha256,
+    '' if options.path else corpus.default('').sha256,
   )  # fmt: skip
   if extras := tokenizer_lib.extras(options.tokenizer):
     made_of += (extras,)
@@ -183,7 +181,7 @@ def _from_inputs(
     end = tokenizer_lib.of_data(options).end
     made_of += (end,) * (end != tokenizer_lib.load(options.tokenizer).end)
   urls = (y for x in listing.train + listing.test for y in x.parts or (x.url,))
-  if options.reader >= KEEPS_STRAY_QUOTES and '.tsv' in map(names.suffix, urls):
+  if options.reading.keeps_stray_quotes and '.tsv' in map(names.suffix, urls):
     made_of += ('stray quotes',)
   recipe = _RECIPE, *made_of[3:]  # Without the inputs.
   job = building.Job(

@@ -14,13 +14,13 @@ import time
 import jax
 
 from diloco_jax.island.multihost import group as group_lib
+from diloco_jax.migrations.checkpoints import master_weights
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Draft
 from diloco_jax.storage.checkpoints import Stored
 from diloco_jax.training import sharding
-from diloco_jax.training import validation
 
 PARAMS, INNER = 'params', 'inner'  # the groups that live on the devices
 POLL_S = 0.05
@@ -75,12 +75,7 @@ def read(stored: Stored, like: PyTree, *, on_devices: bool) -> PyTree:
 def _restored(
   like: PyTree, values: Mapping[str, arrays.StoredArray], on_devices: bool
 ) -> PyTree:
-  """Version 0.1.0 kept no master weights: its 16-bit arrays are widened."""
-  widened = {
-    name: values[name].read().astype(spec.dtype)
-    for name, spec in named.specs(like).items()
-    if spec.dtype == 'float32' and validation.is_low_precision(values.get(name))
-  }
+  widened = master_weights(named.specs(like), values)
   tree = named.restored(like, {**values, **widened}, on_devices=on_devices)
   if not (widened and on_devices):
     return tree

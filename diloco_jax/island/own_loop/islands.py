@@ -17,7 +17,6 @@ from diloco_jax.island.inflight import first_part
 from diloco_jax.island.multihost import group
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.storage import structure
@@ -185,9 +184,7 @@ class LoopIsland(Island):
     patience_s = max(self._settings.limits.lease_s / 3, 2 * self.step_time_s)
     if since is not None and time.monotonic() - since > patience_s:
       self._idle_since = None
-      self.declare(
-        m.PAUSED if self._settings.revision >= SITES else m.EVALUATING
-      )
+      self.declare(m.PAUSED)
 
   def _detached(self) -> PyTree:
     self._peers.order(DETACH)

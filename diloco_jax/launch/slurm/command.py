@@ -129,7 +129,6 @@ def _submitted(
       queue.check(island)
     with _as_user_error("the syncer's job"):
       queue.check(syncer)
-      supervision.attempts_file(queue).unlink(missing_ok=True)
       number = queue.submit(syncer)
       queue.select_cluster(os.environ.get('SLURM_CLUSTERS', ''), records=True)
     lines = [f'submitted job {number}, which starts the islands']

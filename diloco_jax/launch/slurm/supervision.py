@@ -36,11 +36,6 @@ from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
 _SUBMIT_LIMIT = re.compile(r'Submit\w*Limit')
 
 
-def attempts_file(queue: jobs.Queue) -> pathlib.Path:
-  """Returns the file in which version 0.6.0 counted the attempts."""
-  return queue.folder / 'attempts'
-
-
 def cancel_others(queue: jobs.Queue) -> None:
   """Cancels every job of the run but this one. Raises SlurmError."""
   own = os.environ.get('SLURM_JOB_ID')
@@ -228,7 +223,6 @@ class _Run(train.TrainingRun):
     if self._signals[:1] != [signal.SIGTERM]:
       return super()._interrupt()
     self._progress.note('this job ends; the next one will resume the syncer')
-    if self._run.sync.preemptible:
-      self._processes.leave_running(processes.ISLAND)
+    self._processes.leave_running(processes.ISLAND)
     self._supervisor.stop_syncers(signal.SIGTERM)
     return report.INTERRUPTED

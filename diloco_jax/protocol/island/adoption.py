@@ -5,7 +5,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.island.turn import Turn
 from diloco_jax.protocol.settings import BLEND
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import KEEP
@@ -147,9 +146,8 @@ def on_staged(turn: Turn, event: a.Staged) -> None:
     turn.note('digest_wrong', fragment=event.fragment, version=event.version)
     turn.release(incoming.handle)
     turn.fragment(event.fragment, incoming=None)
-    if turn.settings.revision >= CATCH_UP:
-      turn.set(rejected=turn.state.rejected | {event.fragment})
-      turn.report()
+    turn.set(rejected=turn.state.rejected | {event.fragment})
+    turn.report()
     return
   if event.fragment in turn.state.rejected:
     turn.set(rejected=turn.state.rejected - {event.fragment})

@@ -17,7 +17,6 @@ from diloco_jax.protocol.island import state_transfer
 from diloco_jax.protocol.island import step
 from diloco_jax.protocol.island.turn import Turn
 from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.syncer import tape_reader
 
@@ -261,7 +260,7 @@ def _on_finished(turn: Turn, message: m.Finished) -> None:
   dismissed = ''
   if message.reason == RECONFIGURED:
     dismissed = RECONFIGURED
-  elif message.reason not in tape_reader.DONE and turn.settings.preemptible:
+  elif message.reason not in tape_reader.DONE:
     dismissed = i.RUN_STOPPED
   turn.set(
     finished=True,
@@ -391,7 +390,7 @@ def _on_steps_finished(turn: Turn, event: a.StepsFinished) -> None:
     step_tokens=event.tokens,
     step_time_s=event.step_time_s,
     newest_step_s=event.step_time_s,
-    call_steps=event.call_steps if turn.settings.revision >= POOLING else 1,
+    call_steps=event.call_steps,
     loss=event.loss,
     state=state.state if state.state in (m.WAITING, m.IDLE) else m.TRAINING,
     has_inner_state=state.keeps_inner_state,

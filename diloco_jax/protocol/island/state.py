@@ -6,8 +6,6 @@ from typing import NamedTuple
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.immutable import Record
-from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import Settings
 
 # Phases.
@@ -167,7 +165,7 @@ class IslandState(Record):
   @property
   def is_at_end(self) -> bool:
     """Whether an island on a fixed schedule takes no further step."""
-    if self.closing and self.settings.allows_finite_data:
+    if self.closing and self.settings.shares_budget:
       return True
     return self.draining or 0 <= self.stop_step <= self.boundary
 
@@ -292,9 +290,9 @@ def initial(
     samples_per_step=samples_per_step,
     borrows=borrows,
     keeps_inner_state=keeps_inner_state,
-    makes_start=makes_start and settings.revision >= CATCH_UP,
-    state_size=state_size if settings.revision >= CATCH_UP else None,
-    sources=sources if settings.revision >= CATCH_UP else None,
-    source_keys=source_keys if settings.revision >= POSITIONS else (),
+    makes_start=makes_start,
+    state_size=state_size,
+    sources=sources,
+    source_keys=source_keys,
     data=data,
   )

@@ -9,7 +9,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.island.turn import Turn
-from diloco_jax.protocol.settings import POSITIONS
 
 
 def on_ask_anchors(turn: Turn, message: m.AskAnchors) -> None:
@@ -123,8 +122,7 @@ def _send_donation(turn: Turn, event: a.Donated) -> None:
         step=event.step,
         digest=event.digest,
         payload=event.handle,
-        without_moments=asked.without_moments
-        and turn.settings.revision >= POSITIONS,
+        without_moments=asked.without_moments,
       ),
       priority=payload_sizes.state_priority(
         turn.settings, state.state_size, asked.without_moments

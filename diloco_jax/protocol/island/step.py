@@ -174,7 +174,7 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
 def _may_close(turn: Turn) -> bool:
   """Returns whether an island whose loop has ended has nothing to wait for."""
   state = turn.state
-  if turn.settings.allows_finite_data:  # The final rounds merge its last steps.
+  if turn.settings.shares_budget:  # The final rounds merge its last steps.
     return False
   if not turn.settings.stops_by_steps or not state.peer or state.is_quarantined:
     return True

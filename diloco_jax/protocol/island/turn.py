@@ -8,7 +8,6 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.immutable import replaced
 from diloco_jax.protocol.island import state as i
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import FREE
 
 _anchor = operator.attrgetter('anchor')
@@ -129,14 +128,13 @@ class Turn:
   def _arrived(self) -> tuple[int, ...]:
     """Returns the fragments that will be adopted without another broadcast."""
     is_scheduled = self.settings.mode != FREE and self.state.phase == i.TRAINING
-    if self.settings.revision < CATCH_UP or is_scheduled:
+    if is_scheduled:
       return ()
     return tuple(p for p in sorted(self.waiting) if self.held[p].incoming)
 
   def anchors(self) -> tuple[tuple[m.Version, ...], tuple[str, ...]]:
     """Returns the versions and the digests that a new syncer is told."""
-    suffices = any if self.settings.revision >= CATCH_UP else all
-    if not suffices(x.anchor for x in self.held):
+    if not any(x.anchor for x in self.held):
       return (), ()
     versions = tuple(x.anchor or m.NO_VERSION for x in self.held)
     return versions, tuple(x.digest for x in self.held)

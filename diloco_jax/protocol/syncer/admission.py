@@ -3,10 +3,7 @@
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import KNOWN_DATA
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import data_changes
@@ -42,10 +39,11 @@ def on_ask_config(turn: Turn, peer: str, message: m.AskConfig) -> None:
 
 
 def _version_problem(got: int) -> tuple[str, str]:
-  return (
-    'protocol_version',
-    f'protocol version {got}, the syncer speaks {m.PROTOCOL_VERSION}',
+  detail = (
+    f'protocol version {got}, but the syncer has version {m.PROTOCOL_VERSION};'
+    ' install the same release of diloco_jax on both machines'
   )
+  return 'protocol_version', detail
 
 
 def _refuse_hello(turn: Turn, peer: str, reason: str, detail: str) -> None:
@@ -105,8 +103,7 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
 def _is_usable(turn: Turn, hello: m.Hello, data: m.DataSet) -> bool:
   keys = hello.source_keys
   return (
-    turn.settings.revision >= SITES
-    and hello.borrows
+    hello.borrows
     and 0 < hello.samples_per_step <= samples.BATCH_MAX
     and data.rows > 0
     and data.key.isalnum()
@@ -174,9 +171,7 @@ def on_hello(turn: Turn, peer: str, hello: m.Hello) -> None:
 
 
 def _refuse_as_full(turn: Turn, peer: str) -> None:
-  fix = 'room for more is made at its start: sync.islands_max'
-  if turn.settings.elastic:  # Stored event logs hold the other text.
-    fix = 'restart its syncer with a larger `islands` or sync.islands_max'
+  fix = 'restart its syncer with a larger `islands` or sync.islands_max'
   detail = f'all {turn.settings.indices} places in this run are taken; {fix}'
   _refuse_hello(turn, peer, 'full', detail)
 
@@ -301,8 +296,7 @@ def _write_down(
   if keeps_checkpoint or resuming.keeps_steps(turn, hello):
     spent_step = max(spent_step, hello.step)
   membership.mark_returned(turn, island.id)
-  takes_any_shard = turn.settings.revision >= POSITIONS
-  if takes_any_shard and not hello.data:
+  if not hello.data:
     samples.free_a_shard(turn, island.id)
   known = sample_ranges.returned(turn.state.ledger, island.id, spent_step)
   data, origin = data_changes.identify(turn, island.id, hello, known)
@@ -310,16 +304,10 @@ def _write_down(
   if data and origin:
     sources = data_changes.logged(origin, known.origins.get(data.key))
     known = known.with_origin(data, origin)
-  elif not data and hello.source_keys and turn.settings.revision >= KNOWN_DATA:
+  elif not data and hello.source_keys:
     sources = {'source': hello.source_keys[0][:64]}
   own = known.lane_for(island.id, data.key if data else '')
-  if not (data or takes_any_shard or own.lane == island.id):
-    own = sample_ranges.NO_LANE
   shares_lane = not data and own == sample_ranges.NO_LANE
-  if shares_lane and not (takes_any_shard or turn.settings.shard):
-    turn.note(
-      'shard_shared', island=island.id, lane=island.id % turn.settings.lanes
-    )
   island = turn.update_island(island.id, 'admission', begin=own.begin)
   before, key = known.accounts.get(island.id), data.key if data else ''
   repeats = keeps_checkpoint and restarts.steps_read_again(

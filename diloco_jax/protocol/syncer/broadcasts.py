@@ -13,7 +13,6 @@ import itertools
 import operator
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer import state as s
@@ -67,7 +66,7 @@ def _must_wait(turn: Turn, island: s.Island, fragment: int) -> bool:
   has to be sent whole again, so the island would never catch up.
   """
   settings = turn.settings
-  if not settings.adaptive_timeouts or not turn.state.first_start.started:
+  if not turn.state.first_start.started:
     return False
   if policies.of(turn).has_fixed_schedule and island.status != s.ENTERING:
     return False  # On a fixed schedule it may not adopt them in any order.
@@ -91,8 +90,7 @@ def _must_wait(turn: Turn, island: s.Island, fragment: int) -> bool:
 
 def is_catching_up(turn: Turn, island: s.Island) -> bool:
   """Returns whether rule 20 schedules the broadcasts to an island."""
-  is_scheduled = turn.settings.adaptive_timeouts and turn.has_history
-  if not is_scheduled or policies.of(turn).has_fixed_schedule:
+  if not turn.has_history or policies.of(turn).has_fixed_schedule:
     return False
   return not island.report.versions or any(
     held < x.first or x.version.merges - held.merges > 1
@@ -104,7 +102,7 @@ def _may_send(turn: Turn, island: s.Island, fragment: int) -> bool:
   """Returns whether an island's link has room for a broadcast."""
   piece = turn.fragments[fragment]
   cost = catch_up.cost(piece, island, fragment)
-  if turn.settings.revision >= CATCH_UP and not cost:
+  if not cost:
     return True
   if not is_catching_up(turn, island):
     return not (
@@ -193,12 +191,9 @@ def broadcast(turn: Turn, island: s.Island, fragment: int) -> None:
     sent={**sent, fragment: (piece.version, turn.now)},
     repeats=island.broadcasts.repeats + (in_flight is not None),
   )
-  if turn.settings.revision >= CATCH_UP:
-    size = turn.settings.sizes[fragment] * catch_up.cost(
-      piece, island, fragment
-    )
-    downlink = catch_up.after_sending(island, fragment, size, turn.now)
-    turn.update_island(island.id, 'broadcasts', downlink=downlink)
+  size = turn.settings.sizes[fragment] * catch_up.cost(piece, island, fragment)
+  downlink = catch_up.after_sending(island, fragment, size, turn.now)
+  turn.update_island(island.id, 'broadcasts', downlink=downlink)
 
 
 def offer_newest(turn: Turn, index: int) -> None:
@@ -213,8 +208,7 @@ def offer_newest(turn: Turn, index: int) -> None:
   older = map(operator.lt, versions, newest)
   fragments = list(itertools.compress(itertools.count(), older))
   # Not all of them may be sent at once.
-  if turn.settings.adaptive_timeouts or turn.settings.pools:
-    fragments.sort(key=versions.__getitem__)
+  fragments.sort(key=versions.__getitem__)
   island = turn.islands[index]
   has_choice = len(fragments) > 1 and is_catching_up(turn, island)
   # A link that cannot keep up would never get to the expensive fragments.
@@ -244,8 +238,7 @@ def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:
     turn.update_island(
       before.id, 'broadcasts', adopted_at=times[-len(turn.fragments) :]
     )
-  if turn.settings.revision >= CATCH_UP:
-    _follow_downloads(turn, before, report)
+  _follow_downloads(turn, before, report)
 
 
 def _follow_downloads(turn: Turn, before: s.Island, report: m.Report) -> None:

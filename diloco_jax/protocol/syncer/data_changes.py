@@ -49,7 +49,7 @@ def identify(
     is_own_site = key == before.key or not data.is_own
     if is_own_site and not _is_in_use(turn, ledger, key, index):
       unspent = _unspent(turn, ledger, key)
-      # Revision 4, which has no keys, also counts what an island only skipped.
+      # Without keys, what an island has only skipped also counts.
       begins = [x.begin for x in unspent]
       until = max(
         sample_ranges.frontiers(unspent) if keys else begins, default=0

@@ -36,9 +36,8 @@ def due(turn: Turn) -> Iterator[Opening]:
     members = _final_members(turn)
     if not members:
       continue
-    if turn.settings.adaptive_timeouts:
-      timeout_s = max(turn.limits.drain_timeout_s, pacing.timeout_s(turn))
-      extend(turn, turn.now + timeout_s)
+    timeout_s = max(turn.limits.drain_timeout_s, pacing.timeout_s(turn))
+    extend(turn, turn.now + timeout_s)
     ends_at = turn.state.drain.ends_at
     if turn.state.steps.is_shared:
       yield from policies.of(turn).final_rounds(fragment, members, ends_at)
@@ -62,8 +61,8 @@ def _final_members(turn: Turn) -> list[int]:
 
 
 def on_closed(turn: Turn, rnd: s.Round) -> None:
-  """With adaptive timeouts, an island that misses a final round delays no other."""
-  if rnd.drain and turn.settings.adaptive_timeouts:
+  """An island that misses a final round delays no other."""
+  if rnd.drain:
     late = {x.island for x in rnd.undecided}
     turn.update('drain', unresponsive=turn.state.drain.unresponsive | late)
 

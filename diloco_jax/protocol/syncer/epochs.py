@@ -9,8 +9,6 @@ import math
 from typing import NamedTuple
 
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import speeds
@@ -122,9 +120,7 @@ def _work(turn: Turn) -> list[_Work]:
 
 def _has_peer(turn: Turn, site: _Work, work: Sequence[_Work]) -> bool:
   """Returns whether the run goes on with another site of about this size."""
-  return turn.settings.revision >= POSITIONS and any(
-    site.rows < MUCH_LARGER * x.rows for x in work if not x.is_absent
-  )
+  return any(site.rows < MUCH_LARGER * x.rows for x in work if not x.is_absent)
 
 
 def _away_s(turn: Turn, site: _Work) -> float:
@@ -153,7 +149,7 @@ def _waits_for(
 
 def _holds_up(turn: Turn, site: _Work, work: Sequence[_Work]) -> bool:
   """Returns whether smaller sites wait for this one to return."""
-  if turn.settings.revision < CATCH_UP or not site.is_absent:
+  if not site.is_absent:
     return False
   return any(_waits_for(turn, x, site, work) for x in work if not x.is_absent)
 
@@ -164,7 +160,7 @@ def _own_work(work: Sequence[_Work], island: s.Island) -> _Work | None:
 
 
 def _much_larger(turn: Turn, island: s.Island) -> list[_Work]:
-  if turn.settings.revision < CATCH_UP or not turn.settings.epochs:
+  if not turn.settings.epochs:
     return []
   work = _work(turn)
   own = _own_work(work, island)
@@ -239,9 +235,8 @@ def interval_s(turn: Turn, island: s.Island) -> float:
   if own is None or not own.seconds:
     return 0.0
   busy_s = island.speed.busy_s
-  if turn.settings.revision >= CATCH_UP:
-    work = [x for x in work if not x.is_absent]
-    busy_s = busy_s or data_sets.usual_step_s(turn)
+  work = [x for x in work if not x.is_absent]
+  busy_s = busy_s or data_sets.usual_step_s(turn)
   stretch = max(x.seconds for x in work) / (MARGIN * own.seconds)
   return stretch * busy_s if stretch > 1 else 0.0
 
@@ -300,8 +295,6 @@ def never_joined(turn: Turn) -> int:
 
 def is_mostly_unread(turn: Turn) -> bool:
   """Returns whether most rows are unread, apart from those of revoked sites."""
-  if turn.settings.revision < CATCH_UP:
-    return False
   revoked = turn.state.epochs.revoked
   wanted = [x for x in usage(turn) if not revoked.issuperset(x.islands)]
   read = sum(x.read for x in wanted)

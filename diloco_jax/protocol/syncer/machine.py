@@ -7,13 +7,11 @@ starts a run (rule 8), and discounts time in which the syncer itself was paused.
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.syncer import admission
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import epochs
-from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
 from diloco_jax.protocol.syncer import pacing
@@ -95,8 +93,6 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
       recovery.on_restored(turn, event)
     case a.SnapshotSaved():
       snapshots.on_saved(turn, event)
-    case a.GuardsUpgraded():
-      guard.upgrade(turn, event.revision)
     case a.Resumed():
       membership.expect_returning(turn, event.islands)
     case a.Revoked():
@@ -108,7 +104,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case _:
       raise TypeError(f'not an event of the syncer: {event!r}')
   # A transfer's progress only postpones deadlines, and it is a frequent event.
-  if not isinstance(event, a.Transferring) or turn.settings.revision < CATCH_UP:
+  if not isinstance(event, a.Transferring):
     _proceed(turn, event)
   return turn.close()
 
@@ -140,7 +136,6 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
   """The first actions of a syncer, before any event."""
   turn = Turn(state, now)
   settings = turn.settings
-  lanes = {'lanes': settings.lanes, 'first_lanes': settings.first_lanes}
   branch = {
     'first_step': settings.first_step,
     'first_tokens': settings.first_tokens,
@@ -158,7 +153,8 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
     mode=settings.mode,
     adopt=settings.adopt,
     incarnation=state.incarnation,
-    **(lanes if settings.elastic else {}),
+    lanes=settings.lanes,
+    first_lanes=settings.first_lanes,
     **(branch if settings.branch_point else {}),
   )
   if state.phase == s.RECOVERING:

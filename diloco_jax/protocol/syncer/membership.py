@@ -3,9 +3,6 @@
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import POOLING
-from diloco_jax.protocol.settings import POSITIONS
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
@@ -258,7 +255,7 @@ def _start(turn: Turn, index: int) -> None:
   account = turn.state.ledger.accounts.get(index)
   settings = turn.settings
   shares_lane = account and not account.key and not account.held
-  if shares_lane and settings.revision >= POSITIONS and not settings.shard:
+  if shares_lane and not settings.shard:
     turn.note('shard_shared', island=index, lane=index % settings.lanes)
   island = turn.islands[index]
   presence.change(
@@ -277,7 +274,7 @@ def _send_start(turn: Turn, index: int) -> None:
   policy = policies.of(turn)
   island = turn.update_island(index, 'membership', started_at=turn.now)
   entry = island.entry
-  if island.transfer.skips_moments and settings.revision >= POSITIONS:
+  if island.transfer.skips_moments:
     entry = state_transfer.entry_without_moments(island)
   needs_rewarm = entry == m.PARAMETERS_ONLY and island.totals.trained == 0
   rewarm_steps = settings.rewarm_steps
@@ -384,9 +381,8 @@ def tick(turn: Turn) -> None:
   """Leases, quarantine, the first start."""
   for key in sorted(turn.islands):
     island = turn.islands[key]
-    silent = turn.now - max(island.report.reported_at, island.since)
-    if turn.settings.revision >= POOLING:  # A heartbeat is no progress.
-      silent = turn.now - max(island.report.stepped_at, island.since)
+    # A heartbeat is no progress.
+    silent = turn.now - max(island.report.stepped_at, island.since)
     served = quarantine.is_served(turn, island)
     # Who has not answered by the end of a quarantine may not be there.
     leased = island.status == s.LIVE or (served and island.trust.wild)
@@ -397,11 +393,7 @@ def tick(turn: Turn) -> None:
         island=key,
         incarnation=island.incarnation,
         silent_s=round(silent, 3),
-        **(
-          {'disconnected': True}
-          if turn.settings.revision >= SITES and not island.peer
-          else {}
-        ),
+        **({'disconnected': True} if not island.peer else {}),
       )
       rounds.drop_from_open(turn, key, island.incarnation, 'lapsed')
     elif (

@@ -16,10 +16,8 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import OVERWRITE
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
@@ -185,8 +183,7 @@ def on_answer(turn: Turn, c: m.Contribution) -> None:
   if not turn.settings.is_adaptive:
     return
   settings = turn.settings
-  discards_wait = settings.adopt == OVERWRITE and settings.adaptive_grace
-  if discards_wait and settings.revision >= FAIR_BASELINES:
+  if settings.adopt == OVERWRITE and settings.adaptive_grace:
     _measure_travel(turn, c)
   opened_at = turn.state.pace.opened_at.get(c.round)
   if opened_at is None:
@@ -263,7 +260,7 @@ def on_committed(turn: Turn, rnd: s.Round) -> None:
 def warn_of_quorum(turn: Turn, rnd: s.Round) -> None:
   """Says once that a merge had fewer islands than the configured quorum."""
   settings, count = turn.settings, len(rnd.contributed)
-  if not settings.elastic or settings.mode != FREE or rnd.drain:
+  if settings.mode != FREE or rnd.drain:
     return
   if count < settings.quorum and not turn.state.pace.warned_quorum:
     turn.update('pace', warned_quorum=True)
@@ -279,7 +276,7 @@ def warn_of_pace(turn: Turn) -> None:
     return
   if round_s is None or state.merges < 2 * settings.fragments:
     return
-  if settings.revision >= SITES and state.phase != s.OPEN:
+  if state.phase != s.OPEN:
     return  # The final rounds wait for everybody, whatever the period is.
   round_steps = round_s / step_s
   in_flight = rounds_max(turn)

@@ -4,11 +4,7 @@ from typing import NamedTuple
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import LEASE_STEPS
-from diloco_jax.protocol.settings import POOLING
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import membership
@@ -99,7 +95,7 @@ def remember(turn: Turn) -> None:
       totals=_totals(last, memory.merged.get(key, 0)),
     )
     turn.put_island(island)
-  settled = _settled(memory) if turn.settings.revision >= POSITIONS else set()
+  settled = _settled(memory)
   forgotten = sum(
     x.trained - x.carried for key, x in known.items() if key in settled
   )
@@ -188,8 +184,7 @@ def on_report(turn: Turn, peer: str, report: m.Report) -> None:
       peer, m.Superseded(island=island.id, incarnation=island.incarnation)
     )
     return
-  if turn.settings.adaptive_timeouts:
-    reports.on_heartbeat(turn, island.id)
+  reports.on_heartbeat(turn, island.id)
   if peer != island.peer:
     presence.set_connection(turn, island.id, peer)
     put(
@@ -390,9 +385,8 @@ def _fetch(turn: Turn, fragment: int, choice: _Choice) -> None:
     return
   # One that is not connected at the moment may come back.
   reachable = [x for x in choice.islands if turn.islands[x].peer]
-  if turn.settings.adaptive_timeouts:  # Each island has a link of its own.
-    busy = [x.island for x in state.fetching.values()]
-    reachable.sort(key=lambda x: (not _is_heard(turn, x), busy.count(x)))
+  busy = [x.island for x in state.fetching.values()]
+  reachable.sort(key=lambda x: (not _is_heard(turn, x), busy.count(x)))
   island = reachable[0] if reachable else choice.islands[0]
   fetch = s.Fetch(island, choice.made.version, turn.now, turn.now)
   _send_fetch(turn, fragment, fetch)
@@ -412,7 +406,7 @@ def _is_overdue(turn: Turn, fragment: int, fetch: s.Fetch) -> bool:
   copy the anchor.
   """
   patience_s = turn.limits.lease_s
-  if turn.settings.adaptive_timeouts and _is_heard(turn, fetch.island):
+  if _is_heard(turn, fetch.island):
     step_s = get(turn).answers[fetch.island].step_time_s
     patience_s = max(patience_s, LEASE_STEPS * step_s)
     patience_s += turn.handling_s(turn.settings.sizes[fragment])
@@ -466,7 +460,7 @@ def on_anchor_value(turn: Turn, value: m.AnchorValue) -> None:
         handle=value.payload,
       )
     )
-    if fetch is not None and turn.settings.adaptive_timeouts:
+    if fetch is not None:
       # Checking it is the syncer's own work, and ends in AnchorTaken.
       arrived = fetch._replace(since=s.NEVER, asked_at=s.NEVER)
       put(turn, fetching={**state.fetching, value.fragment: arrived})
@@ -516,12 +510,6 @@ def on_restored(turn: Turn, event: a.Restored) -> None:
   )
 
 
-def _peaks(turn: Turn, made: tape_reader.Made) -> dict[int, s.Peak]:
-  is_lasting = turn.state.guard_revision >= LASTING_GUARD
-  logged = made.references if is_lasting else made.peaks
-  return {island: s.Peak(*x) for island, x in logged.items()}
-
-
 def reopen(turn: Turn) -> None:
   """Θ is there and durable: the run goes on. Islands say what they hold."""
   state = get(turn)
@@ -540,12 +528,10 @@ def reopen(turn: Turn) -> None:
       slot=made[-1].slot,
       included=made[-1].included,
       steps=made[-1].steps,
-      peaks=_peaks(turn, made[-1]),
+      peaks={k: s.Peak(*x) for k, x in made[-1].references.items()},
       first=made[-1].version,
       same_as_first=frozenset(
-        x.version
-        for x in made
-        if x.digest == made[-1].digest and turn.settings.revision >= CATCH_UP
+        x.version for x in made if x.digest == made[-1].digest
       ),
     )
     for made, handle in zip(memory.history, state.restored.handles, strict=True)
@@ -557,7 +543,7 @@ def reopen(turn: Turn) -> None:
   for index in sorted(turn.islands):
     _take_in(turn, index, state.answers.get(index))
   # If every island has crashed or must restart, the lost merges need new steps.
-  all_restart = turn.settings.revision >= POOLING and not turn.live()
+  all_restart = not turn.live()
   slot_order.on_recovered(
     turn, memory, all_restart or not turn.state.first_start.started
   )

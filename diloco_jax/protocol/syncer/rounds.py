@@ -56,7 +56,7 @@ def open_due(turn: Turn) -> None:
     for opening in policies.of(turn).due(turn):
       _open(turn, opening)
   elif turn.state.phase == s.DRAINING:
-    if turn.settings.adaptive_timeouts and turn.now >= turn.state.drain.ends_at:
+    if turn.now >= turn.state.drain.ends_at:
       for round_id in list(turn.rounds):  # A new round would move the deadline.
         evaluate(turn, round_id)
     for opening in drain.due(turn):

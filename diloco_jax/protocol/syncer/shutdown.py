@@ -6,7 +6,6 @@ it as crashed and wait for its successor.
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.syncer import accounting
@@ -152,8 +151,7 @@ def interrupt(turn: Turn, reason: str) -> None:
 
 def is_stopped(turn: Turn) -> bool:
   """Returns whether this syncer is ending before the run is complete."""
-  is_early = turn.state.ending.end_reason not in ('', *tape_reader.DONE)
-  return turn.settings.preemptible and is_early
+  return turn.state.ending.end_reason not in ('', *tape_reader.DONE)
 
 
 def _vanish(turn: Turn) -> None:
@@ -228,8 +226,7 @@ def say_goodbye(turn: Turn) -> None:
 def _evaluates(turn: Turn, island: s.Island) -> bool:
   """Returns whether a complete run waits for an island's final evaluation."""
   return (
-    turn.settings.revision >= POOLING
-    and turn.state.ending.end_reason in tape_reader.DONE
+    turn.state.ending.end_reason in tape_reader.DONE
     and not turn.state.ending.is_hurried
     and island.report.state == m.EVALUATING
     and turn.now - island.report.reported_at <= turn.limits.lease_s

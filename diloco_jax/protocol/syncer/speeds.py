@@ -6,7 +6,6 @@ import statistics
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import schedule
@@ -158,11 +157,7 @@ def working_step_times(turn: Turn) -> list[float]:
 
 def is_silent(turn: Turn, island: s.Island, least_s: float) -> bool:
   """Returns whether an island's step has taken unusually long, and over `least_s`."""
-  if (
-    turn.settings.revision < SITES
-    or not turn.settings.pools
-    or island.report.state in (m.WAITING, m.IDLE)
-  ):
+  if not turn.settings.pools or island.report.state in (m.WAITING, m.IDLE):
     return False
   since = max(island.report.stepped_at, island.since)
   if island.report.state == m.TRAINING:

@@ -13,11 +13,9 @@ from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.immutable import Record
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.settings import STOP_STEPS
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.protocol.syncer.flat_names import WithFlatNames
 from diloco_jax.protocol.syncer.records import NEVER as NEVER
 from diloco_jax.protocol.syncer.records.accounting import RunTotals
 from diloco_jax.protocol.syncer.records.accounting import Totals
@@ -33,7 +31,6 @@ from diloco_jax.protocol.syncer.records.guard import Health
 from diloco_jax.protocol.syncer.records.guard import Losses as Losses
 from diloco_jax.protocol.syncer.records.guard import Peak as Peak
 from diloco_jax.protocol.syncer.records.guard import Trust
-from diloco_jax.protocol.syncer.records.guard import Upgrade
 from diloco_jax.protocol.syncer.records.membership import FirstStart
 from diloco_jax.protocol.syncer.records.membership import Membership
 from diloco_jax.protocol.syncer.records.pacing import Estimates as Estimates
@@ -122,7 +119,7 @@ class Fragment(Record):
   is_stalled: bool = False  # Whether it was named, and has accepted none since.
 
 
-class Island(WithFlatNames):
+class Island(Record):
   """What the syncer knows of one incarnation of an island or an evaluator.
 
   Each record belongs to the rule that its module is named for. The other fields
@@ -292,7 +289,7 @@ class Recovering(Record):
   restored: a.Restored | None = None
 
 
-class SyncerState(WithFlatNames):
+class SyncerState(Record):
   """Everything that the syncer's decisions depend on. See `Island` for the owners.
 
   Attributes:
@@ -340,21 +337,10 @@ class SyncerState(WithFlatNames):
   slots: Slots = Slots()
   steps: Steps = Steps()
   epochs: Epochs = Epochs()
-  upgrade: Upgrade = Upgrade()
   snapshot: Snapshots = Snapshots()
   drain: Drain = Drain()
   ending: Ending = Ending()
   counts: Counts = Counts()
-
-  @property
-  def guard_revision(self) -> int:
-    """The revision whose guards are in force."""
-    return max(self.settings.revision, self.upgrade.upgraded_to)
-
-  @property
-  def allows_for_data(self) -> bool:
-    """Whether the guards allow for islands with different data."""
-    return self.upgrade.guards_upgraded or self.settings.revision >= SITES
 
   @property
   def counts_steps(self) -> bool:
@@ -404,7 +390,7 @@ class SyncerState(WithFlatNames):
   @property
   def is_preempted(self) -> bool:
     """Whether this syncer is ending while the run goes on."""
-    return self.settings.preemptible and self.ending.end_reason == TERMINATED
+    return self.ending.end_reason == TERMINATED
 
   @property
   def tokens_merged(self) -> int:
@@ -431,7 +417,7 @@ def initial(
     memory: of earlier incarnations; with a Θ(0) in it the syncer recovers.
     snapshot: version and digest of each fragment on disk.
   """
-  if memory is not None and settings.elastic:
+  if memory is not None:
     memory = resized(memory, settings.islands, settings.lanes)
   state = SyncerState(
     settings=settings,
@@ -450,15 +436,13 @@ def initial(
     return state
   assert incarnation > memory.incarnation
   known = {x: memory.members[x].incarnation for x in memory.members}
-  state = state._replace(roster=Roster(known))
-  if settings.elastic:
-    earlier = frozenset(memory.config_hashes) - {'', settings.config_hash}
-    outdated = frozenset(
-      (index, x.incarnation)
-      for index, x in memory.members.items()
-      if x.config_hash in earlier
-    )
-    state = state._replace(roster=Roster(known, earlier, outdated))
+  earlier = frozenset(memory.config_hashes) - {'', settings.config_hash}
+  outdated = frozenset(
+    (index, x.incarnation)
+    for index, x in memory.members.items()
+    if x.config_hash in earlier
+  )
+  state = state._replace(roster=Roster(known, earlier, outdated))
   if not memory.history:
     return state
   exported = memory.exported

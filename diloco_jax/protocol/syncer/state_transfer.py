@@ -114,7 +114,7 @@ def attend(turn: Turn, index: int) -> None:
     return
   if newcomer.status != s.ENTERING:
     return
-  if turn.settings.adaptive_timeouts and not newcomer.admission.admitted:
+  if not newcomer.admission.admitted:
     return  # It would drop a state that arrives before its Welcome.
   size = newcomer.transfer.state_size
   if (
@@ -181,10 +181,9 @@ def on_donation(turn: Turn, donation: m.Donation) -> None:
       newcomer.transfer.skips_moments,
     )
     turn.send(newcomer.peer, donation, priority)
-    if turn.settings.adaptive_timeouts:
-      turn.update_island(
-        newcomer.id, 'transfer', is_relayed=True, donor_asked_at=turn.now
-      )
+    turn.update_island(
+      newcomer.id, 'transfer', is_relayed=True, donor_asked_at=turn.now
+    )
     turn.note(
       'donated', island=newcomer.id, incarnation=newcomer.incarnation,
       donor=donation.island, donor_step=donation.step,

@@ -56,10 +56,7 @@ class Made(NamedTuple):
   shares: tuple[Share, ...] = ()
   included: Mapping[int, Inclusion] = {}
   steps: int = 0  # Inner steps of all islands that are merged into it.
-  # The norm and the steps of each island's largest update until then, as
-  # revision 5 has logged them. Those of absent islands may be inflated.
-  peaks: Mapping[int, tuple[float, int]] = {}
-  # The same for the guards of later revisions, without the inflated ones.
+  # The norm and the steps of each island's largest update until then.
   references: Mapping[int, tuple[float, int]] = {}
 
   @property
@@ -312,7 +309,7 @@ class Reader:
       self.ledger = branch_point.first_ledger(
         self.settings, self.fields['lanes']
       )
-    if 'lanes' in line:  # Only with `Settings.elastic`.
+    if 'lanes' in line:
       now = resized(self.memory(), islands, int(line['lanes']))
       self.ledger = now.ledger
       self.fields |= {'lanes': now.lanes, 'step_offset': now.step_offset}
@@ -342,12 +339,6 @@ class Reader:
 
   def admitted(self, line: Mapping[str, Any]) -> None:
     island = int(line['island'])
-    if 'spent_step' not in line:  # of protocol 2, which lent nothing
-      old, spent_step = self.ledger.accounts.get(island), -1
-      if old is not None and old.batch and old.ranges:
-        spent = line['begin'] - old.ranges[0].begin
-        spent_step = old.step + spent // old.batch
-      line = {**line, 'spent_step': spent_step, 'borrows': False}
     self.samples(line)
     self.members[island] = Membership(
       incarnation=int(line['incarnation']),
@@ -415,12 +406,9 @@ class Reader:
       shares.append(Share(island, incarnation, tokens * size))
     owner, drain = int(line['owner']), bool(line['drain'])
     slot = int(line['slot'])
-    peaks = _logged_peaks(line.get('peaks', ()))
-    references = {
-      **mine[-1].references,
-      **_without_inflation(peaks, mine[-1], shares),
-      **_logged_peaks(line.get('references', ())),
-    }
+    references = dict(mine[-1].references)
+    for island, norm, count in line.get('references', ()):
+      references[island] = float(norm), int(count)
     mine.append(
       Made(
         version=version,
@@ -432,7 +420,6 @@ class Reader:
         shares=tuple(shares),
         included=included,
         steps=steps,
-        peaks={**mine[-1].peaks, **peaks},
         references=references,
       )
     )
@@ -477,26 +464,6 @@ class Reader:
     if parents in self.expected:
       self.expected.remove(parents)
       self.expect(self.expected)
-
-
-def _logged_peaks(
-  entries: Iterable[tuple[int, float, int]],
-) -> dict[int, tuple[float, int]]:
-  return {island: (float(norm), int(steps)) for island, norm, steps in entries}
-
-
-def _without_inflation(
-  peaks: Mapping[int, tuple[float, int]], parent: Made, shares: Sequence[Share]
-) -> dict[int, tuple[float, int]]:
-  """Returns the peaks of revision 5 that are norms of merged updates.
-
-  The others belong to absent islands, or a new island has inherited them.
-  """
-  if not peaks:
-    return {}
-  merged = {x.island for x in shares}
-  inflated = set(parent.peaks.values()) - set(parent.references.values())
-  return {k: x for k, x in peaks.items() if k in merged and x not in inflated}
 
 
 def unmerged(

@@ -2,7 +2,6 @@
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import drain
@@ -23,8 +22,6 @@ def _peer(island: s.Island) -> str:
 
 def on_transferring(turn: Turn, peer: str, message: m.Message) -> None:
   """Handles a message to or from a peer that has advanced but not arrived."""
-  if not turn.settings.adaptive_timeouts:
-    return
   connected = turn.column(_peer).groups.get(peer)
   if not connected:
     return
@@ -46,8 +43,6 @@ def on_transferring(turn: Turn, peer: str, message: m.Message) -> None:
 
 def on_undelivered(turn: Turn, event: a.Undelivered) -> None:
   """Postpones the resends of broadcasts that are still on their way."""
-  if turn.settings.revision < CATCH_UP:
-    return
   for peer, message in event.broadcasts:
     island = turn.islands.get(message.island)
     if island is None or island.peer != peer:

@@ -222,7 +222,7 @@ class Turn:
 
   def handling_s(self, parameters: int) -> float:
     """Returns the time allowed for preparing or checking a payload."""
-    return parameters / HANDLED_PER_S if self.settings.adaptive_timeouts else 0
+    return parameters / HANDLED_PER_S
 
   def period_s(self) -> float:
     return self.settings.period * self.slowest_step_s()

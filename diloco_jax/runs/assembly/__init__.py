@@ -27,11 +27,6 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import allocator
 from diloco_jax.host import xla
-from diloco_jax.protocol.settings import FAIR_BASELINES
-from diloco_jax.protocol.settings import KNOWN_DATA
-from diloco_jax.protocol.settings import LASTING_GUARD
-from diloco_jax.protocol.settings import POOLING
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import SITES as SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -239,11 +234,7 @@ def evaluates_on_island(run: RunConfig, task: Task) -> bool:
   """Returns whether an island evaluates the global model, in place of an evaluator."""
   if run.launch.runtime == 'virtual':
     return False  # Evaluation uses the islands' devices there anyway.
-  if run.metrics.eval_on == 'island' and run.sync.revision < POOLING:
-    raise UserError(
-      [Problem('metrics.eval_on', 'island', '', f'set sync.revision={POOLING}')]
-    )
-  if run.metrics.eval_on != 'auto' or run.sync.revision < POOLING:
+  if run.metrics.eval_on != 'auto':
     return run.metrics.eval_on == 'island'
   return IslandData(run, task).is_unused or (
     sum(x.size for x in jax.tree.leaves(model_shapes(task, run.seed)))
@@ -277,10 +268,10 @@ def make_trainer(
     tensors=run.sync.tensors,
     initial=lambda: initial_params(warm_start.located(run), task, workdir),
     branched=branched,
-    has_batch_keys=run.sync.revision >= FAIR_BASELINES,
     optimizer=methods.part(run, 'inner.optimizer') if is_part else None,
     state_leases=IslandData(run, task).state_leases,
-    prefers_metric=run.sync.revision < KNOWN_DATA,
+    resets_references=inner.relative_state
+    and not run.migrated.fixed_references,
   )
   placed.append(trainer.frozen_shapes)
   if trainer.collectives_in and not run.is_one_program:
@@ -289,8 +280,7 @@ def make_trainer(
     )
     fix = 'use launch.runtime=one_program or algorithm.diloco'
     raise UserError([Problem(trainer.collectives_in, got, '', fix)])
-  is_guarded = run.sync.guards and run.preset != 'data_parallel'
-  if is_guarded and run.sync.revision >= LASTING_GUARD:
+  if run.sync.guards and run.preset != 'data_parallel':
     trainer.limit_gradients()
   return trainer
 
@@ -437,7 +427,6 @@ def make_store(
     islands=run.island_count,
     upload=methods.upload(run),
     download=methods.download(run),
-    revision=run.sync.revision,
     first_outer=first_outer,
     first_merges=run.branch.merges,
     rows=run.island_rows if is_own else 0,
@@ -616,8 +605,7 @@ def store_frozen(
       return run
     digest = _verified(run, values, source)
   parameters.save(RunDir(workdir).frozen, values)
-  is_compared = run.init_from or run.sync.revision >= POSITIONS
-  if run.checkpoint.frozen_digest or not is_compared:
+  if run.checkpoint.frozen_digest:
     return run
   checkpoint = dataclasses.replace(run.checkpoint, frozen_digest=digest)
   return dataclasses.replace(run, checkpoint=checkpoint)

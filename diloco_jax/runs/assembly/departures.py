@@ -51,13 +51,6 @@ def tell_at_start(
   if kept:
     lead = 'keeps the defaults it began with' if is_resumed else 'uses'
     lines.append(f'the run {lead}: {", ".join(kept)}')
-  given = schema.as_given(asked)
-  lines += [
-    f'{x.path} is {json.dumps(used[x.path])}, because the shipped value '
-    f'{json.dumps(x.current)} conflicts with your settings'
-    for x in asked.revised
-    if given[x.path] == x.earlier
-  ]
   if run.checkpoint.first_hash and run.lanes > run.places:
     lines.append(
       f'the run keeps its {run.lanes} data shards; islands also read those of '

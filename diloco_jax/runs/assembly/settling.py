@@ -16,7 +16,6 @@ from diloco_jax.errors import UserError
 from diloco_jax.pretrained import untrained
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import mixing
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
@@ -150,11 +149,9 @@ def _corpora(
     described = reader.description
     if described is None or reader.origin is None:
       return []
-    key: object = described.key
-    if run.sync.revision >= CATCH_UP:
-      key = reader.origin.sources
     corpus = found.setdefault(
-      key, _Corpus(described.rows, text, reader.origin.keys, {})
+      reader.origin.sources,
+      _Corpus(described.rows, text, reader.origin.keys, {}),
     )
     try:
       corpus.batches[index] = reader.batch_rows

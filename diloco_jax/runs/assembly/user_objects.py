@@ -22,13 +22,12 @@ from diloco_jax.config import reporting
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.config import shipped
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data.options import NEWEST_READER
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import readers
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
 from diloco_jax.tasks.base import Task
@@ -112,8 +111,8 @@ def resolve(
 
 def with_reader_of(run: RunConfig, task: Task) -> Task:
   """Returns a text task that keeps the sample order of a resumed run."""
-  reader = getattr(run.data, 'reader', NEWEST_READER)
-  is_kept = reader < NEWEST_READER or run.data.first_shards
+  reader = getattr(run.data, 'reader', readers.NEWEST)
+  is_kept = reader < readers.NEWEST or run.data.first_shards
   if not is_kept or not isinstance(task, TextTask):
     return task
   older = copy.copy(task)
@@ -232,18 +231,15 @@ def _configured(
     raise UserError([Problem('method', got, 'a ConfigDict', '')])
   given = {*config.given, *(x for x in values if x in schema.GIVEN_PATHS)}
   tree = schema.unflatten(schema.to_flat(config) | dict(values))
-  run = serialization.build(tree, tuple(sorted(given)))
-  return dataclasses.replace(run, revised=config.revised)
+  return serialization.build(tree, tuple(sorted(given)))
 
 
 def _chosen(config: ConfigDict | RunConfig) -> dict[str, object]:
   """Returns the settings that the user has not left at their defaults."""
   if isinstance(config, RunConfig):
-    flat, revised = schema.as_given(config), config.revised
+    flat = schema.as_given(config)
   else:
     flat = schema.flatten(conversion.editable(config).to_dict())
-    revised = tuple(shipped.revised(config))
-  flat |= {x.path: x.earlier for x in revised if flat[x.path] == x.current}
   if flat.get('task') in tasks.OPTIONS:  # It only selects `model` and `data`.
     del flat['task']
   declared = schema.declarations(tasks.LANGUAGE_MODEL)

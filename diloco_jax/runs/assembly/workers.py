@@ -23,7 +23,6 @@ from diloco_jax.errors import UserError
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import KNOWN_DATA
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.assembly import row_order
 from diloco_jax.runs.assembly import worker_losses
@@ -178,22 +177,18 @@ class Pooled:
     self.evaluated_task = cast(Task, self) if has_demo else plain
     self._island_state = _state_shapes(plain)
     self._has_row_state = _state_shapes(whole) != self._island_state
-    is_current = run.sync.revision >= KNOWN_DATA
     # All checks share these, because a read may advance the task's own generator.
     self._firsts = [_batch_of(x, 0) for x in self._workers]
     self.rows = [validation.rows(x) for x in self._firsts]
     # A task that ignores its data shard would give copies of one worker's rows.
     self._reads_whole = (
-      is_current
-      and not overrides.has_sites(run)
+      not overrides.has_sites(run)
       and _are_equal(self._firsts)
       and _are_equal(_batch_of(x, 1) for x in self._workers)
     )
     # The whole batch of a task object still consists of that object's batches.
     self._is_made_whole = not hasattr(whole, 'before_regrouping')
-    self._is_settled = not is_current or (
-      self._reads_whole and self._is_made_whole
-    )
+    self._is_settled = self._reads_whole and self._is_made_whole
     self._has_worker_losses = False
     self._total = sum(self.rows)
     self._shares = [

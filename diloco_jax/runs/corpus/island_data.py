@@ -11,10 +11,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import KNOWN_DATA
-from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.settings import REBASE
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus.positions import Position
@@ -51,7 +48,7 @@ class IslandData:
     self._run = run
     self._is_invited = is_invited
     self.reader = Reader(task)
-    self.is_divided = run.sync.revision >= SITES and self.reader.is_declared
+    self.is_divided = run.migrated.divides_data and self.reader.is_declared
     self.is_own = run.names_own_data if has_own_data is None else has_own_data
 
   @property
@@ -73,8 +70,7 @@ class IslandData:
   def source_keys(self) -> tuple[str, ...]:
     """Identifies its data to the syncer, whose guard compares equal data."""
     if not self.is_divided:
-      is_needed = self._run.sync.revision >= KNOWN_DATA and self.borrows
-      return (self._common_key or m.UNKNOWN_SOURCE,) if is_needed else ()
+      return (self._common_key or m.UNKNOWN_SOURCE,) if self.borrows else ()
     return self.reader.origin.keys if self.reader.origin else ()
 
   @functools.cached_property
@@ -91,7 +87,6 @@ class IslandData:
     count = run.places if run.follows_trace else run.island_count
     if (
       count == 1
-      or run.sync.revision < KNOWN_DATA
       or self.is_own
       or overrides.has_sites(run)
       or self.is_divided
@@ -107,7 +102,7 @@ class IslandData:
       return True
     sync = self._run.sync
     is_pooled = (sync.mode, sync.adopt) == (FREE, REBASE)
-    if self.is_own and is_pooled and sync.revision >= POOLING:
+    if self.is_own and is_pooled:
       return False
     samples = m.SampleRange(0, self._run.lanes, 0, -1)
     return feed.can_turn(self.reader.open(Position(samples)), samples.lanes)
@@ -121,17 +116,15 @@ class IslandData:
   def is_site(self) -> bool:
     """Whether it reports the held-out loss of its own data."""
     run = self._run
-    if run.sync.revision < SITES or run.metrics.eval_on == 'evaluator':
+    if run.metrics.eval_on == 'evaluator':
       return False
     return self._is_invited or any(x.names_own_data for x in self._islands)
 
   @property
   def is_unused(self) -> bool:
     """Whether this is demonstration data, while every island names its own."""
-    return (
-      self.reader.is_demo
-      and self._run.sync.revision >= SITES
-      and all(x.names_own_data and x.data_source for x in self._islands)
+    return self.reader.is_demo and all(
+      x.names_own_data and x.data_source for x in self._islands
     )
 
   def site_key(self, index: int) -> str:

@@ -25,13 +25,11 @@ from diloco_jax.fs import deferred
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.positions import Position
-from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.directory import learning_rates
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import branch_start
@@ -218,7 +216,7 @@ class Start:
     if divisions:
       has_keys = bool(branch_point.positions(ledger))
       is_changed = run.data_source != parent.data_source or run.is_one_program
-      is_undivided = run.sync.revision < SITES or not Reader(task).is_declared
+      is_undivided = not IslandData(run, task).is_divided
       if has_other_rows or (is_changed and not has_keys) or is_undivided:
         read = sum(min(x.rows, sample_ranges.spent(x.pool)) for x in divisions)
         share = read / sum(x.rows for x in divisions)

@@ -13,14 +13,11 @@ from diloco_jax.fs import deferred
 from diloco_jax.fs import room
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.event_log.tape import read_tape
 from diloco_jax.telemetry.jsonl import Row
-
-make_folder = prepare.make_folder  # Version 0.1.0 offered it here.
 
 
 class RunResult(NamedTuple):
@@ -31,22 +28,6 @@ class RunResult(NamedTuple):
   islands_mean: Any  # of the islands' own parameters at their end; None: none
   history: dict[str, list[dict[str, Any]]]  # metrics rows by participant
   tape: list[dict[str, Any]]  # the syncer's decisions
-
-
-def collect(
-  folder: pathlib.Path, params: Any, islands: Iterable[Any], status: str = 'ok'
-) -> RunResult:
-  """The result of a finished run, its summary.json among it.
-
-  Args:
-    folder: of the run.
-    params: Θ.
-    islands: parameters of each island at its end.
-    status: The status in its summary.
-  """
-  summary = report.write(folder, status, page='none')
-  report.warn(folder, summary, was_watched=True)
-  return of(folder, summary, params, islands)
 
 
 def of(

@@ -56,8 +56,7 @@ class Merge(_Fields):
     weights: Their weights, scaled to a maximum of 1.
     deltas: Their decoded messages, each as a dictionary from paths to arrays.
     params: The fragment's new global value.
-    staleness: Each island's merges of the fragment since its anchor. It is empty
-      on separate islands before `sync.revision` 7.
+    staleness: Each island's merges of the fragment since its anchor.
     scale: The factor of the merged update, for staleness and unequal islands.
   """
 

@@ -10,11 +10,7 @@ import jax
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.algorithm import compress
-from diloco_jax.algorithm import isotropic
-from diloco_jax.algorithm import outer
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.errors import Problem
-from diloco_jax.errors import UserError
 from diloco_jax.host import allocator
 from diloco_jax.island.exchange import device_codec
 from diloco_jax.island.exchange.by_rule import ByRule
@@ -45,7 +41,7 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
   """Fragments and protocol settings, from shapes alone.
 
   Raises:
-    UserError: The fragments do not fit the model or the merge rule.
+    UserError: The fragments do not fit the model.
   """
   validation.check_tensors(param_shapes, run.sync.tensors)
   most = A.fragments_max(param_shapes, **run.sync.partitioning)
@@ -53,18 +49,6 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
   partition = A.partition(
     param_shapes, run.sync.fragments, **run.sync.partitioning
   )
-  if (
-    run.sync.merge == outer.ISOTROPIC
-    and not partition.tensors
-    and (cut := isotropic.cut_matrices(partition))
-  ):
-    problem = Problem(
-      'sync.merge=isotropic',
-      f'{run.sync.fragments} fragments that split the matrix {cut[0]}',
-      'whole matrices',
-      'set sync.split=false, or use fewer sync.fragments',
-    )
-    raise UserError([problem])
   settings = config_lib.protocol_settings(
     run, partition.sizes, partition.fingerprint
   )

@@ -104,8 +104,7 @@ def outer_optimizer(
     got = f'a result of type {type(tx).__name__}'
     raise _error('outer.rule', outer.rule, got, 'optax.GradientTransformation')
   tx = contributions.for_islands(tx, options.islands)
-  if run.sync.revision >= settings.CATCH_UP:
-    tx = slice_labels.by_path(tx)
+  tx = slice_labels.by_path(tx)
   return A.counted(tx, outer.restart_every)
 
 

@@ -9,7 +9,6 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import host_memory
-from diloco_jax.protocol.settings import ORIGINS
 from diloco_jax.runs.method import methods
 
 
@@ -38,13 +37,6 @@ def check(run: RunConfig, partition: algorithm.Partition) -> None:
   """Raises UserError if a syncer here cannot give the optimizer what it reads."""
   if not (read := _read(run, partition)):
     return
-  if run.sync.revision < ORIGINS:
-    expected = (
-      f'{ORIGINS}, because the outer optimizer reads contributions or progress'
-    )
-    raise UserError(
-      [Problem('sync.revision', str(run.sync.revision), expected, '')]
-    )
   # With Ray, the syncer may be on another host.
   if read == {'progress'} or run.launch.ray_address:
     return

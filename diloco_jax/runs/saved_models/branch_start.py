@@ -9,7 +9,6 @@ import secrets
 import jax
 import numpy as np
 
-from diloco_jax.config import overrides
 from diloco_jax.config import serialization
 from diloco_jax.config.parent import Parent
 from diloco_jax.config.schema import RunConfig
@@ -19,7 +18,6 @@ from diloco_jax.fs import deferred
 from diloco_jax.options import is_path
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.sample_ranges import Ledger
-from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import progress
@@ -53,30 +51,14 @@ def _reshuffled(ledger: Ledger) -> Ledger:
   return Ledger(ledger.pool, divisions=divisions)
 
 
-def _reading_like(run: RunConfig, other: RunConfig) -> RunConfig:
-  """Lets data parallelism continue an earlier job's single data shard."""
-  is_earlier = other.preset == run.preset and other.sync.revision < OWN_DATA
-  if not (run.has_workers and is_earlier) or 'sync.revision' in run.given:
-    return run
-  if run.launch.unequal != overrides.only_timing(run.launch.unequal):
-    return run
-  sync = dataclasses.replace(run.sync, revision=OWN_DATA - 1)
-  return dataclasses.replace(run, sync=sync)
-
-
 def pinned(run: RunConfig, workdir: pathlib.Path | None) -> RunConfig:
   """Returns a branch's configuration with its branch point. Raises UserError."""
   if not run.branch_from or run.checkpoint.branch_point:
     return run
   if workdir is not None and RunDir(workdir).config.exists():
-    stored = serialization.load(workdir)
-    text = stored.checkpoint.branch_point
+    text = serialization.load(workdir).checkpoint.branch_point
   else:
     text = _point(run).to_json()
-    stored = serialization.load(
-      Parent.of(run.branch_from).folder(with_state=True)
-    )
-  run = _reading_like(run, stored)
   checkpoint = dataclasses.replace(run.checkpoint, branch_point=text)
   return dataclasses.replace(run, checkpoint=checkpoint)
 

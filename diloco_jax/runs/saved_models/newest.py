@@ -18,11 +18,11 @@ import numpy.typing as npt
 from diloco_jax import algorithm
 from diloco_jax.config import serialization
 from diloco_jax.island import checkpoints as island_checkpoints
+from diloco_jax.migrations import script_checkpoints
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runs.saved_models import script_checkpoints
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Stored

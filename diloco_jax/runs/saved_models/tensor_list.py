@@ -13,6 +13,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
+from diloco_jax.migrations.settings import FIRST_TENSORS
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import parameters
@@ -24,7 +25,7 @@ _LISTED_MAX = 6
 
 def record(run: RunConfig, shapes: PyTree, workdir: pathlib.Path) -> None:
   path, rules = RunDir(workdir).tensors, run.sync.tensors
-  if rules != tensors.LEGACY and not path.exists():
+  if rules != FIRST_TENSORS and not path.exists():
     path.parent.mkdir(exist_ok=True)
     disk.write_atomic(
       path, structure.to_json(shapes, algorithm.describe(shapes, rules))

@@ -16,7 +16,6 @@ from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
-from diloco_jax.runs.directory import results
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
@@ -92,14 +91,3 @@ class OneProgram(execution_lib.Runtime):
       yield show
     finally:
       progress.stop()
-
-
-def run_as_program(
-  task: Task,
-  run: schema.RunConfig,
-  workdir: pathlib.Path | None,
-  params: PyTree,
-) -> results.RunResult:
-  """Trains or resumes. After a signal, it saves and raises KeyboardInterrupt."""
-  call = execution_lib.Call()
-  return execution_lib.execute(OneProgram(), run, task, workdir, call, params)

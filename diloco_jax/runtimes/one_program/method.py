@@ -118,7 +118,6 @@ def make(
     alpha=sync.alpha if sync.adopt == 'blend' else 0.0,
     upload=methods.upload(run),
     relative_state=run.inner.relative_state,
-    fixed_references=run.inner.fixed_references,
     strategy=sync.strategy,
     split=sync.split,
     tensors=sync.tensors,

@@ -28,9 +28,9 @@ from diloco_jax.runtimes.one_program import method
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import optimizer_state
+from diloco_jax.training import placed_model
 from diloco_jax.training import sharding
 from diloco_jax.training import train_step
-from diloco_jax.training import trainer as trainer_lib
 from diloco_jax.training.microbatches import Counts
 from diloco_jax.training.train_state import TrainState
 
@@ -241,7 +241,7 @@ class Program:
     counts: jax.Array,
     key: jax.Array,
     **extra: PyTree,
-  ) -> tuple[Carry, jax.Array, trainer_lib.Metrics]:
+  ) -> tuple[Carry, jax.Array, placed_model.Metrics]:
     """Returns the next carry, the losses and the metrics, under `jax.jit`.
 
     Unlike `step`, it decides on the devices whether a merge is due.
@@ -263,7 +263,7 @@ class Program:
     batches: PyTree,
     counts: jax.Array,
     key: jax.Array,
-  ) -> tuple[Carry, jax.Array, trainer_lib.Metrics]:
+  ) -> tuple[Carry, jax.Array, placed_model.Metrics]:
     """`update` maps gradients and losses to the new parameters and state."""
     params, before, model_state = carry
     keys = jax.random.split(
@@ -283,7 +283,7 @@ class Program:
     return (
       self._constrained(carry),
       losses,
-      trainer_lib.with_task_metrics(own, metrics),
+      placed_model.with_task_metrics(own, metrics),
     )
 
   def _inner_step(
@@ -309,7 +309,7 @@ class Program:
     rates = jax.vmap(self.trainer.optimizer.rate_metrics)(
       jnp.full_like(losses, rate), after.state.inner
     )
-    metrics = trainer_lib.with_task_metrics(rates, metrics)
+    metrics = placed_model.with_task_metrics(rates, metrics)
     return after, Report(losses, metrics, *merges_lib.no_outcomes(after.state))
 
   def expect(self, batch: PyTree) -> None:

@@ -48,9 +48,6 @@ from diloco_jax.island.own_loop import placement
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
-from diloco_jax.protocol.settings import FAST_REJOIN
-from diloco_jax.protocol.settings import LASTING_GUARD
-from diloco_jax.protocol.settings import POOLING
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.method import layout
@@ -530,9 +527,7 @@ def _loop_island(
 ) -> islands.LoopIsland:
   """Returns the island of a loop whose model the syncer has accepted."""
   placed = given.params
-  sender = attachments.Sender(
-    endpoint, is_supported=run.sync.revision >= POOLING
-  )
+  sender = attachments.Sender(endpoint)
   peers.order('config', config=serialization.to_json(run))
   until = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
   wait = logs.Wait()
@@ -559,7 +554,6 @@ def _loop_island(
     given.extra.shapes,
     None,
     peers,
-    run.sync.revision >= FAST_REJOIN,
     lambda x: given.extra.inward(given.copies.refreshed(x, island.params)),
   )
   island: Island = new_island(
@@ -613,7 +607,7 @@ def _agree_on_rule(
   answer = ''
   if given is not None and run.sync.error_feedback:
     answer = 'the run has sync.error_feedback, which an island rule replaces'
-  elif run.sync.revision >= LASTING_GUARD:
+  else:
     with extensions.blamed('connect, island_rule', 'the rule'):
       rule = methods.checked_rule(run, given)
       for specs in (
@@ -622,8 +616,6 @@ def _agree_on_rule(
         jax.eval_shape(rule.rehearse, specs, specs, specs)
       sketch = rule_agreement.sketch(rule, partition)
     answer = ask(attachments.ISLAND_RULE, sketch)
-  elif given is not None:
-    answer = f'it needs a run with sync.revision={LASTING_GUARD} or later'
   if answer:
     raise UserError([Problem('connect, island_rule', '', '', answer)])
 
@@ -636,7 +628,7 @@ def _warm_up(
   peers: group.Peers,
 ) -> None:
   platforms.warn_of_backend()
-  if peers.is_alone and run.sync.revision >= FAST_REJOIN:
+  if peers.is_alone:
     island.prefetch()
   with xla.caching_small_programs():
     island.warm_up(params, extra)

@@ -29,10 +29,6 @@ from diloco_jax.island.multihost import group
 from diloco_jax.planner import device_memory
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
-from diloco_jax.protocol.settings import FAST_REJOIN
-from diloco_jax.protocol.settings import OWN_DATA
-from diloco_jax.protocol.settings import POOLING
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -227,7 +223,7 @@ def _with_attachments(context: Context) -> Context:
     endpoint = connection.Complete(endpoint, keeps_model=True)
   elif not _offers_model_state(context):
     return context
-  sender = attachments.Sender(endpoint, is_supported=True)
+  sender = attachments.Sender(endpoint)
   return dataclasses.replace(context, endpoint=sender)
 
 
@@ -260,7 +256,7 @@ def _evaluates(context: Context) -> bool:
 def _offers_model_state(context: Context) -> bool:
   run = context.run
   _, state = validation.init_shapes(context.task, jax.random.key(run.seed))
-  return run.sync.revision >= POOLING and bool(jax.tree.leaves(state))
+  return bool(jax.tree.leaves(state))
 
 
 class _Preparation:
@@ -317,8 +313,7 @@ class _Preparation:
 def _rejoins_alone(context: Context) -> bool:
   """Whether the island's state is known to fit, and no other host must follow."""
   return (
-    context.run.sync.revision >= FAST_REJOIN
-    and context.peers.is_alone
+    context.peers.is_alone
     and context.workdir is not None
     and RunDir(context.workdir).starts(context.index).exists()
   )
@@ -436,8 +431,7 @@ def _made(
     extra if restored is None else restored.extra,
     keeper,
     peers,
-    narrows=context.run.sync.revision >= FAST_REJOIN,
-    needs_model_state=context.run.sync.revision >= POSITIONS,
+    needs_model_state=True,
   )
 
   def initial() -> PyTree:
@@ -486,7 +480,7 @@ def _warn_of_old_sharding(context: Context) -> None:
     logs.tell(
       logs.WARNING,
       f'{_name(context.index)} skips some of its rows and repeats others, because'
-      f' a run of sync.revision={run.sync.revision} divides all data into'
+      ' a run that began before version 0.4 divides all data into'
       f' {run.lanes} shards. To read every row, start a new run with'
       ' init_from set to this one',
     )
@@ -639,8 +633,7 @@ def _metrics(context: Context, trainer: Trainer) -> MetricsWriter | None:
 def _last_known_state(context: Context, island: Island, like: PyTree) -> PyTree:
   """Returns the model state for an island that no peer has given one, or None."""
   has_trained, state = island.entry == m.PARAMETERS_ONLY, None
-  is_current = context.run.sync.revision >= OWN_DATA
-  if has_trained and is_current and context.fetch_model_state is not None:
+  if has_trained and context.fetch_model_state is not None:
     with contextlib.suppress(UserError, OSError):  # The warning below says so.
       state = model_state.read_supplied(context.fetch_model_state(), like)
   if state is None and context.workdir is not None:
@@ -714,7 +707,7 @@ def _enough_batches(
 ) -> int | None:
   """Returns after how many more batches they may end, or None if they must not."""
   settings = assembly.layout(run, step.model.param_shapes).settings
-  if not settings.allows_finite_data:
+  if not settings.shares_budget:
     return None
   earlier = start.samples.begin // validation.rows(step.batch_shapes)
   return settings.own_steps - earlier

@@ -129,9 +129,7 @@ def run_syncer(
       (line,) = participants.named([line], workdir)
     logs.decide(line)
 
-  endpoint = gate = Gate(
-    endpoint, workdir, discovery.clock(workdir), run.sync.revision
-  )
+  endpoint = gate = Gate(endpoint, workdir, discovery.clock(workdir))
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   if shard == 0:
     endpoint = data_check.AnsweringEndpoint(endpoint, workdir)
@@ -186,8 +184,7 @@ def _syncer(args: argparse.Namespace) -> int:
     on_made=on_made,
     shard=shard,
   )
-  is_preempted = reason == TERMINATED and run.sync.preemptible
-  return process_table.EXIT_PREEMPTED if is_preempted else 0
+  return process_table.EXIT_PREEMPTED if reason == TERMINATED else 0
 
 
 def _evaluator(args: argparse.Namespace) -> int:

@@ -17,9 +17,6 @@ from diloco_jax.host.loop import Loop
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.branch_point import Point
-from diloco_jax.protocol.settings import ADAPTING_GUARD
-from diloco_jax.protocol.settings import CATCH_UP
-from diloco_jax.protocol.settings import POOLING
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import state as s
@@ -243,7 +240,7 @@ class Syncer:
 
   def _follow_revocations(self) -> None:
     settings = self.state.settings
-    if settings.epochs and settings.revision >= CATCH_UP:
+    if settings.epochs:
       revoked = participants.revoked(self._workdir)
       if revoked != self.state.revoked:
         self._loop.post(a.Revoked(self._clock.now(), tuple(sorted(revoked))))
@@ -271,9 +268,6 @@ class Syncer:
     )
     now = self._recorder.begin(fields)
     self._loop.begin(machine.begin, now)
-    is_older = POOLING <= self.state.settings.revision < ADAPTING_GUARD
-    if self.state.incarnation > 1 and is_older:
-      self._loop.feed(a.GuardsUpgraded(self._clock.now(), ADAPTING_GUARD))
     alive = None
     if self._alive is not None:
       alive = heartbeat.Heartbeat(self._alive)

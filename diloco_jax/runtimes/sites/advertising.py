@@ -27,7 +27,6 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
 from diloco_jax.fs import locations
 from diloco_jax.pretrained import files
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.transport.grpc_server import LOOPBACK
@@ -76,7 +75,7 @@ def with_room(run: RunConfig) -> RunConfig:
   sync = run.sync
   if (
     sync.islands_max
-    or sync.revision < SITES
+    or not run.migrated.divides_data
     or sync.spare_islands
     or run.preset == presets.DATA_PARALLEL
   ):

@@ -27,12 +27,11 @@ class Gate(transport.Wrapper):
     inner: transport.Endpoint,
     workdir: pathlib.Path,
     clock: Clock,
-    revision: int = 0,
   ) -> None:
     super().__init__(inner)
     self._workdir = workdir
     self._clock = clock
-    self._supplier = supplies.Supplier(RunDir(workdir).provenance, revision)
+    self._supplier = supplies.Supplier(RunDir(workdir).provenance)
     self._evaluators: dict[int, int | None] = {}  # The holder of each.
     self._given: set[int] = set()  # Islands that the state does not show yet.
     self._metrics: dict[int, reported_metrics.ReportedMetrics] = {}

@@ -14,7 +14,6 @@ from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import model_state
 
@@ -25,13 +24,12 @@ _STATE = (
   'state'  # The request for the list that has only the newest model state.
 )
 _STATES_MAX = 4
-_MODEL_RECORD = RunDir('').model_record.name
 _PATTERNS = (
   *provenance.BASE_FILES,
   'tokenizer.json',
   'tokenizer.model',
   model_state.SUPPLIED,
-  _MODEL_RECORD,
+  RunDir('').model_record.name,
   *(f'tokenizer/{x}' for x in tokenizer.DEFINING_FILES),
 )
 _RELATIVE = re.compile(r'(\w+/){0,2}\w[\w. -]{0,200}')
@@ -54,18 +52,15 @@ def _described(path: pathlib.Path) -> list[int | str]:
 class Supplier:
   """Answers requests from a run's provenance folder."""
 
-  def __init__(self, folder: pathlib.Path, revision: int = 0) -> None:
+  def __init__(self, folder: pathlib.Path) -> None:
     self._folder = folder
     # The last few model states that islands have asked for, by their digests.
     self._states: dict[str, bytes] = {}
-    # An island of version 0.6.0 refuses a file that it does not know.
-    self._withheld = () if revision >= LASTING_GUARD else (_MODEL_RECORD,)
 
   @functools.cached_property
   def _files(self) -> dict[str, list[int | str]]:
     paths = (x for x in self._folder.rglob('*') if x.is_file())
     names = (x.relative_to(self._folder).as_posix() for x in paths)
-    names = (x for x in names if x not in self._withheld)
     return {x: _described(self._folder / x) for x in names if _is_allowed(x)}
 
   def _listed_state(self) -> dict[str, list[int | str]]:

@@ -14,7 +14,6 @@ import time
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.hook import Island
-from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import island_health
@@ -114,7 +113,7 @@ class Offers:
     if steps < self._run.sync.period:  # No parameter is sent more often.
       return False
     own_steps = self._island.global_step - self._first_step
-    if self._run.sync.revision >= OWN_DATA and 2 * steps >= own_steps:
+    if 2 * steps >= own_steps:
       return True  # The state changes fastest while a run is young.
     if 0 < self._run.metrics.eval_every_steps <= 2 * steps:
       return True

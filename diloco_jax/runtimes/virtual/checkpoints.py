@@ -275,9 +275,8 @@ class Checkpoints:
         f' saving takes at most {share:.0%} of the time{fix}',
       )
 
-  def begin(self, state_bytes: int = 0) -> None:
+  def begin(self) -> None:
     """Starts the first interval, which does not depend on the checkpoint's size."""
-    del state_bytes
     self._wait(0.0)
 
   @property

@@ -75,7 +75,7 @@ def pool(run: RunConfig) -> tuple[trace.Stay, ...]:
   """Returns when each island has a machine, if `chaos` is a trace."""
   if not run.follows_trace:
     return ()
-  return trace.load(run.chaos, run.chaos_speedup, run.places, run.keeps_indices)
+  return trace.load(run.chaos, run.chaos_speedup, run.places)
 
 
 def _simulated(fault: plan.Fault) -> plan.Fault:

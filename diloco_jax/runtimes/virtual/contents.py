@@ -20,9 +20,6 @@ from diloco_jax.planner import device_memory
 from diloco_jax.planner import tpu_compiler
 from diloco_jax.planner import virtual_memory
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol.settings import FAST_REJOIN
-from diloco_jax.protocol.settings import OWN_DATA
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -93,25 +90,14 @@ class Contents(array_backend.Arrays):
     self._devices: dict[int, list[jax.Device]] = {}  # Of the live islands.
     self.shared = self.trainer_of(run)
     start = self.initial = assembly.first_global_params(run, task, workdir)
-    narrows = run.sync.revision >= FAST_REJOIN
-    super().__init__(planned.partition, lambda: start, narrows)
+    super().__init__(planned.partition, lambda: start)
     _, extra = island_role.state_shapes(self.shared)
     self._first_state = None
     if run.branch_from:
       self._first_state = model_state.read_trained(workdir, extra['state'])
     self.last_state = self._first_state
-    inner = InnerState(
-      extra,
-      None,
-      narrows=narrows,
-      needs_model_state=run.sync.revision >= POSITIONS,
-    )
+    inner = InnerState(extra, None, needs_model_state=True)
     self.state_size = inner.size(can_restart=True)
-
-  @property
-  def state_bytes(self) -> int:
-    """The expected size of a checkpoint."""
-    return virtual_memory.checkpoint_bytes(self._planned, self.shared)
 
   def _usable_devices(self) -> int:
     """Keeps all islands on the first group if the task's code names its devices."""
@@ -255,8 +241,7 @@ class Contents(array_backend.Arrays):
     del life
     step = self.step_of(index)
     _, fresh = starting.placeholders(step)
-    is_current = self._run.sync.revision >= OWN_DATA
-    state = self._last_known_state() if is_current else self._first_state
+    state = self._last_known_state()
     if state is not None:
       fresh['state'] = step.model.put_state(state)
     own = overrides.of_island(self._run, index)
@@ -295,11 +280,11 @@ class Contents(array_backend.Arrays):
     return self._islands[index]
 
   def syncer(self, saved: Sequence[Piece] | None) -> array_backend.ArraySyncer:
-    store, revision = self.make_store(), self._run.sync.revision
+    store = self.make_store()
     made = array_backend.ArraySyncer(store, self.start, saved)
     if self.placement.has_exchange:
       device = self.shared.mesh.devices.flat[0]
-      made = exchange.ResidentSyncer(store, self.start, saved, device, revision)
+      made = exchange.ResidentSyncer(store, self.start, saved, device)
       made.receiver = lambda index: self._islands[index].resident
     made.keeps_snapshot = lambda: self._restarts.may_read_snapshot(self.now())
     return made

@@ -34,7 +34,6 @@ from diloco_jax.island.exchange.records import Staged
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import methods
@@ -314,7 +313,6 @@ class ResidentSyncer(ArraySyncer):
     start: Callable[[], PyTree],
     saved: Sequence[Piece] | None,
     device: jax.Device,
-    revision: int,
   ) -> None:
     store.merge_on(device)
     super().__init__(store, start, saved)
@@ -328,8 +326,6 @@ class ResidentSyncer(ArraySyncer):
         methods.wire_bytes(store.partition, p, store.download)
         / max(1, 4 * size)
       )
-      if revision >= CATCH_UP
-      else 1
       for p, size in enumerate(store.partition.sizes)
     ]
 

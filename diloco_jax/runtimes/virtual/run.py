@@ -10,9 +10,7 @@ import contextlib
 import dataclasses
 import functools
 import pathlib
-from typing import Any
 
-from diloco_jax import algorithm as A  # noqa: F401  A name of version 0.1.0.
 from diloco_jax.chaos import trace
 from diloco_jax.chaos.plan import Fault
 from diloco_jax.config import shards
@@ -22,21 +20,15 @@ from diloco_jax.host import compile_cache
 from diloco_jax.host import placing
 from diloco_jax.host import shared_cache
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol.settings import FAST_REJOIN as FAST_REJOIN
 from diloco_jax.protocol.settings import INTERRUPTED
-from diloco_jax.protocol.settings import POSITIONS as POSITIONS
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_dir import EVALUATOR as EVALUATOR
-from diloco_jax.run_dir import SITES as SITES
-from diloco_jax.run_dir import SYNCER as SYNCER
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import program_record
 from diloco_jax.runs.directory import virtual_runs
-from diloco_jax.runs.directory.results import RunResult
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
@@ -50,11 +42,8 @@ from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import rigid_job
 from diloco_jax.runtimes.virtual.checkpoints import Checkpoints
 from diloco_jax.runtimes.virtual.checkpoints import Resume
-from diloco_jax.runtimes.virtual.conditions import STEP_S as STEP_S
-from diloco_jax.runtimes.virtual.conditions import scenario_of as scenario_of
 from diloco_jax.runtimes.virtual.contents import Contents
 from diloco_jax.runtimes.virtual.evaluation import Evaluation
-from diloco_jax.runtimes.virtual.records import ROW_EVERY_S as ROW_EVERY_S
 from diloco_jax.runtimes.virtual.records import Records
 from diloco_jax.runtimes.virtual.supervision import Supervisor
 from diloco_jax.simulation.engine.world import World
@@ -67,39 +56,6 @@ from diloco_jax.training import skipping
 
 class StalledError(RuntimeError):
   """The run has not finished by the deadline of its scenario."""
-
-
-def run_in_virtual_time(
-  task: Any,
-  run: RunConfig,
-  workdir: pathlib.Path | None = None,
-  *,
-  world_of: Callable[[Scenario], Scenario] = lambda calm: calm,
-  evaluate: bool = True,
-  evaluate_every: int = 0,
-  params: PyTree = None,
-) -> RunResult:
-  """A whole run in virtual time; see `RunResult`.
-
-  Args:
-    task: what is trained, one object for all.
-    run: the configuration.
-    workdir: of the run folder; None: a temporary one that is removed. An
-      unfinished run in it resumes.
-    world_of: makes the world of the run from a calm one: how long things
-      take, and what goes wrong.
-    evaluate: measure the held-out loss of the final Θ.
-    evaluate_every: Replaces `metrics.eval_every_steps`.
-    params: The initial parameters, in place of those of `task.init`.
-
-  Raises:
-    UserError: the run has several shards.
-    RuntimeError: the run has not finished by the scenario's deadline, or its
-      model has diverged.
-  """
-  runtime = Virtual(world_of, evaluate, evaluate_every)
-  call = execution_lib.Call()
-  return execution_lib.execute(runtime, run, task, workdir, call, params)
 
 
 @dataclasses.dataclass

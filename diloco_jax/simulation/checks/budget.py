@@ -4,7 +4,6 @@ from collections.abc import Mapping
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import FAIR_BASELINES
 from diloco_jax.protocol.settings import LOCK_STEP
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
@@ -93,7 +92,7 @@ class LostStepsAreRepeated(WorkChecker):
 
   def island_does_begin(self, at: Moment, action: a.Begin) -> None:
     settings, state = self.settings, at.new
-    if settings.mode != LOCK_STEP or settings.revision < FAIR_BASELINES:
+    if settings.mode != LOCK_STEP:
       return
     if settings.shares_budget and action.start.stop_step < 0:
       return  # `BudgetIsKept` checks the end of such a run.

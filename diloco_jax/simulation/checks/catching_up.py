@@ -35,7 +35,7 @@ def bound_periods(scenario: Scenario, index: int) -> float:
   network = scenario.network
   compute = scenario.compute
   link = network.speed(index)
-  is_scheduled = settings.mode == FREE and settings.adaptive_timeouts
+  is_scheduled = settings.mode == FREE
   if not (is_scheduled and network.queued and link.down):
     return math.inf
   period_s = settings.period * compute.step_s / max((1.0, *compute.speeds))

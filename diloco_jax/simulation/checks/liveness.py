@@ -4,7 +4,6 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.observer import LIVENESS
@@ -79,7 +78,7 @@ class EveryFragmentAdvances(Checker):
       return
     if at.new.phase != self._phase:
       self._phase, self._phase_at = at.new.phase, at.world.kernel.now
-    if at.new.awaited and self.settings.revision >= CATCH_UP:
+    if at.new.awaited:
       self._excuse_waiting(at.world.kernel.now, at.new)
     self.check(at.world, at.new)
 

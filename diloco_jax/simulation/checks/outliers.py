@@ -4,8 +4,6 @@ import collections
 from collections.abc import Mapping
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol.settings import ADAPTING_GUARD
-from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.checks.round_history import RoundBook
@@ -54,13 +52,12 @@ class OutliersAreRejected(WorkChecker):
 
   def syncer_sees_inspected(self, at: Moment, event: a.Inspected) -> None:
     settings, rnd = self.settings, at.old.rounds.get(event.round)
-    if settings.revision < LASTING_GUARD or not settings.guards or rnd is None:
+    if not settings.guards or rnd is None:
       return
     member = next((x for x in rnd.members if x.island == event.island), None)
     if member is None or member.status != s.INSPECTING:
       return
-    if settings.revision >= ADAPTING_GUARD:
-      self._allow_repeats(at, event, rnd.fragment)
+    self._allow_repeats(at, event, rnd.fragment)
     if at.new.refusals != at.old.refusals:
       return
     largest = self._largest[rnd.fragment]
@@ -100,5 +97,5 @@ class SharedRisesAreAccepted(WorkChecker):
       for x in state.islands.values()
       if x.status in (s.LIVE, s.QUARANTINED) and not x.is_evaluator
     )
-    if self.settings.revision >= ADAPTING_GUARD and fewest > _RESETS_MAX:
+    if fewest > _RESETS_MAX:
       self.fail(f'every island was reset {fewest} times, and none is accepted')

@@ -93,7 +93,7 @@ class WaitingEnds(WorkChecker):
   def syncer_sees_transferring(self, at: Moment, event: a.Transferring) -> None:
     """A round may wait while its contribution, or an earlier one, arrives."""
     c, settings = event.message, self.settings
-    if not settings.adaptive_timeouts or not isinstance(c, m.Contribution):
+    if not isinstance(c, m.Contribution):
       return
     steps_s = LEASE_STEPS * round_history.slowest_step_s(settings, at.new)
     until = at.now + max(settings.limits.quorum_timeout_floor_s, steps_s)

@@ -134,7 +134,7 @@ class MergesAreWhatWasGiven(WorkChecker):
     """Returns the weights and the scale of a merge, apart from staleness."""
     said = state.rounds[seen.id]
     boosts = [self._boost(state, seen, k) for k in islands]
-    by_norms = self.settings.revision >= 4 and max(boosts) > 1
+    by_norms = max(boosts) > 1
     averages = self.settings.averages and not by_norms
     plain, lengths, busy = [], [], []
     for k in islands:
@@ -195,9 +195,9 @@ class MergesAreWhatWasGiven(WorkChecker):
     if not self.settings.pools:
       return trust, 1.0
     length = c.c_steps / said.usual_steps
-    if self.settings.revision >= 3 and 1.5 < length < 2.25:
+    if 1.5 < length < 2.25:
       return trust * (1.5 / length) ** 4, 1.0
-    if self.settings.revision >= 3 and averages and 1.5 < 1 / length < 2.25:
+    if averages and 1.5 < 1 / length < 2.25:
       return trust / (1.5 * length), (1.5 * length) ** 2
     if length > 1.5:
       return trust / length**2, 1.0

@@ -12,7 +12,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import machine
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.simulation.engine import network
 from diloco_jax.simulation.engine.compute import StepTimes
 from diloco_jax.simulation.engine.host import ALIVE
@@ -190,9 +189,7 @@ class IslandHost(Host):
     settings = self.world.settings
     least = settings.limits.norm_window_min
     has_trained = fragments[fragment].steps >= least * settings.period
-    return len(fragments[fragment].norms) >= least or (
-      has_trained and settings.revision >= LASTING_GUARD
-    )
+    return len(fragments[fragment].norms) >= least or has_trained
 
   def _spoiled(
     self, message: m.Contribution, value: Any
@@ -265,7 +262,7 @@ class IslandHost(Host):
   def _dispatch(self) -> None:
     if not self.begun:
       return
-    if self.world.settings.allows_finite_data and self.contents.is_exhausted():
+    if self.world.settings.shares_budget and self.contents.is_exhausted():
       self._closing = True
       self._boundary()
     elif self.world.scenario.compute.ahead:

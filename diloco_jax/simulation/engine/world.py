@@ -10,7 +10,6 @@ from typing import Any, Protocol
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol.settings import CATCH_UP
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.engine import symbolic_backend
 from diloco_jax.simulation.engine.disk import Checkpoints
@@ -117,8 +116,7 @@ class World:
     )
     self.network.tell_syncer = self._tell_syncer
     self.network.on_progress = lambda *args: self.syncer.on_progress(*args)
-    if scenario.settings.revision >= CATCH_UP:
-      self.network.on_undelivered = lambda *x: self.syncer.on_undelivered(*x)
+    self.network.on_undelivered = lambda *x: self.syncer.on_undelivered(*x)
     self.tape = TapeFile()
     self.snapshot: Snapshot | None = restart and restart.snapshot
     self._disks: dict[int, Disk] = {}

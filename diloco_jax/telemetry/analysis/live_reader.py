@@ -58,7 +58,7 @@ TOLD = (
   'checkpoint_unused',
   'pace_warning', 'quorum_warning', 'draining', 'reopened', 'preempted',
   'finished', 'island_warning', 'data_plan', 'waiting_for_data', 'data_changed',
-  'guards_upgraded', 'reference_raised', 'fragment_stalled',
+  'reference_raised', 'fragment_stalled',
 )  # fmt: skip
 
 _CACHE = state_cache.StateCache(
@@ -424,9 +424,8 @@ class RunView:
     known = [step for step in steps if step is not None]
     return max(known) if known else None
 
-  def goodput(self, islands: int = 0, floor_s: float = 0.0) -> float | None:
+  def goodput(self) -> float | None:
     """Returns the goodput so far."""
-    del islands, floor_s  # Callers of 0.1.0 pass what the logs now provide.
     return self.timing.totals().goodput
 
   def has_trained(self, island: int) -> bool:

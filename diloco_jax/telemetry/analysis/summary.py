@@ -7,7 +7,6 @@ import pathlib
 from typing import Any
 
 from diloco_jax.fs import disk
-from diloco_jax.protocol.settings import OWN_DATA
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
@@ -132,11 +131,8 @@ def summary_of(
 
 
 def _rounds(run: overview.Overview) -> reader.Row:
-  """Before revision 8, `islands_live` is the mean over the rounds."""
   totals = run.history.totals
   found = totals.rounds()
-  if (run.setting('sync.revision') or 0) < OWN_DATA:
-    return found
   return found | {
     'islands_live': totals.live_islands.mean,
     'islands_live_in_rounds': found['islands_live'],

@@ -11,13 +11,11 @@ from diloco_jax.telemetry.analysis import contributions
 from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import live_islands
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.event_log import shards
 
 Row = dict[str, Any]
 
-BOOKS = ('run_started', 'island_total', 'lapsed', 'readmitted')
 TIMELY_PERIODS = 2  # A contribution with more steps than this is late.
 _STALLED_ROUNDS = 3
 
@@ -244,19 +242,6 @@ def status_of(finished: Row) -> str:
   if finished['reason'] in (*tape_reader.DONE, TRACE_ENDED):
     return 'ok'
   return 'failed' if faults.is_bad_leave(finished['reason']) else 'interrupted'
-
-
-def of(run: reader.RunFolder) -> Totals:
-  """Returns the totals of a run directory that has been read."""
-  totals = Totals()
-  for line in run.tape:
-    totals.on_tape(line)
-  for island, rows in run.islands.items():
-    for row in rows:
-      totals.on_row(island, row)
-  for row in (*run.evaluator, *run.sites):
-    totals.on_evaluation(row)
-  return totals
 
 
 def _count(counts: dict[str, int], reason: str) -> None:

@@ -36,7 +36,6 @@ class RunInfo:
   steps: int  # global steps
   period: int  # H
   preset: str = ''
-  step_floor_s: float = 0.0  # Accepted for callers of 0.1.0; it is measured.
 
 
 class _Limiter:

@@ -9,6 +9,7 @@ from typing import Any
 
 import xxhash
 
+from diloco_jax.migrations import logs as migrations
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
@@ -39,6 +40,7 @@ def syncer_fields(
   snapshot = state.recovering.snapshot if state.recovering else ()
   return {
     'role': SYNCER,
+    'protocol_version': m.PROTOCOL_VERSION,
     'settings': serialization.to_plain(state.settings),
     'remembers': remembers,
     **({'lacks_export': True} if lacks_export else {}),
@@ -81,6 +83,7 @@ def island_fields(
   """How an island begins, new or restored from a checkpoint."""
   return {
     'role': ISLAND,
+    'protocol_version': m.PROTOCOL_VERSION,
     'settings': serialization.to_plain(state.settings),
     'restored': None if restored is None else serialization.to_plain(restored),
     'given': {
@@ -131,7 +134,9 @@ def begun_island(line: Mapping[str, Any]) -> island_state.IslandState:
 
 def settings_of(line: Mapping[str, Any]) -> Settings:
   """Raises MalformedError."""
-  return serialization.settings_from_plain(line['settings'])
+  return serialization.settings_from_plain(
+    migrations.settings(line['settings'])
+  )
 
 
 def chained(before: str, event: a.Event, actions: Actions) -> str:

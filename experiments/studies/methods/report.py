@@ -11,8 +11,8 @@ from matplotlib import axes as axes_lib
 from matplotlib import figure as figure_lib
 import numpy as np
 
+from diloco_jax import methods
 from diloco_jax.telemetry.analysis.comparison import spread
-from experiments import methods
 from experiments import results
 from experiments.methods.training import Result
 from experiments.studies.methods import run
@@ -35,7 +35,7 @@ NAMES = {
   run.MULOCO: 'Decoupled MuLoCo',
 }
 _COLORS = {
-  x: 'C0' if k in methods.GALLERY else 'gray' for k, x in NAMES.items()
+  x: 'C0' if k in methods.SYNCHRONOUS else 'gray' for k, x in NAMES.items()
 } | {NAMES[run.MULOCO]: 'C2'}
 _KINDS = {
   'C0': 'Published method',

@@ -17,8 +17,8 @@ import sys
 import time
 
 from diloco_jax import methods
+from diloco_jax.methods import common
 from experiments import results
-from experiments.methods import common
 from experiments.methods import training
 
 Values = dict[str, float]

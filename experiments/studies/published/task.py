@@ -14,7 +14,7 @@ import pathlib
 import numpy as np
 
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data import corpus_v1
+from diloco_jax.data import corpus as corpus_lib
 from diloco_jax.data import samples
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -71,7 +71,7 @@ class Task(LanguageModelTask):
 
   def _tokens(self, split: str) -> np.ndarray:
     if not self.data.path:
-      corpus = corpus_v1.load('')
+      corpus = corpus_lib.default('')
       return corpus.train if split == 'train' else corpus.test
     path = pathlib.Path(self.data.path).expanduser() / FILES[split]
     if not path.is_file() or not path.stat().st_size:

@@ -12,22 +12,16 @@ A contribution passes three checks, of which only the first two can reject it:
 `quarantine` suspends an island that keeps sending bad content, and `deviation` only
 warns. Without `settings.guards`, any finite norm passes with its full weight.
 
-These modules are today's rule. Stored event logs replay with `older_revisions`. The
-state is `Island.trust`, `health` and `evidence`, and `Fragment.norms`, `peaks`,
+The state is `Island.trust`, `health` and `evidence`, and `Fragment.norms`, `peaks`,
 `recent`, `confirmed` and `is_stalled`.
 """
 
 import math
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import ADAPTING_GUARD
-from diloco_jax.protocol.settings import LASTING_GUARD
-from diloco_jax.protocol.settings import SITES
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.guard import consensus
-from diloco_jax.protocol.syncer.guard import older_revisions
 from diloco_jax.protocol.syncer.guard import outliers
-from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.protocol.syncer.guard import weighting
 from diloco_jax.protocol.syncer.guard.outliers import outlier as outlier
 from diloco_jax.protocol.syncer.guard.outliers import (
@@ -61,21 +55,16 @@ def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
     return 'nonfinite'
   if not turn.settings.guards:
     return ''
-  if turn.state.guard_revision < LASTING_GUARD:
-    return 'outlier' if older_revisions.is_rejected(turn, c, norm) else ''
   if not outliers.is_rejected(turn, c, norm):
     return ''
-  adapts = turn.state.guard_revision >= ADAPTING_GUARD
-  return '' if adapts and consensus.accepts(turn, c, norm) else 'outlier'
+  return '' if consensus.accepts(turn, c, norm) else 'outlier'
 
 
 def judge(turn: Turn, rnd: s.Round) -> s.Round:
   """Sets the trust in each contribution of a round that closes."""
   if not turn.settings.guards:
     return rnd
-  if turn.state.guard_revision < LASTING_GUARD:
-    return older_revisions.judge(turn, rnd)
-  return weighting.judge(turn, rnd, references.typical_growth)
+  return weighting.judge(turn, rnd)
 
 
 def on_rejected(turn: Turn, index: int, reason: str) -> None:
@@ -90,11 +79,3 @@ def count_offence(turn: Turn, index: int, reason: str) -> None:
     turn.update_island(
       index, 'trust', offences=turn.islands[index].trust.offences + 1
     )
-
-
-def upgrade(turn: Turn, revision: int) -> None:
-  """Gives a resumed run the guards of a later revision."""
-  turn.update('upgrade', guards_upgraded=True, upgraded_to=revision)
-  # The logs of the first upgrade, to revision 3, replay without this field.
-  fields = {'revision': revision} if revision > SITES else {}
-  turn.note('guards_upgraded', **fields)

@@ -10,9 +10,6 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.settings import ADAPTING_GUARD
-from diloco_jax.protocol.settings import OWN_DATA
-from diloco_jax.protocol.settings import POSITIONS
 from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import epochs
@@ -21,7 +18,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
 
 # The causes of the warning `island_warning`, besides `state.LINKS`.
-UPDATES, DIVERGED, HIGH_LOSS = 'updates', 'diverged', 'high_loss'
+UPDATES = 'updates'
 LEFT_OUT, LARGE_UPDATES, WORSE = 'left_out', 'large_updates', 'worse'
 RISEN = 'risen'
 IDLE_IN_QUORUM = 'idle_in_quorum'
@@ -29,7 +26,6 @@ IDLE_IN_QUORUM = 'idle_in_quorum'
 # An update this much longer than its peers' keeps its weight.
 NORM_FACTOR = 3.0
 LOSS_FACTOR = 1.5  # A loss is far from another one above this ratio.
-DIVERGED_WEIGHT = 0.01
 LOSS_DECAY = 0.1  # The weight of one step at the run's pace in the mean loss.
 _SLOW = 1.5  # A step time, relative to the run's pace.
 PERIODS = 2  # A deviation is reported once it has lasted this long.
@@ -44,8 +40,7 @@ def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:
     turn.update_island(
       island.id, 'health', merged_at=(turn.state.merges, island.report.step)
     )
-  judges = turn.settings.pools or turn.state.allows_for_data
-  if judges and report.loss is not None and report.step > before.report.step:
+  if report.loss is not None and report.step > before.report.step:
     on_loss(turn, island, report.loss)
 
 
@@ -77,23 +72,17 @@ def median_losses(
   return s.Losses(*columns) if found else None
 
 
-def loss_verdict(own: s.Losses | None, peers: s.Losses | None) -> str:
-  """Other data can explain a high loss, but not one that rises or never falls."""
+def _is_far_above(own: s.Losses | None, peers: s.Losses | None) -> bool:
   if own is None or peers is None or peers.mean <= 0:
-    return ''
+    return False
   noise = 0.1 * peers.first  # Ratios of losses near zero mean nothing.
-  if own.mean <= max(LOSS_FACTOR * peers.mean, peers.mean + noise):
-    return ''
-  has_risen = own.mean > max(LOSS_FACTOR * own.best, own.best + noise)
-  peers_learn = peers.first > LOSS_FACTOR * peers.mean
-  is_stuck = peers_learn and own.mean > 0.9 * max(own.first, peers.first)
-  return DIVERGED if has_risen or is_stuck else HIGH_LOSS
+  return not own.mean <= max(LOSS_FACTOR * peers.mean, peers.mean + noise)
 
 
 def _current_losses(turn: Turn, island: s.Island) -> s.Losses | None:
   """Without pooling, a slow island's mean lags behind a loss that is falling."""
   own, newest = island.health.losses, island.report.loss
-  if turn.settings.revision < ADAPTING_GUARD or turn.settings.pools:
+  if turn.settings.pools:
     return own
   is_slow = island.speed.usual_s > _SLOW * speeds.pace_s([*turn.live()])
   if own is None or newest is None or not is_slow:
@@ -120,7 +109,7 @@ def observe(turn: Turn, island: s.Island, cause: str) -> None:
   alike = (x for x in turn.live() if data_sets.are_alike(turn, x.id, island.id))
   if not cause and _may_be_worse(turn, island):
     own, peers = _current_losses(turn, island), median_losses(island, alike)
-    cause = WORSE if loss_verdict(own, peers) else cause
+    cause = WORSE if _is_far_above(own, peers) else cause
   if cause or island.health.suspicion:
     count(turn, island, cause)
 
@@ -157,7 +146,7 @@ def warn_of_absence(turn: Turn) -> None:
 def warn_of_quorum(turn: Turn, island: s.Island) -> None:
   """Names an island that mostly idles, if the quorum cannot do without it."""
   settings = turn.settings
-  if settings.revision < POSITIONS or settings.quorum == 1:
+  if settings.quorum == 1:
     return
   idle = epochs.with_little_data(turn)
   present = sum(
@@ -177,9 +166,7 @@ def _warn(turn: Turn, island: s.Island, cause: str) -> None:
     ways = turn.settings.compressible
     # Islands whose task declares no data may well have chosen different rows.
     may_differ = (
-      cause == WORSE
-      and turn.settings.revision >= OWN_DATA
-      and not turn.state.ledger.accounts[island.id].key
+      cause == WORSE and not turn.state.ledger.accounts[island.id].key
     )
     turn.note(
       'island_warning',

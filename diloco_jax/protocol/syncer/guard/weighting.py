@@ -10,7 +10,7 @@ It is not rejected, and is no offence. If all updates of a round are limited, `m
 scales their mean to zero.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 import math
 import statistics
 
@@ -23,17 +23,17 @@ from diloco_jax.protocol.syncer.turn import Turn
 
 HISTORY_MIN = 4  # After this many merges, an island's own peak is a reference.
 RISE = 2.5  # A norm has risen at this multiple of the island's recent ones.
-_Growth = Callable[[Turn, references.Peaks, references.Peaks], float]
 
 
-def judge(turn: Turn, rnd: s.Round, growth: _Growth) -> s.Round:
-  """Weighs a closing round, and updates the peaks. `growth` is for absent islands."""
+def judge(turn: Turn, rnd: s.Round) -> s.Round:
+  """Weighs a closing round, and updates the peaks."""
   logged = turn.fragments[rnd.fragment].peaks
   references.inherit_peaks(turn, rnd)
   before = turn.fragments[rnd.fragment].peaks
   rnd = weigh(turn, rnd)
   after = turn.fragments[rnd.fragment].peaks
-  references.age(turn, rnd.fragment, before, growth(turn, before, after))
+  growth = references.typical_growth(turn, before, after)
+  references.age(turn, rnd.fragment, before, growth)
   return references.log(turn, rnd, logged)
 
 

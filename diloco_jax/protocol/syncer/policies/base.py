@@ -118,7 +118,7 @@ def at_its_end(turn: Turn, island: s.Island) -> bool:
   report = island.report
   if report.state != m.WAITING or report.slot >= 0:
     return False
-  if report.closing and turn.settings.allows_finite_data:
+  if report.closing and turn.settings.shares_budget:
     return True
   if turn.state.steps.is_shared and report.shares_budget:
     return report.draining

@@ -37,7 +37,7 @@ class Broadcasts(Record):
     adopted_at: The run's count of merges at each of its latest adoptions.
     rejected: The fragments that arrived with a wrong digest, and must be sent whole.
     makes_start: Whether it makes the initial parameters itself.
-    downlink: The load on its link, from revision 4 on.
+    downlink: The load on its link.
   """
 
   sent: Mapping[int, tuple[m.Version, float]] = {}

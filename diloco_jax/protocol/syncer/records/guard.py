@@ -84,10 +84,3 @@ class Health(Record):
   merged_at: tuple[int, int] = (0, 0)
   refusal: str = ''
   warned: tuple[str, ...] = ()
-
-
-class Upgrade(Record):
-  """Whether a resumed run has the guard of a later revision, and of which."""
-
-  guards_upgraded: bool = False
-  upgraded_to: int = 0

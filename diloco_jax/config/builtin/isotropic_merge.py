@@ -1,7 +1,7 @@
 """The quickstart with IsoLoCo's merge.
 
 Command:
-  diloco-jax train --config=isoloco --workdir=runs/isoloco
+  diloco-jax train --config=isotropic_merge --workdir=runs/isotropic_merge
 Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
 Result: experiments/studies/parity/README.md measures these settings at sequence length

@@ -1,62 +1,22 @@
-"""Reader version 1, which loads a whole corpus into memory.
+"""Reads `data.path` as version 0.1.0 did, which loads the whole corpus into memory.
 
-The default corpus and runs with `data.reader=1` depend on its exact results.
-
-By default the Python standard library's own source files: real text on every
-machine that runs this, the same for one Python release. Held-out files are
-chosen by a hash of their names, so that the split does not move when files
-are added.
+The held-out split and the sample order of its runs depend on these exact results.
 """
 
 from collections.abc import Callable
 import functools
-import hashlib
 import json
-import os
 import pathlib
-import sysconfig
-from typing import Any, NamedTuple
+from typing import Any
 
-from absl import logging
-import numpy as np
-
+from diloco_jax.data import corpus
 from diloco_jax.data import sources
-from diloco_jax.data import tokenizer as tokenizer_lib
-from diloco_jax.data import tokens
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
-TRAIN = 'train'
-TEST = 'test'
-HELD_OUT_PERCENT = 4
-_COMPILED = '__pycache__'  # what Python compiles, beside its source
-# Folders of the standard library that are not its own source.
-_SKIPPED = (
-  _COMPILED, 'dist-packages', 'idle_test', 'site-packages', 'test', 'tests',
-)  # fmt: skip
-# Written when a Python is built, so they differ between machines.
-_GENERATED = ('_sysconfigdata', 'config-')
-PROBLEMS_MAX = 20  # told at once
+PROBLEMS_MAX = 20  # They are reported together.
 ARRAY_RECORD = ('.array_record', '.arrayrecord')
 LIBRARIES = {'hf': sources.hugging_face, 'tfds': sources.tfds}
-
-
-class Corpus(NamedTuple):
-  """Text in two parts, one document after the other."""
-
-  train: np.ndarray  # [tokens]; of bytes uint8
-  test: np.ndarray  # likewise
-  sha256: str  # hex, of the bytes of train and then test
-  documents: int
-
-  def split(self, name: str) -> np.ndarray:
-    return {TRAIN: self.train, TEST: self.test}[name]
-
-
-def is_held_out(name: str) -> bool:
-  """Whether the file or document of this name is for evaluation only."""
-  digest = hashlib.sha256(name.encode()).digest()
-  return int.from_bytes(digest[:4]) % 100 < HELD_OUT_PERCENT
 
 
 def _problem(path: pathlib.Path, got: str, expected: str) -> Problem:
@@ -144,25 +104,12 @@ def _files(root: pathlib.Path) -> list[tuple[str, pathlib.Path]]:
   found = []
   for path in root.rglob('*'):
     relative = path.relative_to(root)
-    hidden = any(x.startswith('.') or x == _COMPILED for x in relative.parts)
+    hidden = any(
+      x.startswith('.') or x == '__pycache__' for x in relative.parts
+    )
     if path.is_file() and not hidden:
       found.append((relative.as_posix(), path))
   return sorted(found)
-
-
-def _standard_library() -> list[tuple[str, bytes]]:
-  root = pathlib.Path(sysconfig.get_paths()['stdlib'])
-  found = []
-  # Folders are left out before they are walked: site-packages may be large.
-  for folder, folders, files in os.walk(root):
-    folders[:] = [
-      x for x in folders if x not in _SKIPPED and not x.startswith(_GENERATED)
-    ]
-    for file in files:
-      if file.endswith('.py') and not file.startswith(_GENERATED):
-        path = pathlib.Path(folder, file)
-        found.append((path.relative_to(root).as_posix(), path))
-  return [(name, path.read_bytes()) for name, path in sorted(found)]
 
 
 def _library_documents(
@@ -203,63 +150,7 @@ def _user_documents(given: str) -> list[tuple[str, bytes]]:
   return reader.documents
 
 
-def _split(
-  documents: list[tuple[str, bytes]],
-) -> tuple[list[bytes], list[bytes]]:
-  """Documents to train on, and held-out ones."""
-  parts: dict[str, list[bytes]] = {TRAIN: [], TEST: []}
-  for name, data in documents:
-    parts[TEST if is_held_out(name) else TRAIN].append(data)
-  return parts[TRAIN], parts[TEST]
-
-
-def _cut(train: np.ndarray, test: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-  """Of one document, or few, the tail is held out instead."""
-  if train.size and test.size:
-    return train, test
-  text = train if train.size else test
-  cut = len(text) * (100 - HELD_OUT_PERCENT) // 100
-  return text[:cut], text[cut:]
-
-
-def _tokenized(
-  parts: tuple[list[bytes], list[bytes]], path: str, sha256: str
-) -> list[np.ndarray]:
-  known = tokenizer_lib.load(path)
-  sizes = [[len(x) for x in part] for part in parts]
-  made_of = f'{sha256} {sizes} {tokenizer_lib.digest(path)}'
-  return tokens.kept(
-    hashlib.sha256(made_of.encode()).hexdigest(),
-    (TRAIN, TEST),
-    lambda: _cut(*(tokens.encoded(part, known) for part in parts)),
-  )
-
-
 @functools.lru_cache(maxsize=4)
-def load(path: str = '', tokenizer: str = '') -> Corpus:
-  """The corpus at a path, or the standard library's source.
-
-  Args:
-    path: see `samples.DataOptions`; '': the default.
-    tokenizer: see `tokenizer.load`; '': tokens are bytes.
-
-  Raises:
-    UserError: missing, empty, or not UTF-8 text; every such file at once, up
-      to PROBLEMS_MAX.
-  """
-  documents = _user_documents(path) if path else _standard_library()
-  parts = _split(documents)
-  train, test = (np.frombuffer(b''.join(part), np.uint8) for part in parts)
-  digest = hashlib.sha256(train)
-  digest.update(test)
-  if not tokenizer_lib.is_bytes(tokenizer):
-    train, test = _tokenized(parts, tokenizer, digest.hexdigest())
-  else:
-    train, test = _cut(train, test)
-  loaded = Corpus(train, test, digest.hexdigest(), len(documents))
-  logging.info(
-    'corpus %s: %d documents, %d %s to train on, %d held out, sha256 %s',
-    path or 'of the standard library', loaded.documents, loaded.train.size,
-    'tokens' if tokenizer else 'bytes', loaded.test.size, loaded.sha256,
-  )  # fmt: skip
-  return loaded
+def load(path: str, tokenizer: str = '') -> corpus.Corpus:
+  """Returns the corpus at a path. Raises UserError if a file is not UTF-8 text."""
+  return corpus.of_documents(_user_documents(path), tokenizer, path)

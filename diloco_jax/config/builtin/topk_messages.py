@@ -1,7 +1,7 @@
 """The quickstart with SparseLoCo's sparse messages in both directions.
 
 Command:
-  diloco-jax train --config=sparseloco --workdir=runs/sparseloco
+  diloco-jax train --config=topk_messages --workdir=runs/topk_messages
 Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
 Result: experiments/studies/parity/README.md measures these settings at sequence length

@@ -1,7 +1,7 @@
 """The quickstart with Muon as the inner optimizer.
 
 Command:
-  diloco-jax train --config=muloco --workdir=runs/muloco
+  diloco-jax train --config=muon_int4 --workdir=runs/muon_int4
 Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
 Result: experiments/studies/parity/README.md measures these settings at sequence

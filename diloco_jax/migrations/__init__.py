@@ -1,0 +1,14 @@
+"""Reads what earlier releases have stored, so that the rest sees today's formats.
+
+A migration converts in memory and changes no file. A resume later stores its settings
+and checkpoints in today's formats, each with one atomic rename.
+
+* `settings`: stored configurations, their hashes, and the meaning of data positions.
+* `modules`: the earlier paths of the package's modules.
+* `corpus` and `tensor_axes`: the text and the tensors, as the first releases read them.
+* `checkpoints` and `script_checkpoints`: stored arrays.
+* `logs`: event logs that were written under other rules.
+* `sweep_inputs`: the records by which a sweep recognizes its finished runs.
+
+Each module is on the layer of the package whose format it reads.
+"""

@@ -1,0 +1,86 @@
+"""The paths that the package's modules had in version 0.8.
+
+Stored settings may name such a path, and stored digests of the user's code contain it.
+"""
+
+from collections.abc import Mapping
+
+from diloco_jax.options import is_path
+
+_PREFIX = 'diloco_jax.'
+
+# The packages that have moved together with their modules.
+_PACKAGES = {
+  'launch.assembly': 'runs.assembly',
+  'launch.benchmark': 'commands.benchmark',
+  'launch.cluster': 'cluster',
+  'launch.commands': 'commands',
+  'launch.corpus': 'runs.corpus',
+  'launch.exchange': 'runs.method',
+  'launch.one_program': 'runtimes.one_program',
+  'launch.planner': 'planner',
+  'launch.roles': 'runtimes.roles',
+  'launch.rundir': 'runs.directory',
+  'launch.saved_models': 'runs.saved_models',
+  'launch.sites': 'runtimes.sites',
+  'launch.sweeps': 'sweeps',
+  'runtime': 'host',
+}
+_FROM_ISLAND = {
+  'island.exchange': (
+    'codec_memory', 'codec_programs', 'device_codec', 'device_ops',
+    'initial_parameters', 'rule_boundary',
+  ),
+  'training': (
+    'flops', 'frozen', 'gradient_limit', 'inner_optimizer', 'microbatches',
+    'model_evaluation', 'muon', 'optimizer_state', 'options', 'placed_model',
+    'profiling', 'running_statistics', 'scheduled_optimizer', 'sharding',
+    'skipping', 'starting', 'topologies', 'train_state', 'train_step',
+    'trainer', 'utilization', 'validation', 'whole_matrices',
+  ),
+}  # fmt: skip
+# The modules that have moved on their own.
+_MODULES = {
+  'island.multihost.follower': 'island.follower',
+  'island.multihost.local_shards': 'training.local_shards',
+  'launch.commands.sweep': 'sweeps.sweep',
+  'launch.in_process.program': 'runtimes.one_program.entry',
+  'launch.in_process.rigid_job': 'runtimes.virtual.rigid_job',
+  'launch.in_process.running': 'runtimes.running',
+  'launch.in_process.threads': 'runtimes.threads',
+  'launch.in_process.virtual': 'runtimes.virtual.run',
+  'launch.in_process.virtual_conditions': 'runtimes.virtual.conditions',
+  'launch.rundir.loading': 'runs.loading',
+  'launch.sweeps.programs': 'runs.assembly.programs',
+  **{f'island.{x}': f'{k}.{x}' for k, y in _FROM_ISLAND.items() for x in y},
+}
+
+_PRESENT = _MODULES | _PACKAGES
+_IN_0_8 = {new: old for old, new in _PRESENT.items()}
+
+
+def _translated(path: str, table: Mapping[str, str]) -> str:
+  """Replaces the longest prefix of a dotted path that a table has."""
+  if path in table or '.' not in path:
+    return table.get(path, path)
+  package, _, name = path.rpartition('.')
+  return f'{_translated(package, table)}.{name}'
+
+
+def _renamed(module: str, table: Mapping[str, str]) -> str:
+  if not module.startswith(_PREFIX):
+    return module
+  return _PREFIX + _translated(module.removeprefix(_PREFIX), table)
+
+
+def name_in_0_8(module: str) -> str:
+  """Returns the full name that a module had in version 0.8."""
+  return _renamed(module, _IN_0_8)
+
+
+def present_path(value: object) -> object:
+  """Returns a stored value, with today's module if it is a `module:attribute`."""
+  if not is_path(value):
+    return value
+  module, _, attribute = str(value).partition(':')
+  return f'{_renamed(module, _PRESENT)}:{attribute}'

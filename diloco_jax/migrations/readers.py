@@ -1,0 +1,28 @@
+"""How each release has turned files into tokens.
+
+A run's data positions count these tokens, so it keeps the reader that it began with.
+"""
+
+from typing import NamedTuple
+
+NEWEST = 4
+
+
+class Reading(NamedTuple):
+  """What one reader does.
+
+  Attributes:
+    uses_token_cache: If not, `whole_corpus` reads the files.
+    knows_layouts: Whether it recognizes the folders of other frameworks.
+    appends_end_token: Whether `data.end_token` ends each document.
+    keeps_stray_quotes: Whether a stray quote in a .tsv file is part of the text.
+  """
+
+  uses_token_cache: bool
+  knows_layouts: bool
+  appends_end_token: bool
+  keeps_stray_quotes: bool
+
+
+def of(reader: int) -> Reading:
+  return Reading(reader >= 2, reader >= 3, reader >= 3, reader >= 4)
