@@ -1,7 +1,0 @@
-# %% 1
-def get_arms():
-  return {
-    'plain': {},
-    'int4': {'sync.upload': 'int4', 'sync.download': 'int4'},
-    'IsoLoCo': {'sync.merge': 'isotropic', 'outer.lr': 1.4},
-  }

@@ -1,4 +1,0 @@
-# %% 1
-import orbax.checkpoint as ocp
-
-params = ocp.StandardCheckpointer().restore('/absolute/path/to/run/model')

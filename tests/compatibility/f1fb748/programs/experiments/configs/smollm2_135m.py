@@ -1,5 +1,0 @@
-"""The same as `--config=smollm2_135m`; its settings are in the package."""
-
-from diloco_jax.config.builtin.smollm2_135m import get_config
-
-__all__ = ['get_config']
