@@ -22,6 +22,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent
 sys.path.insert(0, str(ROOT))
 
+from experiments import in_process  # noqa: E402
 from experiments import results  # noqa: E402
 
 KEPT = (
@@ -112,7 +113,6 @@ def run_one(run: Run) -> Row:
   """One run in virtual time; returns its line."""
   from diloco_jax import config as config_lib
   from diloco_jax.runs import assembly
-  from diloco_jax.runtimes.virtual import run as virtual
 
   config = run.arm.start()
   config.seed = run.seed
@@ -121,7 +121,9 @@ def run_one(run: Run) -> Row:
   resolved = config_lib.resolve(config)
 
   began = time.monotonic()
-  result = virtual.run_in_virtual_time(assembly.make_task(resolved), resolved)
+  result = in_process.run_in_virtual_time(
+    assembly.make_task(resolved), resolved
+  )
   line = {'arm': run.arm.name, 'seed': run.seed, 'steps': run.steps}
   line |= {name: result.summary[name] for name in KEPT}
   line['virtual_s'] = round(result.tape[-1]['t_s'], 1)

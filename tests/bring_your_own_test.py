@@ -16,10 +16,10 @@ from diloco_jax import config as config_lib
 from diloco_jax.cluster import discovery
 from diloco_jax.host.clock import RealClock
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import results
-from diloco_jax.runtimes import threads
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import grpc
+from experiments import in_process
 
 pytestmark = pytest.mark.integration
 
@@ -74,7 +74,7 @@ class SameResultTest(absltest.TestCase):
     run = self.run_config
     folder = pathlib.Path(self.create_tempdir().full_path)
     planned = assembly.layout(run, assembly.param_shapes(self.task, run.seed))
-    results.make_folder(planned.run, folder)
+    prepare.make_folder(planned.run, folder)
     endpoint = grpc.serve('127.0.0.1:0', TOKEN)
     clock = RealClock(discovery.started_wall_s(folder))
     syncer = Syncer(
@@ -92,7 +92,7 @@ class SameResultTest(absltest.TestCase):
     return syncer.final_parameters()
 
   def test_a_loop_gives_what_the_framework_gives(self):
-    ours = threads.run_in_threads(self.task, self.run_config, evaluate=False)
+    ours = in_process.run_in_threads(self.task, self.run_config, evaluate=False)
     theirs = self.trained_by_loops()
     start = assembly.start_params(self.task, self.run_config.seed)
     for got, want, first in zip(

@@ -233,14 +233,18 @@ def newest_rows(
   def look() -> dict[int, dict[str, Any]]:
     rows = {}
     for island, x in state().islands.items():
-      if island < 0 or not x.step:
+      if island < 0 or not x.report.step:
         continue
-      rate = x.tokens / x.step / x.step_time_s if x.step_time_s else None
+      rate = (
+        x.report.tokens / x.report.step / x.speed.step_time_s
+        if x.speed.step_time_s
+        else None
+      )
       rows[island] = {
-        't_s': x.reported_at,
-        'state': x.state,
-        'step': x.step,
-        'loss': x.loss,
+        't_s': x.report.reported_at,
+        'state': x.report.state,
+        'step': x.report.step,
+        'loss': x.report.loss,
         'tokens_per_s': rate,
       }
     return rows

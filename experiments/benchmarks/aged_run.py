@@ -29,7 +29,6 @@ from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runtimes import threads
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.sites.reported_metrics import ReportedMetrics
 from diloco_jax.storage import parameters
@@ -38,6 +37,7 @@ from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_segments
+from experiments import in_process
 
 STEP_S = 5.2  # 500,000 steps take a month.
 PERIOD = 8  # With as many fragments, each step has a merge.
@@ -61,7 +61,7 @@ def configured(**settings: object) -> ConfigDict:
 def train_template(folder: pathlib.Path) -> None:
   """Trains the real run that aged ones are modeled on."""
   run = config_lib.resolve(configured(islands=1, steps=3 * PERIOD))
-  threads.run_in_threads(assembly.make_task(run), run, folder)
+  in_process.run_in_threads(assembly.make_task(run), run, folder)
 
 
 @dataclasses.dataclass

@@ -44,7 +44,7 @@ from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.protocol import messages as m  # noqa: E402
 from diloco_jax.runs import assembly  # noqa: E402
 from diloco_jax.runs.assembly import shards as shards_lib  # noqa: E402
-from diloco_jax.runs.directory import results  # noqa: E402
+from diloco_jax.runs.directory import prepare  # noqa: E402
 from diloco_jax.runtimes.roles import main as role  # noqa: E402
 from diloco_jax.transport import base as transport  # noqa: E402
 from diloco_jax.transport import grpc  # noqa: E402
@@ -229,8 +229,8 @@ def measure(
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   with contextlib.ExitStack() as ending:
     workdir = pathlib.Path(ending.enter_context(tempfile.TemporaryDirectory()))
-    results.make_folder(planned.run, workdir)
-    (workdir / discovery.TOKEN_FILE).write_text(TOKEN, encoding='utf-8')
+    prepare.make_folder(planned.run, workdir)
+    (workdir / 'token').write_text(TOKEN, encoding='utf-8')
     (workdir / 'run').mkdir()
     processes = []
     for shard in range(count):

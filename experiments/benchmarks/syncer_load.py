@@ -30,18 +30,18 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax import config_json
+from diloco_jax.cluster import discovery as meeting
+from diloco_jax.config import serialization as config_json
 from diloco_jax.config.builtin import lm_1b
-from diloco_jax.launch import assembly
-from diloco_jax.launch import meeting
-from diloco_jax.launch import results
-from diloco_jax.launch.planner import estimate
-from diloco_jax.launch.planner import footprint
-from diloco_jax.launch.planner import keeping_up
-from diloco_jax.launch.roles import main as role
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.planner import estimate
+from diloco_jax.planner import footprint
+from diloco_jax.planner import keeping_up
 from diloco_jax.protocol import messages as m
-from diloco_jax.run_config import RunConfig
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import prepare
+from diloco_jax.runtimes.roles import main as role
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import frames
@@ -147,8 +147,8 @@ def serve_syncer(args: argparse.Namespace) -> None:
 
 def serve_transport(args: argparse.Namespace) -> None:
   """Receives and sends a syncer's payloads, and computes nothing."""
-  from diloco_jax.runtime import allocator
-  from diloco_jax.runtime import threads
+  from diloco_jax.host import allocator
+  from diloco_jax.host import threads
 
   run = config_json.load(args.workdir)
   sizes = map(math.prod, layer_shapes(args.width).values())
@@ -346,8 +346,8 @@ class Server:
   def __init__(self, run: RunConfig, workdir: pathlib.Path):
     self._workdir = workdir
     self._address = ''
-    results.make_folder(run, workdir)
-    (workdir / meeting.TOKEN_FILE).write_text(TOKEN, encoding='utf-8')
+    prepare.make_folder(run, workdir)
+    (workdir / 'token').write_text(TOKEN, encoding='utf-8')
     (workdir / 'run').mkdir()
     self._start()
     while not meeting.address_path(workdir).exists():

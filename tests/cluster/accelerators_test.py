@@ -100,7 +100,7 @@ class GangTest(absltest.TestCase):
 PRETENDING = """
 import sys
 from diloco_jax import main
-from diloco_jax.launch import accelerators
+from diloco_jax.cluster import accelerators
 accelerators.gpus = lambda *_: ('0', '1')
 sys.exit(main.main(sys.argv))
 """

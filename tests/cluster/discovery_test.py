@@ -11,7 +11,7 @@ from diloco_jax.cluster import discovery
 class ListenTest(absltest.TestCase):
   def test_one_that_comes_back_takes_its_port_on_the_host_that_is_asked(self):
     folder = pathlib.Path(self.create_tempdir().full_path)
-    (folder / discovery.TOKEN_FILE).write_text('token')
+    (folder / 'token').write_text('token')
     run = config_lib.resolve(config_lib.default_config())
     first = discovery.listen(run, folder)
     first.close()

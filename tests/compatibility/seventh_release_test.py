@@ -6,10 +6,10 @@ import shutil
 import pytest
 
 from diloco_jax.config import serialization
-from diloco_jax.launch import assembly
-from diloco_jax.launch.saved_models import progress
 from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.runs import assembly
+from diloco_jax.runs.saved_models import progress
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test

@@ -25,8 +25,8 @@ from diloco_jax.config import serialization
 from diloco_jax.data.inputs import base
 from diloco_jax.data.token_cache import lookup
 from diloco_jax.fs import locations
-from diloco_jax.launch import assembly
 from diloco_jax.protocol import serialization as serialization_lib
+from diloco_jax.runs import assembly
 from diloco_jax.telemetry.event_log import tape
 from tests.compatibility import archives
 from tests.data import object_store

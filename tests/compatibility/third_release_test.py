@@ -16,8 +16,8 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.island import frozen
 from diloco_jax.protocol import serialization as serialization_lib
+from diloco_jax.training import frozen
 from tests import releases
 from tests.compatibility import archives
 from tests.compatibility.c79ef4d import write_runs

@@ -27,7 +27,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
-from diloco_jax.launch.roles import process
+from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from tests.conformance import tasks

@@ -26,7 +26,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.errors import UserError
-from diloco_jax.launch.roles import process
+from diloco_jax.runtimes.roles import process
 from tests.conformance import tasks
 
 THREADS = 'threads'

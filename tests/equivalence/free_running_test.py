@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import results
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes import threads
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape as tape_lib
@@ -39,7 +39,7 @@ class RebaseTest(absltest.TestCase):
     self.assertEqual((run.sync.adopt, run.sync.mode), ('rebase', 'free'))
     folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
     shapes = assembly.param_shapes(self.task, run.seed)
-    results.make_folder(assembly.layout(run, shapes).run, folder)
+    prepare.make_folder(assembly.layout(run, shapes).run, folder)
     whole = threads.ThreadRun(run, self.task, folder, evaluate=False)
     whole.train()
     self.theta = toy.flat(whole.syncer.final_parameters())

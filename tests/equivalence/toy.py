@@ -9,8 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import config as config_lib
-from diloco_jax.runtimes import threads
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 
 VOCAB, WIDTH, ROWS, LENGTH = 12, 8, 8, 3
 NOISE = 0.1
@@ -122,13 +121,13 @@ def configured(preset, *, islands, steps, sync=(), outer=(), mesh=(), seed=0):
 def trained(task, preset, **settings):
   """The result of a run in threads."""
   run = configured(preset, **settings)
-  return threads.run_in_threads(task, run, evaluate=False)
+  return in_process.run_in_threads(task, run, evaluate=False)
 
 
 def trained_in_virtual_time(task, preset, **settings):
   """As `trained`, with simulated time."""
   run = configured(preset, **settings)
-  return virtual.run_in_virtual_time(task, run, evaluate=False)
+  return in_process.run_in_virtual_time(task, run, evaluate=False)
 
 
 def flat(tree, prefix=''):

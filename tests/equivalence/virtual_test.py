@@ -15,8 +15,8 @@ from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.chaos import plan
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation import replay
+from experiments import in_process
 from tests.equivalence import lock_step_test
 from tests.equivalence import oracles
 from tests.equivalence import toy
@@ -128,7 +128,7 @@ class VirtualTest(absltest.TestCase):
       sync={'period': 6, 'dylu_min': 2, **stop}, outer={'lr': 0.5, 'momentum': 0.6},
     )  # fmt: skip
     speeds = {'speeds': (1.0, 0.7, 0.31)}
-    result = virtual.run_in_virtual_time(
+    result = in_process.run_in_virtual_time(
       task,
       run,
       world_of=lambda calm: dataclasses.replace(
@@ -172,7 +172,7 @@ class VirtualTest(absltest.TestCase):
     config.sync.fragments, config.sync.period = 2, 4
     config.launch.unequal = '1.launch.speed=0.5,2.data.batch=2'
     run = config_lib.resolve(config)
-    result = virtual.run_in_virtual_time(
+    result = in_process.run_in_virtual_time(
       assembly.make_task(run), run, evaluate=False
     )
     last = [result.history[f'island_{index}'][-1] for index in range(3)]
@@ -185,7 +185,7 @@ class VirtualTest(absltest.TestCase):
     sync = {'period': 4, 'fragments': 2}
     run = toy.configured('decoupled_diloco', islands=2, steps=20, sync=sync)
     results = [
-      virtual.run_in_virtual_time(toy.Evaluated(), run, evaluate_every=every)
+      in_process.run_in_virtual_time(toy.Evaluated(), run, evaluate_every=every)
       for every in (0, 5)
     ]
     alone, often = ([*x.history['evaluator']] for x in results)
@@ -202,7 +202,7 @@ class VirtualTest(absltest.TestCase):
     folder = pathlib.Path(self.create_tempdir().full_path) / 'run'
     sync = {'period': 4, 'fragments': 2}
     run = toy.configured('decoupled_diloco', islands=3, steps=40, sync=sync)
-    result = virtual.run_in_virtual_time(
+    result = in_process.run_in_virtual_time(
       toy.ToyTask(),
       run,
       folder,
@@ -252,7 +252,7 @@ class VirtualTest(absltest.TestCase):
       plan.Fault(96.0, plan.CRASH_SYNCER, -1),
     )
     whole, resumed = (
-      virtual.run_in_virtual_time(
+      in_process.run_in_virtual_time(
         toy.ToyTask(),
         run,
         world_of=lambda calm, x=faults: dataclasses.replace(calm, faults=x),

@@ -20,9 +20,9 @@ import jax
 import diloco_jax
 from diloco_jax.config import builtin
 from diloco_jax.errors import UserError
-from diloco_jax.launch import assembly
-from diloco_jax.launch.corpus import preparation
-from diloco_jax.launch.corpus.reader import Reader
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.corpus.reader import Reader
 from tests import atomic_cache
 from tests.generated import programs
 from tests.generated import running

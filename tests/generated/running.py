@@ -22,7 +22,7 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
-from diloco_jax.launch.saved_models import model_state
+from diloco_jax.runs.saved_models import model_state
 from tests import releases
 from tests.conformance import trial
 from tests.generated import programs

@@ -15,13 +15,13 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax.compat.anchors import Fragments
 from diloco_jax.data.samples import Lease
 from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.runs import assembly
 from diloco_jax.transport import base as transport
+from tests.island.exchanges import Fragments
 
 STEPS = 5
 VERSION = m.Version(1, 1)

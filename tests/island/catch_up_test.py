@@ -7,7 +7,6 @@ import optax
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.compat.sharded_anchors import ShardedFragments
 from diloco_jax.island import inner_state
 from diloco_jax.island.download_progress import DownloadProgress
 from diloco_jax.island.exchange import device_codec
@@ -22,6 +21,7 @@ from diloco_jax.runtimes.virtual import conditions as virtual_conditions
 from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.telemetry import logs
+from tests.island.exchanges import ShardedFragments
 
 
 def values(seed):

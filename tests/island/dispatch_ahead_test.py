@@ -16,7 +16,7 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.island import hook
 from diloco_jax.island import inflight
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import results
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.analysis import accounting
@@ -108,7 +108,7 @@ class DispatchAheadTest(absltest.TestCase):
     run = toy.configured('decoupled_diloco', islands=1, steps=STEPS, sync=sync)
     self.folder = pathlib.Path(self.create_tempdir().full_path)
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-    results.make_folder(planned.run, self.folder)
+    prepare.make_folder(planned.run, self.folder)
     clock = RealClock(discovery.started_wall_s(self.folder))
     hub = inprocess.Hub(token='token')
     self.syncer = Syncer(

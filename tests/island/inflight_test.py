@@ -13,7 +13,7 @@ TURNS = """
 import os, threading
 os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
 import jax, jax.numpy as jnp
-from diloco_jax.island import unfinished
+from diloco_jax.island import inflight as unfinished
 
 step = jax.jit(lambda x: (x @ x) / jnp.linalg.norm(x))
 scalar = jax.jit(lambda x: x[0, 0])

@@ -7,11 +7,11 @@ import pytest
 
 from diloco_jax import algorithm
 from diloco_jax.algorithm.checked_rule import CheckedRule
-from diloco_jax.compat.rule_anchors import RuleFragments
 from diloco_jax.island.exchange.rule_boundary import RuleBoundary
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol.messages import Version
 from diloco_jax.transport.base import Payload
+from tests.island.exchanges import RuleFragments
 
 # Its state is the value that it began with, plus 100 for each merge.
 RULE = algorithm.IslandRule(

@@ -322,7 +322,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 faulthandler.dump_traceback_later(60, exit=True)
 run = config_lib.resolve(threads_test.make_config())
 try:
-  threads.run_in_threads(threads_test.InterruptingTask(), run, evaluate=False)
+  in_process.run_in_threads(threads_test.InterruptingTask(), run, evaluate=False)
 except KeyboardInterrupt:
   print('interrupted,', threading.active_count(), 'thread left')
 """

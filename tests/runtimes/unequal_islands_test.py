@@ -14,8 +14,8 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
-from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.status import dashboard
+from experiments import in_process
 from tests.training import optimizer_state_test as line
 
 pytestmark = pytest.mark.integration
@@ -135,7 +135,7 @@ def test_revision_2_names_and_contains_a_faulty_island(change, islands):
 @pytest.mark.parametrize('islands', [2, 3])
 @pytest.mark.parametrize('is_shared', [False, True])
 def test_a_high_loss_only_warns_and_only_on_shared_data(is_shared, islands):
-  result = virtual.run_in_virtual_time(
+  result = in_process.run_in_virtual_time(
     Regression(wrong_labels),
     config_lib.resolve(
       line.settings(200, islands=islands, **{'inner.lr': 0.1})
@@ -152,7 +152,7 @@ def test_a_high_loss_only_warns_and_only_on_shared_data(is_shared, islands):
 @pytest.mark.parametrize('is_faulty', [False, True])
 def test_a_slow_asynchronous_island_is_judged_by_its_present_loss(is_faulty):
   more = {'preset': 'async_diloco', 'launch.unequal': '2.launch.speed=0.3'}
-  result = virtual.run_in_virtual_time(
+  result = in_process.run_in_virtual_time(
     Regression(wrong_labels) if is_faulty else Regression(),
     config_lib.resolve(
       line.settings(200, islands=3, **more, **{'inner.lr': 0.1})

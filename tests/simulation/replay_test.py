@@ -19,8 +19,8 @@ from diloco_jax.cli import dispatch as commands
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes import threads
 from diloco_jax.simulation import replay
+from experiments import in_process
 from tests.equivalence import toy
 
 pytestmark = pytest.mark.integration
@@ -39,7 +39,7 @@ class ReplayTest(parameterized.TestCase):
     super().setUpClass()
     cls.made = pathlib.Path(tempfile.mkdtemp()) / 'replayed'
     run = configured()
-    threads.run_in_threads(toy.ToyTask(), run, cls.made, evaluate=False)
+    in_process.run_in_threads(toy.ToyTask(), run, cls.made, evaluate=False)
     cls.addClassCleanup(shutil.rmtree, cls.made.parent)
 
   def setUp(self):
@@ -102,7 +102,7 @@ class ReplayTest(parameterized.TestCase):
     # It is whole in itself; the syncer has merged other values.
     other = pathlib.Path(self.create_tempdir().full_path) / 'other'
     run = configured(seed=1)
-    threads.run_in_threads(toy.ToyTask(1), run, other, evaluate=False)
+    in_process.run_in_threads(toy.ToyTask(1), run, other, evaluate=False)
     shutil.copy(
       other / 'tape' / 'island_1.jsonl', self.folder / 'tape' / 'island_1.jsonl'
     )
@@ -162,7 +162,9 @@ class ReplayTest(parameterized.TestCase):
     config.metrics.tape_payloads = True
     run = config_lib.resolve(config)
     folder = pathlib.Path(self.create_tempdir().full_path) / 'kept'
-    threads.run_in_threads(assembly.make_task(run), run, folder, evaluate=False)
+    in_process.run_in_threads(
+      assembly.make_task(run), run, folder, evaluate=False
+    )
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
       self.assertEqual(commands.replay([f'--workdir={folder}']), 0)

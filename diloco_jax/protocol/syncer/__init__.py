@@ -9,13 +9,3 @@ and "rule 5" refers to a section of docs/protocol.md. These terms are used throu
   shard    One of several syncers that divide the fragments among them.
   move     A payload *moves* when more of its bytes have crossed the link.
 """
-
-import importlib
-import importlib.util
-
-
-def __getattr__(name: str) -> object:
-  """Offers the names of `machine`, such as `react` and `initial`."""
-  if name.startswith('__') or importlib.util.find_spec(f'{__name__}.{name}'):
-    raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
-  return getattr(importlib.import_module(f'{__name__}.machine'), name)

@@ -27,7 +27,6 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import allocator
 from diloco_jax.host import xla
-from diloco_jax.protocol.settings import SITES as SITES
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import frozen_sketch

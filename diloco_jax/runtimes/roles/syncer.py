@@ -242,16 +242,16 @@ class Syncer:
     settings = self.state.settings
     if settings.epochs:
       revoked = participants.revoked(self._workdir)
-      if revoked != self.state.revoked:
+      if revoked != self.state.epochs.revoked:
         self._loop.post(a.Revoked(self._clock.now(), tuple(sorted(revoked))))
 
   def _follow_other_shards(self) -> None:
     state = self.state
-    if state.is_ending or (_live(state) and not state.ended_elsewhere):
+    if state.is_ending or (_live(state) and not state.ending.ended_elsewhere):
       return
     # The other shard reopens the run if it is resumed with a larger budget.
     reason = shards.ended_elsewhere(self._planned, self._workdir)
-    if reason != state.ended_elsewhere:
+    if reason != state.ending.ended_elsewhere:
       self._loop.post(a.EndedElsewhere(self._clock.now(), reason))
 
   def run(self) -> str:
@@ -346,9 +346,11 @@ class Syncer:
   def _row(self, **fields: object) -> None:
     state = self._loop.state
     steps = {
-      (x.id, x.incarnation): x.step for x in _live(state) if not x.lasting_limit
+      (x.id, x.incarnation): x.report.step
+      for x in _live(state)
+      if not x.speed.lasting_limit
     }
-    losses = [x.loss for x in _live(state) if x.loss is not None]
+    losses = [x.report.loss for x in _live(state) if x.report.loss is not None]
     wait = console.waiting_for(state)
     traffic = self._endpoint.traffic()
     if self._reports:
@@ -380,8 +382,9 @@ def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
   """Returns the metrics that follow from the state, in any runtime."""
   live = _live(state)
   # An island's own `tokens` would count again what its checkpoint held.
-  token_params = state.forgotten_token_params + sum(
-    x.trained - x.carried for x in (*state.past, *state.islands.values())
+  token_params = state.totals.forgotten_token_params + sum(
+    x.totals.trained - x.totals.carried
+    for x in (*state.past, *state.islands.values())
   )
   return {
     't_s': round(now, 3),
@@ -392,7 +395,7 @@ def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
     'tokens': state.settings.first_tokens
     + token_params // sum(state.settings.sizes),
     'ending': int(state.is_ending),
-    **({'steps': state.length} if state.steps_left is not None else {}),
+    **({'steps': state.length} if state.epochs.steps_left is not None else {}),
   }
 
 

@@ -132,7 +132,7 @@ class EveryFragmentAdvances(Checker):
 
 def _where(state: s.SyncerState) -> str:
   islands = ' '.join(
-    f'{x.id}.{x.incarnation}:{x.status}/{x.state}@{x.step}'
+    f'{x.id}.{x.incarnation}:{x.status}/{x.report.state}@{x.report.step}'
     for x in state.islands.values()
   )
   rounds = ' '.join(
@@ -143,7 +143,7 @@ def _where(state: s.SyncerState) -> str:
   )
   return (
     f'{state.phase} at global step {state.global_step}, next slot '
-    f'{state.next_slot}, retries {state.retries}; islands {islands}; '
+    f'{state.slots.next_slot}, retries {state.slots.retries}; islands {islands}; '
     f'rounds {rounds}'
   )
 

@@ -251,13 +251,15 @@ def quorum_of(rnd: Round) -> int:
 def pacers(state: s.SyncerState) -> list[s.Island]:
   """Returns the live islands without a limit, or all if there are none."""
   live = [x for x in state.islands.values() if x.id >= 0 and x.status == s.LIVE]
-  return [x for x in live if not x.limit] or live
+  return [x for x in live if not x.speed.limit] or live
 
 
 def slowest_step_s(settings: Settings, state: s.SyncerState) -> float:
   """The slowest pacer's step, at most a factor of the median one."""
   times = sorted(
-    max(x.step_time_s, x.interval_s) for x in pacers(state) if x.step_time_s > 0
+    max(x.speed.step_time_s, x.speed.interval_s)
+    for x in pacers(state)
+    if x.speed.step_time_s > 0
   )
   if not times:
     return 0.0

@@ -225,7 +225,7 @@ class OpeningChargesAll(WorkChecker):
     if not self.settings.pools:
       return 2 * len(holders) > len(pacers)
     due, total = (
-      sum(x.batch / x.usual_s for x in islands if x.usual_s)
+      sum(x.speed.batch / x.speed.usual_s for x in islands if x.speed.usual_s)
       for islands in (holders, pacers)
     )
     return 2 * due > total or not total
@@ -235,9 +235,9 @@ class OpeningChargesAll(WorkChecker):
     old = at.old.islands.get(island.id)
     if old is None or old.incarnation != island.incarnation:
       return 0
-    if old.starts != island.starts:
+    if old.membership.starts != island.membership.starts:
       return 0
-    rise = max(0, island.step - old.step) if old.baseline else 0
+    rise = max(0, island.report.step - old.report.step) if old.baseline else 0
     return old.credits + rise
 
 

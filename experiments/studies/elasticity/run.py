@@ -17,7 +17,7 @@ import time
 import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.runtimes.virtual import rigid_job
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from experiments import results
 from experiments.studies.elasticity import growing
 from experiments.studies.pretraining import check
@@ -152,7 +152,7 @@ def train(arm: Arm, seed: int) -> results.Row:
     if arm.changes == _ELASTIC:
       config.chaos, faults = _loan_trace(arm.grown, folder), []
     run = diloco_jax.config.resolve(config)
-    summary = virtual.run_in_virtual_time(
+    summary = in_process.run_in_virtual_time(
       diloco_jax.make_task(run),
       run,
       world_of=lambda x: dataclasses.replace(x, faults=tuple(sorted(faults))),

@@ -16,7 +16,7 @@ from diloco_jax.chaos import plan
 from diloco_jax.config import pretraining
 from diloco_jax.config import schema
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from experiments.studies.pretraining import trials
 from experiments.studies.pretraining import tune
 from experiments.studies.pretraining.trials import Settings
@@ -65,7 +65,7 @@ def _vary_learning_rates(name: str, sizes: Settings) -> None:
 
 
 def _train_with_faults(run: config_lib.RunConfig) -> float:
-  result = virtual.run_in_virtual_time(
+  result = in_process.run_in_virtual_time(
     assembly.make_task(run),
     run,
     world_of=lambda x: dataclasses.replace(x, faults=FAULTS),

@@ -13,7 +13,7 @@ import tempfile
 import jax
 
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from experiments import results
 from experiments.studies.quality import run
 from experiments.studies.quality import situations
@@ -30,7 +30,7 @@ ARMS = {
 def _loss(settings: dict[str, object], workdir: pathlib.Path) -> float:
   resolved = run.resolved(settings)
   task = assembly.make_task(resolved)
-  summary = virtual.run_in_virtual_time(task, resolved, workdir).summary
+  summary = in_process.run_in_virtual_time(task, resolved, workdir).summary
   assert 'spikes' not in summary, summary['spikes']
   return float(summary['eval_loss'])
 

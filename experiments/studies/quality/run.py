@@ -21,8 +21,8 @@ from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
-from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation.engine.array_backend import ArrayIsland
+from experiments import in_process
 from experiments import results
 from experiments.studies.quality import situations as s
 from experiments.studies.quality import texts
@@ -88,7 +88,7 @@ class Study:
       lambda x, rows: task.loss(x, {}, {'tokens': rows}, None, False)[0]
     )
     self._random = assembly.initial_params(run, task)
-    self._checkpoint = virtual.run_in_virtual_time(
+    self._checkpoint = in_process.run_in_virtual_time(
       task, run, evaluate=False
     ).params
 
@@ -128,7 +128,7 @@ class Study:
     run = resolved(settings)
     faults = (case.fault,) if case.fault else ()
     with noise(case.noisy):
-      result = virtual.run_in_virtual_time(
+      result = in_process.run_in_virtual_time(
         assembly.make_task(run),
         run,
         world_of=lambda calm: dataclasses.replace(calm, faults=faults),

@@ -15,7 +15,7 @@ import jax
 from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from experiments import results
 from experiments.configs import study
 
@@ -89,7 +89,7 @@ def train(arm: str, seed: int) -> results.Row:
     later = tuple(x._replace(at=x.at + size / rate) for x in faults)
     return dataclasses.replace(calm, network=network, faults=later)
 
-  summary = virtual.run_in_virtual_time(
+  summary = in_process.run_in_virtual_time(
     assembly.make_task(run), run, world_of=world_of
   ).summary
   keys = 'steps', 'eval_loss', 'inner_steps_total', 'timely_share', 'train_s'

@@ -14,7 +14,7 @@ import numpy as np
 from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from experiments import one_program
 from experiments.configs import study
 
@@ -32,7 +32,7 @@ def main() -> None:
     config = study.get_config()
     config.seed = seed
     run = config_lib.resolve(config)
-    result = virtual.run_in_virtual_time(
+    result = in_process.run_in_virtual_time(
       assembly.make_task(run),
       run,
       world_of=lambda x: dataclasses.replace(x, faults=(fault,)),

@@ -7,11 +7,11 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
-from diloco_jax.compat.anchors import Fragments
 from diloco_jax.island.exchange import codec_memory
 from diloco_jax.protocol import messages as m
 from diloco_jax.syncer.store import Store
 from tests.algorithm import sparsify_test
+from tests.island.exchanges import Fragments
 
 K, DECAY, RATE = 64, 0.9, 0.7
 START = {'w': np.zeros((64, 128), np.float32)}

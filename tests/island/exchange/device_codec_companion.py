@@ -12,8 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.compat.anchors import Fragments
-from diloco_jax.compat.sharded_anchors import ShardedFragments
 from diloco_jax.island.exchange import device_codec
 from diloco_jax.island.follower import Follower
 from diloco_jax.island.multihost import group
@@ -23,6 +21,8 @@ from diloco_jax.runtimes.roles import process
 from diloco_jax.storage import named
 from diloco_jax.training import sharding
 from diloco_jax.transport import base as transport
+from tests.island.exchanges import Fragments
+from tests.island.exchanges import ShardedFragments
 
 # Blocks of 256 values cross the shards of `columns`, and `odd` divides by nothing.
 SPECS = {

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from diloco_jax import algorithm as A
-from diloco_jax.compat.anchors import Fragments
 from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.protocol import messages as m
@@ -21,6 +20,7 @@ from diloco_jax.protocol.settings import REBASE
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.syncer.store import Store
+from tests.island.exchanges import Fragments
 
 SHAPES = {'w': (40, 30), 'b': (30,)}
 LOSSY = ('int8', 'int4', 'fp4_e3m0')

@@ -14,7 +14,6 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.compat.anchors import Fragments
 from diloco_jax.data.samples import DataOptions
 from diloco_jax.host import placing
 from diloco_jax.island.checkpoints import Keeper
@@ -37,6 +36,7 @@ from diloco_jax.training.inner_optimizer import InnerOptions
 from diloco_jax.training.sharding import MeshOptions
 from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import base as transport
+from tests.island.exchanges import Fragments
 
 IS_GANG = len(sys.argv) > 2
 STEPS = 6

@@ -14,7 +14,7 @@ from diloco_jax.config import tasks
 from diloco_jax.config import unused
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import unused_settings
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 
 
 def resolved(settings):
@@ -75,7 +75,7 @@ def test_built_in_configs_get_no_warning(name, capsys):
 
 def test_virtual_time_has_no_mfu(capsys):
   run = resolved({'mesh.peak_tflops': 1.0, 'steps': 2, 'islands': 1})
-  virtual.run_in_virtual_time(Lazy(run), run, evaluate=False)
+  in_process.run_in_virtual_time(Lazy(run), run, evaluate=False)
   assert 'mesh.peak_tflops has no effect' in capsys.readouterr().err
 
 

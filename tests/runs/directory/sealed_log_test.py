@@ -14,11 +14,11 @@ import pytest
 from diloco_jax import run_dir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import resume
-from diloco_jax.runtimes import threads
 from diloco_jax.simulation import replay
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_segments
+from experiments import in_process
 from tests.equivalence import toy
 
 
@@ -33,7 +33,7 @@ def configured(steps, replay_mb, shards=1):
 
 def train(folder, *args, **kwargs):
   run = configured(*args, **kwargs)
-  return threads.run_in_threads(toy.ToyTask(), run, folder, evaluate=False)
+  return in_process.run_in_threads(toy.ToyTask(), run, folder, evaluate=False)
 
 
 @pytest.mark.slow

@@ -22,7 +22,6 @@ from diloco_jax.commands import replay
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.runs.method import methods
-from diloco_jax.runtimes import threads
 from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
@@ -30,6 +29,7 @@ from diloco_jax.storage import named
 from diloco_jax.storage import payloads
 from diloco_jax.syncer import inspection
 from diloco_jax.syncer.store import Store
+from experiments import in_process
 from tests.equivalence import toy
 
 START = {'embed': np.zeros(4, np.float32)}
@@ -91,9 +91,9 @@ class MethodsTest(parameterized.TestCase):
     }
     run = configured(objects, adopt='overwrite', error_feedback=True)
     if runtime == 'threads':
-      result = threads.run_in_threads(task, run, evaluate=False)
+      result = in_process.run_in_threads(task, run, evaluate=False)
     else:
-      result = virtual.run_in_virtual_time(
+      result = in_process.run_in_virtual_time(
         task, run, evaluate=False, world_of=with_a_syncer_crash
       )
       self.assertIn('recovered', [x['kind'] for x in result.tape])
@@ -148,9 +148,9 @@ class MethodsTest(parameterized.TestCase):
     np.testing.assert_array_equal(store.parameters(START)['embed'], -2.0)
 
   @parameterized.parameters(
-    (threads.run_in_threads, 'outer.rule', nan_from_the_third_merge),
-    (virtual.run_in_virtual_time, 'sync.merge', logarithm),
-    (virtual.run_in_virtual_time, 'sync.download', Overflowing),
+    (in_process.run_in_threads, 'outer.rule', nan_from_the_third_merge),
+    (in_process.run_in_virtual_time, 'sync.merge', logarithm),
+    (in_process.run_in_virtual_time, 'sync.download', Overflowing),
   )
   @pytest.mark.integration
   def test_nan_during_the_run_is_an_error(self, train, setting, obj):
@@ -219,7 +219,7 @@ class MethodsTest(parameterized.TestCase):
       mock.patch.object(virtual, 'World', side_effect=AssertionError),
       self.assertRaises(UserError) as caught,
     ):
-      virtual.run_in_virtual_time(toy.ToyTask(), run)
+      in_process.run_in_virtual_time(toy.ToyTask(), run)
     (problem,) = caught.exception.problems
     self.assertStartsWith(problem.where, setting)
     self.assertIn(text, str(problem))

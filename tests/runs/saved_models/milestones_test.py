@@ -18,7 +18,7 @@ from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import milestones
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from tests.commands import train_test
 
 pytestmark = pytest.mark.integration
@@ -131,7 +131,7 @@ def test_a_new_syncer_keeps_no_model_under_another_step(steps, tmp_path):
 @pytest.mark.parametrize('crash_s', [3.5, 4.1, 8.2])
 def test_a_simulated_syncer_crash_loses_no_milestone(crash_s, tmp_path):
   crash = plan.Fault(crash_s, plan.CRASH_SYNCER, plan.SYNCER, 1.0)
-  result = virtual.run_in_virtual_time(
+  result = in_process.run_in_virtual_time(
     Clock(), config_lib.resolve(make_config(steps=16)), tmp_path,
     world_of=lambda calm: dataclasses.replace(calm, faults=(crash,)),
   )  # fmt: skip

@@ -16,7 +16,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.hook import JoinError
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import results
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.transport import grpc
@@ -37,7 +37,7 @@ class ConnectTest(absltest.TestCase):
     run = config_lib.resolve(config)
     task = assembly.make_task(run)
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-    results.make_folder(planned.run, folder)
+    prepare.make_folder(planned.run, folder)
     endpoint = grpc.serve('127.0.0.1:0', TOKEN)
     syncer = Syncer(
       planned,

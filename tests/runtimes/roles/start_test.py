@@ -15,16 +15,16 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax.compat.anchors import Fragments
 from diloco_jax.host import collector
 from diloco_jax.host import xla
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.exchange.plain import Plain
-from diloco_jax.runs.directory import results
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.method import layout
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.transport import grpc
+from tests.island.exchanges import Fragments
 
 ROOT = pathlib.Path(__file__).parents[3]
 THRESHOLD = 'jax_persistent_cache_min_compile_time_secs'
@@ -65,7 +65,7 @@ def own_loop(tmp_path_factory):
   config.sync.fragments, config.sync.period = 1, 2
   params = {'w': np.zeros(4, np.float32)}
   planned = layout.layout(config_lib.resolve(config), params)
-  results.make_folder(planned.run, folder / 'run')
+  prepare.make_folder(planned.run, folder / 'run')
   endpoint = grpc.serve('127.0.0.1:0', 't')
   syncer = Syncer(
     planned,

@@ -14,7 +14,7 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.protocol import messages as m
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
-from diloco_jax.runs.directory import results
+from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.event_log import tape as tape_lib
@@ -124,7 +124,7 @@ class SteppedRun(absltest.TestCase):
     shapes = assembly.param_shapes(self.task, run.seed)
     self.planned = assembly.layout(run, shapes)
     self.run_config = self.planned.run
-    results.make_folder(self.run_config, self.folder)
+    prepare.make_folder(self.run_config, self.folder)
     self.clock = RealClock(discovery.started_wall_s(self.folder))
     self.hub = inprocess.Hub(token='token')
     self.syncer = Syncer(

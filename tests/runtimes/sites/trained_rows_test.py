@@ -25,7 +25,7 @@ from diloco_jax.cluster import hosts
 from diloco_jax.commands import invite
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.virtual import run as virtual
+from experiments import in_process
 from tests import releases
 from tests.runtimes.sites import counting
 
@@ -34,7 +34,7 @@ PERIOD, BATCH_MAX, ISLANDS_MAX = 4, 4, 4
 
 def _virtual(config, workdir, faults=()):
   task, run = user_objects.resolve(counting.make, config, {}, workdir)
-  return virtual.run_in_virtual_time(
+  return in_process.run_in_virtual_time(
     task,
     run,
     workdir,
