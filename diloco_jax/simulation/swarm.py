@@ -498,7 +498,7 @@ def run(
     if not world.finished:
       alive.check(world, world.syncer.state)
       alive.fail(f'the run has not finished by {scenario.deadline_s:.0f} s')
-    if world.syncer.state.end_reason == settings_lib.TERMINATED:
+    if world.syncer.state.ending.end_reason == settings_lib.TERMINATED:
       alive.fail('SIGTERM to the syncer has ended the run')
   except observer.CheckFailure as e:
     failure = Failure(scenario.seed, e.code, e.checker, e.sentence)

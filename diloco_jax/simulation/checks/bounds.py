@@ -74,10 +74,10 @@ class Bounds(WorkChecker):
     if not mine:
       return
     known = at.old.islands.get(report.island)
-    if known is None or report.seq <= known.seq:
+    if known is None or report.seq <= known.report.seq:
       return
     for p in list(mine):
-      is_rejected = p in report.rejected and p not in known.rejected
+      is_rejected = p in report.rejected and p not in known.broadcasts.rejected
       if is_rejected or (report.versions and report.versions[p] >= mine[p][0]):
         del mine[p]
 

@@ -60,7 +60,7 @@ class BudgetIsKept(WorkChecker):
       and not self.settings.epochs
     ):
       self.fail(f'{steps} steps are merged and training goes on')
-    counted = at.new.steps_made - at.new.step_offset
+    counted = at.new.steps.steps_made - at.new.steps.step_offset
     if at.new.phase == s.OPEN and steps > counted:
       self.fail(f'{steps} steps are merged and only {counted} are counted')
 

@@ -119,7 +119,7 @@ class Coverage:
     self.tally.closes[note['reason']] += 1
 
   def syncer_ends(self, at: Moment) -> None:
-    new, old = at.new.refusals, at.old.refusals
+    new, old = at.new.counts.refusals, at.old.counts.refusals
     if new is not old:
       for reason, count in new.items():
         if count > old.get(reason, 0):

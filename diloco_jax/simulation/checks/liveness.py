@@ -78,7 +78,7 @@ class EveryFragmentAdvances(Checker):
       return
     if at.new.phase != self._phase:
       self._phase, self._phase_at = at.new.phase, at.world.kernel.now
-    if at.new.awaited:
+    if at.new.epochs.awaited:
       self._excuse_waiting(at.world.kernel.now, at.new)
     self.check(at.world, at.new)
 

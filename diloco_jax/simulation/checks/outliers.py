@@ -58,7 +58,7 @@ class OutliersAreRejected(WorkChecker):
     if member is None or member.status != s.INSPECTING:
       return
     self._allow_repeats(at, event, rnd.fragment)
-    if at.new.refusals != at.old.refusals:
+    if at.new.counts.refusals != at.old.counts.refusals:
       return
     largest = self._largest[rnd.fragment]
     self._largest[rnd.fragment] = max(largest, event.norm)

@@ -41,7 +41,7 @@ class UploadsAreUsed(WorkChecker):
       self.fail(f'{pull} makes an earlier upload useless')
     is_early = pull.slot < 0 and self._asked.get(key) != pull.round
     self._asked[key] = pull.round
-    if is_early and at.new.islands[pull.island].limit == s.UPLINK:
+    if is_early and at.new.islands[pull.island].speed.limit == s.UPLINK:
       if (count := sum(x == pull.island for x, _ in self._asked)) > 2:
         self.fail(f'{count} uploads queue on the link of island {pull.island}')
 

@@ -65,7 +65,7 @@ class ReasonIsTrue(WorkChecker):
 
   def _timed_out(self, at: Moment, rnd: round_history.Round) -> bool:
     if rnd.drain:
-      return at.now >= at.old.ends_at
+      return at.now >= at.old.drain.ends_at
     if self.settings.mode != FREE:
       return False
     return at.now >= rnd.opened_at + timeout_s(self.settings, rnd) - SLACK_S
@@ -171,7 +171,7 @@ class OpeningChargesAll(WorkChecker):
 
   def syncer_notes_round_opened(self, at: Moment, note: dict[str, Any]) -> None:
     slot = note['slot']
-    is_first = slot >= at.old.next_slot or slot in self._anew
+    is_first = slot >= at.old.slots.next_slot or slot in self._anew
     if self.settings.mode == FREE and is_first and slot not in self._opened:
       self._opened.append(slot)
       self._anew.discard(slot)
@@ -179,7 +179,7 @@ class OpeningChargesAll(WorkChecker):
   def syncer_ends(self, at: Moment) -> None:
     if at.old.recovering is not None and at.new.recovering is None:
       survived = any(x.status == s.LIVE for x in at.new.islands.values())
-      self._anew = set() if survived else set(at.new.retries)
+      self._anew = set() if survived else set(at.new.slots.retries)
     if not self._opened:
       return
     opened, self._opened = self._opened, []
@@ -191,9 +191,10 @@ class OpeningChargesAll(WorkChecker):
     active = [
       x.id
       for x in live
-      if x.step_time_s > 0
-      and at.now - (x.stepped_at if adaptive else x.reported_at)
-      <= self.settings.limits.active_steps * max(x.step_time_s, x.interval_s)
+      if x.speed.step_time_s > 0
+      and at.now - (x.report.stepped_at if adaptive else x.report.reported_at)
+      <= self.settings.limits.active_steps
+      * max(x.speed.step_time_s, x.speed.interval_s)
     ]
     n = self.settings.stride
     most = n + math.ceil(self.settings.limits.active_steps) if adaptive else n
@@ -202,16 +203,17 @@ class OpeningChargesAll(WorkChecker):
     for slot in opened:
       holders = [x for x in pacers if purse[x.id] >= n]
       if not pacers or not self._are_enough(holders, pacers):
-        if any(x.closing for x in live):  # Its last steps are merged for free.
+        # The last steps of a closing island are merged for free.
+        if any(x.report.closing for x in live):
           continue
         self.fail(
           f'slot {slot} opens for {len(holders)} of {len(pacers)} islands'
         )
       purse = {k: max(least[k], min(most, v - n)) for k, v in purse.items()}
     for x in live:
-      if x.credits != purse[x.id]:
+      if x.pace.credits != purse[x.id]:
         self.fail(
-          f'slot {opened[-1]} leaves island {x.id} {x.credits} credits; '
+          f'slot {opened[-1]} leaves island {x.id} {x.pace.credits} credits; '
           f'charged n = {n} it has {purse[x.id]}'
         )
 
@@ -237,8 +239,10 @@ class OpeningChargesAll(WorkChecker):
       return 0
     if old.membership.starts != island.membership.starts:
       return 0
-    rise = max(0, island.report.step - old.report.step) if old.baseline else 0
-    return old.credits + rise
+    rise = (
+      max(0, island.report.step - old.report.step) if old.report.baseline else 0
+    )
+    return old.pace.credits + rise
 
 
 class AskedWithOwnMerge(WorkChecker):
@@ -294,7 +298,7 @@ class QuarantineHeals(WorkChecker):
 
   def syncer_notes_quarantined(self, at: Moment, note: dict[str, Any]) -> None:
     key = note['island'], note['incarnation']
-    self._steps[key] = at.new.islands[note['island']].step
+    self._steps[key] = at.new.islands[note['island']].report.step
 
   def syncer_does_inspect(self, at: Moment, action: a.Inspect) -> None:
     step = self._steps.get((action.island, action.incarnation))

@@ -354,7 +354,7 @@ class BooksBalance(WorkChecker):
   def syncer_sees_tape_written(self, at: Moment, event: a.TapeWritten) -> None:
     if not event.key.startswith(('merge:', 'recovered:')):
       return
-    said = at.new.merged_token_params, at.new.merges
+    said = at.new.totals.merged_token_params, at.new.merges
     there = self.theta.merged_total, self.theta.merges
     if said != there:
       self.fail(
