@@ -161,7 +161,7 @@ def _parts() -> Iterator[str]:
   yield _SCOPES
   yield f'## General\n\n{_settings(_section(tasks.LANGUAGE_MODEL, "").items())}'
   sections = schema.sections(tasks.LANGUAGE_MODEL)
-  yield from _sections(x for x in sections if x not in _APPENDIX)
+  yield from _sections(x for x in sections if x not in (*_APPENDIX, 'migrated'))
   steps = declared['steps'].default
   assert isinstance(steps, int)
   values = [presets.settings_of(x, steps, None) for x in presets.PRESETS]

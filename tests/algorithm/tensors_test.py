@@ -1,7 +1,5 @@
 """One description of each tensor serves Muon, IsoLoCo and the partition."""
 
-import dataclasses
-
 import jax
 import numpy as np
 import optax
@@ -16,6 +14,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.training import inner_optimizer
 from diloco_jax.training import muon
+from tests.migrations import earlier
 
 MODELS = {
   'nanodo': {
@@ -118,8 +117,7 @@ def test_a_bad_override_is_refused(rule):
 def test_a_stored_run_keeps_its_description():
   config = config_lib.default_config()
   new = config_lib.resolve(config)
-  config.sync.tensors = 'legacy'
-  old = dataclasses.replace(config_lib.resolve(config), given=())
+  old = earlier.loaded(new, 1, {'sync.tensors': 'legacy'})
   params = shaped({'conv/weight': (64, 32, 3, 3), 'conv/bias': (64,)})
   assert assembly.layout(resume.continued(new, old), params).partition.stacked
   assert not assembly.layout(new, params).partition.stacked

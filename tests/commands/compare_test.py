@@ -10,7 +10,7 @@ import sys
 from absl.testing import absltest
 
 from diloco_jax import main
-from diloco_jax.config import history
+from diloco_jax.migrations.settings import ADDED
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.display import svg
@@ -66,7 +66,7 @@ class CompareTest(absltest.TestCase):
     return code, text.getvalue()
 
   def test_only_settings_that_differ_are_listed(self):
-    changes = history.added('language_model') | {'inner.lr': 0.5}
+    changes = dict(ADDED) | {'inner.lr': 0.5}
     old, new = self.copy('old'), self.copy('new', **changes)
     before = {x: x.stat().st_mtime_ns for x in old.rglob('*')}
     code, text = self.compare(old, new)

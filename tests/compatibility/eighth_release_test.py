@@ -14,15 +14,14 @@ from diloco_jax.config import serialization
 from diloco_jax.fs import folders
 from diloco_jax.fs import locations
 from diloco_jax.island.exchange.owner import Exchange
-from diloco_jax.protocol import settings
 from diloco_jax.status import dashboard
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test
 from tests.compatibility.bf78f2da import stored_rule
 from tests.compatibility.bf78f2da import write_runs
-from tests.compatibility.seventh_release_test import check_replay
 from tests.compatibility.seventh_release_test import last_version
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import of_kind
@@ -32,9 +31,6 @@ from tests.data import object_store
 
 pytestmark = pytest.mark.integration
 RUNS = ('rule', 'program', 'stage', 'parallel', 'async', 'outliers', 'sites')
-EVENT_LOGS = {
-  'rule': 3, 'parallel': 2, 'async': 3, 'outliers': 4, 'sites': 1, 'site-a': 1,
-}  # fmt: skip
 
 
 @pytest.fixture(autouse=True)
@@ -51,11 +47,6 @@ def bucket(tmp_path, monkeypatch):
   monkeypatch.setenv(locations.STAGING_VARIABLE, str(tmp_path / 'staging'))
   with object_store.serve('gs') as store:
     yield store.upload(tmp_path / 'bucket', 'run')
-
-
-def test_the_runs_replay(capsys):
-  for name, logs in EVENT_LOGS.items():
-    check_replay(name, logs, capsys)
 
 
 def test_the_runs_load_and_report_the_same_totals():
@@ -95,18 +86,17 @@ def test_the_counters_keep_their_names_and_do_not_fall():
   assert served >= stored.keys()
 
 
-def test_the_bucket_loads_and_replays_and_counts_its_files(bucket, capsys):
+def test_the_bucket_loads_and_counts_its_files(bucket):
   folder = reading.local(bucket)
   stored = read(folder, 'summary.json')['params_digest']
   assert digest(diloco_jax.load(bucket).params) == stored
   assert digest(diloco_jax.load(bucket, step=16).params) != stored
-  check_replay(bucket, 3, capsys)
   assert folders.is_complete(folder / 'model')
   (folder / 'model/_METADATA').unlink()
   assert folders.is_complete(folder / 'model') is False
 
 
-def resume(location, words, logs, capsys, steps=40):
+def resume(location, words, steps=40):
   """Checks that a run continues from its end, and returns the new decisions."""
   before = decisions(reading.local(location))
   command(*words, f'--config.steps={steps}')
@@ -115,17 +105,15 @@ def resume(location, words, logs, capsys, steps=40):
   assert after[: len(before)] == before
   added = after[len(before) :]
   assert [x['merges_lost'] for x in of_kind(added, 'recovered')] == [0]
-  upgrades = [x['revision'] for x in of_kind(added, 'guards_upgraded')]
-  assert upgrades == [settings.ADAPTING_GUARD]
   run, summary = serialization.load(folder), read(folder, 'summary.json')
-  assert (run.sync.revision, run.data.reader) == (6, 3)
+  assert run.data.reader == 3
   assert summary['status'] == 'ok' and summary['global_step'] >= steps
-  check_replay(location, logs, capsys)
+  check_resumed_log(location)
   return added
 
 
 @pytest.mark.slow
-def test_the_islands_resume_with_the_state_of_their_rule(capsys, monkeypatch):
+def test_the_islands_resume_with_the_state_of_their_rule(monkeypatch):
   take_up, states = Exchange.take_up, []
 
   def watched(self, *args, **kwargs):
@@ -133,7 +121,7 @@ def test_the_islands_resume_with_the_state_of_their_rule(capsys, monkeypatch):
     states.append(self.saved_memory())
 
   monkeypatch.setattr(Exchange, 'take_up', watched)
-  added = resume('rule', write_runs.RULE, 3, capsys)
+  added = resume('rule', write_runs.RULE)
   entries = [x['entry'] for x in of_kind(added, 'admitted') if x['island'] >= 0]
   assert entries == ['own_checkpoint'] * 2
   assert len(states) == 2
@@ -154,31 +142,31 @@ def test_the_program_resumes_to_the_model_that_the_release_reached():
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_run_with_a_quarantine_resumes_without_new_outliers(capsys):
+def test_the_run_with_a_quarantine_resumes_without_new_outliers():
   shutil.copy('rule/token', 'outliers')  # Virtual time needs none.
-  resume('outliers', write_runs.OUTLIERS, 4, capsys, steps=88)
+  resume('outliers', write_runs.OUTLIERS, steps=88)
   assert read('outliers', 'summary.json')['refusals']['outlier'] == 3
 
 
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize('name', ['parallel', 'async'])
-def test_the_other_presets_resume(name, capsys):
-  resume(name, getattr(write_runs, name.upper()), EVENT_LOGS[name], capsys)
+def test_the_other_presets_resume(name):
+  resume(name, getattr(write_runs, name.upper()))
 
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_bucket_resumes(bucket, capsys):
-  resume(bucket, (*write_runs.BUCKET, f'--workdir={bucket}'), 3, capsys)
+def test_the_bucket_resumes(bucket):
+  resume(bucket, (*write_runs.BUCKET, f'--workdir={bucket}'))
 
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_sites_resume(capsys):
-  fifth_release_test.check_sites_resume(capsys, 6)
+def test_the_sites_resume():
+  fifth_release_test.check_sites_resume()
 
 
 @pytest.mark.extended
-def test_the_sweep_keeps_its_runs_and_its_revision():
-  fourth_release_test.check_sweep_is_extended(write_runs.SWEEP, 6)
+def test_the_sweep_keeps_its_runs_when_it_is_extended():
+  fourth_release_test.check_sweep_is_extended(write_runs.SWEEP)

@@ -19,6 +19,7 @@ from diloco_jax.config import serialization
 from tests.compatibility import archives
 from tests.compatibility import fourth_release_test
 from tests.compatibility.d643459 import write_runs as sites
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import of_kind
@@ -27,7 +28,6 @@ from tests.compatibility.third_release_test import read
 
 pytestmark = pytest.mark.integration
 write_runs = importlib.import_module('tests.compatibility.6b95758.write_runs')
-EVENT_LOGS = {'sharded': 4, 'sites': 1, 'site-a': 1, 'site-b': 1}
 LONGER = fourth_release_test.LONGER
 
 
@@ -38,15 +38,6 @@ def copy(tmp_path, monkeypatch):
     shutil.copy(archives.HERE / 'd643459' / name, tmp_path)
   monkeypatch.setenv('PYTHONPATH', f'{fourth_release_test.ROOT}{os.pathsep}.')
   monkeypatch.syspath_prepend(tmp_path)
-
-
-@pytest.mark.parametrize('name', EVENT_LOGS)
-def test_it_replays(name, capsys):
-  capsys.readouterr()
-  command('replay', f'--workdir={name}')
-  said = capsys.readouterr().out
-  assert said.count('decisions, the same') == EVENT_LOGS[name]
-  assert 'NOT VERIFIED' not in said
 
 
 @pytest.mark.parametrize('name', ['sites', 'sharded'])
@@ -78,31 +69,30 @@ def test_the_sharded_run_evaluates_to_the_same_loss(capsys):
   )
 
 
-def check_resumed(name, capsys, revision=3):
+def check_resumed(name):
   (recovered,) = of_kind(decisions(pathlib.Path(name)), 'recovered')
   assert recovered['merges_lost'] == 0
   assert all(recovered['momentum'])
-  assert serialization.load(name).sync.revision == revision
   summary = read(name, 'summary.json')
   assert summary['status'] == 'ok'
   assert summary['global_step'] >= fourth_release_test.STEPS
-  test_it_replays(name, capsys)
+  check_resumed_log(name)
 
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_sharded_run_resumes(capsys):
+def test_the_sharded_run_resumes():
   sites.command(*write_runs.SHARDED, LONGER)
-  check_resumed('sharded', capsys)
+  check_resumed('sharded')
 
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_sites_resume(capsys):
-  check_sites_resume(capsys, 3)
+def test_the_sites_resume():
+  check_sites_resume()
 
 
-def check_sites_resume(capsys, revision):
+def check_sites_resume():
   before = [
     x['first_eval_loss'] for x in read('sites', 'summary.json')['sites']
   ]
@@ -118,7 +108,7 @@ def check_sites_resume(capsys, revision):
       processes.enter_context(
         sites.running(*sites.island_command(name), *words)
       )
-  check_resumed('sites', capsys, revision)
+  check_resumed('sites')
   assert len(before) == 2
   assert [
     x['first_eval_loss'] for x in read('sites', 'summary.json')['sites']

@@ -2,7 +2,6 @@
 
 from concurrent import futures
 import contextlib
-import dataclasses
 import os
 import pathlib
 
@@ -16,19 +15,20 @@ from diloco_jax import main
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.data.inputs import base
-from diloco_jax.protocol import serialization as serialization_lib
+from diloco_jax.migrations.settings import Migrated
 from tests.compatibility import archives
 from tests.compatibility.d643459 import write_runs
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import files
+from tests.compatibility.stored_run_test import logged_settings
 from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import command
 from tests.compatibility.third_release_test import read
 
 ROOT = pathlib.Path(__file__).parents[2]
 RUNS = ('unequal', 'sites', 'connect')
-EVENT_LOGS = {'unequal': 3, 'sites': 1, 'site-a': 1, 'site-b': 1, 'connect': 1}
 STEPS = 40
 LONGER = f'--config.steps={STEPS}'
 PACED = '--config.launch.step_floor_ms=100'
@@ -42,14 +42,6 @@ def copy(tmp_path, monkeypatch):
   monkeypatch.setattr(constants, 'HF_HUB_OFFLINE', True)
 
 
-def check_replay(name, capsys):
-  capsys.readouterr()
-  command('replay', f'--workdir={name}')
-  said = capsys.readouterr().out
-  assert said.count('decisions, the same') == EVENT_LOGS[name]
-  assert 'NOT VERIFIED' not in said
-
-
 def check_loads_and_reports(name, *task):
   stored, run = read(name, 'summary.json'), serialization.load(name)
   assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
@@ -58,7 +50,7 @@ def check_loads_and_reports(name, *task):
   check_contains(read(name, 'summary.json'), stored, name)
 
 
-def check_sweep_is_extended(words, revision):
+def check_sweep_is_extended(words):
   def finished():
     summaries = pathlib.Path('sweep/runs').glob('*/summary.json')
     return {(x.parent, x.stat().st_mtime_ns) for x in summaries}
@@ -66,9 +58,8 @@ def check_sweep_is_extended(words, revision):
   before = finished()
   command(*words[:-1], '--grid=outer.lr=0.7,0.4')
   assert finished() > before and len(finished()) == len(before) + 1
-  assert {serialization.load(x).sync.revision for x, _ in finished()} == {
-    revision
-  }
+  ((new, _),) = finished() - before
+  assert serialization.load(new).migrated == Migrated()
 
 
 def check_contains(found, stored, where):
@@ -85,7 +76,7 @@ def check_contains(found, stored, where):
 
 
 @contextlib.contextmanager
-def resuming(name, capsys):
+def resuming(name):
   """Checks that the block continues a run from where the release left it."""
   workdir = pathlib.Path(name)
   before, stored = decisions(workdir), read(name, 'summary.json')
@@ -106,20 +97,15 @@ def resuming(name, capsys):
     assert {x['entry'] for x in admitted} == {'own_checkpoint'}
     assert sum(x['first_step'] for x in admitted) == stored['inner_steps_total']
 
-  # The run keeps its revision of the protocol, except for the guards.
-  old, new = (
-    serialization_lib.settings_from_plain(of_kind(x, 'machine')[0]['settings'])
-    for x in (before, added)
-  )
-  assert old.revision == 2 and new == dataclasses.replace(old, steps=STEPS)
-  assert len(of_kind(added, 'guards_upgraded')) == 1
+  old, new = map(logged_settings, (before, added))
+  assert (new.fingerprint, new.steps) == (old.fingerprint, STEPS)
   assert schema.config_hash(serialization.load(name)) == stored_hash
 
   summary = read(name, 'summary.json')
   assert summary['status'] == 'ok' and summary['global_step'] >= STEPS
   assert summary['merges'] == len(of_kind(after, 'merge')) > stored['merges']
   assert digest(diloco_jax.load(name).params) == summary['params_digest']
-  check_replay(name, capsys)
+  check_resumed_log(name)
 
 
 @pytest.mark.parametrize('name', RUNS)
@@ -149,24 +135,18 @@ def test_the_model_state_of_own_loops_loads():
   assert diloco_jax.load('connect').state['mean'].tolist() == [7, 8]
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize('name', EVENT_LOGS)
-def test_it_replays(name, capsys):
-  check_replay(name, capsys)
-
-
-def test_unequal_islands_resume(capsys):
-  with resuming('unequal', capsys):
+def test_unequal_islands_resume():
+  with resuming('unequal'):
     command(*write_runs.UNEQUAL, LONGER, PACED)
 
 
 @pytest.mark.slow
-def test_own_loops_resume(capsys):
+def test_own_loops_resume():
   stored = diloco_jax.load('connect').params
   os.remove('connect/syncer.address')
   words = *write_runs.CONNECT, LONGER, '--config.launch.port=0'
   with (
-    resuming('connect', capsys),
+    resuming('connect'),
     write_runs.running(*words) as syncer,
     futures.ThreadPoolExecutor() as pool,
   ):
@@ -192,7 +172,7 @@ def test_invited_sites_resume_and_a_revoked_one_is_refused(capsys):
   address = f'127.0.0.1:{portpicker.pick_unused_port()}'
   moved = f'--syncer={address}'
   os.remove('sites/syncer.address')
-  with resuming('sites', capsys), contextlib.ExitStack() as processes:
+  with resuming('sites'), contextlib.ExitStack() as processes:
     words = *write_runs.SITES, LONGER, f'--advertise={address}'
     syncer = processes.enter_context(write_runs.running(*words))
     write_runs.wait_for_address(syncer, 'sites')
@@ -206,7 +186,7 @@ def test_invited_sites_resume_and_a_revoked_one_is_refused(capsys):
   assert [x['name'] for x in summary['contributions']] == ['site-a', 'site-b']
   for name in write_runs.SITE_DATA:
     assert digest(diloco_jax.load(name).params) == summary['params_digest']
-    check_replay(name, capsys)
+    check_resumed_log(name)
 
 
 @pytest.mark.integration

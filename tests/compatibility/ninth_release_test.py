@@ -7,16 +7,14 @@ import sys
 
 import pytest
 
-from diloco_jax.config import serialization
 from tests.compatibility import archives
 from tests.compatibility import fourth_release_test
-from tests.compatibility.seventh_release_test import check_replay
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import read
 
 pytestmark = pytest.mark.integration
-EVENT_LOGS = {'method': 3, 'async': 3, 'parallel': 2, 'trace': 3}
 
 
 @pytest.fixture(autouse=True)
@@ -27,27 +25,24 @@ def mine(tmp_path, monkeypatch):
   del sys.modules['stored_task']
 
 
-def test_the_runs_load_replay_and_report_the_same_totals(mine, capsys):
+def test_the_runs_load_and_report_the_same_totals(mine):
   for name in mine.RUNS:
     fourth_release_test.check_loads_and_reports(name, mine.make_task)
-  for name, logs in EVENT_LOGS.items():
-    check_replay(name, logs, capsys)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize('name', ['method', 'program', 'async', 'parallel'])
-def test_a_run_resumes(mine, name, capsys):
+def test_a_run_resumes(mine, name):
   before = decisions(pathlib.Path(name))
   first = read(name, 'summary.json')['eval_loss']
   summary = mine.train(name, steps=48).summary
   assert summary['status'] == 'ok' and summary['global_step'] >= 48
   assert summary['eval_loss'] < first + 0.1
-  assert serialization.load(name).sync.revision == 7
   after = decisions(pathlib.Path(name))
   assert after[: len(before)] == before
-  if name in EVENT_LOGS:
+  if name != 'program':
     assert [x['merges_lost'] for x in of_kind(after, 'recovered')] == [0]
-    check_replay(name, EVENT_LOGS[name], capsys)
+    check_resumed_log(name)
 
 
 @pytest.mark.skipif(

@@ -77,7 +77,9 @@ class Break(NamedTuple):
   new: str
 
 
-BREAKS: tuple[Break, ...] = ()
+BREAKS = (
+  Break('muloco', 'commands.txt', '--config=muloco ', '--config=muon_int4 '),
+)
 
 VERSION = '0.10.0'
 ROOT = pathlib.Path(__file__).parents[2]

@@ -6,7 +6,6 @@ import shutil
 import pytest
 
 from diloco_jax.config import serialization
-from diloco_jax.protocol.settings import ADAPTING_GUARD
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.runs import assembly
 from diloco_jax.runs.saved_models import progress
@@ -14,13 +13,12 @@ from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test
 from tests.compatibility.fb0ec495 import write_runs
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
-from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import command
 from tests.compatibility.third_release_test import read
 
 pytestmark = pytest.mark.integration
-EVENT_LOGS = {'parent': 3, 'branch': 3, 'outage': 5, 'sites': 1, 'site-a': 1}
 IN_THREADS = (
   '--config.launch.runtime=threads',
   '--config.launch.step_floor_ms=50',
@@ -34,19 +32,6 @@ def copy(tmp_path, monkeypatch):
     shutil.copy(archives.HERE / 'd643459' / name, tmp_path)
 
 
-def check_replay(location, logs, capsys):
-  capsys.readouterr()
-  command('replay', f'--workdir={location}')
-  said = capsys.readouterr().out
-  assert said.count('decisions, the same') == logs, said
-  assert 'NOT VERIFIED' not in said
-
-
-@pytest.mark.parametrize('name', EVENT_LOGS)
-def test_it_replays(name, capsys):
-  check_replay(name, EVENT_LOGS[name], capsys)
-
-
 @pytest.mark.parametrize(
   'name', ['parent', 'branch', 'outage', 'token_ids', 'sites']
 )
@@ -54,8 +39,8 @@ def test_it_loads_and_reports_the_same_totals(name):
   fourth_release_test.check_loads_and_reports(name)
 
 
-def test_the_sweep_keeps_its_runs_and_its_revision():
-  fourth_release_test.check_sweep_is_extended(write_runs.SWEEP, 5)
+def test_the_sweep_keeps_its_runs_when_it_is_extended():
+  fourth_release_test.check_sweep_is_extended(write_runs.SWEEP)
 
 
 def test_a_milestone_gives_a_new_branch_its_outer_state(capsys):
@@ -73,32 +58,18 @@ def last_version(name):
   return memory.history[0][-1]
 
 
-def test_the_inflated_peak_of_the_lost_island_is_dropped():
-  made = last_version('outage')
-  largest = max(made.peaks[k][0] for k in range(3))
-  assert made.peaks[3][0] > 10 * largest
-  assert made.references[3][0] < largest
-  assert [made.references[k] for k in range(3)] == [
-    made.peaks[k] for k in range(3)
-  ]
-
-
 @pytest.mark.slow
-def test_a_resume_keeps_the_revision_and_upgrades_the_guard(capsys):
+def test_a_resume_forgets_the_inflated_norm_of_a_lost_island():
   shutil.copy('parent/token', 'outage')  # Virtual time needs none.
   command(*write_runs.OUTAGE, *IN_THREADS, '--config.steps=64')
-  assert serialization.load('outage').sync.revision == 5
-  lines = decisions(pathlib.Path('outage'))
-  upgrades = [x['revision'] for x in of_kind(lines, 'guards_upgraded')]
-  assert upgrades == [ADAPTING_GUARD]
   assert not read('outage', 'summary.json')['refusals'].get('outlier')
   norms = [norm for norm, _ in last_version('outage').references.values()]
   assert max(norms) < 3 * min(norms)
-  test_it_replays('outage', capsys)
+  check_resumed_log('outage')
 
 
 @pytest.mark.slow
-def test_the_branch_resumes_with_its_own_schedule(capsys):
+def test_the_branch_resumes_with_its_own_schedule():
   source = serialization.load('branch').branch_from  # It no longer exists.
   command(
     *write_runs.BRANCH, f'--config.branch_from={source}', '--config.steps=32'
@@ -107,7 +78,7 @@ def test_the_branch_resumes_with_its_own_schedule(capsys):
   # Today, a new branch would start from half of its parent's rate.
   assert run.branch.learning_rate > 0.01
   assert progress.learning_rate(run, 16, 0) == pytest.approx(0.01)
-  test_it_replays('branch', capsys)
+  check_resumed_log('branch')
 
 
 def test_the_run_on_token_ids_resumes_with_the_same_tokens(capsys):
@@ -119,5 +90,5 @@ def test_the_run_on_token_ids_resumes_with_the_same_tokens(capsys):
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_sites_resume(capsys):
-  fifth_release_test.check_sites_resume(capsys, 5)
+def test_the_sites_resume():
+  fifth_release_test.check_sites_resume()

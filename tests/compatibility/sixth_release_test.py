@@ -7,20 +7,17 @@ import shutil
 
 import pytest
 
-from diloco_jax.config import serialization
 from diloco_jax.data import order
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import of_kind
 from tests.compatibility.third_release_test import command
-from tests.compatibility.third_release_test import python
-from tests.compatibility.third_release_test import read
 
 pytestmark = pytest.mark.integration
 write_runs = importlib.import_module('tests.compatibility.25ae3249.write_runs')
-EVENT_LOGS = {'packed': 3, 'sites': 1, 'site-a': 1, 'site-b': 1}
 
 
 @pytest.fixture(autouse=True)
@@ -30,32 +27,12 @@ def copy(tmp_path, monkeypatch):
     shutil.copy(archives.HERE / 'd643459' / name, tmp_path)
 
 
-@pytest.mark.parametrize('name', EVENT_LOGS)
-def test_it_replays(name, capsys):
-  capsys.readouterr()
-  # Without payloads, it checks the decisions, which are the same on any CPU.
-  shutil.rmtree(f'{name}/tape/payloads', ignore_errors=True)
-  command('replay', f'--workdir={name}')
-  said = capsys.readouterr().out
-  assert said.count('decisions, the same') == EVENT_LOGS[name]
-
-
-def test_the_packed_merges_replay_bit_for_bit():
-  if (
-    python('-c', write_runs.ARITHMETIC)
-    != pathlib.Path('arithmetic.txt').read_text()
-  ):
-    pytest.skip('this CPU or compiler rounds differently')
-  said = python('-m', 'diloco_jax', 'replay', '--workdir=packed')
-  assert f'{read("packed", "summary.json")["merges"]} merges' in said
-
-
 @pytest.mark.parametrize('name', ['packed', 'program', 'sites'])
 def test_it_loads_and_reports_the_same_totals(name):
   fourth_release_test.check_loads_and_reports(name)
 
 
-def test_the_sweep_keeps_its_runs_and_its_revision():
+def test_the_sweep_keeps_its_runs_when_it_is_extended():
   def finished():
     summaries = pathlib.Path('sweep/runs').glob('*/summary.json')
     return {(x.parent, x.stat().st_mtime_ns) for x in summaries}
@@ -66,7 +43,6 @@ def test_the_sweep_keeps_its_runs_and_its_revision():
   command(*write_runs.SWEEP, '--grid=outer.momentum=0.5,0.25')
   assert finished() > before
   assert len(finished()) == len(before) + 2
-  assert {serialization.load(x).sync.revision for x, _ in finished()} == {4}
 
 
 @pytest.mark.parametrize(
@@ -92,10 +68,9 @@ def test_the_program_continues_each_source(mixed, rows, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_packed_run_resumes_and_then_takes_the_new_revision(capsys):
+def test_the_packed_run_resumes_and_then_drops_a_source():
   command(*write_runs.PACKED, '--config.steps=32')
-  assert serialization.load('packed').sync.revision == 4
-  words = *write_runs.PACKED, '--config.sync.revision=5'
+  words = write_runs.PACKED
   command(*words, '--config.steps=40')
   words = [x for x in words if 'mixture' not in x]
   command(*words, '--config.steps=48', '--config.data.mixture=1 sums.txt')
@@ -103,10 +78,10 @@ def test_the_packed_run_resumes_and_then_takes_the_new_revision(capsys):
   assert [x['merges_lost'] for x in of_kind(lines, 'recovered')] == [0, 0, 0]
   # A quarter of the rows of the first 40 steps were from this source.
   assert sum(x['begin'] for x in of_kind(lines, 'admitted')[-2:]) >= 80
-  test_it_replays('packed', capsys)
+  check_resumed_log('packed')
 
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_the_sites_resume(capsys):
-  fifth_release_test.check_sites_resume(capsys, 4)
+def test_the_sites_resume():
+  fifth_release_test.check_sites_resume()

@@ -1,4 +1,4 @@
-"""The runs that each release wrote load, report, replay and resume."""
+"""The runs that each release wrote load, report and resume."""
 
 import contextlib
 import dataclasses
@@ -7,6 +7,7 @@ import json
 import math
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -25,9 +26,9 @@ from diloco_jax.config import serialization
 from diloco_jax.data.inputs import base
 from diloco_jax.data.token_cache import lookup
 from diloco_jax.fs import locations
-from diloco_jax.protocol import serialization as serialization_lib
 from diloco_jax.runs import assembly
 from diloco_jax.telemetry.event_log import tape
+from diloco_jax.telemetry.event_log import tape_records
 from tests.compatibility import archives
 from tests.data import object_store
 
@@ -57,6 +58,23 @@ def files(folder):
     for x in pathlib.Path(folder).rglob('*')
     if x.is_file()
   }
+
+
+def logged_settings(lines):
+  """Returns the protocol's settings of the first syncer in these lines."""
+  return tape_records.settings_of(of_kind(lines, 'machine')[0])
+
+
+def check_resumed_log(location):
+  """Checks that `replay` verifies what a resume has added, and only that."""
+  with contextlib.redirect_stdout(io.StringIO()) as out:
+    code = main.main(['', 'replay', f'--workdir={location}'])
+  said = out.getvalue()
+  assert code == 0, said
+  assert re.search(r': [1-9]\d* events and \d+ decisions, the same', said), said
+  assert re.search(r'NOT VERIFIED from .* diloco_jax 0\.10\.0 replays', said), (
+    said
+  )
 
 
 def enter_copy(test, release):
@@ -148,9 +166,6 @@ class StoredRun:
         self.assertEqual(summary[key], stored, key)
     self.assertIn('<svg', (workdir / 'report.html').read_text('utf-8'))
 
-  def test_it_replays(self):
-    self.assertEqual(self.command('replay').count('decisions, the same'), 3)
-
   def check_resume(self, *flags):
     before = decisions(self.workdir)
     self.train('--config.steps=32', '--config.launch.step_floor_ms=100', *flags)
@@ -177,14 +192,8 @@ class StoredRun:
       [(k, 'own_checkpoint', step) for k, step in enumerate(self.FIRST_STEPS)],
     )
 
-    # The layout and the protocol's behavior are those of the release.
-    old, new = (
-      serialization_lib.settings_from_plain(
-        of_kind(x, 'machine')[0]['settings']
-      )
-      for x in (before, added)
-    )
-    self.assertEqual(new, dataclasses.replace(old, steps=32))
+    old, new = map(logged_settings, (before, added))
+    self.assertEqual((new.fingerprint, new.steps), (old.fingerprint, 32))
     run = serialization.load(self.workdir)
     self.assertEqual(schema.config_hash(run), self.stored_hash)
 
@@ -196,7 +205,7 @@ class StoredRun:
     self.assertTrue(math.isfinite(summary['eval_loss']))
     _, params = diloco_jax.load(self.location)
     self.assertEqual(digest(params), summary['params_digest'])
-    self.command('replay')
+    check_resumed_log(self.location)
 
 
 class FirstReleaseTest(StoredRun, absltest.TestCase):

@@ -1,4 +1,4 @@
-"""The interrupted runs, the revision 8 runs and the sweeps of commit 4fe3ef9f keep working."""
+"""The interrupted runs, the finished runs and the sweeps of commit 4fe3ef9f keep working."""
 
 import csv
 import importlib
@@ -15,7 +15,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from tests.compatibility import archives
 from tests.compatibility import fourth_release_test
-from tests.compatibility.seventh_release_test import check_replay
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import files
 from tests.compatibility.stored_run_test import of_kind
@@ -26,10 +26,6 @@ needs_the_same_bytecode = pytest.mark.skipif(
   sys.version_info[:2] != (3, 11),
   reason='the stored digests are of Python 3.11',
 )
-EVENT_LOGS = {
-  'quorum': 3, 'parallel': 2, 'muloco': 3, 'islands': 3, 'job': 2, 'trace': 4,
-  'paced': 3,
-}  # fmt: skip
 
 
 @pytest.fixture(autouse=True)
@@ -54,10 +50,9 @@ def check_outcome(mine, folder, listing='resumed.json', ignored=()):
     value = expected[name]
     same = pytest.approx(value, rel=1e-4) if isinstance(value, float) else value
     assert summary.get(name) == same, name
-  assert serialization.load(folder).sync.revision == 8
 
 
-def test_the_runs_load_replay_and_report_the_same_totals(mine, capsys):
+def test_the_runs_load_and_report_the_same_totals(mine):
   for name in mine.FINISHED:
     fourth_release_test.check_loads_and_reports(name, mine.make_task)
   for name in mine.INTERRUPTED:
@@ -65,8 +60,6 @@ def test_the_runs_load_replay_and_report_the_same_totals(mine, capsys):
     assert main.main(['', 'report', f'--workdir={name}']) == 130
     assert pathlib.Path(name, 'report.html').exists()
     check_outcome(mine, name, 'interrupted.json')
-  for name, logs in EVENT_LOGS.items():
-    check_replay(name, logs, capsys)
 
 
 @pytest.mark.parametrize('name', ['islands', 'job', 'trace', 'paced'])
@@ -76,7 +69,7 @@ def test_an_interrupted_run_resumes_as_in_the_release(mine, name, capsys):
   assert 'resuming at step' in capsys.readouterr().err
   check_outcome(mine, name)
   assert schema.config_hash(serialization.load(name)) == stored
-  check_replay(name, EVENT_LOGS[name], capsys)
+  check_resumed_log(name)
 
 
 def test_the_machine_of_the_trace_returns_with_its_index(mine):
@@ -96,18 +89,17 @@ def test_the_program_resumes_as_in_the_release(mine):
 
 @pytest.mark.slow
 @pytest.mark.parametrize('name', ['quorum', 'parallel'])
-def test_a_run_in_real_time_resumes(mine, name, capsys):
+def test_a_run_in_real_time_resumes(mine, name):
   before = decisions(pathlib.Path(name))
   first, pace = read(name, 'summary.json'), serialization.load(name).sync.pace
   summary = mine.train(name, steps=48).summary
   assert summary['status'] == 'ok' and summary['global_step'] >= 48
   assert summary['eval_loss'] < first['eval_loss']
-  sync = serialization.load(name).sync
-  assert (sync.revision, sync.pace) == (8, pace)
+  assert serialization.load(name).sync.pace == pace
   after = decisions(pathlib.Path(name))
   assert after[: len(before)] == before
   assert [x['merges_lost'] for x in of_kind(after, 'recovered')] == [0]
-  check_replay(name, EVENT_LOGS[name], capsys)
+  check_resumed_log(name)
 
 
 def check_trains_nothing(folder, sweep, capfd):
@@ -140,7 +132,7 @@ def test_the_sweep_trains_again_only_after_an_edit(mine, capfd):
 def test_the_sweep_on_a_text_file_keeps_its_runs_and_its_reader(mine, capfd):
   check_trains_nothing('text_sweep', mine.sweep_text, capfd)
   runs = map(serialization.load, pathlib.Path('text_sweep/runs').iterdir())
-  assert [(x.sync.revision, x.data.reader) for x in runs] == [(8, 3)] * 2
+  assert [x.data.reader for x in runs] == [3, 3]
 
 
 @needs_the_same_bytecode
@@ -150,7 +142,6 @@ def test_the_interrupted_sweep_resumes_as_in_the_release(mine):
   check_outcome(mine, interrupted)
   # The name of a new run's folder depends on the settings that exist.
   (baseline,) = set(interrupted.parent.iterdir()) - {interrupted}
-  assert serialization.load(baseline).sync.revision == 8
   expected = read('.', 'resumed.json')
   (released,) = (
     x

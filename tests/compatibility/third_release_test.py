@@ -1,13 +1,9 @@
-"""The runs and the sweep of commit c79ef4d load, report, replay and resume."""
+"""The runs and the sweep of commit c79ef4d load, report and resume."""
 
 import csv
-import dataclasses
 import json
 import math
-import os
 import pathlib
-import subprocess
-import sys
 
 from huggingface_hub import constants
 import pytest
@@ -16,14 +12,14 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.protocol import serialization as serialization_lib
 from diloco_jax.training import frozen
-from tests import releases
 from tests.compatibility import archives
 from tests.compatibility.c79ef4d import write_runs
+from tests.compatibility.stored_run_test import check_resumed_log
 from tests.compatibility.stored_run_test import decisions
 from tests.compatibility.stored_run_test import digest
 from tests.compatibility.stored_run_test import files
+from tests.compatibility.stored_run_test import logged_settings
 from tests.compatibility.stored_run_test import of_kind
 
 pytestmark = pytest.mark.integration
@@ -46,19 +42,6 @@ def read(name, file):
 
 def command(*words):
   assert main.main(['', *words]) == 0
-
-
-def python(*words, package=HERE.parents[1], codes=(0,)):
-  """Runs a program with the compiler settings that users have."""
-  tuning = 'JAX_DISABLE_MOST_OPTIMIZATIONS', 'XLA_FLAGS'
-  environment = {k: x for k, x in os.environ.items() if k not in tuning}
-  done = subprocess.run(
-    [sys.executable, *words],
-    env=environment | {'PYTHONPATH': str(package)},
-    capture_output=True, text=True, timeout=300, check=False,
-  )  # fmt: skip
-  assert done.returncode in codes, done.stdout + done.stderr
-  return done.stdout
 
 
 @pytest.mark.parametrize('name', FINISHED)
@@ -89,28 +72,6 @@ def test_an_unfinished_run_reports_and_loads():
   assert diloco_jax.load('unfinished').params
 
 
-@pytest.mark.parametrize('name', ['unfinished', 'sparseloco', 'lora'])
-def test_it_replays(name, capsys):
-  command('replay', f'--workdir={name}')
-  assert capsys.readouterr().out.count('decisions, the same') == 3
-
-
-def test_the_isotropic_merges_replay_bit_for_bit():
-  here = python('-c', 'import write_runs; print(write_runs.arithmetic())')
-  if here.strip() != pathlib.Path('arithmetic.txt').read_text():
-    pytest.skip('this CPU or compiler rounds differently')
-  replay = '-m', 'diloco_jax', 'replay', '--workdir=isoloco'
-  said = python(*replay, codes=(0, 1))
-  if 'DIFFERENT' not in said:
-    assert f'{read("isoloco", "summary.json")["merges"]} merges' in said
-  elif releases.is_in_history('c79ef4d'):
-    # The probe misses some CPUs. The release must compute the same digest on them.
-    release = releases.unpack('c79ef4d')
-    assert said == python(*replay, package=release, codes=(1,))
-  else:
-    pytest.skip('this needs commit c79ef4d; run git fetch --unshallow')
-
-
 @pytest.mark.parametrize('name', write_runs.SETTINGS)
 def test_it_resumes(name):
   workdir = pathlib.Path(name)
@@ -126,11 +87,9 @@ def test_it_resumes(name):
   assert name == 'unfinished' or recovered['merges_lost'] == 0
   entries = [x['entry'] for x in of_kind(added, 'admitted') if x['island'] >= 0]
   assert name == 'unfinished' or entries == ['own_checkpoint'] * 2
-  old, new = (
-    serialization_lib.settings_from_plain(of_kind(x, 'machine')[0]['settings'])
-    for x in (before, added)
-  )
-  assert new == dataclasses.replace(old, steps=32, revision=1)
+  old, new = map(logged_settings, (before, added))
+  assert new.fingerprint == old.fingerprint
+  check_resumed_log(name)
   assert serialization.load(workdir).sync.tensors == 'legacy'
   summary = read(name, 'summary.json')
   assert summary['status'] == 'ok' and math.isfinite(summary['eval_loss'])

@@ -7,12 +7,12 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
-from diloco_jax.config import history
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.errors import UserError
+from diloco_jax.migrations.settings import ADDED
 
 
 def resolve(settings=(), task=tasks.LANGUAGE_MODEL):
@@ -24,7 +24,11 @@ def resolve(settings=(), task=tasks.LANGUAGE_MODEL):
 class HistoryTest(parameterized.TestCase):
   def stored_without_added_keys(self, run):
     flat = schema.flatten(schema.to_tree(run))
-    old = {k: x for k, x in flat.items() if k not in history.added(run.task)}
+    old = {
+      k: x
+      for k, x in flat.items()
+      if k not in ADDED and k not in schema.RECORDED_PATHS
+    }
     folder = pathlib.Path(self.create_tempdir().full_path)
     text = json.dumps({'config': schema.unflatten(old)})
     (folder / serialization.FILE_NAME).write_text(text)
@@ -36,7 +40,7 @@ class HistoryTest(parameterized.TestCase):
     folder = self.stored_without_added_keys(new)
     old = serialization.load(folder)
     for path, value in schema.to_flat(old).items():
-      self.assertEqual(value, history.added(task).get(path, value), path)
+      self.assertEqual(value, ADDED.get(path, value), path)
     self.assertIn('sync.split', schema.differing_keys(old, new))
     resumed = resume.resumed(new, folder)
     self.assertEqual(schema.config_hash(resumed), schema.config_hash(old))

@@ -8,7 +8,6 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import options
-from diloco_jax.config import history
 from diloco_jax.config import presets
 from diloco_jax.config import reference
 from diloco_jax.config import schema
@@ -17,6 +16,7 @@ from diloco_jax.config import tasks
 from diloco_jax.config import validation
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
+from diloco_jax.migrations.settings import ADDED
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.runs import assembly
 from tests.compatibility import archives
@@ -73,7 +73,7 @@ def test_exactly_the_settings_added_since_the_release_say_so():
   path = archives.shared('v0_1_0') / 'run/config.json'
   released = schema.flatten(json.loads(path.read_text('utf-8'))['config'])
   new = schema.declarations(LM).keys() - released.keys()
-  assert new == history.added(LM).keys()
+  assert new == ADDED.keys() & schema.declarations(LM).keys()
 
 
 def test_the_presets_fill_in_the_settings_that_are_left_to_them():

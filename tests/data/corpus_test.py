@@ -1,8 +1,7 @@
-"""`corpus.load` on files as people save them."""
+"""The token cache on files as people save them."""
 
 import csv
 import gzip
-import hashlib
 import io
 import json
 
@@ -12,10 +11,10 @@ from pyarrow import parquet
 import pytest
 
 from diloco_jax.data import corpus
-from diloco_jax.data import corpus_v1
 from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
+from tests.data import cached
 
 # None of these is chosen by content, so the tail of the last is held out.
 TEXTS = [
@@ -49,13 +48,12 @@ def as_parquet():
 
 
 def assert_four_documents(path):
-  loaded = corpus.load(str(path))
+  loaded = cached.load(str(path))
   whole = ''.join(TEXTS).encode()
   cut = len(whole) * 96 // 100
   assert loaded.documents == 4
   assert loaded.train.tobytes() == whole[:cut]
   assert loaded.test.tobytes() == whole[cut:]
-  assert loaded.sha256 == hashlib.sha256(whole).hexdigest()
 
 
 FILES = {
@@ -96,7 +94,7 @@ def test_a_validation_file_is_the_held_out_set(tmp_path):
   train = [f'Training text {k}.' for k in range(200)]
   (tmp_path / 'train.jsonl').write_bytes(lines(train))
   (tmp_path / 'validation.jsonl').write_bytes(lines(TEXTS))
-  loaded = corpus.load(str(tmp_path))
+  loaded = cached.load(str(tmp_path))
   assert loaded.train.tobytes().decode() == ''.join(train)
   assert loaded.test.tobytes().decode() == ''.join(TEXTS)
 
@@ -105,7 +103,7 @@ def test_a_validation_file_is_the_held_out_set(tmp_path):
 def test_token_files_give_their_ids(tmp_path, vocab):
   ids = np.random.default_rng(0).integers(10, vocab, 1000).astype(np.uint16)
   ids.tofile(tmp_path / 'tokens.bin')
-  loaded = corpus.load(str(tmp_path / 'tokens.bin'))
+  loaded = cached.load(str(tmp_path / 'tokens.bin'))
   np.testing.assert_array_equal(loaded.train, ids[:960])
   np.testing.assert_array_equal(loaded.test, ids[960:])
 
@@ -114,7 +112,7 @@ def test_another_field_is_named_and_can_be_chosen(tmp_path):
   file = tmp_path / 'content.jsonl'
   file.write_bytes(lines(TEXTS, 'content'))
   with pytest.raises(UserError, match=r'data\.field') as caught:
-    corpus.load(str(file))
+    cached.load(str(file))
   (problem,) = caught.value.problems
   assert 'id' in problem.got and 'content' in problem.got
   made = token_cache.prepare(DataOptions(path=str(file), field='content'))
@@ -122,8 +120,7 @@ def test_another_field_is_named_and_can_be_chosen(tmp_path):
 
 
 def test_the_default_corpus_keeps_its_split(tmp_path):
-  released = corpus_v1.load('', '')
-  assert corpus.load().sha256 == released.sha256
+  released = corpus.default()
   made = token_cache.prepare(DataOptions(), out=str(tmp_path / 'out'))
   for split in ('train', 'test'):
     found = token_cache.read_split(made, split)

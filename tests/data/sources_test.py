@@ -10,12 +10,12 @@ from absl.testing import absltest
 from array_record.python import array_record_module
 import numpy as np
 
-from diloco_jax.data import corpus
 from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import UserError
+from tests.data import cached
 
 WHOLE = Lease(0, 1, 0, -1)
 
@@ -82,7 +82,7 @@ class SourcesTest(absltest.TestCase):
     for text in texts:
       writer.write(text)
     writer.close()
-    loaded = corpus.load(str(file))
+    loaded = cached.load(str(file))
     self.assertEqual(loaded.documents, 200)
     self.assertGreater(loaded.test.size, 0)
     both = loaded.train.tobytes() + loaded.test.tobytes()
@@ -90,7 +90,7 @@ class SourcesTest(absltest.TestCase):
     wrong = self.folder / 'wrong.array_record'
     wrong.write_bytes(b'no record')
     with self.assertRaisesRegex(UserError, 'wrong.array_record.*ArrayRecord'):
-      corpus.load(str(wrong))
+      cached.load(str(wrong))
 
   @unittest.skipUnless(installed('datasets'), 'needs the package datasets')
   def test_hugging_face(self):
@@ -99,7 +99,7 @@ class SourcesTest(absltest.TestCase):
     texts = [f'<text {k}>' for k in range(200)]
     made = datasets.Dataset.from_dict({'text': texts, 'x': list(range(200))})
     made.save_to_disk(str(self.folder))
-    loaded = corpus.load(f'hf:{self.folder}')
+    loaded = cached.load(f'hf:{self.folder}')
     self.assertEqual(loaded.documents, 200)
     numbers = sources.hugging_face(str(self.folder)).select_columns(['x'])
     batch = next(samples.Batches(numbers, 8, WHOLE, seed=0))
@@ -112,7 +112,7 @@ class SourcesTest(absltest.TestCase):
     import tensorflow_datasets
 
     with tensorflow_datasets.testing.mock_data(num_examples=50):
-      loaded = corpus.load('tfds:imdb_reviews')
+      loaded = cached.load('tfds:imdb_reviews')
     self.assertEqual(loaded.documents, 50)
 
   def test_a_library_that_is_missing_is_named(self):
@@ -121,7 +121,7 @@ class SourcesTest(absltest.TestCase):
         mock.patch.dict('sys.modules', {library: None}),
         self.assertRaisesRegex(UserError, rf'{library}.*\[{kind}\]'),
       ):
-        corpus.load(f'{kind}:name')
+        cached.load(f'{kind}:name')
 
 
 if __name__ == '__main__':

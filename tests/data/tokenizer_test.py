@@ -13,10 +13,10 @@ from tokenizers import models
 from tokenizers import pre_tokenizers
 from tokenizers import trainers
 
-from diloco_jax.data import corpus
 from diloco_jax.data import samples
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import whole_corpus
 
 END = '<|endoftext|>'
 TEXTS = [f'hello world {i}, hello ü there' for i in range(300)]
@@ -75,8 +75,8 @@ class TokenizerTest(absltest.TestCase):
     for number, text in enumerate(TEXTS):
       (texts / f'{number}.txt').write_text(text)
     known = tokenizer.load(path)
-    plain = corpus.load(str(texts))
-    loaded = corpus.load(str(texts), path)
+    plain = whole_corpus.load(str(texts))
+    loaded = whole_corpus.load(str(texts), path)
     for split in ('train', 'test'):
       tokens = loaded.split(split)
       self.assertEqual(tokens.dtype, np.uint16)
@@ -88,9 +88,9 @@ class TokenizerTest(absltest.TestCase):
       joined = plain.split(split).tobytes().decode()
       self.assertEqual(''.join(found), joined)
     # Whoever comes next maps the same file, and so do data workers.
-    corpus.load.cache_clear()
+    whole_corpus.load.cache_clear()
     with mock.patch.object(known, 'encode', side_effect=AssertionError):
-      again = corpus.load(str(texts), path)
+      again = whole_corpus.load(str(texts), path)
     np.testing.assert_array_equal(again.train, loaded.train)
     remake, arguments = samples.Windows(again.train, 8).__reduce__()
     self.assertLess(len(str(arguments)), 300)
@@ -101,7 +101,7 @@ class TokenizerTest(absltest.TestCase):
     text = self.folder / 'text.txt'
     text.write_text(' '.join(TEXTS))
     (self.folder / 'cache').touch()  # no folder can be made there
-    loaded = corpus.load(str(text), path)
+    loaded = whole_corpus.load(str(text), path)
     both = np.concatenate([loaded.train, loaded.test])
     self.assertEqual(tokenizer.load(path).decode(both[:-1]), ' '.join(TEXTS))
     self.assertAlmostEqual(loaded.test.size / both.size, 0.04, places=2)

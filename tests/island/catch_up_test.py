@@ -133,8 +133,8 @@ def test_a_loop_keeps_its_own_moments_and_gets_the_rest(make):
   tx = make(optax.linear_schedule(1.0, 0.0, 100))
   own = {'opt': tx.init(params), 'average': params, 'seen': jnp.int32(0)}
   of_peer = jax.tree.map(lambda x: x + 50, own)
-  receiver = inner_state.InnerState(own, None, narrows=True)
-  whole = inner_state.InnerState(of_peer, None, narrows=True).copied()()
+  receiver = inner_state.InnerState(own, None)
+  whole = inner_state.InnerState(of_peer, None).copied()()
   digest, payload = inner_state.to_payload(inner_state.without_moments(whole))
   assert receiver.size(can_restart=False) == (
     inner_state.to_payload(whole)[1].nbytes / 4,

@@ -15,6 +15,7 @@ from diloco_jax.cluster import discovery
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island import hook
 from diloco_jax.island import inflight
+from diloco_jax.protocol.settings import Settings
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
@@ -156,8 +157,11 @@ class DispatchAheadTest(absltest.TestCase):
     self.assertLessEqual(period, 1.125 * PERIOD)
 
   @pytest.mark.integration
-  def test_in_revision_7_it_stretches_the_period_and_the_run(self):
-    steps, period = self.train(self.start(overlap=2, stop='rounds', revision=7))
+  def test_a_host_that_runs_further_ahead_stretches_the_period(self):
+    self.enter_context(
+      mock.patch.object(Settings, 'steps_ahead', lambda _, most: most)
+    )
+    steps, period = self.train(self.start(overlap=2, stop='rounds'))
     self.assertGreater(steps, 1.4 * STEPS)
     self.assertGreater(period, 1.4 * PERIOD)
 

@@ -19,17 +19,16 @@ def state(seed):
   return {'optimizer': adam, 'master': values, 'key': jax.random.key(seed)}
 
 
-@pytest.mark.parametrize('narrows', [False, True])
-def test_only_moments_are_rounded(narrows):
-  donor = inner_state.InnerState(state(1), None, narrows=narrows)
+def test_only_moments_are_rounded():
+  donor = inner_state.InnerState(state(1), None)
   donor.forget_first()
   if not donor.can_copy(waits=False):  # Its memory is prepared on a thread.
     donor._room.result()
   assert donor.can_copy(waits=False)
   digest, payload = inner_state.to_payload(donor.copied()())
-  assert payload.nbytes // 2**20 == (16 if narrows else 24)
+  assert payload.nbytes // 2**20 == 16
 
-  newcomer = inner_state.InnerState(state(2), None, narrows=narrows)
+  newcomer = inner_state.InnerState(state(2), None)
   assert newcomer.take(digest, payload)
   newcomer.place(state(2))
   got, wanted = newcomer.value, donor.value
@@ -38,7 +37,7 @@ def test_only_moments_are_rounded(narrows):
   for x, y in zip(
     *(jax.tree.leaves(z['optimizer']) for z in (got, wanted)), strict=True
   ):
-    np.testing.assert_allclose(x, y, rtol=2**-8 * narrows, strict=True)
+    np.testing.assert_allclose(x, y, rtol=2**-8, strict=True)
 
 
 def test_an_island_that_waits_gives_its_state_at_once():

@@ -9,6 +9,7 @@ import pytest
 from diloco_jax import __version__
 from diloco_jax.launch import tpu_vm
 from diloco_jax.launch.cloud import job
+from diloco_jax.launch.cloud import options as cloud_options
 from diloco_jax.planner import hardware
 from tests.launch.cloud import gcloud_stand_in
 
@@ -64,7 +65,7 @@ def test_a_bad_value_is_refused(word, capsys):
 )
 def test_an_impossible_request_for_capacity_is_refused(words, capsys):
   with pytest.raises(SystemExit, match='2'):
-    tpu_vm.parse([*WORDS[:-1], *words.split()])
+    cloud_options.parse([*WORDS[:-1], *words.split()])
   flag = '--reservation' if 'reservation' in words else '--flex_start_hours'
   assert flag in capsys.readouterr().err.splitlines()[-1]
 
@@ -84,7 +85,7 @@ def test_an_impossible_request_for_capacity_is_refused(words, capsys):
   ],
 )
 def test_flex_start_and_reservations_are_queued(words, wanted):
-  options = tpu_vm.parse(
+  options = cloud_options.parse(
     [*WORDS[:-1], '--accelerator_type=v9-8', *words.split()]
   )
   machines = tpu_vm.Machines(options)
@@ -114,7 +115,7 @@ def test_the_options_of_the_release_give_valid_commands():
 
 
 def test_parse_returns_the_defaults_of_the_release():
-  options = tpu_vm.parse(WORDS)
+  options = cloud_options.parse(WORDS)
   assert options.accelerator_type == 'v5litepod-8'
   assert options.version == 'v2-alpha-tpuv5-lite'
   assert options.machine_type == 'n2-standard-8'
@@ -128,7 +129,7 @@ def test_a_large_config_gets_its_slices_and_sizes(tmp_path):
     '--config.data.path=gs://bucket/tokens',
     f'--copy={tmp_path}/missing',
   ]
-  found = job.make(tpu_vm.parse([*WORDS, *flags]))
+  found = job.make(cloud_options.parse([*WORDS, *flags]))
   assert (found.slice.name, found.slice.hosts) == ('v5litepod-64', 16)
   # 6.8 G parameters take 25.5 GiB, and a checkpoint has outer momentum too.
   # The broadcasts and their history take two more models in memory.

@@ -27,8 +27,8 @@ def _run(**settings):
 
 
 @functools.cache
-def _plan(revision=4):
-  run = _run(**{'islands': 100, 'sync.revision': revision})
+def _plan(merge='rda'):
+  run = _run(**{'islands': 100, 'sync.merge': merge})
   return estimate.slice_plan(run, assembly.make_task(run), 16)
 
 
@@ -56,9 +56,10 @@ def test_the_advised_shards_keep_up_and_get_their_cores():
 
 def test_decoding_costs_memory_and_is_named():
   assert (
-    footprint.peaks(_plan()).syncer < 0.7 * footprint.peaks(_plan(3)).syncer
+    footprint.peaks(_plan()).syncer
+    < 0.7 * footprint.peaks(_plan('isotropic')).syncer
   )
-  assert 'need not decode' in '\n'.join(report.lines(_plan(3), None))
+  assert 'need not decode' in '\n'.join(report.lines(_plan('isotropic'), None))
 
 
 def test_only_many_adamw_islands_are_pointed_to_another_recipe():

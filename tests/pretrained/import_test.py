@@ -14,13 +14,13 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.commands import export
-from diloco_jax.data import corpus
 from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.pretrained import architecture
 from diloco_jax.pretrained import weights
 from diloco_jax.runs import assembly
 from diloco_jax.tasks.language_model import LanguageModelTask
+from tests.data import cached
 from tests.pretrained import tiny_models
 
 EMBED, HEAD = 'model.embed_tokens.weight', 'lm_head.weight'
@@ -186,12 +186,12 @@ def test_a_task_that_computes_another_function_is_refused(source):
 
 def test_documents_lie_between_the_special_tokens(tmp_path, source):
   (tmp_path / 'text.txt').write_text('the sea carries the boat ' * 20)
-  text = corpus.load(
+  text = cached.load(
     str(tmp_path / 'text.txt'), resolved(source).data.tokenizer
   )
   assert (text.train[0], text.test[-1]) == (tiny_models.BEGIN, tiny_models.END)
   # The file on its own adds no begin token, and has a cache entry of its own.
-  text = corpus.load(str(tmp_path / 'text.txt'), str(source / 'tokenizer.json'))
+  text = cached.load(str(tmp_path / 'text.txt'), str(source / 'tokenizer.json'))
   assert (tiny_models.BEGIN not in text.train) and text.test[-1] == 0
 
 

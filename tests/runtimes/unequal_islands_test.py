@@ -1,7 +1,6 @@
 """Real training with slow and faulty islands."""
 
 import dataclasses
-import functools
 import html
 import itertools
 
@@ -14,6 +13,7 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
+from diloco_jax.protocol.settings import Settings
 from diloco_jax.status import dashboard
 from experiments import in_process
 from tests.training import optimizer_state_test as line
@@ -46,17 +46,19 @@ def test_all_islands_anneal_together(runtime, steps, more):
 
 
 @pytest.mark.parametrize('merge', ['rda', 'isotropic'])
-def test_four_equal_islands_train_exactly_as_in_revision_1(merge):
-  more = {'inner.lr': 0.1, 'inner.warmup_steps': 10, 'sync.merge': merge}
-  old, *newer = (
-    diloco_jax.run(
-      Regression(),
-      line.settings(80, islands=4, **more, **{'sync.revision': x}),
-      'virtual',
-    ).summary['params_digest']
-    for x in (1, 2, 3)
-  )
-  assert old and newer == [old, old]
+def test_the_rules_for_unequal_islands_leave_equal_ones_alone(
+  merge, monkeypatch
+):
+  def digest():
+    more = {'inner.lr': 0.1, 'inner.warmup_steps': 10, 'sync.merge': merge}
+    config = line.settings(80, islands=4, **more)
+    return diloco_jax.run(Regression(), config, 'virtual').summary[
+      'params_digest'
+    ]
+
+  with_rules = digest()
+  monkeypatch.setattr(Settings, 'pools', False)
+  assert with_rules and digest() == with_rules
 
 
 def test_an_optax_schedule_follows_the_run():
@@ -112,24 +114,8 @@ def regress(task, islands=3, workdir=None, **more):
   )
 
 
-def noisy_gradients(batch, step, rng):
-  return {'push': 1.3 * (step > 150) * rng.normal(size=(8, 32, 8))}
-
-
 def wrong_labels(batch, step, rng, since=0):
   return {'y': np.roll(batch['y'], int(step >= since), 0)}
-
-
-@pytest.mark.parametrize('islands', [2, 3])
-@pytest.mark.parametrize(
-  'change',
-  [noisy_gradients, wrong_labels, functools.partial(wrong_labels, since=150)],
-)
-def test_revision_2_names_and_contains_a_faulty_island(change, islands):
-  summary = regress(Regression(change), islands, **{'sync.revision': 2}).summary
-  assert summary['eval_loss'] < 1.15
-  named = [x['island'] for x in summary['contributions'] if x['warnings']]
-  assert named == [islands - 1]
 
 
 @pytest.mark.parametrize('islands', [2, 3])
@@ -161,11 +147,6 @@ def test_a_slow_asynchronous_island_is_judged_by_its_present_loss(is_faulty):
   )
   named = [x['island'] for x in result.tape if x.get('cause') == 'worse']
   assert named == [2] * is_faulty
-
-
-def test_that_fault_harms_a_run_of_revision_1():
-  result = regress(Regression(noisy_gradients), **{'sync.revision': 1})
-  assert result.summary['eval_loss'] > 1.3
 
 
 def test_an_island_with_harder_data_keeps_its_weight():

@@ -1,46 +1,60 @@
-"""A stored sweep says which rules of an earlier release may have biased it."""
-
-import json
+"""A sweep finds the runs of an earlier release, and says if their rules differed."""
 
 import pytest
 
-from diloco_jax.run_dir import RunDir
+from diloco_jax import config as config_lib
+from diloco_jax.config import serialization
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from tests.comparisons import regression
+from tests.migrations import earlier
+
+
+def _plan(settings):
+  config = regression.config_of(settings)
+  return design.runs(config, {}, {}, range(2), baseline=False)
+
+
+def _store(run, folder, revision, settings):
+  folder.mkdir()
+  stored = earlier.loaded(config_lib.resolve(run.config), revision, settings)
+  serialization.save(stored, folder)
 
 
 @pytest.mark.parametrize(
-  ('settings', 'weight', 'has_state', 'expected'),
+  ('asked', 'revision', 'stored'),
   [
-    ({}, 0.5, False, []),
-    ({}, 0.1, False, ['guard']),
-    ({}, 0.5, True, ['statistics']),
-    ({'sync.guards': False}, 0.1, False, []),
-    ({'preset': 'data_parallel'}, 0.5, True, ['joined']),
-    ({'preset': 'data_parallel', 'islands': 1}, 0.5, True, []),
-    ({'preset': 'data_parallel', 'task': 'language_model'}, 0.5, False, []),
-    ({'sync.revision': 9}, 0.1, True, []),
+    ({}, 9, {}),
+    ({}, 8, {'data.reader': 3}),
+    ({}, 1, {'sync.tensors': 'legacy', 'data.skip_unusable': True}),
+    ({'method': 'decoupled_diloco'}, 7, {'sync.pace': 'majority'}),
   ],
 )
-def test_an_earlier_rule_is_mentioned_only_where_it_can_apply(
-  tmp_path, settings, weight, has_state, expected
+def test_a_stored_run_is_kept_and_a_new_one_has_todays_settings(
+  tmp_path, asked, revision, stored
 ):
-  own = {
-    'islands': 2,
-    'sync.revision': 8,
-    'task': 'tests.comparisons.regression:Task',
-  }
-  config = regression.config_of(own | settings)
-  runs = design.runs(config, {}, {}, [0], baseline=False)
-  run_dir = RunDir(tmp_path / runs[0].folder)
-  run_dir.tapes.mkdir(parents=True)
-  run_dir.syncer_tape.touch()
-  shares = [
-    {'token_share': 0.5, 'weight_share': x} for x in (weight, 1 - weight)
-  ]
-  run_dir.summary.write_text(json.dumps({'contributions': shares}))
-  if has_state:
-    run_dir.model_state.mkdir()
-  said = ' '.join(earlier_runs.biased(runs, tmp_path, False))
-  assert [x for x in ('joined', 'guard', 'statistics') if x in said] == expected
+  planned = _plan(asked)
+  today = config_lib.resolve(planned[1].config)
+  _store(planned[0], tmp_path / 'stored', revision, stored)
+  done, missing = runs = earlier_runs.continued(planned, tmp_path)
+  assert (done.folder, missing.folder) == ('stored', planned[1].folder)
+  assert config_lib.resolve(missing.config) == today
+  said = list(earlier_runs.warnings(runs, tmp_path))
+  assert len(said) == (revision < 9)
+  assert not list(earlier_runs.warnings([missing], tmp_path))
+
+
+@pytest.mark.parametrize(
+  ('asked', 'revision', 'stored'),
+  [
+    ({'sync.pace': 'quorum'}, 7, {'sync.pace': 'majority'}),
+    ({'method': 'decoupled_diloco'}, 8, {'sync.pace': 'majority'}),
+    ({'inner.lr': 0.03}, 1, {'inner.lr': 0.012}),
+  ],
+)
+def test_a_run_with_other_settings_is_not_taken(
+  tmp_path, asked, revision, stored
+):
+  planned = _plan(asked)
+  _store(planned[0], tmp_path / 'stored', revision, stored)
+  assert earlier_runs.continued(planned, tmp_path)[0].folder != 'stored'

@@ -2,7 +2,6 @@
 
 import csv
 import importlib
-import json
 import pathlib
 import sys
 
@@ -10,7 +9,6 @@ import pytest
 
 import diloco_jax
 from diloco_jax import main
-from diloco_jax.protocol.settings import REVISION
 from tests import releases
 from tests.comparisons import regression
 
@@ -68,13 +66,6 @@ def reused(workdir):
     return [x['reused'] for x in csv.DictReader(file)]
 
 
-def revisions(workdir):
-  files = workdir.glob('runs/*/config.json')
-  return [
-    json.loads(x.read_text())['config']['sync']['revision'] for x in files
-  ]
-
-
 @pytest.mark.integration
 def test_changes_are_named_until_the_runs_are_trained_again(
   folder, monkeypatch, capfd
@@ -129,12 +120,8 @@ def _stored_by_a_release(folder):
 
 @pytest.mark.slow
 @pytest.mark.untimed
-@pytest.mark.parametrize(
-  ('commit', 'revision'), [('3482ee0d', 7), ('4fe3ef9f', 8)]
-)
-def test_a_sweep_of_a_release_trains_only_when_it_must(
-  folder, capfd, commit, revision
-):
+@pytest.mark.parametrize('commit', ['3482ee0d', '4fe3ef9f'])
+def test_a_sweep_of_a_release_trains_only_when_it_must(folder, capfd, commit):
   if not releases.is_in_history(commit):
     pytest.skip('this needs the git history')
   releases.call(commit, _stored_by_a_release, str(folder))
@@ -144,19 +131,17 @@ def test_a_sweep_of_a_release_trains_only_when_it_must(
     capfd.readouterr()
     sweep(folder, text, **arguments)
     said = ''.join(capfd.readouterr())
-    return said.count('0: held-out loss'), 'baselines may be wrong' in said
+    return said.count('0: held-out loss'), 'before 0.10 has trained' in said
 
   assert [says(x) for x in (TASK, edited, edited)] == [
     (0, True),
-    (2, True),
-    (0, True),
+    (2, False),
+    (0, False),
   ]
-  assert revisions(folder / 'sweep') == [revision] * 2
   assert [says(edited, retrain=x) for x in (True, False)] == [
     (2, False),
     (0, False),
   ]
-  assert revisions(folder / 'sweep') == [REVISION] * 2
 
 
 def test_tune_warns_of_the_baselines_in_a_releases_folder(folder):
@@ -173,6 +158,6 @@ def test_tune_warns_of_the_baselines_in_a_releases_folder(folder):
     diloco_jax.tune(
       config, folder / 'sweep', arms=arms, trials=1, seeds=[1], **more
     )
-    return 'baselines may be wrong' in (folder / 'sweep/table.md').read_text()
+    return 'before 0.10 has trained' in (folder / 'sweep/table.md').read_text()
 
   assert warns() and not warns(retrain=True)

@@ -1,7 +1,6 @@
 """Sweeps from a notebook and from the command line."""
 
 import csv
-import dataclasses
 import importlib
 import os
 import re
@@ -13,9 +12,7 @@ from jax.experimental.compilation_cache import compilation_cache
 import pytest
 
 import diloco_jax
-from diloco_jax import config as config_lib
 from diloco_jax import main
-from diloco_jax.config import serialization
 from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.errors import UserError
@@ -263,18 +260,6 @@ def test_sigterm_to_one_job_fails_only_its_run():
   assert (
     found[0] == ['finished', ''] and 'was killed' in found[signal.SIGTERM][1]
   )
-
-
-def test_an_older_sweep_keeps_its_runs_and_defaults(tmp_path):
-  config = line.settings(24)
-  first, _ = planned = design.runs(config, {}, {}, range(2), baseline=False)
-  run = config_lib.resolve(first.config)
-  sync = dataclasses.replace(run.sync, revision=1, tensors='legacy')
-  (tmp_path / 'stored').mkdir()
-  serialization.save(dataclasses.replace(run, sync=sync), tmp_path / 'stored')
-  done, missing = design.continued(planned, tmp_path)
-  assert (done.folder, missing.folder) == ('stored', planned[1].folder)
-  assert config_lib.resolve(missing.config).sync == sync
 
 
 @pytest.mark.integration

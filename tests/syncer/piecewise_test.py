@@ -12,7 +12,6 @@ from diloco_jax.algorithm import agreement
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import packed
 from diloco_jax.host import threads
-from diloco_jax.protocol import settings
 from diloco_jax.syncer import differences
 from diloco_jax.syncer import inspection
 from diloco_jax.syncer.store import Store
@@ -58,7 +57,6 @@ def make_store(rule, codec):
     islands=4,
     upload=codec,
     download='f32',
-    revision=settings.REVISION,
   )
   store.seed([ZEROS])
   return store

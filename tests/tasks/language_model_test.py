@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from diloco_jax import algorithm as A
-from diloco_jax.data import corpus
 from diloco_jax.data.samples import DataOptions
 from diloco_jax.data.samples import Lease
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.tasks.language_model import LanguageModelTask
+from tests.data import cached
 
 MODEL = ModelOptions(width=16, depth=1, heads=2)
 
@@ -66,7 +66,7 @@ class LanguageModelTest(absltest.TestCase):
     self.assertNotEqual(float(exact), float(rounded))
 
   def test_batches_are_of_the_split(self):
-    text = corpus.load(self.path)
+    text = cached.load(self.path)
     batch = next(self.task.batches('test', None))
     np.testing.assert_array_equal(batch['tokens'][0], text.test[:17])
     self.assertEqual(batch['mask'].shape, (2, 16))

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from diloco_jax.data import corpus
-from diloco_jax.data import corpus_v1
 from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import whole_corpus
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.data import object_store
@@ -46,8 +46,8 @@ def test_reader_1_and_the_default_corpus_keep_the_global_shuffle(
 ):
   path = str(tmp_path / 'lower.txt')
   for task, whole in (
-    (make(path=path, reader=1), corpus_v1.load(path)),
-    (make(), corpus.load('', '')),
+    (make(path=path, reader=1), whole_corpus.load(path)),
+    (make(), corpus.default()),
   ):
     want = samples.Samples(whole.train, task.data, LEASE, 5)
     np.testing.assert_equal(first(task.batches('train', LEASE)), first(want))

@@ -1,4 +1,4 @@
-"""The quickstart with IsoLoCo's merge.
+"""The quickstart with the isotropic merge.
 
 Command:
   diloco-jax train --config=isotropic_merge --workdir=runs/isotropic_merge
@@ -6,7 +6,8 @@ Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
 Result: experiments/studies/parity/README.md measures these settings at sequence length
 64.
-Paper: IsoLoCo, arXiv 2607.03011, here with asynchronous islands.
+Origin: The merge rule is that of IsoLoCo (arXiv 2607.03011), whose islands wait for
+each other. For that method, use --config.method=isoloco.
 """
 
 from ml_collections import ConfigDict

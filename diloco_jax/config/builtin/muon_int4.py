@@ -1,4 +1,4 @@
-"""The quickstart with Muon as the inner optimizer.
+"""The quickstart with Muon as the inner optimizer, and 4-bit messages.
 
 Command:
   diloco-jax train --config=muon_int4 --workdir=runs/muon_int4
@@ -6,7 +6,8 @@ Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
 Result: experiments/studies/parity/README.md measures these settings at sequence
 length 64.
-Paper: MuLoCo, arXiv 2505.23725, here with asynchronous islands.
+Origin: The optimizers follow MuLoCo (arXiv 2505.23725), whose islands wait for each
+other. For that method, use --config.method=muloco.
 """
 
 from ml_collections import ConfigDict

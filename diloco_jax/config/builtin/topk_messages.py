@@ -1,4 +1,4 @@
-"""The quickstart with SparseLoCo's sparse messages in both directions.
+"""The quickstart with sparse messages in both directions.
 
 Command:
   diloco-jax train --config=topk_messages --workdir=runs/topk_messages
@@ -6,7 +6,8 @@ Expected time: A few minutes.
 Hardware: Two CPU cores and 4 GiB of memory. Nothing is downloaded.
 Result: experiments/studies/parity/README.md measures these settings at sequence length
 64.
-Paper: SparseLoCo, arXiv 2508.15706, here with asynchronous islands.
+Origin: The idea is that of SparseLoCo (arXiv 2508.15706), whose islands wait for each
+other. For that method, use --config.method=sparseloco.
 """
 
 from ml_collections import ConfigDict

@@ -255,7 +255,7 @@ def _awaits_reset(world: World, index: int) -> bool:
   """Returns whether the guard is rejecting an island, which it will then reset."""
   state = world.syncer.state
   island = state.islands.get(index)
-  return bool(state.merges and island and island.offences)
+  return bool(state.merges and island and island.trust.offences)
 
 
 def _train(

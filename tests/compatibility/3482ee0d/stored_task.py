@@ -7,8 +7,8 @@ import numpy as np
 import optax
 
 import diloco_jax
-from diloco_jax.island import validation
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
+from diloco_jax.training import validation
 
 SHIFT = {0: 0.0, 1: 0.5}
 

@@ -15,7 +15,7 @@ import portpicker
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.launch import assembly
+from diloco_jax.runs import assembly
 from tests.compatibility.c79ef4d import write_runs as third_release
 
 TIMEOUT_S = 300

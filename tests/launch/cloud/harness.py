@@ -17,6 +17,7 @@ import pytest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch import tpu_vm
+from diloco_jax.launch.cloud import services
 from tests.launch.cloud import gcloud_stand_in
 
 SYNCER = 'diloco-syncer'
@@ -53,7 +54,7 @@ class Harness(gcloud_stand_in.Cloud):
     self._is_aborted = False
     (self.clone / 'dist').mkdir(parents=True)
     (self.clone / 'constraints.txt').write_text('flax==1\n')
-    with zipfile.ZipFile(self.clone / 'dist' / tpu_vm.WHEEL, 'w') as wheel:
+    with zipfile.ZipFile(self.clone / 'dist' / services.WHEEL, 'w') as wheel:
       wheel.writestr('diloco_jax/__init__.py', '')
     self.tools = self.root / 'bin'
     self.tools.mkdir(parents=True)

@@ -14,6 +14,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.launch import tpu_vm
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job
+from diloco_jax.launch.cloud import options as cloud_options
 from diloco_jax.launch.cloud import slices
 from diloco_jax.planner import sizing
 from tests.data import object_store
@@ -63,7 +64,7 @@ def test_variables_reach_every_machine_and_nothing_else(
 
 def test_a_value_in_the_flag_is_refused_unseen(capsys):
   with pytest.raises(SystemExit, match='2'):
-    tpu_vm.parse(
+    cloud_options.parse(
       ['--config=tiny', '--project=p', '--zone=a', '--env=A=hunter2']
     )
   assert 'hunter2' not in capsys.readouterr().err
@@ -96,7 +97,8 @@ def test_an_outage_of_the_api_deletes_nothing(cloud, capsys):
   cloud.until(lambda: cloud.count('instances list') > before + 5)
   with pytest.raises(UserError, match='503'):
     tpu_vm.cleanup.delete_run(
-      tpu_vm.parse(['--project=p', '--zone=a', '--delete=all']), cloud._shell
+      cloud_options.parse(['--project=p', '--zone=a', '--delete=all']),
+      cloud._shell,
     )
   (cloud.root / 'outage').unlink()
   base.let_checks_pass(cloud, 2)
@@ -229,7 +231,7 @@ def test_a_hung_island_is_restarted_and_given_up_with_an_explicit_limit(
 
 def planned(*settings):
   words = '--config=tiny', '--project=p', '--zone=a', base.FITS
-  options = tpu_vm.parse([*words, *(f'--config.{x}' for x in settings)])
+  options = cloud_options.parse([*words, *(f'--config.{x}' for x in settings)])
   return job.make(options, measure=True)
 
 
@@ -241,7 +243,7 @@ def test_only_a_type_that_the_api_lacks_is_refused(name, count):
     '--zone=a',
     f'--accelerator_type={name}',
   )
-  problems = job.make(tpu_vm.parse(words)).problems
+  problems = job.make(cloud_options.parse(words)).problems
   assert ['Compute Engine' in x.fix for x in problems] == [True] * count
 
 

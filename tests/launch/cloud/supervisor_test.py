@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from diloco_jax.launch import tpu_vm
 from diloco_jax.launch.cloud import failures
 from diloco_jax.launch.cloud import gcloud
+from diloco_jax.launch.cloud import services
 from diloco_jax.telemetry import metrics
 from tests.launch.cloud import gcloud_stand_in
 from tests.launch.cloud import harness
@@ -114,7 +114,7 @@ def test_slices_are_created_at_once_and_replaced_with_the_same_files(
   until_running(cloud, SYNCER, 'evaluator')
   assert odd in cloud.read(SYNCER, 'syncer.arguments').splitlines()
   (cloud.root / 'newest').write_text('jax==2\n')
-  (cloud.clone / 'dist' / tpu_vm.WHEEL).write_text('')
+  (cloud.clone / 'dist' / services.WHEEL).write_text('')
   cloud.put(NODE, 'b', 'diloco-1', state='UNKNOWN')
   cloud.until(lambda: cloud.count('tpu-vm delete diloco-1'))
   until_running(cloud, 'diloco-1', worker=1)

@@ -78,7 +78,7 @@ def test_an_effective_h_above_the_period(
 def test_a_merge_below_the_quorum(capsys, crashes):
   run = settings.Settings(
     islands=3, sizes=(4,), fingerprint='f', config_hash='c', period=4,
-    overlap=1, steps=60, quorum=3, elastic=True,
+    overlap=1, steps=60, quorum=3,
   )  # fmt: skip
   crash = plan.Fault(10.0, plan.CRASH_ISLAND, 0, how='never')
   world = World(Scenario(0, run, faults=(crash,) * crashes))

@@ -15,6 +15,7 @@ from diloco_jax.config import unused
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import unused_settings
 from experiments import in_process
+from tests.migrations import earlier
 
 
 def resolved(settings):
@@ -114,5 +115,7 @@ def test_settings_that_a_task_object_does_not_have(capsys):
 
 
 def test_the_reader_of_an_earlier_run_acts_on_a_task_object(capsys):
-  unused_settings.warn(resolved({'data.reader': 3}), Lazy(resolved({})))
+  unused_settings.warn(
+    earlier.loaded(resolved({}), 8, {'data.reader': 3}), Lazy(resolved({}))
+  )
   assert not capsys.readouterr().err

@@ -36,6 +36,7 @@ from diloco_jax.runtimes.roles import main as role
 from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry.display.preparation import Bar
 from tests.compatibility import archives
+from tests.migrations import earlier
 
 RELEASED = archives.shared('v0_1_0')
 
@@ -141,7 +142,8 @@ def test_a_released_run_keeps_its_reader_in_a_task_object():
 
 def test_a_task_object_keeps_the_third_reader():
   task = assembly.make_task(resolved())
-  assert user_objects.with_reader_of(resolved(reader=3), task).data.reader == 3
+  stored = earlier.loaded(resolved(), 8, {'data.reader': 3})
+  assert user_objects.with_reader_of(stored, task).data.reader == 3
 
 
 def test_plan_and_syncer_read_no_data():

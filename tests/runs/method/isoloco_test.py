@@ -3,15 +3,12 @@
 import dataclasses
 import importlib
 
-import jax
-import numpy as np
 import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.config.builtin import isoloco
+from diloco_jax.config.builtin import isotropic_merge
 from diloco_jax.config.builtin import lm_1b
-from diloco_jax.errors import UserError
 from diloco_jax.planner import estimate
 from diloco_jax.planner import keeping_up
 from diloco_jax.planner import sizing
@@ -22,7 +19,7 @@ pytestmark = pytest.mark.integration
 
 
 def small():
-  config = isoloco.get_config()
+  config = isotropic_merge.get_config()
   config.islands, config.steps = 2, 48
   config.model.width, config.model.depth, config.data.sequence = 16, 1, 16
   config.sync.period, config.sync.fragments = 8, 4
@@ -42,25 +39,15 @@ def test_islands_learn(runtime, shards):
   assert result.summary['eval_loss'] < 4.0  # It starts at 5.5.
 
 
-def test_a_split_matrix_is_refused_in_an_older_run():
-  config = small()
-  config.sync.tensors = 'legacy'
-  shapes = {'w': jax.ShapeDtypeStruct((2048, 1024), np.float32)}
-  with pytest.raises(UserError, match=r'isotropic.*split the matrix w'):
-    assembly.layout(config_lib.resolve(config), shapes)
-
-
-@pytest.mark.parametrize(('tensors', 'factor'), [('legacy', 10), ('auto', 5)])
-def test_the_plan_counts_the_merge(tensors, factor):
+def test_the_plan_counts_the_merge():
   config, loads = lm_1b.get_config(), {}
   config.model.depth, config.sync.fragments = 2, 1
-  config.sync.tensors = tensors
   for rule in 'mean', 'isotropic':
     config.sync.merge = rule
     run = config_lib.resolve(config)
     plan = estimate.slice_plan(run, assembly.make_task(run), 16)
     loads[rule] = keeping_up.load(dataclasses.replace(plan, step_s=1.0)).merging
-  assert loads['isotropic'] > factor * loads['mean']
+  assert loads['isotropic'] > 5 * loads['mean']
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.config.builtin import sparseloco
+from diloco_jax.config.builtin import topk_messages
 from diloco_jax.island.exchange import codec_memory
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.runs import assembly
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 
 
 def test_islands_learn_with_a_fraction_of_the_traffic():
-  config = sparseloco.get_config()
+  config = topk_messages.get_config()
   config.islands, config.steps = 2, 96
   config.model.width, config.model.depth, config.data.sequence = 16, 1, 16
   config.sync.period, config.sync.fragments = 4, 2

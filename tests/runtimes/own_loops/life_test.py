@@ -161,7 +161,7 @@ def test_a_refused_model_leaves_the_syncer_waiting_even_after_a_restart(
   with contextlib.closing(
     client.open_endpoint(address, token, TransportOptions())
   ) as endpoint:
-    ask = attachments.Sender(endpoint, is_supported=True).ask
+    ask = attachments.Sender(endpoint).ask
     huge = structure.to_json(jax.ShapeDtypeStruct((10**7, 10**6), 'f'))
     assert 'GiB of memory on the syncer' in ask(0, attachments.TENSORS, huge)
     assert 'no valid list' in ask(0, attachments.TENSORS, '[[]]')

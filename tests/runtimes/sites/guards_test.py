@@ -16,6 +16,7 @@ from diloco_jax.data import samples
 from diloco_jax.protocol import weights
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.protocol.syncer.guard import references
 from tests.conformance import tasks
 from tests.conformance.trial import Absence
 from tests.conformance.trial import configured
@@ -107,16 +108,18 @@ def test_healthy_islands_keep_their_weight(name, islands):
   assert shares == pytest.approx([1 / islands] * islands, abs=0.02)
 
 
-@pytest.mark.parametrize(('revision', 'is_limited'), [(4, True), (5, False)])
+@pytest.mark.parametrize('is_limited', [True, False])
 def test_a_site_with_harder_data_may_miss_the_warm_up(
-  revision, is_limited, tmp_path
+  is_limited, tmp_path, monkeypatch
 ):
+  if is_limited:  # Its reference then stays as small as it was.
+    monkeypatch.setattr(references, 'age', lambda *_: None)
   task = Regression(
     optax.sgd(optax.linear_schedule(0, 2e-3, 160)),
     scale=lambda lane, _: 1 if lane == 1 else 0.1,
   )
   (tmp_path / 'plan.py').write_text(Absence(30, 230).plan())
-  settings = {'sync.revision': revision, 'chaos': str(tmp_path / 'plan.py')}
+  settings = {'chaos': str(tmp_path / 'plan.py')}
   result, _, _ = _run(task, **settings)
   assert any('lowered' in x for x in result.tape) == is_limited
 
@@ -142,10 +145,13 @@ def _is_limited(result):
 
 
 @pytest.mark.parametrize('low', [0.1, 0.001])
-@pytest.mark.parametrize(('revision', 'is_limited'), [(4, True), (5, False)])
+@pytest.mark.parametrize('is_limited', [True, False])
 def test_a_restarted_syncer_knows_the_earlier_norms(
-  revision, is_limited, low, tmp_path
+  is_limited, low, tmp_path, monkeypatch
 ):
+  if is_limited:
+    monkeypatch.setattr(references, 'log', lambda _, rnd, __: rnd)
+
   def scale(lane, step):
     """Island 1 reaches a warm restart ten steps before its peer."""
     return low if 30 < step < 170 - 10 * lane else 1.0
@@ -153,16 +159,18 @@ def test_a_restarted_syncer_knows_the_earlier_norms(
   result, _, _ = _run(
     Regression(optax.sgd(0.005), 1.0, scale),
     **_faults(tmp_path, _crash(50.0), _crash(80.0)),
-    **{'sync.revision': revision},
   )
   assert sum(x['kind'] == 'recovered' for x in result.tape) == 2
   assert _is_limited(result) == is_limited
 
 
-@pytest.mark.parametrize(('revision', 'is_limited'), [(4, True), (5, False)])
+@pytest.mark.parametrize('is_limited', [True, False])
 def test_late_islands_get_the_reference_of_their_data(
-  revision, is_limited, tmp_path
+  is_limited, tmp_path, monkeypatch
 ):
+  if is_limited:
+    monkeypatch.setattr(references, 'inherit_peaks', lambda *_: None)
+
   class Shared(tasks.Bursts):
     """The late islands miss the first burst, and island 1 has the second."""
 
@@ -182,7 +190,7 @@ def test_late_islands_get_the_reference_of_their_data(
   late = [(0.0, plan.JOIN_LATE, k, 20.0) for k in (0, 2)]
   config = configured(
     _faults(tmp_path, *late)
-    | {'islands': 3, 'steps': 80, 'sync.revision': revision}
+    | {'islands': 3, 'steps': 80}
     | {'sync.limits.start_timeout_s': 2.0}
   )
   with contextlib.chdir(tmp_path):
@@ -274,7 +282,7 @@ def test_without_guards_every_update_has_the_plain_weight():
 
 def test_weights_are_continuous_in_the_length():
   lengths = np.geomspace(0.1, 10, 1000)
-  found, _ = weights.by_length(lengths, lengths, averages=True, continuous=True)
+  found, _ = weights.by_length(lengths, lengths, averages=True)
   assert np.abs(np.diff(np.log(found))).max() < 0.02
   assert (found[0], found[-1]) == pytest.approx((0.1**0.5, 0.1))
 

@@ -27,6 +27,7 @@ from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runtimes.roles import process
 from experiments import in_process
 from tests import releases
+from tests.migrations import earlier
 from tests.runtimes.sites import counting
 
 PERIOD, BATCH_MAX, ISLANDS_MAX = 4, 4, 4
@@ -300,12 +301,11 @@ def test_nearly_identical_copies_have_different_orders(tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-  'settings', [{'sync.block': True}, {'sync.revision': 2}]
-)
-def test_epochs_that_become_steps_hold_after_resumes(tmp_path, settings):
+def test_epochs_that_become_steps_hold_after_resumes(tmp_path):
   config = counting.config(tmp_path)
-  config.update_from_flattened_dict({'launch.step_floor_ms': 20.0, **settings})
+  config.update_from_flattened_dict(
+    {'launch.step_floor_ms': 20.0, 'sync.block': True}
+  )
   config.data.path = counting.write(tmp_path, 0, 192)
   for epochs, batch in (0.25, 2), (0.5, 4), (1.0, 2):
     config.data.epochs, config.data.batch = epochs, batch
@@ -314,19 +314,18 @@ def test_epochs_that_become_steps_hold_after_resumes(tmp_path, settings):
 
 
 @pytest.mark.integration
-def test_a_resumed_run_of_revision_2_gets_the_new_guards(tmp_path, capsys):
-  config = _two_sites(
-    tmp_path, **{'data.epochs': 0.0, 'steps': 8, 'sync.revision': 2}
-  )
-  _virtual(config, tmp_path / 'run')
-  config.steps, config.sync.revision = 16, None
+def test_a_run_with_undivided_data_keeps_its_positions(tmp_path, capsys):
+  config = _two_sites(tmp_path, **{'data.epochs': 0.0, 'steps': 8})
+  run = earlier.loaded(config_lib.resolve(config), 2)
+  in_process.run_in_virtual_time(counting.make(run), run, tmp_path / 'run')
+  config.steps = 16
   kinds = [
     x['kind']
     for x in diloco_jax.run(
       counting.make, config, 'threads', tmp_path / 'run'
     ).tape
   ]
-  assert (kinds.count('guards_upgraded'), kinds.count('data_divided')) == (1, 0)
+  assert 'data_divided' not in kinds
   assert 'island 1 skips some of its rows' in capsys.readouterr().err
   assert main.main(['', 'replay', f'--workdir={tmp_path / "run"}']) == 0
 

@@ -6,8 +6,9 @@ import pathlib
 
 from absl.testing import absltest
 
-from diloco_jax.data import corpus_v1
+from diloco_jax.data import corpus
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import whole_corpus
 
 
 class CorpusTest(absltest.TestCase):
@@ -17,7 +18,7 @@ class CorpusTest(absltest.TestCase):
 
   def problem(self, path):
     with self.assertRaises(UserError) as caught:
-      corpus_v1.load(str(path))
+      whole_corpus.load(str(path))
     (problem,) = caught.exception.problems
     self.assertIn(str(path), problem.where)
     return str(problem)
@@ -28,7 +29,7 @@ class CorpusTest(absltest.TestCase):
       file = self.folder / name
       file.parent.mkdir(exist_ok=True)
       file.write_text(f'<{name}>\n')
-    loaded = corpus_v1.load(str(self.folder))
+    loaded = whole_corpus.load(str(self.folder))
     self.assertEqual(loaded.documents, 120)
 
     def held_out(name):
@@ -41,17 +42,17 @@ class CorpusTest(absltest.TestCase):
       self.assertEqual(split.tobytes().decode().split(), inside)
     # More files move no other file to the other side.
     (self.folder / 'aaa_more.txt').write_text('<more>\n')
-    corpus_v1.load.cache_clear()
-    again = corpus_v1.load(str(self.folder))
+    whole_corpus.load.cache_clear()
+    again = whole_corpus.load(str(self.folder))
     self.assertEqual(again.test.tobytes(), loaded.test.tobytes())
     self.assertNotEqual(again.sha256, loaded.sha256)
 
   def test_the_hash_is_that_of_the_bytes(self):
     file = self.folder / 'a.txt'
     file.write_bytes(b'some text, ' * 100)
-    first = corpus_v1.load(str(file))
-    corpus_v1.load.cache_clear()
-    second = corpus_v1.load(str(file))
+    first = whole_corpus.load(str(file))
+    whole_corpus.load.cache_clear()
+    second = whole_corpus.load(str(file))
     self.assertEqual(first.sha256, second.sha256)
     together = first.train.tobytes() + first.test.tobytes()
     self.assertEqual(first.sha256, hashlib.sha256(together).hexdigest())
@@ -61,7 +62,7 @@ class CorpusTest(absltest.TestCase):
     file = self.folder / 'a.txt'
     text = ''.join(f'{i:05d}\n' for i in range(5000))
     file.write_text(text)
-    loaded = corpus_v1.load(str(file))
+    loaded = whole_corpus.load(str(file))
     self.assertEqual(loaded.train.tobytes().decode(), text[:28800])
     self.assertEqual(loaded.test.tobytes().decode(), text[28800:])
 
@@ -71,12 +72,12 @@ class CorpusTest(absltest.TestCase):
       name = next(
         n
         for n in (f'doc{i}.txt' for i in range(1000))
-        if corpus_v1.is_held_out(n) == held_out
+        if corpus.is_held_out(n) == held_out
       )
       folder = self.folder / str(held_out)
       folder.mkdir()
       (folder / name).write_text('x' * 1000)
-      loaded = corpus_v1.load(str(folder))
+      loaded = whole_corpus.load(str(folder))
       self.assertEqual((loaded.train.size, loaded.test.size), (960, 40))
 
   def test_jsonl(self):
@@ -85,7 +86,7 @@ class CorpusTest(absltest.TestCase):
     texts = [f'text {i} ü \u2028 more' for i in range(200)]
     lines = [json.dumps({'text': t}, ensure_ascii=False) for t in texts]
     file.write_text('\n'.join(lines) + '\n\n', encoding='utf-8')
-    loaded = corpus_v1.load(str(file))
+    loaded = whole_corpus.load(str(file))
     self.assertEqual(loaded.documents, 200)
     both = (loaded.train.tobytes() + loaded.test.tobytes()).decode()
     for text in texts:
@@ -97,7 +98,7 @@ class CorpusTest(absltest.TestCase):
       file = self.folder / hidden
       file.parent.mkdir()
       file.write_bytes(b'\xff\xfe')
-    self.assertEqual(corpus_v1.load(str(self.folder)).documents, 1)
+    self.assertEqual(whole_corpus.load(str(self.folder)).documents, 1)
 
   def test_mistakes_are_told(self):
     missing = self.folder / 'missing.txt'
@@ -118,7 +119,7 @@ class CorpusTest(absltest.TestCase):
       (self.folder / name).write_bytes(b'\xff')
     (self.folder / 'c.jsonl').write_text('{}\n{"text": "fine"}\n3')
     with self.assertRaises(UserError) as caught:
-      corpus_v1.load(str(self.folder))
+      whole_corpus.load(str(self.folder))
     found = [
       (pathlib.Path(p.where).name, p.got) for p in caught.exception.problems
     ]
@@ -133,8 +134,8 @@ class CorpusTest(absltest.TestCase):
     file = self.folder / 'a.jsonl'
     file.write_text('{}\n' * 1000)
     with self.assertRaises(UserError) as caught:
-      corpus_v1.load(str(file))
-    self.assertLen(caught.exception.problems, corpus_v1.PROBLEMS_MAX)
+      whole_corpus.load(str(file))
+    self.assertLen(caught.exception.problems, whole_corpus.PROBLEMS_MAX)
 
   def test_wrong_jsonl_names_the_line(self):
     good = '{"text": "fine"}'
@@ -146,9 +147,9 @@ class CorpusTest(absltest.TestCase):
       self.assertIn('line 3', self.problem(file))
 
   def test_the_default_is_real_text_on_every_machine(self):
-    corpus_v1.load.cache_clear()
+    corpus.default.cache_clear()
     with self.assertLogs(level='INFO') as logged:
-      loaded = corpus_v1.load()
+      loaded = corpus.default()
     self.assertIn(loaded.sha256, logged.output[0])
     self.assertGreater(loaded.train.size, 5_000_000)
     self.assertGreater(loaded.test.size, 100_000)

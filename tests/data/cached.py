@@ -1,0 +1,12 @@
+"""Reads a whole corpus through the token cache."""
+
+import types
+
+from diloco_jax.data import token_cache
+from diloco_jax.data.options import DataOptions
+
+
+def load(path, tokenizer=''):
+  made = token_cache.prepare(DataOptions(path=path, tokenizer=tokenizer))
+  train, test = (token_cache.read_split(made, x) for x in ('train', 'test'))
+  return types.SimpleNamespace(train=train, test=test, documents=made.documents)
