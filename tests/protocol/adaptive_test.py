@@ -112,7 +112,10 @@ class PeriodTest(parameterized.TestCase):
     run = Run(scenario(12, BUSY, world=world)).finish()
     self.assertBetween(run.period, 20, 27)
     self.assertBetween(run.steps / 96, 1.0, 1.15)
-    self.assertGreaterEqual(run.contributions(away), 1.9)
+    self.assertGreater(run.contributions(away), fixed.contributions(away))
+    # With rule 16, no round waits for an island while noise makes it seem slow.
+    waiting = Run(scenario(12, BUSY, world=world, adopt='overwrite')).finish()
+    self.assertGreaterEqual(waiting.contributions(away), 1.9)
 
   def test_a_latency_of_several_steps(self):
     world = {'network': NetworkSettings(latency_s=4.0)}
@@ -137,8 +140,10 @@ class PeriodTest(parameterized.TestCase):
 class GraceTest(absltest.TestCase):
   def test_gamma_decides_whether_a_slow_island_is_waited_for(self):
     compute = ComputeSettings(speeds=(1.0, 1.0, 0.2))
+    # Rule 16 would let no round wait for that island, if it rebased.
+    shared = {'islands': 3, 'adopt': 'overwrite'}
     none, usual = (
-      Run(scenario(12, compute, islands=3, grace_gamma=x)).finish()
+      Run(scenario(12, compute, grace_gamma=x, **shared)).finish()
       for x in (0.0, 0.8)
     )
     self.assertLess(none.contributions(), 2.7)
@@ -161,8 +166,10 @@ class BudgetTest(parameterized.TestCase):
       syncer.initial(settings, incarnation=99, memory=memory), 0.0
     )
     most = settings.budget + (over or settings.lanes + 1)
-    self.assertBetween(state.steps_made, settings.budget, most)
-    self.assertEqual(state.steps_made, run.world.syncer.state.steps_made)
+    self.assertBetween(state.steps.steps_made, settings.budget, most)
+    self.assertEqual(
+      state.steps.steps_made, run.world.syncer.state.steps.steps_made
+    )
     self.assertEqual(state.global_step, settings.steps)
 
   def test_every_step_is_in_every_fragment(self):
@@ -186,13 +193,17 @@ class BudgetTest(parameterized.TestCase):
     self.assertBudgetIsMerged(run)
 
   def test_an_extra_island_shares_the_budget(self):
-    run = Run(scenario(islands_max=3)).until(lambda state: state.started)
+    run = Run(scenario(islands_max=3)).until(
+      lambda state: state.first_start.started
+    )
     run.world.launch(2)
     self.assertBudgetIsMerged(run.finish())
     self.assertLess(run.world.islands[0].step, 36)
 
   def test_steps_lost_during_the_drain_are_made_up(self):
-    run = Run(scenario(12, BUSY)).until(lambda state: state.steps_made >= 95)
+    run = Run(scenario(12, BUSY)).until(
+      lambda state: state.steps.steps_made >= 95
+    )
     run.world.islands[1].pause(1e6)
     self.assertBudgetIsMerged(run.finish())
     self.assertLen(run.lines('reopened'), 1)
@@ -204,7 +215,7 @@ class BudgetTest(parameterized.TestCase):
     run.world.crash_syncer()
     # Without a syncer, each island may do all that it knows to be left.
     self.assertBudgetIsMerged(run.finish(), over=12)
-    self.assertEqual(run.steps, run.world.syncer.state.steps_made)
+    self.assertEqual(run.steps, run.world.syncer.state.steps.steps_made)
 
   def test_a_single_island_stops_exactly(self):
     world = {'network': NetworkSettings(latency_s=3.0)}
@@ -248,7 +259,7 @@ class BudgetTest(parameterized.TestCase):
   def test_the_wait_ends_if_the_syncer_never_returns(self):
     run = Run(scenario(12, BUSY, limits=Limits(alone_s=30.0)))
     run.until(lambda state: state.phase == s.DRAINING)
-    run.until(lambda state: state.islands[0].state == m.WAITING)
+    run.until(lambda state: state.islands[0].report.state == m.WAITING)
     run.world.striker.outage_s = lambda: 1e6
     run.world.crash_syncer()
     run.world.run(run.now + 60)
@@ -269,7 +280,7 @@ class CheckpointShareTest(parameterized.TestCase):
 
 
 class SwarmTest(absltest.TestCase):
-  def test_old_and_new_settings_are_drawn(self):
+  def test_fixed_and_adaptive_settings_are_drawn(self):
     drawn = [swarm.draw(seed) for seed in range(60)]
     free = [x for x in drawn if x.settings.mode == 'free']
     for name in ('adaptive_overlap', 'adaptive_grace', 'stops_by_steps'):

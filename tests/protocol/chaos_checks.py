@@ -9,8 +9,8 @@ def where_it_stands(world):
   """A line on a run that did not end."""
   state = world.syncer
   islands = [
-    f'{x.id}.{x.incarnation} {x.status} {x.state} slot {x.slot}'
-    f' captured {x.captured_slot} step {x.step}'
+    f'{x.id}.{x.incarnation} {x.status} {x.report.state} slot {x.report.slot}'
+    f' captured {x.report.captured_slot} step {x.report.step}'
     for _, x in sorted(state.islands.items())
   ]
   rounds = [
@@ -20,8 +20,8 @@ def where_it_stands(world):
   ]
   return (
     f'stuck in {state.phase} at global step {state.global_step} of'
-    f' {state.settings.steps}, next slot {state.next_slot}, retries'
-    f' {state.retries}; islands {islands}; rounds {rounds}'
+    f' {state.settings.steps}, next slot {state.slots.next_slot}, retries'
+    f' {state.slots.retries}; islands {islands}; rounds {rounds}'
   )
 
 
@@ -29,7 +29,7 @@ def check_end(world):
   """Liveness, books and memory of a whole run."""
   state, settings = world.syncer, world.settings
   assert world.finished, where_it_stands(world)
-  if state.end_reason == 'steps' and settings.mode == 'free':
+  if state.ending.end_reason == 'steps' and settings.mode == 'free':
     assert state.global_step >= settings.steps
   check_memory(world)
   check_books(world)
@@ -52,11 +52,13 @@ def check_memory(world):
 def check_books(world):
   """The syncer's totals are those of its tape."""
   state, theta = world.syncer, world.theta
-  assert state.merged_token_params == sum(theta.merged.values())
+  assert state.totals.merged_token_params == sum(theta.merged.values())
   everyone = [*state.past, *state.islands.values()]
   for island in everyone:
     got = theta.merged[island.id, island.incarnation]
-    assert island.merged == got, f'{island.id}.{island.incarnation}: {got}'
+    assert island.totals.merged == got, (
+      f'{island.id}.{island.incarnation}: {got}'
+    )
   totals = [f for _, kind, f in world.notes if kind == 'island_total']
   assert len(totals) == len(everyone)
   for total in totals:

@@ -7,6 +7,7 @@ rules count it alike.
 """
 
 from collections import defaultdict
+import math
 
 
 def tokens_of(step):
@@ -25,8 +26,8 @@ class Theta:
     self.merged = defaultdict(int)  # (island, inc) -> token_params
     self.lines = 0
 
-  def add(self, line, deltas):
-    """A tape line and the payloads that its merge was made of."""
+  def add(self, line, deltas, usual_steps=0):
+    """Adds a merge. `usual_steps` is given if rule 16 discounts long inputs."""
     p = line['fragment']
     parent, version = tuple(line['parent']), tuple(line['version'])
     assert parent == self.versions[p], f'parent {parent} of {version}'
@@ -41,7 +42,10 @@ class Theta:
       assert delta == (island, incarnation, p, number), f'{delta} {entry}'
       assert c_steps == len(steps) > 0, f'{entry}: {sorted(steps)}'
       assert c_tokens == sum(map(tokens_of, steps)), f'{entry}'
-      assert weight == c_tokens**2 / c_steps, f'{entry}'
+      length = c_steps / usual_steps if usual_steps else 1
+      discount = max(1, min(length**2, (length / 1.5) ** 4))
+      expected = c_tokens**2 / c_steps / discount
+      assert math.isclose(weight, expected, rel_tol=1e-12), f'{entry}'
       for step in sorted(steps):
         key = (island, incarnation, step)
         assert key not in self.entered[p], (

@@ -68,7 +68,7 @@ class TraceTest(absltest.TestCase):
     worlds = [world_of(seed) for seed in range(10)]
     reasons = set()
     for world in worlds:
-      reasons |= set(world.syncer.closes)
+      reasons |= set(world.syncer.counts.closes)
     self.assertContainsSubset(
       {s.ALL_IN, s.GRACE_OVER, s.QUORUM_TIMEOUT}, reasons
     )

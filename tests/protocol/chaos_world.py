@@ -242,7 +242,8 @@ class ChaosWorld:
       line = dict(action.fields)
       number, deltas = self.merging
       assert line['round'] == number
-      self.theta.add(line, deltas)
+      usual_steps = self.syncer.rounds[number].usual_steps
+      self.theta.add(line, deltas, usual_steps if self.settings.pools else 0)
     self.kernel.after(
       self.draw('tape', 0.05),
       lambda: self.feed(a.TapeWritten(self.kernel.now, action.key)),

@@ -9,7 +9,6 @@ import pytest
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import weights
-from diloco_jax.protocol.settings import POOLING
 from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.network import LinkSpeed
 from diloco_jax.simulation.engine.network import NetworkSettings
@@ -33,8 +32,6 @@ class Pool(adaptive_test.Run):
     settings = {
       'islands': len(speeds),
       'steps': round(SECONDS * statistics.fmean(speeds)),
-      'revision': POOLING,
-      'adaptive_timeouts': True,
     }
     super().__init__(
       adaptive_test.scenario(
@@ -128,9 +125,8 @@ def test_an_island_that_is_left_out_is_named():
   assert any('is left out' in x for x in pool.rows[2]['warnings'])
 
 
-@pytest.mark.parametrize('older', [{'revision': 1}, {'adopt': 'overwrite'}])
-def test_other_runs_keep_their_behavior_and_get_a_warning(older):
-  pool = Pool((1, 1, 1), (0.3, 0), **older)
+def test_without_rebasing_a_slow_island_is_left_out_with_a_warning():
+  pool = Pool((1, 1, 1), (0.3, 0), adopt='overwrite')
   assert pool.rows[2]['merge_share'] < 0.05 and not pool.progress
   assert 'island 2 trains but is left out' in pool.rows[2]['warnings'][0]
 

@@ -192,7 +192,7 @@ class StuckTest(absltest.TestCase):
       inspected 1.1 r0
       merged r0
       taped r0
-      report 0.1 step=8 captured=0 versions=v1,v0 state=waiting slot=-1
+      report 0.1 step=8 captured=0 versions=v1,v0 state=waiting at_end=yes
       report 1.1 step=8 captured=1 versions=v1,v0 state=waiting slot=1
       """
     )

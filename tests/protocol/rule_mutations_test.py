@@ -1,4 +1,4 @@
-"""Breaking a rule of revision 3 or later must fail the test that covers it.
+"""Breaking a rule for guards, data sets or links must fail the test that covers it.
 
 The randomized simulator cannot judge these rules, because they depend on real
 norms, data sets or links. Each named test also runs without a mutation.
@@ -108,7 +108,7 @@ MUTATIONS = {
   ),
   'only one difference is kept': (
     (payload_sizes, 'history_length', always(1)),
-    links.test_an_island_catches_up_from_revision_4,
+    links.test_an_island_catches_up,
     {'fault': links.REPLACED},
   ),
   'a buffered broadcast is resent': (
@@ -137,9 +137,9 @@ MUTATIONS = {
     {'fault': links.REPLACED, 'headroom': 2, 'entry': messages.PARAMETERS_ONLY},
   ),
   'the peaks of absent islands are inflated': (
-    # Norms do grow by 1.3 per merge. Revision 5 counted that for each island.
+    # Norms do grow by 1.3 per merge. This counts that for each other island.
     (references, 'typical_growth', always(1.3**5)),
-    simulated.test_later_revisions_reject_it,
+    simulated.test_an_outlier_is_rejected,
     {'mode': settings.EACH, 'faults': (simulated.LOST_ISLAND,)},
   ),
   'the peaks of absent islands keep growing after the warm-up': (
@@ -149,7 +149,7 @@ MUTATIONS = {
   ),
   'the first updates after a restart are trusted': (
     (outliers, '_has_only_restored_norms', always(False)),
-    simulated.test_later_revisions_reject_it,
+    simulated.test_an_outlier_is_rejected,
     {'mode': settings.EACH, 'faults': (simulated.RESTART,)},
   ),
 }

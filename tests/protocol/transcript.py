@@ -173,6 +173,7 @@ SHOWN = {
   m.Refusal: ('reason', 'detail'),
   m.Welcome: ('entry', 'versions', 'seed_wanted'),
   m.Start: ('global_step', 'rewarm_steps', 'next_slot', 'stop_step', 'samples'),
+  m.Pace: ('step', 'progress'),
   m.Pull: ('slot', 'drain'),
   m.Broadcast: ('version', 'round', 'slot', 'named', 'digest'),
   m.Refused: ('reason',),

@@ -215,7 +215,7 @@ class SyncerPlayer(Player):
   def report(
     self, name, *, step=None, versions=None, state='training', slot=-1,
     captured=-1, step_s=1.0, seq=None, peer=None, inner='', healthy='yes',
-    taken='0@0',
+    taken='0@0', at_end='',
   ):  # fmt: skip
     """What is not said is as in the last report."""
     island, incarnation = t.who(name)
@@ -239,6 +239,7 @@ class SyncerPlayer(Player):
         state=state,
         slot=int(slot),
         captured_slot=int(captured),
+        at_end=bool(at_end),
         has_inner_state=bool(inner) or int(last['step']) > 0,
         healthy=healthy == 'yes',
         taken=m.Taken(*map(int, taken.split('@'))),
@@ -339,12 +340,12 @@ class SyncerPlayer(Player):
     state = self.state
     self.output.append(
       f'{state.phase} at global step {state.global_step}, next slot'
-      f' {state.next_slot}, retries {t.word(state.retries)}'
+      f' {state.slots.next_slot}, retries {t.word(state.slots.retries)}'
     )
     for key, x in sorted(state.islands.items()):
       self.output.append(
-        f'island {key}.{x.incarnation} {x.status} credits {x.credits}'
-        f' merged {x.merged} offences {x.offences}'
+        f'island {key}.{x.incarnation} {x.status} credits {x.pace.credits}'
+        f' merged {x.totals.merged} offences {x.trust.offences}'
       )
     for x in state.rounds.values():
       members = ' '.join(f'{y.island}:{y.status}' for y in x.members)

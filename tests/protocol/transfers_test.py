@@ -1,6 +1,8 @@
 """Slow transfers are waited for, and silent islands are not."""
 
+import contextlib
 import dataclasses
+from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
@@ -8,9 +10,12 @@ import pytest
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import transfers
 from diloco_jax.simulation.checks.suite import Checkers
 from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.engine.network import NetworkSettings
@@ -25,11 +30,11 @@ LIMITS = Limits(report_every_s=4.0, tick_s=1.0)
 class Run:
   """Three islands with steps of 4 s, and every safety check on."""
 
-  def __init__(self, adaptive, upload_ratio=0.125, **changes):
+  def __init__(self, upload_ratio=0.125, **changes):
     settings = Settings(
       islands=3, sizes=(SIZE,) * 4, fingerprint='f', config_hash='c', period=4,
       overlap=2, steps=1000, adaptive_overlap=True, adaptive_grace=True,
-      stop='steps', adaptive_timeouts=adaptive, limits=LIMITS,
+      stop='steps', limits=LIMITS,
     )  # fmt: skip
     settings = dataclasses.replace(settings, **changes)
     network = NetworkSettings(
@@ -63,17 +68,29 @@ def mute(host, kind):
   host.perform[a.Send] = lambda x: isinstance(x.message, kind) or send(x)
 
 
+def deadlines(follow_transfers):
+  """Returns a context in which the syncer may ignore the progress of transfers."""
+  if follow_transfers:
+    return contextlib.nullcontext()
+  return mock.patch.object(transfers, 'on_transferring')
+
+
+# Otherwise no donor is asked, because its state would take too long on these links.
+AWAITS_ANY_STATE = mock.patch.object(payload_sizes, 'STATE_PERIODS', 1000)
+
+
 class TransfersTest(parameterized.TestCase):
   @parameterized.parameters((False, {a.START}), (True, {a.ANCHOR}))
-  def test_recovery_waits_for_slow_anchors(self, adaptive, sources):
-    run = Run(adaptive, islands=1).until(lambda state: state.merges >= 12)
+  def test_recovery_waits_for_slow_anchors(self, follow, sources):
+    self.enter_context(deadlines(follow))
+    run = Run(islands=1).until(lambda state: state.merges >= 12)
     run.world.crash_syncer()
     run.until(lambda _: run.lines('recovered'))
     self.assertEqual(set(run.lines('recovered')[0]['sources']), sources)
 
   @parameterized.parameters('dead', 'frozen', 'mute')
   def test_recovery_gives_up_a_holder_after_a_lease(self, how):
-    run = Run(True).until(lambda state: state.merges >= 12)
+    run = Run().until(lambda state: state.merges >= 12)
     run.world.crash_syncer()
     host = run.world.islands[0]
     if how == 'mute':
@@ -95,22 +112,35 @@ class TransfersTest(parameterized.TestCase):
 
   @parameterized.parameters((False, 'parameters_only'), (True, 'peer_state'))
   @pytest.mark.integration
-  def test_a_slow_donor_is_kept(self, adaptive, entry):
-    run = Run(adaptive).until(lambda state: state.merges >= 12)
+  def test_a_slow_donor_is_kept(self, follow, entry):
+    self.enter_context(AWAITS_ANY_STATE)
+    self.enter_context(deadlines(follow))
+    run = Run().until(lambda state: state.merges >= 12)
     run.world.islands[1].die()
     run.world.launch(1)
     run.until(lambda _: len(run.lines('joined')) == 4)
     self.assertEqual(run.lines('joined')[-1]['entry'], entry)
 
-  def test_a_silent_donor_is_replaced_as_early_as_before(self):
+  def test_no_donor_is_asked_for_a_state_that_would_take_many_periods(self):
+    run = Run().until(lambda state: state.merges >= 12)
+    run.world.islands[1].die()
+    run.world.launch(1)
+    run.until(lambda _: len(run.lines('joined')) == 4)
+    self.assertEqual(run.lines('joined')[-1]['entry'], m.PARAMETERS_ONLY)
+    self.assertLen(run.lines('moments_skipped'), 1)
+    self.assertEmpty(run.lines('donor_asked'))
+
+  def test_a_silent_donor_gets_no_extension(self):
+    self.enter_context(AWAITS_ANY_STATE)
     waited_s = []
-    for adaptive in (False, True):
-      run = Run(adaptive).until(lambda state: state.merges >= 12)
-      for host in run.world.islands.values():
-        mute(host, m.Donation)
-      run.world.islands[1].die()
-      run.world.launch(1)
-      run.until(lambda _, run=run: len(run.lines('donor_asked')) == 2)
+    for follow in (False, True):
+      with deadlines(follow):
+        run = Run().until(lambda state: state.merges >= 12)
+        for host in run.world.islands.values():
+          mute(host, m.Donation)
+        run.world.islands[1].die()
+        run.world.launch(1)
+        run.until(lambda _, run=run: len(run.lines('donor_asked')) == 2)
       first, second = run.lines('donor_asked')
       waited_s.append(second['t_s'] - first['t_s'])
     self.assertLessEqual(waited_s[1], waited_s[0] + LIMITS.tick_s)
@@ -120,8 +150,9 @@ class TransfersTest(parameterized.TestCase):
   def test_final_merges_wait_for_slow_contributions(self, stop):
     # A contribution takes longer than `drain_timeout_s` and ten steps.
     slow = {'upload_ratio': 3.0, 'steps': 4, 'stop': stop}
-    self.assertLess(sum(Run(False, **slow).final_inputs()), 12)
-    run = Run(True, **slow)
+    with deadlines(follow_transfers=False), mock.patch.object(drain, 'extend'):
+      self.assertLess(sum(Run(**slow).final_inputs()), 12)
+    run = Run(**slow)
     run.final_inputs()
     closed = {x['reason'] for x in run.lines('round_closed')[-4:]}
     self.assertLessEqual(closed, {s.ALL_IN, s.EMPTY})
@@ -129,7 +160,7 @@ class TransfersTest(parameterized.TestCase):
       self.assertLen(piece.included, 3)
 
   def test_a_transfer_that_always_breaks_off_is_given_up(self):
-    run = Run(True).until(lambda state: state.merges >= 12)
+    run = Run().until(lambda state: state.merges >= 12)
     run.world.crash_syncer()
     network = run.world.network
 
@@ -143,13 +174,13 @@ class TransfersTest(parameterized.TestCase):
     self.assertEqual(set(run.lines('recovered')[0]['sources']), {a.ANCHOR})
 
   def test_resends_to_a_stuck_island_do_not_hold_up_the_end(self):
-    run = Run(True, steps=24, limits=Limits(resend_steps=1.0))
+    run = Run(steps=24, limits=Limits(resend_steps=1.0))
     run.until(lambda state: state.global_step >= 21)
     run.world.islands[1].perform[a.Stage] = lambda _: None
     self.assertContainsSubset(run.final_inputs(), {2, 3})
 
   def test_a_silent_island_delays_the_final_merges_once(self):
-    run = Run(True, steps=12).until(lambda state: state.phase == s.DRAINING)
+    run = Run(steps=12).until(lambda state: state.phase == s.DRAINING)
     mute(run.world.islands[1], (m.Contribution, m.Declined))
     run.until(lambda state: state.phase == s.FINISHED)
     took_s = run.now - run.lines('draining')[0]['t_s']

@@ -7,6 +7,7 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.simulation import observer
@@ -34,7 +35,7 @@ PARTITIONED = plan.Fault(120.0, plan.PARTITION, 1, lasts=3.0 * PERIOD)
 def scenario(
   *faults, headroom=1.26, ratio=INT4, fragments=6, limits=(), **settings
 ):
-  defaults = dict(islands=3, revision=settings_lib.REVISION)
+  defaults = dict(islands=3)
   return Scenario(
     seed=0,
     settings=settings_lib.Settings(
@@ -46,7 +47,6 @@ def scenario(
       steps=10_000,
       adaptive_overlap=True,
       adaptive_grace=True,
-      adaptive_timeouts=True,
       reconnect_s=1.0,
       limits=settings_lib.Limits(
         checkpoint_every_s=20.0, tick_s=1.0, **dict(limits)
@@ -96,13 +96,17 @@ def share(world, island, since):
 
 
 @pytest.mark.parametrize('fault', [REPLACED, RESTARTED, PARTITIONED])
-def test_an_island_catches_up_from_revision_4(fault):
-  with pytest.raises(observer.CheckFailure, match='still behind'):
-    run(scenario(fault, revision=3))
+def test_an_island_catches_up(fault):
   world = run(scenario(fault))
   assert share(world, 1, since=400) == 1
   assert share(world, 0, since=0) == 1
   assert not lines(world, 'island_warning')
+
+
+def test_an_island_that_never_catches_up_is_found(monkeypatch):
+  monkeypatch.setattr(payload_sizes, 'history_length', lambda *_: 1)
+  with pytest.raises(observer.CheckFailure, match='still behind'):
+    run(scenario(REPLACED))
 
 
 @pytest.mark.parametrize('at_s', [120.0, 122.3, 124.5, 126.8, 129.0, 131.3])
@@ -151,7 +155,7 @@ def test_a_new_island_starts_as_soon_as_its_link_has_carried_the_model():
 def test_a_fragment_is_urgent_once_it_is_three_histories_behind():
   state = run(scenario(), 30).syncer.state
   island = state.islands[1]
-  held = island.versions[0]
+  held = island.report.versions[0]
   for missed, is_urgent in (21, False), (22, True):
     version = held._replace(merges=held.merges + missed)
     piece = state.fragments[0]._replace(version=version)
@@ -171,22 +175,17 @@ def test_newcomers_leave_the_others_their_share_of_the_syncers_link():
 
 
 def test_a_link_that_cannot_keep_up_starves_no_fragment():
-  def run_revision(revision):
-    base = dataclasses.replace(
-      scenario(revision=revision, headroom=5), makes_start=False
-    )
-    return run(with_link(base, 1, down=0.7 * STEADY), 700)
-
-  old, new = map(run_revision, (3, 4))
+  base = dataclasses.replace(scenario(headroom=5), makes_start=False)
+  world = run(with_link(base, 1, down=0.7 * STEADY), 700)
   merged = {
     x['fragment']
-    for x in lines(new, 'merge', 500)
+    for x in lines(world, 'merge', 500)
     for y in x['inputs']
     if y[0] == 1
   }
   assert len(merged) == 6
-  assert share(new, 1, since=0) >= share(old, 1, since=0)
-  assert [x['cause'] for x in lines(new, 'island_warning')] == ['downlink']
+  assert share(world, 1, since=0) > 0.18
+  assert [x['cause'] for x in lines(world, 'island_warning')] == ['downlink']
 
 
 @pytest.mark.parametrize('ratio', [INT4, 1.0])

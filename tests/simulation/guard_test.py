@@ -1,4 +1,4 @@
-"""The simulator finds the faults that the guards of revisions 5 and 6 have."""
+"""The guard holds through faults, and the simulator notices if it does not."""
 
 import dataclasses
 from unittest import mock
@@ -7,9 +7,10 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.protocol.syncer.guard import consensus
+from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.checks import outliers
 from diloco_jax.simulation.engine.compute import ComputeSettings
 from diloco_jax.simulation.scenario import Scenario
 
@@ -18,41 +19,39 @@ RESTART = plan.Fault(58.0, plan.CRASH_SYNCER, plan.SYNCER, lasts=2.0)
 OUTLIER = plan.Fault(60.0, plan.BAD_CONTRIBUTION, 0, 30.0, 1, 'outlier')
 
 
-def failure(revision, mode, *faults, growth=1.0, steps=100, **compute):
+def failure(mode, *faults, growth=1.0, steps=100, **compute):
   settings = settings_lib.Settings(
     islands=6, sizes=(4,), fingerprint='f', config_hash='c', period=4, overlap=0,
-    steps=steps, mode=mode, revision=revision, limits=swarm.LIMITS,
+    steps=steps, mode=mode, limits=swarm.LIMITS,
   )  # fmt: skip
   if mode != settings_lib.EACH:
     settings = dataclasses.replace(settings, overlap=1)
   compute = ComputeSettings(norm_growth=growth, **compute)
   scenario = Scenario(seed=0, settings=settings, compute=compute, faults=faults)
-  with mock.patch.object(
-    outliers, 'LASTING_GUARD', 0
-  ):  # It checks any revision.
-    found = swarm.run(scenario).failure
+  found = swarm.run(scenario).failure
   return found and found.checker
 
 
-def test_revision_5_accepts_an_outlier_after_the_loss_of_an_island():
-  faults = LOST_ISLAND, OUTLIER
-  assert (
-    failure(5, settings_lib.EACH, *faults, growth=1.3) == 'OutliersAreRejected'
-  )
+def test_an_inflated_peak_of_a_lost_island_is_found():
+  with mock.patch.object(references, 'typical_growth', return_value=1.3**5):
+    found = failure(settings_lib.EACH, LOST_ISLAND, OUTLIER, growth=1.3)
+  assert found == 'OutliersAreRejected'
 
 
 @pytest.mark.parametrize('mode', settings_lib.MODES)
-def test_revision_5_accepts_an_outlier_after_a_restart(mode):
-  assert failure(5, mode, RESTART, OUTLIER) == 'OutliersAreRejected'
+def test_trusting_the_first_updates_after_a_restart_is_found(mode):
+  with mock.patch.object(
+    outliers, '_has_only_restored_norms', return_value=False
+  ):
+    assert failure(mode, RESTART, OUTLIER) == 'OutliersAreRejected'
 
 
 @pytest.mark.parametrize('mode', settings_lib.MODES)
 @pytest.mark.parametrize(
   'faults', [(LOST_ISLAND,), (RESTART,), (LOST_ISLAND, RESTART)]
 )
-def test_later_revisions_reject_it(mode, faults):
-  for revision in 6, 7:
-    assert failure(revision, mode, *faults, OUTLIER, growth=1.3) is None
+def test_an_outlier_is_rejected(mode, faults):
+  assert failure(mode, *faults, OUTLIER, growth=1.3) is None
 
 
 @pytest.mark.parametrize('mode', settings_lib.MODES)
@@ -60,24 +59,18 @@ def test_the_peak_of_a_lost_island_does_not_outgrow_the_others(mode):
   # By this time, the island has a peak in every mode.
   loss = plan.Fault(20.0, plan.CRASH_ISLAND, 1, how='never')
   with mock.patch.object(references, 'age', wraps=references.age) as age:
-    assert failure(6, mode, loss, growth=1.3) is None
+    assert failure(mode, loss, growth=1.3) is None
   turn, fragment, *_ = age.call_args.args
   peaks = {k: x.norm for k, x in turn.fragments[fragment].peaks.items()}
   assert peaks.pop(1) <= 1.01 * max(peaks.values())
 
 
 @pytest.mark.parametrize('mode', settings_lib.MODES)
-@pytest.mark.parametrize(
-  ('revision', 'expected'), [(6, 'SharedRisesAreAccepted'), (7, None)]
-)
-def test_only_revision_7_accepts_a_jump_on_all_islands(
-  revision, expected, mode
-):
-  with mock.patch.object(outliers, 'ADAPTING_GUARD', 0):
-    found = failure(
-      revision, mode, steps=300, norm_jump_at=9, loss_slopes=(-0.3,) * 6
-    )
-  assert found == expected
+def test_a_jump_on_all_islands_is_accepted(mode):
+  jump = dict(steps=300, norm_jump_at=9, loss_slopes=(-0.3,) * 6)
+  assert failure(mode, **jump) is None
+  with mock.patch.object(consensus, 'accepts', return_value=False):
+    assert failure(mode, **jump) == 'SharedRisesAreAccepted'
 
 
 @pytest.mark.parametrize('seed', [437, 2722])

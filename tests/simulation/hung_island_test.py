@@ -14,8 +14,8 @@ pytestmark = pytest.mark.integration
 def _run(*faults):
   own = settings.Settings(
     islands=4, sizes=(4,) * 4, fingerprint='f', config_hash='c', period=8,
-    overlap=2, steps=120, stop=settings.STOP_STEPS, revision=settings.SITES,
-    adaptive_overlap=True, adaptive_grace=True, adaptive_timeouts=True,
+    overlap=2, steps=120, stop=settings.STOP_STEPS,
+    adaptive_overlap=True, adaptive_grace=True,
     limits=settings.Limits(lease_s=1800.0),
   )  # fmt: skip
   scenario = Scenario(0, own, faults=faults)

@@ -20,7 +20,6 @@ def script():
 
 
 def simulate(case):
-  """Returns the results without and with `adaptive_timeouts`."""
   base = script()['planned']()
   # Fewer heartbeats and ticks shorten the test. No timeout changes.
   limits = dataclasses.replace(
@@ -28,9 +27,7 @@ def simulate(case):
   )
   settings = dataclasses.replace(base.settings, limits=limits)
   base = dataclasses.replace(base, settings=settings)
-  return [
-    script()['simulate'](base, case, adaptive_timeouts=x) for x in (False, True)
-  ]
+  return script()['simulate'](base, case)
 
 
 @pytest.mark.slow
@@ -38,20 +35,17 @@ def simulate(case):
 class LargeModelTest(absltest.TestCase):
   def test_rejoin_restart_and_final_merges(self):  # One test traces one step.
     with self.subTest('rejoin'):
-      released, adaptive = simulate('Rejoin')
-      self.assertIsNotNone(released.caught_up_s)  # Revision 4 suffices.
-      self.assertIsNotNone(adaptive.caught_up_s)
-      self.assertEqual(adaptive.final, adaptive.pairs)
+      result = simulate('Rejoin')
+      self.assertIsNotNone(result.caught_up_s)
+      self.assertEqual(result.final, result.pairs)
     with self.subTest('restart'):
-      released, adaptive = simulate('Syncer restart')
-      self.assertGreater(released.older, 0)
-      self.assertEqual(adaptive.older, 0)
-      self.assertIsNotNone(adaptive.caught_up_s)
-      self.assertEqual(adaptive.final, adaptive.pairs)
+      result = simulate('Syncer restart')
+      self.assertEqual(result.older, 0)
+      self.assertIsNotNone(result.caught_up_s)
+      self.assertEqual(result.final, result.pairs)
     with self.subTest('final merges'):
-      released, adaptive = simulate('Final merges, `sync.stop=rounds`')
-      self.assertLess(released.final, released.pairs)
-      self.assertEqual(adaptive.final, adaptive.pairs)
+      result = simulate('Final merges, `sync.stop=rounds`')
+      self.assertEqual(result.final, result.pairs)
 
 
 if __name__ == '__main__':

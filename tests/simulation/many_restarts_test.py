@@ -3,8 +3,6 @@
 import collections
 import dataclasses
 
-import pytest
-
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.runtimes.roles import syncer
@@ -14,7 +12,7 @@ from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import totals
 
 
-def simulate(past_max, revision):
+def simulate(past_max):
   limits = settings_lib.Limits(
     past_max=past_max,
     history_max=2,
@@ -30,7 +28,6 @@ def simulate(past_max, revision):
     overlap=1,
     steps=240,
     stop='steps',
-    revision=revision,
     limits=limits,
   )
   faults = [
@@ -49,10 +46,9 @@ def simulate(past_max, revision):
   return world.syncer.state, [{'t_s': 0.0, **x} for x in world.tape.read()]
 
 
-@pytest.mark.parametrize('revision', [4, 5])
-def test_forgetting_changes_no_count(revision):
-  state, lines = simulate(4, revision)
-  whole_state, whole_lines = simulate(1000, revision)
+def test_forgetting_changes_no_count():
+  state, lines = simulate(4)
+  whole_state, whole_lines = simulate(1000)
   assert len(state.past) == 4 < len(whole_state.past)
   assert syncer.metrics_row(state, 0) == syncer.metrics_row(whole_state, 0)
   assert accounting.token_params(lines) == accounting.token_params(whole_lines)
@@ -72,5 +68,5 @@ def test_forgetting_changes_no_count(revision):
     for x in lines
     if x['kind'] == 'island_total'
   )
-  # An earlier revision logs every total again after each restart of the syncer.
-  assert logged[0, 1] == (1 if revision == 5 else 4)
+  # A restart of the syncer does not log a settled total again.
+  assert logged[0, 1] == 1

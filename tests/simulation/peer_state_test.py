@@ -11,13 +11,10 @@ from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 
 
-@pytest.mark.parametrize(
-  ('adaptive', 'entry'), [(False, m.PARAMETERS_ONLY), (True, m.PEER_STATE)]
-)
-def test_the_state_does_not_arrive_before_the_admission(adaptive, entry):
+def test_the_state_does_not_arrive_before_the_admission():
   settings = Settings(
     islands=2, sizes=(4, 4), fingerprint='f', config_hash='c', period=4,
-    overlap=1, steps=400, adaptive_timeouts=adaptive,
+    overlap=1, steps=400,
   )  # fmt: skip
   scenario = Scenario(0, settings, disk=DiskSettings(tape_s=3.0))
   world = World(scenario, [Checkers(settings)])
@@ -26,7 +23,7 @@ def test_the_state_does_not_arrive_before_the_admission(adaptive, entry):
   world.launch(1)
   world.run(160.0)
   joined = [x for x in world.tape.lines if x['kind'] == 'joined']
-  assert [x['entry'] for x in joined[2:]] == [entry]
+  assert [x['entry'] for x in joined[2:]] == [m.PEER_STATE]
 
 
 @pytest.mark.parametrize('mode', ['free', 'lock_step'])

@@ -5,18 +5,18 @@ import pytest
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 
 
-def scenario(*times, mode=settings.FREE, preemptible=True):
+def scenario(*times, mode=settings.FREE):
   return Scenario(
     seed=0,
     settings=settings.Settings(
       islands=2, sizes=(4, 4), fingerprint='f', config_hash='c', period=4,
       overlap=1, steps=40, mode=mode, stop=settings.STOP_STEPS,
-      preemptible=preemptible,
     ),
     faults=tuple(
       plan.Fault(x, plan.CRASH_SYNCER, plan.SYNCER, 3.0, how=plan.SIGTERM)
@@ -25,8 +25,9 @@ def scenario(*times, mode=settings.FREE, preemptible=True):
   )  # fmt: skip
 
 
-def test_without_the_setting_a_preemption_strands_the_run():
-  failure = swarm.run(scenario(10.0, preemptible=False)).failure
+def test_a_preemption_that_strands_the_run_is_found(monkeypatch):
+  monkeypatch.setattr(s.SyncerState, 'is_preempted', False)
+  failure = swarm.run(scenario(10.0)).failure
   assert 'SIGTERM to the syncer has ended the run' in str(failure)
 
 
@@ -59,6 +60,6 @@ def test_islands_of_a_stopped_run_do_not_report_that_it_finished(signals):
   for reason in signals:
     world.syncer.feed(a.StopRequested(world.syncer.now(), reason))
   world.run_to_end()
-  assert world.syncer.state.end_reason == 'interrupted'
+  assert world.syncer.state.ending.end_reason == 'interrupted'
   left = [x['reason'] for x in world.tape.lines if x['kind'] == 'left']
   assert left == ['stopped'] * 2

@@ -22,7 +22,6 @@ def reconfigured(mode, how, borrows, **changes):
   first = settings.Settings(
     islands=3, sizes=(4, 4), fingerprint='f', config_hash='old', period=4,
     overlap=1, steps=STEPS, mode=mode, stop=settings.STOP_STEPS,
-    preemptible=True, elastic=True,
     limits=settings.Limits(checkpoint_every_s=10.0, abandon_s=1.0),
   )  # fmt: skip
   fault = plan.Fault(60.0, plan.CRASH_SYNCER, plan.SYNCER, 3.0, how=how)
@@ -36,7 +35,7 @@ def reconfigured(mode, how, borrows, **changes):
     world.checkpoints.append(Checkpoints())
     world.launch(index)
   world.run_to_end()
-  assert world.syncer.state.end_reason == 'steps'
+  assert world.syncer.state.ending.end_reason == 'steps'
   return world.tape.lines
 
 

@@ -1,10 +1,14 @@
-"""Islands are lost and replaced. Revision 4 shows each fault that 5 corrects."""
+"""Lost islands are replaced without repeating samples or delaying the others."""
+
+from unittest import mock
 
 import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.protocol.syncer import epochs
+from diloco_jax.protocol.syncer import samples
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
@@ -16,7 +20,7 @@ SPARE = plan.Fault(0.0, plan.JOIN_LATE, 2, lasts=60.0)
 
 
 def scenario(*faults, borrows=True, data=(), abandon_s=120.0, **settings):
-  defaults = dict(islands=2, revision=settings_lib.REVISION, steps=160)
+  defaults = dict(islands=2, steps=160)
   return Scenario(
     seed=0,
     settings=settings_lib.Settings(
@@ -52,8 +56,12 @@ def test_a_spare_index_continues_the_shard_of_a_lost_island(borrows, abandon_s):
     plan.Fault(130.0, plan.CRASH_ISLAND, 2, 2.0, how='empty'),
   )
   shared = dict(spare=2, borrows=borrows, abandon_s=abandon_s)
-  failure = swarm.run(scenario(*faults, revision=4, **shared)).failure
-  assert failure.checker == 'SamplesEnterOnce'
+  if (
+    abandon_s > 1 or not borrows
+  ):  # Otherwise the shard is free before it is needed.
+    with mock.patch.object(samples, 'free_a_shard'):
+      failure = swarm.run(scenario(*faults, **shared)).failure
+    assert failure.checker == 'SamplesEnterOnce'
   assert swarm.run(scenario(*faults, **shared)).failure is None
 
 
@@ -76,11 +84,15 @@ def sites(*rows):
 
 
 def test_a_lost_large_site_does_not_delay_another():
-  seconds = {}
-  for revision in 3, 4, 5:
-    world = finished(scenario(LOST, revision=revision, **sites(400, 400, 80)))
-    seconds[revision] = lines(world, 'exported')[0]['t_s']
-  assert seconds[5] <= 1.1 * seconds[3] < seconds[4]
+  def seconds():
+    world = finished(scenario(LOST, **sites(400, 400, 80)))
+    return lines(world, 'exported')[0]['t_s']
+
+  with mock.patch.object(epochs, '_waits_for', return_value=False):
+    without_waiting_s = seconds()
+  with mock.patch.object(epochs, '_has_peer', return_value=False):
+    always_waiting_s = seconds()
+  assert seconds() <= 1.1 * without_waiting_s < always_waiting_s
 
 
 @pytest.mark.parametrize(

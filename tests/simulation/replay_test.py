@@ -186,6 +186,49 @@ class ReplayTest(parameterized.TestCase):
       self.assertEqual(commands.replay([f'--workdir={folder}']), 1)
     self.assertIn('syncer.jsonl:', out.getvalue())
 
+  def under_other_rules(self, name, version=None):
+    """Returns the lines of a log, with another version of the protocol or none."""
+    _, (first, *rest) = self.tape(name)
+    machine = json.loads(first)
+    self.assertEqual(machine.pop('protocol_version'), m.PROTOCOL_VERSION)
+    machine['settings']['unknown_today'] = True
+    if version is not None:
+      machine['protocol_version'] = version
+    return [json.dumps(machine), *rest]
+
+  @parameterized.parameters(
+    (None, 'diloco_jax 0.10.0'),
+    (3, 'diloco_jax 0.10.0'),
+    (m.PROTOCOL_VERSION + 1, 'a later diloco_jax'),
+  )
+  def test_logs_of_other_rules_name_their_release(self, version, release):
+    for name in 'syncer', 'island_0', 'island_1':
+      path, _ = self.tape(name)
+      path.write_text('\n'.join(self.under_other_rules(name, version)) + '\n')
+    with self.assertRaisesRegex(
+      errors.UserError, f'replay them with {release}'
+    ):
+      replay.main(self.folder)
+
+  def test_a_log_is_verified_from_where_todays_rules_continue_it(self):
+    path, lines = self.tape('island_1')
+    whole = replay.replay_tape(path)
+    older = self.under_other_rules('island_1')
+    path.write_text('\n'.join([*older, *lines]) + '\n')
+    self.assertEqual(replay.replay_tape(path).events, whole.events)
+    out = io.StringIO()
+    with contextlib.redirect_stdout(out):
+      self.assertEqual(replay.main(self.folder), 0, out.getvalue())
+    self.assertRegex(
+      out.getvalue(),
+      r'island_1.jsonl: NOT VERIFIED from .* diloco_jax 0\.10\.0',
+    )
+    del lines[len(lines) // 2]
+    path.write_text('\n'.join([*older, *lines]) + '\n')
+    self.assertIn(
+      f'{path}:{len(older) + (len(lines) + 1) // 2 + 1}: ', self.difference()
+    )
+
   def test_a_folder_without_tapes_is_a_mistake(self):
     with self.assertRaises(errors.UserError):
       replay.main(pathlib.Path(self.create_tempdir().full_path))

@@ -81,7 +81,6 @@ def checked(mode, seed):
   own = settings.Settings(
     islands=3, sizes=(4, 4), fingerprint='f', config_hash='c', period=4,
     overlap=1, steps=80, mode=mode, stop=settings.STOP_STEPS, limits=limits,
-    preemptible=True, elastic=True, adaptive_timeouts=True,
   )  # fmt: skip
   applicable = tuple(x for x in suite.CHECKERS if x not in NEED_THE_WHOLE_LOG)
   with mock.patch.object(suite, 'CHECKERS', (*applicable, Reading)):

@@ -9,7 +9,6 @@ from absl.testing import absltest
 import pytest
 
 from diloco_jax.chaos import plan
-from diloco_jax.protocol.settings import REVISION
 from diloco_jax.simulation import command
 from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
@@ -84,9 +83,7 @@ class SwarmTest(absltest.TestCase):
 
   def test_most_seeds_have_the_default_rules_and_report_losses(self):
     drawn = [swarm.draw(seed) for seed in range(SEEDS)]
-    default = [
-      x for x in drawn if x.settings.pools and x.settings.revision == REVISION
-    ]
+    default = [x for x in drawn if x.settings.pools]
     self.assertGreater(len(default), SEEDS / 2)
     self.assertTrue(all(x.compute.loss_slopes for x in default))
 

@@ -15,7 +15,6 @@ import time
 from unittest import mock
 
 from diloco_jax.protocol import actions as a
-from diloco_jax.protocol.settings import LASTING_GUARD
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.engine.world import World
@@ -23,17 +22,6 @@ from diloco_jax.simulation.scenario import Scenario
 
 Reaction = tuple[machine.State, tuple[a.Action, ...]]
 _react = machine.react
-
-
-def draw(seed: int) -> Scenario:
-  """Also covers revisions 1, 4 and 5, which the simulator's own seeds skip."""
-  scenario = swarm.draw(seed)
-  others = {0: {0: 1, 6: 4}, 1: {0: 1, 6: 5}}.get(seed % 10, {})
-  revision = scenario.settings.revision
-  settings = dataclasses.replace(
-    scenario.settings, revision=others.get(revision, revision)
-  )
-  return dataclasses.replace(scenario, settings=settings)
 
 
 def digest(scenario: Scenario) -> str:
@@ -53,7 +41,7 @@ def time_per_event_s(islands: int) -> float:
   """Replays a run without faults three times, and takes each event's least time."""
   drawn = (swarm.draw(k, default_share=1).settings for k in itertools.count())
   settings = dataclasses.replace(
-    next(x for x in drawn if x.revision == LASTING_GUARD and x.pools),
+    next(x for x in drawn if x.pools),
     islands=islands, sizes=(100,) * 4, period=8, steps=24, epochs=0.0, token_budget=-1,
   )  # fmt: skip
   with mock.patch.object(machine, 'react', wraps=_react) as react:
@@ -76,15 +64,8 @@ def main() -> None:
   parser.add_argument('--seeds', type=int, default=0)
   parser.add_argument('--islands', type=int, default=0)
   args = parser.parse_args()
-  for scenario in map(draw, range(args.seeds)):
-    settings = scenario.settings
-    print(
-      scenario.seed,
-      settings.mode,
-      settings.revision,
-      digest(scenario),
-      flush=True,
-    )
+  for scenario in map(swarm.draw, range(args.seeds)):
+    print(scenario.seed, scenario.settings.mode, digest(scenario), flush=True)
   if args.islands:
     print(f'{1e6 * time_per_event_s(args.islands):.0f} microseconds per event')
 

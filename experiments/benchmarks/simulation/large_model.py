@@ -1,4 +1,4 @@
-"""Simulates `lm_12b` with and without the deadlines that follow transfers.
+"""Simulates a rejoin, a restart and the final merges of `lm_12b` on a slow link.
 
   python experiments/benchmarks/simulation/large_model.py
 
@@ -101,14 +101,13 @@ def _is_up_to_date(state: s.SyncerState) -> bool:
   )
 
 
-def simulate(base: Scenario, case: str, *, adaptive_timeouts: bool) -> Result:
+def simulate(base: Scenario, case: str) -> Result:
   """Runs one of `CASES` with every safety check on."""
   fault, periods, stop = CASES[case]
   settings = dataclasses.replace(
     base.settings,
     steps=periods * base.settings.period,
     stop=stop,
-    adaptive_timeouts=adaptive_timeouts,
   )
   world = World(
     dataclasses.replace(base, settings=settings), [Checkers(settings)]
@@ -172,22 +171,19 @@ def main() -> None:
     f'{base.compute.step_s:.1f} s, {32e-9 * base.network.bandwidth:.2f} Gbit/s\n'
   )
   print(
-    '| Case | `adaptive_timeouts` | Fragments restored at an older version '
+    '| Case | Fragments restored at an older version '
     '| Minutes until all islands are up to date | Final contributions merged |'
   )
-  print('|---|---|---|---|---|')
+  print('|---|---|---|---|')
   for case, (fault, _, _) in CASES.items():
-    for adaptive in (False, True):
-      x = simulate(base, case, adaptive_timeouts=adaptive)
-      older = x.older if fault == faults.CRASH_SYNCER else ''
-      minutes = 'never' if fault else ''
-      if x.caught_up_s is not None:
-        minutes = f'{x.caught_up_s / 60:.0f}'
-      print(
-        f'| {case} | {str(adaptive).lower()} | {older} | {minutes} '
-        f'| {x.final} of {x.pairs} |',
-        flush=True,
-      )
+    x = simulate(base, case)
+    older = x.older if fault == faults.CRASH_SYNCER else ''
+    minutes = 'never' if fault else ''
+    if x.caught_up_s is not None:
+      minutes = f'{x.caught_up_s / 60:.0f}'
+    print(
+      f'| {case} | {older} | {minutes} | {x.final} of {x.pairs} |', flush=True
+    )
 
 
 if __name__ == '__main__':

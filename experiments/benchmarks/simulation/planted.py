@@ -387,7 +387,7 @@ def a_dead_island_keeps_its_membership():
 @bug
 def a_dead_island_keeps_its_samples():
   """What it trained and did not give is not leased again."""
-  with replace(samples, 'spent_step', lambda turn, old: old.step):
+  with replace(samples, 'spent_step', lambda turn, old: old.report.step):
     yield
 
 
@@ -436,7 +436,9 @@ def start_before_owed_work_is_back():
 
   def wrong(turn, island):
     oldest = m.Version(turn.state.incarnation, 0)
-    return bool(island.versions) and min(island.versions) >= oldest
+    return (
+      bool(island.report.versions) and min(island.report.versions) >= oldest
+    )
 
   with replace(membership, '_holds_all', wrong):
     yield
@@ -465,8 +467,8 @@ def count_the_steps_that_died_with_an_island():
 
   def wrong(turn):
     lives = (*turn.state.past, *turn.islands.values())
-    steps = sum(max(0, x.step - x.first_step) for x in lives)
-    turn.set(steps_made=max(steps, turn.state.steps_made))
+    steps = sum(max(0, x.report.step - x.admission.first_step) for x in lives)
+    turn.update('steps', steps_made=max(steps, turn.state.steps.steps_made))
 
   with replace(budget, 'count', wrong):
     yield

@@ -21,7 +21,7 @@ from diloco_jax.simulation.scenario import Scenario
 def make_settings(islands, **fields):
   return settings_lib.Settings(
     islands=islands, sizes=(4,), fingerprint='f', config_hash='c', period=8,
-    overlap=0, steps=16, revision=settings_lib.KNOWN_DATA, **fields,
+    overlap=0, steps=16, **fields,
   )  # fmt: skip
 
 

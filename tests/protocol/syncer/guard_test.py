@@ -173,11 +173,11 @@ class OffenceTest(absltest.TestCase):
     on = turn()
     for reason in ('late', 'gone', 'round', 'stale', 'stale_base'):
       guard.count_offence(on, 0, reason)
-    self.assertEqual(on.islands[0].offences, 0)
+    self.assertEqual(on.islands[0].trust.offences, 0)
     for reason in ('nonfinite', 'shape', 'outlier', 'layout', 'dtype'):
       guard.count_offence(on, 0, reason)
-    self.assertEqual(on.islands[0].offences, 5)
-    self.assertEqual(on.islands[1].offences, 0)
+    self.assertEqual(on.islands[0].trust.offences, 5)
+    self.assertEqual(on.islands[1].trust.offences, 0)
 
 
 if __name__ == '__main__':

@@ -77,7 +77,7 @@ class NewcomersTest(absltest.TestCase):
         out = play(player, 'restored\nrecovered')
       self.assertLen([x for x in out if x.startswith('c9 <- Welcome')], 1, when)
       # It has trained on nothing that could come twice.
-      self.assertFalse(player.state.islands[-1].from_anchors)
+      self.assertFalse(player.state.islands[-1].admission.from_anchors)
 
   def test_a_long_step_outlasts_a_restart_of_the_syncer(self):
     player, _ = syncer(

@@ -1,4 +1,4 @@
-"""Rule 1: the period is H for the median island, whoever is there."""
+"""Rule 1: the period is H for the islands that set the pace, whoever is there."""
 
 import statistics
 from unittest import mock
@@ -21,7 +21,7 @@ PERIOD = 24
 
 def world(
   islands, fragments, *, mode='free', steps=168, seed=0, overlap=2,
-  latency_s=0.05, **compute,
+  latency_s=0.05, adopt='rebase', **compute,
 ):  # fmt: skip
   """A world of islands that start at different moments of a step."""
   settings = Settings(
@@ -33,6 +33,7 @@ def world(
     overlap=overlap,
     steps=steps,
     mode=mode,
+    adopt=adopt,
   )
   scenario = Scenario(
     seed=seed,
@@ -72,6 +73,17 @@ def median_period(tape, since=0.0, islands=None):
   return statistics.median(found.values()) / PERIOD
 
 
+def without_the_fast_ones(adopt):
+  """Returns a world in which the slowest of three islands has outlived the others."""
+  w = world(3, 12, step_cv=0.3, steps=10**5, speeds=(20.0, 20.0), adopt=adopt)
+  w.run(100.0)
+  w.islands[0].die()
+  w.islands[1].die()
+  w.run(260.0)
+  assert not w.finished
+  return w
+
+
 class FreeRunningTest(parameterized.TestCase):
   def assertPeriodIsKept(self, ratio):
     self.assertBetween(ratio, 0.9, 1.1)
@@ -92,16 +104,24 @@ class FreeRunningTest(parameterized.TestCase):
 
   @parameterized.parameters((3, 24), (5, 12))
   def test_one_island_20_times_as_fast(self, islands, fragments):
-    w = world(islands, fragments, step_cv=0.3, speeds=(20.0,), steps=120)
+    w = world(
+      islands,
+      fragments,
+      step_cv=0.3,
+      speeds=(20.0,),
+      steps=120,
+      adopt='overwrite',
+    )
     w.run(2000.0)
     self.assertTrue(w.finished)
     self.assertPeriodIsKept(median_period(w.tape))
     self.assertGreater(periods(w.tape)[0], 10 * PERIOD)
 
-  def test_of_two_islands_the_slower_paces(self):
-    w = world(2, 12, step_cv=0.3, speeds=(4.0,), steps=192)
+  @parameterized.parameters(('overwrite', 1), ('rebase', 0))
+  def test_of_two_islands_the_faster_paces_only_by_rule_16(self, adopt, pacer):
+    w = world(2, 12, step_cv=0.3, speeds=(4.0,), steps=192, adopt=adopt)
     w.run(2000.0)
-    self.assertPeriodIsKept(median_period(w.tape, islands=(1,)))
+    self.assertPeriodIsKept(median_period(w.tape, islands=(pacer,)))
 
   @parameterized.parameters((4, 24), (8, 12))
   def test_half_of_them_die(self, islands, fragments):
@@ -116,13 +136,10 @@ class FreeRunningTest(parameterized.TestCase):
     # And one after it.
     self.assertPeriodIsKept(median_period(w.tape, 150.0, alive))
 
-  def test_the_fast_ones_die(self):
+  @parameterized.parameters('rebase', 'overwrite')
+  def test_the_fast_ones_die(self, adopt):
     # Without a bound on the debt no round opens for 20 x 100 step times.
-    w = world(3, 12, step_cv=0.3, steps=2000, speeds=(20.0, 20.0))
-    w.run(100.0)
-    w.islands[0].die()
-    w.islands[1].die()
-    w.run(260.0)
+    w = without_the_fast_ones(adopt)
     self.assertPeriodIsKept(median_period(w.tape, 160.0, (2,)))
 
   @parameterized.parameters((1, 24), (2, 12), (4, 24))
@@ -183,11 +200,7 @@ class RuleCanFailTest(parameterized.TestCase):
       return min(n, credits - n)
 
     with mock.patch.object(schedule, 'charge', unbounded):
-      w = world(3, 12, step_cv=0.3, steps=2000, speeds=(20.0, 20.0))
-      w.run(100.0)
-      w.islands[0].die()
-      w.islands[1].die()
-      w.run(260.0)
+      w = without_the_fast_ones('rebase')
     self.assertEmpty(merges(w.tape, 160.0))
 
 

@@ -3,7 +3,6 @@
 from absl.testing import absltest
 
 from diloco_jax.protocol.syncer import samples
-from diloco_jax.protocol.syncer import tape_reader
 from tests.protocol.regression_test import play
 from tests.protocol.regression_test import syncer
 
@@ -52,22 +51,13 @@ class LendingTest(absltest.TestCase):
   def test_a_lane_is_not_lent_if_nobody_knows_how_far_it_was_read(self):
     for batch, count in ((10, 1), (0, 0)):
       commands = f"""
-        hello 1 nonce=b batch={batch}
+        hello 1 nonce=b batch={batch} borrows=yes
         report 1.1 versions=v0 state=restoring
         leave 1.1
         tick
         report 0.1 step=4
       """
       self.assertLen(offers(alone(), commands), count)
-
-  def test_a_tape_of_protocol_two_is_read(self):
-    first = {
-      'kind': 'admitted', 'island': 0, 'incarnation': 1, 'nonce': 'a',
-      'entry': 'fresh', 'begin': 0, 'first_step': 2, 'samples_per_step': 10,
-    }  # fmt: skip
-    lines = (first, {**first, 'incarnation': 2, 'begin': 70})
-    ledger = tape_reader.read_tape(alone().state.settings, lines).ledger
-    self.assertEqual(ledger.pool, ((1, 2, 0, -1), (0, 2, 70, -1)))
 
 
 if __name__ == '__main__':

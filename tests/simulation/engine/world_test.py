@@ -69,7 +69,7 @@ class ManyIslandsTest(parameterized.TestCase):
       all(island >= count for x in late for island, _ in x['steps'])
     )
     reports = struck.syncer.state.islands
-    self.assertEqual(sum(x.lost for x in reports.values()), 0)
+    self.assertEqual(sum(x.totals.lost for x in reports.values()), 0)
 
 
 class End:
