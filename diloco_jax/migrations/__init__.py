@@ -5,7 +5,8 @@ and checkpoints in today's formats, each with one atomic rename.
 
 * `settings`: stored configurations, their hashes, and the meaning of data positions.
 * `modules`: the earlier paths of the package's modules.
-* `corpus` and `tensor_axes`: the text and the tensors, as the first releases read them.
+* `readers` and `whole_corpus`: the text, as earlier releases read it.
+* `tensor_axes`: the tensors, as the first releases divided them.
 * `checkpoints` and `script_checkpoints`: stored arrays.
 * `logs`: event logs that were written under other rules.
 * `sweep_inputs`: the records by which a sweep recognizes its finished runs.

@@ -15,7 +15,10 @@ from diloco_jax.fs import filesystems
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.planner import sizing
 
-TOKENIZE = 'prepare it once with `diloco-jax tokenize --out=gs://BUCKET/FOLDER`'
+TOKENIZE = (
+  'prepare it once with `diloco-jax tokenize --out=FOLDER`, and copy that folder to'
+  ' a bucket'
+)
 _TOKEN_BYTES_PER_BYTE = 1.2  # Four bytes for a token of 3.5 characters.
 _COMPRESSION = 3  # Of text in a compressed or Parquet file.
 _PACKED = (*names.COMPRESSED, '.parquet')
