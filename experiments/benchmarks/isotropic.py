@@ -2,8 +2,8 @@
 
   python experiments/benchmarks/isotropic.py > experiments/benchmarks/results/isotropic.jsonl
 
-Four islands contribute in int4. `sync.tensors=legacy` selects the isotropic merge
-of version 0.2.0. All times but `merge_cpu_s` include decoding and the broadcast.
+Four islands contribute in int4. All times but `merge_cpu_s` include decoding and the
+broadcast.
 """
 
 import json
@@ -29,10 +29,10 @@ SHAPES = {
 ISLANDS = 4
 
 
-def measure(rule: str, tensors: str) -> dict[str, float]:
+def measure(rule: str) -> dict[str, float]:
   rng = np.random.default_rng(0)
   params = {k: rng.standard_normal(x, 'f') for k, x in SHAPES.items()}
-  partition = A.partition(params, 1, tensors=tensors)
+  partition = A.partition(params, 1, tensors='auto')
   store = Store(
     partition,
     A.outer_optimizer(1.0, 0.7),
@@ -45,10 +45,7 @@ def measure(rule: str, tensors: str) -> dict[str, float]:
   store.broadcast(0)
   payload = Payload('int4', A.to_buffers(A.encode(params, 'int4')))
   rows = []
-  # The first round compiles, which takes little of the legacy merge's time.
-  for _ in range(
-    1 if tensors == 'legacy' else 3 if rule == 'isotropic' else 12
-  ):
+  for _ in range(3 if rule == 'isotropic' else 12):
     cpu_s, wall_s = time.process_time(), time.monotonic()
     deltas = [store.unpack(0, payload, 'int4') for _ in range(ISLANDS)]
     norms = [store.look(x)[1] for x in deltas]
@@ -63,7 +60,7 @@ def measure(rule: str, tensors: str) -> dict[str, float]:
     )
   names = 'wall_s', 'cpu_s', 'merge_cpu_s'
   row = {k: round(x, 3) for k, x in zip(names, min(rows), strict=True)}
-  if rule == 'isotropic' and partition.tensors:
+  if rule == 'isotropic':
     row['planned_flops'] = sum(
       isotropic.cost(SHAPES[k], x) for k, x in partition.tensors.items()
     )
@@ -72,18 +69,17 @@ def measure(rule: str, tensors: str) -> dict[str, float]:
 
 def main() -> None:
   cores = sorted(os.sched_getaffinity(0))
-  for rule, tensors, used in (
-    ('isotropic', 'legacy', cores[:1]),
-    ('isotropic', 'auto', cores[:1]),
-    ('isotropic', 'auto', cores),
-    ('rda', 'auto', cores[:1]),
-    ('rda', 'auto', cores),
+  for rule, used in (
+    ('isotropic', cores[:1]),
+    ('isotropic', cores),
+    ('rda', cores[:1]),
+    ('rda', cores),
   ):
     listed = ','.join(map(str, used))
     found = subprocess.check_output(
-      ['taskset', '-c', listed, sys.executable, __file__, rule, tensors]
+      ['taskset', '-c', listed, sys.executable, __file__, rule]
     )
-    row = {'merge': rule, 'tensors': tensors, 'cores': len(used)}
+    row = {'merge': rule, 'cores': len(used)}
     print(json.dumps(row | json.loads(found)), flush=True)
 
 

@@ -12,7 +12,6 @@ import optax
 from diloco_jax import algorithm
 from diloco_jax.algorithm import contributions
 from diloco_jax.methods import common
-from diloco_jax.protocol import settings
 from diloco_jax.protocol.actions import Origin
 from diloco_jax.pytrees import PyTree
 from diloco_jax.syncer.store import Store
@@ -44,8 +43,7 @@ def _store(link: optax.GradientTransformation) -> Store:
   tx = contributions.for_islands(optax.chain(link, optax.adam(0.01)), ISLANDS)
   store = Store(
     algorithm.partition(params, 1), algorithm.counted(tx), rule='mean',
-    islands=ISLANDS, upload='f32', download='f32', revision=settings.REVISION,
-    rows=ISLANDS,
+    islands=ISLANDS, upload='f32', download='f32', rows=ISLANDS,
   )  # fmt: skip
   store.seed([params])
   return store

@@ -25,7 +25,6 @@ from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax import methods
 from diloco_jax.algorithm import outer
-from diloco_jax.protocol import settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.syncer import store as store_lib
@@ -100,7 +99,6 @@ def syncer(
     islands=ISLANDS,
     upload=sent_as,
     download=sent_as,
-    revision=settings.REVISION,
   )
   store.seed([params])
   sent = [

@@ -40,13 +40,15 @@ def read_json(path):
 
 def prepare(args):
   """Copies this package's source, which is newer than the model's data."""
-  text = args.workdir / 'text'
-  text.mkdir(parents=True)
+  for name in 'text', 'held_out':
+    (args.workdir / name).mkdir(parents=True)
   digest, size = hashlib.sha256(), 0
   sources = sorted((ROOT / 'diloco_jax').rglob('*.py'))
   for source in sources:
     data = source.read_bytes()
-    (text / '.'.join(source.relative_to(ROOT).parts)).write_bytes(data)
+    name = '.'.join(source.relative_to(ROOT).parts)
+    folder = 'held_out' if corpus.is_held_out(name) else 'text'
+    (args.workdir / folder / name).write_bytes(data)
     digest.update(data)
     size += len(data)
   return {'files': len(sources), 'bytes': size, 'sha256': digest.hexdigest()}
@@ -61,7 +63,7 @@ def training(args, name, *flags):
   command = [
     sys.executable, '-m', 'diloco_jax', 'train', f'--config={CONFIG}',
     f'--workdir={folder}', f'--config.data.path={args.workdir / "text"}',
-    '--config.data.reader=1',  # `measure` finds the held-out files by name.
+    f'--config.data.eval_path={args.workdir / "held_out"}',
     *flags, *args.settings,
   ]  # fmt: skip
   with subprocess.Popen(command, cwd=ROOT) as process:
@@ -161,8 +163,7 @@ def measure(args):
     subprocess.run(command, cwd=ROOT, check=True)
   texts = [
     path.read_text(encoding='utf-8')
-    for path in sorted((args.workdir / 'text').iterdir())
-    if corpus.is_held_out(path.name)
+    for path in sorted((args.workdir / 'held_out').iterdir())
   ]
   losses, found = {}, {'model': config['init_from'], 'files': len(texts)}
   for name, folder in models.items():

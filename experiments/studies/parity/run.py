@@ -72,8 +72,8 @@ DILOCO = Method(
     TO_ZERO,
   ],
 )
-ISOLOCO = Method(
-  'IsoLoCo, four islands',
+ISOTROPIC_MERGE = Method(
+  'Isotropic merge, four islands',
   ISOTROPIC,
   [
     rates(0.012, 1.4, 0.5),
@@ -83,8 +83,8 @@ ISOLOCO = Method(
     TO_ZERO,
   ],
 )
-SPARSELOCO = Method(
-  'SparseLoCo, four islands',
+TOPK_MESSAGES = Method(
+  'Top-k messages, four islands',
   {
     'sync.upload': 'topk',
     'sync.download': 'topk',
@@ -120,7 +120,7 @@ def muon(
   }
 
 
-MULOCO = Method(
+MUON_INT4 = Method(
   'Muon, four islands',
   MUON_ISLANDS | {'sync.merge': 'mean'},
   [
@@ -131,7 +131,7 @@ MULOCO = Method(
     muon(0.036, 0.03, 0.8, 0.6, 0.05),
   ],
 )
-ISOTROPIC_MULOCO = Method(
+ISOTROPIC_MUON = Method(
   'Muon with the isotropic merge, four islands',
   MUON_ISLANDS | ISOTROPIC,
   [
@@ -160,14 +160,14 @@ WHOLE_MUON = Method(
 )
 METHODS = (
   ADAMW,
-  ISOLOCO,
+  ISOTROPIC_MERGE,
   DILOCO,
-  SPARSELOCO,
+  TOPK_MESSAGES,
   WHOLE_MUON,
-  MULOCO,
-  ISOTROPIC_MULOCO,
+  MUON_INT4,
+  ISOTROPIC_MUON,
   Method(
-    'IsoLoCo, one island',
+    'Isotropic merge, one island',
     ISOTROPIC | ONE,
     [
       rates(0.012, 1.0, 0.5),
@@ -179,7 +179,7 @@ METHODS = (
   ),
   LARGE_ADAMW,
   Method(
-    'IsoLoCo, four islands, batch 128',
+    'Isotropic merge, four islands, batch 128',
     LARGE | ISOTROPIC,
     [
       rates(0.012, 1.4, 0.5),
@@ -265,8 +265,8 @@ def tables(rows: list[study.Row]) -> str:
     (
       (x.name, len(own), study.spread([y['eval_loss'] for y in own]),
        gap(x.name, ADAMW), gap(x.name, LARGE_ADAMW) if x.batches > 1 else '',
-       gap(x.name, WHOLE_MUON) if x in (MULOCO, ISOTROPIC_MULOCO) else '',
-       gap(x.name, DILOCO) if x is SPARSELOCO else '', megabytes(x))
+       gap(x.name, WHOLE_MUON) if x in (MUON_INT4, ISOTROPIC_MUON) else '',
+       gap(x.name, DILOCO) if x is TOPK_MESSAGES else '', megabytes(x))
       for x in METHODS
       if (own := chosen.get(x.name))
     ),
@@ -294,7 +294,7 @@ STUDY = study.Study(
   folder=pathlib.Path(__file__).parent,
   runs=runs,
   tables=tables,
-  smoke=(arm(ISOLOCO, ISOLOCO.trials[0]),),
+  smoke=(arm(ISOTROPIC_MERGE, ISOTROPIC_MERGE.trials[0]),),
   curves=curves,
   steps=STEPS,
 )

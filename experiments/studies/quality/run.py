@@ -97,7 +97,7 @@ class Study:
     return [float(self._loss(params, np.int32(x))) for x in self._held_out]
 
   def _train(self, case: s.Situation, seed: int, pooled: bool = False):
-    """Returns the losses of a run, the islands that it has named, and its seconds."""
+    """Returns the losses of a run, and the islands that it has named."""
     key = repr((case._replace(criterion=''), seed, pooled))
     if key in self._runs:
       return self._runs[key]
@@ -144,8 +144,7 @@ class Study:
       named |= {
         k for x in result.summary.get('spikes', ()) for k in x['islands']
       }
-    seconds = result.summary['wall_s']
-    self._runs[key] = self._losses(result.params), sorted(named), seconds
+    self._runs[key] = self._losses(result.params), sorted(named)
     return self._runs[key]
 
   def row(self, case: s.Situation, seed: int) -> results.Row:
@@ -157,23 +156,19 @@ class Study:
     if case.speeds:  # One island reads its share in the same number of steps.
       ((kind, rows),) = case.sites
       alone = alone._replace(sites=((kind, rows // len(case.speeds)),))
-    before = case._replace(settings={**case.settings, 'sync.revision': 3})
-    control = before if case.criterion in (s.AS_BEFORE, s.SURVIVES) else calm
-    losses, named, seconds = self._train(case, seed)
-    control_losses, _, control_seconds = self._train(control, seed)
+    losses, named = self._train(case, seed)
     arms = {
       'start': self._losses(
         self._checkpoint if case.pretrained else self._random
       ),
       'loss': losses,
-      'control': control_losses,
+      'control': self._train(calm, seed)[0],
       'pooled': self._train(single, seed, pooled=True)[0],
       'alone': self._train(alone, seed)[0],
     }
     kinds = sorted({kind for kind, _ in case.sites})
     row = {name: [round(x[k], 4) for k in kinds] for name, x in arms.items()}
-    duration = round(seconds / control_seconds, 4)
-    return row | {'seed': seed, 'named': named, 'relative_duration': duration}
+    return row | {'seed': seed, 'named': named}
 
 
 def mean(rows: list[results.Row], arm: str) -> np.ndarray:
@@ -188,18 +183,6 @@ def verdict(case: s.Situation, rows: list[results.Row]) -> tuple[str, bool]:
   if case.criterion == s.NAMED:
     return 'Only that site is named', True
   loss = mean(rows, 'loss')
-  if case.criterion == s.AS_BEFORE:
-    (change,) = loss / mean(rows, 'control') - 1
-    # The two revisions round their merges differently.
-    return f'{change:+.2%} against revision 3', change <= 1e-4
-  changes = loss / mean(rows, 'control') - 1
-  if case.criterion == s.SURVIVES:
-    duration = mean(rows, 'relative_duration')
-    text = ', '.join(f'{x:+.1%}' for x in changes)
-    return (
-      f'{text} against revision 3, in {duration:.2f} times its duration',
-      all(changes <= 0.01) and duration <= 1.1,
-    )
   if case.criterion == s.NO_HARM:
     (change,) = loss / mean(rows, 'alone') - 1
     return f'{change:+.1%} against the large site alone', change <= 0.03
@@ -218,6 +201,7 @@ def verdict(case: s.Situation, rows: list[results.Row]) -> tuple[str, bool]:
   text += ' of the reduction without the fault'
   passes = gains >= wanted
   if not all(passes) and case.fault.kind == plan.CRASH_ISLAND:
+    changes = loss / mean(rows, 'control') - 1
     text += f'; the loss is at most {changes.max():.1%} higher'
     passes |= changes <= 0.01
   return text, all(passes)

@@ -11,12 +11,10 @@ FIFTH_S = 400.0  # Of a run.
 A, B, C = 1, 2, 3  # The kinds of text.
 
 # What is asked of a situation; run.py defines the thresholds.
-AS_BEFORE = 'as before'
 NO_HARM = 'no harm'
 NEAR_POOLED = 'near pooled'
 KEEPS_GAIN = 'keeps gain'
 NAMED = 'named'
-SURVIVES = 'survives'
 
 
 class Situation(NamedTuple):
@@ -37,7 +35,6 @@ UNLIKE = ((A, LARGE), (B, LARGE), (C, 160))
 TWO = ((A, LARGE), (C, 320))
 MUON = {'inner.optimizer': 'muon', 'sync.merge': 'mean'}
 MOMENTUM = {'outer.lr': 0.7, 'outer.momentum': 0.9}
-LOST = plan.Fault(700.0, plan.CRASH_ISLAND, 1, how='never')
 
 
 def _outage(island: int) -> plan.Fault:
@@ -49,10 +46,6 @@ def _late(island: int) -> plan.Fault:
 
 
 SITUATIONS = {
-  'Four equal islands': Situation(AS_BEFORE, ((A, 3200),), speeds=(1, 1, 1, 1)),
-  'Two of them at a quarter of the speed': Situation(
-    AS_BEFORE, ((A, 3200),), speeds=(1, 1, 0.25, 0.25)
-  ),
   'Four small sites, H = 8': Situation(NO_HARM, ALIKE),
   'Four small sites, H = 24': Situation(NO_HARM, ALIKE, 24),
   'Four small sites, H = 24, from a checkpoint': Situation(
@@ -84,12 +77,6 @@ SITUATIONS = {
     settings={'inner.warmup_steps': 100},
     speeds=(1, 1, 1),
     fault=plan.Fault(180.0, plan.CRASH_ISLAND, 1, 900.0),
-  ),
-  'One of two large sites never returns': Situation(
-    SURVIVES, UNLIKE, fault=LOST
-  ),
-  'One of two large sites never returns, from a checkpoint': Situation(
-    SURVIVES, UNLIKE, 8, True, fault=LOST
   ),
   'Late start of the large site': Situation(KEEPS_GAIN, TWO, fault=_late(0)),
   'Late start of the small site': Situation(KEEPS_GAIN, TWO, fault=_late(1)),

@@ -64,7 +64,6 @@ ARMS = {
     CRASHES,
   ),
   'AdamW, no fault': ({}, ()),
-  'AdamW, revision 3': ({'sync.revision': 3}, REPLACEMENTS),
   'AdamW, fresh state': ({}, REPLACEMENTS),
   'AdamW, fresh state without a warm-up': (NO_WARM_UP, REPLACEMENTS),
   "AdamW, waiting for a peer's state": (WAITS, REPLACEMENTS),
