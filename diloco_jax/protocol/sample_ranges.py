@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
-from diloco_jax.protocol.mixing import Origin as Origin
+from diloco_jax.protocol.mixing import Origin
 
 Ranges = tuple[m.SampleRange, ...]
 

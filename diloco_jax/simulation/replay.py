@@ -53,9 +53,8 @@ class Gap(NamedTuple):
 
   begin_s: float
   end_s: float
-  release: str = (
-    ''  # The one that can verify it, if other rules have written it.
-  )
+  # The release that can verify it, if other rules have written it.
+  release: str = ''
 
   @property
   def cause(self) -> str:
@@ -263,10 +262,14 @@ class _Replay:
       want = 'the line of a machine'
       raise DifferenceError(self._told.path, self._lines + 1, 'the end', want)
     _keep_cut(self._told, self._machine)
+    if self._machine is not None:
+      ended = self._machine.closed
+    else:  # Only the release that has written the end can judge it.
+      ended = self._ended or bool(self._gaps[-1].release)
     return self._told._replace(
       events=self._events,
       decisions=self._decisions,
-      ended=self._machine.closed if self._machine else self._ended,
+      ended=ended,
       lines=self._lines,
       gaps=tuple(self._gaps),
       files=tuple(self._files),

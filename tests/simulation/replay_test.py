@@ -210,6 +210,13 @@ class ReplayTest(parameterized.TestCase):
     ):
       replay.main(self.folder)
 
+  def test_an_unfinished_log_of_other_rules_is_no_difference(self):
+    for name in 'syncer', 'island_0', 'island_1':
+      path, _ = self.tape(name)
+      path.write_text('\n'.join(self.under_other_rules(name)[:-5]) + '\n')
+    with self.assertRaisesRegex(errors.UserError, 'other rules'):
+      replay.main(self.folder)
+
   def test_a_log_is_verified_from_where_todays_rules_continue_it(self):
     path, lines = self.tape('island_1')
     whole = replay.replay_tape(path)

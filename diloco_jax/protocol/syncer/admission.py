@@ -81,7 +81,7 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
     )
   if turn.state.is_ending and hello.role == m.ISLAND:
     return 'finished', 'the run is at its end'
-  if hello.data and not _is_usable(turn, hello, hello.data):
+  if hello.data and not _is_usable(hello, hello.data):
     return 'data', 'an invalid description of its data'
   limit = settings.indices
   count = settings.fragments
@@ -100,7 +100,7 @@ def _problem(turn: Turn, hello: m.Hello) -> tuple[str, str] | None:
   return None
 
 
-def _is_usable(turn: Turn, hello: m.Hello, data: m.DataSet) -> bool:
+def _is_usable(hello: m.Hello, data: m.DataSet) -> bool:
   keys = hello.source_keys
   return (
     hello.borrows

@@ -118,7 +118,7 @@ def _work(turn: Turn) -> list[_Work]:
   ]
 
 
-def _has_peer(turn: Turn, site: _Work, work: Sequence[_Work]) -> bool:
+def _has_peer(site: _Work, work: Sequence[_Work]) -> bool:
   """Returns whether the run goes on with another site of about this size."""
   return any(site.rows < MUCH_LARGER * x.rows for x in work if not x.is_absent)
 
@@ -131,7 +131,7 @@ def _away_s(turn: Turn, site: _Work) -> float:
 
 def _wait_s(turn: Turn, site: _Work, work: Sequence[_Work]) -> float:
   """Returns how long much smaller sites wait for an absent one."""
-  share = SHORT_WAIT if _has_peer(turn, site, work) else 1.0
+  share = SHORT_WAIT if _has_peer(site, work) else 1.0
   return max(turn.limits.abandon_s, share * site.total_s)
 
 
@@ -141,7 +141,7 @@ def _waits_for(
   """Returns whether one site waits for an absent one. It never delays a third."""
   if not site.dwarfs(own):
     return False
-  if not _has_peer(turn, site, work):
+  if not _has_peer(site, work):
     return True
   can_catch_up = any(x.dwarfs(own) for x in work if not x.is_absent)
   return can_catch_up and _away_s(turn, site) <= _wait_s(turn, site, work)
@@ -213,7 +213,7 @@ def count(turn: Turn) -> None:
   left = sum(
     x.steps
     for x in work
-    if _away_s(turn, x) <= turn.limits.abandon_s or not _has_peer(turn, x, work)
+    if _away_s(turn, x) <= turn.limits.abandon_s or not _has_peer(x, work)
   )
   needed = [x for each in work if each.steps for x in each.readers]
   is_waiting = turn.live() and all(map(_is_absent, needed))

@@ -9,7 +9,6 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.simulation.observer import LIVENESS
 from diloco_jax.simulation.observer import Checker
 from diloco_jax.simulation.observer import Moment
-from diloco_jax.simulation.observer import Watch
 
 PERIODS = 4  # of the slowest island; a debt of credits costs up to three
 
@@ -146,11 +145,3 @@ def _where(state: s.SyncerState) -> str:
     f'{state.slots.next_slot}, retries {state.slots.retries}; islands {islands}; '
     f'rounds {rounds}'
   )
-
-
-class Liveness(Watch):
-  """The observer of the second phase."""
-
-  def __init__(self, settings: Settings, bound: float):
-    self.checker = EveryFragmentAdvances(settings, bound)
-    super().__init__([self.checker])

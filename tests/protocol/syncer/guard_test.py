@@ -11,6 +11,7 @@ from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import guard
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.turn import Turn
 
 ROUND = m.RoundId(2, 7)
@@ -139,29 +140,33 @@ class OutlierTest(absltest.TestCase):
 
   def test_not_finite(self):
     for norm in (math.nan, math.inf, -math.inf):
-      self.assertEqual(guard.outlier(turn(), 1, norm, 4), 'nonfinite')
+      self.assertEqual(outliers.outlier(turn(), 1, norm, 4), 'nonfinite')
 
   def test_too_few_norms_say_nothing(self):
-    self.assertEqual(guard.outlier(self.with_norms(*[1.0] * 7), 1, 1e9, 4), '')
+    self.assertEqual(
+      outliers.outlier(self.with_norms(*[1.0] * 7), 1, 1e9, 4), ''
+    )
 
   def test_beyond_the_factor(self):
     on = self.with_norms(*[1.0] * 4, *[2.0] * 4)  # median 1.5, bound 30
-    self.assertEqual(guard.outlier(on, 1, 30.0, 4), '')
-    self.assertEqual(guard.outlier(on, 1, 30.1, 4), 'outlier')
-    self.assertEqual(guard.outlier(on, 1, 0.0, 4), '')
+    self.assertEqual(outliers.outlier(on, 1, 30.0, 4), '')
+    self.assertEqual(outliers.outlier(on, 1, 30.1, 4), 'outlier')
+    self.assertEqual(outliers.outlier(on, 1, 0.0, 4), '')
 
   def test_many_steps_at_once_may_be_large(self):
     on = self.with_norms(*[1.5] * 8)
-    self.assertEqual(guard.outlier(on, 1, 300.0, 40), '')
-    self.assertEqual(guard.outlier(on, 1, 300.1, 40), 'outlier')
+    self.assertEqual(outliers.outlier(on, 1, 300.0, 40), '')
+    self.assertEqual(outliers.outlier(on, 1, 300.1, 40), 'outlier')
 
   def test_zeros_set_no_bound(self):
-    self.assertEqual(guard.outlier(self.with_norms(*[0.0] * 8), 1, 5.0, 4), '')
+    self.assertEqual(
+      outliers.outlier(self.with_norms(*[0.0] * 8), 1, 5.0, 4), ''
+    )
 
   def test_window_is_bounded_and_by_fragment(self):
     on = turn()
     for k in range(100):
-      guard.remember_norm(on, 1, float(k), 4)
+      outliers.remember_norm(on, 1, float(k), 4)
     self.assertEqual(
       on.fragments[1].norms, tuple((float(k), 4) for k in range(84, 100))
     )

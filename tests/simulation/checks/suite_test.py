@@ -14,6 +14,7 @@ from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Given
 from diloco_jax.simulation.checks.step_history import Made
 from diloco_jax.simulation.checks.step_history import Theta
+from diloco_jax.simulation.observer import Watch
 from tests.protocol import chaos_plan
 from tests.simulation import watched_chaos
 
@@ -126,9 +127,9 @@ class CoverageTest(absltest.TestCase):
 class LivenessTest(absltest.TestCase):
   def watch(self, bound):
     def make(settings):
-      watch = liveness.Liveness(settings, bound)
-      watch.checker.heal(0.0)
-      return watch
+      checker = liveness.EveryFragmentAdvances(settings, bound)
+      checker.heal(0.0)
+      return Watch([checker])
 
     return make
 

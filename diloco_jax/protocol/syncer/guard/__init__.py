@@ -23,10 +23,6 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import weighting
-from diloco_jax.protocol.syncer.guard.outliers import outlier as outlier
-from diloco_jax.protocol.syncer.guard.outliers import (
-  remember_norm as remember_norm,
-)
 from diloco_jax.protocol.syncer.guard.validity import problem as problem
 from diloco_jax.protocol.syncer.turn import Turn
 
@@ -42,7 +38,7 @@ def inspect(turn: Turn, c: m.Contribution, norm: float) -> str:
   """Returns why a decoded contribution is rejected, or accepts it and returns ''."""
   if reason := rejection(turn, c, norm):
     return reason
-  remember_norm(turn, c.fragment, norm, c.c_steps)
+  outliers.remember_norm(turn, c.fragment, norm, c.c_steps)
   consensus.on_accepted(turn, c)
   if turn.islands[c.island].trust.offences:
     turn.update_island(c.island, 'trust', offences=0)
