@@ -11,14 +11,26 @@ this command, and the second has a token folder from `tokenize` and the objects 
 """
 
 import atexit
+import contextlib
 import functools
+import os
 import pathlib
 import shutil
+import sys
 import tarfile
 import tempfile
+from unittest import mock
+
+from diloco_jax.fs import locations
+from tests.data import object_store
 
 HERE = pathlib.Path(__file__).parent
 ARCHIVE = 'runs.tar.xz'
+# The folder of each release, from the oldest to the newest.
+RELEASES = (
+  'v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495',
+  'bf78f2da', '3482ee0d', '4fe3ef9f', '8392a734',
+)  # fmt: skip
 
 
 def unpack(release, folder):
@@ -42,3 +54,38 @@ def shared(release):
   folder = tempfile.mkdtemp(prefix='diloco_jax_release_')
   atexit.register(shutil.rmtree, folder, ignore_errors=True)
   return unpack(release, pathlib.Path(folder, release).resolve())
+
+
+@contextlib.contextmanager
+def entered(release, folder):
+  """Unpacks a release, and works in `folder` as the user of its runs did.
+
+  The folder is the working directory, its modules can be imported, and its
+  `hub/` stands in for the Hugging Face Hub.
+  """
+  from huggingface_hub import constants
+
+  folder = unpack(release, folder)
+  for name in 'config.py', 'corpus.txt':
+    if not (folder / name).exists():
+      shutil.copy(HERE / 'd643459' / name, folder)
+  with (
+    contextlib.chdir(folder),
+    mock.patch.object(sys, 'path', [str(folder), *sys.path]),
+    mock.patch.object(constants, 'HF_HUB_CACHE', str(folder / 'hub')),
+    mock.patch.object(constants, 'HF_HUB_OFFLINE', True),
+  ):
+    try:
+      yield folder
+    finally:  # Other releases have modules of the same names.
+      for path in folder.glob('*.py'):
+        sys.modules.pop(path.stem, None)
+
+
+@contextlib.contextmanager
+def in_bucket(folder):
+  """Uploads the objects in `folder` to an emulated bucket, and yields its URL."""
+  with object_store.serve('gs') as store:
+    # The emulator restores the environment when it ends.
+    os.environ[locations.STAGING_VARIABLE] = os.path.abspath('staging')
+    yield store.upload(folder, pathlib.Path(folder).name)
