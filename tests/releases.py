@@ -16,7 +16,7 @@ import diloco_jax
 from tests import atomic_cache
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
-PREVIOUS = '4fe3ef9f'  # The newest release, which is version 0.9.0.
+PREVIOUS = '8392a734'  # The newest release, which is version 0.10.0.
 _VARIABLE = 'TEST_RELEASE'
 
 

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.integration
 ASYNC = {'preset': 'async_diloco', 'steps': 100, 'sync.period': 10}
 UNEQUAL = {'launch.unequal': '2.launch.speed=0.5,3.launch.speed=0.25'}
 OVERWRITE = {'steps': 144, 'sync.period': 24, 'sync.adopt': 'overwrite'}
-OLD = {'sync.revision': 6}
 
 
 def merged_steps(result):
@@ -60,25 +59,9 @@ def test_they_make_up_for_a_lost_island(tmp_path, at):
   assert 400 <= merged_steps(regression.train(ASYNC, faults, tmp_path)) <= 408
 
 
-@pytest.mark.parametrize('change', [OLD, {'sync.stop': 'rounds'}])
-def test_each_island_can_still_take_all_steps(change):
-  summary = regression.train(ASYNC | UNEQUAL | change).summary
+def test_each_island_can_still_take_all_steps():
+  summary = regression.train(ASYNC | UNEQUAL | {'sync.stop': 'rounds'}).summary
   assert [x['token_share'] for x in summary['contributions']] == [0.25] * 4
-
-
-@pytest.mark.parametrize(
-  'settings',
-  [
-    ASYNC,
-    {'preset': 'data_parallel', 'steps': 70, 'sync.revision': 7},
-    OVERWRITE | {'launch.unequal': '3.launch.latency_ms=1500'},
-    OVERWRITE | {'launch.unequal': '3.launch.speed=0.15'},
-  ],
-)
-def test_what_was_fair_is_unchanged(settings):
-  regression.assert_same(
-    regression.train(settings).params, regression.train(settings | OLD).params
-  )
 
 
 def test_rounds_stop_waiting_for_an_island_that_is_always_late():
@@ -147,11 +130,8 @@ def test_each_held_out_batch_has_its_own_key():
   first = jax.random.key(0)
   keys = first, jax.random.fold_in(first, 1), jax.random.fold_in(first, 2)
   draws = [jax.random.uniform(x) for x in keys]
-  for change, expected in ({}, np.mean(draws)), (OLD, draws[0]):
-    result = diloco_jax.run(
-      Task(), regression.config_of({'steps': 2} | change), 'virtual'
-    )
-    assert result.summary['eval_draw'] == pytest.approx(expected)
+  result = diloco_jax.run(Task(), regression.config_of({'steps': 2}), 'virtual')
+  assert result.summary['eval_draw'] == pytest.approx(np.mean(draws))
 
 
 def test_a_complete_run_keeps_its_settings(tmp_path, capfd):
@@ -178,24 +158,3 @@ def test_a_complete_run_keeps_its_settings(tmp_path, capfd):
 )
 def test_an_untyped_flag(text, value):
   assert flag_values.parse(type(None), text) == value
-
-
-@pytest.mark.parametrize('steps', [8, 9])
-@pytest.mark.parametrize(
-  'preset', ['diloco', 'streaming_diloco', 'async_diloco', 'data_parallel']
-)
-def test_undisturbed_islands_have_the_merges_of_revision_6(preset, steps):
-  settings = {
-    'preset': preset,
-    'islands': 2,
-    'steps': steps,
-    'data.batch': 8,
-    'sync.period': 4,
-  }
-
-  def merges(revision):
-    tape = regression.train(settings | {'sync.revision': revision}).tape
-    keys = 'fragment', 'slot', 'drain', 'global_step'
-    return [[x[k] for k in keys] for x in tape if x['kind'] == 'merge']
-
-  assert merges(7) == merges(6)

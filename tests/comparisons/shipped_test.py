@@ -47,8 +47,6 @@ def _observed(name):
     'inner.accumulate': 1,
     'metrics.tape_replay_mb': 0.0,
   }
-  if shipped.preset == 'data_parallel':  # Its workers now read several shards.
-    settings['islands'] = 1
   with trial.captured() as output:
     result = diloco_jax.run(Task(), regression.config_of(settings), 'virtual')
   return {
@@ -70,4 +68,8 @@ def test_no_shipped_config_has_a_new_warning_or_result(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   released = releases.call(releases.PREVIOUS, _all_observed)
   assert len(released) >= 29
-  assert {name: _observed(name) for name in released} == released
+  # The release imports this file too, and lacks the package.
+  from diloco_jax.migrations.settings import RENAMED_CONFIGS
+
+  today = {x: _observed(RENAMED_CONFIGS.get(x, x)) for x in released}
+  assert today == released

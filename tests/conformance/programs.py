@@ -7,7 +7,6 @@ with a fault still leaves complete results.
 import collections
 from concurrent import futures
 import contextlib
-import dataclasses
 import os
 import pathlib
 import pkgutil
@@ -490,7 +489,7 @@ def lookahead_joins_a_trained_model(trial):
 
 
 @on('sweep')
-def sweep_of_an_earlier_revision_is_extended(trial):
+def sweep_with_other_folder_names_is_extended(trial):
   def sweep(*rates):
     tasks.LOG.write_text('')
     config = trial_lib.configured({'data.epochs': 1.0})
@@ -501,34 +500,26 @@ def sweep_of_an_earlier_revision_is_extended(trial):
     return len(tasks.LOG.read_text().splitlines()) * tasks.BATCH
 
   sweep(0.5)
-  # Version 0.4.0 had another default revision, and so other names for its runs.
+  # A release that adds a setting gives its runs other names.
   (folder,) = pathlib.Path('sweep/runs').iterdir()
-  run = serialization.load(folder)
-  sync = dataclasses.replace(run.sync, revision=3)
-  serialization.save(dataclasses.replace(run, sync=sync), folder)
   folder.rename(folder.with_name('seed0_earlier'))
   assert [sweep(0.5, 0.7), sweep(0.5, 0.7)] == [64, 0]
-  assert {
-    serialization.load(x).sync.revision for x in folder.parent.iterdir()
-  } == {3}
+  assert len(list(folder.parent.iterdir())) == 2
 
 
 @on(*EVERYWHERE, PROCESSES, INVITATIONS)
 def history_is_cached_and_a_low_disk_is_reported(trial):
   with contextlib.ExitStack() as stack:
-    with contextlib.suppress(ImportError, AttributeError):  # In older releases.
-      for name, value in {
-        'monitoring.DISK_EVERY_S': 0.05,
-        'monitoring.SUMMARY_EVERY_S': 0.1,
-        'summarizer.EVERY_BYTES': 1,
-        'disk_space._RESERVE_BYTES': 1 << 60,
-        # A run as short as this one could end before the first update.
-        'summarizer.Summarizer.close': _finish_update,
-      }.items():
-        stack.enter_context(
-          mock.patch(f'diloco_jax.launch.cluster.{name}', value)
-        )
-      stack.enter_context(_checks_after_the_last_step())
+    for name, value in {
+      'monitoring.DISK_EVERY_S': 0.05,
+      'monitoring.SUMMARY_EVERY_S': 0.1,
+      'summarizer.EVERY_BYTES': 1,
+      'disk_space._RESERVE_BYTES': 1 << 60,
+      # A run as short as this one could end before the first update.
+      'summarizer.Summarizer.close': _finish_update,
+    }.items():
+      stack.enter_context(mock.patch(f'diloco_jax.cluster.{name}', value))
+    stack.enter_context(_checks_after_the_last_step())
     stage = trial.train(tasks.generator, {'steps': 40})
   assert stage.status == 'ok' and stage.warns('has only')
   assert (RUN / 'tape/progress.json.gz').exists()
@@ -540,7 +531,7 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
 
 def _checks_after_the_last_step():
   """A run whose programs are cached can end between two periodic checks."""
-  name = 'diloco_jax.launch.cluster.monitoring._repeated'
+  name = 'diloco_jax.cluster.monitoring._repeated'
   original = pkgutil.resolve_name(name)
 
   @contextlib.contextmanager

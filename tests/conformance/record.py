@@ -1,6 +1,6 @@
 """Runs the conformance table on a release, and stores its results.
 
-  python -m tests.conformance.record 1297e14a
+  python -m tests.conformance.record 8392a734
 
 It needs the git history. A second argument selects programs by a pattern, and
 keeps the stored results of the others.
@@ -50,6 +50,7 @@ def _record(release, pattern):
       print('PASS' if found['passes'] else 'FAIL', name, runtime, flush=True)
   lines = (f'"{k}": {json.dumps(x)}' for k, x in sorted(results.items()))
   path = HERE / 'results' / f'{release}.json'
+  path.parent.mkdir(exist_ok=True)
   path.write_text('{\n' + ',\n'.join(lines) + '\n}\n')
 
 

@@ -7,17 +7,10 @@ from tests.conformance import programs
 from tests.conformance import record
 from tests.conformance import trial as trial_lib
 
-RELEASE = '1297e14a'  # Version 0.6.0.
+RELEASE = '8392a734'  # Version 0.10.0.
 # The results of a program that are meant to differ from that release's. `2.loss` is
 # the held-out loss after the second start of the run.
-INTENDED = {
-  # Each batch has the same rows, which are now grouped by worker.
-  'declared_data_with_data_parallelism/one_program': {'1.order'},
-  # A step is now computed when it begins, so unequal islands interleave otherwise.
-  'source_added_with_fewer_and_unequal_islands': {'1.order'},
-  # Version 0.6.0 warned of the other data that a branch had asked for.
-  'branch_with_more_islands_and_a_new_source': {'2.warnings'},
-}
+INTENDED: dict[str, set[str]] = {}
 EXTENDED = {'learned_state_on_several_hosts'}
 # CI runs all reproducible rows. Of the others, it runs those of these programs,
 # and those of a program that has no reproducible row.

@@ -66,7 +66,9 @@ def test_shipped_configs_can_still_be_copied_and_combined():
   assert (one.preset, one.inner.beta1) == ('decoupled_diloco', 0.7)
 
 
-@pytest.mark.parametrize('name', ['pretrain_tiny', 'muloco_scaled', 'muloco'])
+@pytest.mark.parametrize(
+  'name', ['pretrain_tiny', 'muloco_scaled', 'muon_int4']
+)
 @pytest.mark.parametrize('method', ['', 'fedbuff'])
 def test_the_job_of_a_sweep_gets_the_same_run(name, method, warnings):
   config = shipped(name)

@@ -121,7 +121,13 @@ def isoloco(lr, **outer):
   return rounds(Adam(lr), Nesterov(**outer), merge)
 
 
-def sparseloco(lr, outer_lr, error_decay):
+def mean(sent, as_published):
+  """Averages each value over its senders, or else over all islands."""
+  senders = np.count_nonzero(sent, axis=0) if as_published else M
+  return sent.sum(0) / np.maximum(1, senders)
+
+
+def sparseloco(lr, outer_lr, error_decay, as_published):
   errors = copies(0 * START)
 
   def merge(deltas):
@@ -133,21 +139,20 @@ def sparseloco(lr, outer_lr, error_decay):
       bins = np.clip(np.round((x - x.mean()) / (1.5 * x.std()) + 2), 0, 3)
       s[kept] = [x[bins == k].mean() for k in bins]
     errors[:] -= sent
-    return sent.mean(0)
+    return mean(sent, as_published)
 
   return rounds(Adam(lr), Nesterov(outer_lr), merge)
 
 
-def demo(lr, error_decay, weight_decay):
+def demo(lr, error_decay, weight_decay, as_published):
   theta, errors = np.float64(START), 0
   for t in range(STEPS):
     errors = error_decay * errors + lr * rate(t) * clip(theta - TARGETS[t])
     spectra = [scipy.fft.dctn(e, norm='ortho') for e in errors]
-    sent = np.array(
-      [scipy.fft.idctn(x * largest(x, 32), norm='ortho') for x in spectra]
-    )
-    errors -= sent
-    theta -= lr * rate(t) * (np.sign(sent.mean(0)) + weight_decay * theta)
+    sent = np.array([x * largest(x, 32) for x in spectra])
+    errors -= scipy.fft.idctn(sent, axes=(1, 2), norm='ortho')
+    merged = scipy.fft.idctn(mean(sent, as_published), norm='ortho')
+    theta -= lr * rate(t) * (np.sign(merged) + weight_decay * theta)
   return theta
 
 

@@ -1,6 +1,7 @@
 """`sync.pace=quorum`, which the published method sets, and runs from before it."""
 
 import dataclasses
+import itertools
 import json
 import pathlib
 
@@ -85,20 +86,15 @@ def test_only_the_published_method_has_this_pace():
 
   assert pace(regression.config_of(PUBLISHED)) == 'quorum'
   assert pace(regression.config_of({})) == 'majority'
-  assert pace(regression.config_of(PUBLISHED | {'sync.revision': 7})) == (
-    'majority'
-  )
   assert not [
     x for x in builtin.FILES.values() if 'sync.pace =' in x.read_text()
   ]
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-  'settings', [{'sync.revision': 7}, {'preset': 'diloco'}]
-)
-def test_a_pace_without_effect_is_reported(settings, capfd):
-  regression.train({'steps': 2, 'islands': 1, 'sync.pace': 'quorum'} | settings)
+def test_a_pace_without_effect_is_reported(capfd):
+  settings = {'preset': 'diloco', 'sync.pace': 'quorum'}
+  regression.train({'steps': 2, 'islands': 1} | settings)
   assert 'sync.pace has no effect without' in capfd.readouterr().err
 
 
@@ -111,28 +107,21 @@ def test_a_pace_without_effect_is_reported(settings, capfd):
     ({'period': 8}, 2),
     ({'adaptive_overlap': True}, 2),
     ({'mode': settings_lib.LOCK_STEP}, 2),
-    ({'revision': 7}, 2),
   ],
 )
 def test_how_far_a_host_runs_ahead(changes, ahead):
   settings = settings_lib.Settings(
-    2, (1,) * 4, '', '', period=4, overlap=2, steps=8, revision=8
+    2, (1,) * 4, '', '', period=4, overlap=2, steps=8
   )
   assert dataclasses.replace(settings, **changes).steps_ahead(2) == ahead
 
 
 def check_seeds(first, count):
-  scenarios = map(swarm.draw, range(first, first + 10 * count))
-  checked = 0
-  for drawn in (x for x in scenarios if x.settings.mode == settings_lib.FREE):
-    if drawn.settings.revision >= settings_lib.QUORUM_PACE:
-      failure = swarm.run(
-        swarm.resized(drawn, pace=settings_lib.QUORUM)
-      ).failure
-      assert failure is None, failure
-      if (checked := checked + 1) == count:
-        break
-  assert checked == count
+  scenarios = map(swarm.draw, itertools.count(first))
+  free = (x for x in scenarios if x.settings.mode == settings_lib.FREE)
+  for drawn in itertools.islice(free, count):
+    failure = swarm.run(swarm.resized(drawn, pace=settings_lib.QUORUM)).failure
+    assert failure is None, failure
 
 
 @pytest.mark.integration
@@ -165,8 +154,7 @@ def test_stored_runs_and_sweeps_keep_their_pace_and_folders(tmp_path, capfd):
   capfd.readouterr()
   assert [list(x) for x in stored(tmp_path, 32)] == before
   assert '2 of 2 runs are finished' in ''.join(capfd.readouterr())
-  sync = serialization.load(tmp_path / 'run').sync
-  assert (sync.pace, sync.revision) == ('majority', 7)
+  assert serialization.load(tmp_path / 'run').sync.pace == 'majority'
   changes = json.loads(pathlib.Path(tmp_path, 'run/config.json').read_text())
   assert [x['setting'] for x in changes['changes']] == ['steps']
 

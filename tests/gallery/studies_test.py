@@ -5,9 +5,9 @@ import math
 
 import pytest
 
-from experiments import methods
+from diloco_jax.methods import common
 from experiments import results
-from experiments.methods import common
+from experiments.methods import __main__ as command
 from experiments.studies.elasticity import report as elasticity
 from experiments.studies.methods import report
 from experiments.studies.methods import run
@@ -50,10 +50,10 @@ def test_all_methods_had_as_many_trials_and_default_to_their_best():
   ]
   repeats = run.CANDIDATES * len(run.CONFIRMATION_SEEDS)
   assert collections.Counter(tuning) == dict.fromkeys(
-    methods.METHODS, run.TRIALS + repeats
+    command.METHODS, run.TRIALS + repeats
   )
-  for name in methods.METHODS:
-    defaults = common.hyperparameters(run.methods.METHODS[name])
+  for name, make in command.METHODS.items():
+    defaults = common.hyperparameters(make)
     assert defaults.pop('as_published', True)
     assert defaults == run.tuned(name, results.PUBLISHED_TEXT)
 

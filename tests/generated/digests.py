@@ -4,8 +4,15 @@
 
 They are those of each shipped config's lowered step, and of the final parameters, the
 checkpoint keys and the merges of this many reproducible programs.
+
+  python -m tests.generated.digests 40 --release=8392a734
+
+This trains that many programs in virtual time or as one program, with today's package
+and with the release's. It exits with 1 unless all their parameters are bitwise equal.
 """
 
+import argparse
+import collections
 import contextlib
 import hashlib
 import itertools
@@ -15,7 +22,11 @@ import pkgutil
 import sys
 import tempfile
 
+from tests import conftest  # noqa: F401  It sets the compiler up as the tests do.
+
+# isort: split
 import jax
+import numpy as np
 
 import diloco_jax
 from diloco_jax.config import builtin
@@ -23,7 +34,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
-from tests import atomic_cache
+from tests import releases
 from tests.generated import programs
 from tests.generated import running
 
@@ -76,13 +87,60 @@ def _is_reproducible(seed):
   )
 
 
-if __name__ == '__main__':
-  atomic_cache.install()
+def parameters_of(program):
+  """Returns each stage's status, and a digest of the bytes of each saved model."""
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    statuses = [x['status'] for x in running.run(program)]
+    models = []
+    for summary in sorted(pathlib.Path().glob('*/summary.json')):
+      model = running.load(program, summary.parent)
+      leaves = jax.tree.leaves((model.params, model.state))
+      content = b''.join(np.asarray(x).tobytes() for x in leaves)
+      models.append(hashlib.sha256(content).hexdigest()[:16])
+  return {'statuses': statuses, 'models': models}
+
+
+def _compare(count, release):
+  """Returns how many programs differ. A refused one does not add to the count."""
+  trained, differing = collections.Counter(), 0
+  for seed in filter(_is_reproducible, itertools.count()):
+    program = programs.draw(seed)
+    if programs.uses_real_time(program):
+      continue
+    now = parameters_of(program)
+    then = releases.call(release, parameters_of, program)
+    runtime = program['stages'][0]['runtime']
+    differing += now != then
+    verdict = 'is equal' if now == then else f'was {then}'
+    print(seed, runtime, now, verdict, flush=True)
+    trained[runtime] += bool(now['models'])
+    if trained.total() >= count:
+      break
+  print(f'Programs trained: {dict(trained)}. {differing} differ.')
+  return differing
+
+
+def _print_digests(count):
   for seed in itertools.islice(
-    filter(_is_reproducible, itertools.count()), int(sys.argv[1])
+    filter(_is_reproducible, itertools.count()), count
   ):
     print(seed, *of_program(programs.draw(seed)), flush=True)
     if seed % 20 == 19:
       jax.clear_caches()
   for module in pkgutil.iter_modules(builtin.__path__):
     print(module.name, of_step(module.name), flush=True)
+
+
+def main():
+  parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+  parser.add_argument('count', type=int, help='The number of programs.')
+  parser.add_argument('--release', help='The commit to compare with.')
+  args = parser.parse_args()
+  if args.release:
+    return int(_compare(args.count, args.release) > 0)
+  _print_digests(args.count)
+  return 0
+
+
+if __name__ == '__main__':
+  sys.exit(main())

@@ -222,8 +222,6 @@ def a_callback_sees_the_merges_and_the_final_model(program, results):
 
 
 def a_later_stage_keeps_the_model_or_says_so(program, results):
-  from diloco_jax.config import history
-
   finished = _finished(program, results)
   if len(finished) == 2:
     (_, parent), (stage, x) = finished
@@ -231,8 +229,7 @@ def a_later_stage_keeps_the_model_or_says_so(program, results):
       path = f'model.{name}'
       is_named = re.search(f'warning: .*{path}', x['output'])
       # A release has no value for a setting that was added after it.
-      earlier = history.added('language_model').get(path)
-      if value != parent['model'].get(name, earlier) and not is_named:
+      if value != parent['model'].get(name, value) and not is_named:
         if path not in stage['flags']:
           yield f'{path} has changed from {parent["model"][name]} to {value}'
 

@@ -44,6 +44,7 @@ def main():
       'stages': [{k: x[k] for k in _RECORDED if k in x} for x in stages],
     }
     rows = (json.dumps(results[k], separators=',:') for k in sorted(results))
+    _path(release).parent.mkdir(exist_ok=True)
     _path(release).write_text('\n'.join(rows) + '\n')
 
 

@@ -123,19 +123,26 @@ def _rounded(x):
   return float(f'{x:.4g}') if math.isfinite(x) else math.inf
 
 
+def load(program, workdir):
+  """Returns the model that a stage has saved."""
+  if program['config']:
+    return diloco_jax.load(workdir)
+  task = _task_factory(program)(serialization.load(workdir))
+  return diloco_jax.load(workdir, task)
+
+
 def _losses(program, workdir, summary):
   """Returns the held-out losses of the loaded model and of the trained one.
 
   `own_loss` is that with the model state of the island that the run has chosen.
   """
+  model = load(program, workdir)
+  task = model.task
   if program['config']:
-    model = diloco_jax.load(workdir)
-    loss = jax.jit(lambda x: model.task.loss(model.params, {}, x, None, False))
-    batches = zip(range(4), model.task.batches('test', None), strict=False)
+    loss = jax.jit(lambda x: task.loss(model.params, {}, x, None, False))
+    batches = zip(range(4), task.batches('test', None), strict=False)
     loaded = np.mean([loss(batch)[0] for _, batch in batches])
     return {'loss': float(loaded), 'trained_loss': summary['eval_loss']}
-  task = _task_factory(program)(serialization.load(workdir))
-  model = diloco_jax.load(workdir, task)
   loaded, trained = task.losses(model.params, model.state)
   losses = {'loss': loaded, 'trained_loss': trained}
   if model.state and (own := model_state.read_trained(workdir, model.state)):

@@ -44,7 +44,7 @@ CASES = {
     'sync.upload': 'int8', 'sync.download': 'int8', 'sync.adaptive_grace': False,
     'sync.island_rule': 'tests.own_methods.parts:stateful',
     'metrics.callback': 'tests.own_methods.parts:Vandal',
-    'sync.stop': 'rounds', 'sync.revision': 1,
+    'sync.stop': 'rounds',
     'launch.latency_ms': 700.0, 'launch.bandwidth_mbps': 0.001,
     'launch.uplink_mbps': 0.001, 'launch.syncer_mbps': 0.001,
     'launch.step_floor_ms': 500.0, 'launch.speed': 0.5,
@@ -103,7 +103,7 @@ CASES = {
     'model.rope_linear_factor': 2.0,
     'data.path': 'other.txt', 'data.mixture': '1 text.jsonl, 1 other.txt',
     'data.sequence': 8, 'data.eval_path': 'other.txt', 'data.field': 'title',
-    'data.limit': 50, 'data.reader': 1, 'data.tokenizer': 'tokenizer.json',
+    'data.limit': 50, 'data.tokenizer': 'tokenizer.json',
     'lora.rank': 2, 'mesh.peak_tflops': 1.0,
   }),
   **_cases(_SCALED, {'model.rope_factor': 2.0}),
@@ -150,11 +150,11 @@ EXCEPTIONS = {
     'metrics.wandb_project'
   ),
   'They act after failures, joins or delays, which the simulator draws.': (
-    'sync.limits. sync.adaptive_timeouts sync.islands_max sync.preemptible '
-    'sync.reconnect_s checkpoint.time_share metrics.eval_time_share'
+    'sync.limits. sync.islands_max sync.reconnect_s '
+    'checkpoint.time_share metrics.eval_time_share'
   ),
   'They need a special model, optimizer or input, and have tests of their own.': (
-    'sync.split inner.relative_state inner.fixed_references lora.adapter '
+    'sync.split inner.relative_state lora.adapter '
     'data.skip_unusable sync.guards method_overrides'
   ),
 }

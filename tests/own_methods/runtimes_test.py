@@ -8,7 +8,7 @@ import optax
 import pytest
 
 from diloco_jax import algorithm
-from diloco_jax.config.builtin import sparseloco
+from diloco_jax.config.builtin import topk_messages
 from diloco_jax.errors import UserError
 from tests.own_methods import parts
 
@@ -63,7 +63,7 @@ def test_a_rule_with_state_in_lock_step(runtime, settings, tmp_path):
     {'sync.error_feedback': True, 'sync.upload': 'int4'},
     {
       f'sync.{k}': x
-      for k, x in sparseloco.get_config().sync.items()
+      for k, x in topk_messages.get_config().sync.items()
       if k in SPARSE
     }
     | RESUMED

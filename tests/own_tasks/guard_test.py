@@ -15,17 +15,17 @@ from tests.own_tasks import table
 pytestmark = pytest.mark.integration
 
 
-def _config(**settings):
+def _config():
   config = table.config_of(kinds.Plain, 'baseline')
   config.update_from_flattened_dict({
     'preset': 'decoupled_diloco', 'islands': 4, 'steps': 96, 'sync.period': 4,
-    'sync.fragments': 1, 'sync.merge': 'mean', **settings,
+    'sync.fragments': 1, 'sync.merge': 'mean',
   })  # fmt: skip
   return config
 
 
-def _share_of_the_last(kind, **settings):
-  summary = diloco_jax.run(kind, _config(**settings), 'virtual').summary
+def _share_of_the_last(kind):
+  summary = diloco_jax.run(kind, _config(), 'virtual').summary
   return summary['contributions'][3]['weight_share'], summary['eval_loss']
 
 
@@ -51,11 +51,13 @@ class HardClient(kinds.Plain):
     return (self.rows_of(k, 1) for k in range(4))
 
 
-def test_a_client_with_more_to_learn_keeps_its_weight():
+def test_a_client_with_more_to_learn_keeps_its_weight(monkeypatch):
   share, loss = _share_of_the_last(HardClient)
-  old_share, old_loss = _share_of_the_last(HardClient, **{'sync.revision': 8})
-  assert share > 0.2 > 2 * old_share
-  assert loss < old_loss / 3
+  # Without keys, the guard assumes that all islands have the same data.
+  monkeypatch.setattr(IslandData, 'source_keys', ())
+  compared_share, compared_loss = _share_of_the_last(HardClient)
+  assert share > 0.2 > 2 * compared_share
+  assert loss < compared_loss / 3
 
 
 class Faulty(kinds.Plain):

@@ -139,22 +139,21 @@ def test_a_loss_that_cannot_be_checked_is_joined_and_the_advice_works(capsys):
 
 
 @pytest.mark.parametrize(
-  ('kind', 'settings', 'checks'),
+  ('kind', 'checks'),
   [
-    (kinds.Plain, {}, 1),
-    (kinds.OwnSources, {}, 0),
-    (type('Joining', (kinds.Graph,), {'joins_batches': True}), {}, 0),
-    (kinds.Graph, {'sync.revision': 8}, 0),
+    (kinds.Plain, 1),
+    (kinds.OwnSources, 0),
+    (type('Joining', (kinds.Graph,), {'joins_batches': True}), 0),
   ],
 )
 def test_the_check_compiles_once_where_it_is_needed(
-  kind, settings, checks, monkeypatch, capsys
+  kind, checks, monkeypatch, capsys
 ):
   calls, changes = [], row_order._changes
   monkeypatch.setattr(
     row_order, '_changes', lambda *x: calls.append(x) or changes(*x)
   )
-  _run(kind, steps=1, **settings)
+  _run(kind, steps=1)
   assert len(calls) == checks
   assert _SPLIT not in capsys.readouterr().err
 

@@ -59,15 +59,10 @@ def test_on_another_runtime(kind, role, runtime):
 
 
 @pytest.mark.integration
-def test_an_earlier_revision_keeps_its_meaning_of_the_held_out_loss():
-  def summary(revision):
-    config = table.config_of(kinds.ShortHeldOut, 'islands')
-    config.sync.revision = revision
-    return diloco_jax.run(kinds.ShortHeldOut, config, 'virtual').summary
-
-  earlier, now = summary(8), summary(9)
-  assert earlier['eval_loss'] == now['eval_task_loss']
-  assert 'eval_task_loss' not in earlier
+def test_a_metric_named_loss_does_not_replace_the_held_out_loss():
+  config = table.config_of(kinds.ShortHeldOut, 'islands')
+  summary = diloco_jax.run(kinds.ShortHeldOut, config, 'virtual').summary
+  assert summary['eval_loss'] == pytest.approx(summary['eval_task_loss'] + 1)
 
 
 @pytest.mark.untimed

@@ -45,7 +45,6 @@ def test_a_newcomer_takes_the_index_that_is_vacant_longest(tmp_path, capsys):
   for settings, places, is_warned in (
     ({}, 3, False),
     ({'sync.islands_max': 2}, 2, True),
-    ({'sync.revision': 7}, 2, False),
   ):
     config = trial.config(islands=2, chaos=path, **settings)
     run = diloco_jax.config.resolve(config)

@@ -198,7 +198,7 @@ def _scenario(seed, mode, folder):
   for x in map(swarm.draw, itertools.count(1000 * seed)):
     own = x.settings
     is_plain = not (own.data_parallel or own.epochs or x.loop_steps)
-    if own.revision >= 7 and own.mode == mode and is_plain:
+    if own.mode == mode and is_plain:
       break
   if mode != 'free':
     x = swarm.resized(x, stop='steps', shares_budget=True)
