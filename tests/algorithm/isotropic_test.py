@@ -6,11 +6,16 @@ import pytest
 
 from diloco_jax import algorithm
 from diloco_jax.algorithm import isotropic
+from diloco_jax.algorithm.tensors import Tensor
 
 
 def reference(x):
   u, values, vt = np.linalg.svd(np.float64(x), full_matrices=False)
   return values.mean(-1)[..., None, None] * (u @ vt)
+
+
+def merged(x, axes='io'):
+  return isotropic.merged(jax.numpy.array(x), Tensor(axes, 'hidden'))
 
 
 def decaying(rows, columns, seed=0):
@@ -49,11 +54,11 @@ def test_outer_steps_follow_the_equations():
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize('side_max', [0, 1000], ids=['iteration', 'svd'])
+@pytest.mark.parametrize('side_max', [0, 1000], ids=['gram', 'svd'])
 @pytest.mark.parametrize('shape', [(48, 48), (200, 40), (1, 7)])
 def test_both_methods_at_any_scale(monkeypatch, side_max, shape):
-  monkeypatch.setattr(isotropic, 'SVD_SIDE_MAX', side_max)
-  x, equalize = decaying(*shape), jax.jit(lambda x: isotropic.equalized(x))
+  monkeypatch.setattr(isotropic, '_EXACT_SIDE_MAX', side_max)
+  x, equalize = decaying(*shape), jax.jit(lambda x: merged(x))
   for scale in 1e-25, 1.0, 1e25:
     assert error(np.float64(equalize(x * scale)) / scale, reference(x)) < 2e-3
   assert not np.any(equalize(0 * x))
@@ -61,29 +66,10 @@ def test_both_methods_at_any_scale(monkeypatch, side_max, shape):
 
 def test_a_convolution_kernel_is_one_matrix():
   x = decaying(3 * 3 * 4, 5)
-  got = isotropic.equalized(x.reshape(3, 3, 4, 5))
+  got = merged(x.reshape(3, 3, 4, 5), 'iiio')
   assert error(got.reshape(x.shape), reference(x)) < 1e-4
 
 
 def test_a_slice_of_an_embedding_approximates_the_whole():
   x = decaying(4096, 16)
-  assert error(isotropic.equalized(x[1::4]), reference(x)[1::4]) < 0.1
-
-
-@pytest.mark.parametrize(
-  ('shapes', 'cut'),
-  [
-    ({'embed': (2**15, 64), 'w': (64, 64)}, []),
-    ({'layers': {'a': (8, 256, 256), 'b': (8, 256)}}, []),
-    ({'w': (2048, 1024), 'b': (8,)}, ['w']),
-  ],
-)
-def test_split_matrices_are_named(shapes, cut):
-  params = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x, np.float32),
-    shapes,
-    is_leaf=lambda x: isinstance(x, tuple),
-  )
-  partition = algorithm.partition(params, 4, split=True)
-  assert partition.slices
-  assert isotropic.cut_matrices(partition) == cut
+  assert error(merged(x[1::4]), reference(x)[1::4]) < 0.1

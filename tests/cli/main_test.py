@@ -173,11 +173,12 @@ class VerbTest(parameterized.TestCase):
   @pytest.mark.integration
   def test_help_names_defaults_that_are_true(self):
     flat = config_lib.check(config_lib.default_config())[0]
+    text = usage.text('train', full=True)
     for path in flat:
-      is_listed = f'--config.{path}=' in usage.TRAIN_HELP
+      is_listed = f'--config.{path}=' in text
       self.assertEqual(is_listed, path not in reference.RECORDED, path)
     for path in ('preset', 'islands', 'steps', 'inner.lr', 'launch.address'):
-      self.assertIn(f'--config.{path}={flat[path]}\n', usage.TRAIN_HELP)
+      self.assertIn(f'--config.{path}={flat[path]}\n', text)
 
   @parameterized.parameters(*parser.VERBS)
   def test_help_lists_every_declared_flag(self, verb):

@@ -38,7 +38,11 @@ RELEASE = '8392a734'
 # Restoring an island adopts newer fragments, which CPUs may round differently.
 TOLERANCE = 1e-4
 # Today's name of each built-in config that a stored run was started with.
-CONFIGS = {'muloco': 'muloco', 'isoloco': 'isoloco', 'sparseloco': 'sparseloco'}
+CONFIGS = {
+  'muloco': 'muon_int4',
+  'isoloco': 'isotropic_merge',
+  'sparseloco': 'topk_messages',
+}
 
 
 class Resume(NamedTuple):

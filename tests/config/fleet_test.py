@@ -82,7 +82,7 @@ class ResolveTest(absltest.TestCase):
   def test_the_help_names_settings_and_their_defaults(self):
     known = fleet.template()
     found = 0
-    for line in usage.GOODPUT_HELP.splitlines():
+    for line in usage.text('goodput', full=True).splitlines():
       name, equals, rest = line.strip().partition('=')
       if equals and name in known:
         kind, default = known[name]

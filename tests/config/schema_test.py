@@ -27,9 +27,7 @@ LM = tasks.LANGUAGE_MODEL
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class WithDropout(ModelOptions):
-  dropout: float = options.setting(
-    0.1, 'Dropout rate.', options.FRACTION, released=0.0
-  )
+  dropout: float = options.setting(0.1, 'Dropout rate.', options.FRACTION)
 
 
 def resolve(task=LM, **model):
@@ -38,13 +36,14 @@ def resolve(task=LM, **model):
   return config_lib.resolve(config)
 
 
-def test_a_new_setting_is_one_declaration(monkeypatch, tmp_path):
+def test_a_new_setting_keeps_the_hash_of_stored_runs(monkeypatch, tmp_path):
   before = resolve()
   old_hash = schema.config_hash(before)
   serialization.save(before, tmp_path)
   monkeypatch.setitem(
     tasks.OPTIONS, LM, tasks.Sections(WithDropout, DataOptions)
   )
+  monkeypatch.setitem(ADDED, 'model.dropout', 0.0)
 
   assert resolve().model.dropout == 0.1
   with pytest.raises(UserError, match=r'model.dropout: got 1.0; .* and < 1'):

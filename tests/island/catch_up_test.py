@@ -18,7 +18,6 @@ from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.virtual import conditions as virtual_conditions
-from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.telemetry import logs
 from tests.island.exchanges import ShardedFragments
@@ -70,7 +69,7 @@ class Syncer:
 )
 def test_any_number_of_missed_versions(codec):
   syncer = Syncer(codec)
-  calm = virtual.scenario_of(syncer.planned)
+  calm = virtual_conditions.scenario_of(syncer.planned)
   network = World(virtual_conditions.applied(calm, syncer.planned)).network
   island = syncer.island()
   for missed in (0, 1, 2, 3, 4, 7, 8, 16, 0):

@@ -12,7 +12,7 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.data import samples
-from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.telemetry import samples as samples_read
 from tests.runtimes.threads_test import LineTask
 
@@ -83,7 +83,7 @@ class LendingTest(parameterized.TestCase):
   @parameterized.parameters((LineTask,), (PrivateTask,))
   def test_data_that_is_not_dealt_in_lanes_is_not_borrowed(self, task):
     run = config_lib.resolve(make_config())
-    self.assertFalse(assembly.borrows(run, task()))
+    self.assertFalse(IslandData(run, task(), has_own_data=False).borrows)
 
 
 if __name__ == '__main__':

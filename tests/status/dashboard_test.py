@@ -156,20 +156,5 @@ class BoardTest(parameterized.TestCase):
       self.assertRegex(line, r'^(# (HELP|TYPE) .+|diloco_\w+(\{.*\})? \S+)$')
 
 
-class CurveTest(absltest.TestCase):
-  def test_it_stays_short_and_keeps_its_mean(self):
-    curve = dashboard.Curve()
-    for k in range(100_000):
-      curve.add(float(k), float(k), number=k)
-    curve.close_slot(100_000)
-    points = curve.since(-1)
-    self.assertBetween(len(points), 100, dashboard.POINTS_MAX)
-    times = [t_s for t_s, _ in points]
-    self.assertEqual(times, sorted(times))
-    self.assertEqual(times[-1], 99_999.0)
-    for t_s, value in points:
-      self.assertLess(abs(t_s - value), 100_000 / 100)
-
-
 if __name__ == '__main__':
   absltest.main()

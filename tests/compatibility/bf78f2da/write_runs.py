@@ -19,7 +19,7 @@ import diloco_jax
 from diloco_jax import main as command_line
 from diloco_jax.chaos import plan
 from diloco_jax.fs import filesystems
-from diloco_jax.launch.in_process import virtual
+from experiments import in_process
 from tests.compatibility.d643459 import write_runs as fourth_release
 from tests.compatibility.fb0ec495 import write_runs as seventh_release
 from tests.data import object_store
@@ -74,7 +74,7 @@ def write_outliers():
   fault = plan.Fault(
     28.0, plan.BAD_CONTRIBUTION, 2, lasts=20.0, count=3, how='outlier'
   )
-  virtual.run_in_virtual_time(
+  in_process.run_in_virtual_time(
     run=run,
     task=diloco_jax.make_task(run),
     workdir=pathlib.Path('outliers'),

@@ -60,14 +60,13 @@ class WorkdirTest(parameterized.TestCase):
 
   def test_a_run_in_this_process_holds_the_lock_until_it_ends(self):
     task = assembly.make_task(self.run_config)
-    with prepare.new_run(self.run_config, task, self.folder):
-      before = files(self.folder)
-      with (
-        self.assertRaisesRegex(UserError, 'a run that is going on'),
-        prepare.new_run(self.run_config, task, self.folder),
-      ):
-        pass
-      self.assertEqual(files(self.folder), before)
+    checked = prepare.check(self.run_config, self.run_config, task, self.folder)
+    lock = prepare.lock_new(checked, None).lock
+    before = files(self.folder)
+    with self.assertRaisesRegex(UserError, 'a run that is going on'):
+      prepare.lock_new(checked, None)
+    self.assertEqual(files(self.folder), before)
+    lock.release()
     prepare.Lock(self.folder).release()
 
   @parameterized.parameters('syncer', 'island_1')

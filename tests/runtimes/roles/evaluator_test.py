@@ -75,7 +75,9 @@ class SampleTest(parameterized.TestCase):
     config.model.update(width=8, depth=1, heads=1)
     config.data.update(sequence=16, batch=8)
     loaded = corpus.Corpus(text, text, '', 1)
-    self.enter_context(mock.patch.object(corpus, 'load', return_value=loaded))
+    self.enter_context(
+      mock.patch.object(corpus, 'default', return_value=loaded)
+    )
     return assembly.make_task(config_lib.resolve(config))
 
   @parameterized.parameters(

@@ -2,9 +2,9 @@
 
 from absl.testing import absltest
 from absl.testing import parameterized
-import numpy as np
 
 from diloco_jax.telemetry.analysis import accounting
+from diloco_jax.telemetry.analysis import history
 from diloco_jax.telemetry.analysis import totals
 from tests.telemetry import synthetic_run as synthetic
 
@@ -13,33 +13,28 @@ def row(t_s, steps, step_time_s):
   return {'t_s': t_s, 'steps': steps, 'step_time_s': step_time_s}
 
 
+def history_of(tape=(), rows=()):
+  found = history.History()
+  for line in tape:
+    found.on_tape(line)
+  for island, line in rows:
+    found.on_row(island, line)
+  return found
+
+
 class TimeTest(parameterized.TestCase):
-  def test_steps_of_a_row_are_a_step_time_apart(self):
-    times = accounting.finish_times_s([row(10.0, 3, 2.0), row(13.0, 1, 3.0)])
-    np.testing.assert_allclose(times, [6.0, 8.0, 10.0, 13.0])
-
-  def test_no_step_is_placed_before_the_row_before(self):
-    times = accounting.finish_times_s(
-      [row(10.0, 1, 1.0), row(10.5, 3, 1.0), row(11.0, 0, None)]
-    )
-    np.testing.assert_allclose(times, [10.0, 10.0, 10.0, 10.5])
-
-  def test_the_median_is_over_steps_not_rows(self):
-    rows = [row(1.0, 10, 0.1), row(2.0, 1, 5.0), row(3.0, 1, 7.0)]
-    self.assertAlmostEqual(accounting.median_step_s(rows), 0.1)
-    self.assertIsNone(accounting.median_step_s([row(1.0, 0, None)]))
-
   @parameterized.parameters(
-    # Median step 1 s: a gap counts beyond 10 s.
-    ([1.0, 11.0], 0.0),
-    ([1.0, 11.5], 0.5),
-    ([1.0, 31.0, 32.0, 52.0], 30.0),
-    ([1.0], 0.0),
+    # The median step takes 1 s, so a gap counts beyond 10 s.
+    ([(1.0, 1), (11.0, 1)], 0.0),
+    ([(1.0, 1), (11.5, 1)], 0.5),
+    ([(1.0, 1), (31.0, 1), (32.0, 1), (52.0, 1)], 30.0),
+    ([(1.0, 1)], 0.0),
+    # The steps of a row are a step time apart.
+    ([(1.0, 1), (31.0, 6)], 15.0),
   )
-  def test_downtime(self, times, expected):
-    self.assertAlmostEqual(
-      accounting.downtime_s(np.array(times), 1.0), expected
-    )
+  def test_downtime(self, rows, expected):
+    found = history_of(rows=[(0, row(t_s, steps, 1.0)) for t_s, steps in rows])
+    self.assertAlmostEqual(found.downtime_s(), expected)
 
 
 def merge(fragment, steps, inputs=(), drain=False):
@@ -142,7 +137,7 @@ class TokensTest(parameterized.TestCase):
     # Island 1 made 5 steps, 4 of them merged; its next lease begins after
     # those. Island 0 has seen nothing twice.
     tape = synthetic.tape()
-    self.assertIsNone(accounting.tokens_repeated(tape, {}))
+    self.assertIsNone(history_of(tape).tokens_repeated())
     for island, incarnation, begin, first_step in (
       (0, 1, 0, 0), (1, 1, 0, 0), (1, 2, 40, 5)
     ):  # fmt: skip
@@ -156,10 +151,10 @@ class TokensTest(parameterized.TestCase):
       if x['kind'] == 'island_total' and x['incarnation'] == 2
     ]  # fmt: skip
     last.update(steps=2, tokens=700)  # tokens count on from the checkpoint
-    self.assertEqual(accounting.tokens_repeated(tape, {}), 100)
+    self.assertEqual(history_of(tape).tokens_repeated(), 100)
     # Its rows tell of two steps more than it could report.
-    rows = {1: [synthetic.row(6.0, 1, 7, 7, 5.0)]}
-    self.assertEqual(accounting.tokens_repeated(tape, rows), 200)
+    rows = [(1, synthetic.row(6.0, 1, 7, 7, 5.0))]
+    self.assertEqual(history_of(tape, rows).tokens_repeated(), 200)
 
   def test_what_died_with_the_syncer_is_told_by_rows(self):
     tape, rows = synthetic.tape(), synthetic.ISLANDS
@@ -234,7 +229,10 @@ class CounterTest(parameterized.TestCase):
     ([1, None, 3.5], 3.5),
   )
   def test_restarts_are_added(self, values, expected):
-    self.assertEqual(accounting.counter_total(values), expected)
+    counter = accounting.Counter()
+    for value in values:
+      counter.add(value)
+    self.assertEqual(counter.total, expected)
 
 
 if __name__ == '__main__':
