@@ -279,7 +279,7 @@ def checks(
     'goodput_of_bound', goodput / bound if bound else None,
     criteria.goodput_of_bound,
   )  # fmt: skip
-  live = summary.get('islands_live_in_rounds', summary['islands_live'])
+  live = summary['islands_live_in_rounds']
   at_least('live', live / islands if live else None, criteria.live)
   participating = summary['islands_participating']
   at_least(

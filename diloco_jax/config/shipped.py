@@ -71,7 +71,9 @@ def _remembered(config: ConfigDict) -> ConfigDict:
   carrier = _Carrier(config.sync.tensors, str)
   del config.sync['tensors']
   # The copy of a reference keeps its formula when the user assigns to the field.
-  carrier.shipped = {k: copy.copy(x) for k, x in _fields(config) if k in OWNED}
+  carrier.shipped = {
+    k: copy.copy(x) for k, x in _fields(config) if k in OWNED | {'sync.period'}
+  }
   config.sync['tensors'] = carrier
   return config
 

@@ -59,6 +59,11 @@ def closest(paths: Iterable[str]) -> str:
   return min(OPTIONS, key=distance)
 
 
+def _chosen_by_users(section: type) -> set[str]:
+  fields = dataclasses.fields(section)
+  return {x.name for x in fields if not x.metadata['setting'].is_recorded}
+
+
 def made_for(config: Mapping[str, Any]) -> tuple[str, list[Problem]]:
   """The task whose settings a configuration has, and a problem if it names
   another one.
@@ -67,9 +72,8 @@ def made_for(config: Mapping[str, Any]) -> tuple[str, list[Problem]]:
   keys = [config.get(name) for name in Sections._fields]
   # Tasks may have the same settings, so the named one is tried first.
   for task in sorted(OPTIONS, key=lambda x: x != named):
-    if [set(x) if isinstance(x, Mapping) else None for x in keys] == [
-      {x.name for x in dataclasses.fields(cls)} for cls in OPTIONS[task]
-    ]:
+    given = [set(x) if isinstance(x, Mapping) else None for x in keys]
+    if given == [_chosen_by_users(x) for x in OPTIONS[task]]:
       if named == task or named not in OPTIONS:
         return task, []
       problem = Problem(

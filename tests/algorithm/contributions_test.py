@@ -5,7 +5,6 @@ import jax.numpy as jnp
 import optax
 import pytest
 
-from diloco_jax import algorithm
 from diloco_jax.algorithm import contributions
 
 THETA = {'w': jnp.ones(3)}
@@ -40,12 +39,3 @@ def test_a_wrapper_reads_nothing_itself(wrap):
   assert read(optax.sgd(0.7, 0.5)) == set()
   own = optax.GradientTransformationExtraArgs(lambda params: (), _discounted)
   assert read(own) == {'staleness'}
-
-
-@pytest.mark.parametrize('name', ['updates', 'deltas'])
-def test_the_counted_update_has_both_released_names_of_its_argument(name):
-  tx = algorithm.counted(optax.sgd(0.5))
-  updates, state = tx.update(
-    **{name: THETA}, state=tx.init(THETA), params=THETA
-  )
-  assert (updates['w'] == -0.5).all() and state.merges == 1

@@ -17,7 +17,7 @@ def failed(criteria=None, **changes):
   """Names of the criteria that a run of four islands misses."""
   summary = {
     'faults': [death(100.0, 10.0, 12.0)], 'train_s': 1000.0, 'wall_s': 1010.0,
-    'goodput': 0.95, 'islands_live': 3.9, 'islands_participating': 3.8,
+    'goodput': 0.95, 'islands_live_in_rounds': 3.9, 'islands_participating': 3.8,
   }  # fmt: skip
   criteria = criteria or real.Criteria(0.95, 0.85, 0.9)
   found = fault_injection.checks(summary | changes, criteria, 4)
@@ -29,7 +29,7 @@ class VerdictTest(absltest.TestCase):
     self.assertEmpty(failed())
     self.assertEqual(failed(goodput=0.94), ['goodput_of_bound'])
     self.assertEqual(
-      failed(islands_live=3.3, islands_participating=3.2), ['live']
+      failed(islands_live_in_rounds=3.3, islands_participating=3.2), ['live']
     )
     self.assertEqual(failed(islands_participating=3.4), ['participating'])
     self.assertEqual(

@@ -70,11 +70,12 @@ class ServingTest(absltest.TestCase):
     self.assertLen(raised.exception.problems, 1)
 
   def test_what_a_syncer_has_heard_of_islands(self):
-    island = types.SimpleNamespace(
-      step=10, tokens=4000, step_time_s=0.5, reported_at=7.0, loss=2.5,
-      state='training',
-    )  # fmt: skip
-    new = types.SimpleNamespace(step=0)
+    report = types.SimpleNamespace(
+      step=10, tokens=4000, reported_at=7.0, loss=2.5, state='training'
+    )
+    speed = types.SimpleNamespace(step_time_s=0.5)
+    island = types.SimpleNamespace(report=report, speed=speed)
+    new = types.SimpleNamespace(report=types.SimpleNamespace(step=0))
     state = types.SimpleNamespace(islands={-1: island, 0: island, 1: new})
     self.assertEqual(
       status.newest_rows(lambda: state)(),

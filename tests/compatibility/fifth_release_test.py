@@ -44,8 +44,7 @@ def copy(tmp_path, monkeypatch):
 def test_it_reports_the_same_totals(name):
   stored, run = read(name, 'summary.json'), serialization.load(name)
   assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
-  command('report', f'--workdir={name}')
-  fourth_release_test.check_contains(read(name, 'summary.json'), stored, name)
+  fourth_release_test.check_report(name, stored)
 
 
 @pytest.mark.parametrize('name', ['sites', *sites.SITE_DATA])

@@ -46,7 +46,13 @@ def check_loads_and_reports(name, *task):
   stored, run = read(name, 'summary.json'), serialization.load(name)
   assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
   assert digest(diloco_jax.load(name, *task).params) == stored['params_digest']
+  check_report(name, stored)
+
+
+def check_report(name, stored):
   command('report', f'--workdir={name}')
+  if 'islands_live_in_rounds' not in stored:  # Version 0.8 and earlier.
+    stored['islands_live_in_rounds'] = stored.pop('islands_live')
   check_contains(read(name, 'summary.json'), stored, name)
 
 
@@ -113,8 +119,7 @@ def test_it_loads_with_the_same_parameters_and_reports_the_same_totals(name):
   stored, run = read(name, 'summary.json'), serialization.load(name)
   assert schema.config_hash(run) == read(name, 'config.json')['config_hash']
   assert digest(diloco_jax.load(name).params) == stored['params_digest']
-  command('report', f'--workdir={name}')
-  check_contains(read(name, 'summary.json'), stored, name)
+  check_report(name, stored)
   assert '<svg' in pathlib.Path(name, 'report.html').read_text('utf-8')
 
 

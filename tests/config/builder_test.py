@@ -61,7 +61,8 @@ class DeclarationTest(parameterized.TestCase):
 
   def test_checking_imports_no_jax(self):
     code = (
-      'import sys; from diloco_jax import config as c, command_line;'
+      'import sys; from diloco_jax import config as c;'
+      'from diloco_jax.cli import parser;'
       'from diloco_jax.config import reference; reference.help_text();'
       'c.resolve(c.default_config()); '
       'assert not {"jax", "numpy"} & sys.modules.keys()'

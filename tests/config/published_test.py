@@ -9,6 +9,7 @@ from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import paper
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
+from tests.migrations import earlier
 
 
 def test_the_papers_settings_fit_its_model():
@@ -24,8 +25,9 @@ def test_the_papers_settings_fit_its_model():
 def test_a_large_run_without_momentum_resumes_without_it(tmp_path):
   config = lm_1b.get_config()
   config.outer.lr = config.outer.momentum = None
-  serialization.save(config_lib.resolve(config), tmp_path)
-  resume.check_workdir(config_lib.resolve(lm_1b.get_config()), tmp_path)
+  serialization.save(earlier.loaded(config_lib.resolve(config), 0), tmp_path)
+  shipped = config_lib.resolve(lm_1b.get_config(), workdir=tmp_path)
+  resume.check_workdir(resume.resumed(shipped, tmp_path), tmp_path)
   config.outer.momentum = 0.9
   with pytest.raises(UserError, match=r'outer.momentum \(0.0 there, 0.9 here'):
     resume.check_workdir(config_lib.resolve(config), tmp_path)

@@ -85,7 +85,7 @@ class Device:
     known = state.islands[0]
     if state.phase != 'open':
       return own.draining or not state.settings.stops_by_steps
-    if known.seq < own.seq:
+    if known.report.seq < own.seq:
       return False
     rounds = {x.fragment: x for x in state.rounds.values()}
     for p, held in enumerate(own.held):
@@ -178,7 +178,7 @@ class DispatchAheadTest(absltest.TestCase):
     island.close()
     self.thread.join()
     self.assertMerged(STEPS)
-    self.assertEqual(self.syncer.state.end_reason, 'steps')
+    self.assertEqual(self.syncer.state.ending.end_reason, 'steps')
     self.assertFalse(any(x.is_deleted() for x in jax.tree.leaves(params)))
 
 

@@ -106,7 +106,7 @@ def test_the_options_of_the_release_give_valid_commands():
   machines = tpu_vm.Machines(options)
   lines = [
     machines.create(0), *machines.install(0), machines.island(0),
-    machines.is_over(), machines.fetch(), *machines.delete_all(),
+    machines.is_over(), machines.fetch(), machines.delete(0),
   ]  # fmt: skip
   for line in lines:
     gcloud_stand_in.parse(shlex.split(line)[1:])

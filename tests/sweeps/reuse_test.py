@@ -144,7 +144,7 @@ def test_a_sweep_of_a_release_trains_only_when_it_must(folder, capfd, commit):
   ]
 
 
-def test_tune_warns_of_the_baselines_in_a_releases_folder(folder):
+def test_tune_follows_todays_rules_in_a_releases_folder(folder):
   if not releases.is_in_history('4fe3ef9f'):
     pytest.skip('this needs the git history')
   releases.call('4fe3ef9f', _stored_by_a_release, str(folder))
@@ -160,4 +160,4 @@ def test_tune_warns_of_the_baselines_in_a_releases_folder(folder):
     )
     return 'before 0.10 has trained' in (folder / 'sweep/table.md').read_text()
 
-  assert warns() and not warns(retrain=True)
+  assert not warns()

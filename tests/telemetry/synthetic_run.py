@@ -205,13 +205,15 @@ SUMMARY = {
   'bytes_down': 25,
   'bulk_up': 315,
   'bulk_down': 20,
-  'islands_live': 12 / 7,
+  # From 0.5 s to 11.9 s, in which island 1 is away from 5 s to 9 s.
+  'islands_live': (2 * 11.4 - 4) / 11.4,
   'islands_participating': 9 / 7,
   'islands_committed': 1.5,
   'refusals': {'non_finite': 1, 'norm': 2},
   'rounds_closed': {
     'all_in': 4, 'empty': 1, 'grace_over': 1, 'quorum_timeout': 1,
   },
+  'islands_live_in_rounds': 12 / 7,
   'contributions': contributions(1133 * 300 + 1200 * 700, 500 * 300 + 200 * 700),
   'sites': [], 'site_warnings': [],
   'faults': [

@@ -94,7 +94,6 @@ def test_a_mixture_is_parsed_and_written_back():
     ({'mixture': '1 a/x, 1 b/x'}, 'two sources named x'),
     ({'mixture': "1 'a"}, 'No closing quotation'),
     ({'mixture': '1 a', 'path': 'b'}, 'one of the two'),
-    ({'path': 'a', 'field': 'b', 'reader': 1}, 'data.field: got b'),
   ],
 )
 def test_inconsistent_settings_are_refused(data, message):

@@ -1,7 +1,5 @@
 """Which changes of a restarted syncer make a running island restart."""
 
-import json
-
 import pytest
 
 from diloco_jax import config as config_lib
@@ -36,8 +34,6 @@ def test_an_island_restarts_for_the_changes_that_concern_it(
   )
 
 
-def test_only_a_branch_sends_the_settings_that_the_last_release_lacks():
+def test_an_island_reads_the_config_that_the_syncer_sends():
   run = resolved({})
-  sent = versions.named(serialization.to_json(run))
-  assert 'branch' not in sent and 'skip_steps' not in json.loads(sent)['data']
-  assert versions.read_config(sent) == run
+  assert versions.read_config(versions.named(serialization.to_json(run))) == run

@@ -68,7 +68,7 @@ class SummaryTest(parameterized.TestCase):
       'eval_loss': None,
       'eval_accuracy': None,
       'wall_s': 14.0,
-      'islands_live': 8 / 5,
+      'islands_live_in_rounds': 8 / 5,
       'islands_participating': 1.0,
       'islands_committed': 1.25,
       'rounds_closed': {
