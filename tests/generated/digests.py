@@ -92,8 +92,8 @@ def parameters_of(program):
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     statuses = [x['status'] for x in running.run(program)]
     models = []
-    for summary in sorted(pathlib.Path().glob('*/summary.json')):
-      model = running.load(program, summary.parent)
+    for saved in sorted(pathlib.Path().glob('*/model')):
+      model = running.load(program, saved.parent)
       leaves = jax.tree.leaves((model.params, model.state))
       content = b''.join(np.asarray(x).tobytes() for x in leaves)
       models.append(hashlib.sha256(content).hexdigest()[:16])
