@@ -23,6 +23,7 @@ from diloco_jax.cli import parser
 from diloco_jax.cli import specs as subcommands
 from diloco_jax.cli import usage
 from diloco_jax.config import reference
+from diloco_jax.config import schema
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 QUICKSTART = str(ROOT / 'experiments' / 'configs' / 'quickstart.py')
@@ -176,7 +177,8 @@ class VerbTest(parameterized.TestCase):
     text = usage.text('train', full=True)
     for path in flat:
       is_listed = f'--config.{path}=' in text
-      self.assertEqual(is_listed, path not in reference.RECORDED, path)
+      is_recorded = path in (*reference.RECORDED, *schema.RECORDED_PATHS)
+      self.assertEqual(is_listed, not is_recorded, path)
     for path in ('preset', 'islands', 'steps', 'inner.lr', 'launch.address'):
       self.assertIn(f'--config.{path}={flat[path]}\n', text)
 

@@ -65,21 +65,30 @@ def entered(release, folder):
   """
   from huggingface_hub import constants
 
+  from diloco_jax.extensions import loader
+
   folder = unpack(release, folder)
   for name in 'config.py', 'corpus.txt':
     if not (folder / name).exists():
       shutil.copy(HERE / 'd643459' / name, folder)
+
+  def forget_modules():  # Other releases have modules of the same names.
+    for path in folder.glob('*.py'):
+      sys.modules.pop(path.stem, None)
+
   with (
     contextlib.chdir(folder),
     mock.patch.object(sys, 'path', [str(folder), *sys.path]),
+    # Earlier tests may have read a run with other modules of the same names.
+    mock.patch.object(loader, '_folders', []),
     mock.patch.object(constants, 'HF_HUB_CACHE', str(folder / 'hub')),
     mock.patch.object(constants, 'HF_HUB_OFFLINE', True),
   ):
+    forget_modules()
     try:
       yield folder
-    finally:  # Other releases have modules of the same names.
-      for path in folder.glob('*.py'):
-        sys.modules.pop(path.stem, None)
+    finally:
+      forget_modules()
 
 
 @contextlib.contextmanager

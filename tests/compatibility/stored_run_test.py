@@ -156,6 +156,9 @@ class StoredRun:
     workdir = self.workdir
     self.command('report')
     summary = json.loads((workdir / 'summary.json').read_text('utf-8'))
+    summary['islands_live'] = summary[
+      'islands_live_in_rounds'
+    ]  # Its meaning then.
     for key, stored in (self.stored_summary | dict(self.CORRECTED)).items():
       if key.startswith('tokens_') and key != 'tokens_per_s':
         # The releases reported fractions of tokens.

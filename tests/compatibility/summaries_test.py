@@ -38,6 +38,9 @@ def test_every_value_is_the_same(release):
   found = rounded(summaries(release))
   assert expected and found.keys() == expected.keys()
   for run, values in expected.items():
+    values['islands_live_in_rounds'] = values.pop(
+      'islands_live'
+    )  # Its name now.
     assert {k: found[run][k] for k in values} == values, run
 
 

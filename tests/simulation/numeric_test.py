@@ -1,5 +1,6 @@
 """Numeric mode: arrays of production in the simulated world."""
 
+import dataclasses
 from unittest import mock
 
 from absl.testing import absltest
@@ -165,13 +166,12 @@ class AwayTest(absltest.TestCase):
     self.assertIsNone(self.outcome().failure)
 
   def test_a_guard_by_norm_alone_is_found(self):
-    real = outliers.outlier
+    real = outliers.is_rejected
 
-    def by_norm_alone(turn, fragment, norm, c_steps):
-      del c_steps
-      return real(turn, fragment, norm, 0)
+    def by_norm_alone(turn, contribution, norm):
+      return real(turn, dataclasses.replace(contribution, c_steps=1), norm)
 
-    with mock.patch.object(outliers, 'outlier', by_norm_alone):
+    with mock.patch.object(outliers, 'is_rejected', by_norm_alone):
       failure = self.outcome().failure
     self.assertIsNotNone(failure)
     self.assertIn('refused as an outlier', failure.sentence)

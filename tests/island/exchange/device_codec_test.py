@@ -25,6 +25,7 @@ def start(devices, *args):
     companions.command(COMPANION, *args),
     env={
       **os.environ,
+      'PYTHONPATH': str(companions.PROJECT.parent),
       'XLA_FLAGS': f'{os.environ.get("XLA_FLAGS", "")} {flags}',
     },
     stderr=subprocess.PIPE,

@@ -316,8 +316,8 @@ def test_epochs_that_become_steps_hold_after_resumes(tmp_path):
 @pytest.mark.integration
 def test_a_run_with_undivided_data_keeps_its_positions(tmp_path, capsys):
   config = _two_sites(tmp_path, **{'data.epochs': 0.0, 'steps': 8})
-  run = earlier.loaded(config_lib.resolve(config), 2)
-  in_process.run_in_virtual_time(counting.make(run), run, tmp_path / 'run')
+  task, run = user_objects.resolve(counting.make, config, {}, None)
+  in_process.run_in_virtual_time(task, earlier.loaded(run, 2), tmp_path / 'run')
   config.steps = 16
   kinds = [
     x['kind']
