@@ -72,7 +72,9 @@ def _remembered(config: ConfigDict) -> ConfigDict:
   del config.sync['tensors']
   # The copy of a reference keeps its formula when the user assigns to the field.
   carrier.shipped = {
-    k: copy.copy(x) for k, x in _fields(config) if k in OWNED | {'sync.period'}
+    k: copy.copy(x)
+    for k, x in _fields(config)
+    if k in OWNED | migrations.SHIPPED_PATHS
   }
   config.sync['tensors'] = carrier
   return config

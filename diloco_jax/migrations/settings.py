@@ -61,7 +61,7 @@ ADDED: Mapping[str, Value] = {
 _VERSION_0_1, _VERSION_0_2, _VERSION_0_3 = 0, 1, 2
 _VERSION_0_7, _VERSION_0_8, _VERSION_0_10 = 6, 7, 9
 # The retired settings, each of which is a field of `Migrated`.
-_RETIRED = (
+RETIRED = (
   'sync.revision',
   'sync.preemptible',
   'sync.adaptive_timeouts',
@@ -71,7 +71,12 @@ FIRST_TENSORS = 'legacy'  # The value of `sync.tensors` up to version 0.2.
 
 # The values that shipped configs had up to a version, and those that they have now.
 _SHIPPED: Mapping[int, tuple[tuple[str, Value, Value], ...]] = {
-  _VERSION_0_1: (('outer.lr', None, 0.7), ('outer.momentum', None, 0.9)),
+  _VERSION_0_1: (
+    ('outer.lr', None, 0.7), ('outer.momentum', None, 0.9),
+    ('inner.rewarm', 0, 100), ('sync.overlap', 2, None),
+    ('metrics.final_eval_tokens', None, 65_536),
+    ('metrics.final_eval_tokens', None, 1024),
+  ),
   _VERSION_0_2: (
     ('sync.fragments', None, 12), ('sync.fragments', None, 8),
     ('sync.period', None, 72), ('sync.period', 24, 12),
@@ -81,6 +86,7 @@ _SHIPPED: Mapping[int, tuple[tuple[str, Value, Value], ...]] = {
     ('outer.momentum', 0.5, 0.6),
   ),
 }  # fmt: skip
+SHIPPED_PATHS = {path for x in _SHIPPED.values() for path, _, _ in x}
 RENAMED_CONFIGS = {
   'muloco': 'muon_int4',
   'isoloco': 'isotropic_merge',
@@ -127,6 +133,11 @@ class Migrated:
     """The settings that a method fills in today, but did not when the run began."""
     return ('sync.pace',) if self.revision <= _VERSION_0_8 else ()
 
+  @property
+  def reassigned_machines(self) -> bool:
+    """Whether a trace's peak decided `sync.islands_max`, and not its machines."""
+    return self.revision <= _VERSION_0_8
+
   def of_branch(self) -> 'Migrated':
     """Returns what a new branch keeps, so that it continues the run's data."""
     return Migrated(divides_data=self.divides_data)
@@ -149,9 +160,9 @@ def upgraded(
   Raises:
     TypeError: A value has the wrong type.
   """
-  wanted = (x for x in ADDED if x in known or x in _RETIRED)
+  wanted = (x for x in ADDED if x in known or x in RETIRED)
   flat = {x: ADDED[x] for x in wanted} | dict(stored)
-  retired = {_field(x): flat.pop(x) for x in _RETIRED}
+  retired = {_field(x): flat.pop(x) for x in RETIRED}
   if 'migrated.revision' not in flat:
     flat |= _of_retired(flat, retired)
   moved = {k: modules.present_path(x) for k, x in flat.items() if k in known}
@@ -177,7 +188,7 @@ def _of_retired(
     'has_worker_shards': revision > _VERSION_0_8 or not is_parallel,
     'data_shards': flat['sync.islands_max'] if has_spare_shards else 0,
   }
-  not_chosen = {*_RETIRED, 'data.reader'}
+  not_chosen = {*RETIRED, 'data.reader'}
   if flat['sync.tensors'] == FIRST_TENSORS:
     not_chosen.add('sync.tensors')
   if revision <= _VERSION_0_2 and flat.get('data.skip_unusable'):
@@ -190,7 +201,7 @@ def hashed(
   settings: Mapping[str, object], migrated: Migrated
 ) -> dict[str, object]:
   """Returns what enters the configuration hash, given today's hashed settings."""
-  retired = {x: getattr(migrated, _field(x)) for x in _RETIRED}
+  retired = {x: getattr(migrated, _field(x)) for x in RETIRED}
   return {
     path: value
     for path, value in {**settings, **retired}.items()
@@ -214,6 +225,7 @@ def as_shipped_then(
     path: earlier
     for version, changes in _SHIPPED.items()
     for path, earlier, present in changes
-    if migrated.revision <= version
-    and (shipped.get(path), stored[path]) == (present, earlier)
+    # A later run also lacks a value if that did not fit its model.
+    if migrated.revision <= version or earlier is None
+    if path in shipped and (shipped[path], stored[path]) == (present, earlier)
   }

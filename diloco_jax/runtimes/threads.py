@@ -291,7 +291,7 @@ class ThreadRun:
 
 @dataclasses.dataclass
 class Threads(execution_lib.Runtime):
-  """The runtime of a `ThreadRun`. See `run_in_threads` for its attributes."""
+  """The runtime of a `ThreadRun`."""
 
   evaluate: bool = True
   during: Callable[[ThreadRun], None] | None = None

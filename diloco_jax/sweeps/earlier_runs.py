@@ -7,6 +7,7 @@ release adds one or changes a default. Such runs are found by their settings.
 import collections
 from collections.abc import Iterator, Mapping, Sequence
 import contextlib
+import dataclasses
 import functools
 import pathlib
 
@@ -26,6 +27,7 @@ _FILLED_IN = {
   *schema.RECORDED_PATHS,
   *resume.BOOKKEEPING,
   'mesh.data',
+  'sync.islands_max',
   'sync.pace',
 }
 
@@ -89,7 +91,14 @@ def _folders(
       )
       ignored = ['mesh.data'] if is_free else []
       ignored += there.migrated.unchosen_by_method if there.method else ()
-      continued = resume.continued(asked, there)
+      own = asked
+      is_derived = asked.follows_trace and not run.config.sync.islands_max
+      if is_derived and there.migrated.reassigned_machines:
+        sync = dataclasses.replace(
+          asked.sync, islands_max=there.sync.islands_max
+        )
+        own = dataclasses.replace(asked, sync=sync)
+      continued = resume.continued(own, there)
       if _settings(continued, *ignored) == _settings(there, *ignored):
         found[run.folder] = name
   return found

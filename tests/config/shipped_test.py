@@ -75,8 +75,7 @@ def test_the_original_command_changes_nothing(commit, name, train, tmp_path):
     config_lib.resolve(edited(name), workdir=tmp_path), tmp_path
   )
   for run in *map(train, (name, CONFIGS / f'{name}.py', own)), in_python:
-    # The first release had no warm-up after a rejoin in two configs.
-    assert set(schema.differing_keys(run, stored)) <= {'inner.rewarm'}
+    assert not schema.differing_keys(run, stored)
     first_hash = run.checkpoint.first_hash or schema.config_hash(run)
     assert first_hash == schema.config_hash(stored)
 
@@ -146,6 +145,16 @@ def test_launchers_plan_another_period(launcher, flags, capsys):
   words = '--config=lm_1b', '--config.sync.period=100', '--slices=4'
   assert not launcher.main([*words, '--config.model.depth=2', *flags])
   assert 'does not fit' in capsys.readouterr().err
+
+
+def test_shipped_fragments_yield_to_the_model_also_on_resume(tmp_path):
+  config = edited('lm_1b')
+  for _ in range(2):
+    run = resume.resumed(config_lib.resolve(config, workdir=tmp_path), tmp_path)
+    run, _ = config_lib.resolve_layout(run, 7)
+    assert run.sync.fragments == 6
+    resume.check_workdir(run, tmp_path)
+    serialization.save(run, tmp_path)
 
 
 def test_a_replaced_value_is_reported(capsys):

@@ -44,6 +44,27 @@ def test_a_stored_run_is_kept_and_a_new_one_has_todays_settings(
   assert not list(earlier_runs.warnings([missing], tmp_path))
 
 
+@pytest.mark.parametrize(('revision', 'is_kept'), [(7, True), (8, False)])
+def test_a_trace_had_fewer_indices_in_version_0_8(tmp_path, revision, is_kept):
+  trace, root = tmp_path / 'pool.csv', tmp_path / 'runs'
+  events = (
+    '0,add,a',
+    '0,add,b',
+    '5,remove,b',
+    '6,add,c',
+    '7,remove,c',
+    '9,add,b',
+  )
+  trace.write_text('\n'.join(['seconds,event,machine', *events]))
+  root.mkdir()
+  planned = _plan({'chaos': str(trace), 'islands': 2})
+  assert config_lib.resolve(planned[0].config).sync.islands_max == 3
+  _store(planned[0], root / 'stored', revision, {'sync.islands_max': 2})
+  assert (
+    earlier_runs.continued(planned, root)[0].folder == 'stored'
+  ) == is_kept
+
+
 @pytest.mark.parametrize(
   ('asked', 'revision', 'stored'),
   [

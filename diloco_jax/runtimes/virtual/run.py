@@ -60,7 +60,13 @@ class StalledError(RuntimeError):
 
 @dataclasses.dataclass
 class Virtual(execution_lib.Runtime):
-  """The runtime that simulates time. See `run_in_virtual_time` for its attributes."""
+  """The runtime that simulates time.
+
+  Attributes:
+    world_of: Changes the scenario that the configuration describes.
+    evaluate: Whether the initial and the final model are evaluated.
+    evaluate_every: Replaces `metrics.eval_every_steps`, unless it is 0.
+  """
 
   world_of: Callable[[Scenario], Scenario] = lambda calm: calm
   evaluate: bool = True
