@@ -30,12 +30,12 @@ from diloco_jax.errors import UserError
 from diloco_jax.fs import filesystems
 from diloco_jax.storage import named
 from diloco_jax.telemetry.analysis import live_reader
-from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.training.train_step import TrainStep
 from tests import releases
 from tests.compatibility import archives
 from tests.compatibility import first_steps
+from tests.telemetry import whole_runs
 
 RECORDED = archives.HERE / 'every_run.json'
 RELEASE = '8392a734'
@@ -222,7 +222,7 @@ def read_run(case):
         'params': loaded(location),
         'export': exported(location),
         'logs': log_lengths(folder),
-        'summary': totals(summary.summarize(folder, strict=False)),
+        'summary': totals(whole_runs.summarize(folder, strict=False)),
       }
     before = contents(location)
     found['exit_code'] = main.main(['', 'report', f'--workdir={location}'])

@@ -8,8 +8,8 @@ import json
 import pytest
 
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry.analysis import summary
 from tests.compatibility import archives
+from tests.telemetry import whole_runs
 
 RELEASES = ('v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249')
 
@@ -20,7 +20,9 @@ def summaries(release):
     x.parent for x in root.rglob('config.json') if (x.parent / 'tape').is_dir()
   )
   return {
-    str(x.relative_to(root)): jsonl.finite(summary.summarize(x, strict=False))
+    str(x.relative_to(root)): jsonl.finite(
+      whole_runs.summarize(x, strict=False)
+    )
     for x in runs
   }
 

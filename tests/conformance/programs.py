@@ -40,6 +40,7 @@ from tests.conformance.trial import THREADS
 from tests.conformance.trial import VIRTUAL
 from tests.conformance.trial import Absence
 from tests.conformance.trial import repeats
+from tests.telemetry import whole_runs
 
 ISLANDS = (THREADS, VIRTUAL)
 EVERYWHERE = (*ISLANDS, ONE_PROGRAM)
@@ -523,7 +524,7 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
     stage = trial.train(tasks.generator, {'steps': 40})
   assert stage.status == 'ok' and stage.warns('has only')
   assert (RUN / 'tape/progress.json.gz').exists()
-  cached = summary.summarize(RUN)
+  cached = whole_runs.summarize(RUN)
   assert cached == summary.summary_of(reader.load(RUN))
   if trial.runtime != INVITATIONS:  # Their rows begin at the first report.
     assert cached['inner_steps_total'] == len(stage.steps)
@@ -763,4 +764,4 @@ def invited_islands_follow_a_branch_past_corrupt_data(trial):
   at_the_site = task.held_out_loss(diloco_jax.load('site0', task).params)
   assert at_the_site == pytest.approx(healed, rel=0.1)
   assert healed == pytest.approx(task.held_out_loss(clean.params), rel=0.02)
-  assert 'spikes' not in summary.summarize('branch')
+  assert 'spikes' not in whole_runs.summarize('branch')

@@ -10,10 +10,10 @@ import pytest
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes import threads
-from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.equivalence import oracles
 from tests.equivalence import toy
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.integration
 
@@ -44,7 +44,7 @@ class RebaseTest(absltest.TestCase):
     whole.train()
     self.theta = toy.flat(whole.syncer.final_parameters())
     self.outcome = whole.outcomes[0]
-    self.summary = summary.summarize(folder, 'ok')
+    self.summary = whole_runs.summarize(folder, 'ok')
     self.tape = tape_lib.read_tape(
       folder / 'tape' / 'syncer.jsonl', events=False
     )

@@ -21,8 +21,8 @@ from diloco_jax.config import shipped as shipped_lib
 from diloco_jax.config import unused
 from diloco_jax.errors import UserError
 from diloco_jax.telemetry.analysis import description
-from diloco_jax.telemetry.display import report
 from tests.comparisons import regression
+from tests.telemetry import whole_runs
 
 
 @pytest.fixture
@@ -155,7 +155,9 @@ def test_the_report_repeats_the_line_of_the_run(
   config = regression.config_of({'islands': 1, 'steps': 2} | settings)
   diloco_jax.run(task(), config, runtime, workdir=tmp_path)
   assert capfd.readouterr().err.splitlines().count(line) == 1
-  assert html.escape(line) in report.write_report(tmp_path).read_text('utf-8')
+  assert html.escape(line) in whole_runs.write_report(tmp_path).read_text(
+    'utf-8'
+  )
 
 
 @pytest.mark.integration

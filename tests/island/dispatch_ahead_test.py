@@ -20,10 +20,10 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer
-from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess
 from tests.equivalence import toy
+from tests.telemetry import whole_runs
 
 STEPS, PERIOD, AHEAD = 28, 7, 2
 DEADLINE_S = 30.0
@@ -141,7 +141,7 @@ class DispatchAheadTest(absltest.TestCase):
       steps += 1
     self.thread.join()
     tape = tape_lib.read_tape(self.folder / 'tape' / 'syncer.jsonl')
-    return steps, accounting.effective_h(tape)
+    return steps, whole_runs.effective_h(tape)
 
   def assertMerged(self, steps):
     final = self.syncer.final_parameters()

@@ -23,7 +23,7 @@ from diloco_jax.simulation.engine.network import NetworkSettings
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.observer import Observer
 from diloco_jax.simulation.scenario import Scenario
-from diloco_jax.telemetry.analysis import accounting
+from tests.telemetry import whole_runs
 
 FIXED = {'adaptive_overlap': False, 'adaptive_grace': False, 'stop': 'rounds'}
 # A large model on a busy host: a round takes three to eight steps.
@@ -80,7 +80,7 @@ class Run(Observer):
 
   @property
   def period(self):
-    return accounting.effective_h(self.world.tape.lines)
+    return whole_runs.effective_h(self.world.tape.lines)
 
   def contributions(self, outside=(0.0, 0.0)):
     return statistics.fmean(

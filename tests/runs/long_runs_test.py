@@ -30,6 +30,7 @@ from diloco_jax.telemetry.event_log import tape_recovery
 from experiments.benchmarks import aged_run
 from tests.bucket.mirror_test import contents
 from tests.data import object_store
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.slow
 ISLANDS = 4
@@ -75,7 +76,7 @@ def test_an_aged_run_looks_like_a_real_one(template, runs):
     assert {k: type(x) for k, x in line.items()} == types[line['kind']]
   assert aged.islands[0][0].keys() == max(real.rows, key=len).keys()
   for run in runs:
-    found = summary.summarize(run.paths.root)
+    found = whole_runs.summarize(run.paths.root)
     assert found['merges'] == found['global_step'] == run.step
     assert found['tokens_trained'] == ISLANDS * run.step * run.step_tokens
     assert len(found['faults']) == run.step // 500
@@ -166,7 +167,7 @@ def test_ten_times_the_age_is_not_held(runs, read):
 )
 def test_the_cache_never_changes_the_summary(young, damage):
   damage(young)
-  assert summary.summarize(young.root) == summary.summary_of(
+  assert whole_runs.summarize(young.root) == summary.summary_of(
     reader.load(young.root)
   )
 

@@ -10,6 +10,7 @@ from diloco_jax.simulation.engine.world import World
 from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import totals
+from tests.telemetry import whole_runs
 
 
 def simulate(past_max):
@@ -52,7 +53,7 @@ def test_forgetting_changes_no_count():
   assert len(state.past) == 4 < len(whole_state.past)
   assert syncer.metrics_row(state, 0) == syncer.metrics_row(whole_state, 0)
   assert accounting.token_params(lines) == accounting.token_params(whole_lines)
-  assert not accounting.accounting_problems(lines)
+  assert not whole_runs.accounting_problems(lines)
   assert state.ledger.stint_steps == sum(
     x.until - x.since for x in state.ledger.stints
   )

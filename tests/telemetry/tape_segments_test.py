@@ -20,11 +20,11 @@ from diloco_jax.simulation import swarm
 from diloco_jax.simulation.engine.world import World
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import live_reader
-from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_recovery
 from diloco_jax.telemetry.event_log import tape_segments
 from tests.telemetry import synthetic_run
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.integration
 
@@ -201,7 +201,9 @@ class CrashTest(Base):
     self.assertEqual([json.loads(x) for x in followed], lines)
     plain = self.new_folder()
     write(run_dir.RunDir(plain).syncer_tape, lines)
-    self.assertEqual(summary.summarize(self.root), summary.summarize(plain))
+    self.assertEqual(
+      whole_runs.summarize(self.root), whole_runs.summarize(plain)
+    )
 
   def test_an_unusable_cache_is_rebuilt(self):
     settings, lines = simulated(0)

@@ -26,30 +26,14 @@ def steps_of(row: Row) -> int:
   return int(row.get('steps') or 0)
 
 
-def effective_h(
-  tape: Iterable[Row], each: bool = False, slow: Container[int] = ()
-) -> float | None:
-  """Median island's inner steps between merges of one fragment.
-
-  For an island and a fragment: the mean rise of the island's reported step
-  from one merge of the fragment to the next, which is (last - first) /
-  (merges - 1) for an island that is there throughout. Then the mean over
-  fragments, then the median over islands. The merges that drain a run are
-  left out, and so are spans in which the island was away or restarted.
-
-  Args:
-    tape: the syncer's.
-    each: every round is one island's own; its own merges count.
-    slow: Islands that are left out, because they have not set the pace.
-  """
-  periods = Periods(each)
-  for line in tape:
-    periods.on_tape(line)
-  return periods.median(slow)
-
-
 class Periods:
-  """Accumulates what `effective_h` returns."""
+  """Accumulates the effective H: the median island's steps between two merges.
+
+  For an island and a fragment, that is the mean rise of the island's reported step from
+  one merge to the next. The mean over fragments follows, and then the median over
+  islands. The merges that drain a run are left out, and so are spans in which the
+  island was away or restarted. With `each`, every round is one island's own.
+  """
 
   def __init__(self, each: bool = False) -> None:
     self.each = each
@@ -159,23 +143,10 @@ def token_params(tape: Sequence[Row]) -> TokenParams | None:
   return TokenParams(trained, merged, lost, pending, discarded)
 
 
-def unreported_tokens(
-  tape: Sequence[Row], islands: Mapping[int, Sequence[Row]]
-) -> int:
-  """Tokens that rows tell of and no books: their island and the syncer died
-  before a report was written down. They are lost.
-
-  Args:
-    tape: the syncer's.
-    islands: metrics rows by island.
-  """
-  return unreported_token_params(tape, islands) // max(1, sum(sizes_of(tape)))
-
-
 def unreported_token_params(
   tape: Sequence[Row], islands: Mapping[int, Sequence[Row]]
 ) -> int:
-  """Returns `unreported_tokens` times the parameters, without rounding."""
+  """Returns the lost tokens that only metrics rows tell of, times the parameters."""
   parameters = sum(sizes_of(tape))
   known = dict.fromkeys(islands, 0)
   for (island, _), line in island_totals(tape).items():
@@ -216,11 +187,6 @@ def repeated(
       all_samples += step * account.batch
       all_tokens += tokens
   return round(read.repeats(steps) * all_tokens / max(1, all_samples))
-
-
-def accounting_problems(tape: Sequence[Row]) -> tuple[str, ...]:
-  """Where the books do not add up, a sentence each; () is what should be."""
-  return tuple(Accounts(tape).problems())
 
 
 class Accounts:

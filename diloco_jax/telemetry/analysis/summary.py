@@ -33,29 +33,6 @@ class AccountingError(Exception):
   """The token books of a run do not add up."""
 
 
-def summarize(
-  workdir: str | os.PathLike, status: str | None = None, strict: bool = True
-) -> dict[str, Any]:
-  """The totals of a run; None where unknown.
-
-  Args:
-    workdir: the run folder.
-    status: ok, interrupted or failed, where the caller knows; otherwise it is
-      told from the folder.
-    strict: raise where the books do not add up, or a file is malformed.
-
-  Raises:
-    UserError: it is not the folder of a run.
-    AccountingError: trained != merged + lost + pending, or merges and totals
-      differ.
-    MalformedLineError: with file and line.
-  """
-  run = overview.load(workdir, strict)
-  if strict:
-    check_accounting(run)
-  return summary_of(run, status)
-
-
 def check_accounting(run: overview.Overview) -> None:
   """Raises AccountingError if the token counts of a run do not add up."""
   if problems := run.history.accounting_problems():

@@ -6,13 +6,10 @@ and left out.
 
 from collections.abc import Callable, Mapping, Sequence
 import html
-import os
-import pathlib
 from typing import Any
 
 import numpy as np
 
-from diloco_jax.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import scalars
@@ -603,14 +600,3 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
     ),
   )
   return page.document(title, sections)
-
-
-def write_report(workdir: str | os.PathLike) -> pathlib.Path:
-  """Writes report.html of a run folder, atomically, and returns its path.
-
-  Raises:
-    UserError: it is not the folder of a run.
-  """
-  path = RunDir(workdir).report
-  disk.write_atomic(path, render(overview.load(workdir, strict=False)))
-  return path

@@ -15,11 +15,11 @@ from diloco_jax import run_dir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import resume
 from diloco_jax.simulation import replay
-from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_segments
 from experiments import in_process
 from tests.equivalence import toy
+from tests.telemetry import whole_runs
 
 
 def configured(steps, replay_mb, shards=1):
@@ -70,7 +70,7 @@ class SealedLogTest(absltest.TestCase):
     ((_, until_s),) = syncer.gaps
     self.assertBetween(until_s, exports[1], exports[2])
     self.assertGreater(syncer.events, whole[0].events)
-    self.assertEqual(summary.summarize(self.folder)['status'], 'ok')
+    self.assertEqual(whole_runs.summarize(self.folder)['status'], 'ok')
 
   @pytest.mark.extended
   def test_shards_resume_without_reading_sealed_segments(self):
@@ -90,7 +90,7 @@ class SealedLogTest(absltest.TestCase):
     found.past = found.past._replace(versions=[{}] * len(newest))
     self.assertEqual([x for x, _ in found.snapshot().held], newest)
     train(self.folder, 48, replay_mb=0.0, shards=2)
-    totals = summary.summarize(self.folder)
+    totals = whole_runs.summarize(self.folder)
     self.assertEqual((totals['status'], totals['steps']), ('ok', 48))
 
 

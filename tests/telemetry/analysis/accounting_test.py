@@ -7,6 +7,7 @@ from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import history
 from diloco_jax.telemetry.analysis import totals
 from tests.telemetry import synthetic_run as synthetic
+from tests.telemetry import whole_runs
 
 
 def row(t_s, steps, step_time_s):
@@ -54,11 +55,11 @@ class EffectivePeriodTest(absltest.TestCase):
       merge(1, [[0, 50], [1, 25], [2, 5]]),
     ]
     # Island 0: (44 / 2 + 40 / 1) / 2 = 31; island 1 half of it; 2: 3.
-    self.assertAlmostEqual(accounting.effective_h(tape), 15.5)
+    self.assertAlmostEqual(whole_runs.effective_h(tape), 15.5)
 
   def test_one_merge_of_a_fragment_tells_nothing(self):
-    self.assertIsNone(accounting.effective_h([merge(0, [[0, 5]])]))
-    self.assertIsNone(accounting.effective_h([]))
+    self.assertIsNone(whole_runs.effective_h([merge(0, [[0, 5]])]))
+    self.assertIsNone(whole_runs.effective_h([]))
 
   def test_absence_restart_and_drain_are_left_out(self):
     tape = [
@@ -69,7 +70,7 @@ class EffectivePeriodTest(absltest.TestCase):
       merge(0, [[0, 13], [1, 40]]),
       merge(0, [[0, 14], [1, 41]], drain=True),
     ]
-    self.assertAlmostEqual(accounting.effective_h(tape), 10.0)
+    self.assertAlmostEqual(whole_runs.effective_h(tape), 10.0)
 
   def test_a_dead_or_restarted_island_does_not_shorten_the_period(self):
     def by(island, steps):
@@ -81,7 +82,7 @@ class EffectivePeriodTest(absltest.TestCase):
       {'kind': 'admitted', 'island': 1},
       by(1, [[0, 30], [1, 14]]),  # Restored from a checkpoint.
     ]
-    self.assertAlmostEqual(accounting.effective_h(tape), 10.0)
+    self.assertAlmostEqual(whole_runs.effective_h(tape), 10.0)
 
   def test_where_rounds_are_ones_own_only_ones_own_count(self):
     tape = [
@@ -90,8 +91,8 @@ class EffectivePeriodTest(absltest.TestCase):
       merge(0, [[0, 10], [1, 10]], inputs=[0]),
       merge(0, [[0, 14], [1, 14]], inputs=[1]),
     ]
-    self.assertAlmostEqual(accounting.effective_h(tape, each=True), 10.0)
-    self.assertAlmostEqual(accounting.effective_h(tape), 14 / 3)
+    self.assertAlmostEqual(whole_runs.effective_h(tape, each=True), 10.0)
+    self.assertAlmostEqual(whole_runs.effective_h(tape), 14 / 3)
 
 
 class TokensTest(parameterized.TestCase):
@@ -105,7 +106,7 @@ class TokensTest(parameterized.TestCase):
 
   def test_the_books_of_the_example_add_up(self):
     tape = synthetic.tape()
-    self.assertEqual(accounting.accounting_problems(tape), ())
+    self.assertEqual(whole_runs.accounting_problems(tape), ())
     books = accounting.token_params(tape)
     self.assertEqual(books, (1_900_000, 1_469_900, 410_000, 20_100, 30_000))
     self.assertEqual(books.trained, books.merged + books.lost + books.pending)
@@ -158,9 +159,9 @@ class TokensTest(parameterized.TestCase):
 
   def test_what_died_with_the_syncer_is_told_by_rows(self):
     tape, rows = synthetic.tape(), synthetic.ISLANDS
-    self.assertEqual(accounting.unreported_tokens(tape, rows), 0)
+    self.assertEqual(whole_runs.unreported_tokens(tape, rows), 0)
     more = {**rows, 1: [*rows[1], synthetic.row(13.0, 2, 9, 2, 3.0)]}
-    self.assertEqual(accounting.unreported_tokens(tape, more), 200)
+    self.assertEqual(whole_runs.unreported_tokens(tape, more), 200)
 
   def test_syncer_crashes_leave_the_totals_equal_to_the_rows(self):
     # Each island had one of its fragments merged without a report, and had an
@@ -190,7 +191,7 @@ class TokensTest(parameterized.TestCase):
   def test_each_wrong_figure_is_found(self, name):
     tape = synthetic.tape()
     tape[-3][f'{name}_token_params'] += 1
-    problems = accounting.accounting_problems(tape)
+    problems = whole_runs.accounting_problems(tape)
     self.assertNotEmpty(problems)
     self.assertIn('island 0, incarnation 1', problems[0])
 
@@ -199,7 +200,7 @@ class TokensTest(parameterized.TestCase):
     tape[-2]['pending_token_params'] -= 30_000
     tape[-2]['lost_token_params'] += 30_000
     self.assertEqual(
-      accounting.accounting_problems(tape),
+      whole_runs.accounting_problems(tape),
       ('island 1, incarnation 2: merged, lost or pending is negative',),
     )
 
@@ -207,16 +208,16 @@ class TokensTest(parameterized.TestCase):
     tape = synthetic.tape()
     del tape[-2]
     self.assertEqual(
-      accounting.accounting_problems(tape),
+      whole_runs.accounting_problems(tape),
       ('island 1, incarnation 2: merges, but no total',),
     )
 
   def test_a_restarted_syncer_may_have_given_up_merges(self):
     tape = synthetic.tape()
     tape[5]['inputs'][0][4] += 1
-    self.assertLen(accounting.accounting_problems(tape), 1)
+    self.assertLen(whole_runs.accounting_problems(tape), 1)
     tape.insert(-6, {**tape[0], 't_s': 12.61, 'incarnation': 2})
-    self.assertEmpty(accounting.accounting_problems(tape))
+    self.assertEmpty(whole_runs.accounting_problems(tape))
 
 
 class CounterTest(parameterized.TestCase):

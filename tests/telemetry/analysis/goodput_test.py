@@ -8,9 +8,9 @@ import pytest
 from diloco_jax.status import dashboard
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import live_reader
-from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.display import progress
 from tests.telemetry import synthetic_run as synthetic
+from tests.telemetry import whole_runs
 
 
 def started(t_s=0.0, islands=2, mode='free'):
@@ -126,7 +126,7 @@ def test_goodput_is_between_zero_and_one():
 def test_terminal_page_and_summary_agree(seed, tmp_path):
   tape, islands = random_run(seed)
   synthetic.write_run(tmp_path, tape_lines=tape, islands=islands)
-  expected = summary.summarize(tmp_path, strict=False)
+  expected = whole_runs.summarize(tmp_path, strict=False)
   page = dashboard.Board(tmp_path).read()['figures']
   for name in ('goodput', 'train_s'):
     assert page[name] == expected[name]

@@ -11,6 +11,7 @@ from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from tests.telemetry import synthetic_run as synthetic
+from tests.telemetry import whole_runs
 
 
 class SummaryTest(parameterized.TestCase):
@@ -29,7 +30,7 @@ class SummaryTest(parameterized.TestCase):
 
   def test_a_run_with_a_death(self):
     synthetic.write_run(self.workdir)
-    made = summary.summarize(self.workdir)
+    made = whole_runs.summarize(self.workdir)
     self.assertSummary(made, synthetic.SUMMARY)
     self.assertAlmostEqual(
       made['tokens_merged'] + made['tokens_lost'] + made['tokens_pending'],
@@ -39,20 +40,20 @@ class SummaryTest(parameterized.TestCase):
 
   def test_torn_last_lines_change_nothing(self):
     synthetic.write_run(self.workdir, torn='{"t_s": 99.0, "kind": "fini')
-    self.assertSummary(summary.summarize(self.workdir), synthetic.SUMMARY)
+    self.assertSummary(whole_runs.summarize(self.workdir), synthetic.SUMMARY)
 
   def test_events_on_the_tape_change_nothing(self):
     tape = synthetic.tape()
     tape[1:1] = [synthetic.line(0.25, 'event', event={}, actions=[])] * 3
     synthetic.write_run(self.workdir, tape_lines=tape)
-    self.assertSummary(summary.summarize(self.workdir), synthetic.SUMMARY)
+    self.assertSummary(whole_runs.summarize(self.workdir), synthetic.SUMMARY)
 
   def test_interrupted_before_the_books_were_closed(self):
     cut = [x for x in synthetic.tape() if x['t_s'] < 12]
     synthetic.write_run(
       self.workdir, tape_lines=cut, without=['metrics/evaluator.jsonl']
     )
-    made = summary.summarize(self.workdir, status=summary.INTERRUPTED)
+    made = whole_runs.summarize(self.workdir, status=summary.INTERRUPTED)
     expected = {
       **synthetic.SUMMARY,
       'status': 'interrupted',
@@ -88,7 +89,7 @@ class SummaryTest(parameterized.TestCase):
     merge = reader.load(self.workdir).kind('merge')[-1]
     with tape.open('a') as out:
       out.write(json.dumps({**merge, 't_s': 30.0, 'global_step': 40}) + '\n')
-    made = summary.summarize(self.workdir, strict=False)
+    made = whole_runs.summarize(self.workdir, strict=False)
     self.assertNotEqual(made['status'], 'ok')
     self.assertIsNone(made['params_digest'])
     self.assertEqual(
@@ -97,7 +98,7 @@ class SummaryTest(parameterized.TestCase):
     )
     with (self.workdir / 'metrics' / 'evaluator.jsonl').open('a') as out:
       out.write('{"t_s": 29.0, "global_step": 38, "eval_loss": 2.0}\n')
-    made = summary.summarize(self.workdir, strict=False)
+    made = whole_runs.summarize(self.workdir, strict=False)
     self.assertEqual((made['evaluated_step'], made['eval_loss']), (38, 2.0))
 
   def test_a_folder_with_a_configuration_only(self):
@@ -109,7 +110,7 @@ class SummaryTest(parameterized.TestCase):
         'processes.json',
       ],
     )  # fmt: skip
-    made = summary.summarize(self.workdir)
+    made = whole_runs.summarize(self.workdir)
     known = {
       'preset': 'decoupled_diloco', 'islands': 2, 'steps': 8,
       'eval_loss_reference': 2.25, 'refusals': {}, 'rounds_closed': {},
@@ -127,7 +128,7 @@ class SummaryTest(parameterized.TestCase):
     tape = synthetic.tape()
     tape[-1]['reason'] = reason
     synthetic.write_run(self.workdir, tape_lines=tape)
-    self.assertEqual(summary.summarize(self.workdir)['status'], status)
+    self.assertEqual(whole_runs.summarize(self.workdir)['status'], status)
 
   @parameterized.parameters((13.6, 'failed'), (None, None))
   def test_status_without_an_end(self, ended_s, status):
@@ -135,7 +136,7 @@ class SummaryTest(parameterized.TestCase):
     synthetic.write_run(
       self.workdir, tape_lines=synthetic.tape()[:-1], processes=processes
     )
-    self.assertEqual(summary.summarize(self.workdir)['status'], status)
+    self.assertEqual(whole_runs.summarize(self.workdir)['status'], status)
 
   def test_books_that_do_not_add_up_are_an_error(self):
     tape = synthetic.tape()
@@ -144,8 +145,8 @@ class SummaryTest(parameterized.TestCase):
     with self.assertRaisesRegex(
       summary.AccountingError, 'island 0, incarnation 1: trained 1200000 is not'
     ):
-      summary.summarize(self.workdir)
-    made = summary.summarize(self.workdir, strict=False)
+      whole_runs.summarize(self.workdir)
+    made = whole_runs.summarize(self.workdir, strict=False)
     self.assertEqual(made['tokens_overlap_discarded'], 30)
 
   def test_merges_that_no_total_knows_are_an_error(self):
@@ -155,7 +156,7 @@ class SummaryTest(parameterized.TestCase):
     with self.assertRaisesRegex(
       summary.AccountingError, 'merged 1179900 .* on the tape hold 1180200'
     ):
-      summary.summarize(self.workdir)
+      whole_runs.summarize(self.workdir)
 
   def test_data_parallel_is_one_island_without_a_syncer(self):
     config = json.loads(json.dumps(synthetic.CONFIG))
@@ -166,7 +167,7 @@ class SummaryTest(parameterized.TestCase):
       islands={0: [synthetic.row(10.0, 1, 10, 10, 4.0)]},
       without=['tape/syncer.jsonl', 'metrics/syncer.jsonl'],
     )
-    made = summary.summarize(self.workdir)
+    made = whole_runs.summarize(self.workdir)
     self.assertEqual(made['goodput'], 1.0)
     self.assertEqual(made['tokens_trained'], 1000)
     self.assertIsNone(made['merges'])
@@ -182,14 +183,14 @@ class SummaryTest(parameterized.TestCase):
       1: [synthetic.row(8.0, 1, 8, 8, 4.0)],
     }
     synthetic.write_run(self.workdir, islands=islands)
-    made = summary.summarize(self.workdir)
+    made = whole_runs.summarize(self.workdir)
     self.assertAlmostEqual(made['global_downtime_s'], 30.0)
     self.assertAlmostEqual(made['train_s'], 50.0)
 
   def test_what_is_no_run_is_the_users_mistake(self):
     self.workdir.mkdir()
     with self.assertRaisesRegex(errors.UserError, 'the folder of a run'):
-      summary.summarize(self.workdir)
+      whole_runs.summarize(self.workdir)
 
   def test_a_malformed_line_is_told_with_file_and_line(self):
     synthetic.write_run(self.workdir)
@@ -198,11 +199,11 @@ class SummaryTest(parameterized.TestCase):
     with self.assertRaisesRegex(
       jsonl.MalformedLineError, r'island_0\.jsonl:2: not JSON'
     ):
-      summary.summarize(self.workdir)
+      whole_runs.summarize(self.workdir)
 
   def test_written_summary_is_json_and_replaces_the_old(self):
     synthetic.write_run(self.workdir)
-    made = summary.summarize(self.workdir)
+    made = whole_runs.summarize(self.workdir)
     path = summary.write_summary(self.workdir, {**made, 'goodput': 0.1})
     summary.write_summary(self.workdir, {**made, 'eval_loss': float('nan')})
     self.assertEqual(path, self.workdir / 'summary.json')

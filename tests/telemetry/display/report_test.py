@@ -13,9 +13,9 @@ from absl.testing import parameterized
 
 from diloco_jax import errors
 from diloco_jax.telemetry.display import page as page_lib
-from diloco_jax.telemetry.display import report
 from diloco_jax.telemetry.display import svg
 from tests.telemetry import synthetic_run as synthetic
+from tests.telemetry import whole_runs
 
 VOID = {'meta', 'path', 'line', 'rect', 'br'}
 
@@ -58,7 +58,7 @@ class ReportTest(parameterized.TestCase):
     self.workdir = pathlib.Path(self.create_tempdir().full_path) / '<i>run'
 
   def page(self):
-    path = report.write_report(self.workdir)
+    path = whole_runs.write_report(self.workdir)
     self.assertEqual(path, self.workdir / 'report.html')
     self.text = path.read_text(encoding='utf-8')
     page = Page(self.text)
@@ -184,7 +184,9 @@ class ReportTest(parameterized.TestCase):
         workdir = self.workdir / name.replace('/', '_')
         without = [x for x in (*names, *others) if x != name]
         synthetic.write_run(workdir, without=without)
-        page = Page(report.write_report(workdir).read_text(encoding='utf-8'))
+        page = Page(
+          whole_runs.write_report(workdir).read_text(encoding='utf-8')
+        )
         self.assertEqual(page.open, [])
         self.assertGreaterEqual(len(page.texts['li']), 5)
 
@@ -213,7 +215,7 @@ class ReportTest(parameterized.TestCase):
 
   def test_what_is_no_run_is_the_users_mistake(self):
     with self.assertRaises(errors.UserError):
-      report.write_report(self.workdir)
+      whole_runs.write_report(self.workdir)
 
 
 if __name__ == '__main__':
