@@ -36,7 +36,7 @@ WORK = (
   'multiprocessing.process:BaseProcess.start',
 )
 IMPORTED = (
-  'diloco_jax.sweeps.inputs',
+  'diloco_jax.sweeps.reuse',
   'diloco_jax.runtimes.running',
 )
 STARTED = 77

@@ -1,6 +1,5 @@
 """Reads the rows of a trace of machines; docs/traces.md describes the formats."""
 
-import codecs
 from collections.abc import Iterator, Sequence
 import csv
 import datetime
@@ -15,6 +14,7 @@ from typing import NamedTuple
 from diloco_jax.chaos import trace_dates
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs.text import encoding_of
 
 BYTES_MAX = 64 << 20
 LINES_MAX = 1_500_000
@@ -100,12 +100,10 @@ def read(path: str) -> bytes:
 
 
 def _text(path: str, data: bytes) -> str:
-  if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-    return data.decode('utf-16', 'backslashreplace')
-  if b'\0' in data:
+  if not (encoding := encoding_of(data)):
     raise error(path, 0, 'a binary file', 'uncompressed CSV')
   # Names only have to stay distinct, so their encoding does not matter.
-  return data.decode('utf-8-sig', 'backslashreplace')
+  return data.decode(encoding, 'backslashreplace')
 
 
 def _is_error(cells: Sequence[str]) -> bool:

@@ -15,7 +15,7 @@ from multiprocessing import reduction
 import queue
 import threading
 import time
-from typing import Any
+from typing import Any, Protocol
 
 import jax
 
@@ -49,12 +49,19 @@ def _warn_of_equal_draws() -> None:
   )
 
 
+class Watcher(Protocol):
+  """Is told what a feed reads."""
+
+  def see(self, batch: PyTree) -> None: ...
+
+  def turn_to(self, lane: int, position: int) -> None: ...
+
+
 class Feed(Iterator[Any]):
   """Any iterator of batches, with what it costs the island.
 
   `wait_s` is what the island has waited for batches, `work_s` what making
-  them has taken, divided by the workers; both only grow. A `watcher` sees each
-  batch until it returns False.
+  them has taken, divided by the workers; both only grow.
   """
 
   def __init__(self, batches: Iterator[Any]):
@@ -62,14 +69,14 @@ class Feed(Iterator[Any]):
     self.wait_s = 0.0
     self.work_s = 0.0
     self.restarts = 0  # of workers
-    self.watcher: Callable[[PyTree], bool] | None = None
+    self.watcher: Watcher | None = None
 
   def __next__(self) -> Any:
     began = time.perf_counter()
     batch = self._take()
     self.wait_s += time.perf_counter() - began
-    if self.watcher and not self.watcher(batch):
-      self.watcher = None
+    if self.watcher:
+      self.watcher.see(batch)
     return batch
 
   def _take(self) -> Any:
@@ -81,6 +88,11 @@ class Feed(Iterator[Any]):
 
   def turn_to(self, lane: int, position: int) -> None:
     """Go on at another sample; only where `can_turn` says so."""
+    self._turn_to(lane, position)
+    if self.watcher:
+      self.watcher.turn_to(lane, position)
+
+  def _turn_to(self, lane: int, position: int) -> None:
     Order(0, position, lane).point(self._batches)
 
   def close(self) -> None:
@@ -112,7 +124,7 @@ class WorkerFeed(Feed):
     """The next sample; batches that begin there go on with the same ones."""
     return self._due.position
 
-  def turn_to(self, lane: int, position: int) -> None:
+  def _turn_to(self, lane: int, position: int) -> None:
     # What was ordered so far has lower numbers, and is passed over.
     ordered = (AHEAD + 1) * len(self._workers)
     self._due = Order(self._due.number + ordered, position, lane)
@@ -250,7 +262,7 @@ def start(batches: Iterator[Any], workers: int, stall_s: float) -> Feed:
   if missing:
     problem = Problem(
       f'data.workers={workers}',
-      f'batches without {" and ".join(missing)}, of {type(batches).__name__}',
+      f'batches without {" and ".join(missing)}',
       'diloco_jax.data.samples.Batches, or the like',
       'or set data.workers=0',
     )

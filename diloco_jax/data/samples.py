@@ -7,7 +7,7 @@ permutation of all windows. Lane m of a run owns the samples i with
 i % lanes == m, so islands never train on the same sample in one epoch.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 import contextlib
 import functools
 import itertools
@@ -187,9 +187,17 @@ class Batches(Iterator[dict[str, np.ndarray]]):
         default needs samples with equal shapes and dtypes.
 
     Raises:
-      UserError: The source is empty.
+      UserError: The source is empty, or is a stream.
     """
     self._set_lease(batch, lease)
+    if not isinstance(source, Sized):
+      problem = Problem(
+        'samples.Batches',
+        f'a source of type {type(source).__name__}, which has no length',
+        'one with __len__ and __getitem__',
+        'yield the batches of a stream from `batches` yourself, from shard lease.lane',
+      )
+      raise UserError([problem])
     if not len(source):
       raise UserError([Problem('data', '0 samples', 'at least one', '')])
     self._source = source
@@ -204,14 +212,6 @@ class Batches(Iterator[dict[str, np.ndarray]]):
   def source(self) -> grain.RandomAccessDataSource | None:
     """The source that the constructor was given, or None if there is none."""
     return self._source
-
-  @property
-  def stacks_rows(self) -> bool:
-    """Whether each batch is just independent, shuffled rows, stacked."""
-    return self._is_stacked and all(
-      getattr(type(self), name) is getattr(Batches, name)
-      for name in ('__iter__', '__next__', '_batch_at')
-    )
 
   def _set_lease(self, batch: int, lease: Lease) -> None:
     assert 0 <= lease.lane < lease.lanes, lease
@@ -287,9 +287,6 @@ def _tokens(rows: list[np.ndarray]) -> dict[str, np.ndarray]:
   return {'tokens': np.stack(rows).astype(np.int32)}
 
 
-SUBSET_TOKENS = 65_536  # of a quick look at the held-out text
-
-
 def held_out(
   text: np.ndarray, options: DataOptions, tokens: int = -1
 ) -> Iterator[dict[str, np.ndarray]]:
@@ -302,7 +299,7 @@ def held_out(
     text: [tokens].
     options: window and batch.
     tokens: stop when this many are predicted, rounded up to whole windows;
-      SUBSET_TOKENS for a quick look; -1: all of them.
+      -1: all of them.
 
   Yields:
     {'tokens': [B, S + 1] int32, 'mask': [B, S] bool}. Every batch has the

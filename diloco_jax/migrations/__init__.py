@@ -9,7 +9,6 @@ and checkpoints in today's formats, each with one atomic rename.
 * `tensor_axes`: the tensors, as the first releases divided them.
 * `checkpoints` and `script_checkpoints`: stored arrays.
 * `logs`: event logs that were written under other rules.
-* `sweep_inputs`: the records by which a sweep recognizes its finished runs.
 
 Each module is on the layer of the package whose format it reads.
 """

@@ -51,7 +51,6 @@ _MODULES = {
   'launch.in_process.virtual': 'runtimes.virtual.run',
   'launch.in_process.virtual_conditions': 'runtimes.virtual.conditions',
   'launch.rundir.loading': 'runs.loading',
-  'launch.sweeps.programs': 'runs.assembly.programs',
   **{f'island.{x}': f'{k}.{x}' for k, y in _FROM_ISLAND.items() for x in y},
 }
 

@@ -124,11 +124,6 @@ class Migrated:
     return self.revision < _VERSION_0_10
 
   @property
-  def may_lack_sweep_inputs(self) -> bool:
-    """Whether a sweep may have trained the run without recording its inputs."""
-    return self.revision <= _VERSION_0_7
-
-  @property
   def unchosen_by_method(self) -> tuple[str, ...]:
     """The settings that a method fills in today, but did not when the run began."""
     return ('sync.pace',) if self.revision <= _VERSION_0_8 else ()

@@ -50,6 +50,7 @@ def run(
     task, resolved = user_objects.resolve(
       task, config, objects or {}, folder, runtime=runtime
     )
+    jax_context.forget_traces(task, resolved)
     chosen = {
       'threads': threads.Threads(during=during),
       'virtual': virtual.Virtual(),

@@ -29,6 +29,7 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
+from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
@@ -97,6 +98,7 @@ class ThreadRun:
     # that is still being written, so they compile one after the other; all
     # but the first then find everything there.
     self._compiling = threading.Lock()
+    self._streams = Streams(workdir)
     shapes = assembly.param_shapes(task, run.seed)
     self._planned = assembly.layout(run, shapes)
     self.syncers = [
@@ -281,6 +283,7 @@ class ThreadRun:
       devices=self._parts[index],
       compiling=self._compiling,
       may_evaluate=self._evaluate,
+      streams=self._streams,
     )
 
   def _evaluation(self) -> evaluator_role.Evaluation:

@@ -12,7 +12,6 @@ from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
 from diloco_jax.sweeps import results
-from diloco_jax.sweeps import reuse
 from diloco_jax.sweeps import tables
 from diloco_jax.sweeps import tuned
 from diloco_jax.sweeps import winners
@@ -371,7 +370,7 @@ def write(
     for run, row in zip(runs, read.rows, strict=True):
       row['status'] = _outcome(comparison, run, read.totals)[0]
       row['gap'] = results.gap(row, run.baseline, read.totals)
-      row['reused'] = comparison.reused.get(run.folder)
+      row['reused'] = results.mark(run, comparison.reused)
       row['bracketed'] = winners.bracketed(arms[run.arm])
       finals.append({'scenario': scenario} | row)
     evaluations += [{'scenario': scenario} | x for x in read.evaluations]
@@ -385,7 +384,8 @@ def write(
   head = [x for x in shown[0] if x not in _needless_columns(rows)]
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   warnings += earlier_runs.warnings(all_runs, workdir / results.RUNS)
-  notes = [*_notes(comparison, rows), *warnings]
+  unverified = results.unverified(all_runs, comparison.reused)
+  notes = [*_notes(comparison, rows), *warnings, *unverified]
   tables.write(workdir / 'table', head, cells, notes)
   flat = [{k: y for k, y in x.items() if k != 'best'} | x['best'] for x in rows]
   tables.write_csv(workdir / 'table.csv', flat)
@@ -393,7 +393,6 @@ def write(
   tables.write_csv(workdir / results.TABLE, finals)
   tables.write_csv(workdir / results.CURVES, evaluations)
   winners.write(comparison.arms, workdir)
-  notes += reuse.notes(all_runs, comparison.reused)
   sections = (
     page.section('Results', page.table(head, cells), page.paragraphs(notes)),
     _figures(comparison, panels, clock, workdir),

@@ -10,7 +10,6 @@ from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
-from diloco_jax.sweeps import reuse
 from diloco_jax.sweeps import tables
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
@@ -295,6 +294,27 @@ def clock_of(runs: Sequence[design.Run]) -> str:
   return 'real' if is_real else 'simulated'
 
 
+def mark(run: design.Run, omissions: Mapping[str, str]) -> str | None:
+  """Returns a run's cell in the column `reused`."""
+  if run.folder not in omissions:
+    return None
+  return f'unverified: {x}' if (x := omissions[run.folder]) else 'verified'
+
+
+def unverified(
+  runs: Sequence[design.Run], omissions: Mapping[str, str]
+) -> Iterator[str]:
+  """Yields a sentence for each reason why runs of an earlier call were not compared."""
+  arms: dict[str, dict[str, None]] = {}
+  for run in (x for x in runs if omissions.get(x.folder)):
+    arms.setdefault(omissions[run.folder], {})[run.arm] = None
+  for reason, names in arms.items():
+    yield (
+      f'Kept without a full comparison, because {reason}: {"; ".join(names)}. Pass'
+      ' --retrain (retrain=True) if their code or data has changed.'
+    )
+
+
 def write(
   runs: Sequence[design.Run],
   grid: design.Grid,
@@ -306,7 +326,7 @@ def write(
   rows, evaluations, curves, totals = read_runs(runs, workdir, errors)
   reused = reused or {}
   pairs = zip(rows, runs, strict=True)
-  marked = [row | {'reused': reused.get(x.folder)} for row, x in pairs]
+  marked = [row | {'reused': mark(x, reused)} for row, x in pairs]
   tables.write_csv(workdir / TABLE, marked)
   tables.write_csv(workdir / CURVES, evaluations)
   clock = clock_of(runs)
@@ -327,8 +347,8 @@ def write(
   for line in warnings:
     logs.tell(logs.WARNING, line)
   cells = [(figures.label(str(x)), *more) for x, *more in arms]
+  notes += unverified(runs, reused)
   tables.write(workdir / 'sweep_table', head, cells, [*notes, *warnings])
-  notes += reuse.notes(runs, reused)
   charts = [figures.write(curves, workdir, clock)]
   for name in metrics:
     own = _metric_curves(evaluations, curves, name)

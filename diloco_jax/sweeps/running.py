@@ -2,7 +2,6 @@
 
 from collections.abc import (
   Callable,
-  Collection,
   Iterable,
   Iterator,
   Mapping,
@@ -24,66 +23,27 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
 from diloco_jax.config import reporting
-from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
-from diloco_jax.extensions import read_values
 from diloco_jax.fs import deferred
 from diloco_jax.fs import disk
-from diloco_jax.migrations.settings import Migrated
 from diloco_jax.run_dir import RunDir
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
-from diloco_jax.sweeps import reuse
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import summary
 
 if TYPE_CHECKING:
-  from diloco_jax.sweeps.inputs import Inputs
+  from diloco_jax.sweeps.reuse import Reuse
 
 Factory = Callable[[RunConfig], Task]
-_STARTS_AGAIN = 'starts again, and its checkpoints are deleted'
 _first_sigint_handler = functools.cache(lambda: signal.getsignal(signal.SIGINT))
 _Item = TypeVar('_Item')
 _Result = TypeVar('_Result')
-
-
-def _prepared(
-  task: Task | Factory | None, run: design.Run, folder: pathlib.Path
-) -> tuple[RunConfig, Task, 'Inputs']:
-  """Returns a run's configuration, its task and its inputs."""
-  from diloco_jax import config as config_lib
-  from diloco_jax.runs import assembly
-  from diloco_jax.runs.assembly import jax_context
-  from diloco_jax.runs.assembly import settling
-  from diloco_jax.runs.assembly import user_objects
-  from diloco_jax.sweeps import inputs
-
-  before = {}
-  if task is None:
-    resolved = config_lib.resolve(run.config)
-    if extensions.is_path(resolved.task):
-      factory = extensions.load(
-        'task', resolved.task, extensions.PARAMETERS['task']
-      )
-      before = read_values.of('task', factory)
-    resolved = settling.settled(resolved, None)
-    made = assembly.make_task(resolved)
-  else:
-    if user_objects.is_factory(task):
-      before = read_values.of('task', task)
-    made, resolved = user_objects.resolve(task, run.config, {}, None)
-  with contextlib.suppress(UserError, OSError):  # It may hold no run.
-    resolved = resume.with_recorded(resolved, serialization.load(folder))
-    made = user_objects.with_reader_of(resolved, made)
-  is_portable = bool(buckets.url_of_run(folder))
-  with jax_context.without_mesh(made, resolved):
-    found = inputs.Inputs(resolved, made, task is not None, before, is_portable)
-  return resolved, made, found
 
 
 def _has_result(folder: pathlib.Path) -> bool:
@@ -99,11 +59,8 @@ def divergence(folder: pathlib.Path) -> str:
     return ''
 
 
-def _clear(folder: pathlib.Path) -> None:
-  """Moves a finished run aside, and deletes what an unfinished one has left."""
-  if _has_result(folder):
-    move_aside(folder)
-  elif buckets.url_of_run(folder):
+def _delete(folder: pathlib.Path) -> None:
+  if buckets.url_of_run(folder):
     buckets.remove(folder)
   else:
     shutil.rmtree(folder, ignore_errors=True)
@@ -125,29 +82,14 @@ def unfinished(runs: Iterable[design.Run], root: pathlib.Path) -> set[str]:
   return {x.folder for x in runs if not _has_result(root / x.folder)}
 
 
-def _tell_of_change(run: design.Run, what: str, parts: Iterable[str]) -> None:
-  # The other parts are more specific than the task's factory.
-  part = min(parts, key=lambda x: x.startswith('task'))
-  logs.tell('sweep', f'{run.arm}, seed {run.seed}, {what}: {part} has changed')
-
-
-def _can_resume(folder: pathlib.Path, run: design.Run, now: 'Inputs') -> bool:
-  """Returns whether a run was interrupted or killed, and has the same inputs."""
+def _can_resume(folder: pathlib.Path) -> bool:
+  """Returns whether a run was interrupted or has failed, other than by diverging."""
   from diloco_jax.runs.directory import virtual_runs
-  from diloco_jax.sweeps import inputs
 
   try:
-    has_failed = summary.stored_value(folder, 'status') == summary.FAILED
-    if has_failed or not virtual_runs.is_unfinished(folder):
-      return False
-    if inputs.recorded(folder) is None:
-      return False
-    changed = now.changed(folder, inputs.state_of(folder.parent))
+    return virtual_runs.is_unfinished(folder) and not divergence(folder)
   except (UserError, OSError, ValueError):  # What it has left is damaged.
     return False
-  if changed:
-    _tell_of_change(run, _STARTS_AGAIN, changed)
-  return not changed
 
 
 def _delete_models(folder: pathlib.Path) -> None:
@@ -159,16 +101,13 @@ def _delete_models(folder: pathlib.Path) -> None:
     deferred.delete(path)
 
 
-def _run(
-  folder: pathlib.Path, run: RunConfig, task: Task, inputs: 'Inputs'
-) -> None:
+def _run(folder: pathlib.Path, run: RunConfig, task: Task) -> None:
   from diloco_jax.runtimes import running
   from diloco_jax.storage import arrays
   from diloco_jax.syncer import store
   from diloco_jax.training.skipping import DivergedError
 
   deferred.delete(RunDir(folder).diverged)
-  inputs.record(folder)
   try:
     result = running.run(task, run, run.launch.runtime, folder)
     found = result.summary
@@ -179,27 +118,13 @@ def _run(
       if found['evaluated_step'] == found['global_step']:
         raise DivergedError(f'{text} that is finite; the model has diverged')
       raise RuntimeError(text)
-  except KeyboardInterrupt:
-    inputs.record(folder)  # This adds the variables that the run has changed.
-    raise
   except (DivergedError, store.NotFiniteError, arrays.NotFiniteError) as error:
-    inputs.record(folder)
     disk.write_atomic(RunDir(folder).diverged, extensions.describe_error(error))
     raise
 
 
 class _SpreadError(Exception):
   """A run cannot step or evaluate on more devices than its config gives it."""
-
-
-def _is_current(folder: pathlib.Path, now: 'Inputs') -> bool:
-  """Returns whether a run has a result with these inputs."""
-  from diloco_jax.sweeps import inputs
-
-  with contextlib.suppress(OSError, ValueError):
-    if _has_result(folder) and inputs.recorded(folder) is not None:
-      return not now.changed(folder, inputs.state_of(folder.parent))
-  return False
 
 
 def _train(
@@ -212,13 +137,13 @@ def _train(
 
   from diloco_jax.host import compile_cache
   from diloco_jax.host import shared_cache
-  from diloco_jax.runs.directory import virtual_runs
+  from diloco_jax.runs.assembly import jax_context
+  from diloco_jax.sweeps import reuse
 
   def attempt(chosen: RunConfig, *, may_fall_back: bool = False) -> None:
     with buckets.training(folder) as local:
       try:
-        _run(local, chosen, made, inputs)
-        inputs.record(local)
+        _run(local, chosen, made)
       except Exception as error:
         has_trained = summary.stored_value(local, 'tokens_trained')
         if may_fall_back and not (has_trained or divergence(local)):
@@ -231,20 +156,15 @@ def _train(
   folder = root / run.folder
   cache = shared_cache.folder() or RunDir(root.parent).cache
   with compile_cache.using(cache, keeps_small=True):
-    resolved, made, inputs = _prepared(task, run, folder)
-    if _is_current(folder, inputs):
-      return  # An error has kept `pending` from seeing that it is finished.
-    if _can_resume(folder, run, inputs):
-      size = serialization.load(folder).mesh.data
-      try:
-        attempt(design.with_data_axis(resolved, size))
-        return
-      except virtual_runs.EditedError:
-        # Unlike `inputs`, a resume compares the gradients.
-        _tell_of_change(run, _STARTS_AGAIN, ['its loss or optimizer'])
-    _clear(folder)
-    if resolved.migrated != Migrated():  # The new run keeps nothing of it.
-      resolved, made, inputs = _prepared(task, run, folder)
+    jax_context.forget_traces(task, run.config)
+    if _can_resume(folder):
+      stored = serialization.load(folder)
+      resolved, made = reuse.prepared(task, run, stored)
+      attempt(design.with_data_axis(resolved, stored.mesh.data))
+      return
+    resolved, made = reuse.prepared(task, run)
+    if RunDir(folder).syncer_tape.exists():
+      move_aside(folder)
     spread = design.on_all_devices(run, resolved)
     try:
       attempt(
@@ -253,8 +173,8 @@ def _train(
     except _SpreadError as error:
       text = f'{run.arm} keeps mesh.data={resolved.mesh.data}, because it fails'
       logs.tell('sweep', f'{text} on all devices: {error}')
-      _clear(folder)
-      resolved, made, inputs = _prepared(task, run, folder)
+      _delete(folder)  # It has taken no step.
+      resolved, made = reuse.prepared(task, run)
       attempt(resolved)
 
 
@@ -265,40 +185,9 @@ def _train_apart(
   run: design.Run,
   keeps_models: bool = True,
 ) -> bool:
-  """Like `_train`. Returns whether the next run would find the process unchanged."""
-  from diloco_jax import config as config_lib
-  from diloco_jax.sweeps import inputs
-
-  is_unchanged = inputs.watch_process(config_lib.resolve(run.config))
+  """Like `_train`. Returns whether the process may serve another run."""
   _train(root, task, run, keeps_models)
-  return is_unchanged()
-
-
-def _is_finished(
-  root: pathlib.Path,
-  task: Task | Factory | None,
-  run: design.Run,
-  state: Collection[str],
-  reused: dict[str, str],
-) -> bool:
-  """Returns whether a run that has ended had today's data and code."""
-  from diloco_jax.runs.assembly import jax_context
-  from diloco_jax.sweeps import inputs
-
-  folder = root / run.folder
-  try:
-    if inputs.recorded(folder) is None:
-      return bool(serialization.load(folder).migrated.may_lack_sweep_inputs)
-    resolved, made, now = _prepared(task, run, folder)
-    with jax_context.without_mesh(made, resolved):
-      changed = now.changed(folder, state)
-  except Exception:  # Training it again reports the cause.
-    return False
-  if changed:
-    _tell_of_change(run, 'runs again', changed)
-  elif inputs.has_user_code(resolved, made):
-    reused[run.folder] = reuse.describe(folder, now.exempt)
-  return not changed
+  return not user_code.named(run.config)
 
 
 def _attempt(
@@ -338,14 +227,14 @@ class JobProcesses:
 
   def __init__(self) -> None:
     # A job's index and the number of jobs decide its cores and GPUs.
-    self._idle: dict[tuple[int, int], tuple[futures.Executor, object]] = {}
+    self._idle: dict[tuple[int, int], futures.Executor] = {}
 
   def __enter__(self) -> Self:
     return self
 
   def __exit__(self, *_: object) -> None:
     while self._idle:
-      self._idle.popitem()[1][0].shutdown()
+      self._idle.popitem()[1].shutdown()
 
 
 def attempts(
@@ -353,13 +242,13 @@ def attempts(
   items: Sequence[_Item],
   jobs: int,
   processes: JobProcesses | None = None,
-  kind: Callable[[_Item], object] = lambda _: None,
+  needs_new: Callable[[_Item], object] = lambda _: False,
 ) -> Iterator[tuple[_Item, _Result | None, str]]:
   """Yields each item with its result and its error or '', as they finish.
 
   With several jobs, each item has a process, cores and GPUs of its own, so that
   not even a crash affects the others. If its result is True, `processes` keeps
-  that process for the job's next item of the same `kind`.
+  that process for the job's next item, unless that one `needs_new`.
   """
   if jobs == 1:
     yield from ((x, *_attempt(work, x)) for x in items)
@@ -373,10 +262,10 @@ def attempts(
 
   def process_of(job: int, item: _Item) -> futures.Executor:
     if (job, jobs) in idle:
-      process, served = idle.pop((job, jobs))
+      process = idle.pop((job, jobs))
       with contextlib.suppress(futures.BrokenExecutor):
         process.submit(os.getpid).result()  # It may have been killed meanwhile.
-        if served == kind(item):
+        if not needs_new(item):
           return process
       process.shutdown()
     context = multiprocessing.get_context('spawn')
@@ -393,7 +282,7 @@ def attempts(
           _attempt_apart, work, item, cores[own::jobs]
         ).result()
         if processes and result is True:
-          idle[own, jobs] = process, kind(item)
+          idle[own, jobs] = process
           stack.pop_all()
         return item, result, error
     except futures.BrokenExecutor:
@@ -414,31 +303,44 @@ def pending(
   root: pathlib.Path,
   jobs: int,
   task: Task | Factory | None,
-  reused: dict[str, str],
+  reuse: 'Reuse',
   *,
   retries: bool = True,
 ) -> list[design.Run]:
-  """Returns the distinct runs that must train. `retries` applies to diverged ones."""
-  from diloco_jax.sweeps import inputs
+  """Returns the distinct runs that must train, and moves those of other work aside.
 
+  `retries` applies to diverged runs.
+
+  Raises:
+    UserError: A stored run cannot be verified. Nothing has then been changed.
+  """
   distinct = {x.folder: x for x in runs}
   ended = {
     x
     for x in distinct
     if _has_result(root / x) or (not retries and divergence(root / x))
   }
-  state = inputs.state_of(root) if ended else set()
   with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
-    return [
-      x
-      for name, x in distinct.items()
-      if not (name in ended and _is_finished(root, task, x, state, reused))
-    ]
-
-
-def _modules(run: design.Run) -> set[str]:
-  """Returns the user's modules, whose import may change a process for good."""
-  return {x.partition(':')[0] for x in user_code.named(run.config).values()}
+    verdicts = {
+      name: reuse.verdict(task, run, root / name, has_ended=name in ended)
+      for name, run in distinct.items()
+      if name not in reuse.current
+      and (name in ended or _can_resume(root / name))
+    }
+  for name, verdict in verdicts.items():
+    run = distinct[name]
+    if verdict.changed:
+      text = f'runs again, because {verdict.changes} has changed'
+      logs.tell('sweep', f'{run.arm}, seed {run.seed}, {text}')
+      move_aside(root / name)
+      ended.discard(name)
+    elif name in ended:
+      reuse.omissions[name] = verdict.omissions
+      if verdict.data_version is not None:
+        with buckets.training(root / name) as local:
+          verdict.adopt(local)
+  reuse.current.update(distinct)
+  return [x for name, x in distinct.items() if name not in ended]
 
 
 def train(
@@ -455,7 +357,9 @@ def train(
   work = functools.partial(
     _train_apart if jobs > 1 else _train, root, task, keeps_models=keeps_models
   )
-  for run, _, error in attempts(work, runs, jobs, processes, _modules):
+  for run, _, error in attempts(
+    work, runs, jobs, processes, lambda x: user_code.named(x.config)
+  ):
     yield run, error
 
 
@@ -473,18 +377,19 @@ def train_all(
   jobs: int,
   task: Task | Factory | None,
   kind: str = 'runs',
-  reused: dict[str, str] | None = None,
+  reuse: 'Reuse | None' = None,
   processes: JobProcesses | None = None,
 ) -> dict[str, str]:
   """Trains in `root`, and returns the error of each failed run by its folder.
 
-  `reused` receives `reuse.describe` of each finished run with the user's code.
-  With `processes`, the jobs' processes also serve the caller's next call.
+  With `reuse` and `processes`, what they hold also serves the caller's next call.
   """
+  from diloco_jax.sweeps.reuse import Reuse
+
   if processes is None:
     with JobProcesses() as own:
-      return train_all(runs, root, jobs, task, kind, reused, own)
-  todo = pending(runs, root, jobs, task, {} if reused is None else reused)
+      return train_all(runs, root, jobs, task, kind, reuse, own)
+  todo = pending(runs, root, jobs, task, reuse or Reuse())
   total = len({x.folder for x in runs})
   logs.tell('sweep', f'{total - len(todo)} of {total} {kind} are finished')
   errors, began = {}, time.monotonic()

@@ -8,7 +8,6 @@ import re
 import runpy
 import sys
 
-import jax
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
@@ -24,6 +23,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.prepare import Lock
 from diloco_jax.sweeps import buckets
@@ -31,8 +31,8 @@ from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
 from diloco_jax.sweeps import results
-from diloco_jax.sweeps import reuse
 from diloco_jax.sweeps import running
+from diloco_jax.sweeps.reuse import Reuse
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry.analysis import reader
 
@@ -110,20 +110,18 @@ def _train(
   root: pathlib.Path,
   jobs: int,
   task: 'Task | running.Factory | None',
-  reused: dict[str, str],
+  reuse: Reuse,
 ) -> tuple[list[design.Run], dict[str, str]]:
   """Trains the arms and then their baselines; returns both, and the errors."""
   runs = earlier_runs.continued(runs, root)
   with running.JobProcesses() as processes:
     arms = [x for x in runs if not x.is_added]
-    errors = running.train_all(
-      arms, root, jobs, task, 'runs', reused, processes
-    )
+    errors = running.train_all(arms, root, jobs, task, 'runs', reuse, processes)
     runs = design.with_equal_tokens(runs, root, errors)
     runs = earlier_runs.continued(runs, root)  # Some baselines are new.
     if baselines := [x for x in runs if x.is_added]:
       errors |= running.train_all(
-        baselines, root, jobs, task, 'baselines', reused, processes
+        baselines, root, jobs, task, 'baselines', reuse, processes
       )
   return runs, errors
 
@@ -188,9 +186,8 @@ def opened(
       got, expected = e.strerror or str(e), 'a writable directory'
       raise UserError([Problem(str(folder), got, expected, '')]) from e
     try:
-      if task or any(user_code.named(x.config) for x in runs):
-        jax.clear_caches()  # A cached trace would hide an edited global constant.
-      reuse.begin()
+      for run in {bool(user_code.named(x.config)): x for x in runs}.values():
+        jax_context.forget_traces(task, run.config)
       yield folder / results.RUNS
     finally:
       lock.release()
@@ -258,8 +255,8 @@ def sweep(
       )
     if retrain:
       _set_aside(runs, root)
-    reused: dict[str, str] = {}
-    runs, errors = _train(runs, root, jobs, task, reused)
-    rows, text = results.write(runs, grid, folder, errors, reused)
+    reuse = Reuse()
+    runs, errors = _train(runs, root, jobs, task, reuse)
+    rows, text = results.write(runs, grid, folder, errors, reuse.omissions)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {where}')  # noqa: T201
   return rows

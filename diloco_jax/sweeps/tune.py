@@ -36,6 +36,7 @@ from diloco_jax.sweeps import search
 from diloco_jax.sweeps import space
 from diloco_jax.sweeps import sweep as sweep_lib
 from diloco_jax.sweeps import tuned
+from diloco_jax.sweeps.reuse import Reuse
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
@@ -240,7 +241,7 @@ class _Rounds:
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
     self.errors: dict[str, str] = {}
-    self.reused: dict[str, str] = {}
+    self.reuse = Reuse()
 
   def train(
     self, runs: Sequence[design.Run], left: int, *, keeps_models: bool
@@ -248,7 +249,7 @@ class _Rounds:
     """Returns the runs with their stored folders. `left` counts them and all later."""
     root, jobs, task = self.root, self._jobs, self._task
     runs = earlier_runs.continued(runs, root)
-    todo = running.pending(runs, root, jobs, task, self.reused, retries=False)
+    todo = running.pending(runs, root, jobs, task, self.reuse, retries=False)
     for name in {x.folder for x in runs} - {x.folder for x in todo}:
       if text := running.divergence(root / name):
         self.errors[name] = text
@@ -307,9 +308,8 @@ def _search_all(
 def _report_all(
   arms: Sequence[_Arm], rounds: _Rounds, seeds: Sequence[int]
 ) -> list[tuned.Arm]:
-  """Trains the winners, and leaves only their errors and notes in `rounds`."""
+  """Trains the winners, and leaves only their errors in `rounds`."""
   rounds.errors.clear()
-  rounds.reused.clear()
   planned = [x.finals(seeds) for x in arms]
   every = [run for x in planned for runs in x.values() for run in runs]
   stored = iter(rounds.train(every, len(every), keeps_models=True))
@@ -416,7 +416,7 @@ def _execute(
       trials,
       rounds.errors,
       frozenset(x for x in rounds.errors if running.divergence(root / x)),
-      rounds.reused,
+      rounds.reuse.omissions,
       _changed(base),
       _command(call),
     )

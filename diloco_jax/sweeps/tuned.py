@@ -97,7 +97,7 @@ class Comparison(NamedTuple):
     trials: The limit on each arm's trials.
     errors: The message of each final run that has failed or diverged, by its folder.
     diverged: The folders among them whose runs have diverged.
-    reused: `reuse.describe` of each final run that an earlier call has trained.
+    reused: `Reuse.omissions` of the runs that an earlier call has trained.
     config: The settings that all runs share and that differ from the defaults.
     command: The command line or the call, as text.
   """

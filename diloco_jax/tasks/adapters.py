@@ -11,6 +11,7 @@ from flax import nnx
 import jax
 
 from diloco_jax import algorithm
+from diloco_jax.data import entry
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -299,7 +300,7 @@ class LinenTask(_Adapter):
   @functools.cached_property
   def _example(self) -> PyTree:
     with jax.ensure_compile_time_eval():  # `init` is usually being traced.
-      for batch in self.batches('train', Lease(0, 1, 0, -1)):
+      for batch in entry.training(self, Lease(0, 1, 0, -1)):
         return batch
     where = "batches('train', lease)"
     raise UserError([Problem(where, 'no batch', 'batches without end', '')])

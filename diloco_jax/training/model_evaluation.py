@@ -6,13 +6,13 @@ On a mesh of several devices, it must run on the training thread, between two st
 
 import collections
 from collections.abc import Callable, Iterable, Iterator, Sequence
-import itertools
 import math
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax.data import entry
 from diloco_jax.data.samples import Lease
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
@@ -28,45 +28,35 @@ from diloco_jax.training.placed_model import with_task_metrics
 STATE_BATCHES = 50
 
 
-class _StateBatches:
-  """The numbered batches of an estimate, which are read anew for each pass.
+def _in_turn(
+  task: entry.HasBatches, leases: Sequence[Lease]
+) -> Iterator[tuple[int, PyTree]]:
+  """Yields the numbered batches of an estimate, for which the leases take turns.
 
-  The leases take turns. The number of batches does not depend on which of them
-  can be read, so the processes of one mesh run the same programs.
+  Their number does not depend on which leases can be read, so the processes of one
+  mesh run the same programs.
   """
 
-  def __init__(
-    self,
-    read: Callable[[str, Lease], Iterable[PyTree]],
-    leases: Sequence[Lease],
-  ) -> None:
-    self._read = read
-    self._leases = leases
+  def of(lease: Lease) -> Iterator[PyTree]:
+    yield from entry.training(task, lease)
 
-  def _of(self, lease: Lease) -> Iterator[PyTree]:
-    yield from map(sharding.copy_batch, self._read('train', lease))
-
-  def _in_turn(self) -> Iterator[PyTree]:
-    waiting = collections.deque(map(self._of, self._leases))
-    errors = []
-    while waiting:
-      batches = waiting.popleft()
-      try:
-        batch = next(batches)
-      except StopIteration:
-        continue
-      except Exception as error:  # This machine may lack an island's data.
-        errors.append(error)
-        continue
-      waiting.append(batches)
-      yield batch
-    if len(errors) == len(self._leases):
-      raise errors[0]
-
-  def __iter__(self) -> Iterator[tuple[int, PyTree]]:
-    turns = math.ceil(STATE_BATCHES / len(self._leases))
-    count = max(turns, running_statistics.ISLAND_BATCHES) * len(self._leases)
-    return enumerate(itertools.islice(self._in_turn(), count))
+  count = math.ceil(STATE_BATCHES / len(leases)) * len(leases)
+  waiting = collections.deque(map(of, leases))
+  number, errors = 0, []
+  while waiting and number < count:
+    batches = waiting.popleft()
+    try:
+      batch = next(batches)
+    except StopIteration:
+      continue
+    except Exception as error:  # This machine may lack an island's data.
+      errors.append(error)
+      continue
+    waiting.append(batches)
+    yield number, batch
+    number += 1
+  if len(errors) == len(leases):
+    raise errors[0]
 
 
 class ModelEvaluation:
@@ -168,28 +158,17 @@ class ModelEvaluation:
       key = jax.random.key(number)
       return self._follow(params, state, placed, key, self._model.frozen)
 
-    def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
-      between()
-      try:
-        measured = self._measured(params, state, numbered[1], 0)
-      except Exception:  # Evaluation may need fields that only test data has.
-        return math.nan
-      return float(measured['loss'])
-
     trained = None
     found = find_trained()
     if found is not None:
       trained = running_statistics.Trained(
-        self._model.put_state(found), forward, evaluate, params
+        self._model.put_state(found), forward, params
       )
-    leases = self._state_leases()
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._model.init_state(),
-      _StateBatches(self._model.task.batches, leases),
+      _in_turn(self._model.task, self._state_leases()),
       trained,
-      evaluate,
-      are_alike=len(leases) == 1,
     )
 
   def evaluate(

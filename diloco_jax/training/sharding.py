@@ -19,8 +19,6 @@ import numpy as np
 from diloco_jax import algorithm
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.pytrees import PyTree
-from diloco_jax.storage import named
 from diloco_jax.training import local_shards
 from diloco_jax.training import topologies
 from diloco_jax.training.options import MeshOptions as MeshOptions
@@ -333,30 +331,8 @@ def batch_parts(mesh: Mesh | AbstractMesh) -> int:
   return math.prod(mesh.shape[axis] for axis in BATCH_AXES)
 
 
-def copy_batch(batch: PyTree) -> PyTree:
-  """Copies the arrays of a batch whose memory the task may fill again.
-
-  JAX reads host memory after a call has returned. On a CPU, a task's own
-  `jnp.asarray` may also share the memory of its argument.
-  """
-
-  def copy(x: PyTree) -> PyTree:
-    if isinstance(x, np.ndarray):
-      return x.copy()
-    may_alias = (
-      named.is_placed(x)
-      and not isinstance(x.sharding, NamedSharding)
-      and x.sharding.num_devices == 1
-      and next(iter(x.sharding.device_set)).platform == 'cpu'
-    )
-    return np.array(x) if may_alias else x
-
-  return jax.tree.map(copy, batch)
-
-
 def place_batch(batch: Any, sharding: Sharding) -> Any:
   """A batch onto the mesh; every process has all of it, and puts its part."""
-  batch = copy_batch(batch)
   if sharding.is_fully_addressable:
     return jax.device_put(batch, sharding)
   return jax.tree.map(

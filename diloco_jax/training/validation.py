@@ -200,47 +200,13 @@ def checked_loss(made: Any, state: Any) -> tuple[Any, Any, Any]:
 # Batches.
 
 
-def _is_numeric(x: object) -> bool:
-  if isinstance(x, np.ndarray):
-    return x.dtype.kind not in 'OSTUMm'  # Objects, strings and times.
-  return not isinstance(x, str | bytes)
-
-
-def _check_numeric(batch: PyTree) -> None:
-  """Raises UserError for each column of a batch that no device can hold."""
-  if all(map(_is_numeric, jax.tree.leaves(batch))):
-    return
-
-  def is_column(x: object) -> bool:
-    return isinstance(x, list) and any(isinstance(y, str | bytes) for y in x)
-
-  columns = jax.tree.map(
-    lambda x: np.array(x, object) if is_column(x) else x,
-    batch,
-    is_leaf=is_column,
-  )
-  got = 'strings or other values that are not numbers'
-  fix = (
-    'remove this column, or encode it as numbers, in the source or in collate'
-  )
-  raise UserError(
-    [
-      Problem(_at('task.batches', name), got, 'an array of numbers', fix)
-      for name, x in _named(columns)
-      if not _is_numeric(x)
-    ]
-  )
-
-
 def rows(batch: Any) -> int:
   """Samples in a batch: its leading dimension."""
-  _check_numeric(batch)
   return int(jax.tree.leaves(batch)[0].shape[0])
 
 
 def batch_tokens(task: Any, batch: Any) -> int:
   """Tokens in a batch, as the task counts them; else its leading dimension."""
-  _check_numeric(batch)
   count = getattr(task, 'batch_tokens', None)
   return int(count(batch)) if count is not None else rows(batch)
 
@@ -252,7 +218,6 @@ def check_batch(batch: Any, parts: int) -> None:
     batch: pytree of arrays.
     parts: that it is split into: devices times accumulated parts.
   """
-  _check_numeric(batch)
   problems = []
   for name, x in _named(batch):
     shape = np.shape(x)

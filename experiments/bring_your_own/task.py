@@ -34,9 +34,9 @@ class DigitsTask:
     return loss, (state, {'accuracy': accuracy})
 
   def batches(self, split: str, lease: Any) -> Iterator[Any]:
-    """Islands draw with seeds of their own."""
+    """Each island draws with its own seed, and with a new one after a restart."""
     if split == 'train':
-      return digits_loop.batches(lease.lane)
+      return digits_loop.batches([lease.lane, lease.begin])
     return iter([tuple(x[-digits_loop.HELD_OUT :] for x in digits_loop.load())])
 
   def inner_optimizer(self, options: Any) -> optax.GradientTransformation:

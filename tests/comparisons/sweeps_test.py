@@ -18,9 +18,8 @@ import pytest
 import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.config import serialization
-from diloco_jax.extensions import loaded_code
+from diloco_jax.runs.identity import record
 from diloco_jax.sweeps import design
-from diloco_jax.sweeps import inputs
 from tests import releases
 from tests.comparisons import regression
 
@@ -151,14 +150,14 @@ def test_an_arm_is_spread_if_its_task_allows_it(tmp_path):
 
 def test_one_error_in_reading_the_data_replaces_no_run(tmp_path, monkeypatch):
   (first,) = sweep(tmp_path, baseline=False)
-  read, errors = inputs._data, [OSError('the store is busy')]
+  read, errors = regression.Task.batches, [OSError('the store is busy')]
 
   def flaky(*arguments):
     if errors:
       raise errors.pop()
     return read(*arguments)
 
-  monkeypatch.setattr(inputs, '_data', flaky)
+  monkeypatch.setattr(regression.Task, 'batches', flaky)
   assert sweep(tmp_path, baseline=False) == [first]
   assert not errors and not (tmp_path / 'replaced').exists()
 
@@ -171,31 +170,18 @@ def test_a_data_parallel_arm_that_had_one_device_is_kept(tmp_path):
   assert len(list(tmp_path.glob('r*/seed*'))) == 1
 
 
-@pytest.mark.parametrize('key', ['versions', 'record: platform'])
-def test_an_upgrade_or_a_move_alone_trains_nothing(tmp_path, capfd, key):
+def test_an_upgrade_or_a_move_alone_trains_nothing(tmp_path, capfd):
   (row,) = sweep(tmp_path, baseline=False)
-  path = tmp_path / row['workdir'] / 'sweep_inputs.json'
-  record = json.loads(path.read_text())
-  other_program = {'the model': record['the model'] + '0'}
-  for value, is_kept in ('other', True), (record[key], False):
-    path.write_text(json.dumps(record | other_program | {key: value}))
+  folder = tmp_path / row['workdir']
+  stored = record.read(folder)
+  parts = stored.parts | {"the task's init": 'another program'}
+  for libraries, is_kept in ('other', True), (stored.libraries, False):
+    record.write(folder, stored._replace(parts=parts, libraries=libraries))
     capfd.readouterr()
     sweep(tmp_path, baseline=False)
-    assert (
-      '1 of 1 runs are finished' in ''.join(capfd.readouterr())
-    ) == is_kept
-
-
-def test_loaded_code_has_constants_but_no_comments_or_results():
-  source = 'seen = []\nK = 2\ndef helper(x): return K * x\nclass A:\n  def f(self): seen.append(helper(3))\n'
-
-  def digest(text):
-    scope = {'__name__': '__main__'}
-    exec(text, scope)
-    return loaded_code.digest(scope['A'], with_mutable=False)
-
-  assert digest(source) == digest(f'# A comment.\n{source}A().f()')
-  assert len({digest(source.replace(x, '7')) for x in '237'}) == 3
+    said = ''.join(capfd.readouterr())
+    assert ('1 of 1 runs are finished' in said) == is_kept
+    assert ('Kept without a full comparison' in said) == is_kept
 
 
 TASK = """
@@ -334,11 +320,15 @@ def test_an_edit_in_a_kernel_trains_exactly_its_arm(tmp_path):
     texts = [''.join(y.get('text', '') for y in x.outputs) for x in book.cells]
     return [dict(re.findall(r'left\] (\w+), seed 0: (.*)', x)) for x in texts]
 
-  groups = ['merge', 'inner', 'rule'], ['outer', 'upload', 'host']
+  groups = ['merge', 'inner', 'rule'], ['outer', 'upload']
   first, *edited = trained(PARTS, *(' = '.join([*x, '0.9']) for x in groups))
   assert [list(x) for x in edited] == list(groups)
   assert all('loss' in x != first[k] for y in edited for k, x in y.items())
   assert trained('# A comment.' + PARTS.replace('0.5', '0.9')) == [{}]
+  # The edit of the callback's constant cannot be seen.
+  assert (
+    'calls back into Python: host.' in (tmp_path / 'sweep_table.md').read_text()
+  )
 
 
 def test_each_sweep_prints_each_warning_about_its_settings_once(

@@ -119,7 +119,7 @@ class HeldOutTest(parameterized.TestCase):
     self.assertLessEqual(max(gaps), 2 * WINDOWS / 8)
 
   def test_more_than_there_is(self):
-    batches = samples.held_out(TEXT, OPTIONS, tokens=samples.SUBSET_TOKENS)
+    batches = samples.held_out(TEXT, OPTIONS, tokens=65_536)
     self.assertEqual(sum(b['mask'].sum() for b in batches), WINDOWS * SEQUENCE)
 
 

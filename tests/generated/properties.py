@@ -492,7 +492,16 @@ def brief_logs_change_no_result(program, results, share=0.25):
         yield f'train_s is {brief["train_s"]}, not {full["train_s"]}'
 
 
+def a_stored_run_is_recognized_until_its_loss_is_edited(program, results):
+  for verdicts in (x['verdicts'] for x in results if 'verdicts' in x):
+    if verdicts['same']:
+      yield f'nothing was edited, but {verdicts["same"]} differ'
+    if 'the loss' not in verdicts.get('edited', ['the loss']):
+      yield f'after an edit of the loss, {verdicts["edited"]} differ'
+
+
 PROPERTIES = (
+  a_stored_run_is_recognized_until_its_loss_is_edited,
   brief_logs_change_no_result,
   islands_may_differ_in_their_data,
   rows_may_refer_to_each_other_and_share_their_arrays,

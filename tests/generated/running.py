@@ -14,6 +14,7 @@ import re
 import runpy
 import tempfile
 import traceback
+from unittest import mock
 
 import jax
 import numpy as np
@@ -22,6 +23,7 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
+from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.saved_models import model_state
 from tests import releases
 from tests.conformance import trial
@@ -174,6 +176,35 @@ def _observed(program, workdir):
   }
 
 
+def _verdicts(program, workdir):
+  """Returns what differs for the same task, and for one with an edited loss."""
+  # The release imports this file too, and lacks these modules.
+  from diloco_jax.runs.identity import verification
+  from diloco_jax.runs.identity.work import Work
+
+  run = serialization.load(workdir)
+  if not program['config']:
+    run = user_objects.with_factory(run, _task_factory(program))
+
+  def differences():
+    work = Work(run, diloco_jax.make_task(run))
+    verdict = verification.compare(work, workdir)
+    return verdict.changed + verdict.random
+
+  if program['config']:
+    return {'same': differences()}
+  kind = type(diloco_jax.make_task(run))
+  loss = kind.loss
+
+  def doubled(*arguments):
+    value, rest = loss(*arguments)
+    return 2 * value, rest
+
+  with mock.patch.object(kind, 'loss', doubled):
+    edited = differences()
+  return {'same': differences(), 'edited': edited}
+
+
 def _stage(program, stage, name, release=None):
   if stage.get('by_release') and not releases.is_unpacked():
     return releases.call(release, _stage, program, stage, name)
@@ -183,6 +214,8 @@ def _stage(program, stage, name, release=None):
       found = {'status': _train(program, stage, name, workdir)}
       if found['status'] == 'ok':
         found |= _observed(program, workdir)
+        if not releases.is_unpacked():
+          found['verdicts'] = _verdicts(program, workdir)
     except Exception:
       traceback.print_exc()
       found = {'status': 'crashed'}

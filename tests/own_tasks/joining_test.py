@@ -1,6 +1,5 @@
-"""Data parallelism joins batches unless their rows refer to each other."""
+"""Data parallelism applies the loss to each worker's own rows."""
 
-import itertools
 import json
 import os
 import subprocess
@@ -14,59 +13,20 @@ import portpicker
 import pytest
 
 import diloco_jax
-from diloco_jax.runs.assembly import row_order
+from diloco_jax.config.builtin import tiny
+from diloco_jax.errors import UserError
+from diloco_jax.tasks.language_model import LanguageModelTask
 from tests import releases
 from tests.own_tasks import kinds
 from tests.own_tasks import table
 
 pytestmark = pytest.mark.integration
 
-_SPLIT = "applies the loss to each worker's batch"
-
 
 def _run(task, **settings):
   config = table.config_of(kinds.Plain, 'baseline')
   config.update_from_flattened_dict(settings)
   return diloco_jax.run(task, config, 'virtual')
-
-
-def _with_dropout(kind):
-  class Dropped(kind):
-    def loss(self, params, state, batch, key, train):
-      if train:
-        is_kept = jax.random.bernoulli(key, 0.3, batch['x'].shape)
-        batch = batch | {'x': batch['x'] * is_kept / 0.3}
-      return super().loss(params, state, batch, key, train)
-
-  return Dropped
-
-
-class Contrastive(kinds.Plain):
-  """Its rows interact, but their order does not matter."""
-
-  def error(self, params, batch):
-    scores = jnp.outer(self.predict(params, batch), batch['y'])
-    return -jnp.diag(jax.nn.log_softmax(scores)).mean()
-
-
-class Narrow(kinds.Plain):
-  def error(self, params, batch):
-    narrow = jax.tree.map(jnp.bfloat16, (params, batch))
-    return super().error(*narrow)
-
-
-@pytest.mark.parametrize(
-  ('kind', 'is_split'),
-  [
-    (_with_dropout(kinds.PairedHalves), True),
-    (_with_dropout(kinds.Plain), False),
-    (Contrastive, False),
-    (Narrow, False),
-  ],
-)
-def test_noise_neither_hides_pairs_nor_passes_for_them(kind, is_split, capsys):
-  _run(kind, steps=1)
-  assert (_SPLIT in capsys.readouterr().err) == is_split
 
 
 def test_a_task_object_keeps_its_pairs():
@@ -76,25 +36,8 @@ def test_a_task_object_keeps_its_pairs():
   table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
 
 
-def test_a_task_object_that_ignores_its_shard_keeps_its_pairs():
-  class OneStream(kinds.PairedHalves):
-    def training(self, lease):
-      return (self.batch(0, k) for k in itertools.count())
-
-  class Dealt(kinds.PairedHalves):
-    def training(self, lease):
-      numbers = itertools.count(lease.lane, lease.lanes)
-      return (self.batch(0, k) for k in numbers)
-
-  config = table.config_of(kinds.PairedHalves, 'baseline')
-  found, wanted = (_run(x(config)).params['w'] for x in (OneStream, Dealt))
-  np.testing.assert_allclose(found, wanted, atol=1e-6)
-
-
 def test_the_workers_losses_may_have_an_ordered_callback():
   class Ordered(kinds.PairedHalves):
-    joins_batches = False
-
     def error(self, params, batch):
       io_callback(lambda _: None, None, batch['x'], ordered=True)
       return super().error(params, batch)
@@ -106,8 +49,6 @@ def test_the_workers_losses_may_have_an_ordered_callback():
 
 def test_the_workers_statistics_need_no_rank_promotion():
   class Counting(kinds.PairedHalves):
-    joins_batches = False
-
     def init(self, key):
       return super().init(key)[0], {'mean': jnp.zeros(4)}
 
@@ -121,41 +62,77 @@ def test_the_workers_statistics_need_no_rank_promotion():
   table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
 
 
-class Printing(kinds.PairedHalves):
-  def error(self, params, batch):
-    jax.debug.callback(lambda _: None, batch['x'])
-    return super().error(params, batch)
+def test_an_object_with_the_summed_batch_still_reads_every_client():
+  config = table.config_of(kinds.Plain, 'baseline')
+  task, lanes = kinds.Plain(config), set()
+  task.rows *= config.islands
+  task.batch = lambda shard, k: (
+    lanes.add(shard) or kinds.examples(shard, k, task.rows)
+  )
+  summary = _run(task).summary
+  assert lanes == {0, 1, kinds.HELD_OUT}
+  assert summary['tokens_trained'] == config.steps * config.islands * task.rows
 
 
-def test_a_loss_that_cannot_be_checked_is_joined_and_the_advice_works(capsys):
-  joined = _run(Printing).params
-  assert capsys.readouterr().err.count('joins_batches to False') == 1
-  declared = type('Declared', (Printing,), {'joins_batches': False})
-  result = _run(declared)
-  assert 'warning' not in capsys.readouterr().err
-  loss = result.summary['eval_loss']
-  table.assert_right(kinds.PairedHalves, 'baseline', result.params, loss)
-  assert not np.allclose(joined['w'], result.params['w'], atol=0.01)
+def test_a_built_in_task_with_another_loss_is_not_joined():
+  rows = set()
+
+  class Own(LanguageModelTask):
+    def loss(self, params, state, batch, key, train):
+      rows.update([len(batch['tokens'])] * train)
+      return super().loss(params, state, batch, key, train)
+
+  config = tiny.get_config()
+  config.preset, config.steps = 'data_parallel', 2
+  config.metrics.final_eval_tokens = 64
+  diloco_jax.run(lambda x: Own(x.model, x.data, x.seed), config, 'virtual')
+  assert rows == {config.data.batch}
+
+
+class Ragged(kinds.Plain):
+  def batch(self, shard, number):
+    return super().batch(shard, number) | {
+      'z': np.zeros((self.rows, 1 + shard))
+    }
 
 
 @pytest.mark.parametrize(
-  ('kind', 'checks'),
+  ('kind', 'settings', 'cause'),
   [
-    (kinds.Plain, 1),
-    (kinds.OwnSources, 0),
-    (type('Joining', (kinds.Graph,), {'joins_batches': True}), 0),
+    (Ragged, {}, 'island 1: got rows of .* pad them'),
+    (kinds.Plain, {'inner.accumulate': 16}, 'a multiple of 16'),
+    (type('Apart', (kinds.RowState,), {'joins_batches': False}), {}, 'joins_b'),
   ],
 )
-def test_the_check_compiles_once_where_it_is_needed(
-  kind, checks, monkeypatch, capsys
-):
-  calls, changes = [], row_order._changes
-  monkeypatch.setattr(
-    row_order, '_changes', lambda *x: calls.append(x) or changes(*x)
-  )
-  _run(kind, steps=1)
-  assert len(calls) == checks
-  assert _SPLIT not in capsys.readouterr().err
+def test_no_fallback_reads_only_one_client(kind, settings, cause):
+  with pytest.raises(UserError, match=cause):
+    _run(kind, **settings)
+
+
+_SHARE = """
+import jax, numpy as np
+from diloco_jax.runs.assembly import worker_losses
+class Task:
+  def loss(self, w, state, x, key, train):
+    return ((x @ w) ** 2).mean(), (state, {})
+def loss(w, x):
+  workers = [(Task(), (64,))] * 4
+  return worker_losses.mean_loss(workers, w, {}, x, jax.random.key(0))[0]
+w, x = np.ones((256, 256), 'f'), np.ones((256, 256), 'f')
+rows = jax.NamedSharding(jax.sharding.Mesh(jax.devices(), 'data'), jax.P('data'))
+one, each = (
+  jax.jit(jax.grad(loss)).lower(w, y).compile().cost_analysis()['flops']
+  for y in (x, jax.device_put(x, rows))
+)
+assert each < 0.3 * one, each / one
+"""
+
+
+def test_each_device_computes_only_its_share():
+  variables = os.environ | {
+    'XLA_FLAGS': '--xla_force_host_platform_device_count=4'
+  }
+  subprocess.run([sys.executable, '-c', _SHARE], env=variables, check=True)
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 Every class is a task factory. Each client has its own offset of the targets.
 """
 
+import collections
 import itertools
 
 import grain
@@ -28,8 +29,7 @@ class Plain:
 
   Attributes:
     baseline: What a step of data parallelism equals. It is the mean of the
-      'workers' losses by tokens, the loss of their 'joined' batches, or that of the
-      'whole' batch of a single data shard.
+      'workers' losses by tokens, or the loss of their 'joined' batches.
     warning: A part of the only warning that its islands get.
     settings: Those that differ from the table's.
   """
@@ -138,17 +138,63 @@ class CallbackInPairs(PairedHalves):
 
 
 class Summed(Plain):
-  baseline = 'joined'
-
   def error(self, params, batch):
     return super().error(params, batch) * len(batch['x']) / 16
 
 
-class OneStream(Plain):
-  """It was written for data parallelism, and ignores `lease.lane`."""
+class JoinedSum(Summed):
+  baseline = 'joined'
+  joins_batches = True
 
-  baseline = 'whole'
-  warning = 'islands 0 and 1 begin with equal batches'
+
+class WeakPairs(PairedHalves):
+  """A regression with a far larger gradient hides its pairs."""
+
+  def error(self, params, batch):
+    return 0.01 * super().error(params, batch) + (params['b'] - 30) ** 2
+
+
+class NodesAndEdges(Plain):
+  """Its arrays have different lengths, which differ between the islands."""
+
+  settings = (('launch.unequal', '1.data.batch=16'),)
+
+  def batch(self, shard, number):
+    rng = np.random.default_rng([number, shard])
+    edges = np.int32(rng.integers(self.rows, size=self.rows + 4))
+    return super().batch(shard, number) | {'z': edges}
+
+  def error(self, params, batch):
+    return jnp.mean((self.predict(params, batch) - batch['y'])[batch['z']] ** 2)
+
+
+class CommonStart(Plain):
+  """All clients begin with the same four batches."""
+
+  def batch(self, shard, number):
+    return super().batch(shard if number >= 4 else 0, number)
+
+
+class _Tensor:
+  def __init__(self, array):
+    self._array = array
+
+  def __array__(self, dtype=None, copy=None):
+    return self._array
+
+
+class Foreign(Plain):
+  """Its batches are mappings of another library's tensors, and of lists."""
+
+  def batch(self, shard, number):
+    made = super().batch(shard, number)
+    return collections.UserDict(x=_Tensor(made['x']), y=made['y'].tolist())
+
+
+class OneStream(Plain):
+  """It ignores `lease.lane`, and declares that."""
+
+  repeats_batches = True
 
   def training(self, lease):
     return super().training(lease._replace(lane=0))
@@ -250,8 +296,6 @@ class AveragedWeights(Plain):
 class Normalized(Plain):
   """Its clients' inputs have different means, which a running average removes."""
 
-  baseline = 'joined'
-
   def init(self, key):
     return super().init(key)[0], {'mean': jnp.zeros(4)}
 
@@ -322,10 +366,10 @@ class AttributeDict(Plain):
 
 IN_CI = (
   PairedHalves, PaddedPairs, OneStream, RowState, Refilling, OwnMesh, TypedKeys,
-  ShortHeldOut, AveragedWeights, Normalized,
+  ShortHeldOut, AveragedWeights, Normalized, WeakPairs, Foreign,
 )  # fmt: skip
 EXTENDED = (
   Plain, Graph, UnequalGraphs, AccumulatedPairs, CallbackInPairs, Summed,
   TwoClients, Finite, JittedOptimizer, OwnSources, Collated, Augmented,
-  AttributeDict,
+  AttributeDict, JoinedSum, NodesAndEdges, CommonStart,
 )  # fmt: skip

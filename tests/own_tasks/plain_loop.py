@@ -21,9 +21,13 @@ def _workers(kind):
   return [_made(kind, x) for x in (ROWS, 2 * ROWS if is_unequal else ROWS)]
 
 
+def _arrays(batch):
+  return {name: np.array(x) for name, x in batch.items()}
+
+
 def _read(task, shard, shards):
   batches = iter(task.batches('train', Lease(shard, shards, 0, -1)))
-  return [jax.tree.map(np.copy, next(batches)) for _ in range(STEPS)]
+  return [_arrays(next(batches)) for _ in range(STEPS)]
 
 
 def _tokens(task, batch):
@@ -53,7 +57,7 @@ def _train(parts, params, state, opt_state):
 
 def _held_out_loss(task, params, state):
   losses, tokens = [], []
-  for batch in task.batches('test', None):
+  for batch in map(_arrays, task.batches('test', None)):
     losses.append(float(task.loss(params, state, batch, _KEY, False)[0]))
     tokens.append(_tokens(task, batch))
   return np.average(losses, weights=tokens)
@@ -102,7 +106,6 @@ def baseline(kind):
       list(zip(tasks, x, strict=True)) for x in zip(*data, strict=True)
     ],
     'joined': [[(whole, x)] for x in joined],
-    'whole': [[(whole, x)] for x in _read(whole, 0, 1)],
   }[kind.baseline]
   params, state = whole.init(_KEY)
   opt_state = whole.inner_optimizer(None).init(params)

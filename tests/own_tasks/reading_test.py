@@ -1,13 +1,15 @@
-"""No check takes a batch from a task that draws them from a generator of its own."""
+"""What the package reads of a task's batches, and what it refuses."""
 
 import itertools
+import shutil
 
 import pytest
 
 import diloco_jax
 from diloco_jax.data import samples
+from diloco_jax.errors import UserError
+from diloco_jax.run_dir import RunDir
 from tests.own_tasks import kinds
-from tests.own_tasks import plain_loop
 from tests.own_tasks import table
 
 drawn = []
@@ -28,14 +30,13 @@ def extra_batches(runtime, role, is_object, workdir):
   return len(drawn) - summary['tokens_trained'] // config.data.batch
 
 
-# The numbers are those of version 0.9.0.
+# A further read would change what islands draw from a generator of their own.
 @pytest.mark.untimed
 @pytest.mark.parametrize(
   ('runtime', 'role', 'is_object', 'extra'),
   [
     ('virtual', 'islands', False, 1),
     ('virtual', 'islands', True, 1),
-    ('virtual', 'baseline', False, 2 + 4 * plain_loop.ISLANDS),
     ('one_program', 'islands', False, 1),
   ],
 )
@@ -75,15 +76,97 @@ def test_no_check_reads_one_source_or_sources_of_unequal_length(lengths):
   assert extra == config.data.batch
 
 
-class FourRows(kinds.OneStream):
+class FourRows(kinds.Plain):
   def __init__(self, config):
     self.rows = 4
 
 
+RUNTIMES = pytest.mark.parametrize(
+  'runtime', ['virtual', 'one_program', 'threads']
+)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize('runtime', ['virtual', 'one_program', 'threads'])
-def test_the_first_batches_are_checked(runtime, capsys):
+@RUNTIMES
+def test_a_factory_that_ignores_the_batch_size_gets_a_warning(runtime, capsys):
   diloco_jax.run(FourRows, table.config_of(FourRows, 'islands'), runtime)
-  said = capsys.readouterr().err
-  assert said.count('begin with equal batches') == 1
-  assert said.count('a training batch of 4 examples') == 1
+  assert capsys.readouterr().err.count('a training batch of 4 examples') == 1
+
+
+class Repeating(kinds.OneStream):
+  repeats_batches = False
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('role', table.ROLES)
+@RUNTIMES
+def test_equal_islands_are_refused_until_the_task_is_corrected(
+  runtime, role, tmp_path
+):
+  config = table.config_of(Repeating, role)
+  task = Repeating(config)
+  for _ in range(2):
+    with pytest.raises(UserError, match=r'islands 0 and 1.*repeats_batches'):
+      diloco_jax.run(task, config, runtime, tmp_path)
+  task.training = kinds.Plain(config).training
+  assert (
+    diloco_jax.run(task, config, runtime, tmp_path).summary['status'] == 'ok'
+  )
+
+
+@pytest.mark.integration
+def test_equal_islands_of_an_earlier_release_resume(tmp_path, capsys):
+  config = table.config_of(Repeating, 'islands')
+  task = kinds.OneStream(config)
+  diloco_jax.run(task, config, 'one_program', tmp_path)
+  shutil.rmtree(RunDir(tmp_path).work)
+  task.repeats_batches = False
+  for config.steps in 24, 32:
+    diloco_jax.run(task, config, 'one_program', tmp_path)
+    assert 'equal batches' in capsys.readouterr().err
+
+
+class FromTheStart(kinds.Plain):
+  """It cannot seek, as PyTorch's loaders cannot."""
+
+  def training(self, lease):
+    return (self.batch(lease.lane, k) for k in itertools.count())
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('role', table.ROLES)
+@pytest.mark.parametrize('runtime', ['one_program', 'threads'])
+def test_a_task_that_cannot_seek_resumes_with_its_next_batch(
+  runtime, role, tmp_path
+):
+  config = table.config_of(FromTheStart, role)
+  for config.steps in 8, 16:
+    result = diloco_jax.run(FromTheStart, config, runtime, tmp_path)
+  loss = result.summary['eval_loss']
+  table.assert_right(FromTheStart, role, result.params, loss, runtime)
+
+
+def _bad_last_batch(task):
+  yield task.batch(0, 0)
+  yield task.batch(0, 1) | {'text': ['a'] * task.rows}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+  ('held_out', 'cause'),
+  [
+    (lambda task: lambda: _bad_last_batch(task), 'text: got strings'),
+    (lambda task: iter([task.batch(0, 0)]).__iter__, 'read only once'),
+    (lambda task: lambda: 1 / 0, 'ZeroDivisionError'),
+  ],
+)
+@RUNTIMES
+def test_bad_held_out_data_is_refused_before_training(
+  runtime, held_out, cause, tmp_path
+):
+  config = table.config_of(kinds.Plain, 'islands')
+  task = kinds.Plain(config)
+  task.held_out = held_out(task)
+  with pytest.raises(UserError, match=cause):
+    diloco_jax.run(task, config, runtime, tmp_path)
+  assert not RunDir(tmp_path).config.exists()

@@ -66,7 +66,7 @@ def test_a_metric_named_loss_does_not_replace_the_held_out_loss():
 
 
 @pytest.mark.untimed
-def test_placeholder_batches_get_no_warning(capsys):
+def test_one_constant_batch_is_no_repetition(capsys):
   class Placeholders(kinds.Plain):
     def batch(self, shard, number):
       return {'x': np.ones((self.rows, 4)), 'y': np.ones(self.rows)}

@@ -21,8 +21,8 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.errors import UserError
 from diloco_jax.fs import locations
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.identity import work
 from diloco_jax.sweeps import buckets
-from diloco_jax.sweeps import inputs
 from tests.comparisons import regression
 from tests.data import object_store
 from tests.sweeps import preempted
@@ -172,7 +172,7 @@ def test_a_deleted_figure_leaves_the_bucket(bucket):
 
 def test_an_initial_model_that_was_downloaded_again_is_the_same(tmp_path):
   def digest():
-    return list(inputs._initial_model(str(tmp_path), is_portable=True))
+    return work._initial_model(str(tmp_path))
 
   (tmp_path / 'model.safetensors').write_bytes(b'one')
   first = digest()

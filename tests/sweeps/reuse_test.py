@@ -1,4 +1,4 @@
-"""A sweep says which runs it has reused, and can train them again."""
+"""A sweep reuses a run only for the same work, and says which it could not compare."""
 
 import csv
 import importlib
@@ -67,40 +67,47 @@ def reused(workdir):
 
 
 @pytest.mark.integration
-def test_changes_are_named_until_the_runs_are_trained_again(
-  folder, monkeypatch, capfd
-):
+def test_runs_of_other_work_are_moved_aside(folder, monkeypatch, capfd):
   workdir = folder / 'sweep'
   first = sweep(folder)
-  assert reused(workdir) == ['', ''] and 'Reused' not in capfd.readouterr().out
-  assert sweep(folder) == first
-  assert reused(workdir) == ['no change found'] * 2
-  assert '(no change found): all runs.' in capfd.readouterr().out
+  assert reused(workdir) == ['', '']
+  assert sweep(folder, f'{TASK}# A comment.') == first
+  assert reused(workdir) == ['verified'] * 2
+  assert 'Kept' not in capfd.readouterr().out
 
   monkeypatch.setenv('SHIFT', '1')
-  text = f'{TASK}# A comment.'
-  for _ in range(2):
-    assert sweep(folder, text) == first
-    assert (
-      reused(workdir) == ['changed since: reused_task.py, OPTIONS.shift'] * 2
-    )
-  assert 'OPTIONS.shift' in (workdir / 'sweep.html').read_text()
-
-  again = sweep(folder, text, retrain=True)
+  again = sweep(folder)
+  assert capfd.readouterr().out.count('because the data') == 2
   assert all(
     x['eval_loss'] != y['eval_loss'] for x, y in zip(first, again, strict=True)
   )
   assert reused(workdir) == ['', '']
   assert len(list(workdir.glob('replaced/*/summary.json'))) == 2
 
-  sweep(folder, text, seeds=[1], baseline=False, retrain=True)
-  capfd.readouterr()
-  sweep(folder, text, seeds=[0, 2], baseline=False)
-  assert '(no change found): config, seed 0.' in capfd.readouterr().out
+  with pytest.raises(NameError):
+    sweep(folder, TASK.replace('return batch\n', 'return typo\n'))
+  assert sweep(folder) == again
 
 
 @pytest.mark.integration
-def test_the_command_retrains_and_has_no_note_on_built_in_code(tmp_path, capfd):
+def test_runs_that_share_their_batches_read_them_once(tmp_path):
+  class Counting(regression.Task):
+    reads = 0
+
+    def batches(self, split, lease):
+      for batch in super().batches(split, lease):
+        self.reads += split == 'train'
+        yield batch
+
+  config = regression.config_of(SMALL | {'steps': 64, 'sync.period': 16})
+  grid = {'outer.lr': [0.5, 0.7, 0.9]}
+  for task in Counting(), Counting():
+    diloco_jax.sweep(config, tmp_path, grid=grid, task=task, baseline=False)
+  assert reused(tmp_path) == ['verified'] * 3 and 128 <= task.reads < 2 * 128
+
+
+@pytest.mark.integration
+def test_the_command_verifies_built_in_data_and_retrains(tmp_path, capfd):
   words = [
     '', 'sweep', '--config=tiny', f'--workdir={tmp_path}', '--nobaseline',
     '--config.metrics.final_eval_tokens=64',
@@ -108,8 +115,8 @@ def test_the_command_retrains_and_has_no_note_on_built_in_code(tmp_path, capfd):
   for more, finished in ([], 0), ([], 1), (['--retrain'], 0):
     assert main.main([*words, *more]) == 0
     said = ''.join(capfd.readouterr())
-    assert f'{finished} of 1 runs are finished' in said and 'Reused' not in said
-    assert reused(tmp_path) == ['']
+    assert f'{finished} of 1 runs are finished' in said and 'Kept' not in said
+    assert reused(tmp_path) == ['verified' * finished]
 
 
 def _stored_by_a_release(folder):
@@ -120,28 +127,21 @@ def _stored_by_a_release(folder):
 
 @pytest.mark.slow
 @pytest.mark.untimed
-@pytest.mark.parametrize('commit', ['3482ee0d', '4fe3ef9f'])
-def test_a_sweep_of_a_release_trains_only_when_it_must(folder, capfd, commit):
+@pytest.mark.parametrize('commit', ['4fe3ef9f', '8392a734'])
+def test_a_sweep_of_a_release_is_kept_and_marked(folder, capfd, commit):
   if not releases.is_in_history(commit):
     pytest.skip('this needs the git history')
   releases.call(commit, _stored_by_a_release, str(folder))
-  edited = TASK.replace('start=3), 0.0', 'start=3), 1.0')
-
-  def says(text, **arguments):
-    capfd.readouterr()
-    sweep(folder, text, **arguments)
-    said = ''.join(capfd.readouterr())
-    return said.count('0: held-out loss'), 'before 0.10 has trained' in said
-
-  assert [says(x) for x in (TASK, edited, edited)] == [
-    (0, True),
-    (2, False),
-    (0, False),
-  ]
-  assert [says(edited, retrain=x) for x in (True, False)] == [
-    (2, False),
-    (0, False),
-  ]
+  capfd.readouterr()
+  sweep(folder)
+  said = ''.join(capfd.readouterr())
+  assert (
+    '0: held-out loss' not in said and 'begun by an earlier release' in said
+  )
+  assert all(x.startswith('unverified: ') for x in reused(folder / 'sweep'))
+  sweep(folder, retrain=True)
+  sweep(folder)
+  assert reused(folder / 'sweep') == ['verified'] * 2
 
 
 def test_tune_follows_todays_rules_in_a_releases_folder(folder):

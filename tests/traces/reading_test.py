@@ -49,7 +49,9 @@ def live(stays, time):
     ),
   ],
 )
-@pytest.mark.parametrize('encoding', ['utf-8', 'utf-8-sig', 'utf-16'])
+@pytest.mark.parametrize(
+  'encoding', ['utf-8', 'utf-8-sig', 'utf-16', 'utf-16-le']
+)
 def test_variants_read_alike(load, text, encoding):
   assert load(text, encoding=encoding) == STAYS
 

@@ -21,6 +21,7 @@ from diloco_jax.data.inputs import text_formats
 from diloco_jax.data.inputs import token_files
 from diloco_jax.errors import UserError
 from diloco_jax.fs import filesystems
+from diloco_jax.fs.text import control_share
 
 Chunk = base.Documents | base.Conversations | np.ndarray
 _HEAD_BYTES = 64 << 10
@@ -60,7 +61,7 @@ def _format(head: bytes, url: str, token_dtype: str) -> str:
       if name == 'gzip' and suffix in names.TOKENS and not _inflates(head):
         break
       return name
-  if suffix in names.TOKENS and (token_dtype or not text_formats.is_text(head)):
+  if suffix in names.TOKENS and (token_dtype or control_share(head)):
     return 'token'
   return _BY_SUFFIX.get(suffix, 'text')
 

@@ -1,6 +1,5 @@
 """Recognizes and reads plain text, JSON, JSON Lines, CSV and TSV."""
 
-import codecs
 from collections.abc import Iterator
 import csv
 import io
@@ -14,45 +13,14 @@ from diloco_jax.data.inputs import names
 from diloco_jax.data.inputs import quotes
 from diloco_jax.data.inputs import records
 from diloco_jax.errors import UserError
+from diloco_jax.fs.text import encoding_of
 
-_MARKS = (
-  (codecs.BOM_UTF32_LE, 'utf-32'),
-  (codecs.BOM_UTF32_BE, 'utf-32'),
-  (codecs.BOM_UTF16_LE, 'utf-16'),
-  (codecs.BOM_UTF16_BE, 'utf-16'),
-)
-_CONTROL = re.compile(r'[\x00-\x08\x0e-\x19\ufffd]')
 _SEPARATORS = ',\t;|'
 _BETWEEN = re.compile(r'[\s\ufeff]*')
 # It stops before a line that begins a record, or may do so in the next piece.
 _TO_NEXT_RECORD = re.compile(r'.*?(?=\n\{|\n?\Z)', re.DOTALL)
 _HEADER_ROWS = 10  # A title or empty rows may precede a table's header.
 _DECODER = json.JSONDecoder(strict=False)
-
-
-def is_text(head: bytes, encoding: str = 'utf-8') -> bool:
-  decoder = codecs.getincrementaldecoder(encoding)('replace')
-  return not _CONTROL.search(decoder.decode(head))
-
-
-def _encoding(head: bytes, where: str) -> str:
-  for mark, encoding in _MARKS:
-    if head.startswith(mark):
-      return encoding
-  zeros = head.count(0)  # Text can have a stray one.
-  if not zeros or (
-    zeros < len(head) / 50 and is_text(head.replace(b'\0', b''))
-  ):
-    return 'utf-8-sig'
-  for encoding, high in (('utf-16-le', head[1::2]), ('utf-16-be', head[::2])):
-    if high.count(0) > len(high) / 2 and is_text(head, encoding):
-      return encoding
-  raise base.refusal(
-    where,
-    f'binary data (byte {head.index(0)} is zero)',
-    'text in UTF-8 or UTF-16, or another supported format',
-    'the name of a raw token file must end in .bin, .npy or .ds',
-  )
 
 
 def _lines(file: IO[str], where: str) -> Iterator[str]:
@@ -245,7 +213,13 @@ def read(
 ) -> Iterator[base.Documents | base.Conversations]:
   """Reads a stream that begins with `start`, which may be the `whole` of it."""
   csv.field_size_limit(max(csv.field_size_limit(), base.RECORD_BYTES_MAX))
-  encoding = _encoding(start, where)
+  if not (encoding := encoding_of(start)):
+    raise base.refusal(
+      where,
+      f'binary data (byte {start.index(0)} is zero)',
+      'text in UTF-8 or UTF-16, or another supported format',
+      'the name of a raw token file must end in .bin, .npy or .ds',
+    )
   head = re.sub(r'\r\n?', '\n', start.decode(encoding, 'ignore'))
   kind = names.suffix(where)
   # A byte that is not UTF-8 then becomes a lone surrogate, which is repaired.

@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import pathlib
-from typing import Any
+from typing import Any, cast
 
 import jax
 from jax.sharding import AbstractMesh
@@ -108,37 +108,32 @@ def own_task(run: RunConfig, task: Any) -> Any:
   return task if task.data == run.data else make_task(run)
 
 
+def of_one_island(run: RunConfig, task: Task) -> Task:
+  """Returns the task with the batch of one worker, if the run has workers."""
+  if not run.has_workers or _is_object(run, task):
+    return task
+  return cast(Task, make_task(overrides.as_islands(run)))
+
+
 def with_workers(run: RunConfig, task: Task) -> Task:
   """Returns the task of a data-parallel job with the data of its islands.
 
   Any other task is returned as it is.
 
   Raises:
-    UserError: The islands have their own data, and it cannot be read or joined.
+    UserError: The islands' batches cannot be joined.
   """
   if not run.has_workers or isinstance(task, (workers.Pooled, ParametersOnly)):
     return task
   is_object = _is_object(run, task)
   has_sites = overrides.has_sites(run) and not is_object
-  if Reader(task).pipeline is not None and not has_sites:
+  reader = Reader(task)
+  if reader.pipeline is not None and reader.joins_batches and not has_sites:
     return task  # Its one data shard has all rows.
   islands = overrides.as_islands(run)
-  try:
-    whole = own_task(run, task)
-    if is_object and whole is task:  # It yields the whole batch.
-      return task
-    plain = task if is_object else make_task(islands)
-    return workers.pool(run, whole, plain, island_tasks(islands, plain))
-  except Exception as error:  # The task's code may raise anything.
-    workers.refuse_or_warn(error, has_sites=has_sites)
-    return task
-
-
-def settle_workers(task: Task, trainer: Trainer) -> Trainer:
-  """Lets a data-parallel job choose its loss on a trainer's mesh, and returns that."""
-  if isinstance(task, workers.Pooled):
-    task.settle(trainer.model)
-  return trainer
+  plain = of_one_island(run, task)
+  tasks = [x for _, x in island_tasks(islands, plain)]
+  return cast(Task, workers.Pooled(run, own_task(run, task), plain, tasks))
 
 
 def _is_object(run: RunConfig, task: Task) -> bool:
@@ -205,8 +200,6 @@ def check_data(run: RunConfig, task: Any) -> None:
       samples than islands.
   """
   check_batch(run, task)
-  if run.has_workers and overrides.has_sites(run):
-    with_workers(run, task)
   islands = island_tasks(run, task)
   sources = [x.data_source for x, _ in islands]
   for k in {x.data: k for k, (x, _) in enumerate(islands)}.values():
@@ -317,8 +310,6 @@ def make_measurer(
     trainer = trainer_on(run, task, jax.local_devices()[0], workdir)
   if workdir is not None:
     _, _, shapes = trainer.carry
-    if jax.tree.leaves(shapes):  # Its estimate needs the training loss.
-      settle_workers(task, trainer)
     return trainer.evaluating(lambda: model_state.read_trained(workdir, shapes))
   return trainer
 

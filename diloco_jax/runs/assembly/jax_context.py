@@ -6,10 +6,13 @@ import functools
 
 import jax
 
+from diloco_jax.config import user_code
+from diloco_jax.config.conversion import AnyConfig
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import inherited
+from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.tasks.base import Task
@@ -71,6 +74,16 @@ def _mesh(task: Task, run: RunConfig) -> Iterator[inherited.Context]:
     is_needed or given != mesh or jax.device_count() > 1
   ):  # Else it is harmless.
     yield functools.partial(_on_mesh, mesh if is_needed else None)
+
+
+def forget_traces(task: object, config: AnyConfig) -> None:
+  """Keeps a run with the user's code from seeing what an earlier one has traced.
+
+  A jitted function would otherwise keep the old value of a global variable.
+  """
+  is_own = task is not None and type(task) not in assembly.TASKS.values()
+  if is_own or user_code.named(config):
+    jax.clear_caches()
 
 
 def without_mesh(

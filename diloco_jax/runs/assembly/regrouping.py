@@ -65,8 +65,7 @@ class Regrouped(Iterator[PyTree]):
     return batch
 
   def _read(self) -> PyTree:
-    # This copies, because a task may reuse its buffers.
-    batch = jax.tree.map(np.array, next(self._source))
+    batch = next(self._source)
     if self._first is None:
       self._first = batch
     validation.check_alike(batch, self._first, self._position // self.batch)
@@ -112,10 +111,6 @@ class Regrouped(Iterator[PyTree]):
     """The source of the task's `samples.Batches`, if it has one."""
     return getattr(self._source, 'source', None)
 
-  @property
-  def stacks_rows(self) -> bool:
-    return getattr(self._source, 'stacks_rows', False)
-
 
 class _RegroupedTask:
   """A task with another training batch size, and otherwise unchanged."""
@@ -153,12 +148,12 @@ def fit(run: RunConfig, task: Task) -> Task:
   if not _asks_for_a_batch(run):
     return task
   rows = _rows(run, task)
-  if rows in (0, run.island_batch):
-    return task
   each = run.data.batch if 'data.batch' in run.given else rows
   batch = each * (run.islands // run.island_count)
   if run.has_workers:
     batch = unequal.total_batch(run.launch.unequal, run.islands, each)
+  if rows in (0, batch):
+    return task
   return cast(Task, _RegroupedTask(task, rows, batch))
 
 
@@ -173,27 +168,17 @@ def warnings(run: RunConfig, task: Task) -> list[str]:
         ' pass it on'
       )
   is_default = run.data.batch == type(run.data)().batch
-  if is_default and not _asks_for_a_batch(run):
+  if is_default and 'data.batch' not in run.given:
     return found
   rows = _rows(run, task)
   if not rows:
-    if _asks_for_a_batch(run):
+    if 'data.batch' in run.given:
       found.append(
-        f'the batch size of {run.island_batch} that data_parallel or an'
-        " island's data.batch asks for has no effect, because the arrays in"
-        " the task's batches do not share a leading dimension; set config.task"
+        f"an island's data.batch={run.data.batch} has no effect, because the arrays"
+        " in the task's batches do not share a leading dimension; set config.task"
         " to 'module:factory' and read config.data.batch there"
       )
-  elif 'data.batch' in run.given or rows == run.data.batch:
-    pass
-  elif rows == run.island_batch:
-    if is_default:
-      found.append(
-        f"the task's batch of {rows} examples is taken as that of all"
-        f' {run.islands} islands together; if it is that of one island, set'
-        f' data.batch={rows}'
-      )
-  elif not is_default:
+  elif 'data.batch' not in run.given and rows != run.data.batch:
     found.append(
       f'data.batch={run.data.batch} has no effect, because the task yields'
       f' batches of {rows} examples; set both to the same size'

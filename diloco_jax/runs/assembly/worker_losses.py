@@ -41,8 +41,15 @@ def _of_group(
   """Returns the tokens and the results of workers with one task and batch size."""
   tokens = _tokens(task, parts, keys)
   # The loss of mere padding is 0 / 0, and its NaN must not reach the gradient.
-  read = jnp.where(tokens > 0, jnp.arange(len(keys)), jnp.argmax(tokens))
-  parts = jax.tree.map(lambda x: x[read], parts)
+  # A gather of all rows would make each device compute every worker's loss.
+  parts = jax.tree.map(
+    lambda x: jnp.where(
+      jnp.expand_dims(tokens > 0, range(1, x.ndim)),
+      x,
+      x[jnp.argmax(tokens)][None],
+    ),
+    parts,
+  )
   params = jax.tree.map(
     lambda x: jnp.where(tokens.any(), x, jax.lax.stop_gradient(x)), params
   )
@@ -74,7 +81,7 @@ def _mean_state(weights: jax.Array, x: jax.Array) -> jax.Array:
 
 
 def mean_loss(
-  workers: Sequence[tuple[Task, int]],
+  workers: Sequence[tuple[Task, tuple[int, ...]]],
   params: PyTree,
   state: PyTree,
   batch: PyTree,
@@ -83,33 +90,31 @@ def mean_loss(
   """Returns the training loss, state and metrics, as means by tokens.
 
   Args:
-    workers: The task and the batch size of each worker.
+    workers: The task of each worker, and the length of each array in its batches.
     params: The parameters.
     state: The model state, from which every worker starts.
     batch: The concatenated batches, or the same fraction of each.
     key: The random key of the step.
   """
-  total = sum(rows for _, rows in workers)
+  leaves, structure = jax.tree.flatten(batch)
+  lengths = np.array([x for _, x in workers])
+  lengths = lengths * [len(x) for x in leaves] // lengths.sum(0)
+  begins = np.cumsum([0 * lengths[0], *lengths], 0)
   keys = jax.random.split(key, len(workers))
   results = []
-  first = first_row = 0
-  for (_, rows), group in itertools.groupby(
-    workers, lambda x: (id(x[0]), x[1])
-  ):
-    count = len(list(group))
-    span = first_row, first_row + count * rows
-
-    def stacked(
-      x: jax.Array, span: tuple[int, int] = span, count: int = count
-    ) -> jax.Array:
-      begin, end = (k * len(x) // total for k in span)
-      return x[begin:end].reshape(count, (end - begin) // count, *x.shape[1:])
-
-    parts = jax.tree.map(stacked, batch)
-    own_keys = keys[first : first + count]
-    results.append(_of_group(workers[first][0], params, state, parts, own_keys))
-    first += count
-    first_row = span[1]
+  first = 0
+  for _, group in itertools.groupby(workers, lambda x: (id(x[0]), x[1])):
+    end = first + len(list(group))
+    stacked = [
+      x[begins[first, k] : begins[end, k]].reshape(
+        end - first, lengths[first, k], *x.shape[1:]
+      )
+      for k, x in enumerate(leaves)
+    ]
+    parts = jax.tree.unflatten(structure, stacked)
+    task = workers[first][0]
+    results.append(_of_group(task, params, state, parts, keys[first:end]))
+    first = end
   tokens, (losses, states, metrics) = jax.tree.map(
     lambda *x: jnp.concatenate(x), *results
   )

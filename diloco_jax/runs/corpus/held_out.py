@@ -4,6 +4,7 @@ from collections.abc import Iterator
 import itertools
 from typing import NamedTuple
 
+from diloco_jax.data import entry
 from diloco_jax.data import options
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.reader import Reader
@@ -39,7 +40,7 @@ def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
 
 
 def _all_batches(task: Task, parts: int, split: str) -> Iterator[PyTree]:
-  batches = task.batches(split, None)
+  batches = entry.held_out(task, split)
   if not (isinstance(task, TextTask) and Reader(task).text):
     yield from batches
     return

@@ -12,6 +12,7 @@ import numbers
 import re
 from typing import cast
 
+from diloco_jax.data import entry
 from diloco_jax.data import feed
 from diloco_jax.data import options
 from diloco_jax.data import source_key
@@ -26,10 +27,17 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.image_classification import ImageClassificationTask
+from diloco_jax.tasks.language_model import LanguageModelTask
+from diloco_jax.tasks.masked_language_model import MaskedLanguageModelTask
 from diloco_jax.tasks.text import TextTask
 from diloco_jax.training import validation
 
 Pipeline = TextTask | ImageClassificationTask
+_BUILT_IN_LOSSES = (
+  LanguageModelTask.loss,
+  MaskedLanguageModelTask.loss,
+  ImageClassificationTask.loss,
+)
 
 
 def _built_in_owner(task: Task, name: str) -> Pipeline | None:
@@ -70,9 +78,11 @@ class Reader:
     self.is_demo = self.pipeline is not None and not _names_data(self.pipeline)
 
   @property
-  def function(self) -> object:
-    """The function that makes the batches, without the task that it is bound to."""
-    return getattr(self._task.batches, '__func__', self._task.batches)
+  def joins_batches(self) -> bool:
+    """Whether its loss may get the concatenated batches of several workers."""
+    loss = getattr(self._task.loss, '__func__', None)
+    is_built_in = self.pipeline is not None and loss in _BUILT_IN_LOSSES
+    return bool(getattr(self._task, 'joins_batches', is_built_in))
 
   @property
   def is_declared(self) -> bool:
@@ -161,6 +171,11 @@ class Reader:
     # Augmentation may hide all rows, but one object is surely the same data.
     return key or f'{len(first)} rows'
 
+  def _batches(self, task: Task | Pipeline, lease: Lease) -> Iterator[PyTree]:
+    if self.pipeline is None:
+      return entry.training(task, lease)
+    return iter(task.batches('train', lease))
+
   def open(self, position: Position, *, seeks: bool = True) -> Iterator[PyTree]:
     """Returns the training batches from a position on.
 
@@ -168,15 +183,13 @@ class Reader:
     """
     lease = Lease(*position.samples)
     if position.shuffle is None or self.declarer is None:
-      return iter(self._task.batches('train', lease))
+      return self._batches(self._task, lease)
     ordered = _ordered(self.declarer, position.shuffle, position)
     regroup = getattr(self._task, 'regroup', None)
 
     def read(shard: int, begin: int) -> Iterator[PyTree]:
       part = lease._replace(lane=shard, begin=begin)
-      return iter(
-        regroup(ordered, part) if regroup else ordered.batches('train', part)
-      )
+      return regroup(ordered, part) if regroup else self._batches(ordered, part)
 
     first = read(lease.lane, lease.begin)
     if not seeks or feed.can_turn(first, lease.lanes):

@@ -1,7 +1,6 @@
 """Copies a parent's saved state into the directory of a new branch."""
 
 from collections.abc import Iterator
-import contextlib
 import json
 import pathlib
 import shutil
@@ -23,13 +22,10 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import deferred
 from diloco_jax.protocol import branch_point
-from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
-from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.island_data import IslandData
-from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.directory import learning_rates
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import branch_start
@@ -37,12 +33,10 @@ from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import saved_states
 from diloco_jax.storage import described
-from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.telemetry import logs
-from diloco_jax.training import validation
 
 # An advertised run records its own certificate under the last two.
 _UNLISTED = (
@@ -91,7 +85,7 @@ class Start:
     _check_place(folder, workdir)
     _check_budget(run)
     if run.data.skip_steps:
-      _check_seeking(run, task)
+      _check_seeking(task)
     step = source.step if isinstance(source.step, str) else run.branch.step
     self._saved = saved_states.find(folder, step, where)
     self._lost: list[str] = []
@@ -163,6 +157,7 @@ class Start:
       if source.exists():
         _copy(source, target)
     deferred.delete(own.own_task)
+    deferred.delete(own.work)
     own.provenance.mkdir(exist_ok=True)
     model_record.extend(workdir, model_record.read(self.parent_folder))
     if _data_of(self._run) != _data_of(self._parent):
@@ -282,29 +277,10 @@ def _check_budget(run: RunConfig) -> None:
     raise UserError([Problem(name, str(got), expected, fix)])
 
 
-def _check_seeking(run: RunConfig, task: Task) -> None:
-  """Raises UserError if the task's batches do not follow from their position."""
+def _check_seeking(task: Task) -> None:
+  """Raises UserError if the package does not read the batches that it must skip."""
   if isinstance(task, ParametersOnly):
     got = 'a run whose islands read their own data'
     raise UserError(
       [Problem('data.skip_steps', got, '', 'skip the rows in your loop')]
     )
-  data = IslandData(run, task)
-
-  def batch_at(begin: int) -> PyTree:
-    position = Position(m.SampleRange(0, run.lanes, begin, -1))
-    return named.named(next(validation.endless(data.reader.open(position))))
-
-  begin = max(sample_ranges.frontiers(run.branch.ledger.pool), default=0)
-  with contextlib.suppress(OSError):  # A syncer need not have the data.
-    if data.reader.is_declared or data.borrows:
-      return
-    first, later, again = batch_at(0), batch_at(begin), batch_at(begin)
-    if _are_equal(first, later) or not _are_equal(later, again):
-      got = 'a task that cannot seek, because its batches do not follow from lease.begin'
-      fix = 'return samples.Batches, or start at lease.begin'
-      raise UserError([Problem('data.skip_steps', got, '', fix)])
-
-
-def _are_equal(one: PyTree, other: PyTree) -> bool:
-  return all(one[k].tobytes() == other[k].tobytes() for k in one)

@@ -10,12 +10,13 @@ from diloco_jax.config import serialization
 from diloco_jax.config import unused
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.serialization import Change
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer.tape_reader import Memory
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import learning_rates
-from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import resume as resume_lib
 from diloco_jax.runs.saved_models import newest
 from diloco_jax.runs.saved_models import progress
@@ -24,22 +25,52 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
 _BUDGETS = ('steps', 'inner.total_steps', 'sync.token_budget')
+# These settings do not decide a complete run's model or its held-out metrics, or name
+# files whose contents are compared.
+_WITHOUT_EFFECT = (
+  'chaos', 'checkpoint.', 'mesh.', 'method_overrides',
+  'data.cache_', 'data.eval_path', 'data.path', 'data.stall_s', 'data.workers',
+  'launch.address', 'launch.island_checkpoints', 'launch.pin_cores', 'launch.port',
+  'launch.ray_', 'launch.restart.', 'launch.runtime', 'launch.transport.',
+  'metrics.brief', 'metrics.eval_every_', 'metrics.eval_on', 'metrics.eval_time_share',
+  'metrics.log_format', 'metrics.profile_', 'metrics.status_', 'metrics.tape_',
+  'metrics.tensorboard', 'metrics.wandb_',
+  'model.attention', 'model.loss_chunk', 'model.remat', 'model.splash_block',
+)  # fmt: skip
 
 
-def are_void(run: RunConfig, workdir: pathlib.Path) -> bool:
-  """Returns whether a complete run is given other settings, and says so."""
+def _changed(run: RunConfig, workdir: pathlib.Path) -> list[str]:
   old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
-  paths = [
+  return [
     x for x in new if x not in resume.BOOKKEEPING and new[x] != old.get(x)
   ]
-  # Naming the tokenizer of token files changes nothing that was trained.
-  if paths in ([], ['data.tokenizer']) or not report.is_done(run, workdir):
-    return False
+
+
+def names_tokenizer(run: RunConfig, workdir: pathlib.Path) -> bool:
+  """Returns whether the only change names the tokenizer of the run's token files."""
+  return _changed(run, workdir) == ['data.tokenizer']
+
+
+def check_none(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Raises UserError if a complete run is given settings with another result."""
+  paths = [x for x in _changed(run, workdir) if x != 'data.tokenizer']
+  if deciding := [x for x in paths if not x.startswith(_WITHOUT_EFFECT)]:
+    old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
+    listed = ', '.join(
+      f'{x} ({json.dumps(old.get(x))} there, {json.dumps(new[x])} here)'
+      for x in deciding
+    )
+    problem = Problem(
+      f'workdir={workdir}',
+      f'a complete run with other settings: {listed}',
+      'the same settings, or a higher budget',
+      f'restore them or name another folder, which may set branch_from={workdir}',
+    )
+    raise UserError([problem])
   for line in unused.warning(
     paths, 'on a complete run, which keeps its settings'
   ):
     logs.tell(logs.WARNING, line)
-  return True
 
 
 def updated(
@@ -60,10 +91,7 @@ def updated(
   before = serialization.load(workdir)
   old = schema.to_flat(before)
   new = schema.to_flat(planned.run)
-  paths = [
-    x for x in new if x not in resume.BOOKKEEPING and new[x] != old.get(x)
-  ]
-  if not paths:
+  if not (paths := _changed(planned.run, workdir)):
     return history
   incarnation, step, tokens = _position(planned, workdir, memory)
   time = datetime.datetime.now(datetime.UTC).isoformat(timespec='seconds')

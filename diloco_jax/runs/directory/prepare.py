@@ -40,8 +40,13 @@ from diloco_jax.runs.directory import branching
 from diloco_jax.runs.directory import changes
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import code
+from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import resume as resume_lib
 from diloco_jax.runs.directory import task_object
+from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import verification
+from diloco_jax.runs.identity.opening import Opening
+from diloco_jax.runs.identity.work import Work
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import seeding
@@ -121,6 +126,7 @@ class Checked(NamedTuple):
   workdir: pathlib.Path
   data: Fingerprint | None
   start: branching.Start | None  # Of a new branch.
+  opening: Opening | None  # None if it is complete, or its data is elsewhere.
 
 
 def prepare(
@@ -170,8 +176,6 @@ def prepare(
   def check_data() -> None:
     if reads_data:
       assembly.check_data(run, task)
-      if not is_in_process:
-        first_batches.check_spare(run, task)
     elif has_islands and not run.launch.ray_address:  # It is this machine.
       assembly.check_batch(run, task)
 
@@ -189,7 +193,7 @@ def prepare(
       got = 'initial parameters for a task with frozen ones'
       fix = 'the syncer sends no frozen parameters; load them in task.init'
       raise UserError([Problem('params', got, 'none', fix)])
-  return _open(checked, has_islands, _run_id_of_token, params)
+  return _open(checked, has_islands, _run_id_of_token, params, reads_data)
 
 
 def check(
@@ -238,12 +242,43 @@ def check(
     assembly.warn_of_ignored_settings(run, task)
     data = _prepare_data(run, task, workdir)
   check_data()
+  opening = None
+  if reads_data and not report.is_done(planned.run, workdir):
+    _check_first_batches(planned.run, task, workdir)
+    opening = Opening(Work(planned.run, task))
   # A syncer's islands are processes, whatever runtime its config names.
   is_elsewhere = not reads_data and run.launch.runtime != 'ray'
   unused_settings.warn(run.on('processes') if is_elsewhere else run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
   departures.tell_algorithm(planned.run, task)
-  return Checked(planned, task, workdir, data, start)
+  return Checked(planned, task, workdir, data, start, opening)
+
+
+def _check_first_batches(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> None:
+  """Compares the islands' first batches, unless training itself does."""
+  is_in_process = (
+    run.launch.runtime in ('threads', 'virtual') or run.is_one_program
+  )
+  is_continued = run.branch_from or RunDir(workdir).syncer_tape.exists()
+  if run.has_workers or is_continued or not is_in_process:
+    first_batches.check(run, task, only_warns=record.began_earlier(workdir))
+
+
+def _verify_complete(checked: Checked, reads_data: bool) -> None:
+  """Raises UserError if a complete run is of other work."""
+  planned, task, workdir, data, *_ = checked
+  changes.check_none(planned.run, workdir)
+  if not reads_data:
+    verification.tell_of_omission('its code and data are with its islands')
+    return
+  verdict = verification.require_same(
+    Work(planned.run, task), workdir, is_complete=True
+  )
+  verdict.adopt(workdir)
+  if data is not None:
+    data_check.warn_of_change(workdir, data)
 
 
 def _store_start(
@@ -329,9 +364,10 @@ def _open(
   has_islands: bool,
   read_id: Callable[[pathlib.Path], str],
   params: PyTree,
+  reads_data: bool = True,
 ) -> Prepared:
   """Locks the directory, and initializes it or readies its run to resume."""
-  planned, task, workdir, data, start = checked
+  planned, task, workdir, data, start, opening = checked
   params = _fitted(planned.run, task, params)
   with _told(workdir), contextlib.ExitStack() as undoing:
     lock = Lock(workdir)
@@ -349,11 +385,13 @@ def _open(
       memory = resume_lib.check(planned, task, workdir, identity, has_islands)
     if again and params is not None:
       seeding.check_same(workdir, params)
-    if again and changes.are_void(planned.run, workdir):
-      if data is not None:
-        data_check.warn_of_change(workdir, data)
-      undoing.pop_all()
-      return Prepared(planned.run, task, lock, again)
+    if again and report.is_done(planned.run, workdir):
+      _verify_complete(checked, reads_data)
+      if not changes.names_tokenizer(planned.run, workdir):
+        undoing.pop_all()
+        return Prepared(planned.run, task, lock, again)
+    if again and opening:
+      opening.note_changes(workdir)
     if again and planned.run.checkpoint.every_s:
       best_model.adopt_final(workdir)
     history = changes.updated(planned, workdir, task, memory) if again else ()
@@ -373,6 +411,8 @@ def _open(
       run = assembly.store_frozen(run, task, workdir)
     if run != planned.run:
       serialization.save(run, workdir, history)
+    if opening:
+      opening.write(workdir, is_resumed=again)
     undoing.pop_all()
   return Prepared(run, task, lock, again)
 
@@ -403,7 +443,7 @@ def or_temporary(workdir: pathlib.Path | None) -> Iterator[pathlib.Path]:
 
 def lock_same(checked: Checked, params: PyTree) -> Prepared:
   """Locks the directory of a run that resumes with the settings that it had."""
-  planned, task, workdir, data, _ = checked
+  planned, task, workdir, data, *_ = checked
   if (params := _fitted(planned.run, task, params)) is not None:
     seeding.check_same(workdir, params)
   with _told(workdir), contextlib.ExitStack() as undoing:
@@ -417,7 +457,7 @@ def lock_same(checked: Checked, params: PyTree) -> Prepared:
 
 def lock_new(checked: Checked, params: PyTree) -> Prepared:
   """Locks and initializes the directory of a new run that needs no token."""
-  planned, task, workdir, data, start = checked
+  planned, task, workdir, data, start, _ = checked
   run = planned.run
   params = _fitted(run, task, params)
   with _told(workdir), contextlib.ExitStack() as undoing:

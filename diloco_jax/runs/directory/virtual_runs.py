@@ -1,7 +1,5 @@
 """Opens the directory of a run in virtual time, which is new or unfinished."""
 
-from collections.abc import Iterator
-import contextlib
 import json
 import pathlib
 
@@ -17,7 +15,8 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runs.directory import program_record
+from diloco_jax.runs.identity import verification
+from diloco_jax.runs.identity.work import Work
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry.analysis import summary
 
@@ -33,10 +32,6 @@ _CHANGEABLE = (
   'data.workers',
 )
 _SHOWN_MAX = 8
-
-
-class EditedError(UserError):
-  """An unfinished run was trained with another loss or optimizer."""
 
 
 def is_unfinished(workdir: pathlib.Path | None) -> bool:
@@ -85,20 +80,11 @@ def _check_same(run: RunConfig, workdir: pathlib.Path) -> None:
     raise UserError([problem])
 
 
-def _check_programs(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
+def has_progress(workdir: pathlib.Path) -> bool:
+  """Returns whether an unfinished run keeps anything when it is resumed."""
   run_dir = RunDir(workdir)
   saved = deferred.names(run_dir.checkpoints_of(VIRTUAL))
-  if not (any(x.isdecimal() for x in saved) or run_dir.unreturned.exists()):
-    return  # The run starts again, so nothing of the earlier code remains.
-  if parts := program_record.edited(run, task, workdir):
-    problem = Problem(
-      f'workdir={workdir}',
-      f'an unfinished run with other code for {" and ".join(parts)}',
-      'the same code, with which it resumes',
-      'restore it, or name another folder; to continue with the new code, delete'
-      f' {run_dir.programs}',
-    )
-    raise EditedError([problem])
+  return any(x.isdecimal() for x in saved) or run_dir.unreturned.exists()
 
 
 def check(
@@ -120,8 +106,9 @@ def check(
   checked = prepare.check(
     asked, run, task, workdir, [check_folder], starts_afresh=is_new
   )
-  if not is_new:
-    _check_programs(checked.planned.run, task, workdir)
+  if not is_new and has_progress(workdir):
+    work = Work(checked.planned.run, task)
+    verification.require_same(work, workdir, is_complete=not checked.opening)
   return checked
 
 
@@ -133,24 +120,15 @@ def lock(checked: prepare.Checked, params: PyTree) -> prepare.Prepared:
   run_dir = RunDir(checked.workdir)
   if run_dir.unreturned.exists():
     deferred.delete(run_dir.unreturned)
-    deferred.delete(run_dir.programs)
-    with contextlib.suppress(OSError):
-      run_dir.programs.parent.rmdir()
-      run_dir.checkpoints.rmdir()
   return prepared
 
 
-@contextlib.contextmanager
-def left_unreturned(workdir: pathlib.Path) -> Iterator[None]:
-  """Lets the same code get a finished run's result. The block deletes checkpoints."""
-  run_dir = RunDir(workdir)
-  is_ok = summary.stored_value(workdir, 'status') == summary.OK
-  programs = run_dir.programs.read_text() if run_dir.programs.exists() else ''
-  yield
-  if is_ok:
-    disk.write_atomic(run_dir.unreturned, 'The same call returns the result.\n')
-  if is_ok and programs:
-    disk.write_atomic(run_dir.programs, programs)
+def leave_unreturned(workdir: pathlib.Path) -> None:
+  """Lets the same call get the result of a run that has finished after a signal."""
+  if summary.stored_value(workdir, 'status') == summary.OK:
+    disk.write_atomic(
+      RunDir(workdir).unreturned, 'The same call returns the result.\n'
+    )
 
 
 def mark_resumable(workdir: pathlib.Path) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 import contextlib
+import pathlib
 
 import jax
 import numpy as np
@@ -12,9 +13,10 @@ from diloco_jax.data import samples
 from diloco_jax.data import worker
 from diloco_jax.protocol import mixing
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.corpus.positions import CommonPosition
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.identity.record import Stream
+from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.telemetry.metrics import DataTimes
 from diloco_jax.training import local_shards
@@ -61,7 +63,11 @@ class Batches:
   """
 
   def __init__(
-    self, program: Program, step: int, position: CommonPosition | None = None
+    self,
+    program: Program,
+    step: int,
+    position: CommonPosition | None = None,
+    workdir: pathlib.Path | None = None,
   ):
     """Begins after `step`, by default as if the data had never changed."""
     self._program = program
@@ -85,11 +91,13 @@ class Batches:
           [*earlier, range(*part)] if is_divided else [range(rows)]
         )
     self._feeds: dict[int, feed.Feed] = {}
+    streams = Streams(workdir)
+    streams.add_loss(-1, task, program.trainer.batch_shapes)
     with contextlib.ExitStack() as opened:
+      opened.callback(streams.flush)
       for m, pieces in self._pieces.items():
-        batches = reader.open(
-          position.of_island(m, run.island_count), seeks=takes_turns
-        )
+        start = position.of_island(m, run.island_count)
+        batches = reader.open(start, seeks=takes_turns)
         if takes_turns:
           batches = _InTurn(batches, position, m)
         if is_divided:
@@ -97,7 +105,9 @@ class Batches:
           batches = mixture.Pieces(batches, pieces)
         self._feeds[m] = feed.start(batches, run.data.workers, run.data.stall_s)
         opened.callback(self._feeds[m].close)
-        first_batches.watch(self._feeds[m], run, task, m)
+        if not takes_turns:
+          stream = Stream(m, start, ''.join(position.keys))
+          streams.watch(self._feeds[m], run, task, stream)
       self.close = opened.pop_all().close
     self._endless = {m: validation.endless(x) for m, x in self._feeds.items()}
     self._piece_rows = len(pieces[0])
@@ -110,9 +120,8 @@ class Batches:
     """Returns the pieces of the next batches, by island and first row."""
     found = {}
     for m, pieces in self._pieces.items():
-      # This copies, because the next island's batch may reuse the memory.
       batch = jax.tree.map(
-        lambda x: np.array(x, jax.dtypes.canonicalize_dtype(x.dtype)),
+        lambda x: np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)),
         next(self._endless[m]),
       )
       for k, rows in enumerate(pieces):

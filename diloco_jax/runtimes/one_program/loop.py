@@ -86,7 +86,6 @@ def _compiled(
 
   def make() -> Program:
     program = Program(run, task, mesh, workdir)
-    assembly.settle_workers(task, program.trainer)
     devices = island_role.devices_text(program.trainer)
     logs.remark('starting', f'compiling all islands for {devices}')
     if choice := kernels.attention(run, task, mesh):
@@ -173,7 +172,9 @@ class Loop:
     run, first = self._run, self._position.step
     self._on_step = on_step
     with contextlib.ExitStack() as stack:
-      self._batches = Batches(self._program, first, self._position.data)
+      self._batches = Batches(
+        self._program, first, self._position.data, self._workdir
+      )
       stack.callback(self._batches.close)
       profile = None
       if self._workdir is not None:

@@ -35,12 +35,13 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
-from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.directory import checkpoints
+from diloco_jax.runs.identity.record import Stream
+from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import warm_start
@@ -116,6 +117,8 @@ class Context:
   supplied: pathlib.Path | None = None  # The files that the syncer has sent.
   # Returns a folder with the model state of a syncer on another disk.
   fetch_model_state: Callable[[], pathlib.Path] | None = None
+  # Records what it reads, if the run's launcher has started it.
+  streams: Streams = dataclasses.field(default_factory=Streams)
 
   @property
   def is_site(self) -> bool:
@@ -205,6 +208,10 @@ def run_incarnation(context: Context) -> Outcome:
       stopwatch = Stopwatch(context.launched)
       prepare = _Preparation(context, stopwatch, closing).run
       parts = aside(prepare) if context.shares_core else prepare()
+    context.streams.add_loss(
+      context.index, context.task, parts.trainer.batch_shapes
+    )
+    closing.callback(context.streams.flush)
     context.on_ready(parts.trainer)
     _warn_of_old_sharding(context)
     _join(context, parts, stopwatch)
@@ -330,15 +337,12 @@ def checked_trainer(
   data = IslandData(run, task)
   batch = data.first_batch() if data.is_divided else data.reader.first_batch()
 
-  def make_settled() -> Trainer:
-    return assembly.settle_workers(task, make())
-
   if jax.config.jax_disable_jit:  # The loss may then need concrete values.
-    trainer = make_settled()
+    trainer = make()
     trainer.expect(batch)
     return trainer
   trainer, compiled = kernels.compile_step(
-    run, task, make_settled, batch, before_compiling
+    run, task, make, batch, before_compiling
   )
   device_memory.check(run, task, trainer, compiled)
   departures.warn_of_copies(run, trainer)
@@ -693,13 +697,18 @@ def _train(context: Context, parts: _Parts, profile: Profile | None) -> None:
     _do_chores(context, island, chores)
     _release(context, island)
 
+  def watch(batches: feed.Feed, position: Position) -> None:
+    data = context.data.data
+    stream = Stream(island.index, position, data.key if data else '')
+    context.streams.watch(batches, context.run, context.task, stream)
+
   _say_how(island, found)
   state = _first_state(context, parts)
   chores.extend(_chores(context, trainer, island))
   island.wait_for_samples(state.as_extra())
   _release(context, island)
   step = trainer.train_step
-  take_steps(context.run, context.task, step, state, island, after_step)
+  take_steps(context.run, context.task, step, state, island, after_step, watch)
 
 
 def _enough_batches(
@@ -720,6 +729,7 @@ def take_steps(
   first: TrainState,
   island: Island | Follower,
   after_step: Callable[[TrainState, feed.Feed], None] = lambda *_: None,
+  watch: Callable[[feed.Feed, Position], None] = lambda *_: None,
 ) -> None:
   """Trains from the position that the syncer has assigned, until the island stops."""
   start = island.start
@@ -729,7 +739,7 @@ def take_steps(
     run.data.workers,
     run.data.stall_s,
   )
-  first_batches.watch(batches, run, task, start.samples.lane)
+  watch(batches, Position.of(start))
   island.data_times = lambda: DataTimes(
     batches.wait_s, batches.work_s, batches.restarts
   )

@@ -35,6 +35,7 @@ from diloco_jax.host.priority import give_way
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import code as code_lib
+from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
@@ -339,6 +340,7 @@ def _island(args: argparse.Namespace) -> int:
     run_id=checkpoints.run_id(token),
     shares_core=shares_core,
     peers=peers,
+    streams=Streams(args.workdir),
   )
   outcome = island_role.run_incarnation(context)
   fields = {'reason': outcome.reason, 'steps': outcome.steps}

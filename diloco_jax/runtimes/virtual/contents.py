@@ -20,10 +20,13 @@ from diloco_jax.planner import device_memory
 from diloco_jax.planner import tpu_compiler
 from diloco_jax.planner import virtual_memory
 from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.identity.record import Stream
+from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
@@ -75,6 +78,8 @@ class Contents(array_backend.Arrays):
     self._order = itertools.count(1)
     self._known_at = 0  # The recency of `last_state`.
     self.skips = skipping.SharedSkips()
+    self.streams = Streams(workdir)
+    self._data_of: Callable[[int], m.DataSet | None] = lambda _: None
     self.vacant: Container[int] = ()
     self.now: Callable[[], float] = float
     self.callback = callbacks.Callback(run)
@@ -118,6 +123,7 @@ class Contents(array_backend.Arrays):
   def prepare(self, scenario: Scenario) -> None:
     """Decides where the exchange runs, and which checkpoints anything can read."""
     self._restarts = conditions.Restarts(scenario.faults)
+    self._data_of = scenario.data_of
     devices = self._usable_devices()
     compiled = self.shared.train_step.compiled
     self.placement = virtual_memory.place(
@@ -247,6 +253,7 @@ class Contents(array_backend.Arrays):
     own = overrides.of_island(self._run, index)
     task = assembly.own_task(own, self._task)
     own_steps = self._planned.settings.own_steps
+    data = self._data_of(index)
     made = islands.Training(
       step,
       task,
@@ -255,7 +262,9 @@ class Contents(array_backend.Arrays):
       own_steps,
       self._order,
       follows_trace=self._run.follows_trace,
-      run=own,
+      watch=lambda feed, position: self.streams.watch(
+        feed, own, task, Stream(index, position, data.key if data else '')
+      ),
     )
     self.trainings[index] = made
     return made

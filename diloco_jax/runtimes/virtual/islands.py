@@ -14,7 +14,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
 from diloco_jax.errors import UserError
 from diloco_jax.host import xla
@@ -31,7 +30,6 @@ from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.simulation.engine import array_backend
 from diloco_jax.simulation.engine.array_backend import SavedIsland
 from diloco_jax.tasks.base import Task
-from diloco_jax.training import sharding
 from diloco_jax.training import skipping
 from diloco_jax.training import starting
 from diloco_jax.training import validation
@@ -75,7 +73,7 @@ class Training:
     order: Iterator[int],
     *,
     follows_trace: bool = False,
-    run: RunConfig | None = None,
+    watch: Callable[[Feed, Position], None] = lambda *_: None,
   ) -> None:
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
@@ -90,7 +88,7 @@ class Training:
     self._step = step
     self._is_on_cpu = xla.platform(step.model.mesh) == 'cpu'
     self._must_wait = self._is_on_cpu and step.model.mesh.size > 1
-    self._task, self._run = task, run
+    self._task, self._watch = task, watch
     self._skips = skips
     self._own_steps = own_steps
     self._order = order
@@ -134,8 +132,7 @@ class Training:
     self._unread = start.samples
     with self._naming_island():
       self._feed = Feed(Reader(self._task).open(Position.of(start)))
-    if self._run:
-      first_batches.watch(self._feed, self._run, self._task, start.samples.lane)
+    self._watch(self._feed, Position.of(start))
     self._batches, self._following = validation.endless(self._feed), None
 
   def turn_to(self, samples: m.SampleRange) -> None:
@@ -146,7 +143,7 @@ class Training:
     if self._unread.begin < self._own_steps * self.batch:
       return False  # If the batches end this early, `step` raises an error.
     if self._following is None:
-      self._following = sharding.copy_batch(next(self._feed, None))
+      self._following = next(self._feed, None)
     return self._following is None
 
   def _first_state(self, params: PyTree) -> TrainState:
@@ -169,7 +166,9 @@ class Training:
       return batch
     try:
       with self._naming_island():
-        return sharding.copy_batch(next(self._batches))
+        return next(self._batches)
+    except first_batches.EqualBatchesError:
+      raise  # Without a checkpoint, the corrected task starts again.
     except BaseException as error:
       self.data_error = error
       raise

@@ -25,9 +25,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
-from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runs.directory import program_record
 from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import spike_warnings
@@ -111,6 +109,9 @@ class Virtual(execution_lib.Runtime):
       virtual_runs.mark_resumable(execution.folder)
       self._checkpoints = Checkpoints(self._checked.planned, execution.folder)
       self._resume = self._checkpoints.go_back()
+      assert self._checked.opening is not None
+      is_resumed = self._resume is not None
+      self._checked.opening.write(execution.folder, is_resumed=is_resumed)
 
   def train(self, execution: Execution) -> Ending:
     run, task, folder, *_ = execution
@@ -118,11 +119,8 @@ class Virtual(execution_lib.Runtime):
     _tell_of_trace(run)
     pooled = assembly.with_workers(run, task)
     contents = Contents(planned, pooled, folder)
-    if execution.is_kept:
-      shapes = contents.shared.batch_shapes
-      if isinstance(pooled, workers.Pooled):
-        shapes = pooled.given_shapes(shapes)
-      program_record.write(run, task, folder, shapes)
+    step = contents.shared.train_step
+    contents.streams.add_loss(-1, step.model.task, step.batch_shapes)
     faults = self._faults
     calm = conditions.configured(planned, pooled, faults, contents.state_size)
     scenario = self.world_of(calm)
@@ -142,10 +140,9 @@ class Virtual(execution_lib.Runtime):
     if self._checkpoints is not None and not virtual_runs.is_unfinished(
       workdir
     ):
-      with contextlib.ExitStack() as stack:
-        if self._is_interrupted:
-          stack.enter_context(virtual_runs.left_unreturned(workdir))
-        self._checkpoints.delete()
+      self._checkpoints.delete()
+      if self._is_interrupted:
+        virtual_runs.leave_unreturned(workdir)
     if self._is_interrupted:
       logs.remark('checkpoint', 'the run was at its end, and has finished')
       raise KeyboardInterrupt
@@ -291,6 +288,8 @@ def _train(
         if is_intact and world.syncer.state.merges:
           contents.export(world.syncer)
       raise
+    finally:
+      contents.streams.flush()
     if not world.finished:
       raise StalledError(f'the run stands still: {world.syncer.state.phase}')
     return contents.export(world.syncer)

@@ -63,7 +63,7 @@ class Task:
     return jnp.mean((y - batch['x'] / 4) ** 2), (state, {})
 
   def batches(self, split, lease):
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng([lease.lane, lease.begin] if lease else 0)
     for step in range(1000 if split == 'train' else 1):
       if step > PERIOD and lease.lane == 0:
         _measure()

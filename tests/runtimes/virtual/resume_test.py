@@ -20,7 +20,7 @@ import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import program_record
+from diloco_jax.runs.identity import work
 from diloco_jax.runtimes.virtual import checkpoints
 from diloco_jax.runtimes.virtual import contents
 from diloco_jax.runtimes.virtual import supervision
@@ -315,11 +315,10 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path, capsys):
   summary = read_summary(tmp_path)
   assert (summary['status'], summary['evaluated_step']) == ('ok', 16)
   with (
-    mock.patch.object(program_record, 'edited', return_value=['the loss']),
-    pytest.raises(UserError, match='other code for the loss'),
+    mock.patch.object(work, 'loss_digest', return_value='edited'),
+    pytest.raises(UserError, match='the loss was different'),
   ):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
-  assert (tmp_path / CHECKPOINTS / 'programs.json').exists()
   assert (
     trial.run(trial.config(preset=preset, steps=16), tmp_path).summary
     == summary

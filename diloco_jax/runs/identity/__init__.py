@@ -1,0 +1,8 @@
+"""Records what a run has computed, so that it is returned only for the same work.
+
+* `traces` digests a traced function.
+* `work` names the parts that decide a run's result, besides its settings.
+* `streams` digests the batches that islands read.
+* `record` stores both, which `opening` begins before a run trains.
+* `verification` compares them with a later call.
+"""

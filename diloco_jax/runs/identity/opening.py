@@ -1,0 +1,69 @@
+"""Checks a run's data before it trains, and writes its record."""
+
+import contextlib
+import pathlib
+
+from diloco_jax import extensions
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import verification
+from diloco_jax.runs.identity import work as work_lib
+from diloco_jax.runs.identity.work import Work
+from diloco_jax.telemetry import logs
+
+
+class Opening:
+  """The work of a run that is about to train."""
+
+  def __init__(self, work: Work) -> None:
+    """Reads the held-out data. Raises UserError if it cannot be evaluated."""
+    self._work = work
+    self._parts = work.parts()
+    self._digests: dict[str, str] = {}
+    if read := self._parts.get(work_lib.HELD_OUT_DATA):
+      try:
+        self._digests[work_lib.HELD_OUT_DATA] = read()
+      except UserError:
+        raise
+      except Exception as error:  # The task's code may raise anything.
+        got = extensions.describe_error(error)
+        fix = 'return an empty list if there are none'
+        problem = Problem(
+          "task.batches('test', None)", got, 'held-out batches', fix
+        )
+        raise UserError([problem]) from error
+
+  def note_changes(self, workdir: pathlib.Path) -> None:
+    """Logs what has changed since an unfinished run last trained."""
+    omitted = work_lib.INITIAL_MODEL, work_lib.FAULTS, work_lib.HELD_OUT_DATA
+    verdict = verification.Verdict()
+    with contextlib.suppress(Exception):  # Training reports the cause.
+      verdict = verification.compare(
+        self._work, workdir, whole=False, omitted=omitted
+      )
+    if verdict.changed:
+      logs.tell(
+        'changed', f'the run resumes with a change of {verdict.changes}'
+      )
+    if {work_lib.DATA, verification.DATA_VERSION} & {*verdict.changed}:
+      record.forget(workdir, record.STREAMS.format('*'))
+
+  def write(self, workdir: pathlib.Path, *, is_resumed: bool) -> None:
+    began_earlier = is_resumed and record.began_earlier(workdir)
+    before = record.read(workdir) if is_resumed else None
+    digests = dict(self._digests)
+    if before and work_lib.INITIAL_MODEL in before.parts:
+      digests[work_lib.INITIAL_MODEL] = before.parts[work_lib.INITIAL_MODEL]
+    for part in self._parts.keys() - digests.keys():
+      digests[part] = ''
+      with contextlib.suppress(
+        Exception
+      ):  # Training reports it, if it matters.
+        digests[part] = self._parts[part]()
+    record.forget(workdir, record.LOSS if is_resumed else '*')
+    version = work_lib.data_version(self._work.task)
+    record.write(
+      workdir,
+      record.Record(digests, record.libraries(), version, began_earlier),
+    )

@@ -1,0 +1,509 @@
+"""A stored run is returned, or resumed in virtual time, only for the same work."""
+
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+
+import jax
+from jax.experimental import pallas
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import diloco_jax
+from diloco_jax.errors import UserError
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import verification
+from diloco_jax.runs.identity.opening import Opening
+from diloco_jax.runs.identity.streams import Streams
+from diloco_jax.runs.identity.work import Work
+from diloco_jax.version import SOURCE
+from tests.comparisons import regression
+
+pytestmark = pytest.mark.integration
+SMALL = {'islands': 2, 'steps': 16, 'sync.period': 2, 'sync.fragments': 1}
+BATCH = regression.batch_of(0)
+
+
+@pytest.fixture(autouse=True)
+def as_in_a_terminal():
+  """A shell's background job ignores SIGINT."""
+  before = signal.signal(signal.SIGINT, signal.default_int_handler)
+  yield
+  signal.signal(signal.SIGINT, before)
+
+
+class Task(regression.Task):
+  """Adds a term to the loss, and can interrupt its run."""
+
+  def __init__(self, term=lambda params: 0.0, stop=None):
+    self.term, self.stop = term, stop
+
+  def loss(self, params, state, batch, key, train):
+    loss, rest = super().loss(params, state, batch, key, train)
+    return loss + self.term(params), rest
+
+  def batches(self, split, lease):
+    for k, batch in enumerate(super().batches(split, lease)):
+      if k == 8 and self.stop:
+        stop, self.stop = self.stop, None
+        stop()
+      yield batch
+
+
+def interrupt():
+  signal.raise_signal(signal.SIGINT)
+
+
+def train(task, workdir, rate=1.0):
+  config = regression.config_of(SMALL)
+  outer = optax.sgd(rate)
+  return diloco_jax.run(task, config, 'virtual', workdir, outer_optimizer=outer)
+
+
+@pytest.mark.parametrize('remedy', ['restore', 'delete'])
+def test_an_edit_is_refused_until_a_remedy_is_followed(tmp_path, remedy):
+  with pytest.raises(KeyboardInterrupt):
+    train(Task(stop=interrupt), tmp_path)
+  with pytest.raises(
+    UserError, match=r'outer\.rule and the loss was different'
+  ):
+    train(Task(lambda x: x['v'].sum()), tmp_path, 0.5)
+  if remedy == 'delete':
+    shutil.rmtree(RunDir(tmp_path).work)
+  result = train(Task(), tmp_path, 1.0 if remedy == 'restore' else 0.5)
+  assert (result.summary['status'], result.summary['resumes']) == ('ok', 1)
+
+
+def test_an_edit_of_a_loss_for_one_worker_is_refused(tmp_path):
+  class FixedRows(Task):
+    joins_batches = False
+
+    def loss(self, params, state, batch, key, train):
+      batch = jax.tree.map(lambda x, y: x.reshape(y.shape), batch, BATCH)
+      return super().loss(params, state, batch, key, train)
+
+  config = regression.config_of({'preset': 'data_parallel', 'steps': 16})
+  task = FixedRows(stop=lambda: signal.raise_signal(signal.SIGTERM))
+  with pytest.raises(KeyboardInterrupt):
+    diloco_jax.run(task, config, 'virtual', tmp_path)
+  edited = FixedRows(lambda x: x['v'].sum())
+  with pytest.raises(UserError, match='the loss was different'):
+    diloco_jax.run(edited, config, 'virtual', tmp_path)
+
+
+def test_a_run_without_a_checkpoint_starts_again_with_the_new_code(tmp_path):
+  whole, killed = tmp_path / 'whole', tmp_path / 'killed'
+  train(Task(stop=lambda: shutil.copytree(whole, killed)), whole)
+  assert RunDir(killed).work.exists()
+  regression.assert_same(
+    train(Task(), killed, 0.5).params, train(Task(), None, 0.5).params
+  )
+
+
+def test_recording_reads_no_batch(tmp_path):
+  class Drawing(Task):
+    def __init__(self):
+      super().__init__()
+      self.rng = np.random.default_rng(0)
+
+    def batches(self, split, lease):
+      return super().batches(split, lease and lease._replace(lane=self.draw()))
+
+    def draw(self):
+      return self.rng.integers(1000)
+
+  regression.assert_same(
+    train(Drawing(), tmp_path).params, train(Drawing(), None).params
+  )
+
+
+def test_a_sweep_starts_afresh_after_an_edit_of_the_gradient(tmp_path):
+  def sweep(task):
+    config = regression.config_of(SMALL)
+    (row,) = diloco_jax.sweep(config, tmp_path, task=task, baseline=False)
+    return row['status'], row['resumes']
+
+  with pytest.raises(KeyboardInterrupt):
+    sweep(Task(lambda x: x['v'].sum(), interrupt))
+  assert sweep(Task(lambda x: jax.lax.stop_gradient(x['v']).sum())) == ('ok', 0)
+
+
+def resolved(task, **objects):
+  config = regression.config_of(SMALL)
+  task, run = user_objects.resolve(task, config, objects, None)
+  return run, task
+
+
+def write(folder, run, task):
+  Opening(Work(run, task)).write(folder, is_resumed=False)
+  Streams(folder).add_loss(-1, task, BATCH)
+
+
+def edited(folder, before, after):
+  write(folder, *before())
+  verdict = verification.compare(Work(*after()), folder)
+  return sorted({*verdict.changed} - {'the held-out loss'})
+
+
+def with_term(term):
+  return lambda: resolved(Task(term))
+
+
+def with_inner(tx):
+  return lambda: resolved(Task(), **{'inner.optimizer': lambda options: tx})
+
+
+def with_method(inner, outer):
+  def make(setup):
+    optimizers = optax.sgd(inner), optax.sgd(outer)
+    return diloco_jax.methods.Method(*optimizers, setup.period)
+
+  return lambda: resolved(Task(), method=make)
+
+
+def with_members(**members):
+  return lambda: resolved(type('Own', (Task,), members)())
+
+
+def constant(last):
+  values = np.append(np.ones(10_000, np.float32), np.float32(last))
+  return with_term(lambda x: (x['v'][0] * values).sum())
+
+
+def element(index):
+  return with_term(lambda x: x['v'][index])
+
+
+def typed_key(seed):
+  key = jax.random.key(seed)
+  return with_term(lambda x: x['v'] @ jax.random.normal(key, (4,)))
+
+
+def callback():
+  def term(params):
+    jax.debug.callback(lambda _: None, params['v'])
+    return jax.pure_callback(lambda: np.float32(1), jnp.float32(0))
+
+  return with_term(term)
+
+
+def constrained(scale):
+  def term(params):
+    spec = jax.sharding.PartitionSpec('data')
+    return scale * jax.lax.with_sharding_constraint(params['v'], spec).sum()
+
+  return lambda: resolved(type('Own', (Task,), {'places_itself': True})(term))
+
+
+def printing(params):
+  jax.debug.print('{}', params['v'])
+  return 0.0
+
+
+def scaled_gradient(scale):
+  same = jax.custom_vjp(lambda x: x)
+  same.defvjp(lambda x: (x, None), lambda _, g: (scale * g,))
+  return with_term(lambda x: same(x['v']).sum())
+
+
+def kernel(scale):
+  def body(x, out):
+    out[...] = scale * x[...]
+
+  def term(params):
+    x = jax.lax.stop_gradient(params['v'])
+    like = jax.ShapeDtypeStruct(x.shape, x.dtype)
+    return pallas.pallas_call(body, like, interpret=True)(x).sum()
+
+  return with_term(term)
+
+
+def jitted(last):
+  values = np.append(np.ones(10_000, np.float32), np.float32(last))
+  return with_term(jax.jit(lambda x: (x['v'][0] * values).sum()))
+
+
+def with_metric(self, *arguments):
+  loss, (state, metrics) = Task.loss(self, *arguments)
+  return loss, (state, metrics | {'twice': 2 * loss})
+
+
+def other_init(self, key):
+  return jax.tree.map(jnp.cos, Task.init(self, key))
+
+
+CLIP, SCALE = optax.clip(1.0), optax.scale(-0.1)
+INJECTED = optax.inject_hyperparams(optax.sgd)
+LOSS, INNER = ['the loss'], ['inner.optimizer']
+CASES = {
+  'constant': (constant(1), constant(2), LOSS),
+  'key': (typed_key(0), typed_key(1), LOSS),
+  'mesh': (constrained(1.0), constrained(2.0), LOSS),
+  'operands': (
+    with_term(lambda x: x['v'][0] - x['v'][1]),
+    with_term(lambda x: x['v'][1] - x['v'][0]),
+    LOSS,
+  ),
+  'index': (element(0), element(1), LOSS),
+  'order': (
+    with_inner(optax.chain(CLIP, SCALE)),
+    with_inner(optax.chain(SCALE, CLIP)),
+    INNER,
+  ),
+  'injected': (with_inner(INJECTED(0.1)), with_inner(INJECTED(0.2)), INNER),
+  "task's optimizer": (
+    with_members(inner_optimizer=lambda *_: optax.sgd(0.1)),
+    with_members(inner_optimizer=lambda *_: optax.sgd(0.2)),
+    INNER,
+  ),
+  'method inner': (with_method(0.1, 1.0), with_method(0.2, 1.0), INNER),
+  'method outer': (
+    with_method(0.1, 1.0),
+    with_method(0.1, 0.5),
+    ['outer.rule'],
+  ),
+  'same constant': (constant(1), constant(1), []),
+  'same key': (typed_key(0), typed_key(0), []),
+  'same callback': (callback(), callback(), []),
+  'same method': (with_method(0.1, 1.0), with_method(0.1, 1.0), []),
+  'print': (with_term(lambda x: 0.0), with_term(printing), []),
+  'gradient': (scaled_gradient(1.0), scaled_gradient(2.0), LOSS),
+  'kernel': (kernel(1.0), kernel(2.0), LOSS),
+  'same kernel': (kernel(1.0), kernel(1.0), []),
+  'nested constant': (jitted(1.0), jitted(2.0), LOSS),
+  'same nested constant': (jitted(1.0), jitted(1.0), []),
+  'init': (with_members(), with_members(init=other_init), ["the task's init"]),
+  'metric': (with_members(), with_members(loss=with_metric), LOSS),
+  'frozen': (
+    with_members(),
+    with_members(is_frozen=lambda _, x: x == 'v'),
+    LOSS,
+  ),
+}
+
+
+@pytest.mark.parametrize('case', CASES)
+def test_exactly_the_edited_parts_are_found(tmp_path, case):
+  before, after, expected = CASES[case]
+  assert edited(tmp_path, before, after) == expected
+
+
+def test_other_libraries_may_trace_another_program(tmp_path):
+  assert edited(tmp_path, typed_key(0), typed_key(1)) == LOSS
+  record.write(tmp_path, record.read(tmp_path)._replace(libraries='older'))
+  verdict = verification.compare(Work(*typed_key(1)()), tmp_path)
+  assert not verdict.changed and 'other libraries' in verdict.omissions
+
+
+def test_a_random_trace_is_refused(tmp_path):
+  made = with_term(lambda x: random.random())
+  write(tmp_path, *made())
+  with pytest.raises(
+    UserError, match=r'differs each time.*data_version.*retrain'
+  ):
+    verification.require_same(Work(*made()), tmp_path, is_complete=True)
+
+
+class Labelled(regression.Task):
+  """One batch of island 1, or the held-out data, can have wrong labels."""
+
+  def __init__(self, wrong=None, version=None):
+    self.wrong, self.data_version, self.reads = wrong, version, 0
+
+  def batches(self, split, lease):
+    first = lease.begin // regression.ROWS if lease else 0
+    for k, batch in enumerate(super().batches(split, lease), first):
+      self.reads += split == 'train'
+      where = (lease.lane, k) if lease else 'test'
+      yield batch | {'y': batch['y'] + (where == self.wrong)}
+
+
+class Shuffled(Labelled):
+  def batches(self, split, lease):
+    if split != 'train':
+      return super().batches(split, lease)
+    return (regression.batch_of(random.getrandbits(32)) for _ in range(10**6))
+
+
+RUNTIMES = pytest.mark.parametrize('runtime', ['threads', 'one_program'])
+
+
+def complete(task, workdir, runtime='one_program', **settings):
+  config = regression.config_of(SMALL | {'preset': 'diloco'} | settings)
+  config.sync.fragments = None
+  return diloco_jax.run(task, config, runtime, workdir)
+
+
+@RUNTIMES
+def test_a_complete_run_is_returned_only_for_the_same_work(
+  runtime, tmp_path, capsys
+):
+  first = complete(Labelled(), tmp_path, runtime)
+  files = {x: x.read_bytes() for x in tmp_path.rglob('*.json')}
+  for task, settings, cause in (
+    (Labelled((1, 13)), {}, 'the data was different'),
+    (Labelled('test'), {}, 'the held-out data was different'),
+    (Labelled(), {'inner.lr': 0.5}, r'other settings: inner.lr \(0.02 there'),
+    (Labelled(), {'steps': 8}, 'other settings: steps'),
+  ):
+    with pytest.raises(UserError, match=cause):
+      complete(task, tmp_path, runtime, **settings)
+  capsys.readouterr()
+  # The run has never read this batch.
+  again = complete(
+    Labelled((1, 99)), tmp_path, runtime, **{'checkpoint.keep': 5}
+  )
+  regression.assert_same(again.params, first.params)
+  assert 'comparison' not in ''.join(capsys.readouterr())
+  assert files == {x: x.read_bytes() for x in files}
+
+
+@RUNTIMES
+def test_a_longer_run_resumes_with_other_data_and_says_so(
+  runtime, tmp_path, capsys
+):
+  complete(Labelled(), tmp_path, runtime)
+  edited = Labelled((0, 1))
+  assert (
+    complete(edited, tmp_path, runtime, steps=24).summary['global_step'] == 24
+  )
+  assert 'resumes with a change of the data' in ''.join(capsys.readouterr())
+  complete(edited, tmp_path, runtime, steps=24)
+  with pytest.raises(UserError, match='the data was different'):
+    complete(Labelled((1, 20)), tmp_path, runtime, steps=24)
+
+
+def test_a_data_version_replaces_the_reading(tmp_path):
+  complete(Labelled(version=1), tmp_path)
+  complete(task := Labelled((1, 13), version=1), tmp_path)
+  assert task.reads <= 2
+  for version in 2, None:
+    with pytest.raises(UserError, match='data_version was different'):
+      complete(Labelled(version=version), tmp_path)
+
+
+def test_a_first_data_version_adopts_only_what_has_not_changed(tmp_path):
+  complete(Labelled(), tmp_path / 'seeded')
+  with pytest.raises(UserError, match='the data was different'):
+    complete(Labelled((1, 13), version=1), tmp_path / 'seeded')
+  complete(Shuffled(), tmp_path / 'random')
+  with pytest.raises(
+    UserError, match=r'differs each time.*data_version.*retrain'
+  ):
+    complete(Shuffled(), tmp_path / 'random')
+  complete(Shuffled(version=1), tmp_path / 'random')
+  with pytest.raises(UserError, match='data_version was different'):
+    complete(Shuffled(version=2), tmp_path / 'random')
+
+
+@RUNTIMES
+def test_a_random_loader_is_compared_by_its_declared_key(runtime, tmp_path):
+  def declared(key):
+    task = Shuffled()
+    task.describe_data = lambda: (key, 1000)
+    return task
+
+  for _ in range(2):
+    complete(declared('first'), tmp_path, runtime)
+  with pytest.raises(UserError, match='the data was different'):
+    complete(declared('second'), tmp_path, runtime)
+
+
+def test_a_generator_that_all_islands_share_is_random(tmp_path):
+  class Sharing(regression.Task):
+    def __init__(self, config):
+      self.rng = np.random.default_rng(0)
+
+    def batches(self, split, lease):
+      if split != 'train':
+        return super().batches(split, lease)
+      return (regression.batch_of(self.rng.integers(2**30)) for _ in range(99))
+
+  complete(Sharing, tmp_path, **{'data.batch': 8})
+  with pytest.raises(UserError, match='differs each time'):
+    complete(Sharing, tmp_path, **{'data.batch': 8})
+
+
+def test_a_run_whose_data_is_missing_is_kept_and_marked(tmp_path, capsys):
+  first = complete(Labelled(), tmp_path)
+  task = Labelled()
+  task.batches = lambda split, lease: (tmp_path / 'missing').read_bytes()
+  regression.assert_same(complete(task, tmp_path).params, first.params)
+  assert 'the data cannot be read (FileNotFound' in ''.join(capsys.readouterr())
+
+
+def test_a_run_sees_no_trace_of_an_earlier_one(tmp_path):
+  decay = [0.0]
+  task = Task(jax.jit(lambda x: decay[0] * (x['w'] ** 2).sum()))
+  first = complete(task, tmp_path).summary['eval_loss']
+  decay[0] = 1.0
+  with pytest.raises(UserError, match='the loss was different'):
+    complete(task, tmp_path)
+  decay[0] = 2.0
+  assert complete(task, None).summary['eval_loss'] > 2 * first
+
+
+def in_hash_order():
+  terms = {'a': jnp.sin, 'b': jnp.cos, 'c': jnp.square, 'd': jnp.tanh}
+
+  def term(params):
+    jax.debug.callback(lambda _: None, params['v'])
+    return sum(terms[x](params['v']).sum() for x in set(terms))
+
+  noisy = optax.chain(optax.add_noise(0.1, 0.5, jax.random.key(0)), SCALE)
+  return resolved(Task(term), **{'inner.optimizer': lambda options: noisy})
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+def test_another_process_with_another_hash_order_finds_no_edit(tmp_path):
+  code = (
+    f'import pathlib; from {__name__} import *\n'
+    f'folder = pathlib.Path({str(tmp_path)!r})\n'
+    'assert not verification.compare(Work(*in_hash_order()), folder).changed\n'
+    'write(folder, *in_hash_order())\n'
+    'print(*set("abcd"))'
+  )
+  orders = set()
+  for seed in '12':
+    variables = os.environ | {'PYTHONHASHSEED': seed}
+    command = [sys.executable, '-c', code]
+    orders.add(subprocess.check_output(command, cwd=SOURCE, env=variables))
+  assert len(orders) == 2 and record.loss(tmp_path)[1]
+
+
+@pytest.mark.slow
+def test_islands_in_processes_record_their_batches(tmp_path):
+  (tmp_path / 'mine.py').write_text(
+    f'import os; from {__name__} import Labelled\n'
+    "make = lambda config: Labelled((1, int(os.environ['WRONG'])))\n"
+  )
+  (tmp_path / 'config.py').write_text(
+    'from tests.comparisons import regression\n'
+    f'get_config = lambda: regression.config_of({SMALL} | '
+    "{'task': 'mine:make', 'data.batch': 8, 'preset': 'diloco'})\n"
+  )
+  command = [
+    *(sys.executable, '-m', 'diloco_jax', 'train'),
+    *(f'--config={tmp_path}/config.py', f'--workdir={tmp_path}/run'),
+  ]
+  for wrong, code, said in (
+    (13, 0, 'ok'),
+    (13, 0, 'complete'),
+    (99, 2, 'the data'),
+  ):
+    variables = os.environ | {'WRONG': str(wrong), 'PYTHONPATH': str(SOURCE)}
+    done = subprocess.run(
+      command, env=variables, capture_output=True, text=True
+    )
+    text = done.stdout + done.stderr
+    assert (
+      done.returncode == code and said in text and 'comparison' not in text
+    ), text
