@@ -63,7 +63,7 @@ def _array(x: PyTree) -> PyTree:
 def converted(batch: PyTree, name: str = '') -> PyTree:
   """Returns a copy with dictionaries and arrays, or raises UserError."""
 
-  def convert(path: jax.tree_util.KeyPath, x: PyTree) -> PyTree:
+  def convert(path: tuple[object, ...], x: PyTree) -> PyTree:
     def own_name() -> str:
       own = jax.tree_util.keystr(path, simple=True, separator='/')
       return '/'.join(filter(None, [name, own]))
@@ -123,7 +123,7 @@ class _WatchedLease(Lease):
   def __iter__(self) -> Iterator[int]:
     return iter(self._read())
 
-  def __getitem__(self, index: int) -> int:  # type: ignore[override]
+  def __getitem__(self, index: int | slice) -> int | tuple[int, ...]:  # type: ignore[override]
     plain = Lease(*tuple.__iter__(self))
     is_other = isinstance(index, int) and Lease._fields[index] != 'begin'
     return (plain if is_other or index == slice(2) else self._read())[index]

@@ -330,7 +330,7 @@ def pending(
   for name, verdict in verdicts.items():
     run = distinct[name]
     if verdict.changed:
-      text = f'runs again, because {verdict.changes} has changed'
+      text = f'runs again, because it differs in {verdict.changes}'
       logs.tell('sweep', f'{run.arm}, seed {run.seed}, {text}')
       move_aside(root / name)
       ended.discard(name)

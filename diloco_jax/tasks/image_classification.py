@@ -58,6 +58,11 @@ class ImageClassificationTask:
     assert lease is not None
     return images.training(self.data, lease, self._seed)
 
+  @property
+  def order_seed(self) -> int:
+    """The seed of the order of its training rows."""
+    return self._seed
+
   def fingerprint(self) -> str:
     """Returns a hash of the training images and their labels."""
     train, _ = images.load(self.data.path, self.data.fold)

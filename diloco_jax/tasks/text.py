@@ -194,6 +194,11 @@ class TextTask:
     data = self._current_text_data()
     return data.lacks_tokenizer(), data.assumes_bytes()
 
+  @property
+  def order_seed(self) -> int:
+    """The seed of the order of its training rows."""
+    return self._seed
+
   def fingerprint(self) -> str:
     """Returns a hash of the tokens and, in a mixture, of the weights."""
     return self._current_text_data().fingerprint()

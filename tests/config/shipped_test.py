@@ -22,6 +22,7 @@ from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
 from diloco_jax.migrations.settings import RENAMED_CONFIGS
 from diloco_jax.planner import sizing
+from diloco_jax.runs.directory import changes
 from diloco_jax.sweeps import design
 
 HERE = pathlib.Path(__file__).parent
@@ -76,6 +77,7 @@ def test_the_original_command_changes_nothing(commit, name, train, tmp_path):
   )
   for run in *map(train, (name, CONFIGS / f'{name}.py', own)), in_python:
     assert not schema.differing_keys(run, stored)
+    changes.check_none(run, tmp_path)
     first_hash = run.checkpoint.first_hash or schema.config_hash(run)
     assert first_hash == schema.config_hash(stored)
 

@@ -77,7 +77,7 @@ def test_runs_of_other_work_are_moved_aside(folder, monkeypatch, capfd):
 
   monkeypatch.setenv('SHIFT', '1')
   again = sweep(folder)
-  assert capfd.readouterr().out.count('because the data') == 2
+  assert capfd.readouterr().out.count('because it differs in the data') == 2
   assert all(
     x['eval_loss'] != y['eval_loss'] for x, y in zip(first, again, strict=True)
   )

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges
+from diloco_jax.protocol.mixing import Origin
 from diloco_jax.protocol.sample_ranges import Ledger
-from diloco_jax.protocol.sample_ranges import Origin
 from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s

@@ -53,7 +53,14 @@ def names_tokenizer(run: RunConfig, workdir: pathlib.Path) -> bool:
 
 def check_none(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError if a complete run is given settings with another result."""
-  paths = [x for x in _changed(run, workdir) if x != 'data.tokenizer']
+  # A default may have changed since the run began.
+  defaults = {*schema.GIVEN_PATHS} - {
+    *run.given,
+    *serialization.load(workdir).given,
+  }
+  paths = [
+    x for x in _changed(run, workdir) if x not in {'data.tokenizer', *defaults}
+  ]
   if deciding := [x for x in paths if not x.startswith(_WITHOUT_EFFECT)]:
     old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
     listed = ', '.join(

@@ -1,6 +1,6 @@
 """Records what a run has computed, so that it is returned only for the same work.
 
-* `traces` digests a traced function.
+* `traces` digests a traced function, and `programs` the user's parts with it.
 * `work` names the parts that decide a run's result, besides its settings.
 * `streams` digests the batches that islands read.
 * `record` stores both, which `opening` begins before a run trains.

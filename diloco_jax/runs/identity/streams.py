@@ -18,6 +18,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import task_factory
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import work
 from diloco_jax.runs.identity.record import Stream
@@ -58,7 +59,7 @@ class Streams:
       if not (RunDir(self._workdir).work / record.LOSS).exists():
         digest = ''
         with contextlib.suppress(Exception):  # It may need concrete values.
-          digest = work.loss_digest(task, batch)
+          digest = programs.loss(task, batch)
         record.save(self._workdir, record.LOSS, island=island, digest=digest)
 
   def watch(

@@ -131,7 +131,7 @@ class _Walk:
 
 def digest(function: Callable[..., PyTree], *arguments: PyTree) -> str:
   """Traces a function anew, for arguments with these shapes and dtypes."""
-  names = []
+  names: list[str] = []
 
   def flat(*given: PyTree) -> list[jax.Array]:
     results = jax.tree.leaves_with_path(function(*given))

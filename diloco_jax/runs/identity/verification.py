@@ -16,6 +16,7 @@ from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import streams
 from diloco_jax.runs.identity import traces
@@ -137,67 +138,62 @@ class _Comparison:
   def _part(
     self, part: str, then: str, now: Callable[[Work], str], key: str = ''
   ) -> None:
-    is_shared = part == work_lib.HELD_OUT_DATA or (
-      part in _OF_TASK and not self._is_made
-    )
-    shared = self._sharing, part, then
-    if not then and work_lib.is_traced(part):
-      self.verdict.omitted.append(f'{part} cannot be traced')
-    elif (
-      shared not in self._confirmed
-      and not self._differs(part, then, now, key)
-      and is_shared
-    ):
-      self._confirmed.add(shared)
     if traces.CALLS_PYTHON in then:
       self.verdict.omitted.append(f'{part} calls back into Python')
+    if not then and work_lib.is_traced(part):
+      self.verdict.omitted.append(f'{part} cannot be traced')
+      return
+    shared = self._sharing, part, then
+    if shared in self._confirmed or self._differs(part, then, now, key):
+      return
+    # A factory may give each run another program.
+    if part == work_lib.HELD_OUT_DATA or (
+      part in _OF_TASK and not self._is_made
+    ):
+      self._confirmed.add(shared)
 
-  def _whole(self, stream: Stream, work: Work) -> int:
-    digests = [x.digest for x in _read(work, stream, stream.length)]
-    self._confirmed.update((self._sharing, stream.position, x) for x in digests)
-    return digests[-1]
+  def _stream_differs(self, stream: Stream, *, whole: bool) -> bool:
+    """Compares the first batches, which soon show a random loader, and then all."""
+    sharing = self._sharing, stream.position
 
-  def _stream(self, stream: Stream, *, whole: bool) -> bool:
     def first(work: Work) -> tuple[int, ...]:
       return [*_read(work, stream, len(stream.first))][-1].first
 
+    def every(work: Work) -> int:
+      digests = [x.digest for x in _read(work, stream, stream.length)]
+      self._confirmed.update((sharing, x) for x in digests)
+      return digests[-1]
+
     if self._differs(work_lib.DATA, stream.first, first, stream.key):
       return True
-    is_known = (
-      self._sharing,
-      stream.position,
-      stream.digest,
-    ) in self._confirmed
-    if not whole or is_known or stream.length == len(stream.first):
+    if not whole or (sharing, stream.digest) in self._confirmed:
       return False
-    again = functools.partial(self._whole, stream)
-    return self._differs(work_lib.DATA, stream.digest, again, stream.key)
+    return self._differs(work_lib.DATA, stream.digest, every, stream.key)
+
+  def _keys(self, read: list[Stream]) -> None:
+    for island, key in {x.island: x.key for x in read if x.key}.items():
+      with self._unless_lacking(work_lib.DATA):
+        found = Reader(self._work.task_of(island)).description
+        if found is None or found.key != key:
+          self.verdict.changed.append(work_lib.DATA)
 
   def data(self, read: list[Stream], *, whole: bool) -> None:
-    verdict, then = self.verdict, self._stored.data_version
-    if then is not None:
-      verdict.changed += [DATA_VERSION] * (then != self._version)
+    verdict = self.verdict
+    if self._stored.data_version is not None:
+      if self._stored.data_version != self._version:
+        verdict.changed.append(DATA_VERSION)
       return
     verdict.data_version = self._version
-    for stream in (x for x in read if whole or not x.position.samples.begin):
-      if self._stream(stream, whole=whole and not verdict.changed):
-        break
-    else:
-      return
-    if self._version is None and not (verdict.changed or verdict.random):
-      for island, key in {x.island: x.key for x in read}.items():
-        with self._unless_lacking(work_lib.DATA):
-          found = Reader(self._work.task_of(island)).description
-          verdict.changed += [work_lib.DATA] * (
-            key != (found.key if found else '')
-          )
+    compared = (x for x in read if whole or not x.position.samples.begin)
+    reads_all = whole and not verdict.changed
+    differs = any(self._stream_differs(x, whole=reads_all) for x in compared)
+    if differs and self._version is None and not verdict.changed:
+      self._keys(read)
 
   def loss(self, island: int, then: str) -> None:
     def now(work: Work) -> str:
       task = work.task_of(island)
-      return work_lib.loss_digest(
-        task, Reader(task).first_batch(work.run.lanes)
-      )
+      return programs.loss(task, Reader(task).first_batch(work.run.lanes))
 
     self._part(work_lib.LOSS, then, now)
 
@@ -273,7 +269,7 @@ def require_same(
     kind = 'a complete' if is_complete else 'an unfinished'
     problem = Problem(
       f'workdir={workdir}',
-      f'{kind} run, for which {verdict.changes} was different',
+      f'{kind} run that differs in {verdict.changes}',
       'the same code and data',
       f'restore them or name another folder, which may set branch_from={workdir}',
     )

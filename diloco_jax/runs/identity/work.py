@@ -1,7 +1,7 @@
 """Names the parts that decide a run's result, besides its settings and its batches."""
 
 from collections.abc import Callable, Iterator, Sequence
-import contextlib
+import dataclasses
 import functools
 import hashlib
 import itertools
@@ -10,15 +10,10 @@ import pathlib
 import sys
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import xxhash
 
-from diloco_jax import algorithm
 from diloco_jax import extensions
-from diloco_jax.algorithm import compress
-from diloco_jax.algorithm import contributions
-from diloco_jax.algorithm.island_rules import Merged
 from diloco_jax.chaos import real
 from diloco_jax.chaos import trace
 from diloco_jax.config import method as method_lib
@@ -35,26 +30,25 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.island_data import IslandData
+from diloco_jax.runs.corpus.reader import Pipeline
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import traces
-from diloco_jax.runs.method import methods
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
-from diloco_jax.training import frozen
-from diloco_jax.training import sharding
 from diloco_jax.training import validation
-from diloco_jax.training.sharding import MeshOptions
 
 # The names of the parts, as messages give them.
 DATA, HELD_OUT_DATA = 'the data', 'the held-out data'
 INITIAL_MODEL, FAULTS = 'the initial model', 'the fault plan'
 INIT, LOSS, HELD_OUT_LOSS = "the task's init", 'the loss', 'the held-out loss'
-_OPTIMIZER = 'inner.optimizer'
-_FILES = DATA, HELD_OUT_DATA, INITIAL_MODEL, FAULTS
+_OPTIONS = "the task's options"
+_UNTRACED = DATA, HELD_OUT_DATA, INITIAL_MODEL, FAULTS, _OPTIONS
+_NOT_PROGRAMS = {'task', 'method', user_code.CALLBACK}
 
 
 def is_traced(part: str) -> bool:
-  return part not in _FILES
+  return part not in _UNTRACED
 
 
 def is_built_in(task: Task) -> bool:
@@ -67,97 +61,11 @@ def data_version(task: Task) -> str | None:
   return None if version is None else str(version)
 
 
-def loss_digest(task: Task, batch: PyTree, *, train: bool = True) -> str:
-  """Returns the digest of a task's loss and metrics, in training with its gradient."""
-  key = jax.random.key(0)
-
-  def traced(
-    params: PyTree, state: PyTree, batch: PyTree, key: jax.Array
-  ) -> PyTree:
-    if not train:
-      return task.loss(params, state, batch, key, False)
-    trainable, fixed = frozen.split(task, params)
-
-    def loss(own: PyTree) -> tuple[jax.Array, PyTree]:
-      return task.loss(frozen.join(own, fixed), state, batch, key, True)
-
-    weigh = getattr(task, 'microbatch_weight', lambda *_: None)
-    return jax.value_and_grad(loss, has_aux=True)(trainable), weigh(batch, key)
-
-  shapes = validation.init_shapes(task, key)
-  with contextlib.ExitStack() as stack:
-    if getattr(task, 'places_itself', False):
-      mesh = sharding.make_mesh(MeshOptions(), jax.local_devices()[:1])
-      stack.enter_context(jax.sharding.use_abstract_mesh(mesh.abstract_mesh))
-    return traces.digest(traced, *shapes, batch, key)
-
-
-def _inner_step(run: RunConfig, task: Task) -> str:
-  trainer = assembly.trainer_on(run, task, jax.local_devices()[0])
-  tx = trainer.scheduled_optimizer()
-
-  def step(
-    params: PyTree, gradient: PyTree, index: jax.Array, x: jax.Array
-  ) -> PyTree:
-    known = {'rate': x[0], 'index': index, 'value': x[1], 'progress': x[2]}
-    state = tx.init(params)
-    return state, tx.update(gradient, state, params, **known)
-
-  shapes = trainer.param_shapes
-  return traces.digest(
-    step, shapes, shapes, np.int32(0), np.zeros(3, np.float32)
-  )
-
-
-def _exchange(run: RunConfig, task: Task, setting: str) -> str:
-  planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-  run = planned.run
-
-  def apply(x: PyTree, others: Sequence[PyTree], weights: jax.Array) -> PyTree:
-    if setting == 'outer.rule':
-      tx = methods.outer_optimizer(run, task)
-      given = algorithm.Contributions(
-        weights[0], jnp.int32(weights[1]), weights[2], weights[3]
-      )
-      return contributions.offered(
-        tx,
-        others[0],
-        tx.init(x),
-        x,
-        {'contributions': given, 'progress': weights.sum()},
-      )
-    if setting == 'sync.merge':
-      merge = methods.merge_rule(run)
-      assert callable(merge)
-      counts = sorted({1, min(2, run.places), run.island_count, run.places})
-      return [merge(others[:k], weights[:k]) for k in counts]
-    if setting == 'sync.island_rule':
-      rule = methods.checked_rule(run)
-      assert rule is not None
-      merged = Merged(x, others[0], weights[0] > 0, others[1], others[2])
-      return rule.send(x, rule.init(x)), rule.receive(
-        others[3], merged, rule.init(x)
-      )
-    codec = {'sync.upload': methods.upload, 'sync.download': methods.download}[
-      setting
-    ](run)
-    encoded, state = compress.encode_with_state(
-      x, codec, compress.initial_state(x, codec)
-    )
-    return compress.decode(encoded), encoded.arrays, state
-
-  count = max(4, run.places if setting == 'sync.merge' else 0)
-  specs = map(planned.partition.specs, range(run.sync.fragments))
-  weights = np.ones(count, np.float32)
-  found = [traces.digest(apply, x, [x] * count, weights) for x in specs]
-  return ' '.join(dict.fromkeys(found))
-
-
 @functools.cache
 def _content(file: pathlib.Path, version: tuple[int, int]) -> bytes:
   del version  # It is only a key of the cache.
   with file.open('rb') as opened:
-    return hashlib.file_digest(opened, xxhash.xxh3_128).digest()  # type: ignore[arg-type]
+    return hashlib.file_digest(opened, xxhash.xxh3_128).digest()
 
 
 def _initial_model(name: str) -> str:
@@ -184,6 +92,18 @@ def _faults(run: RunConfig) -> str:
       x._replace(at=float(x.at), lasts=float(x.lasts)) for x in faults
     )
   return xxhash.xxh3_128_hexdigest(json.dumps(planned, default=int).encode())
+
+
+def _own_options(run: RunConfig, task: Pipeline) -> str:
+  """Returns the options of a built-in task that the user's code has changed."""
+  found: dict[str, object] = {'seed': task.order_seed}
+  flat = schema.to_flat(run) | {'data.batch': run.island_batch}
+  for section in 'model', 'data', 'lora':
+    options = getattr(task, section, None)
+    if dataclasses.is_dataclass(options) and not isinstance(options, type):
+      own = schema.flatten(dataclasses.asdict(options), section)
+      found |= {k: x for k, x in own.items() if x != flat.get(k)}
+  return json.dumps(found, sort_keys=True)
 
 
 class Work:
@@ -264,7 +184,7 @@ class Work:
     task, batch = self._with_data[0], self._held_out_batch
     if batch is None:
       batch = next(entry.held_out(task), None)
-    return 'none' if batch is None else loss_digest(task, batch, train=False)
+    return 'none' if batch is None else programs.loss(task, batch, train=False)
 
   def parts(self) -> dict[str, Callable[[], str]]:
     """Returns the function that digests each part, except for `LOSS`."""
@@ -277,24 +197,19 @@ class Work:
     reader = Reader(task)
     if reader.pipeline:
       parts[DATA] = self._built_in_data
+      parts[_OPTIONS] = functools.partial(_own_options, run, reader.pipeline)
     if not reader.text and not isinstance(task, ParametersOnly):
       parts[HELD_OUT_DATA] = self.held_out_data
     if not is_built_in(task):
       parts[INIT] = lambda: traces.digest(task.init, jax.random.key(0))
       parts[HELD_OUT_LOSS] = self._held_out_loss
-    if hasattr(task, 'inner_optimizer'):
-      parts[_OPTIMIZER] = functools.partial(_inner_step, run, task)
     flat = schema.to_flat(run)
-    for name in extensions.PARAMETERS.keys() - {
-      'task',
-      'method',
-      user_code.CALLBACK,
-    }:
-      if extensions.is_path(flat[name]) or method_lib.is_part(flat[name]):
-        digest = (
-          _inner_step
-          if name == _OPTIMIZER
-          else functools.partial(_exchange, setting=name)
-        )
-        parts[name] = functools.partial(digest, run, task)
+    for name in extensions.PARAMETERS.keys() - _NOT_PROGRAMS:
+      is_tasks = name == programs.OPTIMIZER and hasattr(task, 'inner_optimizer')
+      if (
+        is_tasks
+        or extensions.is_path(flat[name])
+        or method_lib.is_part(flat[name])
+      ):
+        parts[name] = functools.partial(programs.of_setting, run, task, name)
     return dict(sorted(parts.items()))

@@ -1,5 +1,6 @@
 """A stored run is returned, or resumed in virtual time, only for the same work."""
 
+import dataclasses
 import os
 import random
 import shutil
@@ -15,6 +16,7 @@ import optax
 import pytest
 
 import diloco_jax
+from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import user_objects
@@ -23,6 +25,7 @@ from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.opening import Opening
 from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runs.identity.work import Work
+from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.version import SOURCE
 from tests.comparisons import regression
 
@@ -71,9 +74,7 @@ def train(task, workdir, rate=1.0):
 def test_an_edit_is_refused_until_a_remedy_is_followed(tmp_path, remedy):
   with pytest.raises(KeyboardInterrupt):
     train(Task(stop=interrupt), tmp_path)
-  with pytest.raises(
-    UserError, match=r'outer\.rule and the loss was different'
-  ):
+  with pytest.raises(UserError, match=r'differs in outer\.rule and the loss'):
     train(Task(lambda x: x['v'].sum()), tmp_path, 0.5)
   if remedy == 'delete':
     shutil.rmtree(RunDir(tmp_path).work)
@@ -94,7 +95,7 @@ def test_an_edit_of_a_loss_for_one_worker_is_refused(tmp_path):
   with pytest.raises(KeyboardInterrupt):
     diloco_jax.run(task, config, 'virtual', tmp_path)
   edited = FixedRows(lambda x: x['v'].sum())
-  with pytest.raises(UserError, match='the loss was different'):
+  with pytest.raises(UserError, match='differs in the loss'):
     diloco_jax.run(edited, config, 'virtual', tmp_path)
 
 
@@ -348,8 +349,8 @@ def test_a_complete_run_is_returned_only_for_the_same_work(
   first = complete(Labelled(), tmp_path, runtime)
   files = {x: x.read_bytes() for x in tmp_path.rglob('*.json')}
   for task, settings, cause in (
-    (Labelled((1, 13)), {}, 'the data was different'),
-    (Labelled('test'), {}, 'the held-out data was different'),
+    (Labelled((1, 13)), {}, 'differs in the data'),
+    (Labelled('test'), {}, 'differs in the held-out data'),
     (Labelled(), {'inner.lr': 0.5}, r'other settings: inner.lr \(0.02 there'),
     (Labelled(), {'steps': 8}, 'other settings: steps'),
   ):
@@ -376,7 +377,7 @@ def test_a_longer_run_resumes_with_other_data_and_says_so(
   )
   assert 'resumes with a change of the data' in ''.join(capsys.readouterr())
   complete(edited, tmp_path, runtime, steps=24)
-  with pytest.raises(UserError, match='the data was different'):
+  with pytest.raises(UserError, match='differs in the data'):
     complete(Labelled((1, 20)), tmp_path, runtime, steps=24)
 
 
@@ -385,13 +386,13 @@ def test_a_data_version_replaces_the_reading(tmp_path):
   complete(task := Labelled((1, 13), version=1), tmp_path)
   assert task.reads <= 2
   for version in 2, None:
-    with pytest.raises(UserError, match='data_version was different'):
+    with pytest.raises(UserError, match='differs in data_version'):
       complete(Labelled(version=version), tmp_path)
 
 
 def test_a_first_data_version_adopts_only_what_has_not_changed(tmp_path):
   complete(Labelled(), tmp_path / 'seeded')
-  with pytest.raises(UserError, match='the data was different'):
+  with pytest.raises(UserError, match='differs in the data'):
     complete(Labelled((1, 13), version=1), tmp_path / 'seeded')
   complete(Shuffled(), tmp_path / 'random')
   with pytest.raises(
@@ -399,7 +400,7 @@ def test_a_first_data_version_adopts_only_what_has_not_changed(tmp_path):
   ):
     complete(Shuffled(), tmp_path / 'random')
   complete(Shuffled(version=1), tmp_path / 'random')
-  with pytest.raises(UserError, match='data_version was different'):
+  with pytest.raises(UserError, match='differs in data_version'):
     complete(Shuffled(version=2), tmp_path / 'random')
 
 
@@ -412,7 +413,7 @@ def test_a_random_loader_is_compared_by_its_declared_key(runtime, tmp_path):
 
   for _ in range(2):
     complete(declared('first'), tmp_path, runtime)
-  with pytest.raises(UserError, match='the data was different'):
+  with pytest.raises(UserError, match='differs in the data'):
     complete(declared('second'), tmp_path, runtime)
 
 
@@ -439,12 +440,29 @@ def test_a_run_whose_data_is_missing_is_kept_and_marked(tmp_path, capsys):
   assert 'the data cannot be read (FileNotFound' in ''.join(capsys.readouterr())
 
 
+def test_a_factory_may_change_the_options_of_a_built_in_task(tmp_path):
+  def run(seed=0, **options):
+    def make(config):
+      model = dataclasses.replace(config.model, **options)
+      return LanguageModelTask(model, config.data, seed)
+
+    config = tiny.get_config()
+    config.steps, config.preset = 2, 'data_parallel'
+    diloco_jax.run(make, config, 'one_program', tmp_path)
+
+  run()
+  run()
+  for change in {'norm_eps': 0.1}, {'seed': 1}:
+    with pytest.raises(UserError, match="differs in the task's options"):
+      run(**change)
+
+
 def test_a_run_sees_no_trace_of_an_earlier_one(tmp_path):
   decay = [0.0]
   task = Task(jax.jit(lambda x: decay[0] * (x['w'] ** 2).sum()))
   first = complete(task, tmp_path).summary['eval_loss']
   decay[0] = 1.0
-  with pytest.raises(UserError, match='the loss was different'):
+  with pytest.raises(UserError, match='differs in the loss'):
     complete(task, tmp_path)
   decay[0] = 2.0
   assert complete(task, None).summary['eval_loss'] > 2 * first

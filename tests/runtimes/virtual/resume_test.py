@@ -20,7 +20,7 @@ import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
-from diloco_jax.runs.identity import work
+from diloco_jax.runs.identity import programs
 from diloco_jax.runtimes.virtual import checkpoints
 from diloco_jax.runtimes.virtual import contents
 from diloco_jax.runtimes.virtual import supervision
@@ -315,8 +315,8 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path, capsys):
   summary = read_summary(tmp_path)
   assert (summary['status'], summary['evaluated_step']) == ('ok', 16)
   with (
-    mock.patch.object(work, 'loss_digest', return_value='edited'),
-    pytest.raises(UserError, match='the loss was different'),
+    mock.patch.object(programs, 'loss', return_value='edited'),
+    pytest.raises(UserError, match='differs in the loss'),
   ):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
   assert (
