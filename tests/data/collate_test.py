@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 import diloco_jax
+from diloco_jax.data import entry
 from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.errors import UserError
-from diloco_jax.training import validation
 from tests.runtimes.threads_test import LineTask
 from tests.runtimes.threads_test import make_config
 
@@ -66,22 +66,15 @@ def test_describe_tells_any_rows_apart(kind):
   assert one == copy != other
 
 
-def test_only_plain_batches_are_stacked_rows():
+def test_a_subclass_may_have_its_own_source():
   class Named(samples.Batches):
     def __init__(self, source):
       super().__init__(source, 2, WHOLE, 0)
       self.source = 'an attribute of its own'
 
-  class Paired(samples.Batches):
-    def __next__(self):
-      return super().__next__(), super().__next__()
-
   source = [{'x': 1}]
-  plain = samples.Batches(source, 2, WHOLE, 0)
-  assert plain.source is source
-  assert plain.stacks_rows and Named(source).stacks_rows
-  assert not Paired(source, 2, WHOLE, 0).stacks_rows
-  assert not samples.Batches(source, 2, WHOLE, 0, list).stacks_rows
+  assert samples.Batches(source, 2, WHOLE, 0).source is source
+  assert Named(source).source == 'an attribute of its own'
 
 
 @pytest.mark.parametrize(
@@ -89,7 +82,7 @@ def test_only_plain_batches_are_stacked_rows():
 )
 def test_a_column_of_strings_is_named_once(column):
   with pytest.raises(UserError) as caught:
-    validation.batch_tokens(None, {'x': np.ones(2), 'about': {'text': column}})
+    entry.converted({'x': np.ones(2), 'about': {'text': column}})
   (problem,) = caught.value.problems
   assert problem.where == 'task.batches, about/text'
 

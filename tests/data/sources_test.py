@@ -66,7 +66,7 @@ class SourcesTest(absltest.TestCase):
       samples.Batches([], 1, Lease(0, 3, 0, -1), seed=0)
 
   def test_workers_need_a_position(self):
-    with self.assertRaisesRegex(UserError, 'without position and batch, of li'):
+    with self.assertRaisesRegex(UserError, 'without position and batch'):
       feed.start(iter([1]), workers=1, stall_s=1.0)
 
   def test_workers_need_a_source_that_can_be_sent(self):

@@ -80,7 +80,8 @@ class ToyTask:
     return {'ids': ids, 'y': y.astype(np.float32), 'mask': mask}
 
   def batches(self, split, lease):
-    assert split == 'train', split
+    if split != 'train':
+      return
     position = lease.begin // ROWS
     while True:
       yield self.batch(lease.lane, position)

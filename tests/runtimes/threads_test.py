@@ -104,14 +104,14 @@ class CompilingTest(absltest.TestCase):
 
 
 class FailingTask(LineTask):
-  """Its loss is no number from a batch on, and its held-out set is missing."""
+  """Its loss is no number from a batch on, and its held-out set is empty."""
 
   def __init__(self, good_batches):
     self.good_batches = good_batches
 
   def batches(self, split, lease):
     if split == 'test':
-      raise FileNotFoundError('no held-out set')
+      return
     for number, batch in enumerate(super().batches(split, lease)):
       if number >= self.good_batches:
         batch['y'] = batch['y'] * np.float32(np.nan)

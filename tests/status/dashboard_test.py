@@ -32,7 +32,8 @@ class BoardTest(parameterized.TestCase):
     self.assertGreaterEqual(len(compared), 17)
     for name in compared:
       with self.subTest(name):
-        self.assertEqual(figures[name], synthetic.SUMMARY[name])
+        key = f'{name}_in_rounds' if name == 'islands_live' else name
+        self.assertEqual(figures[name], synthetic.SUMMARY[key])
 
   def test_they_are_the_same_however_the_run_was_read(self):
     """Line by line, and in an order that differs from that of time."""

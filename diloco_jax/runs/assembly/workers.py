@@ -180,7 +180,7 @@ class Pooled:
     # object still consist of that object's batches.
     reads_whole = (
       branch_point.lanes_of(run.branch.ledger) > 1
-      and self.describe_data is not None
+      and all(x.reader.description for x in self._workers)
       and whole is not plain
       and not hasattr(whole, 'before_regrouping')
     )

@@ -30,8 +30,7 @@ _BUDGETS = ('steps', 'inner.total_steps', 'sync.token_budget')
 _WITHOUT_EFFECT = (
   'chaos', 'checkpoint.', 'mesh.', 'method_overrides',
   'data.cache_', 'data.eval_path', 'data.path', 'data.stall_s', 'data.workers',
-  'launch.address', 'launch.island_checkpoints', 'launch.pin_cores', 'launch.port',
-  'launch.ray_', 'launch.restart.', 'launch.runtime', 'launch.transport.',
+  'launch.',
   'metrics.brief', 'metrics.eval_every_', 'metrics.eval_on', 'metrics.eval_time_share',
   'metrics.log_format', 'metrics.profile_', 'metrics.status_', 'metrics.tape_',
   'metrics.tensorboard', 'metrics.wandb_',
@@ -51,6 +50,10 @@ def names_tokenizer(run: RunConfig, workdir: pathlib.Path) -> bool:
   return _changed(run, workdir) == ['data.tokenizer']
 
 
+def _is_deciding(path: str) -> bool:
+  return path == 'launch.unequal' or not path.startswith(_WITHOUT_EFFECT)
+
+
 def check_none(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError if a complete run is given settings with another result."""
   # A default may have changed since the run began.
@@ -61,7 +64,7 @@ def check_none(run: RunConfig, workdir: pathlib.Path) -> None:
   paths = [
     x for x in _changed(run, workdir) if x not in {'data.tokenizer', *defaults}
   ]
-  if deciding := [x for x in paths if not x.startswith(_WITHOUT_EFFECT)]:
+  if deciding := [x for x in paths if _is_deciding(x)]:
     old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
     listed = ', '.join(
       f'{x} ({json.dumps(old.get(x))} there, {json.dumps(new[x])} here)'

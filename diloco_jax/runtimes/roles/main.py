@@ -35,7 +35,6 @@ from diloco_jax.host.priority import give_way
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import code as code_lib
-from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
@@ -291,6 +290,7 @@ def _island(args: argparse.Namespace) -> int:
   from diloco_jax.island.multihost import group
   from diloco_jax.runs import assembly
   from diloco_jax.runs.directory import checkpoints
+  from diloco_jax.runs.identity.streams import Streams
   from diloco_jax.runtimes.roles import client
   from diloco_jax.runtimes.roles import island as island_role
   from diloco_jax.runtimes.roles import multihost

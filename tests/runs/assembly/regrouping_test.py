@@ -105,8 +105,8 @@ def test_lending_reads_what_a_task_of_that_size_reads(workers):
     (5, {'batch': 6}, [5, 5], 'data.batch=6 has no effect'),
     (5, {'preset': 'data_parallel'}, [10], ''),
     (5, {'preset': 'data_parallel', 'batch': 5}, [10], ''),
-    (10, {'preset': 'data_parallel', 'batch': 5}, [10], ''),
-    (16, {'preset': 'data_parallel'}, [16], 'set data.batch=16'),
+    (10, {'preset': 'data_parallel', 'batch': 5}, [20], 'data.batch=5 has no'),
+    (16, {'preset': 'data_parallel'}, [32], ''),
     (5, {'unequal': '1.data.batch=8'}, [5, 8], ''),
     (5, {'unequal': '0.data.batch=2', 'batch': 5}, [2, 5], ''),
     (5, {'unequal': '1.data.path=other'}, [5, 5], 'data.path=other has no'),
@@ -123,8 +123,8 @@ def test_batch_sizes_and_warnings(rows, settings, sizes, warning, capsys):
 
 
 def test_batches_without_a_common_axis_are_reported(capsys):
-  run, task = configured(preset='data_parallel'), Graphs(4)
-  assert assembly.own_task(run, task) is task
+  run, task = configured(unequal='1.data.batch=8'), Graphs(4)
+  assert assembly.own_task(overrides.of_island(run, 1), task) is task
   assembly.warn_of_ignored_settings(run, task)
   assert 'do not share a leading dimension' in capsys.readouterr().err
 
