@@ -103,9 +103,16 @@ class _WatchedLease(Lease):
 
   _flag: mmap.mmap
 
+  def __new__(cls, *values: int, **named: int) -> Lease:  # type: ignore[misc]
+    return Lease(*values, **named)  # What a task makes itself is not watched.
+
   @classmethod
-  def of(cls, lease: Iterable[int], flag: mmap.mmap) -> Self:
-    watched = cls(*lease)
+  def _make(cls, values: Iterable[int]) -> Lease:  # type: ignore[override]
+    return Lease(*values)
+
+  @classmethod
+  def of(cls, lease: Lease, flag: mmap.mmap) -> Self:
+    watched = tuple.__new__(cls, lease)
     watched._flag = flag
     return watched
 
@@ -214,7 +221,7 @@ def training(task: HasBatches, lease: Lease) -> Iterator[PyTree]:
     return _Stream(iter(task.batches('train', lease)))
   watched = _WatchedLease.of(lease, mmap.mmap(-1, 1))
   batches = iter(task.batches('train', watched))
-  if not all(hasattr(batches, x) for x in ('position', 'batch')):
+  if not all(hasattr(batches, x) for x in ('position', 'lane', 'lanes')):
     return _Stream(batches, watched)
   stream = _Stream(batches)
   if not watched.is_read:

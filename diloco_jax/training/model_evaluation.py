@@ -158,11 +158,17 @@ class ModelEvaluation:
       key = jax.random.key(number)
       return self._follow(params, state, placed, key, self._model.frozen)
 
+    def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
+      try:
+        return float(self._measured(params, state, numbered[1], 0)['loss'])
+      except Exception:  # Evaluation may need fields that only test data has.
+        return math.nan
+
     trained = None
     found = find_trained()
     if found is not None:
       trained = running_statistics.Trained(
-        self._model.put_state(found), forward, params
+        self._model.put_state(found), forward, params, evaluate
       )
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],

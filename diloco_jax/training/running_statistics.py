@@ -5,8 +5,8 @@ a moving average on which neither the training loss nor other state depends. Its
 momentum is measured, which gives the value of each single batch.
 
 Other state is learned, such as the codebook of a VQ-VAE. The parameters were
-trained for it, so it continues from an island's trained state. An average of the
-weights is kept as the island has it.
+trained for it, so it continues from an island's trained state. So does an average that
+the model corrects by a counter. An average of the weights is kept as the island has it.
 """
 
 from collections.abc import (
@@ -18,6 +18,7 @@ from collections.abc import (
 )
 import functools
 import itertools
+import math
 from typing import NamedTuple
 
 import jax
@@ -46,6 +47,8 @@ class Trained(NamedTuple):
     [PyTree, PyTree], tuple[jax.Array, PyTree]
   ]  # With the loss.
   params: PyTree = None  # Those whose state is estimated.
+  # Returns the loss of a state on a batch in evaluation mode, or NaN.
+  evaluate: Callable[[PyTree, PyTree], float] = lambda *_: math.nan
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -190,6 +193,33 @@ def _of_weights(
     ]
 
 
+def _bias_corrected(
+  trained: Trained, initial: PyTree, batch: PyTree, averages: Collection[int]
+) -> list[int]:
+  """Returns the averages that begin at zero, if evaluation reads a step counter.
+
+  The model may then correct them for that start, which a mean does not have.
+  """
+  state = trained.state
+  leaves = jax.tree.leaves(state)
+  scalars = [
+    k
+    for k, x in enumerate(leaves)
+    if x.size == 1 and isinstance(x.dtype, np.dtype)
+  ]
+  before = _on_host(state, scalars)
+  after = _on_host(trained.forward(state, batch)[1], scalars)
+  doubled = {k: 2 * x for k, x in after.items() if x == before[k] + 1}
+  if not doubled:
+    return []
+  own, later = (
+    trained.evaluate(x, batch) for x in (state, _replaced(state, doubled))
+  )
+  if own == later or math.isnan(own):
+    return []
+  return [k for k, x in _on_host(initial, averages).items() if not x.any()]
+
+
 def _keeping(
   update: Update, leaves: Collection[int], state: PyTree, batch: PyTree
 ) -> PyTree:
@@ -259,7 +289,9 @@ def settled(
   if trained is not None:
     averages = momenta | _trained_momenta(step, trained.state, state)
     kept = _of_weights(update, state, trained, sample, averages)
-    statistics = _statistics(trained, state, usual, averages.keys() - kept)
+    corrected = _bias_corrected(trained, state, usual, averages)
+    others = averages.keys() - {*kept, *corrected}
+    statistics = _statistics(trained, state, usual, others)
     update = functools.partial(_keeping, update, kept)
     state = _mixed(trained.state, state, statistics)
     momenta = {

@@ -53,6 +53,16 @@ def _from(first):
   return (ROWS + k for k in itertools.count(first, 4))
 
 
+class _Counting(collections.abc.Iterator):
+  """Its position counts batches."""
+
+  batch, position = 4, 0
+
+  def __next__(self):
+    self.position += 1
+    return ROWS + 4 * (self.position - 1)
+
+
 def _lazily(lease):
   yield from _from(lease.begin)
 
@@ -71,6 +81,9 @@ def _lazily(lease):
     lambda lease: _from(lease._asdict()['begin']),
     lambda lease: _from(lease._replace(lane=0).begin),
     lambda lease: _from(pickle.loads(pickle.dumps(lease)).begin),
+    lambda lease: _from(jax.tree.map(int, lease).begin),
+    lambda lease: _from(lease._make(lease).begin),
+    lambda lease: _Counting(),
     _lazily,
   ],
 )

@@ -109,6 +109,19 @@ def test_no_fallback_reads_only_one_client(kind, settings, cause):
     _run(kind, **settings)
 
 
+def test_an_object_with_a_state_for_each_row_needs_a_factory():
+  config = table.config_of(kinds.Plain, 'baseline')
+  with pytest.raises(
+    UserError, match=r'a row for each example.*pass a factory'
+  ):
+    _run(kinds.RowState(config))
+  config.data.batch = 4  # A statistic may have as many features by chance.
+  assert (
+    _run(kinds.Normalized(config), **{'data.batch': 4}).summary['status']
+    == 'ok'
+  )
+
+
 _SHARE = """
 import jax, numpy as np
 from diloco_jax.runs.assembly import worker_losses

@@ -60,6 +60,25 @@ def test_the_momentum_may_depend_on_a_counter(momentum):
   assert _estimate(momentum, [5.0] * 50) == pytest.approx(5, rel=0.02)
 
 
+@pytest.mark.parametrize('is_corrected', [False, True])
+@pytest.mark.parametrize('dtype', [jnp.int32, jnp.float32])
+def test_a_model_may_correct_its_average_by_a_counter(is_corrected, dtype):
+  def step(state, batch):
+    return 0.0, {'n': state['n'] + 1, 'h': 0.99 * state['h'] + 0.01 * batch}
+
+  def used(state, batch=None):
+    return float(state['h'][0] / (1 - is_corrected * 0.99 ** float(state['n'])))
+
+  own = {'n': dtype(20), 'h': jnp.full(2, 5 * (1 - 0.99**20))}
+  found = running_statistics.settled(
+    lambda *x: step(*x)[1],
+    {'n': dtype(0), 'h': jnp.zeros(2)},
+    [jnp.full(2, 5.0)] * 50,
+    running_statistics.Trained(own, step, evaluate=used),
+  )
+  assert used(found) == pytest.approx(5, rel=1e-3)
+
+
 @pytest.mark.parametrize('momentum', [0.1, 0.9, 0.999])
 @pytest.mark.parametrize('scale', [1e-4, 1.0, 1e4])
 @pytest.mark.parametrize('rare', [0, 30, 49])

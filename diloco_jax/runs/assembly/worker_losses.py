@@ -1,12 +1,16 @@
 """Applies each worker's own loss to its rows of a joined batch, and averages."""
 
 from collections.abc import Sequence
+import contextlib
 import itertools
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax import extensions
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import validation
@@ -61,10 +65,18 @@ def _of_group(
     metrics = {k: jnp.asarray(x, jnp.float32) for k, x in metrics.items()}
     return loss.astype(jnp.float32), new, metrics
 
-  try:
+  # Some callbacks refuse `vmap`.
+  with contextlib.suppress(NotImplementedError, ValueError):
     return tokens, jax.vmap(one)((parts, keys))
-  except (NotImplementedError, ValueError):  # Some callbacks refuse `vmap`.
+  try:
     return tokens, jax.lax.map(one, (parts, keys))
+  except ValueError as error:
+    if not getattr(task, 'places_itself', False):
+      raise
+    got = extensions.describe_error(error)
+    expected = "a loss that can place one worker's rows on the whole mesh"
+    fix = 'set joins_batches = True if its rows are independent'
+    raise UserError([Problem('task.loss', got, expected, fix)]) from error
 
 
 def _mean(weights: jax.Array, x: jax.Array) -> jax.Array:

@@ -6,6 +6,7 @@ workers sees them together. The islands' tasks supply the rows and the held-out 
 """
 
 from collections.abc import Callable, Iterator, Sequence
+import contextlib
 import itertools
 from typing import NamedTuple, Protocol, cast
 
@@ -152,6 +153,32 @@ def _check_joinable(batches: Sequence[PyTree]) -> None:
       raise UserError([Problem(where, f'rows of {form}', expected, 'pad them')])
 
 
+def _check_no_row_state(
+  task: Task, batch: PyTree, shapes: Sequence[tuple[int, ...]]
+) -> None:
+  """Raises UserError if a task object's state fits only its own number of rows."""
+  if not any(validation.rows(batch) in x for x in shapes):
+    return
+
+  def new_state(key: jax.Array, rows: PyTree) -> PyTree:
+    return task.loss(*task.init(key), rows, key, True)[1][0]
+
+  def fits(rows: PyTree) -> bool:
+    with contextlib.suppress(Exception):  # The task's code may raise anything.
+      new = jax.eval_shape(new_state, jax.random.key(0), rows)
+      return [x.shape for x in jax.tree.leaves(new)] == shapes
+    return False
+
+  if fits(batch) and not fits(
+    jax.tree.map(lambda x: np.concatenate([x, x]), batch)
+  ):
+    got = 'an object whose model state has a row for each example'
+    fix = 'pass a factory that makes the state for config.data.batch rows'
+    raise UserError(
+      [Problem('task', got, "the rows of all workers' batches", fix)]
+    )
+
+
 class Pooled:
   """The task of a data-parallel job, with the data of its islands.
 
@@ -176,13 +203,13 @@ class Pooled:
     self._has_row_state = _state_shapes(whole) != self._island_state
     firsts = [next(validation.endless(x.open(0))) for x in self._workers]
     self.rows = [validation.rows(x) for x in firsts]
+    is_object = getattr(whole, 'before_regrouping', whole) is plain
     # A branch reads declared data in whole batches; see `batches`. Those of a task
     # object still consist of that object's batches.
     reads_whole = (
       branch_point.lanes_of(run.branch.ledger) > 1
       and all(x.reader.description for x in self._workers)
-      and whole is not plain
-      and not hasattr(whole, 'before_regrouping')
+      and not is_object
     )
     joins = Reader(whole).joins_batches or self._has_row_state or reads_whole
     self._has_worker_losses = not joins
@@ -193,6 +220,8 @@ class Pooled:
     if self._has_row_state and not getattr(whole, 'joins_batches', True):
       got = 'False, for a model state with a row for each example'
       raise UserError([Problem('task.joins_batches', got, 'True', '')])
+    if is_object:
+      _check_no_row_state(plain, firsts[0], self._island_state)
     for task in self._tasks:  # Its `init` may prepare its `loss`.
       _state_shapes(task)
     self._total = sum(self.rows)

@@ -3,6 +3,8 @@
 import contextlib
 import pathlib
 
+import jax
+
 from diloco_jax import extensions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -21,18 +23,30 @@ class Opening:
     self._work = work
     self._parts = work.parts()
     self._digests: dict[str, str] = {}
-    if read := self._parts.get(work_lib.HELD_OUT_DATA):
+    for part in filter(self._parts.get, work_lib.HELD_OUT):
       try:
-        self._digests[work_lib.HELD_OUT_DATA] = read()
-      except UserError:
-        raise
+        self._digests[part] = self._parts[part]()
       except Exception as error:  # The task's code may raise anything.
-        got = extensions.describe_error(error)
-        fix = 'return an empty list if there are none'
-        problem = Problem(
-          "task.batches('test', None)", got, 'held-out batches', fix
-        )
-        raise UserError([problem]) from error
+        self._refuse(part, error)
+
+  def _refuse(self, part: str, error: Exception) -> None:
+    fix = 'return an empty list if there are none'
+    if part == work_lib.HELD_OUT_LOSS:
+      fix = 'task.loss must accept each of them with train=False'
+      if jax.config.values['jax_disable_jit'] or not self._can_trace_training():
+        return  # It may need concrete values, or training reports the cause.
+    if isinstance(error, UserError):
+      raise error
+    got = extensions.describe_error(error)
+    problem = Problem(
+      "task.batches('test', None)", got, 'held-out batches', fix
+    )
+    raise UserError([problem]) from error
+
+  def _can_trace_training(self) -> bool:
+    with contextlib.suppress(Exception):
+      return bool(self._work.loss(-1))
+    return False
 
   def note_changes(self, workdir: pathlib.Path) -> None:
     """Logs what has changed since an unfinished run last trained."""

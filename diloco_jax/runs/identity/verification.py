@@ -16,7 +16,6 @@ from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.runs.corpus.reader import Reader
-from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import streams
 from diloco_jax.runs.identity import traces
@@ -117,7 +116,7 @@ class _Comparison:
   def _differs(
     self, part: str, then: object, now: Callable[[Work], object], key: str = ''
   ) -> bool:
-    """Compares a part. `key` is the declared one that stands in for random data."""
+    """Compares a part. With a declared `key`, it may be random."""
     work, verdict = self._work, self.verdict
     with self._unless_lacking(part):
       if (found := now(work)) == then:
@@ -133,6 +132,10 @@ class _Comparison:
         verdict.changed.append(part)
       elif self._version is None and not key:
         verdict.random.append(part)
+      elif work_lib.is_traced(part) or (
+        self._version is None and part != work_lib.DATA
+      ):
+        verdict.omitted.append(f'{part} differs each time')
     return True
 
   def _part(
@@ -191,11 +194,7 @@ class _Comparison:
       self._keys(read)
 
   def loss(self, island: int, then: str) -> None:
-    def now(work: Work) -> str:
-      task = work.task_of(island)
-      return programs.loss(task, Reader(task).first_batch(work.run.lanes))
-
-    self._part(work_lib.LOSS, then, now)
+    self._part(work_lib.LOSS, then, lambda work: work.loss(island))
 
   def parts(self, omitted: tuple[str, ...], key: str) -> None:
     then, now = self._stored.parts, self._work.parts()
@@ -205,7 +204,7 @@ class _Comparison:
       if part not in then or part not in now:
         self.verdict.changed.append(part)
       else:
-        own_key = key if part == work_lib.HELD_OUT_DATA else ''
+        own_key = key if part in work_lib.HELD_OUT else ''
         self._part(part, then[part], functools.partial(_digest, part), own_key)
 
 

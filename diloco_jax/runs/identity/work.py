@@ -42,6 +42,7 @@ from diloco_jax.training import validation
 DATA, HELD_OUT_DATA = 'the data', 'the held-out data'
 INITIAL_MODEL, FAULTS = 'the initial model', 'the fault plan'
 INIT, LOSS, HELD_OUT_LOSS = "the task's init", 'the loss', 'the held-out loss'
+HELD_OUT = HELD_OUT_DATA, HELD_OUT_LOSS
 _OPTIONS = "the task's options"
 _UNTRACED = DATA, HELD_OUT_DATA, INITIAL_MODEL, FAULTS, _OPTIONS
 _NOT_PROGRAMS = {'task', 'method', user_code.CALLBACK}
@@ -184,7 +185,15 @@ class Work:
     task, batch = self._with_data[0], self._held_out_batch
     if batch is None:
       batch = next(entry.held_out(task), None)
-    return 'none' if batch is None else programs.loss(task, batch, train=False)
+    if batch is None:
+      return 'none'
+    tokens = validation.batch_tokens(task, batch)
+    return f'{tokens} {programs.loss(task, batch, train=False)}'
+
+  def loss(self, island: int) -> str:
+    """Returns the digest of an island's training loss, for which it reads a batch."""
+    task = self.task_of(island)
+    return programs.loss(task, Reader(task).first_batch(self.run.lanes))
 
   def parts(self) -> dict[str, Callable[[], str]]:
     """Returns the function that digests each part, except for `LOSS`."""

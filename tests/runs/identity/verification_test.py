@@ -417,6 +417,21 @@ def test_a_random_loader_is_compared_by_its_declared_key(runtime, tmp_path):
     complete(declared('second'), tmp_path, runtime)
 
 
+def test_a_data_version_does_not_vouch_for_the_code(tmp_path):
+  def versioned(**members):
+    return with_members(data_version=1, **members)()
+
+  def noisy(self, key):
+    return jax.tree.map(lambda x: x + random.random(), Task.init(self, key))
+
+  write(tmp_path, *versioned(init=noisy))
+  verdict = verification.compare(Work(*versioned(init=noisy)), tmp_path)
+  assert verdict.omissions.startswith("the task's init differs each time")
+  write(tmp_path, *versioned())
+  counted = versioned(batch_tokens=lambda *_: 1)
+  assert verification.compare(Work(*counted), tmp_path).changed
+
+
 def test_a_generator_that_all_islands_share_is_random(tmp_path):
   class Sharing(regression.Task):
     def __init__(self, config):
