@@ -147,6 +147,11 @@ class _WatchedLease(Lease):
     return plain if 'begin' in changes else self.of(plain, self._flag)
 
 
+jax.tree_util.register_pytree_node(
+  _WatchedLease, lambda x: (tuple(x), None), lambda _, x: Lease(*x)
+)
+
+
 class _Stream(Iterator[PyTree]):
   """A task's batches. It has those of the attributes `_SEEKING` that they have."""
 
