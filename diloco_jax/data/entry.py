@@ -6,7 +6,6 @@ a stream begins where its lease says, also if the task's own code cannot seek.
 
 from collections.abc import Iterable, Iterator, Mapping
 import contextlib
-import mmap
 import threading
 from typing import Protocol, Self
 
@@ -17,6 +16,7 @@ import xxhash
 
 from diloco_jax import array_shards
 from diloco_jax.data.samples import Lease
+from diloco_jax.data.watched_lease import WatchedLease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
@@ -98,65 +98,11 @@ def add(digest: xxhash.xxh3_64, batch: PyTree) -> None:
       digest.update(np.ascontiguousarray(part).reshape(-1).view(np.uint8).data)
 
 
-class _WatchedLease(Lease):
-  """Notes whether anything reads `begin`, also in a loader's forked worker."""
-
-  _flag: mmap.mmap
-
-  def __new__(cls, *values: int, **named: int) -> Lease:  # type: ignore[misc]
-    return Lease(*values, **named)  # What a task makes itself is not watched.
-
-  @classmethod
-  def _make(cls, values: Iterable[int]) -> Lease:  # type: ignore[override]
-    return Lease(*values)
-
-  @classmethod
-  def of(cls, lease: Lease, flag: mmap.mmap) -> Self:
-    watched = tuple.__new__(cls, lease)
-    watched._flag = flag
-    return watched
-
-  @property
-  def is_read(self) -> bool:
-    return bool(self._flag[0])
-
-  def _read(self) -> Lease:
-    self._flag[0] = 1
-    return Lease(*tuple.__iter__(self))
-
-  @property
-  def begin(self) -> int:
-    return self._read().begin
-
-  def __iter__(self) -> Iterator[int]:
-    return iter(self._read())
-
-  def __getitem__(self, index: int | slice) -> int | tuple[int, ...]:  # type: ignore[override]
-    plain = Lease(*tuple.__iter__(self))
-    is_other = isinstance(index, int) and Lease._fields[index] != 'begin'
-    return (plain if is_other or index == slice(2) else self._read())[index]
-
-  def __hash__(self) -> int:
-    return hash(self._read())
-
-  def __reduce__(self) -> tuple[type[Lease], tuple[int, ...]]:
-    return Lease, tuple(self)
-
-  def _replace(self, **changes: int) -> Lease:  # type: ignore[override]
-    plain = Lease(*tuple.__iter__(self))._replace(**changes)
-    return plain if 'begin' in changes else self.of(plain, self._flag)
-
-
-jax.tree_util.register_pytree_node(
-  _WatchedLease, lambda x: (tuple(x), None), lambda _, x: Lease(*x)
-)
-
-
 class _Stream(Iterator[PyTree]):
   """A task's batches. It has those of the attributes `_SEEKING` that they have."""
 
   def __init__(
-    self, batches: Iterator[PyTree], lease: _WatchedLease | None = None
+    self, batches: Iterator[PyTree], lease: WatchedLease | None = None
   ) -> None:
     self._batches = batches
     self._lease = lease
@@ -224,7 +170,7 @@ def training(task: HasBatches, lease: Lease) -> Iterator[PyTree]:
   """
   if not lease.begin:
     return _Stream(iter(task.batches('train', lease)))
-  watched = _WatchedLease.of(lease, mmap.mmap(-1, 1))
+  watched = WatchedLease.of(lease)
   batches = iter(task.batches('train', watched))
   if not all(hasattr(batches, x) for x in ('position', 'lane', 'lanes')):
     return _Stream(batches, watched)
