@@ -21,7 +21,6 @@ ALLOWED_SKIPS = {
   'needs the extra tpu': 'The checks do not install libtpu.',
   'needs the package tensorflow-datasets': 'The extra tfds is not pinned.',
   'this CPU or compiler rounds differently': 'Stored merges replay bit for bit.',
-  'the stored digests are of Python 3.11': 'They depend on the bytecode.',
 }
 _FOLDERS = ('.ci', 'colabs', 'diloco_jax', 'docs', 'experiments', 'tests')
 _FILES = ('*.md', '*.py', '*.toml', 'constraints*.txt')

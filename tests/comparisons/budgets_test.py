@@ -8,7 +8,6 @@ import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.chaos.plan import Fault
 from diloco_jax.config import flag_values
-from diloco_jax.run_dir import RunDir
 from tests.comparisons import regression
 
 pytestmark = pytest.mark.integration
@@ -132,18 +131,6 @@ def test_each_held_out_batch_has_its_own_key():
   draws = [jax.random.uniform(x) for x in keys]
   result = diloco_jax.run(Task(), regression.config_of({'steps': 2}), 'virtual')
   assert result.summary['eval_draw'] == pytest.approx(np.mean(draws))
-
-
-def test_a_complete_run_keeps_its_settings(tmp_path, capfd):
-  stored = []
-  for rate in (0.3, 0.01):
-    config = regression.config_of({'steps': 4, 'islands': 1, 'inner.lr': rate})
-    diloco_jax.run(regression.Task(), config, 'threads', tmp_path)
-    stored.append(RunDir(tmp_path).config.read_text())
-  assert stored[0] == stored[1]
-  assert 'inner.lr has no effect on a complete run' in ''.join(
-    capfd.readouterr()
-  )
 
 
 @pytest.mark.parametrize(

@@ -106,9 +106,9 @@ def test_the_job_equals_a_plain_loop_over_the_islands_batches(
   assert len(result.summary['faults']) == len(crash)
 
 
-def test_an_object_supplies_each_worker_unless_it_yields_the_whole_batch():
+def test_an_object_supplies_each_worker_whatever_its_batch_size():
   one, whole = (AnySize(config_of(**{'data.batch': x})) for x in (4, 12))
-  for task, sizes in (one, [4, 4, 4]), (whole, [12]):
+  for task, sizes in (one, [4, 4, 4]), (whole, [12, 12, 12]):
     result = diloco_jax.run(task, config_of(), 'virtual')
     assert trial.distance(result.params, plain_loop(sizes)) < 1e-6
 
@@ -135,11 +135,10 @@ class Table(AnySize):
 
 
 @pytest.mark.parametrize('task', [Ids, Positions, Table])
-def test_batches_that_cannot_be_joined_are_read_whole(task, capsys):
+def test_any_arrays_of_the_workers_are_read(task, capsys):
   result = diloco_jax.run(task, config_of(), 'virtual')
-  sizes = [4, 4, 4] if task is Ids else [12]
-  assert trial.distance(result.params, plain_loop(sizes)) < 1e-6
-  assert capsys.readouterr().err.count('cannot be joined') == (task is not Ids)
+  assert trial.distance(result.params, plain_loop([4, 4, 4])) < 1e-6
+  assert 'warning' not in capsys.readouterr().err
 
 
 def test_a_branch_continues_each_clients_data(tmp_path):
@@ -229,7 +228,7 @@ class Longer(Site):
 
 def test_sites_with_other_arrays_are_refused():
   config = config_of(**{'launch.unequal': '0.data.path=0'})
-  with pytest.raises(UserError, match='cannot be joined'):
+  with pytest.raises(UserError, match='data parallelism joins them'):
     diloco_jax.run(Longer, config, 'virtual')
 
 

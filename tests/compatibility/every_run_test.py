@@ -267,15 +267,6 @@ def with_marks(case, *marks):
   return pytest.param(case, marks=marks)
 
 
-def sweep_with_marks(case):
-  has_users_code = (archives.HERE / case).with_name('stored_task.py').exists()
-  needs_python_3_11 = pytest.mark.skipif(
-    has_users_code and sys.version_info[:2] != (3, 11),
-    reason='the stored digests are of Python 3.11',
-  )
-  return with_marks(case, needs_python_3_11)
-
-
 @pytest.mark.integration
 def test_the_tables_list_every_stored_run_and_sweep():
   folders = {x.parent.name for x in archives.HERE.glob(f'*/{archives.ARCHIVE}')}
@@ -295,7 +286,7 @@ def test_a_run_is_read_as_in_version_0_10(case):
   assert found == expected
 
 
-@pytest.mark.parametrize('case', [sweep_with_marks(x) for x in SWEEPS])
+@pytest.mark.parametrize('case', [with_marks(x) for x in SWEEPS])
 def test_a_sweep_keeps_its_finished_runs(case):
   assert repeat_sweep(case) == recorded()[case]
 

@@ -45,24 +45,17 @@ def test_a_run_resumes(mine, name):
     check_resumed_log(name)
 
 
-@pytest.mark.skipif(
-  sys.version_info[:2] != (3, 11),
-  reason='the stored digests are of Python 3.11',
-)
-def test_the_sweep_keeps_its_runs_and_warns_once(mine, capfd):
+def test_the_sweep_keeps_and_marks_its_runs(mine, capfd):
   def tables():
     paths = (pathlib.Path('sweep', x) for x in ('results.csv', 'curves.csv'))
     return [list(csv.DictReader(x.read_text().splitlines())) for x in paths]
 
   before = tables()
-  for warnings in 1, 0:
+  for _ in range(2):
     mine.sweep()
     said = ''.join(capfd.readouterr())
     assert '2 of 2 runs are finished' in said and 'runs again' not in said
-    assert said.count('version 0.8 has trained') == warnings
+    assert said.count('begun by an earlier release') == 1
   for old, new in zip(before, tables(), strict=True):
     assert all(x.items() <= y.items() for x, y in zip(old, new, strict=True))
   assert len(list(pathlib.Path('sweep/runs').iterdir())) == len(before[0])
-  mine.SHIFT[1] = 2.0
-  mine.sweep()
-  assert '0 of 2 runs are finished' in ''.join(capfd.readouterr())

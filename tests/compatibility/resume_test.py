@@ -282,8 +282,6 @@ IN_CI = (
   '8392a734/reader_1_program', '8392a734/legacy_muon', '8392a734/virtual',
   '8392a734/references_virtual', '8392a734/tune',
 )  # fmt: skip
-# These find their run by a digest of the user's bytecode.
-NEED_PYTHON_3_11 = '4fe3ef9f/stopped_sweep', '8392a734/tune'
 
 
 def observe(case):
@@ -330,8 +328,6 @@ def with_marks(case):
     marks.append(pytest.mark.slow)
   if case not in IN_CI:
     marks.append(pytest.mark.extended)
-  if case in NEED_PYTHON_3_11 and sys.version_info[:2] != (3, 11):
-    marks.append(pytest.mark.skip('the stored digests are of Python 3.11'))
   return pytest.param(case, marks=marks)
 
 

@@ -161,7 +161,7 @@ def test_each_scenario_has_its_own_baseline_and_target(trained, write):
     arm('a', finals=first, has_validation=True),
     arm('b', finals=second, has_validation=True),
   ]
-  reused = {runs['mine'][0].folder: 'no change found'}
+  reused = {runs['mine'][0].folder: 'it is old'}
   rows, text = write(arms, scenarios={'equal': {}, 'slow': {}}, reused=reused)
   assert rows[1]['gap'] > 0 > rows[3]['gap']
   worst = [
@@ -172,7 +172,7 @@ def test_each_scenario_has_its_own_baseline_and_target(trained, write):
     x['time_to_target_s'] and x['standard_error'] is None for x in rows
   )
   assert '±' not in text and 'share their' not in text
-  assert '(no change found): b in "equal", seed 1; b in "slow", seed 1.' in text
+  assert 'because it is old: b in "equal"; b in "slow".' in text
 
 
 def test_a_goal_to_maximize_chooses_the_highest_baseline(trained, write):

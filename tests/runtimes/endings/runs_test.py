@@ -153,7 +153,7 @@ def _repeated_call(trial, capsys):
     with pytest.raises(UserError, match='folder of another run'):
       trial.start()
   else:
-    assert trial.start('error') == 0
+    assert trial.start() == 0
   assert trial.summary == before
 
 

@@ -13,6 +13,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.chaos import plan
+from diloco_jax.data import entry
 from diloco_jax.training import sharding
 from tests import companions
 from tests import releases
@@ -68,7 +69,7 @@ def test_a_placed_batch_survives_a_refill(hand_over):
   buffer = aligned()
   mesh = sharding.make_mesh(sharding.MeshOptions(), jax.devices()[:1])
   placed = sharding.place_batch(
-    hand_over(buffer), sharding.batch_sharding(mesh)
+    entry.converted(hand_over(buffer)), sharding.batch_sharding(mesh)
   )
   buffer[:] = 1
   assert not np.any(placed)

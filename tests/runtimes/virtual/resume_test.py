@@ -203,15 +203,17 @@ def test_islands_continue_with_their_next_batch_and_lose_no_step(tmp_path):
   for lane in range(3):
     own = sorted(k for x, k in read if x == lane)
     assert own == list(range(len(own)))
-    assert {read[lane, k] for k in own[1:]} == {
-      1
-    }  # The start checks the first one.
+    # Each start checks the first one.
+    assert {read[lane, k] for k in own[1:]} == {1}
   assert summary['tokens_lost'] == 0
 
 
 def test_data_parallelism_resumes_exactly_after_an_error_in_the_data(tmp_path):
   config = trial.config(
-    preset='data_parallel', steps=120, **{'metrics.tensorboard': True}
+    preset='data_parallel',
+    islands=1,
+    steps=120,
+    **{'metrics.tensorboard': True},
   )
 
   def fail(count):
@@ -229,7 +231,7 @@ def test_data_parallelism_resumes_exactly_after_an_error_in_the_data(tmp_path):
 @pytest.mark.parametrize('at', [9, 24])
 def test_data_parallelism_stops_at_once_and_resumes_exactly(at, tmp_path):
   """Its next publication is its last step."""
-  config = trial.config(preset='data_parallel', steps=24)
+  config = trial.config(preset='data_parallel', islands=1, steps=24)
   task = trial.Task(
     config, lambda k: k == at and signal.raise_signal(signal.SIGTERM)
   )
@@ -242,7 +244,7 @@ def test_data_parallelism_stops_at_once_and_resumes_exactly(at, tmp_path):
 
 
 def test_after_ctrl_c_data_parallelism_leaves_a_model(tmp_path):
-  config = trial.config(preset='data_parallel', steps=120)
+  config = trial.config(preset='data_parallel', islands=1, steps=120)
   task = trial.Task(
     config, lambda k: k == 9 and signal.raise_signal(signal.SIGINT)
   )
@@ -258,7 +260,9 @@ def test_data_parallelism_without_a_workdir_first_publishes(
   steps, tmp_path, monkeypatch
 ):
   monkeypatch.setattr('tempfile.tempdir', str(tmp_path))
-  interrupt(trial.config(preset='data_parallel', steps=steps), None, 9)
+  interrupt(
+    trial.config(preset='data_parallel', islands=1, steps=steps), None, 9
+  )
   assert list(tmp_path.rglob('model'))
 
 
@@ -316,7 +320,7 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path, capsys):
   assert (summary['status'], summary['evaluated_step']) == ('ok', 16)
   with (
     mock.patch.object(programs, 'loss', return_value='edited'),
-    pytest.raises(UserError, match='differs in the loss'),
+    pytest.raises(UserError, match='differs in .* the loss'),
   ):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
   assert (
@@ -416,7 +420,7 @@ def test_other_settings_and_finished_runs_are_refused(tmp_path):
   before = trial.files(workdir, 'tape/*.jsonl', 'metrics/*.jsonl')
   with pytest.raises(UserError, match=r'steps \(24 there, 48 here\)'):
     trial.run(trial.config(tmp_path, trace=trial.TRACE, steps=48), workdir)
-  with pytest.raises(UserError, match='faults'):
+  with pytest.raises(UserError, match='the fault plan'):
     trial.run(
       trial.config(tmp_path, trace=trial.TRACE.replace('85', '86'), steps=24),
       workdir,
@@ -450,7 +454,7 @@ def test_a_sweep_resumes_only_unchanged_runs(tmp_path, capsys):
   def sweep(workdir, seed=1):
     def make(config):
       task = trial.Task(config, _interrupt_if_asked)
-      task.seed = seed
+      task.seed, task.data_version = seed, None
       return task
 
     config = trial.config(steps=32)
@@ -466,7 +470,7 @@ def test_a_sweep_resumes_only_unchanged_runs(tmp_path, capsys):
     ):
       sweep(tmp_path / name)
     assert sweep(tmp_path / name, seed=seed) == resumes
-    is_told = 'its checkpoints are deleted: ' in capsys.readouterr().out
+    is_told = 'the earlier run was moved' in capsys.readouterr().out
     assert is_told == (name == 'edited')
 
 

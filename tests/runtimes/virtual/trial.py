@@ -31,6 +31,8 @@ CRASHES = (
 class Task(tasks.Regression):
   """Calls `on_batch` with the number of each training batch of the run."""
 
+  data_version = 1  # A resume then reads no batch again.
+
   def __init__(self, config, on_batch=lambda count: None):
     super().__init__(config)
     self.read = []
