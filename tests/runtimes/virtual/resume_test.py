@@ -320,7 +320,7 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path, capsys):
   assert (summary['status'], summary['evaluated_step']) == ('ok', 16)
   with (
     mock.patch.object(programs, 'loss', return_value='edited'),
-    pytest.raises(UserError, match='differs in .* the loss'),
+    pytest.raises(UserError, match=r'differs in .* the loss'),
   ):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
   assert (
