@@ -10,7 +10,10 @@ from tests.conformance import trial as trial_lib
 RELEASE = '8392a734'  # Version 0.10.0.
 # The results of a program that are meant to differ from that release's. `2.loss` is
 # the held-out loss after the second start of the run.
-INTENDED: dict[str, set[str]] = {}
+INTENDED = {
+  # Each step has the same rows, which each worker's loss now records separately.
+  'declared_data_with_data_parallelism': {'1.order'},
+}
 EXTENDED = {'learned_state_on_several_hosts'}
 # CI runs all reproducible rows. Of the others, it runs those of these programs,
 # and those of a program that has no reproducible row.

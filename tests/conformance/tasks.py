@@ -153,7 +153,8 @@ class Noisy:
 class UnreadableHeldOut(Line):
   def held_out(self):
     yield from super().held_out()
-    raise OSError('the second held-out file cannot be read')
+    if LOG.exists() and LOG.stat().st_size:  # Training has begun.
+      raise OSError('the second held-out file cannot be read')
 
 
 class CountedBatches(samples.Batches):

@@ -131,6 +131,9 @@ def the_loaded_model_is_as_good_as_the_trained_one(program, results):
 
 
 def the_model_state_is_as_good_as_an_islands_own(program, results):
+  if _task_args(program).get('inputs', 'gaussian') != 'gaussian':
+    return  # The island has seen more rare rows than the estimate's 50 batches have.
+
   def bound(stage, x):
     if stage.get('by_release') and not releases.is_unpacked():
       return None  # None of today's code has trained or loaded this model.

@@ -185,7 +185,9 @@ def _everything(result, folder, runtime):
   rows = itertools.chain(*result.history.values())
   noise = NOISE if runtime == 'virtual' else f'{NOISE}|{REAL_TIME}'
   return {
-    'files': {re.sub(r'/[0-9a-f]{32}|/[0-9_]{19}.*', '', x) for x in names},
+    'files': {
+      re.sub(r'/[0-9a-f]{32}|/[0-9_]{19}.*|streams_.*', '', x) for x in names
+    },
     'curve': [x['eval_loss'] for x in rows if 'eval_loss' in x],
   } | {
     k: json.dumps(x)

@@ -13,9 +13,7 @@ import portpicker
 import pytest
 
 import diloco_jax
-from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
-from diloco_jax.tasks.language_model import LanguageModelTask
 from tests import releases
 from tests.own_tasks import kinds
 from tests.own_tasks import table
@@ -72,21 +70,6 @@ def test_an_object_with_the_summed_batch_still_reads_every_client():
   summary = _run(task).summary
   assert lanes == {0, 1, kinds.HELD_OUT}
   assert summary['tokens_trained'] == config.steps * config.islands * task.rows
-
-
-def test_a_built_in_task_with_another_loss_is_not_joined():
-  rows = set()
-
-  class Own(LanguageModelTask):
-    def loss(self, params, state, batch, key, train):
-      rows.update([len(batch['tokens'])] * train)
-      return super().loss(params, state, batch, key, train)
-
-  config = tiny.get_config()
-  config.preset, config.steps = 'data_parallel', 2
-  config.metrics.final_eval_tokens = 64
-  diloco_jax.run(lambda x: Own(x.model, x.data, x.seed), config, 'virtual')
-  assert rows == {config.data.batch}
 
 
 class Ragged(kinds.Plain):

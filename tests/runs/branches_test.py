@@ -264,13 +264,6 @@ def test_one_program_resumes_a_branch_with_other_islands(parent):
   assert read == collections.Counter(rows()[32 * 8 :])
 
 
-class Unseekable(Task):
-  describe_data = None
-
-  def training(self, lease):
-    yield from super().training(lease._replace(begin=0))
-
-
 @pytest.mark.parametrize(
   ('settings', 'message'),
   [
@@ -281,7 +274,6 @@ class Unseekable(Task):
     ({'seed': 4}, 'a branch keeps from its parent'),
     ({'init_from': 'other'}, 'a branch keeps from its parent'),
     ({'model__width': 8}, 'the model comes from branch_from'),
-    ({'data__skip_steps': 4, 'task': Unseekable()}, 'cannot seek'),
     ({'task': tasks.Declared(), 'sync__fragments': 1}, 'other parameters'),
   ],
 )

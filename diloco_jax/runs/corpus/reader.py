@@ -27,17 +27,10 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.image_classification import ImageClassificationTask
-from diloco_jax.tasks.language_model import LanguageModelTask
-from diloco_jax.tasks.masked_language_model import MaskedLanguageModelTask
 from diloco_jax.tasks.text import TextTask
 from diloco_jax.training import validation
 
 Pipeline = TextTask | ImageClassificationTask
-_BUILT_IN_LOSSES = (
-  LanguageModelTask.loss,
-  MaskedLanguageModelTask.loss,
-  ImageClassificationTask.loss,
-)
 
 
 def _built_in_owner(task: Task, name: str) -> Pipeline | None:
@@ -80,9 +73,7 @@ class Reader:
   @property
   def joins_batches(self) -> bool:
     """Whether its loss may get the concatenated batches of several workers."""
-    loss = getattr(self._task.loss, '__func__', None)
-    is_built_in = self.pipeline is not None and loss in _BUILT_IN_LOSSES
-    return bool(getattr(self._task, 'joins_batches', is_built_in))
+    return bool(getattr(self._task, 'joins_batches', self.pipeline is not None))
 
   @property
   def is_declared(self) -> bool:
