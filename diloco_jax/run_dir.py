@@ -115,7 +115,7 @@ class RunDir:
   initial = _Entry('initial')  # The parameters that `params=` gave.
   own_task = _Entry('provenance/task_object')  # The task object's class.
   own_optimizer = _Entry('provenance/own_optimizer')  # If the task has one.
-  work = _Entry('provenance/work')  # Digests of the run's code and data.
+  work = _Entry('provenance/digests')  # Digests of the run's code and data.
   tensors = _Entry('provenance/tensors.json')
   island_rule = _Entry('island_rule.json')  # The sketch of the first loop's.
   model_record = _Entry('provenance/model.json')
