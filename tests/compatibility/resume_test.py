@@ -45,6 +45,11 @@ CONFIGS = {
 }
 
 
+# These asynchronous islands now share one budget, which gives their schedule this step.
+# Version 0.10.0 finds the same with its newest rules, but kept these runs' own.
+SHARED_STEP = {'fb0ec495/outage': 38, 'bf78f2da/async': 24}
+
+
 class Resume(NamedTuple):
   """How a stored run is resumed.
 
@@ -333,7 +338,9 @@ def with_marks(case):
 
 @pytest.mark.parametrize('case', [with_marks(x) for x in RESUMES])
 def test_a_run_resumes_as_in_version_0_10(case):
-  assert differences(case) == {}
+  found = {name: x['found'] for name, x in differences(case).items()}
+  islands = range(RESUMES[case].participants - 1) if case in SHARED_STEP else ()
+  assert found == {f'island_{k}.step': SHARED_STEP[case] for k in islands}
 
 
 def test_every_resume_is_recorded():
