@@ -74,7 +74,7 @@ class CommandsTest(BucketCase):
 
   @pytest.mark.slow
   def test_another_machine_resumes_a_run_in_virtual_time(self):
-    config = trial.config(preset='data_parallel', steps=24)
+    config = trial.config(preset='data_parallel', islands=1, steps=24)
     with self.assertRaises(KeyboardInterrupt):
       trial.run(
         config,

@@ -149,14 +149,17 @@ def stored(folder, steps):
 
 
 @pytest.mark.slow
-def test_stored_runs_and_sweeps_keep_their_pace_and_folders(tmp_path, capfd):
+def test_stored_runs_and_sweeps_keep_their_results_and_resume_at_todays_pace(
+  tmp_path, capfd
+):
   before = releases.call(LAST_WITHOUT, stored, str(tmp_path), 16)
   capfd.readouterr()
-  assert [list(x) for x in stored(tmp_path, 32)] == before
+  for steps in 16, 32:
+    assert [list(x) for x in stored(tmp_path, steps)] == before
   assert '2 of 2 runs are finished' in ''.join(capfd.readouterr())
-  assert serialization.load(tmp_path / 'run').sync.pace == 'majority'
+  assert serialization.load(tmp_path / 'run').sync.pace == 'quorum'
   changes = json.loads(pathlib.Path(tmp_path, 'run/config.json').read_text())
-  assert [x['setting'] for x in changes['changes']] == ['steps']
+  assert [x['setting'] for x in changes['changes']] == ['steps', 'sync.pace']
 
 
 @pytest.mark.integration

@@ -56,16 +56,16 @@ def _is_deciding(path: str) -> bool:
 
 def check_none(run: RunConfig, workdir: pathlib.Path) -> None:
   """Raises UserError if a complete run is given settings with another result."""
+  stored = serialization.load(workdir)
   # A default may have changed since the run began.
-  defaults = {*schema.GIVEN_PATHS} - {
-    *run.given,
-    *serialization.load(workdir).given,
+  ignored = {*schema.GIVEN_PATHS} - {*run.given, *stored.given} | {
+    'data.tokenizer'
   }
-  paths = [
-    x for x in _changed(run, workdir) if x not in {'data.tokenizer', *defaults}
-  ]
+  if run.method:
+    ignored |= {*stored.migrated.unchosen_by_method}
+  paths = [x for x in _changed(run, workdir) if x not in ignored]
   if deciding := [x for x in paths if _is_deciding(x)]:
-    old, new = schema.to_flat(serialization.load(workdir)), schema.to_flat(run)
+    old, new = schema.to_flat(stored), schema.to_flat(run)
     listed = ', '.join(
       f'{x} ({json.dumps(old.get(x))} there, {json.dumps(new[x])} here)'
       for x in deciding

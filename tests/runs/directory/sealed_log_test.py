@@ -67,8 +67,8 @@ class SealedLogTest(absltest.TestCase):
     exports = [
       x['t_s'] for x in tape.read_tape(syncer.path) if x['kind'] == 'exported'
     ]
-    ((_, until_s),) = syncer.gaps
-    self.assertBetween(until_s, exports[1], exports[2])
+    (gap,) = syncer.gaps
+    self.assertBetween(gap.end_s, exports[1], exports[2])
     self.assertGreater(syncer.events, whole[0].events)
     self.assertEqual(whole_runs.summarize(self.folder)['status'], 'ok')
 
