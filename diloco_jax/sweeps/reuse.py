@@ -7,6 +7,8 @@ from diloco_jax import extensions
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.host import compile_cache
+from diloco_jax.host import shared_cache
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import settling
@@ -57,10 +59,11 @@ class Reuse:
     stored = serialization.load(folder)
     if extensions.is_path(stored.task):  # A factory may set global variables.
       jax_context.forget_traces(task, stored)
-    _, made = prepared(task, run, stored)
-    with jax_context.without_mesh(made, stored):
-      work = Work(stored, made)
-      return verification.compare(work, folder, confirmed=self._confirmed)
+    with compile_cache.using(shared_cache.folder(), keeps_small=True):
+      _, made = prepared(task, run, stored)
+      with jax_context.without_mesh(made, stored):
+        work = Work(stored, made)
+        return verification.compare(work, folder, confirmed=self._confirmed)
 
   def verdict(
     self,

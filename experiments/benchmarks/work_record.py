@@ -8,6 +8,7 @@ finished `tune` of small runs.
 
 from collections.abc import Callable, Iterator
 import itertools
+import os
 import pathlib
 import tempfile
 import time
@@ -126,9 +127,11 @@ def _small(folder: pathlib.Path) -> None:
 
 
 def main() -> None:
-  jax.config.update('jax_enable_compilation_cache', False)
   for measure in _large, _small:
     with tempfile.TemporaryDirectory() as folder:
+      os.environ['XDG_CACHE_HOME'] = (
+        f'{folder}/home'  # Nothing is compiled yet.
+      )
       measure(pathlib.Path(folder))
 
 

@@ -25,9 +25,15 @@ from diloco_jax.training.sharding import MeshOptions
 OPTIMIZER = 'inner.optimizer'
 
 
+def abstract_key() -> jax.ShapeDtypeStruct:
+  """Returns the type of a random key. A real one would compile a program."""
+  key: jax.ShapeDtypeStruct = jax.eval_shape(jax.random.key, 0)
+  return key
+
+
 def loss(task: Task, batch: PyTree, *, train: bool = True) -> str:
   """Returns the digest of a task's loss and metrics, in training with its gradient."""
-  key = jax.random.key(0)
+  key = abstract_key()
 
   def traced(
     params: PyTree, state: PyTree, batch: PyTree, key: jax.Array

@@ -9,7 +9,6 @@ import json
 import pathlib
 import sys
 
-import jax
 import numpy as np
 import xxhash
 
@@ -210,7 +209,7 @@ class Work:
     if not reader.text and not isinstance(task, ParametersOnly):
       parts[HELD_OUT_DATA] = self.held_out_data
     if not is_built_in(task):
-      parts[INIT] = lambda: traces.digest(task.init, jax.random.key(0))
+      parts[INIT] = lambda: traces.digest(task.init, programs.abstract_key())
       parts[HELD_OUT_LOSS] = self._held_out_loss
     flat = schema.to_flat(run)
     for name in extensions.PARAMETERS.keys() - _NOT_PROGRAMS:
