@@ -100,12 +100,14 @@ def parameters_of(program):
   return {'statuses': statuses, 'models': models}
 
 
-def _compare(count, release):
+def _compare(count, release, is_built_in):
   """Returns how many programs differ. A refused one does not add to the count."""
   trained, differing = collections.Counter(), 0
   for seed in filter(_is_reproducible, itertools.count()):
     program = programs.draw(seed)
-    if programs.uses_real_time(program):
+    if programs.uses_real_time(program) or (
+      is_built_in and not program['config']
+    ):
       continue
     now = parameters_of(program)
     then = releases.call(release, parameters_of, program)
@@ -135,9 +137,12 @@ def main():
   parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
   parser.add_argument('count', type=int, help='The number of programs.')
   parser.add_argument('--release', help='The commit to compare with.')
+  parser.add_argument(
+    '--built_in', action='store_true', help='Compare only built-in tasks.'
+  )
   args = parser.parse_args()
   if args.release:
-    return int(_compare(args.count, args.release) > 0)
+    return int(_compare(args.count, args.release, args.built_in) > 0)
   _print_digests(args.count)
   return 0
 
