@@ -58,6 +58,13 @@ class WatchedLease(Lease):
     return plain if 'begin' in changes else self.of(plain, self._flag)
 
 
-jax.tree_util.register_pytree_node(
-  WatchedLease, lambda x: (tuple(x), None), lambda _, x: Lease(*x)
-)
+def _flatten(lease: Lease) -> tuple[Iterable[int], None]:
+  return tuple(lease), None
+
+
+def _unflatten(_: None, values: Iterable[int]) -> Lease:
+  return Lease(*values)
+
+
+# JAX would read a named tuple's fields without calling its methods.
+jax.tree_util.register_pytree_node(WatchedLease, _flatten, _unflatten)
