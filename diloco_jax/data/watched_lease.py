@@ -67,4 +67,5 @@ def _unflatten(_: None, values: Iterable[int]) -> Lease:
 
 
 # JAX would read a named tuple's fields without calling its methods.
-jax.tree_util.register_pytree_node(WatchedLease, _flatten, _unflatten)
+_WATCHED: type[Lease] = WatchedLease
+jax.tree_util.register_pytree_node(_WATCHED, _flatten, _unflatten)
