@@ -152,6 +152,14 @@ def pytest_runtest_call(item):
   return result
 
 
+@pytest.fixture(autouse=True)
+def _keep_traces(request, monkeypatch):
+  """Clearing JAX's caches for each run would make most tests a third slower."""
+  if not any(x in request.node.nodeid for x in ('sweep', 'runs/identity/')):
+    name = 'diloco_jax.runs.assembly.jax_context.forget_traces'
+    monkeypatch.setattr(name, lambda *_: None)
+
+
 def _exchange_programs():
   for source, target in (_compiled, _shared), (_shared, _compiled):
     for name in set(os.listdir(source)) - set(os.listdir(target)):

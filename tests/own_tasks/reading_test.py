@@ -158,7 +158,10 @@ def _bad_last_batch(task):
     (lambda task: lambda: _bad_last_batch(task), 'text: got strings'),
     (lambda task: iter([task.batch(0, 0)]).__iter__, 'read only once'),
     (lambda task: lambda: 1 / 0, 'ZeroDivisionError'),
-    (lambda task: lambda: [{'x': task.batch(0, 0)['x']}], "KeyError: 'y'"),
+    (
+      lambda task: lambda: [{'x': task.batch(0, 0)['x']}],
+      'KeyError.*must accept',
+    ),
   ],
 )
 @RUNTIMES

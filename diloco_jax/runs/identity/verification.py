@@ -47,7 +47,8 @@ class Verdict:
 
   @property
   def changes(self) -> str:
-    return ' and '.join(dict.fromkeys(self.changed))
+    *others, last = dict.fromkeys(self.changed)
+    return ' and '.join(filter(None, [', '.join(others), last]))
 
   @property
   def omissions(self) -> str:

@@ -74,7 +74,7 @@ def train(task, workdir, rate=1.0):
 def test_an_edit_is_refused_until_a_remedy_is_followed(tmp_path, remedy):
   with pytest.raises(KeyboardInterrupt):
     train(Task(stop=interrupt), tmp_path)
-  with pytest.raises(UserError, match=r'differs in outer\.rule and the loss'):
+  with pytest.raises(UserError, match=r'loss, outer\.rule and the loss'):
     train(Task(lambda x: x['v'].sum()), tmp_path, 0.5)
   if remedy == 'delete':
     shutil.rmtree(RunDir(tmp_path).work)
@@ -87,7 +87,8 @@ def test_an_edit_of_a_loss_for_one_worker_is_refused(tmp_path):
     joins_batches = False
 
     def loss(self, params, state, batch, key, train):
-      batch = jax.tree.map(lambda x, y: x.reshape(y.shape), batch, BATCH)
+      if train:
+        batch = jax.tree.map(lambda x, y: x.reshape(y.shape), batch, BATCH)
       return super().loss(params, state, batch, key, train)
 
   config = regression.config_of({'preset': 'data_parallel', 'steps': 16})
@@ -95,7 +96,7 @@ def test_an_edit_of_a_loss_for_one_worker_is_refused(tmp_path):
   with pytest.raises(KeyboardInterrupt):
     diloco_jax.run(task, config, 'virtual', tmp_path)
   edited = FixedRows(lambda x: x['v'].sum())
-  with pytest.raises(UserError, match='differs in the loss'):
+  with pytest.raises(UserError, match='held-out loss and the loss'):
     diloco_jax.run(edited, config, 'virtual', tmp_path)
 
 
@@ -477,7 +478,7 @@ def test_a_run_sees_no_trace_of_an_earlier_one(tmp_path):
   task = Task(jax.jit(lambda x: decay[0] * (x['w'] ** 2).sum()))
   first = complete(task, tmp_path).summary['eval_loss']
   decay[0] = 1.0
-  with pytest.raises(UserError, match='differs in the loss'):
+  with pytest.raises(UserError, match='held-out loss and the loss'):
     complete(task, tmp_path)
   decay[0] = 2.0
   assert complete(task, None).summary['eval_loss'] > 2 * first
