@@ -171,12 +171,22 @@ from tests.conformance import trial
 hosts.Hosts.visible = lambda self, folder: None
 tasks.recorded = lambda loss, *_: loss
 
+class Broken(tasks.Learned):
+  steps = 60
+  trains = False
+
+  def training(self, lease):
+    for step, batch in enumerate(super().training(lease)):
+      self.trains |= step > 20
+      yield batch
+
+  def held_out(self):
+    yield from super().held_out()
+    if self.trains:  # An earlier error would be refused before training.
+      raise OSError('the second held-out file cannot be read')
+
 def make(config):
-  task = tasks.Learned()
-  if 'BROKEN' in os.environ:
-    task.steps = 60
-    task.held_out = tasks.UnreadableHeldOut().held_out
-  return task
+  return Broken() if 'BROKEN' in os.environ else tasks.Learned()
 
 def get_config():
   return trial.configured({{
