@@ -21,10 +21,10 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 
-_WATCHED = (
-  5  # The batches after which a stream has shown that it refills arrays.
-)
-_PATIENCE_S = 5.0  # With another stream, while it is not known to refill them.
+# The number of batches that show whether a stream refills its arrays.
+_WATCHED = 5
+# How long a stream waits for another one, until it is known to refill arrays.
+_PATIENCE_S = 5.0
 _SEEKING = ('position', 'lane', 'lanes', 'batch', 'source')
 # Streams in different threads may fill the same arrays.
 _filling = threading.RLock()

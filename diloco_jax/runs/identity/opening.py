@@ -71,9 +71,8 @@ class Opening:
       digests[work_lib.INITIAL_MODEL] = before.parts[work_lib.INITIAL_MODEL]
     for part in self._parts.keys() - digests.keys():
       digests[part] = ''
-      with contextlib.suppress(
-        Exception
-      ):  # Training reports it, if it matters.
+      # Training reports the error, if it matters.
+      with contextlib.suppress(Exception):
         digests[part] = self._parts[part]()
     record.forget(workdir, record.LOSS if is_resumed else '*')
     version = work_lib.data_version(self._work.task)
