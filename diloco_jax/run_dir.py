@@ -142,6 +142,10 @@ class RunDir:
   gathered = _Entry('shards/gathered.json')  # The digest of all shards' model.
   runtime = _Entry('run')  # Locks, heartbeats and markers of live processes.
   lock = _Entry('run/lock')
+  seal = _Entry(
+    'run/seal'
+  )  # It shows that the user has trained in this directory.
+  sealed = _Entry('run/sealed')  # The empty file whose inode the seal covers.
   incoming = _Entry('run/incoming')  # A best model that an island is sending.
   edit_lock = _Entry('run/edit.lock')
   presence = _Entry('run/present.lock')

@@ -69,8 +69,9 @@ os.environ['JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES'] = '-1'
 atomic_cache.install()
 real_time.install()
 
-# Token caches stay out of the user's cache folder.
+# Token caches and the record of trusted code stay out of the user's folders.
 os.environ['XDG_CACHE_HOME'] = str(_scratch / 'cache')
+os.environ['XDG_STATE_HOME'] = str(_scratch / 'state')
 
 # Temporary files of absltest, apart from those of other runs. It reads a flag
 # for them, and pytest parses none.

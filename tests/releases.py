@@ -61,6 +61,7 @@ def _process(release):
     _VARIABLE: release,
     'PYTHONPATH': f'{folder}{os.pathsep}{ROOT}',
     'XDG_CACHE_HOME': f'{folder}/cache',
+    'XDG_STATE_HOME': f'{folder}/state',
   }
   process = subprocess.Popen(
     [sys.executable, '-m', __name__],

@@ -171,7 +171,10 @@ class _Indices:
 
 
 def _placed(
-  changes: Sequence[Change], indices: _Indices, keeps_indices: bool
+  changes: Sequence[Change],
+  indices: _Indices,
+  keeps_indices: bool,
+  reuses: bool = True,
 ) -> Iterator[Stay]:
   """Gives each machine its earlier index or another one, or lets it wait."""
   arrivals = collections.Counter(x.machine for x in changes if x.is_up)
@@ -189,7 +192,7 @@ def _placed(
           heapq.heappush(indices.free, indices.kept.pop(name))
       else:
         stay = islands.pop(name)
-        if keeps_indices and arrivals[name]:
+        if not reuses or (keeps_indices and arrivals[name]):
           indices.kept[name] = stay.island
         else:
           heapq.heappush(indices.free, stay.island)
@@ -204,7 +207,11 @@ def _placed(
 
 
 def load(
-  path: str, speedup: float = 1.0, limit: int = 0, keeps_indices: bool = True
+  path: str,
+  speedup: float = 1.0,
+  limit: int = 0,
+  keeps_indices: bool = True,
+  indexes_names: bool = True,
 ) -> tuple[Stay, ...]:
   """Returns the stays of a trace, sorted by their beginning.
 
@@ -213,12 +220,15 @@ def load(
     speedup: Divides its times.
     limit: The number of island indices, or 0 for no limit.
     keeps_indices: Whether a machine that returns has its earlier index.
+    indexes_names: Whether each machine has its own index, if `limit` allows that.
 
   Raises:
     UserError: The file cannot be read, is ambiguous or has no machine.
   """
   changes = _changes(path, trace_file.read(path))
-  stays = sorted(_placed(changes, _Indices(limit or math.inf), keeps_indices))
+  reuses = not indexes_names or limit < len({x.machine for x in changes})
+  indices = _Indices(limit or math.inf)
+  stays = sorted(_placed(changes, indices, keeps_indices, reuses))
   if not stays:
     raise trace_file.error(path, 0, 'no machine', 'at least one')
   return tuple(

@@ -216,6 +216,10 @@ class Subcommand:
   positional: str = ''  # Its positional arguments, as the usage shows them.
 
 
+_NAMES_TASK = (
+  "Repeats the run's `task`, which allows importing it from now on. Only a run "
+  'with a task factory that you have not trained with needs that.'
+)
 SUBCOMMANDS = {
   'train': Subcommand(
     'Train a model on several islands.',
@@ -267,7 +271,7 @@ SUBCOMMANDS = {
       *_NEW_RUN,
       flag('advertise', _ADDRESS,
            'The address at which other machines reach this one. It turns on '
-           'TLS, and is remembered when the run is resumed.'),
+           'invitations, and is remembered when the run is resumed.'),
     ),
     ('config', 'workdir'), 'Overrides a setting listed below.',
     'To accept islands from other machines, pass --advertise and run `invite`.',
@@ -351,6 +355,7 @@ SUBCOMMANDS = {
            "the run's metrics.final_eval_tokens."),
     ),
     ('workdir',),
+    _NAMES_TASK,
     details='It prints the loss in nats, the accuracy, the number of tokens or '
     'images and, for a causal language model, the perplexity. For a mixture, it '
     'also prints the loss of each source.',
@@ -374,6 +379,7 @@ SUBCOMMANDS = {
       flag('seed', _COUNT, 'The random seed.', '0'),
     ),
     ('workdir',),
+    _NAMES_TASK,
   ),
   'export': Subcommand(
     "Write a run's language model in the Hugging Face format.",
@@ -390,6 +396,7 @@ SUBCOMMANDS = {
         'them into the model.'),
     ),
     ('workdir', 'out'),
+    _NAMES_TASK,
     details='It writes safetensors weights, config.json and the tokenizer, for '
     'AutoModelForCausalLM and AutoTokenizer. It needs the extra `hf`.',
   ),

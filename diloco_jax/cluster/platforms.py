@@ -34,8 +34,8 @@ def warn_of_missing_extras() -> None:
 
 
 @functools.cache
-def warn_of_backend(*, needs_cpu: bool = True) -> None:
-  """Warns of a backend that is known to do harm. It may start JAX's backends."""
+def check_backend(*, needs_cpu: bool = True) -> None:
+  """Refuses a wrong backend and warns of a slow one. It may start JAX's backends."""
   named = jax.config.values['jax_platforms']
   if needs_cpu and named and 'cpu' not in named.split(','):
     logs.tell(
@@ -44,11 +44,9 @@ def warn_of_backend(*, needs_cpu: bool = True) -> None:
       f' accelerator; set JAX_PLATFORMS={named},cpu',
     )
   if jax.__version__ == '0.10.2' and jax.default_backend() == 'cpu':
-    logs.tell(
-      logs.WARNING,
-      'JAX 0.10.2 can compute wrong values on a CPU (jax-ml/jax#39103); run: pip'
-      ' install jax==0.10.1 jaxlib==0.10.1',
-    )
+    got = '0.10.2, which can compute wrong values on a CPU (jax-ml/jax#39103)'
+    fix = 'run: pip install jax==0.10.1 jaxlib==0.10.1'
+    raise UserError([Problem('the version of JAX', got, '', fix)])
 
 
 @contextlib.contextmanager

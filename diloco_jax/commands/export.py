@@ -66,6 +66,9 @@ def export(
     loading.configuration(workdir), workdir, tokenizer
   )
   task = loading.language_model(run, 'export')
+  if dtype == 'float16' and task.model.gemma_layers and not adapter:
+    got = "float16, in which Gemma's activations overflow"
+    raise UserError([Problem('--dtype', got, '', 'pass --dtype=bfloat16')])
   if adapter:
     _export_adapter(run, task, workdir, out, dtype, step)
     return
@@ -89,12 +92,6 @@ def export(
     weights.write(out, _converted(merged, model, target), dtype)
     # It comes last, so that an interrupted export does not load.
     files.write_json(out / files.CONFIG, config | ids)
-  if dtype == 'float16' and task.model.gemma_layers:
-    logs.tell(
-      logs.WARNING,
-      "Gemma's activations overflow in float16, which gives empty"
-      ' answers; export with --dtype=bfloat16, or serve this in another type',
-    )
 
 
 def _export_adapter(
@@ -121,6 +118,11 @@ def _export_adapter(
   if 'text_config' in provenance.base_config(RunDir(workdir).provenance):
     got = 'adapters of the language model within a multimodal model'
     raise UserError([Problem('--adapter', got, '', fix)])
+  if changed := _changed_from_base(task, workdir):
+    got = (
+      f'adapters for {", ".join(changed)}, which PEFT would not apply to {base}'
+    )
+    raise UserError([Problem('--adapter', got, '', fix)])
   with _new_folder(out):
     _write_tokenizer(run, task, workdir, out)
     named = _trained(task, workdir, step)
@@ -133,15 +135,9 @@ def _export_adapter(
       tokens=task.lora.token_ids,
       rows=_trained_rows(task, named),
     )
-  if changed := _changed_from_base(task, workdir):
-    logs.tell(
-      logs.WARNING,
-      f'this adapter was trained with {", ".join(changed)}, which {base} lacks.'
-      f' PEFT would load it without them; set them in that model, or {fix}',
-    )
   if task.lora.token_ids:
-    logs.tell(
-      logs.WARNING,
+    logs.remark(
+      'export',
       'this adapter includes trained token embeddings, which PEFT loads'
       f' but vLLM and llama.cpp refuse; for those, {fix}',
     )

@@ -36,7 +36,6 @@ from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.tasks import language_model
-from diloco_jax.telemetry import logs
 
 
 def evaluate(
@@ -87,8 +86,8 @@ def evaluate(
   island_data.refuse_demo(workdir, task, 'to evaluate on', 'pass --data')
   trained = loading.load(workdir, task, step=step)
   found = preparation.prepare(task)
-  if found is not None:
-    data_check.warn_of_bytes(workdir, found)
+  if found is not None and data is not None:
+    data_check.refuse_bytes(model_record.read(workdir), found)
   if found is not None and data is None and field is None:
     recorded = provenance.fingerprint(RunDir(workdir).provenance)
     data_check.compare('the evaluation', found, recorded)
@@ -151,7 +150,7 @@ def _language_model(
   )
   task = loading.language_model(run, 'sample')
   if model_record.lacks_tokenizer(workdir, task.data.tokenizer):
-    logs.tell(logs.WARNING, language_model.UNKNOWN_VOCABULARY)
+    raise UserError([language_model.UNKNOWN_VOCABULARY])
   return task
 
 

@@ -37,7 +37,6 @@ from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import regrouping
 from diloco_jax.runs.assembly import user_objects
-from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import report
 from diloco_jax.runtimes.roles import client
@@ -371,14 +370,9 @@ def _prepare_data(
   """Tokenizes this host's data, and returns whether it differs from the run's."""
   user_code.load(_needed_code(run, task))
   own = user_objects.with_reader_of(run, task or assembly.make_task(run))
-  reader = Reader(own)
-  if me.access.name and task is None and reader.text and reader.is_demo:
-    logs.tell(
-      logs.WARNING,
-      "without --config.data.path, this island's data is Python's standard library,"
-      ' which is only meant for demonstrations',
-    )
-  return start_up.prepare_data(run, own, 'this island', me.run_fingerprint)
+  return start_up.prepare_data(
+    run, own, 'this island', me.run_fingerprint, is_invited=bool(me.access.name)
+  )
 
 
 def _task(run: RunConfig, task: Task | None) -> Task:

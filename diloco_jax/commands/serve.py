@@ -77,7 +77,7 @@ def serve(
     task: of which `init` alone is asked; None: the one that `run` names.
     params: The initial parameters, in place of those of `task.init`. A syncer
       of one shard needs no task besides them.
-    advertise: HOST:PORT as other machines reach this one. It turns on TLS and
+    advertise: HOST:PORT as other machines reach this one. It turns on
       invitations, and is remembered when the run is resumed.
     replicated: Whether `params` have a leading device axis, as for `pmap`.
 
@@ -219,6 +219,8 @@ def _invite(run: RunConfig, workdir: pathlib.Path, address: str) -> None:
   files = [f'--token_file={RunDir(workdir).token}']
   if url := writing.url_behind(workdir):
     files = [f'--token_file={url}/{RunDir().token} --workdir={url} --index=K']
+  if not run.launch.transport.tls:
+    code.append('--config.launch.transport.tls=false')
   how = ' '.join(
     [f'python -m diloco_jax island --syncer={reachable}', *files, *code]
   )

@@ -30,8 +30,8 @@ _APPENDIX = ('sync.limits', 'launch.transport', 'launch.restart')
 _LISTED = (
   'lease_s', 'abandon_s', 'evaluating_s', 'start_timeout_s', 'leave_s',
   'alone_s', 'checkpoint_age_periods', 'momentum_merges_max',
-  'donation_params_max', 'tls_cert', 'tls_key', 'tls_ca', 'mutual_tls', 'proxy',
-  'enabled', 'tries_max', 'freeze_s',
+  'donation_params_max', 'tls', 'tls_cert', 'tls_key', 'tls_ca', 'mutual_tls',
+  'proxy', 'enabled', 'tries_max', 'freeze_s',
 )  # fmt: skip
 
 _SCOPES = f"""\

@@ -42,10 +42,9 @@ class _LostError(Exception):
 @functools.cache  # The islands of a process share the warning.
 def _warn_of_equal_draws() -> None:
   logging.warning(
-    "The data workers repeat each other's random draws, because each has a copy"
-    ' of a seeded generator. Augment the samples with random_map of a Grain data'
-    ' set, call np.random.default_rng() without a seed for each sample, or set'
-    ' data.workers=0.'
+    'The islands make their own batches, because each data worker would repeat the'
+    ' draws of a seeded generator. To use the workers, augment the samples with'
+    ' random_map of a Grain data set, or call np.random.default_rng() without a seed.'
   )
 
 
@@ -141,7 +140,7 @@ class WorkerFeed(Feed):
   def _take(self) -> Batch:
     due = self._due
     place = due.number % len(self._workers)
-    if not self.restarts and not self._workers[place].ready.is_set():
+    if self._is_made_here(place):
       # Training need not wait for the first processes to start.
       due.point(self._batches)
       batch = super()._take()
@@ -158,14 +157,22 @@ class WorkerFeed(Feed):
         break
       self._replace(place, made.failure)
     self._failures = 0
-    draws = [x.draws for x in self._workers[:2]]
-    if draws[0] and draws[1:] == draws[:1]:
-      _warn_of_equal_draws()
     if made.batch is None:
       raise StopIteration
     self.work_s += made.made_s / len(self._workers)
     self._due = due.later(1, self._batches.batch)
     return self._nested(made.batch, due) if made.is_flattened else made.batch
+
+  def _is_made_here(self, place: int) -> bool:
+    """Returns whether a worker is still starting, or would repeat another's draws."""
+    probed = self._workers[:2]
+    draws = [x.draws for x in probed]
+    if draws[0] and draws[1:] == draws[:1]:
+      _warn_of_equal_draws()
+      self.close()
+      return True
+    awaited = (self._workers[place], *probed)
+    return not self.restarts and not all(x.ready.is_set() for x in awaited)
 
   def _nested(self, by_path: Batch, order: Order) -> PyTree:
     """Restores a batch's structure, whose classes a worker cannot send."""

@@ -63,7 +63,8 @@ class DataOptions:
   field: str = setting(
     '',
     'The field or column that holds the text or the messages, in any letter '
-    'case, or QUESTION+ANSWER. If empty, `text` or the fields of chat data.',
+    'case, or QUESTION+ANSWER. If empty, `text` or the fields of chat data. A final '
+    '`@label` leaves out conversations whose label is 0.',
     scope=ISLAND,
     needs=_CORPUS,
   )

@@ -46,13 +46,6 @@ def source_warnings(
           f'{options.tokenizer} names no end token, so nothing separates the '
           f'documents of {path}. Set data.end_token to the id of one'
         )
-  texts = [x.path for x, made in sources if made.tokenizer and not x.tokenizer]
-  if texts and any(_has_token_ids(made) for _, made in sources):
-    yield (
-      f'the text in {", ".join(texts)} is encoded as bytes, although the token '
-      'files may have another vocabulary. Set data.tokenizer to their tokenizer, '
-      'or to bytes if they are bytes'
-    )
 
 
 class TextData:

@@ -7,7 +7,6 @@ import copy as copy_lib
 import functools
 import hashlib
 import json
-import os
 import pathlib
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -17,6 +16,7 @@ from diloco_jax.data import options
 from diloco_jax.data import tokenizer_conversion
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import user_folders
 from diloco_jax.pretrained import files
 
 if TYPE_CHECKING:  # Checking a configuration must not import NumPy.
@@ -252,8 +252,7 @@ def special_tokens(config: Mapping[str, object]) -> dict[str, str]:
 def _converted(folder: pathlib.Path) -> tokenizer_conversion.Converted | None:
   if not tokenizer_conversion.installed_version():
     return None
-  root = os.environ.get('XDG_CACHE_HOME') or '~/.cache'
-  cache = pathlib.Path(root).expanduser() / 'diloco_jax' / 'tokenizers'
+  cache = user_folders.cache() / 'tokenizers'
   return tokenizer_conversion.converted(folder, DEFINING_FILES, cache)
 
 

@@ -1,7 +1,6 @@
 """Documents as one array of tokens, made once and then mapped from a file."""
 
 from collections.abc import Callable, Sequence
-import os
 import pathlib
 
 import numpy as np
@@ -9,14 +8,14 @@ import numpy as np
 from diloco_jax.data.tokenizer import Tokenizer
 from diloco_jax.data.tokenizer import prefix
 from diloco_jax.fs import disk
+from diloco_jax.fs import user_folders
 
 DOCUMENTS = 1024  # tokenized at once
 
 
 def folder() -> pathlib.Path:
   """Where tokenized text is kept."""
-  cache = os.environ.get('XDG_CACHE_HOME') or '~/.cache'
-  return pathlib.Path(cache).expanduser() / 'diloco_jax' / 'tokens'
+  return user_folders.cache() / 'tokens'
 
 
 def encoded(documents: Sequence[bytes], tokenizer: Tokenizer) -> np.ndarray:

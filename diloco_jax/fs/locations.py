@@ -7,6 +7,7 @@ import re
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import user_folders
 
 Location = str | os.PathLike[str]
 
@@ -70,8 +71,7 @@ def require_local(location: Location, name: str, fix: str = '') -> None:
 
 
 def _home(url: str) -> pathlib.Path:
-  cache = os.environ.get('XDG_CACHE_HOME') or '~/.cache'
-  root = os.environ.get(STAGING_VARIABLE) or f'{cache}/diloco_jax/buckets'
+  root = os.environ.get(STAGING_VARIABLE) or user_folders.cache() / 'buckets'
   require_local(root, STAGING_VARIABLE)
   digest = hashlib.sha256(url.encode()).hexdigest()[:12]
   return pathlib.Path(root).expanduser().absolute() / digest

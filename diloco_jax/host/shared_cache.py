@@ -18,6 +18,7 @@ from typing import Protocol
 import jax
 
 from diloco_jax.fs import disk
+from diloco_jax.fs import user_folders
 from diloco_jax.host import private_jax
 from diloco_jax.host import xla
 
@@ -150,10 +151,9 @@ def _install() -> None:
 
 def folder() -> Folder | None:
   """Returns the cache's folder, unless it is unwanted, unwritable or not private."""
-  root = pathlib.Path(os.environ.get('XDG_CACHE_HOME') or '~/.cache')
   with contextlib.suppress(OSError, RuntimeError):  # A user may have no home.
     if _is_wanted():
-      path = root.expanduser().absolute() / 'diloco_jax' / 'compiled'
+      path = user_folders.cache() / 'compiled'
       path.mkdir(0o700, parents=True, exist_ok=True)
       if _is_private(path.stat()) and os.access(path, os.W_OK):
         return Folder(path)

@@ -6,8 +6,8 @@
   After K of them:   Θ ← Θ - γ b / K;  b ← 0
 
 τ' counts the moves of the model since the island's anchor, whereas τ counts arrivals.
-K is `buffer`, or by default the number of islands. The last, partly filled buffer is
-never applied.
+K is `buffer`, or by default the number of islands. A partly filled buffer is applied
+at the end of the run, so that no update is lost.
 
 Departures from the paper: the inner optimizer is AdamW, and an island continues at
 once, instead of another client being drawn. FLSim's default is the sum instead of the
@@ -22,6 +22,7 @@ import optax
 
 from diloco_jax.methods import common
 from diloco_jax.methods.common import Tensors
+from diloco_jax.pytrees import PyTree
 
 
 class Buffer(NamedTuple):
@@ -49,9 +50,21 @@ def make(
     step = optax.tree.scale(-outer_lr / size * is_full, total)
     return step, optax.tree.where(is_full, init(params), state)
 
+  arrivals = common.on_each_arrival(init, arrive)
+
+  def update(
+    delta: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree
+  ) -> tuple[PyTree, PyTree]:
+    step, state = arrivals.update(delta, state, params, **extra)
+    is_over = (
+      extra['progress'] > 1 - 1.001 / setup.length
+    )  # It counts from step 0.
+    step = optax.tree.add_scale(step, -outer_lr / size * is_over, state.total)
+    return step, optax.tree.where(is_over, init(params), state)
+
   return common.Method(
     inner=common.clipped(common.adamw(setup, lr)),
-    outer=common.on_each_arrival(init, arrive),
+    outer=arrivals._replace(update=update),
     period=setup.period,
     messages=setup.merges,
     preset='async_diloco',

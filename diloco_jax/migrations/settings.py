@@ -44,6 +44,7 @@ ADDED: Mapping[str, Value] = {
   'launch.bandwidth_mbps': 0.0, 'launch.uplink_mbps': 0.0,
   'launch.syncer_mbps': 0.0, 'launch.all_reduce': 'f32',
   'launch.island_checkpoints': True, 'launch.transport.proxy': '',
+  'launch.transport.tls': True,
   'checkpoint.wall_every_s': 600.0, 'checkpoint.keep_every': 0,
   'checkpoint.time_share': 0.0, 'checkpoint.first_hash': '',
   'checkpoint.frozen_digest': '', 'checkpoint.base_model': '',
@@ -114,6 +115,15 @@ class Migrated:
     "Whether the reference weights in the run's optimizer states are the initial"
     ' parameters. If not, they were stored as offsets that followed the merges.',
   )
+  loads_model_state: bool = setting(
+    True,
+    'Whether `init_from` has supplied the model state beside the parameters.',
+  )
+  indexes_names: bool = setting(
+    True,
+    'Whether each machine of a trace has its own island index if there are enough. If'
+    " not, the run's checkpoints refer to indices that later machines have reused.",
+  )
   revision: int = setting(_VERSION_0_10, 'Part of the configuration hash.')
   preemptible: bool = setting(True, 'Part of the configuration hash.')
   adaptive_timeouts: bool = setting(True, 'Part of the configuration hash.')
@@ -135,7 +145,9 @@ class Migrated:
 
   def of_branch(self) -> 'Migrated':
     """Returns what a new branch keeps, so that it continues the run's data."""
-    return Migrated(divides_data=self.divides_data)
+    return Migrated(
+      divides_data=self.divides_data, loads_model_state=self.loads_model_state
+    )
 
 
 def _field(path: str) -> str:
@@ -181,6 +193,8 @@ def _of_retired(
     **retired,
     'divides_data': revision > _VERSION_0_3,
     'has_worker_shards': revision > _VERSION_0_8 or not is_parallel,
+    'loads_model_state': False,
+    'indexes_names': False,
     'data_shards': flat['sync.islands_max'] if has_spare_shards else 0,
   }
   not_chosen = {*RETIRED, 'data.reader'}

@@ -105,6 +105,7 @@ class Plan:
   makes_start: bool = False  # Islands make the initial parameters themselves.
   merges_in_pieces: bool = False  # Otherwise a merge decodes all its inputs.
   merges_packed: bool = False  # It does not even decode them one by one.
+  has_tls: bool = False  # The syncer encrypts its traffic.
   logs: int = 0  # The bytes of all logs at the end of the run.
   precision_advice: str = ''
   virtual: virtual_memory.Machine | None = None  # If it runs in virtual time.
@@ -337,6 +338,8 @@ def _with_exchange(
     makes_start=assembly.makes_start(planned),
     merges_in_pieces=_merges_in_pieces(run),
     merges_packed=_merges_packed(run),
+    has_tls=run.launch.transport.tls
+    and run.launch.runtime in ('processes', 'ray'),
   )
 
 

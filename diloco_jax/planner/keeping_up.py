@@ -19,6 +19,7 @@ MERGE_FLOPS_PER_S = (
   8e10  # Of one core, from experiments/benchmarks/isotropic.py.
 )
 SPARSE_BROADCAST = 1.1e7  # Encoding and decoding, from codecs.py.
+TLS_BYTES = 1.2e9  # Per second of one core, from the receiver of transport.py.
 SERIAL_SHARE = 0.5  # Of the syncer's other work, from isotropic.py.
 CORES_MAX = 32  # Beyond this, a longer period is the better advice.
 # With three for transfers and evaluation, room never takes more than 32 cores.
@@ -44,6 +45,8 @@ def _merging(plan: Plan, period_s: float) -> tuple[float, float]:
     each_s + plan.sparse_broadcast / SPARSE_BROADCAST
   )
   whole_s = passes_s + plan.merge_flops / MERGE_FLOPS_PER_S
+  if plan.has_tls:  # Each connection has threads of its own.
+    whole_s += plan.islands * (plan.upload + plan.download) / TLS_BYTES
   serial_s = share * passes_s + plan.merge_serial_flops / MERGE_FLOPS_PER_S
   return whole_s / period_s / plan.shards, serial_s / period_s / plan.shards
 

@@ -1,6 +1,6 @@
 """The model of a run that is over."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 import dataclasses
 import functools
 import pathlib
@@ -12,6 +12,7 @@ from diloco_jax.bucket import reading
 from diloco_jax.config import model_record
 from diloco_jax.config import overrides
 from diloco_jax.config import serialization
+from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.data import tokenizer
@@ -100,8 +101,9 @@ def load(
 
   Args:
     workdir: The run directory or its URL.
-    task: The task that was trained, or its factory. By default, the one that
-      the run's configuration names.
+    task: The task that was trained, its factory or the factory's import path. By
+      default, the one that the run's configuration names, if you have trained with
+      it or passed its path before.
     step: Selects a milestone of `checkpoint.keep_every` instead, or with
       'best' the model with the lowest held-out loss.
 
@@ -116,8 +118,15 @@ def load(
   """
   workdir = model_folder(workdir, step)
   folder = pathlib.Path(workdir).absolute()
+  if isinstance(task, str):
+    name_code(workdir, {'task': task})
+    task = None
   run = configuration(workdir)
   if task is None:
+    user_code.check_trusted(
+      user_code.named(run, ['task']),
+      lambda _: f'task={run.task!r} to diloco_jax.load',
+    )
     task = task_object.remade(run, folder)
     if isinstance(task, LanguageModelTask):
       task.lacks_tokenizer = model_record.lacks_tokenizer(
@@ -130,6 +139,13 @@ def load(
   trained = Trained(task, params)
   trained._find_state = functools.partial(_state, folder, run, task, params)
   return trained
+
+
+def name_code(workdir: locations.Location, given: Mapping[str, str]) -> None:
+  """Trusts the import paths that the user repeats for a run. Raises UserError."""
+  if given:
+    folder = RunDir(reading.local(workdir, reading.CONFIG)).last_trained().root
+    code.allow_named(configuration(folder), folder, given)
 
 
 def model_folder(
@@ -174,7 +190,7 @@ def with_tokenizer(
 def configuration(workdir: str | pathlib.Path) -> RunConfig:
   """Returns a run's configuration, with paths that hold in any directory.
 
-  The code that the run names becomes trusted, so that its model can be built.
+  Its code can then be imported if the user has trained with it or named it before.
 
   Raises:
     UserError: The folder holds no run.
@@ -185,7 +201,7 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
     raise UserError([Problem(str(workdir), got, 'a run directory', '')])
   if RunDir(folder).script_checkpoints():
     run = script_checkpoints.configuration(RunDir(folder))
-    code.trust(run, folder)
+    code.allow_trusted(run, folder)
     return run
   if not RunDir(folder).config.is_file():
     problem = Problem(
@@ -196,7 +212,7 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
     )
     raise UserError([problem])
   run = serialization.load(folder)
-  code.trust(run, folder)
+  code.allow_trusted(run, folder)
   inputs = RunDir(folder).provenance
   data = provenance.located(inputs, run.data)
   if copy := provenance.tokenizer_copy(inputs):

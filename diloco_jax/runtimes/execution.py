@@ -138,6 +138,7 @@ def execute(
   """
   with contextlib.ExitStack() as stack:
     stack.enter_context(restoring.restoring())
+    stack.enter_context(logs.each_warning_once())
     stack.enter_context(process.interrupted_by_sigterm())
     folder = stack.enter_context(prepare.or_temporary(workdir))
     prepared = runtime.open(run.on(runtime.name), task, folder, params)

@@ -21,9 +21,11 @@ from diloco_jax.runtimes.one_program import entry as program
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
 
 
 @releasing.afterwards()
+@logs.each_warning_once()
 @process.interrupted_by_sigterm()
 def run(
   task: Task | user_objects.TaskFactory,

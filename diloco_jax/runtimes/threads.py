@@ -22,8 +22,11 @@ from diloco_jax.cluster import discovery
 from diloco_jax.cluster import monitoring
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.host import inherited
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
@@ -37,6 +40,7 @@ from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import island as island_role
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.storage import parameters
+from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_OK
 from diloco_jax.telemetry.process_table import ProcessTable
@@ -301,6 +305,18 @@ class Threads(execution_lib.Runtime):
 
   name = 'threads'
   failures = (DesertedError,)
+
+  def open(
+    self,
+    run: RunConfig,
+    task: Task | None,
+    folder: pathlib.Path,
+    params: PyTree,
+  ) -> prepare.Prepared:
+    if run.chaos:
+      fix = "pass runtime='virtual', or use diloco-jax train"
+      raise UserError([Problem('chaos', run.chaos, 'none with threads', fix)])
+    return super().open(run, task, folder, params)
 
   def train(self, execution: Execution) -> Ending:
     run, task, folder, *_ = execution

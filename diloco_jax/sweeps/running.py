@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from diloco_jax import extensions
 from diloco_jax.cluster import accelerators
-from diloco_jax.config import reporting
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config import user_code
@@ -154,8 +153,7 @@ def _train(
           _delete_models(local)
 
   folder = root / run.folder
-  cache = shared_cache.folder() or RunDir(root.parent).cache
-  with compile_cache.using(cache, keeps_small=True):
+  with compile_cache.using(shared_cache.folder(), keeps_small=True):
     jax_context.forget_traces(task, run.config)
     if _can_resume(folder):
       stored = serialization.load(folder)
@@ -178,7 +176,7 @@ def _train(
       attempt(resolved)
 
 
-@reporting.each_warning_once()
+@logs.each_warning_once()
 def _train_apart(
   root: pathlib.Path,
   task: Task | Factory | None,

@@ -34,6 +34,7 @@ from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps.reuse import Reuse
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import reader
 
 _VALUE = re.compile(
@@ -193,7 +194,7 @@ def opened(
       lock.release()
 
 
-@reporting.each_warning_once()
+@logs.each_warning_once()
 def sweep(
   config: conversion.AnyConfig,
   workdir: str | os.PathLike[str],

@@ -423,7 +423,7 @@ def _execute(
     return paper.write(compared, root.parent)
 
 
-@reporting.each_warning_once()
+@logs.each_warning_once()
 def tune(
   config: conversion.AnyConfig,
   workdir: str | os.PathLike[str],

@@ -1,14 +1,16 @@
 """Adapters that make a task of a Flax NNX or Linen module."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent import futures
 import functools
 import inspect
 from typing import Generic, TypeVar
-import weakref
 
 from flax import linen
 from flax import nnx
+from flax import traverse_util
 import jax
+import numpy as np
 
 from diloco_jax import algorithm
 from diloco_jax.data import entry
@@ -19,7 +21,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks import partitioning
 from diloco_jax.tasks.flax_module import FlaxModule
 from diloco_jax.tasks.partitioning import Rules
-from diloco_jax.telemetry import logs
+from diloco_jax.training import frozen as frozen_lib
 
 M = TypeVar('M', bound=nnx.Module)
 Metrics = dict[str, jax.Array]
@@ -28,8 +30,7 @@ Batches = Callable[[str, Lease | None], Iterable[PyTree]]
 AxisRules = (
   Mapping[str, partitioning.Axes] | Iterable[tuple[str, partitioning.Axes]]
 )
-# This is no attribute of a task, because a sweep would take it for an edit.
-_warned_tasks: weakref.WeakSet[object] = weakref.WeakSet()
+_Path = tuple[str, ...]
 
 
 def _require(holds: bool, argument: str, got: str, expected: str) -> None:
@@ -106,6 +107,44 @@ class _Adapter:
 
   def _annotations(self) -> dict[str, tuple[PyTree, int]]:
     raise NotImplementedError
+
+  def init(self, key: jax.Array) -> tuple[PyTree, PyTree]:
+    raise NotImplementedError
+
+  def _keeps_statistics(
+    self, params: PyTree, layer: _Path, state: _Path
+  ) -> bool:
+    """Returns whether a BatchNorm layer is frozen and has pretrained statistics.
+
+    Args:
+      params: All parameters of the model.
+      layer: The path of the layer's parameters.
+      state: The path of its statistics in the model state.
+    """
+    paths = traverse_util.flatten_dict(params)
+    own = ['/'.join(x) for x in paths if x[:-1] == layer]
+    if not (own and self._frozen and all(map(self._frozen, own))):
+      return False
+    return frozen_lib.has_loaded_state() or state in self._pretrained_layers
+
+  @functools.cached_property
+  def _pretrained_layers(self) -> set[_Path]:
+    """The layers whose statistics from `init` are not those of a new layer."""
+
+    def initial_state() -> PyTree:
+      return jax.device_get(
+        jax.jit(lambda x: self.init(x)[1])(jax.random.key(0))
+      )
+
+    # A loss is being traced, and a new thread is outside of that trace.
+    with futures.ThreadPoolExecutor(1) as pool:
+      state = pool.submit(initial_state).result()
+    new = {'mean': 0, 'var': 1}
+    return {
+      path[:-1]
+      for path, x in traverse_util.flatten_dict(state).items()
+      if path[-1] in new and np.any(x != new[path[-1]])
+    }
 
   def _check_frozen(self, params: PyTree) -> None:
     paths = algorithm.leaf_names(params)
@@ -197,40 +236,19 @@ class NnxTask(_Adapter, Generic[M]):
   ) -> tuple[jax.Array, tuple[PyTree, Metrics]]:
     """Returns the loss, the new model state and the metrics of a batch."""
     model = self._module.merged(params, state, key)
-    stored = self._stored_means(model)
     _set_mode(model, train)
+    for path, layer in nnx.iter_modules(model) if self._frozen else ():
+      if isinstance(layer, nnx.BatchNorm):
+        own = tuple(map(str, path))
+        if self._keeps_statistics(params, own, own):
+          _set_mode(layer, False)
     more = (
       {'rngs': nnx.Rngs(jax.random.fold_in(key, 1 << 30))}
       if self._takes_rngs
       else {}
     )
     loss, metrics = _with_metrics(self._loss(model, batch, **more))
-    replaced = [
-      k for k, (x, old) in stored.items() if x.mean.get_value() is not old
-    ]
-    if replaced and self not in _warned_tasks:
-      _warned_tasks.add(self)
-      logs.tell(
-        logs.WARNING,
-        f'the frozen layer {replaced[0]!r} has use_running_average=True, but'
-        ' training mode replaces its stored statistics. To keep them, call'
-        ' eval() on the layer in your loss. If they should change, build it with'
-        ' use_running_average=False',
-      )
     return loss, (self._module.statistics(model) if train else state, metrics)
-
-  def _stored_means(
-    self, model: M
-  ) -> dict[str, tuple[nnx.BatchNorm, jax.Array]]:
-    """Returns the frozen BatchNorm layers that use their stored means, and those."""
-    found = {}
-    for path, layer in nnx.iter_modules(model) if self._frozen else ():
-      if isinstance(layer, nnx.BatchNorm) and layer.use_running_average:
-        own = nnx.state(layer, nnx.Param)
-        paths = ('/'.join(map(str, (*path, name))) for name in own)
-        if all(map(self.is_frozen, paths)):
-          found['/'.join(map(str, path))] = layer, layer.mean.get_value()
-    return found
 
 
 def _is_sown(collection: PyTree) -> bool:
@@ -346,8 +364,31 @@ class LinenTask(_Adapter):
     mutable = linen.DenyList('params')
     apply = linen.apply(self._loss, self._module, mutable=mutable)
     # Linen derives every stream that is not given, such as 'dropout', from it.
-    result, updated = apply(
-      {'params': params, **state}, batch, train, rngs={'params': key}
-    )
+    with linen.intercept_methods(functools.partial(self._intercept, params)):
+      result, updated = apply(
+        {'params': params, **state}, batch, train, rngs={'params': key}
+      )
     loss, metrics = _with_metrics(result)
     return loss, ({k: updated[k] for k in state} if train else state, metrics)
+
+  def _intercept(
+    self,
+    params: PyTree,
+    call: Callable[..., PyTree],
+    args: tuple[PyTree, ...],
+    kwargs: dict[str, PyTree],
+    context: linen.module.InterceptorContext,
+  ) -> PyTree:
+    """Makes a frozen BatchNorm layer use its pretrained statistics."""
+    layer = context.module
+    if not (
+      isinstance(layer, linen.BatchNorm)
+      and context.method_name == '__call__'
+      and self._keeps_statistics(
+        params, layer.path, ('batch_stats', *layer.path)
+      )
+    ):
+      return call(*args, **kwargs)
+    # Linen takes the mode from the attribute or from the call, but never from both.
+    object.__setattr__(layer, 'use_running_average', None)
+    return call(*args[:1], **kwargs | {'use_running_average': True})

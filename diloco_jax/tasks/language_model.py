@@ -4,12 +4,13 @@ from collections.abc import Sequence
 import functools
 from typing import Any, NamedTuple
 
-from absl import logging
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax.data import tokenizer
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.models import transformer
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.text import TextTask
@@ -20,10 +21,11 @@ SAMPLE_TEMPERATURE = 0.7
 # that prompts of different lengths share one compiled program.
 BUFFER_TOKENS = 128
 
-UNKNOWN_VOCABULARY = (
-  'this model was trained on token files whose tokenizer was not named, so the '
-  'text is encoded and decoded as bytes. Name it with --tokenizer, or name bytes '
-  'if the tokens were bytes'
+UNKNOWN_VOCABULARY = Problem(
+  'the prompt',
+  'text for a model whose tokenizer is unknown',
+  '',
+  'name it with data.tokenizer or --tokenizer, or name bytes if the tokens are bytes',
 )
 
 
@@ -78,8 +80,11 @@ class LanguageModelTask(TextTask):
       temperature: divides the logits; 0: always the likeliest token.
     """
     data = self._text_data
-    if data is not None and (
-      data.lacks_tokenizer() or (data.has_chat and prompt == SAMPLE_PROMPT)
+    if self.lacks_tokenizer or (
+      data is not None
+      and (
+        data.lacks_tokenizer() or (data.has_chat and prompt == SAMPLE_PROMPT)
+      )
     ):
       return ''
     return self.generate(params, prompt, count, key, temperature=temperature)
@@ -108,7 +113,7 @@ class LanguageModelTask(TextTask):
       stop_at_end: Whether the end-of-text token ends the text early.
     """
     if self.lacks_tokenizer:
-      logging.warning(UNKNOWN_VOCABULARY)
+      raise UserError([UNKNOWN_VOCABULARY])
     known = tokenizer.of_data(self.data)
     start, begin = list(known.encode([prompt])[0]), tokenizer.prefix(known)
     start = start if start[: len(begin)] == begin else begin + start

@@ -169,10 +169,6 @@ def warning_of(line: Row) -> str:
     return f'{text}; raise sync.staleness_max'
   if refusal and refusal not in messages.UNJUDGED:
     return f'{text}, because its updates are rejected: {refusal}'
-  if line.get('outpaced'):
-    return (
-      f'{text}; with sync.adopt=rebase, later merges would include its steps'
-    )
   return f'{text}; {_less_traffic(line, ["upload", "download"])}'
 
 
@@ -379,6 +375,29 @@ def _unless_disk_is_full() -> Iterator[None]:
       raise
 
 
+# The lines that each open `each_warning_once` has seen, in any thread.
+_scopes: dict[object, set[str]] = {}
+_UNREPEATED = (WARNING, 'algorithm', 'departure')
+
+
+@contextlib.contextmanager
+def each_warning_once() -> Iterator[None]:
+  """Omits the repetitions of a warning or a description of the run, within a call."""
+  _scopes[key := object()] = set()
+  try:
+    yield
+  finally:
+    del _scopes[key]
+
+
+def _is_repeated(text: str) -> bool:
+  scopes = list(_scopes.values())
+  is_known = any(text in x for x in scopes)
+  for scope in scopes:
+    scope.add(text)
+  return is_known
+
+
 def tell(
   event: str,
   text: str,
@@ -393,6 +412,8 @@ def tell(
     fields: JSON values.
     to: takes the text where people read it; None: it is printed.
   """
+  if event in _UNREPEATED and _is_repeated(text):
+    return
   if is_json():
     level = logging.WARNING if event == WARNING else logging.INFO
     extra = {'event': event, 'fields': dict(fields or {})}

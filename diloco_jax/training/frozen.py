@@ -4,10 +4,31 @@ Both parts keep the structure of the whole tree, with None in place of the other
 part's arrays, so every parameter keeps its path.
 """
 
+from collections.abc import Iterator
+import contextlib
+import contextvars
+
 import jax
 
 from diloco_jax import algorithm
 from diloco_jax.pytrees import PyTree
+
+_has_loaded_state = contextvars.ContextVar('has_loaded_state', default=False)
+
+
+@contextlib.contextmanager
+def tracing(*, has_loaded_state: bool) -> Iterator[None]:
+  """Tells a task's loss whether the run's model state comes from `init_from`."""
+  token = _has_loaded_state.set(has_loaded_state)
+  try:
+    yield
+  finally:
+    _has_loaded_state.reset(token)
+
+
+def has_loaded_state() -> bool:
+  """Returns whether frozen layers have statistics that `init` has not made."""
+  return _has_loaded_state.get()
 
 
 def split(task: object, params: PyTree) -> tuple[PyTree, PyTree]:

@@ -182,9 +182,8 @@ class ModelEvaluation:
   ) -> dict[str, float]:
     """Returns the means over the batches by tokens, and the number of tokens.
 
-    Batches whose loss is not finite are left out and counted as
-    `skipped_batches`. If they hold most of the tokens, the model is at fault
-    rather than the data, and the means are NaN.
+    A batch on which no model has a finite loss is left out and counted as
+    `skipped_batches`. If such batches hold most of the tokens, the means are NaN.
     """
     params = self._model.trainable(params)
     sums: dict[str, float] = {}
@@ -195,7 +194,7 @@ class ModelEvaluation:
       if not tokens:  # Its means are 0 / 0.
         continue
       measured = self._measured(params, state, batch, number)
-      if not math.isfinite(measured['loss']):
+      if not math.isfinite(measured['loss']) and self._is_void(batch, number):
         skipped[number] = tokens
         continue
       for name, value in measured.items():
@@ -212,11 +211,23 @@ class ModelEvaluation:
       self._report_held_out(set(skipped))
     return with_task_metrics(own, {k: x / total for k, x in sums.items()})
 
+  def _is_void(self, batch: PyTree, number: int) -> bool:
+    """Returns whether a batch has no finite loss with zero or initial parameters.
+
+    The initial ones alone would not do, because they may be pretrained.
+    """
+    for is_drawn in (False, True):
+      params, state = self._model.init(random=is_drawn)
+      if math.isfinite(self._measured(params, state, batch, number)['loss']):
+        return False
+      del params  # The device need not hold both.
+    return True
+
   def _report_held_out(self, skipped: set[int]) -> None:
     if new := sorted(skipped - self._reported_batches):
       self._reported_batches |= skipped
       logs.tell(
         logs.WARNING,
-        f'the evaluation leaves out {len(new)} of its held-out batches, whose'
-        f' loss is not finite; the first is number {new[0]}, counted from 0',
+        f'the evaluation leaves out {len(new)} of its held-out batches, whose loss'
+        f' is not finite before training either; the first is number {new[0]}, counted from 0',
       )

@@ -13,6 +13,7 @@ import optax
 
 from diloco_jax import extensions
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import island_keys
 from diloco_jax.algorithm import parameter_copies
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -129,7 +130,11 @@ def has_collectives(
 def draws_shared_noise(
   tx: optax.GradientTransformationExtraArgs, params: PyTree
 ) -> bool:
-  """Returns whether `update` draws random numbers without its island's index."""
+  """Returns whether `update` draws random numbers that all islands share."""
+  if any(
+    map(island_keys.is_key, jax.tree.leaves(jax.eval_shape(tx.init, params)))
+  ):
+    return False
   alone = tx._replace(update=island_axis.alone(tx.update))
   extra = _examples(extra_arguments(alone, params, 'the optimizer'))
   trace = jax.make_jaxpr(

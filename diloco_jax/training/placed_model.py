@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec
 from diloco_jax.host import allocator
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import frozen as frozen_lib
+from diloco_jax.training import loss_scaling
 from diloco_jax.training import microbatches
 from diloco_jax.training import sharding
 from diloco_jax.training import validation
@@ -85,11 +86,14 @@ class PlacedModel:
     seed: int,
     batch_size: int,
     read_frozen: Callable[[], PyTree] | None = None,
+    has_loaded_state: bool = False,
   ) -> None:
     """Allocates nothing. Raises UserError if the model or batch does not fit."""
     self.task, self.mesh, self.seed = task, mesh, seed
     self._inner = inner
     self._read_frozen = read_frozen
+    self._has_loaded_state = has_loaded_state
+    self._scales_loss: bool | None = None  # The first trace decides it.
     shapes, self.state_shapes = validation.init_shapes(
       task, jax.random.key(seed)
     )
@@ -185,10 +189,13 @@ class PlacedModel:
     """Returns the gradients, loss and metrics of a batch, and the new state."""
 
     def compute(state: PyTree, part: PyTree, key: jax.Array) -> PyTree:
-      (loss, (state, metrics)), grads = jax.value_and_grad(
-        self._train_loss, has_aux=True
-      )(params, state, part, key, frozen)
-      return (grads, loss, metrics), state
+      loss, pullback, (new, metrics) = jax.vjp(
+        lambda x: self._train_loss(x, state, part, key, frozen),
+        params,
+        has_aux=True,
+      )
+      grads = self._backward(lambda scale: pullback(scale)[0], params)
+      return (grads, loss, metrics), new
 
     if self._inner.accumulate == 1:
       means, state = compute(state, batch, key)
@@ -200,6 +207,15 @@ class PlacedModel:
     grads, loss, metrics = means
     grads = jax.lax.with_sharding_constraint(grads, self.param_shardings)
     return (grads, loss, metrics), state
+
+  def _backward(
+    self, backward: loss_scaling.Backward, params: PyTree
+  ) -> PyTree:
+    if self._scales_loss is None:
+      self._scales_loss = loss_scaling.is_needed(backward)
+    if self._scales_loss:
+      return loss_scaling.gradients(backward, params)
+    return backward(jnp.float32(1))
 
   def loss(
     self,
@@ -244,10 +260,11 @@ class PlacedModel:
         params,
       )
       params = frozen_lib.join(params, frozen)
-    if getattr(self.task, 'places_itself', False):
-      with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
+    with frozen_lib.tracing(has_loaded_state=self._has_loaded_state):
+      if getattr(self.task, 'places_itself', False):
+        with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
+          made = self.task.loss(params, state, batch, key, train)
+      else:
+        params = sharding.gather_fsdp(params, self._all_shardings)
         made = self.task.loss(params, state, batch, key, train)
-    else:
-      params = sharding.gather_fsdp(params, self._all_shardings)
-      made = self.task.loss(params, state, batch, key, train)
     return validation.checked_loss(made, state)

@@ -17,6 +17,7 @@ import optax
 from diloco_jax import extensions
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import island_keys
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
@@ -192,6 +193,13 @@ class ScheduledOptimizer:
     for k, source in self._references.items():
       leaves[k] = place(params[source], leaves[k])
     return jax.tree.unflatten(structure, leaves)
+
+  def with_own_keys(self, state: PyTree, island: int, step: int) -> PyTree:
+    """Returns a new or a peer's state with random keys that no other island has."""
+    if not any(map(island_keys.is_key, jax.tree.leaves(state))):
+      return state
+    fold = functools.partial(island_keys.folded, island=island, step=step)
+    return jax.jit(fold, out_shardings=self.shardings, donate_argnums=0)(state)
 
   def at_step(self, state: PyTree, step: int) -> PyTree:
     """Returns a state whose own schedules are at this global step."""

@@ -6,7 +6,8 @@ rest:
 
 - From its *checkpoint*. The optimizer state and the model state are its own. An old
   checkpoint is used only if no peer can send an optimizer state in time.
-- From a *peer*, if it has no recent checkpoint. Both are copies of a live island's.
+- From a *peer*, if it has no recent checkpoint. Both are copies of a live island's,
+  but the optimizer's random keys become its own.
 - From *nothing*, at the start of a run, or if neither is possible. The optimizer state
   is new, and the syncer may ask for a warm-up. The model state is a peer's or the
   run's stored one if there is any, and otherwise new.
@@ -62,7 +63,8 @@ def first_state(
 
   Args:
     step: The step that will take it.
-    start: Where the syncer lets the island begin.
+    start: Where the syncer lets the island begin. Its `entry` is `PEER_STATE` if
+      the state is a peer's.
     params: The parameters that it begins with.
     inherited: The state from its checkpoint or from a peer, or None.
     is_on_mesh: Whether that was read straight onto the devices, and needs no copy.
@@ -82,6 +84,8 @@ def first_state(
   if model_state is not None:
     state = state._replace(model=step.model.put_state(model_state))
   moved = state.optimizer
+  if inherited is None or start.entry == m.PEER_STATE:
+    moved = optimizer.with_own_keys(moved, start.island, start.global_step)
   # Schedules do not count skipped steps, so an exact resume leaves them alone.
   if inherited is None or state.step != start.global_step:
     moved = optimizer.at_step(moved, start.global_step)

@@ -70,6 +70,7 @@ class Trainer:
     optimizer: optax.GradientTransformation | None = None,
     state_leases: Callable[[], Sequence[Lease]] | None = None,
     resets_references: bool = False,
+    has_loaded_state: bool = False,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -78,7 +79,7 @@ class Trainer:
     A schedule that is as long as the run, `steps`, ends with the run's budget.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
     `state_leases` is passed on to `ModelEvaluation`, and `resets_references` to
-    `ScheduledOptimizer`.
+    `ScheduledOptimizer`. `has_loaded_state` is passed on to `frozen.tracing`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -91,6 +92,7 @@ class Trainer:
       seed=seed,
       batch_size=batch_size,
       read_frozen=frozen,
+      has_loaded_state=has_loaded_state,
     )
     self.param_shapes = self.model.param_shapes
     self.param_shardings = self.model.param_shardings

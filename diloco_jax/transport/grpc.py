@@ -52,7 +52,7 @@ def connect(
     token: of the run.
     options: bounds, times and TLS.
     rng: for the jitter of the back-off.
-    trust: From an invitation; it turns TLS on.
+    trust: From an invitation, whose certificate replaces that of the token.
 
   Raises:
     UserError: a TLS file is missing.

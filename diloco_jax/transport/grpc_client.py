@@ -25,6 +25,10 @@ _UNTRUSTED = (
   "a certificate that does not match: this is another run's invitation, the"
   " syncer's certificate has expired, or a proxy inspects the connection"
 )
+_OTHER_TOKEN = (
+  'the syncer has another token, or a certificate of its own, which needs'
+  ' launch.transport.tls_ca here'
+)
 _NO_AUTHORITY = (
   'a certificate that this machine does not trust: it has expired, a proxy inspects'
   ' the connection, or it is from a private authority, which an invitation includes'
@@ -48,7 +52,7 @@ class ClientEndpoint(base.Receiver):
     self._token = token
     self._options = options
     self._rng = rng
-    self._credentials = grpc_settings.client_credentials(options, trust)
+    self._credentials = grpc_settings.client_credentials(options, token, trust)
     self._trust = trust
     self._congestion = congestion.Control()
     self._was_up = False
@@ -228,9 +232,11 @@ class ClientEndpoint(base.Receiver):
         details[:DETAILS_MAX] if self._trust and details else _reason(error)
       )
     is_stranger = 'CERTIFICATE_VERIFY_FAILED' in details
-    if self._trust and is_stranger and not self._was_up:
+    if not is_stranger or self._was_up:
+      return ''
+    if self._trust:
       return _UNTRUSTED if self._trust.certificate else _NO_AUTHORITY
-    return ''
+    return _OTHER_TOKEN if grpc_settings.uses_token(self._options) else ''
 
   def _ended(
     self, peer: grpc_peer.Peer, stream: str, reason: str, failed: bool = False
@@ -286,4 +292,6 @@ def _reason(error: Any) -> str:
     return f'dropped by the peer: {details}'
   if 'Connection refused' in details:
     details = 'Connection refused, because nothing listens at that address'
+  elif 'WRONG_VERSION_NUMBER' in (error.details() or ''):
+    details = 'no TLS at that address; launch.transport.tls must be the same at both ends'
   return f'connection lost: {error.code().name}: {details}'

@@ -127,7 +127,13 @@ class ServerEndpoint(base.Receiver):
     self._watcher = grpc_peer.start('transport watch', self._watch)
 
   def _bind(self, address: str) -> str:
-    credentials = grpc_settings.server_credentials(self._options)
+    credentials = grpc_settings.server_credentials(
+      self._options, self._token.decode()
+    )
+    if (
+      self._token == PROBE.encode()
+    ):  # Its certificate would end a waiting island.
+      credentials = None
     host, _, number = address.rpartition(':')
     # gRPC would take a port modulo 2**16.
     if not (host and number.isdecimal() and int(number) < 1 << 16):
@@ -141,12 +147,6 @@ class ServerEndpoint(base.Receiver):
           )
         ]
       )
-    if (
-      credentials is None
-      and host not in LOOPBACK
-      and self._token != PROBE.encode()
-    ):
-      logging.warning('%s without TLS: token and data can be read', address)
     try:
       if credentials is None:
         port = self._server.add_insecure_port(address)

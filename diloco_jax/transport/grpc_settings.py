@@ -8,11 +8,14 @@ import re
 import ssl
 from typing import Any
 
+from cryptography import x509
 import grpc
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.transport import base
+from diloco_jax.transport import token_authority
+from diloco_jax.transport.token_authority import SERVER_NAME
 
 SERVICE = 'diloco_jax.Exchange'
 # Metadata; what ends in -bin may hold any bytes.
@@ -30,8 +33,6 @@ STREAMS = (CONTROL, BULK)
 FRAME_BYTES_MAX = (1 << 24) + (1 << 20)  # the largest chunk, and room
 TLS = 'launch.transport.tls'  # where the files are named
 _PROXY = 'launch.transport.proxy'
-# A run's own certificate has this name too, so it stays valid when the syncer moves.
-SERVER_NAME = 'syncer.diloco-jax.invalid'
 
 
 def keepalive_metadata(options: base.TransportOptions) -> tuple[str, str]:
@@ -106,10 +107,20 @@ def check_proxy(options: base.TransportOptions, address: str) -> None:
       raise UserError([Problem(_PROXY, got, '', fix)])
 
 
-def _wants_tls(options: base.TransportOptions) -> bool:
-  """Any of the settings: one left out must not mean plain text."""
+def uses_token(
+  options: base.TransportOptions, trust: base.Trust | None = None
+) -> bool:
+  """Returns whether nothing names a certificate, so that the token vouches for it."""
   files = (options.tls_cert, options.tls_key, options.tls_ca)
-  return options.mutual_tls or any(files)
+  return not (options.mutual_tls or any(files) or trust)
+
+
+def _check_plain(
+  options: base.TransportOptions, trust: base.Trust | None
+) -> None:
+  if not uses_token(options, trust):
+    got = 'false beside a certificate or an invitation'
+    raise UserError([Problem(TLS, got, '', 'remove one of the two')])
 
 
 def _problem(name: str, path: str, error: OSError) -> Problem:
@@ -164,10 +175,13 @@ def _read_files(
   return content
 
 
-def server_credentials(options: base.TransportOptions) -> Any:
+def server_credentials(options: base.TransportOptions, token: str) -> Any:
   """None without TLS. Raises UserError where a file does not do."""
-  if not _wants_tls(options):
+  if not options.tls:
+    _check_plain(options, None)
     return None
+  if uses_token(options):
+    return grpc.ssl_server_credentials([token_authority.issue(token)])
   authority = ('ca',) if options.mutual_tls else ()
   files = _read_files(options, ('cert', 'key', *authority))
   return grpc.ssl_server_credentials(
@@ -184,8 +198,8 @@ def server_name(
 
   TLS relays route by this name, so it is replaced only when that is necessary.
   """
-  from cryptography import x509
-
+  if uses_token(options, trust):
+    return SERVER_NAME
   names: set[str] = set()
   with contextlib.suppress(OSError, ValueError, x509.ExtensionNotFound):
     trusted = trust.certificate.encode() if trust else b''
@@ -202,14 +216,17 @@ def server_name(
 
 
 def client_credentials(
-  options: base.TransportOptions, trust: base.Trust | None = None
+  options: base.TransportOptions, token: str, trust: base.Trust | None = None
 ) -> Any:
   """None without TLS. Raises UserError where a file does not do.
 
   Without an authority, those that the machine trusts.
   """
-  if not _wants_tls(options) and trust is None:
+  if not options.tls:
+    _check_plain(options, trust)
     return None
+  if uses_token(options, trust):
+    return grpc.ssl_channel_credentials(token_authority.root(token))
   roots = (trust.certificate.encode() if trust else None) or None
   if not options.mutual_tls:
     return grpc.ssl_channel_credentials(_read_files(options, ())['ca'] or roots)

@@ -39,8 +39,13 @@ class TransportOptions:
     'A connection is closed after twice this many seconds of silence.',
     POSITIVE,
   )
+  tls: bool = setting(
+    True,
+    'Encrypt the connections. The syncer and its islands must agree on it.',
+  )
   tls_cert: str = setting(
-    '', 'PEM certificate file. Any of the TLS files enables TLS.'
+    '',
+    "PEM certificate file, in place of one that is derived from the run's token.",
   )
   tls_key: str = setting('', 'PEM private key file.')
   tls_ca: str = setting('', 'PEM file of the certificate authority.')

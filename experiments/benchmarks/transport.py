@@ -1,7 +1,7 @@
 """How fast payloads travel between two processes on loopback.
 
 Raw TCP (one socket, into a large NumPy buffer that is used again) is the
-yardstick; ours is measured with its checksums, and with TLS where asked for.
+yardstick; ours is measured with its checksums, without and with TLS.
 The ways take turns, so that all of them see the same machine. A time goes from
 before the send to the acknowledgement of the receiver, which holds the whole
 payload by then. Aim: 0.4 of raw TCP at 64 and 256 MiB, 0.3 at 16 MiB.
@@ -11,13 +11,12 @@ machine at once, so the ratio falls as soon as others compute. Each round of
 the ways tells how many cores others used meanwhile (on Linux), and the ratio
 over the quiet rounds is given beside the one over all.
 
-python experiments/benchmarks/transport.py [--sizes=16,64,256] [--tls] [--smoke]
+python experiments/benchmarks/transport.py [--sizes=16,64,256] [--smoke]
 """
 
 import argparse
 from collections.abc import Callable
 import datetime
-import ipaddress
 import json
 import os
 import pathlib
@@ -27,7 +26,6 @@ import socket
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 
@@ -165,42 +163,6 @@ class Ours:
     self._endpoint.close()
 
 
-def certificate(folder: pathlib.Path) -> tuple[str, str]:
-  """Paths of a self-signed certificate for loopback and of its key."""
-  from cryptography import x509
-  from cryptography.hazmat.primitives import hashes
-  from cryptography.hazmat.primitives import serialization
-  from cryptography.hazmat.primitives.asymmetric import ec
-
-  key = ec.generate_private_key(ec.SECP256R1())
-  name = x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, 'bench')])
-  now = datetime.datetime.now(datetime.UTC)
-  day = datetime.timedelta(days=1)
-  loopback = x509.IPAddress(ipaddress.ip_address('127.0.0.1'))
-  made = (
-    x509.CertificateBuilder()
-    .subject_name(name)
-    .issuer_name(name)
-    .public_key(key.public_key())
-    .serial_number(x509.random_serial_number())
-    .not_valid_before(now - day)
-    .not_valid_after(now + day)
-    .add_extension(x509.BasicConstraints(True, None), True)
-    .add_extension(x509.SubjectAlternativeName([loopback]), False)
-    .sign(key, hashes.SHA256())
-  )
-  cert_path, key_path = folder / 'cert.pem', folder / 'key.pem'
-  cert_path.write_bytes(made.public_bytes(serialization.Encoding.PEM))
-  key_path.write_bytes(
-    key.private_bytes(
-      serialization.Encoding.PEM,
-      serialization.PrivateFormat.PKCS8,
-      serialization.NoEncryption(),
-    )
-  )
-  return str(cert_path), str(key_path)
-
-
 def measure(
   ways: dict[str, Callable[[np.ndarray], None]],
   sizes: list[int],
@@ -214,18 +176,19 @@ def measure(
     for repeat in range(-1, repeats):
       busy, start, of_round = busy_s(), time.perf_counter(), []
       for way, send in ways.items():
-        cpu = time.process_time() + cpu_there()
+        here, there = time.process_time(), cpu_there()
         began = time.perf_counter()
         send(data)
         seconds = time.perf_counter() - began
-        cpu = time.process_time() + cpu_there() - cpu
+        here, there = time.process_time() - here, cpu_there() - there
         of_round.append(
           {
             'way': way,
             'mib': size,
             'repeat': repeat,
             'seconds': seconds,
-            'cpu_seconds': cpu,
+            'cpu_seconds': here + there,
+            'receiver_cpu_seconds': there,
           }
         )
       ours = sum(x['cpu_seconds'] for x in of_round)
@@ -257,6 +220,10 @@ def summarize(records: list[dict[str, object]]) -> list[dict[str, object]]:
           'gib_s': gib / statistics.median(r['seconds'] for r in of_way),
           'cpu_s_gib': statistics.median(r['cpu_seconds'] for r in of_way)
           / gib,
+          'receiver_cpu_s_gib': statistics.median(
+            r['receiver_cpu_seconds'] for r in of_way
+          )
+          / gib,
           'ratio': statistics.median(ratios),
           'ratio_min': min(ratios),
           'ratio_max': max(ratios),
@@ -285,13 +252,9 @@ def print_table(rows: list[dict[str, object]]) -> None:
     )
 
 
-def run(args: argparse.Namespace, folder: pathlib.Path) -> None:
-  given: dict[str, dict[str, object]] = {OURS: {}}
-  client_options = {OURS: base.TransportOptions()}
-  if args.tls:
-    cert, key = certificate(folder)
-    given[TLS] = {'tls_cert': cert, 'tls_key': key}
-    client_options[TLS] = base.TransportOptions(tls_ca=cert)
+def run(args: argparse.Namespace) -> None:
+  given = {OURS: {'tls': False}, TLS: {}}
+  client_options = {k: base.TransportOptions(**x) for k, x in given.items()}
   child = subprocess.Popen(
     [sys.executable, __file__, '--receiver', json.dumps(given)],
     stdin=subprocess.PIPE,
@@ -345,7 +308,6 @@ def main() -> None:
     help='MiB, with commas between',
   )
   parser.add_argument('--repeats', type=int, default=11)
-  parser.add_argument('--tls', action='store_true', help='TLS beside it')
   parser.add_argument('--out', type=pathlib.Path, default=RESULTS)
   parser.add_argument(
     '--smoke', action='store_true', help='one small transfer; no results kept'
@@ -356,9 +318,8 @@ def main() -> None:
     receiver(json.loads(args.receiver))
     return
   if args.smoke:
-    args.sizes, args.repeats, args.out, args.tls = [1], 1, None, True
-  with tempfile.TemporaryDirectory() as folder:
-    run(args, pathlib.Path(folder))
+    args.sizes, args.repeats, args.out = [1], 1, None
+  run(args)
 
 
 if __name__ == '__main__':

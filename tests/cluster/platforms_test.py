@@ -185,7 +185,7 @@ def test_a_harmful_backend_is_named(version, named, advice, capsys):
   with mock.patch.object(platforms, 'jax', __version__=version) as installed:
     installed.config.values = {'jax_platforms': named}
     installed.default_backend.return_value = named[:3]
-    platforms.warn_of_backend.__wrapped__()
+    platforms.check_backend.__wrapped__()
   said = capsys.readouterr().err
   assert advice in said
   assert bool(said) == bool(advice)

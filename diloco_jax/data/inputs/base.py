@@ -43,6 +43,7 @@ class Conversation(NamedTuple):
   variables: Mapping[str, object] | None = None  # For the template.
   notes: tuple[str, ...] = ()  # Keys of `chat_building.NOTES`.
   unusable: str = ''  # Why it cannot be trained on.
+  field: str = ''  # The `data.field` that names it, if its label is ambiguous.
 
 
 class Conversations(NamedTuple):

@@ -26,6 +26,8 @@ _PAIRS = (
   ('instruction', 'completion'),
   ('question', 'completion'),
 )
+VERDICTS = '@label'  # Ends a `data.field` if a label of 0 marks a bad answer.
+AMBIGUOUS = 'ambiguous'  # The note of a record whose label may be a class.
 _CONTEXTS = ('input', 'context')  # Appended to an instruction.
 _LABELS = ('label', 'labels', 'kto_tag')
 _MEDIA = ('image', 'images', 'video', 'videos', 'audio', 'audios')
@@ -47,7 +49,8 @@ class Form(NamedTuple):
 
   required: tuple[str, ...]  # A list of messages, or a question and its answer.
   optional: Mapping[str, str]  # By their meaning.
-  is_named: bool = False  # By `data.field`.
+  # Whether `data.field` makes a label of 0 a class. None: it does not say.
+  has_classes: bool | None = None
 
   @property
   def fields(self) -> tuple[str, ...]:
@@ -58,7 +61,8 @@ def recognize(fields: Sequence[str], field: str = '') -> Form | None:
   """Returns the form that `field` names, or else one that the fields have."""
   spelled = {x.strip().casefold(): x for x in fields}
   forms = [*((x,) for x in _LISTS), *_PAIRS, *((x,) for x in _CHOSEN)]
-  if field:
+  has_classes = not field.endswith(VERDICTS) if field else None
+  if field := field.removesuffix(VERDICTS):
     forms = [tuple(x.strip().casefold() for x in field.split('+', 1))]
   for names in forms:
     if all(x in spelled for x in names):
@@ -68,7 +72,7 @@ def recognize(fields: Sequence[str], field: str = '') -> Form | None:
       optional = {
         x: spelled[x] for x in extra if x in spelled and x not in names
       }
-      return Form(tuple(spelled[x] for x in names), optional, bool(field))
+      return Form(tuple(spelled[x] for x in names), optional, has_classes)
   return None
 
 
@@ -176,13 +180,18 @@ def _sides(
   return asked, answer, is_preferred
 
 
-def _is_bad(extra: Mapping[str, object], form: Form) -> bool:
-  """With `data.field`, a label of 0 may be a class instead of a verdict."""
+def _verdict(extra: Mapping[str, object], form: Form) -> tuple[str, ...]:
+  """Returns the notes of a record whose label marks a bad answer, and else ()."""
   labels = messages_lib.parsed(_first(extra, _LABELS))
   if isinstance(labels, list):  # One for each step, or else token ids.
-    return any(x is False for x in labels)
+    return ('bad',) * any(x is False for x in labels)
   is_number = type(labels) in (int, float)
-  return messages_lib.is_false(labels) and not (is_number and form.is_named)
+  if not messages_lib.is_false(labels) or (is_number and form.has_classes):
+    return ()
+  is_verdict = _first(extra, ('label', 'labels')) is None or not is_number
+  return (
+    ('bad',) if is_verdict or form.has_classes is False else ('bad', AMBIGUOUS)
+  )
 
 
 def _tools(extra: Mapping[str, object], where: str) -> list[object]:
@@ -201,8 +210,10 @@ def _tools(extra: Mapping[str, object], where: str) -> list[object]:
 def read(record: Mapping[str, object], form: Form, where: str) -> Conversation:
   """Returns a record's conversation. Raises UserError."""
   extra = {meaning: record[name] for meaning, name in form.optional.items()}
-  if _is_bad(extra, form):
-    return Conversation([], None, where, notes=('bad',))
+  if verdict := _verdict(extra, form):
+    return Conversation(
+      [], None, where, notes=verdict, field='+'.join(form.required)
+    )
   try:
     asked, rest, is_preferred = _sides(record, form, extra, where)
   except messages_lib.UnusableError as e:

@@ -7,9 +7,9 @@ and no other cell of the table needs its quotes.
 import _csv
 from collections.abc import Iterable, Iterator
 import csv
-import functools
-import logging
 import re
+
+from diloco_jax.data.inputs import base
 
 Row = list[str]
 _NUMBER = re.compile(r'\s*[-+]?\d[\d.:/-]*\s*')  # Or a date.
@@ -68,23 +68,15 @@ def _fit_columns(lines: list[str], separator: str, known: list[Row]) -> bool:
   )
 
 
-@functools.lru_cache(maxsize=1)  # The start of a file is read twice.
-def _warn(where: str) -> None:
-  logging.warning(
-    '%s: a quoted cell contains lines that look like rows of the table, and is'
-    ' read as one cell. If its quotes belong to the text, double them and put'
-    ' each such cell in quotes.',
-    where,
-  )
-
-
 def rows(
   lines: Iterable[str],
   head: list[str],
   dialect: _csv.Dialect,
   where: str,
-  repairs: bool,
   first_line: int,
+  *,
+  repairs: bool,
+  refuses: bool,
 ) -> Iterator[tuple[int, Row]]:
   """Yields the rows of a table, each with the number of its lines.
 
@@ -92,13 +84,15 @@ def rows(
     lines: The lines of the table, from its header on.
     head: The first of those lines, which show whether the table quotes cells.
     dialect: The separator and the quoting.
-    where: The name of the file, for a warning.
-    repairs: Whether stray quotes are read as text, if a column of numbers or
-      labels confirms the rows. Otherwise they join rows, with a warning.
+    where: The name of the file, for an error.
     first_line: The number of the header's line in the file.
+    repairs: Whether stray quotes are read as text, if a column of numbers or
+      labels confirms the rows.
+    refuses: Whether any other stray quote is an error, or else joins rows.
 
   Raises:
     csv.Error: If a record is invalid.
+    UserError: A quoted cell may have joined several rows.
   """
   separator = dialect.delimiter
   start = [
@@ -111,7 +105,7 @@ def rows(
     for text, row in start
   )
   known = [row for text, row in start if len(text) == 1]
-  number, has_warned = first_line, False
+  number = first_line
   for text, row in _parse(lines, dialect):
     joined = [] if isinstance(row, csv.Error) else row
     is_stray = (
@@ -125,9 +119,13 @@ def rows(
         yield 1, cells
     elif isinstance(row, csv.Error):
       raise row
+    elif is_stray and len(text) > 1 and refuses:
+      raise base.refusal(
+        f'{where}, line {number}',
+        'a quoted cell whose lines look like rows of the table',
+        'quotes that belong to the text to be doubled, within a quoted cell',
+        'if it is one cell, put the table in a JSON Lines or Parquet file',
+      )
     else:
-      if is_stray and len(text) > 1 and not has_warned:
-        _warn(f'{where}, line {number}')
-        has_warned = True
       yield len(text), row
     number += len(text)

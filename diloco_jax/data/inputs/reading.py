@@ -22,6 +22,7 @@ from diloco_jax.data.inputs import token_files
 from diloco_jax.errors import UserError
 from diloco_jax.fs import filesystems
 from diloco_jax.fs.text import control_share
+from diloco_jax.migrations import readers
 
 Chunk = base.Documents | base.Conversations | np.ndarray
 _HEAD_BYTES = 64 << 10
@@ -117,7 +118,7 @@ def _content(
   token_dtype: str,
   path: str,
   skips: bool,
-  repairs: bool,
+  rules: readers.Reading,
 ) -> Generator[Chunk, None, None]:
   """Reads an uncompressed stream; `path` is its local file, if it has one."""
   head = _head(stream)
@@ -130,9 +131,7 @@ def _content(
     return
   if kind == 'text':
     whole = len(head) < _HEAD_BYTES
-    yield from text_formats.read(
-      stream, head, whole, field, url, skips, repairs
-    )
+    yield from text_formats.read(stream, head, whole, field, url, skips, rules)
     return
   if kind == 'Parquet':
     rows = libraries.parquet(stream, field, url)
@@ -148,7 +147,7 @@ def _content(
 
 
 def _file(
-  url: str, field: str, token_dtype: str, skips: bool, repairs: bool
+  url: str, field: str, token_dtype: str, skips: bool, rules: readers.Reading
 ) -> Generator[tuple[Chunk, int], None, None]:
   """Yields a file's chunks, each with the stored bytes read so far."""
   with _blaming(lambda: url), contextlib.ExitStack() as stack:
@@ -159,7 +158,7 @@ def _file(
       kind = 'gzip'  # A damaged archive must not pass for token ids.
     if kind in _COMPRESSIONS:
       stream, path = stack.enter_context(_decompressed(stored, kind)), ''
-    chunks = _content(stream, url, field, token_dtype, path, skips, repairs)
+    chunks = _content(stream, url, field, token_dtype, path, skips, rules)
     stack.callback(chunks.close)
     with _blaming(lambda: f'{url}, near byte {stored.tell()}'):
       for chunk in chunks:
@@ -167,7 +166,11 @@ def _file(
 
 
 def _chunks(
-  source: base.Input, field: str, token_dtype: str, skips: bool, repairs: bool
+  source: base.Input,
+  field: str,
+  token_dtype: str,
+  skips: bool,
+  rules: readers.Reading,
 ) -> Generator[tuple[Chunk, int], None, None]:
   if source.url.startswith(listing.LIBRARIES) and not source.parts:
     with _blaming(lambda: source.url):
@@ -178,7 +181,7 @@ def _chunks(
     return
   before = position = 0
   for url in source.parts or (source.url,):
-    chunks = _file(url, field, token_dtype, skips, repairs)
+    chunks = _file(url, field, token_dtype, skips, rules)
     with contextlib.closing(chunks):
       for chunk, offset in chunks:
         position = before + offset
@@ -192,7 +195,7 @@ def read(
   token_dtype: str = '',
   progress: Callable[[int], None] | None = None,
   skips: bool = False,
-  repairs: bool = True,
+  rules: readers.Reading = readers.NEWEST_READING,
 ) -> Iterator[Chunk]:
   """Yields an input's documents or token ids in chunks of a few megabytes.
 
@@ -202,14 +205,14 @@ def read(
     token_dtype: the type of a raw token file's ids; by default, it is inferred.
     progress: called with the number of stored bytes newly read.
     skips: whether unreadable records are left out; see `base.Texts`.
-    repairs: Whether a stray quote in a .tsv file is read as text.
+    rules: Those of the run, which may have begun with an earlier reader.
 
   Raises:
     UserError: naming the file, the place and the cause.
   """
   reported, left = 0, source.limit
   with contextlib.closing(
-    _chunks(source, field or 'text', token_dtype, skips, repairs)
+    _chunks(source, field or 'text', token_dtype, skips, rules)
   ) as all_:
     for chunk, position in all_:
       if progress and reported < position <= source.size:

@@ -14,6 +14,7 @@ from diloco_jax.data.inputs import quotes
 from diloco_jax.data.inputs import records
 from diloco_jax.errors import UserError
 from diloco_jax.fs.text import encoding_of
+from diloco_jax.migrations import readers
 
 _SEPARATORS = ',\t;|'
 _BETWEEN = re.compile(r'[\s\ufeff]*')
@@ -132,7 +133,12 @@ def _looks_like_table(head: str, whole: bool, field: str) -> bool:
 
 
 def _table(
-  file: IO[str], head: str, kind: str, field: str, where: str, repairs: bool
+  file: IO[str],
+  head: str,
+  kind: str,
+  field: str,
+  where: str,
+  rules: readers.Reading,
 ) -> records.Records:
   first = head.lstrip().partition('\n')[0]
   guess = 0, max(_SEPARATORS, key=first.count)
@@ -160,8 +166,16 @@ def _table(
     skipinitialspace=padded,
   ).dialect
   start = io.StringIO(head).readlines()[skip:]
-  repairs = repairs and kind == '.tsv' and separator == '\t'
-  rows = quotes.rows(bounded(), start, dialect, where, repairs, line)
+  repairs = rules.keeps_stray_quotes and kind == '.tsv' and separator == '\t'
+  rows = quotes.rows(
+    bounded(),
+    start,
+    dialect,
+    where,
+    line,
+    repairs=repairs,
+    refuses=rules.refuses_doubt,
+  )
   header: list[str] = []
   try:
     for count, row in rows:
@@ -209,7 +223,7 @@ def read(
   field: str,
   where: str,
   skips: bool = False,
-  repairs: bool = True,
+  rules: readers.Reading = readers.NEWEST_READING,
 ) -> Iterator[base.Documents | base.Conversations]:
   """Reads a stream that begins with `start`, which may be the `whole` of it."""
   csv.field_size_limit(max(csv.field_size_limit(), base.RECORD_BYTES_MAX))
@@ -233,7 +247,7 @@ def read(
     elif kind in names.JSON or _looks_like_json(head, whole, field):
       yield from records.chunks(_json(file, where), field, where, skips)
     elif kind in names.TABLES or _looks_like_table(head, whole, field):
-      rows = _table(file, head, kind, field, where, repairs)
+      rows = _table(file, head, kind, field, where, rules)
       yield from records.chunks(rows, field, where, skips)
     else:
       yield from _plain(file)

@@ -205,9 +205,8 @@ def read(
 ) -> Iterator[reading.Chunk]:
   """Yields the chunks of one of a job's inputs."""
   own = job.options
-  repairs = own.reading.keeps_stray_quotes
   return inputs.read(
-    file, own.field, own.token_dtype, progress, own.skip_unusable, repairs
+    file, own.field, own.token_dtype, progress, own.skip_unusable, own.reading
   )
 
 

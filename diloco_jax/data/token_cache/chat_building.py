@@ -12,6 +12,7 @@ from diloco_jax.data import chat_check
 from diloco_jax.data import chat_rows
 from diloco_jax.data import chat_template
 from diloco_jax.data import inputs
+from diloco_jax.data.inputs import conversations
 from diloco_jax.data.inputs import reading
 from diloco_jax.data.inputs.base import Conversation
 from diloco_jax.data.options import DataOptions
@@ -169,6 +170,17 @@ def _groups(
     yield group, position
 
 
+def _ambiguous(conversation: Conversation) -> Problem:
+  field = conversation.field
+  return Problem(
+    conversation.where,
+    'the label 0, which may name a class or mark a bad answer',
+    '',
+    f'set data.field={field} to train on such records, or'
+    f' data.field={field}{conversations.VERDICTS} to leave them out',
+  )
+
+
 def _rendered(
   template: chat_template.Template, conversation: Conversation, skips: bool
 ) -> tuple[chat_template.Rendered | None, Sequence[str]]:
@@ -216,6 +228,11 @@ def _encoded(
   length, answered = options.sequence, []
   count('dropped', 0)
   for conversation, is_held_out in group:
+    if (
+      conversations.AMBIGUOUS in conversation.notes
+      and options.reading.refuses_doubt
+    ):
+      raise UserError([_ambiguous(conversation)])
     text, notes = _rendered(template, conversation, options.skip_unusable)
     for note in notes:
       count(note)

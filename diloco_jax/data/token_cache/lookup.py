@@ -181,8 +181,12 @@ def _from_inputs(
     end = tokenizer_lib.of_data(options).end
     made_of += (end,) * (end != tokenizer_lib.load(options.tokenizer).end)
   urls = (y for x in listing.train + listing.test for y in x.parts or (x.url,))
-  if options.reading.keeps_stray_quotes and '.tsv' in map(names.suffix, urls):
+  kinds = set(map(names.suffix, urls))
+  if options.reading.keeps_stray_quotes and '.tsv' in kinds:
     made_of += ('stray quotes',)
+  # An earlier reader may have cached what this one refuses.
+  doubt = ('refuses doubt',) * options.reading.refuses_doubt
+  made_of += () if kinds.isdisjoint(names.TABLES) else doubt
   recipe = _RECIPE, *made_of[3:]  # Without the inputs.
   job = building.Job(
     options,
@@ -194,7 +198,7 @@ def _from_inputs(
     recipe=_key(recipe),
   )
   template = _template_identity(options)
-  chat = template, options.sequence, chat_building.RECIPE
+  chat = template, options.sequence, chat_building.RECIPE, *doubt
   as_chat = dataclasses.replace(
     job,
     key=_key((*made_of, *chat, options.skip_unusable)),

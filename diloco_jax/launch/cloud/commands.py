@@ -113,7 +113,13 @@ class Commands:
     names = (self.syncer.name, self.syncer.zone, 'c', project, domain)
     host = '.'.join(filter(None, (*names, 'internal')))
     ports = range(self._options.port, self._options.port + self.job.shards)
-    return [f'--syncer={",".join(f"{host}:{x}" for x in ports)}']
+    words = [f'--syncer={",".join(f"{host}:{x}" for x in ports)}']
+    if str(self.job.values.get('launch.transport.tls')).lower() in (
+      'false',
+      '0',
+    ):
+      words.append('--config.launch.transport.tls=false')
+    return words
 
   def _token_flag(self, folder: str = '') -> str:
     folder = self._bucket or folder

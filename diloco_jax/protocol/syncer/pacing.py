@@ -286,7 +286,7 @@ def warn_of_pace(turn: Turn) -> None:
     overlap=in_flight,
     round_steps=round_steps,
   )
-  if reached <= 1.1 * settings.period:
+  if not schedule.is_stretched(reached, settings.period):
     return
   turn.update('pace', warned_pace=True)
   overlap = -int(-settings.fragments * round_steps // settings.period)

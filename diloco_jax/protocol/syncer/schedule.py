@@ -91,3 +91,8 @@ def interval_s(least_s: float, took_s: float, share: float) -> float:
 def moving(old: float | None, new: float, decay: float) -> float:
   """Exponential moving average; the first value stands as it is."""
   return new if old is None else (1 - decay) * old + decay * new
+
+
+def is_stretched(reached: float, period: int) -> bool:
+  """Returns whether merges are enough steps apart to deserve a warning."""
+  return reached > max(1.25 * period, period + 1)

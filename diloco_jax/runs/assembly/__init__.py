@@ -176,7 +176,6 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
   methods.check(planned.run, planned.partition)
   outer_rows.check(planned.run, planned.partition)
   method_warnings.warn_of_rebasing(run)
-  method_warnings.warn_of_buffer(run)
   callbacks.load(run)
 
 
@@ -264,6 +263,7 @@ def make_trainer(
     state_leases=IslandData(run, task).state_leases,
     resets_references=inner.relative_state
     and not run.migrated.fixed_references,
+    has_loaded_state=bool(run.init_from) and run.migrated.loads_model_state,
   )
   placed.append(trainer.frozen_shapes)
   if trainer.collectives_in and not run.is_one_program:

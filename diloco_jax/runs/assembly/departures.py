@@ -12,6 +12,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import settings
+from diloco_jax.protocol.syncer import schedule
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.tasks.base import Task
@@ -19,8 +20,6 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import description
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.training.trainer import Trainer
-
-PERIOD_TOLERANCE = 1.1  # The syncer's own warning has the same.
 
 
 def tell_at_start(
@@ -67,11 +66,11 @@ def tell_algorithm(run: RunConfig, task: Task) -> None:
   logs.remark('algorithm', text)
 
 
-def warn_of_copies(run: RunConfig, trainer: Trainer) -> None:
-  """Warns if `inner.relative_state` acts although the user has not chosen it."""
+def tell_of_copies(run: RunConfig, trainer: Trainer) -> None:
+  """Says so if `inner.relative_state` acts although the user has not chosen it."""
   if trainer.moves_copies and 'inner.relative_state' not in run.given:
-    logs.tell(
-      logs.WARNING,
+    logs.remark(
+      'algorithm',
       'the inner optimizer keeps a copy of the parameters, which will follow'
       ' every merge. This cancels a drift correction, which needs'
       ' inner.relative_state=false; set it to true to confirm the default',
@@ -102,7 +101,7 @@ def warn_of_period(
   sync = run.sync
   if sync.mode != settings.FREE or not isinstance(reached, int | float):
     return
-  if reached <= PERIOD_TOLERANCE * sync.period:
+  if not schedule.is_stretched(reached, sync.period):
     return
   lines = tape.iterate_recent(RunDir(workdir).syncer_tape)
   if was_watched and any(x['kind'] == 'pace_warning' for x in lines):

@@ -18,7 +18,6 @@ from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import conversion
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import presets
-from diloco_jax.config import reporting
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
@@ -32,6 +31,7 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.text import TextTask
+from diloco_jax.telemetry import logs
 
 TaskFactory = Callable[[RunConfig], Task]
 
@@ -201,7 +201,7 @@ def _configured_for(
     return _configured(config, values, workdir)
   has_launch = isinstance(config, ConfigDict) and 'launch' in config
   own = {'launch.runtime': runtime} if has_launch else {}
-  with reporting.each_warning_once():
+  with logs.each_warning_once():
     try:
       run = _configured(config, {**values, **own}, workdir)
     except UserError as error:

@@ -12,8 +12,13 @@ import json
 import pathlib
 
 from diloco_jax.config import model_record
+from diloco_jax.config import pretrained
+from diloco_jax.config.parent import Parent
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
@@ -58,31 +63,57 @@ def compare(who: str, mine: Fingerprint, recorded: Fingerprint | None) -> None:
     logs.tell(logs.WARNING, text)
 
 
-def warn_of_bytes(workdir: pathlib.Path, mine: Fingerprint) -> None:
-  """Warns if text is encoded as bytes for a model that knows other tokens."""
-  # Data that has token files too has had its warning.
-  if (
-    mine.has_bytes
-    and not mine.has_ids
-    and model_record.read(workdir).has_token_ids
-  ):
-    logs.tell(
-      logs.WARNING,
-      f'the text in {mine.source} is encoded as bytes, but this model was trained '
-      'on token files whose tokenizer was not named. Name it with data.tokenizer '
-      'or --tokenizer, or name bytes if the tokens were bytes',
+def refuse_bytes(model: model_record.Record, mine: Fingerprint) -> None:
+  """Raises UserError if text would be bytes for a model that knows other tokens."""
+  if mine.has_bytes and (mine.has_ids or model.has_token_ids):
+    problem = Problem(
+      mine.source,
+      'text for a model whose tokenizer is unknown',
+      '',
+      'name it with data.tokenizer or --tokenizer, or name bytes if the tokens are bytes',
     )
+    raise UserError([problem])
+
+
+def check_vocabulary(
+  run: RunConfig, workdir: pathlib.Path, mine: Fingerprint, *, is_new: bool
+) -> None:
+  """Applies `refuse_bytes` to any data that a run has not trained on before."""
+  model = model_record.Record()
+  if not is_new:
+    if not has_changed(workdir, mine):
+      return
+    model = model_record.read(workdir)
+  elif run.branch_from:
+    parent = Parent.of(run.branch_from).folder()
+    if not has_changed(parent, mine):
+      return
+    model = model_record.read(parent)
+  elif run.init_from:
+    source = pretrained.source_run(run.init_from, with_model=False)
+    # A published model without a tokenizer has an unknown one.
+    model = (
+      model_record.read(source[0])
+      if source
+      else model._replace(has_token_ids=True)
+    )
+  refuse_bytes(model, mine)
 
 
 def _note_vocabulary(workdir: pathlib.Path, mine: Fingerprint) -> None:
-  warn_of_bytes(workdir, mine)
   if mine.has_ids:
     model_record.extend(workdir, model_record.Record(has_token_ids=True))
 
 
-def warn_of_change(workdir: pathlib.Path, mine: Fingerprint) -> None:
+def has_changed(workdir: pathlib.Path, mine: Fingerprint) -> bool:
+  """Returns whether a run has recorded other data."""
   recorded = provenance.fingerprint(RunDir(workdir).provenance)
-  if recorded is not None and recorded.digest != mine.digest:
+  return recorded is not None and recorded.digest != mine.digest
+
+
+def warn_of_change(workdir: pathlib.Path, mine: Fingerprint) -> None:
+  if has_changed(workdir, mine):
+    recorded = provenance.fingerprint(RunDir(workdir).provenance)
     logs.tell(
       logs.WARNING,
       f'the data has changed since this run last trained: it was {recorded} '

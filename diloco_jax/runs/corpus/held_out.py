@@ -16,8 +16,8 @@ from diloco_jax.training import validation
 # Text is evaluated in batches with at most this many logits on each device,
 # which is 128 MiB in f32, or in single rows if one row has more.
 LOGITS_MAX = 1 << 25
-# A held-out set in an unknown order is counted up to this many batches.
-COUNTED_BATCHES_MAX = 10_000
+# A held-out set in an unknown order is counted, and may have this many batches.
+COUNTED_BATCHES_MAX = 100_000
 VALIDATION = (
   'validation_'  # Begins the names of the validation split's metrics.
 )

@@ -1,11 +1,16 @@
 """Combines an island's reader with the run's rules for sharing data."""
 
+import contextlib
 import functools
 import pathlib
+import shlex
 
 from diloco_jax.config import overrides
+from diloco_jax.config import serialization
+from diloco_jax.config.parent import Parent
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
+from diloco_jax.data import provenance
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -13,6 +18,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
@@ -138,6 +144,33 @@ class IslandData:
     if self.is_divided:
       return self.reader.first_batch(sharing, shuffle=0)
     return self.reader.first_batch(self._run.lanes)
+
+
+def check_not_forgotten(
+  run: RunConfig, task: Task, workdir: pathlib.Path
+) -> None:
+  """Raises UserError if demonstration data would replace a run's or its parent's."""
+  if not Reader(task).is_demo or IslandData(run, task).is_unused:
+    return
+  if not RunDir(workdir).config.exists():
+    if not run.branch_from:
+      return
+    workdir = Parent.of(run.branch_from).folder()
+  with contextlib.suppress(UserError, OSError):  # Another check reports that.
+    run = serialization.load(workdir)
+  recorded = provenance.fingerprint(RunDir(workdir).provenance)
+  source = run.data_source
+  if (
+    recorded
+    and not recorded.explicit
+    and recorded.source != data_check.DEFAULT_CORPUS
+  ):
+    source = source or recorded.source
+  if source:
+    name = 'data.mixture' if getattr(run.data, 'mixture', '') else 'data.path'
+    got = f'nothing, so demonstration data would replace that of {workdir}'
+    fix = f'pass --config.{name}={shlex.quote(source)}'
+    raise UserError([Problem(name, got, '', fix)])
 
 
 def refuse_demo(

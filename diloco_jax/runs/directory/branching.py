@@ -166,8 +166,7 @@ class Start:
     if self._outer:
       described.save(own.branch_outer, self._outer)
     if self._model_state:
-      described.save(own.island_state, self._model_state)
-      model_state.supply(own.provenance, self._model_state)
+      model_state.start_with(workdir, self._model_state)
     self._params = self._outer = None
 
   def _tell(self, task: Task) -> None:

@@ -25,6 +25,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
 _BUDGETS = ('steps', 'inner.total_steps', 'sync.token_budget')
+_HELD_OUT = {'metrics.eval_tokens', 'data.eval_path', 'data.sequence'}
 # These settings do not decide a complete run's model or its held-out metrics, or name
 # files whose contents are compared.
 _WITHOUT_EFFECT = (
@@ -48,6 +49,11 @@ def _changed(run: RunConfig, workdir: pathlib.Path) -> list[str]:
 def names_tokenizer(run: RunConfig, workdir: pathlib.Path) -> bool:
   """Returns whether the only change names the tokenizer of the run's token files."""
   return _changed(run, workdir) == ['data.tokenizer']
+
+
+def affect_held_out(run: RunConfig, workdir: pathlib.Path) -> bool:
+  """Returns whether a resume's changes select other held-out tokens."""
+  return not _HELD_OUT.isdisjoint(_changed(run, workdir))
 
 
 def _is_deciding(path: str) -> bool:
@@ -128,7 +134,8 @@ def updated(
       f'the longer schedule raises the learning rate from {rates[0]:.3g} to {rates[1]:.3g},'
       ' so the loss may rise at first; a branch from before the decay avoids that',
     )
-  learning_rates.warn_of_zero(planned.run, task, step, tokens)
+  if not set(paths).isdisjoint(_BUDGETS):
+    learning_rates.check_not_zero(planned.run, task, step, tokens)
   return history + added
 
 

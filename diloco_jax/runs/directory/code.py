@@ -1,5 +1,6 @@
-"""Records where a run's own modules are, so that later processes find them."""
+"""Records where a run's own modules are, and finds those that the user trusts."""
 
+from collections.abc import Collection, Mapping
 import importlib.util
 import json
 import os
@@ -14,16 +15,30 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.fs import disk
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.directory import trust
 
 
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
-  """Writes the folders of the user's modules, if the run names any."""
+  """Makes a directory the user's own, and writes the folders of the user's modules.
+
+  It first deletes any programs and modules that have come with a copied directory.
+  """
+  run_dir = RunDir(workdir)
+  if not trust.is_own(workdir):
+    for path in (run_dir.cache, run_dir.modules, run_dir.code):
+      if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+      path.unlink(missing_ok=True)
+    trust.seal(workdir)
   if paths := user_code.named(run):
+    found = [str(x) for x in extensions.search_folders(paths.values())]
     folders = [
-      {'path': str(x), 'relative': os.path.relpath(x, workdir.resolve())}
-      for x in extensions.search_folders(paths.values())
+      {'path': x, 'relative': os.path.relpath(x, workdir.resolve())}
+      for x in found
     ]
-    disk.write_atomic(RunDir(workdir).code, json.dumps({'folders': folders}))
+    disk.write_atomic(run_dir.code, json.dumps({'folders': folders}))
+    for value in filter(extensions.is_trusted, paths.values()):
+      trust.remember(value, found, found)
     if run.launch.runtime == 'ray' and run.launch.ray_address:
       _copy(extensions.own_modules(paths.values()), workdir)
 
@@ -49,28 +64,67 @@ def _is_found(path: str) -> bool:
   return top in sys.modules or importlib.util.find_spec(top) is not None
 
 
-def trust(run: RunConfig, workdir: pathlib.Path) -> None:
-  """Allows this process to import the code that a stored run names.
-
-  Only the run's own processes and commands that execute its model call this.
-
-  Raises:
-    UserError: The record of the folders is damaged.
-  """
-  paths, file = user_code.named(run), RunDir(workdir).code
-  extensions.trust(*paths.values())
-  if not paths or not file.exists():
-    return
+def _recorded(workdir: pathlib.Path) -> dict[str, str]:
+  """Returns the relative path of each recorded folder. Raises UserError."""
+  file = RunDir(workdir).code
   try:
-    for entry in json.loads(file.read_text(encoding='utf-8'))['folders']:
-      folder = pathlib.Path(entry['path'])
-      if not folder.is_dir():  # The project may have moved with its runs.
-        folder = workdir / entry['relative']
-      extensions.add_folder(folder)
+    entries = json.loads(file.read_bytes())['folders'] if file.exists() else ()
+    return {str(x['path']): str(x['relative']) for x in entries}
   except (OSError, ValueError, KeyError, TypeError) as e:
     fix = 'delete it, and put the modules on PYTHONPATH'
     problem = Problem(str(file), repr(e), 'JSON as written by a run', fix)
     raise UserError([problem]) from e
+
+
+def _add_own_folders(paths: Collection[str], workdir: pathlib.Path) -> None:
+  for path, relative in _recorded(workdir).items():
+    folder = pathlib.Path(path)
+    # The project may have moved with its runs.
+    extensions.add_folder(folder if folder.is_dir() else workdir / relative)
   copy = RunDir(workdir).modules
-  if copy.is_dir() and not all(map(_is_found, paths.values())):
+  if copy.is_dir() and not all(map(_is_found, paths)):
     extensions.add_folder(copy)
+
+
+def allow_all(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Lets a launcher's process import the code that the launcher has just recorded.
+
+  Raises:
+    UserError: The record of the folders is damaged.
+  """
+  if paths := user_code.named(run).values():
+    extensions.trust(*paths)
+    _add_own_folders(paths, workdir)
+
+
+def allow_trusted(run: RunConfig, workdir: pathlib.Path) -> None:
+  """Lets this process import that code of a stored run which the user has trusted.
+
+  Raises:
+    UserError: The record of the folders is damaged.
+  """
+  for path in user_code.named(run).values():
+    folders = trust.folders_of(path, list(_recorded(workdir)))
+    if folders is None:
+      continue
+    extensions.trust(path)
+    if trust.is_own(workdir):
+      _add_own_folders([path], workdir)
+    for folder in filter(pathlib.Path.is_dir, map(pathlib.Path, folders)):
+      extensions.add_folder(folder)
+
+
+def allow_named(
+  run: RunConfig, workdir: pathlib.Path, given: Mapping[str, str]
+) -> None:
+  """Imports the code that the user names for a stored run, and trusts it from now on.
+
+  Raises:
+    UserError: It is not the run's, or cannot be imported.
+  """
+  user_code.trust_given(run, given)
+  paths = user_code.named(run, given)
+  user_code.load(paths)
+  folders = [str(x) for x in extensions.search_folders(paths.values())]
+  for path in paths.values():
+    trust.remember(path, list(_recorded(workdir)), folders)

@@ -1,6 +1,8 @@
 """Reports the learning rates with which a branch or a resumed run continues."""
 
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.options import is_path
 from diloco_jax.runs.saved_models import progress
 from diloco_jax.tasks.base import Task
@@ -26,7 +28,7 @@ def _described(peaks: InnerOptions, rate: float) -> str:
 def tell_of_branch(run: RunConfig, parent: RunConfig, task: Task) -> None:
   """Prints the first rates of a new branch, and how its schedule was changed."""
   point = run.branch
-  warn_of_zero(run, task, point.step, point.tokens)
+  check_not_zero(run, task, point.step, point.tokens)
   if not _is_built_in(run, task) or not _is_built_in(parent, task):
     return
   peaks, branched = progress.inner_schedule(run)
@@ -52,18 +54,19 @@ def tell_of_branch(run: RunConfig, parent: RunConfig, task: Task) -> None:
       )
 
 
-def warn_of_zero(
+def check_not_zero(
   run: RunConfig, task: Task | None, step: int, tokens: int
 ) -> None:
-  """Warns if the learning rate is zero from this step to the end of the run."""
-  if step >= run.steps or not _is_built_in(run, task):
+  """Raises UserError if the schedule has ended at zero before this step."""
+  if step >= run.steps or not run.inner.lr or not _is_built_in(run, task):
     return
   # A rate that rises at all does so in the next step.
   ahead = range(step, min(step + 2, run.steps))
   if not any(progress.learning_rate(run, x, tokens) for x in ahead):
-    logs.tell(
-      logs.WARNING,
-      f'the learning rate is 0 from global step {step} to the end, so the model '
-      'will learn nothing. Its schedule has ended; raise inner.total_steps, or '
-      'branch from an earlier step.',
+    problem = Problem(
+      f'inner.total_steps={run.inner.total_steps}',
+      f'a learning rate of 0 from global step {step} to the end',
+      '',
+      f'raise it to {run.steps}, or branch from an earlier step',
     )
+    raise UserError([problem])

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import functools
 import json
-import os
 import pathlib
 import secrets
 import shutil
@@ -35,20 +34,24 @@ from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import data_check
+from diloco_jax.runs.corpus import island_data
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.directory import branching
 from diloco_jax.runs.directory import changes
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import code
+from diloco_jax.runs.directory import first_state
 from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import resume as resume_lib
 from diloco_jax.runs.directory import task_object
+from diloco_jax.runs.directory.lock import Lock
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.opening import Opening
 from diloco_jax.runs.identity.work import Work
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import branch_start
+from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import seeding
 from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.runs.saved_models import warm_start
@@ -63,49 +66,6 @@ EXIT_LOST = 'lost'  # of a process whose launcher died before it
 LOOK_EVERY_S = 0.2  # for processes that are ending
 
 _Check = Callable[[RunConfig], object]
-
-
-class Lock:
-  """Held by whoever runs in a folder; the system drops it with the process."""
-
-  def __init__(self, workdir: pathlib.Path):
-    """Takes it.
-
-    Raises:
-      UserError: somebody else has it.
-    """
-    path = RunDir(workdir).lock
-    path.parent.mkdir(parents=True, exist_ok=True)
-    self._file = path.open('a+', encoding='utf-8')
-    try:
-      is_taken = not disk.lock(self._file.fileno(), wait=False)
-    except OSError as e:
-      is_taken = False
-      text = f'nothing keeps a second run out of {workdir}: {e.strerror or e}'
-      logs.tell(logs.WARNING, text)
-    if is_taken:
-      self._file.seek(0)
-      owner = self._file.read().strip() or 'unknown'
-      self._file.close()
-      raise UserError(
-        [
-          Problem(
-            f'--workdir={workdir}',
-            f'a run that is going on, process {owner}',
-            'a folder in which nothing runs',
-            'wait for it, end it by that pid, or name another folder',
-          )
-        ]
-      )
-    try:
-      self._file.truncate(0)
-      os.write(self._file.fileno(), str(os.getpid()).encode())
-    except OSError:  # no room
-      self._file.close()
-      raise
-
-  def release(self) -> None:
-    self._file.close()
 
 
 class Prepared:
@@ -127,6 +87,7 @@ class Checked(NamedTuple):
   data: Fingerprint | None
   start: branching.Start | None  # Of a new branch.
   opening: Opening | None  # None if it is complete, or its data is elsewhere.
+  state: first_state.Named  # The model state that `init_from` gives a new run.
 
 
 def prepare(
@@ -233,6 +194,8 @@ def check(
     lambda: assembly.check_extensions(planned.run, shapes),
     lambda: tracking.check(run),
   ]
+  if not starts_afresh:
+    checks.append(lambda: island_data.check_not_forgotten(run, task, workdir))
   _check_before_data(checks, task if reads_data else None)
   start = None
   if branching.is_new(run, workdir) or (starts_afresh and run.branch_from):
@@ -242,6 +205,9 @@ def check(
     assembly.warn_of_ignored_settings(run, task)
     data = _prepare_data(run, task, workdir)
   check_data()
+  is_new = starts_afresh or not RunDir(workdir).config.exists()
+  if data is not None:
+    data_check.check_vocabulary(run, workdir, data, is_new=is_new)
   opening = None
   if reads_data and not report.is_done(planned.run, workdir):
     _check_first_batches(planned.run, task, workdir)
@@ -251,7 +217,10 @@ def check(
   unused_settings.warn(run.on('processes') if is_elsewhere else run, task)
   departures.tell_at_start(asked, planned, RunDir(workdir).syncer_tape.exists())
   departures.tell_algorithm(planned.run, task)
-  return Checked(planned, task, workdir, data, start, opening)
+  state = {}
+  if is_new and start is None:
+    state = first_state.find(planned.run, task, reads_data=reads_data)
+  return Checked(planned, task, workdir, data, start, opening, state)
 
 
 def _check_first_batches(
@@ -281,10 +250,11 @@ def _verify_complete(checked: Checked, reads_data: bool) -> None:
     data_check.warn_of_change(workdir, data)
 
 
-def _store_start(
-  workdir: pathlib.Path, params: PyTree, start: branching.Start | None
-) -> None:
+def _store_start(checked: Checked, params: PyTree) -> None:
   """Stores what a new run starts from. A branch's `params` are its parent's."""
+  workdir, start = checked.workdir, checked.start
+  if checked.state:
+    model_state.start_with(workdir, checked.state)
   if start is not None:
     if params is not None:
       seeding.check_same(start.parent_folder, params)
@@ -367,7 +337,7 @@ def _open(
   reads_data: bool = True,
 ) -> Prepared:
   """Locks the directory, and initializes it or readies its run to resume."""
-  planned, task, workdir, data, start, opening = checked
+  planned, task, workdir, data, _, opening, _ = checked
   params = _fitted(planned.run, task, params)
   with _told(workdir), contextlib.ExitStack() as undoing:
     lock = Lock(workdir)
@@ -380,7 +350,7 @@ def _open(
     memory = None
     if not again:
       _write_token(workdir)
-      _store_start(workdir, params, start)
+      _store_start(checked, params)
     elif not planned.run.is_one_program:
       memory = resume_lib.check(planned, task, workdir, identity, has_islands)
     if again and params is not None:
@@ -394,6 +364,8 @@ def _open(
       opening.note_changes(workdir)
     if again and planned.run.checkpoint.every_s:
       best_model.adopt_final(workdir)
+    if again and _has_other_held_out(checked):
+      best_model.forget_loss(workdir)
     history = changes.updated(planned, workdir, task, memory) if again else ()
     _initialize(planned.run, workdir, again, history)
     if data is not None:
@@ -417,6 +389,16 @@ def _open(
   return Prepared(run, task, lock, again)
 
 
+def _has_other_held_out(checked: Checked) -> bool:
+  """Returns whether a run resumes with held-out losses of another meaning."""
+  planned, _, workdir, data, _, opening, _ = checked
+  return (
+    changes.affect_held_out(planned.run, workdir)
+    or (data is not None and data_check.has_changed(workdir, data))
+    or (opening is not None and opening.has_other_held_out(workdir))
+  )
+
+
 def _fitted(run: RunConfig, task: Task, params: PyTree) -> PyTree:
   if params is None:
     return None
@@ -425,7 +407,7 @@ def _fitted(run: RunConfig, task: Task, params: PyTree) -> PyTree:
 
 @contextlib.contextmanager
 def or_temporary(workdir: pathlib.Path | None) -> Iterator[pathlib.Path]:
-  """Yields `workdir`, or a temporary one that remains only after an interrupt."""
+  """Yields `workdir`, or a temporary one that remains if its model would be lost."""
   if workdir is not None:
     yield workdir
     return
@@ -434,8 +416,9 @@ def or_temporary(workdir: pathlib.Path | None) -> Iterator[pathlib.Path]:
     removing.callback(shutil.rmtree, folder, ignore_errors=True)
     try:
       yield folder
-    except KeyboardInterrupt:
-      if any(RunDir(folder).model.glob('*')):
+    except BaseException:
+      run_dir = RunDir(folder)
+      if any(run_dir.model.glob('*')) or any(run_dir.checkpoints.glob('*/*')):
         removing.pop_all()
         logs.tell(logs.WARNING, f'the interrupted run is kept in {folder}')
       raise
@@ -457,7 +440,7 @@ def lock_same(checked: Checked, params: PyTree) -> Prepared:
 
 def lock_new(checked: Checked, params: PyTree) -> Prepared:
   """Locks and initializes the directory of a new run that needs no token."""
-  planned, task, workdir, data, start, _ = checked
+  planned, task, workdir, data, *_ = checked
   run = planned.run
   params = _fitted(run, task, params)
   with _told(workdir), contextlib.ExitStack() as undoing:
@@ -465,7 +448,7 @@ def lock_new(checked: Checked, params: PyTree) -> Prepared:
     undoing.callback(lock.release)
     check_is_new(workdir, params)
     parameters.check_location(workdir)
-    _store_start(workdir, params, start)
+    _store_start(checked, params)
     _initialize(run, workdir, again=False)
     if data is not None:
       data_check.check_resume(workdir, data)

@@ -63,6 +63,19 @@ class Opening:
     if {work_lib.DATA, verification.DATA_VERSION} & {*verdict.changed}:
       record.forget(workdir, record.STREAMS.format('*'))
 
+  def has_other_held_out(self, workdir: pathlib.Path) -> bool:
+    """Returns whether the held-out batches or their loss differ from the record's."""
+    before = record.read(workdir)
+    if before is None or before.libraries != record.libraries():
+      return False
+    version = work_lib.data_version(self._work.task)
+    return version != before.data_version or any(
+      # A part that is random differs from itself.
+      before.parts.get(part) not in (None, '', now)
+      and self._parts[part]() == now
+      for part, now in self._digests.items()
+    )
+
   def write(self, workdir: pathlib.Path, *, is_resumed: bool) -> None:
     began_earlier = is_resumed and record.began_earlier(workdir)
     before = record.read(workdir) if is_resumed else None

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 import dataclasses
 import functools
 import hashlib
-import itertools
 import json
 import pathlib
 import sys
@@ -159,8 +158,15 @@ class Work:
       for split in filter(None, ['test', held_out.tuning_split(task)]):
         batches = entry.held_out(task, split)
         count = 0
-        for batch in itertools.islice(batches, held_out.COUNTED_BATCHES_MAX):
-          count += 1
+        for count, batch in enumerate(batches, 1):
+          if count > held_out.COUNTED_BATCHES_MAX:
+            got = f'more than {count - 1:,} held-out batches'
+            fix = (
+              'return larger batches, or a random part with itertools.islice'
+            )
+            raise UserError(
+              [Problem(f'task.batches({split!r}, None)', got, '', fix)]
+            )
           yield task, batch
         if count and next(entry.held_out(task, split), None) is None:
           problem = Problem(

@@ -24,7 +24,6 @@ from diloco_jax.training import optimizer_state
 from diloco_jax.training import validation
 
 _PARTS = ('outer.rule', 'sync.merge', user_code.ISLAND_RULE)
-_UNAPPLIED_SHARE = 0.15
 _SLACK = 2  # Equal islands can exceed the expected merges by this number.
 
 
@@ -40,21 +39,6 @@ def warn_of_rebasing(run: RunConfig) -> None:
       " pseudo-gradient and your island rule's message in the island's"
       ' parameters. Set it to rebase if the message approximates the'
       ' pseudo-gradient, and otherwise to overwrite',
-    )
-
-
-def warn_of_buffer(run: RunConfig) -> None:
-  """Warns if FedBuff would leave many updates in its last buffer."""
-  if run.method.removesuffix(':make').rpartition('.')[2] != 'fedbuff':
-    return
-  size = run.method_args.get('buffer') or run.islands
-  updates = methods.expected_merges(run)
-  if updates % size > _UNAPPLIED_SHARE * updates:
-    logs.tell(
-      logs.WARNING,
-      f'about {updates % size} of the {updates} updates will not be in the model,'
-      f' because FedBuff never applies its last buffer of {size}, although their'
-      ' tokens count as merged; lower method_args.buffer, or raise steps',
     )
 
 
@@ -80,8 +64,7 @@ def warn_of_shared_noise(run: RunConfig, task: object) -> None:
       logs.WARNING,
       'the inner optimizer draws random numbers from a key that all islands'
       ' share, so its noise does not average out. Unless your method needs that,'
-      " draw the noise from the key of the task's loss, which differs between"
-      ' islands; see "Inner optimizer" in docs/extending.md',
+      ' keep a jax.random.key in its state, which each island makes its own',
     )
 
 

@@ -81,6 +81,12 @@ def offer(
     keep(workdir, params, step, {'': loss})
 
 
+def forget_loss(workdir: pathlib.Path) -> None:
+  """Lets the next evaluation replace the kept model, whose held-out data is gone."""
+  if (folder := folders.locate(RunDir(workdir).best)) is not None:
+    (folder / _SCORE).unlink(missing_ok=True)
+
+
 def adopt_final(workdir: pathlib.Path) -> None:
   """Keeps the final model of a resumed run that has no best one yet."""
   loss, step, reached = (

@@ -24,7 +24,9 @@ from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
 
-SUPPLIED = 'model_state.npz'  # In a branch's provenance, for remote islands.
+SUPPLIED = (
+  'model_state.npz'  # The first state, in `provenance`, for remote islands.
+)
 
 
 def _entry(state: PyTree, params: PyTree, shapes: PyTree) -> dict[str, PyTree]:
@@ -96,9 +98,12 @@ def read_trained(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
   return None
 
 
-def supply(folder: pathlib.Path, values: Mapping[str, np.ndarray]) -> None:
-  """Writes a model state as the one file that the syncer sends to islands."""
-  (folder / SUPPLIED).write_bytes(_packed(values))
+def start_with(workdir: pathlib.Path, values: Mapping[str, np.ndarray]) -> None:
+  """Makes this the first model state of a new run's islands, on any disk."""
+  run_dir = RunDir(workdir)
+  described.save(run_dir.island_state, values)
+  run_dir.provenance.mkdir(exist_ok=True)
+  (run_dir.provenance / SUPPLIED).write_bytes(_packed(values))
 
 
 def _packed(values: Mapping[str, np.ndarray]) -> bytes:
@@ -109,7 +114,7 @@ def _packed(values: Mapping[str, np.ndarray]) -> bytes:
 
 
 def packed_trained(workdir: pathlib.Path) -> bytes:
-  """Returns what `save_trained` has stored, as `supply` would write it, or b''."""
+  """Returns what `save_trained` has stored, as the syncer sends it, or b''."""
   for _ in range(2):  # The syncer may be replacing it.
     with contextlib.suppress(UserError):
       values = _read_described(RunDir(workdir).island_state)
@@ -118,7 +123,7 @@ def packed_trained(workdir: pathlib.Path) -> bytes:
 
 
 def read_supplied(folder: pathlib.Path, shapes: PyTree) -> PyTree:
-  """Returns what `supply` has written, or None."""
+  """Returns the state that the syncer has sent, or None."""
   if not (folder / SUPPLIED).exists():
     return None
   like = with_keys(shapes)

@@ -115,11 +115,16 @@ def load_adapter(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
   return jax.tree.unflatten(jax.tree.structure(like), found.values())
 
 
-def _only(shapes: PyTree, paths: set[str]) -> PyTree:
+def only(shapes: PyTree, paths: set[str]) -> PyTree:
   """Returns `shapes` with None in place of every leaf at another path."""
   leaves = named.leaves_by_name(shapes)
   kept = [x if path in paths else None for path, x in leaves.items()]
   return jax.tree.unflatten(jax.tree.structure(shapes), kept)
+
+
+def frozen_paths(folder: pathlib.Path, shapes: PyTree) -> set[str]:
+  """Returns the paths of those parameters that a stored run has frozen."""
+  return parameters.held(RunDir(folder).frozen, shapes)
 
 
 def _read_source(
@@ -129,8 +134,8 @@ def _read_source(
   if fixed is not None:
     with contextlib.suppress(OSError, ValueError):  # `read_run` reports them.
       if paths := parameters.held(RunDir(folder).model, shapes):
-        paths |= parameters.held(RunDir(folder).frozen, shapes)
-        shapes = _only(shapes, paths.union(algorithm.leaf_names(fixed)))
+        paths |= frozen_paths(folder, shapes)
+        shapes = only(shapes, paths.union(algorithm.leaf_names(fixed)))
   return read_run(folder, shapes, step)
 
 
@@ -180,10 +185,7 @@ def check(
     is_narrow = run.lora.rank and run.lora.base_dtype == 'bfloat16'
     if is_narrow and not checkpoint.is_bfloat16:
       text = f'lora.base_dtype=bfloat16 rounds the weights of {run.init_from}'
-      logs.tell(logs.WARNING, text)
-    if not _tokenizer(run):
-      text = f'{run.init_from} has no tokenizer, so tokens are bytes'
-      logs.tell(logs.WARNING, text)
+      _say(text)
 
 
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
@@ -198,6 +200,7 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
       record = record.joined(model_record.read(source[0]))
     else:
       base = files.fetch(run.init_from, provenance.BASE_FILES)
+      record = record._replace(has_token_ids=not _tokenizer(run))
   RunDir(workdir).provenance.mkdir(exist_ok=True)
   model_record.extend(workdir, record)
   provenance.record(
@@ -218,9 +221,9 @@ def read_run(
   """
   try:
     fixed = None
-    if paths := parameters.held(RunDir(folder).frozen, shapes):
-      fixed = parameters.load(RunDir(folder).frozen, _only(shapes, paths))
-      shapes = _only(shapes, set(algorithm.leaf_names(shapes)) - paths)
+    if paths := frozen_paths(folder, shapes):
+      fixed = parameters.load(RunDir(folder).frozen, only(shapes, paths))
+      shapes = only(shapes, set(algorithm.leaf_names(shapes)) - paths)
     if step == BEST:
       return frozen.join(best_model.read(folder, shapes), fixed)
     if step is not None:

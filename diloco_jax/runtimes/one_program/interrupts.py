@@ -69,9 +69,7 @@ class _Watcher:
       signal.signal(number, signal.SIG_IGN)
     self._report()
     hosts.close()
-    logs.tell(
-      logs.WARNING, 'interrupted; the same command starts the run again'
-    )
+    logs.remark('ended', 'interrupted; the same command starts the run again')
     if jax.process_index() == 0:
       deadline = time.monotonic() + _GRACE_S
       for (

@@ -92,7 +92,7 @@ def _compiled(
       logs.remark('starting', str(choice))
     return program
 
-  platforms.warn_of_backend(needs_cpu=False)
+  platforms.check_backend(needs_cpu=False)
   program, compiled = kernels.compile_step(
     run, task, make, assembly.first_batch(task, run.island_count)
   )
@@ -102,7 +102,7 @@ def _compiled(
     'merge': held + program.merges.temporary_bytes(),
   }
   device_memory.require(run, program.trainer, moments)
-  departures.warn_of_copies(run, program.trainer)
+  departures.tell_of_copies(run, program.trainer)
   return program
 
 
@@ -375,7 +375,6 @@ class Loop:
       self._position.step,
     )
     params = program.model(self.carry)
-    tokens = options.final_eval_tokens if final else options.eval_tokens
     progress = functools.partial(logs.remark, 'evaluation')
     trained = self._trained_state()
     check = self._hosts.check
@@ -384,8 +383,12 @@ class Loop:
         state = program.trainer.evaluation.state_for(
           params, lambda: trained, check
         )
-        measured = evaluator.measure(
-          program.trainer, program.task, params, tokens, progress, state, check
+        measure_on = functools.partial(
+          evaluator.measure, program.trainer, program.task, params,
+          progress=progress, state=state, between=check,
+        )  # fmt: skip
+        measured, loss = evaluator.measure_comparably(
+          measure_on, options, final
         )
     except Exception as error:  # The task's code may raise anything.
       evaluator.warn_of_failure(error)
@@ -401,13 +404,13 @@ class Loop:
     is_best = False
     if self._records is not None:
       self._records.evaluation(step, measured, final=final)
-      is_best = measured['loss'] < best_model.kept_loss(self._records.workdir)
+      is_best = loss < best_model.kept_loss(self._records.workdir)
     is_best = self._hosts.share(is_best and self._run.checkpoint.every_s > 0)
     has_state = final and jax.tree.leaves(state)
     if is_best or has_state:
       params = jax.tree.map(self._hosts.collect, params)
     if self._workdir is not None and is_best:
-      best_model.offer(self._workdir, params, step, measured['loss'])
+      best_model.offer(self._workdir, params, step, loss)
     if self._workdir is not None and has_state:
       model_state.save(
         self._workdir,

@@ -16,6 +16,7 @@ import optax
 from diloco_jax import algorithm
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import island_keys
 from diloco_jax.algorithm import island_side
 from diloco_jax.config import builder
 from diloco_jax.config.schema import RunConfig
@@ -169,6 +170,7 @@ class Program:
     """Returns islands with one model and new optimizer states, under `jax.jit`."""
     carry = self._start(params, model_state)
     inner = optimizer_state.with_counts(carry.state.inner, lambda x: x + step)
+    inner = island_keys.folded(inner, step=step)
     state = carry.state._replace(step=jnp.int32(step), inner=inner)
     return self._constrained(carry._replace(state=state))
 

@@ -1,5 +1,6 @@
 """Writes the event log, metrics and models that a syncer and its islands would."""
 
+import collections
 from collections.abc import Mapping
 import contextlib
 import math
@@ -40,6 +41,20 @@ from diloco_jax.telemetry.event_log import tape
 from diloco_jax.training import utilization
 
 _ROW_EVERY_S = 1.0  # There is also a row in every period.
+
+
+def _abandoned(workdir: pathlib.Path, step: int) -> int:
+  """Returns the tokens, times parameters, of the merges that a resume takes again."""
+  sizes: list[int] = []
+  later: collections.Counter[int] = collections.Counter()  # By step.
+  for line in tape.iterate_tape(RunDir(workdir).syncer_tape, events=False):
+    if line['kind'] == 'run_started':
+      sizes, first = line['sizes'], line.get('resumed_step', math.inf)
+      later = collections.Counter({k: x for k, x in later.items() if k < first})
+    elif line['kind'] == 'merge' and line['global_step'] >= step:
+      tokens = sum(x[4] for x in line['inputs'])
+      later[line['global_step']] += tokens * sizes[line['fragment']]
+  return later.total()
 
 
 class Records:
@@ -83,14 +98,16 @@ class Records:
       )
       self._opened.callback(self._islands[-1].flush)
     branch = {'first_step': run.branch.step, 'first_tokens': run.branch.tokens}
+    reached = last.get('merge', {}).get('global_step', -1)
+    abandoned = _abandoned(workdir, start.step) if reached >= start.step else 0
+    resumed = {'resumed_step': start.step, 'abandoned_token_params': abandoned}
     self._log(
       'run_started', one_program=True, incarnation=self._incarnation,
       islands=run.island_count, sizes=sizes, period=run.sync.period,
       steps=run.steps, mode=settings.LOCK_STEP,
-      **(branch if run.branch_from else {}),
+      **(branch if run.branch_from else {}), **(resumed if abandoned else {}),
     )  # fmt: skip
     self._spikes = spike_warnings.Watch(run, workdir)
-    reached = last.get('merge', {}).get('global_step', 0)
     if (
       milestones.set_aside(RunDir(workdir), 0, start.step)
       or reached > start.step

@@ -209,9 +209,10 @@ class Saver:
     with hosts.failing_together():
       if self._workdir is not None:
         params, step = self._find_model(self._workdir)
+      if self._workdir is not None and (step or program.run.init_from):
+        state = model_state.read_trained(self._workdir, state_shapes)
       if self._workdir is not None and step:
         initial = program.trainer.reference_weights()
-        state = model_state.read_trained(self._workdir, state_shapes)
         exported = newest.last_decisions(self._workdir).get('exported')
         if exported:
           data = exported.get('data')

@@ -627,7 +627,7 @@ def _warm_up(
   run: RunConfig,
   peers: group.Peers,
 ) -> None:
-  platforms.warn_of_backend()
+  platforms.check_backend()
   if peers.is_alone:
     island.prefetch()
   with xla.caching_small_programs():

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 import contextlib
 import dataclasses
+import functools
 import math
 import pathlib
 import sys
@@ -183,20 +184,32 @@ def measure(
   return {**measured, 'capped': sample.capped}
 
 
+def measure_comparably(
+  measure_on: Callable[[int], dict[str, float]],
+  metrics: MetricsOptions,
+  final: bool,
+) -> tuple[dict[str, float], float]:
+  """Returns an evaluation, and the loss on the sample of the periodic evaluations."""
+  sample = measure_on(metrics.eval_tokens)
+  if not final or metrics.final_eval_tokens == metrics.eval_tokens:
+    return sample, sample['loss']
+  if (
+    not sample['capped']
+    and not 0 < metrics.final_eval_tokens < sample['tokens']
+  ):
+    return sample, sample['loss']
+  return measure_on(metrics.final_eval_tokens), sample['loss']
+
+
 def measure_site(
   measure_on: Callable[[int], dict[str, float]],
   metrics: MetricsOptions,
   final: bool,
 ) -> dict[str, float]:
   """Adds the 'sample_loss', which is on the same tokens in every evaluation."""
-  sample = found = measure_on(metrics.eval_tokens)
-  if (
-    final
-    and sample['capped']
-    and not 0 < metrics.final_eval_tokens <= metrics.eval_tokens
-  ):
-    found = measure_on(metrics.final_eval_tokens)
-  return found | {'sample_loss': sample['loss']}
+  is_larger = not 0 < metrics.final_eval_tokens <= metrics.eval_tokens
+  found, loss = measure_comparably(measure_on, metrics, final and is_larger)
+  return found | {'sample_loss': loss}
 
 
 def export_state(
@@ -467,7 +480,7 @@ class Evaluation:
     measured = self._callback.on_evaluation(
       measured, step, params, self._trainer.frozen, state
     )
-    self._keep_if_best(params, step, measured)
+    self._keep_if_best(params, step, measured['loss'])
     self._record(step, measured, final=False, capped=self._sample.capped)
     if is_first:  # Compiling and counting do not recur.
       return pause_s(metrics, meter.seconds_for(tokens))
@@ -477,14 +490,17 @@ class Evaluation:
     self, params: PyTree, step: int, between: Callable[[], None]
   ) -> dict[str, Any]:
     state = export_state(self._trainer, params, self._workdir, between)
-    measured = measure(
+    measure_on = functools.partial(
+      measure,
       self._trainer,
       self._task,
       params,
-      self._run.metrics.final_eval_tokens,
-      lambda text: _say(f'final evaluation: {text}'),
-      state,
-      between,
+      progress=lambda text: _say(f'final evaluation: {text}'),
+      state=state,
+      between=between,
+    )
+    measured, loss = measure_comparably(
+      measure_on, self._run.metrics, final=True
     )
     measured = self._callback.on_evaluation(
       measured, step, params, self._trainer.frozen, state
@@ -494,7 +510,7 @@ class Evaluation:
         f'final evaluation: a sample of {measured["tokens"]:,} held-out tokens;'
         ' metrics.final_eval_tokens=0 evaluates all of them'
       )
-    self._keep_if_best(params, step, measured)
+    self._keep_if_best(params, step, loss)
     more = {}
     sample = getattr(self._task, 'sample', None)
     if sample is not None:
@@ -507,11 +523,9 @@ class Evaluation:
       step, measured, final=True, capped=measured['capped'], **more
     )
 
-  def _keep_if_best(
-    self, params: PyTree, step: int, measured: Mapping[str, float]
-  ) -> None:
+  def _keep_if_best(self, params: PyTree, step: int, loss: float) -> None:
     if self.keeps_best and not RunDir(self._workdir).site_metrics.exists():
-      best_model.offer(self._workdir, params, step, measured['loss'])
+      best_model.offer(self._workdir, params, step, loss)
 
   def _record(
     self, global_step: int, measured: dict[str, float], **more: object

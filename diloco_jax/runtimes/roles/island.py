@@ -333,7 +333,7 @@ def checked_trainer(
   before_compiling: Callable[[Trainer], None] = lambda _: None,
 ) -> Trainer:
   """Returns a compiled trainer whose kernel works and whose run will fit."""
-  platforms.warn_of_backend()
+  platforms.check_backend()
   data = IslandData(run, task)
   batch = data.first_batch() if data.is_divided else data.reader.first_batch()
 
@@ -345,7 +345,7 @@ def checked_trainer(
     run, task, make, batch, before_compiling
   )
   device_memory.check(run, task, trainer, compiled)
-  departures.warn_of_copies(run, trainer)
+  departures.tell_of_copies(run, trainer)
   return trainer
 
 
@@ -672,12 +672,11 @@ def _first_state(context: Context, parts: _Parts) -> TrainState:
     inner.value = (
       None  # This frees the placeholder, or a checkpoint that is too old.
     )
-  group.begin(
-    peers, island.start, None if is_on_mesh else inner.value, like, is_fresh
-  )
+  start = dataclasses.replace(island.start, entry=island.entry)
+  group.begin(peers, start, None if is_on_mesh else inner.value, like, is_fresh)
   first = starting.first_state(
     trainer.train_step,
-    island.start,
+    start,
     island.params,
     inner.value,
     is_on_mesh=is_on_mesh,

@@ -236,9 +236,11 @@ class Schedule:
       measured = evaluator_role.measure_site(measure, metrics, final)
       self._tell(step, measured['sample_loss'], final)
     else:
-      measured = measure(
-        metrics.final_eval_tokens if final else metrics.eval_tokens
+      measured, loss = evaluator_role.measure_comparably(
+        measure, metrics, final
       )
+      if loss != measured['loss']:
+        measured['sample_loss'] = loss
     self._advanced_at = math.inf  # A callback cannot report its progress.
     with placing.on_host():
       measured = self._callback.on_evaluation(

@@ -45,6 +45,8 @@ def prepare_data(
   who: str,
   recorded: Callable[[Fingerprint], Fingerprint | None],
   on_progress: Callable[[], None] = lambda: None,
+  *,
+  is_invited: bool = False,
 ) -> bool | None:
   """Tokenizes an island's data, and warns if it differs from the run's.
 
@@ -54,6 +56,7 @@ def prepare_data(
     who: Its name in the warning.
     recorded: Returns the run's fingerprint, given the island's.
     on_progress: Called regularly while the data is tokenized.
+    is_invited: Whether it has joined with an invitation.
 
   Returns:
     Whether it differs, or None if there is nothing to compare.
@@ -67,6 +70,11 @@ def prepare_data(
     )
   mine = mine._replace(explicit=run.names_own_data)
   theirs = recorded(mine)
+  is_demo = mine.source == data_check.DEFAULT_CORPUS
+  if is_demo and theirs and theirs.source != mine.source and is_invited:
+    got = 'nothing, so this island would train on demonstration text'
+    fix = "pass --config.data.path with this island's data"
+    raise UserError([Problem('data.path', got, '', fix)])
   data_check.compare(who, mine, theirs)
   if theirs is None:  # It is the first, so nobody is known to have its files.
     return mine.explicit

@@ -30,7 +30,7 @@ from diloco_jax.pretrained import files
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.transport.grpc_server import LOOPBACK
-from diloco_jax.transport.grpc_settings import SERVER_NAME as SERVER_NAME
+from diloco_jax.transport.token_authority import SERVER_NAME as SERVER_NAME
 
 ROOM = 128  # An advertised run has this many island indices to spare.
 LISTENING = ('launch.address', 'launch.port')
@@ -54,8 +54,11 @@ def listening(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
   ):
     expected = 'HOST:PORT, as other machines reach this one'
     raise UserError([Problem('--advertise', address, expected, '')])
+  if not run.launch.transport.tls:
+    got, fix = 'false, but invitations need TLS', 'remove it, or --advertise'
+    raise UserError([Problem('launch.transport.tls', got, '', fix)])
   host = run.launch.address
-  if host == '127.0.0.1' and 'launch.address' not in run.given:
+  if 'launch.address' not in run.given:
     everywhere = '[::]' if ':' in match[1] else '0.0.0.0'
     host = match[1] if match[1] in LOOPBACK else everywhere
   port = run.launch.port or int(match[2])

@@ -75,7 +75,12 @@ def pool(run: RunConfig) -> tuple[trace.Stay, ...]:
   """Returns when each island has a machine, if `chaos` is a trace."""
   if not run.follows_trace:
     return ()
-  return trace.load(run.chaos, run.chaos_speedup, run.places)
+  return trace.load(
+    run.chaos,
+    run.chaos_speedup,
+    run.places,
+    indexes_names=run.migrated.indexes_names,
+  )
 
 
 def _simulated(fault: plan.Fault) -> plan.Fault:

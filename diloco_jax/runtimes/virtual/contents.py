@@ -98,7 +98,7 @@ class Contents(array_backend.Arrays):
     super().__init__(planned.partition, lambda: start)
     _, extra = island_role.state_shapes(self.shared)
     self._first_state = None
-    if run.branch_from:
+    if run.branch_from or run.init_from:
       self._first_state = model_state.read_trained(workdir, extra['state'])
     self.last_state = self._first_state
     inner = InnerState(extra, None, needs_model_state=True)

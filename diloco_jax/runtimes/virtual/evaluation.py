@@ -134,15 +134,18 @@ class Evaluation:
     else:
       state = evaluator_role.export_state(self._shared, placed, export_to)
     metrics = self._run.metrics
-    is_periodic = export_to is None and metrics.eval_every_steps
-    tokens_max = (
-      metrics.eval_tokens if is_periodic else metrics.final_eval_tokens
+    measure_on = functools.partial(
+      evaluator_role.measure, self._shared, self._task, placed, state=state
     )
-    measured = evaluator_role.measure(
-      self._shared, self._task, placed, tokens_max, state=state
-    )
+    if metrics.eval_every_steps:
+      measured, loss = evaluator_role.measure_comparably(
+        measure_on, metrics, final=export_to is not None
+      )
+    else:
+      measured = measure_on(metrics.final_eval_tokens)
+      loss = measured['loss']
     if keeps and self._run.checkpoint.every_s and not self._sites.losses:
-      best_model.offer(self._workdir, params, step, measured['loss'])
+      best_model.offer(self._workdir, params, step, loss)
     return self.callback.on_evaluation(
       measured, step, params, self._shared.frozen, state
     )

@@ -109,9 +109,10 @@ def _warnings(index: int, island: _Island, outpaced: bool) -> Iterator[str]:
     line = {'island': index, 'cause': island.usual_limit}
     yield island.warnings.get(island.usual_limit) or logs.warning_of(line)
   is_left_out = island.missed >= max(_MISSED_MIN, 9 * island.merges)
-  if is_left_out and deviation.LEFT_OUT not in island.warnings:
+  # A quorum that sets the pace is meant to leave the slower islands out.
+  if is_left_out and not outpaced and deviation.LEFT_OUT not in island.warnings:
     line = {'island': index, 'cause': deviation.LEFT_OUT}
-    yield logs.warning_of(line | {'outpaced': outpaced})
+    yield logs.warning_of(line)
 
 
 def slow_islands(rows: Sequence[Row]) -> set[int]:

@@ -69,14 +69,10 @@ def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
   if run.history.totals.first_step:  # A branch's first losses are already low.
     return None
   start = _training_loss(x.first_losses for x in islands)
-  ends = {
-    'held-out': final,
-    'training': _training_loss(x.last_losses for x in islands),
-  }
-  for name, end in ends.items():
-    if start is not None and end and _is_far_above(end, start, TRAINING_RISE):
-      return (
-        f'the {name} loss ended at {end:.4g}, far above the training loss of '
-        f'{start:.4g} at the start; the model may be worse than the initial one'
-      )
+  end = _training_loss(x.last_losses for x in islands)
+  if start is not None and end and _is_far_above(end, start, TRAINING_RISE):
+    return (
+      f'the training loss ended at {end:.4g}, far above its {start:.4g} at the start;'
+      ' the model may be worse than the initial one'
+    )
   return None

@@ -61,6 +61,8 @@ def summary_of(
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
     status = INCOMPLETE
+  if status == OK and _has_no_tokens(work, totals.first_tokens):
+    status = FAILED
   summary = {
     'status': FAILED if has_diverged(run) else status,
     'preset': run.setting('preset'),
@@ -107,6 +109,13 @@ def summary_of(
   return summary
 
 
+def _has_no_tokens(work: Mapping[str, object], first_tokens: int = 0) -> bool:
+  """Returns whether a run has taken steps, but only on batches without a token."""
+  return (
+    bool(work['inner_steps_total']) and work['tokens_trained'] == first_tokens
+  )
+
+
 def _rounds(run: overview.Overview) -> reader.Row:
   totals = run.history.totals
   found = totals.rounds()
@@ -144,6 +153,10 @@ def has_diverged(run: reader.RunFolder) -> bool:
 def caveats(summary: Mapping[str, Any]) -> list[str]:
   """Returns what a reader of the summary's loss has to know, as sentences."""
   texts = [x for x in map(summary.get, ('divergence', 'token_warning')) if x]
+  if _has_no_tokens(summary):
+    texts.append(
+      'no batch had a token, so nothing was merged; check the masks and batch_tokens'
+    )
   if count := summary['steps_skipped']:
     texts.append(
       f'{count} of the inner steps were skipped, because the loss or the'
@@ -158,7 +171,7 @@ def caveats(summary: Mapping[str, Any]) -> list[str]:
   if evaluated is not None and summary['eval_loss'] is None:
     texts.append(
       f'the held-out loss at step {evaluated} is not finite; the model has'
-      ' diverged, or most held-out batches are corrupt'
+      ' diverged or is certain of a wrong answer, or most held-out batches are corrupt'
     )
   elif evaluated is not None and evaluated < (reached or 0):
     texts.append(

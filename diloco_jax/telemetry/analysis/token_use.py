@@ -59,7 +59,9 @@ def warning(run: overview.Overview, summary: reader.Row) -> str:
     )
   first = run.history.totals.first_tokens
   trained = (summary['tokens_trained'] or 0) - first
-  is_known = summary['tokens_lost'] is not None and summary['inner_steps_total']
+  is_known = (
+    summary['tokens_pending'] is not None and summary['inner_steps_total']
+  )
   if trained <= 0 or not is_known or not run.setting('sync.period'):
     return ''
   merged = summary['tokens_merged'] - first

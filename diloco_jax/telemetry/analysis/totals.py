@@ -51,6 +51,7 @@ class Totals:
     self._live, self._participating = Mean(), Mean()
     self._committed = Mean()
     self._merged = 0  # token_params
+    self._abandoned = 0  # Of those, what a resume of one program has undone.
     self._timely = 0  # Steps times parameters.
     self._period = 0
     self.first_step = 0  # A branch continues these two counts of its parent.
@@ -98,6 +99,7 @@ class Totals:
     elif kind == 'run_started':
       self._sizes[shard] = line['sizes']
       self._period = line.get('period', 0)
+      self._abandoned += line.get('abandoned_token_params', 0)
       if not shard:
         self._finished = None  # it is taken up again
         self.first_step = line.get('first_step', 0)
@@ -196,8 +198,11 @@ class Totals:
     """Returns the steps and the tokens, including those that were repeated."""
     parameters = sum(sum(sizes) for sizes in self._sizes.values())
     trained: float | None = sum(self._tokens.values())
-    merged = self._merged
-    lost = pending = discarded = None
+    merged = self._merged - self._abandoned
+    lost = accounting.per_parameter(self._abandoned or None, parameters)
+    if lost:  # A killed program may not have written its last rows.
+      trained = max(trained or 0, self._merged / parameters)
+    pending = discarded = None
     whole = self.accounting_lines()
     books = accounting.token_params(whole)
     if books is not None:

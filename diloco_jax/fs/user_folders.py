@@ -1,0 +1,25 @@
+"""The folders in which the package keeps a user's files outside of any run."""
+
+import contextlib
+import os
+import pathlib
+
+
+def _private(variable: str, default: str) -> pathlib.Path:
+  root = os.path.expanduser(os.environ.get(variable) or default)
+  folder = pathlib.Path(root, 'diloco_jax').absolute()
+  with contextlib.suppress(OSError):  # Whoever writes there reports it.
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    if folder.stat().st_mode & 0o077:
+      folder.chmod(0o700)
+  return folder
+
+
+def cache() -> pathlib.Path:
+  """Returns the private folder for tokens, compiled programs and staged runs."""
+  return _private('XDG_CACHE_HOME', '~/.cache')
+
+
+def state() -> pathlib.Path:
+  """Returns the private folder for the record of trusted code."""
+  return _private('XDG_STATE_HOME', '~/.local/state')

@@ -1,0 +1,69 @@
+"""Dynamic loss scaling, for gradients that pass through float16.
+
+Every step searches its own scale, so there is no state to checkpoint or to send to a
+peer, and no step is skipped for an overflow. The search repeats only the backward pass.
+Scales are powers of two, so they add no rounding.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+from jax.extend import core
+import jax.numpy as jnp
+import optax
+
+from diloco_jax.pytrees import PyTree
+
+_FIRST = 2.0**15  # The largest power of two that a float16 loss can receive.
+_FACTOR = 2.0**8
+_LOWEST, _HIGHEST = 2.0**-9, 2.0**39
+# A scaled gradient with a smaller norm leaves most of float16's range unused.
+_NORM_MIN = 1.0
+
+Backward = Callable[
+  [jax.Array], PyTree
+]  # Maps a scale to the scaled gradients.
+
+
+def _has_float16(jaxpr: core.Jaxpr) -> bool:
+  values = (x for equation in jaxpr.eqns for x in equation.outvars)
+  return any(
+    getattr(x.aval, 'dtype', None) == jnp.float16 for x in values
+  ) or any(map(_has_float16, core.subjaxprs(jaxpr)))
+
+
+def is_needed(backward: Backward) -> bool:
+  """Returns whether a backward pass computes anything in float16."""
+  return _has_float16(jax.make_jaxpr(backward)(jnp.float32(1)).jaxpr)
+
+
+class _Search(NamedTuple):
+  scale: jax.Array  # That of the next pass.
+  has_overflowed: jax.Array
+  is_over: jax.Array
+  grads: PyTree
+
+
+def gradients(backward: Backward, params: PyTree) -> PyTree:
+  """Returns the unscaled gradients, which are not finite if no scale helps."""
+
+  def attempt(search: _Search) -> _Search:
+    scale = search.scale
+    grads = jax.tree.map(lambda x: x / scale, backward(scale))
+    norm = optax.tree.norm(grads)
+    overflows = ~jnp.isfinite(norm)
+    falls = overflows & (scale > _LOWEST)
+    is_small = norm * scale < _NORM_MIN
+    rises = is_small & ~search.has_overflowed & (scale < _HIGHEST)
+    return _Search(
+      jnp.where(falls, scale / _FACTOR, scale * _FACTOR),
+      search.has_overflowed | overflows,
+      ~(falls | rises),
+      grads,
+    )
+
+  no = jnp.bool_(False)
+  first = _Search(jnp.float32(_FIRST), no, no, optax.tree.zeros_like(params))
+  with jax.debug_nans(False), jax.debug_infs(False):
+    return jax.lax.while_loop(lambda x: ~x.is_over, attempt, first).grads
