@@ -370,6 +370,11 @@ def draw(seed):
   is_language_model = _Dice('kind', seed).maybe(0.07)
   program = (_language_model if is_language_model else _regression)(seed)
   first = program['stages'][0]['file']
+  if first.get('task', '').endswith(':regression') and _Dice(
+    'half', seed
+  ).maybe(0.08):
+    for stage in program['stages']:
+      stage['file']['task_args'] = stage['file']['task_args'] | {'half': True}
   return program | {'new': _own_method(seed, first) | _precision(seed, first)}
 
 

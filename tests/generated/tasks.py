@@ -2,6 +2,7 @@
 
 import itertools
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -41,6 +42,7 @@ class Regression:
     self.skew = config.task_args.get('skew', 0.0)  # Of each island's targets.
     # The targets are in reverse order, and an iterator refills its arrays.
     self.is_awkward = config.task_args.get('awkward', False)
+    self.is_half = config.task_args.get('half', False)
     self.noise = 0.5 if config.data.path == 'noisy' else 0.1
 
   def init(self, key):
@@ -62,6 +64,13 @@ class Regression:
 
   def _error(self, params, h, batch):
     outputs = h @ params['out']['kernel'] + params['out']['bias'][None]
+    if (
+      self.is_half
+    ):  # The gradient passes through float16, and the value does not.
+      half = (
+        jnp.clip(outputs, -6e4, 6e4).astype(jnp.float16).astype(jnp.float32)
+      )
+      outputs = half + jax.lax.stop_gradient(outputs - half)
     return ((outputs - batch['y']) ** 2).mean()
 
   def loss(self, params, state, batch, key, train):

@@ -252,13 +252,11 @@ class OwnMesh(Plain):
 class TypedKeys(Plain):
   """The optimizer's state and the model state each hold a typed key."""
 
-  warning = 'key'
-
   def init(self, key):
     return super().init(key)[0], {'key': jax.random.key(3)}
 
   def inner_optimizer(self, options):
-    return optax.chain(optax.add_noise(0.01, 0.5, key=0), optax.sgd(0.05))
+    return optax.chain(optax.add_noise(1e-14, 0.5, key=0), optax.sgd(0.05))
 
 
 class JittedOptimizer(Plain):

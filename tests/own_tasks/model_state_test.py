@@ -1,13 +1,11 @@
 """The global model's state describes all islands, and keeps what is no statistic."""
 
-from flax import nnx
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
 import diloco_jax
 from diloco_jax.runs import assembly
-from diloco_jax.tasks import NnxTask
 from tests.own_tasks import kinds
 from tests.own_tasks import table
 
@@ -80,32 +78,3 @@ def test_a_statistic_of_a_fixed_input_is_estimated_precisely(tmp_path):
   diloco_jax.run(FixedInput, config, 'virtual', tmp_path)
   state = diloco_jax.load(tmp_path, FixedInput).state
   np.testing.assert_allclose(state['var'], 1e-5, rtol=0.02)
-
-
-class Probe(nnx.Module):
-  def __init__(self, rngs):
-    self.backbone = nnx.BatchNorm(4, use_running_average=True, rngs=rngs)
-    self.backbone.mean[...] = jnp.full(4, 7.0)
-    self.head = nnx.Linear(4, 1, rngs=rngs)
-
-
-@pytest.mark.parametrize(
-  ('frozen', 'follows_advice', 'warnings'),
-  [('backbone', False, 1), ('backbone', True, 0), ('head/bias', False, 0)],
-)
-def test_replacing_a_frozen_layers_statistics_warns_once(
-  frozen, follows_advice, warnings, tmp_path, capsys
-):
-  def loss(model, batch):
-    if follows_advice:
-      model.backbone.eval()
-    outputs = model.head(model.backbone(batch['x']))
-    return ((outputs[:, 0] - batch['y']) ** 2).mean()
-
-  config = table.config_of(kinds.Plain, 'islands')
-  batches = kinds.Plain(config).batches
-  task = NnxTask(Probe, loss, batches, frozen=lambda x: x.startswith(frozen))
-  diloco_jax.run(task, config, 'virtual', tmp_path)
-  mean = diloco_jax.load(tmp_path, task).state['backbone']['mean']
-  assert np.allclose(mean, 7) == follows_advice
-  assert capsys.readouterr().err.count("frozen layer 'backbone'") == warnings

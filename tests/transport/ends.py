@@ -11,6 +11,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.transport import base
 from diloco_jax.transport import grpc
 from diloco_jax.transport import inprocess
+from diloco_jax.transport import token_authority
 
 TOKEN = 'right token'
 TIMEOUT_S = 60.0  # nothing takes so long; a test that waits so long has failed
@@ -42,6 +43,9 @@ def connect(address, token=TOKEN, options=None):
   return grpc.connect(address, token, options, rng=random.Random(0))
 
 
+OF_TOKEN = grpc_library.ssl_channel_credentials(token_authority.root(TOKEN))
+
+
 class RawClient:
   """Two streams that send whatever they are told, and read what they like."""
 
@@ -50,7 +54,7 @@ class RawClient:
     address,
     metadata=None,
     streams=('control', 'bulk'),
-    credentials=None,
+    credentials=OF_TOKEN,
   ):
     if metadata is None:
       metadata = (('token-bin', TOKEN.encode()), ('session', uuid.uuid4().hex))
@@ -60,6 +64,10 @@ class RawClient:
     self._outboxes = {}
     for stream in streams:
       options = [('grpc.use_local_subchannel_pool', 1)]
+      if credentials is OF_TOKEN:
+        options.append(
+          ('grpc.ssl_target_name_override', token_authority.SERVER_NAME)
+        )
       if credentials is None:
         channel = grpc_library.insecure_channel(address, options)
       else:

@@ -105,6 +105,17 @@ class TlsTest(GrpcCase):
     client = self.connect(server.address, tls_ca=self.certificates.ca)
     self.exchange(server, client)
 
+  def test_the_token_alone_gives_tls(self):
+    server = self.serve()
+    self.exchange(server, self.connect(server.address))
+    self.refused(server, None)
+
+  def test_plain_text_needs_the_setting_at_both_ends(self):
+    server = self.serve(tls=False)
+    self.exchange(server, self.connect(server.address, tls=False))
+    with self.assertRaisesRegex(UserError, 'beside a certificate'):
+      self.serve(tls=False, tls_cert=self.cert, tls_key=self.key)
+
   def test_tls_is_not_left_out(self):
     server = self.serve(tls_cert=self.cert, tls_key=self.key)
     self.refused(server, None)
@@ -135,8 +146,9 @@ class TlsTest(GrpcCase):
 
   def test_no_setting_is_silently_plain_text(self):
     """A client that shows its token to whoever listens."""
-    server = self.serve()
+    server = self.serve(tls=False)
     for files in (
+      {},
       {'tls_cert': self.cert, 'tls_key': self.key},
       {'tls_ca': self.certificates.ca},
     ):
