@@ -103,6 +103,9 @@ class RunDir:
   report = _Entry('report.html')
   model = _Entry('model')
   best = _Entry('best')  # The model with the lowest held-out loss.
+  earlier_best = _Entry(
+    'best_earlier'
+  )  # The same, before the held-out data changed.
   model_state = _Entry('model_state')
   island_state = _Entry('island_state')  # One island's trained model state.
   frozen = _Entry('frozen')  # The parameters that are not trained.
@@ -158,6 +161,20 @@ class RunDir:
 
   def __init__(self, root: str | os.PathLike[str] = '') -> None:
     self.root = pathlib.Path(root)
+
+  def _below_seal(self, folder: pathlib.Path) -> pathlib.Path:
+    seal = self.seal.read_bytes() if self.seal.exists() else b''
+    return folder / seal.hex()[:16]
+
+  @property
+  def own_cache(self) -> pathlib.Path:
+    """The part of `cache` that did not come with a copy of the directory."""
+    return self._below_seal(self.cache)
+
+  @property
+  def own_modules(self) -> pathlib.Path:
+    """The same part of `modules`."""
+    return self._below_seal(self.modules)
 
   @staticmethod
   def is_checkpoint(relative: str) -> bool:

@@ -199,7 +199,7 @@ class Processes:
   def _compilation_cache(self) -> dict[str, str]:
     """Islands share it, so that only the first compiles."""
     return {
-      'JAX_COMPILATION_CACHE_DIR': str(RunDir(self._workdir).cache),
+      'JAX_COMPILATION_CACHE_DIR': str(RunDir(self._workdir).own_cache),
       'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0',
       'JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES': '-1',
     }

@@ -88,7 +88,7 @@ def _follow(resolve: Resolve, runtime: entry.OneProgram) -> None:
   if done:
     logs.tell('complete', done)
     return
-  with compile_cache.using(folder and RunDir(folder).cache):
+  with compile_cache.using(folder and RunDir(folder).own_cache):
     loop = loop_lib.Loop(run, task, hosts, folder)
     logs.tell('began', 'training; process 0 shows the progress')
     try:

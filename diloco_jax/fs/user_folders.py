@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pathlib
+import stat
 
 
 def _private(variable: str, default: str) -> pathlib.Path:
@@ -10,7 +11,8 @@ def _private(variable: str, default: str) -> pathlib.Path:
   folder = pathlib.Path(root, 'diloco_jax').absolute()
   with contextlib.suppress(OSError):  # Whoever writes there reports it.
     folder.mkdir(0o700, parents=True, exist_ok=True)
-    if folder.stat().st_mode & 0o077:
+    # An earlier version has left it readable. Any other mode is the user's choice.
+    if stat.S_IMODE(folder.lstat().st_mode) in (0o755, 0o775):
       folder.chmod(0o700)
   return folder
 

@@ -90,7 +90,7 @@ class Runtime(abc.ABC):
 
   def cache(self, execution: Execution) -> pathlib.Path | None:
     """Returns the folder for compiled programs, if any."""
-    return RunDir(execution.folder).cache if execution.is_command else None
+    return RunDir(execution.folder).own_cache if execution.is_command else None
 
   def restore(self, execution: Execution) -> None:
     """Reads the checkpoints, before anything else follows the logs."""

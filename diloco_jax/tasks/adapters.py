@@ -382,8 +382,9 @@ class LinenTask(_Adapter):
     """Makes a frozen BatchNorm layer use its pretrained statistics."""
     layer = context.module
     if not (
-      isinstance(layer, linen.BatchNorm)
-      and context.method_name == '__call__'
+      # A subclass has other arguments, and its call of this method comes here too.
+      getattr(context.orig_method, 'func', None)
+      is inspect.unwrap(linen.BatchNorm.__call__)
       and self._keeps_statistics(
         params, layer.path, ('batch_stats', *layer.path)
       )

@@ -5,7 +5,7 @@ peer, and no step is skipped for an overflow. The search repeats only the backwa
 Scales are powers of two, so they add no rounding.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import jax
@@ -20,6 +20,18 @@ _FACTOR = 2.0**8
 _LOWEST, _HIGHEST = 2.0**-9, 2.0**39
 # A scaled gradient with a smaller norm leaves most of float16's range unused.
 _NORM_MIN = 1.0
+_CALLS = (
+  'jit',
+  'closed_call',
+  'checkpoint',
+  'remat2',
+  'scan',
+  'cond',
+  'shard_map',
+)
+_NONLINEAR = frozenset(
+  ['abs', 'clamp', 'max', 'min', 'round', 'rsqrt', 'sign', 'sqrt', 'tanh']
+)
 
 Backward = Callable[
   [jax.Array], PyTree
@@ -33,9 +45,28 @@ def _has_float16(jaxpr: core.Jaxpr) -> bool:
   ) or any(map(_has_float16, core.subjaxprs(jaxpr)))
 
 
+def _dependent(jaxpr: core.Jaxpr, inputs: Sequence[bool]) -> Iterator[str]:
+  """Yields the primitives that receive a value which depends on the marked inputs."""
+  marked = {id(x) for x, mark in zip(jaxpr.invars, inputs, strict=True) if mark}
+  for equation in jaxpr.eqns:
+    marks = [id(x) in marked for x in equation.invars]
+    if any(marks):
+      marked.update(map(id, equation.outvars))
+      yield equation.primitive.name
+      for inner in core.jaxprs_in_params(equation.params):
+        if equation.primitive.name in _CALLS:
+          yield from _dependent(inner, marks[len(marks) - len(inner.invars) :])
+
+
 def is_needed(backward: Backward) -> bool:
-  """Returns whether a backward pass computes anything in float16."""
-  return _has_float16(jax.make_jaxpr(backward)(jnp.float32(1)).jaxpr)
+  """Returns whether a backward pass computes in float16, and may be scaled.
+
+  It may not if a custom gradient clips, normalizes or rounds what it receives.
+  """
+  jaxpr = jax.make_jaxpr(backward)(jnp.float32(1)).jaxpr
+  return _has_float16(jaxpr) and _NONLINEAR.isdisjoint(
+    _dependent(jaxpr, [True])
+  )
 
 
 class _Search(NamedTuple):

@@ -28,6 +28,11 @@ def _key(token: str) -> ec.EllipticCurvePrivateKey:
   return ec.derive_private_key(number, ec.SECP256R1())
 
 
+def _name(token: str) -> str:
+  """Returns a name for each authority, so that another one counts as unknown."""
+  return f'{_key(token).public_key().public_numbers().x % 2**64:x}.{_AUTHORITY}'
+
+
 def _certificate(
   token: str,
   name: str,
@@ -37,7 +42,7 @@ def _certificate(
   return (
     x509.CertificateBuilder()
     .subject_name(x509.Name.from_rfc4514_string(f'CN={name}'))
-    .issuer_name(x509.Name.from_rfc4514_string(f'CN={_AUTHORITY}'))
+    .issuer_name(x509.Name.from_rfc4514_string(f'CN={_name(token)}'))
     .public_key(key.public_key())
     .serial_number(x509.random_serial_number())
     .not_valid_before(_BEGIN)
@@ -52,7 +57,7 @@ def _certificate(
 def root(token: str) -> bytes:
   """Returns the authority's certificate in PEM."""
   constraints = x509.BasicConstraints(ca=True, path_length=0)
-  return _certificate(token, _AUTHORITY, _key(token), constraints)
+  return _certificate(token, _name(token), _key(token), constraints)
 
 
 def issue(token: str) -> tuple[bytes, bytes]:

@@ -29,6 +29,7 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import code
@@ -387,5 +388,5 @@ def test_a_ray_node_without_the_project_uses_the_copy(tmp_path):
 
   assert folder_of_the_module() == project
   shutil.rmtree(project)
-  assert folder_of_the_module() == workdir / 'modules'
-  assert not (workdir / 'modules' / 'unused.py').exists()
+  assert folder_of_the_module() == RunDir(workdir).own_modules
+  assert not (RunDir(workdir).own_modules / 'unused.py').exists()

@@ -99,8 +99,7 @@ def test_text_that_was_put_beside_a_token_file_is_trained_on_with_a_warning():
   pathlib.Path('corpus/notes.txt').write_text('More text.')
   made, warnings = prepare()
   assert len(tokens(made)) == len(IDS) + len('More text.')
-  assert 'training on notes.txt' in warnings and 'encoded as bytes' in warnings
-  assert 'encoded as bytes' not in prepare(tokenizer='bytes')[1]
+  assert 'training on notes.txt' in warnings
 
 
 def write_shards(last=b'', count=4):

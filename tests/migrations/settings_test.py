@@ -69,8 +69,12 @@ def test_an_earlier_behavior_cannot_be_chosen(path, tmp_path, capsys):
     config_lib.resolve(config)
 
 
-def test_a_default_run_of_the_last_release_equals_a_new_one():
-  assert earlier.loaded(resolved(), 9) == resolved()
+def test_a_default_run_of_the_last_release_has_the_hash_of_a_new_one():
+  stored = earlier.loaded(resolved(), 9)
+  assert stored.migrated == Migrated(
+    loads_model_state=False, indexes_names=False
+  )
+  assert schema.config_hash(stored) == schema.config_hash(resolved())
 
 
 def test_a_run_with_a_retired_flag_resumes_without_it():
@@ -96,7 +100,9 @@ def test_a_branch_keeps_only_what_continues_the_data(revision, tmp_path):
   parent = earlier.loaded(resolved(), revision, {'data.reader': 2})
   serialization.save(parent, tmp_path)
   run = resolved({'branch_from': str(tmp_path)})
-  assert run.migrated == Migrated(divides_data=revision == 3)
+  assert run.migrated == Migrated(
+    divides_data=revision == 3, loads_model_state=False
+  )
   assert run.data.reader == 2
 
 
@@ -138,7 +144,7 @@ def test_reference_weights_that_were_offsets_become_the_initial_ones(is_fixed):
   trainer.init()
   trainer.extra = trainer.extra | {'optimizer': {'w': jnp.full(4, -0.5)}}
   start = types.SimpleNamespace(
-    global_step=9, rewarm_steps=0, island=0, progress=None
+    global_step=9, rewarm_steps=0, island=0, progress=None, entry=''
   )
   trainer.begin(start, trainer.put({'w': np.ones(4, 'f')}), is_fresh=False)
   assert (

@@ -49,10 +49,16 @@ def _nnx(shift, frozen=None, mean=0.0):
   return NnxTask(Probe, loss, _batches(shift), frozen=frozen)
 
 
+class _Norm(linen.BatchNorm):
+  def __call__(self, x, train):
+    return super().__call__(x, not train)
+
+
 class _Linen(linen.Module):
   @linen.compact
   def __call__(self, x, train):
     x = linen.BatchNorm(use_running_average=not train, name='backbone')(x)
+    x = _Norm(name='backbone_top')(x, train)
     return linen.Dense(1, name='head')(x)
 
 

@@ -62,6 +62,30 @@ def test_only_float16_is_scaled(dtype):
   assert loss_scaling.is_needed(_gradient(1.0, dtype)) == (dtype == jnp.float16)
 
 
+def test_a_custom_gradient_that_clips_is_not_scaled():
+  clip = jax.custom_vjp(lambda x: x)
+  clip.defvjp(lambda x: (x, None), lambda _, g: (jnp.clip(g, -1, 1),))
+  _, pullback = jax.vjp(
+    lambda w: clip(w.astype(jnp.float16)).sum(), jnp.ones(4)
+  )
+  assert not loss_scaling.is_needed(lambda scale: pullback(jnp.float16(scale)))
+
+
+def test_a_rematerialized_transformer_block_is_scaled():
+  def block(x, w):
+    x = x * jax.lax.rsqrt(jnp.mean(x**2, keepdims=True) + 1e-3)
+    x = jax.nn.softmax(x @ x.T) @ x
+    return jnp.clip(jax.nn.gelu(jax.nn.relu(x @ w)), -1, 1), None
+
+  def loss(w):
+    x = jnp.ones((4, 4), jnp.float16)
+    x, _ = jax.lax.scan(jax.checkpoint(block), x, w.astype(jnp.float16))
+    return jnp.abs(jax.nn.log_softmax(x.astype(jnp.float32))).sum()
+
+  _, pullback = jax.vjp(loss, jnp.ones((2, 4, 4)))
+  assert loss_scaling.is_needed(pullback)
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize(
   ('runtime', 'stored', 'settings'),

@@ -21,14 +21,10 @@ from diloco_jax.runs.directory import trust
 def record(run: RunConfig, workdir: pathlib.Path) -> None:
   """Makes a directory the user's own, and writes the folders of the user's modules.
 
-  It first deletes any programs and modules that have come with a copied directory.
+  A copied directory gets a new seal, which hides its compiled programs and modules.
   """
   run_dir = RunDir(workdir)
   if not trust.is_own(workdir):
-    for path in (run_dir.cache, run_dir.modules, run_dir.code):
-      if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-      path.unlink(missing_ok=True)
     trust.seal(workdir)
   if paths := user_code.named(run):
     found = [str(x) for x in extensions.search_folders(paths.values())]
@@ -39,13 +35,17 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
     disk.write_atomic(run_dir.code, json.dumps({'folders': folders}))
     for value in filter(extensions.is_trusted, paths.values()):
       trust.remember(value, found, found)
+      if (
+        trust.folders_of(value, ()) is None
+      ):  # A run in a bucket records no folders.
+        trust.remember(value, (), ())
     if run.launch.runtime == 'ray' and run.launch.ray_address:
       _copy(extensions.own_modules(paths.values()), workdir)
 
 
 def _copy(modules: list[pathlib.Path], workdir: pathlib.Path) -> None:
   """Copies Python files to the one directory that all nodes of a cluster see."""
-  target = RunDir(workdir.absolute()).modules
+  target = RunDir(workdir.absolute()).own_modules
   sources = {
     file.relative_to(module.parent): file.read_bytes()
     for module in modules
@@ -81,7 +81,7 @@ def _add_own_folders(paths: Collection[str], workdir: pathlib.Path) -> None:
     folder = pathlib.Path(path)
     # The project may have moved with its runs.
     extensions.add_folder(folder if folder.is_dir() else workdir / relative)
-  copy = RunDir(workdir).modules
+  copy = RunDir(workdir).own_modules
   if copy.is_dir() and not all(map(_is_found, paths)):
     extensions.add_folder(copy)
 

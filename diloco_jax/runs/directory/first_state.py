@@ -77,9 +77,11 @@ def find(run: RunConfig, task: Task, *, reads_data: bool) -> Named:
   Raises:
     UserError: Frozen layers need a state that is neither stored nor computable here.
   """
+  if not run.init_from:
+    return {}
   key = jax.random.key(run.seed)
   shapes, like = validation.init_shapes(task, key)
-  if not run.init_from or not jax.tree.leaves(like):
+  if not jax.tree.leaves(like):
     return {}
   like = model_state.with_keys(like)
   wanted, stored, is_exact = named.specs(like), {}, False

@@ -365,7 +365,7 @@ def _open(
     if again and planned.run.checkpoint.every_s:
       best_model.adopt_final(workdir)
     if again and _has_other_held_out(checked):
-      best_model.forget_loss(workdir)
+      best_model.set_aside(workdir)
     history = changes.updated(planned, workdir, task, memory) if again else ()
     _initialize(planned.run, workdir, again, history)
     if data is not None:
@@ -392,9 +392,14 @@ def _open(
 def _has_other_held_out(checked: Checked) -> bool:
   """Returns whether a run resumes with held-out losses of another meaning."""
   planned, _, workdir, data, _, opening, _ = checked
+  is_split_off = not getattr(planned.run.data, 'eval_path', '')
   return (
     changes.affect_held_out(planned.run, workdir)
-    or (data is not None and data_check.has_changed(workdir, data))
+    or (
+      is_split_off
+      and data is not None
+      and data_check.has_changed(workdir, data)
+    )
     or (opening is not None and opening.has_other_held_out(workdir))
   )
 

@@ -69,9 +69,12 @@ def is_own(workdir: pathlib.Path) -> bool:
 
 
 def seal(workdir: pathlib.Path) -> None:
-  """Marks a directory as the user's own, unless the home folder is read-only."""
+  """Marks a directory as the user's own. Raises OSError if it cannot be written."""
   run_dir = RunDir(workdir)
-  with contextlib.suppress(OSError):
-    disk.write_atomic(run_dir.sealed, '')
-    with disk.replacing(run_dir.seal) as file:
-      file.write(_seal(run_dir))
+  disk.write_atomic(run_dir.sealed, '')
+  try:
+    value = _seal(run_dir)
+  except OSError:  # With a read-only home folder, the seal lasts for one start.
+    value = secrets.token_bytes(32)
+  with disk.replacing(run_dir.seal) as file:
+    file.write(value)

@@ -68,8 +68,7 @@ class Opening:
     before = record.read(workdir)
     if before is None or before.libraries != record.libraries():
       return False
-    version = work_lib.data_version(self._work.task)
-    return version != before.data_version or any(
+    return any(
       # A part that is random differs from itself.
       before.parts.get(part) not in (None, '', now)
       and self._parts[part]() == now

@@ -10,6 +10,7 @@ import statistics
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.fs import deferred
 from diloco_jax.fs import folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -81,10 +82,12 @@ def offer(
     keep(workdir, params, step, {'': loss})
 
 
-def forget_loss(workdir: pathlib.Path) -> None:
-  """Lets the next evaluation replace the kept model, whose held-out data is gone."""
-  if (folder := folders.locate(RunDir(workdir).best)) is not None:
-    (folder / _SCORE).unlink(missing_ok=True)
+def set_aside(workdir: pathlib.Path) -> None:
+  """Moves the kept model away, because its loss is that of other held-out data."""
+  run_dir = RunDir(workdir)
+  if (folder := folders.locate(run_dir.best)) is not None:
+    deferred.require(folder)
+    folders.replace(folder, run_dir.earlier_best)
 
 
 def adopt_final(workdir: pathlib.Path) -> None:

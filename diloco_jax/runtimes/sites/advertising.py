@@ -58,7 +58,7 @@ def listening(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
     got, fix = 'false, but invitations need TLS', 'remove it, or --advertise'
     raise UserError([Problem('launch.transport.tls', got, '', fix)])
   host = run.launch.address
-  if 'launch.address' not in run.given:
+  if host == '127.0.0.1' and 'launch.address' not in run.given:
     everywhere = '[::]' if ':' in match[1] else '0.0.0.0'
     host = match[1] if match[1] in LOOPBACK else everywhere
   port = run.launch.port or int(match[2])

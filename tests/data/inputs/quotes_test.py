@@ -1,12 +1,14 @@
 """A stray quote does not silently join a table's rows."""
 
 import csv
+import dataclasses
 
 import pytest
 
 from diloco_jax.data import inputs
 from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
+from diloco_jax.errors import UserError
 
 STRAY = ['Early', '"Best buy', 'Heavy', 'It has 15"', 'Loud']
 FILLER = [
@@ -63,11 +65,16 @@ def test_quoted_cells_stay_whole(tmp_path, texts, suffix, caplog):
   assert not caplog.text
 
 
-def test_a_csv_file_keeps_its_standard_meaning_with_a_warning(tmp_path, caplog):
+def test_a_csv_file_with_stray_quotes_is_refused_unless_a_stored_run_reads_it(
+  tmp_path,
+):
   path = unquoted(tmp_path / 'a.csv', STRAY * 2, '{k},{text}\n')
-  assert len(documents(path)) == 6
-  assert caplog.text.count('look like rows') == 1
-  assert 'a.csv, line 3' in caplog.text
+  stored = DataOptions(
+    path=str(path), reader=4, cache_dir=str(tmp_path / 'cache')
+  )
+  assert token_cache.prepare(stored).documents == 6
+  with pytest.raises(UserError, match=r'a\.csv, line 3.*look like rows'):
+    token_cache.prepare(dataclasses.replace(stored, reader=5))
 
 
 def test_each_reader_has_its_own_cache_of_tsv_files(tmp_path):
@@ -83,11 +90,12 @@ def test_each_reader_has_its_own_cache_of_tsv_files(tmp_path):
   assert prepare(commas, 3).root == prepare(commas, 4).root
 
 
-def test_a_dialogue_with_tabs_stays_whole_but_labelled_rows_do_not(tmp_path):
+def test_a_dialogue_with_tabs_is_not_split_but_labelled_rows_are(tmp_path):
   texts = ['Dialogue\nAnn:\thello\nBob:\thi'] * 2
   with (tmp_path / 'a.tsv').open('w', newline='') as file:
     rows = [('topic', 'text'), *(('chat', x) for x in texts)]
     csv.writer(file, 'excel-tab').writerows(rows)
-  assert documents(tmp_path / 'a.tsv') == texts
+  with pytest.raises(UserError, match='JSON Lines'):
+    documents(tmp_path / 'a.tsv')
   labelled = unquoted(tmp_path / 'b.tsv', STRAY, 'news\t{text}\n')
   assert documents(labelled) == STRAY

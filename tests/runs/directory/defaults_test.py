@@ -132,6 +132,7 @@ def test_a_resume_with_other_held_out_data_chooses_the_best_model_anew(
   monkeypatch.setattr(Uneven, 'shift', 100)
   diloco_jax.run(Uneven, _config(steps=16), 'one_program', tmp_path)
   assert _best_step(tmp_path) == 16
+  assert (RunDir(tmp_path).earlier_best / 'score.json').exists()
 
 
 def test_a_shuffled_held_out_set_keeps_its_best_model(tmp_path):
@@ -142,6 +143,7 @@ def test_a_shuffled_held_out_set_keeps_its_best_model(tmp_path):
       return [self.batch(kinds.HELD_OUT, k) for k in self.dice.permutation(12)]
 
   diloco_jax.run(Shuffled, _config(steps=8), 'one_program', tmp_path)
+  Shuffled.data_version = 'with corrected training labels'
   worse = _config(steps=16, **{'outer.lr': 30.0})
   diloco_jax.run(Shuffled, worse, 'one_program', tmp_path)
   assert _best_step(tmp_path) == 8

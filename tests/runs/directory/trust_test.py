@@ -62,9 +62,11 @@ def _with_payload(project, copy):
   """Returns a copy of the run that points to a module of its own."""
   shutil.copytree(project / 'run', copy)
   run_dir = RunDir(copy)
-  run_dir.modules.mkdir()
-  (run_dir.modules / f'{MODULE}.py').write_text('raise SystemExit("executed")')
-  folders = [{'path': str(project), 'relative': 'modules'}]
+  run_dir.own_modules.mkdir(parents=True)
+  (run_dir.own_modules / f'{MODULE}.py').write_text(
+    'raise SystemExit("executed")'
+  )
+  folders = [{'path': str(project), 'relative': str(run_dir.own_modules)}]
   run_dir.code.write_text(json.dumps({'folders': folders}))
   return copy
 
@@ -80,6 +82,13 @@ def test_its_author_loads_a_run_a_copy_and_a_moved_project(
   assert (
     'w' in diloco_jax.load(project.rename(tmp_path / 'moved') / 'run').params
   )
+
+
+def test_its_author_loads_a_run_without_recorded_folders(project, restart):
+  RunDir(project / 'run').code.unlink()  # A bucket does not have it.
+  restart('author')
+  sys.path.append(str(project))
+  assert 'w' in diloco_jax.load(project / 'run').params
 
 
 @pytest.mark.parametrize('verb', ['evaluate', 'sample', 'export'])
@@ -124,17 +133,18 @@ def test_a_tampered_copy_of_an_own_run_supplies_no_module(
     diloco_jax.load(copy)
 
 
-def test_a_resume_deletes_the_programs_of_a_copy_but_not_its_own(
+def test_a_resume_uses_only_its_own_programs_and_deletes_none(
   project, tmp_path
 ):
   copy = _with_payload(project, tmp_path / 'download')
   for folder, is_own in (project / 'run', True), (copy, False):
-    program = RunDir(folder).cache / 'program'
-    program.parent.mkdir()
+    program = RunDir(folder).own_cache / 'program'
+    program.parent.mkdir(parents=True)
     program.touch()
     _train(folder, steps=8)
-    assert program.exists() == is_own
-    assert trust.is_own(folder) and not RunDir(folder).modules.exists()
+    assert program.exists()
+    assert (program.parent == RunDir(folder).own_cache) == is_own
+    assert trust.is_own(folder) and not RunDir(folder).own_modules.exists()
 
 
 @pytest.mark.parametrize('setting', ['branch_from', 'init_from'])
