@@ -89,6 +89,7 @@ setuptools.setup(
     'optax>=0.2.7',
     # storage/arrays.py reads Orbax's private metadata file.
     'orbax-checkpoint>=0.11.30,<0.13',
+    'prometheus_client>=0.17',
     'psutil>=5.9.5',  # Colab has imported this version before the first cell.
     'pyarrow>=17',
     'pyyaml>=6',

@@ -13,8 +13,8 @@ from diloco_jax import errors
 from diloco_jax.cli import dispatch
 from diloco_jax.cli import global_flags
 from diloco_jax.cli import parser
-from diloco_jax.launch import dependencies
-from diloco_jax.runtimes.roles import exiting
+from diloco_jax.host import dependencies
+from diloco_jax.host import exiting
 
 INTERRUPTED = 130  # as a shell reports Ctrl-C
 # JAX would take a TPU, or most of a GPU, from the islands on the same machine.
@@ -33,7 +33,7 @@ def main(argv: Sequence[str] | None = None) -> int:
   flags.FLAGS.mark_as_parsed()  # Libraries read absl's global flags.
   try:
     with dependencies.explained():
-      return dispatch.VERBS[parser.subcommand(argv)](argv[2:])
+      return dispatch.run(parser.subcommand(argv), argv[2:])
   except errors.UserError as e:
     print(e, file=sys.stderr)  # noqa: T201
     return e.EXIT_CODE

@@ -7,9 +7,9 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.directory.results import RunResult
 from diloco_jax.runtimes import execution
-from diloco_jax.runtimes import threads
-from diloco_jax.runtimes.virtual.run import Virtual
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.threads import runtime as threads
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.runtime import Virtual
 from diloco_jax.tasks.base import Task
 
 

@@ -27,7 +27,6 @@ import orbax.checkpoint as ocp
 
 from diloco_jax import config as config_lib
 from diloco_jax.bucket import reading
-from diloco_jax.commands import train_program
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
@@ -39,6 +38,7 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import held_out
+from diloco_jax.runtimes.one_program import command
 from diloco_jax.runtimes.one_program import hosts as hosts_lib
 from diloco_jax.runtimes.one_program import method
 from diloco_jax.runtimes.one_program.batches import Batches
@@ -235,7 +235,7 @@ def _train_by_flags(args: flags.FlagValues) -> int:
       print(f'held-out loss {train(run, saved)[1]:.6f}')
     return 0
   saves = args['save_every'].present or args.config.checkpoint.every_s != 0
-  code = train_program.train(
+  code = command.train(
     lambda local: config_lib.resolve(args.config, flags=given, workdir=local),
     folder,
     Seat(0, args.config.mesh.processes, ''),

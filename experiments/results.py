@@ -11,8 +11,8 @@ import pathlib
 import subprocess
 from typing import Any
 
-from diloco_jax.data import corpus as corpus_lib
-from diloco_jax.fs import disk
+from diloco_jax.data.text import corpus as corpus_lib
+from diloco_jax.host.fs import disk
 
 Row = dict[str, Any]
 FILE = 'results.jsonl'

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery
 from diloco_jax.host.clock import RealClock
 from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import grpc

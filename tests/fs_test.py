@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 
-from diloco_jax.fs import disk
-from diloco_jax.fs import filesystems
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import filesystems
+from diloco_jax.host.fs import locations
 
 
 def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path):

@@ -6,7 +6,7 @@ import sys
 import threading
 from unittest import mock
 
-from diloco_jax.extensions import loader
+from diloco_jax.host.extensions import loader
 
 
 def make(test, **modules):

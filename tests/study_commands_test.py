@@ -30,8 +30,8 @@ TOO_LARGE = 'published.run'  # It refuses a CPU, before it needs the network.
 WORK = (
   'diloco_jax.algorithm:diloco',
   'diloco_jax.training.trainer:Trainer.__init__',
-  'diloco_jax.simulation.engine.world:World.__init__',
-  'diloco_jax.simulation.fleet.model:simulate',
+  'diloco_jax.runtimes.virtual.engine.world:World.__init__',
+  'diloco_jax.planner.fleet.model:simulate',
   'huggingface_hub:snapshot_download',
   'multiprocessing.process:BaseProcess.start',
 )

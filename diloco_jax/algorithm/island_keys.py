@@ -15,7 +15,7 @@ _ISLANDS, _STEPS = 1 << 30, 1 << 31
 def is_key(leaf: PyTree) -> bool:
   """Returns whether a leaf of a state is an array of typed random keys."""
   dtype = getattr(leaf, 'dtype', None)
-  return dtype is not None and jax.dtypes.issubdtype(dtype, jax.dtypes.prng_key)
+  return dtype is not None and jnp.issubdtype(dtype, jax.dtypes.prng_key)
 
 
 def are_shared(

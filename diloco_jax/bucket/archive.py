@@ -19,9 +19,9 @@ from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import folders
 from diloco_jax.run_dir import RunDir
 
 

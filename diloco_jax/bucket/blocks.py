@@ -17,7 +17,7 @@ from diloco_jax.bucket.manifest import Block
 from diloco_jax.bucket.manifest import DamagedError
 from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.store import Store
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 
 _CONCURRENT = 4  # Blocks that are in memory and in transfer at once.
 _MERGED_BYTES = 4 << 20  # The small blocks of a log are merged up to this size.

@@ -14,7 +14,7 @@ import stat
 from typing import NamedTuple
 
 from diloco_jax.bucket.manifest import Entry
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import folders
 from diloco_jax.run_dir import RunDir
 
 _RELATIVE = RunDir()

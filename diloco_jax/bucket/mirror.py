@@ -25,8 +25,8 @@ from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import folders
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape_segments

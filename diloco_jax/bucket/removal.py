@@ -6,8 +6,8 @@ from diloco_jax.bucket import blocks
 from diloco_jax.bucket import manifest
 from diloco_jax.bucket import ownership
 from diloco_jax.bucket.store import Store
-from diloco_jax.fs import folders
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import folders
+from diloco_jax.host.fs import locations
 
 
 def _copy(owner: ownership.Owner, target: Store) -> None:

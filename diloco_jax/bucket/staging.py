@@ -14,10 +14,10 @@ from diloco_jax.bucket import upkeep
 from diloco_jax.bucket.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
-from diloco_jax.fs import folders
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import folders
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 

@@ -9,7 +9,7 @@ from typing import TypeVar, cast
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 
 T = TypeVar('T')
 TIMEOUT_S = 300.0  # For one request, including the client library's retries.

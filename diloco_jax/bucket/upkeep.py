@@ -16,8 +16,8 @@ from diloco_jax.bucket import blocks
 from diloco_jax.bucket import capture
 from diloco_jax.bucket.manifest import Entry
 from diloco_jax.bucket.store import Store
-from diloco_jax.fs import deferred
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import folders
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.checkpoint_files import CheckpointFiles

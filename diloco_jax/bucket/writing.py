@@ -21,9 +21,10 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import filesystems
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import filesystems
+from diloco_jax.host.fs import locations
+from diloco_jax.host.fs import mirrors
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 
@@ -172,26 +173,14 @@ class _Background:
         limit_s = first_s
 
 
-def upload_soon(folder: pathlib.Path) -> None:
-  """Starts the next upload now, if `folder` is the staging folder of a URL."""
-  if background := _active.get(folder):
-    background.wake.set()
-
-
 def confirm_ownership(folder: pathlib.Path) -> None:
   """Renews the lease of a staging folder. Raises TakenOverError or StoreError."""
   _active[folder].mirror.renew()
 
 
-def url_behind(folder: pathlib.Path) -> str | None:
-  """Returns the URL of the run that is staged in `folder`, if there is one."""
-  background = _active.get(folder)
-  return background.mirror.url.rpartition('/')[0] if background else None
-
-
 def store_key(folder: pathlib.Path) -> None:
   """Stores the TLS key and the token, if `folder` stages a URL."""
-  if url := url_behind(folder):
+  if url := mirrors.url_behind(folder):
     paths = RunDir(folder).private_key, RunDir(folder).token
     try:
       Store(url).write_all(
@@ -199,7 +188,7 @@ def store_key(folder: pathlib.Path) -> None:
       )
     except StoreError as e:
       raise store_lib.refusal(url, e) from e
-    upload_soon(folder)
+    mirrors.upload_soon(folder)
 
 
 def delete_milestone(url: str, step: int | str) -> None:
@@ -325,6 +314,9 @@ def _mirrored(url: str, part: str, has_token: bool) -> Iterator[pathlib.Path]:
       raise UserError([Problem(url, got, '', '')])
     _active[folder] = background
     stack.callback(_active.pop, folder)
+    run_url = background.mirror.url.rpartition('/')[0]
+    mirrors.active[folder] = mirrors.Mirror(run_url, background.wake.set)
+    stack.callback(mirrors.active.pop, folder)
     background.begin_uploads()
     try:
       yield folder

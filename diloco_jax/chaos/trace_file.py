@@ -14,7 +14,7 @@ from typing import NamedTuple
 from diloco_jax.chaos import trace_dates
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs.text import encoding_of
+from diloco_jax.host.fs.text import encoding_of
 
 BYTES_MAX = 64 << 20
 LINES_MAX = 1_500_000

@@ -10,11 +10,11 @@ from absl import flags
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import parse_step
 
 if TYPE_CHECKING:
-  from diloco_jax.simulation.scenario import Scenario
+  from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 
 
 @dataclasses.dataclass(frozen=True)
@@ -74,7 +74,7 @@ def _seeds(text: str) -> range:
 
 
 def _scenario(path: str) -> 'Scenario':
-  from diloco_jax.simulation import scenario
+  from diloco_jax.runtimes.virtual.engine import scenario
 
   try:
     return scenario.from_json(pathlib.Path(path).read_text(encoding='utf-8'))

@@ -8,11 +8,11 @@ import types
 
 from ml_collections import ConfigDict
 
-from diloco_jax import extensions
 from diloco_jax.config import builtin
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.extensions import blame
+from diloco_jax.host import extensions
+from diloco_jax.host.extensions import blame
 
 MODULE = 'config_file'  # The name under which the file is executed.
 

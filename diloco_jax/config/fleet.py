@@ -16,10 +16,10 @@ from diloco_jax.errors import UserError
 from diloco_jax.options import COUNT
 from diloco_jax.options import POSITIVE
 from diloco_jax.options import Range
-from diloco_jax.simulation.fleet import scavenging
-from diloco_jax.simulation.fleet import search as search_lib
-from diloco_jax.simulation.fleet import settings
-from diloco_jax.simulation.fleet.command import Request
+from diloco_jax.planner.fleet import scavenging
+from diloco_jax.planner.fleet import search as search_lib
+from diloco_jax.planner.fleet import settings
+from diloco_jax.planner.fleet.command import Request
 
 HOME = 'diloco_jax/config/fleet.py'
 Flat = dict[str, Any]  # setting by dotted path

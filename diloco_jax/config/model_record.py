@@ -12,14 +12,14 @@ import pathlib
 import re
 from typing import NamedTuple
 
+from diloco_jax import features
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 
 _ANCESTORS_MAX = 64
@@ -77,9 +77,9 @@ def _read(workdir: pathlib.Path, ancestors_max: int) -> Record:
 def _has_token_ids(run: RunConfig, data: options.DataOptions) -> bool:
   """Looks at the data of an older run, as far as it is on this machine."""
   # These import NumPy.
-  from diloco_jax.data import inputs
-  from diloco_jax.data.inputs import layouts
-  from diloco_jax.data.token_cache import prepared
+  from diloco_jax.data.text import inputs
+  from diloco_jax.data.text.inputs import layouts
+  from diloco_jax.data.text.token_cache import prepared
 
   def is_token_ids(path: str) -> bool:
     if not locations.is_url(path):
@@ -88,7 +88,9 @@ def _has_token_ids(run: RunConfig, data: options.DataOptions) -> bool:
           return not made.tokenizer
         listing = inputs.find(path, knows_layouts=False)
         return any(layouts.is_token_file(x.name) for x in listing.train)
-    has_more_than_bytes = getattr(run.model, 'vocab', 0) > tokenizer.Bytes.size
+    has_more_than_bytes = (
+      getattr(run.model, 'vocab', 0) > features.tokenizer.Bytes.size
+    )
     return layouts.is_token_file(path) or has_more_than_bytes
 
   if data.tokenizer or not data.reading.uses_token_cache:
@@ -120,4 +122,4 @@ def can_name_tokenizer(workdir: pathlib.Path, recorded: str, name: str) -> bool:
   """Returns whether a run without `data.tokenizer` may be given this one."""
   if recorded or not name:
     return False
-  return tokenizer.is_bytes(name) or read(workdir).has_token_ids
+  return features.tokenizer.is_bytes(name) or read(workdir).has_token_ids

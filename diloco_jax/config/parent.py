@@ -4,14 +4,14 @@ from collections.abc import Mapping
 import pathlib
 from typing import NamedTuple, cast
 
+from diloco_jax import features
 from diloco_jax import run_dir
-from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import hub
+from diloco_jax.host.fs import locations
 from diloco_jax.options import Setting
 from diloco_jax.options import Value
-from diloco_jax.pretrained import files
 
 # They define the model, its reference weights and the order of the data.
 _KEPT = ('seed', 'init_from', 'data.tokenizer')
@@ -31,18 +31,20 @@ class Parent(NamedTuple):
     if not name or step is None or run_dir.RunDir(source).config.exists():
       name = source
       step = None
-    return cls(locations.url_of(name) or files.pin(name), step)
+    return cls(locations.url_of(name) or hub.pin(name), step)
 
   def __str__(self) -> str:
     return self.location + ('' if self.step is None else f'@{self.step}')
 
   def folder(self, *, with_state: bool = False) -> pathlib.Path:
     """Returns its run directory, or a download of that. Raises UserError."""
-    from diloco_jax.bucket import reading  # It imports NumPy.
-
     if not with_state:
-      return reading.local(self.location, reading.CONFIG)
-    return reading.local(self.location, reading.BRANCH, self.step)
+      return features.bucket_reading.local(
+        self.location, features.bucket_reading.CONFIG
+      )
+    return features.bucket_reading.local(
+      self.location, features.bucket_reading.BRANCH, self.step
+    )
 
 
 def is_kept(path: str) -> bool:
@@ -57,11 +59,11 @@ def _agrees(path: str, mine: Value, parent: Mapping[str, object]) -> bool:
   if path in ('init_from', 'lora.adapter'):
     sources = str(theirs), str(parent['lora.adapter'])
     named = locations.url_of(str(mine)) or str(mine)
-    return any(files.refers_to(named, x) for x in sources if x)
+    return any(hub.refers_to(named, x) for x in sources if x)
   if path == 'data.tokenizer' and mine and theirs:
-    return files.refers_to(str(mine), str(theirs)) or tokenizer.digest(
+    return hub.refers_to(str(mine), str(theirs)) or features.tokenizer.digest(
       str(mine)
-    ) == tokenizer.digest(str(theirs))
+    ) == features.tokenizer.digest(str(theirs))
   return False
 
 

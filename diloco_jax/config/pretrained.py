@@ -6,6 +6,7 @@ import dataclasses
 import pathlib
 from typing import NamedTuple, cast
 
+from diloco_jax import features
 from diloco_jax.config import lora
 from diloco_jax.config import model_record
 from diloco_jax.config import parent
@@ -13,14 +14,12 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import hub
+from diloco_jax.host.fs import locations
 from diloco_jax.options import Value
 from diloco_jax.options import is_path
-from diloco_jax.pretrained import architecture
-from diloco_jax.pretrained import files
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import parse_step
 
@@ -56,7 +55,7 @@ class _Origin(NamedTuple):
 
   source: str  # pinned
   task: str
-  model: architecture.Settings
+  model: 'features.architecture.Settings'
   tokenizer: str
   lora: Mapping[str, Value]
   chat_template: str = ''
@@ -101,7 +100,7 @@ def apply(
     adapters = _split_adapter(flat, flags, recorded)
     source = str(flat['init_from'])
     source = locations.url_of(source) or source
-    if files.refers_to(source, str(recorded.get('init_from', ''))):
+    if hub.refers_to(source, str(recorded.get('init_from', ''))):
       origin = _recorded_origin(str(recorded['init_from']), recorded)
     else:
       origin = _read_origin(
@@ -153,7 +152,7 @@ def _apply_parent(
   parent.inherit(flat, flags, schema.declarations(str(flat['task'])), stored)
   base = provenance.base_config(RunDir(folder).provenance)
   origin = _recorded_origin(str(source), stored)._replace(
-    window=architecture.sliding_window(base)
+    window=features.architecture.sliding_window(base)
   )
   if origin.task == tasks.CONNECT:
     origin = origin._replace(task=tasks.closest(stored))
@@ -171,7 +170,7 @@ def is_run(folder: pathlib.Path) -> bool:
   A Hugging Face model folder has a `config.json` too, with other keys.
   """
   try:
-    stored = files.read_json(folder / files.CONFIG)
+    stored = hub.read_json(folder / hub.CONFIG)
   except UserError:
     return False
   return 'config_hash' in stored and isinstance(stored.get('config'), dict)
@@ -187,12 +186,14 @@ def source_run(
   name, _, text = source.rpartition('@')
   step = parse_step(text)
   if locations.is_url(source):
-    from diloco_jax.bucket import reading  # It imports NumPy.
-
-    want = reading.MODEL if with_model else reading.CONFIG
+    want = (
+      features.bucket_reading.MODEL
+      if with_model
+      else features.bucket_reading.CONFIG
+    )
     if name and step is not None:
-      return reading.local(name, want, step), step
-    return reading.local(source, want), None
+      return features.bucket_reading.local(name, want, step), step
+    return features.bucket_reading.local(source, want), None
   if source and is_run(pathlib.Path(source)):
     return RunDir(source).last_trained().root, None
   if name and step is not None and is_run(pathlib.Path(name)):
@@ -201,7 +202,7 @@ def source_run(
 
 
 def _stored_settings(folder: pathlib.Path) -> dict[str, object]:
-  tree = files.read_json(folder / files.CONFIG)['config']
+  tree = hub.read_json(folder / hub.CONFIG)['config']
   assert isinstance(tree, dict)
   return serialization.upgraded(tree)
 
@@ -210,11 +211,11 @@ def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:
   given = str(flat.get('data.tokenizer', ''))
   if not given:
     return
-  if files.refers_to(given, recorded):
+  if hub.refers_to(given, recorded):
     flat['data.tokenizer'] = recorded
-  elif files.is_hub(given):
+  elif hub.is_hub(given):
     flat['data.tokenizer'] = ''  # A failure is then reported only once.
-    flat['data.tokenizer'] = files.pin(given)
+    flat['data.tokenizer'] = hub.pin(given)
 
 
 def _read_chat_template(flat: dict[str, Value], recorded: str) -> None:
@@ -222,12 +223,10 @@ def _read_chat_template(flat: dict[str, Value], recorded: str) -> None:
   given = str(flat.get('data.chat_template', ''))
   if given in ('', _CHATML) or '{{' in given or '{%' in given:
     return
-  from diloco_jax.data import chat_template  # It imports NumPy.
-
-  path, text = tokenizer.locate(given), None
+  path, text = features.tokenizer.locate(given), None
   with contextlib.suppress(OSError, UnicodeError):
     if path.is_dir():
-      text = chat_template.stored(path).get('default')
+      text = features.chat_template.stored(path).get('default')
     else:
       text = path.read_text(encoding='utf-8-sig')
   if not text and not (recorded and not path.exists()):
@@ -241,9 +240,10 @@ def _fill_in_chatml(flat: dict[str, Value]) -> None:
   """Without ChatML's end token, a turn ends with the tokenizer's own."""
   if flat.get('data.chat_template') != _CHATML:
     return
-  from diloco_jax.data import chat_dialect  # It imports NumPy.
-
-  known, text = tokenizer.load(str(flat['data.tokenizer'])), chat_dialect.CHATML
+  known, text = (
+    features.tokenizer.load(str(flat['data.tokenizer'])),
+    features.chat_dialect.CHATML,
+  )
   if known.end is not None and '<|im_end|>' not in getattr(known, 'added', ()):
     text = text.replace('<|im_end|>', '{{ eos_token }}')
   flat['data.chat_template'] = text
@@ -253,26 +253,24 @@ def _split_adapter(
   flat: dict[str, Value], flags: frozenset[str], recorded: Mapping[str, object]
 ) -> Mapping[str, Value]:
   """Moves a PEFT adapter from `init_from` to `lora`, and returns its settings."""
-  from diloco_jax.pretrained import peft_format  # It imports NumPy.
-
   is_named = bool(flat['lora.adapter'])
   source = str(flat['lora.adapter'] or flat['init_from'])
-  if locations.is_url(source) or files.refers_to(
+  if locations.is_url(source) or hub.refers_to(
     source, str(recorded.get('init_from', ''))
   ):
     return {}
-  if files.refers_to(source, str(recorded.get('lora.adapter', ''))):
+  if hub.refers_to(source, str(recorded.get('lora.adapter', ''))):
     source, base = str(recorded['lora.adapter']), str(recorded['init_from'])
     theirs = {x: cast(Value, recorded[f'lora.{x}']) for x in lora.CONTINUED}
-  elif peft_format.is_adapter(source := files.pin(source)) or is_named:
-    adapter = peft_format.Adapter(source)
+  elif features.peft_format.is_adapter(source := hub.pin(source)) or is_named:
+    adapter = features.peft_format.Adapter(source)
     base, theirs = '' if is_named else adapter.base(), dict(adapter.settings())
-    if flat.get('data.tokenizer') == '' and tokenizer.main_file(
-      tokenizer.locate(source)
+    if flat.get('data.tokenizer') == '' and features.tokenizer.main_file(
+      features.tokenizer.locate(source)
     ):
       flat['data.tokenizer'] = source
   else:
-    if files.is_hub(source):  # Its revision is looked up only once.
+    if hub.is_hub(source):  # Its revision is looked up only once.
       flat['init_from'] = source
     return {}
   flat |= {
@@ -298,11 +296,11 @@ def _recorded_origin(source: str, stored: Mapping[str, object]) -> _Origin:
 
 def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
   where = f'init_from={given}'
-  source = locations.url_of(given) or files.pin(given)
+  source = locations.url_of(given) or hub.pin(given)
   run = source_run(source, with_model=False)
-  folder = run[0] if run else files.fetch(source, provenance.BASE_FILES)
-  if not (folder / files.CONFIG).exists():
-    got = f'no {files.CONFIG}' if folder.exists() else 'no such folder'
+  folder = run[0] if run else hub.fetch(source, provenance.BASE_FILES)
+  if not (folder / hub.CONFIG).exists():
+    got = f'no {hub.CONFIG}' if folder.exists() else 'no such folder'
     fix = '' if folder.exists() else f'for a model on the Hub, write hf:{given}'
     if folder.is_file() or is_run(folder.parent):
       fix = f'give the folder {folder.parent}'
@@ -314,21 +312,23 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
       base_model=str(published) if earlier['lora.rank'] else NO_BASE
     )
     base = provenance.base_config(RunDir(folder).provenance)
-    origin = origin._replace(window=architecture.sliding_window(base))
+    origin = origin._replace(window=features.architecture.sliding_window(base))
     copy = provenance.tokenizer_copy(RunDir(folder).provenance)
-    if copy is None or files.is_hub(origin.tokenizer):
+    if copy is None or hub.is_hub(origin.tokenizer):
       return origin
     return origin._replace(tokenizer=str(copy))
-  config = files.read_json(folder / files.CONFIG)
-  model = architecture.to_settings(config, given)
+  config = hub.read_json(folder / hub.CONFIG)
+  model = features.architecture.to_settings(config, given)
   stored = {'base_dtype': str(config.get('dtype') or config.get('torch_dtype'))}
-  window = architecture.sliding_window(config)
+  window = features.architecture.sliding_window(config)
   origin = _Origin(
     source, tasks.LANGUAGE_MODEL, model, '', stored, window=window
   )
   if not needs_tokenizer:
     return origin
-  if tokenizer.main_file(tokenizer.locate(source)) is not None:
+  if (
+    features.tokenizer.main_file(features.tokenizer.locate(source)) is not None
+  ):
     return origin._replace(tokenizer=source)
   if model['vocab'] > _BYTE_LEVEL_VOCAB_MAX:
     got = 'a model without tokenizer.json or tokenizer.model'
@@ -358,7 +358,7 @@ def _inherit(
   accepted = {name: [value] for name, value in theirs.items()}
   if 'kv_heads' in theirs:
     # A setting agrees if it describes the same model in another way.
-    actual = architecture.explicit(theirs)
+    actual = features.architecture.explicit(theirs)
     for name in ('kv_heads', 'head_size', 'mlp_size', 'embedding_scale'):
       accepted[name].append(actual[name])
     ratio = cast(float, flat['model.mlp_ratio'])

@@ -5,6 +5,7 @@ import json
 import pathlib
 import shlex
 
+from diloco_jax import features
 from diloco_jax.config import data as data_config
 from diloco_jax.config import model_record
 from diloco_jax.config import one_program
@@ -196,9 +197,7 @@ def _can_branch(path: str) -> bool:
 
 def branch_flags(workdir: pathlib.Path, step: int | None = None) -> str:
   """Returns the flags that make a run's command start a branch of it."""
-  from diloco_jax.bucket import staging  # It imports NumPy.
-
-  name = staging.location(workdir)
+  name = features.bucket_staging.location(workdir)
   source = shlex.quote(str(parent.Parent(name, step)))
   return (
     f'--workdir={shlex.quote(f"{name}-branch")} --config.branch_from={source}'

@@ -27,7 +27,7 @@ class Sections(NamedTuple):
   data: type
 
 
-# A built-in task has an entry here and one in `runs.assembly.TASKS`.
+# A built-in task has an entry here and one in `tasks.built_in.TASKS`.
 OPTIONS = {
   LANGUAGE_MODEL: Sections(ModelOptions, DataOptions),
   MASKED_LANGUAGE_MODEL: Sections(ModelOptions, MaskedDataOptions),

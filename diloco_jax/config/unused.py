@@ -10,7 +10,7 @@ from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options as data_options
 from diloco_jax.errors import Problem
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.options import Value
 from diloco_jax.options import is_path
 from diloco_jax.protocol import settings

@@ -13,17 +13,17 @@ import pathlib
 import shutil
 from typing import NamedTuple
 
+from diloco_jax import features
 from diloco_jax.data import options
-from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.options import ImageOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
-from diloco_jax.pretrained import files
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import hub
 
 # The configuration of the Hugging Face model from which a run descends.
-BASE_FILES = (files.CONFIG, files.GENERATION_CONFIG)
+BASE_FILES = (hub.CONFIG, hub.GENERATION_CONFIG)
 _PATHS_FILE = 'paths.json'
 _FINGERPRINT_FILE = 'data.json'
 _TOKENIZER_NAMES = ('tokenizer', 'tokenizer.json', 'tokenizer.model')
@@ -91,12 +91,13 @@ def record(
     base: A folder from which BASE_FILES are copied.
   """
   folder.mkdir(exist_ok=True)
-  if not tokenizer.is_bytes(tokenizer_path) and tokenizer_copy(folder) is None:
-    source = tokenizer.locate(tokenizer_path)
+  is_named = tokenizer_path and not features.tokenizer.is_bytes(tokenizer_path)
+  if is_named and tokenizer_copy(folder) is None:
+    source = features.tokenizer.locate(tokenizer_path)
     partial = folder / 'partial'
     if source.is_dir():
       partial.mkdir(exist_ok=True)
-      copy_files(source, partial, tokenizer.DEFINING_FILES)
+      copy_files(source, partial, features.tokenizer.DEFINING_FILES)
       partial.replace(folder / 'tokenizer')
     else:
       shutil.copyfile(source, partial)
@@ -136,7 +137,9 @@ def check_tokenizer(folder: pathlib.Path, tokenizer_path: str) -> None:
   copy = tokenizer_copy(folder)
   if copy is None or tokenizer_path != _paths(folder).get('tokenizer'):
     return
-  if tokenizer.digest(tokenizer_path) != tokenizer.digest(str(copy)):
+  if features.tokenizer.digest(tokenizer_path) != features.tokenizer.digest(
+    str(copy)
+  ):
     problem = Problem(
       f'data.tokenizer={tokenizer_path}',
       'files that have changed since the run began',
@@ -150,7 +153,7 @@ def fall_back_on(folder: pathlib.Path) -> None:
   """Lets this process use the run's tokenizer copy if the original is gone."""
   copy = tokenizer_copy(folder)
   if copy is not None:
-    tokenizer.add_fallback(str(_paths(folder).get('tokenizer')), copy)
+    features.tokenizer.add_fallback(str(_paths(folder).get('tokenizer')), copy)
 
 
 def _absolute(path: str) -> str:
@@ -195,10 +198,10 @@ def tokenizer_path(folder: pathlib.Path) -> str:
 
 def base_config(folder: pathlib.Path) -> dict[str, object]:
   """Returns the base model's `config.json`; empty for a run from scratch."""
-  path = folder / files.CONFIG
-  return files.read_json(path) if path.exists() else {}
+  path = folder / hub.CONFIG
+  return hub.read_json(path) if path.exists() else {}
 
 
 def _paths(folder: pathlib.Path) -> dict[str, object]:
   path = folder / _PATHS_FILE
-  return files.read_json(path) if path.exists() else {}
+  return hub.read_json(path) if path.exists() else {}

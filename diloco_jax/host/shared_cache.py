@@ -17,10 +17,10 @@ from typing import Protocol
 
 import jax
 
-from diloco_jax.fs import disk
-from diloco_jax.fs import user_folders
 from diloco_jax.host import private_jax
 from diloco_jax.host import xla
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import user_folders
 
 _BYTES_MAX = 2**30
 _ENTRIES_MAX = 2**14

@@ -5,19 +5,19 @@ Example:
     --image=IMAGE | kubectl apply -f -
 """
 
-import argparse
 from collections.abc import Iterator, Sequence
 import os
 import shlex
 import sys
+import types
 from typing import Any
 
 import yaml
 
-from diloco_jax.cluster import credentials
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch.cloud.flags import check_settings
+from diloco_jax.host import credentials
+from diloco_jax.host import own_flags
 from diloco_jax.launch.cloud.flags import is_builtin
 from diloco_jax.planner import hardware
 from diloco_jax.planner import sizing
@@ -37,41 +37,42 @@ _HEAD_GIB = 48
 _WORKER_GIB = 64
 
 
-def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
+_FLAGS = (
+  ('image', str, 'An image with diloco_jax, jax[tpu] and ray[default].'),
+  (
+    'config',
+    'experiments/configs/lm_1b.py',
+    f'A built-in config, or a file in the image or under {RUNS}, with your own modules beside it.',
+  ),
+  ('name', 'diloco', 'The name of the job and of its run directory.'),
+  (
+    'topology',
+    str,
+    f'That of each slice. Default: mesh.topology or {_TOPOLOGY}.',
+  ),
+  ('slices', 4, 'The number of islands.'),
+  ('slices_max', 0, 'The most slices to use if the cluster has more.'),
+  ('claim', 'runs', 'A ReadWriteMany PersistentVolumeClaim.'),
+  ('ray_version', '2.61.0', 'The version of Ray in the image.'),
+  (
+    'head_memory',
+    str,
+    'For the syncer and the evaluator. Default: from `plan`.',
+  ),
+  ('head_cpus', int, 'For the same. Default: from `plan`.'),
+  ('worker_memory', str, 'For each host of a slice. Default: from `plan`.'),
+  ('env', [], 'A variable that every pod reads from the Secret.'),
+  ('secret', str, 'The Secret with the variables of --env. Default: NAME-env.'),
+)
+
+
+def parse(words: Sequence[str] | None = None) -> types.SimpleNamespace:
   """The command line. Raises UserError."""
-  parser = argparse.ArgumentParser(
-    prog='python -m diloco_jax.launch.ray_manifest',
-    description='A RayJob whose islands are TPU slices, as YAML.',
+  usage = 'python -m diloco_jax.launch.ray_manifest prints a RayJob of TPU slices as YAML.'
+  options = own_flags.parse(_FLAGS, words, usage)
+  problems = (
+    [] if options.image else [Problem('--image', 'nothing', 'a value', '')]
   )
-  add = parser.add_argument
-  add('--image', required=True, help='with diloco_jax, jax[tpu], ray[default]')
-  add(
-    '--config',
-    default='experiments/configs/lm_1b.py',
-    help='the name of a built-in config, or a file in the image or under '
-    f'{RUNS}, with your own modules beside it',
-  )
-  add('--name', default='diloco', help='of the job, and of its run folder')
-  add(
-    '--topology', help=f'of each slice; default: mesh.topology or {_TOPOLOGY}'
-  )
-  add('--slices', type=int, default=4, help='islands of the configuration')
-  add('--slices_max', type=int, default=0, help='taken where there are more')
-  add('--claim', default='runs', help='a ReadWriteMany PersistentVolumeClaim')
-  add('--ray_version', default='2.61.0', help='that of the image')
-  add(
-    '--head_memory', help='for the syncer and evaluator; default: from `plan`'
-  )
-  add('--head_cpus', type=int, help='for the same; default: from `plan`')
-  add('--worker_memory', help='for each host of a slice; default: from `plan`')
-  add(
-    '--env', action='append', default=[], metavar='NAME',
-    help='a variable that every pod reads from the Secret; can be repeated',
-  )  # fmt: skip
-  add('--secret', help='that holds the variables of --env; default: NAME-env')
-  options, options.settings = parser.parse_known_args(words)
-  check_settings(parser, options.settings)
-  problems = []
   try:
     credentials.check(options.env, are_set=False)
     is_builtin(options.config)
@@ -94,7 +95,7 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
   return options
 
 
-def _fill_in_sizes(options: argparse.Namespace) -> None:
+def _fill_in_sizes(options: types.SimpleNamespace) -> None:
   """Sets the topology and the memory sizes that the flags leave open."""
   sizes = options.head_memory, options.worker_memory, options.head_cpus
   if options.topology and all(sizes):
@@ -125,7 +126,7 @@ def _fill_in_sizes(options: argparse.Namespace) -> None:
   options.worker_memory = options.worker_memory or f'{worker_gib}Gi'
 
 
-def manifest(options: argparse.Namespace) -> dict[str, Any]:
+def manifest(options: types.SimpleNamespace) -> dict[str, Any]:
   """A RayJob: a cluster that lives as long as the run."""
   most = max(options.slices, options.slices_max)
   return {
@@ -146,7 +147,7 @@ def manifest(options: argparse.Namespace) -> dict[str, Any]:
             options,
             'head',
             {
-              'cpu': str(getattr(options, 'head_cpus', 0) or sizing.HEAD_CORES),
+              'cpu': str(options.head_cpus or sizing.HEAD_CORES),
               'memory': options.head_memory,
             },
           ),
@@ -157,7 +158,7 @@ def manifest(options: argparse.Namespace) -> dict[str, Any]:
   }
 
 
-def _entrypoint(options: argparse.Namespace, most: int) -> str:
+def _entrypoint(options: types.SimpleNamespace, most: int) -> str:
   hosts = topologies.find(options.topology).hosts
   return ' '.join(
     [
@@ -176,11 +177,11 @@ def _entrypoint(options: argparse.Namespace, most: int) -> str:
   )
 
 
-def _slices(options: argparse.Namespace, most: int) -> dict[str, Any]:
+def _slices(options: types.SimpleNamespace, most: int) -> dict[str, Any]:
   topology = topologies.find(options.topology)
   kind, _, size = topology.name.partition(':')
   chips = str(topology.chips // topology.hosts)
-  memory = getattr(options, 'worker_memory', f'{_WORKER_GIB}Gi')
+  memory = options.worker_memory
   resources = {'cpu': '8', 'memory': memory, 'google.com/tpu': chips}
   pod = _pod(options, 'island', resources)
   pod['spec']['nodeSelector'] = {
@@ -201,7 +202,7 @@ def _slices(options: argparse.Namespace, most: int) -> dict[str, Any]:
 
 
 def _pod(
-  options: argparse.Namespace, name: str, resources: dict[str, str]
+  options: types.SimpleNamespace, name: str, resources: dict[str, str]
 ) -> dict[str, Any]:
   container = {
     'name': name,
@@ -209,7 +210,7 @@ def _pod(
     'resources': {'requests': dict(resources), 'limits': dict(resources)},
     'volumeMounts': [{'name': 'runs', 'mountPath': RUNS}],
   }
-  if names := getattr(options, 'env', ()):
+  if names := options.env:
     container['env'] = [
       {
         'name': x,
@@ -222,12 +223,12 @@ def _pod(
   return {'spec': {'containers': [container], 'volumes': [volume]}}
 
 
-def render(options: argparse.Namespace) -> str:
+def render(options: types.SimpleNamespace) -> str:
   """The manifest as YAML."""
   return yaml.safe_dump(manifest(options), sort_keys=False, width=1000)
 
 
-def _advice(options: argparse.Namespace) -> Iterator[str]:
+def _advice(options: types.SimpleNamespace) -> Iterator[str]:
   """Yields what the pods need besides the manifest."""
   values = sizing.values(options.config, options.settings)
   # Only warnings, because a cluster may give its pods credentials of its own.

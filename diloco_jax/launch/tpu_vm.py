@@ -5,7 +5,6 @@ step is one shell line, and `--dry_run` prints them. Machines that exist are
 reused, so the same command can be run again at any time.
 """
 
-import argparse
 import collections
 from collections.abc import Iterator, Sequence
 import os
@@ -13,10 +12,11 @@ import pathlib
 import subprocess
 import sys
 import tempfile
+import types
 
-from diloco_jax.cluster import credentials
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import credentials
 from diloco_jax.launch.cloud import cleanup
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job as job_lib
@@ -36,7 +36,7 @@ _ERROR_LINES = 20  # Of a failed command, from which its cause is judged.
 class Machines:
   """The lines that set up a run in its first zone, for use in a script."""
 
-  def __init__(self, options: argparse.Namespace):
+  def __init__(self, options: types.SimpleNamespace):
     self.commands = Commands(job_lib.make(options))
     self._options = self.commands.job.options
     self._project = gcloud.Project(self._options, run_line)
@@ -98,7 +98,7 @@ class Machines:
     return self.commands.fetch_results()
 
 
-def launch(options: argparse.Namespace, shell: gcloud.Shell) -> None:
+def launch(options: types.SimpleNamespace, shell: gcloud.Shell) -> None:
   """Starts the run, and replaces what is lost until the run is complete.
 
   Args:
@@ -140,7 +140,7 @@ def launch(options: argparse.Namespace, shell: gcloud.Shell) -> None:
     )
 
 
-def script(options: argparse.Namespace) -> Iterator[str]:
+def script(options: types.SimpleNamespace) -> Iterator[str]:
   """Yields the steps of `launch` for the first zone, with comments."""
   machines = Machines(options)
   job = machines.commands.job
@@ -205,8 +205,8 @@ def run_line(line: str) -> str:
 
 def main(words: Sequence[str] | None = None) -> int:
   """Runs a command line, and returns the exit code."""
-  options = options_lib.parse(words)
   try:
+    options = options_lib.parse(words)
     if options.delete:
       cleanup.delete_run(options, run_line)
     elif options.dry_run:

@@ -1,6 +1,6 @@
-"""The paths that the package's modules had in version 0.8.
+"""The paths that the package's modules had in earlier versions.
 
-Stored settings may name such a path, and stored digests of the user's code contain it.
+A stored setting may name a function by such a path.
 """
 
 from collections.abc import Mapping
@@ -54,8 +54,7 @@ _MODULES = {
   **{f'island.{x}': f'{k}.{x}' for k, y in _FROM_ISLAND.items() for x in y},
 }
 
-_PRESENT = _MODULES | _PACKAGES
-_IN_0_8 = {new: old for old, new in _PRESENT.items()}
+_AFTER_0_8 = _MODULES | _PACKAGES
 
 
 def _translated(path: str, table: Mapping[str, str]) -> str:
@@ -72,14 +71,9 @@ def _renamed(module: str, table: Mapping[str, str]) -> str:
   return _PREFIX + _translated(module.removeprefix(_PREFIX), table)
 
 
-def name_in_0_8(module: str) -> str:
-  """Returns the full name that a module had in version 0.8."""
-  return _renamed(module, _IN_0_8)
-
-
 def present_path(value: object) -> object:
   """Returns a stored value, with today's module if it is a `module:attribute`."""
   if not is_path(value):
     return value
   module, _, attribute = str(value).partition(':')
-  return f'{_renamed(module, _PRESENT)}:{attribute}'
+  return f'{_renamed(module, _AFTER_0_8)}:{attribute}'

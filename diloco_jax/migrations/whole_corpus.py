@@ -9,8 +9,8 @@ import json
 import pathlib
 from typing import Any
 
-from diloco_jax.data import corpus
 from diloco_jax.data import sources
+from diloco_jax.data.text import corpus
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 

@@ -10,6 +10,7 @@ from flax import nnx
 import jax
 import jax.numpy as jnp
 
+from diloco_jax.models import options
 from diloco_jax.models import placement
 
 
@@ -162,7 +163,7 @@ class Experts(nnx.Module):
     routing = (_ByProducts if placement.is_on_tpu() else _ByIndex)(
       chosen_BxLxK, experts, min(room, length)
     )
-    with jax.named_scope(placement.ROUTING_SCOPE):
+    with jax.named_scope(options.ROUTING_SCOPE):
       taken_BxExCxD = placement.rows(routing.send(x_BxLxD))
     taken_ExBxCxD = placement.by_expert(taken_BxExCxD.swapaxes(0, 1))
     gate = jnp.einsum(
@@ -175,7 +176,7 @@ class Experts(nnx.Module):
       )
     )
     made_BxExCxD = placement.rows(made_ExBxCxD.swapaxes(0, 1))
-    with jax.named_scope(placement.ROUTING_SCOPE):
+    with jax.named_scope(options.ROUTING_SCOPE):
       y_BxLxD = routing.combine(made_BxExCxD, weights_BxLxK.astype(dtype))
     counts_BxE = jnp.sum(jax.nn.one_hot(chosen_BxLxK, experts), axis=(1, 2))
     dropped = jnp.sum(jnp.maximum(counts_BxE - room, 0)) / chosen_BxLxK.size

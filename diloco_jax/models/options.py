@@ -262,3 +262,7 @@ class ResNetOptions:
       known = ', '.join(map(str, BLOCKS))
       problem = Problem('model.depth', str(self.depth), f'one of {known}', '')
       raise UserError([problem])
+
+
+# The named scope of products that only move tokens, which the MFU leaves out.
+ROUTING_SCOPE = 'diloco_jax_routing'

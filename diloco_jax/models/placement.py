@@ -14,8 +14,6 @@ from jax.sharding import PartitionSpec
 ROWS = ('data', 'fsdp', 'expert')
 # A program that holds all islands maps the model over this axis.
 ISLAND = 'island'
-# The named scope of products that only move tokens, which the MFU leaves out.
-ROUTING_SCOPE = 'diloco_jax_routing'
 
 
 def rows(x: jax.Array) -> jax.Array:

@@ -10,23 +10,18 @@ from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
-from diloco_jax.cluster import accelerators
-from diloco_jax.cluster import platforms
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
+from diloco_jax.host import accelerators
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.models import attention as attention_lib
 from diloco_jax.models import cross_entropy
 from diloco_jax.models.attention import Choice
 from diloco_jax.models.options import ModelOptions
-from diloco_jax.planner import device_memory
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.planner import log_sizes
-from diloco_jax.planner import tpu_compiler
-from diloco_jax.planner import virtual_memory
 from diloco_jax.planner import virtual_time
-from diloco_jax.planner.tpu_compiler import Compiled
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
@@ -34,9 +29,14 @@ from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
+from diloco_jax.runs.memory import virtual_memory
+from diloco_jax.runs.memory.tpu_compiler import Compiled
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method import outer_rows
 from diloco_jax.tasks.base import Task
+from diloco_jax.training import platforms
 from diloco_jax.training import topologies
 from diloco_jax.training import utilization
 from diloco_jax.training import validation
@@ -389,7 +389,8 @@ def chip_limit(run: RunConfig, trainer: Trainer) -> int:
     return 0
   limit, gpus = device_memory.limit(trainer), accelerators.gpus()
   if gpus and run.launch.runtime == 'processes':  # Islands may share a GPU.
-    share = accelerators.GpuHost(gpus, run).memory_fraction(run)
+    own = accelerators.share(run.island_count * run.mesh.processes, len(gpus))
+    share = accelerators.users_fraction() or accelerators.SHARED_MEMORY * own
     return int(limit * share / accelerators.memory_fraction())
   return limit
 

@@ -4,12 +4,11 @@ import collections
 import math
 from typing import NamedTuple
 
-from diloco_jax.cluster import hosts as hosts_lib
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host.host_memory import available_bytes as available_bytes
 from diloco_jax.planner import estimate
-from diloco_jax.planner import virtual_memory
+from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.tasks.base import Task
 
 MIB = 1 << 20
@@ -67,16 +66,14 @@ def machine_bytes(plan: estimate.Plan, temporary_bytes: int | None) -> int:
   return plan.islands * peak.island + plan.shards * peak.syncer + peak.evaluator
 
 
-def warning(run: RunConfig, task: Task, hosts: hosts_lib.Hosts) -> str:
+def warning(run: RunConfig, task: Task, devices_each: int) -> str:
   """Returns a warning if a run will not fit into this machine's memory, or ''."""
-  if run.launch.runtime == 'ray' or hosts.has_queue:
-    return ''  # The processes run on other machines.
   islands = collections.Counter(
     overrides.of_island(run, k) for k in range(run.island_count)
   )
   needed = 0
   for own, count in islands.items():
-    peak = peaks(estimate.local_plan(own, task, hosts.devices_each))
+    peak = peaks(estimate.local_plan(own, task, devices_each))
     needed += count * own.mesh.processes * peak.island
   needed += run.sync.shards * peak.syncer + peak.evaluator
   if run.launch.runtime == 'threads':  # All roles share one runtime.

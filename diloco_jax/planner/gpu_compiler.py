@@ -9,9 +9,9 @@ from unittest import mock
 import jax
 from jax.experimental import topologies as jax_topologies
 
-from diloco_jax.cluster import accelerators
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import accelerators
 from diloco_jax.host import private_jax
 from diloco_jax.models import attention
 from diloco_jax.training import topologies

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from diloco_jax.planner.estimate import Plan
 from diloco_jax.protocol import payload_sizes
-from diloco_jax.protocol.syncer import recovery
+from diloco_jax.protocol.syncer.recovery import fetching
 
 TCP_OVERHEAD = 1.08  # For headers and acknowledgements, at an MTU of 1,500.
 # The advised links carry these multiples of their steady traffic.
@@ -90,7 +90,7 @@ def rejoin(plan: Plan, links: Links) -> Transfer | None:
 def syncer_restart(plan: Plan, links: Links) -> Transfer:
   """Returns the cost of fetching the model from the islands and restoring it."""
   senders = min(
-    plan.islands, len(plan.fragments), plan.shards * recovery.FETCHES_MAX
+    plan.islands, len(plan.fragments), plan.shards * fetching.FETCHES_MAX
   )
   rate = _payload_bytes_per_s(min(links.syncer, senders * links.island))
   model = plan.syncer['parameters']

@@ -7,21 +7,21 @@ import math
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.models.attention import Choice
-from diloco_jax.planner import device_memory
 from diloco_jax.planner import estimate
 from diloco_jax.planner import footprint
 from diloco_jax.planner import hardware
 from diloco_jax.planner import keeping_up
 from diloco_jax.planner import links as links_lib
 from diloco_jax.planner import sizing
-from diloco_jax.planner import virtual_memory
 from diloco_jax.planner import waste
 from diloco_jax.planner.estimate import LINKS_BITS_PER_S
 from diloco_jax.planner.estimate import SPEEDUP
 from diloco_jax.planner.estimate import UTILISATION
 from diloco_jax.planner.estimate import Parts
 from diloco_jax.planner.estimate import Plan
-from diloco_jax.planner.tpu_compiler import Compiled
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import virtual_memory
+from diloco_jax.runs.memory.tpu_compiler import Compiled
 from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.config import files
 from diloco_jax.config import flag_values
 from diloco_jax.config import method as method_lib
@@ -17,6 +16,7 @@ from diloco_jax.config import user_code
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.planner import hardware
 
 if TYPE_CHECKING:  # JAX is imported only once a plan is made.

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.protocol import settings
-from diloco_jax.protocol.syncer import speeds
+from diloco_jax.protocol.syncer.unequal import speeds
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method.layout import Layout
 

@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 import jax
 
-from diloco_jax import extensions
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.host import extensions
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.models.options import ResNetOptions
-from diloco_jax.planner import device_memory
 from diloco_jax.planner import estimate
 from diloco_jax.planner import fitting
 from diloco_jax.planner import gpu_compiler
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.runs import assembly
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.tasks.base import Task
 
 Settings = dict[str, bool | int | str]  # By dotted path.

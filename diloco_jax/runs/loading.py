@@ -15,13 +15,13 @@ from diloco_jax.config import serialization
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.migrations import script_checkpoints
-from diloco_jax.pretrained import architecture
+from diloco_jax.models.pretrained import architecture
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly

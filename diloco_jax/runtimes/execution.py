@@ -3,10 +3,10 @@
 `execute` is the life of a run: it opens the directory, restores, trains and reports.
 A `Runtime` supplies what differs, and its `train` leads to the first step:
 
-* `threads.Threads` starts a syncer and the islands of `roles.island`.
-* `virtual.run.Virtual` simulates them, and `virtual.islands` takes their steps.
-* `one_program.entry.OneProgram` runs the loop of `one_program.loop`.
-* `commands.train` has the runtime whose islands are processes.
+* `threads.runtime.Threads` starts a syncer and the islands of `roles.island`.
+* `virtual.runtime.Virtual` simulates them, and `virtual.islands` takes their steps.
+* `one_program.runtime.OneProgram` runs the loop of `one_program.loop`.
+* `processes.runtime` has the runtime whose islands are processes.
 
 A caller says how the outcome is returned. A `Call` returns a `RunResult` or raises,
 and a `Command` shows the progress, prints the summary and returns an exit code.
@@ -22,7 +22,6 @@ from typing import NamedTuple, Protocol, TypeVar
 import jax
 
 from diloco_jax.chaos import real
-from diloco_jax.cluster import monitoring
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -31,6 +30,7 @@ from diloco_jax.host import restoring
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
+from diloco_jax.runs import monitoring
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import results

@@ -1,63 +1,171 @@
-"""Starts a run in this process, with any of its runtimes."""
+"""`diloco_jax.run`, which starts a run in this process with any of its runtimes."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+import contextlib
+import pathlib
+import pkgutil
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from ml_collections import ConfigDict
+import optax
 
-from diloco_jax.bucket import writing
-from diloco_jax.cluster import platforms
+from diloco_jax import features
+from diloco_jax.algorithm import IslandRule
+from diloco_jax.algorithm import MergeFn
+from diloco_jax.algorithm import TensorCodec
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.fs import locations
 from diloco_jax.host import inherited
 from diloco_jax.host import releasing
+from diloco_jax.host.fs import locations
+from diloco_jax.outer_options import OuterRuleOptions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.results import RunResult
 from diloco_jax.runtimes import execution
-from diloco_jax.runtimes import threads
-from diloco_jax.runtimes.one_program import entry as program
 from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.virtual import run as virtual
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.training import platforms
+from diloco_jax.training.options import InnerOptions
+
+if TYPE_CHECKING:
+  from diloco_jax.methods import Factory
+  from diloco_jax.runtimes.threads.runtime import ThreadRun
+
+_Options = TypeVar('_Options')
+Optimizer: TypeAlias = (
+  optax.GradientTransformation
+  | Callable[[_Options], optax.GradientTransformation]
+)
+
+# The runtimes whose islands are in this process. Only the chosen one is imported.
+RUNTIMES = {
+  'threads': 'diloco_jax.runtimes.threads.runtime:Threads',
+  'virtual': 'diloco_jax.runtimes.virtual.runtime:Virtual',
+  ONE_PROGRAM: 'diloco_jax.runtimes.one_program.runtime:OneProgram',
+}
+
+
+def make_runtime(name: str, **options: object) -> execution.Runtime:
+  """Imports and returns one of `RUNTIMES`."""
+  runtime: execution.Runtime = pkgutil.resolve_name(RUNTIMES[name])(**options)
+  return runtime
+
+
+def _staged(
+  workdir: locations.Location | None, runtime: str
+) -> contextlib.AbstractContextManager[pathlib.Path | None]:
+  if workdir is not None and locations.url_of(workdir):
+    return features.bucket_writing.staged(
+      workdir, has_token=runtime != 'virtual'
+    )
+  return contextlib.nullcontext(
+    None if workdir is None else pathlib.Path(workdir)
+  )
+
+
+def run(
+  task: Task | Callable[[RunConfig], Task],
+  config: ConfigDict | RunConfig,
+  runtime: str = 'threads',
+  workdir: pathlib.Path | str | None = None,
+  during: 'Callable[[ThreadRun], None] | None' = None,
+  *,
+  params: PyTree = None,
+  outer_optimizer: Optimizer[OuterRuleOptions] | None = None,
+  inner_optimizer: Optimizer[InnerOptions] | None = None,
+  merge: MergeFn | None = None,
+  upload: TensorCodec | Callable[[], TensorCodec] | None = None,
+  download: TensorCodec | Callable[[], TensorCodec] | None = None,
+  island_rule: IslandRule | Callable[[RunConfig], IslandRule] | None = None,
+  callback: object = None,
+  method: 'Factory | str | None' = None,
+) -> RunResult:
+  """Trains in this process, and returns a `RunResult`.
+
+  Args:
+    task: A `tasks.base.Task`, or a function from the resolved config to one.
+    config: A ConfigDict from `config.default_config`, or a resolved one.
+    runtime: `threads` runs in real time. `virtual` simulates time and is
+      bitwise reproducible. `one_program` compiles all islands together.
+      `launch.runtime` also selects the last two.
+    workdir: The run directory or its URL; by default a temporary directory.
+      An unfinished run that it already holds is resumed.
+    during: Called beside a run in threads, with a `ThreadRun`
+      that can be asked for its step, and stop and start islands.
+    params: The initial parameters, in place of those of `task.init`.
+    outer_optimizer: Replaces `outer.rule`: an Optax transformation, or a
+      function from the options to one.
+    inner_optimizer: Replaces `inner.optimizer` in the same way.
+    merge: Replaces `sync.merge`: a function of `(deltas, weights)`.
+    upload: Replaces `sync.upload`: a codec, or a function that returns one.
+    download: Replaces `sync.download` in the same way.
+    island_rule: Replaces `sync.island_rule`: an `algorithm.IslandRule`, or a
+      function from the resolved config to one.
+    callback: Replaces `metrics.callback` in the same way: an object with
+      `on_merge(merge)` or `on_evaluation(step, params, state)`.
+    method: Replaces `config.method`. The objects above beat its parts.
+
+  Raises:
+    ValueError: The runtime is unknown, or `during` is given without threads.
+    UserError: The configuration is invalid or conflicts with an object, or
+      `workdir` holds a run that cannot be resumed.
+
+  Example:
+    Here `task` is a linear regression whose true weights are 1 and -2.
+
+    >>> config = diloco_jax.config.default_config()
+    >>> config.islands, config.steps, config.data.batch = 2, 40, 8
+    >>> config.sync.fragments, config.sync.period = 2, 4
+    >>> result = diloco_jax.run(task, config, 'virtual')
+    >>> print(result.summary['status'], result.params['w'].round(1))
+    ok [ 1. -2.]
+  """
+  objects: dict[str, object] = {
+    'outer.rule': outer_optimizer,
+    'inner.optimizer': inner_optimizer,
+    'sync.merge': merge,
+    'sync.upload': upload,
+    'sync.download': download,
+    'sync.island_rule': island_rule,
+    'metrics.callback': callback,
+    'method': method,
+  }
+  return _run(task, config, runtime, workdir, during, params, objects)
 
 
 @releasing.afterwards()
 @logs.each_warning_once()
 @process.interrupted_by_sigterm()
-def run(
+def _run(
   task: Task | user_objects.TaskFactory,
   config: ConfigDict | RunConfig,
   runtime: str,
   workdir: locations.Location | None,
-  during: Callable[[threads.ThreadRun], None] | None = None,
-  params: PyTree = None,
-  objects: Mapping[str, object] | None = None,
+  during: 'Callable[[ThreadRun], None] | None',
+  params: PyTree,
+  objects: dict[str, object],
 ) -> RunResult:
-  """Implements `diloco_jax.run`. `objects` replace the settings they name."""
-  if runtime not in ('threads', 'virtual', ONE_PROGRAM):
+  """Implements `run`. `objects` replace the settings they name."""
+  if runtime not in RUNTIMES:
     raise ValueError(
       f'runtime {runtime!r}, expected threads or virtual, or {ONE_PROGRAM}'
     )
   configured = getattr(getattr(config, 'launch', None), 'runtime', '')
-  if runtime == 'threads' and configured in ('virtual', ONE_PROGRAM):
+  if runtime == 'threads' and configured in RUNTIMES:
     runtime = configured
   if during is not None and runtime != 'threads':
     raise ValueError(f'during is for threads, not for {runtime}')
+  chosen = make_runtime(runtime, **{'during': during} if during else {})
   platforms.warn_of_missing_extras()
   platforms.require()
-  with writing.staged(workdir, has_token=runtime != 'virtual') as folder:
+  with _staged(workdir, runtime) as folder:
     task, resolved = user_objects.resolve(
-      task, config, objects or {}, folder, runtime=runtime
+      task, config, objects, folder, runtime=runtime
     )
     jax_context.forget_traces(task, resolved)
-    chosen = {
-      'threads': threads.Threads(during=during),
-      'virtual': virtual.Virtual(),
-      ONE_PROGRAM: program.OneProgram(),
-    }[runtime]
     with inherited.entered(*jax_context.contexts(task, resolved, runtime)):
       call = execution.Call()
       return execution.execute(chosen, resolved, task, folder, call, params)

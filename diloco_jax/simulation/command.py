@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
-from diloco_jax.simulation import scenario as scenario_lib
+from diloco_jax.runtimes.virtual.engine import scenario as scenario_lib
+from diloco_jax.runtimes.virtual.engine.kernel import collecting_rarely
+from diloco_jax.runtimes.virtual.engine.observer import Observer
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks.coverage import PHASES
 from diloco_jax.simulation.checks.coverage import Tally
-from diloco_jax.simulation.engine.kernel import collecting_rarely
-from diloco_jax.simulation.observer import Observer
-from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.simulation.shrink import shrink
 
 LINES = 40

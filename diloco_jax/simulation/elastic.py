@@ -10,8 +10,8 @@ import dataclasses
 import random
 
 from diloco_jax.chaos import plan
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.compute import StepTimes
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.compute import StepTimes
 
 
 @dataclasses.dataclass(frozen=True)

@@ -20,15 +20,15 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer.state import Round
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runtimes.virtual.engine import array_backend
+from diloco_jax.runtimes.virtual.engine.observer import CORRECTNESS
+from diloco_jax.runtimes.virtual.engine.observer import CheckFailure
+from diloco_jax.runtimes.virtual.engine.observer import Observer
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import residuals
 from diloco_jax.simulation.checks.coverage import Tally
 from diloco_jax.simulation.checks.step_history import Books
-from diloco_jax.simulation.engine import array_backend
-from diloco_jax.simulation.observer import CORRECTNESS
-from diloco_jax.simulation.observer import CheckFailure
-from diloco_jax.simulation.observer import Observer
-from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.syncer.store import Store
 from diloco_jax.transport import base as transport
 

@@ -18,7 +18,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol import shard_router as island_machine
 from diloco_jax.protocol.syncer import machine as syncer_machine
-from diloco_jax.protocol.syncer import rollback
+from diloco_jax.protocol.syncer.recovery import rollback
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator
 import dataclasses
 
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.scenario import Scenario
 
 Fails = Callable[[Scenario], bool]
 

@@ -14,18 +14,18 @@ from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.invariants import InvariantError
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation import observer
+from diloco_jax.runtimes.virtual.engine import observer
+from diloco_jax.runtimes.virtual.engine import symbolic_backend
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.disk import DiskSettings
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks.catching_up import IslandsCatchUp
 from diloco_jax.simulation.checks.coverage import Tally
 from diloco_jax.simulation.checks.liveness import EveryFragmentAdvances
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine import symbolic_backend
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.disk import DiskSettings
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 FAULT_FREE = 0.03  # share of the seeds
 EVENTS_MIN = 3000  # of a run, so that there is something to check

@@ -19,8 +19,8 @@ import numpy as np
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import folders
 from diloco_jax.migrations.checkpoints import FirstFormat
 from diloco_jax.storage import arrays as arrays_lib
 from diloco_jax.storage.arrays import Digests

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 import pathlib
 
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import parameters
 from diloco_jax.storage import structure

@@ -12,8 +12,8 @@ import numpy as np
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import folders
-from diloco_jax.fs import room
+from diloco_jax.host.fs import folders
+from diloco_jax.host.fs import room
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named

@@ -22,8 +22,8 @@ from diloco_jax.bucket.ownership import TakenOverError
 from diloco_jax.bucket.store import Store
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import folders
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import folders
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 
 RUNS, REPLACED = 'runs', 'replaced'

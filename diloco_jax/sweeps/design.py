@@ -14,7 +14,6 @@ from typing import NamedTuple
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import one_program
 from diloco_jax.config import overrides
@@ -26,6 +25,7 @@ from diloco_jax.config import validation
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview

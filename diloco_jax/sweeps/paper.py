@@ -7,7 +7,7 @@ import pathlib
 import statistics
 
 from diloco_jax.config import presets
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures

@@ -5,7 +5,7 @@ import pathlib
 import statistics
 from typing import NamedTuple
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs

@@ -3,11 +3,11 @@
 import pathlib
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import compile_cache
+from diloco_jax.host import extensions
 from diloco_jax.host import shared_cache
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import jax_context

@@ -20,15 +20,15 @@ import signal
 import time
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from diloco_jax import extensions
-from diloco_jax.cluster import accelerators
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host import accelerators
+from diloco_jax.host import extensions
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design

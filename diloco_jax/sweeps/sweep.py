@@ -11,7 +11,6 @@ import sys
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.config import conversion
 from diloco_jax.config import flag_values
 from diloco_jax.config import method as method_lib
@@ -21,11 +20,12 @@ from diloco_jax.config import user_code
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host import extensions
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import user_objects
-from diloco_jax.runs.directory.prepare import Lock
+from diloco_jax.runs.directory.lock import Lock
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs

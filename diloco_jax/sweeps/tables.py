@@ -7,7 +7,7 @@ import pathlib
 import re
 import textwrap
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 
 _GREEK = {
   'α': 'alpha', 'β': 'beta', 'γ': 'gamma', 'δ': 'delta', 'ε': 'epsilon', 'η': 'eta',

@@ -25,7 +25,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import task_args
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs

@@ -5,7 +5,7 @@ import pathlib
 import sys
 
 from diloco_jax import methods
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.sweeps import tuned
 
 FILE = 'best_arms.py'

@@ -4,7 +4,20 @@
 what any task provides.
 """
 
-from diloco_jax.tasks.adapters import LinenTask
-from diloco_jax.tasks.adapters import NnxTask
+import importlib
+from typing import TYPE_CHECKING
+
+from diloco_jax.host import dependencies
 
 __all__ = ['LinenTask', 'NnxTask']
+
+if TYPE_CHECKING:
+  from diloco_jax.tasks.adapters import LinenTask
+  from diloco_jax.tasks.adapters import NnxTask
+else:  # A task without Flax need not import it.
+
+  def __getattr__(name: str) -> object:
+    if name not in __all__:
+      raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
+    with dependencies.explained():
+      return getattr(importlib.import_module(f'{__name__}.adapters'), name)

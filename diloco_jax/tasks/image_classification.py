@@ -10,9 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from diloco_jax.data import corpus
 from diloco_jax.data import images
 from diloco_jax.data import samples
+from diloco_jax.data.text import corpus
 from diloco_jax.models import resnet
 from diloco_jax.tasks.flax_module import FlaxModule
 

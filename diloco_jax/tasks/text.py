@@ -12,13 +12,13 @@ from jax.sharding import AbstractMesh
 from jax.typing import DTypeLike
 import numpy as np
 
-from diloco_jax.data import corpus
-from diloco_jax.data import mixture
-from diloco_jax.data import order
 from diloco_jax.data import samples
-from diloco_jax.data import text_data
-from diloco_jax.data import token_cache
-from diloco_jax.data import tokenizer
+from diloco_jax.data.text import corpus
+from diloco_jax.data.text import mixture
+from diloco_jax.data.text import order
+from diloco_jax.data.text import text_data
+from diloco_jax.data.text import token_cache
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.models import attention

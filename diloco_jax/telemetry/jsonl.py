@@ -15,9 +15,9 @@ from typing import IO, Any
 
 import numpy as np
 
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
-from diloco_jax.fs import room
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import room
 
 LINE_BYTES_MAX = 64 << 20  # of one line; a longer one is malformed
 POLL_BYTES_MAX = 8 << 20  # read by one poll of one file

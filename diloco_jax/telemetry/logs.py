@@ -10,9 +10,9 @@ import sys
 import time
 from typing import Any, TextIO
 
-from diloco_jax.fs import room
+from diloco_jax.host.fs import room
 from diloco_jax.protocol import messages
-from diloco_jax.protocol.syncer.epochs import Usage
+from diloco_jax.protocol.syncer.data.epochs import Usage
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.event_log import tape_records

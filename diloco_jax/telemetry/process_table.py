@@ -9,7 +9,7 @@ import signal
 import threading
 from typing import Any
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.telemetry import jsonl
 
 # Exits that are no fault of their own: by itself with 0, as the launcher

@@ -24,7 +24,7 @@ import zlib
 import numpy as np
 import xxhash
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.telemetry import jsonl
 
 _INTEGERS = 'integers'  # A set of integers, stored as ranges.

@@ -16,8 +16,8 @@ import sys
 import wandb
 
 from diloco_jax import run_dir
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.telemetry import jsonl
 
 POLL_S = 2.0

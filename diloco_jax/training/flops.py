@@ -4,7 +4,8 @@ import math
 
 from jax.extend import core
 
-from diloco_jax.models import placement
+from diloco_jax.models.options import ROUTING_SCOPE
+from diloco_jax.training import sharding
 
 # JAX puts what the backward pass computes again into a scope of this name.
 _REMATERIALIZED = 'rematted_computation'
@@ -43,7 +44,7 @@ def count(jaxpr: core.Jaxpr, *, rematerialized: bool = True) -> int:
 
 def _is_of_model(equation: core.JaxprEqn) -> bool:
   scopes = str(equation.source_info.name_stack)
-  return _REMATERIALIZED not in scopes and placement.ROUTING_SCOPE not in scopes
+  return _REMATERIALIZED not in scopes and ROUTING_SCOPE not in scopes
 
 
 def _equation(equation: core.JaxprEqn, rematerialized: bool) -> int:
@@ -67,7 +68,7 @@ def _repeats(equation: core.JaxprEqn) -> int:
   if name == 'shard_map':  # Its body has the shapes of one device.
     axes = params.get('newly_manual_axes', params.get('manual_axes', ()))
     # One island's step counts once, also on the mesh of all islands.
-    own = (axis for axis in axes if axis != placement.ISLAND)
+    own = (axis for axis in axes if axis != sharding.ISLAND)
     return math.prod(params['mesh'].shape[axis] for axis in own)
   if name == 'pallas_call':
     grid = params['grid_mapping'].grid

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from diloco_jax import extensions
 from diloco_jax.algorithm.tensors import AUTO
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import muon
 from diloco_jax.training.options import InnerOptions as InnerOptions

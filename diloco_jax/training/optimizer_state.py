@@ -11,12 +11,12 @@ from jax.extend import core
 import jax.numpy as jnp
 import optax
 
-from diloco_jax import extensions
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_keys
 from diloco_jax.algorithm import parameter_copies
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
 
 # These states hold nothing but the position of a schedule.

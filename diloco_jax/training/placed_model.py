@@ -189,11 +189,10 @@ class PlacedModel:
     """Returns the gradients, loss and metrics of a batch, and the new state."""
 
     def compute(state: PyTree, part: PyTree, key: jax.Array) -> PyTree:
-      loss, pullback, (new, metrics) = jax.vjp(
-        lambda x: self._train_loss(x, state, part, key, frozen),
-        params,
-        has_aux=True,
-      )
+      def forward(x: PyTree) -> tuple[jax.Array, PyTree]:
+        return self._train_loss(x, state, part, key, frozen)
+
+      loss, pullback, (new, metrics) = jax.vjp(forward, params, has_aux=True)
       grads = self._backward(lambda scale: pullback(scale)[0], params)
       return (grads, loss, metrics), new
 

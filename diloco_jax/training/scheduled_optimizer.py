@@ -14,12 +14,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diloco_jax import extensions
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_keys
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs

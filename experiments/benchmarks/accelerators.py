@@ -42,10 +42,10 @@ def compiled_case(name):
   """Returns the GPU compiler's figures for one case."""
   from diloco_jax import config as config_lib
   from diloco_jax.config.builtin import lm_1b_gpu
-  from diloco_jax.planner import device_memory
   from diloco_jax.planner import estimate
   from diloco_jax.planner import gpu_compiler
-  from diloco_jax.planner import tpu_compiler
+  from diloco_jax.runs.memory import device_memory
+  from diloco_jax.runs.memory import tpu_compiler
   from diloco_jax.storage import named
 
   topology, settings = COMPILED[name]

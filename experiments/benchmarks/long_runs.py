@@ -24,7 +24,7 @@ import urllib.request
 import portpicker
 import psutil
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.event_log import tape
 from experiments.benchmarks import aged_run

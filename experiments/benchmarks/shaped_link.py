@@ -30,11 +30,11 @@ from diloco_jax.chaos import plan
 from diloco_jax.planner import links
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.method import layout
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.network import LinkSpeed
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.network import LinkSpeed
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.telemetry.event_log import tape
 
 PERIOD = 12  # In steps of one second, each with one merge.

@@ -39,13 +39,14 @@ import numpy as np  # noqa: E402
 
 from diloco_jax import algorithm as A  # noqa: E402
 from diloco_jax import config as config_lib  # noqa: E402
-from diloco_jax.cluster import discovery  # noqa: E402
 from diloco_jax.config import serialization  # noqa: E402
 from diloco_jax.protocol import messages as m  # noqa: E402
 from diloco_jax.runs import assembly  # noqa: E402
 from diloco_jax.runs.assembly import shards as shards_lib  # noqa: E402
+from diloco_jax.runs.directory import discovery  # noqa: E402
+from diloco_jax.runs.directory import listening  # noqa: E402
 from diloco_jax.runs.directory import prepare  # noqa: E402
-from diloco_jax.runtimes.roles import main as role  # noqa: E402
+from diloco_jax.runtimes.processes import child as role  # noqa: E402
 from diloco_jax.transport import base as transport  # noqa: E402
 from diloco_jax.transport import grpc  # noqa: E402
 
@@ -95,7 +96,7 @@ def serve(workdir: pathlib.Path, shard: int, mebibytes: int) -> None:
   """One shard, until it is killed."""
   run = serialization.load(workdir)
   task = Tensors(run.sync.fragments, mebibytes)
-  endpoint = discovery.listen(run, workdir, shard)
+  endpoint = listening.listen(run, workdir, shard)
   role.run_syncer(run, task, workdir, endpoint, shard=shard)
 
 

@@ -18,12 +18,12 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from diloco_jax.protocol.settings import Settings  # noqa: E402
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings  # noqa: E402
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings  # noqa: E402
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario  # noqa: E402
+from diloco_jax.runtimes.virtual.engine.world import World  # noqa: E402
 from diloco_jax.simulation.checks.liveness import EveryFragmentAdvances  # noqa: E402
 from diloco_jax.simulation.checks.suite import Checkers  # noqa: E402
-from diloco_jax.simulation.engine.compute import ComputeSettings  # noqa: E402
-from diloco_jax.simulation.engine.network import NetworkSettings  # noqa: E402
-from diloco_jax.simulation.engine.world import World  # noqa: E402
-from diloco_jax.simulation.scenario import Scenario  # noqa: E402
 
 
 def scenario(seed: int, steps: int) -> Scenario:

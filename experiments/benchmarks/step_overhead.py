@@ -83,10 +83,10 @@ def measure(
   """Ratios of one model size."""
   import jax
 
-  from diloco_jax.cluster import discovery
   from diloco_jax.config import serialization
   from diloco_jax.data.samples import Lease
   from diloco_jax.runs import assembly
+  from diloco_jax.runs.directory import discovery
   from diloco_jax.runtimes.roles import client
 
   with tempfile.TemporaryDirectory() as folder:

@@ -30,7 +30,6 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery as meeting
 from diloco_jax.config import serialization as config_json
 from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.schema import RunConfig
@@ -40,8 +39,10 @@ from diloco_jax.planner import keeping_up
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import discovery as meeting
+from diloco_jax.runs.directory import listening
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runtimes.roles import main as role
+from diloco_jax.runtimes.processes import child as role
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import frames
@@ -142,7 +143,7 @@ def payload_of(island: int, args: argparse.Namespace) -> transport.Payload:
 def serve_syncer(args: argparse.Namespace) -> None:
   run = config_json.load(args.workdir)
   task = make_task(run, args)
-  role.run_syncer(run, task, args.workdir, meeting.listen(run, args.workdir))
+  role.run_syncer(run, task, args.workdir, listening.listen(run, args.workdir))
 
 
 def serve_transport(args: argparse.Namespace) -> None:
@@ -157,7 +158,7 @@ def serve_transport(args: argparse.Namespace) -> None:
   threads.serve_peers(args.islands)
   _pool = frames.contribution_pool()
   payload = payload_of(0, args)
-  endpoint = meeting.listen(run, args.workdir)
+  endpoint = listening.listen(run, args.workdir)
   written = args.workdir / 'address'
   written.write_text(endpoint.address, encoding='utf-8')
   written.rename(meeting.address_path(args.workdir))

@@ -28,7 +28,7 @@ import portpicker
 import psutil
 
 from diloco_jax.bucket import reading
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.jsonl import Row
 from tests.data import object_store

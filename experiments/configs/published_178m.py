@@ -16,9 +16,9 @@ import pathlib
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 
 _SCHEDULE_STEPS = 6775
 _SHARED = {

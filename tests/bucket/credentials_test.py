@@ -14,9 +14,9 @@ from diloco_jax.bucket.mirror import Mirror
 from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import DeniedError
 from diloco_jax.bucket.store import Store
-from diloco_jax.data import remote
+from diloco_jax.data.text import remote
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.telemetry import logs
 from tests.data import object_store
 

@@ -3,7 +3,7 @@
 from botocore import exceptions
 import pytest
 
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 
 
 @pytest.mark.parametrize(

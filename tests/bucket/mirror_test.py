@@ -27,9 +27,9 @@ from diloco_jax.bucket.staging import Staging
 from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import folders
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import folders
+from diloco_jax.host.fs import locations
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from tests.data import object_store

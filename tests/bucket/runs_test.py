@@ -27,7 +27,7 @@ from diloco_jax.bucket import reading
 from diloco_jax.bucket.store import Store
 from diloco_jax.config import pretrained
 from diloco_jax.config.builtin import tiny
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.telemetry.event_log import tape

@@ -24,7 +24,7 @@ import diloco_jax
 from diloco_jax.bucket import losses
 from diloco_jax.bucket import ownership
 from diloco_jax.bucket import reading
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from tests.data import object_store
 from tests.status import promtool

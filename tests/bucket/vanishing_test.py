@@ -14,8 +14,8 @@ from diloco_jax.bucket import reading
 from diloco_jax.bucket import upkeep
 from diloco_jax.bucket import writing
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import folders
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.telemetry import jsonl

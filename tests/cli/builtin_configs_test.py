@@ -14,7 +14,7 @@ from diloco_jax.cli import parser
 from diloco_jax.config import builtin
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
-from diloco_jax.simulation.fleet import command as fleet_command
+from diloco_jax.planner.fleet import command as fleet_command
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FILES = {

@@ -10,9 +10,9 @@ from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.planner import estimate
 from diloco_jax.planner import gpu_compiler
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.planner import virtual_time
 from diloco_jax.runs import assembly
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.telemetry.analysis import overview
 from tests.sweeps import sweep_test
 from tests.training import optimizer_state_test as line

@@ -13,9 +13,10 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax.cluster import accelerators
-from diloco_jax.cluster import hosts
+from diloco_jax.host import accelerators
 from diloco_jax.runs import assembly
+from diloco_jax.runtimes.processes import gpu_host
+from diloco_jax.runtimes.processes import hosts
 from tests.commands import train_test
 
 
@@ -66,7 +67,7 @@ class AcceleratorsTest(parameterized.TestCase):
     config = config_lib.default_config()
     config.islands = islands
     config.mesh.processes = ranks
-    host = accelerators.GpuHost(
+    host = gpu_host.GpuHost(
       tuple(map(str, range(count))), config_lib.resolve(config)
     )
     seen = []
@@ -88,7 +89,7 @@ class GangTest(absltest.TestCase):
     run = config_lib.resolve(config)
     task = assembly.make_task(run)
     for gpus, fits in ((4, True), (2, False)):
-      host = accelerators.GpuHost(tuple(map(str, range(gpus))), run)
+      host = gpu_host.GpuHost(tuple(map(str, range(gpus))), run)
       if fits:
         assembly.check_gangs(run, task, host.devices_each)
         continue
@@ -100,7 +101,7 @@ class GangTest(absltest.TestCase):
 PRETENDING = """
 import sys
 from diloco_jax import main
-from diloco_jax.cluster import accelerators
+from diloco_jax.host import accelerators
 accelerators.gpus = lambda *_: ('0', '1')
 sys.exit(main.main(sys.argv))
 """
@@ -114,10 +115,10 @@ class TrainTest(absltest.TestCase):
     # Only the evaluator is made to require GPUs, which then fail to start.
     script = PRETENDING.replace(
       'sys.exit',
-      """from diloco_jax.commands import train
+      """from diloco_jax.cli.subcommands import train
 train.LONG_EVALUATION_FLOPS = 0
-real = accelerators.GpuHost.environment
-accelerators.GpuHost.environment = lambda self, order: {
+real = gpu_host.GpuHost.environment
+gpu_host.GpuHost.environment = lambda self, order: {
   **real(self, order), 'JAX_PLATFORMS': 'cuda,cpu' if order.on_island else 'cpu'
 }
 sys.exit""",

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from diloco_jax.cluster import cores
+from diloco_jax.runtimes.processes import cores
 
 pytestmark = pytest.mark.skipif(sys.platform != 'linux', reason='Linux only')
 

@@ -5,7 +5,8 @@ import pathlib
 from absl.testing import absltest
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery
+from diloco_jax.runs.directory import discovery
+from diloco_jax.runs.directory import listening
 
 
 class ListenTest(absltest.TestCase):
@@ -13,13 +14,13 @@ class ListenTest(absltest.TestCase):
     folder = pathlib.Path(self.create_tempdir().full_path)
     (folder / 'token').write_text('token')
     run = config_lib.resolve(config_lib.default_config())
-    first = discovery.listen(run, folder)
+    first = listening.listen(run, folder)
     first.close()
     path = discovery.address_path(folder)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(first.address)
     port = first.address.rpartition(':')[2]
-    again = discovery.listen(run, folder, host='localhost')
+    again = listening.listen(run, folder, host='localhost')
     self.addCleanup(again.close)
     self.assertEqual(again.address, f'localhost:{port}')
 

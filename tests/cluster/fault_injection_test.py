@@ -2,8 +2,8 @@
 
 from absl.testing import absltest
 
+from diloco_jax.chaos import criteria as criteria_lib
 from diloco_jax.chaos import real
-from diloco_jax.cluster import fault_injection
 
 
 def death(t_s, back_s, first_merge_s, target='island_1'):
@@ -20,7 +20,7 @@ def failed(criteria=None, **changes):
     'goodput': 0.95, 'islands_live_in_rounds': 3.9, 'islands_participating': 3.8,
   }  # fmt: skip
   criteria = criteria or real.Criteria(0.95, 0.85, 0.9)
-  found = fault_injection.checks(summary | changes, criteria, 4)
+  found = criteria_lib.checks(summary | changes, criteria, 4)
   return [x.name for x in found if not x.ok]
 
 
@@ -52,7 +52,7 @@ class VerdictTest(absltest.TestCase):
       ],
     }  # fmt: skip
     self.assertAlmostEqual(
-      fault_injection.goodput_bound(summary, 4), 1 - 140 / 4000
+      criteria_lib.goodput_bound(summary, 4), 1 - 140 / 4000
     )
 
 

@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 
-from diloco_jax.cluster import disk_space
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.monitoring import disk_space
 from diloco_jax.storage.checkpoints import Stored
 
 

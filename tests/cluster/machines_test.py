@@ -8,10 +8,10 @@ from unittest import mock
 import pytest
 
 from diloco_jax import main
-from diloco_jax.cluster import accelerators
+from diloco_jax.host import accelerators
 from diloco_jax.host import cgroups
+from diloco_jax.host import exiting
 from diloco_jax.host import host_memory
-from diloco_jax.runtimes.roles import exiting
 
 
 def _write(root, files):

@@ -10,13 +10,14 @@ import jax
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import accelerators
-from diloco_jax.cluster import hosts
-from diloco_jax.cluster import platforms
 from diloco_jax.errors import UserError
+from diloco_jax.host import accelerators
+from diloco_jax.runtimes.processes import gpu_host
+from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.roles import multihost
+from diloco_jax.training import platforms
 
-OLD, NEW = hosts.MEMORY_VARIABLES
+OLD, NEW = accelerators.MEMORY_VARIABLES
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def resolve(islands, runtime='processes'):
 
 def environment(gpus, islands, role='island', **more):
   order = hosts.Order(role, 0, 0, (), None, {}, **more)
-  return accelerators.GpuHost(
+  return gpu_host.GpuHost(
     tuple('01234567'[:gpus]), resolve(islands)
   ).environment(order)
 
@@ -47,7 +48,7 @@ def environment(gpus, islands, role='island', **more):
 def test_train_exits_with_2_if_its_gpus_do_not_start(tmp_path, runtime):
   script = (
     'import sys; from diloco_jax import main; '
-    'from diloco_jax.cluster import accelerators; '
+    'from diloco_jax.runtimes.processes import accelerators; '
     "accelerators.CUDA_PLUGINS = ('json',); sys.exit(main.main(sys.argv))"
   )
   words = (
@@ -101,7 +102,7 @@ def test_the_users_memory_fraction_is_kept(
   assert environment(1, 2)[OLD] == '0.450'
   monkeypatch.setenv(name, '0.6')
   assert not {OLD, NEW} & environment(1, 2).keys()
-  assert 'lets each take 60%' in ''.join(accelerators.warnings(resolve(2)))
+  assert 'lets each take 60%' in ''.join(gpu_host.warnings(resolve(2)))
   # Ray passes its share as a default of the process.
   order = hosts.Order('island', 0, 0, (), tmp_path / 'log', {OLD: '0.1'})
   with mock.patch.object(subprocess, 'Popen') as start:
@@ -124,13 +125,11 @@ def test_the_final_evaluator_gets_the_gpus_of_an_island(machine):
 
 def test_idle_gpus_are_reported(machine, monkeypatch):
   machine(8)
-  assert not list(accelerators.warnings(resolve(4)))
-  assert '3 of the 8 GPUs' in ''.join(accelerators.warnings(resolve(5)))
-  assert not list(accelerators.warnings(resolve(9, 'threads')))
+  assert not list(gpu_host.warnings(resolve(4)))
+  assert '3 of the 8 GPUs' in ''.join(gpu_host.warnings(resolve(5)))
+  assert not list(gpu_host.warnings(resolve(9, 'threads')))
   monkeypatch.setattr(accelerators, 'CUDA_PLUGINS', ())
-  assert 'install the extra `cuda`' in ''.join(
-    accelerators.warnings(resolve(4))
-  )
+  assert 'install the extra `cuda`' in ''.join(gpu_host.warnings(resolve(4)))
 
 
 @pytest.mark.parametrize(

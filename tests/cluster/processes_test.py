@@ -9,13 +9,13 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
-from diloco_jax.cluster import processes
+from diloco_jax.runtimes.processes import processes
 
 ROOT = pathlib.Path(__file__).parents[2]
 # A role that fails as one whose exchange fails: the cause is chained.
 FAILING = """
 import sys
-from diloco_jax.runtimes.roles import main as role
+from diloco_jax.runtimes.processes import child as role
 def fail(args):
   try:
     raise MemoryError('no 3 GB left\\non this device')
@@ -52,7 +52,7 @@ def test_a_child_that_has_ended_leaves_no_descriptor_open():
 class ImportTest(absltest.TestCase):
   def test_starting_processes_needs_no_jax(self):
     code = (
-      'import sys, diloco_jax.cluster.supervisor, diloco_jax.launch.role;'
+      'import sys, diloco_jax.runtimes.processes.supervisor, diloco_jax.launch.role;'
       ' assert "jax" not in sys.modules'
     )
     subprocess.run([sys.executable, '-c', code], check=True, cwd=ROOT)

@@ -11,14 +11,14 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import credentials
-from diloco_jax.cluster import hosts
-from diloco_jax.cluster import ray_cluster
-from diloco_jax.cluster import ray_hosts
-from diloco_jax.cluster.processes import EVALUATOR
-from diloco_jax.cluster.processes import ISLAND
-from diloco_jax.cluster.processes import SYNCER
 from diloco_jax.errors import UserError
+from diloco_jax.host import credentials
+from diloco_jax.runtimes.processes import hosts
+from diloco_jax.runtimes.processes import ray_cluster
+from diloco_jax.runtimes.processes import ray_hosts
+from diloco_jax.runtimes.processes.processes import EVALUATOR
+from diloco_jax.runtimes.processes.processes import ISLAND
+from diloco_jax.runtimes.processes.processes import SYNCER
 from tests.commands import train_test
 
 

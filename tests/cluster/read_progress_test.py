@@ -7,7 +7,7 @@ import time
 import numpy as np
 import pytest
 
-from diloco_jax.cluster import read_progress
+from diloco_jax.runtimes.processes import read_progress
 from diloco_jax.storage import parameters
 
 

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from diloco_jax.cluster import supervision
-from diloco_jax.cluster.supervision import Outcome
+from diloco_jax.runtimes.processes import supervision
+from diloco_jax.runtimes.processes.supervision import Outcome
 
 
 @dataclasses.dataclass

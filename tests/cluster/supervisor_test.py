@@ -11,10 +11,10 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import heartbeat
-from diloco_jax.cluster import supervisor as supervisor_lib
-from diloco_jax.cluster.processes import Child
+from diloco_jax.host import heartbeat
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runtimes.processes import supervisor as supervisor_lib
+from diloco_jax.runtimes.processes.processes import Child
 
 
 class Processes:

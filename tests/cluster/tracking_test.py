@@ -14,10 +14,10 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.bucket import writing
-from diloco_jax.cluster import tracking
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.monitoring import tracking
 from tests.data import object_store
 from tests.runtimes import threads_test
 

@@ -8,8 +8,6 @@ from unittest import mock
 from absl.testing import absltest
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery
-from diloco_jax.commands import join
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.host.clock import RealClock
@@ -17,7 +15,9 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runtimes.processes import join
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles import island as island_role
 from diloco_jax.runtimes.roles.syncer import Syncer

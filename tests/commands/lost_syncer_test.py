@@ -6,12 +6,12 @@ from unittest import mock
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.commands import join
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runtimes.processes import join
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.process_table import EXIT_RESTART

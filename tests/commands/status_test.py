@@ -12,8 +12,8 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax.commands import status
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runtimes.status import serving
 from tests.commands import train_test
 from tests.status import hostile
 from tests.telemetry import synthetic_run as synthetic
@@ -36,8 +36,8 @@ class ServingTest(absltest.TestCase):
     other = self.workdir.parent / 'other'
     synthetic.write_run(other, tape_lines=[])
     # Two runs on one machine do not meet.
-    with status.serving(resolved(), other):
-      with status.serving(resolved(), self.workdir):
+    with serving.serving(resolved(), other):
+      with serving.serving(resolved(), self.workdir):
         url = self.address.read_text()
         with urllib.request.urlopen(f'{url}status.json') as answer:
           told = json.load(answer)
@@ -46,13 +46,13 @@ class ServingTest(absltest.TestCase):
       self.assertTrue(RunDir(other).status_address.exists())
 
   def test_no_page_is_wanted(self):
-    with status.serving(resolved(status_port=-1), self.workdir):
+    with serving.serving(resolved(status_port=-1), self.workdir):
       self.assertFalse(self.address.exists())
 
   def test_a_port_that_is_taken_is_one_line(self):
-    with status.serving(resolved(), self.workdir):
+    with serving.serving(resolved(), self.workdir):
       port = int(self.address.read_text().rsplit(':', 1)[1].strip('/'))
-      again = status.serving(resolved(status_port=port), self.workdir)
+      again = serving.serving(resolved(status_port=port), self.workdir)
       with self.assertRaises(errors.UserError) as raised:
         again.__enter__()
     (problem,) = raised.exception.problems
@@ -62,11 +62,11 @@ class ServingTest(absltest.TestCase):
   def test_others_are_let_in_only_where_there_is_a_token(self):
     run = resolved(status_address='0.0.0.0')
     with self.assertRaises(errors.UserError):
-      status.serving(run, self.workdir).__enter__()
+      serving.serving(run, self.workdir).__enter__()
 
   def test_a_folder_without_a_run(self):
     with self.assertRaises(errors.UserError) as raised:
-      status.serve_folder(self.workdir / 'tape', '127.0.0.1', 0)
+      serving.serve_folder(self.workdir / 'tape', '127.0.0.1', 0)
     self.assertLen(raised.exception.problems, 1)
 
   def test_what_a_syncer_has_heard_of_islands(self):
@@ -78,7 +78,7 @@ class ServingTest(absltest.TestCase):
     new = types.SimpleNamespace(report=types.SimpleNamespace(step=0))
     state = types.SimpleNamespace(islands={-1: island, 0: island, 1: new})
     self.assertEqual(
-      status.newest_rows(lambda: state)(),
+      serving.newest_rows(lambda: state)(),
       {
         0: {
           't_s': 7.0, 'state': 'training', 'step': 10, 'loss': 2.5,

@@ -18,14 +18,11 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.cli import parser
-from diloco_jax.cluster import discovery
-from diloco_jax.commands import join
-from diloco_jax.commands import status
 from diloco_jax.config import user_code
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
-from diloco_jax.extensions import loader
 from diloco_jax.host.clock import RealClock
+from diloco_jax.host.extensions import loader
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
@@ -33,8 +30,11 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import code
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runtimes.processes import join
 from diloco_jax.runtimes.roles.syncer import Syncer
+from diloco_jax.runtimes.status import serving as status
 from diloco_jax.transport import grpc
 
 pytestmark = pytest.mark.integration

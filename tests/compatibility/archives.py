@@ -21,7 +21,7 @@ import tarfile
 import tempfile
 from unittest import mock
 
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from tests.data import object_store
 
 HERE = pathlib.Path(__file__).parent
@@ -65,7 +65,7 @@ def entered(release, folder):
   """
   from huggingface_hub import constants
 
-  from diloco_jax.extensions import loader
+  from diloco_jax.host.extensions import loader
 
   folder = unpack(release, folder)
   for name in 'config.py', 'corpus.txt':

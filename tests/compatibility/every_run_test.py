@@ -27,7 +27,7 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.bucket import reading
 from diloco_jax.errors import UserError
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 from diloco_jax.storage import named
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.event_log import tape

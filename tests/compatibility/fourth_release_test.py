@@ -14,7 +14,7 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.data.inputs import base
+from diloco_jax.data.text.inputs import base
 from diloco_jax.migrations.settings import Migrated
 from tests.compatibility import archives
 from tests.compatibility.d643459 import write_runs

@@ -47,7 +47,7 @@ from diloco_jax.bucket import reading
 from diloco_jax.bucket import writing
 from diloco_jax.chaos import real
 from diloco_jax.cli import parser
-from diloco_jax.commands import compare
+from diloco_jax.cli.subcommands import compare
 from diloco_jax.config import fleet
 from diloco_jax.config import serialization
 from diloco_jax.data import samples

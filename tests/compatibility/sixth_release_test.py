@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from diloco_jax.data import order
+from diloco_jax.data.text import order
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test

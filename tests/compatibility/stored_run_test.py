@@ -23,9 +23,9 @@ from diloco_jax import main
 from diloco_jax.bucket import reading
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
-from diloco_jax.data.inputs import base
-from diloco_jax.data.token_cache import lookup
-from diloco_jax.fs import locations
+from diloco_jax.data.text.inputs import base
+from diloco_jax.data.text.token_cache import lookup
+from diloco_jax.host.fs import locations
 from diloco_jax.runs import assembly
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_records

@@ -22,7 +22,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.config import validation
 from diloco_jax.protocol import settings
-from diloco_jax.runs import assembly
+from diloco_jax.tasks import built_in
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
@@ -54,7 +54,7 @@ class DeclarationTest(parameterized.TestCase):
       ('sync.merge', outer.MERGE_RULES),
       ('sync.strategy', fragments.STRATEGIES),
       ('outer.rule', outer.RULES),
-      ('task', [*assembly.TASKS, tasks.CONNECT]),
+      ('task', [*built_in.TASKS, tasks.CONNECT]),
     ):
       with self.subTest(path):
         self.assertCountEqual(declared[path].allowed, known)

@@ -10,11 +10,11 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax import errors
-from diloco_jax.cli import dispatch as commands
+from diloco_jax.cli import dispatch
 from diloco_jax.cli import usage
 from diloco_jax.config import fleet
-from diloco_jax.simulation.fleet import command
-from diloco_jax.simulation.fleet import settings
+from diloco_jax.planner.fleet import command
+from diloco_jax.planner.fleet import settings
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 CONFIG = ROOT / 'experiments' / 'fleet' / 'config.py'
@@ -46,14 +46,14 @@ class MistakesTest(parameterized.TestCase):
   )
   def test_a_mistake_is_one_line(self, word, wanted):
     with self.assertRaises(errors.UserError) as caught:
-      commands.goodput([word])
+      dispatch.run('goodput', [word])
     self.assertLen(caught.exception.problems, 1)
     self.assertIn(wanted, str(caught.exception))
 
   def test_what_a_method_does_not_have(self):
     for name, count in (('data_parallel', 2), ('diloco', 1)):
       with self.assertRaises(errors.UserError) as caught:
-        commands.goodput(
+        dispatch.run('goodput',
           [
             f'--config.method.name={name}', '--config.method.quorum=2',
             '--config.method.period=10',
@@ -64,7 +64,7 @@ class MistakesTest(parameterized.TestCase):
   def test_nothing_to_choose(self):
     words = ['--config.method.name=data_parallel', '--optimize']
     with self.assertRaises(errors.UserError):
-      commands.goodput(words)
+      dispatch.run('goodput', words)
 
 
 class ResolveTest(absltest.TestCase):
@@ -104,7 +104,7 @@ class VerbTest(absltest.TestCase):
     out = io.StringIO()
     folder = pathlib.Path(self.create_tempdir().full_path)
     with contextlib.redirect_stdout(out):
-      code = commands.goodput([*SMALL, f'--workdir={folder}', *words])
+      code = dispatch.run('goodput', [*SMALL, f'--workdir={folder}', *words])
     return code, out.getvalue(), folder
 
   def test_all_methods(self):

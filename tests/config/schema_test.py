@@ -19,6 +19,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.migrations.settings import ADDED
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.runs import assembly
+from diloco_jax.tasks import built_in
 from tests.compatibility import archives
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -60,7 +61,7 @@ def test_a_new_setting_keeps_the_hash_of_stored_runs(monkeypatch, tmp_path):
 @pytest.mark.parametrize('model', [ModelOptions, WithDropout])
 def test_a_new_task_is_two_entries(monkeypatch, model):
   monkeypatch.setitem(tasks.OPTIONS, 'new', tasks.Sections(model, DataOptions))
-  monkeypatch.setitem(assembly.TASKS, 'new', lambda *arguments: arguments)
+  monkeypatch.setattr(built_in, 'load', {'new': lambda *x: x}.get)
 
   run = resolve('new', depth=3)
   assert assembly.make_task(run) == (model(depth=3), DataOptions(), 0)

@@ -519,7 +519,9 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
       # A run as short as this one could end before the first update.
       'summarizer.Summarizer.close': _finish_update,
     }.items():
-      stack.enter_context(mock.patch(f'diloco_jax.cluster.{name}', value))
+      stack.enter_context(
+        mock.patch(f'diloco_jax.runtimes.processes.{name}', value)
+      )
     stack.enter_context(_checks_after_the_last_step())
     stage = trial.train(tasks.generator, {'steps': 40})
   assert stage.status == 'ok' and stage.warns('has only')
@@ -532,7 +534,7 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
 
 def _checks_after_the_last_step():
   """A run whose programs are cached can end between two periodic checks."""
-  name = 'diloco_jax.cluster.monitoring._repeated'
+  name = 'diloco_jax.runs.monitoring._repeated'
   original = pkgutil.resolve_name(name)
 
   @contextlib.contextmanager

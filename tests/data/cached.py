@@ -2,8 +2,8 @@
 
 import types
 
-from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import token_cache
 
 
 def load(path, tokenizer=''):

@@ -9,7 +9,7 @@ import random
 import numpy as np
 import pytest
 
-from diloco_jax.data import chat_template
+from diloco_jax.data.text import chat_template
 from tests.data import chat_styles
 
 pytestmark = [

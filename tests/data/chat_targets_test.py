@@ -8,11 +8,11 @@ import pyarrow.parquet
 import pytest
 import tokenizers
 
-from diloco_jax.data import chat_dialect
-from diloco_jax.data import chat_template
-from diloco_jax.data import inputs
-from diloco_jax.data import text_data
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import chat_dialect
+from diloco_jax.data.text import chat_template
+from diloco_jax.data.text import inputs
+from diloco_jax.data.text import text_data
 from diloco_jax.errors import UserError
 
 CALLS = '{% for c in m.tool_calls or [] %}<call>{{ c.function.name }}<with>{{ c.function.arguments | tojson }}{% endfor %}'

@@ -12,14 +12,14 @@ import pyarrow as pa
 from pyarrow import parquet
 import pytest
 
-from diloco_jax.data import chat_rows
-from diloco_jax.data import chat_template
-from diloco_jax.data import examples
 from diloco_jax.data import samples
-from diloco_jax.data import token_cache
-from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
-from diloco_jax.data.text_data import TextData
+from diloco_jax.data.text import chat_rows
+from diloco_jax.data.text import chat_template
+from diloco_jax.data.text import examples
+from diloco_jax.data.text import token_cache
+from diloco_jax.data.text import tokenizer
+from diloco_jax.data.text.text_data import TextData
 from diloco_jax.errors import UserError
 from tests.data import chat_styles
 

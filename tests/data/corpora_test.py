@@ -7,12 +7,12 @@ import pathlib
 import numpy as np
 import pytest
 
-from diloco_jax.data import inputs
-from diloco_jax.data import text_data
-from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
-from diloco_jax.data.token_cache import encoding
-from diloco_jax.data.token_cache import prepared
+from diloco_jax.data.text import inputs
+from diloco_jax.data.text import text_data
+from diloco_jax.data.text import token_cache
+from diloco_jax.data.text.token_cache import encoding
+from diloco_jax.data.text.token_cache import prepared
 from diloco_jax.errors import UserError
 
 IDS = np.random.default_rng(0).integers(0, 50_000, 4000)

@@ -10,9 +10,9 @@ import pyarrow
 from pyarrow import parquet
 import pytest
 
-from diloco_jax.data import corpus
-from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import corpus
+from diloco_jax.data.text import token_cache
 from diloco_jax.errors import UserError
 from tests.data import cached
 

@@ -13,11 +13,11 @@ from diloco_jax.chaos import plan
 from diloco_jax.data import samples
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import settings as settings_lib
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.observer import Observer
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.symbolic_backend import TimingIsland
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.symbolic_backend import TimingIsland
-from diloco_jax.simulation.observer import Observer
-from diloco_jax.simulation.scenario import Scenario
 
 pytestmark = pytest.mark.integration
 

@@ -7,10 +7,10 @@ import pytest
 
 from diloco_jax.bucket import reading
 from diloco_jax.bucket.store import Store
-from diloco_jax.data import remote
-from diloco_jax.data.inputs import listing
+from diloco_jax.data.text import remote
+from diloco_jax.data.text.inputs import listing
 from diloco_jax.errors import UserError
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 from tests.data import object_store
 
 pytestmark = pytest.mark.integration

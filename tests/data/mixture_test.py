@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 from diloco_jax.data import feed
-from diloco_jax.data import mixture
-from diloco_jax.data import order
-from diloco_jax.data import remote
 from diloco_jax.data import samples
-from diloco_jax.data import token_stream
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.samples import Lease
-from diloco_jax.data.token_cache import manifest as manifest_lib
+from diloco_jax.data.text import mixture
+from diloco_jax.data.text import order
+from diloco_jax.data.text import remote
+from diloco_jax.data.text import token_stream
+from diloco_jax.data.text.token_cache import manifest as manifest_lib
 from diloco_jax.errors import UserError
 from tests.data import object_store
 

@@ -28,9 +28,9 @@ import uuid
 
 import fsspec
 
-from diloco_jax.data import token_stream
-from diloco_jax.fs import disk
-from diloco_jax.fs import filesystems
+from diloco_jax.data.text import token_stream
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import filesystems
 
 SCHEMES = ('s3', 'gs')
 _HOST = '127.0.0.1'

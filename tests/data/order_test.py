@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from diloco_jax.data import order
+from diloco_jax.data.text import order
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from diloco_jax.data import inputs
-from diloco_jax.data import remote
+from diloco_jax.data.text import inputs
+from diloco_jax.data.text import remote
 from diloco_jax.errors import UserError
 
 SIZE = 4096

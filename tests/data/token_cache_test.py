@@ -14,14 +14,14 @@ import fsspec
 import numpy as np
 import pytest
 
-from diloco_jax.data import inputs
-from diloco_jax.data import token_cache
-from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
-from diloco_jax.data.token_cache import encoding
-from diloco_jax.data.token_cache import folders
-from diloco_jax.data.token_cache import manifest
-from diloco_jax.data.token_cache import writer
+from diloco_jax.data.text import inputs
+from diloco_jax.data.text import token_cache
+from diloco_jax.data.text import tokenizer
+from diloco_jax.data.text.token_cache import encoding
+from diloco_jax.data.text.token_cache import folders
+from diloco_jax.data.text.token_cache import manifest
+from diloco_jax.data.text.token_cache import writer
 from diloco_jax.errors import UserError
 from tests.data import object_store
 from tests.data import tokenizer_test

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from diloco_jax.data import tokenizer_conversion
+from diloco_jax.data.text import tokenizer_conversion
 from tests.pretrained import tiny_models
 
 pytestmark = pytest.mark.integration

@@ -14,7 +14,7 @@ from tokenizers import pre_tokenizers
 from tokenizers import processors
 from tokenizers import trainers
 
-from diloco_jax.data import tokenizer
+from diloco_jax.data.text import tokenizer
 from tests.data import chat_styles
 
 pytestmark = [

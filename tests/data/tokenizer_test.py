@@ -14,7 +14,7 @@ from tokenizers import pre_tokenizers
 from tokenizers import trainers
 
 from diloco_jax.data import samples
-from diloco_jax.data import tokenizer
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.migrations import whole_corpus
 

@@ -6,7 +6,7 @@ import pathlib
 
 from absl.testing import absltest
 
-from diloco_jax.data import corpus
+from diloco_jax.data.text import corpus
 from diloco_jax.errors import UserError
 from diloco_jax.migrations import whole_corpus
 

@@ -9,7 +9,7 @@ import pytest
 
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.threads import runtime
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.equivalence import oracles
 from tests.equivalence import toy
@@ -40,7 +40,7 @@ class RebaseTest(absltest.TestCase):
     folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
     shapes = assembly.param_shapes(self.task, run.seed)
     prepare.make_folder(assembly.layout(run, shapes).run, folder)
-    whole = threads.ThreadRun(run, self.task, folder, evaluate=False)
+    whole = runtime.ThreadRun(run, self.task, folder, evaluate=False)
     whole.train()
     self.theta = toy.flat(whole.syncer.final_parameters())
     self.outcome = whole.outcomes[0]

@@ -15,7 +15,6 @@ import pytest
 import diloco_jax
 from diloco_jax import methods
 from diloco_jax.config import builtin
-from diloco_jax.config import method as method_lib
 from diloco_jax.config import reporting
 from diloco_jax.config import shipped as shipped_lib
 from diloco_jax.config import unused
@@ -29,7 +28,6 @@ from tests.telemetry import whole_runs
 def warnings(monkeypatch):
   found = []
   monkeypatch.setattr(reporting, 'warn', found.append)
-  monkeypatch.setattr(method_lib, '_told', set())
   return found
 
 

@@ -18,7 +18,7 @@ from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.virtual import conditions as virtual_conditions
-from diloco_jax.simulation.engine.world import World
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.telemetry import logs
 from tests.island.exchanges import ShardedFragments
 

@@ -11,12 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diloco_jax.cluster import discovery
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island import hook
 from diloco_jax.island import inflight
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer

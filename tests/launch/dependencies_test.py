@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from diloco_jax.launch import dependencies
+from diloco_jax.host import dependencies
 
 ROOT = pathlib.Path(__file__).parents[2]
 

@@ -12,10 +12,10 @@ import pytest
 import yaml
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import ray_hosts
 from diloco_jax.launch import ray_manifest
 from diloco_jax.planner import footprint
 from diloco_jax.planner import sizing
+from diloco_jax.runtimes.processes import ray_hosts
 
 pytestmark = pytest.mark.integration
 

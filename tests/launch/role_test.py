@@ -9,7 +9,7 @@ import pytest
 
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
-from diloco_jax.runtimes.roles import main as role
+from diloco_jax.runtimes.processes import child as role
 from diloco_jax.runtimes.roles import process
 
 

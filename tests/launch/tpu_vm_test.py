@@ -96,13 +96,11 @@ def test_flex_start_and_reservations_are_queued(words, wanted):
   assert 'queued-resources delete' in machines.delete(0)
 
 
-def test_the_options_of_the_release_give_valid_commands():
-  options = argparse.Namespace(
-    config='quickstart', project='example.com:mine', zone='z', slices=1,
-    name='old', accelerator_type='v9-8', version='image', spot=False,
-    machine_type='n2-standard-8', port=8476, look_every_s=60.0, copy=[],
-    dry_run=False, settings=['--config.sync.shards=2'],
-  )  # fmt: skip
+def test_a_project_with_a_domain_and_an_unknown_slice_give_valid_commands():
+  options = cloud_options.parse([
+    '--config=quickstart', '--project=example.com:mine', '--zone=z', '--slices=1',
+    '--name=old', '--accelerator_type=v9-8', '--version=image', '--config.sync.shards=2',
+  ])  # fmt: skip
   machines = tpu_vm.Machines(options)
   lines = [
     machines.create(0), *machines.install(0), machines.island(0),

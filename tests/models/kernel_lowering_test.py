@@ -16,7 +16,7 @@ from diloco_jax.config import files
 from diloco_jax.data.options import MaskedDataOptions
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.planner import estimate
-from diloco_jax.planner import tpu_compiler
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.tasks.masked_language_model import MaskedLanguageModelTask
 from diloco_jax.training import sharding

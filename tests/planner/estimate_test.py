@@ -16,12 +16,11 @@ from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax import launch
 from diloco_jax import main
-from diloco_jax.cluster import hosts
 from diloco_jax.planner import estimate
 from diloco_jax.planner import footprint
 from diloco_jax.planner import report
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.runs import assembly
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.training import topologies
 
 
@@ -228,12 +227,11 @@ class FootprintTest(absltest.TestCase):
       with mock.patch.object(
         footprint, 'available_bytes', return_value=16 << 30
       ):
-        return footprint.warning(run, assembly.make_task(run), hosts.ThisHost())
+        return footprint.warning(run, assembly.make_task(run), 1)
 
     self.assertEqual(warning(), '')
     self.assertIn('16.0 GiB are available', warning(model__width=4096))
     self.assertIn('GiB of memory', warning(data__sequence=4096))
-    self.assertEqual(warning(model__width=4096, launch__runtime='ray'), '')
 
 
 class CommandTest(absltest.TestCase):

@@ -16,11 +16,11 @@ from diloco_jax import main
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
 from diloco_jax.host import xla
-from diloco_jax.planner import device_memory
 from diloco_jax.planner import gpu_compiler
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.training import topologies
 
 pytestmark = pytest.mark.integration

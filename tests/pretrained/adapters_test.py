@@ -10,15 +10,15 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import launch
-from diloco_jax.commands import export
-from diloco_jax.commands import inference
+from diloco_jax.cli.subcommands import evaluate
+from diloco_jax.cli.subcommands import export
 from diloco_jax.config import serialization
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import UserError
 from diloco_jax.models.options import LoraOptions
 from diloco_jax.models.options import ModelOptions
-from diloco_jax.planner import device_memory
 from diloco_jax.runs import assembly
+from diloco_jax.runs.memory import device_memory
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.pretrained import lora_test
 from tests.pretrained import tiny_models
@@ -160,7 +160,7 @@ class TestOneBase:
       path = lora_test.write_rows(
         tmp_path / f'{copies}.jsonl', lora_test.ROWS * copies
       )
-      return inference.evaluate(root / 'run', data=path, tokens=0)['tokens']
+      return evaluate.evaluate(root / 'run', data=path, tokens=0)['tokens']
 
     assert tokens(30) == 30 * tokens(1) > 0
     assert 'training on' not in capsys.readouterr().err

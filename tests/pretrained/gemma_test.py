@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 
-from diloco_jax.commands import export
+from diloco_jax.cli.subcommands import export
 from diloco_jax.models import attention
 from diloco_jax.models import transformer
 from tests.pretrained import tiny_models

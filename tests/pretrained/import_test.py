@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.commands import export
-from diloco_jax.data import tokenizer
+from diloco_jax.cli.subcommands import export
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import UserError
-from diloco_jax.pretrained import architecture
-from diloco_jax.pretrained import weights
+from diloco_jax.models.pretrained import architecture
+from diloco_jax.models.pretrained import weights
 from diloco_jax.runs import assembly
 from diloco_jax.tasks.language_model import LanguageModelTask
 from tests.data import cached

@@ -11,11 +11,11 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.cli import dispatch as commands
-from diloco_jax.commands import export
+from diloco_jax.cli import dispatch
+from diloco_jax.cli.subcommands import export
 from diloco_jax.config import serialization
 from diloco_jax.config import unused
-from diloco_jax.data import tokenizer
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.tasks.language_model import LanguageModelTask
@@ -99,10 +99,10 @@ def test_a_merged_export_has_the_logits_and_the_files(root, tmp_path):
 
 def test_sample_holds_a_conversation(root, capsys, monkeypatch):
   words = [f'--workdir={root / "run"}', '--chat', '--temperature=0']
-  assert commands.sample([*words, '--prompt=boat']) == 0
+  assert dispatch.run('sample', [*words, '--prompt=boat']) == 0
   assert capsys.readouterr().out == 'down\n'
   monkeypatch.setattr('sys.stdin', io.StringIO('sea\nboat\n'))
-  assert commands.sample([*words, '--tokens=4']) == 0
+  assert dispatch.run('sample', [*words, '--tokens=4']) == 0
   assert capsys.readouterr().out.startswith('up\n')
 
 
@@ -113,7 +113,7 @@ def test_tokenize_shows_the_supervised_part(root, capsys):
     f'--config.data.eval_path={root / "test.jsonl"}',
     '--config.data.sequence=32',
   ]  # fmt: skip
-  assert commands.tokenize(words) == 0
+  assert dispatch.run('tokenize', words) == 0
   shown = capsys.readouterr().out
   assert shown.count('⟦') == 2
   assert any(

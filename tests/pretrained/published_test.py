@@ -9,12 +9,12 @@ import safetensors.numpy
 
 from diloco_jax import algorithm
 from diloco_jax import config as config_lib
-from diloco_jax.commands import export
+from diloco_jax.cli.subcommands import export
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
+from diloco_jax.host.fs import hub
 from diloco_jax.models import lora
-from diloco_jax.pretrained import files
-from diloco_jax.pretrained import weights
+from diloco_jax.models.pretrained import weights
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.saved_models import warm_start
@@ -60,8 +60,8 @@ def write_tokenizer(folder, begin, end, words=(), added=()):
       dict(off, id=k, content=x, special=True) for x, k in special.items()
     ],
   )
-  files.write_json(folder / 'tokenizer.json', made)
-  files.write_json(
+  hub.write_json(folder / 'tokenizer.json', made)
+  hub.write_json(
     folder / 'tokenizer_config.json',
     dict(tokenizer_class='PreTrainedTokenizerFast', eos_token='<end>'),
   )
@@ -93,7 +93,7 @@ def test_an_export_has_the_published_config(tmp_path, monkeypatch, name):
   base.mkdir()
   workdir.mkdir()
   published = published_configs.CONFIGS[name]
-  files.write_json(base / 'config.json', published)
+  hub.write_json(base / 'config.json', published)
   write_tokenizer(base, *published_configs.special_ids(name))
   run = config_lib.resolve(tiny_models.config(base))
   warm_start.record(run, workdir)
@@ -133,7 +133,7 @@ def test_an_adapter_beside_the_files_of_a_model(tmp_path, has_weights):
     peft_type='LORA', r=2, lora_alpha=2, target_modules=['q_proj'],
     base_model_name_or_path=str(base),
   )  # fmt: skip
-  files.write_json(folder / 'adapter_config.json', config)
+  hub.write_json(folder / 'adapter_config.json', config)
   if has_weights:
     with pytest.raises(UserError, match='an adapter beside weights'):
       tiny_models.imported(folder)

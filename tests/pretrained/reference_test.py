@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.commands import export
-from diloco_jax.data import tokenizer
-from diloco_jax.pretrained import files
+from diloco_jax.cli.subcommands import export
+from diloco_jax.data.text import tokenizer
+from diloco_jax.host.fs import hub
 from tests.data import tokenizer_test
 from tests.pretrained import tiny_models
 
@@ -109,7 +109,7 @@ def test_smollm2(tmp_path):
   source = config_lib.resolve(example.get_config()).init_from
   assert source.startswith('hf:HuggingFaceTB/SmolLM2-135M@')
   task, params = tiny_models.untrained_run(tmp_path / 'run', source)
-  original = files.fetch(source, ())
+  original = hub.fetch(source, ())
   text = (ROOT / 'LICENSE').read_text()
   (ids,) = tokenizer.load(task.data.tokenizer).encode([text])
   assert_same_logits(task, params, original, np.array([ids[:256]]))

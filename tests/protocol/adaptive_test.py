@@ -15,14 +15,14 @@ from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import machine as syncer
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.disk import DiskSettings
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.observer import Observer
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.disk import DiskSettings
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.observer import Observer
-from diloco_jax.simulation.scenario import Scenario
 from tests.telemetry import whole_runs
 
 FIXED = {'adaptive_overlap': False, 'adaptive_grace': False, 'stop': 'rounds'}

@@ -12,7 +12,7 @@ from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation.engine.kernel import Kernel
+from diloco_jax.runtimes.virtual.engine.kernel import Kernel
 from tests.protocol import chaos_ledger
 from tests.protocol.chaos_island import SYNCER
 from tests.protocol.chaos_island import Process

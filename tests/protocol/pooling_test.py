@@ -9,9 +9,9 @@ import pytest
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import weights
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.network import LinkSpeed
-from diloco_jax.simulation.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.network import LinkSpeed
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
 from diloco_jax.telemetry import samples
 from diloco_jax.telemetry.analysis import totals
 from tests.protocol import adaptive_test

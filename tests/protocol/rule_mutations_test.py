@@ -14,14 +14,14 @@ from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol import settings
 from diloco_jax.protocol import weights
-from diloco_jax.protocol.syncer import catch_up
-from diloco_jax.protocol.syncer import data_sets
-from diloco_jax.protocol.syncer import epochs
-from diloco_jax.protocol.syncer import transfers
+from diloco_jax.protocol.syncer.data import data_sets
+from diloco_jax.protocol.syncer.data import epochs
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.protocol.syncer.guard import weighting
-from diloco_jax.simulation import observer
+from diloco_jax.protocol.syncer.unequal import catch_up
+from diloco_jax.protocol.syncer.unequal import transfers
+from diloco_jax.runtimes.virtual.engine import observer
 from tests.protocol import site_weights_test as site_weights
 from tests.runtimes.sites import guards_test as guards
 from tests.runtimes.sites import trained_rows_test as rows

@@ -15,12 +15,12 @@ from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import drain
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import transfers
+from diloco_jax.protocol.syncer.unequal import transfers
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 SIZE = 10**7
 WHOLE_S = 24.0  # For one fragment in float32: longer than a lease.

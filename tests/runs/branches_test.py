@@ -17,11 +17,11 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.algorithm import outer_layout
 from diloco_jax.bucket import writing
-from diloco_jax.commands import compare
+from diloco_jax.cli.subcommands import compare
 from diloco_jax.config import serialization
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare

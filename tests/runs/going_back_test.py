@@ -8,7 +8,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.bucket import writing
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.simulation import replay

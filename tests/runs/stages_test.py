@@ -12,12 +12,12 @@ import transformers
 
 import diloco_jax
 from diloco_jax import main
-from diloco_jax.commands import inference
+from diloco_jax.cli.subcommands import evaluate
 from diloco_jax.config import serialization
-from diloco_jax.data import token_cache
-from diloco_jax.data import tokenizer_export
 from diloco_jax.data.options import DataOptions
-from diloco_jax.data.token_cache import prepared
+from diloco_jax.data.text import token_cache
+from diloco_jax.data.text import tokenizer_export
+from diloco_jax.data.text.token_cache import prepared
 from tests.compatibility import archives
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
@@ -120,7 +120,7 @@ def test_transformers_agrees_after_five_stages(known, capsys):
     rows = torch.tensor(
       [ids[k * length : (k + 1) * length + 1] for k in range(4)]
     )
-    ours = inference.evaluate(workdir, data=f'{workdir}.bin', tokens=0)
+    ours = evaluate.evaluate(workdir, data=f'{workdir}.bin', tokens=0)
     assert ours['tokens'] == 4 * length
     assert ours['loss'] == pytest.approx(
       theirs(rows, labels=rows).loss.item(), abs=1e-3

@@ -7,8 +7,8 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import accelerators
 from diloco_jax.config.builtin import tiny
+from diloco_jax.host import accelerators
 from diloco_jax.runs import assembly
 from diloco_jax.sweeps import running
 

@@ -19,7 +19,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.threads import runtime as threads
 
 pytestmark = pytest.mark.integration
 
@@ -316,7 +316,7 @@ import signal
 import threading
 from diloco_jax import config as config_lib
 from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.threads import runtime as threads
 from tests.runtimes import threads_test
 signal.signal(signal.SIGINT, signal.default_int_handler)
 faulthandler.dump_traceback_later(60, exit=True)

@@ -9,17 +9,17 @@ from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol import settings as settings_lib
-from diloco_jax.protocol.syncer import catch_up
-from diloco_jax.simulation import observer
+from diloco_jax.protocol.syncer.unequal import catch_up
+from diloco_jax.runtimes.virtual.engine import observer
+from diloco_jax.runtimes.virtual.engine import symbolic_backend
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.kernel import Kernel
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.shared_link import SharedLink
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks import catching_up
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine import symbolic_backend
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.kernel import Kernel
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.shared_link import SharedLink
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 pytestmark = pytest.mark.integration
 

@@ -9,11 +9,11 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import membership
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.observer import CheckFailure
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.observer import CheckFailure
-from diloco_jax.simulation.scenario import Scenario
 
 KILL_S = 20.0
 LIMITS = settings_lib.Limits()

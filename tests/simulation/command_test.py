@@ -10,7 +10,7 @@ import pytest
 
 from diloco_jax import errors
 from diloco_jax.chaos import plan
-from diloco_jax.cli import dispatch as commands
+from diloco_jax.cli import dispatch
 from diloco_jax.simulation import command
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import coverage
@@ -30,20 +30,20 @@ class FlagsTest(parameterized.TestCase):
   )
   def test_a_mistake_is_one_line(self, words, wanted):
     with self.assertRaises(errors.UserError) as caught:
-      commands.simulate(words)
+      dispatch.run('simulate', words)
     self.assertLen(caught.exception.problems, 1)
     self.assertIn(wanted, str(caught.exception))
 
   def test_two_mistakes_are_two_lines(self):
     with self.assertRaises(errors.UserError) as caught:
-      commands.simulate(['--seeds=0:1', '--scenario=/does/not/exist'])
+      dispatch.run('simulate', ['--seeds=0:1', '--scenario=/does/not/exist'])
     self.assertLen(caught.exception.problems, 2)
     self.assertIn('got both', str(caught.exception))
 
   def test_a_file_that_is_no_scenario(self):
     path = self.create_tempfile(content='{"seed": 1}').full_path
     with self.assertRaises(errors.UserError):
-      commands.simulate([f'--scenario={path}'])
+      dispatch.run('simulate', [f'--scenario={path}'])
 
 
 class SimulateTest(absltest.TestCase):

@@ -6,8 +6,8 @@ import itertools
 from absl.testing import absltest
 
 from diloco_jax.chaos import plan
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
 from diloco_jax.simulation import elastic
-from diloco_jax.simulation.engine.compute import ComputeSettings
 
 JOB = elastic.ElasticSettings(
   all_reduce_s=0.5, notice_s=4, regroup_s=6, away_s=20, checkpoint_steps=5

@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 
 from diloco_jax.chaos import plan
+from diloco_jax.planner.fleet import model
+from diloco_jax.planner.fleet import settings
+from diloco_jax.planner.fleet import timelines
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import settings as protocol_settings
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.fleet import model
-from diloco_jax.simulation.fleet import settings
-from diloco_jax.simulation.fleet import timelines
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 
 pytestmark = pytest.mark.integration
 

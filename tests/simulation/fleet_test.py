@@ -6,13 +6,13 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
 
-from diloco_jax.simulation.fleet import lock_step
-from diloco_jax.simulation.fleet import model
-from diloco_jax.simulation.fleet import scavenging
-from diloco_jax.simulation.fleet import search as search_lib
-from diloco_jax.simulation.fleet import settings
-from diloco_jax.simulation.fleet import timelines
-from diloco_jax.simulation.fleet import utilisation
+from diloco_jax.planner.fleet import lock_step
+from diloco_jax.planner.fleet import model
+from diloco_jax.planner.fleet import scavenging
+from diloco_jax.planner.fleet import search as search_lib
+from diloco_jax.planner.fleet import settings
+from diloco_jax.planner.fleet import timelines
+from diloco_jax.planner.fleet import utilisation
 
 DAY_S = 86400.0
 JOB = settings.Job()

@@ -10,9 +10,9 @@ from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.scenario import Scenario
 
 LOST_ISLAND = plan.Fault(6.0, plan.CRASH_ISLAND, 1, how='never')
 RESTART = plan.Fault(58.0, plan.CRASH_SYNCER, plan.SYNCER, lasts=2.0)

@@ -4,9 +4,9 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks import suite
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 pytestmark = pytest.mark.integration
 

@@ -10,11 +10,11 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax.protocol import invariants
+from diloco_jax.runtimes.virtual.engine.observer import CheckFailure
+from diloco_jax.runtimes.virtual.engine.observer import Watch
 from diloco_jax.simulation.checks import suite
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
-from diloco_jax.simulation.observer import CheckFailure
-from diloco_jax.simulation.observer import Watch
 from tests.simulation import watched_chaos
 
 pytestmark = pytest.mark.integration

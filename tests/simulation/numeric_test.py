@@ -15,10 +15,10 @@ from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer.guard import outliers
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import numeric
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.command import Trace
-from diloco_jax.simulation.scenario import Scenario
 from tests import releases
 
 pytestmark = pytest.mark.integration

@@ -4,11 +4,11 @@ import pytest
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.disk import DiskSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.disk import DiskSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 
 def test_the_state_does_not_arrive_before_the_admission():

@@ -10,7 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
-from diloco_jax.simulation import scenario
+from diloco_jax.runtimes.virtual.engine import scenario
 from diloco_jax.simulation import swarm
 from tests.simulation import watched_chaos
 

@@ -6,9 +6,9 @@ from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import settings
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 
 def scenario(*times, mode=settings.FREE):

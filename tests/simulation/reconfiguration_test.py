@@ -7,9 +7,9 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings
-from diloco_jax.simulation.engine.disk import Checkpoints
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.disk import Checkpoints
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.telemetry import samples
 
 pytestmark = pytest.mark.integration

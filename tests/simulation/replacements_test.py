@@ -7,11 +7,11 @@ import pytest
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings as settings_lib
-from diloco_jax.protocol.syncer import epochs
-from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer.data import epochs
+from diloco_jax.protocol.syncer.data import samples
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 from tests.simulation.catch_up_test import lines
 
 pytestmark = pytest.mark.integration

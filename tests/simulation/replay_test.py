@@ -15,7 +15,7 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax.cli import dispatch as commands
+from diloco_jax.cli import dispatch
 from diloco_jax.protocol import messages as m
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -167,7 +167,7 @@ class ReplayTest(parameterized.TestCase):
     )
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
-      self.assertEqual(commands.replay([f'--workdir={folder}']), 0)
+      self.assertEqual(dispatch.run('replay', [f'--workdir={folder}']), 0)
     self.assertRegex(out.getvalue(), r'[1-9]\d* merges done again')
     # Which rounds had contributions depends on the timing of the threads.
     every = {
@@ -183,7 +183,7 @@ class ReplayTest(parameterized.TestCase):
     np.savez(kept, **arrays)
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
-      self.assertEqual(commands.replay([f'--workdir={folder}']), 1)
+      self.assertEqual(dispatch.run('replay', [f'--workdir={folder}']), 1)
     self.assertIn('syncer.jsonl:', out.getvalue())
 
   def under_other_rules(self, name, version=None):

@@ -6,12 +6,12 @@ import pytest
 
 from diloco_jax.protocol import settings
 from diloco_jax.protocol.syncer import machine
-from diloco_jax.protocol.syncer import rollback
+from diloco_jax.protocol.syncer.recovery import rollback
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks import samples as sample_checks
 from diloco_jax.simulation.checks import suite
 from diloco_jax.simulation.checks import versions
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.telemetry import samples
 
 # These assume that the event log has every line that was ever durable.

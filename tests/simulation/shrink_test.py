@@ -7,8 +7,8 @@ import sys
 
 from absl.testing import absltest
 
+from diloco_jax.runtimes.virtual.engine import scenario as scenario_lib
 from diloco_jax.simulation import command
-from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.shrink import shrink
 

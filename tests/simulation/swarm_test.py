@@ -9,8 +9,8 @@ from absl.testing import absltest
 import pytest
 
 from diloco_jax.chaos import plan
+from diloco_jax.runtimes.virtual.engine import scenario as scenario_lib
 from diloco_jax.simulation import command
-from diloco_jax.simulation import scenario as scenario_lib
 from diloco_jax.simulation import swarm
 from diloco_jax.simulation.checks import coverage
 from diloco_jax.simulation.command import Trace

@@ -16,6 +16,7 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.syncer import machine as syncer_machine
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.runtimes.virtual.engine import scenario
 from diloco_jax.simulation.checks import liveness
 from diloco_jax.simulation.checks.suite import Checkers
 from tests.protocol import chaos_island
@@ -285,7 +286,7 @@ def run_seed(seed, observer_of, mode=None, adopt=None):
 def run_checked(seed, mode=None, adopt=None):
   """A whole run with all checkers, liveness among them."""
   plan = draw(seed, mode, adopt)
-  bound = liveness.bound_s(
+  bound = scenario.liveness_bound_s(
     plan.settings,
     step_s=2 / min(plan.speeds),
     exchange_s=20 * plan.latency_s + plan.merge_s + 1,

@@ -9,10 +9,10 @@ import urllib.request
 
 import pytest
 
-from diloco_jax.commands import status
 from diloco_jax.runtimes.roles import process
-from diloco_jax.status.dashboard import Board
-from diloco_jax.status.scrapes import Scrapes
+from diloco_jax.runtimes.status import serving
+from diloco_jax.runtimes.status.dashboard import Board
+from diloco_jax.runtimes.status.scrapes import Scrapes
 
 
 def outcome_in(text):
@@ -45,7 +45,7 @@ def test_the_last_scrape_has_the_outcome(end, served, stored, tmp_path):
 
   def command():
     scrape()
-    with status.serving(run, tmp_path):
+    with serving.serving(run, tmp_path):
       scrape()
       return end()
 
@@ -54,7 +54,7 @@ def test_the_last_scrape_has_the_outcome(end, served, stored, tmp_path):
     mock.patch.object(Scrapes, 'wait', side_effect=lambda _: scrape()),
     contextlib.suppress(KeyboardInterrupt, ZeroDivisionError),
   ):
-    status.monitored(run.metrics, tmp_path, command)
+    serving.monitored(run.metrics, tmp_path, command)
   assert seen[:2] == [1, 1] and seen[-1] == served
   assert outcome_in(Board(tmp_path).metrics()) == stored
 
@@ -66,7 +66,9 @@ def test_only_an_expected_scrape_is_waited_for(ages_s, wait_s, tmp_path):
   scrapes = Scrapes(tmp_path)
   for age_s in ages_s:
     scrapes.answered(-age_s)
-  with mock.patch('diloco_jax.status.scrapes.time', monotonic=lambda: 0):
+  with mock.patch(
+    'diloco_jax.runtimes.status.scrapes.time', monotonic=lambda: 0
+  ):
     assert scrapes.due_in_s() == wait_s
 
 

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from diloco_jax import status
+from diloco_jax.runtimes import status
 
 RULES = pathlib.Path(status.__file__).with_name('alerts.yml')
 needed = pytest.mark.skipif(

@@ -18,7 +18,7 @@ import orbax.checkpoint as ocp
 import pytest
 
 from diloco_jax.errors import UserError
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import folders
 from diloco_jax.island.checkpoints import Keeper
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint

@@ -19,7 +19,7 @@ from diloco_jax.bucket import ownership
 from diloco_jax.bucket import reading
 from diloco_jax.bucket.store import Store
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.identity import work
 from diloco_jax.sweeps import buckets

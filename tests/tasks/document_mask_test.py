@@ -7,8 +7,8 @@ import jax
 import numpy as np
 import pytest
 
-from diloco_jax.data import tokenizer
 from diloco_jax.data.options import MaskedDataOptions
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.tasks.language_model import LanguageModelTask

@@ -7,11 +7,11 @@ import jax
 import numpy as np
 import pytest
 
-from diloco_jax.data import corpus
 from diloco_jax.data import feed
 from diloco_jax.data import samples
-from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import corpus
+from diloco_jax.data.text import token_cache
 from diloco_jax.errors import UserError
 from diloco_jax.migrations import whole_corpus
 from diloco_jax.models.transformer import ModelOptions

@@ -10,7 +10,7 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import numpy as np
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.telemetry import jsonl
 
 

@@ -16,8 +16,8 @@ import pytest
 
 from diloco_jax import run_dir
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.engine.world import World
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.event_log import tape

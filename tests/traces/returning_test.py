@@ -8,7 +8,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.chaos import trace
-from diloco_jax.planner import virtual_memory
+from diloco_jax.runs.memory import virtual_memory
 from tests.generated import tasks
 from tests.runtimes.virtual import trial
 from tests.traces import generated

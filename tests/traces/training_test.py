@@ -14,7 +14,7 @@ from diloco_jax.chaos import trace
 from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.errors import UserError
-from diloco_jax.simulation import scenario as scenario_lib
+from diloco_jax.runtimes.virtual.engine import scenario as scenario_lib
 from diloco_jax.simulation import swarm
 from tests import releases
 from tests.comparisons import regression

@@ -9,8 +9,8 @@ import numpy as np
 import optax
 import pytest
 
-from diloco_jax import extensions
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.models.transformer import Transformer
 from diloco_jax.training import muon

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax import launch
 from diloco_jax.config.builtin import tiny
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
@@ -149,7 +149,7 @@ class MeterTest(absltest.TestCase):
     self.enter_context(mock.patch.object(utilization, 'model_flops', count))
     workdir = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
     config = configure(islands=1, steps=30, mesh__peak_tflops=1e-6)
-    launch.run(TwoLayers(), config, workdir=workdir)
+    diloco_jax.run(TwoLayers(), config, workdir=workdir)
     self.assertEqual(threads, ['metrics'])
     lines = (workdir / 'metrics/island_0.jsonl').read_text('utf-8').splitlines()
     rows = [x for x in map(json.loads, lines) if x['steps']]

@@ -1,9 +1,9 @@
 """Deletes what the launcher created, and says what is still billed."""
 
-import argparse
 from collections.abc import Sequence
 import concurrent.futures
 import shlex
+import types
 
 from diloco_jax import errors
 from diloco_jax.launch.cloud import gcloud
@@ -11,7 +11,7 @@ from diloco_jax.launch.cloud import options as options_lib
 from diloco_jax.launch.cloud.failures import say
 
 
-def command(options: argparse.Namespace, what: str) -> str:
+def command(options: types.SimpleNamespace, what: str) -> str:
   """Returns the launcher's own command line for --delete=`what`."""
   flags = (f'--{x}={getattr(options, x)}' for x in ('project', 'zone', 'name'))
   return f'{options_lib.PROGRAM} {shlex.join([*flags, f"--delete={what}"])}'
@@ -24,7 +24,7 @@ def delete(project: gcloud.Project, found: Sequence[gcloud.Resource]) -> None:
   errors.check_all(x.result for x in deletions)
 
 
-def delete_run(options: argparse.Namespace, shell: gcloud.Shell) -> None:
+def delete_run(options: types.SimpleNamespace, shell: gcloud.Shell) -> None:
   """Carries out --delete. A dry run only lists the resources."""
   project = gcloud.Project(options, shell)
   found: list[gcloud.Resource] = []
@@ -50,7 +50,7 @@ def delete_run(options: argparse.Namespace, shell: gcloud.Shell) -> None:
 
 
 def release_slices(
-  options: argparse.Namespace, project: gcloud.Project
+  options: types.SimpleNamespace, project: gcloud.Project
 ) -> None:
   """Cancels waiting requests, deletes slices if asked, and reports the rest."""
   try:

@@ -7,7 +7,7 @@ import pathlib
 import shlex
 import zipfile
 
-from diloco_jax.fs import locations
+from diloco_jax.host.fs import locations
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import job as job_lib
 from diloco_jax.launch.cloud import options as options_lib

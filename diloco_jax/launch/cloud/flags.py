@@ -1,7 +1,5 @@
 """Checks the flags that the TPU launcher and the Ray manifest both take."""
 
-import argparse
-from collections.abc import Sequence
 import re
 
 from diloco_jax.config import builtin
@@ -17,12 +15,3 @@ def is_builtin(config: str) -> bool:
   """
   is_name = bool(re.fullmatch(r'[\w-]+', config))
   return is_name and builtin.find(config) == builtin.FILES.get(config)
-
-
-def check_settings(
-  parser: argparse.ArgumentParser, words: Sequence[str]
-) -> None:
-  """What a parser does not know can only be a setting of the run."""
-  for word in words:
-    if not re.fullmatch(r'--config\.[\w.]+=.*', word, re.DOTALL):
-      parser.error(f'{word}: expected a flag, or --config.KEY=VALUE')

@@ -1,12 +1,12 @@
 """Builds gcloud command lines, and finds and deletes the resources of a run."""
 
-import argparse
 from collections.abc import Callable, Iterable
 import dataclasses
 import json
 import math
 import re
 import shlex
+import types
 from typing import NamedTuple
 
 from diloco_jax.errors import Problem
@@ -112,7 +112,7 @@ def _local(path: str) -> str:
 class Project:
   """The resources in the zones of a run."""
 
-  def __init__(self, options: argparse.Namespace, shell: Shell):
+  def __init__(self, options: types.SimpleNamespace, shell: Shell):
     self._project: str = options.project
     self._name: str = options.name
     self._shell = shell

@@ -1,20 +1,20 @@
 """Derives from the flags and the config which machines and files a run needs."""
 
-import argparse
 from collections.abc import Iterator, Mapping
+import copy
 import dataclasses
 import math
 import pathlib
 import re
+import types
 
-from diloco_jax import extensions
-from diloco_jax.cluster import credentials
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.launch.cloud import options as options_lib
+from diloco_jax.host import credentials
+from diloco_jax.host import extensions
 from diloco_jax.launch.cloud import preflight
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.flags import is_builtin
@@ -44,7 +44,7 @@ _ACCELERATOR_TYPES = {
 class Job:
   """A run on TPU VMs, with everything decided that the flags leave open."""
 
-  options: argparse.Namespace
+  options: types.SimpleNamespace
   slice: hardware.Slice
   shards: int
   extras: tuple[str, ...]
@@ -70,13 +70,13 @@ class Job:
     return is_off or self.values.get(schema.TRIES_PATH) not in unlimited
 
 
-def make(options: argparse.Namespace, *, measure: bool = False) -> Job:
+def make(options: types.SimpleNamespace, *, measure: bool = False) -> Job:
   """Loads and plans the run; `measure` also lists a corpus in a bucket.
 
   Raises:
     UserError: The user's code cannot be loaded, or a module's name is taken.
   """
-  options = options_lib.with_defaults(options)
+  options = copy.copy(options)
   values = sizing.values(options.config, options.settings)
   paths = {
     setting: str(values[setting])
@@ -118,7 +118,7 @@ def copied_files(path: str) -> list[pathlib.Path]:
   return [x for x in found if x.is_file() and '__pycache__' not in x.parts]
 
 
-def _slice(options: argparse.Namespace, topology: object) -> hardware.Slice:
+def _slice(options: types.SimpleNamespace, topology: object) -> hardware.Slice:
   name = options.accelerator_type
   if not name and topologies.tpu(str(topology)):
     name = hardware.of_topology(str(topology)).name
@@ -130,7 +130,7 @@ def _slice(options: argparse.Namespace, topology: object) -> hardware.Slice:
 
 
 def _extras(
-  options: argparse.Namespace, values: Mapping[str, object]
+  options: types.SimpleNamespace, values: Mapping[str, object]
 ) -> Iterator[str]:
   for value in (options.workdir, *values.values()):
     yield from (extra for key, extra in _EXTRAS.items() if key in str(value))
@@ -159,7 +159,7 @@ def _own_modules(config: str, paths: dict[str, str]) -> tuple[str, ...]:
   return tuple(map(str, modules))
 
 
-def _type_problems(options: argparse.Namespace) -> Iterator[Problem]:
+def _type_problems(options: types.SimpleNamespace) -> Iterator[Problem]:
   if (options.accelerator_type or '').lower().startswith(('tpu7', 'v7')):
     yield Problem(
       f'--accelerator_type={options.accelerator_type}',
@@ -184,7 +184,7 @@ def _type_problems(options: argparse.Namespace) -> Iterator[Problem]:
       )
 
 
-def _copy_problems(options: argparse.Namespace) -> Iterator[Problem]:
+def _copy_problems(options: types.SimpleNamespace) -> Iterator[Problem]:
   for path in map(pathlib.Path, options.copy):
     if not path.exists():
       yield Problem(f'--copy={path}', 'no such file or folder', '', '')

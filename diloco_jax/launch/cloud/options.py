@@ -1,15 +1,15 @@
 """Parses and checks the flags of the TPU launcher."""
 
-import argparse
 from collections.abc import Iterator, Sequence
 import math
 import re
+import types
 
-from diloco_jax.cluster import credentials
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
-from diloco_jax.launch.cloud.flags import check_settings
+from diloco_jax.host import credentials
+from diloco_jax.host import own_flags
+from diloco_jax.host.fs import locations
 from diloco_jax.launch.cloud.flags import is_builtin
 
 PROGRAM = 'python -m diloco_jax.launch.tpu_vm'
@@ -30,164 +30,105 @@ _RANGES = {
 }
 
 
-class _Derived(str):
-  """The default of a flag that the config or the plan may replace."""
+ACCELERATOR_TYPE = 'v5litepod-8'  # For a config without mesh.topology.
+MACHINE_TYPE = 'n2-standard-8'  # For a run that cannot be planned.
 
-
-ACCELERATOR_TYPE = _Derived(
-  'v5litepod-8'
-)  # For a config without mesh.topology.
-MACHINE_TYPE = _Derived('n2-standard-8')  # For a run that cannot be planned.
-_DERIVED = {
-  'accelerator_type': ACCELERATOR_TYPE,
-  'machine_type': MACHINE_TYPE,
-  'version': _Derived('v2-alpha-tpuv5-lite'),
-}
-
-
-def _parser() -> argparse.ArgumentParser:
-  parser = argparse.ArgumentParser(
-    prog=PROGRAM,
-    description='Trains on Cloud TPU VMs. Add settings as --config.KEY=VALUE.',
-  )
-  _add_flags(parser)
-  _add_capacity_flags(parser)
-  return parser
-
-
-def _add_flags(parser: argparse.ArgumentParser) -> None:
-  def add(
-    name: str, text: str, default: object = None, kind: type = str
-  ) -> None:
-    if default is not None:
-      text += ' Default: %(default)s.'
-    parser.add_argument(name, type=kind, default=default, help=text)
-
-  def switch(name: str, text: str) -> None:
-    parser.add_argument(name, action='store_true', help=text)
-
-  def repeated(name: str, metavar: str, text: str) -> None:
-    parser.add_argument(
-      name, action='append', default=[], metavar=metavar, help=text
-    )
-
-  add('--config', 'A file or the name of a built-in config.')
-  add('--project', 'The ID of the Google Cloud project.')
-  add(
-    '--zone', 'Zones to try, separated by commas. The syncer is in the first.'
-  )
-  add('--name', 'The machines are NAME-syncer, NAME-0, NAME-1, ...', 'diloco')
-  add(
-    '--workdir', 'A gs:// URL for the run directory, which then outlives VMs.'
-  )
-  add('--slices', 'The number of islands.', 4, int)
-  add('--accelerator_type', 'Default: that of mesh.topology, or v5litepod-8.')
-  add('--version', 'The image of the slices. Default: the one for their type.')
-  add('--machine_type', "The syncer's machine type. Default: from `plan`.")
-  add(
-    '--disk_gb',
-    "The size of the syncer's disk. Default: from `plan`.",
-    None,
-    int,
-  )
-  add('--port', "The syncer's port.", 8476, int)
-  add('--network', 'The VPC network of all machines.')
-  add('--subnetwork', 'Its subnetwork, which must exist in every region.')
-  add('--service_account', 'The service account of all machines.')
-  switch('--noevaluator', "Run no evaluator on the syncer's machine.")
-  repeated(
-    '--copy', 'PATH',
-    'A file or folder to copy to every machine, where the config finds it by '
-    'its last name. Can be repeated.',
-  )  # fmt: skip
-  repeated(
-    '--package', 'REQUIREMENT',
-    'A package that your code needs, such as einops. Can be repeated.',
-  )  # fmt: skip
-  repeated('--env', 'NAME', credentials.HELP)
-  add('--look_every_s', 'Seconds between checks of the machines.', 60.0, float)
-  add(
-    '--stall_s',
-    'Restart an island, or show the logs, after this long without progress.',
+_FLAGS: tuple[own_flags.Declaration, ...] = (
+  ('config', str, 'A file or the name of a built-in config.'),
+  ('project', str, 'The ID of the Google Cloud project.'),
+  (
+    'zone',
+    str,
+    'Zones to try, separated by commas. The syncer is in the first.',
+  ),
+  ('name', 'diloco', 'The machines are NAME-syncer, NAME-0, NAME-1, ...'),
+  (
+    'workdir',
+    str,
+    'A gs:// URL for the run directory, which then outlives VMs.',
+  ),
+  ('slices', 4, 'The number of islands.'),
+  ('accelerator_type', str, 'Default: that of mesh.topology, or v5litepod-8.'),
+  ('version', str, 'The image of the slices. Default: the one for their type.'),
+  ('machine_type', str, "The syncer's machine type. Default: from `plan`."),
+  ('disk_gb', int, "The size of the syncer's disk. Default: from `plan`."),
+  ('port', 8476, "The syncer's port."),
+  ('network', str, 'The VPC network of all machines.'),
+  ('subnetwork', str, 'Its subnetwork, which must exist in every region.'),
+  ('service_account', str, 'The service account of all machines.'),
+  ('noevaluator', False, "Run no evaluator on the syncer's machine."),
+  (
+    'copy',
+    [],
+    'A file or folder to copy to every machine, where the config finds it by its last name.',
+  ),
+  ('package', [], 'A package that your code needs, such as einops.'),
+  ('env', [], credentials.HELP),
+  ('look_every_s', 60.0, 'Seconds between checks of the machines.'),
+  (
+    'stall_s',
     1800.0,
-    float,
-  )
-  switch('--auto_delete', 'Delete each slice as soon as it has no more work.')
-  parser.add_argument(
-    '--delete',
-    choices=('slices', 'all'),
-    help='Start nothing, and delete what the launcher created for --name. '
-    "`all` includes the syncer's machine and the results on its disk.",
-  )
-  switch('--dry_run', 'Print the commands instead of running them.')
+    'Restart an island, or show the logs, after this long without progress.',
+  ),
+  ('auto_delete', False, 'Delete each slice as soon as it has no more work.'),
+  (
+    'delete',
+    str,
+    "Start nothing, and delete the `slices` of --name, or `all`, which includes the syncer's machine and the results on its disk.",
+  ),
+  ('dry_run', False, 'Print the commands instead of running them.'),
+  ('queued', False, 'Request the slices as queued resources.'),
+  ('spot', False, 'Use spot slices, which are cheaper and can be preempted.'),
+  (
+    'flex_start_hours',
+    int,
+    'Queue for flex-start slices, each of which lasts this many hours.',
+  ),
+  ('reservation', str, 'Queue for slices of the reservation with this name.'),
+  (
+    'reservation_bound',
+    False,
+    'Needed if the reservation was made in calendar mode.',
+  ),
+)
 
 
-def _add_capacity_flags(parser: argparse.ArgumentParser) -> None:
-  parser.add_argument(
-    '--queued',
-    action='store_true',
-    help='Request the slices as queued resources.',
-  )
-  choice = parser.add_mutually_exclusive_group()
-  choice.add_argument(
-    '--spot',
-    action='store_true',
-    help='Use spot slices, which are cheaper and can be preempted.',
-  )
-  choice.add_argument(
-    '--flex_start_hours',
-    type=int,
-    help='Queue for flex-start slices, each of which lasts this many hours.',
-  )
-  choice.add_argument(
-    '--reservation', help='Queue for slices of the reservation with this name.'
-  )
-  parser.add_argument(
-    '--reservation_bound',
-    action='store_true',
-    help='Needed if the reservation was made in calendar mode.',
-  )
-
-
-def needs_alpha(options: argparse.Namespace) -> bool:
+def needs_alpha(options: types.SimpleNamespace) -> bool:
   """Returns whether only `gcloud alpha` can request the slices, in a queue."""
   return bool(options.flex_start_hours or options.reservation)
 
 
-def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
-  """Returns the flags, or exits with code 2 if they are invalid."""
-  parser = _parser()
-  options, settings = parser.parse_known_args(
-    words, argparse.Namespace(**_DERIVED)
+def parse(words: Sequence[str] | None = None) -> types.SimpleNamespace:
+  """Returns the flags; those that the plan decides are None. Raises UserError."""
+  usage = (
+    f'{PROGRAM} trains on Cloud TPU VMs. Add settings as --config.KEY=VALUE.'
   )
-  options.settings = settings
-  check_settings(parser, settings)
-  try:
-    if problems := list(_problems(options)):
-      raise UserError(problems)
-    credentials.check(options.env, are_set=False)
-    if options.config:
-      is_builtin(options.config)
-    if options.workdir:
-      options.workdir = locations.url_of(options.workdir)
-  except UserError as e:
-    parser.error(str(e))
+  options = own_flags.parse(_FLAGS, words, usage)
+  if problems := list(_problems(options)):
+    raise UserError(problems)
+  credentials.check(options.env, are_set=False)
+  if options.config:
+    is_builtin(options.config)
+  if options.workdir:
+    options.workdir = locations.url_of(options.workdir)
+  options.queued = options.queued or needs_alpha(options)
   return options
 
 
-def with_defaults(options: argparse.Namespace) -> argparse.Namespace:
-  """Returns a copy of `options` with every flag; derived ones are None."""
-  defaults = vars(_parser().parse_args([], argparse.Namespace(settings=[])))
-  values = defaults | vars(options)
-  values |= {k: None for k, x in values.items() if isinstance(x, _Derived)}
-  complete = argparse.Namespace(**values)
-  complete.queued = complete.queued or needs_alpha(complete)
-  return complete
-
-
-def _problems(options: argparse.Namespace) -> Iterator[Problem]:
+def _problems(options: types.SimpleNamespace) -> Iterator[Problem]:
   if not (options.config or options.delete):
     yield Problem('--config', 'nothing', 'a file or a built-in config', '')
+  if options.delete not in (None, 'slices', 'all'):
+    yield Problem('--delete', options.delete, 'slices or all', '')
+  kinds = [
+    x
+    for x in ('spot', 'flex_start_hours', 'reservation')
+    if getattr(options, x)
+  ]
+  if len(kinds) > 1:
+    yield Problem(
+      ', '.join(f'--{x}' for x in kinds), 'all of these', 'one of them', ''
+    )
   for flag, pattern in _NAMES.items():
     value = getattr(options, flag)
     if not re.fullmatch(pattern, value or ''):

@@ -6,12 +6,12 @@ import posixpath
 from typing import NamedTuple
 
 from diloco_jax.data import options as data_options
-from diloco_jax.data.inputs import listing
-from diloco_jax.data.inputs import names
-from diloco_jax.data.token_cache import manifest
+from diloco_jax.data.text.inputs import listing
+from diloco_jax.data.text.inputs import names
+from diloco_jax.data.text.token_cache import manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 from diloco_jax.launch.cloud import gcloud
 from diloco_jax.planner import sizing
 

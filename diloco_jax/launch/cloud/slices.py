@@ -3,7 +3,6 @@
 import threading
 import time
 
-from diloco_jax.cluster import backoff
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cloud import failures
@@ -11,6 +10,7 @@ from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
+from diloco_jax.runtimes.roles import backoff
 
 # The states in which a slice, or a queued resource, does not recover by itself.
 GONE = ('PREEMPTED', 'TERMINATED', 'STOPPED', 'UNKNOWN')

@@ -6,7 +6,6 @@ import functools
 import threading
 import time
 
-from diloco_jax.cluster import supervision
 from diloco_jax.errors import UserError
 from diloco_jax.launch.cloud import cleanup
 from diloco_jax.launch.cloud import failures
@@ -16,6 +15,7 @@ from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
 from diloco_jax.launch.cloud.slices import Slice
 from diloco_jax.launch.cloud.syncer import Syncer
+from diloco_jax.runtimes.processes import supervision
 
 STATUS_EVERY_S = 60.0  # The longest pause between two equal status lines.
 START_CHECK_S = 10.0  # The longest pause while nothing is serving yet.

@@ -8,10 +8,10 @@ import re
 import shlex
 import sys
 
-from diloco_jax.cluster import credentials
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import credentials
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.training import topologies
 

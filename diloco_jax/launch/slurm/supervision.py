@@ -15,19 +15,19 @@ import tempfile
 import time
 import types
 
-from diloco_jax.cluster import hosts
-from diloco_jax.cluster import processes
-from diloco_jax.commands import status
-from diloco_jax.commands import train
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import succession
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import report
+from diloco_jax.runtimes.processes import hosts
+from diloco_jax.runtimes.processes import processes
+from diloco_jax.runtimes.processes import runtime
 from diloco_jax.runtimes.roles import process
+from diloco_jax.runtimes.status import serving
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
@@ -83,7 +83,7 @@ def _has_storage(workdir: pathlib.Path) -> bool:
   """Returns whether the run directory can be written."""
   try:
     with tempfile.TemporaryFile(dir=workdir) as file:
-      file.write(bytes(train.ROOM_BYTES))
+      file.write(bytes(runtime.ROOM_BYTES))
       file.flush()
       os.fsync(file.fileno())
   except OSError:
@@ -102,7 +102,7 @@ def supervise(
   command = functools.partial(
     _supervise, run, workdir, queue, cluster, successor
   )
-  return status.monitored(run.metrics, workdir, command)
+  return serving.monitored(run.metrics, workdir, command)
 
 
 def _supervise(
@@ -144,12 +144,12 @@ def _supervise(
     started = RunDir(workdir).started
     origin = started.read_text('utf-8') if has_survivors else ''
 
-    def make(own: RunConfig, task: Task) -> train.TrainingRun:
+    def make(own: RunConfig, task: Task) -> runtime.TrainingRun:
       if origin:  # The islands that still run keep their clocks.
         disk.write_atomic(started, origin)
       return _Run(own, task, workdir, cluster, signals, forgive)
 
-    code = train.train_on(run, workdir, cluster, make)
+    code = runtime.train_on(run, workdir, cluster, make)
     may_pass = bool(code) and not signals and not _has_storage(workdir)
   except KeyboardInterrupt:
     code = report.EXIT_CODES[report.INTERRUPTED]
@@ -188,7 +188,7 @@ def _has_survivors(queue: jobs.Queue) -> bool:
   )
 
 
-class _Run(train.TrainingRun):
+class _Run(runtime.TrainingRun):
   """A run whose islands go on when its launcher gets SIGTERM."""
 
   def __init__(

@@ -178,47 +178,6 @@ def _maybe_joined(turn: Turn) -> None:
   turn.report()
 
 
-def due(turn: Turn) -> list[a.AdoptOrder]:
-  """What is adopted at this boundary.
-
-  Free running: whatever is staged. Lock step: a slot's version exactly
-  `overlap` steps after its capture; a version of a slot that was not captured
-  at once, and the island moves on to the slot after it.
-  """
-  state = turn.state
-  orders = []
-  for p in sorted(turn.waiting):
-    held = turn.held[p]
-    incoming = held.incoming
-    if incoming is None or not incoming.staged:
-      continue
-    if turn.settings.mode != FREE:
-      capture = held.capture
-      if (
-        capture is not None
-        and capture.slot == incoming.slot
-        and state.boundary < capture.due + turn.settings.overlap
-        and not state.is_at_end
-        and not state.lapsed
-      ):
-        continue
-      if incoming.slot >= turn.state.next_slot:
-        turn.set(
-          next_slot=incoming.slot + 1,
-          captured_slot=incoming.slot,
-          due=state.boundary + (incoming.stride or turn.settings.stride),
-        )
-      elif (
-        incoming.stride
-        and capture is not None
-        and capture.slot == incoming.slot == state.next_slot - 1
-      ):
-        due = max(state.boundary + 1, capture.due + incoming.stride)
-        turn.set(due=due)
-    orders.append(adopt(turn, p))
-  return orders
-
-
 def adopt(turn: Turn, fragment: int) -> a.AdoptOrder:
   """Make the staged version the anchor, and settle the counters."""
   held = turn.held[fragment]

@@ -10,13 +10,16 @@ from typing import Any
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import adoption
+from diloco_jax.protocol.island import checkpoints
 from diloco_jax.protocol.island import data_parallel
+from diloco_jax.protocol.island import policies
 from diloco_jax.protocol.island import progress
+from diloco_jax.protocol.island import pulls
+from diloco_jax.protocol.island import samples
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.island import state_transfer
 from diloco_jax.protocol.island import step
 from diloco_jax.protocol.island.turn import Turn
-from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.syncer import tape_reader
 
@@ -54,7 +57,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.AnchorReady() | a.Donated() | a.DonationTaken():
       state_transfer.on_ready(turn, event)
     case a.CheckpointSaved():
-      step.on_checkpoint_saved(turn, event)
+      checkpoints.on_checkpoint_saved(turn, event)
     case a.StateDeclared():
       assert event.state in m.ISLAND_STATES, event.state
       # A Start that was already on its way has ended the preparation.
@@ -200,13 +203,8 @@ def _on_start(turn: Turn, message: m.Start) -> None:
   if message.seq <= state.starts:
     return
   again = state.phase == i.TRAINING
-  for p, held in enumerate(turn.held):
-    capture = held.capture
-    if capture is not None and turn.settings.mode != FREE:
-      capture = capture._replace(closed=True)
-    turn.fragment(p, pull=None, capture=capture)
-    if state.is_quarantined and turn.settings.mode != FREE:
-      adoption.drop_capture(turn, p)  # what was merged of it has come back
+  for p in range(len(turn.held)):
+    policies.of(turn).on_start(turn, p)
   if not again and message.merged_steps >= 0:
     turn.set(step_offset=state.boundary - message.merged_steps)
     if turn.settings.data_parallel:
@@ -241,9 +239,9 @@ def _on_start(turn: Turn, message: m.Start) -> None:
         for size, held in zip(turn.settings.sizes, turn.held, strict=True)
       )
     )
-    turn.act(a.Begin(start=step.begin(turn, message)))
+    turn.act(a.Begin(start=samples.begin(turn, message)))
     adoption.on_training(turn)
-    step.next_checkpoint(turn, first=True)
+    checkpoints.next_checkpoint(turn, first=True)
   turn.note(
     'started',
     again=again,
@@ -318,16 +316,16 @@ def _on_message(turn: Turn, message: m.Message) -> None:
     case m.Drain():
       turn.set(draining=message.draining)
     case m.Offer():
-      step.on_offer(turn, message)
+      samples.on_offer(turn, message)
     case m.Refused():
-      step.on_refused(turn, message)
+      pulls.on_refused(turn, message)
     case m.Lapsed():
       if turn.state.phase == i.TRAINING and message.seq >= turn.state.starts:
         turn.set(lapsed=True)
     case m.Revert():
       adoption.on_revert(turn, message)
     case m.Closed():
-      step.on_closed(turn, message.slot)
+      pulls.on_closed(turn, message.slot)
     case m.Superseded():
       is_forgotten = message.incarnation == m.FORGOTTEN
       reason = i.FORGOTTEN if is_forgotten else 'superseded'

@@ -6,22 +6,23 @@ from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import broadcasts
-from diloco_jax.protocol.syncer import data_changes
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import presence
-from diloco_jax.protocol.syncer import recovery
-from diloco_jax.protocol.syncer import restarts
-from diloco_jax.protocol.syncer import resuming
-from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
-from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import shutdown
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import state_transfer
+from diloco_jax.protocol.syncer.data import data_changes
+from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.records.admission import Admission
 from diloco_jax.protocol.syncer.records.broadcasts import Broadcasts
 from diloco_jax.protocol.syncer.records.reports import Reported
 from diloco_jax.protocol.syncer.records.state_transfer import StateTransfer
+from diloco_jax.protocol.syncer.recovery import asking
+from diloco_jax.protocol.syncer.recovery import record
+from diloco_jax.protocol.syncer.recovery import restarts
+from diloco_jax.protocol.syncer.recovery import resuming
+from diloco_jax.protocol.syncer.recovery import rollback
+from diloco_jax.protocol.syncer.recovery import state_transfer
 from diloco_jax.protocol.syncer.turn import Turn
 
 
@@ -222,7 +223,7 @@ def _on_newcomer(turn: Turn, peer: str, hello: m.Hello) -> None:
   if old is not None:
     rounds.drop_from_open(turn, index, old.incarnation, 'restarted')
     if turn.state.phase == s.RECOVERING:
-      recovery.forget(turn, index)
+      asking.forget(turn, index)
   if index < 0:  # an evaluator's incarnation enters no books
     on_admitted(turn, index, incarnation)
   else:
@@ -345,9 +346,9 @@ def on_admitted(turn: Turn, index: int, incarnation: int) -> None:
   if state.phase == s.RECOVERING:
     # Nobody hears of a syncer's incarnation that is not durable: the next
     # syncer might have the same. The island says hello again.
-    if not island.is_evaluator and recovery.get(turn).durable:
+    if not island.is_evaluator and record.get(turn).durable:
       membership.welcome(turn, index)
-      recovery.ask(turn, index)
+      asking.ask(turn, index)
   elif state.phase != s.SEEDING:
     membership.welcome(turn, index)
   elif island.admission.seeds_state and not state.has_task:

@@ -13,10 +13,10 @@ import itertools
 import operator
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import catch_up
 
 # Whole fragments of this many parameters in all may always be in flight.
 WINDOW_PARAMS_MIN = 1 << 22

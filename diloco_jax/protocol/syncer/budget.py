@@ -17,12 +17,12 @@ from collections.abc import Mapping
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.syncer import columns
-from diloco_jax.protocol.syncer import epochs
-from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.data import epochs
+from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import uploads
 
 _LEVEL_STEPS = 3  # Islands are level if they differ by at most these steps,
 _LEVEL_SHARE = 0.05  # or by at most a period and this share of the run.

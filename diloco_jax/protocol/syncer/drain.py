@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator
 
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import policies
-from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import speeds
 
 
 def plan(turn: Turn, fragments: Iterable[int]) -> None:

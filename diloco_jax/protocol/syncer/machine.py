@@ -11,27 +11,31 @@ from diloco_jax.protocol.syncer import admission
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
 from diloco_jax.protocol.syncer import drain
-from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import presence
-from diloco_jax.protocol.syncer import progress
-from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import reports
-from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import rounds
-from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import shutdown
-from diloco_jax.protocol.syncer import snapshots
-from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import state_transfer
-from diloco_jax.protocol.syncer import transfers
-from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.data import epochs
+from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.guard import quarantine
+from diloco_jax.protocol.syncer.recovery import asking
+from diloco_jax.protocol.syncer.recovery import fetching
+from diloco_jax.protocol.syncer.recovery import members
+from diloco_jax.protocol.syncer.recovery import record
+from diloco_jax.protocol.syncer.recovery import reopening
+from diloco_jax.protocol.syncer.recovery import rollback
+from diloco_jax.protocol.syncer.recovery import snapshots
+from diloco_jax.protocol.syncer.recovery import state_transfer
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import progress
+from diloco_jax.protocol.syncer.unequal import speeds
+from diloco_jax.protocol.syncer.unequal import transfers
+from diloco_jax.protocol.syncer.unequal import uploads
 
 # The name of a tick that follows others which its driver has left out, because they
 # would have changed nothing.
@@ -46,7 +50,7 @@ def make_good(turn: Turn, away_s: float) -> None:
   for round_id, rnd in list(turn.rounds.items()):
     turn.round(round_id, timeout_at=rnd.timeout_at + away_s)
   drain.set_deadline(turn, turn.state.drain.ends_at + away_s)
-  recovery.postpone(turn, away_s)
+  record.postpone(turn, away_s)
   turn.note('stood_still', away_s=round(away_s, 3))
 
 
@@ -88,9 +92,9 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.Exported():
       shutdown.on_exported(turn, event.digest)
     case a.AnchorTaken():
-      recovery.on_anchor_taken(turn, event)
+      fetching.on_anchor_taken(turn, event)
     case a.Restored():
-      recovery.on_restored(turn, event)
+      reopening.on_restored(turn, event)
     case a.SnapshotSaved():
       snapshots.on_saved(turn, event)
     case a.Resumed():
@@ -112,7 +116,7 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
 def _proceed(turn: Turn, event: a.Event) -> None:
   """Does whatever an event has made due."""
   if turn.state.phase == s.RECOVERING:
-    recovery.proceed(turn)
+    fetching.proceed(turn)
     return
   quarantine.begin(turn)
   if turn.state.phase in (s.OPEN, s.DRAINING):
@@ -158,12 +162,12 @@ def begin(state: State, now: float) -> tuple[State, tuple[a.Action, ...]]:
     **(branch if settings.branch_point else {}),
   )
   if state.phase == s.RECOVERING:
-    recovery.begin(turn)
+    asking.begin(turn)
     budget.count(turn)
   elif state.recovering is not None:
-    recovery.remember(turn)
+    members.remember(turn)
     budget.count(turn)
-    recovery.end(turn)
+    record.end(turn)
     shutdown.on_returned(turn)
   turn.act(a.SetTimer('tick', turn.now + turn.limits.tick_s))
   return turn.close()
@@ -182,7 +186,7 @@ def _on_message(turn: Turn, peer: str, message: m.Message) -> None:
     case m.Report() if rollback.is_forgotten(turn, message):
       rollback.ask_to_rejoin(turn, peer, message)
     case _ if turn.state.phase == s.RECOVERING:
-      recovery.on_message(turn, peer, message)
+      asking.on_message(turn, peer, message)
     case _ if admission.is_outdated(turn, message):
       admission.on_outdated(turn, peer, message)
     case m.Report():
@@ -219,7 +223,7 @@ def _ask_again(turn: Turn, island: int) -> None:
 def _on_timer(turn: Turn, name: str) -> None:
   if name in ('tick', TICK_AFTER_IDLING):
     if turn.state.phase == s.RECOVERING:
-      recovery.ask_all(turn)
+      asking.ask_all(turn)
     elif not turn.state.is_preempted:
       _tick(turn)
     turn.act(a.SetTimer('tick', turn.now + turn.limits.tick_s))
@@ -320,9 +324,9 @@ def _on_tape_written(turn: Turn, key: str) -> None:
     case 'exported':
       shutdown.say_goodbye(turn)
     case 'recovering':
-      recovery.on_durable(turn)
+      asking.on_durable(turn)
     case 'recovered':
-      recovery.reopen(turn)
+      reopening.reopen(turn)
       for index in sorted(turn.islands):
         island = turn.islands[index]
         if (

@@ -6,24 +6,24 @@ from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import broadcasts
 from diloco_jax.protocol.syncer import budget
-from diloco_jax.protocol.syncer import data_sets
-from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer import presence
-from diloco_jax.protocol.syncer import progress as progress_lib
 from diloco_jax.protocol.syncer import reports
-from diloco_jax.protocol.syncer import restarts
 from diloco_jax.protocol.syncer import rounds
-from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import slots
-from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import state_transfer
+from diloco_jax.protocol.syncer.data import data_sets
+from diloco_jax.protocol.syncer.data import epochs
+from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.guard import quarantine
+from diloco_jax.protocol.syncer.recovery import restarts
+from diloco_jax.protocol.syncer.recovery import state_transfer
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import progress as progress_lib
+from diloco_jax.protocol.syncer.unequal import speeds
 
 CONNECTED = (s.ENTERING, s.READY, s.LIVE, s.QUARANTINED)
 

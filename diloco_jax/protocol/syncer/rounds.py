@@ -23,9 +23,9 @@ from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import policies
 from diloco_jax.protocol.syncer import slot_order
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import uploads
 
 
 def owes_nothing(turn: Turn, island: s.Island) -> bool:

@@ -10,21 +10,21 @@ from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.protocol.syncer import accounting
 from diloco_jax.protocol.syncer import budget
-from diloco_jax.protocol.syncer import data_changes
 from diloco_jax.protocol.syncer import drain
-from diloco_jax.protocol.syncer import epochs
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import policies
-from diloco_jax.protocol.syncer import restarts
 from diloco_jax.protocol.syncer import slot_order
-from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.data import data_changes
+from diloco_jax.protocol.syncer.data import epochs
 from diloco_jax.protocol.syncer.policies.base import at_its_end
 from diloco_jax.protocol.syncer.policies.base import unfinished_slots
+from diloco_jax.protocol.syncer.recovery import restarts
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import speeds
+from diloco_jax.protocol.syncer.unequal import uploads
 
 
 def maybe_drain(turn: Turn) -> None:

@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.immutable import replaced
-from diloco_jax.protocol.syncer import catch_up
 from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.unequal import catch_up
 
 # A slow host copies, digests and decodes this many parameters per second.
 HANDLED_PER_S = 2e7

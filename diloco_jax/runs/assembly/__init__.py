@@ -16,7 +16,6 @@ from jax.sharding import AbstractMesh
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax import extensions
 from diloco_jax.config import conversion
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import overrides
@@ -26,6 +25,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import allocator
+from diloco_jax.host import extensions
 from diloco_jax.host import xla
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -52,9 +52,7 @@ from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.storage import arrays
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Store
-from diloco_jax.tasks import image_classification
-from diloco_jax.tasks import language_model
-from diloco_jax.tasks import masked_language_model
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.telemetry import logs
@@ -68,12 +66,6 @@ from diloco_jax.training.trainer import Trainer
 # Up to this many parameters, optimizing `init` takes longer than running it.
 _SMALL_MODEL = 1 << 22
 _LARGE_MODEL = 500_000_000
-
-TASKS: dict[str, Any] = {
-  tasks.LANGUAGE_MODEL: language_model.LanguageModelTask,
-  tasks.MASKED_LANGUAGE_MODEL: (masked_language_model.MaskedLanguageModelTask),
-  tasks.IMAGE_CLASSIFICATION: (image_classification.ImageClassificationTask),
-}
 
 
 def make_task(
@@ -91,7 +83,7 @@ def make_task(
     return task_factory.make(run)
   data = dataclasses.replace(run.data, batch=run.island_batch)
   adapters = {'lora': run.lora} if run.lora.rank else {}
-  return TASKS[run.task](run.model, data, run.seed, **adapters)
+  return built_in.load(run.task)(run.model, data, run.seed, **adapters)
 
 
 def own_task(run: RunConfig, task: Any) -> Any:
@@ -138,9 +130,7 @@ def with_workers(run: RunConfig, task: Task) -> Task:
 
 def _is_object(run: RunConfig, task: Task) -> bool:
   """Returns whether `make_task` would make another kind of task."""
-  return not extensions.is_path(run.task) and type(task) is not TASKS.get(
-    run.task
-  )
+  return not extensions.is_path(run.task) and built_in.name_of(task) != run.task
 
 
 def warn_of_ignored_settings(run: RunConfig, task: Task) -> None:

@@ -12,9 +12,9 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import inherited
-from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training.train_step import DEBUG_ADVICE
@@ -81,7 +81,7 @@ def forget_traces(task: object, config: AnyConfig) -> None:
 
   A jitted function would otherwise keep the old value of a global variable.
   """
-  is_own = task is not None and type(task) not in assembly.TASKS.values()
+  is_own = task is not None and not built_in.name_of(task)
   if is_own or user_code.named(config):
     jax.clear_caches()
 

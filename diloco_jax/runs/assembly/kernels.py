@@ -1,7 +1,7 @@
 """Finds and checks the attention kernel with which an island will train."""
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import jax
 from jax.experimental import multihost_utils
@@ -11,17 +11,18 @@ from jax.sharding import Mesh
 from jax.typing import DTypeLike
 import numpy as np
 
+from diloco_jax import features
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.models import attention as attention_lib
-from diloco_jax.models import kernel_check
-from diloco_jax.models.attention import Choice
 from diloco_jax.models.options import AUTO
 from diloco_jax.models.options import XLA
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+
+if TYPE_CHECKING:
+  from diloco_jax.models.attention import Choice
 
 
 class Step(Protocol):
@@ -40,7 +41,7 @@ _Step = TypeVar('_Step', bound=Step)
 
 def attention(
   run: RunConfig, task: Task, mesh: Mesh | AbstractMesh
-) -> Choice | None:
+) -> 'Choice | None':
   """Returns the choice, or None for a task without the built-in transformer.
 
   Raises:
@@ -89,10 +90,10 @@ def compile_step(
         failure = _failed(error)
       if not (failure := _anywhere(failure)):
         return trainer, compiled
-    if is_named or choice.kernel in attention_lib.rejected:
+    if is_named or choice.kernel in features.attention.rejected:
       got = f'{choice.kernel}, which {failure}'
       raise UserError([Problem('model.attention', got, '', 'try auto or xla')])
-    attention_lib.rejected[choice.kernel] = failure
+    features.attention.rejected[choice.kernel] = failure
     fallback = attention(run, task, trainer.mesh) or choice
     logs.tell(
       logs.WARNING,
@@ -101,7 +102,7 @@ def compile_step(
     )
 
 
-def _check(run: RunConfig, task: Task, trainer: Step, choice: Choice) -> str:
+def _check(run: RunConfig, task: Task, trainer: Step, choice: 'Choice') -> str:
   """Returns how the kernel fails on a small input, or '' if it does not."""
   measure = getattr(task, 'attention_error', None)
   if measure is None:
@@ -111,7 +112,7 @@ def _check(run: RunConfig, task: Task, trainer: Step, choice: Choice) -> str:
       error = measure(choice.kernel, _dtype(run))
   except Exception as e:
     return _failed(e)
-  if error <= kernel_check.TOLERANCE:
+  if error <= features.kernel_check.TOLERANCE:
     return ''
   return f'disagrees with plain attention by a relative error of {error:.2g}'
 

@@ -3,17 +3,16 @@
 import dataclasses
 import math
 import pathlib
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
+from diloco_jax import features
 from diloco_jax.config import overrides
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data import chat_template
 from diloco_jax.data import options
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.pretrained import untrained
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import mixing
 from diloco_jax.run_dir import RunDir
@@ -22,11 +21,14 @@ from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import warm_start
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
-from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.jsonl import Row
+
+if TYPE_CHECKING:
+  from diloco_jax.tasks.text import TextTask
 
 
 def settled(
@@ -84,7 +86,9 @@ def settled(
 def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
   assert isinstance(run.data, options.DataOptions)
   try:
-    template = chat_template.load(run.data.tokenizer, run.data.chat_template)
+    template = features.chat_template.load(
+      run.data.tokenizer, run.data.chat_template
+    )
   except UserError:  # Chat data will report it, and text needs none.
     return run
   made = task or assembly.make_task(run)
@@ -93,7 +97,7 @@ def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
   base, _ = warm_start.open_base(
     run, made, assembly.model_shapes(made, run.seed)
   )
-  if not (ids := untrained.tokens(base, sorted(template.special_ids))):
+  if not (ids := features.untrained.tokens(base, sorted(template.special_ids))):
     return run
   names = ' '.join(
     k for k, x in getattr(template.tokenizer, 'added', {}).items() if x in ids
@@ -123,7 +127,7 @@ class _Corpus(NamedTuple):
   """The data that some of the configured islands share."""
 
   rows: int
-  text: TextTask | None
+  text: 'TextTask | None'
   keys: tuple[str, ...]  # Of its sources.
   batches: dict[int, int]  # By island.
 
@@ -142,7 +146,7 @@ def _corpora(
     reader = readers.setdefault(id(made), Reader(made))
     if reader.is_demo:
       return []
-    text = reader.pipeline if isinstance(reader.pipeline, TextTask) else None
+    text = reader.pipeline if built_in.is_text(reader.pipeline) else None
     if text is not None:
       with preparation.progress_bar() as show:
         text.prepare(show)

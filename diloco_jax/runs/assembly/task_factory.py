@@ -6,10 +6,10 @@ from typing import cast
 import jax
 import numpy as np
 
-from diloco_jax import extensions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 

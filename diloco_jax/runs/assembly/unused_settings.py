@@ -1,10 +1,10 @@
 """Warns about settings that cannot take effect, also with the user's task."""
 
-from diloco_jax import extensions
 from diloco_jax.config import recipes
 from diloco_jax.config import schema
 from diloco_jax.config import unused
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.host import extensions
 from diloco_jax.runs.method import method_warnings
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs

@@ -13,7 +13,6 @@ from ml_collections import ConfigDict
 import optax
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import conversion
 from diloco_jax.config import method as method_lib
@@ -26,11 +25,12 @@ from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.migrations import readers
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
-from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
 
 TaskFactory = Callable[[RunConfig], Task]
@@ -113,7 +113,7 @@ def with_reader_of(run: RunConfig, task: Task) -> Task:
   """Returns a text task that keeps the sample order of a resumed run."""
   reader = getattr(run.data, 'reader', readers.NEWEST)
   is_kept = reader < readers.NEWEST or run.data.first_shards
-  if not is_kept or not isinstance(task, TextTask):
+  if not is_kept or not built_in.is_text(task):
     return task
   older = copy.copy(task)
   older.data = dataclasses.replace(

@@ -8,9 +8,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diloco_jax import extensions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import validation

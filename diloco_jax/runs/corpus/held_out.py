@@ -8,8 +8,8 @@ from diloco_jax.data import entry
 from diloco_jax.data import options
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
-from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import scalars
 from diloco_jax.training import validation
 
@@ -40,8 +40,8 @@ def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
 
 
 def _all_batches(task: Task, parts: int, split: str) -> Iterator[PyTree]:
-  batches = entry.held_out(task, split)
-  if not (isinstance(task, TextTask) and Reader(task).text):
+  batches, reader = entry.held_out(task, split), Reader(task)
+  if not (built_in.is_text(task) and reader.text):
     yield from batches
     return
   data = task.data

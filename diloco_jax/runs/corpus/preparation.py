@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from diloco_jax.data import token_cache
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.data_check import DEFAULT_CORPUS
@@ -15,6 +14,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.display.preparation import Bar
 
 if TYPE_CHECKING:  # The `tokenize` subcommand does not import JAX.
+  from diloco_jax.data.text import token_cache
   from diloco_jax.tasks.base import Task
   from diloco_jax.tasks.text import TextTask
 
@@ -48,7 +48,7 @@ class _TokenizingError(Exception):
 def check_inputs(task: 'Task') -> None:
   """Raises UserError for the faults that show before any tokenizing."""
 
-  def stop(state: token_cache.Progress) -> None:
+  def stop(state: 'token_cache.Progress') -> None:
     raise _TokenizingError(state.source)
 
   if text := _text(task):
@@ -59,11 +59,11 @@ def check_inputs(task: 'Task') -> None:
 @contextlib.contextmanager
 def progress_bar(
   on_progress: Callable[[], None] = lambda: None,
-) -> Iterator[Callable[[token_cache.Progress], None]]:
+) -> Iterator[Callable[['token_cache.Progress'], None]]:
   """Yields a progress callback for the token cache that writes to stderr."""
   bar = Bar(sys.stderr)
 
-  def show(state: token_cache.Progress) -> None:
+  def show(state: 'token_cache.Progress') -> None:
     on_progress()
     label = f'tokenizing {state.source}'
     if state.waiting:

@@ -10,8 +10,9 @@ import functools
 import hashlib
 import numbers
 import re
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
+from diloco_jax import features
 from diloco_jax.data import entry
 from diloco_jax.data import feed
 from diloco_jax.data import options
@@ -25,24 +26,25 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import Position
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
-from diloco_jax.tasks.image_classification import ImageClassificationTask
-from diloco_jax.tasks.text import TextTask
 from diloco_jax.training import validation
 
-Pipeline = TextTask | ImageClassificationTask
+if TYPE_CHECKING:
+  from diloco_jax.tasks.built_in import Pipeline
+  from diloco_jax.tasks.text import TextTask
 
 
-def _built_in_owner(task: Task, name: str) -> Pipeline | None:
+def _built_in_owner(task: Task, name: str) -> 'Pipeline | None':
   """Returns the object behind a method, unless the user has written the method."""
   method = getattr(task, name, None)
-  built_in = getattr(TextTask, name), getattr(ImageClassificationTask, name)
-  if getattr(method, '__func__', None) not in built_in:
+  ours = [getattr(x, name) for x in built_in.pipelines()]
+  if getattr(method, '__func__', None) not in ours:
     return None
   return getattr(method, '__self__', None)
 
 
-def _names_data(pipeline: Pipeline) -> bool:
+def _names_data(pipeline: 'Pipeline') -> bool:
   return bool(pipeline.data.path or getattr(pipeline.data, 'mixture', ''))
 
 
@@ -62,7 +64,7 @@ class Reader:
     plain: Task = getattr(task, 'before_regrouping', task)
     self.pipeline = _built_in_owner(plain, 'batches')
     self.text: TextTask | None = None
-    if plain is task and isinstance(self.pipeline, TextTask):
+    if plain is task and built_in.is_text(self.pipeline):
       self.text = self.pipeline
     self.declarer: Task | Pipeline | None = self.pipeline
     declares = callable(getattr(plain, 'describe_data', None))
@@ -103,7 +105,7 @@ class Reader:
     key = self.description.key
     text = self.declarer
     if not (
-      isinstance(text, TextTask)
+      built_in.is_text(text)
       and _names_data(text)
       and text.fingerprint().startswith(key)
     ):
@@ -111,7 +113,7 @@ class Reader:
     weights = tuple(x.weight for x in options.sources(text.data) if x.weight)
     return mixing.Origin(
       m.Sources(text.training_key()[:16], weights),
-      keys=tuple(x[:16] for x in TextTask.source_keys(text)),
+      keys=tuple(x[:16] for x in features.text_task.TextTask.source_keys(text)),
     )
 
   @functools.cached_property
@@ -162,7 +164,7 @@ class Reader:
     # Augmentation may hide all rows, but one object is surely the same data.
     return key or f'{len(first)} rows'
 
-  def _batches(self, task: Task | Pipeline, lease: Lease) -> Iterator[PyTree]:
+  def _batches(self, task: 'Task | Pipeline', lease: Lease) -> Iterator[PyTree]:
     if self.pipeline is None:
       return entry.training(task, lease)
     return iter(task.batches('train', lease))
@@ -189,14 +191,14 @@ class Reader:
 
 
 def _ordered(
-  task: Task | Pipeline, shuffle: int, position: Position
-) -> Task | Pipeline:
+  task: 'Task | Pipeline', shuffle: int, position: Position
+) -> 'Task | Pipeline':
   """Returns a built-in task with a position's order; others have their own."""
   if position.sources:  # A task without a mixture has only this one.
     shuffle = position.sources[0].shuffle
-  if isinstance(task, TextTask):
+  if built_in.is_text(task):
     if position.sources:
-      task = TextTask.with_sources_at(task, position.sources)
+      task = features.text_task.TextTask.with_sources_at(task, position.sources)
     if position.mixtures:
       return task.with_shuffle(shuffle, position.mixtures)
-  return task.with_shuffle(shuffle) if isinstance(task, Pipeline) else task
+  return task.with_shuffle(shuffle) if built_in.is_pipeline(task) else task

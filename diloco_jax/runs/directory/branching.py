@@ -20,7 +20,7 @@ from diloco_jax.data import provenance
 from diloco_jax.data.options import SOURCE_SETTINGS
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.run_dir import RunDir

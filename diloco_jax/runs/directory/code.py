@@ -8,12 +8,12 @@ import pathlib
 import shutil
 import sys
 
-from diloco_jax import extensions
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host import extensions
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import trust
 

@@ -10,7 +10,7 @@ from diloco_jax.config import pretrained
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import RunDir

@@ -6,10 +6,10 @@ import pathlib
 import secrets
 import time
 
-from diloco_jax.cluster import heartbeat
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host import heartbeat
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 
 _HEARTBEAT_S = 0.5

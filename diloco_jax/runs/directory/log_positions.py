@@ -6,8 +6,8 @@ import os
 import pathlib
 
 from diloco_jax import run_dir as run_dir_lib
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.event_log import tape_segments
 from diloco_jax.telemetry.jsonl import Row

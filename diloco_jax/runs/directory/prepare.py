@@ -11,11 +11,8 @@ import tempfile
 import time
 from typing import Any, NamedTuple
 
-from diloco_jax import extensions
+from diloco_jax import features
 from diloco_jax.chaos import real
-from diloco_jax.cluster import discovery
-from diloco_jax.cluster import heartbeat
-from diloco_jax.cluster import tracking
 from diloco_jax.config import overrides
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
@@ -25,7 +22,9 @@ from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
-from diloco_jax.fs import disk
+from diloco_jax.host import extensions
+from diloco_jax.host import heartbeat
+from diloco_jax.host.fs import disk
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -40,6 +39,7 @@ from diloco_jax.runs.directory import branching
 from diloco_jax.runs.directory import changes
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import code
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import first_state
 from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import resume as resume_lib
@@ -49,6 +49,7 @@ from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.opening import Opening
 from diloco_jax.runs.identity.work import Work
+from diloco_jax.runs.monitoring import tracking
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import model_state
@@ -56,6 +57,7 @@ from diloco_jax.runs.saved_models import seeding
 from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.storage import parameters
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
@@ -126,7 +128,7 @@ def prepare(
   if run.chaos:
     checks.append(lambda x: real.load(x.chaos, x.island_count, x.seed))
   if not by_ray and not is_in_process:
-    checks.append(discovery.check_ports)
+    checks.append(features.listening.check_ports)
   if has_islands and not run.is_one_program:
     checks.append(lambda x: assembly.check_gangs(x, task, devices_each))
   if has_islands and not by_ray and not devices_each:
@@ -286,7 +288,7 @@ def _prepare_data(
   run: RunConfig, task: Task, workdir: pathlib.Path
 ) -> Fingerprint | None:
   """Tokenizes the text of every island, and returns the run's fingerprint."""
-  is_remade = type(task) is assembly.TASKS.get(run.task)
+  is_remade = built_in.name_of(task) == run.task
   task = assembly.own_task(run, task) if is_remade else task
   data = preparation.prepare(task)
   if is_remade or extensions.is_path(run.task):
@@ -470,7 +472,7 @@ def without_model(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
   is_new = not RunDir(workdir).config.exists()
   resume.check_workdir(run, workdir)
   user_code.load(user_code.named(run))
-  discovery.check_ports(run)
+  features.listening.check_ports(run)
   tracking.check(run)
   with _told(workdir), contextlib.ExitStack() as locked:
     locked.callback(Lock(workdir).release)

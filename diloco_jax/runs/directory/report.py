@@ -5,13 +5,13 @@ import json
 import pathlib
 from typing import Any, Literal
 
-from diloco_jax.bucket import writing
+from diloco_jax.chaos import criteria
 from diloco_jax.chaos import real
-from diloco_jax.cluster import fault_injection
 from diloco_jax.config import schema
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.fs import disk
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import folders
+from diloco_jax.host.fs import mirrors
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.saved_models import newest
@@ -86,7 +86,7 @@ def write(
     page: Whether the report is written, and whether failing to is an error.
     may_rebuild: See `overview.load`.
   """
-  writing.upload_soon(workdir)  # A preempted machine has only seconds left.
+  mirrors.upload_soon(workdir)  # A preempted machine has only seconds left.
   run = overview.load(workdir, status == OK, may_rebuild=may_rebuild)
   if status == OK:
     summary_lib.check_accounting(run)
@@ -140,7 +140,7 @@ def close_books(
   def chaos(summary: Row) -> object:
     if plan is None:
       return before['chaos']
-    return fault_injection.entry(workdir, summary, plan.criteria, islands)
+    return criteria.entry(workdir, summary, plan.criteria, islands)
 
   try:
     summary = write(

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diloco_jax.fs import deferred
-from diloco_jax.fs import room
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import room
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import report

@@ -18,8 +18,8 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import folders
 from diloco_jax.island import checkpoints as island_checkpoints
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges

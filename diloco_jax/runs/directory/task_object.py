@@ -2,14 +2,15 @@
 
 import pathlib
 
-from diloco_jax import extensions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host import extensions
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.saved_models import tensor_list
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
 
@@ -19,9 +20,7 @@ def record(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
   if hasattr(task, 'inner_optimizer'):
     RunDir(workdir).provenance.mkdir(exist_ok=True)
     disk.write_atomic(RunDir(workdir).own_optimizer, '')
-  if run.task in assembly.TASKS and not isinstance(
-    task, assembly.TASKS[run.task]
-  ):
+  if run.task in built_in.TASKS and not built_in.is_instance(task, run.task):
     path = RunDir(workdir).own_task
     path.parent.mkdir(exist_ok=True)
     disk.write_atomic(path, type(task).__name__)

@@ -16,8 +16,8 @@ import json
 import pathlib
 import secrets
 
-from diloco_jax.fs import disk
-from diloco_jax.fs import user_folders
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import user_folders
 from diloco_jax.run_dir import RunDir
 
 

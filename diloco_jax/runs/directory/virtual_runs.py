@@ -9,8 +9,8 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir

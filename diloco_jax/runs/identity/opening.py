@@ -5,9 +5,9 @@ import pathlib
 
 import jax
 
-from diloco_jax import extensions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity import work as work_lib

@@ -15,8 +15,8 @@ import jax
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.run_dir import RunDir

@@ -8,11 +8,11 @@ import time
 
 import xxhash
 
-from diloco_jax import extensions
 from diloco_jax.config import reporting
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.feed import Feed
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import first_batches

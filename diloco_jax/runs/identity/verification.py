@@ -11,10 +11,10 @@ import functools
 import itertools
 import pathlib
 
-from diloco_jax import extensions
 from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import streams

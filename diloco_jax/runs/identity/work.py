@@ -7,11 +7,11 @@ import hashlib
 import json
 import pathlib
 import sys
+from typing import TYPE_CHECKING
 
 import numpy as np
 import xxhash
 
-from diloco_jax import extensions
 from diloco_jax.chaos import real
 from diloco_jax.chaos import trace
 from diloco_jax.config import method as method_lib
@@ -22,19 +22,23 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import entry
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.island_data import IslandData
-from diloco_jax.runs.corpus.reader import Pipeline
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import traces
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.training import validation
+
+if TYPE_CHECKING:
+  from diloco_jax.tasks.built_in import Pipeline
 
 # The names of the parts, as messages give them.
 DATA, HELD_OUT_DATA = 'the data', 'the held-out data'
@@ -52,7 +56,7 @@ def is_traced(part: str) -> bool:
 
 def is_built_in(task: Task) -> bool:
   plain = getattr(task, 'of_one_island', task)
-  return type(plain) in (*assembly.TASKS.values(), ParametersOnly)
+  return bool(built_in.name_of(plain)) or type(plain) is ParametersOnly
 
 
 def data_version(task: Task) -> str | None:
@@ -93,7 +97,7 @@ def _faults(run: RunConfig) -> str:
   return xxhash.xxh3_128_hexdigest(json.dumps(planned, default=int).encode())
 
 
-def _own_options(run: RunConfig, task: Pipeline) -> str:
+def _own_options(run: RunConfig, task: 'Pipeline') -> str:
   """Returns the options of a built-in task that the user's code has changed."""
   found: dict[str, object] = {'seed': task.order_seed}
   flat = schema.to_flat(run) | {'data.batch': run.island_batch}

@@ -10,11 +10,11 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from diloco_jax import extensions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.user_code import CALLBACK
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.host import inherited
 from diloco_jax.host import placing
 from diloco_jax.protocol import actions as a

@@ -17,7 +17,6 @@ import numpy as np
 import optax
 
 from diloco_jax import algorithm as A
-from diloco_jax import extensions
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import contributions
 from diloco_jax.algorithm import slice_labels
@@ -30,7 +29,8 @@ from diloco_jax.config.user_code import ISLAND_RULE
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
-from diloco_jax.options.outer import OuterRuleOptions
+from diloco_jax.host import extensions
+from diloco_jax.outer_options import OuterRuleOptions
 from diloco_jax.protocol import settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import validation

@@ -3,11 +3,11 @@
 import jax
 
 from diloco_jax import algorithm
-from diloco_jax import extensions
 from diloco_jax.algorithm import contributions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.host import host_memory
 from diloco_jax.runs.method import methods
 

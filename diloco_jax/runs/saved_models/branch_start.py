@@ -14,7 +14,7 @@ from diloco_jax.config.parent import Parent
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.options import is_path
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.sample_ranges import Ledger

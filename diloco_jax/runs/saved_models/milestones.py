@@ -22,7 +22,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.host.loop import Worker
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.settings import Settings

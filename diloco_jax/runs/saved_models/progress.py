@@ -6,7 +6,7 @@ import json
 import pathlib
 
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.fs import folders
+from diloco_jax.host.fs import folders
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.branch_point import Point

@@ -16,7 +16,7 @@ from diloco_jax import run_dir as run_dir_lib
 from diloco_jax.config import serialization
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.protocol import branch_point
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.pytrees import PyTree

@@ -7,7 +7,7 @@ import pathlib
 from diloco_jax.config import resume
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir

@@ -12,7 +12,7 @@ from diloco_jax.algorithm import tensors
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.migrations.settings import FIRST_TENSORS
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir

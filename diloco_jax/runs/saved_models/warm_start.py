@@ -6,21 +6,20 @@ import dataclasses
 import functools
 import os
 import pathlib
+from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
 
 from diloco_jax import algorithm
+from diloco_jax import features
 from diloco_jax.config import model_record
 from diloco_jax.config import pretrained as pretrained_config
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.pretrained import architecture
-from diloco_jax.pretrained import files
-from diloco_jax.pretrained import peft_format
-from diloco_jax.pretrained import weights
+from diloco_jax.host.fs import hub
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import RunDir
@@ -31,10 +30,13 @@ from diloco_jax.runs.saved_models import newest
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
-from diloco_jax.tasks.text import TextTask
 from diloco_jax.telemetry import logs
 from diloco_jax.training import frozen
+
+if TYPE_CHECKING:
+  from diloco_jax.tasks.text import TextTask
 
 _replacements: dict[str, str] = {}
 
@@ -109,7 +111,7 @@ def load_adapter(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
     raise UserError([Problem('init_from', 'a run', expected, '')])
   like, _ = frozen.split(task, shapes)
   wanted = {k: x.shape for k, x in named.leaves_by_name(like).items()}
-  found = peft_format.Adapter(run.lora.adapter).read(
+  found = features.peft_format.Adapter(run.lora.adapter).read(
     wanted, open_base(run, task, shapes)[0], run.lora.token_ids
   )
   return jax.tree.unflatten(jax.tree.structure(like), found.values())
@@ -141,7 +143,7 @@ def _read_source(
 
 def open_base(
   run: RunConfig, task: Task, shapes: PyTree
-) -> tuple[weights.Checkpoint, PyTree]:
+) -> tuple['features.weights.Checkpoint', PyTree]:
   """Opens a checkpoint of all parameters, or of exactly the frozen ones."""
   _, fixed = frozen.split(task, shapes)
   if run.lora.rank:
@@ -199,7 +201,7 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
       base = RunDir(source[0]).provenance
       record = record.joined(model_record.read(source[0]))
     else:
-      base = files.fetch(run.init_from, provenance.BASE_FILES)
+      base = hub.fetch(run.init_from, provenance.BASE_FILES)
       record = record._replace(has_token_ids=not _tokenizer(run))
   RunDir(workdir).provenance.mkdir(exist_ok=True)
   model_record.extend(workdir, record)
@@ -257,30 +259,30 @@ def _tokenizer(run: RunConfig) -> str:
   return getattr(run.data, 'tokenizer', '')
 
 
-def _open(run: RunConfig, task: Task, shapes: PyTree) -> weights.Checkpoint:
-  if (
-    not files.is_hub(run.init_from) and not pathlib.Path(run.init_from).exists()
-  ):
+def _open(
+  run: RunConfig, task: Task, shapes: PyTree
+) -> 'features.weights.Checkpoint':
+  if not hub.is_hub(run.init_from) and not pathlib.Path(run.init_from).exists():
     expected = 'the checkpoint that this run starts from'
     fix = 'on an island, name your copy with --config.init_from'
     problem = Problem(
       f'init_from={run.init_from}', 'no such folder', expected, fix
     )
     raise UserError([problem])
-  if isinstance(task, TextTask):
+  if built_in.is_text(task):
     _check_options(run, task)
   paths = algorithm.leaf_names(shapes)
   wanted = {
     path: tuple(leaf.shape)
     for path, leaf in zip(paths, jax.tree.leaves(shapes), strict=True)
   }
-  return weights.Checkpoint(run.init_from, wanted, _say)
+  return features.weights.Checkpoint(run.init_from, wanted, _say)
 
 
-def _check_options(run: RunConfig, task: TextTask) -> None:
+def _check_options(run: RunConfig, task: 'TextTask') -> None:
   """A task made by hand may have the right shapes and compute another function."""
   mine, theirs = (
-    architecture.explicit(dataclasses.asdict(x))
+    features.architecture.explicit(dataclasses.asdict(x))
     for x in (task.model, run.model)
   )
   ignored = (

@@ -8,9 +8,9 @@ import jax
 import numpy as np
 
 from diloco_jax.data import feed
-from diloco_jax.data import mixture
 from diloco_jax.data import samples
 from diloco_jax.data import worker
+from diloco_jax.data.text import mixture
 from diloco_jax.protocol import mixing
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import CommonPosition

@@ -14,7 +14,6 @@ from typing import TypeVar
 import jax
 import numpy as np
 
-from diloco_jax.cluster import platforms
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
@@ -22,6 +21,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runtimes.roles import multihost
 from diloco_jax.storage import arrays
 from diloco_jax.training import local_shards
+from diloco_jax.training import platforms
 
 T = TypeVar('T')
 

@@ -11,12 +11,9 @@ import time
 
 import jax
 
-from diloco_jax.cluster import platforms
 from diloco_jax.config import metrics as metrics_lib
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import inflight
-from diloco_jax.planner import device_memory
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.protocol import messages
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -24,6 +21,8 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.directory import results
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import island_health
@@ -37,11 +36,12 @@ from diloco_jax.runtimes.one_program.hosts import PeerError
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.runtimes.one_program.program import Report
 from diloco_jax.runtimes.one_program.records import Records
+from diloco_jax.runtimes.roles import compiling
 from diloco_jax.runtimes.roles import evaluator
-from diloco_jax.runtimes.roles import island as island_role
 from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.training import platforms
 from diloco_jax.training import sharding
 from diloco_jax.training import skipping
 from diloco_jax.training.profiling import Profile
@@ -86,7 +86,7 @@ def _compiled(
 
   def make() -> Program:
     program = Program(run, task, mesh, workdir)
-    devices = island_role.devices_text(program.trainer)
+    devices = compiling.devices_text(program.trainer)
     logs.remark('starting', f'compiling all islands for {devices}')
     if choice := kernels.attention(run, task, mesh):
       logs.remark('starting', str(choice))

@@ -16,8 +16,8 @@ from diloco_jax import algorithm
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import transformation
 from diloco_jax.island import inflight
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.pytrees import PyTree
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program import method as method_lib
 from diloco_jax.runtimes.one_program import partial_update
 

@@ -6,23 +6,23 @@ import json
 
 import jax
 
-from diloco_jax.cluster import platforms
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import xla
-from diloco_jax.planner import device_memory
 from diloco_jax.planner import estimate
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.planner import log_sizes
 from diloco_jax.planner import report
-from diloco_jax.planner import tpu_compiler
 from diloco_jax.planner import waste
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.training import flops
+from diloco_jax.training import platforms
 from diloco_jax.training import sharding
 
 

@@ -11,7 +11,6 @@ import numpy as np
 
 from diloco_jax import algorithm
 from diloco_jax.algorithm import agreement
-from diloco_jax.cluster import discovery
 from diloco_jax.protocol import messages
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import settings
@@ -22,6 +21,7 @@ from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs.corpus.positions import CommonPosition
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import newest

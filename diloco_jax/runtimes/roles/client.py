@@ -7,6 +7,7 @@ import functools
 import json
 import math
 import os
+import pathlib
 import random
 import time
 from typing import Any
@@ -16,11 +17,7 @@ import jax
 import numpy as np
 
 from diloco_jax import array_shards
-from diloco_jax import extensions
 from diloco_jax.algorithm import IslandRule
-from diloco_jax.cluster import heartbeat
-from diloco_jax.cluster import invitations
-from diloco_jax.cluster import platforms
 from diloco_jax.config import conversion
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
@@ -32,10 +29,13 @@ from diloco_jax.config.schema import differing_keys
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host import extensions
+from diloco_jax.host import heartbeat
 from diloco_jax.host import xla
 from diloco_jax.host.clock import Clock
 from diloco_jax.host.clock import RealClock
+from diloco_jax.host.fs import locations
+from diloco_jax.host.fs.room import NO_ROOM as NO_ROOM
 from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.exchange.initial_parameters import InitialParameters
@@ -49,12 +49,16 @@ from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
+from diloco_jax.run_dir import island_name
 from diloco_jax.runs.corpus import data_check
+from diloco_jax.runs.directory import discovery
+from diloco_jax.runs.directory import invitations
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.runtimes.roles import loop_processes
+from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.roles.recorder import Recorder
-from diloco_jax.runtimes.roles.recorder import log_own_loop
 from diloco_jax.runtimes.sites import rule_agreement
 from diloco_jax.runtimes.sites import supplies
 from diloco_jax.runtimes.sites import versions
@@ -62,6 +66,7 @@ from diloco_jax.storage import named
 from diloco_jax.storage import structure
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape_records
+from diloco_jax.training import platforms
 from diloco_jax.training import validation
 from diloco_jax.transport import attachments
 from diloco_jax.transport import base as transport
@@ -683,3 +688,29 @@ def join(
       reason, _, detail = detail.partition(': ')
       raise refused(reason, detail) from e
     raise
+
+
+def log_own_loop(
+  island: Island,
+  workdir: str | os.PathLike[str] | None,
+  tensorboard: bool,
+  brief: bool = False,
+) -> None:
+  """Makes a joined island log to `workdir`, by the run's clock if it is there.
+
+  Raises:
+    UserError: The directory cannot be written to.
+  """
+  if workdir is None:
+    return
+  workdir = pathlib.Path(workdir)
+  try:
+    writer = recorder.open_metrics(
+      workdir, island_name(island.index), tensorboard
+    )
+  except OSError as e:
+    got, expected = e.strerror or str(e), 'a writable directory'
+    raise UserError([Problem(f'workdir={workdir}', got, expected, '')]) from e
+  is_run = RunDir(workdir).started.exists()
+  clock = discovery.clock(workdir).now if is_run else None
+  island.log_to(writer, clock, brief=brief)

@@ -13,17 +13,16 @@ from typing import Any
 
 import jax
 
-from diloco_jax import extensions
-from diloco_jax.cluster import discovery
+from diloco_jax import features
 from diloco_jax.config.schema import MetricsOptions
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host import extensions
 from diloco_jax.host import inherited
 from diloco_jax.host.clock import Clock
 from diloco_jax.host.clock import RealClock
+from diloco_jax.host.fs import deferred
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
@@ -31,10 +30,10 @@ from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import model_state
-from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
@@ -321,7 +320,7 @@ class Evaluation:
       endpoint.close()
     else:
       planned = assembly.layout(run, self._trainer.param_shapes)
-      self._evaluator = client.make_evaluator(
+      self._evaluator = features.client.make_evaluator(
         planned, endpoint, self._trainer.param_shapes, clock
       )
     self._metrics = recorder.open_metrics(
@@ -514,7 +513,9 @@ class Evaluation:
     more = {}
     sample = getattr(self._task, 'sample', None)
     if sample is not None:
-      is_bytes = tokenizer.is_bytes(getattr(self._run.data, 'tokenizer', ''))
+      is_bytes = features.tokenizer.is_bytes(
+        getattr(self._run.data, 'tokenizer', '')
+      )
       count = SAMPLE_BYTES if is_bytes else SAMPLE_TOKENS
       more['sample'] = sample(
         self._trainer.whole(params), count, jax.random.key(0)
@@ -559,7 +560,7 @@ def open_evaluation(
   task = assembly.with_workers(run, task)
   run_dir = RunDir(workdir)
   if endpoint is None:
-    endpoint = client.open_endpoint(
+    endpoint = features.client.open_endpoint(
       discovery.addresses(run, workdir),
       discovery.read_token(run_dir.token),
       run.launch.transport,

@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 
 import jax
 
-from diloco_jax.cluster import platforms
-from diloco_jax.cluster.backoff import Restarts
 from diloco_jax.config import metrics as metrics_lib
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import feed
@@ -26,7 +24,6 @@ from diloco_jax.island.follower import Follower
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
-from diloco_jax.planner import device_memory
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import RECONFIGURED
@@ -34,7 +31,6 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
-from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.positions import Position
@@ -46,8 +42,10 @@ from diloco_jax.runs.method import layout
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.runtimes.roles import client
+from diloco_jax.runtimes.roles import compiling as compiling_lib
 from diloco_jax.runtimes.roles import island_evaluation
 from diloco_jax.runtimes.roles import multihost
+from diloco_jax.runtimes.roles.backoff import Restarts
 from diloco_jax.runtimes.roles.recorder import Recorder
 from diloco_jax.runtimes.roles.recorder import open_metrics
 from diloco_jax.runtimes.roles.recorder import sealing_of
@@ -287,7 +285,9 @@ class _Preparation:
 
   def run(self) -> _Parts:
     run, task = self._context.run, self._context.task
-    trainer = checked_trainer(run, task, self._make_trainer, self._prefetch)
+    trainer = compiling_lib.checked_trainer(
+      run, task, self._make_trainer, self._prefetch
+    )
     parts = self._early or self._restore(trainer)
     self._stopwatch.lap('compile_s')
     # A kernel that has failed to compile leads to another trainer.
@@ -298,7 +298,7 @@ class _Preparation:
     trainer = assembly.make_trainer(
       context.run, context.task, context.devices, context.workdir
     )
-    _tell_stage(context, f'compiling for {devices_text(trainer)}')
+    _tell_stage(context, f'compiling for {compiling_lib.devices_text(trainer)}')
     if choice := kernels.attention(context.run, context.task, trainer.mesh):
       _tell_stage(context, str(choice))
     return trainer
@@ -326,29 +326,6 @@ def _rejoins_alone(context: Context) -> bool:
   )
 
 
-def checked_trainer(
-  run: RunConfig,
-  task: Task,
-  make: Callable[[], Trainer],
-  before_compiling: Callable[[Trainer], None] = lambda _: None,
-) -> Trainer:
-  """Returns a compiled trainer whose kernel works and whose run will fit."""
-  platforms.check_backend()
-  data = IslandData(run, task)
-  batch = data.first_batch() if data.is_divided else data.reader.first_batch()
-
-  if jax.config.jax_disable_jit:  # The loss may then need concrete values.
-    trainer = make()
-    trainer.expect(batch)
-    return trainer
-  trainer, compiled = kernels.compile_step(
-    run, task, make, batch, before_compiling
-  )
-  device_memory.check(run, task, trainer, compiled)
-  departures.tell_of_copies(run, trainer)
-  return trainer
-
-
 def _name(index: int) -> str:
   return f'island {index}' if index >= 0 else 'island'
 
@@ -358,23 +335,6 @@ def _tell_stage(context: Context, stage: str) -> None:
   if context.index <= 0 or context.run.launch.runtime != 'threads':
     who = _name(context.index)
     logs.tell('starting', f'starting {who}: {stage}', {'stage': stage})
-
-
-def devices_text(trainer: Trainer) -> str:
-  devices: list[jax.Device] = list(trainer.mesh.devices.flat)
-  first, plural = devices[0], 's' if len(devices) > 1 else ''
-  kind = (
-    '' if first.device_kind == first.platform else f' ({first.device_kind})'
-  )
-  return f'{len(devices)} {first.platform.upper()} device{plural}{kind}'
-
-
-def state_shapes(trainer: Trainer) -> tuple[PyTree, PyTree]:
-  """Returns the parameters and the inner state as shapes with shardings."""
-  params, optimizer, state = trainer.carry
-  return params, trainer.state._replace(
-    optimizer=optimizer, model=state
-  ).as_extra()
 
 
 def _arriving(context: Context) -> Callable[[], str]:
@@ -425,18 +385,16 @@ def _made(
     if existing is not None and existing.numbers:
       _tell_stage(context, 'restoring its checkpoint')
       reader = keeper or Keeper(existing, peers)
-      restored = reader.restore(*state_shapes(trainer), on_devices=True)
+      restored = reader.restore(
+        *compiling_lib.state_shapes(trainer), on_devices=True
+      )
   if restored is not None and restored.on_devices:
     params, extra = restored.params, restored.extra
   else:
     peers.order(group.INIT)
     params, extra = starting.placeholders(trainer.train_step)
-  inner = InnerState(
-    extra if restored is None else restored.extra,
-    keeper,
-    peers,
-    needs_model_state=True,
-  )
+  state = extra if restored is None else restored.extra
+  inner = InnerState(state, keeper, peers, needs_model_state=True)
 
   def initial() -> PyTree:
     run = warm_start.located(context.run)
@@ -658,7 +616,7 @@ def _first_state(context: Context, parts: _Parts) -> TrainState:
   """Starts all hosts from the checkpoint, a peer or nothing, as `entry` says."""
   trainer, island, inner, found, _ = parts
   assert island.start is not None
-  _, like = state_shapes(trainer)
+  _, like = compiling_lib.state_shapes(trainer)
   is_own = found is not None and island.entry in (m.FRESH, m.OWN_CHECKPOINT)
   is_fresh = not is_own and island.entry != m.PEER_STATE
   peers = context.peers
@@ -761,9 +719,9 @@ def _prepare_follower(
   run: RunConfig, task: Task, link: group.Link, workdir: pathlib.Path | None
 ) -> tuple[Trainer, Follower]:
   make = functools.partial(assembly.make_trainer, run, task, workdir=workdir)
-  trainer = checked_trainer(run, task, make)
+  trainer = compiling_lib.checked_trainer(run, task, make)
   planned = assembly.layout(run, trainer.param_shapes)
-  params_like, extra_like = state_shapes(trainer)
+  params_like, extra_like = compiling_lib.state_shapes(trainer)
   return trainer, Follower(
     link,
     layout.make_boundary(planned, trainer.param_shardings),

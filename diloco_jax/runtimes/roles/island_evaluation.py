@@ -17,8 +17,8 @@ import time
 import jax
 import numpy as np
 
-from diloco_jax.cluster import heartbeat
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.host import heartbeat
 from diloco_jax.host import placing
 from diloco_jax.island.hook import Island
 from diloco_jax.island.multihost import group

@@ -5,11 +5,11 @@ import itertools
 
 import jax
 
-from diloco_jax.cluster import heartbeat
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import heartbeat
 from diloco_jax.island.multihost import group
 from diloco_jax.island.own_loop import islands
 from diloco_jax.island.own_loop import placement

@@ -23,15 +23,15 @@ import jax
 from jax.experimental import multihost_utils
 import numpy as np
 
-from diloco_jax.cluster import accelerators
-from diloco_jax.cluster import heartbeat
-from diloco_jax.cluster import platforms
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import accelerators
+from diloco_jax.host import heartbeat
 from diloco_jax.host import sockets
 from diloco_jax.island.multihost import group
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PEER_LOST
+from diloco_jax.training import platforms
 
 ORDERS, ARRAYS = 'orders', 'arrays'  # what a connection is for
 ELSEWHERE = '192.0.2.1'  # of no host, see RFC 5737: behind the usual route

@@ -9,23 +9,18 @@ from collections.abc import Callable, Iterator
 import contextlib
 import logging
 import math
-import os
 import pathlib
 import queue
 import threading
 from typing import Any
 
-from diloco_jax.cluster import discovery
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.errors import Problem
-from diloco_jax.errors import UserError
-from diloco_jax.fs.room import NO_ROOM as NO_ROOM
 from diloco_jax.host.clock import Clock
-from diloco_jax.island.hook import Island
+from diloco_jax.host.fs.room import NO_ROOM as NO_ROOM
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir
-from diloco_jax.run_dir import island_name
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_records
 from diloco_jax.telemetry.event_log import tape_recovery
@@ -51,30 +46,6 @@ def open_metrics(
   run_dir = RunDir(workdir)
   events = run_dir.tensorboard_of(who) if tensorboard else None
   return MetricsWriter(run_dir.metrics_of(who), events)
-
-
-def log_own_loop(
-  island: Island,
-  workdir: str | os.PathLike[str] | None,
-  tensorboard: bool,
-  brief: bool = False,
-) -> None:
-  """Makes a joined island log to `workdir`, by the run's clock if it is there.
-
-  Raises:
-    UserError: The directory cannot be written to.
-  """
-  if workdir is None:
-    return
-  workdir = pathlib.Path(workdir)
-  try:
-    writer = open_metrics(workdir, island_name(island.index), tensorboard)
-  except OSError as e:
-    got, expected = e.strerror or str(e), 'a writable directory'
-    raise UserError([Problem(f'workdir={workdir}', got, expected, '')]) from e
-  is_run = RunDir(workdir).started.exists()
-  clock = discovery.clock(workdir).now if is_run else None
-  island.log_to(writer, clock, brief=brief)
 
 
 def sealing_of(run: RunConfig) -> Sealing:
@@ -274,3 +245,28 @@ class Recorder(DirectRecorder):
         # Whoever read what is told may be gone; the tape goes on.
         with contextlib.suppress(OSError):
           self._on_line({'t_s': t_s, 'kind': kind, **fields})
+
+
+def live_islands(state: s.SyncerState) -> list[s.Island]:
+  return [x for k, x in state.islands.items() if k >= 0 and x.status == s.LIVE]
+
+
+def syncer_row(state: s.SyncerState, now: float) -> dict[str, float]:
+  """Returns the metrics that follow from the state, in any runtime."""
+  live = live_islands(state)
+  # An island's own `tokens` would count again what its checkpoint held.
+  token_params = state.totals.forgotten_token_params + sum(
+    x.totals.trained - x.totals.carried
+    for x in (*state.past, *state.islands.values())
+  )
+  return {
+    't_s': round(now, 3),
+    'global_step': state.global_step,
+    'merges': state.merges,
+    'live': len(live),
+    'participating': sum(x.participating for x in live),
+    'tokens': state.settings.first_tokens
+    + token_params // sum(state.settings.sizes),
+    'ending': int(state.is_ending),
+    **({'steps': state.length} if state.epochs.steps_left is not None else {}),
+  }

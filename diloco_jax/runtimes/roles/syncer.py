@@ -9,17 +9,17 @@ import statistics
 from typing import Any
 
 from diloco_jax.bucket import staging
-from diloco_jax.cluster import heartbeat
 from diloco_jax.config import serialization
-from diloco_jax.fs import deferred
+from diloco_jax.host import heartbeat
 from diloco_jax.host.clock import Clock
+from diloco_jax.host.fs import deferred
 from diloco_jax.host.loop import Loop
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.protocol.syncer import machine
-from diloco_jax.protocol.syncer import rollback
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.recovery import rollback
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
@@ -33,6 +33,7 @@ from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import progress
 from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
+from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.roles.recorder import Recorder
 from diloco_jax.runtimes.roles.recorder import open_metrics
 from diloco_jax.runtimes.roles.recorder import syncer_sealing_of
@@ -247,7 +248,9 @@ class Syncer:
 
   def _follow_other_shards(self) -> None:
     state = self.state
-    if state.is_ending or (_live(state) and not state.ending.ended_elsewhere):
+    if state.is_ending or (
+      recorder.live_islands(state) and not state.ending.ended_elsewhere
+    ):
       return
     # The other shard reopens the run if it is resumed with a larger budget.
     reason = shards.ended_elsewhere(self._planned, self._workdir)
@@ -347,16 +350,20 @@ class Syncer:
     state = self._loop.state
     steps = {
       (x.id, x.incarnation): x.report.step
-      for x in _live(state)
+      for x in recorder.live_islands(state)
       if not x.speed.lasting_limit
     }
-    losses = [x.report.loss for x in _live(state) if x.report.loss is not None]
+    losses = [
+      x.report.loss
+      for x in recorder.live_islands(state)
+      if x.report.loss is not None
+    ]
     wait = console.waiting_for(state)
     traffic = self._endpoint.traffic()
     if self._reports:
       fields[scalars.UNREPORTED] = self._reports.unreported
     self._metrics.row(
-      **metrics_row(state, self._clock.now()),
+      **recorder.syncer_row(state, self._clock.now()),
       members=[
         k
         for k, x in state.islands.items()
@@ -372,31 +379,6 @@ class Syncer:
       period_steps=self._pace.update(state.merges, steps),
       **fields,
     )
-
-
-def _live(state: s.SyncerState) -> list[s.Island]:
-  return [x for k, x in state.islands.items() if k >= 0 and x.status == s.LIVE]
-
-
-def metrics_row(state: s.SyncerState, now: float) -> dict[str, float]:
-  """Returns the metrics that follow from the state, in any runtime."""
-  live = _live(state)
-  # An island's own `tokens` would count again what its checkpoint held.
-  token_params = state.totals.forgotten_token_params + sum(
-    x.totals.trained - x.totals.carried
-    for x in (*state.past, *state.islands.values())
-  )
-  return {
-    't_s': round(now, 3),
-    'global_step': state.global_step,
-    'merges': state.merges,
-    'live': len(live),
-    'participating': sum(x.participating for x in live),
-    'tokens': state.settings.first_tokens
-    + token_params // sum(state.settings.sizes),
-    'ending': int(state.is_ending),
-    **({'steps': state.length} if state.epochs.steps_left is not None else {}),
-  }
 
 
 def _keeper(planned: assembly.Layout, workdir: pathlib.Path) -> Any:

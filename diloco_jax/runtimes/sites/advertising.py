@@ -24,9 +24,9 @@ from diloco_jax.config.parent import Parent
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
-from diloco_jax.fs import locations
-from diloco_jax.pretrained import files
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import hub
+from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 from diloco_jax.transport.grpc_server import LOOPBACK
@@ -40,7 +40,7 @@ _ADDRESS = re.compile(r'([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5})')
 def recorded(workdir: pathlib.Path) -> dict[str, str]:
   """Returns `address`, `certificate` and `server_name`, or else nothing."""
   path = RunDir(workdir).advertised
-  found = files.read_json(path) if path.exists() else {}
+  found = hub.read_json(path) if path.exists() else {}
   return {key: str(value) for key, value in found.items()}
 
 

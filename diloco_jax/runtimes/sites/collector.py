@@ -197,7 +197,7 @@ class Collector(transport.Wrapper):
     if row['final']:
       self._finished.add(site)
     if not site:
-      losses = {'': row.get(sites.LOSS, row['eval_loss'])}
+      losses = {'': row[sites.LOSS if sites.LOSS in row else 'eval_loss']}
       is_best = not self._sites.losses and losses[''] < best_model.kept_loss(
         self._workdir
       )

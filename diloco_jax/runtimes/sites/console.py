@@ -8,8 +8,8 @@ import os
 import pathlib
 import time
 
-from diloco_jax.cluster import heartbeat
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.host import heartbeat
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir

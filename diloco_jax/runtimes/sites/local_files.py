@@ -9,18 +9,18 @@ import pathlib
 import shutil
 import tempfile
 
-from diloco_jax import extensions
 from diloco_jax.config import model_record
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host import extensions
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.reader import Reader

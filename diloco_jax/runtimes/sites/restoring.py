@@ -10,7 +10,7 @@ import json
 import pathlib
 import time
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir

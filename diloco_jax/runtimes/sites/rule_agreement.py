@@ -12,8 +12,8 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm.checked_rule import CheckedRule
-from diloco_jax.fs import disk
 from diloco_jax.host import placing
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 
 _TOLERANCE = 1e-3  # Processors round differently.

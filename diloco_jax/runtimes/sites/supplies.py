@@ -11,7 +11,7 @@ import pathlib
 import re
 
 from diloco_jax.data import provenance
-from diloco_jax.data import tokenizer
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir

@@ -18,11 +18,11 @@ from typing import NamedTuple
 
 import jax
 
-from diloco_jax.bucket import writing
 from diloco_jax.config import schema
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import mirrors
 from diloco_jax.protocol import serialization
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.syncer import state as s
@@ -39,14 +39,14 @@ from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.runtimes.virtual import islands
 from diloco_jax.runtimes.virtual.contents import Contents
+from diloco_jax.runtimes.virtual.engine.array_backend import ArraySyncer
+from diloco_jax.runtimes.virtual.engine.array_backend import SavedIsland
+from diloco_jax.runtimes.virtual.engine.disk import Snapshot
+from diloco_jax.runtimes.virtual.engine.island_host import Saved
+from diloco_jax.runtimes.virtual.engine.restart import Moment
+from diloco_jax.runtimes.virtual.engine.restart import Restart
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.runtimes.virtual.records import Records
-from diloco_jax.simulation.engine.array_backend import ArraySyncer
-from diloco_jax.simulation.engine.array_backend import SavedIsland
-from diloco_jax.simulation.engine.disk import Snapshot
-from diloco_jax.simulation.engine.island_host import Saved
-from diloco_jax.simulation.engine.restart import Moment
-from diloco_jax.simulation.engine.restart import Restart
-from diloco_jax.simulation.engine.world import World
 from diloco_jax.storage import checkpoints
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Stored
@@ -336,7 +336,7 @@ class Checkpoints:
       with contextlib.suppress(OSError, ValueError):  # `on_skip` has said why.
         self._folder.save(groups, json.loads(json.dumps(document)))
         is_saved = True
-        writing.upload_soon(self._workdir)
+        mirrors.upload_soon(self._workdir)
     self._wait(time.monotonic() - began)
     return is_saved
 

@@ -8,7 +8,6 @@ syncer divides it among any islands.
 import dataclasses
 import pathlib
 
-from diloco_jax import extensions
 from diloco_jax.chaos import trace
 from diloco_jax.config import overrides
 from diloco_jax.config import resume
@@ -16,6 +15,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings
 from diloco_jax.runs.corpus.positions import Position

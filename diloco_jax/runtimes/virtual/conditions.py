@@ -21,11 +21,11 @@ from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method.layout import Layout
 from diloco_jax.runtimes.virtual import rigid_job
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.network import LinkSpeed
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.scenario import QUIET_S
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.network import LinkSpeed
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import QUIET_S
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 

@@ -9,16 +9,13 @@ import pathlib
 import jax
 
 from diloco_jax import algorithm as A
-from diloco_jax import extensions
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.options import DataOptions
+from diloco_jax.host import extensions
 from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.planner import device_memory
-from diloco_jax.planner import tpu_compiler
-from diloco_jax.planner import virtual_memory
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
@@ -27,6 +24,9 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity.record import Stream
 from diloco_jax.runs.identity.streams import Streams
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
+from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
@@ -34,19 +34,20 @@ from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import progress
-from diloco_jax.runtimes.roles import island as island_role
+from diloco_jax.runtimes.roles import compiling
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.runtimes.virtual import islands
-from diloco_jax.simulation.engine import array_backend
-from diloco_jax.simulation.engine.syncer_host import SyncerHost
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine import array_backend
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.syncer_host import SyncerHost
 from diloco_jax.storage import described
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.store import Piece
 from diloco_jax.syncer.store import Store
 from diloco_jax.syncer.store import Watcher
+from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import skipping
@@ -96,7 +97,7 @@ class Contents(array_backend.Arrays):
     self.shared = self.trainer_of(run)
     start = self.initial = assembly.first_global_params(run, task, workdir)
     super().__init__(planned.partition, lambda: start)
-    _, extra = island_role.state_shapes(self.shared)
+    _, extra = compiling.state_shapes(self.shared)
     self._first_state = None
     if run.branch_from or run.init_from:
       self._first_state = model_state.read_trained(workdir, extra['state'])
@@ -140,7 +141,7 @@ class Contents(array_backend.Arrays):
       )
     if conditions.alters_payloads(scenario) or train_step.is_debugging():
       self.placement = self.placement._replace(has_exchange=False)
-    where = island_role.devices_text(self.shared)
+    where = compiling.devices_text(self.shared)
     _, groups = virtual_memory.groups(self._run, devices)
     if (used := min(groups, virtual_memory.islands(self._run))) > 1:
       where = f'{used} groups of {where}'
@@ -174,7 +175,7 @@ class Contents(array_backend.Arrays):
   def _trainer_on(self, run: RunConfig, devices: list[jax.Device]) -> Trainer:
     # An island's speed and link change nothing in its steps.
     like = dataclasses.replace(run, launch=self._run.launch)
-    if run.task in assembly.TASKS and (
+    if run.task in built_in.TASKS and (
       text := Reader(assembly.own_task(run, self._task)).text
     ):
       # Nor does its text, as long as the batches have the same form.
@@ -189,7 +190,7 @@ class Contents(array_backend.Arrays):
     key = like, devices[0]
     if key not in self._trainers:
       task = assembly.own_task(run, self._task)
-      self._trainers[key] = island_role.checked_trainer(
+      self._trainers[key] = compiling.checked_trainer(
         run,
         task,
         lambda: assembly.make_trainer(run, task, devices, self._workdir),

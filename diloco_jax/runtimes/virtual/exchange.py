@@ -37,8 +37,8 @@ from diloco_jax.protocol import payload_sizes
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import methods
-from diloco_jax.simulation.engine.array_backend import ArraySyncer
-from diloco_jax.simulation.engine.symbolic_backend import Theta
+from diloco_jax.runtimes.virtual.engine.array_backend import ArraySyncer
+from diloco_jax.runtimes.virtual.engine.symbolic_backend import Theta
 from diloco_jax.syncer.device_merge import Contribution
 from diloco_jax.syncer.store import Piece
 from diloco_jax.syncer.store import Store

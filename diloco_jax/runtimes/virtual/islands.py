@@ -27,8 +27,8 @@ from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runtimes.virtual import clients
 from diloco_jax.runtimes.virtual import exchange
-from diloco_jax.simulation.engine import array_backend
-from diloco_jax.simulation.engine.array_backend import SavedIsland
+from diloco_jax.runtimes.virtual.engine import array_backend
+from diloco_jax.runtimes.virtual.engine.array_backend import SavedIsland
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import skipping
 from diloco_jax.training import starting

@@ -21,13 +21,12 @@ from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import recorder
-from diloco_jax.runtimes.roles import syncer as syncer_role
 from diloco_jax.runtimes.virtual import evaluation
 from diloco_jax.runtimes.virtual import islands
-from diloco_jax.simulation.engine.array_backend import ArraySyncer
-from diloco_jax.simulation.engine.island_host import IslandHost
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.observer import Observer
+from diloco_jax.runtimes.virtual.engine.array_backend import ArraySyncer
+from diloco_jax.runtimes.virtual.engine.island_host import IslandHost
+from diloco_jax.runtimes.virtual.engine.observer import Observer
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
@@ -269,7 +268,7 @@ class Records(Observer):
       for way, values in world.network.delivered.items()
       for name in ('bytes', 'bulk')
     }
-    row = syncer_role.metrics_row(state, self._now)
+    row = recorder.syncer_row(state, self._now)
     if state.global_step < self._resumed_step:
       # The syncer knows only its last merge until the islands have rejoined.
       row['global_step'] = self._resumed_step

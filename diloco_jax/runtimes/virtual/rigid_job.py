@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import math
 
 from diloco_jax.chaos import plan
-from diloco_jax.simulation.engine.network import LinkSpeed
+from diloco_jax.runtimes.virtual.engine.network import LinkSpeed
 
 _ENDS_PROCESS = (plan.CRASH_ISLAND, plan.LEAVE, plan.JOIN_LATE)
 _STOPS_JOB = (*_ENDS_PROCESS, plan.PAUSE, plan.PARTITION)

@@ -8,9 +8,9 @@ from diloco_jax.runtimes.virtual.checkpoints import Checkpoints
 from diloco_jax.runtimes.virtual.checkpoints import is_between_states
 from diloco_jax.runtimes.virtual.checkpoints import reached_step
 from diloco_jax.runtimes.virtual.contents import Contents
+from diloco_jax.runtimes.virtual.engine.observer import Observer
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.runtimes.virtual.records import Records
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.observer import Observer
 from diloco_jax.telemetry import logs
 
 PROGRESS_EVERY_S = 30.0

@@ -9,10 +9,10 @@ from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Moment
 
 SLACK_S = 1e-5
 

@@ -6,10 +6,10 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation.observer import LIVENESS
-from diloco_jax.simulation.observer import Checker
-from diloco_jax.simulation.observer import Moment
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.observer import LIVENESS
+from diloco_jax.runtimes.virtual.engine.observer import Checker
+from diloco_jax.runtimes.virtual.engine.observer import Moment
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 
 HEADROOM_MIN = 1.25  # A link's rate relative to its steady traffic.
 

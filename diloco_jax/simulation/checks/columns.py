@@ -1,8 +1,8 @@
 """Checks the syncer's cached answers about all islands."""
 
 from diloco_jax.protocol.syncer import columns
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Moment
 
 
 class ColumnsEqualAScan(WorkChecker):

@@ -6,8 +6,8 @@ from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks.round_history import RoundBook
-from diloco_jax.simulation.observer import Moment
 
 ROUND_OPEN, QUORUM_REACHED, MERGING, SAVING, ADOPTING = PHASES = (
   'round open', 'quorum reached', 'merging', 'saving', 'adopting',

@@ -6,46 +6,9 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import invariants
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation.observer import LIVENESS
-from diloco_jax.simulation.observer import Checker
-from diloco_jax.simulation.observer import Moment
-
-PERIODS = 4  # of the slowest island; a debt of credits costs up to three
-
-
-def bound_s(settings: Settings, *, step_s: float, exchange_s: float) -> float:
-  """The longest time without a merge of a fragment, once all is well.
-
-  Waits that may follow each other after the last fault, at their longest: the
-  syncer asks for anchors and a lease passes; a dead island's lease passes; the
-  first start waits; a newcomer tries its donors; a quarantine ends; a round
-  is left to its timeout; messages are repeated. Then every fragment has its
-  turn, in PERIODS periods or as fast as rounds follow each other.
-
-  Args:
-    settings: of the run.
-    step_s: mean inner step of the slowest island.
-    exchange_s: a pull, its answer, the merge and the broadcast, on the slowest
-      link and disk.
-  """
-  limits = settings.limits
-  resend_s = max(limits.resend_floor_s, limits.resend_steps * step_s)
-  timeout_s = max(
-    limits.quorum_timeout_floor_s, limits.quorum_timeout_steps * step_s
-  )
-  once_s = (
-    3 * limits.lease_s
-    + limits.start_timeout_s
-    + limits.donors_max
-    * (limits.donation_s + 4 * settings.fragments * exchange_s)
-    + limits.quarantine_s
-    + limits.hello_retry_s
-    + 2 * timeout_s
-    + 4 * (resend_s + 4 * exchange_s)
-  )
-  round_s = exchange_s + step_s
-  rounds_s = settings.fragments * round_s
-  return once_s + PERIODS * max(settings.period * step_s, rounds_s)
+from diloco_jax.runtimes.virtual.engine.observer import LIVENESS
+from diloco_jax.runtimes.virtual.engine.observer import Checker
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 
 
 class EveryFragmentAdvances(Checker):

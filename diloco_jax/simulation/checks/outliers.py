@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Moment
 
 # The guard allows for at most 1e4. The rest is for the estimated growth of an
 # absent island's updates.

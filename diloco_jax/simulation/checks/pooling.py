@@ -7,10 +7,10 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Moment
 
 Note = Mapping[str, object]
 

@@ -8,7 +8,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.simulation.observer import Moment
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 
 WAITED_FOR = 'waited for'  # not asked yet, asked, or looked at
 IN = 'in'

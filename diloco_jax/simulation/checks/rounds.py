@@ -10,11 +10,11 @@ from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import HANDLED_PER_S
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks import round_history
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Moment
 
 SLACK_S = 1e-5  # notes are rounded
 

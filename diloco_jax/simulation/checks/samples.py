@@ -14,11 +14,11 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks import round_history
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Moment
 
 Who = tuple[int, int]  # island, incarnation
 Lane = tuple[str, int]  # The key of a data set, and one of its lanes.

@@ -9,7 +9,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import KEEP
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation.observer import Moment
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 
 Span = tuple[int, int, int]
 Spans = tuple[Span, ...]

@@ -5,6 +5,8 @@ Each says in its docstring what it holds. They keep books of their own
 """
 
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.runtimes.virtual.engine.observer import Checker
+from diloco_jax.runtimes.virtual.engine.observer import Watch
 from diloco_jax.simulation.checks import bounds
 from diloco_jax.simulation.checks import budget
 from diloco_jax.simulation.checks import columns
@@ -19,8 +21,6 @@ from diloco_jax.simulation.checks.coverage import Tally
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.work import WorkChecker
-from diloco_jax.simulation.observer import Checker
-from diloco_jax.simulation.observer import Watch
 
 # These look at an action before the books know of it.
 EARLY: tuple[type[WorkChecker], ...] = (

@@ -9,14 +9,14 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import EACH
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.runtimes.virtual.engine.observer import Checker
+from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks import round_history
 from diloco_jax.simulation.checks import step_history as sp
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.step_history import Given
 from diloco_jax.simulation.checks.step_history import Local
-from diloco_jax.simulation.observer import Checker
-from diloco_jax.simulation.observer import Moment
 
 
 class WorkChecker(Checker):

@@ -14,7 +14,7 @@ from typing import Any
 from absl import logging
 
 from diloco_jax import run_dir
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.protocol import messages
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.telemetry import jsonl

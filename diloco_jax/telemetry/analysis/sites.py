@@ -6,7 +6,7 @@ import pathlib
 import statistics
 from typing import NamedTuple
 
-from diloco_jax.protocol.syncer.epochs import Usage
+from diloco_jax.protocol.syncer.data.epochs import Usage
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.jsonl import Row

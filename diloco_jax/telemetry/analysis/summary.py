@@ -6,7 +6,7 @@ import os
 import pathlib
 from typing import Any
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs

@@ -12,7 +12,7 @@ import pathlib
 import sys
 
 from diloco_jax import run_dir
-from diloco_jax.fs import deferred
+from diloco_jax.host.fs import deferred
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
 from diloco_jax.protocol import sample_ranges

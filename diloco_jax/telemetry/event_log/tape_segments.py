@@ -27,8 +27,8 @@ import zlib
 import xxhash
 
 from diloco_jax import run_dir
-from diloco_jax.fs import deferred
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import deferred
+from diloco_jax.host.fs import disk
 from diloco_jax.telemetry import jsonl
 
 FORMAT = 2

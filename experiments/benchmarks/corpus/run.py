@@ -25,8 +25,8 @@ import psutil
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[2]))
 
-from diloco_jax.data import token_cache  # noqa: E402
 from diloco_jax.data.options import DataOptions  # noqa: E402
+from diloco_jax.data.text import token_cache  # noqa: E402
 from experiments import results  # noqa: E402
 
 VOCAB = 16384

@@ -16,9 +16,9 @@ from unittest import mock
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.syncer import machine
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation import swarm
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 
 Reaction = tuple[machine.State, tuple[a.Action, ...]]
 _react = machine.react

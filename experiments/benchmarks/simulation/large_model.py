@@ -21,13 +21,13 @@ from diloco_jax.planner import estimate
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.runs import assembly
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.disk import DiskSettings
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.simulation.checks import catching_up
 from diloco_jax.simulation.checks.suite import Checkers
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.disk import DiskSettings
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
 from diloco_jax.training import topologies
 
 HOST_PARAMS_PER_S = 2.5e8  # Encoding, decoding or merging one fragment.

@@ -21,7 +21,7 @@ sys.path[:0] = [str(HERE.parents[2]), str(HERE)]
 import planted  # noqa: E402
 import tables  # noqa: E402
 
-from diloco_jax.simulation import observer  # noqa: E402
+from diloco_jax.runtimes.virtual.engine import observer  # noqa: E402
 from diloco_jax.simulation import swarm  # noqa: E402
 
 

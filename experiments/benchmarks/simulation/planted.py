@@ -14,6 +14,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.island import adoption
 from diloco_jax.protocol.island import progress
+from diloco_jax.protocol.island import samples as samples_lib
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.island import step
 from diloco_jax.protocol.island import turn as island_turn
@@ -25,15 +26,16 @@ from diloco_jax.protocol.syncer import machine as syncer
 from diloco_jax.protocol.syncer import membership
 from diloco_jax.protocol.syncer import merging
 from diloco_jax.protocol.syncer import presence
-from diloco_jax.protocol.syncer import recovery
 from diloco_jax.protocol.syncer import rounds
-from diloco_jax.protocol.syncer import samples
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer import turn as turn_lib
-from diloco_jax.protocol.syncer import uploads
+from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.guard import validity
+from diloco_jax.protocol.syncer.recovery import fetching
+from diloco_jax.protocol.syncer.recovery import record
+from diloco_jax.protocol.syncer.unequal import uploads
 
 Planted = Callable[[], contextlib.AbstractContextManager[None]]
 BUGS: dict[str, Planted] = {}
@@ -399,7 +401,7 @@ def lease_merged_samples_again():
 
 @bug
 def keep_work_on_samples_that_others_got():
-  with replace(step, 'was_given_up', lambda state: False):
+  with replace(samples_lib, 'was_given_up', lambda state: False):
     yield
 
 
@@ -551,13 +553,13 @@ def stop_the_progress_between_updates():
 
 @bug
 def read_the_samples_that_were_left_to_others():
-  real = step.next_samples
+  real = samples_lib.next_samples
 
   def wrong(turn):
     account, found = turn.state.account, real(turn)
     return None if account.offered and account.skips else found
 
-  with replace(step, 'next_samples', wrong):
+  with replace(samples_lib, 'next_samples', wrong):
     yield
 
 
@@ -565,16 +567,16 @@ def read_the_samples_that_were_left_to_others():
 
 
 def _choices(wrong):
-  return replace(recovery, '_choice', wrong)
+  return replace(fetching, '_choice', wrong)
 
 
 @bug
 def trust_an_unconfirmed_anchor():
   """The newest anchor of anybody is taken back, on the tape or not."""
-  real = recovery._choice
+  real = fetching._choice
 
   def wrong(turn, fragment):
-    answers = recovery.get(turn).answers
+    answers = record.get(turn).answers
     held = [
       (x.versions[fragment], x.digests[fragment], island)
       for island, x in sorted(answers.items())
@@ -584,7 +586,7 @@ def trust_an_unconfirmed_anchor():
       return real(turn, fragment)
     version, digest, island = max(held)
     made = tape_reader.Made(version, digest)
-    return recovery._Choice(made, recovery.a.ANCHOR, (island,))
+    return fetching._Choice(made, record.a.ANCHOR, (island,))
 
   with _choices(wrong):
     yield
@@ -593,18 +595,18 @@ def trust_an_unconfirmed_anchor():
 @bug
 def take_back_too_old_a_version():
   """The oldest version that somebody holds is taken back."""
-  real = recovery._choice
+  real = fetching._choice
 
   def wrong(turn, fragment):
-    state = recovery.get(turn)
+    state = record.get(turn)
     history = state.memory.history
     for made in history[fragment]:
       short = list(history)
       short[fragment] = (made,)
       memory = state.memory._replace(history=tuple(short))
-      recovery.put(turn, memory=memory)
+      record.put(turn, memory=memory)
       choice = real(turn, fragment)
-      recovery.put(turn, memory=state.memory)
+      record.put(turn, memory=state.memory)
       if choice is not None:
         return choice
     return None
@@ -617,7 +619,7 @@ def take_back_too_old_a_version():
 def recover_without_waiting():
   """The first answer decides; others may hold newer versions."""
   with replace(
-    recovery, '_complete', lambda turn: bool(recovery.get(turn).answers)
+    fetching, '_complete', lambda turn: bool(record.get(turn).answers)
   ):
     yield
 

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from diloco_jax.config.builtin import lm_1b
 from diloco_jax.planner import links
-from diloco_jax.simulation.engine import kernel
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine import kernel
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 from experiments.benchmarks.simulation import large_model
 
 ROWS = pathlib.Path(__file__).with_suffix('.jsonl')

@@ -22,7 +22,7 @@ import numpy as np
 
 import diloco_jax
 from diloco_jax.planner import estimate
-from diloco_jax.planner import virtual_memory
+from diloco_jax.runs.memory import virtual_memory
 from experiments import results
 
 HERE = pathlib.Path(__file__).parent

@@ -20,8 +20,8 @@ import jax
 from diloco_jax.config import serialization
 from diloco_jax.data.options import DataOptions
 from diloco_jax.models.options import ModelOptions
-from diloco_jax.pretrained import architecture
-from diloco_jax.pretrained import weights
+from diloco_jax.models.pretrained import architecture
+from diloco_jax.models.pretrained import weights
 from diloco_jax.runs import assembly
 from diloco_jax.storage import named
 from diloco_jax.tasks.language_model import LanguageModelTask

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT))
 
-from diloco_jax.pretrained import files  # noqa: E402
+from diloco_jax.host.fs import hub  # noqa: E402
 from experiments import results  # noqa: E402
 from experiments.studies.chat import orders  # noqa: E402
 from experiments.studies.finetune import run as finetune  # noqa: E402
@@ -152,7 +152,7 @@ def _logit_error(
   import torch
 
   import diloco_jax
-  from diloco_jax.data import chat_template
+  from diloco_jax.data.text import chat_template
 
   ours = diloco_jax.load(run)
   turns = [
@@ -181,7 +181,7 @@ def measure(args: argparse.Namespace) -> Figures:
   rows = [json.loads(x) for x in lines]
   run = args.workdir / 'islands'
   name = finetune.read_json(run / 'config.json')['config']['init_from']
-  base = files.fetch(name, ['*.json', '*.safetensors'])
+  base = hub.fetch(name, ['*.json', '*.safetensors'])
   found = {'original': score(load(base), base, rows) | {'model': name}}
   adapter = _export(args, 'islands', '--adapter')
   model = peft.PeftModel.from_pretrained(load(base), adapter)
@@ -241,7 +241,7 @@ def main() -> None:
   for name in args.stages or STAGES:
     found = STAGES[name](args) | {'commit': results.commit()}
     earlier = finetune.read_json(args.results) if args.results.exists() else {}
-    files.write_json(args.results, earlier | {name: found})
+    hub.write_json(args.results, earlier | {name: found})
     print(f'{name}: {json.dumps(found)}', flush=True)
 
 

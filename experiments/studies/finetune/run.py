@@ -21,8 +21,8 @@ import time
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT))
 
-from diloco_jax.data import corpus  # noqa: E402
-from diloco_jax.pretrained import files  # noqa: E402
+from diloco_jax.data.text import corpus  # noqa: E402
+from diloco_jax.host.fs import hub  # noqa: E402
 from experiments import results  # noqa: E402
 
 CONFIG = ROOT / 'experiments' / 'configs' / 'smollm2_135m.py'
@@ -151,7 +151,7 @@ def measure(args):
     sys.exit(f'{args.workdir} holds no finished run')
   config = read_json(args.workdir / done[0] / 'config.json')['config']
   models = {
-    'original': files.fetch(config['init_from'], ['*.json', '*.safetensors'])
+    'original': hub.fetch(config['init_from'], ['*.json', '*.safetensors'])
   }
   for name in done:
     models[name] = args.workdir / f'{name}_export'
@@ -201,7 +201,7 @@ def main():
     if name in RUNS:
       found['settings'] = settings
     earlier = read_json(args.results) if args.results.exists() else {}
-    files.write_json(args.results, earlier | {name: found})
+    hub.write_json(args.results, earlier | {name: found})
     print(f'{name}: {json.dumps(found)}', flush=True)
 
 

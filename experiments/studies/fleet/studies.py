@@ -16,7 +16,7 @@ from typing import Any
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
 
-from diloco_jax.simulation.fleet import command
+from diloco_jax.planner.fleet import command
 
 Row = dict[str, Any]
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import itertools
 import pathlib
 
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.methods import common
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib

@@ -16,12 +16,12 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main as main_lib
 from diloco_jax.cli import parser
-from diloco_jax.commands import inference
+from diloco_jax.cli.subcommands import evaluate
 from diloco_jax.config import method
 from diloco_jax.config import presets
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import report
 from diloco_jax.runtimes.one_program import planning
@@ -82,7 +82,7 @@ class Row:
       return float(loss)
     if not path.exists():
       print(f'Evaluating {self.name} again.', flush=True)
-      disk.write_atomic(path, repr(inference.evaluate(self.folder)['loss']))
+      disk.write_atomic(path, repr(evaluate.evaluate(self.folder)['loss']))
     return float(path.read_text())
 
   @property

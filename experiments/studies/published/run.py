@@ -17,16 +17,16 @@ import sys
 import jax
 
 from diloco_jax import main as main_lib
-from diloco_jax.cluster import platforms
 from diloco_jax.config import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
+from diloco_jax.host import exiting
 from diloco_jax.host import restoring
+from diloco_jax.host.fs import locations
 from diloco_jax.planner import estimate
 from diloco_jax.planner import report
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.roles import exiting
+from diloco_jax.training import platforms
 from experiments.studies.published import page
 from experiments.studies.published import rows as rows_lib
 from experiments.studies.published import task

@@ -14,8 +14,8 @@ import pathlib
 import numpy as np
 
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data import corpus as corpus_lib
 from diloco_jax.data import samples
+from diloco_jax.data.text import corpus as corpus_lib
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.tasks.language_model import LanguageModelTask

@@ -27,7 +27,7 @@ import tqdm
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
+from diloco_jax.host.fs import disk
 from experiments.studies.published import task
 
 CORPUS = 'mlfoundations/dclm-baseline-1.0-parquet'

@@ -21,7 +21,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.chaos import plan
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
-from diloco_jax.simulation.engine.array_backend import ArrayIsland
+from diloco_jax.runtimes.virtual.engine.array_backend import ArrayIsland
 from experiments import in_process
 from experiments import results
 from experiments.studies.quality import situations as s

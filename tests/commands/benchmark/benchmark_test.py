@@ -17,11 +17,11 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax import main
-from diloco_jax.commands.benchmark import comparison
-from diloco_jax.commands.benchmark import results
-from diloco_jax.commands.benchmark import supervisor
-from diloco_jax.commands.benchmark import timing
-from diloco_jax.commands.benchmark import workload
+from diloco_jax.cli.benchmarking import comparison
+from diloco_jax.cli.benchmarking import results
+from diloco_jax.cli.benchmarking import supervisor
+from diloco_jax.cli.benchmarking import timing
+from diloco_jax.cli.benchmarking import workload
 from diloco_jax.config import files
 from diloco_jax.models import attention
 from diloco_jax.planner import fitting

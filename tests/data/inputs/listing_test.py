@@ -2,7 +2,7 @@
 
 import pytest
 
-from diloco_jax.data import inputs
+from diloco_jax.data.text import inputs
 from diloco_jax.errors import UserError
 
 

@@ -5,9 +5,9 @@ import dataclasses
 
 import pytest
 
-from diloco_jax.data import inputs
-from diloco_jax.data import token_cache
 from diloco_jax.data.options import DataOptions
+from diloco_jax.data.text import inputs
+from diloco_jax.data.text import token_cache
 from diloco_jax.errors import UserError
 
 STRAY = ['Early', '"Best buy', 'Heavy', 'It has 15"', 'Loud']

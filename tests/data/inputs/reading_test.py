@@ -15,8 +15,8 @@ import pyarrow as pa
 from pyarrow import parquet
 import pytest
 
-from diloco_jax.data import inputs
-from diloco_jax.data.inputs import base
+from diloco_jax.data.text import inputs
+from diloco_jax.data.text.inputs import base
 from diloco_jax.errors import UserError
 from tests.data import object_store
 

@@ -10,8 +10,8 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import host_decoding
-from diloco_jax.cluster import hosts
 from diloco_jax.island.exchange import device_codec
+from diloco_jax.runtimes.processes import hosts
 from tests import companions
 
 pytestmark = pytest.mark.integration

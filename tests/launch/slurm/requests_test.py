@@ -11,7 +11,6 @@ from unittest import mock
 import pytest
 
 from diloco_jax import main
-from diloco_jax.cluster.hosts import Order
 from diloco_jax.config.schema import RestartOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -20,6 +19,7 @@ from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import supervision
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runtimes.processes.hosts import Order
 from diloco_jax.telemetry.process_table import EXIT_HOST_LOST
 
 
@@ -183,7 +183,7 @@ def test_a_syncer_waits_for_the_lock_and_keeps_its_successor(tmp_path, error):
     raise error
 
   with (
-    mock.patch.object(supervision.train, 'train_on', train_on),
+    mock.patch.object(supervision.runtime, 'train_on', train_on),
     mock.patch.object(supervision, 'cancel_others') as cancel,
     mock.patch('signal.signal'),
     pytest.raises(type(error)) as raised,

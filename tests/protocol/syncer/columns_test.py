@@ -14,8 +14,8 @@ from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.turn import Turn
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 
 
 def make_settings(islands, **fields):

@@ -9,10 +9,10 @@ import pytest
 
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import schedule
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.network import NetworkSettings
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.network import NetworkSettings
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 
 pytestmark = pytest.mark.integration
 

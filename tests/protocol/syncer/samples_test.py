@@ -2,7 +2,7 @@
 
 from absl.testing import absltest
 
-from diloco_jax.protocol.syncer import samples
+from diloco_jax.protocol.syncer.data import samples
 from tests.protocol.regression_test import play
 from tests.protocol.regression_test import syncer
 

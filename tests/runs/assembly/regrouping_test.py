@@ -11,7 +11,6 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import launch
-from diloco_jax.cluster import discovery
 from diloco_jax.config import overrides
 from diloco_jax.data import feed
 from diloco_jax.data import samples
@@ -19,6 +18,7 @@ from diloco_jax.data import sources
 from diloco_jax.data.samples import Lease
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import regrouping
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles.syncer import Syncer

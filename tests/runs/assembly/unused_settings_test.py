@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config import unused
+from diloco_jax.host import extensions
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import unused_settings
 from experiments import in_process

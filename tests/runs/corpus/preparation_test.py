@@ -15,24 +15,24 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
-from diloco_jax.cluster import discovery
-from diloco_jax.commands import inference
-from diloco_jax.commands import join
+from diloco_jax.cli.subcommands import evaluate
 from diloco_jax.config import files
 from diloco_jax.config import overrides
 from diloco_jax.config import serialization
 from diloco_jax.config import unused
 from diloco_jax.data import options
 from diloco_jax.data import provenance
-from diloco_jax.data import token_cache
 from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.data.text import token_cache
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.directory import listening
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runtimes.roles import main as role
+from diloco_jax.runtimes.processes import child as role
+from diloco_jax.runtimes.processes import join
 from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry.display.preparation import Bar
 from tests.compatibility import archives
@@ -176,15 +176,15 @@ def test_a_tokenized_mixture_trains_without_its_text(capsys, monkeypatch):
   assert 'Held-out loss by source' in run_dir.report.read_text('utf-8')
 
   monkeypatch.chdir('cache')  # The relative paths were recorded.
-  assert inference.evaluate(run_dir.root)['loss/code'] == pytest.approx(code)
-  alone = inference.evaluate(run_dir.root, data='../tokens/web')
+  assert evaluate.evaluate(run_dir.root)['loss/code'] == pytest.approx(code)
+  alone = evaluate.evaluate(run_dir.root, data='../tokens/web')
   assert alone['loss'] == pytest.approx(web)
 
 
 def test_islands_compare_their_data_through_a_syncer(capsys):
   prepared = open_run(resolved(), has_islands=False)
   run, workdir = prepared.run, pathlib.Path('run').absolute()
-  endpoint = discovery.listen(run, workdir)
+  endpoint = listening.listen(run, workdir)
   me = join._Participant(endpoint.address, RunDir(workdir).token, '', ())
   syncers = []
   thread = threading.Thread(

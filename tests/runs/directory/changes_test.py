@@ -7,10 +7,10 @@ import optax
 import pytest
 
 import diloco_jax
-from diloco_jax.commands import replay
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.simulation import replay as decisions
+from diloco_jax.simulation import reproduction
 from tests.runs.assembly.user_objects_test import Ramp
 from tests.runs.assembly.user_objects_test import make_config
 from tests.runtimes import lending_test
@@ -57,7 +57,7 @@ def test_lower_learning_rates_apply_and_replay(tmp_path, capsys, optimizer):
   assert 'Changes on resume' in RunDir(tmp_path).report.read_text('utf-8')
   decisions.replay(tmp_path, set())
   with mock.patch.object(assembly, 'make_task', return_value=Ramp()):
-    assert replay.reproduce(tmp_path) == 2
+    assert reproduction.reproduce(tmp_path) == 2
 
 
 def test_more_and_then_fewer_islands_repeat_no_sample(tmp_path):

@@ -13,16 +13,16 @@ import pytest
 
 import diloco_jax
 from diloco_jax.chaos import trace
-from diloco_jax.cluster import platforms
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
-from diloco_jax.fs import disk
-from diloco_jax.fs import user_folders
+from diloco_jax.host.fs import disk
+from diloco_jax.host.fs import user_folders
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.directory import lock
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.telemetry import logs
+from diloco_jax.training import platforms
 from tests.own_tasks import kinds
 from tests.own_tasks import table
 from tests.runtimes.virtual import any_task_test

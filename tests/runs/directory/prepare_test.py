@@ -12,8 +12,8 @@ from absl.testing import parameterized
 import numpy as np
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import heartbeat
 from diloco_jax.errors import UserError
+from diloco_jax.host import heartbeat
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
 from diloco_jax.storage.checkpoints import Checkpoints

@@ -15,15 +15,15 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare as prepare_lib
 from diloco_jax.runs.directory import resume as resume_lib
-from diloco_jax.runtimes import threads
+from diloco_jax.runtimes.threads import runtime as threads
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from tests.compatibility import archives

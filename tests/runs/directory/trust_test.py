@@ -9,7 +9,7 @@ import pytest
 import diloco_jax
 from diloco_jax import main
 from diloco_jax.errors import UserError
-from diloco_jax.extensions import loader
+from diloco_jax.host.extensions import loader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import trust
 from tests.own_tasks import kinds

@@ -16,15 +16,15 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax import extensions
 from diloco_jax.chaos import plan
-from diloco_jax.commands import replay
 from diloco_jax.errors import UserError
+from diloco_jax.host import extensions
 from diloco_jax.runs import assembly
 from diloco_jax.runs.method import methods
-from diloco_jax.runtimes.virtual import run as virtual
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual import runtime as virtual
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
+from diloco_jax.simulation import reproduction
 from diloco_jax.storage import named
 from diloco_jax.storage import payloads
 from diloco_jax.syncer import inspection
@@ -199,7 +199,7 @@ class MethodsTest(parameterized.TestCase):
       theta, outer = payloads.of_restart(2)
       keep(theta, [{'embed': np.ones(4, np.float32)}])
       keep(outer, [named.named(piece.outer)])
-      replay._restart(pathlib.Path(folder), store, 2)
+      reproduction._restart(pathlib.Path(folder), store, 2)
     np.testing.assert_array_equal(store.parameters(START)['embed'], 1.0)
 
   @parameterized.parameters(

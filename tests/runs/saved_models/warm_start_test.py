@@ -15,7 +15,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.config import resume
-from diloco_jax.data import tokenizer
+from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.runs.saved_models import warm_start

@@ -22,13 +22,13 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import launch
-from diloco_jax.cluster import discovery
-from diloco_jax.cluster import hosts
 from diloco_jax.errors import UserError
 from diloco_jax.host.restoring import restoring
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.directory import listening
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runtimes.roles import main
+from diloco_jax.runtimes.processes import child
+from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.telemetry import jsonl
@@ -93,10 +93,10 @@ class _Trial:
     """Runs a syncer that changes nothing in the process once it is up."""
     folder, made = self._run_folder, queue.SimpleQueue()
     ready = prepare.prepare(self.config(), folder, has_islands=False)
-    endpoint = discovery.listen(ready.run, folder)
+    endpoint = listening.listen(ready.run, folder)
     with restoring():
       ended = self._pool.submit(
-        main.run_syncer, ready.run, ready.task, folder, endpoint, made.put
+        child.run_syncer, ready.run, ready.task, folder, endpoint, made.put
       )
       syncer = made.get(timeout=60)
     self.stops.clear()

@@ -10,13 +10,13 @@ import jax
 import pytest
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import accelerators
-from diloco_jax.cluster import platforms
 from diloco_jax.errors import UserError
+from diloco_jax.host import accelerators
 from diloco_jax.planner import estimate
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runtimes.one_program import planning
 from diloco_jax.training import flops
+from diloco_jax.training import platforms
 from diloco_jax.training import sharding
 
 

@@ -25,7 +25,7 @@ import os
 import signal
 
 from diloco_jax import config as config_lib
-from diloco_jax.data import mixture
+from diloco_jax.data.text import mixture
 from diloco_jax.runtimes.one_program import hosts
 
 read = mixture.TrainingBatches._batch_at

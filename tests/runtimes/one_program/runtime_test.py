@@ -20,8 +20,8 @@ from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.config import unused
 from diloco_jax.errors import UserError
-from diloco_jax.fs import locations
 from diloco_jax.host import host_memory
+from diloco_jax.host.fs import locations
 from diloco_jax.runtimes.one_program import batches
 from diloco_jax.runtimes.one_program import loop
 from diloco_jax.runtimes.one_program import program

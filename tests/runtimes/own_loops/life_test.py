@@ -18,7 +18,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import main
-from diloco_jax.commands import invite
+from diloco_jax.cli.subcommands import invite
 from diloco_jax.errors import UserError
 from diloco_jax.runtimes.roles import client
 from diloco_jax.storage import structure

@@ -11,11 +11,11 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery
 from diloco_jax.errors import UserError
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.hook import JoinError
 from diloco_jax.runs import assembly
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.analysis import reader

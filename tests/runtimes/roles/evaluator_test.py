@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import config as config_lib
-from diloco_jax.data import corpus
+from diloco_jax.data.text import corpus
 from diloco_jax.island.evaluator import Snapshot
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out

@@ -12,7 +12,7 @@ PROGRAM = """
 import atexit
 import threading
 
-from diloco_jax.runtimes.roles import exiting
+from diloco_jax.host import exiting
 
 def main():
   import jax
@@ -68,7 +68,7 @@ def test_a_role_receives_signals_that_its_parent_had_blocked(name, reason):
 def test_an_interrupt_during_garbage_collection_is_not_lost():
   code = """
 import gc, signal, time
-from diloco_jax.runtimes.roles import exiting
+from diloco_jax.host import exiting
 def callback(phase, info):
   gc.callbacks.clear()
   signal.default_int_handler(signal.SIGINT, None)

@@ -12,7 +12,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.commands import inference
+from diloco_jax.cli.subcommands import evaluate
 from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import tiny
 from diloco_jax.runs import assembly
@@ -42,7 +42,7 @@ def check(folder):
     (None, rows[-1]['eval_loss']),
     ('best', min(x['eval_loss'] for x in rows)),
   ):
-    assert inference.evaluate(folder, step=step)['loss'] == pytest.approx(
+    assert evaluate.evaluate(folder, step=step)['loss'] == pytest.approx(
       loss, rel=1e-5
     )
   return rows

@@ -13,6 +13,7 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import prepare
+from diloco_jax.runtimes.roles import compiling
 from diloco_jax.runtimes.roles import island
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import inprocess
@@ -59,7 +60,7 @@ class RestartTest(parameterized.TestCase):
 @pytest.mark.parametrize(
   ('owner', 'name', 'error'),
   [
-    (island, 'checked_trainer', RuntimeError),
+    (compiling, 'checked_trainer', RuntimeError),
     (island.Island, 'warm_up', RuntimeError),
     (island, '_first_state', KeyboardInterrupt),
     (island, '_release', RuntimeError),

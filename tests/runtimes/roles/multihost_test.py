@@ -11,8 +11,8 @@ from unittest import mock
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.cluster import hosts
 from diloco_jax.island.multihost import group
+from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.roles import multihost
 
 KEY = b'of the island'

@@ -42,7 +42,7 @@ print(json.dumps(list(sys.modules)))
 """
 ROLE = """
 import json, sys
-from diloco_jax.runtimes.roles import main as role
+from diloco_jax.runtimes.processes import child as role
 
 role._load()
 print(json.dumps(list(sys.modules)))

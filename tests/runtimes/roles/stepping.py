@@ -7,13 +7,13 @@ from absl.testing import absltest
 import jax
 
 from diloco_jax import config as config_lib
-from diloco_jax.cluster import discovery
 from diloco_jax.data.samples import Lease
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.protocol import messages as m
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
+from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer

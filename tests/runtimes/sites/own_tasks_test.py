@@ -15,10 +15,10 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax import launch
-from diloco_jax.cluster import hosts
-from diloco_jax.commands import invite
+from diloco_jax.cli.subcommands import invite
 from diloco_jax.data import samples
 from diloco_jax.data import sources
+from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.roles import process
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ import time
 import numpy as np
 import pytest
 
-from diloco_jax.cluster import invitations
+from diloco_jax.runs.directory import invitations
 from diloco_jax.telemetry.analysis import reader
 from tests.pretrained import tiny_models
 

@@ -11,7 +11,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.errors import UserError
 from diloco_jax.island.exchange.owner import Exchange
-from diloco_jax.planner import device_memory
+from diloco_jax.runs.memory import device_memory
 from tests.training import optimizer_state_test as line
 
 pytestmark = pytest.mark.integration

@@ -16,7 +16,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.planner import estimate
-from diloco_jax.planner import virtual_memory
+from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.runtimes.virtual import contents
 from tests import releases
 from tests.runtimes.virtual import trial

@@ -18,11 +18,11 @@ import pytest
 import diloco_jax
 from diloco_jax import algorithm
 from diloco_jax.chaos import plan
-from diloco_jax.planner import device_memory
+from diloco_jax.runs.memory import device_memory
 from diloco_jax.runtimes.virtual import conditions
+from diloco_jax.runtimes.virtual.engine import syncer_host
+from diloco_jax.runtimes.virtual.engine.island_host import IslandHost
 from diloco_jax.simulation import replay
-from diloco_jax.simulation.engine import syncer_host
-from diloco_jax.simulation.engine.island_host import IslandHost
 from diloco_jax.syncer import device_merge
 from tests import releases
 from tests.runtimes.virtual import trial

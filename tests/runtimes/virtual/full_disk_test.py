@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import diloco_jax
-from diloco_jax.fs import room
+from diloco_jax.host.fs import room
 from diloco_jax.storage import parameters
 from tests.runtimes.virtual import trial
 

@@ -5,7 +5,9 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.simulation import observer
+from diloco_jax.runtimes.virtual.engine import observer
+from diloco_jax.runtimes.virtual.engine import scenario
+from diloco_jax.runtimes.virtual.engine.observer import Watch
 from diloco_jax.simulation.checks import coverage
 from diloco_jax.simulation.checks import liveness
 from diloco_jax.simulation.checks import step_history
@@ -14,7 +16,6 @@ from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Given
 from diloco_jax.simulation.checks.step_history import Made
 from diloco_jax.simulation.checks.step_history import Theta
-from diloco_jax.simulation.observer import Watch
 from tests.protocol import chaos_plan
 from tests.simulation import watched_chaos
 
@@ -135,7 +136,7 @@ class LivenessTest(absltest.TestCase):
 
   def test_a_run_that_goes_on_is_alive(self):
     settings = chaos_plan.draw(0, 'free').settings
-    bound = liveness.bound_s(settings, step_s=4.0, exchange_s=20.0)
+    bound = scenario.liveness_bound_s(settings, step_s=4.0, exchange_s=20.0)
     watched_chaos.run_seed(0, self.watch(bound), 'free')
 
   def test_a_bound_that_is_not_met_is_told(self):

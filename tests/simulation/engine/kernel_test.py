@@ -2,7 +2,7 @@
 
 from absl.testing import absltest
 
-from diloco_jax.simulation.engine.kernel import Kernel
+from diloco_jax.runtimes.virtual.engine.kernel import Kernel
 
 
 class KernelTest(absltest.TestCase):

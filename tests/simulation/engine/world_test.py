@@ -9,13 +9,13 @@ import pytest
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.simulation.engine import network
-from diloco_jax.simulation.engine.compute import ComputeSettings
-from diloco_jax.simulation.engine.disk import Checkpoints
-from diloco_jax.simulation.engine.disk import TapeFile
-from diloco_jax.simulation.engine.kernel import Kernel
-from diloco_jax.simulation.engine.world import World
-from diloco_jax.simulation.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine import network
+from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
+from diloco_jax.runtimes.virtual.engine.disk import Checkpoints
+from diloco_jax.runtimes.virtual.engine.disk import TapeFile
+from diloco_jax.runtimes.virtual.engine.kernel import Kernel
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
+from diloco_jax.runtimes.virtual.engine.world import World
 
 
 class ManyIslandsTest(parameterized.TestCase):

@@ -11,11 +11,11 @@ import statistics
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import columns
-from diloco_jax.protocol.syncer import data_sets
-from diloco_jax.protocol.syncer import epochs
-from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.data import data_sets
+from diloco_jax.protocol.syncer.data import epochs
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import speeds
 
 # The causes of the warning `island_warning`, besides `state.LINKS`.
 UPDATES = 'updates'

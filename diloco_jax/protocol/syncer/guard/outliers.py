@@ -20,8 +20,8 @@ import math
 import statistics
 
 from diloco_jax.protocol import messages as m
-from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.data import data_sets
 from diloco_jax.protocol.syncer.guard import references
 from diloco_jax.protocol.syncer.turn import Turn
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 import math
 import statistics
 
-from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.data import data_sets
 from diloco_jax.protocol.syncer.turn import Turn
 
 RECENT_DECAY = 0.25

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 import math
 import statistics
 
-from diloco_jax.protocol.syncer import data_sets
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer.data import data_sets
 from diloco_jax.protocol.syncer.guard import deviation
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references

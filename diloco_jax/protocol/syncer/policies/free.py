@@ -24,12 +24,12 @@ from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import pacing
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.protocol.syncer import slot_order
-from diloco_jax.protocol.syncer import speeds
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import uploads
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.policies.base import Policy
 from diloco_jax.protocol.syncer.turn import Turn
+from diloco_jax.protocol.syncer.unequal import speeds
+from diloco_jax.protocol.syncer.unequal import uploads
 
 # The timeout doubles after a round that has timed out empty, at most this often.
 LONGER_MAX = 3

@@ -15,11 +15,11 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[4]))
 
-from diloco_jax.simulation.fleet import model
-from diloco_jax.simulation.fleet import plots
-from diloco_jax.simulation.fleet import settings
-from diloco_jax.simulation.fleet import timelines
-from diloco_jax.simulation.fleet import utilisation
+from diloco_jax.planner.fleet import model
+from diloco_jax.planner.fleet import plots
+from diloco_jax.planner.fleet import settings
+from diloco_jax.planner.fleet import timelines
+from diloco_jax.planner.fleet import utilisation
 from experiments import study
 from experiments.studies.fleet import studies
 

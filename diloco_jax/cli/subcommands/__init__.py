@@ -1,0 +1,1 @@
+"""One module for each subcommand. Its `main` gets the parsed flags and their words."""

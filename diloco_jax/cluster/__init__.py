@@ -1,1 +1,0 @@
-"""Starts and supervises processes on this host or on Ray."""

@@ -1,1 +1,0 @@
-"""One module for each subcommand that works on a run, except `sweep`."""

@@ -1,0 +1,1 @@
+"""The pipeline of the built-in text tasks, from files and chats to batches of tokens."""

@@ -1,0 +1,19 @@
+"""What an island does differently in each mode. `base.Policy` is their interface."""
+
+from diloco_jax.protocol import settings
+from diloco_jax.protocol.island.policies.base import Policy
+from diloco_jax.protocol.island.policies.each import Each
+from diloco_jax.protocol.island.policies.free import Free
+from diloco_jax.protocol.island.policies.lock_step import LockStep
+from diloco_jax.protocol.island.turn import Turn
+
+_POLICIES = {
+  settings.FREE: Free(),
+  settings.LOCK_STEP: LockStep(),
+  settings.EACH: Each(),
+}
+
+
+def of(turn: Turn) -> Policy:
+  """Returns the run's policy. It has no state of its own."""
+  return _POLICIES[turn.settings.mode]

@@ -1,0 +1,1 @@
+"""The rules that decide which island reads which samples."""

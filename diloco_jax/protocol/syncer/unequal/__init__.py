@@ -1,0 +1,1 @@
+"""The rules for islands that differ in their speed and their links."""

@@ -1,0 +1,244 @@
+"""The memory of one device at each moment of a run.
+
+`plan` compares it with a data sheet, and an island with its devices' limits.
+"""
+
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from diloco_jax import algorithm as A
+from diloco_jax.config.schema import RunConfig
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
+from diloco_jax.host import host_memory
+from diloco_jax.host import xla
+from diloco_jax.island.exchange import device_codec
+from diloco_jax.island.exchange.rule_boundary import RuleBoundary
+from diloco_jax.pytrees import PyTree
+from diloco_jax.runs import assembly
+from diloco_jax.runs.corpus import held_out
+from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.memory import tpu_compiler
+from diloco_jax.runs.memory import virtual_memory
+from diloco_jax.runs.memory.tpu_compiler import Compiled
+from diloco_jax.runs.method import layout
+from diloco_jax.runs.method import methods
+from diloco_jax.storage import named
+from diloco_jax.tasks.base import Task
+from diloco_jax.training import sharding
+from diloco_jax.training.trainer import Trainer
+
+Parts = dict[str, int]  # Bytes by purpose.
+
+CHECKPOINT, ADOPTION = 'copy for a checkpoint', 'only during an adoption'
+
+
+class Sharing(NamedTuple):
+  """What else uses the first device of an island, in the same process."""
+
+  islands: int = 1
+  evaluator: bool = False
+  evaluates: bool = False  # The island itself, between two steps.
+
+
+def sharing(run: RunConfig, devices: int, on_island: bool = False) -> Sharing:
+  """Returns how a process with this many devices shares them."""
+  if run.launch.runtime == 'virtual':
+    return Sharing(
+      -(-run.island_count // virtual_memory.groups(run, devices)[1])
+    )
+  if run.launch.runtime != 'threads':
+    return Sharing(evaluates=on_island)
+  return Sharing(
+    -(-run.island_count // devices),
+    not on_island,
+    on_island,
+  )
+
+
+def rounds(run: RunConfig) -> int:
+  """Returns the number of rounds that are expected to be in flight at once."""
+  return min(max(1, run.sync.overlap), run.sync.fragments)
+
+
+def codes_on_devices(run: RunConfig, trainer: Trainer) -> bool:
+  """Returns whether the island uses a `DeviceCodec`."""
+  return layout.codes_on_devices(run, trainer.param_shardings)
+
+
+def parts(
+  run: RunConfig, trainer: Trainer, partition: A.Partition, *, on_cpu: bool
+) -> Parts:
+  """Returns what one device holds besides the temporary memory of a step."""
+  params, optimizer, state = map(sharding.device_bytes, trainer.carry)
+  fragments = [
+    partition.take(trainer.carry[0], p) for p in range(len(partition.sizes))
+  ]
+  largest = max(map(sharding.device_bytes, fragments))
+  # A capture until it is encoded, and a received value until it is adopted or,
+  # where that waits on the host, only while it is.
+  adopted = 1 if run.mesh.offload else rounds(run)
+  found = {
+    'parameters': params,
+    'optimizer': optimizer,
+    'model state': state,
+    'exchange': (rounds(run) + adopted) * largest,
+  }
+  if rule := methods.checked_rule(run):
+    boundary = RuleBoundary(
+      partition, 0.0, trainer.param_shardings, False, rule=rule
+    )
+    # The merges and states that wait, and the state that an adoption has left.
+    operand = max(map(sharding.device_bytes, boundary.operands))
+    found['exchange'] = (
+      rounds(run) * (largest + operand) + operand - 4 * largest
+    )
+  if frozen := sharding.device_bytes(trainer.frozen_shapes):
+    found['frozen parameters'] = frozen
+  codes = codes_on_devices(run, trainer)
+  if codes and not run.mesh.offload:
+    anchors = jax.tree.map(device_codec.anchor_shape, fragments)
+    found['anchors'] = sharding.device_bytes(anchors)
+  if not on_cpu:
+    # The decoded difference, Θ, the decoded contribution and the shift; or the
+    # anchor and the pseudo-gradient.
+    found[ADOPTION] = (4 if codes else 2) * largest
+  if run.checkpoint.every_s:
+    found[CHECKPOINT] = (
+      params + optimizer + state if on_cpu else _in_transit(trainer.carry)
+    )
+  return found
+
+
+def _in_transit(state: PyTree) -> int:
+  """Returns the slices of replicated arrays that are on their way to the host."""
+  total = 0
+  for x in jax.tree.leaves(state):
+    part = x.update(sharding=named.without_replicas(x))
+    total += sharding.device_bytes(part) if part.sharding != x.sharding else 0
+  return total
+
+
+def moments(chip: Parts, step: Compiled, shared: Sharing) -> Parts:
+  """Returns the bytes in use at each moment; the largest must fit."""
+  held = step.bytes - step.temporary_bytes
+  held += chip['exchange'] + chip.get('anchors', 0)
+  # The programs of islands that share a device take turns.
+  training = shared.islands * held + step.temporary_bytes
+  found = {'step': training}
+  if CHECKPOINT in chip:
+    found['checkpoint'] = training + shared.islands * chip[CHECKPOINT]
+  found['adoption'] = training + chip.get(ADOPTION, 0)
+  if step.evaluation_bytes:
+    found['evaluation'] = step.evaluation_bytes + shared.evaluator * training
+    if shared.evaluates:  # It uses the island's frozen parameters.
+      found['evaluation'] += shared.islands * held - chip.get(
+        'frozen parameters', 0
+      )
+  return found
+
+
+def evaluation(
+  run: RunConfig, task: Task, trainer: Trainer, batch: PyTree
+) -> Compiled:
+  """Compiles the evaluation of one batch on the devices that will run it."""
+  if run.launch.runtime == 'threads' and not assembly.evaluates_on_island(
+    run, task
+  ):
+    trainer = assembly.trainer_on(run, task, trainer.mesh.devices.flat[0])
+  if (text := Reader(task).text) is not None:
+    length, shards = text.data.sequence, sharding.batch_parts(trainer.mesh)
+    rows = held_out.text_rows(text.data.batch, length, text.model.vocab, shards)
+    batch = {'mask': jax.ShapeDtypeStruct((rows, length), np.bool_)} | {
+      name: x.update(shape=(rows, *x.shape[1:])) for name, x in batch.items()
+    }
+  return tpu_compiler.compile_step(trainer.trace_evaluation(batch))
+
+
+def advice(run: RunConfig, trainer: Trainer, most: int) -> str:
+  """Names the settings that could bring an island below `most` bytes."""
+  held = sharding.device_bytes((trainer.carry, trainer.frozen_shapes))
+  rows = (
+    run.island_batch
+    // run.inner.accumulate
+    // sharding.batch_parts(trainer.mesh)
+  )
+  remat = getattr(run.model, 'remat', None)
+  of_a_step = {
+    'raise inner.accumulate': rows > 1,
+    'lower data.batch': rows > 1,
+    'set model.remat=True': remat is False,
+    'set model.remat_policy=input': remat
+    and getattr(run.model, 'remat_policy', '') != 'input',
+    'set inner.bf16=True': not run.inner.bf16,
+    'lower data.sequence': hasattr(run.data, 'sequence'),
+  }
+  has_replicas = trainer.mesh.shape['data'] > 1
+  helps = (of_a_step if held < most else {}) | {
+    'use fewer islands': (run.is_one_program or run.launch.runtime == 'virtual')
+    and run.island_count > trainer.mesh.shape.get(sharding.ISLAND, 1),
+    'set lora.rank': run.init_from and remat is not None and not run.lora.rank,
+    'set lora.base_dtype=bfloat16': run.lora.base_dtype == 'float32',
+    'raise mesh.fsdp'
+    if has_replicas
+    else 'shard the model over more devices': True,
+  }
+  return ', or '.join(k for k, x in helps.items() if x)
+
+
+def limit(trainer: Trainer) -> int:
+  """Returns the bytes that JAX may use on each local device, or 0 if unknown."""
+  devices = trainer.mesh.local_devices
+  if xla.platform(trainer.mesh) == 'cpu':
+    return host_memory.total_bytes() // len(devices)
+  return min(
+    int((x.memory_stats() or {}).get('bytes_limit', 0)) for x in devices
+  )
+
+
+def check(
+  run: RunConfig, task: Task, trainer: Trainer, compiled: jax.stages.Compiled
+) -> None:
+  """Raises UserError if an island would run out of memory on its devices."""
+  most, step = limit(trainer), tpu_compiler.describe(compiled)
+  found = {'step': step.bytes}
+  # The launcher only warns of the rest on a CPU, where the system can swap.
+  if most and xla.platform(trainer.mesh) != 'cpu':
+    shared = sharing(
+      run, jax.local_device_count(), assembly.evaluates_on_island(run, task)
+    )
+    if shared.evaluator or shared.evaluates:
+      evaluated = evaluation(run, task, trainer, trainer.batch_shapes)
+      step = step._replace(evaluation_bytes=evaluated.bytes)
+    run, partition, *_ = assembly.layout(run, trainer.param_shapes)
+    found = moments(parts(run, trainer, partition, on_cpu=False), step, shared)
+  mesh = ''
+  if run.launch.runtime == 'virtual' and 0 < most < max(found.values()):
+    planned = assembly.layout(run, trainer.param_shapes)
+    devices = jax.local_device_count()
+    mesh = virtual_memory.fitting_mesh(
+      planned, trainer, devices, step.temporary_bytes, most
+    )
+  require(run, trainer, found, mesh)
+
+
+def require(
+  run: RunConfig, trainer: Trainer, found: Parts, mesh: str = ''
+) -> None:
+  """Raises UserError unless each moment fits on a device. `mesh` would fit."""
+  most = limit(trainer)
+  worst = max(found, key=found.__getitem__)
+  if 0 < most < found[worst]:
+    remedy = f'set {mesh}' if mesh else advice(run, trainer, most)
+    fix = f'{remedy}; `diloco-jax plan` lists what takes the memory'
+    if xla.platform(trainer.mesh) == 'gpu':
+      fix += ', and XLA_CLIENT_MEM_FRACTION sets the share that JAX may use'
+    problem = Problem(
+      f'the memory of each {trainer.mesh.devices.flat[0].device_kind} device',
+      f'a run that needs {found[worst] / 2**30:,.1f} GiB during one {worst}',
+      f'at most {most / 2**30:,.1f} GiB',
+      fix,
+    )
+    raise UserError([problem])

@@ -1,0 +1,1 @@
+"""The runtime whose syncer and islands are threads of one process."""
