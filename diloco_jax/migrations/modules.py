@@ -12,9 +12,6 @@ _PREFIX = 'diloco_jax.'
 # The packages that have moved together with their modules.
 _PACKAGES = {
   'launch.assembly': 'runs.assembly',
-  'launch.benchmark': 'commands.benchmark',
-  'launch.cluster': 'cluster',
-  'launch.commands': 'commands',
   'launch.corpus': 'runs.corpus',
   'launch.exchange': 'runs.method',
   'launch.one_program': 'runtimes.one_program',
@@ -44,11 +41,8 @@ _MODULES = {
   'island.multihost.follower': 'island.follower',
   'island.multihost.local_shards': 'training.local_shards',
   'launch.commands.sweep': 'sweeps.sweep',
-  'launch.in_process.program': 'runtimes.one_program.entry',
   'launch.in_process.rigid_job': 'runtimes.virtual.rigid_job',
   'launch.in_process.running': 'runtimes.running',
-  'launch.in_process.threads': 'runtimes.threads',
-  'launch.in_process.virtual': 'runtimes.virtual.run',
   'launch.in_process.virtual_conditions': 'runtimes.virtual.conditions',
   'launch.rundir.loading': 'runs.loading',
   **{f'island.{x}': f'{k}.{x}' for k, y in _FROM_ISLAND.items() for x in y},

@@ -1,7 +1,6 @@
 """The table, the figures and the page of a tuned comparison."""
 
 from collections.abc import Iterator, Mapping, Sequence
-import html
 import math
 import pathlib
 import statistics
@@ -329,7 +328,8 @@ def _provenance(comparison: tuned.Comparison) -> str:
   head = 'setting', 'value'
   return page.section(
     'How this was made',
-    f'<p>diloco_jax {__version__}</p><pre>{html.escape(comparison.command)}</pre>',
+    page.paragraphs([f'diloco_jax {__version__}']),
+    page.preformatted(comparison.command),
     page.headed('Config', head, list(comparison.config.items())),
     page.headed('Scenarios', ('scenario', *head), named(comparison.scenarios)),
     page.headed('Arms', ('arm', *head), arms),

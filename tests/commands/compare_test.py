@@ -12,10 +12,11 @@ from absl.testing import absltest
 from diloco_jax import main
 from diloco_jax.migrations.settings import ADDED
 from diloco_jax.telemetry.analysis import comparison
-from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.display import svg
 from tests.compatibility import archives
 from tests.telemetry import synthetic_run
+from tests.telemetry import whole_runs
 
 RELEASED = archives.shared('v0_1_0') / 'run'
 
@@ -81,10 +82,12 @@ class CompareTest(absltest.TestCase):
 
   def test_data_parallelism_has_the_traffic_of_an_all_reduce(self):
     baseline = self.copy('baseline', preset='data_parallel', islands=4)
-    run = reader.load(baseline)
-    parameters = sum(run.kind('machine')[0]['settings']['sizes'])
+    run = overview.load(baseline)
+    parameters = sum(
+      whole_runs.WholeRun(baseline).kind('machine')[0]['settings']['sizes']
+    )
     rows = {
-      x[0]: x[1:] for x in comparison.results([run, reader.load(RELEASED)])
+      x[0]: x[1:] for x in comparison.results([run, overview.load(RELEASED)])
     }
     self.assertEqual(rows['traffic'], ('computed', 'measured'))
     each = 2 * 3 / 4 * 4 * parameters * rows['global_step'][0]
@@ -119,7 +122,7 @@ class CompareTest(absltest.TestCase):
 
   def test_curves_count_the_tokens_of_all_islands(self):
     synthetic_run.write_run(self.root / 'run')
-    run = reader.load(self.root / 'run')
+    run = overview.load(self.root / 'run')
     total = sum(row['row_tokens'] for row in run.rows)
     training = comparison.training_curve(run)
     self.assertEqual(training.tokens, sorted(training.tokens))
@@ -127,7 +130,7 @@ class CompareTest(absltest.TestCase):
     self.assertEqual(comparison.held_out_curve(run).tokens[-1], total)
 
   def test_a_held_out_loss_stands_at_the_merge_that_made_its_model(self):
-    run = reader.load(RELEASED)
+    run = overview.load(RELEASED)
     curve = comparison.held_out_curve(run)
     self.assertEqual([x['global_step'] for x in run.evaluator[:2]], [0, 4])
     # Each merge of this run adds two global steps.

@@ -27,7 +27,6 @@ from diloco_jax import launch
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.runtimes.roles import process
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from tests.conformance import tasks
 from tests.conformance import trial as trial_lib
@@ -527,7 +526,7 @@ def history_is_cached_and_a_low_disk_is_reported(trial):
   assert stage.status == 'ok' and stage.warns('has only')
   assert (RUN / 'tape/progress.json.gz').exists()
   cached = whole_runs.summarize(RUN)
-  assert cached == summary.summary_of(reader.load(RUN))
+  assert cached == summary.summary_of(whole_runs.WholeRun(RUN).folded())
   if trial.runtime != INVITATIONS:  # Their rows begin at the first report.
     assert cached['inner_steps_total'] == len(stage.steps)
 

@@ -31,13 +31,13 @@ from diloco_jax.runs.saved_models import saved_states
 from diloco_jax.simulation import replay
 from diloco_jax.storage import described
 from diloco_jax.storage import named
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.training import inner_optimizer
 from diloco_jax.training.options import InnerOptions
 from tests.compatibility import archives
 from tests.conformance import tasks
 from tests.conformance import trial
 from tests.data import object_store
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.slow
 SETTINGS = {
@@ -216,7 +216,7 @@ def test_a_shorter_wsd_schedule_decays_from_the_parents_rate():
 @pytest.mark.untimed
 def test_a_cooldown_logs_its_rates_and_is_drawn_from_its_parents_step(parent):
   train('cooldown', branch_from=f'{parent}@16', steps=19, inner__rewarm=1)
-  logged = reader.load(pathlib.Path('cooldown')).islands[0]
+  logged = whole_runs.WholeRun(pathlib.Path('cooldown')).islands[0]
   assert max(x.get('learning_rate') or 0 for x in logged) == pytest.approx(0.2)
   assert 'branched from' in pathlib.Path('cooldown/report.html').read_text()
   out = pathlib.Path('both.html')

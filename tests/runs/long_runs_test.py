@@ -24,7 +24,6 @@ from diloco_jax.runtimes.status import dashboard
 from diloco_jax.runtimes.status import prometheus
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import live_reader
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.event_log import tape_recovery
 from experiments.benchmarks import aged_run
@@ -64,8 +63,8 @@ def young(runs, tmp_path):
 
 
 def test_an_aged_run_looks_like_a_real_one(template, runs):
-  real = reader.load(template)
-  aged = reader.load(runs[0].paths.root)
+  real = whole_runs.WholeRun(template)
+  aged = whole_runs.WholeRun(runs[0].paths.root)
   assert {x['kind'] for x in aged.tape} - {x['kind'] for x in real.tape} <= {
     'lapsed',
     'ended',
@@ -168,7 +167,7 @@ def test_ten_times_the_age_is_not_held(runs, read):
 def test_the_cache_never_changes_the_summary(young, damage):
   damage(young)
   assert whole_runs.summarize(young.root) == summary.summary_of(
-    reader.load(young.root)
+    whole_runs.WholeRun(young.root).folded()
   )
 
 
@@ -228,7 +227,10 @@ def test_replacements_download_little_and_lose_nothing(runs, tmp_path):
             log.append(row)
           expected['metrics/syncer.jsonl'] += row
           if k:  # Whoever asks gets everything.
-            assert reader.load(folder).rows == reader.load(run.paths.root).rows
+            assert (
+              whole_runs.WholeRun(folder).rows
+              == whole_runs.WholeRun(run.paths.root).rows
+            )
       move()
       assert contents(reading.local(url)) == expected
   assert max(sizes[2:]) < 2 * min(sizes[:2]), sizes

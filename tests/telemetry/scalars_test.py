@@ -13,6 +13,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import metrics
 from diloco_jax.telemetry import scalars
+from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from diloco_jax.telemetry.display import report
@@ -107,7 +108,7 @@ class ScalarsTest(parameterized.TestCase):
     self.paths.evaluator_metrics.write_text(json.dumps(row | evaluation) + '\n')
     merge = {'pseudo_gradient_norm': 3, 'pseudo_gradient_cosine': 0.5}
     self.paths.syncer_metrics.write_text(json.dumps(row | merge) + '\n')
-    run = reader.load(self.paths.root)
+    run = overview.load(self.paths.root)
     page = report.render(run)
     self.assertNotIn('<b>', page)
     for title in (

@@ -16,13 +16,12 @@ from diloco_jax.host.fs import locations
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import overview
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
 
 
-def _load(folders: Sequence[pathlib.Path]) -> list[reader.RunFolder]:
-  runs: list[reader.RunFolder] = []
+def _load(folders: Sequence[pathlib.Path]) -> list[overview.Overview]:
+  runs: list[overview.Overview] = []
   problems = []
   for folder in folders:
     try:
@@ -40,7 +39,7 @@ def _load(folders: Sequence[pathlib.Path]) -> list[reader.RunFolder]:
   return runs
 
 
-def _settings(run: reader.RunFolder) -> dict[str, object]:
+def _settings(run: overview.Overview) -> dict[str, object]:
   """Returns the run's settings, including those that are newer than the run."""
   flat = serialization.upgraded(run.config)
   flat.pop('given', None)

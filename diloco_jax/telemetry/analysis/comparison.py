@@ -55,16 +55,15 @@ def _all_reduce_bytes(run: overview.Overview, steps: int | None) -> int | None:
   the gradient at every step.
   """
   parameters = run.history.parameters
-  if parameters is None or steps is None or len(run.shard_rows) > 1:
+  if parameters is None or steps is None or run.shards > 1:
     return None
   islands: int = run.setting('islands')
   size = 2 if run.setting('launch.all_reduce') == 'overlapped_bf16' else 4
   return steps * 2 * (islands - 1) * size * parameters
 
 
-def totals(run: reader.RunFolder) -> reader.Row:
+def totals(run: overview.Overview) -> reader.Row:
   """Returns the summary of a run, with traffic that methods can be compared by."""
-  run = overview.of(run)
   status = summary_lib.stored_value(run.workdir, 'status')
   found = summary_lib.summary_of(
     run, status if isinstance(status, str) else None
@@ -81,7 +80,7 @@ def totals(run: reader.RunFolder) -> reader.Row:
   }
 
 
-def results(runs: Sequence[reader.RunFolder]) -> Table:
+def results(runs: Sequence[overview.Overview]) -> Table:
   """Returns the main totals of each run, so far if it is unfinished."""
   summaries = [totals(run) for run in runs]
   evaluated = {
@@ -198,18 +197,16 @@ def seconds_at(run: overview.Overview, steps: Sequence[int]) -> list[float]:
   return [float(x) for x in np.interp(steps, reached, [x['t_s'] for x in rows])]
 
 
-def marks(run: reader.RunFolder) -> list[tuple[float, float, str]]:
+def marks(run: overview.Overview) -> list[tuple[float, float, str]]:
   """Returns the time, the tokens and the text of each of a run's `events`."""
-  run = overview.of(run)
   found = events(run)
   seconds = seconds_at(run, [x.step for x in found])
   texts = (f'step {x.step}: {x.text}' for x in found)
   return list(zip(seconds, _tokens_at(run, seconds), texts, strict=True))
 
 
-def training_curve(run: reader.RunFolder) -> Curve:
+def training_curve(run: overview.Overview) -> Curve:
   """Returns the training loss of all islands, in order of time."""
-  run = overview.of(run)
   rows = _steps(run)
   seconds = [row['t_s'] for row in rows]
   return Curve(seconds, _tokens_at(run, seconds), [x.get('loss') for x in rows])
@@ -253,12 +250,11 @@ def _evaluated(run: overview.Overview) -> Sequence[reader.Row]:
   return list(found.values())
 
 
-def held_out_curve(run: reader.RunFolder) -> Curve:
+def held_out_curve(run: overview.Overview) -> Curve:
   """Returns the held-out loss, at the time when its model was current.
 
   An evaluation's own row is later than that, by the evaluation's duration.
   """
-  run = overview.of(run)
   # Each has the global step before the merge.
   merges = run.history.rounds.merges.rows('t_s', 'global_step')
   seconds, evaluated = [], _evaluated(run)

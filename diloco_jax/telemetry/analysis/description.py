@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from diloco_jax.run_dir import RunDir
-from diloco_jax.telemetry.analysis import reader
+from diloco_jax.telemetry.analysis import overview
 
 # Returns a setting by its dotted path, or None if the run does not have it.
 Setting = Callable[[str], object]
@@ -122,18 +122,18 @@ def line(setting: Setting, is_the_tasks: bool = False) -> str:
   )
 
 
-def _has_own_optimizer(run: reader.RunFolder) -> bool:
+def _has_own_optimizer(run: overview.Overview) -> bool:
   """Before version 0.9, only the missing learning rate tells of one."""
   is_logged = not run.rows or any('learning_rate' in x for x in run.rows)
   return RunDir(run.workdir).own_optimizer.exists() or not is_logged
 
 
-def of_run(run: reader.RunFolder) -> str:
+def of_run(run: overview.Overview) -> str:
   """Returns the line that a stored run has printed at its start."""
   return line(run.setting, _has_own_optimizer(run))
 
 
-def of_baseline(run: reader.RunFolder) -> str | None:
+def of_baseline(run: overview.Overview) -> str | None:
   """Returns the optimizer, learning rate and schedule of a data-parallel run."""
   method = str(run.setting('method'))
   is_elastic = method.startswith('parallel_elastic') and method in OPTIMIZERS

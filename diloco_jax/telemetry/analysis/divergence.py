@@ -25,7 +25,7 @@ def _training_loss(by_island: Iterable[Iterable[float]]) -> float | None:
   return statistics.median(losses) if losses else None
 
 
-def _mean_over_sites(run: reader.RunFolder) -> list[reader.Row]:
+def _mean_over_sites(run: overview.Overview) -> list[reader.Row]:
   """Returns the mean loss by step, always over all sites.
 
   A site's loss is taken as constant before its first and after its last report,
@@ -48,10 +48,9 @@ def _mean_over_sites(run: reader.RunFolder) -> list[reader.Row]:
   ]
 
 
-def describe(run: reader.RunFolder, closing: reader.Row) -> str | None:
+def describe(run: overview.Overview, closing: reader.Row) -> str | None:
   """Returns a warning for a run whose last evaluation is `closing`, if any."""
   final = closing.get('eval_loss')
-  run = overview.of(run)
   islands = run.history.islands.values()
   rows = [x for x in [run.history.evaluations.lowest()] if x]
   if means := _mean_over_sites(run):

@@ -47,17 +47,6 @@ def is_bad_leave(reason: Any) -> bool:
   return str(reason).startswith(BAD_LEAVES)
 
 
-def find(run: reader.RunFolder) -> list[Fault]:
-  """Every fault that the tape and the process table tell of, by time."""
-  finder = Finder()
-  for line in run.decisions():
-    finder.on_tape(line)
-  for island, rows in run.islands.items():
-    for row in rows:
-      finder.on_row(island, row)
-  return finder.find(run.processes, len(run.tapes))
-
-
 def _first_from(times: Sequence[float], t_s: float) -> float:
   """Returns the first of ascending times that is at least `t_s`, or infinity."""
   index = bisect.bisect_left(times, t_s)

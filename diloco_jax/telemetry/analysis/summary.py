@@ -40,10 +40,9 @@ def check_accounting(run: overview.Overview) -> None:
 
 
 def summary_of(
-  run: reader.RunFolder, status: str | None = None
+  run: overview.Overview, status: str | None = None
 ) -> dict[str, Any]:
   """The same of a folder that has been read, without checks."""
-  run = overview.of(run)
   history = run.history
   totals = history.totals
   work = _work(history)
@@ -94,7 +93,7 @@ def summary_of(
     'site_warnings': list(totals.sites.warnings(run.workdir)),
     'faults': [
       fault._asdict()
-      for fault in history.faults.find(run.processes, len(run.tapes))
+      for fault in history.faults.find(run.processes, run.shards)
     ],
     'params_digest': finished.get('params_digest') or None,
     **({'final_merges_lost': lost} if lost else {}),
@@ -125,10 +124,10 @@ def _rounds(run: overview.Overview) -> reader.Row:
   }
 
 
-def ending(run: reader.RunFolder) -> reader.Row:
+def ending(run: overview.Overview) -> reader.Row:
   """Returns the `finished` line, or {} if the run has resumed since."""
-  history = overview.of(run).history
-  if not (history.ending and run.shard_tapes):
+  history = run.history
+  if not (history.ending and run.shards > 1):
     return history.ending
   digest = shards.read_digest(run.workdir)
   return history.ending | {
@@ -137,9 +136,9 @@ def ending(run: reader.RunFolder) -> reader.Row:
   }
 
 
-def has_diverged(run: reader.RunFolder) -> bool:
+def has_diverged(run: overview.Overview) -> bool:
   """Returns whether a run diverged too late for its islands to give up."""
-  history = overview.of(run).history
+  history = run.history
   closing = history.evaluations.last
   if not closing.get('final') or closing['eval_loss'] is not None:
     return False
@@ -192,7 +191,7 @@ def island_warnings(summary: reader.Row) -> list[str]:
   ]
 
 
-def _status(run: reader.RunFolder) -> str | None:
+def _status(run: overview.Overview) -> str | None:
   if finished := ending(run):
     return totals_lib.status_of(finished)
   syncers = [row for row in run.processes if row['role'] == 'syncer']

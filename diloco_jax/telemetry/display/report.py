@@ -5,7 +5,6 @@ and left out.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-import html
 from typing import Any
 
 import numpy as np
@@ -53,10 +52,7 @@ def _notices(run: overview.Overview, summary: Mapping[str, Any]) -> str:
   if not summary_lib.ending(run):
     items.append('the run has not finished, or was interrupted')
   items += summary_lib.caveats(summary)
-  if not items:
-    return ''
-  shown = ''.join(f'<li>{html.escape(item)}</li>' for item in items)
-  return f'<div class="notice" role="note"><ul>{shown}</ul></div>'
+  return page.notices(items)
 
 
 def _headline(summary: reader.Row) -> str:
@@ -79,7 +75,7 @@ def _headline(summary: reader.Row) -> str:
   return page.table(list(shown), [list(shown.values())])
 
 
-def _label(run: reader.RunFolder, island: int) -> str:
+def _label(run: overview.Overview, island: int) -> str:
   name = participants.names(run.workdir).get(island)
   return f'island {participants.label(island, name)}'
 
@@ -111,7 +107,7 @@ def _islands(contributions: Sequence[reader.Row]) -> str:
   return page.section('Islands', page.table(head, rows)) if rows else ''
 
 
-def _sites(run: reader.RunFolder, found: Sequence[reader.Row]) -> str:
+def _sites(run: overview.Overview, found: Sequence[reader.Row]) -> str:
   """Returns the epochs and the held-out loss of each site's data."""
   head = (
     'data of',
@@ -142,7 +138,7 @@ def _sites(run: reader.RunFolder, found: Sequence[reader.Row]) -> str:
   )
 
 
-def _changes(run: reader.RunFolder) -> str:
+def _changes(run: overview.Overview) -> str:
   if not run.changes:
     return ''
   keys = ('time', 'global_step', 'setting', 'old', 'new')
@@ -151,7 +147,7 @@ def _changes(run: reader.RunFolder) -> str:
   return page.section('Changes on resume', page.table(head, rows))
 
 
-def _curves(run: reader.RunFolder, x: str, y: str) -> list[svg.Series]:
+def _curves(run: overview.Overview, x: str, y: str) -> list[svg.Series]:
   """One line an island, of two fields of its rows."""
   curves = []
   for island, rows in run.islands.items():
@@ -167,7 +163,7 @@ def _curves(run: reader.RunFolder, x: str, y: str) -> list[svg.Series]:
 
 
 def _held_out(
-  run: reader.RunFolder, x: str, y: str = 'eval_loss'
+  run: overview.Overview, x: str, y: str = 'eval_loss'
 ) -> list[svg.Series]:
   rows = [row for row in run.evaluator if row.get(x) is not None]
   if not rows:
@@ -224,7 +220,7 @@ def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
   )
 
 
-def _source_losses(run: reader.RunFolder) -> str:
+def _source_losses(run: overview.Overview) -> str:
   """Returns a chart of the held-out loss of each source of a mixture."""
   prefix = scalars.EVAL + scalars.SOURCE_LOSS
   rows = [row for row in run.evaluator if row.get('global_step') is not None]
@@ -241,8 +237,7 @@ def _source_losses(run: reader.RunFolder) -> str:
 def _titled(
   title: str, series: Sequence[svg.Series], x_label: str, y_label: str
 ) -> str:
-  chart = svg.line_chart(title, series, x_label, y_label)
-  return f'<h3>{html.escape(title)}</h3>{chart}' if chart else ''
+  return page.titled(title, svg.line_chart(title, series, x_label, y_label))
 
 
 def _names(rows: Sequence[reader.Row], prefix: str) -> set[str]:
@@ -250,7 +245,7 @@ def _names(rows: Sequence[reader.Row], prefix: str) -> set[str]:
   return {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
 
 
-def _task_metrics(run: reader.RunFolder) -> str:
+def _task_metrics(run: overview.Overview) -> str:
   """Returns a chart for each metric that the task reports besides its loss."""
   held_out = {
     name
@@ -272,21 +267,21 @@ def _task_metrics(run: reader.RunFolder) -> str:
   return page.section('Task metrics', charts) if charts else ''
 
 
-def _of_syncers(run: reader.RunFolder, key: str) -> list[svg.Series]:
+def _of_syncers(run: overview.Overview, key: str) -> list[svg.Series]:
   """Returns a line for each syncer shard, through its rows that have `key`."""
   curves = []
-  for shard, rows in enumerate(run.shard_rows or (run.syncer,)):
+  for shard, rows in enumerate(run.shard_rows):
     used = [row for row in rows if row.get(key) is not None]
-    name = f'shard {shard}' if run.shard_rows else 'syncer'
+    name = f'shard {shard}' if run.shards > 1 else 'syncer'
     steps = [row['global_step'] for row in used]
     curves.append(svg.Series(name, steps, [row[key] for row in used]))
   return curves
 
 
-def _optimization(run: reader.RunFolder) -> str:
+def _optimization(run: overview.Overview) -> str:
   rate = _curves(run, 'step', scalars.LEARNING_RATE)
   norm = _curves(run, 'step', scalars.GRAD_NORM)
-  rows = [x for own in run.shard_rows or (run.syncer,) for x in own]
+  rows = [x for own in run.shard_rows for x in own]
   outer_norm = _of_syncers(run, 'pseudo_gradient_norm')
   cosine = _of_syncers(run, 'pseudo_gradient_cosine')
   charts = page.charts(
@@ -327,11 +322,10 @@ def _sample(run: overview.Overview) -> str:
   row = run.history.evaluations.sample
   if not row:
     return ''
-  # Browsers drop one newline after <pre>, which must not be the sample's.
-  text = html.escape(str(row['sample']))
-  step = html.escape(str(row.get('global_step')))
-  note = f'<p>The model of step {step} wrote this text.</p>'
-  return page.section('Text sample', note, f'<pre>\n{text}</pre>')
+  note = f'The model of step {row.get("global_step")} wrote this text.'
+  return page.section(
+    'Text sample', page.paragraphs([note]), page.preformatted(row['sample'])
+  )
 
 
 def _rounds(run: overview.Overview) -> str:
@@ -410,7 +404,7 @@ def _contributions(run: overview.Overview) -> str:
     happened,
     'merges in order (darker: more contributions)',
   )
-  return f'<h3>Contributions</h3>{grid}' if grid else ''
+  return page.titled('Contributions', grid)
 
 
 def _round_table(closed: Sequence[Mapping[str, Any]]) -> str:
@@ -435,7 +429,7 @@ def _round_table(closed: Sequence[Mapping[str, Any]]) -> str:
   )  # fmt: skip
 
 
-def _traffic(run: reader.RunFolder, marks: Sequence[svg.Mark]) -> str:
+def _traffic(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
   curves = []
   for name, label in (('bytes_up', 'up'), ('bytes_down', 'down')):
     totals = [row.get(name) for row in run.syncer]
@@ -502,7 +496,7 @@ def _throughput(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
   )  # fmt: skip
 
 
-def _faults(run: reader.RunFolder, faults: Sequence[Mapping[str, Any]]) -> str:
+def _faults(run: overview.Overview, faults: Sequence[Mapping[str, Any]]) -> str:
   return page.section(
     'Faults',
     f'<p>These are the last {_FAULTS_MAX} of {len(faults):,} faults. '
@@ -542,9 +536,8 @@ def _settings(tree: Any, prefix: str = '') -> list[tuple[str, Any]]:
   return found
 
 
-def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
+def render(run: overview.Overview, summary: reader.Row | None = None) -> str:
   """The page of a folder that has been read."""
-  run = overview.of(run)
   summary = summary or summary_lib.summary_of(run)
   marks = [
     svg.Mark(x['t_s'], f'{x["target"]}: {FAULT_NAMES[x["kind"]]}')
@@ -573,7 +566,7 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
     _notices(run, summary),
     page.section(
       'Summary',
-      f'<p>{html.escape(description.of_run(run))}</p>' if run.config else '',
+      page.paragraphs([description.of_run(run)] if run.config else []),
       _headline(summary),
       page.folded(
         'All figures', page.table(('metric', 'value'), list(flat.items()))
@@ -593,9 +586,9 @@ def render(run: reader.RunFolder, summary: reader.Row | None = None) -> str:
     _traffic(run, marks),
     page.section(
       'Configuration',
-      f'<p>Hash {html.escape(run.config_hash[:16])}</p>'
-      if run.config_hash
-      else '',
+      page.paragraphs(
+        [f'Hash {run.config_hash[:16]}'] if run.config_hash else []
+      ),
       page.folded('All settings', page.table(('setting', 'value'), settings)),
     ),
   )

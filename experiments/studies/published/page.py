@@ -6,6 +6,7 @@ import pathlib
 
 from diloco_jax.host.fs import disk
 from diloco_jax.methods import common
+from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.display import page
@@ -42,10 +43,11 @@ _DECOUPLED = (
 
 def speed(folder: pathlib.Path) -> tuple[float | None, float | None]:
   """Returns the tokens per second of all islands, and the MFU."""
-  islands = reader.load(folder).islands
+  islands = RunDir(folder).island_metrics()
+  rows = reader.read_rows(islands[0])
   steady = []
   # The islands of one program take their steps together.
-  for _, lines in itertools.groupby(islands[0], lambda x: x.get('incarnation')):
+  for _, lines in itertools.groupby(rows, lambda x: x.get('incarnation')):
     steps = 0
     for line in lines:
       if steps >= utilization.UNCOUNTED_STEPS and line.get('step_time_s'):

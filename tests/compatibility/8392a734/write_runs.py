@@ -22,7 +22,7 @@ import stored_commands
 import stored_task
 
 from diloco_jax import main as command_line
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.training.train_step import TrainStep
 from tests.data import object_store

@@ -18,7 +18,7 @@ import portpicker
 import diloco_jax
 from diloco_jax import main as command_line
 from diloco_jax.chaos import plan
-from diloco_jax.fs import filesystems
+from diloco_jax.host.fs import filesystems
 from experiments import in_process
 from tests.compatibility.d643459 import write_runs as fourth_release
 from tests.compatibility.fb0ec495 import write_runs as seventh_release

@@ -22,10 +22,10 @@ from diloco_jax.cli.subcommands import invite
 from diloco_jax.errors import UserError
 from diloco_jax.runtimes.roles import client
 from diloco_jax.storage import structure
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.transport import attachments
 from diloco_jax.transport.options import TransportOptions
 from tests.runtimes.own_loops import loop
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.slow
 AVERAGING = {'outer.lr': 1.0, 'outer.momentum': 0.0, 'sync.period': 8}
@@ -144,7 +144,7 @@ def test_lock_step_waits_for_a_loop_that_pauses(syncer, tmp_path):
   with futures.ThreadPoolExecutor() as pool:
     list(pool.map(train, (1, 4)))
   assert server.wait(60) == 0
-  run = reader.load(tmp_path)
+  run = whole_runs.WholeRun(tmp_path)
   assert not run.kind('lapsed')
   assert [len(x['inputs']) for x in run.kind('merge')] == [2] * 4
   np.testing.assert_allclose(diloco_jax.load(tmp_path).params, 32)

@@ -10,8 +10,8 @@ import portpicker
 import pytest
 
 import diloco_jax
-from diloco_jax.telemetry.analysis import reader
 from tests.runtimes.own_loops import loop
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.slow
 
@@ -83,7 +83,7 @@ def test_pmap_and_fsdp_share_a_run_with_int4_and_survive_kills(
     def joint():
       return sum(
         len(x['inputs']) == 2
-        for x in reader.load(tmp_path, strict=False).kind('merge')
+        for x in whole_runs.WholeRun(tmp_path).kind('merge')
       )
 
     wanted, until = joint() + count, time.monotonic() + 120

@@ -17,7 +17,7 @@ from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import tiny
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.roles import island_evaluation
-from diloco_jax.telemetry.analysis import reader
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +35,7 @@ SETTINGS = {
 
 
 def check(folder):
-  rows = reader.load(folder).evaluator
+  rows = whole_runs.WholeRun(folder).evaluator
   assert [x['final'] for x in rows] == [False] * (len(rows) - 1) + [True]
   assert len(rows) > 1 and all('island' in x for x in rows)
   for step, loss in (

@@ -29,9 +29,9 @@ from diloco_jax.runtimes.sites import supplies
 from diloco_jax.runtimes.sites import versions
 from diloco_jax.runtimes.status import dashboard
 from diloco_jax.telemetry import participants
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.transport import base
 from diloco_jax.transport import congestion
+from tests.telemetry import whole_runs
 
 PARAMS = {x: np.zeros(4, np.float32) for x in 'uv'}
 
@@ -91,7 +91,9 @@ def test_an_own_loop_trains_under_its_name_and_nobody_acts_as_it(tmp_path):
     params = island.params
     while not island.should_stop:
       params = island.step({k: x + 1 for k, x in params.items()}, tokens=5)
-  assert [x['reason'] for x in reader.load(run).kind('left')] == ['finished']
+  assert [x['reason'] for x in whole_runs.WholeRun(run).kind('left')] == [
+    'finished'
+  ]
   summary = json.loads((run / 'summary.json').read_text())
   assert summary['contributions'][0]['name'] == name
   assert summary['tokens_trained'] == 5 * island.finished_step

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from diloco_jax.runs.directory import invitations
-from diloco_jax.telemetry.analysis import reader
 from tests.pretrained import tiny_models
+from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.slow
 ROOT = pathlib.Path(__file__).parents[3]
@@ -194,12 +194,12 @@ def test_the_model_survives_the_loss_of_the_syncers_machine(net):
   syncer.wait()
   shutil.rmtree(run)
   (net.root / 'copy').rename(run)
-  merges = len(reader.load(run).kind('merge'))
+  merges = len(whole_runs.WholeRun(run).kind('merge'))
   start_syncer(net, more)
   net.wait_for('s', 'later merges are rolled back')
   net.wait_for('b', 'island 0, incarnation', 3)
   net.wait_for('b', 'training loss', net.log('b').count('training loss') + 2)
-  assert len(reader.load(run).kind('merge')) > merges
+  assert len(whole_runs.WholeRun(run).kind('merge')) > merges
   island.terminate()
   assert island.wait(60) == 0
   shutil.copy(net.home('s') / 'run.py', net.home('b'))
@@ -210,6 +210,7 @@ def test_the_model_survives_the_loss_of_the_syncers_machine(net):
     '--config.launch.runtime=virtual',
   )
   before, after = (
-    reader.load(net.home('b') / x).rows[0]['loss'] for x in ('island', 'anew')
+    whole_runs.WholeRun(net.home('b') / x).rows[0]['loss']
+    for x in ('island', 'anew')
   )
   assert after < 0.9 * before

@@ -1,11 +1,8 @@
 """Deaths, freezes and cuts, from tapes and process tables made by hand."""
 
-import pathlib
-
 from absl.testing import absltest
 
 from diloco_jax.telemetry.analysis import faults
-from diloco_jax.telemetry.analysis import reader
 from tests.telemetry import synthetic_run as synthetic
 
 line = synthetic.line
@@ -32,12 +29,14 @@ def merge(t_s, *islands):
   return synthetic.merge(t_s, 1, 0, [(k, 1, 1, 1) for k in islands], [])
 
 
-def run(tape, processes=(), rows=None):
-  return reader.RunFolder(
-    workdir=pathlib.Path('.'), config={}, config_hash='', tape=tape,
-    islands=rows or {}, syncer=[], evaluator=[], processes=list(processes),
-    missing=(), problems=(),
-  )  # fmt: skip
+def find(tape, processes=(), rows=None):
+  finder = faults.Finder()
+  for entry in tape:
+    finder.on_tape(entry)
+  for island, own in (rows or {}).items():
+    for row in own:
+      finder.on_row(island, row)
+  return finder.find(list(processes), 1)
 
 
 class FaultsTest(absltest.TestCase):
@@ -57,13 +56,13 @@ class FaultsTest(absltest.TestCase):
       process('syncer', 0, 1, 0.0, 9.6, 'SIGTERM'),
       process('evaluator', 0, None, 0.0, 3.0, 'stopped'),
     ]
-    self.assertFaults(faults.find(run(tape, processes)))
+    self.assertFaults(find(tape, processes))
 
   def test_a_death_that_the_syncer_notices_first_is_one_fault(self):
     tape = [joined(1.0, 0, 1), lapsed(11.2, 0, 1, 1.2), joined(20.0, 0, 2)]
     processes = [process('island', 0, 1, 0.0, 12.0, 'SIGKILL')]
     self.assertFaults(
-      faults.find(run(tape, processes)), (12.0, 'death', 'island_0', 8.0, None)
+      find(tape, processes), (12.0, 'death', 'island_0', 8.0, None)
     )
 
   def test_a_killed_process_that_comes_back(self):
@@ -82,16 +81,16 @@ class FaultsTest(absltest.TestCase):
       process('island', 1, 2, 12.0, None, None),
     ]
     expected = (10.5, 'death', 'island_1', 19.5, 22.5)
-    self.assertFaults(faults.find(run(tape, processes)), expected)
+    self.assertFaults(find(tape, processes), expected)
     # The same where nobody could tell the launcher the incarnation.
     processes[0]['incarnation'] = None
-    self.assertFaults(faults.find(run(tape, processes)), expected)
+    self.assertFaults(find(tape, processes), expected)
 
   def test_a_process_that_dies_before_it_joins(self):
     processes = [process('island', 0, None, 0.0, 2.0, '1')]
     tape = [joined(8.0, 0, 1)]
     self.assertFaults(
-      faults.find(run(tape, processes)), (2.0, 'death', 'island_0', 6.0, None)
+      find(tape, processes), (2.0, 'death', 'island_0', 6.0, None)
     )
 
   def test_an_older_death_does_not_explain_a_later_lapse(self):
@@ -101,7 +100,7 @@ class FaultsTest(absltest.TestCase):
     ]
     tape = [joined(8.0, 0, 1), lapsed(40.0, 0, 1, 16.0)]
     self.assertFaults(
-      faults.find(run(tape, processes)),
+      find(tape, processes),
       (2.0, 'death', 'island_0', 6.0, None),
       (24.0, 'freeze', 'island_0', None, None),
     )
@@ -115,16 +114,14 @@ class FaultsTest(absltest.TestCase):
       merge(43.0, 0),
     ]
     self.assertFaults(
-      faults.find(run(tape, rows=rows)),
+      find(tape, rows=rows),
       (10.0, 'freeze', 'island_0', 31.0, 33.0),
     )
 
   def test_back_from_the_start_is_back_too(self):
     # Work of its own was merged while it was silent: it had to join again.
     tape = [joined(1.0, 0, 1), lapsed(25.0, 0, 1, 15.0), joined(41.0, 0, 1)]
-    self.assertFaults(
-      faults.find(run(tape)), (10.0, 'freeze', 'island_0', 31.0, None)
-    )
+    self.assertFaults(find(tape), (10.0, 'freeze', 'island_0', 31.0, None))
 
   def test_silent_but_stepping_is_a_cut(self):
     rows = {0: [synthetic.row(t, 1, t, 1, 1.0) for t in range(1, 60)]}
@@ -135,14 +132,12 @@ class FaultsTest(absltest.TestCase):
       merge(43.0, 0),
     ]
     self.assertFaults(
-      faults.find(run(tape, rows=rows)), (10.0, 'cut', 'island_0', 31.0, 33.0)
+      find(tape, rows=rows), (10.0, 'cut', 'island_0', 31.0, 33.0)
     )
 
   def test_silent_and_never_seen_again_is_a_death(self):
     tape = [joined(1.0, 0, 1), lapsed(25.5, 0, 1, 15.5), merge(30.0, 1)]
-    self.assertFaults(
-      faults.find(run(tape)), (10.0, 'death', 'island_0', None, None)
-    )
+    self.assertFaults(find(tape), (10.0, 'death', 'island_0', None, None))
 
   def test_frozen_twice_is_two_faults(self):
     tape = [
@@ -153,7 +148,7 @@ class FaultsTest(absltest.TestCase):
       readmitted(52.0, 0, 1),
     ]
     self.assertFaults(
-      faults.find(run(tape)),
+      find(tape),
       (5.0, 'freeze', 'island_0', 17.0, None),
       (35.0, 'freeze', 'island_0', 17.0, None),
     )
@@ -162,7 +157,7 @@ class FaultsTest(absltest.TestCase):
     rows = {0: [synthetic.row(t, 1, t, 1, 1.0) for t in (2, 3, 4)]}
     tape = [joined(1.0, 0, 1), joined(6.0, 0, 2), merge(7.0, 0)]
     self.assertFaults(
-      faults.find(run(tape, rows=rows)), (4.0, 'death', 'island_0', 2.0, 3.0)
+      find(tape, rows=rows), (4.0, 'death', 'island_0', 2.0, 3.0)
     )
 
   def test_leaving_and_coming_again_is_no_fault(self):
@@ -171,7 +166,7 @@ class FaultsTest(absltest.TestCase):
       line(3.0, 'left', island=0, incarnation=1, reason='SIGTERM'),
       joined(6.0, 0, 2),
     ]
-    self.assertFaults(faults.find(run(tape)))
+    self.assertFaults(find(tape))
 
   def test_leaving_with_a_bad_reason_is_a_death(self):
     tape = [
@@ -179,9 +174,7 @@ class FaultsTest(absltest.TestCase):
       line(3.0, 'left', island=0, incarnation=1, reason='killed'),
       joined(6.0, 0, 2),
     ]
-    self.assertFaults(
-      faults.find(run(tape)), (3.0, 'death', 'island_0', 3.0, None)
-    )
+    self.assertFaults(find(tape), (3.0, 'death', 'island_0', 3.0, None))
 
   def test_a_syncer_that_comes_back(self):
     start = synthetic.tape()[0]
@@ -192,13 +185,9 @@ class FaultsTest(absltest.TestCase):
       merge(14.0, 0),
     ]
     processes = [process('syncer', 0, 1, 0.0, 7.5, 'SIGKILL')]
-    self.assertFaults(
-      faults.find(run(tape, processes)), (7.5, 'death', 'syncer', 4.5, 6.5)
-    )
+    self.assertFaults(find(tape, processes), (7.5, 'death', 'syncer', 4.5, 6.5))
     # Without a process table its last line is the last that is known of it.
-    self.assertFaults(
-      faults.find(run(tape)), (5.0, 'death', 'syncer', 7.0, 9.0)
-    )
+    self.assertFaults(find(tape), (5.0, 'death', 'syncer', 7.0, 9.0))
 
   def test_a_run_that_is_taken_up_had_no_death(self):
     tape = [
@@ -206,7 +195,7 @@ class FaultsTest(absltest.TestCase):
       line(9.0, 'finished', reason='interrupted'),
       line(10.0, 'run_started', incarnation=2),
     ]
-    self.assertFaults(faults.find(run(tape)))
+    self.assertFaults(find(tape))
 
   def test_an_evaluator_that_comes_back(self):
     processes = [
@@ -214,13 +203,13 @@ class FaultsTest(absltest.TestCase):
       process('evaluator', 0, None, 4.0, None, None),
     ]
     self.assertFaults(
-      faults.find(run([], processes)), (3.0, 'death', 'evaluator', 1.0, None)
+      find([], processes), (3.0, 'death', 'evaluator', 1.0, None)
     )
 
   def test_faults_come_by_time(self):
     tape = [joined(1.0, 0, 1), joined(1.0, 1, 1),
             lapsed(40.0, 0, 1, 15.0), lapsed(30.0, 1, 1, 15.0)]  # fmt: skip
-    self.assertEqual([x.t_s for x in faults.find(run(tape))], [15.0, 25.0])
+    self.assertEqual([x.t_s for x in find(tape)], [15.0, 25.0])
 
 
 if __name__ == '__main__':

@@ -8,7 +8,6 @@ from absl.testing import parameterized
 
 from diloco_jax import errors
 from diloco_jax.telemetry import jsonl
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
 from tests.telemetry import synthetic_run as synthetic
 from tests.telemetry import whole_runs
@@ -86,7 +85,7 @@ class SummaryTest(parameterized.TestCase):
   def test_a_run_that_was_resumed_and_killed_reports_its_newest_results(self):
     synthetic.write_run(self.workdir)
     tape = self.workdir / 'tape' / 'syncer.jsonl'
-    merge = reader.load(self.workdir).kind('merge')[-1]
+    merge = whole_runs.WholeRun(self.workdir).kind('merge')[-1]
     with tape.open('a') as out:
       out.write(json.dumps({**merge, 't_s': 30.0, 'global_step': 40}) + '\n')
     made = whole_runs.summarize(self.workdir, strict=False)
