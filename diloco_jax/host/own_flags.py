@@ -34,7 +34,8 @@ def parse(
   values = flags.FlagValues()  # type: ignore[no-untyped-call]
   for name, default, text in declarations:
     kind = default if isinstance(default, type) else type(default)
-    _DEFINE[kind](name, None if kind is default else default, text, values)
+    value = None if kind is default else default
+    _DEFINE[kind](name, value, text, flag_values=values)
   if {'-h', '--help'} & set(words):
     sys.stdout.write(
       f'{usage}\n{values.get_help(include_special_flags=False)}\n'

@@ -92,8 +92,7 @@ def test_an_unknown_name_lists_the_known_ones(capsys):
   assert main.main(['', 'plan', flag]) == 2
   assert main.main(['', 'goodput', flag]) == 2
   assert ray_manifest.main([flag, '--image=i']) == 2
-  with pytest.raises(SystemExit, match='2'):
-    tpu_vm.main([flag, *TPU_VM])
+  assert tpu_vm.main([flag, *TPU_VM]) == 2
   wanted = f'{", ".join(builtin.FILES)}; did you mean quickstart?'
   assert capsys.readouterr().err.count(wanted) == 4
 

@@ -48,7 +48,7 @@ def environment(gpus, islands, role='island', **more):
 def test_train_exits_with_2_if_its_gpus_do_not_start(tmp_path, runtime):
   script = (
     'import sys; from diloco_jax import main; '
-    'from diloco_jax.runtimes.processes import accelerators; '
+    'from diloco_jax.host import accelerators; '
     "accelerators.CUDA_PLUGINS = ('json',); sys.exit(main.main(sys.argv))"
   )
   words = (

@@ -46,8 +46,7 @@ def test_transcript(capsys):
   ],
 )
 def test_a_bad_value_is_refused(word, capsys):
-  with pytest.raises(SystemExit, match='2'):
-    tpu_vm.main([*WORDS, '--dry_run', word])
+  assert tpu_vm.main([*WORDS, '--dry_run', word]) == 2
   assert word.partition('=')[0] in capsys.readouterr().err.splitlines()[-1]
 
 
@@ -64,8 +63,7 @@ def test_a_bad_value_is_refused(word, capsys):
   ],
 )
 def test_an_impossible_request_for_capacity_is_refused(words, capsys):
-  with pytest.raises(SystemExit, match='2'):
-    cloud_options.parse([*WORDS[:-1], *words.split()])
+  assert tpu_vm.main([*WORDS[:-1], '--dry_run', *words.split()]) == 2
   flag = '--reservation' if 'reservation' in words else '--flex_start_hours'
   assert flag in capsys.readouterr().err.splitlines()[-1]
 

@@ -227,7 +227,7 @@ class FootprintTest(absltest.TestCase):
       with mock.patch.object(
         footprint, 'available_bytes', return_value=16 << 30
       ):
-        return footprint.warning(run, assembly.make_task(run), 1)
+        return footprint.warning(run, assembly.make_task(run), 0)
 
     self.assertEqual(warning(), '')
     self.assertIn('16.0 GiB are available', warning(model__width=4096))

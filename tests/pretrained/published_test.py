@@ -1,5 +1,6 @@
 """Published configurations and folder layouts survive import and export."""
 
+import contextlib
 import shutil
 
 import jax
@@ -164,12 +165,13 @@ def test_an_adapter_with_token_rows_warns_about_vllm(tmp_path, capsys, tokens):
 
 
 @pytest.mark.parametrize('is_gemma', [False, True])
-def test_only_gemma_in_float16_warns(tmp_path, capsys, is_gemma):
+def test_only_gemma_is_refused_in_float16(tmp_path, is_gemma):
   tiny_models.untrained_run(
     tmp_path / 'run', model__gemma_layers=is_gemma, model__qk_norm=True,
     model__tie_embeddings=True, model__width=16, model__heads=2, model__depth=1,
   )  # fmt: skip
-  for dtype in 'bfloat16', 'float16':
-    export.export(tmp_path / 'run', tmp_path / dtype, dtype)
-    warns = 'overflow in float16' in capsys.readouterr().err
-    assert warns == (is_gemma and dtype == 'float16')
+  export.export(tmp_path / 'run', tmp_path / 'wide', 'bfloat16')
+  refused = pytest.raises(UserError, match='activations overflow')
+  with refused if is_gemma else contextlib.nullcontext():
+    export.export(tmp_path / 'run', tmp_path / 'half', 'float16')
+  assert (tmp_path / 'half').exists() != is_gemma
