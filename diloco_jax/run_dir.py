@@ -103,9 +103,8 @@ class RunDir:
   report = _Entry('report.html')
   model = _Entry('model')
   best = _Entry('best')  # The model with the lowest held-out loss.
-  earlier_best = _Entry(
-    'best_earlier'
-  )  # The same, before the held-out data changed.
+  # The same, before the held-out data changed.
+  earlier_best = _Entry('best_earlier')
   model_state = _Entry('model_state')
   island_state = _Entry('island_state')  # One island's trained model state.
   frozen = _Entry('frozen')  # The parameters that are not trained.
@@ -145,9 +144,8 @@ class RunDir:
   gathered = _Entry('shards/gathered.json')  # The digest of all shards' model.
   runtime = _Entry('run')  # Locks, heartbeats and markers of live processes.
   lock = _Entry('run/lock')
-  seal = _Entry(
-    'run/seal'
-  )  # It shows that the user has trained in this directory.
+  # It shows that the user has trained in this directory.
+  seal = _Entry('run/seal')
   sealed = _Entry('run/sealed')  # The empty file whose inode the seal covers.
   incoming = _Entry('run/incoming')  # A best model that an island is sending.
   edit_lock = _Entry('run/edit.lock')

@@ -22,7 +22,6 @@ import optax
 
 from diloco_jax.methods import common
 from diloco_jax.methods.common import Tensors
-from diloco_jax.pytrees import PyTree
 
 
 class Buffer(NamedTuple):
@@ -30,6 +29,11 @@ class Buffer(NamedTuple):
 
   total: Tensors
   filled: jax.Array
+
+
+def _is_over(progress: jax.Array, length: int) -> jax.Array:
+  """Returns whether the run has taken its last step, as counted from step 0."""
+  return progress > 1 - 1.001 / length
 
 
 def make(
@@ -53,12 +57,13 @@ def make(
   arrivals = common.on_each_arrival(init, arrive)
 
   def update(
-    delta: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree
-  ) -> tuple[PyTree, PyTree]:
+    delta: optax.Updates,
+    state: Buffer,
+    params: Tensors | None = None,
+    **extra: jax.Array,
+  ) -> tuple[optax.Updates, Buffer]:
     step, state = arrivals.update(delta, state, params, **extra)
-    is_over = (
-      extra['progress'] > 1 - 1.001 / setup.length
-    )  # It counts from step 0.
+    is_over = _is_over(extra['progress'], setup.length)
     step = optax.tree.add_scale(step, -outer_lr / size * is_over, state.total)
     return step, optax.tree.where(is_over, init(params), state)
 

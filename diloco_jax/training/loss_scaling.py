@@ -33,9 +33,8 @@ _NONLINEAR = frozenset(
   ['abs', 'clamp', 'max', 'min', 'round', 'rsqrt', 'sign', 'sqrt', 'tanh']
 )
 
-Backward = Callable[
-  [jax.Array], PyTree
-]  # Maps a scale to the scaled gradients.
+# Maps a scale to the scaled gradients.
+Backward = Callable[[jax.Array], PyTree]
 
 
 def _has_float16(jaxpr: core.Jaxpr) -> bool:

@@ -130,9 +130,8 @@ class ServerEndpoint(base.Receiver):
     credentials = grpc_settings.server_credentials(
       self._options, self._token.decode()
     )
-    if (
-      self._token == PROBE.encode()
-    ):  # Its certificate would end a waiting island.
+    # Its certificate would end a waiting island.
+    if self._token == PROBE.encode():
       credentials = None
     host, _, number = address.rpartition(':')
     # gRPC would take a port modulo 2**16.

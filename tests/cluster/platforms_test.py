@@ -184,7 +184,11 @@ def test_a_harmful_backend_is_named(version, named, advice, capsys):
   with mock.patch.object(platforms, 'jax', __version__=version) as installed:
     installed.config.values = {'jax_platforms': named}
     installed.default_backend.return_value = named[:3]
-    platforms.check_backend.__wrapped__()
-  said = capsys.readouterr().err
+    try:
+      platforms.check_backend.__wrapped__()
+      said = capsys.readouterr().err
+    except UserError as error:
+      said = str(error)
+      assert version == '0.10.2'
   assert advice in said
   assert bool(said) == bool(advice)

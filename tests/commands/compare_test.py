@@ -134,7 +134,8 @@ class CompareTest(absltest.TestCase):
     curve = comparison.held_out_curve(run)
     self.assertEqual([x['global_step'] for x in run.evaluator[:2]], [0, 4])
     # Each merge of this run adds two global steps.
-    self.assertEqual(curve.seconds[:2], [0, run.kind('merge')[1]['t_s']])
+    merges = whole_runs.WholeRun(RELEASED).kind('merge')
+    self.assertEqual(curve.seconds[:2], [0, merges[1]['t_s']])
     self.assertEqual(curve.tokens[0], 0)
 
   def test_bad_input_exits_with_2_and_writes_nothing(self):

@@ -382,7 +382,7 @@ def test_a_ray_node_without_the_project_uses_the_copy(tmp_path):
 
   def folder_of_the_module():
     with new_process(project):
-      code.trust(run, workdir)
+      code.allow_all(run, workdir)
       user_code.load(PATHS)
       return pathlib.Path(sys.modules['marked'].__file__).parent
 

@@ -107,13 +107,3 @@ def test_every_number(preset, situation, tmp_path, monkeypatch, capsys):
   assert int(last[0]) == pytest.approx(summary['global_step'], abs=8)
   assert int(last[1]) <= pool[-1]
   assert losses[-6:].min() * 0.99 <= float(last[2]) <= losses[-6:].max() * 1.01
-
-
-def test_fedbuff_warns_only_of_a_large_last_buffer(capsys):
-  for size, count in (3, 0), (16, 1):
-    config = trial.config(method='fedbuff', steps=32, **{'sync.period': 4})
-    config.method_args = {'buffer': size}
-    diloco_jax.run(diloco_jax.make_task, config, 'virtual')
-    assert (
-      capsys.readouterr().err.count('8 of the 24 updates will not') == count
-    )

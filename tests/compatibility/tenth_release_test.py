@@ -13,6 +13,7 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
+from diloco_jax.methods import fedbuff
 from tests.compatibility import archives
 from tests.compatibility import fourth_release_test
 from tests.compatibility.stored_run_test import check_resumed_log
@@ -59,7 +60,11 @@ def test_the_runs_load_and_report_the_same_totals(mine):
 
 
 @pytest.mark.parametrize('name', ['islands', 'job', 'trace', 'paced'])
-def test_an_interrupted_run_resumes_as_in_the_release(mine, name, capsys):
+def test_an_interrupted_run_resumes_as_in_the_release(
+  mine, name, capsys, monkeypatch
+):
+  # The release dropped FedBuff's last buffer.
+  monkeypatch.setattr(fedbuff, '_is_over', lambda *_: False)
   stored = read(name, 'config.json')['config_hash']
   mine.simulate(name)
   assert 'resuming at step' in capsys.readouterr().err

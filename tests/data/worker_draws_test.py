@@ -61,4 +61,4 @@ def test_only_equal_draws_get_a_warning(source, count, caplog):
     assert len(list(itertools.islice(fed, 6))) == 6
   finally:
     fed.close()
-  assert caplog.text.count('random draws') == count
+  assert caplog.text.count('would repeat the draws') == count

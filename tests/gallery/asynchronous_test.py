@@ -121,6 +121,8 @@ def test_rules_for_single_arrivals(tmp_path, name, values):
     }
     for k, x in enumerate(sent):
       theta = rule.step(theta, [x._replace(staleness=x.staleness + k, **mean)])
+    if name == 'fedbuff' and merge is merges[-1][0]:
+      theta = theta - rule.lr * sum(rule.waiting) / rule.size
     np.testing.assert_allclose(merge.params['w'], theta, atol=2e-5)
     history.append(theta)
     steps |= {x.steps for x in sent if not line['drain']}

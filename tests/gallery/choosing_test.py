@@ -2,12 +2,12 @@
 
 import copy
 import csv
-import html
 import importlib
 import pickle
 
 import jax
 import jax.numpy as jnp
+import markupsafe
 from ml_collections import ConfigDict
 import optax
 import pytest
@@ -153,7 +153,7 @@ def test_the_report_repeats_the_line_of_the_run(
   config = regression.config_of({'islands': 1, 'steps': 2} | settings)
   diloco_jax.run(task(), config, runtime, workdir=tmp_path)
   assert capfd.readouterr().err.splitlines().count(line) == 1
-  assert html.escape(line) in whole_runs.write_report(tmp_path).read_text(
+  assert markupsafe.escape(line) in whole_runs.write_report(tmp_path).read_text(
     'utf-8'
   )
 

@@ -163,13 +163,13 @@ def test_stored_runs_and_sweeps_keep_their_results_and_resume_at_todays_pace(
 
 
 @pytest.mark.integration
-def test_the_advice_for_an_island_that_is_left_out(capfd):
+def test_a_quorum_leaves_out_a_slow_island_without_a_warning(capfd):
   """In rounds of two steps, its own steps always end just too late."""
   settings = {'launch.unequal': '1.launch.speed=0.25', 'sync.period': 4}
   settings |= {'method_overrides': 'sync.adopt', 'steps': 120}
   shares = []
-  for adopt, count in ('overwrite', 1), ('rebase', 0):
+  for adopt in 'overwrite', 'rebase':
     result = regression.train(PUBLISHED | settings | {'sync.adopt': adopt})
     shares.append(result.summary['contributions'][1]['token_share'])
-    assert ''.join(capfd.readouterr()).count('with sync.adopt=rebase') == count
+    assert 'left out' not in ''.join(capfd.readouterr())
   assert shares[0] < 0.05 and shares[1] > 0.18

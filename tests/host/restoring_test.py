@@ -58,7 +58,8 @@ def test_a_late_signal_does_not_change_the_exit_code_of_a_command():
   code = """
 import atexit, signal
 from diloco_jax.host.restoring import restoring
-from diloco_jax.host import exiting, process
+from diloco_jax.host import exiting
+from diloco_jax.runtimes.roles import process
 @restoring()
 def main():
   process.on_signals(print)

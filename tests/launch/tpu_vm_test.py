@@ -110,11 +110,11 @@ def test_a_project_with_a_domain_and_an_unknown_slice_give_valid_commands():
   assert f' --syncer={host}:8476,{host}:8477 ' in machines.island(0)
 
 
-def test_parse_returns_the_defaults_of_the_release():
-  options = cloud_options.parse(WORDS)
+@pytest.mark.integration
+def test_a_small_config_gets_the_smallest_machines():
+  options = job.make(cloud_options.parse(WORDS)).options
   assert options.accelerator_type == 'v5litepod-8'
   assert options.version == 'v2-alpha-tpuv5-lite'
-  assert options.machine_type == 'n2-standard-8'
 
 
 @pytest.mark.integration

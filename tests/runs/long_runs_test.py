@@ -185,8 +185,8 @@ def test_a_rebuild_delays_nobody_and_no_old_value_is_served(
   step = runs[0].step
   text = prometheus.text(board.latest())
   assert f'diloco_global_step {step}\n' in text
-  assert 'diloco_island_up{island="2"} 1\n' in text
-  assert 'diloco_summary_rebuilding 1\n' in text and '_total' not in text
+  assert 'diloco_island_up{island="2"} 1.0\n' in text
+  assert 'diloco_summary_rebuilding 1.0\n' in text and '_total' not in text
   with contextlib.closing(summarizer.Summarizer(young.root, 1)) as background:
     background.check()
     assert background._process.wait() == 0

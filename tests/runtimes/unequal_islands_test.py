@@ -1,11 +1,11 @@
 """Real training with slow and faulty islands."""
 
 import dataclasses
-import html
 import itertools
 
 import jax
 import jax.numpy as jnp
+import markupsafe
 import numpy as np
 import optax
 import pytest
@@ -176,7 +176,7 @@ def test_a_slow_link_is_shown_everywhere_and_replays(tmp_path, capsys):
   (warning,) = rows[2]['warnings']
   assert warning in capsys.readouterr().err
   report = (tmp_path / 'report.html').read_text()
-  assert html.escape(warning) in report
+  assert markupsafe.escape(warning) in report
   assert f'{rows[1]["token_share"]:.1%}' in report
   board = dashboard.Board(tmp_path)
   while (shown := board.latest())['behind']:

@@ -142,7 +142,7 @@ class BoardTest(parameterized.TestCase):
     told = dashboard.Board(self.workdir).read()
     self.assertEqual(told['figures']['status'], 'running')
     self.assertEqual(told['islands'], [])
-    self.assertIn('diloco_merges_total 0\n', prometheus.text(told))
+    self.assertIn('diloco_merges_total 0.0\n', prometheus.text(told))
 
   def test_exposition(self):
     evil = 'a"b\\c\nd'
@@ -151,8 +151,8 @@ class BoardTest(parameterized.TestCase):
     synthetic.write_run(self.workdir, tape_lines=tape)
     told = prometheus.text(dashboard.Board(self.workdir).latest())
     self.assertIn('# TYPE diloco_merges_total counter\n', told)
-    self.assertIn('\ndiloco_island_step{island="1"} 7\n', told)
-    self.assertIn('{reason="a\\"b\\\\c\\nd"} 1\n', told)
+    self.assertIn('\ndiloco_island_step{island="1"} 7.0\n', told)
+    self.assertIn('{reason="a\\"b\\\\c\\nd"} 1.0\n', told)
     for line in told.splitlines():
       self.assertRegex(line, r'^(# (HELP|TYPE) .+|diloco_\w+(\{.*\})? \S+)$')
 

@@ -16,7 +16,7 @@ from diloco_jax.runtimes.status.scrapes import Scrapes
 
 
 def outcome_in(text):
-  return int(re.search(r'^diloco_outcome.* (\d)$', text, re.MULTILINE)[1])
+  return int(re.search(r'^diloco_outcome.* (\d)\.0$', text, re.MULTILINE)[1])
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
-from diloco_jax.runtimes import status
+import diloco_jax
 
-RULES = pathlib.Path(status.__file__).with_name('alerts.yml')
+RULES = pathlib.Path(*diloco_jax.__path__, 'status/alerts.yml')
 needed = pytest.mark.skipif(
   not shutil.which('promtool'), reason='It needs promtool.'
 )

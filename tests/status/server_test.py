@@ -70,7 +70,7 @@ class ServerTest(ServerTestCase):
     self.assertEqual(told['figures']['merges'], 6)
     _, headers, body = self.ask('/metrics')
     self.assertIn('version=0.0.4', headers['Content-Type'])
-    self.assertIn(b'diloco_merges_total 6\n', body)
+    self.assertIn(b'diloco_merges_total 6.0\n', body)
     status, headers, body = self.ask('/status.json', 'HEAD')
     self.assertEqual((status, body), (200, b''))
     self.assertGreater(int(headers['Content-Length']), 100)

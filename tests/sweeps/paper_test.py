@@ -9,6 +9,7 @@ import re
 import shutil
 import sys
 
+import markupsafe
 import numpy as np
 import pytest
 
@@ -246,7 +247,7 @@ def test_names_stay_text_and_keep_their_marks(
     'table.md': r'| =a\_b 5% \& c\|d \$x^\$ \<i\> \\e (not bracketed) |',
     'table.tex': r'=a\_b 5\% \& c\textbar{}d \$x\textasciicircum{}\$ \textless{}i'
     r'\textgreater{} \textbackslash{}e (not bracketed) &',
-    'tune.html': f'<td>{html.escape(marked)}</td>',
+    'tune.html': f'<td>{markupsafe.escape(marked)}</td>',
     'loss_by_time.svg': html.escape(marked),
     'tuning.svg': '(not bracketed)',
     winners.FILE: f'{NAME!r}: {{  # It is not bracketed.',

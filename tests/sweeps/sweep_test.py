@@ -16,6 +16,7 @@ from diloco_jax import main
 from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.errors import UserError
+from diloco_jax.host import shared_cache
 from diloco_jax.runtimes.roles import process
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import running
@@ -138,11 +139,14 @@ def test_other_seeds_and_outer_optimizers_reuse_the_compiled_step(
     )
   )
   jax.config.update('jax_compilation_cache_dir', None)
-  # Without the user's cache folder, a sweep has a cache of its own.
-  monkeypatch.setenv('XDG_CACHE_HOME', os.devnull)
+  monkeypatch.setenv('XDG_CACHE_HOME', str(tmp_path / 'cache'))
+  put, keys = shared_cache._Store.put, []
+  monkeypatch.setattr(
+    shared_cache._Store, 'put', lambda *x: (keys.append(x[1]), put(*x))
+  )
 
   def steps():
-    return {x.name for x in tmp_path.glob('cache/*step*')}
+    return [x for x in keys if 'step' in x]
 
   sweep(tmp_path, baseline=False)
   first = steps()

@@ -112,7 +112,7 @@ class ScalarsTest(parameterized.TestCase):
     page = report.render(run)
     self.assertNotIn('<b>', page)
     for title in (
-      '&lt;b&gt;recall&lt;/b&gt; &amp; &quot;more&quot;', 'f1', 'Gradient norm',
+      '&lt;b&gt;recall&lt;/b&gt; &amp; &#34;more&#34;', 'f1', 'Gradient norm',
       'Learning rate', 'Pseudo-gradient norm', 'Cosine between islands',
     ):  # fmt: skip
       self.assertIn(f'<h3>{title}</h3><svg', page)

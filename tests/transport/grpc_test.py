@@ -97,7 +97,7 @@ class StrangeServerTest(GrpcCase):
 
   def test_control_passes_bulk_that_nobody_reads(self):
     address, got, over = self.reads_no_bulk()
-    client = self.connect(address)
+    client = self.connect(address, tls=False)
     ends.one(client, base.PeerUp)
     client.send(base.SYNCER, ends.contribution(), ends.payload(64 << 20))
     client.send(base.SYNCER, ends.report(1))
@@ -109,7 +109,7 @@ class StrangeServerTest(GrpcCase):
   @pytest.mark.integration
   def test_one_that_reads_nothing_is_given_up(self):
     address, _, over = self.reads_no_bulk()
-    client = self.connect(address, deadline_s=0.2)
+    client = self.connect(address, deadline_s=0.2, tls=False)
     ends.one(client, base.PeerUp)
     client.send(base.SYNCER, ends.contribution(), ends.payload(64 << 20))
     self.assertIn('does not take', ends.one(client, base.PeerDown).reason)
@@ -125,7 +125,7 @@ class StrangeServerTest(GrpcCase):
       context.send_initial_metadata((('accepted', '1'),))
       yield from requests
 
-    client = self.connect(self.strange_server(control, bulk))
+    client = self.connect(self.strange_server(control, bulk), tls=False)
     ends.one(client, base.PeerUp)
     self.assertIn('not a frame', ends.one(client, base.PeerDown).reason)
 

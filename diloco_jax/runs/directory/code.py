@@ -35,9 +35,8 @@ def record(run: RunConfig, workdir: pathlib.Path) -> None:
     disk.write_atomic(run_dir.code, json.dumps({'folders': folders}))
     for value in filter(extensions.is_trusted, paths.values()):
       trust.remember(value, found, found)
-      if (
-        trust.folders_of(value, ()) is None
-      ):  # A run in a bucket records no folders.
+      # A run in a bucket records no folders.
+      if trust.folders_of(value, ()) is None:
         trust.remember(value, (), ())
     if run.launch.runtime == 'ray' and run.launch.ray_address:
       _copy(extensions.own_modules(paths.values()), workdir)

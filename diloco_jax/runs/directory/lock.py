@@ -41,9 +41,8 @@ class Lock:
       self._held = stack.pop_all()
 
   def _beat(self) -> None:
-    with contextlib.suppress(
-      OSError
-    ):  # A full disk must not end the heartbeat.
+    # A full disk must not end the heartbeat.
+    with contextlib.suppress(OSError):
       self._write()
 
   def _write(self) -> str:

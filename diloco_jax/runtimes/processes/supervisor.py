@@ -449,10 +449,8 @@ class Supervisor:
     self._processes.end_together(child)
     if code == UserError.EXIT_CODE:
       place.refusal = last_lines(child.log, 1) or 'exit code 2'
-    if code in (
-      UserError.EXIT_CODE,
-      EXIT_SUPERSEDED,
-    ):  # A restart would end alike.
+    if code in (UserError.EXIT_CODE, EXIT_SUPERSEDED):
+      # A restart would end in the same way.
       self._give_up(place, child, 'is not started again')
       return
     planned = place.restarts.died(time.monotonic())
@@ -550,10 +548,11 @@ class Supervisor:
     if place.is_held or is_queued is True:  # Its time has not begun to count.
       place.started_s = time.monotonic()
       return ''
-    if not self._works(place) and place.is_restoring(options.start_timeout_s):
-      return ''
+    # A watch dates a change from when it first sees it, so each is asked every time.
     up_s = time.monotonic() - place.started_s
     age_s = place.alive.age_s() if place.alive is not None else None
+    if not self._works(place) and place.is_restoring(options.start_timeout_s):
+      return ''
     if age_s is None:  # It has not had its first heartbeat.
       is_late = up_s > self._start_timeout_s(place)
       return f'has not come up in {up_s:.0f} s' if is_late else ''
@@ -562,7 +561,7 @@ class Supervisor:
     is_silent = min(age_s, up_s) > options.freeze_s
     if place.role == EVALUATOR:  # Nobody waits for it, and it starts slowly.
       is_silent = age_s > options.start_timeout_s
-    if is_silent and not place.is_saving(options.freeze_s):
+    if not place.is_saving(options.freeze_s) and is_silent:
       return f'shows no sign of life for {age_s:.0f} s'
     return ''
 
@@ -571,9 +570,8 @@ class Supervisor:
     if not self._has_joined(place):  # Arriving parameters renew its heartbeat.
       is_late = age_s > self._start_timeout_s(place)
       return f'has not joined in {up_s:.0f} s' if is_late else ''
-    standing = self._view.standing.get(
-      place.index
-    )  # As the syncer has logged it.
+    # This is the island's status as the syncer has logged it.
+    standing = self._view.standing.get(place.index)
     if standing == 'left' and not place.is_saving(LAST_SAVE_S):
       is_late = age_s > LAST_SAVE_S + self._longest_steps_s()
       return 'has left the run and its last save is stuck' if is_late else ''

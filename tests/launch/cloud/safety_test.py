@@ -63,10 +63,8 @@ def test_variables_reach_every_machine_and_nothing_else(
 
 
 def test_a_value_in_the_flag_is_refused_unseen(capsys):
-  with pytest.raises(SystemExit, match='2'):
-    cloud_options.parse(
-      ['--config=tiny', '--project=p', '--zone=a', '--env=A=hunter2']
-    )
+  words = ['--config=tiny', '--project=p', '--zone=a', '--env=A=hunter2']
+  assert tpu_vm.main([*words, '--dry_run']) == 2
   assert 'hunter2' not in capsys.readouterr().err
 
 

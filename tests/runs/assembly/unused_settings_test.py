@@ -38,7 +38,7 @@ class Lazy:
 
   def batches(self, split, lease):
     data = self.config.data
-    while True:
+    while split == 'train':
       yield {'x': np.zeros((data.batch, data.sequence))}
 
 

@@ -131,9 +131,9 @@ def test_a_released_run_keeps_its_reader_in_a_task_object():
   shutil.copytree(RELEASED, '.', dirs_exist_ok=True)
   config, _ = files.load('config.py')
   task = assembly.make_task(config_lib.resolve(config))
-  assert task.data.reader == 4
+  assert task.data.reader == 5
   older, _ = user_objects.resolve(task, config, {}, pathlib.Path('run'))
-  assert (older.data.reader, task.data.reader) == (1, 4)
+  assert (older.data.reader, task.data.reader) == (1, 5)
   assert diloco_jax.load('run').task.data.reader == 1
   assert open_run(config_lib.resolve(config)).task.data.reader == 1
   assert serialization.load(pathlib.Path('run')).data.reader == 1

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import itertools
 import pathlib
 import shutil
 import tempfile
@@ -45,9 +46,9 @@ class LineTask:
     return jnp.mean((predicted - batch['y']) ** 2), (state, {})
 
   def batches(self, split, lease):
-    del split, lease
+    del lease
     rng = np.random.default_rng(0)
-    while True:
+    for _ in itertools.count() if split == 'train' else range(2):
       x = rng.normal(size=(8, 2)).astype(np.float32)
       yield {'x': x, 'y': x @ np.float32([1, -2]) + 0.5}
 

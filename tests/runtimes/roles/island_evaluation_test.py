@@ -87,7 +87,7 @@ def test_a_long_callback_keeps_the_heartbeat_and_computes_on_the_host():
     beat()
     return measured
 
-  schedule._measure = lambda *_: {'tokens': 1, 'capped': False}
+  schedule._measure = lambda *_: {'loss': 1.0, 'tokens': 1, 'capped': False}
   schedule._send_model_state = str
   schedule._callback.on_evaluation = on_evaluation
   heartbeat = mock.MagicMock()

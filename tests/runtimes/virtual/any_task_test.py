@@ -12,6 +12,7 @@ import optax
 import pytest
 
 import diloco_jax
+from diloco_jax.algorithm import island_keys
 from diloco_jax.chaos import plan
 from diloco_jax.data import entry
 from diloco_jax.training import sharding
@@ -123,7 +124,11 @@ def noisy_sgd(make_key, rate):
   return optax.GradientTransformation(lambda params: make_key(5), update)
 
 
-def test_typed_keys_survive_crashes_a_newcomer_and_a_resume(tmp_path):
+def test_typed_keys_survive_crashes_a_newcomer_and_a_resume(
+  tmp_path, monkeypatch
+):
+  # Only a typed key of an optimizer would differ between the islands.
+  monkeypatch.setattr(island_keys, 'folded', lambda state, **_: state)
   lost = plan.Fault(12.0, plan.CRASH_ISLAND, 2, 14.0, how='empty')
   made = config(steps=64, **{'checkpoint.every_s': 4.0})
   made.chaos = trial.config(tmp_path, (*trial.CRASHES, lost)).chaos

@@ -1,6 +1,5 @@
 """report.html: whole, self-contained, escaped, and of interrupted runs too."""
 
-import html
 from html import parser
 import itertools
 import json
@@ -10,6 +9,7 @@ import re
 
 from absl.testing import absltest
 from absl.testing import parameterized
+import markupsafe
 
 from diloco_jax import errors
 from diloco_jax.telemetry.display import page as page_lib
@@ -148,7 +148,7 @@ class ReportTest(parameterized.TestCase):
     self.assertEqual(page.texts['pre'], [f'\n$title\n{evil}'])
     self.assertNotIn('<script', self.text)
     self.assertNotIn('<i>', self.text)
-    self.assertIn(html.escape(evil), self.text)
+    self.assertIn(markupsafe.escape(evil), self.text)
     self.assertGreaterEqual(self.cells(page).count(evil), 5)
     self.assertIn(f'model.{evil}', self.cells(page))
     self.assertEqual(page.texts['h1'], [f'{evil} · <i>run'])

@@ -123,6 +123,5 @@ class LockStep(Policy):
       fragment, pull=None, capture=capture and capture._replace(closed=True)
     )
     if turn.state.is_quarantined:
-      adoption.drop_capture(
-        turn, fragment
-      )  # What was merged of it has come back.
+      # What was merged of it has come back.
+      adoption.drop_capture(turn, fragment)
