@@ -121,9 +121,12 @@ def test_rules_for_single_arrivals(tmp_path, name, values):
     }
     for k, x in enumerate(sent):
       theta = rule.step(theta, [x._replace(staleness=x.staleness + k, **mean)])
-    if name == 'fedbuff' and merge is merges[-1][0]:
+    is_last = name == 'fedbuff' and line['global_step'] == SMALL['steps']
+    if is_last:  # Unlike the paper, it applies a buffer that is not full.
       theta = theta - rule.lr * sum(rule.waiting) / rule.size
     np.testing.assert_allclose(merge.params['w'], theta, atol=2e-5)
+    if is_last:
+      break
     history.append(theta)
     steps |= {x.steps for x in sent if not line['drain']}
   assert steps >= {1, 2} if name == 'delayed_nesterov' else steps == {4}

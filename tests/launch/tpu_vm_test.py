@@ -112,9 +112,11 @@ def test_a_project_with_a_domain_and_an_unknown_slice_give_valid_commands():
 
 @pytest.mark.integration
 def test_a_small_config_gets_the_smallest_machines():
-  options = job.make(cloud_options.parse(WORDS)).options
-  assert options.accelerator_type == 'v5litepod-8'
-  assert options.version == 'v2-alpha-tpuv5-lite'
+  found = job.make(cloud_options.parse(WORDS))
+  assert (found.slice.name, found.machine_type) == (
+    'v5litepod-8',
+    'n2-standard-8',
+  )
 
 
 @pytest.mark.integration

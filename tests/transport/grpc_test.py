@@ -249,12 +249,13 @@ class LostTest(GrpcCase):
     self.assertNotEqual(ends.one(server, base.PeerUp).peer, first)
 
   def test_a_token_that_is_refused_later(self):
-    server = self.serve()
-    client = self.connect(server.address, backoff_first_s=0.01)
+    server = self.serve(tls=False)
+    client = self.connect(server.address, backoff_first_s=0.01, tls=False)
     ends.one(client, base.PeerUp)
     ends.in_thread(server.close)
     ends.one(client, base.PeerDown)
-    other = grpc.serve(server.address, 'another token')
+    plain = base.TransportOptions(tls=False)
+    other = grpc.serve(server.address, 'another token', plain)
     self.addCleanup(ends.in_thread, other.close)
     self.assertEqual(
       client.receive(ends.TIMEOUT_S), [base.TokenRefused(base.SYNCER)]

@@ -38,7 +38,7 @@ def on_boundary(turn: Turn, step: int, tokens: int, last: bool = False) -> None:
   elif (
     before.finished or _has_lost_the_syncer(turn) or (last and _may_close(turn))
   ):
-    # Other shards may keep it stepping, and a reassigned range ends all the same.
+    # Another shard of the syncer may keep the loop running, so it still needs samples.
     turn.act(
       a.StepPlan(step=step, stop=True, samples=samples.next_samples(turn))
     )
@@ -97,7 +97,7 @@ def _adoptions(turn: Turn, before: i.IslandState) -> tuple[a.AdoptOrder, ...]:
   # To *revert* is to discard all unmerged steps. The syncer asks that of an island whose
   # updates it rejects. It is also due if others have taken over those steps' samples.
   was_given_up = samples.was_given_up(before)
-  if was_given_up:
+  if was_given_up:  # Both fields number the island's admissions to the run.
     turn.set(revert=max(before.revert, before.starts))
   if was_given_up or before.revert > before.reverted:
     orders += adoption.revert(turn)
@@ -119,6 +119,7 @@ def _may_close(turn: Turn) -> bool:
     return False
   if not turn.settings.stops_by_steps or not state.peer or state.is_quarantined:
     return True
+  # A fragment's unmerged steps begin at its `step0`.
   return all(x.step0 == state.boundary for x in turn.held)
 
 
@@ -132,10 +133,12 @@ def _has_lost_the_syncer(turn: Turn) -> bool:
     is_done = state.is_at_end
   else:
     is_done = state.boundary >= settings.steps and not state.epochs
-  is_held = bool(state.pace and state.pace.holds)
+  is_throttled = bool(state.pace and state.pace.holds)
   is_starved = state.state == m.IDLE and (
-    samples.lacks_samples(state) or is_held
+    samples.lacks_samples(state) or is_throttled
   )
-  is_draining = settings.stops_by_steps and state.state == m.WAITING
+  awaits_the_end = settings.stops_by_steps and state.state == m.WAITING
   away_s = 0.0 if state.peer else turn.now - state.lost_at
-  return (is_done or is_starved or is_draining) and away_s > turn.limits.alone_s
+  return (
+    is_done or is_starved or awaits_the_end
+  ) and away_s > turn.limits.alone_s

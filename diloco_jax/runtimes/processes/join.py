@@ -102,7 +102,8 @@ class _Participant(contextlib.ExitStack):
     index: int = -1,
   ) -> None:
     super().__init__()
-    if token_file if invite else not address:
+    has_both, has_neither = invite and token_file, not (invite or address)
+    if has_both or has_neither:
       expected = '--invite, or --syncer and --token_file'
       got = 'both' if invite else 'nothing'
       raise UserError([Problem('--syncer', got, expected, '')])
@@ -115,6 +116,7 @@ class _Participant(contextlib.ExitStack):
     self.leave: list[str] = []  # Reasons to leave the run.
     self.follows = False  # Whether it restarts when the run's settings change.
     self._given = given
+    # A syncer of several shards has several addresses, and the first serves files.
     self._first = self.access.address.partition(',')[0]
     self._refusal = ''
     self._connection = self.enter_context(contextlib.ExitStack())
@@ -149,6 +151,8 @@ class _Participant(contextlib.ExitStack):
   def watched(
     self, endpoint: Endpoint, run: RunConfig, keeps_model: bool = False
   ) -> Endpoint:
+    """Returns an endpoint that reports outages, and leaves after a revocation."""
+
     def on_refused() -> None:
       self._refusal = endpoint.trouble
       self.leave.append('revoked')
@@ -228,8 +232,8 @@ def join(
 ) -> int:
   """Train as one island of the run at an address, to its end.
 
-  An island whose loss or parameters are not finite comes back afresh; one of
-  several processes ends, and whoever started them starts them again.
+  An island whose loss or parameters are not finite rejoins with the global model. If it
+  has several processes, it exits instead, and their launcher must restart them.
 
   Args:
     address: HOST:PORT of the syncer.
@@ -433,6 +437,7 @@ def _task(run: RunConfig, task: Task | None) -> Task:
   if task:
     own = user_objects.with_reader_of(run, task)
     pooled = assembly.with_workers(run, own)
+    # Without data-parallel workers, its batches are regrouped for this island.
     return regrouping.fit(run, own) if pooled is own else pooled
   made = assembly.make_task(run)
   assembly.check_batch(run, made)
@@ -473,7 +478,9 @@ def evaluate(
   with _Participant(address, token_file, invite, given) as me:
     endpoint, run = me.connect(evaluator_role.as_measured)
     user_code.load(_needed_code(run))
-    me.fetch_files(run)
+    me.fetch_files(
+      run
+    )  # They stand in for the run's paths until `me` is closed.
     staged = me.enter_context(writing.staged(workdir, EVALUATOR))
     folder = staged or pathlib.Path(
       me.enter_context(tempfile.TemporaryDirectory())

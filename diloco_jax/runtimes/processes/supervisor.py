@@ -151,7 +151,7 @@ class Supervisor:
     only_syncers: bool = False,
   ):
     self._options = run.launch.restart
-    self._retries = not run.limits_restarts
+    self._may_retry = not run.limits_restarts
     self._join_timeout_s = self._options.start_timeout_s
     if run.sync.limits.compiling_s > Limits().compiling_s:
       self._join_timeout_s = max(
@@ -326,7 +326,7 @@ class Supervisor:
 
   @property
   def has_islands(self) -> bool:
-    """Whether an island runs or will, or the remaining shards need none."""
+    """Whether to keep waiting: an island runs or will, or only shards have to finish."""
     ended = self._view.finished if any(x.done for x in self.syncers) else None
     if ended is not None and ended['reason'] in tape_reader.DONE:
       return True
@@ -418,6 +418,7 @@ class Supervisor:
       there = [x for x in there if x.child in self._running()]
       ages = [x.silent_s() for x in there if not x.is_saving(STOP_TIMEOUT_S)]
       waited_s = time.monotonic() - asked_s
+      # A shard that is not saving has been silent for too long since the request.
       if min(waited_s, max(ages, default=0.0)) > STOP_TIMEOUT_S:
         return
       time.sleep(POLL_S)
@@ -462,7 +463,7 @@ class Supervisor:
       return
     place.retries = 0
     wait = planned.at_s - time.monotonic()
-    reason = self._reason(place)
+    reason = self._reason(place) if place.role == ISLAND else ''
     why = f' ({reason})' if code >= 0 and reason else ''
     self._tell(
       f'{place.name}{why} is started again in {wait:.1f} s, death '
@@ -471,7 +472,7 @@ class Supervisor:
 
   def _retry_later(self, place: Place, child: Child) -> bool:
     """Schedules an island that has trained, because an outage may pass."""
-    if place.role != ISLAND or not self._retries:
+    if place.role != ISLAND or not self._may_retry:
       return False
     is_final = self._processes.ended[child] in (EXIT_SUPERSEDED, EXIT_UNHEALTHY)
     if is_final or not self._view.has_trained(place.index):

@@ -20,7 +20,8 @@ class Free(Policy):
     if not turn.settings.stops_by_steps:
       return None
     if before.boundary < before.budget_step <= turn.state.boundary:
-      # It alone has used up the budget. The syncer may be away, or may overrule this.
+      # This island's own steps have reached the budget of all islands, so it stops
+      # even if the syncer is away. The syncer may overrule that.
       turn.set(draining=True)
     return Wait() if turn.state.draining or turn.state.closing else None
 

@@ -47,9 +47,11 @@ class LockStep(Policy):
     slot = state.next_slot
     p = slot % len(turn.held)
     earlier = turn.held[p].capture
-    given = earlier is not None and earlier.round is not None
-    if earlier is not None and given and earlier.slot != slot:
-      # It may be in a version that is on its way: the syncer knows.
+    # A capture that was pulled may have been merged. Replacing it could merge its steps
+    # twice, so the island reopens it and waits for the syncer's answer.
+    was_pulled = earlier is not None and earlier.round is not None
+    if earlier is not None and was_pulled and earlier.slot != slot:
+      # It is an earlier slot's, so this slot stays due until that one is settled.
       turn.fragment(p, capture=earlier._replace(closed=False))
       return []
     turn.set(
@@ -57,9 +59,8 @@ class LockStep(Policy):
       captured_slot=slot,
       due=state.due + turn.settings.stride,
     )
-    if earlier is not None and given:
-      # It is this slot's, from before a lapse: nobody knows whether it is in a
-      # version that is on its way, and a repeat of it changes nothing.
+    if earlier is not None and was_pulled:
+      # It was taken for this slot before a timeout, and sending it again is harmless.
       turn.fragment(p, capture=earlier._replace(closed=False))
       return []
     if turn.held[p].step0 == state.boundary:
@@ -92,15 +93,17 @@ class LockStep(Policy):
     self.report_state(turn, wait, has_news=has_news)
 
   def on_pull(self, turn: Turn, pull: m.Pull) -> None:
-    """Sends the capture that was taken at the slot's own step."""
+    """Sends the capture that was taken at the slot's own step.
+
+    A pull for a slot that the island has not reached is ignored, and will be repeated.
+    """
     if pull.slot < 0:  # The final rounds of a run have no slot.
       pulls.answer_at_next_boundary(turn, pull)
       return
     p = pull.fragment
     capture = turn.held[p].capture
     state = turn.state
-    given = capture is not None and capture.slot == pull.slot
-    if capture is not None and given and not capture.closed:
+    if capture is not None and capture.slot == pull.slot and not capture.closed:
       if capture.round is None or capture.round < pull.round:
         turn.fragment(
           p, capture=capture._replace(round=pull.round, pulled_at=turn.now)
@@ -123,5 +126,5 @@ class LockStep(Policy):
       fragment, pull=None, capture=capture and capture._replace(closed=True)
     )
     if turn.state.is_quarantined:
-      # What was merged of it has come back.
+      # No merge of this capture is outstanding, so it is safe to drop.
       adoption.drop_capture(turn, fragment)

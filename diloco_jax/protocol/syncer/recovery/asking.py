@@ -1,4 +1,4 @@
-"""Asks the islands which version of each fragment they hold (rule 9).
+"""Asks the islands which version of each fragment they hold.
 
 The syncer first logs its new incarnation. An island that answers then ignores earlier
 syncers, so its answer stays true until the recovery is over.
@@ -37,7 +37,7 @@ def ask_all(turn: Turn) -> None:
 
 
 def on_message(turn: Turn, peer: str, message: m.Message) -> None:
-  """Who holds what; whatever else is said is asked for again later."""
+  """Handles the messages of a recovery. Islands repeat any others after it."""
   match message:
     case m.Report():
       on_report(turn, peer, message)

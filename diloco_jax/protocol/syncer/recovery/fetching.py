@@ -1,4 +1,4 @@
-"""Chooses the version from which each fragment recovers, and fetches it (rule 9).
+"""Chooses the version from which each fragment recovers, and fetches it.
 
 That is the newest one in the event log whose digest a snapshot or an island's anchor
 has. A holder that is late or sends another value is given up, and the choice is made
@@ -122,7 +122,7 @@ def _give_up(turn: Turn, fragment: int) -> None:
 
 
 def _momentum_fits(turn: Turn, fragment: int, made: tape_reader.Made) -> bool:
-  """Whether the snapshot's b is of this ancestry and near enough."""
+  """Returns whether the snapshot's outer momentum is that of a recent ancestor."""
   state = record.get(turn)
   if not state.snapshot:
     return False
@@ -133,24 +133,24 @@ def _momentum_fits(turn: Turn, fragment: int, made: tape_reader.Made) -> bool:
 
 
 def _fetch(turn: Turn, fragment: int, choice: _Choice) -> None:
-  """Ask a holder for its value; again if it is late; another if it is gone."""
+  """Asks a holder for its value, repeats a late request, or gives the holder up."""
   state = record.get(turn)
-  now = state.fetching.get(fragment)
-  if now is not None and now.version == choice.made.version:
-    if _is_overdue(turn, fragment, now):
+  current = state.fetching.get(fragment)
+  if current is not None and current.version == choice.made.version:
+    if _is_overdue(turn, fragment, current):
       record.put(
         turn,
         fetching={k: v for k, v in state.fetching.items() if k != fragment},
-        failed=state.failed | {(fragment, now.island)},
+        failed=state.failed | {(fragment, current.island)},
       )
       return  # the next event chooses again
     handling_s = turn.handling_s(turn.settings.sizes[fragment])
-    if turn.now - now.asked_at <= turn.limits.answer_s + handling_s:
+    if turn.now - current.asked_at <= turn.limits.answer_s + handling_s:
       return
-    if turn.islands[now.island].peer:
-      _send_fetch(turn, fragment, now._replace(asked_at=turn.now))
+    if turn.islands[current.island].peer:
+      _send_fetch(turn, fragment, current._replace(asked_at=turn.now))
     return
-  if now is None and len(state.fetching) >= FETCHES_MAX:
+  if current is None and len(state.fetching) >= FETCHES_MAX:
     return
   # One that is not connected at the moment may come back.
   reachable = [x for x in choice.islands if turn.islands[x].peer]
@@ -230,7 +230,7 @@ def on_anchor_value(turn: Turn, value: m.AnchorValue) -> None:
       )
     )
     if fetch is not None:
-      # Checking it is the syncer's own work, and ends in AnchorTaken.
+      # The syncer now verifies the value, which ends in AnchorTaken and has no timeout.
       arrived = fetch._replace(since=s.NEVER, asked_at=s.NEVER)
       record.put(turn, fetching={**state.fetching, value.fragment: arrived})
       broadcasts.on_payload_arrived(turn, value.island)

@@ -1,4 +1,4 @@
-"""Rebuilds the islands of a run and their token counts from the event log (rule 9)."""
+"""Rebuilds the islands of a run and their token counts from the event log."""
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import accounting
@@ -13,7 +13,7 @@ from diloco_jax.protocol.syncer.turn import Turn
 
 
 def remember(turn: Turn) -> None:
-  """Who was in the run, and the books of those who are not any more."""
+  """Restores the members of the run, and the token counts of past incarnations."""
   memory = record.get(turn).memory
   known = {(x.island, x.incarnation): x for x in memory.ended}
   for index in sorted(memory.members):
@@ -35,13 +35,14 @@ def remember(turn: Turn) -> None:
         begin=member.begin,
         from_anchors=member.from_anchors,
       ),
-      # This is beyond all starts that earlier syncers have sent.
+      # Each incarnation of the syncer numbers its admissions in a range of its own.
       membership=Membership(starts=turn.state.incarnation << 20),
       report=_last_report(last),
       totals=_totals(last, memory.merged.get(key, 0)),
     )
     turn.put_island(island)
   settled = _settled(memory)
+  # Of a settled incarnation, only the tokens that it has trained itself are kept.
   forgotten = sum(
     x.trained - x.carried for key, x in known.items() if key in settled
   )
@@ -60,7 +61,7 @@ def _totals(last: tape_reader.Ended | None, merged: int) -> Totals:
 
 def _settled(memory: tape_reader.Memory) -> set[tuple[int, int]]:
   """Returns the incarnations whose logged totals can no longer change."""
-  # This recovery may discard any merge in the history.
+  # This recovery may discard any merge in the history. A key is (island, incarnation).
   recent = {
     x[:2] for own in memory.history for made in own for x in made.shares
   }
@@ -70,7 +71,7 @@ def _settled(memory: tape_reader.Memory) -> set[tuple[int, int]]:
     is_final = key not in recent and memory.totals.get(
       key
     ) == memory.merged.get(key, 0)
-    # The total of an incarnation depends on what its successor has restored.
+    # An unsettled predecessor needs to know what this incarnation has restored.
     if is_final and (key[0], key[1] - 1) not in unsettled:
       settled.add(key)
     else:
@@ -81,7 +82,7 @@ def _settled(memory: tape_reader.Memory) -> set[tuple[int, int]]:
 def _ended(
   memory: tape_reader.Memory, settled: set[tuple[int, int]]
 ) -> list[s.Island]:
-  """The books of incarnations that are over."""
+  """Returns the past incarnations whose token counts may still change."""
   known = {(x.island, x.incarnation): x for x in memory.ended}
   newest = {(x, member.incarnation) for x, member in memory.members.items()}
   islands = []

@@ -27,9 +27,3 @@ def postpone(turn: Turn, seconds: float) -> None:
       p: x._replace(since=x.since + seconds) for p, x in state.fetching.items()
     }
     put(turn, since=state.since + seconds, fetching=fetching)
-
-
-# Asking.
-
-
-# Deciding.

@@ -1,4 +1,4 @@
-"""Logs the versions that a recovery has restored, and lets the run continue (rule 9)."""
+"""Logs the versions that a recovery has restored, and lets the run continue."""
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -18,7 +18,7 @@ from diloco_jax.protocol.syncer.unequal import speeds
 
 
 def on_restored(turn: Turn, event: a.Restored) -> None:
-  """Write down what was taken back, before anybody hears of it."""
+  """Logs the restored versions and the lost merges, before any island learns of them."""
   state = record.put(turn, restored=event)
   parents = tuple(x.version for x in state.orders)
   lost = sum(
@@ -43,7 +43,7 @@ def on_restored(turn: Turn, event: a.Restored) -> None:
 
 
 def reopen(turn: Turn) -> None:
-  """Θ is there and durable: the run goes on. Islands say what they hold."""
+  """Continues the run from the restored global model, once that is logged."""
   state = record.get(turn)
   assert state.restored is not None
   incarnation = turn.state.incarnation
