@@ -100,7 +100,8 @@ def _fill(
         os.pwrite(file.fileno(), data[:1], offset)
 
 
-def _fetch(known: deferred.Record, path: str, offset: int) -> None:
+def fetch(known: deferred.Record, path: str, offset: int) -> None:
+  """Downloads a file that was left out, or a log from an offset on."""
   try:
     with RunDir(known.root).fetch_lock.open('a') as lock:
       disk.lock_if_possible(lock.fileno())
@@ -119,8 +120,3 @@ def _fetch(known: deferred.Record, path: str, offset: int) -> None:
     raise deferred.UnavailableError(
       f'{path} cannot be fetched from {known.url}: {e}'
     ) from e
-
-
-def install() -> None:
-  """Lets the readers of logs in this process fetch what they lack."""
-  deferred.fetch = _fetch

@@ -19,6 +19,7 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host.fs import deferred
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import folders
 from diloco_jax.host.fs import locations
@@ -37,7 +38,7 @@ _CACHE = str(_RELATIVE.progress)
 _KEY = str(_RELATIVE.private_key)  # Only a manifest of version 0.3.0 lists it.
 
 
-archive.install()
+deferred.fetch = archive.fetch
 
 
 class Want(enum.Enum):

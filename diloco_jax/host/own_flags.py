@@ -1,6 +1,7 @@
 """Parses the command line of a `python -m` entry point with absl's flags."""
 
 from collections.abc import Callable, Iterable, Sequence
+import itertools
 import re
 import sys
 import types
@@ -41,6 +42,17 @@ def parse(
       f'{usage}\n{values.get_help(include_special_flags=False)}\n'
     )
     sys.exit(0)
+  for word, following in itertools.pairwise([*words, '--']):
+    name = word.lstrip('-') if word.startswith('-') else ''
+    # absl would take the next flag, such as --dry_run, for the missing value.
+    if (
+      name in values
+      and not values[name].boolean
+      and re.match(r'-\D', following)
+    ):
+      raise UserError([Problem(word, 'nothing', 'a value', '')])
+    if name.startswith('undefok'):  # absl would then ignore mistyped flags.
+      raise UserError([Problem(word, '', 'a flag of --help', '')])
   try:
     _, *settings = values(['', *words], known_only=True)
   except flags.Error as e:

@@ -5,6 +5,7 @@ what any task provides.
 """
 
 import importlib
+import importlib.util
 from typing import TYPE_CHECKING
 
 from diloco_jax.host import dependencies
@@ -17,7 +18,9 @@ if TYPE_CHECKING:
 else:  # A task without Flax need not import it.
 
   def __getattr__(name: str) -> object:
-    if name not in __all__:
+    path = f'{__name__}.{"adapters" if name in __all__ else name}'
+    if name.startswith('_') or not importlib.util.find_spec(path):
       raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
     with dependencies.explained():
-      return getattr(importlib.import_module(f'{__name__}.adapters'), name)
+      module = importlib.import_module(path)
+    return getattr(module, name) if name in __all__ else module

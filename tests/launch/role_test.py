@@ -7,6 +7,7 @@ from unittest import mock
 from absl.testing import absltest
 import pytest
 
+from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runtimes.processes import child as role
@@ -48,6 +49,16 @@ def test_an_island_that_is_stopped_while_it_tokenizes_exits_with_0():
   ):
     role._prepared_task(None, mock.Mock(), mock.Mock(), ['terminated'])
   assert caught.value.code == 0
+
+
+@pytest.mark.parametrize(
+  'words',
+  ['', 'island', 'bogus --workdir=x', 'island --workdir=x --config.steps=1'],
+)
+def test_bad_arguments_are_refused(words, monkeypatch):
+  monkeypatch.setattr('sys.argv', ['role', *words.split()])
+  with pytest.raises(UserError):
+    role._parse()
 
 
 if __name__ == '__main__':

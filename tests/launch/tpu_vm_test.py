@@ -7,6 +7,7 @@ import shlex
 import pytest
 
 from diloco_jax import __version__
+from diloco_jax.errors import UserError
 from diloco_jax.launch import tpu_vm
 from diloco_jax.launch.cloud import job
 from diloco_jax.launch.cloud import options as cloud_options
@@ -143,3 +144,17 @@ def test_a_large_config_gets_its_slices_and_sizes(tmp_path):
 def test_the_consoles_name_of_a_v5e_is_translated_for_the_api():
   options = argparse.Namespace(accelerator_type='v5e-8', version='')
   assert job._slice(options, '') == hardware.find('v5litepod-8')
+
+
+@pytest.mark.parametrize(
+  'words',
+  [
+    '--network --dry_run',
+    '--delete=all --service_account -dry_run',
+    '--dry_run --package',
+    '--undefok=sopt --sopt',
+  ],
+)
+def test_no_flag_is_swallowed(words):
+  with pytest.raises(UserError):
+    cloud_options.parse([*WORDS, *words.split()])

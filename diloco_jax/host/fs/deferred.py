@@ -37,7 +37,7 @@ class Record(NamedTuple):
   moved: Mapping[str, str] = {}
 
 
-# `bucket.archive` sets this function, which takes a path and an offset.
+# Higher layers set this to `bucket.archive.fetch`.
 fetch: Callable[[Record, str, int], None] | None = None
 _roots: set[pathlib.Path] = (
   set()

@@ -89,7 +89,7 @@ def _adoptions(turn: Turn, before: i.IslandState) -> tuple[a.AdoptOrder, ...]:
     if (
       incoming
       and incoming.staged
-      and policies.of(turn).admits(turn, held, incoming)
+      and policies.of(turn).admits(turn, before, held, incoming)
     ):
       orders.append(adoption.adopt(turn, p))
   if turn.settings.data_parallel:

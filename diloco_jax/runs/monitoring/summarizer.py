@@ -11,6 +11,7 @@ import sys
 import threading
 
 from diloco_jax import features
+from diloco_jax.host.fs import deferred
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 
@@ -74,7 +75,7 @@ def _end_with_parent() -> None:
 def main(workdir: str, shards: str) -> None:
   os.nice(10)
   threading.Thread(target=_end_with_parent, daemon=True).start()
-  features.bucket_archive.install()
+  deferred.fetch = features.bucket_archive.fetch
   try:
     view = RunView(workdir, shards=int(shards))
     view.catch_up()

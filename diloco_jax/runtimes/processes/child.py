@@ -24,6 +24,8 @@ from diloco_jax.config import overrides
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import provenance
+from diloco_jax.errors import Problem
+from diloco_jax.errors import UserError
 from diloco_jax.host import collector
 from diloco_jax.host import heartbeat
 from diloco_jax.host import own_flags
@@ -81,13 +83,15 @@ _FLAGS = (
 
 
 def _parse() -> types.SimpleNamespace:
-  role, *words = sys.argv[1:] or ['--help']
+  role, *words = sys.argv[1:] or ['']
   usage = (
     'python -m diloco_jax.launch.role syncer|island|evaluator --workdir=DIR'
   )
   args = own_flags.parse(
     _FLAGS, [role] if role.startswith('-') else words, usage
   )
+  if role not in _ROLES or not args.workdir or args.settings:
+    raise UserError([Problem('arguments', ' '.join(sys.argv[1:]), usage, '')])
   args.role, args.workdir = role, pathlib.Path(args.workdir)
   return args
 
@@ -376,6 +380,9 @@ def _island(args: types.SimpleNamespace) -> int:
   return start_up.exit_code(outcome.reason, has_launcher=True)
 
 
+_ROLES = {'syncer': _syncer, 'island': _island, 'evaluator': _evaluator}
+
+
 class _Patient:
   """A log that loses lines when the disk is full, instead of the process."""
 
@@ -408,7 +415,10 @@ def main() -> int:
   sys.stdout, sys.stderr = _Patient(sys.stdout), _Patient(sys.stderr)
   # Threads of the exchange may not keep the training thread from its core.
   sys.setswitchinterval(0.0005)
-  args = _parse()
+  try:
+    args = _parse()
+  except UserError as e:
+    return process.told(e)
   present = heartbeat.Presence(args.workdir)
   if not args.detached:  # The next launcher adopts it, and must not wait.
     present.show()
@@ -424,7 +434,6 @@ def main() -> int:
   try:
     with process.ending_at_once():
       provenance.fall_back_on(RunDir(args.workdir).provenance)
-      roles = {'syncer': _syncer, 'island': _island, 'evaluator': _evaluator}
-      return roles[args.role](args)
+      return _ROLES[args.role](args)
   except Exception as e:
     return process.told(e)

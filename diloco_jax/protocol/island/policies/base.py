@@ -26,7 +26,9 @@ class Policy(abc.ABC):
   """
 
   @abc.abstractmethod
-  def admits(self, turn: Turn, held: i.Held, incoming: i.Incoming) -> bool:
+  def admits(
+    self, turn: Turn, before: i.IslandState, held: i.Held, incoming: i.Incoming
+  ) -> bool:
     """Returns whether a prepared version is adopted at this step boundary."""
 
   def scheduled_captures(self, turn: Turn) -> list[a.CaptureOrder]:

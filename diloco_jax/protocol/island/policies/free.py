@@ -12,7 +12,9 @@ from diloco_jax.protocol.island.turn import Turn
 class Free(Policy):
   """It captures a fragment when that is pulled, and adopts a version once it has it."""
 
-  def admits(self, turn: Turn, held: i.Held, incoming: i.Incoming) -> bool:
+  def admits(
+    self, turn: Turn, before: i.IslandState, held: i.Held, incoming: i.Incoming
+  ) -> bool:
     return True
 
   def wait(self, turn: Turn, before: i.IslandState) -> Wait | None:

@@ -18,7 +18,9 @@ from diloco_jax.protocol.island.turn import Turn
 class LockStep(Policy):
   """The result does not depend on the timing of messages."""
 
-  def admits(self, turn: Turn, held: i.Held, incoming: i.Incoming) -> bool:
+  def admits(
+    self, turn: Turn, before: i.IslandState, held: i.Held, incoming: i.Incoming
+  ) -> bool:
     """Holds a version back until its step, and else moves the schedule on."""
     state, capture = turn.state, held.capture
     if capture is not None and capture.slot != incoming.slot:
@@ -32,7 +34,7 @@ class LockStep(Policy):
         captured_slot=incoming.slot,
         due=state.boundary + (incoming.stride or turn.settings.stride),
       )
-    elif incoming.stride and capture and incoming.slot == state.next_slot - 1:
+    elif incoming.stride and capture and incoming.slot == before.next_slot - 1:
       # The syncer has chosen the steps until this island's next capture.
       turn.set(due=max(state.boundary + 1, capture.due + incoming.stride))
     return True
