@@ -511,15 +511,15 @@ def sweep_with_other_folder_names_is_extended(trial):
 def history_is_cached_and_a_low_disk_is_reported(trial):
   with contextlib.ExitStack() as stack:
     for name, value in {
-      'monitoring.DISK_EVERY_S': 0.05,
-      'monitoring.SUMMARY_EVERY_S': 0.1,
+      'DISK_EVERY_S': 0.05,
+      'SUMMARY_EVERY_S': 0.1,
       'summarizer.EVERY_BYTES': 1,
       'disk_space._RESERVE_BYTES': 1 << 60,
       # A run as short as this one could end before the first update.
       'summarizer.Summarizer.close': _finish_update,
     }.items():
       stack.enter_context(
-        mock.patch(f'diloco_jax.runtimes.processes.{name}', value)
+        mock.patch(f'diloco_jax.runs.monitoring.{name}', value)
       )
     stack.enter_context(_checks_after_the_last_step())
     stage = trial.train(tasks.generator, {'steps': 40})

@@ -13,6 +13,12 @@ RELEASE = '8392a734'  # Version 0.10.0.
 INTENDED = {
   # Each step has the same rows, which each worker's loss now records separately.
   'declared_data_with_data_parallelism': {'1.order'},
+  # A copy of the parameters follows the merges correctly, so it needs no warning.
+  'schedule_free_optimizer_from_given_parameters/virtual': {'1.warnings'},
+  'schedule_free_optimizer_from_given_parameters/one_program': {
+    '1.warnings',
+    '2.warnings',
+  },
 }
 EXTENDED = {'learned_state_on_several_hosts'}
 # CI runs all reproducible rows. Of the others, it runs those of these programs,

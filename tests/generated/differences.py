@@ -22,7 +22,7 @@ def _has_diverged(result):
   return is_high and result['status'] in ('ok', 'failed')
 
 
-def _changed(stage, old, new):
+def _changed(stage, old, new, dropped=()):
   """Yields the names of the results that differ, apart from the losses."""
   if _has_diverged(old) and _has_diverged(new):
     return  # Rounding decides how such a run ends.
@@ -35,7 +35,12 @@ def _changed(stage, old, new):
       return  # Real time decides how many steps a quarantine costs.
     if abs(new['tokens'] - old['tokens']) > TOKENS_TOLERANCE * old['tokens']:
       yield 'tokens'
-    if old['warnings'] != new['warnings']:
+    kept = [
+      x
+      for x in old['warnings']
+      if x in new['warnings'] or not x.startswith(dropped)
+    ]
+    if kept != new['warnings']:
       yield 'warnings'
 
 
@@ -64,6 +69,12 @@ def unexplained(
     x for x in accepted if x['release'] == release and seed in x['programs']
   ]
   excused = {name for x in rows for name in x.get('results', ())}
+  dropped = tuple(
+    text
+    for x in accepted
+    if x['release'] == release
+    for text in x.get('dropped_warnings', ())
+  )
   factor = max((x.get('loss_factor', 1.0) for x in rows), default=1.0)
 
   def released(data_seed):
@@ -77,7 +88,7 @@ def unexplained(
     return [
       f'stage {k}, {name}: {then[name]} has become {now[name]}'
       for k, stage, then, now in _stages(program, old, results)
-      for name in _changed(stage, then, now)
+      for name in _changed(stage, then, now, dropped)
       if name not in excused
     ]
 

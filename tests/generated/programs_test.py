@@ -97,8 +97,9 @@ def test_only_a_quarantine_in_real_time_excuses_lost_tokens(
 
 def test_every_accepted_difference_has_a_reason():
   required = {'release', 'programs', 'reason'}
+  optional = {'results', 'loss_factor', 'dropped_warnings'}
   for row in differences.ACCEPTED:
-    assert required < row.keys() <= required | {'results', 'loss_factor'}
+    assert required < row.keys() <= required | optional
 
 
 def test_the_recorded_results_belong_to_todays_programs():

@@ -1,6 +1,7 @@
 """The learning rates of a branch whose schedule would already be decaying."""
 
 import contextlib
+import functools
 import itertools
 
 import jax.numpy as jnp
@@ -9,6 +10,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.config import serialization
+from diloco_jax.errors import UserError
 from diloco_jax.runs.saved_models import progress
 from tests.conformance import trial
 
@@ -140,18 +142,15 @@ def test_a_cooldown_of_a_finished_constant_run_starts_at_its_peak():
 
 @pytest.mark.untimed
 @pytest.mark.parametrize('is_branch', [True, False])
-def test_a_rate_that_stays_at_zero_is_reported(is_branch, parent, capsys):
+def test_a_rate_that_stays_at_zero_is_refused(is_branch, parent):
   ended = {'steps': 48, 'inner__total_steps': 40}
   if is_branch:
-    train('run', branch_from=str(parent), **ended)
+    extend = functools.partial(train, 'run', branch_from=str(parent))
   else:
-    train('run', 'one_program', inner__total_steps=40)
-    assert 'is 0' not in capsys.readouterr().err
-    train('run', 'one_program', **ended)
-  assert (
-    'warning: the learning rate is 0 from global step 40'
-    in capsys.readouterr().err
-  )
+    extend = functools.partial(train, 'run', 'one_program')
+    extend(inner__total_steps=40)
+  with pytest.raises(UserError, match='learning rate of 0 from global step 40'):
+    extend(**ended)
 
 
 @pytest.mark.untimed

@@ -184,13 +184,13 @@ def test_a_rebuild_delays_nobody_and_no_old_value_is_served(
   board = dashboard.Board(young.root, may_rebuild=False)
   step = runs[0].step
   text = prometheus.text(board.latest())
-  assert f'diloco_global_step {step}\n' in text
+  assert f'diloco_global_step {step}.0\n' in text
   assert 'diloco_island_up{island="2"} 1.0\n' in text
   assert 'diloco_summary_rebuilding 1.0\n' in text and '_total' not in text
   with contextlib.closing(summarizer.Summarizer(young.root, 1)) as background:
     background.check()
     assert background._process.wait() == 0
-  assert f'diloco_merges_total {step}\n' in prometheus.text(board.latest())
+  assert f'diloco_merges_total {step}.0\n' in prometheus.text(board.latest())
 
 
 def test_replacements_download_little_and_lose_nothing(runs, tmp_path):
