@@ -146,6 +146,18 @@ def test_only_the_good_answer_is_supervised(tmp_path, records, suffix):
   assert learned(write(tmp_path, records, suffix)) == 'good<end>'
 
 
+def test_a_label_of_0_must_be_declared_a_verdict_or_a_class(tmp_path):
+  records = [
+    {'prompt': 'Well?', 'completion': x, 'label': int(x == 'good')}
+    for x in ('good', 'bad')
+  ]
+  path = write(tmp_path, records)
+  with pytest.raises(UserError, match='@label'):
+    learned(path)
+  assert learned(path, field='prompt+completion@label') == 'good<end>'
+  assert 'bad<end>' in learned(path, field='prompt+completion')
+
+
 def test_ranked_outputs_labeled_steps_and_class_labels(tmp_path):
   records = [
     {'instruction': 'Well?', 'output': ['good', 'bad']},
