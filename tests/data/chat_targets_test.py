@@ -151,9 +151,9 @@ def test_a_label_of_0_must_be_declared_a_verdict_or_a_class(tmp_path):
     {'prompt': 'Well?', 'completion': x, 'label': int(x == 'good')}
     for x in ('good', 'bad')
   ]
-  path = write(tmp_path, records)
   with pytest.raises(UserError, match='@label'):
-    learned(path)
+    warnings(tmp_path, records[1], turns())
+  path = write(tmp_path, records)
   assert learned(path, field='prompt+completion@label') == 'good<end>'
   assert 'bad<end>' in learned(path, field='prompt+completion')
 
