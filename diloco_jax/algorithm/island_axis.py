@@ -223,6 +223,8 @@ def apply_rule(
   rule: outer.MergeFn, deltas: Tensors, weights: jax.Array, is_masked: bool
 ) -> PyTree:
   """Calls a user's rule, which may ignore weights, without the absent islands."""
+  if getattr(rule, 'accepts_zero_weights', False):
+    is_masked = False  # The deltas of absent islands are zero, and come last.
   order = jnp.argsort(weights == 0, stable=True)
   deltas, weights = jax.tree.map(
     lambda x: x[order], (deltas, weights / weights.max())

@@ -13,13 +13,16 @@ import functools
 import itertools
 import math
 import mmap
+import sys
 from typing import Any, NamedTuple
 
 from grain import python as grain
 import numpy as np
 
 from diloco_jax.data import grain_epochs
+from diloco_jax.data import shuffled_order
 from diloco_jax.data import source_key
+from diloco_jax.data import sources
 from diloco_jax.data.options import DataOptions as DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -204,7 +207,12 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self._collate = collate
     self._is_stacked = collate is stacked
     self._made_of = (source, batch, lease, seed, collate)
-    self._dataset = grain_epochs.shuffled(source, seed)
+    self._seed = seed
+    # A Grain data set sees the epoch, whereas other sources only need a row's index.
+    is_plain = (
+      not isinstance(source, grain.MapDataset) and len(source) < sys.maxsize
+    )
+    self._dataset = None if is_plain else grain_epochs.shuffled(source, seed)
     self._form: Any = None  # of every sample
 
   # Unlike `property`, this lets a subclass have an attribute of the same name.
@@ -234,9 +242,21 @@ class Batches(Iterator[dict[str, np.ndarray]]):
 
   def _batch_at(self, positions: range) -> dict[str, np.ndarray]:
     """Returns the samples at these positions of the current lane."""
+    source, lanes = self._dataset, self.lanes
+    first, stop = (
+      x * lanes + self.lane for x in (positions.start, positions.stop)
+    )
+    indices: Sequence[int] = range(first, stop, lanes)
+    if source is None:
+      source = self._source
+      indices = shuffled_order.of(len(source), self._seed)(indices)
+    if (
+      self._is_stacked and type(source) is sources.Arrays and source.is_numeric
+    ):
+      return source.take(indices)
     rows = []
-    for k in positions:
-      row = self._dataset[k * self.lanes + self.lane]
+    for k, index in zip(positions, indices, strict=True):
+      row = source[index]
       if self._is_stacked:
         self._check(k, row)
       rows.append(row)

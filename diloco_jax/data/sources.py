@@ -4,7 +4,7 @@ These make one of arrays, files and data sets of other libraries, each of which
 is imported here only, when it is asked for.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 import pathlib
 from typing import Any
 
@@ -32,6 +32,17 @@ class Arrays:
 
   def __getitem__(self, index: int) -> dict[str, np.ndarray]:
     return {name: x[index] for name, x in self._arrays.items()}
+
+  @property
+  def is_numeric(self) -> bool:
+    """Whether all rows of each array are sure to have one shape and dtype."""
+    dtypes = (x.dtype for x in self._arrays.values())
+    return all(x.kind in 'biuf' and x.isnative for x in dtypes)
+
+  def take(self, indices: Sequence[int]) -> dict[str, np.ndarray]:
+    """Returns these samples as one batch."""
+    chosen = np.array(indices)
+    return {k: np.ascontiguousarray(x[chosen]) for k, x in self._arrays.items()}
 
 
 def array_record(path: str | pathlib.Path) -> Any:

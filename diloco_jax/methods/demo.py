@@ -47,6 +47,7 @@ class LargestFrequencies(NamedTuple):
     return chunked_dct.from_spectra(spectra, shape, self.any_side)
 
 
+@common.accepts_zero_weights
 def merge(messages: Sequence[Tensors], weights: jax.Array) -> Tensors:
   def mean(*sent: jax.Array) -> jax.Array:
     spectra = jax.vmap(chunked_dct.to_spectra)(jnp.stack(sent))

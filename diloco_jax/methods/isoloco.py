@@ -29,10 +29,17 @@ def isotropic(x: jax.Array) -> jax.Array:
   return jnp.matmul(singular_values.mean() * u, vt, precision='highest')
 
 
+@common.accepts_zero_weights
 def merge(
   deltas: Sequence[common.Tensors], weights: jax.Array
 ) -> common.Tensors:
-  return dict(jax.tree.map(isotropic, algorithm.weighted_mean(deltas, weights)))
+  merged = dict(algorithm.weighted_mean(deltas, weights))
+  # A loop over the matrices of one shape compiles their SVD only once.
+  for shape in sorted({x.shape for x in merged.values() if x.ndim == 2}):
+    names = [k for k, x in merged.items() if x.shape == shape]
+    stack = jax.lax.map(isotropic, jnp.stack([merged[k] for k in names]))
+    merged.update(zip(names, stack, strict=True))
+  return merged
 
 
 def make(

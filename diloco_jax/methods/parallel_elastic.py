@@ -28,6 +28,7 @@ from diloco_jax.pytrees import PyTree
 FACTOR = 2.0**10
 
 
+@common.accepts_zero_weights
 def mean_gradient(deltas: Sequence[Tensors], weights: jax.Array) -> Tensors:
   """The weights are the squares of the tokens."""
   mean = algorithm.weighted_mean(deltas, jnp.sqrt(weights))

@@ -38,6 +38,7 @@ def error_feedback(decay: float) -> algorithm.IslandRule:
   return algorithm.IslandRule(optax.tree.zeros_like, send, receive)
 
 
+@common.accepts_zero_weights
 def merge(messages: Sequence[Tensors], weights: jax.Array) -> Tensors:
   return {
     k: common.mean_of_senders(jnp.stack([x[k] for x in messages]), weights)

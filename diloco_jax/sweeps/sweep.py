@@ -20,6 +20,7 @@ from diloco_jax.config import user_code
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import cache_reads
 from diloco_jax.host import extensions
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
@@ -36,6 +37,7 @@ from diloco_jax.sweeps.reuse import Reuse
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import reader
+from diloco_jax.training import platforms
 
 _VALUE = re.compile(
   r"""\s*(?:"([^"]*)"|'([^']*)'|(\[[^\]]*\]|\([^)]*\)|(?!["'\s])[^,]*?))\s*(?:,|$)"""
@@ -178,8 +180,13 @@ def opened(
 ) -> Iterator[pathlib.Path]:
   """Locks a sweep for such runs, and yields the local directory that holds them."""
   _check_importable(runs if jobs > 1 else [])
+  if jobs == 1:  # Each job prepares its own backend.
+    platforms.require()
   files = results.PAGE, paper.PAGE, *paper.TUNING_FILES
-  with buckets.viewed(workdir, files) as folder:
+  with (
+    buckets.viewed(workdir, files) as folder,
+    cache_reads.keeping_unreadable(),
+  ):
     try:
       (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
       lock = Lock(folder)

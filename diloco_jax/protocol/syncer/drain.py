@@ -25,6 +25,8 @@ def plan(turn: Turn, fragments: Iterable[int]) -> None:
 
 def due(turn: Turn) -> Iterator[Opening]:
   """Yields the final rounds that may open now, as `Policy.due` does."""
+  if not turn.state.drain.to_drain:  # The limit below looks at every island.
+    return
   in_flight_max = pacing.final_rounds_max(turn)
   while turn.state.drain.to_drain and len(turn.rounds) < in_flight_max:
     busy = {x.fragment for x in turn.rounds.values()}
