@@ -14,6 +14,7 @@ import numpy as np
 _FEW_ROWS = 4096  # With more rows, Grain needs few attempts.
 _BYTES = np.arange(256, dtype=np.uint8)
 _ATTEMPTS_AT_ONCE = 64
+_WALKED_IN_PYTHON = 48
 
 
 def _keys(seed: int) -> list[int]:
@@ -46,13 +47,14 @@ def _mixed(x: np.ndarray) -> np.ndarray:
 @functools.lru_cache(maxsize=256)  # This is 32 MiB, which all islands share.
 def _table(seed: int) -> np.ndarray:
   """Returns the encryption of every 16-bit number."""
-  left, right = np.repeat(_BYTES, 256), np.tile(_BYTES, 256)
   keys = [np.uint8(x & 255) for x in _keys(seed)]
-  for k in 0, 2:
-    left ^= _mixed(right) ^ keys[k]
-    right ^= _mixed(left) ^ keys[k + 1]
+  # The first round is computed for 256 values, and then broadcast.
+  left = _BYTES[:, None] ^ (_mixed(_BYTES) ^ keys[0])
+  right = _mixed(left) ^ (_BYTES ^ keys[1])
+  left ^= _mixed(right) ^ keys[2]
+  right ^= _mixed(left) ^ keys[3]
   table: np.ndarray = left.astype(np.uint16) << 8 | right
-  return table
+  return table.ravel()
 
 
 @functools.lru_cache(maxsize=2**12)
@@ -62,7 +64,7 @@ def _block(rows: int, seed: int, positions: range) -> np.ndarray:
   distinct, which = np.unique(epochs, return_inverse=True)
   tables = np.concatenate([_table((seed + int(k)) % 2**32) for k in distinct])
   found, left, offsets = np.empty_like(x), np.arange(len(x)), which << 16
-  while len(left) > 8:
+  while len(left) > _WALKED_IN_PYTHON:
     attempts = np.empty((_ATTEMPTS_AT_ONCE, len(left)), np.uint16)
     for attempt in attempts:
       x = tables.take(offsets + x, out=attempt, mode='wrap')

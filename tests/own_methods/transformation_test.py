@@ -8,7 +8,12 @@ import pytest
 
 from diloco_jax import algorithm
 from diloco_jax.algorithm import IslandRule
+from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_rules
+from diloco_jax.methods import demo
+from diloco_jax.methods import isoloco
+from diloco_jax.methods import parallel_elastic
+from diloco_jax.methods import sparseloco
 from tests.own_methods import parts
 
 TARGETS = np.random.default_rng(0).normal(size=(12, 3, 4)).astype(np.float32)
@@ -114,3 +119,26 @@ def test_nan_is_counted_and_reaches_no_model(rule):
 def test_a_wrong_rule_is_refused(rule, text):
   with pytest.raises(ValueError, match=text):
     train(island_rule=rule)
+
+
+@pytest.mark.parametrize(
+  'rule',
+  [isoloco.merge, demo.merge, sparseloco.merge, parallel_elastic.mean_gradient],
+)
+def test_a_rule_that_accepts_zero_weights_needs_no_branches(rule):
+  rng = np.random.default_rng(0)
+  weights = jnp.float32([2, 0, 1, 0])
+  shapes = {'a': (4, 8, 6), 'b': (4, 8, 6), 'bias': (4, 6)}
+  deltas = {k: np.float32(rng.normal(size=x)) for k, x in shapes.items()}
+  for x in deltas.values():
+    x[1::2] = 0
+
+  def merged(rule):
+    return lambda *x: island_axis.apply_rule(rule, *x, is_masked=True)
+
+  declared, plain = merged(rule), merged(lambda *x: rule(*x))
+  found, wanted = (jax.jit(f)(deltas, weights) for f in (declared, plain))
+  for name in shapes:
+    np.testing.assert_allclose(found[name], wanted[name], atol=1e-5)
+  program = str(jax.make_jaxpr(declared)(deltas, weights))
+  assert 'cond[' not in program and program.count(' svd[') <= 1
