@@ -223,7 +223,8 @@ def apply_rule(
   rule: outer.MergeFn, deltas: Tensors, weights: jax.Array, is_masked: bool
 ) -> PyTree:
   """Calls a user's rule, which may ignore weights, without the absent islands."""
-  if getattr(rule, 'accepts_zero_weights', False):
+  # `functools.wraps` copies the declaration to a rule for which it may be false.
+  if getattr(rule, 'accepts_zero_weights', None) is rule:
     is_masked = False  # The deltas of absent islands are zero, and come last.
   order = jnp.argsort(weights == 0, stable=True)
   deltas, weights = jax.tree.map(

@@ -207,12 +207,12 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     self._collate = collate
     self._is_stacked = collate is stacked
     self._made_of = (source, batch, lease, seed, collate)
-    self._seed = seed
     # A Grain data set sees the epoch, whereas other sources only need a row's index.
     is_plain = (
       not isinstance(source, grain.MapDataset) and len(source) < sys.maxsize
     )
-    self._dataset = None if is_plain else grain_epochs.shuffled(source, seed)
+    shuffled = grain_epochs.shuffled(source, seed)  # It also checks the seed.
+    self._dataset = None if is_plain else shuffled
     self._form: Any = None  # of every sample
 
   # Unlike `property`, this lets a subclass have an attribute of the same name.
@@ -248,8 +248,8 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     )
     indices: Sequence[int] = range(first, stop, lanes)
     if source is None:
-      source = self._source
-      indices = shuffled_order.of(len(source), self._seed)(indices)
+      source, _, _, seed, _ = self._made_of
+      indices = shuffled_order.of(len(source), seed)(indices)
     if (
       self._is_stacked and type(source) is sources.Arrays and source.is_numeric
     ):

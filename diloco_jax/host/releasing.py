@@ -29,10 +29,6 @@ def _clear_frames(error: BaseException | None, seen: set[int]) -> None:
 
 @contextlib.contextmanager
 def afterwards() -> Iterator[None]:
-  # Older objects are set aside, so that collections visit only those of the call.
-  freezes = not gc.get_freeze_count()
-  if freezes:
-    gc.freeze()
   try:
     yield
   except BaseException as error:
@@ -40,5 +36,3 @@ def afterwards() -> Iterator[None]:
     raise
   finally:
     gc.collect()
-    if freezes:
-      gc.unfreeze()

@@ -33,13 +33,14 @@ def isotropic(x: jax.Array) -> jax.Array:
 def merge(
   deltas: Sequence[common.Tensors], weights: jax.Array
 ) -> common.Tensors:
-  merged = dict(algorithm.weighted_mean(deltas, weights))
+  merged, tree = jax.tree.flatten(algorithm.weighted_mean(deltas, weights))
   # A loop over the matrices of one shape compiles their SVD only once.
-  for shape in sorted({x.shape for x in merged.values() if x.ndim == 2}):
-    names = [k for k, x in merged.items() if x.shape == shape]
-    stack = jax.lax.map(isotropic, jnp.stack([merged[k] for k in names]))
-    merged.update(zip(names, stack, strict=True))
-  return merged
+  for shape in sorted({x.shape for x in merged if x.ndim == 2}):
+    places = [k for k, x in enumerate(merged) if x.shape == shape]
+    stack = jax.lax.map(isotropic, jnp.stack([merged[k] for k in places]))
+    for k, x in zip(places, stack, strict=True):
+      merged[k] = x
+  return dict(jax.tree.unflatten(tree, merged))
 
 
 def make(

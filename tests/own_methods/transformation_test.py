@@ -1,5 +1,7 @@
 """Island rules, `due` and collectives in the transformation, against plain loops."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -136,9 +138,13 @@ def test_a_rule_that_accepts_zero_weights_needs_no_branches(rule):
   def merged(rule):
     return lambda *x: island_axis.apply_rule(rule, *x, is_masked=True)
 
-  declared, plain = merged(rule), merged(lambda *x: rule(*x))
+  declared, plain = (
+    merged(rule),
+    merged(functools.wraps(rule)(lambda *x: rule(*x))),
+  )
   found, wanted = (jax.jit(f)(deltas, weights) for f in (declared, plain))
   for name in shapes:
     np.testing.assert_allclose(found[name], wanted[name], atol=1e-5)
   program = str(jax.make_jaxpr(declared)(deltas, weights))
+  assert 'cond[' in str(jax.make_jaxpr(plain)(deltas, weights))
   assert 'cond[' not in program and program.count(' svd[') <= 1
