@@ -65,7 +65,7 @@ def make(
     step, state = arrivals.update(delta, state, params, **extra)
     is_over = _is_over(extra['progress'], setup.length)
     step = optax.tree.add_scale(step, -outer_lr / size * is_over, state.total)
-    return step, optax.tree.where(is_over, init(params), state)
+    return step, optax.tree.where(is_over, init(state.total), state)
 
   return common.Method(
     inner=common.clipped(common.adamw(setup, lr)),

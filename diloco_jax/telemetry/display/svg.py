@@ -3,8 +3,8 @@
 No scripts, no fonts and no files from outside. A chart is drawn for a phone's
 width and grows with the page.
 
-Every run ends with a report, whose charts would take 1.35 CPU seconds in matplotlib
-instead of 0.02 (`experiments.benchmarks.charts`). They would also lose their tooltips.
+Every run ends with a report, whose charts would take 0.92 CPU seconds in matplotlib
+instead of 0.03 (`experiments.benchmarks.charts`). They would also lose their tooltips.
 """
 
 from collections.abc import Mapping, Sequence
