@@ -21,7 +21,7 @@ def fail(args):
     raise MemoryError('no 3 GB left\\non this device')
   except MemoryError as e:
     raise RuntimeError('the exchange failed') from e
-role._island = fail
+role._ROLES['island'] = fail
 sys.argv = ['role', 'island', '--workdir=.']
 sys.exit(role.main())
 """
