@@ -11,7 +11,8 @@ at the end of the run, so that no update is lost.
 
 Departures from the paper: the inner optimizer is AdamW, and an island continues at
 once, instead of another client being drawn. FLSim's default is the sum instead of the
-mean, which is a γ that is K times larger.
+mean, which is a γ that is K times larger. At the end of a run, the buffer is applied
+even if it is not full.
 """
 
 from typing import NamedTuple

@@ -4,3 +4,9 @@
 data. `saved_models` and `directory` read and write what a run keeps, and `loading` is
 `diloco_jax.load`.
 """
+
+from diloco_jax import features
+from diloco_jax.host.fs import deferred
+
+# Any run directory may be a staging folder, whose older files are only in its bucket.
+deferred.fetch = lambda *arguments: features.bucket_archive.fetch(*arguments)

@@ -95,6 +95,28 @@ def test_only_a_quarantine_in_real_time_excuses_lost_tokens(
   assert list(differences._changed(stage, old, new)) == expected
 
 
+@pytest.mark.parametrize(
+  ('then', 'now', 'differs'),
+  [
+    ('ab', 'b', False),
+    ('ab', 'ab', False),
+    ('ab', 'a', True),
+    ('b', 'ab', True),
+  ],
+)
+def test_only_a_dropped_warning_may_vanish(then, now, differs):
+  stage = next(
+    x
+    for seed in programs.IN_CI
+    for x in programs.draw(seed)['stages']
+    if programs.is_reproducible(x)
+  )
+  same = {'status': 'ok', 'rejected': [], 'tokens': 1, 'trained_loss': 1.0}
+  old, new = (same | {'warnings': list(x)} for x in (then, now))
+  changed = list(differences._changed(stage, old, new, dropped=('a',)))
+  assert changed == ['warnings'] * differs
+
+
 def test_every_accepted_difference_has_a_reason():
   required = {'release', 'programs', 'reason'}
   optional = {'results', 'loss_factor', 'dropped_warnings'}

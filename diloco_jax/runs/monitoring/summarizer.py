@@ -10,8 +10,6 @@ import subprocess
 import sys
 import threading
 
-from diloco_jax import features
-from diloco_jax.host.fs import deferred
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 
@@ -75,7 +73,6 @@ def _end_with_parent() -> None:
 def main(workdir: str, shards: str) -> None:
   os.nice(10)
   threading.Thread(target=_end_with_parent, daemon=True).start()
-  deferred.fetch = features.bucket_archive.fetch
   try:
     view = RunView(workdir, shards=int(shards))
     view.catch_up()
