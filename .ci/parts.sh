@@ -78,6 +78,8 @@ part_newest_jax() {
     return
   fi
   "$python" -c 'import jax; print("JAX", jax.__version__)'
+  "$python" -m pytest tests/host/program_cache_test.py \
+    tests/algorithm/hoisting_test.py
   "$python" -m pytest -m slow "$two_processes" \
     tests/island/exchange/device_codec_test.py::test_in_two_processes
 }

@@ -11,7 +11,6 @@ from absl import flags
 
 from diloco_jax import errors
 from diloco_jax.cli import dispatch
-from diloco_jax.cli import global_flags
 from diloco_jax.cli import parser
 from diloco_jax.host import dependencies
 from diloco_jax.host import exiting
@@ -23,13 +22,10 @@ _ON_CPU = (
   'status', 'simulate', 'goodput',
 )  # fmt: skip
 
-global_flags.define()
-
 
 def main(argv: Sequence[str] | None = None) -> int:
   """Runs a command line, by default `sys.argv`, and returns the exit code."""
   argv = sys.argv if argv is None else argv
-  argv = [*argv[:2], *global_flags.consumed(), *argv[2:]]
   flags.FLAGS.mark_as_parsed()  # Libraries read absl's global flags.
   try:
     with dependencies.explained():

@@ -298,10 +298,6 @@ class RunDir:
     """Returns the checkpoints of a participant, newest first."""
     return _newest_first(self.checkpoints_of(who))
 
-  def milestone_steps(self) -> list[int]:
-    names = (x.name for x in self.milestones.glob('*'))
-    return sorted(int(x) for x in names if x.isdecimal())
-
   def ready_markers(self) -> list[pathlib.Path]:
     return sorted(self.runtime.glob('*.ready'))
 

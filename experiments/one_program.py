@@ -27,6 +27,7 @@ import orbax.checkpoint as ocp
 
 from diloco_jax import config as config_lib
 from diloco_jax.bucket import reading
+from diloco_jax.config import one_program
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
@@ -53,7 +54,7 @@ from diloco_jax.training import validation
 
 def check(run: config_lib.RunConfig, task: Task) -> None:
   """Raises UserError for what the functions of this file cannot train."""
-  method.check(run)
+  one_program.check(run)
   state = jax.eval_shape(task.init, jax.random.key(0))[1]
   if jax.tree.leaves(state) or getattr(task, 'is_frozen', None):
     got = 'model state or frozen parameters'
@@ -96,10 +97,13 @@ def make_programs(
   mesh: Mesh,
 ) -> tuple[jax.stages.Wrapped, jax.stages.Wrapped]:
   """Returns the initialization and the step of `(params, state)`."""
-  return _jitted(Program(run, task, mesh, tx=tx))
+  return _jitted(Program(run, task, mesh, tx=tx), tx)
 
 
-def _jitted(program: Program) -> tuple[jax.stages.Wrapped, jax.stages.Wrapped]:
+def _jitted(
+  program: Program, tx: optax.GradientTransformationExtraArgs
+) -> tuple[jax.stages.Wrapped, jax.stages.Wrapped]:
+  """Unlike `Program.step`, this step decides on the devices whether a merge is due."""
   no_state, run = program.shapes.model_state, program.run
   equal = np.ones((run.island_count, run.inner.accumulate), np.float32)
 
@@ -110,8 +114,14 @@ def _jitted(program: Program) -> tuple[jax.stages.Wrapped, jax.stages.Wrapped]:
     counts: PyTree = equal,
     **extra: PyTree,
   ) -> PyTree:
-    after, losses, _ = program.advance(
-      Carry(*carry, no_state), None, batches, counts, key, **extra
+    params, before = carry
+
+    def update(grads: PyTree, losses: jax.Array) -> tuple[PyTree, PyTree]:
+      updates, state = tx.update(grads, before, params, value=losses, **extra)
+      return optax.apply_updates(params, updates), state
+
+    after, losses, _ = program.train(
+      update, Carry(params, before, no_state), None, batches, counts, key
     )
     return (after.params, after.state), losses.mean()
 
@@ -177,9 +187,10 @@ def train(
   run = run if saved is None else _as_saved(run, saved)
   task, mesh = assembly.make_task(run), make_mesh(run, jax.devices())
   check(run, task)
-  program = Program(run, task, mesh, tx=make_tx(run, task))
+  tx = make_tx(run, task)
+  program = Program(run, task, mesh, tx=tx)
   program.expect(assembly.first_batch(task))
-  init, step = _jitted(program)
+  init, step = _jitted(program, tx)
   carry, key = (
     init(assembly.initial_params(run, task)),
     jax.random.key(run.seed),
@@ -189,8 +200,9 @@ def train(
       saved.latest_step(), args=ocp.args.StandardRestore(carry)
     )
   first = int(carry[1].step)
+  links = hosts_lib.connect(hosts_lib.meet(Seat(0, 1, '')))
   with (
-    contextlib.closing(hosts_lib.join(Seat(0, 1, ''))) as hosts,
+    contextlib.closing(hosts_lib.Hosts(links)) as hosts,
     contextlib.closing(Batches(program, first)) as data,
   ):
     for k in range(first + 1, run.steps + 1):

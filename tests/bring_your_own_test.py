@@ -16,10 +16,10 @@ from diloco_jax import config as config_lib
 from diloco_jax.host.clock import RealClock
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import grpc
 from experiments import in_process
+from tests import run_folder
 
 pytestmark = pytest.mark.integration
 
@@ -74,7 +74,7 @@ class SameResultTest(absltest.TestCase):
     run = self.run_config
     folder = pathlib.Path(self.create_tempdir().full_path)
     planned = assembly.layout(run, assembly.param_shapes(self.task, run.seed))
-    prepare.make_folder(planned.run, folder)
+    run_folder.make(planned.run, folder)
     endpoint = grpc.serve('127.0.0.1:0', TOKEN)
     clock = RealClock(discovery.started_wall_s(folder))
     syncer = Syncer(

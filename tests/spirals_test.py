@@ -18,6 +18,7 @@ from diloco_jax.config import files
 from diloco_jax.runs import assembly
 from diloco_jax.runs import loading
 from diloco_jax.runs.directory import checkpoints
+from diloco_jax.syncer import snapshots
 from tests import docs_test
 from tests import projects
 from tests.cluster import ray_cluster_test
@@ -104,11 +105,10 @@ class SpiralsTest(parameterized.TestCase):
     run = loading.configuration(workdir)
     shapes = assembly.param_shapes(assembly.make_task(run), run.seed)
     run_id = checkpoints.run_id((workdir / 'token').read_text())
-    snapshots = checkpoints.open_snapshots(
+    stored = checkpoints.open_snapshots(
       assembly.layout(run, shapes), workdir, run_id
     )
-    held, pieces = snapshots.newest()
-    snapshots.close()
+    held, pieces = next(stored.usable(snapshots.verified))
     counts = [
       int(x) for p in pieces for k, x in p.outer.items() if k.endswith('count')
     ]

@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diloco_jax.algorithm import hoisting
 from diloco_jax.pytrees import PyTree
 
 _INJECTED = jax.tree_util.GetAttrKey('hyperparams')
@@ -38,7 +39,7 @@ def reset(
     return [jnp.asarray(fresh[k], leaves[k].dtype) for k in places]
 
   # The compiler drops everything but the hyperparameters.
-  values = jax.jit(initial, out_shardings=sharding)()
+  values = hoisting.jit(initial, 'initial', out_shardings=sharding)()
   for k, value in zip(places, values, strict=True):
     leaves[k] = value
   return jax.tree.unflatten(structure, leaves)

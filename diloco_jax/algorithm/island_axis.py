@@ -179,14 +179,10 @@ def put(
   return jax.vmap(lambda x, y: layout.put(x, fragment, y))(tensors, values)
 
 
-def weighted_sum(deltas: PyTree, weights: jax.Array) -> PyTree:
-  return pseudogradient.stacked_sum(deltas, weights)
-
-
 def _radial_directional(deltas: PyTree, weights: jax.Array) -> PyTree:
   """Like `radial_directional_mean`, but directions that cancel give zero."""
   norms = jax.vmap(optax.tree.norm)(deltas)
-  direction = weighted_sum(
+  direction = pseudogradient.stacked_sum(
     deltas, weights / jnp.where(norms > 0, norms, jnp.inf)
   )
   length = optax.tree.norm(direction)
@@ -203,7 +199,7 @@ def merge(
   radial = {
     k: x for k, x in deltas.items() if is_rda and not layout.is_embedding[k]
   }
-  merged: Tensors = weighted_sum(
+  merged: Tensors = pseudogradient.stacked_sum(
     {k: x for k, x in deltas.items() if k not in radial}, weights
   )
   rda = functools.partial(_radial_directional, weights=weights)

@@ -173,9 +173,7 @@ class Mirror:
     """Frees space and writes vanished records again, neither of which needs the store."""
     with contextlib.suppress(OSError):  # The next upload tries again.
       self._upkeep.free_space(self._entries, self.owner.head.lease_s)
-    try:
-      self._staging.check_exists()
-    except FileNotFoundError:
+    if not RunDir(self.folder).uploads.exists():
       self._staging.record()
     if not RunDir(self.folder).deferred.exists():
       self._record({})

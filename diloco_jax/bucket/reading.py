@@ -5,7 +5,6 @@ import contextlib
 import enum
 import pathlib
 import re
-import sys
 
 from diloco_jax.bucket import archive
 from diloco_jax.bucket import blocks
@@ -175,7 +174,7 @@ def synchronize(
   missing = [x for x in sources if x not in present and is_needed(x)]
   size = sum(sources[x][1].size - reused.get(x, 0) for x in missing)
   if size > manifest_lib.BLOCK_BYTES:
-    _say(f'downloading {logs.bytes_text(size)} to {folder}')
+    logs.remark('bucket', f'downloading {logs.bytes_text(size)} to {folder}')
   damaged: dict[str, DamagedError] = {}
   # Files come first, because a live run soon replaces their last blocks. After a
   # failure the others still follow, so that little is left for the next attempt.
@@ -198,10 +197,6 @@ def synchronize(
       raise DamagedError(f'{path} cannot be read: {error}')
     logs.tell(logs.WARNING, f'{path} is skipped: {error}')
   return set(damaged)
-
-
-def _say(text: str) -> None:
-  logs.tell('bucket', text, to=lambda line: sys.stderr.write(f'{line}\n'))
 
 
 def check_is_no_plain_copy(store: Store) -> None:

@@ -103,10 +103,6 @@ class Staging:
     self._record |= fields
     disk.write_atomic(self._path, json.dumps(self._record))
 
-  def check_exists(self) -> None:
-    """Raises OSError if the record was deleted."""
-    self._path.stat()
-
   def has_ended(self, head: Manifest) -> bool:
     """Returns whether a manifest's owner held the lock that is now free."""
     is_here = self._is_locked and head.host == socket.gethostname()

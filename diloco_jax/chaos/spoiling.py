@@ -1,7 +1,6 @@
 """An endpoint that spoils what its island sends, when it is told to."""
 
 import threading
-from typing import Any
 
 import numpy as np
 
@@ -9,11 +8,11 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.transport import base as transport
 
 
-class SpoilingEndpoint:
+class SpoilingEndpoint(transport.Wrapper):
   """Everything passes, but the next contributions become NaN on demand."""
 
   def __init__(self, inner: transport.Endpoint):
-    self._inner = inner
+    super().__init__(inner)
     self._left = 0
     self._lock = threading.Lock()
 
@@ -38,6 +37,3 @@ class SpoilingEndpoint:
         buffers = tuple(np.full_like(x, 255) for x in payload.buffers)
         payload = transport.Payload(payload.kind, buffers)
     return self._inner.send(peer, message, payload, priority)
-
-  def __getattr__(self, name: str) -> Any:
-    return getattr(self._inner, name)

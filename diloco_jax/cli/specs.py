@@ -472,12 +472,18 @@ SUBCOMMANDS = {
            'A Python file with get_arms(), as for sweep.'),
       flag('scenarios', Kind('FILE', 'a file', _local),
            'A Python file whose get_scenarios() returns the settings of each '
-           'scenario by its name. The search uses the first.'),
-      flag('trials', _number(int, 1, 10_000), 'The most trials of an arm.', '16'),
+           'scenario by its name.'),
+      flags.BooleanFlag(
+        'each_scenario', None,
+        'Tune each scenario, as is the default. --noeach_scenario keeps the '
+        'winners of the first.'),
+      flag('trials', _number(int, 1, 10_000), 'The most trials of a search.', '16'),
       flag('seeds', Kind('A:B', 'A:B with 0 <= A < B', _seeds),
            'The winners are reported on the seeds from A to B-1.', '1:4'),
       flag('metric', Kind('KEY', 'a key of the summary'), 'The goal.', 'eval_loss'),
-      flags.BooleanFlag('maximize', False, 'Higher values of it are better.'),
+      flags.BooleanFlag(
+        'maximize', None,
+        'Higher values of it are better. A loss and an accuracy need no direction.'),
       flag('target', _number(float, -(10**9), 10**9),
            'The held-out loss whose time is reported.'),
       flags.BooleanFlag(

@@ -10,18 +10,14 @@ from diloco_jax.config.schema import RunConfig
 
 
 def start(
-  verb: str,
-  args: flags.FlagValues,
-  start: Callable[[RunConfig, pathlib.Path], int],
+  args: flags.FlagValues, start: Callable[[RunConfig, pathlib.Path], int]
 ) -> int:
   """A stored run is restored first, because its settings affect the config."""
-  config, overrides, async_mode, workdir = parser.run_arguments(verb, args)
   from diloco_jax.bucket import writing
 
   def command() -> int:
-    with writing.staged(workdir) as folder:
-      run = parser.new_run(config, overrides, async_mode, folder)
-      return start(run, folder)
+    with writing.staged(args.workdir) as folder:
+      return start(parser.new_run(args, folder), folder)
 
   return monitored(args, command)
 

@@ -11,6 +11,7 @@ from ml_collections.config_dict import placeholder
 from diloco_jax.config import builder
 from diloco_jax.config import schema
 from diloco_jax.config import validation
+from diloco_jax.config.schema import Flat
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.options import COUNT
@@ -22,7 +23,6 @@ from diloco_jax.planner.fleet import settings
 from diloco_jax.planner.fleet.command import Request
 
 HOME = 'diloco_jax/config/fleet.py'
-Flat = dict[str, Any]  # setting by dotted path
 
 
 def default_config() -> ConfigDict:

@@ -52,12 +52,8 @@ def _stored(workdir: pathlib.Path) -> Record | None:
     return None
 
 
-def read(workdir: pathlib.Path) -> Record:
+def read(workdir: pathlib.Path, ancestors_max: int = _ANCESTORS_MAX) -> Record:
   """Returns the record of a run directory, or an empty one if it has no run."""
-  return _read(workdir, _ANCESTORS_MAX)
-
-
-def _read(workdir: pathlib.Path, ancestors_max: int) -> Record:
   if (found := _stored(workdir)) is not None:
     return found
   try:
@@ -70,7 +66,7 @@ def _read(workdir: pathlib.Path, ancestors_max: int) -> Record:
   found = Record(data.sequence, _has_token_ids(run, data))
   source = re.sub(r'@(\d+|best)$', '', run.branch_from or run.init_from)
   if source and ancestors_max and not locations.is_url(source):
-    found = found.joined(_read(pathlib.Path(source), ancestors_max - 1))
+    found = found.joined(read(pathlib.Path(source), ancestors_max - 1))
   return found
 
 

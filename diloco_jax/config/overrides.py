@@ -154,7 +154,7 @@ def check(run: RunConfig) -> None:
     raise UserError(problems)
 
 
-def check_island(flat: validation.Flat, batch: int) -> list[Problem]:
+def check_island(flat: schema.Flat, batch: int) -> list[Problem]:
   """Settings of one island against each other; devices come later.
 
   Args:

@@ -1,5 +1,6 @@
 """Whether a run may begin, or go on, in a folder."""
 
+from collections.abc import Iterable
 import dataclasses
 import json
 import pathlib
@@ -233,14 +234,18 @@ def _holds_files(path: pathlib.Path) -> bool:
   return any(not x.is_dir() for x in path.rglob('*'))
 
 
+def listed(run: RunConfig, there: RunConfig, keys: Iterable[str]) -> str:
+  """Returns the stored and the present value of each of these settings."""
+  mine, theirs = schema.to_flat(run), schema.to_flat(there)
+  return ', '.join(
+    f'{key} ({json.dumps(theirs.get(key))} there,'
+    f' {json.dumps(mine.get(key))} here)'
+    for key in keys
+  )
+
+
 def _compared(run: RunConfig, there: RunConfig, keys: tuple[str, ...]) -> str:
   if run.task != there.task:
     return f'a run of the task {there.task}, not {run.task}'
-  mine, theirs = schema.to_flat(run), schema.to_flat(there)
-  shown = ', '.join(
-    f'{key} ({json.dumps(theirs.get(key))} there,'
-    f' {json.dumps(mine.get(key))} here)'
-    for key in keys[:8]
-  )
   more = f' and {len(keys) - 8} more' if len(keys) > 8 else ''
-  return f'a run of another configuration: {shown}{more}'
+  return f'a run of another configuration: {listed(run, there, keys[:8])}{more}'

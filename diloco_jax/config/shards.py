@@ -1,12 +1,10 @@
 """What a run whose syncer is in several shards may be (see `sync.shards`)."""
 
-from typing import Any
-
 from diloco_jax.config import presets
+from diloco_jax.config import validation
+from diloco_jax.config.schema import Flat
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-
-Flat = dict[str, Any]  # setting by dotted path
 
 # What several shards do not go with: path, its only value, how to say that.
 ALONE = (
@@ -52,7 +50,7 @@ def check_fragments(shards: int, fragments: int) -> None:
 
 
 def _uneven(shards: int, fragments: int) -> Problem:
-  possible = [x for x in range(1, fragments + 1) if fragments % x == 0]
+  possible = validation.divisors(fragments, fragments)
   return Problem(
     'sync.shards',
     str(shards),

@@ -6,7 +6,7 @@ from diloco_jax.chaos import trace
 from diloco_jax.chaos import trace_file
 from diloco_jax.config import presets
 from diloco_jax.config import unused
-from diloco_jax.config.validation import Flat
+from diloco_jax.config.schema import Flat
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import settings

@@ -128,11 +128,6 @@ class WorkerFeed(Feed):
     ordered = (AHEAD + 1) * len(self._workers)
     self._due = Order(self._due.number + ordered, position, lane)
 
-  def warm_up(self) -> None:
-    """Wait until every worker has a batch, or has failed."""
-    for each in self._workers:
-      each.ready.wait()
-
   def close(self) -> None:
     for each in self._workers:
       each.close()

@@ -61,8 +61,7 @@ def _read(folder: pathlib.Path, name: str) -> bytes:
       return plain.read_bytes()
     return gzip.decompress(packed.read_bytes())
   except (OSError, EOFError, ValueError) as e:
-    problem = Problem(f'data.path={folder}', f'{name}: {e}', _FILES, '')
-    raise UserError([problem]) from e
+    raise _wrong(folder, name, str(e)) from e
 
 
 def _wrong(folder: pathlib.Path, name: str, got: str) -> UserError:

@@ -18,7 +18,9 @@ from typing import Any, NamedTuple
 
 from grain import python as grain
 import numpy as np
+import numpy.typing as npt
 
+from diloco_jax.data import client_draws
 from diloco_jax.data import grain_epochs
 from diloco_jax.data import shuffled_order
 from diloco_jax.data import source_key
@@ -158,7 +160,53 @@ def stacked(rows: list[PyTree]) -> PyTree:
   return _stack(rows)
 
 
-class Batches(Iterator[dict[str, np.ndarray]]):
+class _Collating(Iterator[dict[str, np.ndarray]]):
+  """Makes batches of the samples of a source."""
+
+  lane: int
+  _collate: Callable[[list[PyTree]], PyTree]
+  _is_stacked = False
+  _form: PyTree = None  # Of every sample.
+
+  def _gathered(
+    self, source: PyTree, indices: Sequence[int], positions: range
+  ) -> dict[str, np.ndarray]:
+    """Returns a batch of these rows. An error names their position in the shard."""
+    if (
+      self._is_stacked and type(source) is sources.Arrays and source.is_numeric
+    ):
+      return source.take(indices)
+    rows = []
+    for k, index in zip(positions, indices, strict=True):
+      row = source[index]
+      if self._is_stacked:
+        self._check(k, row)
+      rows.append(row)
+    return self._collate(rows)
+
+  def _check(self, k: int, row: Any) -> None:
+    """Raises UserError where a sample is not like those before it."""
+    form = _form(row)
+    if self._form is None:
+      self._form = form
+    if form != self._form:
+      where = f'data, sample {k} of island {self.lane}'
+      names = sorted(form.keys() | self._form.keys())
+      differing = [x for x in names if form.get(x) != self._form.get(x)]
+      raise UserError(
+        [
+          Problem(
+            f'{where}, {name}' if name else where,
+            _said(form.get(name)),
+            f'{_said(self._form.get(name))}, as before',
+            _COLLATE,
+          )
+          for name in differing
+        ]
+      )
+
+
+class Batches(_Collating):
   """Training batches of one lease, from anything with a length and items.
 
   `position` is the next sample of the lane: a lease that begins there, or
@@ -168,7 +216,6 @@ class Batches(Iterator[dict[str, np.ndarray]]):
 
   # A subclass need not call this constructor.
   _source: grain.RandomAccessDataSource | None = None
-  _is_stacked = False
 
   def __init__(
     self,
@@ -202,7 +249,8 @@ class Batches(Iterator[dict[str, np.ndarray]]):
       )
       raise UserError([problem])
     if not len(source):
-      raise UserError([Problem('data', '0 samples', 'at least one', '')])
+      where = f'data of island {lease.lane}'
+      raise UserError([Problem(where, '0 samples', 'at least one', '')])
     self._source = source
     self._collate = collate
     self._is_stacked = collate is stacked
@@ -213,7 +261,6 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     )
     shuffled = grain_epochs.shuffled(source, seed)  # It also checks the seed.
     self._dataset = None if is_plain else shuffled
-    self._form: Any = None  # of every sample
 
   # Unlike `property`, this lets a subclass have an attribute of the same name.
   @functools.cached_property
@@ -250,38 +297,93 @@ class Batches(Iterator[dict[str, np.ndarray]]):
     if source is None:
       source, _, _, seed, _ = self._made_of
       indices = shuffled_order.of(len(source), seed)(indices)
-    if (
-      self._is_stacked and type(source) is sources.Arrays and source.is_numeric
-    ):
-      return source.take(indices)
-    rows = []
-    for k, index in zip(positions, indices, strict=True):
-      row = source[index]
-      if self._is_stacked:
-        self._check(k, row)
-      rows.append(row)
-    return self._collate(rows)
+    return self._gathered(source, indices, positions)
 
-  def _check(self, k: int, row: Any) -> None:
-    """Raises UserError where a sample is not like those before it."""
-    form = _form(row)
-    if self._form is None:
-      self._form = form
-    if form != self._form:
-      where = f'data, sample {k} of island {self.lane}'
-      names = sorted(form.keys() | self._form.keys())
-      differing = [x for x in names if form.get(x) != self._form.get(x)]
-      raise UserError(
-        [
-          Problem(
-            f'{where}, {name}' if name else where,
-            _said(form.get(name)),
-            f'{_said(self._form.get(name))}, as before',
-            _COLLATE,
-          )
-          for name in differing
-        ]
-      )
+
+class Clients(_Collating):
+  """Training batches of sampled clients, as in cross-device federated learning.
+
+  An island reads one client for `steps` batches, which are a *round*, and then draws
+  another. In each round, all islands have different clients. The client's samples are
+  shuffled, and repeat if it has fewer than the round needs.
+
+  Example:
+    >>> clients = [sources.Arrays(client=np.full(5, k)) for k in range(100)]
+    >>> batches = samples.Clients(clients, 4, samples.Lease(0, 10, 0, -1), 0, steps=2)
+    >>> first, second, third = (next(batches)['client'][0] for _ in range(3))
+    >>> bool(first == second != third)
+    True
+  """
+
+  # It has no attribute `lanes`, so the syncer never lends it another island's samples.
+
+  def __init__(
+    self,
+    clients: Sequence[grain.RandomAccessDataSource],
+    batch: int,
+    lease: Lease,
+    seed: int,
+    *,
+    steps: int,
+    sizes: npt.ArrayLike | None = None,
+    collate: Callable[[list[PyTree]], PyTree] = stacked,
+  ) -> None:
+    """Reads no client yet.
+
+    Args:
+      clients: Has `__len__`, and a `__getitem__` that returns a source as for
+        `Batches`. It may load or make that source when it is asked for.
+      batch: The samples in each batch.
+      lease: The island's data shard, and its position in it.
+      seed: Decides the clients and the order of their samples.
+      steps: The batches of a round, which are usually the period. Pass a number,
+        because `config.sync.period` is another one with data parallelism.
+      sizes: A weight for each client. A draw is then in proportion to the weights of
+        the clients that the round has not drawn yet.
+      collate: Makes a batch from a list of samples, as for `Batches`.
+
+    Raises:
+      UserError: An argument is invalid, or there are fewer clients than islands.
+    """
+    self._draws = client_draws.Draws(clients, sizes, seed, lease.lane)
+    for name, x in ('batch', batch), ('steps', steps):
+      if not isinstance(x, int | np.integer) or x < 1:
+        where = f'samples.Clients, {name}'
+        raise UserError([Problem(where, repr(x), 'a positive integer', '')])
+    self.batch, self.lane, self.position = batch, lease.lane, lease.begin
+    self._clients, self._steps, self._end = clients, steps, lease.end
+    self._collate, self._is_stacked = collate, collate is stacked
+    self._visit: tuple[int, PyTree, Sequence[int]] | None = None
+
+  def __getstate__(self) -> dict[str, object]:
+    return vars(self) | {
+      '_visit': None
+    }  # A data worker opens the client itself.
+
+  def _round(self, number: int) -> tuple[PyTree, Sequence[int]]:
+    """Returns the source of a round's client, and the rows that the round reads."""
+    if self._visit is None or self._visit[0] != number:
+      client = self._draws.client(number)
+      source = self._clients[client]
+      if not isinstance(source, Sized) or not len(source):
+        where = f'samples.Clients, client {client} of island {self.lane}'
+        fix = 'leave it out, or give it a weight of 0 in sizes'
+        raise UserError([Problem(where, 'no samples', 'at least one', fix)])
+      rows = self._draws.rows(number, len(source), self._steps * self.batch)
+      self._visit = number, source, rows
+    return self._visit[1:]
+
+  def __next__(self) -> dict[str, np.ndarray]:
+    if 0 <= self._end < self.position + self.batch:
+      raise StopIteration
+    number, step = divmod(self.position // self.batch, self._steps)
+    source, rows = self._round(number)
+    positions = range(self.position, self.position + self.batch)
+    batch = self._gathered(
+      source, rows[step * self.batch :][: self.batch], positions
+    )
+    self.position = positions.stop
+    return batch
 
 
 def _said(form: tuple[tuple[int, ...], str] | None) -> str:
@@ -308,7 +410,7 @@ def _tokens(rows: list[np.ndarray]) -> dict[str, np.ndarray]:
 
 
 def held_out(
-  text: np.ndarray, options: DataOptions, tokens: int = -1
+  text: np.ndarray, options: DataOptions
 ) -> Iterator[dict[str, np.ndarray]]:
   """Batches of held-out text: each token but the first is predicted once.
 
@@ -318,8 +420,6 @@ def held_out(
   Args:
     text: [tokens].
     options: window and batch.
-    tokens: stop when this many are predicted, rounded up to whole windows;
-      -1: all of them.
 
   Yields:
     {'tokens': [B, S + 1] int32, 'mask': [B, S] bool}. Every batch has the
@@ -332,8 +432,7 @@ def held_out(
   sequence = options.sequence
   if len(text) < 2:
     _check_size(Windows(text, sequence), 1)
-  wanted = None if tokens < 0 else -(-tokens // sequence)
-  spans = itertools.islice(held_out_spans(len(text), sequence), wanted)
+  spans = held_out_spans(len(text), sequence)
   while chosen := list(itertools.islice(spans, options.batch)):
     yield padded([text[x.start : x.stop] for x in chosen], options)
 

@@ -14,12 +14,15 @@ import pathlib
 import re
 import shutil
 import subprocess
+from typing import TypeVar
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
+_T = TypeVar('_T')
 DEV = pathlib.Path('/dev')
 CUDA_PLUGINS = ('jax_cuda13_plugin', 'jax_cuda12_plugin')
+# JAX fails to start a GPU if both are set.
 MEMORY_VARIABLES = ('XLA_PYTHON_CLIENT_MEM_FRACTION', 'XLA_CLIENT_MEM_FRACTION')
 SHARED_MEMORY = 0.9  # of a GPU, for all islands on it together
 GPU, TPU = 'GPU', 'TPU'
@@ -189,12 +192,9 @@ def job_environment(index: int, jobs: int) -> dict[str, str]:
   }
 
 
-def part(found: tuple[str, ...], index: int, count: int) -> tuple[str, ...]:
+def part(found: tuple[_T, ...], index: int, count: int) -> tuple[_T, ...]:
   """Of `count` equal parts; with too few for that, one that others have too."""
   each = len(found) // count
   if each == 0:
     return (found[index % len(found)],)
   return found[index * each : (index + 1) * each]
-
-
-# JAX fails to start a GPU if both are set.

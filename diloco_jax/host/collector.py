@@ -1,4 +1,4 @@
-"""Keeps Python's garbage collector from slowing down imports."""
+"""Keeps Python's garbage collector from slowing down imports and sweeps."""
 
 from collections.abc import Iterator
 import contextlib
@@ -23,3 +23,21 @@ def paused(*, freeze: bool = False) -> Iterator[None]:
       gc.freeze()
     if was_enabled:
       gc.enable()
+
+
+@contextlib.contextmanager
+def skipping_existing() -> Iterator[None]:
+  """Within the block, collections visit only the objects that it has created.
+
+  A full collection after each run of a sweep would take longer than a small run.
+  """
+  # The process has made its own choice. Python 3.12 freezes a few hundred itself.
+  if gc.get_freeze_count() > 10_000:
+    yield
+    return
+  gc.collect()
+  gc.freeze()
+  try:
+    yield
+  finally:
+    gc.unfreeze()

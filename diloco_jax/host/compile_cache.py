@@ -8,7 +8,6 @@ import jax
 from jax.experimental.compilation_cache import compilation_cache
 
 from diloco_jax.host import shared_cache
-from diloco_jax.host import xla
 
 
 def _set(folder: str | None) -> None:
@@ -17,9 +16,7 @@ def _set(folder: str | None) -> None:
 
 
 @contextlib.contextmanager
-def using(
-  folder: pathlib.Path | None, *, keeps_small: bool = False
-) -> Iterator[None]:
+def using(folder: pathlib.Path | None) -> Iterator[None]:
   """Keeps compiled programs in a folder, if any, unless the user has a cache."""
   before = jax.config.values['jax_compilation_cache_dir']
   if before or folder is None:
@@ -31,9 +28,6 @@ def using(
     return
   _set(str(folder))
   try:
-    with (
-      xla.caching_small_programs() if keeps_small else contextlib.nullcontext()
-    ):
-      yield
+    yield
   finally:
     _set(before)

@@ -161,7 +161,7 @@ class Loop(Generic[S]):
     return self._driver.perform(action)
 
   def fail(self, error: BaseException) -> None:
-    """A worker failed: the loop cannot go on."""
+    """Ends the loop, because it or one of its workers has failed."""
     logging.error('the protocol loop failed', exc_info=error)
     self.failure = error
     self.stopped.set()
@@ -172,9 +172,7 @@ class Loop(Generic[S]):
     try:
       self._once()
     except Exception as error:
-      logging.exception('the protocol loop failed')
-      self.failure = error
-      self.stopped.set()
+      self.fail(error)
 
   def _once(self) -> None:
     with self._lock:

@@ -3,7 +3,9 @@
 Check the callers of these functions on every upgrade of JAX.
 """
 
+from collections.abc import Hashable
 import importlib
+import sys
 import types
 
 
@@ -13,3 +15,17 @@ def compilation_cache() -> types.ModuleType:
 
 def cudnn_attention() -> types.ModuleType:
   return importlib.import_module('jax._src.cudnn.fused_attention_stablehlo')
+
+
+def imported() -> list[types.ModuleType]:
+  return [x for k, x in list(sys.modules.items()) if k.startswith('jax._src.')]
+
+
+def pjit() -> types.ModuleType:
+  return importlib.import_module('jax._src.pjit')
+
+
+def trace_context() -> Hashable:
+  """Returns the settings and contexts under which JAX keeps a trace."""
+  context: Hashable = importlib.import_module('jax._src.config').trace_context()
+  return context

@@ -156,7 +156,6 @@ class Keeper:
   def close(self) -> None:
     """What was begun is finished first."""
     self._worker.close(cancel=False)
-    self._checkpoints.close()
 
   def _read(self, stored: Stored, like: PyTree, on_devices: bool) -> Restored:
     """Raises ValueError where it does not fit."""
@@ -262,7 +261,7 @@ def _deferred(
 ) -> arrays.Source:
   if not isinstance(x, jax.Array):
     return x
-  return arrays.Deferred(x.shape, x.dtype, lambda: fetch(x))
+  return arrays.Lazy(x.shape, x.dtype, lambda: fetch(x))
 
 
 def _never(error: BaseException) -> None:

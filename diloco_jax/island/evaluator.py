@@ -121,4 +121,4 @@ class Evaluator:
     self._driver.close()
     self._endpoint.close()
     with self._lock:
-      self._fragments.release_anchors()
+      self._fragments.clear()

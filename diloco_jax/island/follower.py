@@ -51,7 +51,6 @@ class Follower:
     self.run_progress: m.Progress | None = None
     self.model_state: PyTree = None  # It replaces that of the inner state.
     self.given: Any = None  # inner state to begin with; None: a new one
-    self.is_fresh = False  # It begins without an optimizer state.
     self.evaluate: Callable[[PyTree, int], None] | None = None
     self.should_stop = False
     self.stop_reason = ''  # of process 0's island
@@ -223,9 +222,8 @@ class Follower:
   def _begin(self, order: group.Message) -> None:
     start = serialization.message_from_plain(order['start'])
     assert isinstance(start, m.Start)
-    self.start, self.is_fresh = start, order['fresh']
-    self.run_progress = start.progress
-    if self.is_fresh:
+    self.start, self.run_progress = start, start.progress
+    if order['fresh']:  # It begins without an optimizer state.
       self.given = None  # Its checkpoint was too old.
     if order['inner']:
       self.given = _like(self._extra, self._kept.pop(order['inner']))

@@ -72,8 +72,6 @@ class Island:
   run_progress: m.Progress | None = None  # Unless schedules follow own steps.
   _first_step = 0
   _call_steps = 1
-  on_complete: Callable[[], None] | None = None
-  on_idle: Callable[[], None] | None = None
   _is_checked = False  # what `step` is called with
   _is_exhausted = False  # Its batches have ended.
 
@@ -85,10 +83,10 @@ class Island:
     endpoint: transport.Endpoint,
     params: Any,
     put: Any,
+    inner: InnerState,
     clock: Clock | None = None,
     journal: Journal | None = None,
     tape: Tape | None = None,
-    inner: InnerState | None = None,
     restored: bool = False,
     should_leave: Callable[[], str] = str,
     on_idle: Callable[[], None] | None = None,
@@ -96,12 +94,17 @@ class Island:
   ):
     """`inner` and `params` are those of a checkpoint if `restored`.
 
-    The event thread polls `should_leave`, as `watch` describes. The training thread
-    calls `on_idle` while it has no data, and `on_complete` at the end of the run.
+    The event thread polls `should_leave`, so that the syncer hears of a departure even
+    while a long step blocks the loop. If the loop has not called `leave` soon after that
+    returns a reason, the island leaves the run. `step` then writes the last checkpoint
+    and sets `should_stop`.
+
+    The training thread calls `on_idle` while it has no data, and `on_complete` at the
+    end of the run.
     """
     self._watched = should_leave
-    self.on_idle = on_idle or self.on_idle
-    self.on_complete = on_complete or self.on_complete
+    self.on_idle = on_idle
+    self.on_complete = on_complete
     self.params = params
     self.start: m.Start | None = None
     self.turns_to: m.SampleRange | None = None  # samples, after this `step`
@@ -117,7 +120,7 @@ class Island:
     self._metrics: scalars.Scalars | None = None  # Of `finished_step`.
     self._settings = state.settings
     self._put = put
-    self._inner = inner or InnerState(None, None)
+    self._inner = inner
     self._restored = restored
     self._fragments = fragments
     self._clock = clock or RealClock()
@@ -246,7 +249,7 @@ class Island:
     return 'the other islands to be ready'
 
   def _explain(self, wait: logs.Wait, what: str) -> None:
-    trouble = getattr(self._endpoint, 'trouble', '')
+    trouble = self._endpoint.trouble
     wait.explain(f'the syncer ({trouble})' if trouble else what)
 
   def log_to(
@@ -498,14 +501,9 @@ class Island:
       self._driver.close()
       self._inner.close()
       self._endpoint.close()
-      self.close_log()
-
-  def close_log(self) -> None:
-    """Writes the remaining rows and ends logging. `close` calls it."""
-    # They finished after `step`.
-    if self.finished_step > self._log.logged_step:
-      self._log_step()
-    self._log.close()
+      if self.finished_step > self._log.logged_step:
+        self._log_step()  # They finished after `step`.
+      self._log.close()
 
   def _hand_over(self) -> None:
     """Answers pulls until the steps of a loop that has ended are merged."""
@@ -528,16 +526,6 @@ class Island:
     return jax.tree.map(jnp.copy, self.params)
 
   # What a loop may call at any time.
-
-  def watch(self, should_leave: Callable[[], str]) -> None:
-    """Tells the syncer of a departure even while a long step blocks the loop.
-
-    Args:
-      should_leave: Polled by another thread. If the loop has not called `leave`
-        soon after this returns a reason, the island leaves the run. `step` then
-        writes the last checkpoint and sets `should_stop`.
-    """
-    self._watched = should_leave
 
   def declare(self, state: str) -> None:
     """Say what this island is busy with other than steps: 'compiling', ..."""
@@ -592,11 +580,6 @@ class Island:
   @property
   def incarnation(self) -> int:
     return self._loop.state.incarnation
-
-  @property
-  def lease(self) -> m.SampleRange | None:
-    """The samples that this island begins with."""
-    return self.start.samples if self.start is not None else None
 
   @property
   def state(self) -> str:

@@ -27,7 +27,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
-from diloco_jax.training import sharding
 from diloco_jax.transport import base as transport
 
 T = TypeVar('T')
@@ -50,7 +49,7 @@ _PREPARED_MIN = 1 << 22  # Elements; a smaller copy takes milliseconds.
 _BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 
 
-def _narrowed(specs: Mapping[str, named.Spec]) -> dict[str, named.Spec]:
+def _sent_specs(tree: PyTree) -> dict[str, named.Spec]:
   """Returns the shapes and types in which arrays are sent."""
   return {
     name: x._replace(dtype=_BFLOAT16)
@@ -58,7 +57,7 @@ def _narrowed(specs: Mapping[str, named.Spec]) -> dict[str, named.Spec]:
     and math.prod(x.shape) >= _NARROWED_MIN
     and _MOMENT.search(name)
     else x
-    for name, x in specs.items()
+    for name, x in named.specs(tree).items()
   }
 
 
@@ -77,11 +76,6 @@ def moments(names: Iterable[str]) -> set[str]:
     if found in _MOMENT_STATES
     for name in leaves[node]
   }
-
-
-def without_moments(values: Mapping[str, T]) -> dict[str, T]:
-  skipped = moments(values)
-  return {name: x for name, x in values.items() if name not in skipped}
 
 
 def _is_model_state(name: str) -> bool:
@@ -183,9 +177,6 @@ class InnerState:
     if self._keeper is not None:
       self._keeper.warm_up(params, value)
 
-  def _sent_specs(self, tree: PyTree) -> dict[str, named.Spec]:
-    return _narrowed(named.specs(tree))
-
   def size(self, *, can_restart: bool) -> m.StateSize:
     """Returns what a peer would send.
 
@@ -194,7 +185,7 @@ class InnerState:
     """
     sizes = {
       name: math.ceil(math.prod(x.shape) * x.dtype.itemsize / 4)
-      for name, x in self._sent_specs(self._like).items()
+      for name, x in _sent_specs(self._like).items()
     }
     needs_peer = self._needs_model_state or not can_restart
     essential = self.essential(sizes) if needs_peer else {}
@@ -204,7 +195,8 @@ class InnerState:
     """Returns the part of a state that is sent when the moments are skipped."""
     if self._needs_model_state:
       return {name: x for name, x in values.items() if _is_model_state(name)}
-    return without_moments(values)
+    skipped = moments(values)
+    return {name: x for name, x in values.items() if name not in skipped}
 
   def can_copy(self, *, waits: bool) -> bool:
     """Returns whether `copied` is quick now, and otherwise prepares for it.
@@ -216,7 +208,7 @@ class InnerState:
       return True
     if self._room is not None:
       return self._room.done()
-    specs = self._sent_specs(self._view(self.value))
+    specs = _sent_specs(self._view(self.value))
     if sum(math.prod(x.shape) for x in specs.values()) < _PREPARED_MIN:
       return True
     pool = futures.ThreadPoolExecutor(1, 'room')
@@ -239,7 +231,7 @@ class InnerState:
 
     def on_host() -> Host:
       values = self._peers.take(number, named.named(copied.pop()))
-      for name, spec in self._sent_specs(values).items():
+      for name, spec in _sent_specs(values).items():
         values[name] = values[name].astype(spec.dtype, copy=False)
       if values:  # The payload is made of views, which keep these alive.
         self._donated = weakref.ref(max(values.values(), key=np.size))
@@ -251,7 +243,7 @@ class InnerState:
   def _copy_on_host(self) -> Host:
     room, self._room = self._room, None
     value = self._view(self.value)
-    specs = self._sent_specs(value)
+    specs = _sent_specs(value)
     copy = (
       room.result() if room else {k: np.empty(*x) for k, x in specs.items()}
     )
@@ -288,7 +280,7 @@ class InnerState:
       return self._like is not None and self._take(digest, payload)
 
   def _take(self, digest: str, payload: transport.Payload) -> bool:
-    sent = self._sent_specs(self._like)
+    sent = _sent_specs(self._like)
     is_partial = len(payload.buffers) < len(sent)
     sent = self.essential(sent) if is_partial else sent
     like = self._like
@@ -319,15 +311,6 @@ class InnerState:
     """Training begins: a peer's state is no longer taken."""
     with self._taking:
       self._like = None
-
-  def place(self, like: Any) -> None:
-    """Put the value where the arrays of `like` are, as fresh buffers."""
-    olds, structure = jax.tree.flatten(like)
-    leaves, self.value = structure.flatten_up_to(self.value), None
-    for k, old in enumerate(olds):  # Each frees its host memory for the next.
-      if isinstance(old, jax.Array):
-        leaves[k] = sharding.fresh(leaves[k], old.sharding)
-    self.value = structure.unflatten(leaves)
 
   def close(self) -> None:
     if self._keeper is not None:

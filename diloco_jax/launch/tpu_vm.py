@@ -33,71 +33,6 @@ _DIGEST = 'DIGEST'  # Stands for a digest of files that do not exist yet.
 _ERROR_LINES = 20  # Of a failed command, from which its cause is judged.
 
 
-class Machines:
-  """The lines that set up a run in its first zone, for use in a script."""
-
-  def __init__(self, options: types.SimpleNamespace):
-    self.commands = Commands(job_lib.make(options))
-    self._options = self.commands.job.options
-    self._project = gcloud.Project(self._options, run_line)
-
-  def _slice(self, index: int) -> gcloud.Host:
-    return self.commands.slice(index, self.commands.zones[0])
-
-  def syncer(self) -> Iterator[str]:
-    """Finds or creates the syncer's machine, and starts the syncer."""
-    commands = self.commands
-    yield commands.stage()
-    yield from commands.write_secrets()
-    find = commands.on_syncer('describe')
-    yield f'{find} > /dev/null 2>&1 || {commands.create_syncer()}'
-    yield from commands.install_syncer(_DIGEST)
-    yield commands.start_syncer()
-    yield commands.syncer.ssh(
-      f'until {services.listens(self._options.port)}; do '
-      f'case {services.state(services.UNIT)} in running) sleep 1;; exited) exit 0;; '
-      f'*) {services.log(services.UNIT)}; exit 2;; esac; done'
-    )
-    yield from commands.fetch_for_islands()
-
-  def state(self, index: int) -> str:
-    """Prints the state of a slice, or nothing if there is none."""
-    host = self._slice(index)
-    flags = f'--filter=name~(^|/){host.name}$', '--format=value(state)'
-    return gcloud.command(
-      host.project, host.zone, f'{gcloud.NODE} list', *flags
-    )
-
-  def create(self, index: int) -> str:
-    """Creates or requests a slice."""
-    return self.commands.create_slice(self._slice(index))
-
-  def delete(self, index: int) -> str:
-    """Deletes a slice."""
-    host = self._slice(index)
-    kind = gcloud.REQUEST if self._options.queued else gcloud.NODE
-    return self._project.deletion(kind, host.zone, host.name)
-
-  def install(self, index: int) -> Iterator[str]:
-    """Installs the run's files and packages on every host of a slice."""
-    return self.commands.install_slice(self._slice(index), _DIGEST)
-
-  def island(self, index: int) -> str:
-    """Starts an island on the hosts of its slice where it is not running."""
-    return self.commands.start_island(self._slice(index), index)
-
-  def is_over(self) -> str:
-    """Prints something once the run is complete."""
-    code = services.state(services.UNIT, 'ExecMainStatus')
-    return self.commands.syncer.ssh(
-      f'test {services.state(services.UNIT)}{code} != exited0 || echo complete'
-    )
-
-  def fetch(self) -> str:
-    """Fetches the results."""
-    return self.commands.fetch_results()
-
-
 def launch(options: types.SimpleNamespace, shell: gcloud.Shell) -> None:
   """Starts the run, and replaces what is lost until the run is complete.
 
@@ -142,38 +77,65 @@ def launch(options: types.SimpleNamespace, shell: gcloud.Shell) -> None:
 
 def script(options: types.SimpleNamespace) -> Iterator[str]:
   """Yields the steps of `launch` for the first zone, with comments."""
-  machines = Machines(options)
-  job = machines.commands.job
+  job = job_lib.make(options)
+  commands = Commands(job)
   notes = [f'Warning: {x}' for x in job.warnings]
   notes += [f'Error, so nothing would be created: {x}' for x in job.problems]
   yield from (f'# {line}' for note in notes for line in note.splitlines())
   yield '# The package, from the repository in this folder.'
   yield BUILD
   yield '# The syncer.'
-  yield from machines.syncer()
+  yield from _syncer_script(commands)
   if not job.options.noevaluator:
     yield '# The evaluator.'
-    yield machines.commands.start_evaluator()
-  every = f'every {options.look_every_s:g} s'
+    yield commands.start_evaluator()
   for index in range(options.slices):
-    yield f'# Island {index}, in parallel with the others and {every}.'
-    yield machines.state(index)
-    yield f'# If its slice is {", ".join(slices.GONE)}:'
-    yield machines.delete(index)
-    yield '# If it has no slice:'
-    yield machines.create(index)
-    yield "# If its slice does not have the run's files:"
-    yield from machines.install(index)
-    yield '# If it is not running:'
-    yield machines.island(index)
+    yield from _island_script(commands, index)
   yield '# The run is complete when this prints something.'
-  yield machines.is_over()
+  code = services.state(services.UNIT, 'ExecMainStatus')
+  yield commands.syncer.ssh(
+    f'test {services.state(services.UNIT)}{code} != exited0 || echo complete'
+  )
   yield '# The summary and the report.'
-  yield machines.commands.report()
+  yield commands.report()
   yield '# The launcher leaves the rest to you. To get the results:'
-  yield machines.fetch()
+  yield commands.fetch_results()
   yield '# To delete the machines:'
   yield cleanup.command(options, 'all')
+
+
+def _syncer_script(commands: Commands) -> Iterator[str]:
+  """Finds or creates the syncer's machine, and starts the syncer."""
+  yield commands.stage()
+  yield from commands.write_secrets()
+  find = commands.on_syncer('describe')
+  yield f'{find} > /dev/null 2>&1 || {commands.create_syncer()}'
+  yield from commands.install_syncer(_DIGEST)
+  yield commands.start_syncer()
+  yield commands.syncer.ssh(
+    f'until {services.listens(commands.job.options.port)}; do '
+    f'case {services.state(services.UNIT)} in running) sleep 1;; exited) exit 0;; '
+    f'*) {services.log(services.UNIT)}; exit 2;; esac; done'
+  )
+  yield from commands.fetch_for_islands()
+
+
+def _island_script(commands: Commands, index: int) -> Iterator[str]:
+  """Checks a slice, and creates, installs and starts what it lacks."""
+  options, host = commands.job.options, commands.slice(index, commands.zones[0])
+  every = f'every {options.look_every_s:g} s'
+  yield f'# Island {index}, in parallel with the others and {every}.'
+  flags = f'--filter=name~(^|/){host.name}$', '--format=value(state)'
+  yield gcloud.command(host.project, host.zone, f'{gcloud.NODE} list', *flags)
+  yield f'# If its slice is {", ".join(slices.GONE)}:'
+  kind = gcloud.REQUEST if options.queued else gcloud.NODE
+  yield gcloud.Project(options, run_line).deletion(kind, host.zone, host.name)
+  yield '# If it has no slice:'
+  yield commands.create_slice(host)
+  yield "# If its slice does not have the run's files:"
+  yield from commands.install_slice(host, _DIGEST)
+  yield '# If it is not running:'
+  yield commands.start_island(host, index)
 
 
 def run_line(line: str) -> str:

@@ -45,8 +45,6 @@ def make(
   ruled = scaled_muon.values(setup, width)
   if outer_lr is None:
     outer_lr = ruled.outer_lr
-  if isinstance(outer_lr, int):  # `tune` would search only whole numbers.
-    outer_lr = float(outer_lr)
   muon_lr, adam_lr = (
     setup.schedule(lr_scale * x, warmup_steps)
     for x in (ruled.muon_lr, ruled.adam_lr)

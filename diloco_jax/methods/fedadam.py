@@ -11,6 +11,7 @@ Here τ is the degree of adaptivity, and not a staleness. It runs on all runtime
 
 Departures from the paper: the islands and their weights p_m are those of `fedavg`, with
 its departures. Algorithm 2 has equal weights, but the authors' code also counts examples.
+β₂ is 0.99, whereas the documentation of the authors' code gives 0.999.
 """
 
 from typing import NamedTuple

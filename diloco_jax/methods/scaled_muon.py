@@ -1,12 +1,8 @@
 """The inner optimizer of `decoupled_muloco`, for the tensors of any model."""
 
-from collections.abc import Callable
-
-import jax
 import optax
 from optax.contrib import MuonDimensionNumbers
 
-from diloco_jax import algorithm
 from diloco_jax import scaling_rules
 from diloco_jax.algorithm import tensors
 from diloco_jax.methods import common
@@ -21,14 +17,6 @@ def values(setup: common.Setup, width: int | None) -> scaling_rules.Values:
   return scaling_rules.values(setup.islands, setup.period, width)
 
 
-def _by_tensor(
-  choose: Callable[[tensors.Tensor], object], params: PyTree, rules: str
-) -> PyTree:
-  described = algorithm.describe(params, rules)
-  chosen = [choose(described[x]) for x in algorithm.leaf_names(params)]
-  return jax.tree.unflatten(jax.tree.structure(params), chosen)
-
-
 def _label(tensor: tensors.Tensor) -> str:
   if tensor.role == tensors.HIDDEN:
     return 'hidden'
@@ -41,6 +29,7 @@ def optimizer(
   adam_lr: optax.Schedule,
   weight_decay: float,
   rules: str,
+  momentum: float = scaling_rules.MUON_MOMENTUM,
 ) -> optax.GradientTransformation:
   """Returns Muon for the hidden matrices, and AdamW for the other tensors.
 
@@ -51,7 +40,7 @@ def optimizer(
 
   def fitted(params: PyTree) -> optax.GradientTransformation:
     # The axes of a tensor depend on its siblings, which a partition hides.
-    axes = _by_tensor(
+    axes = common.by_tensor(
       lambda x: (
         MuonDimensionNumbers(x.where('i'), x.where('o'))
         if x.role == tensors.HIDDEN
@@ -62,7 +51,7 @@ def optimizer(
     )
     hidden = optax.contrib.muon(
       muon_lr,
-      beta=scaling_rules.MUON_MOMENTUM,
+      beta=momentum,
       weight_decay=weight_decay,
       muon_weight_dimension_numbers=lambda _: axes,
     )
@@ -71,7 +60,7 @@ def optimizer(
       'decayed': optax.adamw(adam_lr, *betas, weight_decay=weight_decay),
       'other': optax.adam(adam_lr, *betas),
     }
-    return optax.partition(parts, lambda x: _by_tensor(_label, x, rules))
+    return optax.partition(parts, lambda x: common.by_tensor(_label, x, rules))
 
   def update(
     updates: PyTree, state: PyTree, params: PyTree = None

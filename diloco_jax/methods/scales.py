@@ -9,10 +9,12 @@ class Log(NamedTuple):
 
   Attributes:
     start: The first value to try. By default, it is the one that the run would use.
-      An integer, such as a period, is only doubled and halved.
     high: The largest value that makes sense.
     follows: Another tuned value. This one then changes by the same factor, and costs
       no trials.
+    whole: Whether the value is only doubled and halved, as an integer. An integer
+      setting such as `sync.period` always is, and so is a method's argument that is
+      annotated as `int`.
 
   Example:
     >>> arm = {'method': 'diloco', 'sync.period': diloco_jax.methods.Log(start=8)}
@@ -21,6 +23,7 @@ class Log(NamedTuple):
   start: float | None = None
   high: float = math.inf
   follows: str = ''
+  whole: bool = False
 
 
 class Momentum(NamedTuple):

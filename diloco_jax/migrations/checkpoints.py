@@ -4,7 +4,7 @@ Their manifest has no format number, and one digest for each group of arrays. An
 island's 16-bit parameters are stored without float32 master weights.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 import jax.numpy as jnp
 import numpy as np
@@ -13,22 +13,6 @@ from diloco_jax import algorithm as A
 from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage.arrays import StoredArray
-
-
-class _Lazy(Mapping[str, np.ndarray]):
-  """Stored arrays as NumPy arrays, which are read one at a time."""
-
-  def __init__(self, members: Mapping[str, StoredArray]):
-    self._members = members
-
-  def __getitem__(self, name: str) -> np.ndarray:
-    return self._members[name].read()
-
-  def __iter__(self) -> Iterator[str]:
-    return iter(self._members)
-
-  def __len__(self) -> int:
-    return len(self._members)
 
 
 class FirstFormat:
@@ -49,7 +33,10 @@ class FirstFormat:
       name: self._folder.open(f'{group}.{name}')
       for name in self._manifest['dtypes'][group]
     }
-    if A.tree_digest(_Lazy(members)) != self._manifest['digests'][group]:
+    lazy = {
+      k: arrays.Lazy(x.shape, x.dtype, x.read) for k, x in members.items()
+    }
+    if A.tree_digest(lazy) != self._manifest['digests'][group]:
       raise ValueError(f'the values of {group!r} were altered')
     return members
 

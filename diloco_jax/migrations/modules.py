@@ -3,8 +3,6 @@
 A stored setting may name a function by such a path.
 """
 
-from collections.abc import Mapping
-
 from diloco_jax.options import is_path
 
 _PREFIX = 'diloco_jax.'
@@ -51,23 +49,17 @@ _MODULES = {
 _AFTER_0_8 = _MODULES | _PACKAGES
 
 
-def _translated(path: str, table: Mapping[str, str]) -> str:
-  """Replaces the longest prefix of a dotted path that a table has."""
-  if path in table or '.' not in path:
-    return table.get(path, path)
-  package, _, name = path.rpartition('.')
-  return f'{_translated(package, table)}.{name}'
-
-
-def _renamed(module: str, table: Mapping[str, str]) -> str:
-  if not module.startswith(_PREFIX):
-    return module
-  return _PREFIX + _translated(module.removeprefix(_PREFIX), table)
+def _translated(module: str) -> str:
+  """Replaces the longest prefix of a dotted path that has moved."""
+  if module in _AFTER_0_8 or '.' not in module:
+    return _AFTER_0_8.get(module, module)
+  package, _, name = module.rpartition('.')
+  return f'{_translated(package)}.{name}'
 
 
 def present_path(value: object) -> object:
   """Returns a stored value, with today's module if it is a `module:attribute`."""
-  if not is_path(value):
+  if not is_path(value) or not str(value).startswith(_PREFIX):
     return value
-  module, _, attribute = str(value).partition(':')
-  return f'{_renamed(module, _AFTER_0_8)}:{attribute}'
+  module, _, attribute = str(value).removeprefix(_PREFIX).partition(':')
+  return f'{_PREFIX}{_translated(module)}:{attribute}'

@@ -109,6 +109,11 @@ class Migrated:
     "Whether data-parallel workers read the islands' shards. If not, the run's"
     ' position refers to one shard of whole batches.',
   )
+  repeats_workers: bool = setting(
+    True,
+    'Whether data-parallel workers with equal batches each read them. If not, the'
+    " run's position refers to one stream of whole batches that they share.",
+  )
   data_shards: int = setting(0, 'The fewest data shards that the run has.')
   fixed_references: bool = setting(
     True,
@@ -193,6 +198,7 @@ def _of_retired(
     **retired,
     'divides_data': revision > _VERSION_0_3,
     'has_worker_shards': revision > _VERSION_0_8 or not is_parallel,
+    'repeats_workers': not is_parallel,
     'loads_model_state': False,
     'indexes_names': False,
     'data_shards': flat['sync.islands_max'] if has_spare_shards else 0,

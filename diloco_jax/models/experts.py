@@ -10,17 +10,15 @@ from flax import nnx
 import jax
 import jax.numpy as jnp
 
-from diloco_jax.models import options
 from diloco_jax.models import placement
+from diloco_jax.models.options import ROUTING_SCOPE
+from diloco_jax.models.options import ModelOptions
 
 
-def _matrices(
-  key: jax.Array, count: int, rows: int, columns: int, scale: float
-) -> nnx.Param:
-  deviation = scale / rows**0.5
-  return nnx.Param(
-    deviation * jax.random.normal(key, (count, rows, columns), jnp.float32)
-  )
+def matrices(key: jax.Array, *shape: int, scale: float = 1.0) -> nnx.Param:
+  """Draws a matrix or a stack of them, with a deviation of scale / sqrt(rows)."""
+  deviation = scale / shape[-2] ** 0.5
+  return nnx.Param(deviation * jax.random.normal(key, shape, jnp.float32))
 
 
 def queue(chosen_BxLxK: jax.Array, experts: int) -> jax.Array:
@@ -115,26 +113,18 @@ class Experts(nnx.Module):
   load-balance loss).
   """
 
-  def __init__(
-    self,
-    width: int,
-    inner: int,
-    *,
-    experts: int,
-    used: int,
-    capacity: float,
-    down_scale: float,
-    rngs: nnx.Rngs,
-  ):
-    self.used = used
-    self.capacity = capacity
+  def __init__(self, options: ModelOptions, rngs: nnx.Rngs):
+    width, inner, experts = options.width, options.mlp_width, options.experts
+    down_scale = (2 * options.depth) ** -0.5
+    self.used = options.experts_used
+    self.capacity = options.capacity
     self.router = nnx.Param(
       width**-0.5
       * jax.random.normal(rngs.params(), (width, experts), jnp.float32)
     )
-    self.gate = _matrices(rngs.params(), experts, width, inner, 1.0)
-    self.up = _matrices(rngs.params(), experts, width, inner, 1.0)
-    self.down = _matrices(rngs.params(), experts, inner, width, down_scale)
+    self.gate = matrices(rngs.params(), experts, width, inner)
+    self.up = matrices(rngs.params(), experts, width, inner)
+    self.down = matrices(rngs.params(), experts, inner, width, scale=down_scale)
 
   def __call__(self, x_BxLxD: jax.Array) -> tuple[jax.Array, jax.Array]:
     """The output [B, L, D], and the load-balance loss, a scalar.
@@ -163,7 +153,7 @@ class Experts(nnx.Module):
     routing = (_ByProducts if placement.is_on_tpu() else _ByIndex)(
       chosen_BxLxK, experts, min(room, length)
     )
-    with jax.named_scope(options.ROUTING_SCOPE):
+    with jax.named_scope(ROUTING_SCOPE):
       taken_BxExCxD = placement.rows(routing.send(x_BxLxD))
     taken_ExBxCxD = placement.by_expert(taken_BxExCxD.swapaxes(0, 1))
     gate = jnp.einsum(
@@ -176,7 +166,7 @@ class Experts(nnx.Module):
       )
     )
     made_BxExCxD = placement.rows(made_ExBxCxD.swapaxes(0, 1))
-    with jax.named_scope(options.ROUTING_SCOPE):
+    with jax.named_scope(ROUTING_SCOPE):
       y_BxLxD = routing.combine(made_BxExCxD, weights_BxLxK.astype(dtype))
     counts_BxE = jnp.sum(jax.nn.one_hot(chosen_BxLxK, experts), axis=(1, 2))
     dropped = jnp.sum(jnp.maximum(counts_BxE - room, 0)) / chosen_BxLxK.size

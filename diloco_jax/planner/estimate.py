@@ -19,6 +19,7 @@ from diloco_jax.models import attention as attention_lib
 from diloco_jax.models import cross_entropy
 from diloco_jax.models.attention import Choice
 from diloco_jax.models.options import ModelOptions
+from diloco_jax.planner import fitting
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.planner import log_sizes
 from diloco_jax.planner import virtual_time
@@ -33,6 +34,7 @@ from diloco_jax.runs.memory import device_memory
 from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.runs.memory.tpu_compiler import Compiled
+from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method import outer_rows
 from diloco_jax.tasks.base import Task
@@ -41,6 +43,7 @@ from diloco_jax.training import topologies
 from diloco_jax.training import utilization
 from diloco_jax.training import validation
 from diloco_jax.training.flops import count as flops
+from diloco_jax.training.sharding import whole_bytes
 from diloco_jax.training.trainer import Trainer
 
 Parts = dict[str, int]  # bytes by what they are for
@@ -171,7 +174,8 @@ def make_island(run: RunConfig, devices: Any) -> Island:
   trainer = assembly.make_trainer(run, task, devices)
   shapes, tokens = batch_shapes(task)
   attention = kernels.attention(run, task, trainer.mesh)
-  return Island(trainer, shapes, tokens, trainer.trace(shapes), attention, task)
+  step = trainer.train_step.trace(shapes)
+  return Island(trainer, shapes, tokens, step, attention, task)
 
 
 def batch_shapes(task: Task) -> tuple[PyTree, int]:
@@ -192,9 +196,7 @@ def local_plan(run: RunConfig, task: Task, accelerators: int) -> Plan:
   devices = accelerators or run.mesh.processes * jax.local_device_count()
   if run.launch.runtime == 'threads':
     devices = len(assembly.device_parts(run.island_count)[0])
-  run = dataclasses.replace(
-    run, mesh=dataclasses.replace(run.mesh, topology='')
-  )
+  run = fitting.replace(run, {'mesh.topology': ''})
   task = assembly.own_task(run, task)
   trainer = assembly.make_trainer(run, task, devices)
   batch, tokens = batch_shapes(task)
@@ -217,9 +219,7 @@ def slice_plan(run: RunConfig, task: Task, devices: int) -> Plan:
   Raises:
     UserError: The mesh, batch or fragments do not fit.
   """
-  plain = dataclasses.replace(
-    run, mesh=dataclasses.replace(run.mesh, topology='')
-  )
+  plain = fitting.replace(run, {'mesh.topology': ''})
   trainer = assembly.make_trainer(plain, task, devices)
   plan = make_plan(
     plain, Island(trainer, None, 0, None, task=task), accelerated=True
@@ -235,7 +235,7 @@ def _step_s(run: RunConfig, task: Task, devices: int) -> float | None:
   try:
     with gpu_compiler.as_if_on(run.mesh.topology):
       trainer = assembly.make_trainer(run, task, devices)
-      step = trainer.trace(batch_shapes(task)[0])
+      step = trainer.train_step.trace(batch_shapes(task)[0])
   except UserError:  # The real devices may be of another kind.
     return None
   peak = chip_flops(run, trainer)
@@ -264,7 +264,8 @@ def make_plan(
   accelerated = accelerated or bool(run.mesh.topology)
   on_cpu = not accelerated and jax.default_backend() == 'cpu'
   saves, keep_every = run.checkpoint.every_s > 0, run.checkpoint.keep_every
-  state = _bytes(trainer.carry) + 4 * sum(partition.sizes)  # with the anchors
+  # With the anchors.
+  state = whole_bytes(trainer.carry) + 4 * sum(partition.sizes)
   shared, limit = _sharing(run, island.task), chip_limit(run, trainer)
   kernel, reason = island.attention or (None, None)
   peak = chip_flops(run, trainer)
@@ -309,26 +310,22 @@ def make_plan(
     advice=device_memory.advice(run, trainer, limit),
     sharing=shared,
     precision_advice=precision_advice(run),
-    codes_on_devices=device_memory.codes_on_devices(run, trainer),
+    codes_on_devices=layout.codes_on_devices(run, trainer.param_shardings),
   )
-  return _with_exchange(_with_logs(plan, run), planned, trainer)
-
-
-def _with_logs(plan: Plan, run: RunConfig) -> Plan:
-  logs = log_sizes.total(run, sum(plan.fragments), plan.step_s)
-  return dataclasses.replace(plan, logs=logs)
+  return _with_exchange(plan, planned, trainer)
 
 
 def _with_exchange(
   plan: Plan, planned: assembly.Layout, trainer: Trainer
 ) -> Plan:
-  """Adds the costs of merging and of joining."""
+  """Adds the costs of merging and of joining, and the size of the logs."""
   run = planned.run
   state = InnerState(trainer.carry[1:], None)
   state_bytes = 4 * state.size(can_restart=True).whole
   sends_differences = A.quantizes(methods.download(run))
   return dataclasses.replace(
     plan,
+    logs=log_sizes.total(run, plan.parameters, plan.step_s),
     merge_flops=_merge_flops(run, planned.partition),
     merge_serial_flops=_merge_serial_flops(run, planned.partition),
     sparse_broadcast=run.sync.download == compress.TOPK,
@@ -525,14 +522,14 @@ def kept_bytes(run: RunConfig, island: Island) -> int:
 
   def backward(params: Any, state: Any, batch: Any, frozen: PyTree) -> Any:
     def loss(params: Any) -> jax.Array:
-      return island.trainer.loss(
+      return island.trainer.model.loss(
         params, state, batch, jax.random.key(0), frozen
       )[0]
 
     return jax.vjp(loss, params)[1]
 
   frozen = island.trainer.frozen_shapes
-  return _bytes(jax.eval_shape(backward, params, state, batch, frozen))
+  return whole_bytes(jax.eval_shape(backward, params, state, batch, frozen))
 
 
 def _host_parts(
@@ -544,7 +541,7 @@ def _host_parts(
   on_cpu: bool,
   evaluates: bool,
 ) -> Parts:
-  rounds = device_memory.rounds(run)
+  rounds = virtual_memory.in_flight(run)
   parts = {
     'anchors': 4 * sum(partition.sizes),  # in f32
     'contributions': (rounds + 1) * upload,
@@ -556,7 +553,7 @@ def _host_parts(
     parts['error feedback'] = 4 * (sum(partition.sizes) + in_flight)
   if rule := methods.checked_rule(run):
     specs = map(partition.specs, range(len(partition.sizes)))
-    parts["island rule's state"] = _bytes(
+    parts["island rule's state"] = whole_bytes(
       [jax.eval_shape(rule.init, x) for x in specs]
     )
     # Each contribution in flight also holds its Δ and its decoded message.
@@ -568,21 +565,23 @@ def _host_parts(
       4 * chips * _elements(partition.take(trainer.carry[0], p))
       for p in range(len(partition.sizes))
     ]
-    if device_memory.codes_on_devices(run, trainer):
+    if layout.codes_on_devices(run, trainer.param_shardings):
       parts["the chips' anchors"] = parts['anchors'] // run.mesh.processes
     else:
       if run.mesh.processes == 1:
         parts['anchors'] = sum(pinned)
       parts['waiting to be adopted'] = rounds * max(pinned)
   if run.checkpoint.every_s and not on_cpu:
-    parts['copy for a checkpoint'] = _bytes(trainer.carry) // run.mesh.processes
+    parts['copy for a checkpoint'] = (
+      whole_bytes(trainer.carry) // run.mesh.processes
+    )
   # On CPU this is a view of a copy that takes the place of a checkpoint's.
   if not (on_cpu and run.checkpoint.every_s):
     parts['optimizer state for a newcomer'] = _donation(run, trainer)
   if evaluates:
     parts['model that is evaluated'] = 4 * sum(partition.sizes)
   if trainer.frozen_shapes is not None:  # It is loaded one tensor at a time.
-    largest = max(map(_bytes, jax.tree.leaves(trainer.frozen_shapes)))
+    largest = max(map(whole_bytes, jax.tree.leaves(trainer.frozen_shapes)))
     parts['loading the base, beyond that'] = max(
       0, largest + parts['anchors'] - sum(parts.values())
     )
@@ -597,13 +596,13 @@ def _donation(run: RunConfig, trainer: Trainer) -> int:
     run.lanes == 1 or not limits.donors_max or size > limits.donation_params_max
   ):
     return 0
-  return _bytes(trainer.carry[1:])
+  return whole_bytes(trainer.carry[1:])
 
 
 def _evaluator_parts(run: RunConfig, island: Island) -> Parts:
   size = sum(x.size for x in jax.tree.leaves(island.trainer.param_shapes))
   parts = {'parameters': 4 * size, 'copy that is evaluated': 4 * size}
-  if frozen := _bytes(island.trainer.frozen_shapes):
+  if frozen := whole_bytes(island.trainer.frozen_shapes):
     parts['frozen parameters'] = frozen
   if run.metrics.eval_every_s or run.metrics.eval_every_steps:
     parts['exported parameters'] = 4 * size
@@ -648,18 +647,18 @@ def _syncer_parts(
   upload, download = max(up), sum(down)
   every = [partition.specs(p) for p in range(len(partition.sizes))]
   tx = methods.outer_optimizer(run)
-  outer = _bytes([jax.eval_shape(tx.init, specs) for specs in every])
-  rounds = device_memory.rounds(run)
+  outer = whole_bytes([jax.eval_shape(tx.init, specs) for specs in every])
+  rounds = virtual_memory.in_flight(run)
   # A snapshot keeps the values that merges replace while it is being written.
-  snapshot = _bytes(every) + outer
+  snapshot = whole_bytes(every) + outer
   if A.quantizes(methods.download(run)):
-    snapshot += _bytes(every)
-    download *= payload_sizes.history_length(download / _bytes(every))
-    download += _bytes(every)  # whole, for those that are far behind
+    snapshot += whole_bytes(every)
+    download *= payload_sizes.history_length(download / whole_bytes(every))
+    download += whole_bytes(every)  # whole, for those that are far behind
   elif run.sync.download == 'f32':
     download = 0  # They are views of the parameters.
   # Quantized contributions are decoded only for their merge.
-  decoded = max(map(_bytes, every))
+  decoded = max(map(whole_bytes, every))
   contributions = rounds * decoded
   working = {}
   if _merges_packed(run):
@@ -673,7 +672,7 @@ def _syncer_parts(
     working['stacked pseudo-gradients'] = stacked
   is_isotropic = run.sync.merge == 'isotropic'
   return {
-    'parameters': _bytes(every),
+    'parameters': whole_bytes(every),
     'outer optimizer': outer,
     **({'isotropic merge': ISOTROPIC_COPIES * decoded} if is_isotropic else {}),
     **working,
@@ -688,8 +687,3 @@ def _elements(tree: Any) -> int:
   return sum(
     math.prod(x.sharding.shard_shape(x.shape)) for x in jax.tree.leaves(tree)
   )
-
-
-def _bytes(tree: Any) -> int:
-  """Of arrays or shapes, whole."""
-  return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))

@@ -465,10 +465,3 @@ def advised_plan(
   plan, compiled = estimate.compiled_plan(run)
   leaner = waste.of_plan(run, plan, compiled) if fits(plan, compiled) else None
   return plan, compiled, leaner
-
-
-def main(run: RunConfig) -> int:
-  """Plans a run, compiles its step, prints; 0: it fits, 1: it does not."""
-  plan, compiled, leaner = advised_plan(run)
-  print('\n'.join(lines(plan, compiled, leaner)))  # noqa: T201
-  return 0 if fits(plan, compiled) else 1

@@ -166,7 +166,7 @@ class Steps:
 
   def compile(self, run: RunConfig) -> tpu_compiler.Compiled:
     with gpu_compiler.as_if_on(run.mesh.topology):
-      step = self._island(run).trainer.trace(self._batch)
+      step = self._island(run).trainer.train_step.trace(self._batch)
       return tpu_compiler.compile_step(step)
 
 

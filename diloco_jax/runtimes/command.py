@@ -62,10 +62,10 @@ def _hosts(run: RunConfig) -> hosts_lib.Hosts:
     logs.tell(logs.WARNING, text)
   if run.launch.runtime == 'threads':
     platforms.require()
-    return hosts_lib.ThisHost()
+    return hosts_lib.Hosts()
   gpus = () if by_ray else accelerators.gpus()
   if not by_ray and not gpus:
     accelerators.check_tpus()
-    return hosts_lib.ThisHost()
+    return hosts_lib.Hosts()
   jax.config.update('jax_platforms', 'cpu')  # devices are for islands
   return ray_hosts.connect(run) if by_ray else gpu_host.GpuHost(gpus, run)

@@ -26,6 +26,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import compile_cache
+from diloco_jax.host import per_run
 from diloco_jax.host import restoring
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -34,10 +35,12 @@ from diloco_jax.runs import monitoring
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import results
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.runtimes.roles import process
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry.jsonl import Row
 
 _Outcome_co = TypeVar('_Outcome_co', covariant=True)
 
@@ -51,6 +54,7 @@ class Execution(NamedTuple):
   is_kept: bool  # Otherwise the directory is temporary.
   is_resumed: bool
   is_command: bool  # A command shows its progress, and needs no parameters.
+  is_trial: bool = False  # Nothing will read its models.
 
 
 class Ending(NamedTuple):
@@ -108,6 +112,8 @@ class Runtime(abc.ABC):
 class Caller(Protocol[_Outcome_co]):
   """Turns the ending of a run into what its caller expects."""
 
+  is_trial: bool
+
   def complete(self, execution: Execution, text: str) -> _Outcome_co:
     """Is called instead of `train` if the run has nothing left to do."""
 
@@ -130,7 +136,7 @@ def execute(
     run: The configuration.
     task: The task. With a `Command`, it is None and the configuration names it.
     workdir: The local run directory, or None for a temporary one.
-    caller: A `Call` or a `Command`.
+    caller: A `Call`, a `Summary` or a `Command`.
     params: The initial parameters, in place of those of `task.init`.
 
   Raises:
@@ -139,6 +145,7 @@ def execute(
   with contextlib.ExitStack() as stack:
     stack.enter_context(restoring.restoring())
     stack.enter_context(logs.each_warning_once())
+    stack.enter_context(per_run.remembering())
     stack.enter_context(process.interrupted_by_sigterm())
     folder = stack.enter_context(prepare.or_temporary(workdir))
     prepared = runtime.open(run.on(runtime.name), task, folder, params)
@@ -151,6 +158,7 @@ def execute(
       is_kept=workdir is not None,
       is_resumed=prepared.again,
       is_command=task is None,
+      is_trial=caller.is_trial,
     )
     if execution.is_command:
       process.choose_log(run, 'launcher', 0)
@@ -168,16 +176,15 @@ def execute(
 
 def exported(run: RunConfig, task: Task, folder: pathlib.Path) -> PyTree:
   """Returns the parameters that a finished run has returned."""
-  shapes = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, 'float32'),
-    assembly.param_shapes(task, run.seed),
-  )
+  shapes = tensor_list.in_float32(assembly.param_shapes(task, run.seed))
   params = jax.device_get(parameters.load(RunDir(folder).model, shapes))
   return assembly.with_frozen(run, task, folder, params)
 
 
 class Call:
   """A call from Python, which opens no port and gets a `RunResult`."""
+
+  is_trial = False
 
   def complete(self, execution: Execution, text: str) -> results.RunResult:
     run, task, folder, *_ = execution
@@ -194,10 +201,29 @@ class Call:
 
 
 @dataclasses.dataclass
+class Summary:
+  """A run of a sweep, which gets only its summary. A trial has no report."""
+
+  is_trial: bool
+
+  def complete(self, execution: Execution, text: str) -> Row:
+    return Call().complete(execution, text).summary
+
+  def train(self, runtime: Runtime, execution: Execution) -> Row:
+    status = runtime.train(execution).status
+    if self.is_trial:  # A search tries bad values on purpose.
+      return report.write(execution.folder, status, page='none')
+    summary = report.write(execution.folder, status, page='optional')
+    report.warn(execution.folder, summary, was_watched=runtime.has_syncer)
+    return summary
+
+
+@dataclasses.dataclass
 class Command:
   """The command `train`, which serves a status page and gets an exit code."""
 
   serving: Callable[[Execution], contextlib.AbstractContextManager[None]]
+  is_trial = False
 
   def complete(self, execution: Execution, text: str) -> int:
     logs.tell('complete', text)

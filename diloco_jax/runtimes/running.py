@@ -16,6 +16,7 @@ from diloco_jax.algorithm import TensorCodec
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import inherited
+from diloco_jax.host import program_cache
 from diloco_jax.host import releasing
 from diloco_jax.host.fs import locations
 from diloco_jax.outer_options import OuterRuleOptions
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
   from diloco_jax.runtimes.threads.runtime import ThreadRun
 
 _Options = TypeVar('_Options')
+_Outcome = TypeVar('_Outcome')
 Optimizer: TypeAlias = (
   optax.GradientTransformation
   | Callable[[_Options], optax.GradientTransformation]
@@ -133,21 +135,24 @@ def run(
     'metrics.callback': callback,
     'method': method,
   }
-  return _run(task, config, runtime, workdir, during, params, objects)
+  call = execution.Call()
+  return run_for(call, task, config, runtime, workdir, during, params, objects)
 
 
 @releasing.afterwards()
+@program_cache.sharing()
 @logs.each_warning_once()
 @process.interrupted_by_sigterm()
-def _run(
+def run_for(
+  caller: execution.Caller[_Outcome],
   task: Task | user_objects.TaskFactory,
   config: ConfigDict | RunConfig,
   runtime: str,
   workdir: locations.Location | None,
-  during: 'Callable[[ThreadRun], None] | None',
-  params: PyTree,
-  objects: dict[str, object],
-) -> RunResult:
+  during: 'Callable[[ThreadRun], None] | None' = None,
+  params: PyTree = None,
+  objects: dict[str, object] | None = None,
+) -> _Outcome:
   """Implements `run`. `objects` replace the settings they name."""
   if runtime not in RUNTIMES:
     raise ValueError(
@@ -163,9 +168,8 @@ def _run(
   platforms.require()
   with _staged(workdir, runtime) as folder:
     task, resolved = user_objects.resolve(
-      task, config, objects, folder, runtime=runtime
+      task, config, objects or {}, folder, runtime=runtime
     )
     jax_context.forget_traces(task, resolved)
     with inherited.entered(*jax_context.contexts(task, resolved, runtime)):
-      call = execution.Call()
-      return execution.execute(chosen, resolved, task, folder, call, params)
+      return execution.execute(chosen, resolved, task, folder, caller, params)

@@ -35,9 +35,9 @@ def _told(thing: Any) -> str:
 class Trace(Observer):
   """An observer. Two runs with one digest are the same, event for event."""
 
-  def __init__(self, lines: int = LINES):
+  def __init__(self):
     self._hash = hashlib.sha256()
-    self._last: deque[str] = deque(maxlen=lines)
+    self._last: deque[str] = deque(maxlen=LINES)
 
   def on_react(
     self,
@@ -164,7 +164,7 @@ class _Total:
   def __init__(self, seeds: range):
     self._seeds = seeds
     self._began = self._told = time.monotonic()
-    self.seeds = self.events = self.fault_free = 0
+    self.seeds = self.events = 0
     self.too_few: list[str] = []
     self.tally = Tally()
     self.failures: list[swarm.Failure] = []
@@ -172,7 +172,6 @@ class _Total:
   def add(self, part: Part) -> None:
     self.seeds += part.seeds
     self.events += part.events
-    self.fault_free += part.fault_free
     self.too_few += part.too_few
     self.tally.add(part.tally)
     self.failures += part.failures

@@ -21,8 +21,7 @@ from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer.state import Round
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runtimes.virtual.engine import array_backend
-from diloco_jax.runtimes.virtual.engine.observer import CORRECTNESS
-from diloco_jax.runtimes.virtual.engine.observer import CheckFailure
+from diloco_jax.runtimes.virtual.engine.observer import Checker
 from diloco_jax.runtimes.virtual.engine.observer import Observer
 from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
@@ -196,7 +195,7 @@ class ToyContents(array_backend.Contents):
     return ToyTrainer(life)
 
 
-class ValuesAreTrue(Observer):
+class ValuesAreTrue(Observer, Checker):
   """An observer: Δ is the sum of the steps that the books say are in it.
 
   Holds for rebase and overwrite. Blending keeps a share of what was merged, of
@@ -211,7 +210,6 @@ class ValuesAreTrue(Observer):
     self._residuals = residuals.Residuals(
       contents.error_decay, rebases=adopt == settings_lib.REBASE
     )
-    self.checked = 0
 
   def on_react(
     self,
@@ -271,18 +269,15 @@ class ValuesAreTrue(Observer):
     )
     key = island, event.capture
     if problem := self._residuals.problem(p, key, steps, made):
-      raise CheckFailure(CORRECTNESS, type(self).__name__, f'{who} {problem}')
-    self.checked += 1
+      self.fail(f'{who} {problem}')
 
   def _check_schedule(self, store: Store, merged: Round) -> None:
     assert merged.version is not None
     count = optax.tree.get(store.copies()[merged.fragment].outer, 'count')
     if count != merged.version.merges:
-      raise CheckFailure(
-        CORRECTNESS,
-        type(self).__name__,
+      self.fail(
         f'the outer schedule of fragment {merged.fragment} is at {count} after '
-        f'{merged.version.merges} merges',
+        f'{merged.version.merges} merges'
       )
 
   def _is_judged_well(
@@ -309,11 +304,9 @@ class ValuesAreTrue(Observer):
       return  # a blend keeps a part of the way to a Θ that is far off
     value = world.syncer.values[contribution.payload]
     if isinstance(value, transport.Payload):  # as the island encoded it
-      raise CheckFailure(
-        CORRECTNESS,
-        type(self).__name__,
+      self.fail(
         f'island {event.island} is refused as an outlier for the work of '
-        f'{contribution.c_steps} steps',
+        f'{contribution.c_steps} steps'
       )
 
   def _compare(
@@ -335,13 +328,10 @@ class ValuesAreTrue(Observer):
       # before there were norms to compare it with makes them large.
       bound = TOLERANCE[payload.kind] * (1.0 + np.abs(want)) + ULP * largest
       if not np.all(np.abs(np.asarray(got) - want) <= bound):
-        raise CheckFailure(
-          CORRECTNESS,
-          type(self).__name__,
+        self.fail(
           f'{who} gives {float(np.ravel(got)[0]):.5f} of fragment {fragment}; '
-          f'its steps make {float(np.ravel(want)[0]):.5f}',
+          f'its steps make {float(np.ravel(want)[0]):.5f}'
         )
-    self.checked += 1
 
 
 def _plain(path: str) -> str:

@@ -7,17 +7,17 @@ from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
 
 Fails = Callable[[Scenario], bool]
+TRIES = 300  # At most so many scenarios are run.
 
 
-def shrink(scenario: Scenario, fails: Fails, tries: int = 300) -> Scenario:
+def shrink(scenario: Scenario, fails: Fails) -> Scenario:
   """The smallest scenario found that still fails.
 
   Args:
     scenario: fails.
     fails: whether a scenario fails as the first one did.
-    tries: at most so many scenarios are run.
   """
-  left = tries
+  left = TRIES
   smaller = True
   while smaller and left > 0:
     smaller = False
@@ -75,30 +75,15 @@ def _fewer_fragments(scenario: Scenario) -> Iterator[Scenario]:
 
 def _calmer(scenario: Scenario) -> Iterator[Scenario]:
   """Without what is not needed for the failure."""
-  compute, network = scenario.compute, scenario.network
   for candidate in (
     dataclasses.replace(scenario, jitter=False),
-    dataclasses.replace(
-      scenario, compute=dataclasses.replace(compute, step_cv=0.0)
-    ),
-    dataclasses.replace(
-      scenario, compute=dataclasses.replace(compute, speeds=())
-    ),
-    dataclasses.replace(
-      scenario, compute=dataclasses.replace(compute, lag_s=0.0)
-    ),
-    dataclasses.replace(
-      scenario, compute=dataclasses.replace(compute, ahead=0, one_worker=False)
-    ),
-    dataclasses.replace(
-      scenario, network=dataclasses.replace(network, latency_cv=0.0)
-    ),
-    dataclasses.replace(
-      scenario, network=dataclasses.replace(network, bandwidth=0.0)
-    ),
-    dataclasses.replace(
-      scenario, network=dataclasses.replace(network, streams=True)
-    ),
+    swarm.with_compute(scenario, step_cv=0.0),
+    swarm.with_compute(scenario, speeds=()),
+    swarm.with_compute(scenario, lag_s=0.0),
+    swarm.with_compute(scenario, ahead=0, one_worker=False),
+    swarm.with_network(scenario, latency_cv=0.0),
+    swarm.with_network(scenario, bandwidth=0.0),
+    swarm.with_network(scenario, streams=True),
   ):
     if candidate != scenario:
       yield candidate

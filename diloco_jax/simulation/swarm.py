@@ -139,37 +139,26 @@ def _with_unfreezing(scenario: Scenario) -> Scenario:
   """For some seeds, lets all norms jump."""
   rng = random.Random(f'unfreezing/{scenario.seed}')
   settings = scenario.settings
-  compute = scenario.compute
   places = max([settings.islands, *(x.target + 1 for x in scenario.faults)])
   if rng.random() < 0.3:
     # Only losses that do not diverge can confirm the jump.
-    compute = dataclasses.replace(
-      compute,
-      norm_jump_at=rng.randint(3, 12),
-      loss_slopes=(-0.3,) * places,
+    return with_compute(
+      scenario, norm_jump_at=rng.randint(3, 12), loss_slopes=(-0.3,) * places
     )
-  return dataclasses.replace(scenario, compute=compute)
+  return scenario
 
 
 def _with_warm_up(scenario: Scenario) -> Scenario:
   """For most seeds, lets the updates grow."""
   rng = random.Random(f'warm-up/{scenario.seed}')
-  return dataclasses.replace(
-    scenario,
-    compute=dataclasses.replace(
-      scenario.compute, norm_growth=rng.choice([1.0, 1.05, 1.1])
-    ),
-  )
+  return with_compute(scenario, norm_growth=rng.choice([1.0, 1.05, 1.1]))
 
 
 def _with_positions(scenario: Scenario) -> Scenario:
   """Names the sources of the data, and gives some seeds a model state."""
   rng = random.Random(f'positions/{scenario.seed}')
   return dataclasses.replace(
-    scenario,
-    network=dataclasses.replace(
-      scenario.network, model_state_size=rng.choice([0, 1])
-    ),
+    with_network(scenario, model_state_size=rng.choice([0, 1])),
     sources=tuple(m.Sources(x.key, (1.0,)) for x in scenario.data),
     source_keys=tuple((x.key,) for x in scenario.data),
   )
@@ -184,21 +173,18 @@ def _with_catch_up(scenario: Scenario) -> Scenario:
   network = scenario.network
   if network.queued:
     shared = rng.choice([0.0, 0.7]) * settings.islands * network.bandwidth
-    network = dataclasses.replace(network, syncer_bandwidth=shared)
+    scenario = with_network(scenario, syncer_bandwidth=shared)
   else:
     ratio = rng.choice([1.0, 0.25, 0.125])
-    network = dataclasses.replace(network, download_ratio=ratio)
-  return dataclasses.replace(
-    scenario, network=network, makes_start=rng.random() < 0.5
-  )
+    scenario = with_network(scenario, download_ratio=ratio)
+  return dataclasses.replace(scenario, makes_start=rng.random() < 0.5)
 
 
 def _with_losses(scenario: Scenario) -> Scenario:
   """Lets islands report losses that fall, stay or rise, which only warrant warnings."""
   rng = random.Random(f'losses/{scenario.seed}')
   slopes = rng.choices([-1.0, -1.0, -0.2, 0.0, 0.5], k=scenario.settings.lanes)
-  compute = dataclasses.replace(scenario.compute, loss_slopes=tuple(slopes))
-  return dataclasses.replace(scenario, compute=compute)
+  return with_compute(scenario, loss_slopes=tuple(slopes))
 
 
 def _with_sites(scenario: Scenario, always: bool) -> Scenario:
@@ -256,9 +242,7 @@ def _with_pooling(scenario: Scenario, always: bool) -> Scenario:
 def _with_preparation(scenario: Scenario) -> Scenario:
   """For half of the seeds, a restarted island compiles while it downloads."""
   rng = random.Random(f'preparation/{scenario.seed}')
-  prepare_s = rng.choice([0.0, 0.0, 0.5, 5.0])
-  compute = dataclasses.replace(scenario.compute, prepare_s=prepare_s)
-  return dataclasses.replace(scenario, compute=compute)
+  return with_compute(scenario, prepare_s=rng.choice([0.0, 0.0, 0.5, 5.0]))
 
 
 def _with_reconnects(scenario: Scenario) -> Scenario:
@@ -429,18 +413,25 @@ def _faults(
   )
 
 
+def with_compute(scenario: Scenario, **changes: Any) -> Scenario:
+  compute = dataclasses.replace(scenario.compute, **changes)
+  return dataclasses.replace(scenario, compute=compute)
+
+
+def with_network(scenario: Scenario, **changes: Any) -> Scenario:
+  network = dataclasses.replace(scenario.network, **changes)
+  return dataclasses.replace(scenario, network=network)
+
+
 def resized(scenario: Scenario, **changes: Any) -> Scenario:
   """With other settings, and without what is meant for absent islands."""
   settings = dataclasses.replace(scenario.settings, **changes)
   count = settings.islands
   return dataclasses.replace(
-    scenario,
+    with_compute(scenario, speeds=scenario.compute.speeds[:count]),
     settings=settings,
     faults=tuple(
       x for x in scenario.faults if x.target == plan.SYNCER or x.target < count
-    ),
-    compute=dataclasses.replace(
-      scenario.compute, speeds=scenario.compute.speeds[:count]
     ),
   )
 
@@ -481,8 +472,9 @@ def run(
   watch: Callable[[Books], Any] | None = None,
 ) -> Outcome:
   """One scenario with all checkers; what is wrong is returned, not raised."""
-  alive = EveryFragmentAdvances(scenario.settings, scenario.bound_s)
-  alive.heal(scenario.healed_s)
+  alive = EveryFragmentAdvances(
+    scenario.settings, scenario.bound_s, scenario.healed_s
+  )
   liveness = [alive, IslandsCatchUp(scenario)]
   checkers = Checkers(scenario.settings, *liveness, tally=tally)
   watches = (*observers, checkers)

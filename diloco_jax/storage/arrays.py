@@ -16,7 +16,7 @@ import math
 import pathlib
 import re
 import threading
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -45,7 +45,7 @@ _TREE_FILE = '_METADATA'
 _describing = threading.Lock()
 
 
-class NotFiniteError(ValueError):
+class NotFiniteError(ValueError, RuntimeError):
   """An array that must be finite holds a NaN or an infinity."""
 
 
@@ -53,17 +53,9 @@ class UnreadableError(ValueError):
   """An array is missing, truncated or altered."""
 
 
-class Deferred(NamedTuple):
-  """An array that is brought to the host only when it is written."""
-
-  shape: Shape
-  dtype: np.dtype[np.generic]
-  fetch: Callable[[], Host]
-
-
 @dataclasses.dataclass(frozen=True)
 class Lazy:
-  """Like `Deferred`, but a leaf of a pytree, which NumPy can read."""
+  """An array that is fetched only when it is written, or when NumPy reads it."""
 
   shape: Shape
   dtype: np.dtype[np.generic]
@@ -73,7 +65,7 @@ class Lazy:
     return self.fetch()
 
 
-Source: TypeAlias = Host | jax.Array | Deferred | Lazy
+Source: TypeAlias = Host | jax.Array | Lazy
 
 
 def safe_key(position: int, name: str) -> str:
@@ -146,7 +138,7 @@ def _local_shards(x: Source) -> Iterator[tuple[Region, Host]]:
       if shard.replica_id == 0:
         yield _bounded(shard.index, x.shape), np.asarray(uncached(shard.data))
   else:
-    yield _whole(x.shape), x.fetch() if isinstance(x, Deferred | Lazy) else x
+    yield _whole(x.shape), x.fetch() if isinstance(x, Lazy) else x
 
 
 def _digest(values: Host) -> str:

@@ -12,7 +12,7 @@ import json
 import os
 import pathlib
 import shutil
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
@@ -32,14 +32,6 @@ FORMAT = 2
 PACKED_FORMAT = 3  # Like format 2, with all arrays in one OCDBT database.
 _ARRAYS, _MANIFEST = 'arrays', pathlib.Path('manifest', 'metadata')
 _UNFINISHED = '.orbax-checkpoint-tmp'
-
-
-class Saved(NamedTuple):
-  """A checkpoint that was read back and verified."""
-
-  number: int
-  arrays: dict[str, dict[str, np.ndarray]]
-  document: dict[str, Any]  # as it was given to `save`
 
 
 class Stored:
@@ -96,14 +88,6 @@ class Stored:
         raise ValueError(f'the shape or dtype of {x.key!r} was altered')
     return members
 
-  def read(self) -> Saved:
-    """Reads all arrays to the host. Raises ValueError."""
-    arrays = {
-      group: {name: x.read() for name, x in self.open(group).items()}
-      for group in self.groups
-    }
-    return Saved(self.number, arrays, self.document)
-
 
 class Draft:
   """The arrays of a checkpoint that is about to be written.
@@ -125,7 +109,7 @@ class Draft:
     for group, members in arrays.items():
       self.entries[group] = {}
       for name, value in members.items():
-        is_source = isinstance(value, jax.Array | arrays_lib.Deferred)
+        is_source = isinstance(value, jax.Array | arrays_lib.Lazy)
         x = value if is_source else np.asarray(value)
         key = arrays_lib.safe_key(len(self.sources), f'{group}/{name}')
         self.sources[key] = x
@@ -277,19 +261,6 @@ class Checkpoints:
       deferred.delete(self.folder / str(old))
     return number
 
-  def newest(
-    self, read: Callable[[Saved], T] = lambda saved: saved
-  ) -> T | None:
-    """The newest one that is whole; others are told of and passed over.
-
-    Args:
-      read: makes of it what is wanted; ValueError: it does not fit.
-
-    Raises:
-      UserError: a checkpoint is of another run, island or layout.
-    """
-    return next(self.usable(lambda stored: read(stored.read())), None)
-
   def usable(self, read: Callable[[Stored], T]) -> Iterator[T]:
     """Yields `read` of each checkpoint, newest first.
 
@@ -304,10 +275,6 @@ class Checkpoints:
       except ValueError as e:
         self._on_skip(number, str(e))
 
-  def check_owners(self) -> None:
-    """Raises UserError where one is of another run, island or layout."""
-    self.manifests()
-
   def manifests(self) -> list[Stored]:
     """Returns the checkpoints whose manifest is intact; it reports nothing.
 
@@ -320,27 +287,21 @@ class Checkpoints:
         found.append(self._stored(number))
     return found
 
-  def close(self) -> None:
-    """Nothing stays open between calls."""
-
   def _stored(self, number: int) -> Stored:
     stored = Stored(self.folder / str(number))
-    self._check_owner(stored.owner, number)
-    return stored
-
-  def _check_owner(self, owner: Mapping[str, str], number: int) -> None:
     for key, mine in self._owner.items():
-      if owner.get(key) != mine:
+      if stored.owner.get(key) != mine:
         raise UserError(
           [
             Problem(
               f'{self.folder}/{number}',
-              f'a checkpoint of {key} {owner.get(key)!r}',
+              f'a checkpoint of {key} {stored.owner.get(key)!r}',
               f'{key} {mine!r}',
               'name another folder, or move the checkpoint away',
             )
           ]
         )
+    return stored
 
 
 def _in_short(error: Exception) -> str:
@@ -355,7 +316,6 @@ def _digest(manifest: Mapping[str, Any]) -> str:
 
 def check_folder(folder: pathlib.Path) -> None:
   """Raises UserError where no checkpoint can be written."""
-  problem = ''
   try:
     folder.mkdir(parents=True, exist_ok=True)
     probe = folder / f'.probe.{os.getpid()}'
@@ -363,15 +323,10 @@ def check_folder(folder: pathlib.Path) -> None:
     with contextlib.suppress(FileNotFoundError):
       probe.unlink()
   except OSError as e:
-    problem = e.strerror or str(e)
-  if problem:
-    raise UserError(
-      [
-        Problem(
-          f'checkpoints at {folder}',
-          problem,
-          'a folder that can be written to',
-          'give another --workdir, or mend its permissions',
-        )
-      ]
+    problem = Problem(
+      f'checkpoints at {folder}',
+      e.strerror or str(e),
+      'a folder that can be written to',
+      'give another --workdir, or mend its permissions',
     )
+    raise UserError([problem]) from None

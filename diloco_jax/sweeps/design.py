@@ -70,6 +70,11 @@ def choose_length(config: ConfigDict, settings: Settings) -> None:
     config.data.epochs = 0.0
 
 
+def may_be_fraction(path: str, kind: type) -> bool:
+  """Returns whether a setting is an integer only by the user's way to write it."""
+  return kind is int and path.startswith((f'{method_lib.ARGS}.', 'task_args.'))
+
+
 def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
   config = copy.deepcopy(base)
   method_lib.declare(config, settings)
@@ -87,8 +92,10 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
     if path not in types:
       problem = validation.unknown_key(where, path, list(types), 'train --help')
       raise UserError([problem])
-    if path.startswith(f'{method_lib.ARGS}.') and types[path] is int:
-      with config.ignore_type():  # Its method may take a float.
+    if may_be_fraction(path, types[path]) and (
+      type(value) is float or path.startswith(method_lib.ARGS)
+    ):
+      with config.ignore_type():
         config.update_from_flattened_dict({path: value})
       continue
     try:

@@ -14,6 +14,7 @@ import numpy as np
 
 from diloco_jax.sweeps import tuned
 from diloco_jax.sweeps import winners
+from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.display import page
 from diloco_jax.telemetry.display import svg
@@ -68,7 +69,17 @@ def label(arm: str) -> str:
 
 def title(metric: str, split: str = 'held-out') -> str:
   """Returns the words for a key of a run's summary."""
-  return re.sub('^eval_', f'{split} ', metric)
+  return re.sub('^eval_', f'{split} ', metric).removeprefix(scalars.MERGE)
+
+
+def stem(name: str) -> str:
+  """Returns the part of a file's name that stands for a metric or a setting."""
+  return re.sub(r'\W', '_', short(name).removeprefix(scalars.EVAL))[:100]
+
+
+def style(k: int) -> str:
+  """Returns the marker and the line of the k-th arm."""
+  return _MARKERS[k % 10] + _STYLES[k // 10 % len(_STYLES)]
 
 
 def short(path: str) -> str:
@@ -92,8 +103,8 @@ def over_seeds(curves: Sequence[comparison.Curve]) -> np.ndarray:
 
 
 @contextlib.contextmanager
-def _figure(
-  stem: pathlib.Path, count: int, columns_max: int, text_lines: int = 0
+def drawing(
+  path: pathlib.Path, count: int, columns_max: int, text_lines: int = 0
 ) -> Iterator[tuple[list['Axes'], dict[str, 'Artist']]]:
   """Yields panels and a legend to fill in, and then saves the figure."""
   import matplotlib as mpl
@@ -109,22 +120,22 @@ def _figure(
     fonts = logging.getLogger('fontTools')
     stack.callback(fonts.setLevel, fonts.level)
     fonts.setLevel(logging.ERROR)
-    drawing = figure.Figure(size, layout='constrained')
+    whole = figure.Figure(size, layout='constrained')
     yield (
-      [drawing.add_subplot(rows, columns, k + 1) for k in range(count)],
+      [whole.add_subplot(rows, columns, k + 1) for k in range(count)],
       legend,
     )
     if legend:
       fitting = max(1, _LINE_CHARACTERS // (6 + max(map(len, legend))))
-      drawing.legend(
+      whole.legend(
         legend.values(), legend, loc='upper center', bbox_to_anchor=(0.5, 0),
         ncols=fitting, frameon=False, columnspacing=1.2,
       )  # fmt: skip
     for suffix in SUFFIXES:
-      drawing.savefig(stem.with_suffix(suffix), dpi=200, bbox_inches='tight')
+      whole.savefig(path.with_suffix(suffix), dpi=200, bbox_inches='tight')
 
 
-def _scale(axis: 'Axis', values: Sequence[float], ratio: float) -> None:
+def scale(axis: 'Axis', values: Sequence[float], ratio: float) -> None:
   """Makes an axis logarithmic if its values differ by more than a ratio."""
   from matplotlib import ticker
 
@@ -143,7 +154,7 @@ def _scale(axis: 'Axis', values: Sequence[float], ratio: float) -> None:
 
 
 def draw_curves(
-  stem: pathlib.Path,
+  path: pathlib.Path,
   panels: Sequence[Panel],
   x_label: str,
   y_label: str = 'held-out loss',
@@ -154,7 +165,7 @@ def draw_curves(
     [y for x in own.absent for y in textwrap.wrap(x, width)] for own in panels
   ]
   has_bands = False
-  with _figure(stem, len(panels), 3, max(map(len, notes))) as (grid, legend):
+  with drawing(path, len(panels), 3, max(map(len, notes))) as (grid, legend):
     for axes, panel, note in zip(grid, panels, notes, strict=True):
       ends, starts, values = [], [], []
       for k, (arm, own) in enumerate(panel.curves.items()):
@@ -163,9 +174,10 @@ def draw_curves(
         points = over_seeds(own)
         seconds, tokens, means = points.mean(0)
         xs, color = tokens if x_label == 'tokens' else seconds, f'C{k}'
-        style = _MARKERS[k % 10] + _STYLES[k // 10 % len(_STYLES)]
         every = max(1, len(xs) // 12)
-        (legend[arm],) = axes.plot(xs, means, style, c=color, markevery=every)
+        (legend[arm],) = axes.plot(
+          xs, means, style(k), c=color, markevery=every
+        )
         band = points.min(0)[2], points.max(0)[2]
         axes.fill_between(xs, *band, color=color, alpha=0.2, lw=0)
         has_bands |= len(own) > 1
@@ -173,10 +185,10 @@ def draw_curves(
         starts.extend(xs[xs > 0])
         values.extend(means[np.isfinite(means)])
       if ends and max(ends) > 5 * min(ends):  # A fast arm would be a sliver.
-        _scale(axes.xaxis, starts, 5)
+        scale(axes.xaxis, starts, 5)
       else:
         axes.set_xlim(left=0)
-      _scale(axes.yaxis, values, 10)
+      scale(axes.yaxis, values, 10)
       if panel.target is not None:
         target = axes.axhline(panel.target, c='0.3', ls=':', lw=0.8, zorder=1)
         legend.pop('target loss', None)  # It comes after all arms.
@@ -219,66 +231,67 @@ def _draw_search(
     if points:
       is_at_edge = kind in ('off the scale', tuned.DIVERGED, tuned.FAILED)
       place = axes.get_xaxis_transform() if is_at_edge else axes.transData
-      style, color, size = _TRIALS[kind]
+      marker, color, size = _TRIALS[kind]
       (legend[kind],) = axes.plot(
-        *zip(*sorted(points), strict=True), style, c=color, ms=size,
+        *zip(*sorted(points), strict=True), marker, c=color, ms=size,
         transform=place, clip_on=False,
       )  # fmt: skip
   axes.margins(0.1, 0.2)
-  _scale(axes.xaxis, [x.values[path] for x in arm.trials], 3.9)
-  _scale(axes.yaxis, shown, 10)
+  scale(axes.xaxis, [x.values[path] for x in arm.trials], 3.9)
+  scale(axes.yaxis, shown, 10)
   return legend
 
 
-def draw_trials(stem: pathlib.Path, found: tuned.Comparison) -> bool:
+def draw_trials(path: pathlib.Path, found: tuned.Comparison) -> bool:
   """Draws a panel for each arm's searched values, and returns whether any exist."""
-  arms = [x for x in found.arms if x.trials]
-  pairs = [(x, path) for x in arms for path in x.varied or x.searched[:1]]
+  arms = [x for x in found.searches if x.trials]
+  pairs = [(x, k) for x in arms for k in x.varied or x.searched[:1]]
   if not pairs:
     for suffix in SUFFIXES:  # They would show the search of an earlier call.
-      stem.with_suffix(suffix).unlink(missing_ok=True)
+      path.with_suffix(suffix).unlink(missing_ok=True)
     return False
-  with _figure(stem, len(pairs), 4) as (grid, legend):
-    for axes, (arm, path) in zip(grid, pairs, strict=True):
-      legend |= _draw_search(axes, arm, path, found.goal.maximize)
+  with drawing(path, len(pairs), 4) as (grid, legend):
+    for axes, (arm, name) in zip(grid, pairs, strict=True):
+      legend |= _draw_search(axes, arm, name, found.goal.maximize)
       mark = [f'({x})' for x in [winners.caveat(arm)] if x]
-      axes.set_title('\n'.join([*textwrap.wrap(arm.name, 22), *mark]))
+      axes.set_title('\n'.join([*textwrap.wrap(found.named(arm), 22), *mark]))
       axes.set(
-        xlabel=short(path), ylabel=title(found.goal.metric, winners.split(arm))
+        xlabel=short(name), ylabel=title(found.goal.metric, 'validation')
       )
   return True
 
 
-def as_html(stem: pathlib.Path, caption: str) -> str:
+def as_html(path: pathlib.Path, caption: str) -> str:
   """Returns a figure that has been drawn, for a self-contained page."""
-  text = stem.with_suffix('.svg').read_text('utf-8')
-  drawing = text[text.index('<svg') :]
-  return f'<figure>{drawing}{page.paragraphs([caption])}</figure>'
+  text = path.with_suffix('.svg').read_text('utf-8')
+  image = text[text.index('<svg') :]
+  return f'<figure>{image}{page.paragraphs([caption])}</figure>'
 
 
 def write(
   curves: Mapping[str, Sequence[comparison.Curve]],
   workdir: pathlib.Path,
   clock: str,
-  metric: str = 'loss',
+  metric: str = 'eval_loss',
 ) -> str:
   """Writes the figures for both x axes, and returns the same charts as HTML."""
   by_time, by_tokens, bands, panel = [], [], {}, {}
-  for arm, own in curves.items():
-    if evaluated := [x for x in own if x.losses]:
-      panel[label(arm)] = evaluated
+  for arm, own in zip(map(label, curves), curves.values(), strict=True):
+    panel[arm] = evaluated = [x for x in own if x.losses]
+    if evaluated:
       points = over_seeds(evaluated)
       seconds, tokens, losses = points.mean(0).tolist()
-      by_time.append(svg.Series(label(arm), seconds, losses))
-      by_tokens.append(svg.Series(label(arm), tokens, losses))
-      bands[label(arm)] = points.min(0)[2].tolist(), points.max(0)[2].tolist()
-  charts, y_label = [], f'held-out {metric}'
-  stem = re.sub(r'\W', '_', metric)[:100]
+      by_time.append(svg.Series(arm, seconds, losses))
+      by_tokens.append(svg.Series(arm, tokens, losses))
+      bands[arm] = points.min(0)[2].tolist(), points.max(0)[2].tolist()
+  charts, y_label = [], title(metric)
   for name, lines, x_label in (
     ('time', by_time, f'{clock} time (s)'),
     ('tokens', by_tokens, 'tokens'),
   ):
-    draw_curves(workdir / f'{stem}_by_{name}', [Panel(panel)], x_label, y_label)
-    heading = f'{metric.capitalize()} by {name}'
+    draw_curves(
+      workdir / f'{stem(metric)}_by_{name}', [Panel(panel)], x_label, y_label
+    )
+    heading = f'{title(metric, "").strip().capitalize()} by {name}'
     charts.append(svg.line_chart(heading, lines, x_label, y_label, bands=bands))
   return page.charts(*charts)

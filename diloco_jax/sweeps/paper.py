@@ -1,6 +1,7 @@
-"""The table, the figures and the page of a tuned comparison."""
+"""The table and the page of a tuned comparison."""
 
 from collections.abc import Iterator, Mapping, Sequence
+import csv
 import math
 import pathlib
 import statistics
@@ -10,6 +11,7 @@ from diloco_jax.host.fs import disk
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
+from diloco_jax.sweeps import paper_figures
 from diloco_jax.sweeps import results
 from diloco_jax.sweeps import tables
 from diloco_jax.sweeps import tuned
@@ -20,10 +22,17 @@ from diloco_jax.telemetry.analysis.reader import Row
 from diloco_jax.telemetry.display import page
 from diloco_jax.version import __version__
 
-PAGE, _TUNING = 'tune.html', 'tuning'
-TUNING_FILES = tuple(_TUNING + x for x in figures.SUFFIXES)
-_MEANS = ('wall_s', 'tokens_trained', 'bytes_up', 'bytes_down')
-_OF_A_RUN = ('scenario', 'arm', 'bracketed', 'seed', 'status', 'eval_loss')
+PAGE, TABLE = 'tune.html', 'table.csv'
+_MEANS = ('wall_s', 'tokens_trained', 'tokens_merged', 'bytes_up', 'bytes_down')
+_OF_A_RUN = (
+  'scenario',
+  'arm',
+  'bracketed',
+  'seed',
+  'status',
+  'flaw',
+  'eval_loss',
+)
 _EQUAL_TOKENS = 1.01  # The table shows the tokens if they differ by more.
 _STYLE = 'body{max-width:80rem}figure{max-width:56rem;margin:1rem 0}'
 _CAVEATS = {
@@ -48,31 +57,37 @@ def _outcome(
     return tuned.DIVERGED, 'the held-out loss is not finite'
   if found['status'] != summary.OK:
     return summary.UNFINISHED, f'the run is {found["status"]}'
+  if found['flaw'] == results.UNTRAINED:
+    return results.UNTRAINED, 'none of its updates was merged'
   if found.get(metric) is None or not math.isfinite(found[metric]):
     return tuned.FAILED, f'the run has no finite {metric}'
   return tuned.OK, ''
 
 
 def _row(
-  comparison: tuned.Comparison,
-  arm: tuned.Arm,
-  scenario: str,
-  totals: Mapping[str, Row],
+  comparison: tuned.Comparison, arm: tuned.Arm, totals: Mapping[str, Row]
 ) -> Row:
   """Returns an arm's row, which has means only if every seed has a result."""
-  runs = arm.finals.get(scenario, ())
+  runs = arm.finals
   outcomes = {x.seed: _outcome(comparison, x, totals) for x in runs}
   statuses = [x for x, _ in outcomes.values()] or [tuned.FAILED]
-  order = tuned.DIVERGED, tuned.FAILED, summary.UNFINISHED, tuned.OK
+  order = (
+    tuned.DIVERGED,
+    tuned.FAILED,
+    summary.UNFINISHED,
+    results.UNTRAINED,
+    tuned.OK,
+  )
   status = min(statuses, key=order.index)
   errors = (f'seed {k}: {y}' for k, (x, y) in outcomes.items() if x == status)
   found = [totals[x.folder] for x in runs if status == tuned.OK]
   scores = [x[comparison.goal.metric] for x in found]
   deviation = statistics.stdev(scores) if len(scores) > 1 else None
   return {
-    'scenario': scenario,
+    'scenario': arm.scenario,
     'arm': arm.name,
     'status': status,
+    'flaw': next(iter(results.flaws(found)), None),
     'metric': comparison.goal.metric,
     'mean': _mean(scores),
     'standard_error': deviation and deviation / math.sqrt(len(scores)),
@@ -82,6 +97,7 @@ def _row(
     **{key: _mean([x[key] for x in found]) for key in _MEANS},
     'best': dict(arm.best),
     'bracketed': winners.bracketed(arm),
+    'tuned_in': arm.tuned_in,
     'trials': sum(not x.confirms for x in arm.trials),
     'selected_on': winners.split(arm) if arm.best else None,
     'error': None if found else arm.error or next(errors, None),
@@ -95,7 +111,12 @@ def _mean(values: Sequence[float | None]) -> float | None:
 
 
 def _time_to(target: float, curve: comparison_lib.Curve) -> float | None:
-  """Returns when the line through the evaluations first reaches a loss."""
+  """Returns when the line through the evaluations first reaches a loss.
+
+  A run that ends above that loss has not reached it.
+  """
+  if (last := (curve.losses or [None])[-1]) is None or last > target:
+    return None
   before = None
   for seconds, loss in zip(curve.seconds, curve.losses, strict=True):
     if loss is not None and loss <= target:
@@ -115,13 +136,16 @@ def _add_targets(
     x['arm']: read.curves[x['arm']] for x in rows if x['status'] == tuned.OK
   }
   if target is None:
-    runs = (x for own in curves.values() for x in own)
-    losses = ([y for y in x.losses if y is not None] for x in runs)
-    target = max((min(x) for x in losses if x), default=None)
+    runs = (
+      x for row in rows if not row['flaw'] for x in curves.get(row['arm'], ())
+    )
+    lasts = (y for x in runs for y in x.losses[-1:] if y is not None)
+    target = max(lasts, default=None)
   if target is None:
     return
   for row in rows:
     times = [_time_to(target, x) for x in curves.get(row['arm'], ())]
+    times = [] if row['flaw'] else times
     row.update(target_loss=target, time_to_target_s=_mean(times))
 
 
@@ -152,35 +176,23 @@ def _add_gaps(
   return [x._replace(baseline=folders.get(x.seed, '')) for x in runs]
 
 
-def _score(row: Row) -> str:
-  if row['seeds_diverged']:
-    return f'{row["seeds_diverged"]} of {row["seeds"]} seeds diverged'
-  if row['mean'] is None:
-    return str(row['status'])
-  mean, error = row['mean'], row['standard_error']
-  if not error or not 1e-6 < error < 1e6:
-    return tables.number(mean) + ('' if error is None else f' ± {error:.2g}')
-  # The error has two significant digits.
-  decimals = max(0, 1 - math.floor(math.log10(error)))
-  return f'{mean:.{decimals}f} ± {error:.{decimals}f}'
-
-
 def _cells(
-  row: Row, arm: tuned.Arm, goal: tuned.Goal, clock: str
+  row: Row, arm: tuned.Arm, comparison: tuned.Comparison, clock: str
 ) -> dict[str, str]:
   """Returns a row as it is shown, by the titles of its columns."""
-  is_late = row['status'] == tuned.OK and row['time_to_target_s'] is None
+  is_timed = row['status'] == tuned.OK and not row['flaw']
+  is_late = is_timed and row['time_to_target_s'] is None
   chosen = (f'{figures.short(k)}={x:g}' for k, x in arm.best.items())
   return {
     'scenario': row['scenario'],
-    'arm': winners.label(arm),
-    figures.title(goal.metric): _score(row),
+    'arm': winners.label(arm, row['flaw']),
+    figures.title(comparison.goal.metric, comparison.split): tables.score(row),
     'gap (%)': '-' if row['gap'] is None else f'{100 * row["gap"]:+.2f}',
     f'{clock} time (s)': tables.number(row['wall_s']),
     'time to target (s)': (
       'not reached' if is_late else tables.number(row['time_to_target_s'])
     ),
-    'tokens': tables.number(row['tokens_trained']),
+    'tokens merged': tables.number(row['tokens_merged']),
     'MB sent': tables.number(row['bytes_up'] and row['bytes_up'] / 1e6),
     'chosen values': ', '.join(chosen) or '-',
     'trials': str(row['trials']),
@@ -191,9 +203,9 @@ def _needless_columns(rows: Sequence[Row]) -> Iterator[str]:
   """Yields the titles of the columns that would say the same in every row."""
   if len({x['scenario'] for x in rows}) == 1:
     yield 'scenario'
-  tokens = [x['tokens_trained'] for x in rows if x['tokens_trained']]
+  tokens = [x['tokens_merged'] for x in rows if x['tokens_merged']]
   if not tokens or max(tokens) <= _EQUAL_TOKENS * min(tokens):
-    yield 'tokens'
+    yield 'tokens merged'
 
 
 def _by_scenario(values: Mapping[str, str]) -> str:
@@ -203,21 +215,54 @@ def _by_scenario(values: Mapping[str, str]) -> str:
   return ', '.join(f'{x} in "{scenario}"' for scenario, x in values.items())
 
 
+def _caption(comparison: tuned.Comparison, rows: Sequence[Row]) -> str:
+  goal, seeds = comparison.goal, max(x['seeds'] for x in rows)
+  over = (
+    f'mean ± standard error over {seeds} seeds' if seeds > 1 else 'one seed'
+  )
+  where = ''
+  if len(comparison.searches) < len(rows):
+    where = (
+      f' in the scenario "{rows[0]["scenario"]}", whose winners all others keep'
+    )
+  elif len(comparison.scenarios) > 1:
+    where = ', and each scenario has its own'
+  return (
+    f'Final {figures.title(goal.metric, comparison.split)} ({over};'
+    f' {"higher" if goal.maximize else "lower"} is better). Each search had at'
+    f' most {comparison.trials} trials{where}.'
+  )
+
+
+def _search_notes(comparison: tuned.Comparison) -> Iterator[str]:
+  marks = {winners.caveat(x) for x in comparison.arms}
+  yield from (
+    f'{k.capitalize()}: {x}' for k, x in _CAVEATS.items() if k in marks
+  )
+  for arm in comparison.searches:
+    name = comparison.named(arm)
+    if arm.error:
+      yield f'{name} failed: {arm.error}'
+      continue
+    if untried := [
+      figures.short(x) for x in arm.searched if x not in arm.varied
+    ]:
+      yield f'{name} had too few trials to vary {" and ".join(untried)}.'
+    for path in filter(arm.is_indifferent_to, arm.searched):
+      yield (
+        f'{figures.short(path)} changed the result of no trial of {name}.'
+        ' Check that the task or the method reads it. If it does, the loss is flat'
+        ' there, so start from another value or allow more trials.'
+      )
+
+
 def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
   """Yields the table's caption, and then what its reader has to know."""
-  goal, seeds = comparison.goal, max(x['seeds'] for x in rows)
-  over = f'mean ± standard error over {seeds} seeds'
-  where = f' in the scenario "{next(iter(comparison.scenarios))}"'
-  yield (
-    f'Final {figures.title(goal.metric)} ({over if seeds > 1 else "one seed"};'
-    f' {"higher" if goal.maximize else "lower"} is better). Each search had at'
-    f' most {comparison.trials} trials{where * (len(comparison.scenarios) > 1)}.'
-  )
-  labels = {x.name: winners.label(x) for x in comparison.arms}
+  yield _caption(comparison, rows)
   baselines = dict.fromkeys(comparison.scenarios, 'none')
-  baselines |= {
-    x['scenario']: labels[x['baseline']] for x in rows if x['baseline']
-  }
+  for arm, row in zip(comparison.arms, rows, strict=True):
+    if row['baseline'] == arm.name:
+      baselines[arm.scenario] = winners.label(arm, row['flaw'])
   if any(x['baseline'] for x in rows):
     yield (
       'The gap is the relative difference from the mean of the best data-parallel'
@@ -226,39 +271,26 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
   else:
     yield 'There is no gap, because no data-parallel arm has a result.'
   targets = {x['scenario']: tables.number(x['target_loss']) for x in rows}
-  default = ', the lowest that every run of the arms with a result reaches'
+  default = ', the highest at which a run of a stable arm ends'
   if any(x['target_loss'] is not None for x in rows):
     yield (
-      f'The target is a held-out loss of {_by_scenario(targets)}'
-      f'{default * (goal.target is None)}. The time at which a run first reaches'
-      ' it is interpolated linearly between evaluations, is never before the first'
-      ' one, and is averaged over the seeds.'
+      f'The target is a {comparison.split} loss of {_by_scenario(targets)}'
+      f'{default * (comparison.goal.target is None)}. The time at which a run first'
+      ' reaches it counts only if the run ends at or below it. It is interpolated'
+      ' linearly between evaluations, is never before the first one, and is averaged'
+      ' over the seeds.'
     )
   yield 'MB sent is what all workers upload, or send in a ring all-reduce.'
-  splits = {x['selected_on'] for x in rows}
-  if 'held-out' in splits:
+  if comparison.split == 'validation':
     yield (
-      'Selection and report share their held-out data, so the results may be'
-      ' optimistic.'
+      'The winners were chosen on the reported data, so the results may be'
+      ' optimistic. A tuning_split gives held-out results.'
     )
-  elif 'validation' in splits:
+  elif any(x.best for x in comparison.arms):
     yield 'The values were selected on a separate validation split.'
-  marks = {winners.caveat(x) for x in comparison.arms}
-  yield from (
-    f'{k.capitalize()}: {x}' for k, x in _CAVEATS.items() if k in marks
-  )
-  for arm in (x for x in comparison.arms if x.best):
-    if untried := [
-      figures.short(x) for x in arm.searched if x not in arm.varied
-    ]:
-      yield f'{arm.name} had too few trials to vary {" and ".join(untried)}.'
-    for path in filter(arm.is_indifferent_to, arm.searched):
-      yield (
-        f'{figures.short(path)} changed the result of no trial of {arm.name}.'
-        ' Check that the task or the method reads it. If it does, the loss is flat'
-        ' there, so start from another value or allow more trials.'
-      )
-  yield from (f'{x.name} failed: {x.error}' for x in comparison.arms if x.error)
+  for flaw in results.flaws(rows):
+    yield f'{flaw.capitalize()}: {results.FLAWS[flaw]} It has no time to the target.'
+  yield from _search_notes(comparison)
   for x in (x for x in rows if x['error'] and x['seeds']):
     yield f'{x["arm"]} has no result in "{x["scenario"]}", {x["error"]}'
 
@@ -267,6 +299,7 @@ def _trial_rows(arms: Sequence[tuned.Arm]) -> list[Row]:
   return [
     {
       'arm': arm.name,
+      'scenario': arm.scenario,
       **{k: getattr(x, k) for k in ('seed', 'confirms', 'status', 'score')},
       'workdir': f'{results.RUNS}/{x.folder}',
       **x.values,
@@ -283,35 +316,14 @@ def _linked(rows: Sequence[Row], keys: Sequence[str]) -> str:
   return page.table([*head, 'folder'], cells)
 
 
-def _panel(
-  comparison: tuned.Comparison, rows: Sequence[Row], read: results.Results
-) -> figures.Panel:
-  """Returns one scenario's panel, in which only an arm with a result has curves."""
-  named = dict(zip(map(winners.label, comparison.arms), rows, strict=True))
-  return figures.Panel(
-    {k: [] if x['error'] else read.curves[x['arm']] for k, x in named.items()},
-    rows[0]['scenario'] if len(comparison.scenarios) > 1 else '',
-    rows[0]['target_loss'],
-    [f'{k}: {_score(x)}' for k, x in named.items() if x['error']],
-  )
-
-
-def _figures(
-  comparison: tuned.Comparison,
-  panels: Sequence[figures.Panel],
-  clock: str,
-  workdir: pathlib.Path,
-) -> str:
-  """Draws the figures, and returns their section of the page."""
-  by_time, by_value = workdir / 'loss_by_time', workdir / _TUNING
-  figures.draw_curves(by_time, panels, f'{clock} time (s)')
-  caption = 'Lines are means over the seeds, and bands show their range.'
-  parts = [figures.as_html(by_time, caption)]
-  if figures.draw_trials(by_value, comparison):
-    caption = 'A line joins the trials whose other values are the chosen ones.'
-    caption += ' It shows the first seed, whereas the choice uses all three.'
-    parts.append(figures.as_html(by_value, caption))
-  return page.section('Figures', *parts)
+def has_kept_winners(workdir: pathlib.Path) -> bool:
+  """Returns whether a stored table reports the first scenario's winners in another."""
+  if not (workdir / TABLE).exists():
+    return False
+  with (workdir / TABLE).open(encoding='utf-8', newline='') as file:
+    rows = list(csv.DictReader(file))
+  first = rows[0].get('scenario') if rows else None
+  return any(x.get('tuned_in', first) != x.get('scenario') for x in rows)
 
 
 def _provenance(comparison: tuned.Comparison) -> str:
@@ -323,7 +335,13 @@ def _provenance(comparison: tuned.Comparison) -> str:
     ]
 
   arms = named(
-    {winners.label(x): {**x.settings, **x.best} for x in comparison.arms}
+    {
+      winners.label(x._replace(name=comparison.named(x))): {
+        **x.settings,
+        **x.best,
+      }
+      for x in comparison.searches
+    }
   )
   head = 'setting', 'value'
   return page.section(
@@ -348,21 +366,21 @@ def write(
   Returns:
     A row for each scenario and arm, and the table with its notes as text.
   """
-  arms = {x.name: x for x in comparison.arms}
   rows: list[Row] = []
   finals: list[Row] = []
   evaluations: list[Row] = []
   all_runs: list[design.Run] = []
   warnings: list[str] = []
-  panels = []
+  reads = {}
   for scenario in comparison.scenarios:
+    arms = {x.name: x for x in comparison.arms if x.scenario == scenario}
     runs = [
       x._replace(arm=name, baseline='')
       for name, arm in arms.items()
-      for x in arm.finals.get(scenario, ())
+      for x in arm.finals
     ]
-    read = results.read_runs(runs, workdir, comparison.errors)
-    own = [_row(comparison, x, scenario, read.totals) for x in arms.values()]
+    read = reads[scenario] = results.read_runs(runs, workdir, comparison.errors)
+    own = [_row(comparison, x, read.totals) for x in arms.values()]
     _add_targets(own, read, comparison.goal.target)
     runs = _add_gaps(comparison, own, runs, read.totals)
     best = f'the best data-parallel arm in "{scenario}"'
@@ -374,13 +392,13 @@ def write(
       row['bracketed'] = winners.bracketed(arms[run.arm])
       finals.append({'scenario': scenario} | row)
     evaluations += [{'scenario': scenario} | x for x in read.evaluations]
-    panels.append(_panel(comparison, own, read))
     rows += own
     where = f' in "{scenario}"' * (len(comparison.scenarios) > 1)
     all_runs += [x._replace(arm=x.arm + where) for x in runs]
 
-  clock, trials = results.clock_of(all_runs), _trial_rows(comparison.arms)
-  shown = [_cells(x, arms[x['arm']], comparison.goal, clock) for x in rows]
+  clock, trials = results.clock_of(all_runs), _trial_rows(comparison.searches)
+  pairs = zip(rows, comparison.arms, strict=True)
+  shown = [_cells(row, arm, comparison, clock) for row, arm in pairs]
   head = [x for x in shown[0] if x not in _needless_columns(rows)]
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   warnings += earlier_runs.warnings(all_runs, workdir / results.RUNS)
@@ -388,14 +406,14 @@ def write(
   notes = [*_notes(comparison, rows), *warnings, *unverified]
   tables.write(workdir / 'table', head, cells, notes)
   flat = [{k: y for k, y in x.items() if k != 'best'} | x['best'] for x in rows]
-  tables.write_csv(workdir / 'table.csv', flat)
+  tables.write_csv(workdir / TABLE, flat)
   tables.write_csv(workdir / 'trials.csv', trials)
   tables.write_csv(workdir / results.TABLE, finals)
   tables.write_csv(workdir / results.CURVES, evaluations)
   winners.write(comparison.arms, workdir)
   sections = (
     page.section('Results', page.table(head, cells), page.paragraphs(notes)),
-    _figures(comparison, panels, clock, workdir),
+    paper_figures.write(comparison, rows, reads, clock, workdir),
     _provenance(comparison),
     page.section(
       'Runs',

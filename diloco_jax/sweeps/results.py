@@ -1,20 +1,24 @@
 """The table and the page of a sweep."""
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 import pathlib
 import statistics
 from typing import NamedTuple
 
+from diloco_jax import config as config_lib
+from diloco_jax.config import presets
 from diloco_jax.host.fs import disk
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import figures
 from diloco_jax.sweeps import tables
+from diloco_jax.sweeps import trends
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.analysis import comparison
 from diloco_jax.telemetry.analysis import description
+from diloco_jax.telemetry.analysis import divergence
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
@@ -38,6 +42,11 @@ _HEAD = (
   '{clock} s', 'MB sent', 'traffic',
 )  # fmt: skip
 _STYLE = 'body{max-width:90rem}'  # The table has many columns.
+UNTRAINED, UNSTABLE = 'untrained', 'unstable'
+FLAWS = {
+  UNTRAINED: 'a run has merged no update, so its model is the initial one.',
+  UNSTABLE: 'the loss of a run ends far above its best, so it has diverged or overfitted.',
+}
 _PARALLEL_GAP, _OPTIMIZER = 'gap_to_parallel', 'baseline_optimizer'
 
 
@@ -54,17 +63,41 @@ def _by_arm(rows: Sequence[reader.Row]) -> dict[str, list[reader.Row]]:
     found.setdefault(row['arm'], []).append(row)
 
   def loss(arm: str) -> tuple[int, float]:
-    losses = _values(found[arm], 'eval_loss')
+    trained = [x for x in found[arm] if x.get('flaw') != UNTRAINED]
+    losses = _values(trained, 'eval_loss')
     return len(found[arm]) - len(losses), statistics.fmean(losses or [0])
 
   return {arm: found[arm] for arm in sorted(found, key=loss)}
 
 
-def _task_metrics(rows: Sequence[reader.Row]) -> list[str]:
-  """Returns the first few held-out metrics that the task's loss reports."""
-  names = {k for x in rows for k in x if k.startswith(scalars.EVAL)}
-  own = (x for x in names - _NOT_OF_THE_TASK if '/' not in x)
-  return sorted(own, key=lambda x: (x != 'eval_accuracy', x))[:_METRICS_MAX]
+def flaw(run: overview.Overview, totals: reader.Row) -> str:
+  """Returns the key in FLAWS of a finished run whose result misleads, or ''."""
+  if totals['tokens_merged'] == run.history.totals.first_tokens:
+    return UNTRAINED
+  # The training loss may also rise because its batches become harder.
+  losses = [x for x in comparison.held_out_curve(run).losses if x is not None]
+  is_healthy = (
+    losses and losses[0] > losses[-1] and not divergence.has_risen(losses)
+  )
+  return UNSTABLE if totals['divergence'] and not is_healthy else ''
+
+
+def flaws(rows: Iterable[reader.Row]) -> list[str]:
+  """Returns the marks of an arm with these runs."""
+  found = {x['flaw'] for x in rows}
+  return [x for x in FLAWS if x in found]
+
+
+def _marked(arm: str, rows: Iterable[reader.Row]) -> str:
+  marks = ', '.join(flaws(x for x in rows if x['arm'] == arm))
+  return figures.label(arm) + f' ({marks})' * bool(marks)
+
+
+def shown_metrics(rows: Sequence[reader.Row], prefix: str) -> list[str]:
+  """Returns the metrics that were reported first, of evaluations or of merges."""
+  names = dict.fromkeys(k for x in rows for k in x if k.startswith(prefix))
+  own = (x for x in names if x not in _NOT_OF_THE_TASK and '/' not in x)
+  return sorted(own, key=lambda x: x != 'eval_accuracy')[:_METRICS_MAX]
 
 
 def _arms(
@@ -79,7 +112,7 @@ def _arms(
       [x / 1e6 for x in _values(own, 'bytes_up')],
     )
     table.append((
-      arm,
+      _marked(arm, own),
       f'{len(losses)} of {len(own)}',
       comparison.spread(losses, '.4f'),
       comparison.spread([100 * x for x in _values(own, 'gap')], '+.2f'),
@@ -140,6 +173,7 @@ def _notes(
     'The traffic of data parallelism is computed for a ring all-reduce.'
   )
   yield from _edges(rows, grid)
+  yield from (f'{x.capitalize()}: {FLAWS[x]}' for x in flaws(rows))
   for row in rows:
     if row['status'] == summary.UNFINISHED:
       yield (
@@ -168,7 +202,7 @@ def unequal_tokens(
         ratios.setdefault(run.arm, mine / theirs)
   for arm, ratio in ratios.items():
     yield (
-      f'{arm} has trained on {ratio:.2f} times the tokens of {baseline}, so its '
+      f'{arm} has merged {ratio:.2f} times the tokens of {baseline}, so its '
       'gap is no comparison at equal tokens.'
     )
 
@@ -203,6 +237,8 @@ class Results(NamedTuple):
   evaluations: list[reader.Row]
   curves: dict[str, list[comparison.Curve]]  # By arm.
   totals: dict[str, reader.Row]  # Of the complete runs, by folder.
+  # The curves of the other metrics, by metric and arm.
+  metrics: dict[str, dict[str, list[comparison.Curve]]]
 
 
 def _against_parallel(
@@ -229,12 +265,27 @@ def gap(
   return (mine - other) / abs(other) if mine is not None and other else None
 
 
+def _metric_curves(
+  evaluations: Sequence[reader.Row],
+) -> dict[str, comparison.Curve]:
+  """Returns the curve of each held-out metric of one run."""
+  found: dict[str, comparison.Curve] = {}
+  for row in evaluations:
+    for name, x in row.items():
+      if name.startswith(scalars.EVAL) and x is not None:
+        curve = found.setdefault(name, comparison.Curve([], [], []))
+        curve.seconds.append(row['time_s'])
+        curve.tokens.append(row['tokens_trained'])
+        curve.losses.append(x)
+  return found
+
+
 def read_runs(
   runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
 ) -> Results:
   """Reads the folder of each run that has no error."""
   paths = list(dict.fromkeys(path for x in runs for path in x.settings))
-  read = Results([], [], {}, {})
+  read = Results([], [], {}, {}, {})
   for run in runs:
     name = {'arm': run.arm, 'seed': run.seed} | {
       x: run.settings.get(x) for x in paths
@@ -244,11 +295,16 @@ def read_runs(
       folder = overview.load(workdir / RUNS / run.folder)
       found = comparison.totals(folder)
       found[_OPTIMIZER] = description.of_baseline(folder)
-      read.evaluations.extend(name | x for x in comparison.evaluations(folder))
+      evaluations = comparison.evaluations(folder)
+      read.evaluations.extend(name | x for x in evaluations)
       if found['status'] != summary.UNFINISHED:
         read.curves.setdefault(run.arm, []).append(
           comparison.held_out_curve(folder)
         )
+        own = _metric_curves(evaluations) | comparison.merge_curves(folder)
+        for key, curve in own.items():
+          read.metrics.setdefault(key, {}).setdefault(run.arm, []).append(curve)
+        found['flaw'] = flaw(folder, found) or None
         tokens = (
           found['tokens_merged'] or 0
         ) - folder.history.totals.first_tokens
@@ -264,6 +320,7 @@ def read_runs(
       **{x: found[x] for x in metrics if found[x] is not None},
       'resumes': found.get('resumes', 0),
       _OPTIMIZER: found.get(_OPTIMIZER),
+      'flaw': found.get('flaw'),
     })  # fmt: skip
   best = {x.folder: x.baseline for x in _against_parallel(runs, read.totals)}
   for run, row in zip(runs, read.rows, strict=True):
@@ -271,21 +328,6 @@ def read_runs(
     if best:
       row[_PARALLEL_GAP] = gap(row, best.get(run.folder, ''), read.totals)
   return read
-
-
-def _metric_curves(
-  evaluations: Sequence[reader.Row], arms: Container[str], name: str
-) -> dict[str, list[comparison.Curve]]:
-  """Returns the curves of one metric, by arm."""
-  found: dict[str, dict[int, comparison.Curve]] = {}
-  for x in evaluations:
-    if x['arm'] in arms and x.get(name) is not None:
-      by_seed = found.setdefault(x['arm'], {})
-      curve = by_seed.setdefault(x['seed'], comparison.Curve([], [], []))
-      curve.seconds.append(x['time_s'])
-      curve.tokens.append(x['tokens_trained'])
-      curve.losses.append(x[name])
-  return {arm: list(x.values()) for arm, x in found.items()}
 
 
 def clock_of(runs: Sequence[design.Run]) -> str:
@@ -315,22 +357,70 @@ def unverified(
     )
 
 
+def _trend(
+  runs: Sequence[design.Run],
+  grid: design.Grid,
+  read: Results,
+  workdir: pathlib.Path,
+) -> str:
+  """Draws the held-out loss against the grid's only number, if it has one."""
+  if not (path := trends.varied(grid)):
+    return ''
+  lines: dict[str, dict[float, list[float]]] = {}
+  baselines: dict[str, dict[float, list[float]]] = {}
+  members: dict[str, list[reader.Row]] = {}
+  for run, row in zip(runs, read.rows, strict=True):
+    if not run.is_added:
+      parts = (x for x in run.arm.split(', ') if x != f'{path}={row[path]}')
+      is_parallel = (
+        config_lib.resolve(run.config).preset == presets.DATA_PARALLEL
+      )
+      name = figures.label(', '.join(parts))
+      name = name or (design.BASELINE if is_parallel else 'islands')
+      members.setdefault(name, []).append(row)
+      for group, folder in (lines, run.folder), (baselines, run.baseline):
+        losses = group.setdefault(name, {}).setdefault(row[path], [])
+        if (loss := read.totals.get(folder, {}).get('eval_loss')) is not None:
+          losses.append(loss)
+  named: dict[str, trends.Line] = {}
+  for name, line in lines.items():
+    marks = [f'{x["flaw"]} at {x[path]:g}' for x in members[name] if x['flaw']]
+    named[name + f' ({", ".join(dict.fromkeys(marks))})' * bool(marks)] = line
+  is_shared = len({repr(x) for x in baselines.values() if any(x.values())}) == 1
+  for name, line in baselines.items():
+    if any(line.values()):
+      named[design.BASELINE + f' for {name}' * (not is_shared)] = line
+  return trends.write(workdir, path, named, 'eval_loss', 'held-out loss')
+
+
+def _charts(read: Results, workdir: pathlib.Path, clock: str) -> Iterator[str]:
+  """Draws each shown metric, in which every arm keeps its color."""
+  curves = {'eval_loss': read.curves} | {
+    name: read.metrics.get(name, {})
+    for prefix in (scalars.EVAL, scalars.MERGE)
+    for name in shown_metrics(read.rows, prefix)
+  }
+  for name, own in curves.items():
+    marked = {_marked(x, read.rows): own.get(x, []) for x in read.curves}
+    yield figures.write(marked, workdir, clock, name)
+
+
 def write(
   runs: Sequence[design.Run],
   grid: design.Grid,
   workdir: pathlib.Path,
   errors: Mapping[str, str],
-  reused: Mapping[str, str] | None = None,
+  reused: Mapping[str, str],
 ) -> tuple[list[reader.Row], str]:
   """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
-  rows, evaluations, curves, totals = read_runs(runs, workdir, errors)
-  reused = reused or {}
+  read = read_runs(runs, workdir, errors)
+  rows, totals = read.rows, read.totals
   pairs = zip(rows, runs, strict=True)
   marked = [row | {'reused': mark(x, reused)} for row, x in pairs]
   tables.write_csv(workdir / TABLE, marked)
-  tables.write_csv(workdir / CURVES, evaluations)
+  tables.write_csv(workdir / CURVES, read.evaluations)
   clock = clock_of(runs)
-  metrics = _task_metrics(rows)
+  metrics = shown_metrics(rows, scalars.EVAL)
   titles = {x: f'held-out {x.removeprefix(scalars.EVAL)}' for x in metrics}
   head = [*(x.format(clock=clock) for x in _HEAD), *titles.values()]
   arms, notes = _arms(rows, metrics), list(_notes(rows, grid, clock))
@@ -346,18 +436,13 @@ def write(
   ]
   for line in warnings:
     logs.tell(logs.WARNING, line)
-  cells = [(figures.label(str(x)), *more) for x, *more in arms]
   notes += unverified(runs, reused)
-  tables.write(workdir / 'sweep_table', head, cells, [*notes, *warnings])
-  charts = [figures.write(curves, workdir, clock)]
-  for name in metrics:
-    own = _metric_curves(evaluations, curves, name)
-    metric = name.removeprefix(scalars.EVAL)
-    charts.append(figures.write(own, workdir, clock, metric))
+  tables.write(workdir / 'sweep_table', head, arms, [*notes, *warnings])
+  charts = [_trend(runs, grid, read, workdir), *_charts(read, workdir, clock)]
   sections = (
     page.section('Held-out loss', *charts),
     page.section(
-      'Results', page.table(head, cells), page.paragraphs([*warnings, *notes])
+      'Results', page.table(head, arms), page.paragraphs([*warnings, *notes])
     ),
   )
   disk.write_atomic(workdir / PAGE, page.document('Sweep', sections, _STYLE))

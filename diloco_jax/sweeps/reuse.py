@@ -59,7 +59,7 @@ class Reuse:
     stored = serialization.load(folder)
     if extensions.is_path(stored.task):  # A factory may set global variables.
       jax_context.forget_traces(task, stored)
-    with compile_cache.using(shared_cache.folder(), keeps_small=True):
+    with compile_cache.using(shared_cache.folder()):
       _, made = prepared(task, run, stored)
       with jax_context.without_mesh(made, stored):
         work = Work(stored, made)

@@ -17,6 +17,7 @@ import pathlib
 import queue
 import shutil
 import signal
+import threading
 import time
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -46,7 +47,7 @@ _Result = TypeVar('_Result')
 
 
 def _has_result(folder: pathlib.Path) -> bool:
-  status = summary.stored_value(folder, 'status')
+  status = summary.stored(folder).get('status')
   return status in (summary.OK, summary.UNFINISHED)
 
 
@@ -91,7 +92,7 @@ def _can_resume(folder: pathlib.Path) -> bool:
     return False
 
 
-def _delete_models(folder: pathlib.Path) -> None:
+def delete_models(folder: pathlib.Path) -> None:
   own = RunDir(folder)
   for path in (
     own.model, own.best, own.model_state, own.island_state, own.frozen,
@@ -100,16 +101,22 @@ def _delete_models(folder: pathlib.Path) -> None:
     deferred.delete(path)
 
 
-def _run(folder: pathlib.Path, run: RunConfig, task: Task) -> None:
+def _run(
+  folder: pathlib.Path, run: RunConfig, task: Task, keeps_models: bool
+) -> None:
+  from diloco_jax.runtimes import execution
   from diloco_jax.runtimes import running
   from diloco_jax.storage import arrays
   from diloco_jax.syncer import store
+  from diloco_jax.training import skipping
   from diloco_jax.training.skipping import DivergedError
 
   deferred.delete(RunDir(folder).diverged)
   try:
-    result = running.run(task, run, run.launch.runtime, folder)
-    found = result.summary
+    caller = execution.Summary(is_trial=not keeps_models)
+    omitted = () if keeps_models else ('algorithm', 'departure', skipping.EVENT)
+    with logs.omitting(*omitted):
+      found = running.run_for(caller, task, run, run.launch.runtime, folder)
     if found['status'] == summary.OK and found['eval_loss'] is None:
       # The next call then tries it again.
       deferred.delete(RunDir(folder).summary)
@@ -142,18 +149,18 @@ def _train(
   def attempt(chosen: RunConfig, *, may_fall_back: bool = False) -> None:
     with buckets.training(folder) as local:
       try:
-        _run(local, chosen, made)
+        _run(local, chosen, made, keeps_models)
       except Exception as error:
-        has_trained = summary.stored_value(local, 'tokens_trained')
+        has_trained = summary.stored(local).get('tokens_trained')
         if may_fall_back and not (has_trained or divergence(local)):
           raise _SpreadError(extensions.describe_error(error)) from error
         raise
       finally:
         if not keeps_models and (_has_result(local) or divergence(local)):
-          _delete_models(local)
+          delete_models(local)
 
   folder = root / run.folder
-  with compile_cache.using(shared_cache.folder(), keeps_small=True):
+  with compile_cache.using(shared_cache.folder()):
     jax_context.forget_traces(task, run.config)
     if _can_resume(folder):
       stored = serialization.load(folder)
@@ -199,6 +206,14 @@ def _attempt(
 
 def _start_job(variables: Mapping[str, str]) -> None:
   os.environ.update(variables)
+  threading.Thread(target=_end_with_parent, daemon=True).start()
+
+
+def _end_with_parent() -> None:
+  """However the sweep's process ends, a job then saves its run and exits."""
+  if parent := multiprocessing.parent_process():
+    parent.join()
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _attempt_apart(
@@ -365,7 +380,7 @@ def outcome(folder: pathlib.Path, error: str) -> str:
   """Describes how a run has ended, for a line of progress."""
   if error:
     return f'failed: {error}'
-  loss = summary.stored_value(folder, 'eval_loss')
+  loss = summary.stored(folder).get('eval_loss')
   return 'finished' if loss is None else f'held-out loss {loss:.4f}'
 
 
@@ -374,20 +389,15 @@ def train_all(
   root: pathlib.Path,
   jobs: int,
   task: Task | Factory | None,
-  kind: str = 'runs',
-  reuse: 'Reuse | None' = None,
-  processes: JobProcesses | None = None,
+  kind: str,
+  reuse: 'Reuse',
+  processes: JobProcesses,
 ) -> dict[str, str]:
   """Trains in `root`, and returns the error of each failed run by its folder.
 
-  With `reuse` and `processes`, what they hold also serves the caller's next call.
+  What `reuse` and `processes` hold also serves the caller's next call.
   """
-  from diloco_jax.sweeps.reuse import Reuse
-
-  if processes is None:
-    with JobProcesses() as own:
-      return train_all(runs, root, jobs, task, kind, reuse, own)
-  todo = pending(runs, root, jobs, task, reuse or Reuse())
+  todo = pending(runs, root, jobs, task, reuse)
   total = len({x.folder for x in runs})
   logs.tell('sweep', f'{total - len(todo)} of {total} {kind} are finished')
   errors, began = {}, time.monotonic()

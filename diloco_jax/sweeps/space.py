@@ -131,10 +131,19 @@ def _leader(scale: Scale) -> str:
   return scale.follows if isinstance(scale, Log) else ''
 
 
+def _is_integer(path: str, run: RunConfig) -> bool:
+  """Returns whether a value is declared as an integer. A default declares nothing."""
+  if path.startswith(_ARGS):
+    return method_lib.takes_integer(run.method, path.removeprefix(_ARGS))
+  is_users = path.startswith('task_args.')
+  return not is_users and type(schema.to_flat(run).get(path)) is int
+
+
 def _axis(arm: str, path: str, scale: Scale, run: RunConfig) -> Axis:
   arguments = {_ARGS + k: x for k, x in run.method_args.items()}
   now = (schema.to_flat(run) | arguments).get(path)
-  start = now if scale.start is None else scale.start
+  start = given = now if scale.start is None else scale.start
+  where = f'{path} in the arm {arm}'
   if isinstance(start, bool) or not isinstance(start, int | float):
     start = math.nan
   if isinstance(scale, Momentum):
@@ -145,19 +154,11 @@ def _axis(arm: str, path: str, scale: Scale, run: RunConfig) -> Axis:
     is_valid = 0 < start <= scale.high and start < math.inf
   if not is_valid:
     fix = f'check its name, or pass {type(scale).__name__}(start=...)'
-    where = f'{path} in the arm {arm}'
-    raise UserError(
-      [
-        Problem(
-          where,
-          repr(now if scale.start is None else scale.start),
-          expected,
-          fix,
-        )
-      ]
-    )
-  is_float = isinstance(scale, Momentum) or isinstance(now, float)
-  return Axis(path, scale, float(start) if is_float else start)
+    raise UserError([Problem(where, repr(given), expected, fix)])
+  is_whole = isinstance(scale, Log) and (scale.whole or _is_integer(path, run))
+  if is_whole and start != int(start):
+    raise UserError([Problem(where, repr(start), 'a whole number', '')])
+  return Axis(path, scale, int(start) if is_whole else float(start))
 
 
 def of(arm: str, settings: design.Settings, run: RunConfig) -> Space:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 import contextlib
+import errno
 import os
 import pathlib
 import re
@@ -14,13 +15,13 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import conversion
 from diloco_jax.config import flag_values
 from diloco_jax.config import method as method_lib
-from diloco_jax.config import reporting
 from diloco_jax.config import task_args
 from diloco_jax.config import user_code
 from diloco_jax.config import validation
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import cache_reads
+from diloco_jax.host import collector
 from diloco_jax.host import extensions
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
@@ -31,6 +32,7 @@ from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
+from diloco_jax.sweeps import paper_figures
 from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps.reuse import Reuse
@@ -56,6 +58,14 @@ def _values(text: str) -> list[str]:
   return values
 
 
+def _parsed(path: str, kind: type, text: str) -> object:
+  if design.may_be_fraction(path, kind):
+    with contextlib.suppress(ValueError):
+      return flag_values.parse(int, text)
+    kind = float
+  return flag_values.parse(kind, text)
+
+
 def parse_grid(config: ConfigDict, words: Sequence[str]) -> design.Grid:
   """Returns the grid that --grid=KEY=A,B flags give, or raises UserError."""
   paths = (x.removeprefix('config.').partition('=')[0] for x in words)
@@ -69,7 +79,7 @@ def parse_grid(config: ConfigDict, words: Sequence[str]) -> design.Grid:
       problem = validation.unknown_key(where, path, list(types), 'train --help')
       raise UserError([problem])
     try:
-      values = [flag_values.parse(types[path], x) for x in _values(text)]
+      values = [_parsed(path, types[path], x) for x in _values(text)]
     except (TypeError, ValueError):
       values = []
     if not text or not values:
@@ -140,10 +150,12 @@ def _check_importable(runs: Sequence[design.Run]) -> None:
 
 
 def _base(
-  config: conversion.AnyConfig, task: object, method: object
+  config: conversion.AnyConfig, task: object, method: object, callback: object
 ) -> ConfigDict:
-  """Returns a copy of a config that names the given factory and method."""
+  """Returns a copy of a config that names the given objects."""
   base = conversion.editable(config)
+  if callback is not None:
+    user_objects.name_callback(base, callback)
   if method is not None:
     base.method = method_lib.named(method)
   if user_objects.is_factory(task):
@@ -157,18 +169,30 @@ def checked(
   jobs: int,
   task: object,
   method: object = None,
+  callback: object = None,
 ) -> tuple[locations.Location, ConfigDict]:
   """Returns the directory or URL, and the config of a sweep, or raises UserError."""
   if jobs > 1 and task is not None:
     fix = 'name the task in config.task'
     raise UserError([Problem('jobs', f'{jobs} with a task object', '1', fix)])
   if url := locations.url_of(workdir):
-    return url, _base(config, task, method)
+    return url, _base(config, task, method, callback)
   folder = pathlib.Path(workdir).expanduser().absolute()
   if RunDir(folder).config.exists():
     expected = 'a directory for a sweep'
     raise UserError([Problem(str(folder), 'a run', expected, '')])
-  return folder, _base(config, task, method)
+  return folder, _base(config, task, method, callback)
+
+
+def _check_not_of_other(
+  folder: pathlib.Path, page: str, workdir: locations.Location
+) -> None:
+  """Raises UserError if a sweep would overwrite the tables of `tune`, or vice versa."""
+  for other, name in (results.PAGE, 'sweep'), (paper.PAGE, 'tune'):
+    if (folder / other).exists() and not (folder / page).exists():
+      got = f'the tables and figures of `{name}`, which this call would replace'
+      fix = f'name another directory, or delete {other} to replace them'
+      raise UserError([Problem(str(workdir), got, '', fix)])
 
 
 @contextlib.contextmanager
@@ -177,16 +201,21 @@ def opened(
   runs: Sequence[design.Run],
   jobs: int,
   task: object,
+  page: str,
 ) -> Iterator[pathlib.Path]:
-  """Locks a sweep for such runs, and yields the local directory that holds them."""
+  """Locks a sweep for such runs, and yields the local directory that holds them.
+
+  `page` is the file that the caller will write, which tells `sweep` from `tune`.
+  """
   _check_importable(runs if jobs > 1 else [])
   if jobs == 1:  # Each job prepares its own backend.
     platforms.require()
-  files = results.PAGE, paper.PAGE, *paper.TUNING_FILES
+  files = results.PAGE, paper.PAGE, paper.TABLE, *paper_figures.TUNING_FILES
   with (
     buckets.viewed(workdir, files) as folder,
     cache_reads.keeping_unreadable(),
   ):
+    _check_not_of_other(folder, page, workdir)
     try:
       (folder / results.RUNS).mkdir(parents=True, exist_ok=True)
       lock = Lock(folder)
@@ -196,7 +225,13 @@ def opened(
     try:
       for run in {bool(user_code.named(x.config)): x for x in runs}.values():
         jax_context.forget_traces(task, run.config)
-      yield folder / results.RUNS
+      with collector.skipping_existing():
+        yield folder / results.RUNS
+    except OSError as e:
+      if e.errno not in (errno.ENOSPC, errno.EDQUOT):
+        raise
+      fix = 'make room and repeat the call, which keeps all finished runs'
+      raise UserError([Problem(str(folder), str(e.strerror), '', fix)]) from e
     finally:
       lock.release()
 
@@ -213,6 +248,7 @@ def sweep(
   jobs: int = 1,
   task: Task | running.Factory | None = None,
   method: Callable[..., object] | str | None = None,
+  callback: object = None,
   retrain: bool = False,
 ) -> list[reader.Row]:
   """Trains each arm at each point of a grid in virtual time, and prints a table.
@@ -232,6 +268,7 @@ def sweep(
     task: A task or a task factory, in place of the one that the config names.
     method: Replaces `config.method`. A function is also accepted as the value of
       `method` in the grid or in an arm.
+    callback: Replaces `metrics.callback`, as in `run`. Its metrics are drawn.
     retrain: Whether to move the earlier runs to `replaced/` and train them again.
 
   Returns:
@@ -247,7 +284,7 @@ def sweep(
     >>> [row['arm'] for row in rows]
     ['data parallelism', 'outer.lr=0.7']
   """
-  where, base = checked(config, workdir, jobs, task, method)
+  where, base = checked(config, workdir, jobs, task, method, callback)
   grid, arms, seeds = task_args.without_numpy((grid, arms, seeds))
   seeds = [base.seed] if seeds is None else seeds
   grid, arms = design.with_method_names(grid or {}, arms or {})
@@ -255,12 +292,8 @@ def sweep(
   runs = design.runs(
     base, grid, arms, seeds, baseline=baseline, has_object=has_object
   )
-  with opened(where, runs, jobs, task) as root:
+  with opened(where, runs, jobs, task, results.PAGE) as root:
     folder = root.parent
-    if (folder / paper.PAGE).exists():
-      reporting.warn(
-        f'this replaces results.csv and figures of tune in {where}'
-      )
     if retrain:
       _set_aside(runs, root)
     reuse = Reuse()

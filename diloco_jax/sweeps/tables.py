@@ -3,11 +3,13 @@
 from collections.abc import Mapping, Sequence
 import csv
 import io
+import math
 import pathlib
 import re
 import textwrap
 
 from diloco_jax.host.fs import disk
+from diloco_jax.telemetry.jsonl import Row
 
 _GREEK = {
   'α': 'alpha', 'β': 'beta', 'γ': 'gamma', 'δ': 'delta', 'ε': 'epsilon', 'η': 'eta',
@@ -40,6 +42,7 @@ _LATEX_TABLE = r"""%% This table needs \usepackage{graphicx}.
 %(notes)s}
 \end{table}
 """
+_FORMULA = tuple('=+-@\t\r')  # A spreadsheet evaluates a cell that begins so.
 _HEAD_WIDTH = 12  # LaTeX breaks a column's title after so many characters.
 
 
@@ -50,7 +53,8 @@ def write_csv(path: pathlib.Path, rows: Sequence[Mapping[str, object]]) -> None:
   writer = csv.DictWriter(text, columns, lineterminator='\n')
   writer.writeheader()
   for row in rows:
-    formulas = {k: f"'{x}" for k, x in row.items() if str(x).startswith('=')}
+    texts = {k: x for k, x in row.items() if isinstance(x, str)}
+    formulas = {k: f"'{x}" for k, x in texts.items() if x.startswith(_FORMULA)}
     writer.writerow({**row, **formulas})
   disk.write_atomic(path, text.getvalue())
 
@@ -60,6 +64,20 @@ def number(value: float | None) -> str:
   if value is None:
     return '-'
   return f'{value:.0f}' if 1e3 <= abs(value) < 1e9 else f'{value:.4g}'
+
+
+def score(row: Row) -> str:
+  """Returns the result of an arm with its standard error, or why it has none."""
+  if row['seeds_diverged']:
+    return f'{row["seeds_diverged"]} of {row["seeds"]} seeds diverged'
+  if row['mean'] is None:
+    return str(row['status'])
+  mean, error = row['mean'], row['standard_error']
+  if not error or not 1e-6 < error < 1e6:
+    return number(mean) + ('' if error is None else f' ± {error:.2g}')
+  # The error has two significant digits.
+  decimals = max(0, 1 - math.floor(math.log10(error)))
+  return f'{mean:.{decimals}f} ± {error:.{decimals}f}'
 
 
 def _text(cell: object) -> str:

@@ -1,11 +1,11 @@
 """`tune`: searches each arm's hyperparameters, and compares the winners.
 
-The searches advance in rounds, in which all arms' next runs train as one sweep. A call
-stores no state of its own. Repeating it replays each search from the finished runs.
+The searches advance in rounds, in which all arms' next runs train as one sweep, and
+one scenario follows another. A call stores no state of its own.
+Repeating it replays each search from the finished runs.
 """
 
-from collections.abc import Mapping, Sequence
-import copy
+from collections.abc import Mapping, Sequence, Sized
 import itertools
 import math
 import os
@@ -14,216 +14,36 @@ import re
 import shlex
 import sys
 import time
-from typing import NamedTuple
 
 from ml_collections import ConfigDict
 
 from diloco_jax import config as config_lib
 from diloco_jax.config import conversion
-from diloco_jax.config import reporting
 from diloco_jax.config import schema
 from diloco_jax.config import task_args
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
-from diloco_jax.runs.corpus import held_out
+from diloco_jax.sweeps import arm_search
+from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
-from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps import search
-from diloco_jax.sweeps import space
 from diloco_jax.sweeps import sweep as sweep_lib
+from diloco_jax.sweeps import trends
 from diloco_jax.sweeps import tuned
+from diloco_jax.sweeps.arm_search import Call
 from diloco_jax.sweeps.reuse import Reuse
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.telemetry import scalars
-from diloco_jax.telemetry.analysis import comparison
-from diloco_jax.telemetry.analysis import overview
-from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import summary
+from diloco_jax.telemetry.jsonl import Row
 
-# Only the final evaluation of a trial counts.
-_OF_A_TRIAL = {'metrics.brief': True, 'metrics.eval_every_steps': 10**9}
 # Far from the seeds that users report, so that adding one of those changes no trial.
 _FURTHER_SEEDS = 1000
-_ALL_TOKENS = 10**15
 _ADDRESS = re.compile(r' at 0x[0-9a-f]+')
-_CONFIRMATIONS = search.CONFIRMED * (search.SEEDS - 1)
-
-
-class _Call(NamedTuple):
-  """The arguments of `tune` that decide its results."""
-
-  base: ConfigDict
-  arms: Mapping[str, design.Settings]
-  scenarios: Mapping[str, design.Settings]
-  trials: int
-  seeds: Sequence[int]
-  goal: tuned.Goal
-
-
-def _on_validation(metric: str) -> str:
-  return metric.replace(scalars.EVAL, scalars.EVAL + held_out.VALIDATION, 1)
-
-
-def _is_refusal(error: BaseException) -> bool:
-  """Returns false if a method's function has failed in another way than a check."""
-  if error.__cause__ is not None and isinstance(error, UserError):
-    return _is_refusal(error.__cause__)
-  return isinstance(error, UserError | ValueError | AssertionError)
-
-
-class _Arm:
-  """One arm and its search, which alternates between `runs` and `learn`."""
-
-  def __init__(self, name: str, settings: design.Settings, call: _Call) -> None:
-    """Trains nothing. Raises UserError if it cannot run in every scenario."""
-    base, _, scenarios, trials, seeds, goal = call
-    self.name, self.error = name, ''
-    self._base, self._scenarios, self._goal = base, scenarios, goal
-    self._given = space.fixed(settings)
-    _, named = design.with_method_names({}, {name: self._given})
-    self._fixed = named[name]
-    first = next(iter(scenarios.values()))
-    start = config_lib.resolve(self._run(first, base.seed).config)
-    self.space = space.of(name, settings, start)
-    self._best = self.space.values((0,) * len(self.space.axes))
-    self.first_runs = []
-    for scenario, own in scenarios.items():
-      if both := sorted(own.keys() & {*self._fixed, *self._best}):
-        got = f'a value in the arm {name} and in the scenario {scenario}'
-        raise UserError([Problem(both[0], got, 'one of them', '')])
-      self.first_runs += [self._final(own, x) for x in seeds]
-    # The search would take a refused start for a limit.
-    self._trial((0,) * len(self.space.axes), base.seed)
-    units = [x.unit for x in self.space.axes]
-    self._search = search.Search(units, self._is_allowed, trials).requests()
-    self._requests = next(self._search) if units else []
-    self._is_bracketed = self._has_validation = False
-    self.trials: list[tuned.Trial] = []
-
-  def _run(self, settings: design.Settings, seed: int) -> design.Run:
-    arms = {self.name: {**self._fixed, **settings}}
-    return design.runs(self._base, {}, arms, [seed], baseline=False)[0]
-
-  def _final(self, scenario: design.Settings, seed: int) -> design.Run:
-    """Returns a winner's run, whose curve has the table's held-out sample."""
-    settings = {**scenario, **self._best}
-    metrics = config_lib.resolve(self._run(settings, seed).config).metrics
-    base = copy.deepcopy(self._base)
-    # It may refer lazily to the setting that changes next.
-    base.metrics.final_eval_tokens = metrics.final_eval_tokens
-    base.metrics.eval_tokens = metrics.final_eval_tokens or _ALL_TOKENS
-    arms = {self.name: {**self._fixed, **settings}}
-    return design.runs(base, {}, arms, [seed], baseline=False)[0]
-
-  def _trial(self, point: search.Point, seed: int) -> design.Run:
-    first = next(iter(self._scenarios.values()))
-    return self._run({**first, **self.space.values(point), **_OF_A_TRIAL}, seed)
-
-  def _is_allowed(self, point: search.Point) -> bool:
-    """A value that the config or the method refuses lies beyond a limit."""
-    if self.error or not self.space.has(point):
-      return False
-    values = self.space.values(point)
-    try:
-      for own in self._scenarios.values():
-        self._run({**own, **values}, self._base.seed)
-    except UserError as error:
-      if _is_refusal(error):
-        logs.tell('tune', f'{self.name} leaves out {values}: {error}')
-      else:
-        self.error = str(error)
-      return False
-    return True
-
-  def runs(self, seeds: Sequence[int]) -> list[design.Run]:
-    """Returns the runs of its next round, or none once the search has ended."""
-    requests = [] if self.error else self._requests
-    return [self._trial(point, seeds[k]) for point, k in requests]
-
-  def _score(self, folder: pathlib.Path) -> float | None:
-    """Returns a finished run's metric, or None if it is not finite."""
-    found = comparison.totals(overview.load(folder))
-    name = self._goal.metric
-    own = _on_validation(name)
-    # A diverged trial may lack the key that the earlier ones had.
-    self._has_validation |= own != name and own in found
-    value = found.get(own if self._has_validation else name)
-    is_missing = name not in found or (
-      value is None and name == 'eval_accuracy'
-    )
-    if found['status'] != tuned.OK:
-      self.error = f'a trial has the status {found["status"]}'
-    elif is_missing or not isinstance(value, int | float | None):
-      names = [k for k, x in found.items() if k.startswith(scalars.EVAL) and x]
-      self.error = f'it reports no number {name}, but {", ".join(names)}'
-    return None if self.error else value
-
-  def learn(
-    self,
-    runs: Sequence[design.Run],
-    root: pathlib.Path,
-    errors: Mapping[str, str],
-  ) -> None:
-    """Records the outcomes of `runs`, and advances the search."""
-    scores = []
-    for run, (point, k) in zip(runs, self._requests, strict=True):
-      folder, score = root / run.folder, None
-      if run.folder not in errors:
-        score = self._score(folder)
-      elif not running.divergence(folder):
-        self.error = errors[run.folder]
-      status = tuned.DIVERGED if score is None else tuned.OK
-      status = tuned.FAILED if self.error else status
-      values = self.space.values(point)
-      self.trials.append(
-        tuned.Trial(values, run.seed, bool(k), status, score, run.folder)
-      )
-      if self.error:
-        self._requests = []
-        return
-      sign = -1 if self._goal.maximize else 1
-      scores.append(math.inf if score is None else sign * score)
-    try:
-      self._requests = self._search.send(scores)
-    except StopIteration as end:
-      self._requests = []
-      if end.value is None:
-        self.error = self.error or 'all its trials have diverged'
-      else:
-        self._best = self.space.values(end.value.point)
-        self._is_bracketed = end.value.is_bracketed
-
-  def finals(self, seeds: Sequence[int]) -> dict[str, list[design.Run]]:
-    """Returns the winner's runs in each scenario."""
-    return {
-      name: [self._final(own, x) for x in seeds]
-      for name, own in self._scenarios.items()
-      if not self.error
-    }
-
-  def runs_left(self, trials: int) -> int:
-    """Returns an estimate of the runs that its search still needs."""
-    if not self._requests:
-      return 0
-    return max(len(self._requests), trials + _CONFIRMATIONS - len(self.trials))
-
-  def result(self, finals: Mapping[str, Sequence[design.Run]]) -> tuned.Arm:
-    return tuned.Arm(
-      name=self.name,
-      settings=self._given,
-      searched=[x.path for x in self.space.axes],
-      best={} if self.error else self._best,
-      is_bracketed=self._is_bracketed,
-      trials=self.trials,
-      has_validation=self._has_validation,
-      error=self.error,
-      finals=finals,
-    )
 
 
 class _Rounds:
@@ -253,6 +73,8 @@ class _Rounds:
     for name in {x.folder for x in runs} - {x.folder for x in todo}:
       if text := running.divergence(root / name):
         self.errors[name] = text
+      if not (keeps_models or buckets.url_of_run(root / name)):
+        running.delete_models(root / name)  # A kill may have left them.
     left -= len(runs) - len(todo)
     began = time.monotonic() - self._trained_s
     ended = running.train(todo, root, jobs, task, self._processes, keeps_models)
@@ -272,51 +94,110 @@ class _Rounds:
 
   def _described(self, run: design.Run, error: str) -> str:
     """Describes a run with the number that counts, which a trial is selected by."""
-    own = {k: x for k, x in run.settings.items() if k not in _OF_A_TRIAL}
+    own = {
+      k: x for k, x in run.settings.items() if k not in arm_search.OF_A_TRIAL
+    }
     is_final, folder = own == run.settings, self.root / run.folder
     kind = 'final run' if is_final else 'search'
     values = [f'{k}={x}' for k, x in own.items() if k != 'method']
     outcome = running.outcome(folder, error)
-    selected = self._metric if is_final else _on_validation(self._metric)
+    selected = (
+      self._metric if is_final else arm_search.on_validation(self._metric)
+    )
     for key in self._metric, selected:
-      value = None if error else summary.stored_value(folder, key)
+      value = None if error else summary.stored(folder).get(key)
       if isinstance(value, float):
         outcome = f'{key} {value:.4g}'
     parts = [f'{run.arm} {kind}', *values, f'seed {run.seed}: {outcome}']
     return ', '.join(parts)
 
 
-def _search_all(
-  arms: Sequence[_Arm],
-  rounds: _Rounds,
-  seeds: Sequence[int],
-  trials: int,
-  finals: int,
+def _search_scenario(
+  searches: Sequence[arm_search.Search], rounds: _Rounds, later: int
 ) -> None:
-  """Runs all searches to their end. Each arm will then need `finals` runs."""
-  while planned := {x: runs for x in arms if (runs := x.runs(seeds))}:
-    left = sum(x.runs_left(trials) + finals for x in arms if not x.error)
+  """Runs these searches to their end. About `later` runs will follow them."""
+  call = searches[0].arm.call
+  seeds = _tuning_seeds(call.base.seed, call.seeds)
+  while planned := {x: runs for x in searches if (runs := x.runs(seeds))}:
+    left = later + sum(x.runs_left() for x in searches)
     every = [run for runs in planned.values() for run in runs]
     stored = iter(rounds.train(every, left, keeps_models=False))
-    for arm, runs in planned.items():
-      own = list(itertools.islice(stored, len(runs)))
-      arm.learn(own, rounds.root, rounds.errors)
-      if arm.error:
-        logs.tell(logs.WARNING, f'the arm {arm.name} stops: {arm.error}')
+    for own, runs in planned.items():
+      own.learn(
+        list(itertools.islice(stored, len(runs))), rounds.root, rounds.errors
+      )
+      if own.error:
+        where = f' in "{own.scenario}"' * (len(call.scenarios) > 1)
+        logs.tell(
+          logs.WARNING, f'the arm {own.arm.name} stops{where}: {own.error}'
+        )
 
 
-def _report_all(
-  arms: Sequence[_Arm], rounds: _Rounds, seeds: Sequence[int]
+def _search_all(
+  call: Call, arms: Sequence[arm_search.Arm], rounds: _Rounds
 ) -> list[tuned.Arm]:
+  """Returns the winners of each scenario, whose runs are yet to be trained."""
+  first, *others = call.scenarios
+  finals = len(arms) * len(call.scenarios) * len(call.seeds)
+  each = sum(bool(x.origin) for x in arms) * (
+    call.trials + arm_search.CONFIRMATIONS
+  )
+  goes_on = call.each_scenario is not False
+  searches = [arm_search.Search(x, first, x.origin) for x in arms]
+  _search_scenario(searches, rounds, finals + goes_on * each * len(others))
+  found = [x.result(first) for x in searches]
+  for done, scenario in enumerate(others, 1):
+    if goes_on:
+      searches = [arm_search.Search(x.arm, scenario, x.best) for x in searches]
+      _search_scenario(searches, rounds, finals + each * (len(others) - done))
+    found += [x.result(scenario) for x in searches]
+  return found
+
+
+def _report_all(arms: Sequence[tuned.Arm], rounds: _Rounds) -> list[tuned.Arm]:
   """Trains the winners, and leaves only their errors in `rounds`."""
   rounds.errors.clear()
-  planned = [x.finals(seeds) for x in arms]
-  every = [run for x in planned for runs in x.values() for run in runs]
+  every = [run for x in arms for run in x.finals]
   stored = iter(rounds.train(every, len(every), keeps_models=True))
   return [
-    arm.result({k: list(itertools.islice(stored, len(seeds))) for k in finals})
-    for arm, finals in zip(arms, planned, strict=True)
+    x._replace(finals=list(itertools.islice(stored, len(x.finals))))
+    for x in arms
   ]
+
+
+def _varied(call: Call) -> dict[str, dict[str, float]]:
+  """Returns the value in each scenario of the one number that tells them apart."""
+  shared = schema.flatten(call.base.to_dict())
+  values: dict[str, Row] = {
+    path: {k: x.get(path, shared.get(path)) for k, x in call.scenarios.items()}
+    for own in call.scenarios.values()
+    for path in own
+  }
+  differing = {
+    k: x for k, x in values.items() if len({*map(repr, x.values())}) > 1
+  }
+  path = trends.varied({k: x.values() for k, x in differing.items()})
+  return differing if path and len(differing) == 1 else {}
+
+
+def _goal(
+  metric: str, maximize: bool | None, target: float | None
+) -> tuned.Goal:
+  """Raises UserError unless the direction of the metric is known and plausible."""
+  usual = {'loss': False, 'accuracy': True}.get(str(metric).rpartition('_')[2])
+  if maximize is None and usual is not None:
+    maximize = usual
+  if not isinstance(maximize, bool):
+    expected = (
+      f'True or False (--maximize or --nomaximize) for the metric {metric}'
+    )
+    raise UserError([Problem('maximize', repr(maximize), expected, '')])
+  if metric in ('eval_loss', 'eval_accuracy') and maximize != usual:
+    got = f'{maximize}, which would choose the worst {metric}'
+    raise UserError(
+      [Problem('maximize', got, '', 'remove it, or name another metric')]
+    )
+  return tuned.Goal(metric, maximize, target)
 
 
 def _tuning_seeds(first: int, reported: Sequence[int]) -> list[int]:
@@ -330,8 +211,12 @@ def _has_settings(named: object) -> bool:
   return bool(values) and all(isinstance(x, Mapping) for x in values)
 
 
-def _check(call: _Call, jobs: int) -> None:
-  _, arms, scenarios, trials, seeds, (_, _, target) = call
+def _check(call: Call, jobs: int) -> None:
+  _, arms, scenarios, trials, seeds, (_, _, target), each_scenario = call
+  groups = [x for x in (arms, scenarios, seeds) if isinstance(x, Sized)]
+  if (count := math.prod(map(len, groups))) > design.RUNS_MAX:
+    got, expected = f'{count:,} final runs', f'at most {design.RUNS_MAX:,}'
+    raise UserError([Problem('arms, scenarios, seeds', got, expected, '')])
   named = 'a dictionary of settings for each name'
   is_few = type(trials) is int and 1 <= trials <= design.RUNS_MAX
   are_seeds = isinstance(seeds, Sequence) and {*map(type, seeds)} == {int}
@@ -341,6 +226,7 @@ def _check(call: _Call, jobs: int) -> None:
     ('trials', trials, is_few, f'from 1 to {design.RUNS_MAX:,}'),
     ('seeds', seeds, are_seeds and len({*seeds}) == len(seeds), 'distinct integers'),
     ('target', target, isinstance(target, int | float | None), 'a held-out loss'),
+    ('each_scenario', each_scenario, isinstance(each_scenario, bool | None), 'True or False'),
     ('jobs', jobs, jobs >= 1, 'at least 1'),
   )  # fmt: skip
   if problems := [
@@ -359,7 +245,7 @@ def _changed(config: ConfigDict) -> dict[str, object]:
   }
 
 
-def _command(call: _Call) -> str:
+def _command(call: Call) -> str:
   if sys.argv[1:2] == ['tune']:
     return shlex.join(['diloco-jax', *sys.argv[1:]])
   arguments = call._asdict() | call.goal._asdict()
@@ -368,7 +254,9 @@ def _command(call: _Call) -> str:
   return f'diloco_jax.tune(config, workdir, {_ADDRESS.sub("", text)})'
 
 
-def _tell_plan(arms: Sequence[_Arm], goal: tuned.Goal, trials: int) -> None:
+def _tell_plan(
+  arms: Sequence[arm_search.Arm], goal: tuned.Goal, trials: int
+) -> None:
   direction = 'maximizing' if goal.maximize else 'minimizing'
   logs.tell(
     'tune', f'{direction} {goal.metric}, with up to {trials} trials each'
@@ -376,39 +264,42 @@ def _tell_plan(arms: Sequence[_Arm], goal: tuned.Goal, trials: int) -> None:
   for arm in arms:
     text = str(arm.space) or 'nothing to tune, so it runs as it is'
     logs.tell('tune', f'  {arm.name}: {text}')
-  logs.tell(
-    'tune', "final_eval_tokens replaces the config's metrics.eval_tokens"
-  )
+  if 'metrics.eval_tokens' in _changed(arms[0].call.base):
+    logs.tell(
+      'tune', "final_eval_tokens replaces the config's metrics.eval_tokens"
+    )
 
 
 def _execute(
-  call: _Call,
+  call: Call,
   workdir: locations.Location,
   jobs: int,
   task: Task | running.Factory | None,
   retrain: bool,
-) -> tuple[list[reader.Row], str]:
-  base, arms, scenarios, trials, seeds, goal = call
-  own = [_Arm(str(k), x, call) for k, x in arms.items()]
+) -> tuple[list[Row], str]:
+  base, arms, scenarios, trials, _, goal, _ = call
+  own = [arm_search.Arm(str(k), x, call) for k, x in arms.items()]
   firsts = [run for x in own for run in x.first_runs]
   with (
-    sweep_lib.opened(workdir, firsts, jobs, task) as root,
+    sweep_lib.opened(workdir, firsts, jobs, task, paper.PAGE) as root,
     running.JobProcesses() as processes,
   ):
-    if root.with_name(results.PAGE).exists():
-      reporting.warn(
-        f"this replaces the sweep's tables and figures in {workdir}"
-      )
     _tell_plan(own, goal, trials)
+    is_open = call.each_scenario is None and len(scenarios) > 1 and not retrain
+    if is_open and paper.has_kept_winners(root.parent):
+      call = call._replace(each_scenario=False)
+      logs.tell(
+        'tune',
+        'all scenarios keep the winners of the first, as in the stored table; pass'
+        ' each_scenario=True (--each_scenario) to tune each of them',
+      )
     if (
       retrain
     ):  # All are moved at once, so that an interrupt leaves none stale.
       for folder in sorted(root.iterdir()):
         running.move_aside(folder)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
-    tuning_seeds = _tuning_seeds(base.seed, seeds)
-    _search_all(own, rounds, tuning_seeds, trials, len(scenarios) * len(seeds))
-    found = _report_all(own, rounds, seeds)
+    found = _report_all(_search_all(call, own, rounds), rounds)
     compared = tuned.Comparison(
       found,
       scenarios,
@@ -419,6 +310,7 @@ def _execute(
       rounds.reuse.omissions,
       _changed(base),
       _command(call),
+      _varied(call),
     )
     return paper.write(compared, root.parent)
 
@@ -430,15 +322,17 @@ def tune(
   *,
   arms: Mapping[str, design.Settings],
   scenarios: Mapping[str, design.Settings] | None = None,
+  each_scenario: bool | None = None,
   trials: int = 16,
   seeds: Sequence[int] = (1, 2, 3),
   metric: str = 'eval_loss',
-  maximize: bool = False,
+  maximize: bool | None = None,
   target: float | None = None,
   jobs: int = 1,
   task: Task | running.Factory | None = None,
+  callback: object = None,
   retrain: bool = False,
-) -> list[reader.Row]:
+) -> list[Row]:
   """Tunes each arm in virtual time, compares the winners, and writes a paper's table.
 
   The same call continues after an interrupt, and extends to more trials, arms or seeds.
@@ -449,14 +343,19 @@ def tune(
       `gs://` or `s3://` URL.
     arms: The settings of each arm, by its name. Its learning rates are tuned. A
       `methods.Log` or `methods.Momentum` adds a value, and a number fixes one.
-    scenarios: The settings of each scenario, by its name. The search uses the first.
-    trials: The most points that each arm tries, without their confirmation.
+    scenarios: The settings of each scenario, by its name.
+    each_scenario: Whether each is tuned, or keeps the winners of the first. By
+      default each is, unless the table in `workdir` has kept them.
+    trials: The most points that each search tries, without their confirmation.
     seeds: The seeds on which the winners are reported. The search uses others.
     metric: The key of a run's summary that is optimized, such as `eval_accuracy`.
-    maximize: Whether higher values of the metric are better.
-    target: The held-out loss whose time is reported. By default, all arms reach it.
+    maximize: Whether higher values of the metric are better. It is needed unless the
+      name ends in `loss` or `accuracy`.
+    target: The held-out loss whose time is reported. By default, all healthy
+      runs end at or below it.
     jobs: The number of runs at once. Above 1, each has a process.
     task: A task or a task factory, in place of the one that the config names.
+    callback: Replaces `metrics.callback`, as in `run`. Its metrics are drawn.
     retrain: Whether to move all runs in `workdir` to `replaced/` and start again.
 
   Returns:
@@ -476,9 +375,11 @@ def tune(
   """
   given = arms, scenarios or {'default': {}}, trials, seeds, target
   arms, scenarios, trials, seeds, target = task_args.without_numpy(given)
-  where, base = sweep_lib.checked(config, workdir, jobs, task)
-  goal = tuned.Goal(metric, maximize, target)
-  call = _Call(base, arms, scenarios, trials, seeds, goal)
+  where, base = sweep_lib.checked(
+    config, workdir, jobs, task, callback=callback
+  )
+  goal = _goal(metric, maximize, target)
+  call = Call(base, arms, scenarios, trials, seeds, goal, each_scenario)
   _check(call, jobs)
   rows, text = _execute(call, where, jobs, task, retrain)
   print(text)  # noqa: T201

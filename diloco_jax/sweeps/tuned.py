@@ -44,7 +44,7 @@ class Trial(NamedTuple):
 
 
 class Arm(NamedTuple):
-  """The result of one arm's search.
+  """The result of one arm in one scenario.
 
   Attributes:
     name: The user's name for it.
@@ -55,8 +55,9 @@ class Arm(NamedTuple):
     trials: Its runs, in order.
     has_validation: Whether it was selected on the task's validation split.
     error: Why the search has stopped without a winner, or ''.
-    finals: The winner's runs in each scenario, one for each seed. There are none
-      after an error.
+    finals: The winner's runs, one for each seed. There are none after an error.
+    scenario: The scenario of those runs.
+    tuned_in: The scenario of the search.
   """
 
   name: str
@@ -67,7 +68,9 @@ class Arm(NamedTuple):
   trials: Sequence[Trial]
   has_validation: bool
   error: str
-  finals: Mapping[str, Sequence[design.Run]]
+  finals: Sequence[design.Run]
+  scenario: str
+  tuned_in: str
 
   @property
   def varied(self) -> list[str]:
@@ -91,8 +94,8 @@ class Comparison(NamedTuple):
   """Everything that one call of `tune` has produced.
 
   Attributes:
-    arms: The arms, in the user's order.
-    scenarios: The settings of each scenario. The search has used the first.
+    arms: The arms of each scenario in turn, both in the user's order.
+    scenarios: The settings of each scenario.
     goal: What was optimized.
     trials: The limit on each arm's trials.
     errors: The message of each final run that has failed or diverged, by its folder.
@@ -100,6 +103,8 @@ class Comparison(NamedTuple):
     reused: `Reuse.omissions` of the runs that an earlier call has trained.
     config: The settings that all runs share and that differ from the defaults.
     command: The command line or the call, as text.
+    varied: The one numeric setting in which the scenarios differ, with its value in
+      each of them. Otherwise it is empty.
   """
 
   arms: Sequence[Arm]
@@ -111,3 +116,20 @@ class Comparison(NamedTuple):
   reused: Mapping[str, str]
   config: Mapping[str, object]
   command: str
+  varied: Mapping[str, Mapping[str, float]]
+
+  @property
+  def searches(self) -> list[Arm]:
+    """The arms in the scenarios in which they were tuned."""
+    return [x for x in self.arms if x.scenario == x.tuned_in]
+
+  @property
+  def split(self) -> str:
+    """The name of the reported data. It is 'validation' if it chose a winner."""
+    has_chosen = any(x.best and not x.has_validation for x in self.arms)
+    return 'validation' if has_chosen else 'held-out'
+
+  def named(self, arm: Arm) -> str:
+    """Returns an arm's name, with its scenario if several were searched."""
+    has_several = len({x.tuned_in for x in self.arms}) > 1
+    return arm.name + f' in "{arm.tuned_in}"' * has_several

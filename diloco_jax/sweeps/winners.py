@@ -24,14 +24,15 @@ def caveat(arm: tuned.Arm) -> str:
   return 'not bracketed' if arm.searched else 'not tuned'
 
 
-def label(arm: tuned.Arm) -> str:
-  """Returns an arm's name with its mark."""
-  return f'{arm.name} ({caveat(arm)})' if caveat(arm) else arm.name
+def label(arm: tuned.Arm, *marks: str) -> str:
+  """Returns an arm's name with these marks and its own."""
+  text = ', '.join(filter(None, [*marks, caveat(arm)]))
+  return f'{arm.name} ({text})' if text else arm.name
 
 
 def split(arm: tuned.Arm) -> str:
   """Returns the name of the data on which an arm's winner was selected."""
-  return 'validation' if arm.has_validation else 'held-out'
+  return 'tuning_split' if arm.has_validation else 'reported data'
 
 
 def import_path(function: object) -> str:
@@ -74,11 +75,16 @@ def _entry(arm: tuned.Arm) -> Iterator[str]:
 
 def write(arms: Sequence[tuned.Arm], workdir: pathlib.Path) -> None:
   """Writes each arm's fixed settings and chosen values to FILE."""
-  entries = ''.join(f'    {line}\n' for x in arms for line in _entry(x))
+  scenarios = list(dict.fromkeys(x.scenario for x in arms))
+  body = ''
+  for scenario in scenarios:
+    own = (line for x in arms if x.scenario == scenario for line in _entry(x))
+    entries = ''.join(f'      {line}\n' for line in own)
+    body += f'    {scenario!r}: {{\n{entries}    }},\n'
   folders = sorted({_folder(x.settings.get('method')) for x in arms} - {''})
   imports = f'\nimport sys\n\nsys.path += {folders!r}\n' if folders else ''
   disk.write_atomic(
     workdir / FILE,
     f'"""The winners of a search, for --arms."""\n{imports}\n\n'
-    f'def get_arms():\n  return {{\n{entries}  }}\n',
+    f'def get_arms(scenario={scenarios[0]!r}):\n  return {{\n{body}  }}[scenario]\n',
   )

@@ -1,6 +1,7 @@
 """The merge paths of `store.Store`: from encoded contributions to the outer step."""
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+import functools
 from typing import Protocol
 
 import jax
@@ -10,6 +11,7 @@ import optax
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import agreement
 from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import hoisting
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
 from diloco_jax.host import xla
@@ -113,9 +115,15 @@ class Combiner:
       if large:
         return parallel_isotropic.make_merge(tx, tensors, large)
     options = xla.cpu_compiler_options() if is_cpu else None
-    return A.make_merge(
-      tx, partition.is_embedding, self.rule, partition.stacked, options, tensors
+    merge = functools.partial(
+      outer.merge,
+      tx=tx,
+      is_embedding=partition.is_embedding,
+      rule=self.rule,
+      stacked=partition.stacked,
+      tensors=tensors,
     )
+    return hoisting.jit(merge, 'merge', donated=2, compiler_options=options)
 
   def count(self, contributions: int) -> int:
     """Returns how many pseudo-gradients `arguments` makes of this many."""

@@ -1,6 +1,7 @@
 """Lays out what the user's outer optimizer reads of a merge, and nothing else."""
 
 from collections.abc import Callable, Mapping, Sequence
+import functools
 
 import jax
 import numpy as np
@@ -35,20 +36,10 @@ class OuterArguments:
     )
     self.has_rows = bool(self._read - {'progress'})
 
-  def of(
-    self,
-    weights: Sequence[float] = (),
-    origins: Sequence[Origin] = (),
-    progress: float = 0.0,
-    decoded: Callable[[int], PyTree] = lambda _: {},
-  ) -> dict[str, PyTree]:
-    """Returns the keyword arguments. `decoded(k)` is the k-th pseudo-gradient."""
-
-    def stack(indices: Mapping[int, int], rows: int) -> Host:
-      pairs = ((row, decoded(k)) for row, k in indices.items())
-      return combining.stacked_on_host(self._specs, pairs, rows)
-
-    return self.of_merge(weights, origins, progress, range(len(weights)), stack)
+  def blank(self) -> dict[str, PyTree]:
+    """Returns the keyword arguments of a merge without contributions."""
+    zeros = functools.partial(combining.stacked_on_host, self._specs)
+    return self.of_merge((), (), 0.0, (), lambda _, rows: zeros((), rows))
 
   def of_merge(
     self,
@@ -58,7 +49,7 @@ class OuterArguments:
     deltas: Sequence[PyTree],
     stack: Callable[[Mapping[int, PyTree], int], PyTree],
   ) -> dict[str, PyTree]:
-    """Like `of`. `stack` takes the deltas by row, and the number of rows."""
+    """Returns the keyword arguments. `stack` takes the deltas by row, and `rows`."""
     if not self._read:
       return {}
     table: PyTree = np.zeros((4, self._rows), np.float32)

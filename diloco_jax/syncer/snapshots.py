@@ -64,42 +64,31 @@ def verified(stored: Stored) -> Snapshot:
   return Snapshot(held, LazyPieces([reader(x) for x in pieces]))
 
 
-class Snapshots:
-  """Saves and restores the syncer's arrays."""
+def save(
+  checkpoints: Checkpoints, held: Held, copies: Sequence[Piece], point: str = ''
+) -> bool:
+  """Writes a snapshot for `verified` to read, and returns whether it is on disk.
 
-  def __init__(self, checkpoints: Checkpoints):
-    self._checkpoints = checkpoints
-
-  def save(self, held: Held, copies: Sequence[Piece], point: str = '') -> bool:
-    """Write a snapshot; whether it is on disk.
-
-    Args:
-      held: version and digest of each fragment.
-      copies: each fragment; its arrays must not change until this returns.
-      point: The run's `branch_point.Point` as JSON.
-    """
-    groups: dict[str, dict[str, Any]] = {group: {} for group in Piece._fields}
-    for p, piece in enumerate(copies):
-      by_name = piece._replace(outer=named.named(piece.outer))
-      for group, members in by_name._asdict().items():
-        for name, x in members.items():
-          groups[group][f'{p}/{name}'] = x
-    document: dict[str, object] = {
-      'held': [[*version, digest] for version, digest in held]
-    }
-    if point:
-      document[POINT] = point
-    try:
-      self._checkpoints.save(groups, document)
-    except Exception:  # whatever it was, the run goes on; the last one stays
-      logging.exception('a snapshot failed')
-      return False
-    return True
-
-  def newest(self) -> Snapshot | None:
-    """The newest that is whole. Raises UserError: it is another run's."""
-    found = next(self._checkpoints.usable(verified), None)
-    return found and found._replace(pieces=tuple(found.pieces))
-
-  def close(self) -> None:
-    self._checkpoints.close()
+  Args:
+    checkpoints: The syncer's.
+    held: version and digest of each fragment.
+    copies: each fragment; its arrays must not change until this returns.
+    point: The run's `branch_point.Point` as JSON.
+  """
+  groups: dict[str, dict[str, Any]] = {group: {} for group in Piece._fields}
+  for p, piece in enumerate(copies):
+    by_name = piece._replace(outer=named.named(piece.outer))
+    for group, members in by_name._asdict().items():
+      for name, x in members.items():
+        groups[group][f'{p}/{name}'] = x
+  document: dict[str, object] = {
+    'held': [[*version, digest] for version, digest in held]
+  }
+  if point:
+    document[POINT] = point
+  try:
+    checkpoints.save(groups, document)
+  except Exception:  # whatever it was, the run goes on; the last one stays
+    logging.exception('a snapshot failed')
+    return False
+  return True

@@ -5,14 +5,13 @@ import math
 
 import numpy as np
 
-from diloco_jax.algorithm import agreement
 from diloco_jax.syncer.combining import Measurement
 
 
 class Statistics:
   """Keeps the statistics of each fragment's newest merge.
 
-  One thread may call `add` while another calls `row`.
+  One thread may call `put` while another calls `row`.
   """
 
   def __init__(self, sizes: Sequence[int]) -> None:
@@ -20,23 +19,6 @@ class Statistics:
     self._logged: dict[int, int] = {}
     self._newest: dict[int, Measurement] = {}
     self.staleness: dict[int, int] = {}  # Of each island's newest update.
-
-  def add(
-    self,
-    fragment: int,
-    deltas: Sequence[agreement.Delta],
-    weights: Sequence[float],
-    norms: Sequence[float] = (),
-  ) -> None:
-    """Measures a merge, without the contributions that hold no tokens.
-
-    Passing the `norms` of the deltas, if they are known, saves reading them.
-    """
-    norms = norms or [agreement.norm(x) for x in deltas]
-    if trained := [k for k, weight in enumerate(weights) if weight > 0]:
-      self._newest[fragment] = agreement.measure(
-        [deltas[k] for k in trained], [norms[k] for k in trained]
-      )
 
   def put(self, fragment: int, measured: Measurement) -> None:
     self._newest[fragment] = measured

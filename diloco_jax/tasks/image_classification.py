@@ -70,15 +70,10 @@ class ImageClassificationTask:
       train.pixels.tobytes() + train.labels.tobytes()
     ).hexdigest()
 
-  def training_rows(self) -> dict[str, int]:
-    """Returns the images in one epoch, under the name of their only source."""
-    return {'': len(images.load(self.data.path, self.data.fold)[0].labels)}
-
   def describe_data(self) -> samples.Description:
     """Returns the key and the number of training rows; see `base.Task`."""
-    return samples.Description(
-      self.fingerprint(), sum(self.training_rows().values())
-    )
+    train, _ = images.load(self.data.path, self.data.fold)
+    return samples.Description(self.fingerprint(), len(train.labels))
 
   def with_shuffle(self, shuffle: int) -> 'ImageClassificationTask':
     """Returns the task with another order of its training images."""

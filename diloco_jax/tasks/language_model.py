@@ -50,7 +50,6 @@ class LanguageModelTask(TextTask):
       self.compute_dtype(params),
       documents_BxL=batch.get('documents', self._documents(inputs)),
       train=train,
-      with_drops=True,
     )
     mask = batch.get('mask')
     metrics = {'accuracy': jnp.mean(hits, where=mask)}

@@ -52,7 +52,6 @@ class MaskedLanguageModelTask(TextTask):
       params['embed'].dtype,
       documents_BxL=self._documents(tokens),
       train=train,
-      with_drops=True,
     )
     # A short batch may have none.
     count = jnp.maximum(jnp.sum(chosen), 1)

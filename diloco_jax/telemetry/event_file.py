@@ -100,9 +100,6 @@ class EventFile:
       ):
         file.write(records)
 
-  def close(self) -> None:
-    self.flush()
-
   def _write(self, fields: bytes) -> None:
     event = _WALL_TIME + struct.pack('<d', time.time()) + fields
     length = struct.pack('<Q', len(event))

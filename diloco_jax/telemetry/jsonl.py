@@ -4,7 +4,7 @@ A line counts once its line break is written. Whatever stands after the last
 line break is torn: readers leave it out, and the next writer removes it.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 import contextlib
 import json
 import math
@@ -72,12 +72,6 @@ def encode_line(fields: Mapping[str, Any]) -> bytes:
   return text.encode() + b'\n'
 
 
-def _text(raw: bytes | str) -> str:
-  if isinstance(raw, str):
-    return raw
-  return raw.decode('utf-8', 'surrogatepass').removeprefix('\ufeff')
-
-
 def _refuse_constant(name: str) -> Any:
   raise ValueError(f'{name} is not JSON')
 
@@ -90,7 +84,8 @@ def decode_line(
 ) -> dict[str, Any]:
   """The object of one line. Raises MalformedLineError."""
   try:
-    fields = _DECODER.decode(_text(raw))
+    text = raw.decode('utf-8', 'surrogatepass').removeprefix('\ufeff')
+    fields = _DECODER.decode(text)
   except (ValueError, RecursionError) as e:
     raise MalformedLineError(path, line, f'not JSON: {e}') from e
   if not isinstance(fields, dict):
@@ -209,14 +204,8 @@ def last_rows(path: pathlib.Path, count: int = 1) -> list[Row]:
   return rows[-count:]
 
 
-def read_lines(
-  path: str | os.PathLike, keep: Callable[[bytes], bool] | None = None
-) -> Iterator[tuple[int, dict[str, Any]]]:
+def read_lines(path: str | os.PathLike) -> Iterator[tuple[int, dict[str, Any]]]:
   """(line number, object) of every whole line.
-
-  Args:
-    path: the file.
-    keep: lines for which it is false are left out unread.
 
   Raises:
     MalformedLineError: with file and line, for anything but a torn last line.
@@ -224,8 +213,7 @@ def read_lines(
   deferred.require(pathlib.Path(path))
   with open(path, 'rb') as file:
     for number, raw in whole_lines(file, path):
-      if keep is None or keep(raw):
-        yield number, decode_line(raw, path, number)
+      yield number, decode_line(raw, path, number)
 
 
 def whole_lines(

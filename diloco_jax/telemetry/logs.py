@@ -1,6 +1,13 @@
 """Writes log lines as text or JSON, and describes the syncer's decisions."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+  Callable,
+  Container,
+  Iterable,
+  Iterator,
+  Mapping,
+  Sequence,
+)
 import contextlib
 import datetime
 import functools
@@ -377,7 +384,8 @@ def _unless_disk_is_full() -> Iterator[None]:
 
 # The lines that each open `each_warning_once` has seen, in any thread.
 _scopes: dict[object, set[str]] = {}
-_UNREPEATED = (WARNING, 'algorithm', 'departure')
+_UNREPEATED = (WARNING, 'algorithm', 'departure', 'setup')
+_omitted: list[Container[str]] = []
 
 
 @contextlib.contextmanager
@@ -388,6 +396,20 @@ def each_warning_once() -> Iterator[None]:
     yield
   finally:
     del _scopes[key]
+
+
+@contextlib.contextmanager
+def omitting(*events: str) -> Iterator[None]:
+  """Prints no line about these events within the block."""
+  _omitted.append(events)
+  try:
+    yield
+  finally:
+    _omitted.remove(events)
+
+
+def is_omitted(event: str) -> bool:
+  return any(event in x for x in _omitted)
 
 
 def _is_repeated(text: str) -> bool:
@@ -412,7 +434,7 @@ def tell(
     fields: JSON values.
     to: takes the text where people read it; None: it is printed.
   """
-  if event in _UNREPEATED and _is_repeated(text):
+  if is_omitted(event) or (event in _UNREPEATED and _is_repeated(text)):
     return
   if is_json():
     level = logging.WARNING if event == WARNING else logging.INFO

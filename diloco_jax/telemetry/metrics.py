@@ -75,9 +75,6 @@ class _TensorBoard:
   def flush(self) -> None:
     self._writer.flush()
 
-  def close(self) -> None:
-    self._writer.close()
-
 
 class MetricsWriter:
   """Writes rows. A full disk costs rows, counted, and never the training."""
@@ -122,9 +119,8 @@ class MetricsWriter:
         self._tensorboard.row(fields)
     except OSError as e:
       logging.warning('TensorBoard scalars are lost: %s: %s', self._path, e)
-      if self._tensorboard is not None:
-        with contextlib.suppress(OSError):
-          self._tensorboard.close()
+      with contextlib.suppress(OSError):
+        self.flush()
       # Readers stop at a torn record, so later ones need a new file.
       self._tensorboard = None
       self._reopen_at = time.monotonic() + _REOPEN_S
@@ -140,12 +136,11 @@ class MetricsWriter:
 
   def close(self) -> None:
     self._file.close()
-    if self._tensorboard is not None:
-      try:
-        self._tensorboard.close()
-      except OSError as e:
-        logging.warning('TensorBoard scalars are lost: %s: %s', self._path, e)
-      self._tensorboard = None
+    try:
+      self.flush()
+    except OSError as e:
+      logging.warning('TensorBoard scalars are lost: %s: %s', self._path, e)
+    self._tensorboard = None
 
 
 class RowWriter(Protocol):

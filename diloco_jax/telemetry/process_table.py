@@ -112,11 +112,6 @@ class ProcessTable:
         row['incarnation'] = incarnation
         self._save()
 
-  @property
-  def rows(self) -> list[dict[str, Any]]:
-    with self._lock:
-      return [dict(row) for row in self._rows]
-
   def _running(self, pid: int, host: str) -> dict[str, Any]:
     # Numbers are used again by the system: the newest row is meant.
     for row in reversed(self._rows):

@@ -10,19 +10,6 @@ from diloco_jax.protocol import sample_ranges
 Who = tuple[int, int]  # island, incarnation
 
 
-def accounts(
-  tape: Iterable[Mapping[str, Any]],
-) -> dict[Who, sample_ranges.Account]:
-  """Of each incarnation from its first step on, in the order of admission.
-
-  `account.after(a).cut(b)[0]` are the samples of the steps after a, up to b.
-  """
-  reading = Reading()
-  for line in tape:
-    reading.enter(line)
-  return reading.accounts
-
-
 _RANGES_MAX = 8  # Of an account, before its consumed ones are set aside.
 
 
@@ -30,11 +17,12 @@ class Reading:
   """Follows which samples each incarnation reads, and counts the repeats.
 
   Attributes:
-    accounts: The samples of each incarnation.
+    accounts: The samples of each incarnation, in the order of admission.
+      `account.after(a).cut(b)[0]` are those of the steps after a, up to b.
     first_steps: Where the accounts began that `on_tape` has shortened.
   """
 
-  def __init__(self) -> None:
+  def __init__(self, tape: Iterable[Mapping[str, Any]] = ()) -> None:
     self.accounts: dict[Who, sample_ranges.Account] = {}
     self.first_steps: dict[Who, int] = {}
     # Until a resume adds lanes, their number tells no samples apart.
@@ -42,6 +30,8 @@ class Reading:
     # By data set, the sorted and disjoint ranges that have left the accounts.
     self._consumed: dict[str, list[m.SampleRange]] = {}
     self._repeats = 0  # Among those.
+    for line in tape:
+      self.enter(line)
 
   def enter(self, line: Mapping[str, Any]) -> None:
     """Applies a line of the event log to the accounts."""

@@ -7,10 +7,8 @@ code. It is compressed JSON, from which only the listed classes are built.
 
 import base64
 import collections
-from collections.abc import Callable, Iterable, Iterator, Sequence
-import contextlib
+from collections.abc import Callable, Iterable, Sequence
 import functools
-import gc
 import gzip
 import inspect
 import json
@@ -24,6 +22,7 @@ import zlib
 import numpy as np
 import xxhash
 
+from diloco_jax.host import collector
 from diloco_jax.host.fs import disk
 from diloco_jax.telemetry import jsonl
 
@@ -58,18 +57,6 @@ def _is_flat(value: dict[object, object]) -> bool:
 def _ranges(integers: set[int]) -> list[int]:
   """Returns the start and the stop of each run of consecutive integers."""
   return sorted(integers ^ {x + 1 for x in integers})
-
-
-@contextlib.contextmanager
-def _without_collections() -> Iterator[None]:
-  """Many new containers would make the garbage collector scan the whole heap."""
-  was_enabled = gc.isenabled()
-  gc.disable()
-  try:
-    yield
-  finally:
-    if was_enabled:
-      gc.enable()
 
 
 class StateCache:
@@ -140,7 +127,8 @@ class StateCache:
     vars(value).update(*items)
     return value
 
-  @_without_collections()
+  # Many new containers would make the garbage collector scan the whole heap.
+  @collector.paused()
   def save(self, path: pathlib.Path, key: str, state: jsonl.Row) -> None:
     """Replaces the cache. A failure to write it is only logged."""
     document = {'code': self._code, 'key': key, 'state': self._encode(state)}
@@ -151,7 +139,7 @@ class StateCache:
     except OSError as error:
       logging.warning('Could not write %s: %s', path, error)
 
-  @_without_collections()
+  @collector.paused()
   def load(self, path: pathlib.Path, key: str) -> jsonl.Row | None:
     """Returns the state that was saved with this key, or None."""
     try:

@@ -124,7 +124,7 @@ def unwrapped(tx: optax.GradientTransformation) -> optax.GradientTransformation:
 def _users_optimizer(options: InnerOptions) -> optax.GradientTransformation:
   """Returns the result of the function that `inner.optimizer` names."""
   setting, path = 'inner.optimizer', options.optimizer
-  make = extensions.load(setting, path, extensions.PARAMETERS[setting])
+  make = extensions.load(setting, path)
   with extensions.blamed(setting, path):
     made = make(options)
   if not extensions.is_optimizer(made):

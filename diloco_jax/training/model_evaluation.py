@@ -80,7 +80,7 @@ class ModelEvaluation:
     self._measure = self._jit_evaluation(model.batch_sharding)
     self._measure_replicated = self._jit_evaluation(model.replicated)
     self._follow = jax.jit(
-      model.loss, out_shardings=(model.replicated, model.state_shardings)
+      self._train_batch, out_shardings=(model.replicated, model.state_shardings)
     )
 
   def _jit_evaluation(
@@ -108,8 +108,26 @@ class ModelEvaluation:
     parts = sharding.batch_parts(model.mesh)
     if any(np.ndim(x) and len(x) % parts for x in jax.tree.leaves(batch)):
       measure, where = self._measure_replicated, model.replicated
-    placed = sharding.place_batch(batch, where)
+    placed = self._placed(batch, where)
     return dict(measure(params, state, placed, model.frozen, np.int32(number)))
+
+  def _placed(self, batch: PyTree, where: jax.sharding.Sharding) -> PyTree:
+    """A program moves a batch to one device with less overhead than `device_put`."""
+    if self._model.mesh.size == 1 and sharding.is_on_host(batch):
+      return batch
+    return sharding.place_batch(batch, where)
+
+  def _train_batch(
+    self,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    frozen: PyTree,
+    number: jax.Array,
+  ) -> PyTree:
+    return self._model.loss(
+      params, state, batch, jax.random.key(number), frozen
+    )
 
   def trace(self, batch: PyTree) -> jax.stages.Traced:
     """Returns the evaluation of a batch of these shapes as a program."""
@@ -154,9 +172,11 @@ class ModelEvaluation:
     def forward(state: PyTree, numbered: tuple[int, PyTree]) -> PyTree:
       between()
       number, batch = numbered
-      placed = sharding.place_batch(batch, self._model.batch_sharding)
-      key = jax.random.key(number)
-      return self._follow(params, state, placed, key, self._model.frozen)
+      placed = self._placed(batch, self._model.batch_sharding)
+      frozen = self._model.frozen
+      new = self._follow(params, state, placed, frozen, np.int32(number))
+      # CPUs abort if the collectives of two programs overlap.
+      return jax.block_until_ready(new)
 
     def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
       try:

@@ -135,13 +135,14 @@ def draws_shared_noise(
     map(island_keys.is_key, jax.tree.leaves(jax.eval_shape(tx.init, params)))
   ):
     return False
-  alone = tx._replace(update=island_axis.alone(tx.update))
+  axes = [(island_axis.NAME, 2)] if has_collectives(tx, params) else None
+  alone = tx._replace(update=island_axis.alone(tx.update)) if axes else tx
   extra = _examples(extra_arguments(alone, params, 'the optimizer'))
-  trace = jax.make_jaxpr(
-    lambda x, state: tx.update(x, state, x, **extra),
-    axis_env=[(island_axis.NAME, 2)],
+  # Without an axis, JAX still has this trace from the two checks.
+  trace = jax.make_jaxpr(tx.update, axis_env=axes)(
+    params, jax.eval_shape(tx.init, params), params, **extra
   )
-  used = set(_primitives(trace(params, jax.eval_shape(tx.init, params)).jaxpr))
+  used = set(_primitives(trace.jaxpr))
   return 'random_bits' in used and 'axis_index' not in used
 
 

@@ -122,8 +122,7 @@ class PlacedModel:
     if self._read_frozen is not None:
       values = self._read_frozen()
     else:
-      init = jax.jit(lambda key: self.task.init(key))  # No old trace is reused.
-      params, _ = init(jax.random.key(self.seed))
+      params, _ = validation.initializer(self.task)(jax.random.key(self.seed))
       values = jax.device_get(frozen_lib.split(self.task, params)[1])
     if jax.tree.all(
       jax.tree.map(
@@ -149,7 +148,7 @@ class PlacedModel:
   @functools.cached_property
   def _init_model(self) -> Callable[[jax.Array, bool], tuple[PyTree, PyTree]]:
     def initial(key: jax.Array, random: bool) -> tuple[PyTree, PyTree]:
-      params, state = self.task.init(key)
+      params, state = validation.initializer(self.task)(key)
       params = _cast(self.trainable(params), self.masters)
       return params if random else jax.tree.map(jnp.zeros_like, params), state
 
@@ -164,9 +163,8 @@ class PlacedModel:
 
   @functools.cached_property
   def _init_state(self) -> Callable[[jax.Array], PyTree]:
-    return jax.jit(
-      lambda key: self.task.init(key)[1], out_shardings=self.state_shardings
-    )
+    init = validation.initializer(self.task)
+    return jax.jit(lambda key: init(key)[1], out_shardings=self.state_shardings)
 
   def put(self, params: PyTree) -> PyTree:
     """Returns host parameters on the mesh, as fresh buffers that may be donated."""

@@ -58,8 +58,11 @@ def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
 
 def _replaced(state: PyTree, values: dict[int, PyTree]) -> PyTree:
   flat, structure = jax.tree.flatten(state)
-  for k, x in values.items():
-    flat[k] = jax.device_put(np.asarray(x, flat[k].dtype), flat[k].sharding)
+  placed = jax.device_put(
+    {k: np.asarray(x, flat[k].dtype) for k, x in values.items()},
+    {k: flat[k].sharding for k in values},
+  )
+  flat = [placed.get(k, x) for k, x in enumerate(flat)]
   return jax.tree.unflatten(structure, flat)
 
 

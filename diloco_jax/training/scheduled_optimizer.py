@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diloco_jax.algorithm import hoisting
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_keys
@@ -111,7 +112,9 @@ class ScheduledOptimizer:
     self.shardings = sharding.like_params(
       self.shapes, model.param_shapes, model.param_shardings, model.mesh
     )
-    self._init = jax.jit(self._tx.init, out_shardings=self.shardings)
+    self._init = hoisting.jit(
+      self._tx.init, 'init', out_shardings=self.shardings
+    )
 
   def _adapt_optimizer(self) -> None:
     self._extra_arguments: tuple[str, ...] = ('index',)

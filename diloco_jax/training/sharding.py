@@ -1,6 +1,7 @@
 """Meshes, and from parameter names to mesh axes."""
 
 from collections.abc import Iterable, Mapping, Sequence
+import functools
 import math
 import re
 from typing import Any
@@ -19,6 +20,8 @@ import numpy as np
 from diloco_jax import algorithm
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.errors import check_all
+from diloco_jax.pytrees import PyTree
 from diloco_jax.training import local_shards
 from diloco_jax.training import topologies
 from diloco_jax.training.options import MeshOptions as MeshOptions
@@ -260,6 +263,11 @@ def like_params(
   return jax.tree_util.tree_map_with_path(choose, tree)
 
 
+def whole_bytes(tree: PyTree) -> int:
+  """Returns the size of a tree of arrays or shapes, however it is sharded."""
+  return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
+
+
 def device_bytes(tree: Any) -> int:
   """What one device holds of a tree of arrays or shapes with shardings."""
   return sum(
@@ -331,6 +339,10 @@ def batch_parts(mesh: Mesh | AbstractMesh) -> int:
   return math.prod(mesh.shape[axis] for axis in BATCH_AXES)
 
 
+def is_on_host(batch: PyTree) -> bool:
+  return all(type(x) is np.ndarray for x in jax.tree.leaves(batch))
+
+
 def place_batch(batch: Any, sharding: Sharding) -> Any:
   """A batch onto the mesh; every process has all of it, and puts its part."""
   if sharding.is_fully_addressable:
@@ -363,15 +375,6 @@ def fit(
   shapes: Any, mesh: Mesh, rules: Rules, batch: int, accumulate: int
 ) -> Any:
   """`param_shardings` and `check_batch`, with the problems of both at once."""
-  problems: list[Problem] = []
-  try:
-    check_batch(batch, accumulate, mesh)
-  except UserError as e:
-    problems.extend(e.problems)
-  try:
-    chosen = param_shardings(shapes, mesh, rules)
-  except UserError as e:
-    problems.extend(e.problems)
-  if problems:
-    raise UserError(problems)
-  return chosen
+  plan = functools.cache(lambda: param_shardings(shapes, mesh, rules))
+  check_all([lambda: check_batch(batch, accumulate, mesh), plan])
+  return plan()

@@ -19,6 +19,7 @@ CONSECUTIVE_MAX = 10
 CONSECUTIVE_AT_START_MAX = 3
 # After this many warnings, only every hundredth skipped step gets one.
 _WARNINGS_MAX = 10
+EVENT = 'skipped'  # `logs.omitting` leaves out these warnings under this name.
 
 
 class DivergedError(RuntimeError):
@@ -89,7 +90,8 @@ class Skips:
         ' the inner or the outer learning rate, which a method takes from'
         ' method_args), or all of these batches are corrupt'
       )
-    if self.count <= _WARNINGS_MAX or self.count % 100 == 0:
+    is_due = self.count <= _WARNINGS_MAX or self.count % 100 == 0
+    if is_due and not logs.is_omitted(EVENT):
       logs.tell(
         logs.WARNING,
         f'{where}: the loss or the gradient is not finite, so the update was'

@@ -6,6 +6,7 @@ all call one step with their own states. Only the training thread calls it.
 """
 
 from collections.abc import Callable
+import functools
 from typing import NamedTuple
 
 import jax
@@ -13,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from diloco_jax.algorithm import hoisting
 from diloco_jax.host import allocator
 from diloco_jax.host import xla
 from diloco_jax.pytrees import PyTree
@@ -32,12 +34,6 @@ from diloco_jax.training.train_state import TrainState
 DEBUG_ADVICE = 'debug the loss with launch.runtime=virtual'
 
 
-def is_debugging() -> bool:
-  """Returns whether a flag is set that programs compiled ahead of time lack."""
-  flags = 'jax_disable_jit', 'jax_debug_nans', 'jax_debug_infs'
-  return any(getattr(jax.config, x) for x in flags)
-
-
 def _shapes(batch: PyTree) -> PyTree:
   """Returns the shapes of a batch, with the dtypes that they have on a device."""
   return jax.tree.map(
@@ -46,10 +42,6 @@ def _shapes(batch: PyTree) -> PyTree:
     ),
     batch,
   )
-
-
-def _is_on_host(batch: PyTree) -> bool:
-  return all(type(x) is np.ndarray for x in jax.tree.leaves(batch))
 
 
 class Stepped(NamedTuple):
@@ -108,12 +100,13 @@ class TrainStep:
     Raises:
       UserError: The batch is not like the one that the step is compiled for.
     """
-    if self.model.mesh.size == 1 and _is_on_host(batch):
+    if self.model.mesh.size == 1 and sharding.is_on_host(batch):
       # The program moves it with less overhead than `place`.
       self._check(batch, state.step)
     else:
       batch = self.place(batch, state.step)
     global_step, fraction = self.optimizer.progress(state)
+    schedule = np.array([self.optimizer.rate(state), fraction], np.float32)
     (params, optimizer, model), loss, metrics, history = self._step(
       (params, state.optimizer, state.model),
       self.model.frozen,
@@ -121,7 +114,7 @@ class TrainStep:
       self._counts.of(batch),
       state.key,
       np.array([state.island, state.step, global_step], np.int32),
-      np.array([self.optimizer.rate(state), fraction], np.float32),
+      np.concatenate([schedule, self._update.scalars]),
       state.gradient_history,
     )
     state = state._replace(
@@ -165,7 +158,7 @@ class TrainStep:
       self.trace(self.batch_shapes).lower().compile()
     )
     self.compiled = compiled
-    self._step = self._debug if is_debugging() else compiled
+    self._step = self._debug if hoisting.is_debugging() else compiled
     # The first step must not wait for it.
     jax.block_until_ready(self.model.frozen)
     allocator.release()
@@ -197,8 +190,26 @@ class TrainStep:
       counts,
       self.blank.key,
       np.zeros(3, np.int32),
-      np.zeros(2, np.float32),
+      np.zeros(2 + len(self._update.scalars), np.float32),
       self.blank.gradient_history,
+    )
+
+  @functools.cached_property
+  def _update(self) -> hoisting.Hoisted:
+    """The optimizer's update. A user's has its learning rate among its constants."""
+    tx = self.optimizer.transformation(on_island=True)
+
+    def update(
+      grads: PyTree, state: PyTree, params: PyTree, known: dict[str, jax.Array]
+    ) -> PyTree:
+      return tx.update(grads, state, params, **known)
+
+    if self.optimizer.is_built_in:
+      return hoisting.unchanged(update)
+    params, state, _ = self.carry
+    known = dict.fromkeys(['rate', 'value', 'progress'], np.float32(0))
+    return hoisting.hoisted(
+      update, params, state, params, known | {'index': np.int32(0)}
     )
 
   def _jit_step(self) -> jax.stages.Wrapped:
@@ -217,7 +228,7 @@ class TrainStep:
         *[whole] * 5,
       ),
       out_shardings=(carry, whole, whole, whole),
-      donate_argnums=() if is_debugging() else 0,
+      donate_argnums=() if hoisting.is_debugging() else 0,
       compiler_options=xla.step_options(self.model.mesh),
     )
 
@@ -234,7 +245,7 @@ class TrainStep:
   ) -> PyTree:
     params, _, state = carry
     # The global step is negative if the schedules follow the island's own steps.
-    (island, index, global_step), (rate, fraction) = place, schedule
+    (island, index, global_step), (rate, fraction) = place, schedule[:2]
     use = jax.random.fold_in(jax.random.wrap_key_data(key), island)
     use = jax.random.fold_in(use, index)
     (grads, loss, metrics), state = self.model.gradients(
@@ -250,12 +261,11 @@ class TrainStep:
       params, opt_state, _ = carry
       # An optimizer with a schedule of its own may ask for the step's index.
       step = jnp.where(global_step < 0, index, global_step)
-      known = {'index': step, 'value': loss, 'progress': fraction}
+      known = {'rate': rate, 'index': step, 'value': loss, 'progress': fraction}
       if not self.optimizer.is_built_in:
         opt_state = optimizer_state.following(opt_state, global_step)
-      tx = self.optimizer.transformation(on_island=True)
-      updates, opt_state = tx.update(
-        grads, opt_state, params, rate=rate, **known
+      updates, opt_state = self._update.apply(
+        schedule[2:], grads, opt_state, params, known
       )
       return optax.apply_updates(params, updates), opt_state, state
 

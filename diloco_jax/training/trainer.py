@@ -13,7 +13,6 @@ import optax
 
 from diloco_jax.algorithm.tensors import AUTO
 from diloco_jax.data.samples import Lease
-from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import sharding
 from diloco_jax.training import starting
@@ -29,14 +28,6 @@ from diloco_jax.training.train_state import Extra
 from diloco_jax.training.train_step import TrainStep
 
 
-def _field(name: str) -> property:
-  """Returns an attribute that stands for a field of the trainer's state."""
-  return property(
-    lambda self: getattr(self.state, name),
-    lambda self, value: self._set(**{name: value}),
-  )
-
-
 class Trainer:
   """The programs of inner training, and a `TrainState`. Parameters pass through.
 
@@ -47,10 +38,6 @@ class Trainer:
   """
 
   find_model_state: Callable[[], PyTree] | None = None
-  index = _field('step')
-  lane = _field('island')
-  progress = _field('progress')
-  gradient_history = _field('gradient_history')
 
   def __init__(
     self,
@@ -108,8 +95,6 @@ class Trainer:
       of_method=optimizer,
       resets_references=resets_references,
     )
-    self.collectives_in = self.optimizer.collectives_in
-    self.moves_copies = self.optimizer.moves_copies
     self.train_step = TrainStep(self.model, self.optimizer)
     self.evaluation = ModelEvaluation(self.model, state_leases)
     self.state = self.train_step.blank
@@ -120,19 +105,11 @@ class Trainer:
   def _set(self, **fields: PyTree) -> None:
     self.state = self.state._replace(**fields)
 
-  def init(self, *, random: bool = True) -> PyTree:
-    """Starts a new state, and returns parameters from the seed, or else zeros."""
-    params, extra = starting.placeholders(self.train_step, random=random)
+  def init(self) -> PyTree:
+    """Starts a new state, and returns parameters from the seed."""
+    params, extra = starting.placeholders(self.train_step, random=True)
     self._set(optimizer=extra['optimizer'], model=extra['state'])
     return params
-
-  def begin(self, start: m.Start, params: PyTree, *, is_fresh: bool) -> None:
-    """Prepares for a first step, with a new optimizer state if `is_fresh`."""
-    if is_fresh:
-      self.restart_optimizer(params, start.global_step)
-    self.state = starting.first_state(
-      self.train_step, start, params, self.extra, is_on_mesh=True
-    )
 
   def step(self, params: PyTree, batch: PyTree) -> tuple[PyTree, jax.Array]:
     """Takes a `TrainStep`, and returns the new parameters and the loss."""
@@ -150,23 +127,9 @@ class Trainer:
   def extra(self, value: Extra) -> None:
     self.state = starting.on_mesh(self.train_step, self.state.with_extra(value))
 
-  def exchange(self, value: dict[str, PyTree]) -> None:
-    self.state = self.state.with_extra(value)
-
-  def restart_optimizer(self, params: PyTree, step: int) -> None:
-    if not self.optimizer.is_built_in:
-      self._set(optimizer=None)  # This frees the old one first.
-      self._set(optimizer=self.optimizer.init(params, step))
-
-  def rewarm(self, steps: int) -> None:
-    self._set(warmup=(self.state.step, steps))
-
   def limit_gradients(self) -> None:
     self.train_step.limit_gradients()
     self._set(gradient_history=self.train_step.blank.gradient_history)
-
-  def rate(self) -> float:
-    return self.optimizer.rate(self.state)
 
   def place(self, batch: PyTree) -> PyTree:
     return self.train_step.place(batch, self.state.step)
@@ -193,9 +156,6 @@ class Trainer:
       state = self.state_for(self.model.trainable(params))
     return self.evaluation.evaluate(params, batches, state)
 
-  def trace_evaluation(self, batch: PyTree) -> jax.stages.Traced:
-    return self.evaluation.trace(batch)
-
   # The programs.
 
   @property
@@ -220,49 +180,8 @@ class Trainer:
   def compile(self, batch: PyTree) -> jax.stages.Compiled:
     return self.train_step.compile(batch)
 
-  def trace(self, batch: PyTree) -> jax.stages.Traced:
-    return self.train_step.trace(batch)
-
   def whole(self, params: PyTree) -> PyTree:
     return self.model.whole(params, self.frozen)
 
   def put(self, params: PyTree) -> PyTree:
     return self.model.put(params)
-
-  def gradients(
-    self,
-    params: PyTree,
-    state: PyTree,
-    batch: PyTree,
-    key: jax.Array,
-    counts: jax.Array,
-    frozen: PyTree,
-  ) -> tuple[tuple[PyTree, jax.Array, Metrics], PyTree]:
-    return self.model.gradients(params, state, batch, key, counts, frozen)
-
-  def loss(
-    self,
-    params: PyTree,
-    state: PyTree,
-    batch: PyTree,
-    key: jax.Array,
-    frozen: PyTree = None,
-  ) -> PyTree:
-    return self.model.loss(params, state, batch, key, frozen)
-
-  def scheduled_optimizer(self) -> optax.GradientTransformationExtraArgs:
-    return self.optimizer.transformation(on_island=False)
-
-  def rate_metrics(self, rate: jax.Array, opt_state: PyTree) -> Metrics:
-    return self.optimizer.rate_metrics(rate, opt_state)
-
-  def reference_weights(self) -> PyTree:
-    return self.optimizer.reference_weights()
-
-  def with_references(
-    self,
-    opt_state: PyTree,
-    initial: PyTree,
-    place: Callable[[jax.Array, jax.Array], jax.Array],
-  ) -> PyTree:
-    return self.optimizer.with_references(opt_state, initial, place)

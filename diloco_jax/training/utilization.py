@@ -75,7 +75,7 @@ def model_flops(trainer: Trainer, batch: PyTree, accumulate: int) -> int:
   )
   params, _, state = trainer.carry
   key = jax.eval_shape(lambda: jax.random.key(0))
-  traced = jax.make_jaxpr(jax.grad(trainer.loss, has_aux=True))(
+  traced = jax.make_jaxpr(jax.grad(trainer.model.loss, has_aux=True))(
     params, state, microbatch, key, trainer.frozen_shapes
   )
   return accumulate * flops.count(traced.jaxpr, rematerialized=False)

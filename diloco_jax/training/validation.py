@@ -4,7 +4,7 @@ Values are looked at by shape and dtype alone, so that a check neither computes
 nor waits for a device, and holds while a function is traced.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -15,6 +15,7 @@ from diloco_jax import algorithm as A
 from diloco_jax.algorithm import tensors
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import per_run
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import frozen
 
@@ -129,13 +130,13 @@ def low_precision_warning(params: PyTree) -> str:
   )
 
 
-def init_shapes(task: Any, key: Any) -> tuple[Any, Any]:
-  """Shapes of a task's parameters and state, without allocating them.
+def initializer(task: Any) -> Callable[[jax.Array], tuple[PyTree, PyTree]]:
+  """Returns `task.init` with checks, compiled. A run traces it only once.
 
-  Raises:
-    UserError: `init` gives something else, or parameters that do not fit.
+  It raises UserError if `init` gives something else than parameters and a state.
   """
 
+  # It is a new function, so JAX cannot reuse the trace of an earlier run.
   def init(key: jax.Array) -> Any:
     made = task.init(key)
     if not isinstance(made, tuple) or len(made) != 2:
@@ -154,9 +155,19 @@ def init_shapes(task: Any, key: Any) -> tuple[Any, Any]:
     check_params(trainable, 'task.init')
     return made
 
+  # The function keeps the task alive, so no other one can have its `id`.
+  return per_run.once(('init', id(task)), lambda: jax.jit(init, inline=True))
+
+
+def init_shapes(task: Any, key: Any) -> tuple[Any, Any]:
+  """Shapes of a task's parameters and state, without allocating them.
+
+  Raises:
+    UserError: `init` gives something else, or parameters that do not fit.
+  """
   # The shapes must not refer to the caller's mesh.
   return jax.tree.map(
-    lambda x: x.update(sharding=None), jax.eval_shape(init, key)
+    lambda x: x.update(sharding=None), jax.eval_shape(initializer(task), key)
   )
 
 

@@ -8,7 +8,6 @@ bulk. Order is kept among control messages, and among bulk of one priority.
 from collections import deque
 from collections.abc import Callable
 import threading
-import time
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -21,6 +20,7 @@ SYNCER = 'syncer'  # the only peer of a client
 DIFFERENCES = 'differences'
 KIND_MAX = 32  # characters in the name of a codec
 BUFFERS_MAX = 1 << 16  # of a payload
+PRIORITIES = (0, 1)
 
 
 class Payload(NamedTuple):
@@ -53,6 +53,20 @@ def check_payload(message: m.Message, payload: Payload | None) -> None:
   for x in payload.buffers:
     if x.dtype != np.uint8 or x.ndim != 1 or not x.flags.c_contiguous:
       raise ValueError(f'buffers are [n] uint8, contiguous; got {x.dtype}')
+
+
+def check(
+  message: m.Message,
+  payload: Payload | None,
+  priority: int,
+  allowed: tuple[type, ...],
+) -> None:
+  """Raises ValueError where a message may not be sent to anybody."""
+  if not isinstance(message, allowed):
+    raise ValueError(f'{type(message).__name__} goes the other way')
+  if priority not in PRIORITIES:
+    raise ValueError(f'priority {priority}, expected one of {PRIORITIES}')
+  check_payload(message, payload)
 
 
 # What tells one bulk message from another.
@@ -115,6 +129,10 @@ class Traffic(NamedTuple):
   bulk_out: int = 0
 
 
+def total(*parts: Traffic) -> Traffic:
+  return Traffic(*map(sum, zip(*parts, strict=True)))
+
+
 class Endpoint(Protocol):
   """One end of any number of connections; thread-safe.
 
@@ -150,13 +168,6 @@ class Endpoint(Protocol):
 
   def wake(self) -> None:
     """Make a running or the next `receive` return."""
-    ...
-
-  def disconnect(self, peer: str) -> None:
-    """Close a connection, after what was sent.
-
-    A client over gRPC connects again, until it is closed.
-    """
     ...
 
   def traffic(self) -> Traffic: ...
@@ -198,20 +209,19 @@ class Inbox:
     self, item: Delivery, nbytes: int, is_gone: Callable[[], bool]
   ) -> None:
     """Wait for room and put it; not if its peer is gone meanwhile."""
-    key = (item.peer, item.payload is not None)
     with self._changed:
       while not self._closed and not is_gone():
-        if self._put(key, item, nbytes):
+        if self._put(item, nbytes):
           return
         self._changed.wait()
 
   def offer_message(self, item: Delivery, nbytes: int) -> bool:
     """Put it if there is room now."""
-    key = (item.peer, item.payload is not None)
     with self._changed:
-      return self._put(key, item, nbytes)
+      return self._put(item, nbytes)
 
-  def _put(self, key: tuple[str, bool], item: Delivery, nbytes: int) -> bool:
+  def _put(self, item: Delivery, nbytes: int) -> bool:
+    key = (item.peer, item.payload is not None)
     messages, held = self._held.get(key, (0, 0))
     full = messages and (
       messages >= self._messages_max or held + nbytes > self._bytes_max
@@ -224,12 +234,9 @@ class Inbox:
 
   def take(self, timeout_s: float | None) -> list[Incoming]:
     with self._changed:
-      deadline = None if timeout_s is None else time.monotonic() + timeout_s
-      while not self._items and not self._woken and not self._closed:
-        left = None if deadline is None else deadline - time.monotonic()
-        if left is not None and left <= 0:
-          break
-        self._changed.wait(left)
+      self._changed.wait_for(
+        lambda: self._items or self._woken or self._closed, timeout_s
+      )
       self._woken = False
       items = list(self._items)
       self._items.clear()
@@ -259,6 +266,10 @@ class Receiver:
 
   def wake(self) -> None:
     self._inbox.wake()
+
+  @property
+  def trouble(self) -> str:
+    return ''  # Only an end that dials the syncer may fail to reach it.
 
 
 class Wrapper:
@@ -295,9 +306,6 @@ class Wrapper:
 
   def wake(self) -> None:
     self._inner.wake()
-
-  def disconnect(self, peer: str) -> None:
-    self._inner.disconnect(peer)
 
   def traffic(self) -> Traffic:
     return self._inner.traffic()

@@ -12,6 +12,7 @@ Everything that is read here comes from outside and is hostile until checked.
 
 from collections import deque
 from collections.abc import Iterator
+import functools
 import itertools
 import json
 import struct
@@ -163,6 +164,7 @@ def _parse_json(body: memoryview) -> Any:
   return value
 
 
+@functools.cache
 def _keep_freed_memory() -> None:
   """Make glibc keep what is freed, for the frames that come next.
 

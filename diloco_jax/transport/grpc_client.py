@@ -56,7 +56,6 @@ class ClientEndpoint(base.Receiver):
     self._trust = trust
     self._congestion = congestion.Control()
     self._was_up = False
-    self._has_heartbeats = True  # Whether the syncer had them last time.
     self._changed = threading.Condition()  # of all that follows
     self._peer: grpc_peer.Peer | None = None  # the connection that is up
     self._traffic_gone = base.Traffic(0, 0)
@@ -90,9 +89,7 @@ class ClientEndpoint(base.Receiver):
       backoff = min(2 * backoff, self._options.backoff_max_s)
 
   def _channel(self, address: str) -> Any:
-    options = grpc_settings.channel_options(
-      self._options, is_server=False, heartbeats=self._has_heartbeats
-    )
+    options = grpc_settings.channel_options(self._options, is_server=False)
     if self._credentials is None:
       return grpc.insecure_channel(address, options)
     if name := grpc_settings.server_name(self._options, self._trust, address):
@@ -152,9 +149,6 @@ class ClientEndpoint(base.Receiver):
       )
       if not is_up() or peer.over or self._closing:
         return False
-      if self._has_heartbeats != peer.has_heartbeats:
-        self._has_heartbeats = peer.has_heartbeats
-        return False  # The next attempt has the ping timeout that suits it.
       self._inbox.put(base.PeerUp(base.SYNCER))
       self._peer = peer
       self._changed.notify_all()
@@ -182,7 +176,7 @@ class ClientEndpoint(base.Receiver):
       self._peer = None
       self._trouble = self._refused or peer.reason or 'no answer'
       peer.gone = True
-      self._traffic_gone = grpc_peer.add(self._traffic_gone, peer.traffic())
+      self._traffic_gone = base.total(self._traffic_gone, peer.traffic())
       if was_up:
         reason = peer.reason or 'closed here'
         self._inbox.put(base.PeerDown(base.SYNCER, reason))
@@ -258,24 +252,18 @@ class ClientEndpoint(base.Receiver):
     priority: int = 0,
   ) -> bool:
     """See base.Endpoint."""
-    grpc_peer.check(message, payload, priority, m.TO_SYNCER)
+    base.check(message, payload, priority, m.TO_SYNCER)
     with self._changed:
       known = self._peer
     if known is None or peer != base.SYNCER:
       return False
     return known.send(message, payload, priority)
 
-  def disconnect(self, peer: str) -> None:
-    with self._changed:
-      known = self._peer
-    if known is not None and peer == base.SYNCER:
-      known.end()
-
   def traffic(self) -> base.Traffic:
     with self._changed:
       if self._peer is None:
         return self._traffic_gone
-      return grpc_peer.add(self._traffic_gone, self._peer.traffic())
+      return base.total(self._traffic_gone, self._peer.traffic())
 
   def close(self) -> None:
     with self._changed:

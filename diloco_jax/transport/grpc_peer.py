@@ -14,7 +14,6 @@ from diloco_jax.transport.grpc_settings import CONTROL
 from diloco_jax.transport.grpc_settings import STREAMS
 from diloco_jax.transport.outbox import Outbox
 
-PRIORITIES = (0, 1)
 _BROADCASTS = fanout.Fanout()
 
 
@@ -39,7 +38,7 @@ class Peer:
     # Since when the rest of a message that has begun is waited for.
     self._amid_since: dict[str, float | None] = dict.fromkeys(STREAMS)
     self._options = options
-    self.has_heartbeats = False
+    self._has_heartbeats = False
     self._last_beat = dict.fromkeys(STREAMS, frames.heartbeat_frame(0))
     self._payload_at = 0.0  # When the last frame of a payload arrived.
     # This is infinite while the stream is not being read.
@@ -51,7 +50,7 @@ class Peer:
     gRPC's own pings would wait behind the payloads that a slow link has buffered.
     """
     if their_keepalive_s:
-      self.has_heartbeats = True
+      self._has_heartbeats = True
       self._silent_since[stream] = time.monotonic()
       received = self.bytes_in
       self.outboxes[stream].beat(
@@ -59,7 +58,7 @@ class Peer:
       )
 
   def _is_silent(self) -> bool:
-    if not self.has_heartbeats:
+    if not self._has_heartbeats:
       return False
     # A tunnel may queue the control stream behind a payload.
     since = max(self._silent_since[CONTROL], self._payload_at)
@@ -180,24 +179,6 @@ class Peer:
       self.bytes_in[BULK],
       self.outboxes[BULK].bytes_out,
     )
-
-
-def check(
-  message: m.Message,
-  payload: base.Payload | None,
-  priority: int,
-  allowed: tuple[type, ...],
-) -> None:
-  """Raises ValueError where a message may not be sent to anybody."""
-  if not isinstance(message, allowed):
-    raise ValueError(f'{type(message).__name__} goes the other way')
-  if priority not in PRIORITIES:
-    raise ValueError(f'priority {priority}, expected one of {PRIORITIES}')
-  base.check_payload(message, payload)
-
-
-def add(a: base.Traffic, b: base.Traffic) -> base.Traffic:
-  return base.Traffic(*(x + y for x, y in zip(a, b, strict=True)))
 
 
 def start(name: str, target: object, *args: object) -> threading.Thread:

@@ -113,9 +113,7 @@ class ServerEndpoint(base.Receiver):
     self._threads = _Threads()
     self._server = grpc.server(
       self._threads,
-      options=grpc_settings.channel_options(
-        options, is_server=True, heartbeats=True
-      ),
+      options=grpc_settings.channel_options(options, is_server=True),
       maximum_concurrent_rpcs=2 * PEERS_MAX,
     )
     handlers = {stream: self._handler(stream) for stream in STREAMS}
@@ -301,7 +299,7 @@ class ServerEndpoint(base.Receiver):
       peer.fault = reason if is_fault else ''
       self._dropped.append(peer)
       del self._peers[peer.name], self._sessions[peer.key]
-      self._traffic_gone = grpc_peer.add(self._traffic_gone, peer.traffic())
+      self._traffic_gone = base.total(self._traffic_gone, peer.traffic())
       if peer.whole.is_set():
         self._inbox.put(base.PeerDown(peer.name, reason))
       self._changed.notify_all()
@@ -338,22 +336,12 @@ class ServerEndpoint(base.Receiver):
     priority: int = 0,
   ) -> bool:
     """See base.Endpoint."""
-    grpc_peer.check(message, payload, priority, m.TO_ISLAND)
+    base.check(message, payload, priority, m.TO_ISLAND)
     with self._lock:
       known = self._peers.get(peer)
     if known is None or not known.whole.is_set():
       return False
     return known.send(message, payload, priority)
-
-  def disconnect(self, peer: str) -> None:
-    with self._lock:
-      known = self._peers.get(peer)
-    if known is not None:
-      known.end()
-
-  @property
-  def trouble(self) -> str:
-    return ''  # it waits for others
 
   def moving(self) -> list[tuple[str, m.Message]]:
     """Returns the peer and message of each transfer that has advanced.
@@ -373,10 +361,8 @@ class ServerEndpoint(base.Receiver):
 
   def traffic(self) -> base.Traffic:
     with self._lock:
-      total = self._traffic_gone
-      for peer in self._peers.values():
-        total = grpc_peer.add(total, peer.traffic())
-      return total
+      each = (x.traffic() for x in self._peers.values())
+      return base.total(self._traffic_gone, *each)
 
   def close(self) -> None:
     with self._lock:

@@ -48,19 +48,18 @@ def keepalive_of(metadata: Iterable[tuple[str, str | bytes]]) -> float:
 
 
 def channel_options(
-  options: base.TransportOptions, *, is_server: bool, heartbeats: bool = False
+  options: base.TransportOptions, *, is_server: bool
 ) -> list[tuple[str, Any]]:
   """The settings of a channel or of a server."""
   keepalive_ms = max(1, int(options.keepalive_s * 1000))
-  timeout_ms = _PING_TIMEOUT_MS if heartbeats else keepalive_ms
   settings: list[tuple[str, Any]] = [
     # The same at both ends, whatever the size of their own chunks.
     ('grpc.max_send_message_length', FRAME_BYTES_MAX),
     ('grpc.max_receive_message_length', FRAME_BYTES_MAX),
     ('grpc.keepalive_time_ms', keepalive_ms),
-    ('grpc.keepalive_timeout_ms', timeout_ms),
+    ('grpc.keepalive_timeout_ms', _PING_TIMEOUT_MS),
     # Without it, an answer is waited for a minute, whatever the former says.
-    ('grpc.http2.ping_timeout_ms', timeout_ms),
+    ('grpc.http2.ping_timeout_ms', _PING_TIMEOUT_MS),
     ('grpc.keepalive_permit_without_calls', 1),
     ('grpc.http2.max_pings_without_data', 0),
     ('grpc.http2.max_frame_size', 1 << 20),

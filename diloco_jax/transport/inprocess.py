@@ -47,10 +47,6 @@ class Hub:
     return client
 
 
-def _nbytes(payload: base.Payload | None) -> int:
-  return HEADER_BYTES + (0 if payload is None else payload.nbytes)
-
-
 class _Endpoint(base.Receiver):
   """One end, linked to others by name."""
 
@@ -81,12 +77,11 @@ class _Endpoint(base.Receiver):
     priority: int = 0,
   ) -> bool:
     """See base.Endpoint; nothing queues here, so priority has no effect."""
-    del priority
-    if not isinstance(message, self._sends):
-      raise ValueError(f'{type(message).__name__} goes the other way')
-    base.check_payload(message, payload)
+    base.check(message, payload, priority, self._sends)
     message = serialization.message_from_plain(serialization.to_plain(message))
+    nbytes = HEADER_BYTES
     if payload is not None:
+      nbytes += payload.nbytes
       if payload.nbytes > self._options.payload_bytes_max:
         return False
       payload = base.Payload(
@@ -97,48 +92,15 @@ class _Endpoint(base.Receiver):
       if link is None:
         return False
       other, our_name = link
-      if not other._deliver(our_name, message, payload):
+      item = base.Delivery(our_name, message, payload)
+      if not other._inbox.offer_message(item, nbytes):
         return False
-      self._count(out=_nbytes(payload), bulk=payload is not None)
+      bulk = 0 if payload is None else nbytes
+      sent = base.Traffic(bytes_in=0, bytes_out=nbytes, bulk_out=bulk)
+      received = base.Traffic(bytes_in=nbytes, bytes_out=0, bulk_in=bulk)
+      self._traffic = base.total(self._traffic, sent)
+      other._traffic = base.total(other._traffic, received)
       return True
-
-  def _deliver(
-    self, peer: str, message: m.Message, payload: base.Payload | None
-  ) -> bool:
-    """With the lock held."""
-    nbytes = _nbytes(payload)
-    item = base.Delivery(peer, message, payload)
-    if not self._inbox.offer_message(item, nbytes):
-      return False
-    self._count(into=nbytes, bulk=payload is not None)
-    return True
-
-  def _count(self, *, into: int = 0, out: int = 0, bulk: bool) -> None:
-    """With the lock held."""
-    before = self._traffic
-    self._traffic = base.Traffic(
-      before.bytes_in + into,
-      before.bytes_out + out,
-      before.bulk_in + into * bulk,
-      before.bulk_out + out * bulk,
-    )
-
-  def disconnect(self, peer: str) -> None:
-    with self._lock:
-      self._unlink(peer)
-
-  def _unlink(self, peer: str) -> None:
-    """With the lock held."""
-    if peer not in self._links:
-      return
-    other, our_name = self._links.pop(peer)
-    del other._links[our_name]
-    self._inbox.put(base.PeerDown(peer, 'closed here'))
-    other._inbox.put(base.PeerDown(our_name, 'closed by the peer'))
-
-  @property
-  def trouble(self) -> str:
-    return ''  # it is there from the beginning
 
   def traffic(self) -> base.Traffic:
     with self._lock:
@@ -147,6 +109,9 @@ class _Endpoint(base.Receiver):
   def close(self) -> None:
     with self._lock:
       self.closed = True
-      for peer in list(self._links):
-        self._unlink(peer)
+      for peer, (other, our_name) in self._links.items():
+        del other._links[our_name]
+        self._inbox.put(base.PeerDown(peer, 'closed here'))
+        other._inbox.put(base.PeerDown(our_name, 'closed by the peer'))
+      self._links.clear()
     self._inbox.close()

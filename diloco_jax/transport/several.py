@@ -60,12 +60,8 @@ class Several(base.Receiver):
     """See `base.Endpoint`."""
     return '; '.join(x.trouble for x in self._endpoints if x.trouble)
 
-  def disconnect(self, peer: str) -> None:
-    self._endpoints[shard_router.shard_of(peer)].disconnect(base.SYNCER)
-
   def traffic(self) -> base.Traffic:
-    each = [x.traffic() for x in self._endpoints]
-    return base.Traffic(*map(sum, zip(*each, strict=True)))
+    return base.total(*(x.traffic() for x in self._endpoints))
 
   def close(self) -> None:
     self._closing.set()

@@ -129,7 +129,9 @@ def host_seconds(devices, codec):
     params = jax.block_until_ready(fragments.capture(params, 0, capture))
     began = time.process_time()
     fragments.delta(capture)
-    assert fragments.stage(0, version, digest, 'rebase', capture, payload)
+    assert fragments.start_stage(
+      0, version, digest, 'rebase', capture, payload
+    )()
     seconds.append(time.process_time() - began)
     params = jax.block_until_ready(fragments.adopt(params, 0, version))
     fragments.forget(capture)

@@ -24,6 +24,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
 from diloco_jax.config.builtin import tiny
 from diloco_jax.protocol import messages
+from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
@@ -32,6 +33,7 @@ from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.sites.reported_metrics import ReportedMetrics
 from diloco_jax.storage import parameters
+from diloco_jax.syncer import snapshots
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import process_table
 from diloco_jax.telemetry.analysis import live_reader
@@ -98,9 +100,11 @@ class AgedRun:
     self.step_tokens = self._run.data.batch * self._run.data.sequence
     real = RunDir(template)
     planned = assembly.layout(serialization.load(template), shapes)
-    self._model = checkpoints.open_snapshots(
-      planned, template, prepare.run_id(template)
-    ).newest()
+    stored = checkpoints.open_existing(
+      planned, template, SYNCER, prepare.run_id(template)
+    )
+    newest = next(stored.usable(snapshots.verified))
+    self._model = newest._replace(pieces=tuple(newest.pieces))
     self._lines = {x['kind']: x for x in tape.iterate_tape(real.syncer_tape)}
     self._rows = {
       who: max((x for _, x in jsonl.read_lines(path)), key=len)
@@ -368,10 +372,10 @@ class AgedRun:
         self._merges, self._model.held, strict=True
       )
     )
-    snapshots = checkpoints.open_snapshots(
+    folder = checkpoints.open_snapshots(
       self._planned, root, prepare.run_id(root)
     )
-    if not snapshots.save(held, self._model.pieces):
+    if not snapshots.save(folder, held, self._model.pieces):
       raise OSError(f'no snapshot could be written to {root}')
     self.paths.processes.write_text(process_table.as_text(self._processes))
 

@@ -50,7 +50,8 @@ def measure(rounds: int) -> list[dict]:
     before = {x.pid for x in multiprocessing.active_children()}
     feeds[workers] = feed.start(task.batches('train', lease), workers, 60.0)
     if workers:
-      feeds[workers].warm_up()
+      for worker in feeds[workers]._workers:
+        worker.ready.wait()
     up_s[workers] = time.perf_counter() - began
     mine = {x.pid for x in multiprocessing.active_children()} - before
     memory[workers] = sum(map(resident_mib, mine))

@@ -23,7 +23,6 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import live_reader
-from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.event_log import tape_records
 from diloco_jax.telemetry.event_log import tape_recovery
 from diloco_jax.telemetry.event_log import tape_segments
@@ -40,7 +39,7 @@ def repeated(
   merges = [0] * settings.fragments
   for repetition in range(times):
     for raw in lines:
-      if tape.is_event(raw):
+      if tape_segments.is_event(raw):
         yield raw
         continue
       line = json.loads(raw)

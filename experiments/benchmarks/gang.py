@@ -56,14 +56,14 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
   def there_by_parts():
     if rank == 0:
       return peers.give({'x': values}, {'x': split}, 0), put(values)
-    group.answer(peers, kept, lambda _, given: {'x': put(given['x'])})
+    group.answer(peers, kept, lambda _, given: {'x': put(given['x'])}, dict)
     return None
 
   def back_by_parts(given):
     if rank == 0:
       return peers.take(given[0], {'x': given[1]})['x']
     for _ in ('take', 'drop'):
-      group.answer(peers, kept, lambda _, given: given)
+      group.answer(peers, kept, lambda _, given: given, dict)
     return None
 
   def there_by_collectives():

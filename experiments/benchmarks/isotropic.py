@@ -16,6 +16,7 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import agreement
 from diloco_jax.algorithm import isotropic
 from diloco_jax.syncer.store import Store
 from diloco_jax.transport.base import Payload
@@ -48,13 +49,13 @@ def measure(rule: str) -> dict[str, float]:
   for _ in range(3 if rule == 'isotropic' else 12):
     cpu_s, wall_s = time.process_time(), time.monotonic()
     deltas = [store.unpack(0, payload, 'int4') for _ in range(ISLANDS)]
-    norms = [store.look(x)[1] for x in deltas]
+    norms = [agreement.norm(x) for x in deltas]
     began = time.process_time()
     store.merge(0, deltas, [1.0] * ISLANDS)
     jax.block_until_ready(store._theta)
     merge_s = time.process_time() - began
     jax.block_until_ready(store.broadcast(0, (1, 1)).step.buffers)
-    store.statistics.add(0, deltas, [1.0] * ISLANDS, norms)
+    store.statistics.put(0, agreement.measure(deltas, norms))
     rows.append(
       (time.monotonic() - wall_s, time.process_time() - cpu_s, merge_s)
     )

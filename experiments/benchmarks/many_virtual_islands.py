@@ -4,7 +4,7 @@
   python -m experiments.benchmarks.many_virtual_islands --scaling 100 1000
 
 The first trains 64 islands of a transformer for 72 steps. The second trains an MLP of
-4,096 parameters for two periods of FedBuff with `metrics.brief`, once for each number
+4,096 parameters for two periods of FedBuff with default logs, once for each number
 of islands, and fails if an island costs 1.5 times as much as in the first run. Its
 times include the joins, the last merge and the report. A run of two islands comes
 before them, so that they leave out the imports.
@@ -36,6 +36,8 @@ _GROWTH_MAX = 1.5
 class _Mlp:
   """Learns to reverse a vector."""
 
+  repeats_batches = True  # It has fewer batches than a run may have islands.
+
   def init(self, key: jax.Array) -> tuple[Arrays, Arrays]:
     weights = jax.random.normal(key, (4, 32, 32)) / 32**0.5
     return {f'w{k}': x for k, x in enumerate(weights)}, {}
@@ -66,7 +68,7 @@ class _Mlp:
 def _fedbuff_s(islands: int) -> float:
   config = config_lib.default_config()
   config.method, config.islands, config.steps = 'fedbuff', islands, 48
-  config.data.batch, config.sync.period, config.metrics.brief = 16, 24, True
+  config.data.batch, config.sync.period = 16, 24
   with tempfile.TemporaryDirectory() as folder:
     began = time.process_time()
     result = diloco_jax.run(

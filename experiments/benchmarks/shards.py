@@ -230,9 +230,8 @@ def measure(
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   with contextlib.ExitStack() as ending:
     workdir = pathlib.Path(ending.enter_context(tempfile.TemporaryDirectory()))
-    prepare.make_folder(planned.run, workdir)
-    (workdir / 'token').write_text(TOKEN, encoding='utf-8')
-    (workdir / 'run').mkdir()
+    with prepare.without_model(planned.run, workdir):
+      (workdir / 'token').write_text(TOKEN, encoding='utf-8')
     processes = []
     for shard in range(count):
       command = [

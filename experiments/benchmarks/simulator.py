@@ -50,8 +50,7 @@ def loop_s() -> float:
 
 def one(seed: int, steps: int, build: str) -> dict[str, float | str]:
   plan = scenario(seed, steps)
-  alive = EveryFragmentAdvances(plan.settings, plan.bound_s)
-  alive.heal(0.0)
+  alive = EveryFragmentAdvances(plan.settings, plan.bound_s, healed_at=0.0)
   world = World(plan, (Checkers(plan.settings, alive),))
   began = time.perf_counter()
   world.run_to_end()

@@ -347,9 +347,8 @@ class Server:
   def __init__(self, run: RunConfig, workdir: pathlib.Path):
     self._workdir = workdir
     self._address = ''
-    prepare.make_folder(run, workdir)
-    (workdir / 'token').write_text(TOKEN, encoding='utf-8')
-    (workdir / 'run').mkdir()
+    with prepare.without_model(run, workdir):
+      (workdir / 'token').write_text(TOKEN, encoding='utf-8')
     self._start()
     while not meeting.address_path(workdir).exists():
       if self.process.poll() is not None:

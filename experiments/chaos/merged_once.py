@@ -43,7 +43,7 @@ def ancestry(lines: list[Line], fragment: int) -> Iterator[Line]:
 def check(path: pathlib.Path) -> tuple[int, int]:
   """Counts the contributions of a tape, and the samples that they repeat."""
   lines = tape.read_tape(path, events=False)
-  accounts = samples.accounts(lines)
+  accounts = samples.Reading(lines).accounts
   count = twice = 0
   for fragment in {x['fragment'] for x in lines if x['kind'] == 'merge'}:
     read = []

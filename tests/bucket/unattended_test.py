@@ -147,7 +147,10 @@ def suffer(machine, login, seen):
         if path.stat().st_mtime < renewed_at - 10:
           path.unlink()
   machine.scrape_when(lambda _: RunDir(folder).config.exists())
-  newest = RunDir(folder).milestone(max(RunDir(folder).milestone_steps()), 0)
+  names = os.listdir(RunDir(folder).milestones)
+  newest = RunDir(folder).milestone(
+    max(int(x) for x in names if x.isdecimal()), 0
+  )
   machine.scrape_when(lambda _: newest.exists())
   seen.train(machine, 2)
 

@@ -24,6 +24,7 @@ from diloco_jax.telemetry.event_log import tape_segments
 from tests.bucket import mirror_test
 from tests.bucket.mirror_test import contents
 from tests.bucket.mirror_test import write
+from tests.storage.reading import newest
 
 KEEP = 2
 MODEL = {'a': b'1', 'd/b': b'2', 'd/c': b'3'}
@@ -79,7 +80,7 @@ class VanishingTest(mirror_test.BucketCase):
     """Returns the step of the bucket's checkpoint, which its event log covers."""
     self.move_to('reader')
     paths = RunDir(reading.local(self.url))
-    step = checkpoints(paths.root).newest().document['step']
+    step = newest(checkpoints(paths.root)).document['step']
     logged = [x['t_s'] for x in tape.read_tape(paths.syncer_tape)]
     self.assertEqual(logged[:step], list(range(1, step + 1)))
     rows = [x['t_s'] for _, x in jsonl.read_lines(paths.syncer_metrics)]
@@ -154,4 +155,5 @@ class VanishingTest(mirror_test.BucketCase):
       writing.delete_milestone(self.url, 3)
       with self.assertRaisesRegex(UserError, 'a kept step'):
         writing.delete_milestone(self.url, '..')
-    self.assertEqual(RunDir(reading.local(self.url)).milestone_steps(), [2])
+    names = os.listdir(RunDir(reading.local(self.url)).milestones)
+    self.assertEqual([x for x in names if x.isdecimal()], ['2'])

@@ -14,6 +14,7 @@ from diloco_jax.cli import parser
 from diloco_jax.config import builtin
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
+from diloco_jax.planner import report as plan_report
 from diloco_jax.planner.fleet import command as fleet_command
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -59,7 +60,7 @@ def test_a_file_wins_over_a_name_but_a_directory_does_not(tmp_path):
   [
     ('train --config=tiny --workdir=run', launch, 'train'),
     ('syncer --config=tiny --workdir=run', launch, 'serve'),
-    ('plan --config=lm_1b', launch, 'plan'),
+    ('plan --config=lm_1b', plan_report, 'advised_plan'),
     ('goodput --config=fleet', fleet_command, 'compare'),
   ],
 )
@@ -68,10 +69,11 @@ def test_a_name_means_the_same_as_its_file(words, module, function, tmp_path):
   file = ROOT / FILES[config.removeprefix('--config=')]
   with (
     contextlib.chdir(tmp_path),
-    mock.patch.object(module, function, return_value=0) as called,
+    mock.patch.object(module, function, side_effect=SystemExit) as called,
   ):
     for flag in (config, f'--config={file}'):
-      assert main.main(['', verb, flag, *rest]) == 0
+      with pytest.raises(SystemExit):
+        main.main(['', verb, flag, *rest])
   by_name, by_file = called.call_args_list
   assert by_name == by_file
 

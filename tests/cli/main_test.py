@@ -11,7 +11,6 @@ from unittest import mock
 from absl import flags
 from absl.testing import absltest
 from absl.testing import parameterized
-from ml_collections import config_flags
 import pytest
 
 import diloco_jax
@@ -24,6 +23,7 @@ from diloco_jax.cli import specs as subcommands
 from diloco_jax.cli import usage
 from diloco_jax.config import reference
 from diloco_jax.config import schema
+from docs import settings_page
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 QUICKSTART = str(ROOT / 'experiments' / 'configs' / 'quickstart.py')
@@ -35,25 +35,11 @@ def get_config():
 """
 
 
-def flags_like_main(argv):
-  """Flags as a program written for version 0.1.0 defines them."""
-  values = flags.FlagValues()
-  config_flags.DEFINE_config_file(
-    'config', flag_values=values, sys_argv=argv, lock_config=True
-  )
-  flags.DEFINE_string('workdir', None, '', flag_values=values)
-  flags.DEFINE_bool('async_mode', None, '', flag_values=values)
-  flags.DEFINE_string('topology', None, '', flag_values=values)
-  return values
-
-
 def parsed(*words):
-  """(configuration, overrides, flags) of `train WORDS`."""
-  argv = ['diloco_jax', 'train', *words]
-  values = flags_like_main(argv)
-  parser.parse(argv, values)
-  overrides = values['config'].override_values if values.config else {}
-  return values.config, tuple(overrides), values
+  """Returns the flags of `train WORDS`."""
+  values = flags.FlagValues()
+  parser.parse(['diloco_jax', 'train', *words], values)
+  return values
 
 
 class CommandTest(absltest.TestCase):
@@ -127,7 +113,7 @@ class VerbTest(parameterized.TestCase):
   )
   def test_other_verbs(self, words, *wanted):
     with self.assertRaises(errors.UserError) as caught:
-      parser.parse(['diloco_jax', *words], flags_like_main([]))
+      parser.parse(['diloco_jax', *words], flags.FlagValues())
     self.assertLen(caught.exception.problems, 1)
     for word in wanted:
       self.assertIn(word, str(caught.exception))
@@ -140,7 +126,7 @@ class VerbTest(parameterized.TestCase):
       contextlib.redirect_stdout(io.StringIO()) as out,
       self.assertRaises(SystemExit) as caught,
     ):
-      parser.parse(['diloco_jax', *words], flags_like_main([]))
+      parser.parse(['diloco_jax', *words], flags.FlagValues())
     self.assertEqual(caught.exception.code, 0)
     self.assertIn('--config=FILE', out.getvalue())
 
@@ -161,9 +147,11 @@ class VerbTest(parameterized.TestCase):
     self.assertLen(short, 15)
     self.assertEqual(short, list(reference.MAIN))
     self.assertEqual(full[:15], short)
-    self.assertIn('sync.limits.lease_s', full)
+    self.assertLess(
+      full.index('sync.limits.lease_s'), full.index('model.width')
+    )
     self.assertEqual(
-      re.findall(r'(?m)^\| `(.*?)`', reference.markdown())[:15], short
+      re.findall(r'(?m)^\| `(.*?)`', settings_page.markdown())[:15], short
     )
 
   @parameterized.parameters(['--version'], ['train', '--version'])
@@ -217,7 +205,7 @@ class FlagTest(parameterized.TestCase):
     return self.create_tempfile('given.py', text).full_path
 
   def test_overrides(self):
-    config, overrides, values = parsed(
+    values = parsed(
       f'--config={QUICKSTART}',
       '--workdir=x',
       '--config.sync.period=48',
@@ -226,6 +214,7 @@ class FlagTest(parameterized.TestCase):
       '--noconfig.metrics.tensorboard',
       '--async_mode=false',
     )
+    config, overrides = values.config, parser.settings(values)
     self.assertEqual(config.sync.period, 48)
     self.assertEqual(config.inner.lr, 0.5)
     self.assertFalse(config.metrics.tensorboard)
@@ -237,20 +226,21 @@ class FlagTest(parameterized.TestCase):
   def test_the_syntax_of_absl_and_ml_collections(self):
     file = self.create_tempfile(content='--config.steps=96\n').full_path
     mesh = config_lib.default_config().mesh.to_dict() | {'fsdp': 2}
-    config, _, values = parsed(
+    values = parsed(
       '-config', QUICKSTART, '--workdir=a', '--workdir', 'b', '--noasync_mode',
       f'--flagfile={file}', '--undefok=other', '--other=1', '--nologtostderr',
       '--config.metrics.status_port', '-1', '--config.data.path=',
       f'--config.mesh={mesh}', '--',
     )  # fmt: skip
     self.assertEqual((str(values.workdir), values.async_mode), ('b', False))
+    config = values.config
     self.assertEqual((config.steps, config.metrics.status_port), (96, -1))
     self.assertEqual(config.mesh.to_dict(), mesh)
 
   def test_an_argument_for_get_config(self):
     head = FILE_HEAD.replace('get_config()', 'get_config(seed)')
     file = self.config_file(head + '  c.seed = int(seed)\n  return c\n')
-    self.assertEqual(parsed(f'--config={file}:7')[0].seed, 7)
+    self.assertEqual(parsed(f'--config={file}:7').config.seed, 7)
 
   @parameterized.parameters(
     ('--async-mode=false', 'write --async_mode=false'),
@@ -289,9 +279,9 @@ class FlagTest(parameterized.TestCase):
     self.assertIn('--config=FILE', found)
 
   def test_missing_flags(self):
-    config, overrides, values = parsed()
+    values = parsed()
     with self.assertRaises(errors.UserError) as caught:
-      parser.new_run(config, overrides, values.async_mode, values.workdir)
+      parser.new_run(values, values.workdir)
     self.assertEqual(
       [problem.where for problem in caught.exception.problems],
       ['--config', '--workdir'],
@@ -299,11 +289,11 @@ class FlagTest(parameterized.TestCase):
 
   def test_the_workdir_and_the_configuration_are_told_together(self):
     file = self.create_tempfile('file').full_path
-    config, overrides, _ = parsed(
+    values = parsed(
       f'--config={QUICKSTART}', '--config.steps=0', '--config.sync.quorum=9'
     )
     with self.assertRaises(errors.UserError) as caught:
-      parser.new_run(config, overrides, None, file)
+      parser.new_run(values, pathlib.Path(file))
     self.assertEqual(
       [problem.where for problem in caught.exception.problems],
       ['steps', 'sync.quorum', f'--workdir={file}'],
@@ -344,9 +334,9 @@ class FlagTest(parameterized.TestCase):
     file = self.config_file(
       FILE_HEAD + '  c.sync.priod = 3\n  c.prest = 3\n  return c\n'
     )
-    config, overrides, _ = parsed(f'--config={file}')
+    values = parsed(f'--config={file}')
     with self.assertRaises(errors.UserError) as caught:
-      parser.new_run(config, overrides, None, 'nowhere')
+      parser.new_run(values, pathlib.Path('nowhere'))
     self.assertEqual(
       [p.fix for p in caught.exception.problems],
       ['did you mean preset?', 'did you mean sync.period?'],

@@ -115,8 +115,9 @@ class TrainTest(absltest.TestCase):
     # Only the evaluator is made to require GPUs, which then fail to start.
     script = PRETENDING.replace(
       'sys.exit',
-      """from diloco_jax.cli.subcommands import train
-train.LONG_EVALUATION_FLOPS = 0
+      """from diloco_jax.runtimes.processes import gpu_host
+from diloco_jax.runtimes.processes import runtime
+runtime.LONG_EVALUATION_FLOPS = 0
 real = gpu_host.GpuHost.environment
 gpu_host.GpuHost.environment = lambda self, order: {
   **real(self, order), 'JAX_PLATFORMS': 'cuda,cpu' if order.on_island else 'cpu'

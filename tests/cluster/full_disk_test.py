@@ -15,6 +15,7 @@ import pytest
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.monitoring import disk_space
 from diloco_jax.storage.checkpoints import Stored
+from tests.storage.reading import whole
 
 
 @pytest.mark.parametrize(('checkpoints', 'warnings'), [(3.2, 0), (2.9, 1)])
@@ -106,7 +107,7 @@ def fill_and_free(runtime):
         time.sleep(0.1)
     wait_until(lambda: 'has only' in log.read_text())
     last = newest()
-    assert Stored(run_dir.newest_checkpoints(who)[0]).read().arrays
+    assert whole(Stored(run_dir.newest_checkpoints(who)[0])).arrays
     os.unlink('disk/filler')
     wait_until(lambda: newest() > last)
   finally:

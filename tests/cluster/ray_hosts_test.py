@@ -1,6 +1,7 @@
 """What a run on Ray asks for, and what is said where it does not get it."""
 
 import http.server
+import signal
 import subprocess
 import sys
 import threading
@@ -41,8 +42,8 @@ class Process:
   def __init__(self):
     self.asked = []
 
-  def terminate(self):
-    self.asked.append('terminate')
+  def send_signal(self, number):
+    self.asked.append(number)
 
 
 class Reserved:
@@ -183,7 +184,7 @@ class PlacesTest(absltest.TestCase):
     self.cluster.leaving = frozenset('a')
     told = []
     self.hosts.attend(told.append)
-    self.assertEqual(island.asked, ['terminate'])
+    self.assertEqual(island.asked, [signal.SIGTERM])
     self.assertEqual(syncer.asked + evaluator.asked, [])
     self.assertLen(told, 2)
     # Its next place is another one.

@@ -16,13 +16,13 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.processes import join
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles import island as island_role
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc
+from tests import run_folder
 
 TOKEN = 'right'
 
@@ -44,7 +44,7 @@ class JoiningTest(absltest.TestCase):
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
     cls.run_config = planned.run
     cls.task = task
-    prepare.make_folder(planned.run, cls.folder)
+    run_folder.make(planned.run, cls.folder)
     endpoint = grpc.serve('127.0.0.1:0', TOKEN)
     cls.address = endpoint.address
     cls.syncer = Syncer(

@@ -10,12 +10,12 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.processes import join
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.process_table import EXIT_RESTART
 from diloco_jax.transport import grpc
+from tests import run_folder
 
 pytestmark = pytest.mark.integration
 
@@ -31,7 +31,7 @@ def test_an_evaluator_gives_up(tmp_path, monkeypatch):
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   folder, token = tmp_path / 'run', tmp_path / 'token'
   token.write_text('secret')
-  prepare.make_folder(planned.run, folder)
+  run_folder.make(planned.run, folder)
   endpoint = grpc.serve('127.0.0.1:0', 'secret')
   syncer = Syncer(
     planned, task, workdir=folder, endpoint=endpoint, clock=RealClock()

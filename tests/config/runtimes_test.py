@@ -13,6 +13,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.config import unused
 from diloco_jax.sweeps import design
+from docs import settings_page
 
 RUNTIMES = ('processes', 'threads', 'virtual', 'one_program')
 
@@ -132,7 +133,7 @@ def test_a_sweep_in_one_program_accepts_what_it_always_has():
 
 
 def test_the_reference_names_the_runtimes_unless_they_are_all():
-  page = reference.markdown()
+  page = settings_page.markdown()
   assert '| Number of checkpoints to keep. | not virtual |\n' in page
   assert '| Write TensorBoard event files. |\n' in page
   assert 'runtimes: not virtual' in ' '.join(reference.help_text().split())

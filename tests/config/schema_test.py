@@ -20,6 +20,7 @@ from diloco_jax.migrations.settings import ADDED
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.runs import assembly
 from diloco_jax.tasks import built_in
+from docs import settings_page
 from tests.compatibility import archives
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -51,7 +52,7 @@ def test_a_new_setting_keeps_the_hash_of_stored_runs(monkeypatch, tmp_path):
     resolve(dropout=1.0)
   assert schema.is_fixed('model.dropout')
   assert '--config.model.dropout=0.1\n      Dropout' in reference.help_text()
-  assert '| `model.dropout` | 0.1 |' in reference.markdown()
+  assert '| `model.dropout` | 0.1 |' in settings_page.markdown()
   stored = serialization.load(tmp_path)
   assert stored.model.dropout == 0.0
   assert schema.config_hash(stored) == old_hash
@@ -96,8 +97,8 @@ def test_a_setting_has_the_same_scope_in_every_task():
 
 def test_the_page_is_current():
   page = (ROOT / 'docs/configuration.md').read_text('utf-8')
-  command = 'python -m diloco_jax.config.reference > docs/configuration.md'
-  assert page == reference.markdown(), f'Run: {command}'
+  command = 'python -m docs.settings_page > docs/configuration.md'
+  assert page == settings_page.markdown(), f'Run: {command}'
 
 
 def test_an_unknown_task_is_a_user_error():

@@ -156,7 +156,7 @@ class Twins:
   def check(self, template, messages, tools=None):
     wanted_ids, wanted_mask = self.expected(messages, tools)
     given = copy.deepcopy(messages)
-    ids, mask = template.encode(given, tools=tools)
+    ids, mask = chat_styles.encode(template, given, tools=tools)
     assert given == messages
     assert ids.shape == mask.shape == (len(ids),)
     assert mask.dtype == np.bool_

@@ -12,6 +12,9 @@ from tokenizers import pre_tokenizers
 from tokenizers import processors
 from tokenizers import trainers
 
+from diloco_jax.data.text.inputs import messages as messages_lib
+from diloco_jax.data.text.inputs.base import Conversation
+
 STYLES = ('chatml', 'llama3', 'qwen3', 'gemma', 'mistral')
 SIZE = 512
 END_OF_TURN = {
@@ -343,3 +346,17 @@ def write_tokenizer(folder, style, *, tags=False) -> None:
   else:
     config['chat_template'] = source
   (folder / 'tokenizer_config.json').write_text(json.dumps(config, indent=2))
+
+
+def encode(template, messages, tools=None):
+  """Returns the token ids of a conversation, and which are supervised."""
+  read = []
+  for message in messages:
+    given = {k: x for k, x in message.items() if x is not None}
+    read.append(messages_lib.read(given, 'test'))
+    # Reading normalizes line endings, which `transformers` keeps.
+    text = given.get('content')
+    if isinstance(text, str) and given.get('role') == read[-1]['role']:
+      read[-1] = {**read[-1], 'content': text}
+  rendered = template.rendered(Conversation(read, tools, 'test'))
+  return template.tokenized([rendered])[0]

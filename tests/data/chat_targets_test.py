@@ -56,8 +56,13 @@ def write(folder, records, suffix='jsonl'):
 def learned(path, source='', tokenizer='', field=''):
   template = chat_template.load(tokenizer, source or turns())
   chunks = inputs.read(inputs.find(path, '').train[0], field)
-  encoded = template.encode_all(
-    [x for chunk in chunks for x in chunk.items if x.messages]
+  encoded = template.tokenized(
+    [
+      template.rendered(x)
+      for chunk in chunks
+      for x in chunk.items
+      if x.messages
+    ]
   )
   decode = template.tokenizer.decode
   return ''.join(decode(ids[mask].tolist()) for ids, mask in encoded)

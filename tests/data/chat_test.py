@@ -138,7 +138,7 @@ def test_a_conversation_is_one_document_with_all_its_turns(tmp_path, style):
   settings = dict(tokenizer=str(tmp_path / 'model'), chat_template='')
   data, _ = prepared(tmp_path, rows, sequence=256, **settings)
   template = chat_template.load(settings['tokenizer'])
-  ids, mask = template.encode(rows[0]['messages'])
+  ids, mask = chat_styles.encode(template, rows[0]['messages'])
   batch = next(data.training(samples.Lease(0, 1, 0, -1), 0))
   tokens, documents = batch['tokens'][0], batch['documents'][0]
   assert documents.max() > 2  # Several conversations share a row.

@@ -13,6 +13,7 @@ from diloco_jax.data import entry
 from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.errors import UserError
+from tests.data import feeds
 from tests.runtimes.threads_test import LineTask
 from tests.runtimes.threads_test import make_config
 
@@ -111,7 +112,7 @@ def nested(rows):
 def from_workers(batches, count):
   fed = feed.start(batches, workers=2, stall_s=60.0)
   try:
-    fed.warm_up()
+    feeds.warm_up(fed)
     return list(itertools.islice(fed, count))
   finally:
     fed.close()

@@ -12,8 +12,8 @@ from diloco_jax.data.text import inputs
 from diloco_jax.data.text import text_data
 from diloco_jax.data.text import token_cache
 from diloco_jax.data.text.token_cache import encoding
-from diloco_jax.data.text.token_cache import prepared
 from diloco_jax.errors import UserError
+from tests.data import cached
 
 IDS = np.random.default_rng(0).integers(0, 50_000, 4000)
 HASH = '0123456789abcdef' * 2
@@ -58,9 +58,7 @@ def prepare(out=None, **settings):
 
 
 def tokens(made):
-  return np.concatenate(
-    [prepared.read_split(made, x) for x in ('train', 'test')]
-  )
+  return np.concatenate([cached.read_split(made, x) for x in ('train', 'test')])
 
 
 def write_folder(name):

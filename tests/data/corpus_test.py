@@ -123,5 +123,5 @@ def test_the_default_corpus_keeps_its_split(tmp_path):
   released = corpus.default()
   made = token_cache.prepare(DataOptions(), out=str(tmp_path / 'out'))
   for split in ('train', 'test'):
-    found = token_cache.read_split(made, split)
-    assert np.array_equal(found, released.split(split))
+    found = cached.read_split(made, split)
+    assert np.array_equal(found, getattr(released, split))

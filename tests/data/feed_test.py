@@ -14,6 +14,7 @@ import pytest
 from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.data.samples import Lease
+from tests.data import feeds
 
 pytestmark = pytest.mark.integration
 
@@ -84,7 +85,7 @@ class FeedTest(absltest.TestCase):
     self.addCleanup(tracemalloc.stop)
     fed = feed.start(source, workers=2, stall_s=60.0)
     self.addCleanup(fed.close)
-    fed.warm_up()
+    feeds.warm_up(fed)
     self.assertLess(tracemalloc.get_traced_memory()[0], nbytes)
 
   def test_workers_give_the_same_whatever_happens_to_them(self):
@@ -98,7 +99,7 @@ class FeedTest(absltest.TestCase):
     )
     self.addCleanup(fed.close)
     got = take(fed, 3)  # before a worker is up
-    fed.warm_up()
+    feeds.warm_up(fed)
     made_by = set()
     with self.assertLogs(level='WARNING') as logs:
       for batch in itertools.islice(fed, count - 3):
@@ -127,7 +128,7 @@ class FeedTest(absltest.TestCase):
       fed.turn_to(lane, begin)
       want = samples.Batches(Source(), 4, Lease(lane, 2, begin, -1), seed=3)
       self.assertEqual(take(fed, count), take(want, count))
-      fed.warm_up()
+      feeds.warm_up(fed)
     self.assertNotIn(os.getpid(), next(fed)['process'])
     self.assertEqual(fed.restarts, 0)
 
@@ -139,7 +140,7 @@ class FeedTest(absltest.TestCase):
     harm = {want[10][0]: 'fail', want[15][2]: 'always fail'}
     fed = feed.start(batches(Troubled(folder, harm)), workers=1, stall_s=60.0)
     self.addCleanup(fed.close)
-    fed.warm_up()
+    feeds.warm_up(fed)
     self.assertEqual(take(fed, 15), want[:15])
     self.assertEqual(fed.restarts, 1)
     with self.assertRaisesRegex(

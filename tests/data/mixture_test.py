@@ -175,7 +175,7 @@ def test_the_fetch_bound_holds_with_eviction_and_background_prefetches(
     for island in islands:
       next(island)
     assert sum(sizes) <= 1.5 * step * 2 * options.batch * sequence * 4
-  token_stream.finish_downloads()
+  object_store.finish_downloads()
   assert sum(x.stat().st_size for x in (tmp_path / 'pieces').iterdir()) <= limit
   fetched_blocks = max(sizes) > 2 * sequence * 4
   assert fetched_blocks == (limit == 2**23)

@@ -261,8 +261,14 @@ def serve(scheme):
     if scheme == 's3':
       fsspec.filesystem('s3').mkdir(store.bucket)
     # A prefetch that ran after the test would look for the real service.
-    stack.callback(token_stream.finish_downloads)
+    stack.callback(finish_downloads)
     yield store
+
+
+def finish_downloads():
+  """Cancels the queued prefetches of this process and waits for the others."""
+  while token_stream._pools:
+    token_stream._pools.popitem()[1].shutdown(cancel_futures=True)
 
 
 class Login:

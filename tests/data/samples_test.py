@@ -110,16 +110,15 @@ class HeldOutTest(parameterized.TestCase):
     parts = []
     for batch_size in (4, 7):
       options = samples.DataOptions(sequence=SEQUENCE, batch=batch_size)
-      batches = list(samples.held_out(TEXT, options, tokens=8 * SEQUENCE))
-      self.assertEqual(sum(b['mask'].sum() for b in batches), 8 * SEQUENCE)
+      batches = samples.held_out(TEXT, options)
       rows = np.concatenate([b['tokens'][b['mask'][:, 0], 0] for b in batches])
-      parts.append(sorted(rows.tolist()))
+      parts.append(sorted(rows[:8].tolist()))
     self.assertEqual(parts[0], parts[1])
     gaps = np.diff([*parts[0], parts[0][0] + WINDOWS])
     self.assertLessEqual(max(gaps), 2 * WINDOWS / 8)
 
-  def test_more_than_there_is(self):
-    batches = samples.held_out(TEXT, OPTIONS, tokens=65_536)
+  def test_every_window_is_read(self):
+    batches = samples.held_out(TEXT, OPTIONS)
     self.assertEqual(sum(b['mask'].sum() for b in batches), WINDOWS * SEQUENCE)
 
 

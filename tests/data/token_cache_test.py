@@ -23,6 +23,7 @@ from diloco_jax.data.text.token_cache import folders
 from diloco_jax.data.text.token_cache import manifest
 from diloco_jax.data.text.token_cache import writer
 from diloco_jax.errors import UserError
+from tests.data import cached
 from tests.data import object_store
 from tests.data import tokenizer_test
 
@@ -60,12 +61,12 @@ def prepare(path, out=None, progress=None, vocab=None, **settings):
 
 
 def documents(made, split):
-  text = token_cache.read_split(made, split).tobytes().decode()
+  text = cached.read_split(made, split).tobytes().decode()
   return text.replace('>', '>\n').splitlines()
 
 
 def everything(made):
-  parts = [token_cache.read_split(made, x) for x in ('train', 'test')]
+  parts = [cached.read_split(made, x) for x in ('train', 'test')]
   return np.concatenate(parts).tolist()
 
 

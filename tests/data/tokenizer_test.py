@@ -78,14 +78,14 @@ class TokenizerTest(absltest.TestCase):
     plain = whole_corpus.load(str(texts))
     loaded = whole_corpus.load(str(texts), path)
     for split in ('train', 'test'):
-      tokens = loaded.split(split)
+      tokens = getattr(loaded, split)
       self.assertEqual(tokens.dtype, np.uint16)
       (ends,) = np.nonzero(tokens == known.end)
       found = [known.decode(x) for x in np.split(tokens, ends + 1)]
       self.assertEqual(found.pop(), '')
       found = [text.removesuffix(END) for text in found]
       self.assertContainsSubset(found, TEXTS)
-      joined = plain.split(split).tobytes().decode()
+      joined = getattr(plain, split).tobytes().decode()
       self.assertEqual(''.join(found), joined)
     # Whoever comes next maps the same file, and so do data workers.
     whole_corpus.load.cache_clear()

@@ -9,6 +9,7 @@ import pytest
 from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.data import worker
+from tests.data import feeds
 
 WHOLE = samples.Lease(0, 1, 0, -1)
 
@@ -57,7 +58,7 @@ def test_only_equal_draws_get_a_warning(source, count, caplog):
   feed._warn_of_equal_draws.cache_clear()
   fed = feed.start(samples.Batches(source(), 4, WHOLE, 0), 2, stall_s=60.0)
   try:
-    fed.warm_up()
+    feeds.warm_up(fed)
     assert len(list(itertools.islice(fed, 6))) == 6
   finally:
     fed.close()

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.threads import runtime
 from diloco_jax.telemetry.event_log import tape as tape_lib
+from tests import run_folder
 from tests.equivalence import oracles
 from tests.equivalence import toy
 from tests.telemetry import whole_runs
@@ -39,7 +39,7 @@ class RebaseTest(absltest.TestCase):
     self.assertEqual((run.sync.adopt, run.sync.mode), ('rebase', 'free'))
     folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
     shapes = assembly.param_shapes(self.task, run.seed)
-    prepare.make_folder(assembly.layout(run, shapes).run, folder)
+    run_folder.make(assembly.layout(run, shapes).run, folder)
     whole = runtime.ThreadRun(run, self.task, folder, evaluate=False)
     whole.train()
     self.theta = toy.flat(whole.syncer.final_parameters())

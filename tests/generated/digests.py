@@ -52,7 +52,7 @@ def of_step(name):
     task = diloco_jax.make_task(run)
     batch = preparation.blank_batch(task) or Reader(task).first_batch(1)
     trainer = assembly.trainer_on(run, task, jax.devices()[0])
-    return _digest(trainer.trace(batch).lower().as_text())
+    return _digest(trainer.train_step.trace(batch).lower().as_text())
   except UserError as error:
     return f'it cannot be built here: {error.problems[0].where}'
 

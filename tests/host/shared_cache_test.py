@@ -10,6 +10,7 @@ import pytest
 import diloco_jax
 from diloco_jax.host import compile_cache
 from diloco_jax.host import private_jax
+from diloco_jax.host import program_cache
 from diloco_jax.host import shared_cache
 from tests.training import optimizer_state_test as line
 
@@ -188,8 +189,12 @@ def test_a_tpu_does_not_read_a_program_without_chip_0(monkeypatch):
 
 @pytest.mark.integration
 def test_runs_and_sweeps_share_programs_with_the_same_result(
-  folder, hits, tmp_path
+  folder, hits, tmp_path, monkeypatch
 ):
+  monkeypatch.setattr(
+    program_cache, '_TOTAL_SIZE_MAX', 0
+  )  # As in a new process.
+  monkeypatch.setattr(program_cache, '_kept', {})
   config = line.settings(16)
   jax.clear_caches()
   first = diloco_jax.run(line.Line(), config, runtime='virtual')

@@ -108,7 +108,9 @@ class AcceleratorTest(parameterized.TestCase):
     params, _ = trainer.step(params, next(batches))
     before = jax.tree.map(jnp.copy, params)
     digest = A.tree_digest(theta)
-    self.assertTrue(fragments.stage(0, VERSION, digest, REBASE, None, payload))
+    self.assertTrue(
+      fragments.start_stage(0, VERSION, digest, REBASE, None, payload)()
+    )
     adopted = fragments.adopt(params, 0, VERSION)
     after = jax.device_get(jax.tree.map(jnp.copy, adopted))
     jax.tree.map(
@@ -137,7 +139,7 @@ class AcceleratorTest(parameterized.TestCase):
       before = self.device.memory_stats()['bytes_in_use']
       digest = A.tree_digest(theta)
       self.assertTrue(
-        fragments.stage(0, VERSION, digest, REBASE, None, payload)
+        fragments.start_stage(0, VERSION, digest, REBASE, None, payload)()
       )
       taken[offload] = self.device.memory_stats()['bytes_in_use'] - before
     size = sum(x.nbytes for x in theta.values())

@@ -53,9 +53,9 @@ class Syncer:
 
   def stage(self, fragments, base, mode=OVERWRITE):
     payload = self.newest.payload(self.message(base))
-    return fragments.stage(
+    return fragments.start_stage(
       0, self.version, self.newest.digest, mode, None, payload
-    )
+    )()
 
   def island(self, make=lambda: values(0)):
     fragments = assembly.make_fragments(self.planned)
@@ -134,7 +134,7 @@ def test_a_loop_keeps_its_own_moments_and_gets_the_rest(make):
   of_peer = jax.tree.map(lambda x: x + 50, own)
   receiver = inner_state.InnerState(own, None)
   whole = inner_state.InnerState(of_peer, None).copied()()
-  digest, payload = inner_state.to_payload(inner_state.without_moments(whole))
+  digest, payload = inner_state.to_payload(receiver.essential(whole))
   assert receiver.size(can_restart=False) == (
     inner_state.to_payload(whole)[1].nbytes / 4,
     payload.nbytes / 4,

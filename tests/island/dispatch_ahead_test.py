@@ -17,11 +17,11 @@ from diloco_jax.island import inflight
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess
+from tests import run_folder
 from tests.equivalence import toy
 from tests.telemetry import whole_runs
 
@@ -109,7 +109,7 @@ class DispatchAheadTest(absltest.TestCase):
     run = toy.configured('decoupled_diloco', islands=1, steps=STEPS, sync=sync)
     self.folder = pathlib.Path(self.create_tempdir().full_path)
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-    prepare.make_folder(planned.run, self.folder)
+    run_folder.make(planned.run, self.folder)
     clock = RealClock(discovery.started_wall_s(self.folder))
     hub = inprocess.Hub(token='token')
     self.syncer = Syncer(

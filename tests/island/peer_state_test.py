@@ -30,7 +30,6 @@ def test_only_moments_are_rounded():
 
   newcomer = inner_state.InnerState(state(2), None)
   assert newcomer.take(digest, payload)
-  newcomer.place(state(2))
   got, wanted = newcomer.value, donor.value
   assert got['key'] == wanted['key'] and got['optimizer'].count == 1
   np.testing.assert_array_equal(got['master'], wanted['master'], strict=True)

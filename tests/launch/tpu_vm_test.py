@@ -22,6 +22,23 @@ WORDS = (
   '--slices=2',
   '--spot',
 )
+DELETE = 'If its slice is PREEMPTED, TERMINATED, STOPPED, UNKNOWN:'
+CREATE = 'If it has no slice:'
+INSTALL = "If its slice does not have the run's files:"
+START = 'If it is not running:'
+IS_OVER = 'The run is complete when this prints something.'
+FETCH = 'The launcher leaves the rest to you. To get the results:'
+
+
+def steps(options):
+  """Returns the commands of a dry run, by the comment above them."""
+  found = {}
+  for line in tpu_vm.script(options):
+    if line.startswith('# '):
+      lines = found[line.removeprefix('# ')] = []
+    else:
+      lines.append(line)
+  return found
 
 
 @pytest.mark.integration
@@ -87,12 +104,12 @@ def test_flex_start_and_reservations_are_queued(words, wanted):
   options = cloud_options.parse(
     [*WORDS[:-1], '--accelerator_type=v9-8', *words.split()]
   )
-  machines = tpu_vm.Machines(options)
-  command, _, flags = gcloud_stand_in.parse(shlex.split(machines.create(0))[1:])
+  lines = steps(options)
+  command, _, flags = gcloud_stand_in.parse(shlex.split(*lines[CREATE])[1:])
   assert command == 'tpus queued-resources create'
   usual = 'accelerator-type node-id runtime-version labels project zone'
   assert {k: x for k, x in flags.items() if k not in usual.split()} == wanted
-  assert 'queued-resources delete' in machines.delete(0)
+  assert 'queued-resources delete' in lines[DELETE][0]
 
 
 def test_a_project_with_a_domain_and_an_unknown_slice_give_valid_commands():
@@ -100,15 +117,12 @@ def test_a_project_with_a_domain_and_an_unknown_slice_give_valid_commands():
     '--config=quickstart', '--project=example.com:mine', '--zone=z', '--slices=1',
     '--name=old', '--accelerator_type=v9-8', '--version=image', '--config.sync.shards=2',
   ])  # fmt: skip
-  machines = tpu_vm.Machines(options)
-  lines = [
-    machines.create(0), *machines.install(0), machines.island(0),
-    machines.is_over(), machines.fetch(), machines.delete(0),
-  ]  # fmt: skip
-  for line in lines:
-    gcloud_stand_in.parse(shlex.split(line)[1:])
+  lines = steps(options)
+  for step in (CREATE, INSTALL, START, IS_OVER, FETCH, DELETE):
+    for line in lines[step]:
+      gcloud_stand_in.parse(shlex.split(line)[1:])
   host = 'old-syncer.z.c.mine.example.com.internal'
-  assert f' --syncer={host}:8476,{host}:8477 ' in machines.island(0)
+  assert f' --syncer={host}:8476,{host}:8477 ' in lines[START][0]
 
 
 @pytest.mark.integration
@@ -135,7 +149,7 @@ def test_a_large_config_gets_its_slices_and_sizes(tmp_path):
   assert found.machine_type == 'n2-highmem-32'
   assert found.disk_gb > 4 * 2 * 25.5
   assert found.extras == ('gcs', 'text')
-  start = tpu_vm.Machines(found.options).island(0)
+  (start,) = steps(found.options)[START]
   assert '--workdir=island --config.launch.island_checkpoints=false' in start
   assert ['islands write no checkpoints' in x for x in found.warnings] == [True]
   assert [x.where for x in found.problems] == [flags[-1]]

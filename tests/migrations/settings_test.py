@@ -17,6 +17,7 @@ from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.migrations.settings import Migrated
 from diloco_jax.runs import assembly
+from diloco_jax.training import starting
 from tests.compatibility import archives
 from tests.migrations import earlier
 
@@ -146,7 +147,10 @@ def test_reference_weights_that_were_offsets_become_the_initial_ones(is_fixed):
   start = types.SimpleNamespace(
     global_step=9, rewarm_steps=0, island=0, progress=None, entry=''
   )
-  trainer.begin(start, trainer.put({'w': np.ones(4, 'f')}), is_fresh=False)
+  params = trainer.put({'w': np.ones(4, 'f')})
+  trainer.state = starting.first_state(
+    trainer.train_step, start, params, trainer.extra, is_on_mesh=True
+  )
   assert (
     trainer.state.optimizer['w'].tolist() == [-0.5 if is_fixed else 2.0] * 4
   )

@@ -13,6 +13,7 @@ import numpy as np  # noqa: E402
 
 from diloco_jax.models import experts  # noqa: E402
 from diloco_jax.models import placement  # noqa: E402
+from diloco_jax.models.options import ModelOptions  # noqa: E402
 from diloco_jax.training import sharding  # noqa: E402
 
 RULES = {
@@ -28,11 +29,8 @@ MESHES = (
 )
 X = np.random.default_rng(0).normal(size=(8, 128, 16)).astype('f')
 # Some choices are dropped, and some places stay free.
-GRAPH, STATE = nnx.split(
-  experts.Experts(
-    16, 8, experts=8, used=2, capacity=1.0, down_scale=1.0, rngs=nnx.Rngs(0)
-  )
-)
+OPTIONS = ModelOptions(width=16, mlp_size=8, depth=1, experts=8, capacity=1.0)
+GRAPH, STATE = nnx.split(experts.Experts(OPTIONS, nnx.Rngs(0)))
 PARAMS = nnx.to_pure_dict(STATE)
 
 

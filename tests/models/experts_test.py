@@ -14,6 +14,7 @@ import pytest
 
 from diloco_jax.models import experts
 from diloco_jax.models import placement
+from diloco_jax.models.options import ModelOptions
 from diloco_jax.training import flops
 from tests import companions
 
@@ -21,10 +22,11 @@ WIDTH, INNER, EXPERTS, USED = 6, 5, 4, 2
 
 
 def make(capacity):
-  return experts.Experts(
-    WIDTH, INNER, experts=EXPERTS, used=USED, capacity=capacity,
-    down_scale=1.0, rngs=nnx.Rngs(params=0),
+  options = ModelOptions(
+    width=WIDTH, mlp_size=INNER, depth=1, experts=EXPERTS, experts_used=USED,
+    capacity=capacity,
   )  # fmt: skip
+  return experts.Experts(options, nnx.Rngs(params=0))
 
 
 @nnx.jit

@@ -111,7 +111,10 @@ def test_the_tpu_compiler_accepts_the_step(name):
     batch_size=2,
     devices=tpu_compiler.devices('v5e:2x2'),
   )
-  assert 'splash_mha_dkv' in trainer.trace(BATCH).lower().compile().as_text()
+  assert (
+    'splash_mha_dkv'
+    in trainer.train_step.trace(BATCH).lower().compile().as_text()
+  )
 
 
 @pytest.mark.parametrize(

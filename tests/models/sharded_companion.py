@@ -36,7 +36,7 @@ def compiled_gradient(model, devices, **mesh):
   )
 
   def loss(params, batch):
-    return trainer.loss(params, {}, batch, jax.random.key(0))[0]
+    return trainer.model.loss(params, {}, batch, jax.random.key(0))[0]
 
   step = jax.jit(
     jax.value_and_grad(loss), out_shardings=(None, trainer.param_shardings)

@@ -37,9 +37,9 @@ class Island:
     payload = Payload(
       'f32', algorithm.to_buffers(algorithm.encode(theta, 'f32'))
     )
-    assert self.fragments.stage(
+    assert self.fragments.start_stage(
       0, version, algorithm.tree_digest(theta), 'overwrite', None, payload
-    )
+    )()
     if is_reset:
       self.params = self.fragments.adopt(self.params, 0, None)
     self.params = self.fragments.adopt(self.params, 0, version)

@@ -347,6 +347,14 @@ class Augmented(Plain):
     return samples.Batches(noisy, self.rows, lease, 0)
 
 
+class SampledClients(Plain):
+  """Each island draws one of twenty clients for every three batches."""
+
+  def training(self, lease):
+    clients = [sources.Arrays(**examples(k, 0, 3 + k)) for k in range(20)]
+    return samples.Clients(clients, self.rows, lease, 0, steps=3)
+
+
 class _Attributes(dict):
   __getattr__ = dict.get
 
@@ -369,5 +377,5 @@ IN_CI = (
 EXTENDED = (
   Plain, Graph, UnequalGraphs, AccumulatedPairs, CallbackInPairs, Summed,
   TwoClients, Finite, JittedOptimizer, OwnSources, Collated, Augmented,
-  AttributeDict, JoinedSum, NodesAndEdges, CommonStart,
+  AttributeDict, JoinedSum, NodesAndEdges, CommonStart, SampledClients,
 )  # fmt: skip

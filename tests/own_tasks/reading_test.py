@@ -3,16 +3,20 @@
 import itertools
 import shutil
 
+import numpy as np
 import pytest
 
 import diloco_jax
+from diloco_jax.config import resume
 from diloco_jax.data import samples
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import assembly
+from tests.migrations import earlier
 from tests.own_tasks import kinds
 from tests.own_tasks import table
 
-drawn = []
+drawn, starts = [], []
 
 
 class Drawing(kinds.Plain):
@@ -124,6 +128,31 @@ def test_equal_islands_of_an_earlier_release_resume(tmp_path, capsys):
   for config.steps in 24, 32:
     diloco_jax.run(task, config, 'one_program', tmp_path)
     assert 'equal batches' in capsys.readouterr().err
+
+
+class Numbered(kinds.Plain):
+  """It ignores its data shard, and notes where each of its streams begins."""
+
+  repeats_batches = True
+
+  def training(self, lease):
+    starts.append(lease.begin)
+    return (self.batch(0, k) for k in itertools.count(lease.begin // self.rows))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('is_object', [False, True])
+def test_equal_workers_of_an_earlier_release_keep_their_one_stream(is_object):
+  config = table.config_of(Numbered, 'baseline')
+  if not is_object:
+    config.task = f'{__name__}:Numbered'
+  asked = diloco_jax.config.resolve(config)
+  run = resume.continued(asked, earlier.loaded(asked, 9))
+  task = Numbered(asked) if is_object else assembly.make_task(run)
+  pooled = assembly.with_workers(run, task)
+  batch = next(pooled.batches('train', samples.Lease(0, 1, 128, -1)))
+  assert starts[-1] == 128
+  assert len(np.unique(batch['x'], axis=0)) == run.island_batch
 
 
 class FromTheStart(kinds.Plain):

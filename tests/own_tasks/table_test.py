@@ -42,6 +42,29 @@ def test_in_both_roles_on_four_devices(kind):
   assert done.returncode == 0, done.stderr
 
 
+_LONG_ESTIMATE = """
+import diloco_jax
+from diloco_jax.training import model_evaluation
+from tests.own_tasks import kinds, table
+
+model_evaluation.STATE_BATCHES = 3000
+config = table.config_of(kinds.TypedKeys, 'islands')
+config.mesh.data = config.mesh.fsdp = 2
+assert diloco_jax.run(kinds.TypedKeys, config, 'virtual').summary['eval_loss']
+"""
+
+
+@pytest.mark.untimed
+def test_the_programs_that_estimate_a_state_never_overlap(tmp_path):
+  """Nothing reads a state without floats, and overlapping collectives hang on CPUs."""
+  (script := tmp_path / 'estimate.py').write_text(_LONG_ESTIMATE)
+  flags = f'{os.environ.get("XLA_FLAGS", "")} --xla_force_host_platform_device_count=4'
+  variables = {'XLA_FLAGS': flags, 'PYTHONPATH': str(releases.ROOT)}
+  subprocess.run(
+    companions.command(str(script)), env=os.environ | variables, check=True
+  )
+
+
 @pytest.mark.parametrize('runtime', ['threads', 'one_program'])
 @pytest.mark.parametrize('role', table.ROLES)
 @pytest.mark.parametrize(
@@ -50,7 +73,12 @@ def test_in_both_roles_on_four_devices(kind):
     kinds.PairedHalves,
     *(
       pytest.param(x, marks=pytest.mark.extended)
-      for x in (kinds.PaddedPairs, kinds.ShortHeldOut, kinds.Normalized)
+      for x in (
+        kinds.PaddedPairs,
+        kinds.ShortHeldOut,
+        kinds.Normalized,
+        kinds.SampledClients,
+      )
     ),
   ],
 )

@@ -14,7 +14,6 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax import errors
-from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.planner import estimate
 from diloco_jax.planner import footprint
@@ -236,14 +235,14 @@ class FootprintTest(absltest.TestCase):
 
 class CommandTest(absltest.TestCase):
   def text(self, **paths):
-    with contextlib.redirect_stdout(io.StringIO()) as out:
-      code = launch.plan(resolve(**paths))
-    return code, out.getvalue()
+    plan, compiled, leaner = report.advised_plan(resolve(**paths))
+    text = '\n'.join(report.lines(plan, compiled, leaner))
+    return report.fits(plan, compiled), text
 
   @pytest.mark.integration
   def test_for_this_machine(self):
-    code, text = self.text(model__depth=1, sync__fragments=1)
-    self.assertEqual(code, 0)
+    fits, text = self.text(model__depth=1, sync__fragments=1)
+    self.assertTrue(fits)
     self.assertIn('of this machine', text)
     self.assertRegex(text, r'evaluator, [\d.e+]+ bytes per parameter')
     self.assertIn('only while a step runs', text)
@@ -253,12 +252,12 @@ class CommandTest(absltest.TestCase):
     for name in topologies.NAMES:
       found = len(tpu_compiler.devices(name))
       self.assertEqual(found, topologies.find(name).chips, name)
-    code, text = self.text(mesh__topology='v5e:2x2', mesh__fsdp=4)
-    self.assertEqual(code, 0)
+    fits, text = self.text(mesh__topology='v5e:2x2', mesh__fsdp=4)
+    self.assertTrue(fits)
     self.assertIn('it fits', text)
     large = {'data__batch': 2**15, 'data__sequence': 128, 'model__width': 512}
-    code, text = self.text(mesh__topology='v5e:2x2', **large)
-    self.assertEqual(code, 1)
+    fits, text = self.text(mesh__topology='v5e:2x2', **large)
+    self.assertFalse(fits)
     self.assertIn('DOES NOT FIT', text)
 
 

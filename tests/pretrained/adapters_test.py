@@ -188,7 +188,7 @@ def test_a_scan_does_not_copy_the_base(remat):
     config_lib.resolve(tiny_models.config()), task
   )
   memory = (
-    trainer.trace({'tokens': np.zeros((2, 5), np.int32)})
+    trainer.train_step.trace({'tokens': np.zeros((2, 5), np.int32)})
     .lower()
     .compile()
     .memory_analysis()

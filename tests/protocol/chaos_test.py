@@ -66,9 +66,12 @@ class TraceTest(absltest.TestCase):
 
   def test_the_seeds_have_every_fault_in_them(self):
     worlds = [world_of(seed) for seed in range(10)]
-    reasons = set()
-    for world in worlds:
-      reasons |= set(world.syncer.counts.closes)
+    reasons = {
+      fields['reason']
+      for world in worlds
+      for _, kind, fields in world.notes
+      if kind == 'round_closed'
+    }
     self.assertContainsSubset(
       {s.ALL_IN, s.GRACE_OVER, s.QUORUM_TIMEOUT}, reasons
     )

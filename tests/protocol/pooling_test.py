@@ -153,7 +153,9 @@ def test_all_islands_follow_the_progress(changes):
 def read_by_lane(pool):
   steps = {x['island']: x['steps'] for x in pool.lines('island_total')}
   lanes = collections.defaultdict(list)
-  for (island, _), account in samples.accounts(pool.world.tape.lines).items():
+  for (island, _), account in samples.Reading(
+    pool.world.tape.lines
+  ).accounts.items():
     for x in account.cut(steps[island])[0]:
       lanes[x.lane] += range(x.begin, x.end)
   return lanes

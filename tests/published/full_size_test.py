@@ -7,6 +7,7 @@ import sys
 
 from flax import traverse_util
 import jax
+from jax.extend import core
 import numpy as np
 import pytest
 
@@ -61,6 +62,11 @@ def test_the_model_is_the_llama_of_transformers():
   assert float(found) == pytest.approx(expected, abs=1e-4)
 
 
+def _count(name, jaxpr):
+  own = sum(x.primitive.name == name for x in jaxpr.eqns)
+  return own + sum(_count(name, x) for x in core.subjaxprs(jaxpr))
+
+
 @pytest.mark.parametrize('row', ['isoloco', 'data_parallel', 'diloco'])
 def test_a_row_lowers_for_a_v6e_8_with_fused_attention(row):
   config = published_178m.get_config(row)
@@ -68,6 +74,13 @@ def test_a_row_lowers_for_a_v6e_8_with_fused_attention(row):
   program, step = planning.traced(config_lib.resolve(config))
   assert program.mesh.size == 8
   assert 'splash' in step.lower(lowering_platforms=('tpu',)).as_text()
+  updates = program.merges.updates.values()
+  assert all(
+    x.traced.lower(lowering_platforms=('tpu',)).as_text() for x in updates
+  )
+  # A TPU's compiler may take minutes for each large SVD.
+  svds = sum(_count('svd', x.traced.jaxpr.jaxpr) for x in updates)
+  assert svds == (5 if row == 'isoloco' else 0)
 
 
 @pytest.mark.extended

@@ -17,8 +17,8 @@ from diloco_jax.config import serialization
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.text import token_cache
 from diloco_jax.data.text import tokenizer_export
-from diloco_jax.data.text.token_cache import prepared
 from tests.compatibility import archives
+from tests.data import cached
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 DOCUMENTS = [f'Entry {k}: {k} and {k} make {2 * k}.' for k in range(600)]
@@ -227,7 +227,7 @@ def test_an_end_token_with_another_name_can_be_declared(capsys):
     )
     made = token_cache.prepare(options)
     assert (
-      sum((prepared.read_split(made, x) == 1).sum() for x in ('train', 'test'))
+      sum((cached.read_split(made, x) == 1).sum() for x in ('train', 'test'))
       == expected
     )
   command(capsys, 'export', '--workdir=run', '--out=model')

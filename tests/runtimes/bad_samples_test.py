@@ -44,7 +44,7 @@ def test_the_batch_is_skipped_named_and_counted(runtime, tmp_path, capsys):
   (row,) = (x for x in result.history['island_0'] if 'skipped' in x)
   assert row['skipped'] == [{'step': 5, 'samples': [list(LEASE)]}]
   assert row['steps'] == 1 or math.isfinite(row['loss'] + row['grad_norm'])
-  (spent,) = ledger.accounts(result.tape)[0, 1].after(4).cut(5)[0]
+  (spent,) = ledger.Reading(result.tape).accounts[0, 1].after(4).cut(5)[0]
   assert (spent.begin, spent.end) == (LEASE.begin, LEASE.end)
   assert f'step 5 (the samples of {LEASE})' in capsys.readouterr().err
   assert 'Skipped steps' in (tmp_path / 'report.html').read_text()

@@ -67,7 +67,7 @@ class LendingTest(parameterized.TestCase):
   def test_one_island_reads_three_lanes(self, runtime):
     result = diloco_jax.run(CountingTask(), make_config(), runtime=runtime)
     newest = [x for x in result.tape if x['kind'] == 'merge'][-1]
-    account = samples_read.accounts(result.tape)[0, 1]
+    account = samples_read.Reading(result.tape).accounts[0, 1]
     spent, _ = account.cut(newest['inputs'][0][-1])
     self.assertLen({x.lane for x in spent}, LANES)
 

@@ -13,6 +13,7 @@ from diloco_jax.planner.fleet import search as search_lib
 from diloco_jax.planner.fleet import settings
 from diloco_jax.planner.fleet import timelines
 from diloco_jax.planner.fleet import utilisation
+from experiments.studies.fleet.table1 import run as table1
 
 DAY_S = 86400.0
 JOB = settings.Job()
@@ -104,7 +105,7 @@ class GoodputTest(parameterized.TestCase):
   def test_one_island_is_as_the_closed_form(self, name, chips):
     fleet = settings.Fleet(chips=chips)
     found = [run(fleet, name, seed=seed).goodput for seed in range(5)]
-    wanted = timelines.expected_goodput(
+    wanted = table1.expected_goodput(
       fleet, chips, name == settings.ELASTIC, 1.0
     )
     self.assertAlmostEqual(np.mean(found), wanted, delta=0.01)
@@ -114,10 +115,10 @@ class GoodputTest(parameterized.TestCase):
       chip_mtbi_s=1000.0, restart_s=100.0, reconfigure_s=50.0,
       rejoin_within_s=0.0, away_s=0.0,
     )  # fmt: skip
-    one = timelines.expected_goodput(fleet, 10, False, 1e-6)
+    one = table1.expected_goodput(fleet, 10, False, 1e-6)
     self.assertAlmostEqual(one, 0.5, places=6)  # 100 s up, 100 s down
     # Every interruption makes two pauses of 50 s.
-    two = timelines.expected_goodput(fleet, 10, True, 1e-6)
+    two = table1.expected_goodput(fleet, 10, True, 1e-6)
     self.assertAlmostEqual(two, 0.5, places=6)
 
   def test_more_islands_are_fewer_chips_each(self):

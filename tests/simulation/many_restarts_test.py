@@ -8,7 +8,6 @@ from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.runtimes.virtual.engine.world import World
-from diloco_jax.telemetry.analysis import accounting
 from diloco_jax.telemetry.analysis import totals
 from tests.telemetry import whole_runs
 
@@ -52,7 +51,7 @@ def test_forgetting_changes_no_count():
   whole_state, whole_lines = simulate(1000)
   assert len(state.past) == 4 < len(whole_state.past)
   assert recorder.syncer_row(state, 0) == recorder.syncer_row(whole_state, 0)
-  assert accounting.token_params(lines) == accounting.token_params(whole_lines)
+  assert whole_runs.token_params(lines) == whole_runs.token_params(whole_lines)
   assert not whole_runs.accounting_problems(lines)
   assert state.ledger.stint_steps == sum(
     x.until - x.since for x in state.ledger.stints

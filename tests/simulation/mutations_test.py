@@ -78,6 +78,8 @@ class AllMutationsTest(parameterized.TestCase):
   def test_caught(self, bug):
     row = mutations.hunt(bug, range(500))
     self.assertIsNotNone(row['seeds'], row)
+    # A plant that names moved code fails without testing any checker.
+    self.assertNotRegex(row['checker'], '(Attribute|Name|Type)Error')
 
 
 # Found with no other checker looking, which would have been faster.

@@ -7,7 +7,6 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings
-from diloco_jax.runtimes.virtual.engine.disk import Checkpoints
 from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.telemetry import samples
@@ -32,7 +31,6 @@ def reconfigured(mode, how, borrows, **changes):
   for index in range(world.settings.islands, 3):
     world.islands[index].end()
   for index in range(3, world.settings.islands):
-    world.checkpoints.append(Checkpoints())
     world.launch(index)
   world.run_to_end()
   assert world.syncer.state.ending.end_reason == 'steps'
@@ -48,7 +46,7 @@ def merged_samples(tape):
     for x in line['inputs']
   }
   first_lanes = next(x['lanes'] for x in tape if x['kind'] == 'run_started')
-  accounts = samples.accounts(tape)
+  accounts = samples.Reading(tape).accounts
   return [
     k * (x.lanes or first_lanes) + x.lane
     for who, step in last.items()

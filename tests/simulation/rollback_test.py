@@ -111,7 +111,7 @@ def test_a_rollback_passes_the_safety_checks(mode, seed):
 def test_the_restored_log_tells_which_samples_were_merged(mode):
   world, checkers = checked(mode, seed=0)
   reading = next(x for x in checkers.listeners if isinstance(x, Reading))
-  accounts = samples.accounts(world.tape.lines)
+  accounts = samples.Reading(world.tape.lines).accounts
   merges = [x for x in world.tape.lines if x['kind'] == 'merge']
   last = {(x[0], x[1]): x[-1] for line in merges for x in line['inputs']}
   for who, step in last.items():

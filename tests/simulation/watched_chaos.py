@@ -291,6 +291,7 @@ def run_checked(seed, mode=None, adopt=None):
     step_s=2 / min(plan.speeds),
     exchange_s=20 * plan.latency_s + plan.merge_s + 1,
   )
-  alive = liveness.EveryFragmentAdvances(plan.settings, bound)
-  alive.heal(plan.until + QUIET_S)
+  alive = liveness.EveryFragmentAdvances(
+    plan.settings, bound, plan.until + QUIET_S
+  )
   return World(plan, Checkers(plan.settings, alive)).run()

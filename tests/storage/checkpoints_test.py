@@ -15,6 +15,7 @@ import pytest
 from diloco_jax.errors import UserError
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.storage.checkpoints import check_folder
+from tests.storage.reading import newest
 
 OWNER = {'run': 'abc', 'participant': 'island_1'}
 
@@ -45,15 +46,13 @@ class CheckpointsTest(parameterized.TestCase):
     self.skipped = []
 
   def open(self, keep=2, **owner):
-    made = Checkpoints(
+    return Checkpoints(
       self.folder,
       owner={**OWNER, **owner},
       keep=keep,
       on_skip=lambda number, reason: self.skipped.append((number, reason)),
       packed=self.PACKED,
     )
-    self.addCleanup(made.close)
-    return made
 
   def saved(self, *values):
     checkpoints = self.open()
@@ -69,7 +68,7 @@ class CheckpointsTest(parameterized.TestCase):
 
   def test_what_is_read_is_what_was_saved_bit_for_bit(self):
     self.saved(1, 2)
-    found = self.open().newest()
+    found = newest(self.open())
     self.assertEqual((found.number, found.document), (2, {'step': 2}))
     for group, members in arrays(2).items():
       self.assertEqual(set(found.arrays[group]), set(members))
@@ -83,7 +82,7 @@ class CheckpointsTest(parameterized.TestCase):
     self.assertCountEqual(os.listdir(self.folder), ['3', '4'])
 
   def test_an_empty_folder_has_none(self):
-    self.assertIsNone(self.open().newest())
+    self.assertIsNone(newest(self.open()))
 
   @parameterized.parameters('arrays', 'manifest')
   def test_every_flipped_byte_is_noticed(self, item):
@@ -92,7 +91,7 @@ class CheckpointsTest(parameterized.TestCase):
     whole = path.read_bytes()
     for at in (0, len(whole) // 3, len(whole) // 2, len(whole) - 1):
       path.write_bytes(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :])
-      found = self.open().newest()
+      found = newest(self.open())
       # Some bytes are padding: then the values are right all the same.
       if found.number == 2:
         np.testing.assert_array_equal(
@@ -107,7 +106,7 @@ class CheckpointsTest(parameterized.TestCase):
     self.saved(1, 2)
     path = self.file_of(2, 'arrays')
     os.truncate(path, path.stat().st_size // 2)
-    self.assertEqual(self.open().newest().number, 1)
+    self.assertEqual(newest(self.open()).number, 1)
     self.assertEqual([number for number, _ in self.skipped], [2])
 
   def test_a_missing_item_is_passed_over(self):
@@ -115,7 +114,7 @@ class CheckpointsTest(parameterized.TestCase):
     for path in sorted((self.folder / '2' / 'manifest').rglob('*')):
       if path.is_file():
         path.unlink()
-    self.assertEqual(self.open().newest().number, 1)
+    self.assertEqual(newest(self.open()).number, 1)
 
   def test_a_save_that_was_cut_short_is_removed(self):
     self.saved(1)
@@ -123,7 +122,7 @@ class CheckpointsTest(parameterized.TestCase):
     torn.mkdir()
     (torn / 'arrays').mkdir()
     checkpoints = self.open()
-    self.assertEqual(checkpoints.newest().number, 1)
+    self.assertEqual(newest(checkpoints).number, 1)
     self.assertFalse(torn.exists())
     self.assertEqual(checkpoints.save(arrays(3), {}), 2)
 
@@ -136,9 +135,9 @@ class CheckpointsTest(parameterized.TestCase):
         checkpoints.save(arrays(2), {})  # told at once
     finally:
       resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-    self.assertEqual(self.open().newest().document, {'step': 1})
+    self.assertEqual(newest(self.open()).document, {'step': 1})
     self.assertEqual(self.open().save(arrays(3), {'step': 3}), 2)
-    self.assertEqual(self.open().newest().document, {'step': 3})
+    self.assertEqual(newest(self.open()).document, {'step': 3})
 
   def test_a_folder_that_cannot_be_written_to_is_refused(self):
     """Mode bits do not stop whoever runs as root, so the refusal is made."""
@@ -153,8 +152,8 @@ class CheckpointsTest(parameterized.TestCase):
     self.saved(1)
     other = self.open(run='xyz')
     with self.assertRaisesRegex(UserError, "checkpoint of run 'abc'"):
-      other.newest()
-    self.assertEqual(self.open().newest().number, 1)
+      newest(other)
+    self.assertEqual(newest(self.open()).number, 1)
 
   def test_a_file_in_the_place_of_the_folder(self):
     self.folder.parent.mkdir(parents=True, exist_ok=True)
@@ -173,7 +172,7 @@ class PackedCheckpointsTest(CheckpointsTest):
     given = {str(k): np.full(1000, k, np.float32) for k in range(30)}
     self.open().save({'many': given}, {})
     self.assertLen(list(self.folder.glob('1/arrays/d/*')), 3)
-    np.testing.assert_equal(self.open().newest().arrays, {'many': given})
+    np.testing.assert_equal(newest(self.open()).arrays, {'many': given})
 
 
 if __name__ == '__main__':

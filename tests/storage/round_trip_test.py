@@ -26,8 +26,9 @@ from diloco_jax.storage import arrays
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Checkpoints
-from diloco_jax.syncer.snapshots import Snapshots
+from diloco_jax.syncer import snapshots
 from diloco_jax.syncer.store import Piece
+from tests.storage.reading import newest
 
 DIRECTORIES = (
   'sweep[3]', 'a*b', 'what?', 'with space', '50%25', '#1', '12:30:', 'it\'s "so"',
@@ -124,10 +125,12 @@ class RoundTripTest(parameterized.TestCase):
     )
 
     fragment = jax.device_get(named.named(tree))
-    snapshots = Snapshots(self.checkpoints(folder / 'syncer'))
+    of_syncer = self.checkpoints(folder / 'syncer')
     held = ((m.Version(1, 2), 'digest'),)
-    self.assertTrue(snapshots.save(held, [Piece(fragment, tree, {})]))
-    (piece,) = snapshots.newest().pieces
+    self.assertTrue(
+      snapshots.save(of_syncer, held, [Piece(fragment, tree, {})])
+    )
+    (piece,) = next(of_syncer.usable(snapshots.verified)).pieces
     self.assertSame(piece.theta, fragment)
     self.assertSame(named.restored(tree, piece.outer), tree)
 
@@ -150,7 +153,7 @@ class RoundTripTest(parameterized.TestCase):
       self.checkpoints(pathlib.Path('../run/c')).save({'g': tree}, {})
     self.assertTrue((self.root / 'run' / 'model').is_symlink())
     self.assertSame(parameters.load(self.root / 'disk' / 'model', tree), tree)
-    saved = self.checkpoints(self.root / 'run' / 'c').newest()
+    saved = newest(self.checkpoints(self.root / 'run' / 'c'))
     self.assertSame(saved.arrays['g'], tree)
 
   @parameterized.parameters('run.__lock', 'back\\slash', 'gs:')

@@ -12,6 +12,7 @@ from diloco_jax.config import serialization
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import running
+from diloco_jax.sweeps.reuse import Reuse
 from tests.conformance import tasks
 from tests.conformance import trial
 
@@ -80,7 +81,9 @@ def test_each_run_with_user_code_has_a_new_process(tmp_path):
   runs = design.runs(configured(Counting), {}, {}, [0], baseline=False)
   with running.JobProcesses() as processes:
     for root in tmp_path / 'first/runs', tmp_path / 'second/runs':
-      assert not running.train_all(runs, root, 2, None, processes=processes)
+      assert not running.train_all(
+        runs, root, 2, None, 'runs', Reuse(), processes
+      )
       assert _children().keys() == others
       losses.add(running.outcome(root / runs[0].folder, ''))
   assert len(losses) == 1

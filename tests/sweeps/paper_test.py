@@ -64,8 +64,10 @@ def arm(name, runs=(), **changes):
     tuned.Trial({'outer.lr': 2.0}, 0, False, tuned.DIVERGED, None, 'c'),
     tuned.Trial({'outer.lr': 1.0}, 7, True, tuned.OK, 1.1, 'd'),
   ]
-  best, finals = {'outer.lr': 1.0}, {'equal': runs} if runs else {}
-  made = tuned.Arm(name, {}, [*best], best, True, trials, False, '', finals)
+  best = {'outer.lr': 1.0}
+  made = tuned.Arm(
+    name, {}, [*best], best, True, trials, False, '', runs, 'equal', 'equal'
+  )
   return made._replace(**changes)
 
 
@@ -84,6 +86,7 @@ def compare(arms, **changes):
     {},
     {'steps': 24},
     'a<b',
+    {},
   )
   return made._replace(**changes)
 
@@ -146,8 +149,11 @@ def test_the_numbers_are_those_of_the_runs_own_files(trained, write, tmp_path):
     times = [np.interp(-7.0, -losses, seconds) for seconds, losses in curves]
     assert row['time_to_target_s'] == pytest.approx(np.mean(times))
   assert slow['time_to_target_s'] is None and 'not reached' in text
-  assert 'share their held-out data' in text
-  assert re.findall('(.*) has trained on (.*) times', text) == [
+  assert 'chosen on the reported data' in text and 'validation loss' in text
+  assert (
+    'held-out loss' not in text + (tmp_path / 'loss_by_time.svg').read_text()
+  )
+  assert re.findall('(.*) has merged (.*) times', text) == [
     ('slow ring', '0.50')
   ]
   assert len(read_csv(tmp_path / 'trials.csv')) == 12
@@ -156,23 +162,21 @@ def test_the_numbers_are_those_of_the_runs_own_files(trained, write, tmp_path):
 
 def test_each_scenario_has_its_own_baseline_and_target(trained, write):
   folder, runs = trained
-  first = {'equal': runs['ring'][:1], 'slow': runs['slow ring'][:1]}
-  second = dict.fromkeys(first, runs['mine'][:1])
   arms = [
-    arm('a', finals=first, has_validation=True),
-    arm('b', finals=second, has_validation=True),
+    arm(name, runs[own][:1], has_validation=True, scenario=scenario)
+    for scenario, baseline in (('equal', 'ring'), ('slow', 'slow ring'))
+    for name, own in (('a', baseline), ('b', 'mine'))
   ]
   reused = {runs['mine'][0].folder: 'it is old'}
   rows, text = write(arms, scenarios={'equal': {}, 'slow': {}}, reused=reused)
   assert rows[1]['gap'] > 0 > rows[3]['gap']
-  worst = [
-    evaluated(folder, runs[x][0])[1].min() for x in ('mine', 'slow ring')
-  ]
+  worst = [evaluated(folder, runs[x][0])[1][-1] for x in ('mine', 'slow ring')]
   assert [x['target_loss'] for x in rows[::2]] == worst
   assert all(
     x['time_to_target_s'] and x['standard_error'] is None for x in rows
   )
-  assert '±' not in text and 'share their' not in text
+  assert '±' not in text and 'validation loss' not in text
+  assert 'whose winners all others keep' in text
   assert 'because it is old: b in "equal"; b in "slow".' in text
 
 

@@ -46,21 +46,21 @@ def watch():
   from diloco_jax.runtimes import running
   from diloco_jax.runtimes.virtual import islands
 
-  run, step = running.run, islands.Training.step
+  run, step = running.run_for, islands.Training.step
 
-  def logged(task, config, *arguments):
+  def logged(caller, task, config, *arguments):
     Machine.current = str(config.seed), config.method
     print('trains', *Machine.current, flush=True)
     if (*Machine.current, 'start') == Machine.doomed:
       vanish()
-    return run(task, config, *arguments)
+    return run(caller, task, config, *arguments)
 
   def slowly(*arguments, **more):
     if Machine.current == Machine.doomed[:2]:
       time.sleep(0.1)
     return step(*arguments, **more)
 
-  running.run, islands.Training.step = logged, slowly
+  running.run_for, islands.Training.step = logged, slowly
   ownership.Owner.publish = publish
 
 

@@ -153,6 +153,8 @@ def test_tune_follows_todays_rules_in_a_releases_folder(folder):
     'data.batch': regression.ROWS, 'sync.period': 2,
   })  # fmt: skip
 
+  (folder / 'sweep' / 'sweep.html').unlink()  # As the refusal advises.
+
   def warns(**more):
     arms = {'baseline': {'method': 'parallel_adamw'}}
     diloco_jax.tune(

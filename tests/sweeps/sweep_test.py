@@ -16,6 +16,7 @@ from diloco_jax import main
 from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.errors import UserError
+from diloco_jax.host import program_cache
 from diloco_jax.host import shared_cache
 from diloco_jax.runtimes.roles import process
 from diloco_jax.sweeps import design
@@ -97,7 +98,7 @@ def test_a_baseline_has_the_tokens_of_its_arm(tmp_path, settings, capsys):
 def test_a_gap_at_unequal_tokens_is_reported(tmp_path, monkeypatch, capsys):
   monkeypatch.setattr(design, '_equivalent_steps', lambda *_: (0, 48, 24))
   sweep(tmp_path, arms={'arm': {'steps': 48}})
-  assert re.search(r'arm has trained on 2\.\d+ times', capsys.readouterr().err)
+  assert re.search(r'arm has merged 2\.\d+ times', capsys.readouterr().err)
 
 
 @pytest.mark.integration
@@ -140,6 +141,7 @@ def test_other_seeds_and_outer_optimizers_reuse_the_compiled_step(
   )
   jax.config.update('jax_compilation_cache_dir', None)
   monkeypatch.setenv('XDG_CACHE_HOME', str(tmp_path / 'cache'))
+  monkeypatch.setattr(program_cache, '_kept', {})
   put, keys = shared_cache._Store.put, []
   monkeypatch.setattr(
     shared_cache._Store, 'put', lambda *x: (keys.append(x[1]), put(*x))

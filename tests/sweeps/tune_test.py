@@ -31,7 +31,11 @@ class Task:
 
   def __init__(self, config):
     self._plain, self._seed = kinds.Plain(config), config.seed
-    self.init, self.loss = self._plain.init, self._plain.loss
+    self.init = self._plain.init
+
+  def loss(self, *arguments):
+    loss, (state, _) = self._plain.loss(*arguments)
+    return loss, (state, {'error': loss})
 
   def batch(self, shard, number):
     return kinds.examples(3 * shard, 1000 * self._seed + number, 8)
@@ -67,13 +71,13 @@ def get_config(task=Task):
 @pytest.fixture
 def trained(monkeypatch):
   """Lists the config of each run that is trained."""
-  found, run = [], running.run
+  found, run = [], running.run_for
 
-  def noting(task, config, *more):
+  def noting(caller, task, config, *more):
     found.append(config)
-    return run(task, config, *more)
+    return run(caller, task, config, *more)
 
-  monkeypatch.setattr(running, 'run', noting)
+  monkeypatch.setattr(running, 'run_for', noting)
   return found
 
 
@@ -83,7 +87,12 @@ def test_it_tunes_reports_and_extends(tmp_path, trained, capsys):
     scenarios = {'equal': {}, 'slow': {'launch.unequal': '1.launch.speed=0.5'}}
     trained.clear()
     return diloco_jax.tune(
-      get_config(), tmp_path, arms=arms, scenarios=scenarios, **more
+      get_config(),
+      tmp_path,
+      arms=arms,
+      scenarios=scenarios,
+      each_scenario=False,
+      **more,
     )
 
   rows = tune(trials=3, seeds=[0])
@@ -175,7 +184,9 @@ def test_a_diverged_trial_is_the_worst_and_is_not_repeated(tmp_path, trained):
   assert diloco_jax.tune(config, tmp_path, **call) == [row] and not trained
   arms = {'wild': {'method': sgd, 'method_args.lr': 2.0**9}}
   for _ in range(2):
-    (run,) = diloco_jax.sweep(config, tmp_path, arms=arms, baseline=False)
+    (run,) = diloco_jax.sweep(
+      config, tmp_path / 'sweep', arms=arms, baseline=False
+    )
   assert run['status'] == 'failed' and len(trained) == 2
 
 
@@ -230,7 +241,7 @@ class Validated(Task):
   ('task', 'goal', 'best'),
   [
     (Validated, {}, 0.005),
-    (Task, {'maximize': True}, 0.005),
+    (Task, {'metric': 'eval_error', 'maximize': True}, 0.005),
     pytest.param(Task, {}, 0.01, marks=pytest.mark.extended),
   ],
 )
@@ -241,7 +252,7 @@ def test_the_goal_decides(task, goal, best, tmp_path, capsys):
   )
   assert row['best'] == {'method_args.lr': best}
   out, err = capsys.readouterr()
-  assert ('share their held-out' in out) == (task is Task)
+  assert ('chosen on the reported data' in out) == (task is Task)
   assert ('seed 0: eval_validation_loss' in err + out) == (task is Validated)
 
 
@@ -282,6 +293,11 @@ def test_only_a_refused_value_is_a_limit(tmp_path):
     {'seeds': [-1]},
     {'target': '1.0'},
     {'jobs': 0},
+    {'seeds': range(10**12)},
+    {'maximize': True},
+    {'maximize': False, 'metric': 'eval_accuracy'},
+    {'metric': 'eval_f1'},
+    {'each_scenario': 'no'},
   ],
 )
 def test_a_wrong_argument_is_refused_before_training(wrong, tmp_path, trained):
@@ -323,7 +339,9 @@ def test_an_unknown_metric_is_named(tmp_path):
 )
 def test_it_first_says_what_it_tunes(arm, plan, tmp_path, monkeypatch, capsys):
   monkeypatch.setattr(
-    running, 'run', lambda *_: signal.default_int_handler(signal.SIGINT, None)
+    running,
+    'run_for',
+    lambda *_: signal.default_int_handler(signal.SIGINT, None),
   )
   with pytest.raises(KeyboardInterrupt):
     diloco_jax.tune(get_config(), tmp_path, arms={'a': arm})

@@ -45,9 +45,10 @@ class StoreTest(parameterized.TestCase):
       A.partition(delta, 1), None, rule='rda', islands=1, upload='f32',
       download='f32',
     )  # fmt: skip
-    finite, norm = store.look(delta)
-    self.assertEqual(finite, np.isfinite(value))
-    if finite:
+    payload = inspection.Payload('f32', A.to_buffers(A.encode(delta, 'f32')))
+    reason, norm, _ = inspection.inspect(store, 0, payload)
+    self.assertEqual(reason, '' if np.isfinite(value) else 'nonfinite')
+    if not reason:
       expected = min(value * 2**0.5, float(np.finfo('f').max))
       np.testing.assert_allclose(norm, expected, rtol=1e-4)
 

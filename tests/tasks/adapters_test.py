@@ -94,7 +94,8 @@ def test_training_and_evaluation_modes(make):
     devices=jax.devices()[:1],
   )  # fmt: skip
   params, masks = trainer.init(), []
-  for trainer.lane, trainer.index in ((0, 0), (0, 1), (1, 0), (0, 0)):
+  for island, step in ((0, 0), (0, 1), (1, 0), (0, 0)):
+    trainer.state = trainer.state._replace(island=island, step=step)
     params, loss = trainer.step(params, X)
     assert loss == pytest.approx(0, abs=1e-5)  # The batch's own mean is used.
     assert 0.3 < trainer.metrics['dropped'] < 0.7

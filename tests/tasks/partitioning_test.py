@@ -59,5 +59,5 @@ def test_annotations_become_shardings(make, axes, more, expected, capsys):
     config_lib.resolve(config), make(axes, **more), 4
   )
   assert trainer.param_shardings['kernel'].spec == jax.P(*expected)
-  assert trainer.trace(BATCH).out_info[1].shape == ()
+  assert trainer.train_step.trace(BATCH).out_info[1].shape == ()
   assert ('axis_rules' in ''.join(capsys.readouterr())) == ('unknown' in axes)

@@ -16,6 +16,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.migrations import whole_corpus
 from diloco_jax.models.transformer import ModelOptions
 from diloco_jax.tasks.language_model import LanguageModelTask
+from tests.data import feeds
 from tests.data import object_store
 
 LEASE = samples.Lease(1, 2, 3, -1)
@@ -112,7 +113,7 @@ def test_workers_make_the_batches_of_a_mixture(make):
   task = make(mixture='3 lower.txt, 1 upper.txt')
   workers = feed.start(task.batches('train', LEASE), 1, stall_s=60)
   try:
-    workers.warm_up()
+    feeds.warm_up(workers)
     got = first(workers)
   finally:
     workers.close()

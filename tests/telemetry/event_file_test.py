@@ -35,7 +35,7 @@ class EventFileTest(absltest.TestCase):
         reference.write_event(
           event_pb2.Event(wall_time=now, step=step, summary=summary)
         )
-    file.close()
+    file.flush()
     reference.close()
     (written,), (expected,) = ours.iterdir(), theirs.iterdir()
     self.assertStartsWith(written.name, expected.name)
@@ -46,7 +46,7 @@ def test_a_deleted_folder_is_no_error(tmp_path):
   events = event_file.EventFile(tmp_path / 'events')
   events.scalars(1, {'loss': 1.0})
   shutil.rmtree(tmp_path / 'events')
-  events.close()
+  events.flush()
   assert not (tmp_path / 'events').exists()
 
 

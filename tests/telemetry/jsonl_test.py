@@ -113,11 +113,6 @@ class ReadTest(LinesTestCase):
     self.assertEqual(caught.exception.line, line)
     self.assertIn(f'a.jsonl:{line}: ', str(caught.exception))
 
-  def test_lines_not_kept_are_not_read(self):
-    self.write(b'{"k":0}\nnonsense\n{"k":2}\n')
-    found = jsonl.read_lines(self.path, lambda raw: raw.startswith(b'{'))
-    self.assertEqual(list(found), [(1, {'k': 0}), (3, {'k': 2})])
-
 
 class LineTailTest(LinesTestCase):
   def test_each_line_once_and_torn_ones_when_whole(self):

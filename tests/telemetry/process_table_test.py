@@ -36,7 +36,6 @@ class ProcessTableTest(parameterized.TestCase):
     self.table.end(4711, 'SIGKILL')
     ended = {**row, 'incarnation': 3, 'ended_s': 9.25, 'exit': 'SIGKILL'}
     self.assertEqual(self.read(), [ended])
-    self.assertEqual(self.table.rows, [ended])
 
   def test_a_number_used_again_is_the_newest_process(self):
     self.table.start('island', 0, 1, 4711)

@@ -78,7 +78,7 @@ def versions_since(known, oldest):
 def totals(x):
   return (
     x.islands, x.standing, x.incarnations, x.syncer_incarnation, x.merges,
-    x.steps_done, x.timing.totals(), x.bytes_up, x.global_step, x.left_s(99),
+    x.totals.work(), x.timing.totals(), x.bytes_up, x.global_step, x.left_s(99),
     x.evaluation, x.finished, x.now_s, x.refused,
   )  # fmt: skip
 
@@ -325,14 +325,17 @@ class SavedViewTest(Base):
 
   def caught_up(self):
     """Returns the lines that a resumed view reads, and checks its totals."""
-    read = []
-    resumed = live_reader.RunView(self.root, lambda _, x: read.append(x))
-    resumed.catch_up()
+    resumed = live_reader.RunView(self.root)
+    fold = live_reader.RunView._fold
+    with mock.patch.object(
+      live_reader.RunView, '_fold', autospec=True, side_effect=fold
+    ) as folding:
+      resumed.catch_up()
     fresh = live_reader.RunView(self.root)
     while fresh.poll():
       pass
     self.assertEqual(totals(resumed), totals(fresh))
-    return read
+    return [x.args[-1] for x in folding.call_args_list]
 
   def test_a_resume_reads_only_what_is_new(self):
     write(self.log, self.lines[10:], tape_segments.Sealing(500, 0))

@@ -28,7 +28,7 @@ class WholeRun:
     self.tapes = [_lines(x.syncer_tape, _decisions) for x in parts]
     self.tape = self.tapes[0]
     if count > 1:
-      self.tape = shards.combined(self.tapes, shards.read_digest(self.workdir))
+      self.tape = _combined(self.tapes, shards.read_digest(self.workdir))
     self.shard_rows = [_lines(x.syncer_metrics) for x in parts]
     self.islands = {k: _lines(x) for k, x in paths.island_metrics().items()}
     self.rows = [x for k in sorted(self.islands) for x in self.islands[k]]
@@ -59,6 +59,62 @@ class WholeRun:
     return dataclasses.replace(cached, history=history)
 
 
+def _combined(tapes, digest):
+  """Returns the event log that one syncer would have written for all shards."""
+  told = (
+    [
+      shards.in_whole(x, k, len(tapes))
+      for x in tape
+      if x['kind'] in shards.OF_FRAGMENTS
+      or (not k and x['kind'] != 'island_total')
+    ]
+    for k, tape in enumerate(tapes)
+  )
+  lines = list(heapq.merge(*told, key=lambda x: x['t_s']))
+  each = [_sizes(x) for x in tapes]
+  sizes = (
+    [x for row in zip(*each, strict=True) for x in row] if all(each) else []
+  )
+  for place, line in enumerate(lines):
+    if line['kind'] == 'run_started' and sizes:
+      lines[place] = {
+        **line,
+        'sizes': sizes,
+        'fragments': len(sizes),
+        'stride': line['period'] // len(sizes),
+      }
+    elif line['kind'] == 'finished':
+      merges = sum(x['kind'] == 'merge' for x in lines)
+      lines[place] = {**line, 'merges': merges, 'params_digest': digest}
+  totals = _totals(tapes)
+  return lines + totals if _accounts(tapes[0]).is_closed else totals + lines
+
+
+def _sizes(tape):
+  begun = [x['sizes'] for x in tape if x['kind'] == 'run_started']
+  return begun[-1] if begun else []
+
+
+def _totals(tapes):
+  totals = {}
+  for tape in tapes:
+    for key, line in _accounts(tape).totals.items():
+      if key not in totals:
+        totals[key] = dict(line)
+        continue
+      for name, value in line.items():
+        if name.endswith('_token_params') or name == 'lost_steps':
+          totals[key][name] += value
+  return [totals[key] for key in sorted(totals)]
+
+
+def _accounts(tape):
+  accounts = accounting.Accounts()
+  for line in tape:
+    accounts.on_tape(line)
+  return accounts
+
+
 def _decisions(path):
   return tape_lib.iterate_tape(path, events=False)
 
@@ -81,16 +137,32 @@ def write_report(workdir):
 
 
 def effective_h(tape, each=False, slow=()):
-  periods = accounting.Periods(each)
+  periods = accounting.Periods()
+  periods.each = each
   for line in tape:
     periods.on_tape(line)
   return periods.median(slow)
 
 
+def token_params(tape):
+  """Returns the books of a finished run, or None before the log has them."""
+  accounts = _accounts(tape)
+  return (
+    accounting.token_params(accounts.totals) if accounts.is_closed else None
+  )
+
+
 def unreported_tokens(tape, islands):
-  parameters = max(1, sum(accounting.sizes_of(tape)))
-  return accounting.unreported_token_params(tape, islands) // parameters
+  parameters = sum(_sizes(tape))
+  tokens = {
+    k: sum(x.get('row_tokens') or 0 for x in rows)
+    for k, rows in islands.items()
+  }
+  totals = _accounts(tape).totals
+  return (
+    accounting.unreported_token_params(totals, tokens, parameters) // parameters
+  )
 
 
 def accounting_problems(tape):
-  return tuple(accounting.Accounts(tape).problems())
+  return tuple(_accounts(tape).problems())

@@ -119,7 +119,7 @@ def moved(devices, folder):
     keeper = make_keeper(folder)
     restored = keeper.restore(trainer.init(), trainer.extra, on_devices=True)
     keeper.close()
-    trainer.exchange(restored.extra)
+    trainer.state = trainer.state.with_extra(restored.extra)
     params = restored.params
     losses[name] = []
     for batch in batches()[3:]:

@@ -72,7 +72,7 @@ def main(folder):
   restored = keeper.restore(one.init(), one.extra, on_devices=True)
   keeper.close()
   newcomer = inner_state.InnerState(one.extra, None)
-  one.exchange(restored.extra)
+  one.state = one.state.with_extra(restored.extra)
   _, loss = train(one, restored.params, batches[3:])
   np.testing.assert_allclose(loss, expected, rtol=2e-4)
 

@@ -7,8 +7,10 @@ import optax
 import pytest
 
 from diloco_jax import config as config_lib
+from diloco_jax.protocol import messages as m
 from diloco_jax.runs import assembly
 from diloco_jax.training import optimizer_state
+from diloco_jax.training import starting
 
 TOWARD_THE_START = optax.GradientTransformation(
   lambda params: jax.tree.map(jnp.copy, params),
@@ -41,7 +43,10 @@ def test_a_merge_does_not_move_the_reference(wrap, rejoins):
   trainer = assembly.make_trainer(run, Task(wrap(TOWARD_THE_START)))
   merged = trainer.put({'w': trainer.init()['w'] + 5})
   if rejoins:
-    trainer.restart_optimizer(merged, 100)
+    start = m.Start(0, 0, 100, 0, 0, -1, m.SampleRange(0, 1, 0, -1))
+    trainer.state = starting.first_state(
+      trainer.train_step, start, merged, None, is_on_mesh=True
+    )
   params, _ = trainer.step(merged, np.ones(8))
   np.testing.assert_allclose(params['w'], 1)
 

@@ -242,7 +242,7 @@ class MetricsTest(parameterized.TestCase):
   @parameterized.parameters(1, 2)
   def test_metrics_of_the_last_step(self, accumulate):
     trainer = make(dataclasses.replace(OPTIONS, accumulate=accumulate))
-    trainer.index = 2
+    trainer.state = trainer.state._replace(step=2)
     batch = make_batch(0)
     params, loss = trainer.step(trainer.init(), batch)
     kept = trainer.metrics
@@ -292,8 +292,8 @@ class OwnOptimizerTest(absltest.TestCase):
     task = OwnOptimizer()
     trainer = make(task=task)
     self.assertIs(task.asked, OPTIONS)
-    trainer.index = 3
-    trainer.rewarm(2)
+    trainer.state = trainer.state._replace(step=3)
+    trainer.state = trainer.state._replace(warmup=(trainer.state.step, 2))
     params = trainer.init()
     wanted = {k: x.astype(np.float64) for k, x in START.items()}
     for index, ramp in ((3, 0.5), (4, 1.0), (5, 1.0)):
@@ -319,7 +319,7 @@ class NoiseTest(absltest.TestCase):
   def draws(self, index=0, seed=0, accumulate=1):
     options = dataclasses.replace(OPTIONS, accumulate=accumulate)
     trainer = make(options, task=Noise(), seed=seed)
-    trainer.index = index
+    trainer.state = trainer.state._replace(step=index)
     return train(trainer, [make_batch(0)] * 3)[1]
 
   def test_draws_are_a_function_of_seed_and_index(self):
@@ -342,25 +342,31 @@ class RateTest(absltest.TestCase):
 
   def test_the_rate_follows_the_index(self):
     trainer = make()
-    trainer.index = 7
-    self.assertAlmostEqual(trainer.rate(), numpy_rate(OPTIONS, 7), places=6)
+    trainer.state = trainer.state._replace(step=7)
+    self.assertAlmostEqual(
+      trainer.optimizer.rate(trainer.state), numpy_rate(OPTIONS, 7), places=6
+    )
     params = trainer.init()
     trainer.step(params, make_batch(0))
-    self.assertEqual(trainer.index, 8)
+    self.assertEqual(trainer.state.step, 8)
 
   def test_a_newcomer_warms_up_again(self):
     trainer = make()
-    trainer.index = 4
-    trainer.rewarm(4)
+    trainer.state = trainer.state._replace(step=4)
+    trainer.state = trainer.state._replace(warmup=(trainer.state.step, 4))
     ramp = []
     for index in range(4, 12):
-      trainer.index = index
-      ramp.append(trainer.rate() / numpy_rate(OPTIONS, index))
+      trainer.state = trainer.state._replace(step=index)
+      ramp.append(
+        trainer.optimizer.rate(trainer.state) / numpy_rate(OPTIONS, index)
+      )
     np.testing.assert_allclose(
       ramp, [0.25, 0.5, 0.75, 1, 1, 1, 1, 1], rtol=1e-5
     )
-    trainer.rewarm(0)
-    self.assertAlmostEqual(trainer.rate(), numpy_rate(OPTIONS, 11), places=6)
+    trainer.state = trainer.state._replace(warmup=(trainer.state.step, 0))
+    self.assertAlmostEqual(
+      trainer.optimizer.rate(trainer.state), numpy_rate(OPTIONS, 11), places=6
+    )
 
 
 class EvaluateTest(absltest.TestCase):

@@ -124,7 +124,7 @@ class TaskTest(parameterized.TestCase):
 
   def test_the_page_shows_the_lines_as_they_are(self):
     trainer = self.compile(OwnTask())
-    trainer.index = 1000
+    trainer.state = trainer.state._replace(step=1000)
     short = {'x': np.ones((ROWS - 1, 2), np.float32), 'y': np.ones(ROWS)}
     with self.assertRaises(UserError) as caught:
       trainer.step(trainer.init(), short)

@@ -217,8 +217,6 @@ class Contract(parameterized.TestCase):
     self.assertFalse(server.send('c99', ends.closed()))
     self.assertFalse(server.send(base.SYNCER, ends.closed()))
     self.assertFalse(client.send(name, ends.report()))
-    server.disconnect('c99')
-    client.disconnect('c99')
     self.assertTrue(client.send(base.SYNCER, ends.report()))
     self.assertLen(ends.deliveries(server, 1), 1)
 
@@ -279,16 +277,12 @@ class Contract(parameterized.TestCase):
     self.assertFalse(server.send(name, ends.closed()))
     self.assertFalse(client.send(base.SYNCER, ends.report()))
 
-  @parameterized.parameters(False, True)
-  def test_server_ends_after_what_was_sent(self, close):
+  def test_server_ends_after_what_was_sent(self):
     server, name, client = self.start()
     payload = ends.payload(20 << 20)
     self.assertTrue(server.send(name, ends.broadcast(), payload))
     self.assertTrue(server.send(name, ends.closed()))
-    if close:
-      ends.in_thread(server.close)
-    else:
-      server.disconnect(name)
+    ends.in_thread(server.close)
     items = ends.receive_until(
       client, lambda items: any(isinstance(x, base.PeerDown) for x in items)
     )
@@ -298,15 +292,6 @@ class Contract(parameterized.TestCase):
     self.assertEqual(ends.as_bytes(got[0].payload), ends.as_bytes(payload))
     self.assertEqual(ends.one(server, base.PeerDown).peer, name)
     self.assertFalse(server.send(name, ends.closed()))
-
-  def test_client_disconnects(self):
-    server, name, client = self.start()
-    self.assertTrue(client.send(base.SYNCER, ends.report()))
-    client.disconnect(base.SYNCER)
-    items = ends.receive_until(server, lambda items: len(items) >= 2)
-    self.assertEqual(items[0], base.Delivery(name, ends.report(), None))
-    self.assertEqual(items[1], base.PeerDown(name, 'closed by the peer'))
-    self.assertEqual(ends.one(client, base.PeerDown).peer, base.SYNCER)
 
   def test_close_twice_and_receive_afterwards(self):
     server, name, client = self.start()

@@ -243,7 +243,7 @@ class LostTest(GrpcCase):
     client = self.connect(server.address, backoff_first_s=0.01)
     first = ends.one(server, base.PeerUp).peer
     ends.one(client, base.PeerUp)
-    server.disconnect(first)
+    server._peers[first].end()
     ends.one(client, base.PeerDown)
     ends.one(client, base.PeerUp)
     self.assertNotEqual(ends.one(server, base.PeerUp).peer, first)

@@ -9,7 +9,6 @@ import pytest
 from diloco_jax.chaos import proxy
 from diloco_jax.transport import base
 from diloco_jax.transport import frames
-from diloco_jax.transport import grpc_settings
 from diloco_jax.transport import progress
 from diloco_jax.transport.outbox import Outbox
 from tests.transport import ends
@@ -91,16 +90,6 @@ def test_a_peer_that_never_acknowledges_takes_bounded_memory():
   outbox.end()
   assert not list(outbox)
   assert ''.join(filter(outbox.is_undelivered, 'abcde')) == 'de'
-
-
-@pytest.mark.slow
-def test_a_syncer_without_heartbeats_is_pinged(monkeypatch):
-  monkeypatch.setattr(grpc_settings, 'keepalive_metadata', lambda _: ('a', 'b'))
-  link = proxy.Link()
-  with connected(link) as (_, client):
-    link.cut_until = math.inf
-    assert 'UNAVAILABLE' in ends.one(client, base.PeerDown).reason
-    link.cut_until = 0.0
 
 
 @pytest.mark.slow

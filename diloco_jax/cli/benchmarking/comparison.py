@@ -89,7 +89,7 @@ def _compare(
   # Compiling both first finds a lack of memory before anything is allocated.
   programs = []
   for work in (reference, fused):
-    program = jax.jit(jax.value_and_grad(work.trainer.loss, has_aux=True))
+    program = jax.jit(jax.value_and_grad(work.trainer.model.loss, has_aux=True))
     lowered = program.lower(params, state, batch, key, trainer.frozen_shapes)
     programs.append(lowered.compile())
     workload.check_host_memory(programs[-1])

@@ -12,7 +12,7 @@ from diloco_jax.config.schema import RunConfig
 
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   with output.diverted():  # A config file may print.
-    run = parser.planned_run(*parser.run_arguments('benchmark', args))
+    run = parser.planned_run(args)
   from diloco_jax.cli.benchmarking import results
   from diloco_jax.cli.benchmarking import supervisor
 

@@ -225,6 +225,11 @@ def _write_tokenizer(
   """Also writes the generation settings; returns the ids for `config.json`."""
   data, kept = task.data, RunDir(workdir).provenance
   known = tokenizer_lib.of_data(data)
+  ids: dict[str, object] = {
+    'bos_token_id': None,
+    'eos_token_id': known.end,
+    'pad_token_id': None,
+  }
   if model_record.lacks_tokenizer(workdir, data.tokenizer):
     logs.tell(
       logs.WARNING,
@@ -232,20 +237,12 @@ def _write_tokenizer(
       'whose tokenizer was not named. Export it with --tokenizer to add that one, '
       'or with --tokenizer=bytes if the tokens were bytes',
     )
-    return {
-      'bos_token_id': None,
-      'eos_token_id': known.end,
-      'pad_token_id': None,
-    }
+    return ids
   tokenizer_export.write(data.tokenizer, out, known.end)
   if data.chat_template:
     shutil.rmtree(out / tokenizer_lib.TEMPLATES, ignore_errors=True)
     (out / chat_template.FILE).write_text(data.chat_template, encoding='utf-8')
-  ids: dict[str, object] = {
-    'bos_token_id': next(iter(tokenizer_lib.prefix(known)), None),
-    'eos_token_id': known.end,
-    'pad_token_id': None,
-  }
+  ids['bos_token_id'] = next(iter(tokenizer_lib.prefix(known)), None)
   base = architecture.text_config(provenance.base_config(kept))
   file = hub.GENERATION_CONFIG
   generation = hub.read_json(kept / file) if (kept / file).exists() else {}

@@ -1,10 +1,10 @@
 """`plan`: estimate the memory and bandwidth that a run would need."""
 
 from collections.abc import Sequence
+import contextlib
 
 from absl import flags
 
-from diloco_jax import launch
 from diloco_jax.cli import output
 from diloco_jax.cli import parser
 from diloco_jax.cli import sweep_flags
@@ -19,26 +19,28 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
     return _plan_sweep(args)
   with output.diverted():
     own = args.config.mesh.topology if args.config else ''
-    run = parser.planned_run(*parser.run_arguments('plan', args))
+    run = parser.planned_run(args)
     from diloco_jax.planner import retargeting
 
     if not run.is_one_program:
       run = retargeting.for_plan(run, own, parser.settings(args))
-  if not args.json:
-    return launch.plan(run)
+  diverted = output.diverted if args.json else contextlib.nullcontext
   if run.is_one_program:
     from diloco_jax.runtimes.one_program import planning
 
-    with output.diverted():
+    with diverted():
       program = planning.make(run)
-    print(program.as_json())  # noqa: T201
+    print(program.as_json() if args.json else '\n'.join(program.lines()))  # noqa: T201
     return 0 if program.fits else 1
   with output.diverted():
-    from diloco_jax.planner import report as report_lib
-
-    found, compiled, leaner = report_lib.advised_plan(run)
-  print(report_lib.as_json(found, compiled, leaner))  # noqa: T201
-  return 0 if report_lib.fits(found, compiled) else 1
+    from diloco_jax.planner import report
+  with diverted():
+    found, compiled, leaner = report.advised_plan(run)
+  if args.json:
+    print(report.as_json(found, compiled, leaner))  # noqa: T201
+  else:
+    print('\n'.join(report.lines(found, compiled, leaner)))  # noqa: T201
+  return 0 if report.fits(found, compiled) else 1
 
 
 def _plan_sweep(args: flags.FlagValues) -> int:

@@ -10,6 +10,7 @@ from diloco_jax.cli import parser
 from diloco_jax.config import serialization
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import ONE_PROGRAM
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
@@ -20,16 +21,10 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   from diloco_jax.simulation import replay as simulation_replay
 
   workdir = reading.local(args.workdir, reading.EVENT_LOGS)
-  if (
-    RunDir(workdir).config.is_file()
-    and serialization.load(workdir).is_one_program
-  ):
-    got = f'a run of {ONE_PROGRAM}, which has no protocol to replay'
-    raise UserError([Problem(f'--workdir={args.workdir}', got, '', '')])
   if RunDir(workdir).config.is_file():
-    _refuse_brief_logs(workdir, f'--workdir={args.workdir}')
-  if (given := parser.settings(args)) and RunDir(workdir).config.is_file():
-    user_code.trust_given(serialization.load(workdir), given)
+    run = serialization.load(workdir)
+    _check_replayable(run, workdir, f'--workdir={args.workdir}')
+    user_code.trust_given(run, parser.settings(args))
   reproduce = None
   if RunDir(workdir).payloads.is_dir():  # The merges can be recomputed.
     from diloco_jax.simulation import reproduction as replay_lib
@@ -38,9 +33,14 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   return simulation_replay.main(workdir, reproduce)
 
 
-def _refuse_brief_logs(workdir: pathlib.Path, where: str) -> None:
+def _check_replayable(
+  run: RunConfig, workdir: pathlib.Path, where: str
+) -> None:
+  if run.is_one_program:
+    got = f'a run of {ONE_PROGRAM}, which has no protocol to replay'
+    raise UserError([Problem(where, got, '', '')])
   changed = {x.setting for x in serialization.load_changes(workdir)}
-  if serialization.load(workdir).metrics.brief or 'metrics.brief' in changed:
+  if run.metrics.brief or 'metrics.brief' in changed:
     got = (
       'a run that cannot be verified, because metrics.brief left out its events'
     )

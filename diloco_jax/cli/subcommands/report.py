@@ -4,8 +4,10 @@ from collections.abc import Sequence
 
 from absl import flags
 
-from diloco_jax import launch
-
 
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
-  return launch.report(args.workdir)
+  from diloco_jax.bucket import reading
+  from diloco_jax.runs.directory import report
+
+  folder = reading.local(args.workdir, reading.RECORDS)
+  return report.close_books(folder.absolute())

@@ -14,7 +14,7 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
 
   if args.cancel and args.workdir is not None:
     return command.cancel(args.workdir.absolute(), dry_run=args.dry_run)
-  run = parser.new_run(*parser.run_arguments('slurm', args))
+  run = parser.new_run(args, args.workdir)
   names = (x.name for x in dataclasses.fields(requests.Options))
   given = {x: getattr(args, x) for x in names if args[x].present}
   return command.submit(

@@ -4,8 +4,12 @@ from collections.abc import Sequence
 
 from absl import flags
 
-from diloco_jax import launch
+from diloco_jax.host.fs import locations
 
 
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
-  return launch.show(args.workdir, args.address, args.port)
+  from diloco_jax.runtimes.status import serving
+
+  fix = 'train and syncer serve the page themselves, and report reads a URL'
+  locations.require_local(args.workdir, '--workdir', fix)
+  return serving.serve_folder(args.workdir, args.address, args.port)

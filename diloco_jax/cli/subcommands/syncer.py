@@ -21,4 +21,4 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
     run = dataclasses.replace(run, given=(*run.given, *named))
     return launch.serve(run, folder, **more)
 
-  return starting.start('syncer', args, serve)
+  return starting.start(args, serve)

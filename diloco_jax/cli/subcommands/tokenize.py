@@ -47,7 +47,7 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
         out=folder,
         progress=show,
       )
-    preparation.say(f'data: {manifest.summary}')
+    logs.remark('data', f'data: {manifest.summary}')
     prepared.append((source.options, manifest))
     written.append(source._replace(options=DataOptions(path=folder)))
   for line in text_data.source_warnings(prepared):
@@ -70,7 +70,7 @@ def show(run: conversion.AnyConfig, count: int) -> Iterator[str]:
   with preparation.progress_bar() as progress:
     lines = text.prepare(progress)
   for line in lines:
-    preparation.say(f'data: {line}')
+    logs.remark('data', f'data: {line}')
   for line in text.warnings():
     logs.tell(logs.WARNING, line)
   known = tokenizer.load(data.tokenizer)
@@ -93,7 +93,7 @@ def _text_options(run: RunConfig) -> DataOptions:
 
 
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
-  run = parser.planned_run(*parser.run_arguments('tokenize', args))
+  run = parser.planned_run(args)
   if args.out is None and not args.show:
     fix = 'for example --out=tokens, or --show=3'
     raise UserError([Problem('--out', 'nothing', 'a value', fix)])

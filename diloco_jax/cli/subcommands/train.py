@@ -20,22 +20,23 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   if args.rank or args.coordinator:
     expected = f'none without launch.runtime={ONE_PROGRAM}'
     raise UserError([Problem('--rank, --coordinator', 'a value', expected, '')])
-  return starting.start('train', args, launch.train)
+  return starting.start(args, launch.train)
 
 
 def _train_program(args: flags.FlagValues) -> int:
   """The processes meet first, because only one may restore a stored run."""
-  config, overrides, async_mode, workdir = parser.run_arguments('train', args)
   from diloco_jax.runtimes.one_program import command as train_program
   from diloco_jax.runtimes.roles.multihost import Seat
 
   def resolve(folder: pathlib.Path | None) -> RunConfig:
     if folder is None:
-      return parser.planned_run(config, overrides, async_mode, None)
-    return parser.new_run(config, overrides, async_mode, folder)
+      return parser.planned_run(args)
+    return parser.new_run(args, folder)
 
-  seat = Seat(args.rank, max(1, config.mesh.processes), args.coordinator or '')
+  seat = Seat(
+    args.rank, max(1, args.config.mesh.processes), args.coordinator or ''
+  )
   given = ' '.join(
     f'--config.{k}={x}' for k, x in sorted(parser.settings(args).items())
   )
-  return train_program.train(resolve, workdir, seat, flags=given)
+  return train_program.train(resolve, args.workdir, seat, flags=given)

@@ -22,6 +22,7 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
     or {'config': {}},
     scenarios=args.scenarios
     and sweep_lib.load_arms(args.scenarios, 'scenarios'),
+    each_scenario=args.each_scenario,
     trials=args.trials,
     seeds=args.seeds,
     metric=args.metric,

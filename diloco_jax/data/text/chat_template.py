@@ -373,12 +373,8 @@ class Template:
       spans.append((start, stop))
     return spans
 
-  def encode_all(self, conversations: Sequence[Conversation]) -> list[Encoded]:
-    """Returns the token ids of each conversation, and which are supervised."""
-    return self.tokenized(list(map(self.rendered, conversations)))
-
   def tokenized(self, rendered: Sequence[Rendered]) -> list[Encoded]:
-    """Like `encode_all`, for conversations that are rendered."""
+    """Returns the token ids of each conversation, and which are supervised."""
     texts = [x.text for x in rendered]
     found = []
     for (ids, offsets), (_, spans, excluded) in zip(
@@ -393,20 +389,6 @@ class Template:
         mask &= (stops <= start) | (starts >= stop)
       found.append((np.array(ids, np.uint32), mask))
     return found
-
-  def encode(
-    self, messages: Sequence[Message], tools: list[object] | None = None
-  ) -> Encoded:
-    """Like `encode_all`, for one conversation."""
-    read = []
-    for message in messages:
-      given = {k: x for k, x in message.items() if x is not None}
-      read.append(messages_lib.read(given, self._name))
-      # Only text from a file has its line endings normalized.
-      text = given.get('content')
-      if isinstance(text, str) and given.get('role') == read[-1]['role']:
-        read[-1] = {**read[-1], 'content': text}
-    return self.encode_all([Conversation(read, tools, self._name)])[0]
 
   def prompt(self, messages: Sequence[Message]) -> list[int]:
     """Returns the tokens after which the model writes its next answer."""
@@ -428,13 +410,6 @@ class Template:
       self._added.fullmatch, dict.fromkeys((self.end_of_turn, self.end_of_call))
     )
     return [self.tokenizer.encode([x])[0][-1] for x in ends]
-
-  @property
-  def end_token(self) -> int | None:
-    """The id of the end of turn, if that is a single token."""
-    if not self._added.fullmatch(self.end_of_turn):
-      return None
-    return self.tokenizer.encode([self.end_of_turn])[0][-1]
 
 
 def stored(folder: pathlib.Path) -> dict[str, str]:

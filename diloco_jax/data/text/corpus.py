@@ -38,9 +38,6 @@ class Corpus(NamedTuple):
   sha256: str  # hex, of the bytes of train and then test
   documents: int
 
-  def split(self, name: str) -> np.ndarray:
-    return {TRAIN: self.train, TEST: self.test}[name]
-
 
 def is_held_out(name: str) -> bool:
   """Whether the file or document of this name is for evaluation only."""
@@ -90,7 +87,6 @@ def _tokenized(
   made_of = f'{sha256} {sizes} {tokenizer_lib.digest(path)}'
   return tokens.kept(
     hashlib.sha256(made_of.encode()).hexdigest(),
-    (TRAIN, TEST),
     lambda: _cut(*(tokens.encoded(part, known) for part in parts)),
   )
 

@@ -92,11 +92,8 @@ class _Reader:
     in_blocks = self._fetches_blocks and lane == self._lane
     requests = []
     for position in positions:
-      window = self._order.window(lane, position)
-      span = self._span(range(window, window + 1))
-      block = self._span(self._order.block(window))
       whole = in_blocks and self._order.group(lane, position).begin >= warm
-      requests.append(Request(span, block, whole))
+      requests.append(self._request(lane, position, whole))
     rows = self._stream.read_all(requests)
     if in_blocks:
       self._prefetch(range(max(positions.stop, warm), positions.stop + ahead))
@@ -104,15 +101,12 @@ class _Reader:
 
   def read_scattered(self, places: Sequence[tuple[int, int]]) -> list[Tokens]:
     """Returns the windows at the given pairs of a lane and a position."""
-    windows = [self._order.window(*x) for x in places]
-    return self._stream.read_all(
-      [
-        Request(
-          self._span(range(x, x + 1)), self._span(self._order.block(x)), False
-        )
-        for x in windows
-      ]
-    )
+    return self._stream.read_all([self._request(*x) for x in places])
+
+  def _request(self, lane: int, position: int, whole: bool = False) -> Request:
+    window = self._order.window(lane, position)
+    span = self._span(range(window, window + 1))
+    return Request(span, self._span(self._order.block(window)), whole)
 
   def _prefetch(self, positions: range) -> None:
     """Starts to download the groups that begin at these positions."""

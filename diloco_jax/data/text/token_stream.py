@@ -34,12 +34,6 @@ def _pool(purpose: str) -> futures.Executor:
   return _pools.setdefault(purpose, new)
 
 
-def finish_downloads() -> None:
-  """Cancels the queued prefetches of this process and waits for the others."""
-  while _pools:
-    _pools.popitem()[1].shutdown(cancel_futures=True)
-
-
 class Request(NamedTuple):
   """A span of tokens, and how to get it if it is remote."""
 

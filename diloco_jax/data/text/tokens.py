@@ -1,7 +1,6 @@
 """Documents as one array of tokens, made once and then mapped from a file."""
 
 from collections.abc import Callable, Sequence
-import pathlib
 
 import numpy as np
 
@@ -11,11 +10,6 @@ from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import user_folders
 
 DOCUMENTS = 1024  # tokenized at once
-
-
-def folder() -> pathlib.Path:
-  """Where tokenized text is kept."""
-  return user_folders.cache() / 'tokens'
 
 
 def encoded(documents: Sequence[bytes], tokenizer: Tokenizer) -> np.ndarray:
@@ -39,32 +33,26 @@ def dtype(size: int) -> type[np.unsignedinteger]:
 
 
 def kept(
-  key: str, names: Sequence[str], make: Callable[[], Sequence[np.ndarray]]
+  key: str, make: Callable[[], Sequence[np.ndarray]]
 ) -> list[np.ndarray]:
-  """Arrays that are made once on this machine.
+  """The training and the held-out tokens, which are made once on this machine.
 
   Args:
     key: of what they are made of, as a file's name.
-    names: of the arrays.
-    make: makes all of them.
+    make: makes both.
 
   Returns:
     The arrays, read-only: islands, restarted ones too, and data workers share
     the pages of the files.
   """
-  files = [folder() / f'{key}-{name}.npy' for name in names]
+  folder = user_folders.cache() / 'tokens'
+  files = [folder / f'{key}-{name}.npy' for name in ('train', 'test')]
   if not all(file.exists() for file in files):
     made = make()
-    if not all(_keep(x, file) for x, file in zip(made, files, strict=True)):
+    try:
+      for array, file in zip(made, files, strict=True):
+        with disk.replacing(file) as out:  # Others see it whole or not at all.
+          np.save(out, array)
+    except OSError:  # a full disk, or a home that is read-only
       return list(made)
   return [np.load(file, mmap_mode='r') for file in files]
-
-
-def _keep(made: np.ndarray, file: pathlib.Path) -> bool:
-  """Whether it could be written; others see it whole or not at all."""
-  try:
-    with disk.replacing(file) as out:
-      np.save(out, made)
-  except OSError:  # a full disk, or a home that is read-only
-    return False
-  return True

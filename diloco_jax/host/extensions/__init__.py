@@ -11,7 +11,6 @@ from diloco_jax.host.extensions.loader import add_folder
 from diloco_jax.host.extensions.loader import is_registered
 from diloco_jax.host.extensions.loader import is_trusted
 from diloco_jax.host.extensions.loader import load
-from diloco_jax.host.extensions.loader import location
 from diloco_jax.host.extensions.loader import own_modules
 from diloco_jax.host.extensions.loader import register
 from diloco_jax.host.extensions.loader import search_folders
@@ -30,7 +29,6 @@ __all__ = [
   'is_registered',
   'is_trusted',
   'load',
-  'location',
   'own_modules',
   'register',
   'search_folders',

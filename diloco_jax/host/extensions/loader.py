@@ -1,6 +1,6 @@
 """Imports the callables that this process trusts, and checks their signature."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 import difflib
 import filecmp
 import functools
@@ -16,6 +16,7 @@ from typing import Any
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.extensions import blame
+from diloco_jax.host.extensions.points import PARAMETERS
 
 # What the user's callable returns is known only to the caller of `load`.
 Extension = Callable[..., Any]
@@ -114,19 +115,18 @@ def is_registered(value: str) -> bool:
   return value.startswith(_OBJECT)
 
 
-def load(setting: str, value: str, parameters: Sequence[str]) -> Extension:
+def load(setting: str, value: str) -> Extension:
   """Returns the callable that a setting names.
 
   Args:
-    setting: The dotted path of the setting, for error messages.
+    setting: A key of `PARAMETERS`, which lists the arguments that it will be given.
     value: `module:attribute`, or a result of `register`.
-    parameters: The names of the positional arguments that it will be given.
 
   Raises:
     UserError: The value is not trusted, cannot be imported, or is not a
       callable that accepts the arguments.
   """
-  found = _find(setting, value)
+  found, parameters = _find(setting, value), PARAMETERS[setting]
   expected = f'a function of ({", ".join(parameters)})'
   if not callable(found):
     got = f'an object of type {type(found).__name__}'

@@ -9,7 +9,7 @@ rollback, the state comes from `init`, unless the anchor's value is the same.
 """
 
 import collections
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 import functools
 
 import jax
@@ -24,7 +24,6 @@ from diloco_jax.island.exchange import codec_programs
 from diloco_jax.island.exchange import rule_boundary
 from diloco_jax.island.exchange.broadcasts import Broadcast
 from diloco_jax.island.exchange.codec_memory import Memory
-from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.exchange.device_ops import Device
 from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.island.exchange.plain import Plain
@@ -45,7 +44,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.transport import base as transport
 
 
-class ByRule:
+class ByRule(Plain):
   """The `Strategy` of an island with a rule. `Plain` does all that the rule does not."""
 
   def __init__(
@@ -56,12 +55,10 @@ class ByRule:
     download: str | A.Codec,
     peers: group.Peers,
   ) -> None:
-    self.upload, self.download = upload, download
-    self._plain = Plain(
+    super().__init__(
       partition, boundary, upload, download, peers, may_use_devices=False
     )
     self._ruled = boundary
-    self._peers = peers
     self._unfetched: collections.deque[RuleState] = collections.deque()
     self._has_warned = False
 
@@ -80,7 +77,7 @@ class ByRule:
     fragment.rule_state = RuleState(functools.partial(self._initial, anchor))
 
   def restore(self, fragment: Fragment, anchor: Host, saved: Host) -> None:
-    self._plain.restore(fragment, anchor, saved)
+    super().restore(fragment, anchor, saved)
     prefix = f'{RULE}/{fragment.number}/'
     own = {
       k.removeprefix(prefix): x
@@ -98,25 +95,12 @@ class ByRule:
       )
       self._restart(fragment, fragment.anchor)
 
-  def wrap(
-    self, wrapped: Callable[[Boundary], Boundary], shapes: PyTree
-  ) -> None:
-    self._plain.wrap(wrapped, shapes)
-
-  def warm_up(
-    self, params: PyTree, modes: Collection[str], has_time: Callable[[], bool]
-  ) -> None:
-    self._plain.warm_up(params, modes, has_time)
-
-  def release(self, held: Held) -> None:
-    self._plain.release(held)
-
   # Sending.
 
   def capture(
     self, params: PyTree, fragment: Fragment
   ) -> tuple[PyTree, Capture]:
-    params, capture = self._plain.capture(params, fragment)
+    params, capture = super().capture(params, fragment)
     capture.rule_state = fragment.rule_state
     return params, capture
 
@@ -127,7 +111,7 @@ class ByRule:
     memory = fragment.memory or codec_memory.EMPTY
 
     def finish() -> tuple[transport.Payload, bool]:
-      whole = self._peers.take(local.ticket, local.arrays)
+      whole = self.peers.take(local.ticket, local.arrays)
       delta, message, is_finite = self._ruled.rule.send(
         on_host(anchor), whole, state.get()
       )
@@ -152,7 +136,7 @@ class ByRule:
     self, fragment: Fragment, broadcast: Broadcast, included: Capture | None
   ) -> Callable[[], Staged | None]:
     decoded = broadcasts.start_decoding(broadcast)
-    sent = self._plain.start_merged_part(broadcast, included)
+    sent = self.start_merged_part(broadcast, included)
 
     def finish() -> Staged | None:
       if (value := decoded()) is None:
@@ -167,7 +151,7 @@ class ByRule:
       is_same = fragment.anchor and all(
         np.array_equal(x, value[k]) for k, x in fragment.host_anchor().items()
       )
-      staged = self._plain.staged(fragment, broadcast, included, value, sent)
+      staged = self.staged(fragment, broadcast, included, value, sent)
       return staged._replace(rule_state=state if is_same else None)
 
     return finish
@@ -183,7 +167,7 @@ class ByRule:
     while self._unfetched:
       self._unfetched.popleft().get()  # This frees the devices of that state.
     operand = self._operand(fragment.number, merge, state)
-    anchor = self._plain.as_anchor(fragment.number, on_host(merge.new))
+    anchor = self.as_anchor(fragment.number, on_host(merge.new))
     memory = included.memory if included else None
     return Staged(
       version, RULE, anchor, operand, memory, rule_state=state, merge=merge
@@ -194,7 +178,7 @@ class ByRule:
     shardings = {
       k: x.sharding for k, x in self._ruled.operands[fragment].items()
     }
-    ticket = self._peers.give(values, shardings, fragment)
+    ticket = self.peers.give(values, shardings, fragment)
     return Held(self._ruled.hold(fragment, values), ticket)
 
   def adopt(self, params: PyTree, fragment: Fragment, staged: Staged) -> PyTree:
@@ -204,11 +188,11 @@ class ByRule:
       staged = staged._replace(
         operand=self._operand(fragment.number, staged.merge, state)
       )
-    params = self._plain.adopt(params, fragment, staged)
+    params = super().adopt(params, fragment, staged)
     if staged.rule_state is None:
       self._restart(fragment, staged.value)
     elif staged.merge and params is not None:
-      ticket = self._peers.order(group.KEEP_RULE_STATE)
+      ticket = self.peers.order(group.KEEP_RULE_STATE)
       fragment.rule_state = RuleState(
         functools.partial(self._fetched, ticket, self._ruled.take_result())
       )
@@ -216,7 +200,7 @@ class ByRule:
     return params
 
   def _fetched(self, ticket: int, result: Device) -> Host:
-    state = self._peers.take(ticket, result)
+    state = self.peers.take(ticket, result)
     if not state.pop(rule_boundary.HAS_WORKED):
       self._warn('receive', 'the island took the global value and a new state')
     return state
@@ -226,7 +210,10 @@ class ByRule:
   ) -> PyTree:
     if is_training:  # The state may stem from rejected steps.
       self._restart(fragment, fragment.anchor)
-    return self._plain.revert(params, fragment, is_training)
+    return super().revert(params, fragment, is_training)
+
+  def repeat_merge(self, params: PyTree, fragment: Fragment) -> PyTree:
+    return params  # Only the built-in adoption is repeated.
 
 
 def _merged(

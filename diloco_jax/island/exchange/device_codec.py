@@ -8,7 +8,6 @@ where all processes of the island dispatch the same programs in the same order.
 from collections.abc import Collection, Mapping, Sequence
 import functools
 import math
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -153,13 +152,6 @@ class _Programs:
 _programs = functools.cache(_Programs)
 
 
-class Compiled(NamedTuple):
-  """The programs of one exchange."""
-
-  encode: jax.stages.Compiled
-  others: list[jax.stages.Compiled]
-
-
 class DeviceCodec(Boundary):
   """A `Boundary` whose captures and operands are encoded.
 
@@ -214,7 +206,7 @@ class DeviceCodec(Boundary):
   def capture(self, params: PyTree, fragment: int) -> tuple[Device, PyTree]:
     """Returns Δ's encoded arrays, FINITE and the residuals; and `params`."""
     names = self._partition.names[fragment]
-    local = self._take(params, fragment)
+    local = self.view(params, fragment)
     arrays, finite, loses = self._codecs[fragment].encode(
       tuple(local[x] for x in names),
       self._anchor(fragment),
@@ -273,27 +265,30 @@ class DeviceCodec(Boundary):
     moved: Arrays = jax.device_put(tensors, where)
     return moved
 
-  def compile(self, fragment: int, modes: Collection[str] = MODES) -> Compiled:
+  def _compile(self, fragment: int, modes: Collection[str]) -> None:
     """Compiles the programs of a fragment without allocating anything."""
     own, local = self._codecs[fragment], self._shapes[fragment]
     anchor = own.anchors
+    lowered = [
+      own.encode.lower(local, anchor, ()),
+      own.operand.lower(anchor, (), ()),
+    ]
     if self._feeds_back:
-      own.encode.lower(local, anchor, anchor).compile()
-    lowered = [own.operand.lower(anchor, (), ())]
+      lowered.append(own.encode.lower(local, anchor, anchor))
     if A.quantizes(self.download):
       lowered.append(own.decode.lower(own.received, self.download))
       lowered.append(own.add.lower(anchor, anchor))
     if REBASE in modes:
       lowered.append(own.decode.lower(own.sent, self.upload))
       lowered += [own.operand.lower(anchor, anchor, x) for x in (anchor, ())]
-    encode = own.encode.lower(local, anchor, ()).compile()
-    return Compiled(encode, [x.compile() for x in lowered])
+    for program in lowered:
+      program.compile()
 
   def warm_up(self, params: PyTree, modes: Collection[str] = MODES) -> None:
     """Compiles captures and adoptions in `modes` before a step needs them."""
     super().warm_up(params, modes)
     for fragment in {x: p for p, x in enumerate(self._codecs)}.values():
-      self.compile(fragment, modes)
+      self._compile(fragment, modes)
 
 
 def _settled(results: PyTree) -> PyTree:

@@ -239,8 +239,11 @@ class Boundary:
       )
     }
 
-  def _take(self, params: PyTree, fragment: int) -> Device:
-    """Returns a fragment: its whole tensors, and copies of its slices."""
+  def view(self, params: PyTree, fragment: int) -> Device:
+    """Returns a fragment for a program that is dispatched before the next step.
+
+    It holds its whole tensors themselves, and copies of its slices.
+    """
     sliced = self._sliced.get(fragment)
     if sliced is None:
       return self._partition.take(params, fragment)
@@ -261,10 +264,6 @@ class Boundary:
     )
     return _replaced(params, whole | written)
 
-  def view(self, params: PyTree, fragment: int) -> Device:
-    """Returns a fragment for a program that is dispatched before the next step."""
-    return self._take(params, fragment)
-
   def capture(self, params: Any, fragment: int) -> tuple[Device, Any]:
     """The fragment as it is, and the parameters to go on with.
 
@@ -272,7 +271,7 @@ class Boundary:
     step donates: so the order in which the device runs them does not matter.
     On one CPU device the copy is made at once, and is what is kept.
     """
-    local = self._take(params, fragment)
+    local = self.view(params, fragment)
     shardings = self.shardings[fragment]
     if shardings is not None and all(map(_is_one_cpu, shardings.values())):
       kept = {k: _copy_to_cpu(x, shardings[k]) for k, x in local.items()}
@@ -296,7 +295,7 @@ class Boundary:
       operand: Θ, or for rebase the shift Θ - anchor + Δ_c.
     """
     adopter = self._programs[fragment].adopters[mode]
-    new = _run(adopter, self._take(params, fragment), operand)
+    new = _run(adopter, self.view(params, fragment), operand)
     return self._put(params, fragment, new)
 
   def place(self, fragment: int, values: Mapping[str, Any]) -> Device:
@@ -322,7 +321,7 @@ class Boundary:
     """Compiles captures and adoptions in `modes` before a step needs them."""
     compiled = set()
     for p, programs in enumerate(self._programs):
-      local = self._take(params, p)
+      local = self.view(params, p)
       kind = (programs, *map(jax.typeof, _in_order(local)))
       if kind not in compiled:
         compiled.add(kind)

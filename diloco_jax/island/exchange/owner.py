@@ -33,9 +33,7 @@ from diloco_jax import algorithm as A
 from diloco_jax.island.exchange import broadcasts
 from diloco_jax.island.exchange import codec_memory
 from diloco_jax.island.exchange.broadcasts import Broadcast
-from diloco_jax.island.exchange.codec_memory import Memory
 from diloco_jax.island.exchange.device_ops import MODES
-from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.island.exchange.initial_parameters import InitialParameters
 from diloco_jax.island.exchange.plain import Plain
@@ -71,7 +69,7 @@ class Exchange:
     self.captures: dict[m.CaptureId, Capture] = {}
     self.initial: InitialParameters | None = None
     self.is_training = False
-    self._strategy = strategy
+    self.strategy = strategy
     self._is_rejoining = False
     self._lock = threading.Lock()
 
@@ -83,14 +81,18 @@ class Exchange:
     """Keeps a fragment as it is, and returns the parameters to train on with."""
     own = self.fragments[fragment]
     assert own.anchor is not None
-    params, self.captures[capture] = self._strategy.capture(params, own)
+    params, self.captures[capture] = self.strategy.capture(params, own)
     own.newest, own.is_unsure, own.repeated = capture, False, None
     return params
 
   def start_delta(self, capture: m.CaptureId) -> Sending:
     """Dispatches the encoding. Raises KeyError if the capture is forgotten."""
     own = self.captures[capture]
-    return self._strategy.encode(self.fragments[own.fragment], own)
+    return self.strategy.encode(self.fragments[own.fragment], own)
+
+  def delta(self, capture: m.CaptureId) -> tuple[transport.Payload, bool]:
+    """Like `start_delta`, but it waits for the result."""
+    return self.start_delta(capture)()
 
   def start_stage(
     self,
@@ -118,12 +120,12 @@ class Exchange:
       lambda: self.is_training,
     )
     included = None if capture is None else self.captures.get(capture)
-    prepared = self._strategy.stage(own, broadcast, included)
+    prepared = self.strategy.stage(own, broadcast, included)
 
     def finish() -> bool:
       staged = prepared()
       if staged and (replaced := self._replace_staged(own, staged)):
-        self._strategy.release(replaced.operand)
+        self.strategy.release(replaced.operand)
       return staged is not None
 
     return finish
@@ -139,7 +141,7 @@ class Exchange:
       version: The staged version, or None to revert to the anchor. Only data
         parallelism uses `NO_VERSION` and `KEEP`, to repeat steps after a crash.
     """
-    own, strategy = self.fragments[fragment], self._strategy
+    own, strategy = self.fragments[fragment], self.strategy
     if version is None:
       return strategy.revert(params, own, self.is_training)
     if version == m.NO_VERSION:  # See `protocol.island.data_parallel`.
@@ -162,7 +164,7 @@ class Exchange:
     """Drops a capture that is merged, or that no round can merge any more."""
     own = self.captures.pop(capture, None)
     if own is not None and own.local is not None:
-      self._strategy.release(own.local)
+      self.strategy.release(own.local)
 
   def _replace_staged(
     self, own: Fragment, staged: Staged | None
@@ -192,65 +194,28 @@ class Exchange:
       else None
     )
 
-  # The same without threads, for virtual time.
-
-  def delta(self, capture: m.CaptureId) -> tuple[transport.Payload, bool]:
-    return self.start_delta(capture)()
-
-  def stage(
-    self,
-    fragment: int,
-    version: m.Version,
-    digest: str,
-    mode: str,
-    capture: m.CaptureId | None,
-    payload: transport.Payload,
-  ) -> bool:
-    return self.start_stage(fragment, version, digest, mode, capture, payload)()
-
   # Starting and saving.
-
-  def wrap(
-    self, wrapped: Callable[[Boundary], Boundary], shapes: PyTree
-  ) -> None:
-    self._strategy.wrap(wrapped, shapes)
 
   def warm_up(self, params: PyTree, modes: Collection[str] = MODES) -> None:
     """Compiles for these adoptions. A rejoining island compiles codecs on first use."""
-    self._strategy.warm_up(params, modes, lambda: not self._is_rejoining)
+    self.strategy.warm_up(params, modes, lambda: not self._is_rejoining)
 
   @property
   def anchors(self) -> list[Anchor | None]:
     return [x.anchor for x in self.fragments]
-
-  @anchors.setter
-  def anchors(self, anchors: list[Anchor | None]) -> None:
-    for own, anchor in zip(self.fragments, anchors, strict=True):
-      own.anchor = anchor
-
-  @property
-  def strategy(self) -> Strategy:
-    return self._strategy
 
   def clear(self) -> None:
     """Drops all arrays, because the island has ended."""
     self.fragments = [Fragment(x.number) for x in self.fragments]
     self.captures.clear()
 
-  def release_anchors(self) -> None:
-    for own in self.fragments:
-      own.anchor = None
-
-  @property
-  def memories(self) -> dict[int, Memory]:
-    return {x.number: x.memory for x in self.fragments if x.memory}
-
   def saved_memory(self) -> Host:
     """Returns what a checkpoint holds besides the anchors."""
     states = {
       x.number: x.rule_state.get() for x in self.fragments if x.rule_state
     }
-    return codec_memory.flattened(self.memories) | {
+    memories = {x.number: x.memory for x in self.fragments if x.memory}
+    return codec_memory.flattened(memories) | {
       f'{RULE}/{p}/{name}': x
       for p, state in states.items()
       for name, x in state.items()
@@ -262,7 +227,7 @@ class Exchange:
     """Continues with the anchors and the `saved_memory` of a checkpoint."""
     self._is_rejoining = True
     for own, anchor in zip(self.fragments, anchors, strict=True):
-      self._strategy.restore(own, anchor, memory or {})
+      self.strategy.restore(own, anchor, memory or {})
 
   def assembled(self, params_like: PyTree) -> PyTree:
     """Returns all anchors on the host, in the structure of the parameters."""

@@ -145,7 +145,7 @@ class RuleBoundary(device_ops.Boundary):
     if mode != RULE:
       return super().adopt(params, fragment, mode, operand)
     local, result = self._receivers[fragment](
-      self._take(params, fragment), operand
+      self.view(params, fragment), operand
     )
     self._results.append(result)
     return self._put(params, fragment, local)
@@ -159,4 +159,4 @@ class RuleBoundary(device_ops.Boundary):
   ) -> None:
     super().warm_up(params, modes)
     for p, receive in enumerate(self._receivers):
-      receive.lower(self._take(params, p), self.operands[p]).compile()
+      receive.lower(self.view(params, p), self.operands[p]).compile()

@@ -15,7 +15,7 @@ import itertools
 import json
 from multiprocessing import connection
 import threading
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Sharding
@@ -50,18 +50,51 @@ GO_ON = 'go_on'  # dispatch the next step
 STOP = 'stop'  # there is no next step
 
 
-class Peers(Protocol):
-  """The other processes of an island, as its first one sees them.
+class Link(NamedTuple):
+  """Between process 0 and another one."""
+
+  process: int
+  orders: connection.Connection  # one way
+  arrays: connection.Connection  # a request, then its answer
+
+
+class Peers:
+  """The other processes of an island, if it has any, as its first one sees them.
 
   Each order has a number, under which they keep what comes of it.
+
+  Thread-safety: orders come from one thread at a time; arrays are given and
+  taken by any, one after the other.
   """
 
-  @property
-  def is_alone(self) -> bool: ...
+  def __init__(self, links: list[Link], on_lost: Callable[[int], None]):
+    """`on_lost` is told when a process is gone: this one may hang then."""
+    self.is_alone = not links
+    self._links = links
+    self._numbers = itertools.count(1)
+    self._lock = threading.Lock()
+    self._is_over = False
+    self._on_lost = on_lost
+    for link in links:
+      threading.Thread(
+        target=self._watch, args=(link,), name='peer', daemon=True
+      ).start()
+
+  def _watch(self, link: Link) -> None:
+    """Nothing ever comes on this way back, but its end."""
+    try:
+      link.orders.recv_bytes()
+    except (EOFError, OSError):
+      if not self._is_over:
+        self._on_lost(link.process)
 
   def order(self, what: str, **how: Any) -> int:
     """Have them do what this process is about to do."""
-    ...
+    number = next(self._numbers)
+    self._is_over |= what == STOP
+    for link in self._links:
+      send(link.orders, {'do': what, 'number': number, **how})
+    return number
 
   def give(
     self,
@@ -73,60 +106,53 @@ class Peers(Protocol):
 
     What is of a fragment they put at once where it waits to be adopted.
     """
-    ...
+    if self.is_alone:
+      return 0
+    assert shardings is not None
+    number = next(self._numbers)
+    head = {'do': 'give', 'number': number, 'fragment': fragment}
+    with self._lock:
+      for link in self._links:
+        listed, pieces = _pieces(link.process, values, shardings)
+        send(link.arrays, {**head, 'arrays': listed}, pieces)
+      for link in self._links:
+        receive(link.arrays)
+    return number
 
   def take(self, number: int, arrays: Mapping[str, Any]) -> Host:
     """Arrays of the devices on this host, whole; they keep them no longer."""
-    ...
+    taken = {name: self.fetch(number, name, x) for name, x in arrays.items()}
+    self.drop(number)
+    return taken
 
   def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
     """Like `take` for one array, but they keep it."""
-    ...
+    if self.is_alone or not isinstance(x, jax.Array) or x.is_fully_replicated:
+      return np.asarray(x)
+    pieces = dict(local_shards.given_by(0, x))
+    if sum(piece.size for piece in pieces.values()) < x.size:
+      # One after the other: what others want to send is not kept waiting.
+      with self._lock:
+        for link in self._links:
+          send(link.arrays, {'do': 'take', 'number': number, 'name': name})
+        for link in self._links:
+          listed = receive(link.arrays)['parts']
+          pieces |= receive_parts(link.arrays, listed, x.dtype)
+    return local_shards.assembled(x.shape, x.dtype, pieces.items())
 
   def drop(self, number: int) -> None:
     """They keep it no longer."""
-    ...
+    self.ask('drop', number)
 
   def ask(self, what: str, number: int = 0, **how: object) -> list[Message]:
     """Returns the answer of each to a request about checkpoints."""
-    ...
+    with self._lock:
+      for link in self._links:
+        send(link.arrays, {'do': what, 'number': number, **how})
+      return [receive(link.arrays) for link in self._links]
 
 
-class Alone:
-  """An island of one process."""
-
-  is_alone = True
-
-  def order(self, what: str, **how: Any) -> int:
-    del what, how
-    return 0
-
-  def give(
-    self,
-    values: Mapping[str, Any],
-    shardings: Shardings | None,
-    fragment: int | None = None,
-  ) -> int:
-    del values, shardings, fragment
-    return 0
-
-  def take(self, number: int, arrays: Mapping[str, Any]) -> Host:
-    del number
-    return {name: np.asarray(x) for name, x in arrays.items()}
-
-  def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
-    del number, name
-    return np.asarray(x)
-
-  def drop(self, number: int) -> None:
-    del number
-
-  def ask(self, what: str, number: int = 0, **how: object) -> list[Message]:
-    del what, number, how
-    return []
-
-
-ALONE = Alone()
+ALONE = Peers([], lambda _: None)
 
 
 def putter(
@@ -178,14 +204,6 @@ def _give(peers: Peers, values: PyTree, like: PyTree) -> int:
   return peers.give(named.named(values), shardings)
 
 
-class Link(NamedTuple):
-  """Between process 0 and another one."""
-
-  process: int
-  orders: connection.Connection  # one way
-  arrays: connection.Connection  # a request, then its answer
-
-
 def send(
   to: connection.Connection, head: Message, arrays: Iterable[Any] = ()
 ) -> None:
@@ -211,88 +229,6 @@ def receive_parts(
     flat = np.frombuffer(source.recv_bytes(), dtype)
     found[part] = flat.reshape([end - begin for begin, end in part])
   return found
-
-
-class Leader:
-  """Process 0's side.
-
-  Thread-safety: orders come from one thread at a time; arrays are given and
-  taken by any, one after the other.
-  """
-
-  is_alone = False
-
-  def __init__(self, links: list[Link], on_lost: Callable[[int], None]):
-    """`on_lost` is told when a process is gone: this one may hang then."""
-    self._links = links
-    self._numbers = itertools.count(1)
-    self._lock = threading.Lock()
-    self._is_over = False
-    self._on_lost = on_lost
-    for link in links:
-      threading.Thread(
-        target=self._watch, args=(link,), name='peer', daemon=True
-      ).start()
-
-  def _watch(self, link: Link) -> None:
-    """Nothing ever comes on this way back, but its end."""
-    try:
-      link.orders.recv_bytes()
-    except (EOFError, OSError):
-      if not self._is_over:
-        self._on_lost(link.process)
-
-  def order(self, what: str, **how: Any) -> int:
-    number = next(self._numbers)
-    self._is_over |= what == STOP
-    for link in self._links:
-      send(link.orders, {'do': what, 'number': number, **how})
-    return number
-
-  def give(
-    self,
-    values: Mapping[str, Any],
-    shardings: Shardings | None,
-    fragment: int | None = None,
-  ) -> int:
-    assert shardings is not None
-    number = next(self._numbers)
-    head = {'do': 'give', 'number': number, 'fragment': fragment}
-    with self._lock:
-      for link in self._links:
-        listed, pieces = _pieces(link.process, values, shardings)
-        send(link.arrays, {**head, 'arrays': listed}, pieces)
-      for link in self._links:
-        receive(link.arrays)
-    return number
-
-  def take(self, number: int, arrays: Mapping[str, Any]) -> Host:
-    taken = {name: self.fetch(number, name, x) for name, x in arrays.items()}
-    self.drop(number)
-    return taken
-
-  def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
-    if not isinstance(x, jax.Array) or x.is_fully_replicated:
-      return np.asarray(x)
-    pieces = dict(local_shards.given_by(0, x))
-    if sum(piece.size for piece in pieces.values()) < x.size:
-      # One after the other: what others want to send is not kept waiting.
-      with self._lock:
-        for link in self._links:
-          send(link.arrays, {'do': 'take', 'number': number, 'name': name})
-        for link in self._links:
-          listed = receive(link.arrays)['parts']
-          pieces |= receive_parts(link.arrays, listed, x.dtype)
-    return local_shards.assembled(x.shape, x.dtype, pieces.items())
-
-  def drop(self, number: int) -> None:
-    self.ask('drop', number)
-
-  def ask(self, what: str, number: int = 0, **how: object) -> list[Message]:
-    with self._lock:
-      for link in self._links:
-        send(link.arrays, {'do': what, 'number': number, **how})
-      return [receive(link.arrays) for link in self._links]
 
 
 def _pieces(
@@ -344,7 +280,7 @@ def answer(
   link: Link,
   kept: Kept,
   place: Place,
-  checkpoints: Callable[[Message], Message] | None = None,
+  checkpoints: Callable[[Message], Message],
 ) -> None:
   """Answer the next thing that process 0 asks about arrays.
 
@@ -373,10 +309,8 @@ def answer(
     case 'drop':
       kept.pop(number)
       send(link.arrays, {})
-    case _ if checkpoints is not None:
-      send(link.arrays, checkpoints(request))
     case _:
-      raise ValueError(f'not a request: {request!r}')
+      send(link.arrays, checkpoints(request))
 
 
 def _given(link: Link, listed: Iterable[Any]) -> dict[str, Any]:

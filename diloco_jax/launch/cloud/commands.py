@@ -114,10 +114,7 @@ class Commands:
     host = '.'.join(filter(None, (*names, 'internal')))
     ports = range(self._options.port, self._options.port + self.job.shards)
     words = [f'--syncer={",".join(f"{host}:{x}" for x in ports)}']
-    if str(self.job.values.get('launch.transport.tls')).lower() in (
-      'false',
-      '0',
-    ):
+    if self.job.is_off('launch.transport.tls'):
       words.append('--config.launch.transport.tls=false')
     return words
 
@@ -258,9 +255,7 @@ class Commands:
   def install_slice(self, host: gcloud.Host, digest: str) -> Iterator[str]:
     yield host.ssh(services.uninstall(services.UNIT))
     yield self._upload(host, *([] if self._bucket else [self._token]))
-    install = services.install(
-      self._extra('tpu'), self._options.package, services.LOCK
-    )
+    install = services.install(self._extra('tpu'), self._options.package)
     yield host.ssh(f'{install} && {services.record(digest)}')
 
   def _island_words(self, index: int) -> list[str]:

@@ -51,20 +51,20 @@ class Job:
   modules: tuple[str, ...]  # The user's files and packages.
   code_flags: tuple[str, ...]  # The import paths that islands must repeat.
   # The settings. Overrides are left as text.
-  values: Mapping[str, object] = dataclasses.field(default_factory=dict)
+  values: Mapping[str, object]
   machine_type: str = MACHINE_TYPE
   disk_gb: int = DISK_GB
   islands_save: bool = True  # Whether islands have room for checkpoints.
   warnings: tuple[str, ...] = ()
   problems: tuple[Problem, ...] = ()  # Reasons to create no machine.
 
+  def is_off(self, path: str) -> bool:
+    return str(self.values.get(path)).lower() in ('false', '0')
+
   @property
   def limits_restarts(self) -> bool:
     """Whether the user has asked that a failing island is given up."""
-    is_off = str(self.values.get('launch.restart.enabled')).lower() in (
-      'false',
-      '0',
-    )
+    is_off = self.is_off('launch.restart.enabled')
     # A flag's value is text, so it counts even if it equals the default.
     unlimited = None, 0, '0', schema.RestartOptions().tries_max
     return is_off or self.values.get(schema.TRIES_PATH) not in unlimited

@@ -1,6 +1,6 @@
 """Checks the corpus, gcloud and the address quota before any machine is billed."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 import math
 import posixpath
 from typing import NamedTuple
@@ -96,40 +96,32 @@ def check_alpha(shell: gcloud.Shell, project: str, zone: str) -> None:
     ) from e
 
 
-def address_problems(
-  project: gcloud.Project, slices: int, hosts: int
-) -> Iterator[Problem]:
-  """Yields a problem if the regions lack an external address for each host.
+def check_addresses(project: gcloud.Project, slices: int, hosts: int) -> str:
+  """Returns a warning if the quota of external addresses cannot be read, or ''.
 
   Raises:
-    UserError: The quota cannot be read.
+    UserError: The regions lack an address for each host of a new run.
   """
   regions = list(dict.fromkeys(x.rpartition('-')[0] for x in project.zones))
-  free = [project.free_addresses(x) for x in regions]
-  if math.inf in free:
-    return
-  # The syncer takes one address in the first region.
-  room = sum(max(0, x - (k == 0)) // hosts for k, x in enumerate(free))
-  if room < slices:
-    each = (f'{x:.0f} in {y}' for x, y in zip(free, regions, strict=True))
-    yield Problem(
-      f'the quota {gcloud.ADDRESSES}',
-      f'free external addresses: {", ".join(each)}',
-      f'{1 + slices * hosts}, one for the syncer and each host of a slice',
-      'raise the quota, add a --zone in another region, or lower --slices',
-    )
-
-
-def check_addresses(project: gcloud.Project, slices: int, hosts: int) -> str:
-  """Returns a warning or '', and raises UserError if a new run cannot start."""
   try:
-    problems = list(address_problems(project, slices, hosts))
+    free = [project.free_addresses(x) for x in regions]
   except UserError as e:
     return f'the address quota was not checked: {e}'
-  if not problems:
+  if math.inf in free:
+    return ''
+  # The syncer takes one address in the first region.
+  room = sum(max(0, x - (k == 0)) // hosts for k, x in enumerate(free))
+  if room >= slices:
     return ''
   machines = project.all(gcloud.INSTANCE, project.zones[0])
   # The addresses in use may be this run's own, and it must stay supervised.
-  if not (any(x.is_ours for x in machines) or project.own_slices()):
-    raise UserError(problems)
-  return ''
+  if any(x.is_ours for x in machines) or project.own_slices():
+    return ''
+  each = (f'{x:.0f} in {y}' for x, y in zip(free, regions, strict=True))
+  problem = Problem(
+    f'the quota {gcloud.ADDRESSES}',
+    f'free external addresses: {", ".join(each)}',
+    f'{1 + slices * hosts}, one for the syncer and each host of a slice',
+    'raise the quota, add a --zone in another region, or lower --slices',
+  )
+  raise UserError([problem])

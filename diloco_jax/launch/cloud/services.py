@@ -67,11 +67,9 @@ def _environment() -> str:
   )
 
 
-def install(
-  extra: str, packages: Sequence[str] = (), pins: str = CONSTRAINTS
-) -> str:
+def install(extra: str, packages: Sequence[str]) -> str:
   """Installs Python and the wheel with `extra`, such as '[text]', in `env`."""
-  return f'{_environment()} && {_pip_install(extra, packages, pins)}'
+  return f'{_environment()} && {_pip_install(extra, packages)}'
 
 
 def lock_and_install(extra: str, every: str, packages: Sequence[str]) -> str:
@@ -84,13 +82,13 @@ def lock_and_install(extra: str, every: str, packages: Sequence[str]) -> str:
     f"{_environment()} && printf '%s\\n' {wanted} | {UV} pip compile - --quiet "
     f'--python={PYTHON} --constraint={CONSTRAINTS} --output-file={LOCK} '
     '--no-emit-package=diloco-jax --no-header --no-annotate && '
-    + _pip_install(extra, packages, LOCK)
+    + _pip_install(extra, packages)
   )
 
 
-def _pip_install(extra: str, packages: Sequence[str], pins: str) -> str:
+def _pip_install(extra: str, packages: Sequence[str]) -> str:
   return (
-    f'{UV} pip install --python={PYTHON} --constraint={pins} '
+    f'{UV} pip install --python={PYTHON} --constraint={LOCK} '
     '--reinstall-package=diloco-jax -- '
     + shlex.join([f'./{WHEEL}{extra}', *packages])
   )

@@ -35,9 +35,10 @@ def own_address() -> str:
   return multihost.as_others_know(name)
 
 
-class SlurmHosts(hosts.ThisHost):
+class SlurmHosts(hosts.Hosts):
   """The syncer and the evaluator run in this job, and islands in their own."""
 
+  is_local = False
   shares_cores = False
   shares_devices = False
   has_queue = True

@@ -211,9 +211,3 @@ class Job:
       call('scancel', *['--signal=KILL'] * self._is_killed, str(self.pid))
       if was_queued:
         self._code = -number
-
-  def terminate(self) -> None:
-    self.send_signal(signal.SIGTERM)
-
-  def kill(self) -> None:
-    self.send_signal(signal.SIGKILL)

@@ -16,7 +16,7 @@ from diloco_jax.launch.slurm import jobs
 from diloco_jax.training import topologies
 
 SYNCER = 'syncer'
-SYNCER_CPUS, CPUS_PER_GPU = 4, 4
+CPUS_PER_GPU = 4
 WARNING_S = 120  # Time to write a checkpoint before the time limit.
 _TIME = re.compile(r'(?:([0-9]+)-)?([0-9]+(?::[0-9]+){0,2})')
 # The launcher depends on its own values of these options.
@@ -168,10 +168,7 @@ def _exporting(given: Sequence[str]) -> list[str]:
 
 
 def syncer(
-  options: Options,
-  memory_gib: int,
-  words: Sequence[str],
-  cpus: int = SYNCER_CPUS,
+  options: Options, memory_gib: int, words: Sequence[str], cpus: int
 ) -> jobs.Request:
   """Returns the job that runs the syncer, the evaluator and the supervisor."""
   own = (

@@ -147,7 +147,7 @@ def _supervise(
     def make(own: RunConfig, task: Task) -> runtime.TrainingRun:
       if origin:  # The islands that still run keep their clocks.
         disk.write_atomic(started, origin)
-      return _Run(own, task, workdir, cluster, signals, forgive)
+      return _Run(own, task, workdir, cluster, forgive)
 
     code = runtime.train_on(run, workdir, cluster, make)
     may_pass = bool(code) and not signals and not _has_storage(workdir)
@@ -197,11 +197,9 @@ class _Run(runtime.TrainingRun):
     task: Task,
     workdir: pathlib.Path,
     cluster: hosts.Hosts,
-    signals: list[int],
     forgive: Callable[[], None],
   ):
     super().__init__(run, task, workdir, cluster)
-    self._signals = signals
     self._forgive = forgive
     self._has_warned = False
     self._forgiven_at = time.monotonic() + run.launch.restart.forgive_s
@@ -220,7 +218,7 @@ class _Run(runtime.TrainingRun):
         self._has_warned = True
 
   def _interrupt(self) -> str:
-    if self._signals[:1] != [signal.SIGTERM]:
+    if process.received[:1] != [signal.SIGTERM]:
       return super()._interrupt()
     self._progress.note('this job ends; the next one will resume the syncer')
     self._processes.leave_running(processes.ISLAND)

@@ -129,14 +129,11 @@ def best(found: list[Choice], search: Search) -> Choice | None:
 
 def least_overlap(found: list[Choice]) -> list[Choice]:
   """Of settings that differ in τ only, the first that keeps its period."""
-  kept: dict[tuple[int, int, str], Choice] = {}
-  for choice in sorted(found, key=lambda x: x.method.overlap):
+  alike: dict[tuple[int, int, str], list[Choice]] = {}
+  for choice in found:
     key = (choice.islands, choice.method.period, choice.method.codec)
-    if key not in kept or (choice.keeps_period and not kept[key].keeps_period):
-      kept[key] = choice
+    alike.setdefault(key, []).append(choice)
   return [
-    kept[key]
-    for key in dict.fromkeys(
-      (x.islands, x.method.period, x.method.codec) for x in found
-    )
+    min(group, key=lambda x: (not x.keeps_period, x.method.overlap))
+    for group in alike.values()
   ]

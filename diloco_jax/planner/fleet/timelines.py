@@ -188,25 +188,3 @@ def draw(
     reconfigure_s=fleet.reconfigure_s,
     rejoin_within_s=fleet.rejoin_within_s,
   )
-
-
-def expected_goodput(
-  fleet: Fleet, chips: float, is_elastic: bool, keep_s: float
-) -> float:
-  """The goodput of one island, in closed form.
-
-  (1 - v) u / (T + c) with T = chip_mtbi_s / chips, the work kept between two
-  interruptions u = k / (exp(k/T) - 1), k = keep_s, and the pauses for each
-  interruption c: restart_s, or reconfigure_s / (1 - exp(-rejoin_within_s/T)/2)
-  since a pause to take slices back is spared where an interruption comes
-  first. v, the share of slices that are away, is small: so it is for islands
-  of many slices only.
-  """
-  mtbi_s = fleet.chip_mtbi_s / chips
-  kept_s = keep_s / math.expm1(min(700.0, keep_s / mtbi_s))
-  if not is_elastic:
-    return kept_s / (mtbi_s + fleet.restart_s)
-  spared = 1 - math.exp(-fleet.rejoin_within_s / mtbi_s) / 2
-  away = fleet.away_s * fleet.slice_chips / fleet.chip_mtbi_s
-  pause_s = fleet.reconfigure_s / spared
-  return (1 - away) * kept_s / (mtbi_s + pause_s)

@@ -75,17 +75,3 @@ def utilisation(job: Job, method: Method, link: Link) -> float:
   steps = max(STEPS_MIN, (WARM_UP + MEASURED) * period)
   ends = list(_step_ends(job, method, layer_s, 2 * link.latency_s, steps))
   return period * job.step_s / (ends[-1] - ends[-1 - period])
-
-
-def bandwidth_for(
-  share: float, job: Job, method: Method, latency_s: float = 0.0
-) -> float:
-  """Gbit/s at which the utilisation reaches this share, to a thousandth."""
-  low, high = 1e-4, 1e5
-  while high / low > 1.001:
-    middle = (low * high) ** 0.5
-    if utilisation(job, method, Link(middle, latency_s)) >= share:
-      high = middle
-    else:
-      low = middle
-  return high

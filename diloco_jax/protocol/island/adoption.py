@@ -17,7 +17,7 @@ def on_broadcast(turn: Turn, message: m.Broadcast) -> None:
   """Keep the newest version of a fragment and have it prepared.
 
   Monotone: an older one is dropped; a repeat with the same digest is a no-op,
-  with another digest it is refused, counted and fetched again.
+  with another digest it is refused, logged and fetched again.
   """
   if not 0 <= message.fragment < len(turn.held):
     turn.release(message.payload)
@@ -58,7 +58,6 @@ def on_broadcast(turn: Turn, message: m.Broadcast) -> None:
 
 def _conflict(turn: Turn, message: m.Broadcast) -> None:
   held = turn.held[message.fragment]
-  turn.count('digest_conflict')
   turn.note(
     'digest_conflict', fragment=message.fragment, version=message.version
   )
@@ -106,9 +105,7 @@ def _stage(turn: Turn, fragment: int, incoming: i.Incoming) -> None:
   mode = mode_for(turn, held, incoming)
   turn.fragment(
     fragment,
-    incoming=incoming._replace(
-      staged=False, base=held.anchor, capture=capture, mode=mode
-    ),
+    incoming=incoming._replace(staged=False, capture=capture, mode=mode),
   )
   turn.act(
     a.Stage(
@@ -142,7 +139,6 @@ def on_staged(turn: Turn, event: a.Staged) -> None:
   if incoming is None or incoming.version != event.version:
     return
   if not event.ok:
-    turn.count('digest_wrong')
     turn.note('digest_wrong', fragment=event.fragment, version=event.version)
     turn.release(incoming.handle)
     turn.fragment(event.fragment, incoming=None)

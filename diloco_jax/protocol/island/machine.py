@@ -54,8 +54,12 @@ def react(state: State, event: a.Event) -> tuple[State, tuple[a.Action, ...]]:
     case a.PeerLost():
       turn.set(peer='', lost_at=turn.now)
       turn.note('syncer_lost', reason=event.reason)
-    case a.AnchorReady() | a.Donated() | a.DonationTaken():
-      state_transfer.on_ready(turn, event)
+    case a.AnchorReady():
+      state_transfer.send_anchor(turn, event)
+    case a.Donated():
+      state_transfer.send_donation(turn, event)
+    case a.DonationTaken():
+      state_transfer.on_donation_taken(turn, event)
     case a.CheckpointSaved():
       checkpoints.on_checkpoint_saved(turn, event)
     case a.StateDeclared():
@@ -292,7 +296,7 @@ def _on_message(turn: Turn, message: m.Message) -> None:
       if message.reason == 'finished':  # it came when all was done
         reason = message.reason
       turn.act(a.Stop(reason=reason))
-      turn.set(phase=i.STOPPED, stop_reason=message.reason)
+      turn.set(phase=i.STOPPED)
       return
     case m.Finished():
       _on_finished(turn, message)
@@ -331,7 +335,7 @@ def _on_message(turn: Turn, message: m.Message) -> None:
       reason = i.FORGOTTEN if is_forgotten else 'superseded'
       turn.note('superseded', incarnation=message.incarnation)
       turn.act(a.Stop(reason=reason))
-      turn.set(phase=i.STOPPED, stop_reason=reason)
+      turn.set(phase=i.STOPPED)
     case m.AskAnchors():
       state_transfer.on_ask_anchors(turn, message)
     case m.AskAnchor():
@@ -373,7 +377,7 @@ def _leave(turn: Turn, reason: str) -> None:
     turn.send(
       m.Leave(island=state.island, incarnation=state.incarnation, reason=reason)
     )
-  turn.set(phase=i.STOPPED, stop_reason=reason)
+  turn.set(phase=i.STOPPED)
   turn.act(a.Stop(reason=reason))
 
 

@@ -47,7 +47,6 @@ def capture_pulled(turn: Turn) -> list[a.CaptureOrder]:
 
 def on_refused(turn: Turn, message: m.Refused) -> None:
   """Frees a rejected capture for a later round."""
-  turn.count(f'refused_{message.reason}')
   turn.note('refused', fragment=message.fragment, reason=message.reason)
   if not 0 <= message.fragment < len(turn.held):
     return

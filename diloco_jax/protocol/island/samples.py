@@ -56,7 +56,6 @@ def on_offer(turn: Turn, offer: m.Offer) -> None:
   """Keep the newest offer for the next step boundary."""
   state = turn.state
   if not _is_readable(turn, offer.samples):
-    turn.count('offer_refused')
     return
   training = state.phase == i.TRAINING
   # A loan that has overtaken the start is offered again.

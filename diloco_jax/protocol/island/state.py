@@ -1,7 +1,6 @@
 """The state of an island's machine: frozen records."""
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
@@ -50,7 +49,6 @@ class Incoming(Record):
   handle: int
   staged: bool = False
   mode: str = ''  # how it is prepared to be adopted
-  base: m.Version | None = None  # the anchor it was prepared against
   capture: m.CaptureId | None = None  # whose Δ_c is in it
 
 
@@ -117,7 +115,6 @@ class IslandState(Record):
   finished: bool = False
   dismissed: str = ''  # Why it must leave although the run is not complete.
   final: tuple[m.Version, ...] = ()  # evaluator: leave when these are held
-  stop_reason: str = ''
   starts: int = 0  # number of the newest start
   revert: int = 0  # asked for by the syncer: the start that it is about
   reverted: int = 0  # done for
@@ -126,7 +123,6 @@ class IslandState(Record):
   lost: int = 0  # token_params
   lost_steps: int = 0
   merged: int = 0  # token_params known to be merged
-  counts: Mapping[str, int] = {}  # of odd things, for the log
   samples_per_step: int = 0
   borrows: bool = False  # see `messages.Hello`
   account: sample_ranges.Account = sample_ranges.Account()
@@ -214,32 +210,15 @@ def checkpoint(state: IslandState) -> Checkpoint:
   )
 
 
-def restored(
-  settings: Settings,
-  saved: Checkpoint,
-  *,
-  nonce: str,
-  samples_per_step: int = 0,
-  borrows: bool = False,
-  data: m.DataSet | None = None,
-  state_size: m.StateSize | None = None,
-  sources: m.Sources | None = None,
-  source_keys: tuple[str, ...] = (),
-) -> IslandState:
-  """The state of an island that comes back from its own checkpoint."""
+def restored(settings: Settings, saved: Checkpoint, **own: Any) -> IslandState:
+  """The state of an island back from its checkpoint; `own` goes to `initial`."""
   state = initial(
     settings,
-    nonce=nonce,
     island=saved.island,
     step=saved.step,
     tokens=saved.tokens,
     has_inner_state=True,
-    samples_per_step=samples_per_step,
-    borrows=borrows,
-    data=data,
-    state_size=state_size,
-    sources=sources,
-    source_keys=source_keys,
+    **own,
   )
   held = tuple(
     Held(anchor=version, digest=digest, step0=step0, tokens0=tokens0)

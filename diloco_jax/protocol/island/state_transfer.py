@@ -76,22 +76,13 @@ def on_donation(turn: Turn, message: m.Donation) -> None:
   turn.release(message.payload)
 
 
-def on_ready(
-  turn: Turn, event: a.AnchorReady | a.Donated | a.DonationTaken
-) -> None:
-  """The driver has encoded or put in place what was asked for."""
-  match event:
-    case a.AnchorReady():
-      _send_anchor(turn, event)
-    case a.Donated():
-      _send_donation(turn, event)
-    case a.DonationTaken():
-      turn.note('donation_taken', ok=event.ok)
-      turn.set(has_inner_state=event.ok)
-      turn.report()
+def on_donation_taken(turn: Turn, event: a.DonationTaken) -> None:
+  turn.note('donation_taken', ok=event.ok)
+  turn.set(has_inner_state=event.ok)
+  turn.report()
 
 
-def _send_anchor(turn: Turn, event: a.AnchorReady) -> None:
+def send_anchor(turn: Turn, event: a.AnchorReady) -> None:
   state = turn.state
   held = turn.held[event.fragment]
   if held.anchor == event.version:
@@ -109,7 +100,7 @@ def _send_anchor(turn: Turn, event: a.AnchorReady) -> None:
   turn.release(event.handle)
 
 
-def _send_donation(turn: Turn, event: a.Donated) -> None:
+def send_donation(turn: Turn, event: a.Donated) -> None:
   state = turn.state
   turn.set(donating=())
   for asked in state.donating:

@@ -39,7 +39,7 @@ class Turn:
       fields['waiting'] = self.waiting
     return replaced(self.state, fields), tuple(self.actions)
 
-  def fragment(self, fragment: int, **fields: Any) -> i.Held:
+  def fragment(self, fragment: int, **fields: Any) -> None:
     """Change what is held of a fragment."""
     held = self._own_held
     if held is None:
@@ -48,18 +48,12 @@ class Turn:
     waits = changed.incoming is not None or changed.pull is not None
     if waits != (fragment in self.waiting):
       self.waiting ^= {fragment}
-    return changed
 
   def act(self, action: a.Action) -> None:
     self.actions.append(action)
 
   def note(self, kind: str, **fields: Any) -> None:
     self.actions.append(a.Note(kind=kind, fields=tuple(fields.items())))
-
-  def count(self, what: str) -> None:
-    counts = dict(self.state.counts)
-    counts[what] = counts.get(what, 0) + 1
-    self.set(counts=counts)
 
   def release(self, handle: int) -> None:
     if handle:

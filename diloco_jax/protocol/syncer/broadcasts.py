@@ -25,17 +25,10 @@ WINDOW_PERIODS = 0.25  # The time for which whole fragments may fill a link.
 _version = operator.attrgetter('version')
 
 
-def _held(island: s.Island, fragment: int) -> m.Version | None:
-  """The version that an island has reported; None: none yet."""
-  held = (
-    island.report.versions[fragment] if island.report.versions else m.NO_VERSION
-  )
-  return None if held == m.NO_VERSION else held
-
-
 def _skips(island: s.Island, fragment: int, version: m.Version) -> bool:
   """Returns whether an island lacks the parent of a version."""
-  return _held(island, fragment) != (version.incarnation, version.merges - 1)
+  parent = version.incarnation, version.merges - 1
+  return island.report.held(fragment) != parent
 
 
 def is_whole(island: s.Island, fragment: int) -> bool:
@@ -159,12 +152,7 @@ def broadcast(turn: Turn, island: s.Island, fragment: int) -> None:
     return  # Θ(0) is not durable before it is open
   if turn.state.ending.returned:
     return  # what was exported is on disk, and not in this syncer
-  own = piece.included.get(island.id)
-  named = (
-    own.capture
-    if own is not None and own.incarnation == island.incarnation
-    else None
-  )
+  own = piece.own_merge(island)
   state = turn.state
   turn.send(
     island.peer,
@@ -177,7 +165,7 @@ def broadcast(turn: Turn, island: s.Island, fragment: int) -> None:
       round=piece.round,
       slot=policies.of(turn).merged_slot(piece, island),
       digest=piece.digest,
-      named=named,
+      named=own.capture if own else None,
       base=catch_up.base(piece, island, fragment),
       stride=stride_of(turn, island) if turn.settings.dylu_min else 0,
       global_step=state.global_step,

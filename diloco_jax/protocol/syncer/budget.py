@@ -137,9 +137,7 @@ def is_work_left_behind(turn: Turn) -> bool:
     if not uploads.answers_promptly(turn, island):
       continue
     for piece in turn.fragments:
-      own = piece.included.get(island.id)
-      if own is None or own.incarnation != island.incarnation:
-        return True
-      if own.step < island.report.step:
+      own = piece.own_merge(island)
+      if own is None or own.step < island.report.step:
         return True
   return False

@@ -192,7 +192,9 @@ def _on_message(turn: Turn, peer: str, message: m.Message) -> None:
     case m.Report():
       samples.on_taken(turn, message)
       membership.on_report(turn, peer, message)
-      _ask_again(turn, message.island)
+      # A report may have made an island eligible for a pull.
+      for rnd, _ in turn.awaiting(message.island, s.PENDING):
+        rounds.ask_members(turn, rnd.id)
     case m.Contribution():
       samples.on_taken(turn, message)
       rounds.on_contribution(turn, message)
@@ -208,16 +210,6 @@ def _on_message(turn: Turn, peer: str, message: m.Message) -> None:
       turn.release(getattr(message, 'payload', 0))
     case _:
       raise TypeError(f'not a message to the syncer: {message!r}')
-
-
-def _ask_again(turn: Turn, island: int) -> None:
-  """A report may have made an island eligible for a pull."""
-  for rnd in list(turn.rounds.values()):
-    if rnd.phase != s.COLLECTING:
-      continue
-    member = rnd.member(island)
-    if member and member.status == s.PENDING:
-      rounds.ask_members(turn, rnd.id)
 
 
 def _on_timer(turn: Turn, name: str) -> None:

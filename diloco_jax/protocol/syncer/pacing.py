@@ -233,28 +233,21 @@ def on_merged(turn: Turn, merge_s: float) -> None:
   )
 
 
-def measure_round(turn: Turn, rnd: s.Round) -> None:
-  """Leaves out the grace window, which is given up where time is short."""
-  took_s = max(0.0, turn.now - rnd.opened_at - rnd.grace_s)
-  old = turn.state.estimates.round_s
-  turn.update(
-    'estimates',
-    round_s=schedule.moving(old, took_s, turn.limits.estimate_decay),
-  )
-
-
 def on_committed(turn: Turn, rnd: s.Round) -> None:
-  """Measures the throughput, and the time of a round that did not queue."""
+  """Measures a round's time, also where it did not queue, and the throughput."""
+  old, took_s = turn.state.estimates, turn.now - rnd.opened_at
+  decay = turn.limits.estimate_decay
+  # The grace window is left out, because it is given up where time is short.
+  round_s = schedule.moving(old.round_s, max(0.0, took_s - rnd.grace_s), decay)
+  turn.update('estimates', round_s=round_s)
   if not turn.settings.adaptive_overlap:
     return
-  old, took_s = turn.state.estimates, turn.now - rnd.opened_at
   if rnd.behind < max(1, turn.settings.overlap) or old.unqueued_s is None:
-    decay = turn.limits.estimate_decay
     unqueued_s = schedule.moving(old.unqueued_s, took_s, decay)
   else:
     unqueued_s = min(old.unqueued_s, took_s)
   merged_at = (*old.merged_at, turn.now)[-MERGES_KEPT:]
-  turn.set(estimates=old._replace(unqueued_s=unqueued_s, merged_at=merged_at))
+  turn.update('estimates', unqueued_s=unqueued_s, merged_at=merged_at)
 
 
 def warn_of_quorum(turn: Turn, rnd: s.Round) -> None:

@@ -259,10 +259,8 @@ def on_declined(turn: Turn, message: m.Declined) -> None:
 def unask(turn: Turn, island: int) -> None:
   """Pulls to a lost connection are asked again on the next one."""
   uploads.cancel_awaited(turn, island)
-  for rnd in list(turn.rounds.values()):
-    for member in rnd.members:
-      if member.island == island and member.status == s.ASKED:
-        turn.member(turn.rounds[rnd.id], island, status=s.PENDING)
+  for rnd, _ in turn.awaiting(island, s.ASKED):
+    turn.member(rnd, island, status=s.PENDING)
 
 
 def drop_from_open(turn: Turn, island: int, incarnation: int, why: str) -> None:
@@ -270,27 +268,19 @@ def drop_from_open(turn: Turn, island: int, incarnation: int, why: str) -> None:
   uploads.cancel(turn, island)
   for round_id in list(turn.rounds):
     rnd = turn.rounds[round_id]
-    if rnd.phase != s.COLLECTING:
+    member = rnd.member(island) if rnd.phase == s.COLLECTING else None
+    if member is None or member.incarnation != incarnation:
       continue
-    for member in rnd.members:
-      if member.island != island or member.incarnation != incarnation:
-        continue
-      # What an island has given stays, unless a start will void it.
-      given = member.status in (s.CONTRIBUTED, s.INSPECTING)
-      free = not policies.of(turn).has_fixed_schedule
-      keeps = given and (why == 'left' or (why == 'lapsed' and free))
-      if keeps or member.status in (s.DECLINED, s.REFUSED, s.GONE):
-        continue
-      if member.contribution is not None:
-        turn.release(member.contribution.payload)
-      turn.member(
-        turn.rounds[round_id],
-        island,
-        status=s.GONE,
-        why=why,
-        contribution=None,
-      )
-      evaluate(turn, round_id)
+    # What an island has given stays, unless a start will void it.
+    given = member.status in (s.CONTRIBUTED, s.INSPECTING)
+    free = not policies.of(turn).has_fixed_schedule
+    keeps = given and (why == 'left' or (why == 'lapsed' and free))
+    if keeps or member.status in (s.DECLINED, s.REFUSED, s.GONE):
+      continue
+    if member.contribution is not None:
+      turn.release(member.contribution.payload)
+    turn.member(rnd, island, status=s.GONE, why=why, contribution=None)
+    evaluate(turn, round_id)
 
 
 # Closing.
@@ -368,7 +358,6 @@ def _shorten_grace(turn: Turn, rnd: s.Round) -> s.Round:
 def _close(turn: Turn, rnd: s.Round, reason: str) -> None:
   assert rnd.phase == s.COLLECTING
   assert (reason == s.EMPTY) == (not rnd.contributed)
-  turn.count_closed_round(reason)
   pacing.on_closed(turn, rnd)
   drain.on_closed(turn, rnd)
   # What is still being looked at comes too late.

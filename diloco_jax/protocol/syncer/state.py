@@ -118,6 +118,11 @@ class Fragment(Record):
   confirmed: Peak = Peak()
   is_stalled: bool = False  # Whether it was named, and has accepted none since.
 
+  def own_merge(self, island: 'Island') -> Inclusion | None:
+    """Returns the last merge that included this incarnation of an island."""
+    own = self.included.get(island.id)
+    return own if own and own.incarnation == island.incarnation else None
+
 
 class Island(Record):
   """What the syncer knows of one incarnation of an island or an evaluator.

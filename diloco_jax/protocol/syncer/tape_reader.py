@@ -424,7 +424,9 @@ class Reader:
       )
     )
     self._trim(fragment)
-    self._count(shares, 1)
+    for share in shares:
+      key = share.island, share.incarnation
+      self.merged[key] = self.merged.get(key, 0) + share.token_params
     self.fields['merges'] += 1
     self.fields['steps_done'] = float(line['steps_done'])
     if not drain and owner < 0:
@@ -440,11 +442,6 @@ class Reader:
       len(mine) > self.settings.limits.history_max and mine[0].version < floor
     ):
       del mine[0]
-
-  def _count(self, shares: Iterable[Share], sign: int) -> None:
-    for share in shares:
-      key = share.island, share.incarnation
-      self.merged[key] = self.merged.get(key, 0) + sign * share.token_params
 
   def recovered(self, line: Mapping[str, Any]) -> None:
     """A restart took back these versions; what came after them is lost."""

@@ -112,10 +112,6 @@ class Turn:
       'counts', refusals={**counts, reason: counts.get(reason, 0) + 1}
     )
 
-  def count_closed_round(self, reason: str) -> None:
-    counts = self.state.counts.closes
-    self.update('counts', closes={**counts, reason: counts.get(reason, 0) + 1})
-
   def put_island(self, island: s.Island) -> None:
     """A new island, or a new state of one."""
     if self._own_islands is None:
@@ -178,16 +174,24 @@ class Turn:
     """Returns the live islands that set the pace of the rounds."""
     return [x for x in self.live() if not x.speed.limit] or self.live()
 
+  def awaiting(self, index: int, status: str) -> list[tuple[s.Round, s.Member]]:
+    """Returns the collecting rounds in which an island has this status."""
+    return [
+      (rnd, member)
+      for rnd in self.rounds.values()
+      if rnd.phase == s.COLLECTING
+      and (member := rnd.member(index))
+      and member.status == status
+    ]
+
   def holds_own_work(self, island: s.Island, fragment: int) -> bool:
     """Returns whether an island reports its last merge of a fragment."""
-    own = self.fragments[fragment].included.get(island.id)
+    own = self.fragments[fragment].own_merge(island)
     held = island.report.versions[fragment] if island.report.versions else None
     # After a restart of the syncer: a base of its own timeline first.
     if held is not None and held.incarnation < self.state.incarnation:
       return False
-    if own is None or own.incarnation != island.incarnation:
-      return True
-    return held is not None and held >= own.version
+    return own is None or (held is not None and held >= own.version)
 
   def is_behind(self, island: s.Island) -> bool:
     """Returns whether an island receives versions slower than they are made."""

@@ -24,6 +24,7 @@ from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import accelerators
 from diloco_jax.host import allocator
 from diloco_jax.host import extensions
 from diloco_jax.host import xla
@@ -249,31 +250,28 @@ def make_trainer(
     tensors=run.sync.tensors,
     initial=lambda: initial_params(warm_start.located(run), task, workdir),
     branched=branched,
-    optimizer=methods.part(run, 'inner.optimizer') if is_part else None,
+    optimizer=methods.inner_optimizer(run) if is_part else None,
     state_leases=IslandData(run, task).state_leases,
     resets_references=inner.relative_state
     and not run.migrated.fixed_references,
     has_loaded_state=bool(run.init_from) and run.migrated.loads_model_state,
   )
   placed.append(trainer.frozen_shapes)
-  if trainer.collectives_in and not run.is_one_program:
+  if (where := trainer.optimizer.collectives_in) and not run.is_one_program:
     got = (
       "a collective over the axis 'island', which separate islands do not have"
     )
     fix = 'use launch.runtime=one_program or algorithm.diloco'
-    raise UserError([Problem(trainer.collectives_in, got, '', fix)])
+    raise UserError([Problem(where, got, '', fix)])
   if run.sync.guards and run.preset != 'data_parallel':
     trainer.limit_gradients()
   return trainer
 
 
-def device_parts(islands: int) -> list[Any]:
+def device_parts(islands: int) -> list[list[jax.Device]]:
   """Returns disjoint devices for each island, or deals the islands out."""
-  devices = jax.local_devices()
-  each = len(devices) // islands
-  if each == 0:
-    return [[devices[k % len(devices)]] for k in range(islands)]
-  return [devices[k * each : (k + 1) * each] for k in range(islands)]
+  devices = tuple(jax.local_devices())
+  return [list(accelerators.part(devices, k, islands)) for k in range(islands)]
 
 
 def make_measurer(
@@ -432,13 +430,12 @@ def start_params(task: Any, seed: int) -> Any:
   key = jax.random.key(seed)
   if jax.config.jax_disable_jit:
     return jax.device_get(task.init(key)[0])
-  # JAX would reuse the trace of `task.init`, although a global may have changed.
-  lowered = jax.jit(lambda key: task.init(key)).lower(key)
+  init = validation.initializer(task)
   options = dict(xla.cpu_compiler_options()) if on_cpu else {}
-  size = sum(x.size for x in jax.tree.leaves(lowered.out_info))
+  size = sum(x.size for x in jax.tree.leaves(jax.eval_shape(init, key)))
   if on_cpu and size <= _SMALL_MODEL:
     options['xla_backend_optimization_level'] = 1
-  params, _ = lowered.compile(options)(key)
+  params, _ = jax.jit(lambda key: init(key), compiler_options=options)(key)
   return jax.device_get(params)
 
 
@@ -548,18 +545,13 @@ def _frozen_sources(
       raise UserError([Problem(str(folder), str(e)[:300], expected, '')]) from e
 
 
-def _digest(params: PyTree) -> str:
-  return A.tree_digest(
-    dict(zip(A.leaf_names(params), jax.tree.leaves(params), strict=True))
-  )
-
-
 def _verified(run: RunConfig, values: PyTree, source: str) -> str:
   """Reads frozen parameters, and returns their digest if they are the run's."""
   wanted = run.checkpoint.frozen_digest
   if not run.init_from:
     return frozen_sketch.verified(values, wanted, source)
-  got = _digest(values)
+  named = zip(A.leaf_names(values), jax.tree.leaves(values), strict=True)
+  got = A.tree_digest(dict(named))
   if wanted and got != wanted:
     problem = Problem(
       f'the frozen parameters in {source}',

@@ -68,7 +68,7 @@ def tell_algorithm(run: RunConfig, task: Task) -> None:
 
 def tell_of_copies(run: RunConfig, trainer: Trainer) -> None:
   """Says so if `inner.relative_state` acts although the user has not chosen it."""
-  if trainer.moves_copies and 'inner.relative_state' not in run.given:
+  if trainer.optimizer.moves_copies and 'inner.relative_state' not in run.given:
     logs.remark(
       'algorithm',
       'the inner optimizer keeps a copy of the parameters, which will follow'

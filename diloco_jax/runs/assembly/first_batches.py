@@ -1,35 +1,22 @@
 """Refuses islands that begin with equal batches, and so repeat each other."""
 
 import collections
-from collections.abc import Iterator, Sequence
-import contextlib
-import itertools
-
-import xxhash
+from collections.abc import Sequence
 
 from diloco_jax.config import overrides
 from diloco_jax.config import reporting
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.data import entry
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import workers
+from diloco_jax.runs.assembly.workers import COUNT
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.tasks.base import Task
-
-COUNT = 5  # The batches that are compared.
 
 
 class EqualBatchesError(UserError):
   """Two islands would train on the same batches."""
-
-
-def digest(batch: PyTree) -> int:
-  found = xxhash.xxh3_64()
-  entry.add(found, batch)
-  return found.intdigest()
 
 
 def is_compared(task: Task) -> bool:
@@ -60,17 +47,12 @@ class Comparison:
       raise EqualBatchesError([problem])
 
 
-def _digests(worker: workers.Worker) -> Iterator[int]:
-  with contextlib.suppress(Exception):  # Its island reports the cause.
-    yield from map(digest, itertools.islice(worker.open(0), COUNT))
-
-
 def _check(own: Sequence[workers.Worker]) -> None:
-  firsts = [next(_digests(x), None) for x in own]
+  firsts = [next(x.digests(), None) for x in own]
   counts, comparison = collections.Counter(firsts), Comparison()
   for island, (worker, first) in enumerate(zip(own, firsts, strict=True)):
     if counts[first] > 1:
-      comparison.add(island, island, list(_digests(worker)))
+      comparison.add(island, island, list(worker.digests()))
 
 
 def check(run: RunConfig, task: Task, *, only_warns: bool = False) -> None:
@@ -79,9 +61,11 @@ def check(run: RunConfig, task: Task, *, only_warns: bool = False) -> None:
   Runs whose islands begin in one process instead compare what they read anyway,
   because a further read changes the draws of a task's own random generator.
   """
-  islands = overrides.as_islands(run) if run.has_workers else run
+  islands = overrides.as_islands(run)
   if islands.island_count == 1 or not is_compared(task):
     return
+  if not run.migrated.repeats_workers:
+    return  # Equal workers share one stream.
   plain = assembly.of_one_island(run, task)
   tasks = [x for _, x in assembly.island_tasks(islands, plain)]
   try:

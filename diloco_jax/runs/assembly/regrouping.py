@@ -23,7 +23,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.training import validation
 
 
-class _Seekable(Protocol):
+class Seekable(Protocol):
   """The attributes of `samples.Batches` that lending and workers use."""
 
   position: int
@@ -72,8 +72,8 @@ class Regrouped(Iterator[PyTree]):
     return batch
 
   @property
-  def _seekable(self) -> _Seekable:
-    return cast(_Seekable, self._source)
+  def _seekable(self) -> Seekable:
+    return cast(Seekable, self._source)
 
   def _seek(self, position: int) -> None:
     self._seekable.position = position - position % self._rows
@@ -139,13 +139,9 @@ def _rows(run: RunConfig, task: Task) -> int:
   return sizes.pop() if len(sizes) == 1 else 0
 
 
-def _asks_for_a_batch(run: RunConfig) -> bool:
-  return 'data.batch' in run.given or run.islands != run.island_count
-
-
 def fit(run: RunConfig, task: Task) -> Task:
   """Returns the task with the batch size of the island that has `run`."""
-  if not _asks_for_a_batch(run):
+  if 'data.batch' not in run.given and run.islands == run.island_count:
     return task
   rows = _rows(run, task)
   each = run.data.batch if 'data.batch' in run.given else rows

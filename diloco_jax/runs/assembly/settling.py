@@ -235,10 +235,12 @@ def tell_epochs(run: RunConfig, task: Task) -> None:
         if x.weight
       ]
     where = f' on {logs.islands_text(corpus.batches)}' if corpora[1:] else ''
-    preparation.say(f'length: {steps:,} steps make {", ".join(each)}{where}')
+    logs.remark(
+      'data', f'length: {steps:,} steps make {", ".join(each)}{where}'
+    )
   if run.counts_epochs and len(corpora) > 1:
-    preparation.say(
-      'sites with less data idle between steps instead of repeating it'
+    logs.remark(
+      'data', 'sites with less data idle between steps instead of repeating it'
     )
   elif _epochs(run) and len(corpora) > 1:
     logs.tell(

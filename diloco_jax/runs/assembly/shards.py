@@ -10,6 +10,7 @@ from diloco_jax.protocol import shard_router as protocol
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
+from diloco_jax.runs.saved_models import newest
 from diloco_jax.runs.saved_models import progress
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry.event_log import shards as telemetry
@@ -32,15 +33,7 @@ def shapes(planned: assembly.Layout, task: Any) -> Any:
   """What a syncer gives in the end: the parameters, or a shard's by name."""
   if planned.settings.shards == 1:
     return assembly.param_shapes(task, planned.run.seed)
-  return _by_name(planned.partition)
-
-
-def _by_name(partition: A.Partition) -> dict[str, Any]:
-  return {
-    name: spec
-    for p in range(len(partition.sizes))
-    for name, spec in partition.specs(p).items()
-  }
+  return newest.shard_specs(planned.partition)
 
 
 def model_folder(
@@ -91,7 +84,7 @@ def gather(run: RunConfig, task: Any, workdir: pathlib.Path) -> None:
   for shard in range(count):
     own = of(planned, shard).partition
     folder = model_folder(planned, workdir, shard)
-    flat.update(parameters.load(folder, _by_name(own)))
+    flat.update(parameters.load(folder, newest.shard_specs(own)))
   flat = planned.partition.join([flat])
   parameters.save(
     RunDir(workdir).model,

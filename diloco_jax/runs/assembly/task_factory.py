@@ -22,7 +22,7 @@ def make(run: RunConfig) -> Task:
   Raises:
     UserError: The factory cannot be loaded, fails, or returns no task.
   """
-  factory = extensions.load('task', run.task, extensions.PARAMETERS['task'])
+  factory = extensions.load('task', run.task)
   # With data parallelism, one island takes the batches of all.
   data = dataclasses.replace(run.data, batch=run.island_batch)
   config = dataclasses.replace(run, data=data, islands=run.island_count)

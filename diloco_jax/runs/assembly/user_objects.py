@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 import inspect
 import pathlib
+import sys
 from typing import cast
 
 import jax
@@ -21,7 +22,6 @@ from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
-from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -63,8 +63,6 @@ def resolve(
   objects: Mapping[str, object],
   workdir: pathlib.Path | None,
   *,
-  as_one_program: bool = False,
-  in_virtual_time: bool = False,
   runtime: str = '',
 ) -> tuple[Task, RunConfig]:
   """Returns the task, and a configuration that names the objects.
@@ -74,8 +72,6 @@ def resolve(
     config: The configuration, which is not modified.
     objects: The objects by the setting that they replace; None is skipped.
     workdir: The run directory, if there is one.
-    as_one_program: Is short for that value of `runtime`.
-    in_virtual_time: Likewise.
     runtime: Replaces `launch.runtime` before the settings are validated.
 
   Raises:
@@ -83,13 +79,10 @@ def resolve(
   """
   objects = {k: x for k, x in objects.items() if x is not None}
   is_made = is_factory(task)
-  if (
-    is_made and task is not assembly.make_task
-  ):  # That one needs `config.task`.
+  # `make_task` needs `config.task`.
+  if is_made and task is not assembly.make_task and not _names(config, task):
     objects['task'] = task
   values = {k: _register(k, x) for k, x in objects.items()}
-  if as_one_program or in_virtual_time:
-    runtime = ONE_PROGRAM if as_one_program else 'virtual'
   run = _configured_for(runtime, config, values, workdir)
   problems = list(_replaced(_chosen(config), values, run))
   for setting, obj in objects.items():
@@ -143,6 +136,21 @@ def name_factory(config: ConfigDict, factory: object) -> None:
   """Lets a config name a factory, unless it conflicts with the config's own."""
   if factory is not assembly.make_task and not extensions.is_path(config.task):
     config.task = _register('task', factory)
+
+
+def _names(config: ConfigDict | RunConfig, factory: object) -> bool:
+  """Returns whether `config.task` is the path of this very function."""
+  path = getattr(config, 'task', '')
+  module, _, name = path.partition(':')
+  return bool(name) and getattr(sys.modules.get(module), name, None) is factory
+
+
+def name_callback(config: ConfigDict, callback: object) -> None:
+  """Lets a config name a callback. Raises UserError if it has one of its own."""
+  if config.metrics.callback:
+    got = f'an object, and also metrics.callback={config.metrics.callback}'
+    raise UserError([Problem('callback', got, 'one of the two', '')])
+  config.metrics.callback = _register('metrics.callback', callback)
 
 
 def _check_is_named(task: Task, run: RunConfig) -> None:

@@ -8,10 +8,11 @@ workers sees them together. The islands' tasks supply the rows and the held-out 
 from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import itertools
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, cast
 
 import jax
 import numpy as np
+import xxhash
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import entry
@@ -24,10 +25,19 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.assembly import worker_losses
+from diloco_jax.runs.assembly.regrouping import Seekable
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import validation
+
+COUNT = 5  # The first batches by which data shards are compared.
+
+
+def digest(batch: PyTree) -> int:
+  found = xxhash.xxh3_64()
+  entry.add(found, batch)
+  return found.intdigest()
 
 
 class _Share(NamedTuple):
@@ -45,10 +55,6 @@ class _Share(NamedTuple):
 
   def position(self, of_job: int) -> int:
     return max(0, self.offset - (-of_job * self.rows // self.total))
-
-
-class _Seekable(Protocol):
-  position: int
 
 
 class _Joined(Iterator[PyTree]):
@@ -81,7 +87,7 @@ class _SeekableJoined(_Joined):
   def __next__(self) -> PyTree:
     if self.position != self._reached:
       for source, share in zip(self._sources, self._shares, strict=True):
-        cast(_Seekable, source).position = share.position(self.position)
+        cast(Seekable, source).position = share.position(self.position)
     batch = super().__next__()
     self.position = self._reached = self.position + self.batch
     return batch
@@ -98,6 +104,10 @@ class Worker(NamedTuple):
   def open(self, begin: int) -> Iterator[PyTree]:
     samples = m.SampleRange(self.shard, self.shards, begin, -1)
     return self.reader.open(Position(samples, self.shuffle), seeks=False)
+
+  def digests(self) -> Iterator[int]:
+    with contextlib.suppress(Exception):  # Its island reports the cause.
+      yield from map(digest, itertools.islice(self.open(0), COUNT))
 
 
 def of(tasks: Sequence[Task], shards: int) -> list[Worker]:
@@ -211,6 +221,11 @@ class Pooled:
       and all(x.reader.description for x in self._workers)
       and not is_object
     )
+    self._shares_stream = (
+      not run.migrated.repeats_workers
+      and len({tuple(x.digests()) for x in self._workers}) == 1
+    )
+    reads_whole |= self._shares_stream and not is_object
     joins = Reader(whole).joins_batches or self._has_row_state or reads_whole
     self._has_worker_losses = not joins
     for x in firsts:
@@ -277,7 +292,7 @@ class Pooled:
       return (x for turn in turns for x in turn if x is not None)
     # A branch reads the shards of its parent's islands in turn.
     is_branch = lease.lanes > 1 and Reader(cast(Task, self)).is_declared
-    if is_branch:
+    if is_branch or self._shares_stream:
       return self._whole.batches(split, lease)
     pairs = list(zip(self._workers, self._shares, strict=True))
     sources = [x.open(share.position(lease.begin)) for x, share in pairs]

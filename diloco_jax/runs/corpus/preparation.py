@@ -97,7 +97,7 @@ def prepare(
   source = text.data.mixture or text.data.path
   if source:
     for line in lines:
-      say(f'data: {line}')
+      logs.remark('data', f'data: {line}')
   for line in text.data_warnings():
     logs.tell(logs.WARNING, line)
   return Fingerprint(
@@ -106,8 +106,3 @@ def prepare(
     False,
     *text.undeclared_tokens(),
   )
-
-
-def say(text: str) -> None:
-  """Writes a line about the data to stderr, since stdout may carry results."""
-  logs.tell('data', text, to=lambda line: sys.stderr.write(f'{line}\n'))

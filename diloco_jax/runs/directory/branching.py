@@ -6,7 +6,6 @@ import pathlib
 import shutil
 
 import jax
-import numpy as np
 
 from diloco_jax.algorithm import contributions
 from diloco_jax.algorithm import outer_layout
@@ -32,6 +31,7 @@ from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import saved_states
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.storage import described
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
@@ -100,9 +100,7 @@ class Start:
       old = assembly.layout(self._parent, shapes).partition
     except UserError as e:
       raise ValueError('the parent has other parameters') from e
-    like = jax.tree.map(
-      lambda x: jax.ShapeDtypeStruct(x.shape, np.float32), shapes
-    )
+    like = tensor_list.in_float32(shapes)
     arrays = saved_states.read(self.parent_folder, self._saved, old, like)
     self._params = arrays.params
     if arrays.other_steps:

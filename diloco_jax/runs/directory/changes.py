@@ -71,11 +71,7 @@ def check_none(run: RunConfig, workdir: pathlib.Path) -> None:
     ignored |= {*stored.migrated.unchosen_by_method}
   paths = [x for x in _changed(run, workdir) if x not in ignored]
   if deciding := [x for x in paths if _is_deciding(x)]:
-    old, new = schema.to_flat(stored), schema.to_flat(run)
-    listed = ', '.join(
-      f'{x} ({json.dumps(old.get(x))} there, {json.dumps(new[x])} here)'
-      for x in deciding
-    )
+    listed = resume.listed(run, stored, deciding)
     problem = Problem(
       f'workdir={workdir}',
       f'a complete run with other settings: {listed}',

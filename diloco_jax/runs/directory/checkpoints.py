@@ -14,7 +14,6 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.storage.checkpoints import check_folder
-from diloco_jax.syncer.snapshots import Snapshots
 from diloco_jax.telemetry import logs
 
 
@@ -74,7 +73,7 @@ def _check_owners(
 ) -> None:
   checkpoints = open_existing(planned, workdir, who, run)
   if checkpoints is not None:
-    checkpoints.check_owners()
+    checkpoints.manifests()  # It refuses those of another owner.
 
 
 def open_existing(
@@ -88,11 +87,11 @@ def open_existing(
 
 def open_snapshots(
   planned: assembly.Layout, workdir: pathlib.Path, run: str
-) -> Snapshots | None:
+) -> Checkpoints | None:
   """The syncer's. Raises UserError: the folder cannot be used."""
   if not _saves(planned):
     return None
-  return Snapshots(_open(planned, workdir, SYNCER, run))
+  return _open(planned, workdir, SYNCER, run)
 
 
 def open_program(

@@ -70,14 +70,13 @@ LOOK_EVERY_S = 0.2  # for processes that are ending
 _Check = Callable[[RunConfig], object]
 
 
-class Prepared:
+class Prepared(NamedTuple):
   """A folder that is ready for a run."""
 
-  def __init__(self, run: RunConfig, task: Any, lock: Lock, again: bool):
-    self.run = run  # with its fragments settled
-    self.task = task
-    self.lock = lock
-    self.again = again  # the folder held this run before
+  run: RunConfig  # with its fragments settled
+  task: Any
+  lock: Lock
+  again: bool  # the folder held this run before
 
 
 class Checked(NamedTuple):
@@ -331,6 +330,16 @@ def _run_id_of_token(workdir: pathlib.Path) -> str:
   return checkpoints.run_id(discovery.read_token(RunDir(workdir).token))
 
 
+@contextlib.contextmanager
+def _locked(workdir: pathlib.Path) -> Iterator[Lock]:
+  """Takes the directory's lock, which stays held unless the block raises."""
+  with _told(workdir), contextlib.ExitStack() as undoing:
+    lock = Lock(workdir)
+    undoing.callback(lock.release)
+    yield lock
+    undoing.pop_all()
+
+
 def _open(
   checked: Checked,
   has_islands: bool,
@@ -341,9 +350,7 @@ def _open(
   """Locks the directory, and initializes it or readies its run to resume."""
   planned, task, workdir, data, _, opening, _ = checked
   params = _fitted(planned.run, task, params)
-  with _told(workdir), contextlib.ExitStack() as undoing:
-    lock = Lock(workdir)
-    undoing.callback(lock.release)
+  with _locked(workdir) as lock:
     _wait_for_the_last(workdir)
     again = RunDir(workdir).config.exists()
     identity = read_id(workdir) if again else checkpoints.run_id('')
@@ -360,7 +367,6 @@ def _open(
     if again and report.is_done(planned.run, workdir):
       _verify_complete(checked, reads_data)
       if not changes.names_tokenizer(planned.run, workdir):
-        undoing.pop_all()
         return Prepared(planned.run, task, lock, again)
     if again and opening:
       opening.note_changes(workdir)
@@ -387,7 +393,6 @@ def _open(
       serialization.save(run, workdir, history)
     if opening:
       opening.write(workdir, is_resumed=again)
-    undoing.pop_all()
   return Prepared(run, task, lock, again)
 
 
@@ -436,12 +441,9 @@ def lock_same(checked: Checked, params: PyTree) -> Prepared:
   planned, task, workdir, data, *_ = checked
   if (params := _fitted(planned.run, task, params)) is not None:
     seeding.check_same(workdir, params)
-  with _told(workdir), contextlib.ExitStack() as undoing:
-    lock = Lock(workdir)
-    undoing.callback(lock.release)
+  with _locked(workdir) as lock:
     if data is not None:
       data_check.check_resume(workdir, data)
-    undoing.pop_all()
   return Prepared(planned.run, task, lock, again=True)
 
 
@@ -450,9 +452,7 @@ def lock_new(checked: Checked, params: PyTree) -> Prepared:
   planned, task, workdir, data, *_ = checked
   run = planned.run
   params = _fitted(run, task, params)
-  with _told(workdir), contextlib.ExitStack() as undoing:
-    lock = Lock(workdir)
-    undoing.callback(lock.release)
+  with _locked(workdir) as lock:
     check_is_new(workdir, params)
     parameters.check_location(workdir)
     _store_start(checked, params)
@@ -462,7 +462,6 @@ def lock_new(checked: Checked, params: PyTree) -> Prepared:
     serialization.save(assembly.store_frozen(run, task, workdir), workdir)
     task_object.record(run, task, workdir)
     tensor_list.record(run, assembly.param_shapes(task, run.seed), workdir)
-    undoing.pop_all()
   return Prepared(run, task, lock, again=False)
 
 
@@ -481,18 +480,6 @@ def without_model(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
       _write_token(workdir)
     _initialize(run, workdir, again=False)
     yield
-
-
-def make_folder(run: RunConfig, workdir: pathlib.Path) -> None:
-  """Initializes the directory of a new run; the caller keeps others out.
-
-  Raises:
-    UserError: It belongs to another run, or cannot hold a model.
-  """
-  check_is_new(workdir)
-  workdir.mkdir(parents=True, exist_ok=True)
-  parameters.check_location(workdir)
-  _initialize(run, workdir, again=False)
 
 
 def check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
@@ -596,12 +583,11 @@ def _set_start(workdir: pathlib.Path, wall_s: float) -> None:
 
 def _take_up(workdir: pathlib.Path) -> None:
   """The run's time goes on where it stopped; nobody of before is there."""
-  newest = 0.0
   rows = []
   if RunDir(workdir).processes.exists():
     rows = process_table.read_processes(RunDir(workdir).processes)
   times = [row.get(key) for row in rows for key in ('started_s', 'ended_s')]
-  newest = max([newest, *(x for x in times if isinstance(x, float))])
+  newest = max([0.0, *(x for x in times if isinstance(x, float))])
   with contextlib.suppress(FileNotFoundError):
     for line in tape_lib.iterate_recent(RunDir(workdir).syncer_tape):
       newest = max(newest, line['t_s'])

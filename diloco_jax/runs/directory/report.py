@@ -134,7 +134,7 @@ def close_books(
     was_watched: Whether a syncer has printed its warnings.
     page: Whether failing to write the report is an error.
   """
-  before = _last_summary(workdir) if status is None else {}
+  before = summary_lib.stored(workdir) if status is None else {}
   status = status or before.get('status')
 
   def chaos(summary: Row) -> object:
@@ -162,17 +162,6 @@ def close_books(
   code = EXIT_CODES.get(summary['status'], EXIT_CODES[FAILED])
   missed = not summary.get('chaos', {'ok': True})['ok']
   return code or (EXIT_CODES[FAILED] if missed else 0)
-
-
-def _last_summary(workdir: pathlib.Path) -> dict[str, Any]:
-  """That of the run as it ended last; {} where it has gone on since."""
-  path = RunDir(workdir).summary
-  try:
-    if path.stat().st_mtime_ns < RunDir(workdir).syncer_tape.stat().st_mtime_ns:
-      return {}
-    return dict(json.loads(path.read_text('utf-8')))
-  except (OSError, ValueError):
-    return {}
 
 
 def tell(workdir: pathlib.Path, summary: dict[str, Any]) -> None:

@@ -1,6 +1,6 @@
 """What a run in this process leaves behind."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 import contextlib
 import json
 import pathlib
@@ -35,17 +35,18 @@ def of(
 ) -> RunResult:
   """Returns the result of a run whose summary has just been written."""
   own = [jax.device_get(x) for x in islands if x is not None]
-  mean = _mean(own) if own else None
+  mean = jax.tree.map(lambda *x: np.mean(np.stack(x), 0), *own) if own else None
   return stored(folder, params)._replace(summary=summary, islands_mean=mean)
 
 
 def stored(folder: pathlib.Path, params: PyTree) -> RunResult:
   """Returns the result of a finished run, as far as its directory holds it."""
+  files = RunDir(folder).metrics_files()
   return RunResult(
     summary=json.loads(RunDir(folder).summary.read_text('utf-8')),
     params=params,
     islands_mean=None,
-    history=_history(folder),
+    history={who: reader.read_rows(path) for who, path in files.items()},
     tape=read_tape(RunDir(folder).syncer_tape, events=False),
   )
 
@@ -82,12 +83,3 @@ def reported_on_error(workdir: pathlib.Path | None) -> Iterator[None]:
       except Exception as other:  # It must not hide the run's error.
         logs.tell(logs.WARNING, f'the report could not be written: {other!r}')
     raise
-
-
-def _mean(trees: Sequence[Any]) -> Any:
-  return jax.tree.map(lambda *x: np.mean(np.stack(x), 0), *trees)
-
-
-def _history(folder: pathlib.Path) -> dict[str, list[dict[str, Any]]]:
-  files = RunDir(folder).metrics_files()
-  return {who: reader.read_rows(path) for who, path in files.items()}

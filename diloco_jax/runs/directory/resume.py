@@ -12,7 +12,6 @@ import functools
 import pathlib
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
@@ -25,7 +24,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import tape_reader
-from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -34,6 +32,7 @@ from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import checkpoints as checkpoints_lib
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import progress
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.storage import parameters
 from diloco_jax.storage.arrays import StoredArray
 from diloco_jax.storage.checkpoints import Checkpoints
@@ -291,7 +290,7 @@ class Resume:
 
   def _load_whole(self, folder: pathlib.Path) -> _Fragments:
     shapes = assembly.param_shapes(self._task, self._whole.run.seed)
-    params = parameters.load(folder, _in_f32(shapes))
+    params = parameters.load(folder, tensor_list.in_float32(shapes))
     return lambda p: dict(self._own.partition.take(params, p))
 
   def _load_own(self, folder: pathlib.Path) -> _Fragments:
@@ -426,13 +425,6 @@ def _gone_back(
     memory, memory.incarnation, parents, digests
   )._replace(
     ledger=sample_ranges.rolled_back(memory.ledger, kept), exported=None
-  )
-
-
-def _in_f32(shapes: PyTree) -> PyTree:
-  """An export is in f32, whatever dtype the islands train in."""
-  return jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, 'float32'), shapes
   )
 
 

@@ -18,12 +18,9 @@ from diloco_jax.tasks.parameters_only import ParametersOnly
 def record(run: RunConfig, task: Task, workdir: pathlib.Path) -> None:
   """Writes the name of the task's class, unless `run.task` describes it."""
   if hasattr(task, 'inner_optimizer'):
-    RunDir(workdir).provenance.mkdir(exist_ok=True)
     disk.write_atomic(RunDir(workdir).own_optimizer, '')
   if run.task in built_in.TASKS and not built_in.is_instance(task, run.task):
-    path = RunDir(workdir).own_task
-    path.parent.mkdir(exist_ok=True)
-    disk.write_atomic(path, type(task).__name__)
+    disk.write_atomic(RunDir(workdir).own_task, type(task).__name__)
 
 
 def check_same(task: Task, workdir: pathlib.Path) -> None:

@@ -1,6 +1,5 @@
 """Opens the directory of a run in virtual time, which is new or unfinished."""
 
-import json
 import pathlib
 
 from diloco_jax.config import resume
@@ -41,7 +40,7 @@ def is_unfinished(workdir: pathlib.Path | None) -> bool:
   run_dir = RunDir(workdir)
   if not (run_dir.resumable.exists() and run_dir.syncer_tape.exists()):
     return False
-  status = summary.stored_value(workdir, 'status')
+  status = summary.stored(workdir).get('status')
   if status in (summary.OK, summary.UNFINISHED, summary.INCOMPLETE):
     return False
   # Another runtime may have continued from its model.
@@ -62,18 +61,20 @@ def resumed(run: RunConfig, workdir: pathlib.Path | None) -> RunConfig:
 
 
 def _check_same(run: RunConfig, workdir: pathlib.Path) -> None:
-  here, there = map(schema.to_flat, (run, serialization.load(workdir)))
+  stored = serialization.load(workdir)
+  here, there = schema.to_flat(run), schema.to_flat(stored)
   changed = [
-    f'{x} ({json.dumps(there.get(x))} there, {json.dumps(here.get(x))} here)'
+    x
     for x in {**there, **here}
     if here.get(x) != there.get(x)
     and not x.startswith(_CHANGEABLE)
     and x not in resume.BOOKKEEPING
   ]
   if changed:
+    listed = resume.listed(run, stored, changed[:_SHOWN_MAX])
     problem = Problem(
       f'workdir={workdir}',
-      f'an unfinished run with other settings: {", ".join(changed[:_SHOWN_MAX])}',
+      f'an unfinished run with other settings: {listed}',
       'the same settings, with which it resumes',
       'restore them, or name another folder',
     )
@@ -125,7 +126,7 @@ def lock(checked: prepare.Checked, params: PyTree) -> prepare.Prepared:
 
 def leave_unreturned(workdir: pathlib.Path) -> None:
   """Lets the same call get the result of a run that has finished after a signal."""
-  if summary.stored_value(workdir, 'status') == summary.OK:
+  if summary.stored(workdir).get('status') == summary.OK:
     disk.write_atomic(
       RunDir(workdir).unreturned, 'The same call returns the result.\n'
     )

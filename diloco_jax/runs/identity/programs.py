@@ -60,7 +60,7 @@ def loss(task: Task, batch: PyTree, *, train: bool = True) -> str:
 
 def _inner_step(run: RunConfig, task: Task) -> str:
   trainer = assembly.trainer_on(run, task, jax.local_devices()[0])
-  tx = trainer.scheduled_optimizer()
+  tx = trainer.optimizer.transformation(on_island=False)
 
   def step(
     params: PyTree, gradient: PyTree, index: jax.Array, x: jax.Array

@@ -17,6 +17,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import task_factory
+from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import record
@@ -29,9 +30,9 @@ _FLUSH_EVERY_S = 10.0
 
 def extended(stream: Stream, batch: PyTree) -> Stream:
   """Returns a stream with one more batch."""
-  own = first_batches.digest(batch)
+  own = workers.digest(batch)
   return stream._replace(
-    first=(*stream.first, own)[: first_batches.COUNT],
+    first=(*stream.first, own)[: workers.COUNT],
     length=stream.length + 1,
     digest=xxhash.xxh3_64_intdigest(own.to_bytes(8), stream.digest),
   )
@@ -114,17 +115,13 @@ class _Watcher:
         task_factory.check_batch(self._run, batch)
       except UserError as error:
         reporting.warn(str(error))
-    if self._stream.length >= first_batches.COUNT and not self._needs_all:
+    if self._stream.length >= workers.COUNT and not self._needs_all:
       return
     stream = self._stream = extended(self._stream, batch)
     self._streams.update(self._name, stream)
     # The further indices of a trace may well have the data of the first ones.
     is_configured = stream.position.samples.lane < self._run.island_count
-    if (
-      self._is_compared
-      and is_configured
-      and stream.length == first_batches.COUNT
-    ):
+    if self._is_compared and is_configured and stream.length == workers.COUNT:
       self._streams.compare(stream)
 
   def turn_to(self, lane: int, position: int) -> None:

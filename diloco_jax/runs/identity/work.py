@@ -140,7 +140,7 @@ class Work:
     """The run's task, unless nothing reads its data, and those of its sites."""
     run = self.run
     plain = assembly.of_one_island(run, self.task)
-    islands = overrides.as_islands(run) if run.has_workers else run
+    islands = overrides.as_islands(run)
     own = (overrides.of_island(islands, k) for k in range(islands.places))
     sites = {x.data: x for x in own if x.names_own_data}
     if not (extensions.is_path(run.task) or is_built_in(plain)):

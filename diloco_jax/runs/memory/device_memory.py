@@ -58,16 +58,6 @@ def sharing(run: RunConfig, devices: int, on_island: bool = False) -> Sharing:
   )
 
 
-def rounds(run: RunConfig) -> int:
-  """Returns the number of rounds that are expected to be in flight at once."""
-  return min(max(1, run.sync.overlap), run.sync.fragments)
-
-
-def codes_on_devices(run: RunConfig, trainer: Trainer) -> bool:
-  """Returns whether the island uses a `DeviceCodec`."""
-  return layout.codes_on_devices(run, trainer.param_shardings)
-
-
 def parts(
   run: RunConfig, trainer: Trainer, partition: A.Partition, *, on_cpu: bool
 ) -> Parts:
@@ -77,14 +67,15 @@ def parts(
     partition.take(trainer.carry[0], p) for p in range(len(partition.sizes))
   ]
   largest = max(map(sharding.device_bytes, fragments))
+  rounds = virtual_memory.in_flight(run)
   # A capture until it is encoded, and a received value until it is adopted or,
   # where that waits on the host, only while it is.
-  adopted = 1 if run.mesh.offload else rounds(run)
+  adopted = 1 if run.mesh.offload else rounds
   found = {
     'parameters': params,
     'optimizer': optimizer,
     'model state': state,
-    'exchange': (rounds(run) + adopted) * largest,
+    'exchange': (rounds + adopted) * largest,
   }
   if rule := methods.checked_rule(run):
     boundary = RuleBoundary(
@@ -92,12 +83,10 @@ def parts(
     )
     # The merges and states that wait, and the state that an adoption has left.
     operand = max(map(sharding.device_bytes, boundary.operands))
-    found['exchange'] = (
-      rounds(run) * (largest + operand) + operand - 4 * largest
-    )
+    found['exchange'] = rounds * (largest + operand) + operand - 4 * largest
   if frozen := sharding.device_bytes(trainer.frozen_shapes):
     found['frozen parameters'] = frozen
-  codes = codes_on_devices(run, trainer)
+  codes = layout.codes_on_devices(run, trainer.param_shardings)
   if codes and not run.mesh.offload:
     anchors = jax.tree.map(device_codec.anchor_shape, fragments)
     found['anchors'] = sharding.device_bytes(anchors)
@@ -154,7 +143,7 @@ def evaluation(
     batch = {'mask': jax.ShapeDtypeStruct((rows, length), np.bool_)} | {
       name: x.update(shape=(rows, *x.shape[1:])) for name, x in batch.items()
     }
-  return tpu_compiler.compile_step(trainer.trace_evaluation(batch))
+  return tpu_compiler.compile_step(trainer.evaluation.trace(batch))
 
 
 def advice(run: RunConfig, trainer: Trainer, most: int) -> str:

@@ -18,12 +18,12 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import extensions
 from diloco_jax.protocol.settings import EACH
-from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method import outer_rows
 from diloco_jax.runs.method.layout import Layout
 from diloco_jax.syncer import device_merge
 from diloco_jax.training import sharding
+from diloco_jax.training.sharding import whole_bytes
 from diloco_jax.training.trainer import Trainer
 
 Parts = dict[str, int]  # Bytes by purpose.
@@ -85,11 +85,7 @@ def islands(run: RunConfig, groups: int = 1) -> int:
   return math.ceil(most / groups)
 
 
-def _bytes(tree: PyTree) -> int:
-  return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
-
-
-def _in_flight(run: RunConfig) -> int:
+def in_flight(run: RunConfig) -> int:
   """Returns the rounds to which an island has contributed at one time."""
   return int(min(max(1, run.sync.overlap), run.sync.fragments))
 
@@ -106,7 +102,7 @@ def _syncer(planned: Layout, count: int, *, is_resident: bool) -> Parts:
   outer = [jax.eval_shape(tx.init, x) for x in every]
   stacked = outer_rows.stacked_bytes(run, partition)
   return {
-    _GLOBAL: _bytes(every) + _bytes(outer),
+    _GLOBAL: whole_bytes(every) + whole_bytes(outer),
     'gathered contributions': count * wire + stacked,
     MERGE: 4 * largest * (count * is_resident + _SUMS),
   }
@@ -140,7 +136,7 @@ def _exchange(planned: Layout, trainer: Trainer, sharing: int) -> Parts:
   wire = max(
     methods.wire_bytes(partition, p, methods.upload(run)) for p in fragments
   )
-  rounds = _in_flight(run)
+  rounds = in_flight(run)
   # Islands that merge one by one hold different versions.
   anchors = sharing * model if run.sync.mode == EACH else model
   found = {
@@ -174,7 +170,7 @@ def first_device(
     found |= _exchange(planned, trainer, sharing)
   else:
     share = max(planned.partition.sizes) / sum(planned.partition.sizes)
-    found['exchange'] = round(2 * sharing * _in_flight(run) * share * params)
+    found['exchange'] = round(2 * sharing * in_flight(run) * share * params)
   if placement.has_syncer:
     found |= _syncer(planned, count, is_resident=placement.has_exchange)
   return {k: x for k, x in found.items() if x}
@@ -205,10 +201,10 @@ def checkpoint_bytes(planned: Layout, trainer: Trainer) -> int:
   """Returns the size of a checkpoint while the most islands train."""
   run, partition = planned.run, planned.partition
   count, model = islands(run), 4 * sum(partition.sizes)
-  each = _bytes(trainer.carry) + run.sync.error_feedback * model
+  each = whole_bytes(trainer.carry) + run.sync.error_feedback * model
   if rule := methods.checked_rule(run):
     fragments = map(partition.specs, range(len(partition.sizes)))
-    each += _bytes([jax.eval_shape(rule.init, x) for x in fragments])
+    each += whole_bytes([jax.eval_shape(rule.init, x) for x in fragments])
   anchors = count * model if run.sync.mode == EACH else model
   syncer = _syncer(planned, count, is_resident=False)[_GLOBAL]
   sent = A.quantizes(methods.download(run)) * model
@@ -273,13 +269,13 @@ def fitting_mesh(
 ) -> str:
   """Returns the flags of a mesh with which the islands would fit, or ''."""
   run = planned.run
-  params, held = _bytes(trainer.carry[0]), _bytes(trainer.carry)
+  params, held = whole_bytes(trainer.carry[0]), whole_bytes(trainer.carry)
   share = max(planned.partition.sizes) / sum(planned.partition.sizes)
-  held += round(2 * _in_flight(run) * share * params)
+  held += round(2 * in_flight(run) * share * params)
   gradient = sharding.device_bytes(trainer.carry[0])
   activations = max(0, temporary_bytes - gradient)
   activations *= sharding.batch_parts(trainer.mesh)
-  shared = params + activations + _bytes(trainer.frozen_shapes)
+  shared = params + activations + whole_bytes(trainer.frozen_shapes)
   rows = run.island_batch // run.inner.accumulate
   for size in (k for k in range(1, devices + 1) if not devices % k + rows % k):
     sharing = islands(run, devices // size)

@@ -2,6 +2,7 @@
 
 import collections
 from collections.abc import Callable, Mapping, Sequence
+import functools
 import inspect
 import queue
 import threading
@@ -10,6 +11,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from diloco_jax.algorithm.outer_state import CountedState
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.user_code import CALLBACK
 from diloco_jax.errors import Problem
@@ -35,6 +37,7 @@ _NAMES_MAX = 200  # Of one evaluation, because an island's row has a limit.
 # The merges that wait for a real syncer's callback. One always may.
 _WAITING_MAX = 64
 _WAITING_BYTES = 1 << 30
+_UNREAD = '_outer_state'  # The attribute of a `Merge` that holds the run's own.
 
 
 class _Fields(NamedTuple):
@@ -58,11 +61,22 @@ class Merge(_Fields):
     params: The fragment's new global value.
     staleness: Each island's merges of the fragment since its anchor.
     scale: The factor of the merged update, for staleness and unequal islands.
+    outer_state: The fragment's new state of the outer optimizer. It is copied when
+      it is first read, which must be during the call.
   """
 
   # These are no part of the tuple, which unpacks into six values.
   staleness: Sequence[int] = ()
   scale: float = 1.0
+
+  @functools.cached_property
+  def outer_state(self) -> PyTree:
+    if _UNREAD not in vars(self):
+      raise RuntimeError('outer_state must first be read during on_merge')
+    state = vars(self)[_UNREAD]
+    while isinstance(state, CountedState):
+      state = state.inner
+    return _copied(state)
 
 
 def _copied(tree: PyTree) -> PyTree:
@@ -82,6 +96,7 @@ def merge_of(
   fragment: int,
   inputs: Sequence[tuple[int, float, PyTree]],
   params: PyTree,
+  outer_state: PyTree,
 ) -> Merge:
   """Returns the merge of these islands, weights and pseudo-gradients."""
   given = [x for x in inputs if x[1] > 0]
@@ -95,11 +110,16 @@ def merge_of(
     params=_copied(params),
   )
   merge.staleness = [0] * len(given)
+  vars(merge)[_UNREAD] = outer_state
   return merge
 
 
 def deferred_merge(
-  state: SyncerState, store: Store, action: a.Merge, deltas: Sequence[PyTree]
+  state: SyncerState,
+  store: Store,
+  action: a.Merge,
+  deltas: Sequence[PyTree],
+  outer_state: PyTree,
 ) -> Callable[[], Merge]:
   """Takes views of a syncer's merge. Any thread can then decode and copy them."""
   p = action.fragment
@@ -118,6 +138,7 @@ def deferred_merge(
       fragment,
       [(x.island, x.weight, store.tensors(p, y)) for x, y in pairs],
       params,
+      outer_state,
     )
     merge.staleness = [
       x.staleness for x in action.origins if x.island in merge.islands
@@ -133,9 +154,7 @@ def load(run: RunConfig) -> dict[str, Callable[..., PyTree]]:
   if not (value := run.metrics.callback):
     return {}
   with extensions.blamed(CALLBACK, value):
-    made = extensions.load(CALLBACK, value, extensions.PARAMETERS[CALLBACK])(
-      run
-    )
+    made = extensions.load(CALLBACK, value)(run)
   found = {k: x for k in _METHODS if (x := getattr(made, k, None)) is not None}
   got = '' if found else f'a {type(made).__name__} with neither method'
   for name, method in found.items():
@@ -199,7 +218,15 @@ class Callback:
 
   def on_merge(self, merge: Callable[[], Merge]) -> dict[str, float]:
     """Returns the fields of a syncer's row."""
-    numbers = self._numbers('on_merge', lambda: [merge()])
+    made: list[Merge] = []
+
+    def arguments() -> list[Merge]:
+      made.append(merge())
+      return made
+
+    numbers = self._numbers('on_merge', arguments)
+    for x in made:  # The callback may keep it, but the state is the run's.
+      vars(x).pop(_UNREAD, None)
     return {scalars.MERGE + k: x for k, x in numbers.items()}
 
   def on_evaluation(
@@ -237,9 +264,7 @@ class Background:
     self.rows: collections.deque[dict[str, float]] = collections.deque()
     self.unreported = 0
     self._callback = callback
-    self._room = max(
-      1, min(_WAITING_MAX, _WAITING_BYTES // max(1, merge_bytes))
-    )
+    self._merge_bytes = merge_bytes
     self._waiting: queue.Queue[Callable[[], Merge] | None] = queue.Queue()
     self._is_closed = False
     self._thread = threading.Thread(
@@ -247,9 +272,10 @@ class Background:
     )
     self._thread.start()
 
-  def offer(self, merge: Callable[[], Merge]) -> None:
-    """Queues a merge if there is room. It never waits."""
-    if self._waiting.qsize() < self._room:
+  def offer(self, merge: Callable[[], Merge], state_bytes: int = 0) -> None:
+    """Queues a merge with an outer state of this size if it fits. It never waits."""
+    fitting = _WAITING_BYTES // max(1, self._merge_bytes + state_bytes)
+    if self._waiting.qsize() < max(1, min(_WAITING_MAX, fitting)):
       self._waiting.put(merge)
     else:
       self._drop(1)

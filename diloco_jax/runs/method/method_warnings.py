@@ -50,7 +50,7 @@ def warn_of_shared_noise(run: RunConfig, task: object) -> None:
     return
   try:
     if method_lib.is_part(run.inner.optimizer):
-      made = methods.part(run, 'inner.optimizer')
+      made = methods.inner_optimizer(run)
     else:
       made = (of_task or inner_optimizer.inner_optimizer)(run.inner)
     tx = optax.with_extra_args_support(inner_optimizer.unwrapped(made))

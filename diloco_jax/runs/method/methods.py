@@ -30,6 +30,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
 from diloco_jax.host import extensions
+from diloco_jax.host import per_run
 from diloco_jax.outer_options import OuterRuleOptions
 from diloco_jax.protocol import settings
 from diloco_jax.pytrees import PyTree
@@ -185,11 +186,16 @@ def part(run: RunConfig, setting: str) -> PyTree:
   return getattr(method_lib.made(run), method_lib.FIELDS[setting])
 
 
+def inner_optimizer(run: RunConfig) -> PyTree:
+  """Returns the method's inner optimizer. JAX traces one object only once."""
+  return per_run.once(('inner', run), lambda: part(run, 'inner.optimizer'))
+
+
 def _load(run: RunConfig, setting: str, value: str) -> Callable[..., PyTree]:
   if method_lib.is_part(value):
     found: Callable[..., PyTree] = part(run, setting)
     return found if setting == 'sync.merge' else lambda _: found
-  return extensions.load(setting, value, extensions.PARAMETERS[setting])
+  return extensions.load(setting, value)
 
 
 def _error(setting: str, value: str, got: str, expected: str) -> UserError:

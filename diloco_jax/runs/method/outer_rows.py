@@ -9,17 +9,22 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.host import host_memory
+from diloco_jax.host import per_run
 from diloco_jax.runs.method import methods
 
 
 def _read(run: RunConfig, partition: algorithm.Partition) -> frozenset[str]:
   if run.is_one_program or not extensions.is_path(run.outer.rule):
     return frozenset()
-  tx, rows = methods.outer_optimizer(run), run.island_rows
-  specs = map(partition.specs, range(len(partition.sizes)))
-  return frozenset(
-    x for y in specs for x in contributions.fields_read(tx, y, rows)
-  )
+  specs = list(map(partition.specs, range(len(partition.sizes))))
+
+  def read() -> frozenset[str]:
+    tx, rows = methods.outer_optimizer(run), run.island_rows
+    return frozenset(
+      x for y in specs for x in contributions.fields_read(tx, y, rows)
+    )
+
+  return per_run.once(('read', run, repr(specs)), read)
 
 
 def reads_progress(run: RunConfig, partition: algorithm.Partition) -> bool:
@@ -35,10 +40,8 @@ def stacked_bytes(run: RunConfig, partition: algorithm.Partition) -> int:
 
 def check(run: RunConfig, partition: algorithm.Partition) -> None:
   """Raises UserError if a syncer here cannot give the optimizer what it reads."""
-  if not (read := _read(run, partition)):
-    return
   # With Ray, the syncer may be on another host.
-  if read == {'progress'} or run.launch.ray_address:
+  if _read(run, partition) <= {'progress'} or run.launch.ray_address:
     return
   tx, rows = methods.outer_optimizer(run), run.island_rows
   states = [

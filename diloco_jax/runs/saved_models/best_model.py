@@ -92,10 +92,8 @@ def set_aside(workdir: pathlib.Path) -> None:
 
 def adopt_final(workdir: pathlib.Path) -> None:
   """Keeps the final model of a resumed run that has no best one yet."""
-  loss, step, reached = (
-    summary.stored_value(workdir, x)
-    for x in ('eval_loss', 'evaluated_step', 'global_step')
-  )
+  keys = 'eval_loss', 'evaluated_step', 'global_step'
+  loss, step, reached = map(summary.stored(workdir).get, keys)
   if loss is None or step != reached or kept_loss(workdir) < math.inf:
     return
   _copy_final(workdir, _score(step, loss, {}))

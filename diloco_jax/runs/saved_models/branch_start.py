@@ -23,6 +23,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import progress
 from diloco_jax.runs.saved_models import saved_states
 from diloco_jax.runs.saved_models import skipped_rows
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.storage import described
 from diloco_jax.storage import parameters
 from diloco_jax.telemetry import logs
@@ -112,9 +113,7 @@ def _with_schedule(point: Point, run: RunConfig, parent: RunConfig) -> Point:
 def params(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
   """Returns the trainable parameters at the branch point. Raises UserError."""
   folder = RunDir(workdir).branch_model
-  like = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, np.float32), shapes
-  )
+  like = tensor_list.in_float32(shapes)
   with _own(folder):
     return jax.device_get(parameters.load(folder, like))
 

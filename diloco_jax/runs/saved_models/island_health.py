@@ -20,21 +20,8 @@ from diloco_jax.protocol.syncer.guard import deviation
 _LEVEL = 0.9  # With a smaller share of another's steps, an island is behind it.
 
 
-class Standing(NamedTuple):
-  """An island's steps, and the moving average of its training loss."""
-
-  steps: int = 0
-  loss: float | None = None
-
-  def after(self, step: int, loss: float) -> 'Standing':
-    """Returns the standing after a step with a finite loss."""
-    return Standing(
-      step, schedule.moving(self.loss, loss, deviation.LOSS_DECAY)
-    )
-
-
 class Trend(NamedTuple):
-  """A `Standing`, with the first and the lowest value of its loss."""
+  """An island's steps, and its training loss: a moving average, first and lowest."""
 
   steps: int = 0
   loss: float | None = None
@@ -62,10 +49,10 @@ def _is_worse(own: Trend, other: Trend) -> bool:
   return _is_far_above(own.loss, other.loss)
 
 
-def healthy(islands: Mapping[int, Standing | Trend]) -> list[int]:
+def healthy(islands: Mapping[int, Trend]) -> list[int]:
   """Returns the healthy islands, beginning with those that have the most steps."""
   most = max((x.steps for x in islands.values()), default=0)
-  advanced = {k: Trend(*x) for k, x in islands.items() if 2 * x.steps >= most}
+  advanced = {k: x for k, x in islands.items() if 2 * x.steps >= most}
   losses = [x.loss for x in advanced.values() if x.loss is not None]
   lowest = min(losses, default=0.0)
   # Most islands are near the lowest loss, which saves comparing all pairs.

@@ -16,7 +16,6 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from diloco_jax import algorithm as A
 from diloco_jax import run_dir as run_dir_lib
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
@@ -30,6 +29,7 @@ from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import model_state
+from diloco_jax.runs.saved_models import newest
 from diloco_jax.runs.saved_models import progress
 from diloco_jax.storage import described
 from diloco_jax.storage import named
@@ -162,9 +162,6 @@ class Milestones:
       logs.tell(logs.WARNING, f'abandoned milestones keep their names: {error}')
       return has_lost
 
-  def _folder(self, step: int) -> pathlib.Path:
-    return self._run_dir.milestone(step, self._shard)
-
   def due(self, state: s.SyncerState) -> int:
     """Returns a milestone that has just been reached, once; otherwise 0.
 
@@ -181,7 +178,7 @@ class Milestones:
     if latest <= self._passed:
       return 0
     self._passed = latest
-    folder = self._folder(latest)
+    folder = self._run_dir.milestone(latest, self._shard)
     if folder.name in deferred.names(folder.parent):
       return 0
     self._points[latest] = progress.of_syncer(self._run, state, latest)
@@ -264,17 +261,11 @@ def read(workdir: pathlib.Path, step: int | str, shapes: PyTree) -> PyTree:
       expected = 'a kept step, but this run has none'
       fix = 'train with checkpoint.keep_every'
     raise UserError([Problem(str(workdir), f'step {step}', expected, fix)])
-  sync = serialization.load(workdir).sync
-  if sync.fragments > A.fragments_max(shapes, **sync.partitioning):
-    raise ValueError(f'{workdir} holds other parameters')
-  partition = A.partition(shapes, sync.fragments, **sync.partitioning)
+  shards = serialization.load(workdir).sync.shards
+  partition = newest.partition_of(RunDir(workdir), shapes)
   parts = []
-  for shard in range(sync.shards):
-    like = {
-      name: spec
-      for p in range(shard, sync.fragments, sync.shards)
-      for name, spec in partition.specs(p).items()
-    }
+  for shard in range(shards):
+    like = newest.shard_specs(partition, shard, shards)
     folder = RunDir(workdir).milestone(step, shard)
     deferred.require(folder)
     parts.append(jax.device_get(parameters.load(folder, like)))

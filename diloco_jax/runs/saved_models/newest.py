@@ -23,6 +23,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage.checkpoints import Stored
@@ -64,21 +65,15 @@ def last_decisions(workdir: pathlib.Path) -> dict[str, Row]:
 
 def has_ended(workdir: pathlib.Path) -> bool:
   """Returns whether the run has exported, and has merged nothing since."""
-  last = ''
-  with contextlib.suppress(OSError, MalformedLineError):
-    for line in tape.iterate_recent(RunDir(workdir).syncer_tape):
-      if line['kind'] in ('exported', 'merge'):
-        last = line['kind']
-  return last == 'exported'
+  exported, merged = _progress(RunDir(workdir))
+  return exported is not None and merged is None
 
 
 def _from_program(
   run_dir: RunDir, progress: _Progress, shapes: PyTree
 ) -> tuple[PyTree, list[int]] | None:
   """Returns the model in one program's newest checkpoint since its export."""
-  like = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, np.float32), shapes
-  )
+  like = tensor_list.in_float32(shapes)
   for path in run_dir.newest_checkpoints(PROGRAM):
     try:
       stored = Stored(path)
@@ -118,11 +113,23 @@ def _from_snapshot(shard: RunDir, like: _Specs) -> tuple[_Values, int] | None:
   return None
 
 
-def _partition(run_dir: RunDir, shapes: PyTree) -> algorithm.Partition:
+def partition_of(run_dir: RunDir, shapes: PyTree) -> algorithm.Partition:
+  """Returns a stored run's fragments. Raises ValueError for another model."""
   sync = serialization.load(run_dir.root).sync
   if sync.fragments > algorithm.fragments_max(shapes, **sync.partitioning):
     raise ValueError(f'{run_dir.root} holds other parameters')
   return algorithm.partition(shapes, sync.fragments, **sync.partitioning)
+
+
+def shard_specs(
+  partition: algorithm.Partition, shard: int = 0, shards: int = 1
+) -> _Specs:
+  """Returns the shapes of a syncer shard's tensors and slices, by name."""
+  return {
+    name: spec
+    for p in range(shard, len(partition.sizes), shards)
+    for name, spec in partition.specs(p).items()
+  }
 
 
 def _recency(path: pathlib.Path) -> tuple[float, ...]:
@@ -140,7 +147,7 @@ def _recency(path: pathlib.Path) -> tuple[float, ...]:
 
 def _from_island(run_dir: RunDir, shapes: PyTree) -> PyTree:
   """Returns the global parameters in an island's newest intact checkpoint."""
-  partition = _partition(run_dir, shapes)
+  partition = partition_of(run_dir, shapes)
   wanted = [
     {k: x.shape for k, x in partition.specs(p).items()}
     for p in range(len(partition.sizes))
@@ -174,14 +181,10 @@ def _from_shards(
 ) -> tuple[PyTree, list[int]] | None:
   """Returns the newest part of every shard as one model, and their steps."""
   sync = serialization.load(run_dir.root).sync
-  partition = _partition(run_dir, shapes)
+  partition = partition_of(run_dir, shapes)
   parts, steps = [], []
   for shard, own in enumerate(progress):
-    like = {
-      name: spec
-      for p in range(shard, sync.fragments, sync.shards)
-      for name, spec in partition.specs(p).items()
-    }
+    like = shard_specs(partition, shard, sync.shards)
     found = _from_snapshot(run_dir.shard(shard), like)
     export = run_dir.shard_model(shard)
     if found is None and own.exported is not None and export.is_dir():

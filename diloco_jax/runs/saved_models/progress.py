@@ -30,12 +30,6 @@ def _schedule_step(run: RunConfig, step: int, tokens: int) -> int:
   return max(step, tokens * run.steps // budget)
 
 
-def branched(run: RunConfig) -> tuple[int, float]:
-  """Returns a branch's first step in its schedule, and its parent's rate there."""
-  point = run.branch
-  return _schedule_step(run, point.step, point.tokens), point.learning_rate
-
-
 def inner_schedule(run: RunConfig) -> tuple[InnerOptions, Branched]:
   """Returns the arguments of `inner_optimizer.schedule` for a run or a branch.
 
@@ -45,7 +39,8 @@ def inner_schedule(run: RunConfig) -> tuple[InnerOptions, Branched]:
   its peaks are lowered to the parent's.
   """
   inner, point = run.inner, run.branch
-  step, rate = branched(run)
+  step = _schedule_step(run, point.step, point.tokens)
+  rate = point.learning_rate
   if not point.parent_lr or not inner_optimizer.is_decaying(inner, step):
     return inner, Branched(step, rate)
   first = rate * (inner.lr / point.parent_lr)

@@ -14,6 +14,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.training import validation
@@ -74,10 +75,7 @@ def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
     UserError: They are damaged, or do not have these shapes.
   """
   folder = RunDir(workdir).initial
-  # The syncer keeps float32, also for a task that declares a narrower type.
-  like = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, np.float32), shapes
-  )
+  like = tensor_list.in_float32(shapes)
   try:
     return jax.device_get(parameters.load(folder, like))
   except (OSError, ValueError) as e:

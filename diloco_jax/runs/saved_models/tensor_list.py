@@ -26,7 +26,6 @@ _LISTED_MAX = 6
 def record(run: RunConfig, shapes: PyTree, workdir: pathlib.Path) -> None:
   path, rules = RunDir(workdir).tensors, run.sync.tensors
   if rules != FIRST_TENSORS and not path.exists():
-    path.parent.mkdir(exist_ok=True)
     disk.write_atomic(
       path, structure.to_json(shapes, algorithm.describe(shapes, rules))
     )
@@ -61,6 +60,13 @@ def _warn_of_guesses(shapes: PyTree, rules: str) -> None:
     f'outputs (o) and stacks (l, b): {", ".join(listed[:_LISTED_MAX])}{more}. If they '
     f'are embeddings, output layers or stacked otherwise, start a run with '
     f'{setting(others)}. To confirm the guess, use {setting(confirmed)}',
+  )
+
+
+def in_float32(shapes: PyTree) -> PyTree:
+  """The syncer stores float32, also for a task that declares a narrower type."""
+  return jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(x.shape, 'float32'), shapes
   )
 
 

@@ -271,11 +271,7 @@ def _open(
     raise UserError([problem])
   if built_in.is_text(task):
     _check_options(run, task)
-  paths = algorithm.leaf_names(shapes)
-  wanted = {
-    path: tuple(leaf.shape)
-    for path, leaf in zip(paths, jax.tree.leaves(shapes), strict=True)
-  }
+  wanted = {k: tuple(x.shape) for k, x in named.leaves_by_name(shapes).items()}
   return features.weights.Checkpoint(run.init_from, wanted, _say)
 
 

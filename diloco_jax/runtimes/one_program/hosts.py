@@ -219,11 +219,6 @@ class Hosts:
       link.arrays.close()
 
 
-def join(seat: multihost.Seat) -> Hosts:
-  """Starts JAX, and meets the other processes. Raises UserError."""
-  return Hosts(connect(meet(seat)))
-
-
 def connect(host: str | None) -> list[group.Link]:
   """Returns new links to the other processes, given the result of `meet`."""
   return [] if host is None else multihost.connect(host)

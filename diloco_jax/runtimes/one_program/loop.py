@@ -87,9 +87,9 @@ def _compiled(
   def make() -> Program:
     program = Program(run, task, mesh, workdir)
     devices = compiling.devices_text(program.trainer)
-    logs.remark('starting', f'compiling all islands for {devices}')
+    logs.remark('setup', f'compiling all islands for {devices}')
     if choice := kernels.attention(run, task, mesh):
-      logs.remark('starting', str(choice))
+      logs.remark('setup', str(choice))
     return program
 
   platforms.check_backend(needs_cpu=False)
@@ -136,7 +136,9 @@ class Loop:
     if hosts.share(self._callback.wants_merges):
       self._program.merges.on_merge = self._on_merge
 
-  def _on_merge(self, step: int, fragment: int, arrays: PyTree) -> None:
+  def _on_merge(
+    self, step: int, fragment: int, arrays: PyTree, outer: PyTree
+  ) -> None:
     self._wait(0)  # The rows of earlier steps come first.
     weights, deltas, params = jax.tree.map(self._hosts.collect, arrays)
     if self._records is not None and weights.any():
@@ -145,7 +147,7 @@ class Loop:
         for m, w in enumerate(weights)
       ]
       merge = functools.partial(
-        callbacks.merge_of, step, fragment, inputs, params
+        callbacks.merge_of, step, fragment, inputs, params, outer
       )
       self._records.merge_metrics(step, self._callback.on_merge(merge))
 
@@ -338,13 +340,8 @@ class Loop:
     outer = jax.tree.map(self._hosts.collect, outer)
     state = self._trained_state()
     if self._records is not None:
-      self._records.milestone(
-        self._position.step,
-        params,
-        self._saver.point(self._position),
-        outer,
-        state,
-      )
+      point = self._saver.point(self._position)
+      self._records.milestone(params, point, outer, state)
     self._finished_at = time.monotonic()
 
   def _export(self, reason: str) -> None:
@@ -360,13 +357,8 @@ class Loop:
       self._record_saved(self._position, self._trained_state())
     with self._hosts.failing_together():
       if self._records is not None:
-        self._records.export(
-          self._position.step,
-          params,
-          reason,
-          self._position.data,
-          self._saver.point(self._position),
-        )
+        point = self._saver.point(self._position)
+        self._records.export(self._position, params, reason, point)
 
   def _evaluate(self, final: bool = False) -> None:
     program, options, step = (

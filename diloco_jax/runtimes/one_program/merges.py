@@ -41,11 +41,11 @@ class Merges:
 
   Attributes:
     on_merge: If it is set, it gets the step, the fragment, the weights, the decoded
-      messages and the new value of each merge. Separate programs compute these, so
-      that those of the merges stay the same.
+      messages and the new value of each merge, and its outer state. Separate programs
+      compute these, so that those of the merges stay the same.
   """
 
-  on_merge: Callable[[int, int, PyTree], None] | None = None
+  on_merge: Callable[[int, int, PyTree, PyTree], None] | None = None
 
   def __init__(
     self,
@@ -143,8 +143,9 @@ class Merges:
       self.updates[event].run(self._compiled[event], leaves)
       wait_on_cpu()
       if report:
-        report(
-          step, event.fragment, (*inputs, look(self._value_of, event.fragment))
-        )
+        carry, _ = jax.tree.unflatten(structure, leaves[:-1])
+        outer = carry.state.fragments[event.fragment].outer.optimizer
+        value = look(self._value_of, event.fragment)
+        report(step, event.fragment, (*inputs, value), outer)
     carry, outcomes = jax.tree.unflatten(structure, leaves[:-1])
     return carry, outcomes

@@ -9,6 +9,7 @@ import optax
 from diloco_jax import algorithm
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import pseudogradient
 from diloco_jax.algorithm import transformation
 from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.outer_state import CountedState
@@ -37,7 +38,7 @@ class OuterState(NamedTuple):
 
 def _measured(deltas: Tensors, work: jax.Array) -> Merge:
   norms = jax.vmap(optax.tree.norm)(deltas)
-  total = island_axis.weighted_sum(
+  total = pseudogradient.stacked_sum(
     deltas, 1 / jnp.where(norms > 0, norms, jnp.inf)
   )
   return Merge(work, norms, optax.tree.norm(total, squared=True))
@@ -88,16 +89,11 @@ def _as_on_syncer(
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def check(run: RunConfig) -> None:
-  """Raises UserError if one program would train another method."""
-  one_program.check(run)
-
-
 def make(
   run: RunConfig, inner: optax.GradientTransformation, *, measures: bool = True
 ) -> transformation.Method:
   """Returns the method of a run whose fragments are settled. Raises UserError."""
-  check(run)
+  one_program.check(run)
   sync = run.sync
   outer = algorithm.counted(methods.outer_optimizer(run))
   if measures or sync.download != 'f32':

@@ -151,21 +151,19 @@ def make(run: RunConfig) -> Plan:
       program.merges.temporary_bytes() if compiled and not too_large else 0
     )
     peak = estimate.chip_flops(run, program.trainer)
-    of_one = program.trainer.trace(program.trainer.batch_shapes)
+    of_one = program.trainer.train_step.trace(program.trainer.batch_shapes)
   chip, limit = _held(program), estimate.chip_limit(run, program.trainer)
   if compiled and not too_large:
     stepping = compiled.bytes - sum(chip.values())
     chip['only while a step runs'] = max(stepping, merging)
-  saved = jax.tree.leaves((program.shapes, program.shapes.state.global_params))
+  saved = program.shapes, program.shapes.state.global_params
   per_chip = (
     run.island_count * flops.count(of_one.jaxpr.jaxpr) / program.mesh.size
   )
   parameters = sum(program.layout.sizes)
   every = run.checkpoint.keep_every
-  outer = jax.tree.leaves(program.outer_states(program.shapes))
-  milestone_bytes = 4 * parameters + sum(
-    x.size * x.dtype.itemsize for x in outer
-  )
+  outer = program.outer_states(program.shapes)
+  milestone_bytes = 4 * parameters + sharding.whole_bytes(outer)
   fits = not too_large and not 0 < limit < sum(chip.values())
   return Plan(
     parameters=parameters,
@@ -177,7 +175,7 @@ def make(run: RunConfig) -> Plan:
     attention=attention.kernel if attention else None,
     chip=chip,
     chip_limit=limit,
-    checkpoint=sum(x.size * x.dtype.itemsize for x in saved),
+    checkpoint=sharding.whole_bytes(saved),
     step_s=per_chip / (peak * estimate.UTILISATION) if peak else None,
     not_compiled=(too_large or None)
     if compiled
@@ -187,10 +185,3 @@ def make(run: RunConfig) -> Plan:
     leaner=_leaner(program, limit) if fits else None,
     advice=device_memory.advice(run, program.trainer, limit),
   )
-
-
-def main(run: RunConfig) -> int:
-  """Prints the plan, and returns 1 if it does not fit."""
-  plan = make(run)
-  print('\n'.join(plan.lines()))  # noqa: T201
-  return 0 if plan.fits else 1

@@ -14,6 +14,7 @@ import numpy as np
 import optax
 
 from diloco_jax import algorithm
+from diloco_jax.algorithm import hoisting
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_keys
@@ -59,14 +60,6 @@ def _on_islands(shardings: PyTree) -> PyTree:
   )
 
 
-def _placed(shapes: PyTree, shardings: PyTree) -> PyTree:
-  return jax.tree.map(
-    lambda x, where: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where),
-    shapes,
-    shardings,
-  )
-
-
 def _of_island(states: PyTree, island: jax.Array) -> PyTree:
   return jax.tree.map(lambda x: x[island], states)
 
@@ -94,7 +87,7 @@ class Program:
       task: What each island trains.
       mesh: From `sharding.make_program_mesh`.
       workdir: The run directory, if this process can read it.
-      tx: Replaces the method for `start` and `advance`.
+      tx: Replaces the method for `start`.
     """
     self.task, self.mesh = task, mesh
     self.trainer = trainer = assembly.make_trainer(run, task, mesh, workdir)
@@ -117,7 +110,7 @@ class Program:
     params, _, model_state = trainer.carry
     shapes = jax.eval_shape(self._start, params, model_state)
     self._shardings = self._shard(shapes)
-    self.shapes: Carry = _placed(shapes, self._shardings)
+    self.shapes: Carry = placed_model.with_shardings(shapes, self._shardings)
     self._key = np.asarray(jax.random.key_data(jax.random.key(run.seed)))
 
   def _shard(self, shapes: Carry) -> Carry:
@@ -235,29 +228,7 @@ class Program:
     )
     return restored._replace(state=jax.device_put(state, self._shardings.state))
 
-  def advance(
-    self,
-    carry: Carry,
-    frozen: PyTree,
-    batches: PyTree,
-    counts: jax.Array,
-    key: jax.Array,
-    **extra: PyTree,
-  ) -> tuple[Carry, jax.Array, placed_model.Metrics]:
-    """Returns the next carry, the losses and the metrics, under `jax.jit`.
-
-    Unlike `step`, it decides on the devices whether a merge is due.
-    """
-
-    def update(grads: PyTree, losses: jax.Array) -> tuple[PyTree, PyTree]:
-      updates, state = self._tx.update(
-        grads, carry.state, carry.params, value=losses, **extra
-      )
-      return optax.apply_updates(carry.params, updates), state
-
-    return self._train(update, carry, frozen, batches, counts, key)
-
-  def _train(
+  def train(
     self,
     update: Callable[[PyTree, jax.Array], tuple[PyTree, PyTree]],
     carry: Carry,
@@ -266,7 +237,10 @@ class Program:
     counts: jax.Array,
     key: jax.Array,
   ) -> tuple[Carry, jax.Array, placed_model.Metrics]:
-    """`update` maps gradients and losses to the new parameters and state."""
+    """Returns the next carry, the losses and the metrics, under `jax.jit`.
+
+    `update` maps gradients and losses to the new parameters and state.
+    """
     params, before, model_state = carry
     keys = jax.random.split(
       jax.random.fold_in(key, before.step), self.run.island_count
@@ -305,7 +279,7 @@ class Program:
         rate=rate, index=carry.state.step, progress=progress,
       )  # fmt: skip
 
-    after, losses, metrics = self._train(
+    after, losses, metrics = self.train(
       update, carry, frozen, batches, counts, jax.random.wrap_key_data(key)
     )
     rates = jax.vmap(self.trainer.optimizer.rate_metrics)(
@@ -341,11 +315,11 @@ class Program:
       self.shapes,
       self.trainer.frozen_shapes,
       batches,
-      *(_placed(x, self._replicated) for x in small),
+      *(placed_model.with_shardings(x, self._replicated) for x in small),
     )
 
   def compile(self, batch: PyTree) -> jax.stages.Compiled:
-    if train_step.is_debugging():
+    if hoisting.is_debugging():
       text = "JAX's debugging flags name no line with one_program"
       logs.tell(logs.WARNING, f'{text}; {train_step.DEBUG_ADVICE}')
     compiled: jax.stages.Compiled = self.trace(batch).lower().compile()
@@ -387,7 +361,7 @@ class Program:
       return carry.state.global_params
     return self._global_model(carry.state)
 
-  def trained_state(self, carry: Carry, island: int = 0) -> PyTree:
+  def trained_state(self, carry: Carry, island: int) -> PyTree:
     """Returns the model state of an island, on all devices."""
     if not jax.tree.leaves(carry.model_state):
       return carry.model_state

@@ -20,7 +20,6 @@ from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
-from diloco_jax.runs.corpus.positions import CommonPosition
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
@@ -219,11 +218,10 @@ class Records:
 
   def milestone(
     self,
-    step: int,
     params: PyTree,
-    point: Point | None = None,
-    outer: Mapping[str, np.ndarray] | None = None,
-    trained_state: PyTree = None,
+    point: Point,
+    outer: Mapping[str, np.ndarray],
+    trained_state: PyTree,
   ) -> None:
     layout = self._program.planned.partition
     values = {
@@ -231,18 +229,14 @@ class Records:
       for p in range(len(layout.sizes))
       for k, x in layout.take(params, p).items()
     }
-    part = milestones.Part(
-      values,
-      outer or {},
-      model_state.on_host(trained_state),
-      point or Point(step),
-    )
+    state = model_state.on_host(trained_state)
+    part = milestones.Part(values, outer, state, point)
     try:
       milestones.write(RunDir(self.workdir), 0, part)
     except (OSError, ValueError) as error:
       logs.tell(
         logs.WARNING,
-        f'the milestone of step {step} could not be written: {error}',
+        f'the milestone of step {point.step} could not be written: {error}',
       )
 
   def saved(self, position: Position, trained_state: PyTree) -> None:
@@ -258,15 +252,10 @@ class Records:
         )
 
   def export(
-    self,
-    step: int,
-    params: PyTree,
-    reason: str,
-    data: CommonPosition | None = None,
-    point: Point | None = None,
+    self, position: Position, params: PyTree, reason: str, point: Point
   ) -> None:
     """Writes the global model, and records why training has ended."""
-    run = self._program.run
+    run, step = self._program.run, position.step
     parameters.save(RunDir(self.workdir).model, params, progress.notes(point))
     self._row(step)
     shared = {
@@ -278,7 +267,7 @@ class Records:
       'exported',
       steps=run.steps,
       epochs=getattr(run.data, 'epochs', 0),
-      data=data._asdict() if data else None,
+      data=position.data._asdict(),
       **shared,
     )
     self._log('finished', merges=self._merges, **shared)

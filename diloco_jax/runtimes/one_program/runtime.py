@@ -9,6 +9,7 @@ import time
 import jax
 import numpy as np
 
+from diloco_jax.config import one_program
 from diloco_jax.config import schema
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -20,7 +21,6 @@ from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
 from diloco_jax.runtimes.one_program import loop as loop_lib
-from diloco_jax.runtimes.one_program import method
 from diloco_jax.runtimes.one_program.hosts import Hosts
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import skipping
@@ -47,7 +47,7 @@ class OneProgram(execution_lib.Runtime):
     folder: pathlib.Path,
     params: PyTree,
   ) -> prepare.Prepared:
-    method.check(run)
+    one_program.check(run)
     count = max(run.mesh.processes, jax.process_count())
     if task is not None and count > 1:
       fix = 'several hosts need `diloco-jax train`'

@@ -52,23 +52,16 @@ class Position(NamedTuple):
   data: CommonPosition = CommonPosition()
 
 
-def _is_key(like: jax.ShapeDtypeStruct) -> bool:
-  return bool(jnp.issubdtype(like.dtype, jax.dtypes.prng_key))
-
-
 def _as_stored(like: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
-  if not _is_key(like):
+  if not jnp.issubdtype(like.dtype, jax.dtypes.prng_key):
     return like
   data = jax.eval_shape(jax.random.key_data, like)
   return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=like.sharding)
 
 
-def _as_used(like: jax.ShapeDtypeStruct, x: jax.Array) -> PyTree:
-  if not _is_key(like):
-    return x
-  return jax.random.wrap_key_data(
-    x, impl=jax.random.key_impl(jnp.zeros((), like.dtype))
-  )
+def _as_used(shapes: PyTree, leaves: list[jax.Array]) -> PyTree:
+  stored = jax.tree.unflatten(jax.tree.structure(shapes), leaves)
+  return jax.tree.map(named.as_leaf, shapes, stored)
 
 
 class Saver:
@@ -113,12 +106,6 @@ class Saver:
       can_seek=self._data.borrows,
       rows_per_step=run.island_count * self._program.trainer.batch_rows,
     )
-
-  def save(self, carry: Carry, position: Position) -> None:
-    """Writes a checkpoint, or warns that it could not."""
-    if position.step != self.saved_step:
-      self.start(carry, position, in_background=False)
-      self.finish(position)
 
   def finish(self, position: Position) -> None:
     """Waits for the checkpoint that `start` has begun, and updates `saved_step`."""
@@ -194,11 +181,7 @@ class Saver:
       leaves = [
         hosts.distribute(functools.partial(read, k), x) for k, x in like.items()
       ]
-    return Carry(
-      *jax.tree.map(
-        _as_used, shapes, jax.tree.unflatten(jax.tree.structure(shapes), leaves)
-      )
-    )
+    return Carry(*_as_used(shapes, leaves))
 
   def _from_model(self) -> tuple[Carry, Position]:
     """Starts from the exported model, a branch point or the initial parameters."""
@@ -212,7 +195,7 @@ class Saver:
       if self._workdir is not None and (step or program.run.init_from):
         state = model_state.read_trained(self._workdir, state_shapes)
       if self._workdir is not None and step:
-        initial = program.trainer.reference_weights()
+        initial = program.trainer.optimizer.reference_weights()
         exported = newest.last_decisions(self._workdir).get('exported')
         if exported:
           data = exported.get('data')
@@ -250,7 +233,7 @@ class Saver:
     if self._hosts.share(tree is None):
       return None
     values = list(named.named(tree).values())
-    like, structure = jax.tree.flatten(jax.tree.map(_as_stored, shapes))
+    like = jax.tree.leaves(jax.tree.map(_as_stored, shapes))
 
     def read(k: int, region: arrays.Region) -> arrays.Host:
       return np.asarray(np.asarray(values[k])[region], like[k].dtype)
@@ -259,7 +242,7 @@ class Saver:
       self._hosts.distribute(functools.partial(read, k), x)
       for k, x in enumerate(like)
     ]
-    return jax.tree.map(_as_used, shapes, jax.tree.unflatten(structure, leaves))
+    return _as_used(shapes, leaves)
 
   def _find_model(self, workdir: pathlib.Path) -> tuple[PyTree, int]:
     run, task = self._program.run, self._program.task

@@ -360,7 +360,7 @@ def _island(args: types.SimpleNamespace) -> int:
     endpoint=endpoint,
     clock=discovery.clock(args.workdir),
     compiling=read_progress.shown(run_dir.reading(args.role, args.index)),
-    on_ready=lambda _: run_dir.ready(args.index).touch(),
+    on_ready=run_dir.ready(args.index).touch,
     should_leave=lambda: leave[0] if leave else '',
     on_step=alive.show,
     launched=args.launched,

@@ -35,7 +35,7 @@ class Injector:
     workdir: pathlib.Path,
     processes: Processes,
     clock: Callable[[], float],
-    shards: int = 1,
+    shards: int,
   ):
     """Opens a proxy for each island that has one coming.
 
@@ -84,7 +84,7 @@ class Injector:
     if self._thread is not None:
       self._thread.join(10.0)
     for child in self._processes.children:
-      self._signal(child, signal.SIGCONT)
+      child.process.send_signal(signal.SIGCONT)
       _set_room(child, room=True)
     self._proxies.close()
     self._tape.close()
@@ -115,14 +115,15 @@ class Injector:
       return
     ends = time.monotonic() + fault.lasts
     link = self._links.get(fault.target)
+    send = child.process.send_signal
     match fault.kind:
       case plan.CRASH_ISLAND | plan.CRASH_SYNCER:
-        self._signal(child, signal.SIGKILL)
+        send(signal.SIGKILL)
       case plan.LEAVE:
-        self._signal(child, signal.SIGTERM)
+        send(signal.SIGTERM)
       case plan.PAUSE:
-        self._signal(child, signal.SIGSTOP)
-        self._after(fault.lasts, lambda: self._signal(child, signal.SIGCONT))
+        send(signal.SIGSTOP)
+        self._after(fault.lasts, lambda: send(signal.SIGCONT))
       case plan.STRAGGLER:
         self._straggle(child, fault.count, ends)
       case plan.DISK_FULL:
@@ -141,10 +142,10 @@ class Injector:
 
   def _straggle(self, child: Child, factor: int, ends: float) -> None:
     """Let it run for one slice in `factor`, until `ends`."""
-    self._signal(child, signal.SIGSTOP)
+    child.process.send_signal(signal.SIGSTOP)
 
     def go_on() -> None:
-      self._signal(child, signal.SIGCONT)
+      child.process.send_signal(signal.SIGCONT)
       if time.monotonic() < ends:
         self._after(SLICE_S, lambda: self._straggle(child, factor, ends))
 
@@ -160,11 +161,6 @@ class Injector:
       if x.index == index and not x.rank
     ]
     return running[-1] if running else None
-
-  def _signal(self, child: Child, number: signal.Signals) -> None:
-    # `poll` has not collected it: its pid is still its own.
-    if child.process.returncode is None:
-      child.process.send_signal(number)
 
   def _write(self, fault: plan.Fault, child: Child) -> None:
     name = child.role

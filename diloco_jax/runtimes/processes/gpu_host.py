@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping
 import os
-import pathlib
 
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
@@ -11,7 +10,7 @@ from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.processes.processes import ISLAND
 
 
-class GpuHost(hosts.ThisHost):
+class GpuHost(hosts.Hosts):
   """This machine; islands have its GPUs, everybody else its CPU."""
 
   shares_devices = False
@@ -49,12 +48,10 @@ class GpuHost(hosts.ThisHost):
     return accelerators.share(processes, len(self._gpus))
 
 
-def warnings(
-  run: RunConfig, dev: pathlib.Path = accelerators.DEV
-) -> Iterator[str]:
+def warnings(run: RunConfig) -> Iterator[str]:
   """Yields what a run on this machine would waste or overbook."""
-  found, islands = accelerators.gpus(dev), run.island_count
-  yield from accelerators.missing_extras(dev)
+  found, islands = accelerators.gpus(), run.island_count
+  yield from accelerators.missing_extras()
   is_threads = run.launch.runtime == 'threads'
   idle = len(found) % islands if len(found) >= islands else 0
   if idle:

@@ -6,7 +6,7 @@ import pathlib
 import subprocess
 import sys
 import types
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from diloco_jax.host import accelerators
 from diloco_jax.host import sockets
@@ -34,27 +34,29 @@ class Started(NamedTuple):
   host: str  # tells process ids of several machines apart; '': this one
 
 
-class Hosts(Protocol):
-  """Starts processes; what they are and when they are due, others decide.
+class Hosts:
+  """Starts processes on this machine; a subclass may start them elsewhere.
 
-  The process that `start` returns has a `pid`, and does `poll`, `wait`,
-  `send_signal`, `terminate` and `kill` as `subprocess.Popen` does.
+  What they are and when they are due, others decide. The process that `start` returns
+  has a `pid`, and does `poll`, `wait` and `send_signal` as `subprocess.Popen` does.
   """
 
-  shares_cores: bool  # all is on this machine, each island on one of its cores
-  shares_devices: bool  # islands compute on what this process has too
+  is_local = True  # Neither Ray nor a scheduler places the processes.
+  shares_cores = True  # all is on this machine, each island on one of its cores
+  shares_devices = True  # islands compute on what this process has too
   # Of each island; 0: its processes have as many as this one, or as Ray gives.
-  devices_each: int
+  devices_each = 0
   # Islands are jobs of a scheduler, which starts all ranks together. Their
   # process says whether it `is_queued`, and whether it `is_adopted` from an
   # earlier launcher.
-  has_queue: bool
+  has_queue = False
 
   def wait_for_room(self, role: str, index: int, tell: Tell) -> None:
     """Until a role can be started for the first time. Raises UserError."""
 
   def has_room(self, role: str, index: int) -> bool:
     """Whether a role can be started now; where not, room is asked for."""
+    return True
 
   def give_back(self, role: str, index: int) -> None:
     """A role is not started any more: others may have its room."""
@@ -64,47 +66,17 @@ class Hosts(Protocol):
 
     '' where the platform tells them of each other.
     """
+    return f'{LOOPBACK}:{free_port(LOOPBACK)}'
 
   def start(self, order: Order) -> Started:
     """Start a process, for which there is room."""
+    return Started(start_here(order), '')
 
   def attend(self, tell: Tell) -> None:
     """Look at the hosts once; called a few times a second."""
 
   def close(self) -> None:
     """Give back what was asked for."""
-
-
-class ThisHost:
-  """Every process runs on this machine."""
-
-  shares_cores = True
-  shares_devices = True
-  devices_each = 0
-  has_queue = False
-
-  def wait_for_room(self, role: str, index: int, tell: Tell) -> None:
-    del role, index, tell
-
-  def has_room(self, role: str, index: int) -> bool:
-    del role, index
-    return True
-
-  def give_back(self, role: str, index: int) -> None:
-    del role, index
-
-  def coordinator(self, index: int) -> str:
-    del index
-    return f'{LOOPBACK}:{free_port(LOOPBACK)}'
-
-  def start(self, order: Order) -> Started:
-    return Started(start_here(order), '')
-
-  def attend(self, tell: Tell) -> None:
-    del tell
-
-  def close(self) -> None:
-    pass
 
 
 def start_here(

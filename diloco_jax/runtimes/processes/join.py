@@ -200,7 +200,7 @@ class _Participant(contextlib.ExitStack):
 
   def run_fingerprint(self, mine: Fingerprint) -> Fingerprint | None:
     with self._open(self._first) as endpoint:
-      return client.ask_fingerprint(endpoint, self._first, mine, math.inf)
+      return client.ask_fingerprint(endpoint, self._first, mine)
 
 
 def _needed_code(run: RunConfig, task: Task | None = None) -> dict[str, str]:
@@ -209,12 +209,6 @@ def _needed_code(run: RunConfig, task: Task | None = None) -> dict[str, str]:
   if task is not None:
     paths.pop('task', None)
   return paths
-
-
-def _check_workdir(workdir: locations.Location | None, index: int) -> None:
-  if workdir is not None and locations.url_of(workdir) and index < 0:
-    expected = 'an index, under which the bucket keeps the files of this island'
-    raise UserError([Problem('--index', 'nothing', expected, '')])
 
 
 @restoring()
@@ -250,8 +244,10 @@ def join(
   Raises:
     UserError: the address, the token, a setting or the layout does not fit.
   """
-  if not invite:  # An invitation names the index.
-    _check_workdir(workdir, index)
+  has_index = invite or index >= 0  # An invitation names it.
+  if not has_index and workdir is not None and locations.url_of(workdir):
+    expected = 'an index, under which the bucket keeps the files of this island'
+    raise UserError([Problem('--index', 'nothing', expected, '')])
   platforms.warn_of_missing_extras()
   me = _Participant(address, token_file, invite, given, index)
   me.follows = True
@@ -314,10 +310,33 @@ class _Incarnations:
       monitoring.watching_disk(root),
     ):
       _warn_of_ignored_settings(run, task, self._index)
-      renew = functools.partial(self._renew, root, peers)
-      return _lead(
-        self._context(root, peers), renew, waits=bool(me.access.name)
+      return self._lead(root, peers)
+
+  def _lead(self, root: pathlib.Path | None, peers: group.Peers) -> int:
+    """Runs the first process of the island, and returns its exit code."""
+    context = self._context(root, peers)
+    renew = functools.partial(self._renew, root, peers)
+    again = {
+      island_state.FORGOTTEN: 'the syncer was restored from before this island '
+      'joined; rejoining'
+    }
+    if self._me.access.name:  # An invited island waits for a lost syncer.
+      again['alone'] = 'training pauses until the syncer is back'
+    outcome = island_role.run_with_restarts(context, renew)
+    while (
+      outcome.reason in again and peers.is_alone and not context.should_leave()
+    ):
+      logs.tell(logs.WARNING, again[outcome.reason])
+      outcome.params = None  # Frees the device for the next incarnation.
+      outcome = island_role.run_with_restarts(renew(), renew)
+    if outcome.reason == start_up.SUPERSEDED:
+      logs.tell(
+        logs.WARNING,
+        'another process has joined with the same invitation or index, and'
+        ' replaces this one; each machine needs its own',
       )
+    logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
+    return start_up.exit_code(outcome.reason, has_launcher=False)
 
   def _renew(
     self, root: pathlib.Path | None, peers: group.Peers
@@ -378,43 +397,6 @@ class _Incarnations:
     # The folder must not name a task factory that this user has not imported.
     has_runs_task = self._given_task is None or not extensions.is_path(run.task)
     return bool(self._kept_in and saves and has_runs_task)
-
-
-def _lead(
-  context: island_role.Context,
-  renew: Callable[[], island_role.Context],
-  waits: bool = False,
-) -> int:
-  """Runs the first process of an island, and returns its exit code.
-
-  Args:
-    context: That of the first incarnation.
-    renew: Returns that of the next one.
-    waits: Whether the island waits for a lost syncer, instead of exiting.
-  """
-  again = {
-    island_state.FORGOTTEN: 'the syncer was restored from before this island '
-    'joined; rejoining'
-  }
-  if waits:
-    again['alone'] = 'training pauses until the syncer is back'
-  outcome = island_role.run_with_restarts(context, renew)
-  while (
-    outcome.reason in again
-    and context.peers.is_alone
-    and not context.should_leave()
-  ):
-    logs.tell(logs.WARNING, again[outcome.reason])
-    outcome.params = None  # Frees the device for the next incarnation.
-    outcome = island_role.run_with_restarts(renew(), renew)
-  if outcome.reason == start_up.SUPERSEDED:
-    logs.tell(
-      logs.WARNING,
-      'another process has joined with the same invitation or index, and'
-      ' replaces this one; each machine needs its own',
-    )
-  logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
-  return start_up.exit_code(outcome.reason, has_launcher=False)
 
 
 def _prepare_data(

@@ -61,9 +61,11 @@ _EXITS = {
 }
 
 
-def syncer_name(shard: int) -> str:
+def name_of(role: str, index: int) -> str:
   """As people are told; the first of several shards is the coordinator."""
-  return f'{SYNCER}, shard {shard}' if shard else SYNCER
+  if role == ISLAND:
+    return f'island {index}'
+  return f'{role}, shard {index}' if index else role
 
 
 class Child(NamedTuple):
@@ -78,12 +80,8 @@ class Child(NamedTuple):
 
   @property
   def name(self) -> str:
-    if self.role == SYNCER:
-      return syncer_name(self.index)
-    if self.role != ISLAND:
-      return self.role
     rest = f', process {self.rank}' if self.rank else ''
-    return f'island {self.index}{rest}'
+    return name_of(self.role, self.index) + rest
 
 
 class Processes:
@@ -264,7 +262,7 @@ class Processes:
     """End a child at once; `exit_` is what the table says of it."""
     if child in self.ended:  # by itself, and that is written down
       return
-    child.process.kill()
+    child.process.send_signal(signal.SIGKILL)
     self.ended[child] = child.process.wait()
     self._end_row(child, exit_)
 

@@ -9,7 +9,6 @@ import contextlib
 import os
 import pathlib
 import re
-import signal
 import threading
 from typing import Any, NamedTuple
 import warnings
@@ -130,12 +129,6 @@ class Process:
   def send_signal(self, number: int) -> None:
     if self.returncode is None:
       self._starter.signal.remote(self.pid, int(number))
-
-  def terminate(self) -> None:
-    self.send_signal(signal.SIGTERM)
-
-  def kill(self) -> None:
-    self.send_signal(signal.SIGKILL)
 
 
 class Reserved:

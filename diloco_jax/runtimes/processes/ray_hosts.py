@@ -6,6 +6,7 @@ protocol takes it in as a new incarnation.
 """
 
 from collections.abc import Iterable, Mapping
+import signal
 import time
 import types
 from typing import Any
@@ -36,7 +37,6 @@ Role = tuple[str, int]  # and the index of an island
 
 def check(run: RunConfig) -> None:
   """Raises UserError where Ray cannot do what a configuration wants."""
-  problems = []
   for index in range(run.places):
     mesh = overrides.of_island(run, index).mesh
     if not topologies.tpu(mesh.topology):
@@ -45,10 +45,7 @@ def check(run: RunConfig) -> None:
     if mesh.processes != machines:
       expected = f'{machines}, one for each host of a slice {mesh.topology}'
       got = str(mesh.processes)
-      problems.append(Problem('mesh.processes', got, expected, ''))
-      break
-  if problems:
-    raise UserError(problems)
+      raise UserError([Problem('mesh.processes', got, expected, '')])
   ray_cluster.import_ray()
   ray_cluster.check_address(run.launch.ray_address)
 
@@ -98,12 +95,11 @@ def _tpu_hosts(wanted: Iterable[Need]) -> list[dict[str, float]]:
   return [{'TPU': x.chips // x.hosts} for x in slices for _ in range(x.hosts)]
 
 
-class RayHosts:
+class RayHosts(hosts.Hosts):
   """The nodes of a cluster, as hosts of a run."""
 
+  is_local = False
   shares_devices = False
-  devices_each = 0
-  has_queue = False
 
   def __init__(self, cluster: Any, run: RunConfig):
     """Asks for everything at once, so that a cluster can grow by it.
@@ -236,7 +232,7 @@ class RayHosts:
       self._leaving.add(key)
       tell(f'the node of island {index} is to be taken away: it leaves')
       for process in self._processes.get(key, ()):
-        process.terminate()
+        process.send_signal(signal.SIGTERM)
 
   def close(self) -> None:
     """See `hosts.Hosts`. What a driver has asked for ends with it."""

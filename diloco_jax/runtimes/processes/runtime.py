@@ -26,7 +26,7 @@ from diloco_jax.runs.assembly import shards
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
-from diloco_jax.runs.monitoring import follow as follow
+from diloco_jax.runs.monitoring import follow
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
@@ -81,19 +81,19 @@ class TrainingRun:
     self.refusals: list[str] = []  # Why no island could start.
     self._evaluation: evaluator_role.Evaluation | None = None
     self._evaluates_here = False  # written down
-    self._plan = real.RunPlan(())
+    self.plan: real.RunPlan | None = None  # Of the faults to inject.
     self._injector: fault_injection.Injector | None = None
     if run.chaos:
-      self._plan = real.load(run.chaos, run.island_count, run.seed)
+      self.plan = real.load(run.chaos, run.island_count, run.seed)
       self._injector = fault_injection.Injector(
-        self._plan.faults,
+        self.plan.faults,
         workdir,
         self._processes,
         self._clock.now,
         run.sync.shards,
       )
       self._processes.addresses = self._injector.addresses
-      self._processes.crashes = dict(self._plan.crashes)
+      self._processes.crashes = dict(self.plan.crashes)
 
   def train(self) -> str:
     """Until the run is over; returns its status."""
@@ -122,8 +122,7 @@ class TrainingRun:
   def _run_to_end(self) -> str:
     supervisor = self._supervisor
     hosts = self._processes.hosts
-    is_local = isinstance(hosts, hosts_lib.ThisHost) and not hosts.has_queue
-    supervisor.start_syncers(hold_islands=is_local)
+    supervisor.start_syncers(hold_islands=hosts.is_local)
     if hosts.has_queue:  # All islands queue at the same time.
       supervisor.start_others()
       return self._watch()
@@ -187,7 +186,7 @@ class TrainingRun:
     if outcome is not supervision.Outcome.COMPLETE:
       return report.FAILED
     self._end_chaos()
-    self._wait_for_islands()
+    self._supervisor.wait_for_islands()
     is_whole = self._gather()
     if is_whole:
       self._evaluate_finally()
@@ -203,9 +202,6 @@ class TrainingRun:
     if self._injector is not None:
       self._injector.close()
       self._injector = None
-
-  def _wait_for_islands(self) -> None:
-    self._supervisor.wait_for_islands()
 
   def _gather(self) -> bool:
     """DIR/model, of what several shards have exported; whether all have."""
@@ -262,7 +258,7 @@ class TrainingRun:
     """Ctrl-C: the syncer exports Θ and tells the islands to go."""
     try:
       self._supervisor.stop_syncers()
-      self._wait_for_islands()
+      self._supervisor.wait_for_islands()
       self._gather()
     except KeyboardInterrupt:
       self._progress.note('ending at once')
@@ -305,10 +301,7 @@ class _Processes(execution_lib.Runtime):
       self._training = TrainingRun(run, task, folder, self.hosts)
     else:
       self._training = self.make(run, task)
-    plan = (
-      real.load(run.chaos, run.island_count, run.seed) if run.chaos else None
-    )
-    return Ending(self._training.train(), plan=plan)
+    return Ending(self._training.train(), plan=self._training.plan)
 
   def finish(self) -> None:
     if refusals := self._training.refusals:
@@ -320,8 +313,7 @@ def command(hosts: hosts_lib.Hosts) -> execution_lib.Command:
 
   def serving(execution: Execution) -> contextlib.AbstractContextManager[None]:
     run, task, folder, *_ = execution
-    is_here = run.launch.runtime != 'ray' and not hosts.has_queue
-    if is_here and (
+    if hosts.is_local and (
       too_large := footprint.warning(run, task, hosts.devices_each)
     ):
       logs.tell(logs.WARNING, too_large)

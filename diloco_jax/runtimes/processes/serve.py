@@ -228,6 +228,8 @@ def _invite(run: RunConfig, workdir: pathlib.Path, address: str) -> None:
   if run.task == tasks.CONNECT:
     token = f'open({str(RunDir(workdir).token)!r}).read()'
     how = f'diloco_jax.connect({reachable!r}, params, token={token})'
+    if not run.launch.transport.tls:
+      how += ', with a config= that has launch.transport.tls=False'
   logs.tell(
     'listening',
     f'syncer at {address}; islands join it by\n  {how}',
@@ -254,7 +256,7 @@ def _serve_alone(
   return _PREEMPTED if reason == TERMINATED else None
 
 
-class _Tied(hosts.ThisHost):
+class _Tied(hosts.Hosts):
   """Processes that die with this one, as a single syncer would.
 
   Islands then train on, and the same command takes the run up.

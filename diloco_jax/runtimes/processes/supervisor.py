@@ -41,7 +41,7 @@ from diloco_jax.runtimes.processes.processes import SYNCER
 from diloco_jax.runtimes.processes.processes import Child
 from diloco_jax.runtimes.processes.processes import Processes
 from diloco_jax.runtimes.processes.processes import last_lines
-from diloco_jax.runtimes.processes.processes import syncer_name
+from diloco_jax.runtimes.processes.processes import name_of
 from diloco_jax.runtimes.processes.processes import wait_for
 from diloco_jax.runtimes.processes.write_watch import WriteWatch
 from diloco_jax.runtimes.roles import backoff
@@ -106,9 +106,7 @@ class Place:
 
   @property
   def name(self) -> str:
-    if self.role == SYNCER:
-      return syncer_name(self.index)
-    return f'island {self.index}' if self.role == ISLAND else self.role
+    return name_of(self.role, self.index)
 
   def silent_s(self) -> float:
     """Returns the age of the heartbeat, or 0 before the first one."""
@@ -386,12 +384,12 @@ class Supervisor:
       self._tell('no evaluator is there: the final figures are missing')
     told = False
     deadline = time.monotonic() + EVALUATION_TIMEOUT_S
-    while self._processes.running(EVALUATOR):
+    while running := self._processes.running(EVALUATOR):
       # Before its first heartbeat, it has no handler and the signal would kill it.
       path = RunDir(self._workdir).heartbeat(EVALUATOR, 0)
       if not told and path.exists():
         told = True
-        self._processes.running(EVALUATOR)[0].process.terminate()
+        running[0].process.send_signal(signal.SIGTERM)
       silent_s = self.evaluators[0].silent_s()
       advances = told and silent_s <= EVALUATION_TIMEOUT_S
       if time.monotonic() > deadline and not advances:

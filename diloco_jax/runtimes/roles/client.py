@@ -35,7 +35,6 @@ from diloco_jax.host import xla
 from diloco_jax.host.clock import Clock
 from diloco_jax.host.clock import RealClock
 from diloco_jax.host.fs import locations
-from diloco_jax.host.fs.room import NO_ROOM as NO_ROOM
 from diloco_jax.island.checkpoints import Restored
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.island.exchange.initial_parameters import InitialParameters
@@ -126,27 +125,29 @@ def ask_config(
     UserError: no syncer answers, the token is refused, a given field differs
       from the run's, or the address is not that of all its shards.
   """
-  run = _answer(_ask(endpoint, address, given, timeout_s), given)
+  answer = _ask(endpoint, address, given, timeout_s)
+  if isinstance(answer, m.Refusal):
+    raise refused(answer.reason, answer.detail)
+  assert isinstance(answer, m.RunConfig), answer
+  run = versions.read_config(answer.config_json)
+  if problems := serialization.check_given(run, given):
+    raise UserError(list(problems))
   shards.check_addresses(address, run.sync.shards)
   return run
 
 
 def ask_fingerprint(
-  endpoint: transport.Endpoint,
-  address: str,
-  mine: Fingerprint,
-  timeout_s: float = CONNECT_TIMEOUT_S,
+  endpoint: transport.Endpoint, address: str, mine: Fingerprint
 ) -> Fingerprint | None:
-  """Returns the fingerprint of the run's data, if it has one.
+  """Returns the fingerprint of the run's data, if it has one, however late.
 
   Args:
     endpoint: A new connection to the syncer of shard 0.
     address: Its address, for messages.
     mine: The fingerprint of this island's data.
-    timeout_s: For the answer.
   """
   given = ((data_check.KEY, mine.to_json()),)
-  answer = _ask(endpoint, address, given, timeout_s)
+  answer = _ask(endpoint, address, given, math.inf)
   if not isinstance(answer, m.RunConfig):
     return None
   try:
@@ -221,19 +222,6 @@ def _ask(
   )
 
 
-def _answer(
-  message: m.Message, given: tuple[tuple[str, str], ...]
-) -> RunConfig:
-  if isinstance(message, m.Refusal):
-    raise refused(message.reason, message.detail)
-  assert isinstance(message, m.RunConfig), message
-  run = versions.read_config(message.config_json)
-  problems = serialization.check_given(run, given)
-  if problems:
-    raise UserError(list(problems))
-  return run
-
-
 def refused(reason: str, detail: str) -> UserError:
   """The syncer would not have this island."""
   return UserError(
@@ -242,10 +230,10 @@ def refused(reason: str, detail: str) -> UserError:
 
 
 def _accept(
-  run: RunConfig,
   config: RunConfig | None,
   code: Mapping[str, str],
-  has_rule: bool = False,
+  rule: IslandRule | None,
+  run: RunConfig,
 ) -> RunConfig:
   """Checks a run against the arguments of `connect`, and imports its codecs."""
   if config is not None and config_hash(config) != config_hash(run):
@@ -254,7 +242,7 @@ def _accept(
     raise refused('config_hash', f'other: {differing_keys(config, run)}')
   user_code.trust_given(run, code)
   paths = user_code.named(run, user_code.CODEC_SETTINGS)
-  if not has_rule:
+  if rule is None:
     paths |= user_code.named(run, [user_code.ISLAND_RULE])
   user_code.check_trusted(paths, lambda _: f'code={paths} to connect')
   user_code.load(paths)
@@ -276,7 +264,6 @@ class Setup:
   data: m.DataSet | None = None
   sources: m.Sources | None = None
   source_keys: tuple[str, ...] = ()
-  seeds_state: bool = False  # It can provide the initial parameters.
   inner: InnerState | None = None  # None: the loop hands over no inner state.
   restored: Restored | None = None  # The checkpoint that it resumes from.
   journal: Recorder | None = None
@@ -327,7 +314,9 @@ def new_island(
     planned, shardings, setup.peers, setup.island_rule
   )
   if placed := setup.placed:
-    fragments.wrap(lambda x: placement.PlacedBoundary(x, placed), placed.shapes)
+    fragments.strategy.wrap(
+      lambda x: placement.PlacedBoundary(x, placed), placed.shapes
+    )
   if restored is None:
     if setup.initial is not None:
       fragments.initial = InitialParameters(planned.partition, setup.initial)
@@ -337,7 +326,6 @@ def new_island(
     state = island_state.initial(
       settings,
       island=index,
-      seeds_state=setup.seeds_state,
       makes_start=setup.initial is not None,
       keeps_inner_state=inner.value is not None,
       **own,
@@ -415,14 +403,6 @@ def _opened(
   )
 
 
-def _accepting(
-  config: RunConfig | None, code: Mapping[str, str], rule: IslandRule | None
-) -> Callable[[RunConfig], RunConfig]:
-  return functools.partial(
-    _accept, config=config, code=code, has_rule=rule is not None
-  )
-
-
 def connect(
   address: str = '',
   params: Any = None,
@@ -471,7 +451,7 @@ def connect(
   _check_arguments(params, workdir)
   access = _access(address, token, invite, index)
   config = None if config is None else conversion.resolved(config)
-  accept = _accepting(config, code or {}, island_rule)
+  accept = functools.partial(_accept, config, code or {}, island_rule)
   lost: list[int] = []
   with jax.set_mesh(None):
     params = jax.tree.map(jax.numpy.asarray, params)
@@ -489,7 +469,7 @@ def connect(
         run, endpoint, access, given, params, peers, lost, timeout_s
       )
       undoing.callback(island.close)
-      _warm_up(island, params, extra, run, peers)
+      _warm_up(island, params, extra, peers)
       _join_loop(island, params, extra, run, timeout_s, workdir)
   return island
 
@@ -503,7 +483,8 @@ def _join_loop(
   workdir: str | os.PathLike[str] | None,
 ) -> None:
   join(island, timeout_s)
-  log_own_loop(island, workdir, run.metrics.tensorboard, run.metrics.brief)
+  if workdir is not None:
+    _log_own_loop(island, pathlib.Path(workdir), run)
   _warn_if_replaced(params, island, run)
   island.begin(extra)
 
@@ -626,11 +607,7 @@ def _agree_on_rule(
 
 
 def _warm_up(
-  island: Island,
-  params: PyTree,
-  extra: PyTree,
-  run: RunConfig,
-  peers: group.Peers,
+  island: Island, params: PyTree, extra: PyTree, peers: group.Peers
 ) -> None:
   platforms.check_backend()
   if peers.is_alone:
@@ -690,27 +667,21 @@ def join(
     raise
 
 
-def log_own_loop(
-  island: Island,
-  workdir: str | os.PathLike[str] | None,
-  tensorboard: bool,
-  brief: bool = False,
+def _log_own_loop(
+  island: Island, workdir: pathlib.Path, run: RunConfig
 ) -> None:
   """Makes a joined island log to `workdir`, by the run's clock if it is there.
 
   Raises:
     UserError: The directory cannot be written to.
   """
-  if workdir is None:
-    return
-  workdir = pathlib.Path(workdir)
   try:
     writer = recorder.open_metrics(
-      workdir, island_name(island.index), tensorboard
+      workdir, island_name(island.index), run.metrics.tensorboard
     )
   except OSError as e:
     got, expected = e.strerror or str(e), 'a writable directory'
     raise UserError([Problem(f'workdir={workdir}', got, expected, '')]) from e
   is_run = RunDir(workdir).started.exists()
   clock = discovery.clock(workdir).now if is_run else None
-  island.log_to(writer, clock, brief=brief)
+  island.log_to(writer, clock, brief=run.metrics.brief)

@@ -6,7 +6,6 @@ import dataclasses
 import functools
 import math
 import pathlib
-import sys
 import threading
 import time
 from typing import Any
@@ -262,7 +261,7 @@ def has_final(workdir: pathlib.Path) -> bool:
 
 def _say(text: str) -> None:
   # The `evaluator` subcommand prints its rows on stdout.
-  logs.tell('evaluation', text, to=lambda x: print(x, file=sys.stderr))  # noqa: T201
+  logs.remark('evaluation', text)
 
 
 def warn_of_failure(error: BaseException) -> None:
@@ -270,7 +269,7 @@ def warn_of_failure(error: BaseException) -> None:
   logs.tell(logs.WARNING, f'the evaluation failed: {cause}')
 
 
-class _AbandonedError(Exception):
+class AbandonedError(Exception):
   """An evaluation is stopped between two batches."""
 
 
@@ -343,7 +342,7 @@ class Evaluation:
   def is_over(self) -> bool:
     """The run has ended and its final parameters are here, or it failed."""
     if self._evaluator is None:
-      return self._exported_step() is not None
+      return exported_step(self._workdir) is not None
     ended = self._evaluator.finished.is_set()
     return ended or self._evaluator.failure is not None
 
@@ -383,11 +382,11 @@ class Evaluation:
 
     def between() -> None:
       if should_stop():
-        raise _AbandonedError
+        raise AbandonedError
 
     step = row = None
     if params is not None and RunDir(self._workdir).syncer_tape.exists():
-      step = self._exported_step()
+      step = exported_step(self._workdir)
     if self._evaluator is not None:
       self._closing.set()
       self._thread.join()
@@ -397,7 +396,7 @@ class Evaluation:
       self._evaluator.close()
     with (
       contextlib.closing(self._metrics),
-      contextlib.suppress(_AbandonedError),
+      contextlib.suppress(AbandonedError),
     ):
       if params is not None:
         between()
@@ -406,9 +405,6 @@ class Evaluation:
     if self._failure is not None:
       raise RuntimeError('evaluation failed') from self._failure
     return row
-
-  def _exported_step(self) -> int | None:
-    return exported_step(self._workdir)
 
   def _follow(self) -> None:
     evaluator = self._evaluator
@@ -460,12 +456,12 @@ class Evaluation:
 
     def check() -> None:
       if self._closing.is_set() or meter.seconds_for(tokens) > affordable_s:
-        raise _AbandonedError
+        raise AbandonedError
 
     try:
       state = self._trainer.state_for(params, check)
       measured = meter.evaluate(self._trainer, params, check, state)
-    except _AbandonedError:
+    except AbandonedError:
       cost_s = meter.seconds_for(tokens)
       if not self._closing.is_set():
         _say(

@@ -105,7 +105,7 @@ class Context:
   shares_core: bool = False  # If so, it starts up at a lower CPU priority.
   # Held while the island compiles and restores its checkpoint.
   compiling: contextlib.AbstractContextManager[object] = _NO_LOCK
-  on_ready: Callable[[Trainer], None] = lambda _: None  # After compiling.
+  on_ready: Callable[[], None] = lambda: None  # After compiling.
   # Called after each step, and while parameters arrive.
   on_step: Callable[[], None] = lambda: None
   # Whether its data differs from the run's. None: if it has its own source.
@@ -117,11 +117,6 @@ class Context:
   fetch_model_state: Callable[[], pathlib.Path] | None = None
   # Records what it reads, if the run's launcher has started it.
   streams: Streams = dataclasses.field(default_factory=Streams)
-
-  @property
-  def is_site(self) -> bool:
-    """Whether the island reports the held-out loss of its own data."""
-    return self.data.is_site
 
   @functools.cached_property
   def data(self) -> IslandData:
@@ -210,7 +205,7 @@ def run_incarnation(context: Context) -> Outcome:
       context.index, context.task, parts.trainer.batch_shapes
     )
     closing.callback(context.streams.flush)
-    context.on_ready(parts.trainer)
+    context.on_ready()
     _warn_of_old_sharding(context)
     _join(context, parts, stopwatch)
     island = parts.island
@@ -254,7 +249,8 @@ def _close(island: Island) -> None:
 
 def _evaluates(context: Context) -> bool:
   return context.may_evaluate and (
-    context.is_site or assembly.evaluates_on_island(context.run, context.task)
+    context.data.is_site
+    or assembly.evaluates_on_island(context.run, context.task)
   )
 
 
@@ -510,9 +506,7 @@ def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
   chores: list[_Chore] = []
   if _offers_model_state(context):
     chores.append(
-      trained_state.Offers(
-        context.run, trainer, island, sender, context.workdir
-      )
+      trained_state.Offers(context.run, island, sender, context.workdir)
     )
   if _evaluates(context):
     schedule = island_evaluation.Schedule(
@@ -524,7 +518,7 @@ def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
       peers=context.peers,
       on_progress=context.on_step,
       should_leave=context.should_leave,
-      site=context.data.site_key(island.index) if context.is_site else '',
+      site=context.data.site_key(island.index) if context.data.is_site else '',
     )
     schedule.begin()
     chores.append(schedule)

@@ -35,16 +35,12 @@ from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import attachments
 
 
-class _AbandonedError(Exception):
-  """The island has to leave."""
-
-
 @contextlib.contextmanager
 def _tolerated(is_alone: bool) -> Iterator[None]:
   """Lets an island of one process train on after a failed evaluation."""
   try:
     yield
-  except _AbandonedError:
+  except evaluator_role.AbandonedError:
     pass
   except Exception as error:
     if not is_alone:  # The other processes would be in other collectives.
@@ -59,7 +55,7 @@ def follow(
 
   def between() -> None:
     if group.receive(link.orders)['abandons']:
-      raise _AbandonedError
+      raise evaluator_role.AbandonedError
 
   with _tolerated(is_alone=False):
     evaluator_role.measure(trainer, task, params, tokens, between=between)
@@ -194,7 +190,7 @@ class Schedule:
     self._advanced_at, abandons = time.monotonic(), bool(self._should_leave())
     self._peers.order(group.GO_ON, abandons=abandons)
     if abandons:
-      raise _AbandonedError
+      raise evaluator_role.AbandonedError
 
   def _measure(self, model: PyTree, tokens: int) -> dict[str, float]:
     trainer = self._trainer

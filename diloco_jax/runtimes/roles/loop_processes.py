@@ -67,7 +67,7 @@ def meet(
       logs.WARNING, f'{text}; pass distributed=False if you intend that'
     )
     return group.ALONE
-  return multihost.link_running(token, on_lost)
+  return multihost.link(multihost.meet_running(), token, on_lost)
 
 
 def follow(

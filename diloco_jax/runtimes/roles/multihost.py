@@ -87,7 +87,7 @@ def gather(seat: Seat, token: str) -> group.Peers | group.Link:
   if seat.processes == 1:
     platforms.require()
     return group.ALONE
-  return _link(meet(seat), token, on_lost)
+  return link(meet(seat), token, on_lost)
 
 
 def meet(seat: Seat) -> str:
@@ -106,13 +106,6 @@ def meet(seat: Seat) -> str:
   return host
 
 
-def link_running(
-  token: str, on_lost: Callable[[int], None]
-) -> group.Peers | group.Link:
-  """Like `gather`, where the user has started `jax.distributed`."""
-  return _link(meet_running(), token, on_lost)
-
-
 def meet_running() -> str:
   """Like `meet`, if `jax.distributed` is running already."""
   _compile_identical_programs()
@@ -121,11 +114,12 @@ def meet_running() -> str:
   return '127.0.0.1' if (names == names[0]).all() else _own_host()
 
 
-def _link(
+def link(
   host: str, token: str, on_lost: Callable[[int], None]
 ) -> group.Peers | group.Link:
+  """Returns the same as `gather`, once the processes have met."""
   links = connect(host, token)
-  return links[0] if jax.process_index() else group.Leader(links, on_lost)
+  return links[0] if jax.process_index() else group.Peers(links, on_lost)
 
 
 def connect(host: str, token: str | None = None) -> list[group.Link]:

@@ -16,7 +16,7 @@ from typing import Any
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host.clock import Clock
-from diloco_jax.host.fs.room import NO_ROOM as NO_ROOM
+from diloco_jax.host.fs.room import NO_ROOM
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import state as s

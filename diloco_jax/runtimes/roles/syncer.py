@@ -8,6 +8,8 @@ import pathlib
 import statistics
 from typing import Any
 
+import jax
+
 from diloco_jax.bucket import staging
 from diloco_jax.config import serialization
 from diloco_jax.host import heartbeat
@@ -192,8 +194,12 @@ class Syncer:
     )
 
     def offer(action: a.Merge, deltas: Sequence[PyTree]) -> None:
+      outer = self._store.outer_state(action.fragment, lasts=True)
       reports.offer(
-        callbacks.deferred_merge(self.state, self._store, action, deltas)
+        callbacks.deferred_merge(
+          self.state, self._store, action, deltas, outer
+        ),
+        sum(x.nbytes for x in jax.tree.leaves(outer)),
       )
 
     self._store.on_merge = offer
@@ -334,8 +340,7 @@ class Syncer:
     for path in (run_dir.summary, run_dir.report):
       deferred.delete(path)
 
-  def _export(self, store: Store, global_step: int) -> str:
-    del global_step
+  def _export(self, store: Store) -> str:
     self._milestones.finish(self.state, store)
     parameters.save(
       self._model, self.final_parameters(), progress.notes(self._point())
@@ -348,16 +353,13 @@ class Syncer:
 
   def _row(self, **fields: object) -> None:
     state = self._loop.state
-    steps = {
+    live = recorder.live_islands(state)
+    steps: dict[Hashable, int] = {
       (x.id, x.incarnation): x.report.step
-      for x in recorder.live_islands(state)
+      for x in live
       if not x.speed.lasting_limit
     }
-    losses = [
-      x.report.loss
-      for x in recorder.live_islands(state)
-      if x.report.loss is not None
-    ]
+    losses = [x.report.loss for x in live if x.report.loss is not None]
     wait = console.waiting_for(state)
     traffic = self._endpoint.traffic()
     if self._reports:
@@ -416,16 +418,13 @@ class Pace:
     self._fragments = fragments
     self._seen: deque[tuple[int, dict[Hashable, int]]] = deque(maxlen=32)
 
-  def update(
-    self, merges: int, steps: list[int] | dict[Hashable, int]
-  ) -> float | None:
+  def update(self, merges: int, steps: dict[Hashable, int]) -> float | None:
     """Compares each island with itself, because a newcomer counts from 0."""
     if not steps:
       return None
-    now = steps if isinstance(steps, dict) else dict(enumerate(steps))
-    self._seen.append((merges, now))
+    self._seen.append((merges, steps))
     since, then = self._seen[0]
-    done = [now[k] - then[k] for k in now.keys() & then.keys()]
+    done = [steps[k] - then[k] for k in steps.keys() & then.keys()]
     if merges - since < self._fragments or not done:
       return None
     return round(

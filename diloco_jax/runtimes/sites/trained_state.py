@@ -19,7 +19,6 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.storage import structure
-from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import attachments
 
 
@@ -74,13 +73,11 @@ class Offers:
   def __init__(
     self,
     run: RunConfig,
-    trainer: Trainer,
     island: Island,
     sender: attachments.Sender,
     workdir: pathlib.Path | None,
   ):
     self._run = run
-    del trainer  # The island has the state that it was last given.
     self._island = island
     self._sender = sender
     self._workdir = workdir

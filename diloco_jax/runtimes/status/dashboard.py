@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 import contextlib
+import functools
 import json
 import pathlib
 import secrets
@@ -77,8 +78,6 @@ class Board:
     self._epoch = secrets.token_hex(4)  # cursors of other boards are void
     self._may_rebuild = may_rebuild
     self._polled_at = -FRESH_S
-    self._config: Row | None = None
-    self._view: RunView | None = None
     self._evidence = Evidence(workdir)
     self._checkpoints = CheckpointFiles(workdir)
     self.scrapes = Scrapes(workdir)
@@ -117,7 +116,6 @@ class Board:
       # No cursor of ours is longer, and huge numbers take long to read.
       whole = epoch != self._epoch or not number[:16].isdecimal()
       since = -1 if whole else int(number[:16])
-      assert self._view is not None
       history = self._view.history
       rounds = list(history.rounds.newest)[-ROUNDS_MAX:]
       answer |= {
@@ -143,7 +141,6 @@ class Board:
   def health(self) -> Row:
     """Returns what the alert rules need besides `latest`, which must precede it."""
     with self._lock:
-      assert self._view is not None
       view = self._view
       spikes = list(view.history.spikes)[-1:]
       found: Row = {
@@ -164,7 +161,7 @@ class Board:
   def _outcome(self, status: str) -> Row:
     logged = outcome_lib.recorded(self._workdir)
     if logged is None:
-      stored = summary_lib.stored_value(self._workdir, 'status')
+      stored = summary_lib.stored(self._workdir).get('status')
       logged = outcome_lib.of_status(str(stored or status))
     outcome = logged if self.outcome is None else self.outcome
     return {
@@ -190,7 +187,6 @@ class Board:
 
   def _latest(self) -> Row:
     self._poll()
-    assert self._view is not None
     return jsonl.finite(
       {
         'behind': self._view.is_partial,
@@ -200,15 +196,24 @@ class Board:
       }
     )
 
+  @functools.cached_property
+  def _config(self) -> Row:
+    """The settings of the run; {} where there is no file that can be read."""
+    try:
+      text = RunDir(self._workdir).config.read_text(encoding='utf-8')
+      config = json.loads(text)['config']
+    except (OSError, ValueError, KeyError, TypeError):
+      return {}
+    return config if isinstance(config, dict) else {}
+
+  @functools.cached_property
+  def _view(self) -> RunView:
+    shards = self._setting('sync.shards') or 1
+    return RunView(self._workdir, piece_bytes=PIECE_BYTES, shards=shards)
+
   def _poll(self) -> None:
     if time.monotonic() - self._polled_at < FRESH_S:
       return
-    if self._view is None:
-      self._config = _read_config(self._workdir)
-      shards = self._setting('sync.shards') or 1
-      self._view = RunView(
-        self._workdir, piece_bytes=PIECE_BYTES, shards=shards
-      )
     if self._may_rebuild:
       self._view.catch_up(saves=False)
     else:
@@ -229,7 +234,6 @@ class Board:
     return value
 
   def _run(self) -> Row:
-    assert self._view is not None
     syncer = self._view.syncer or {}
     steps = self._view.length(self._setting('steps'))
     events = None
@@ -242,7 +246,7 @@ class Board:
       'islands': self._setting('islands'),
       'steps': steps,
       'period': self._setting('sync.period'),
-      'period_reached': summary_lib.stored_value(self._workdir, 'effective_h')
+      'period_reached': summary_lib.stored(self._workdir).get('effective_h')
       or syncer.get('period_steps'),
       'global_step': self._view.global_step,
       'now_s': self._view.now_s,
@@ -253,12 +257,11 @@ class Board:
     }
 
   def _figures_now(self) -> Row:
-    assert self._view is not None
     figures = self._view.totals.values()
     figures = {
       **figures,
       **self._view.timing.totals()._asdict(),
-      'status': summary_lib.stored_value(self._workdir, 'status')
+      'status': summary_lib.stored(self._workdir).get('status')
       or figures['status'],
       'bytes_up': self._view.bytes_up,
       'bytes_down': self._view.bytes_down,
@@ -270,7 +273,6 @@ class Board:
     return figures
 
   def _islands(self) -> list[Row]:
-    assert self._view is not None
     view = self._view
     rows = {**(self._look() if self._look is not None else {}), **view.islands}
     worth = {x['island']: x for x in view.totals.contributions.rows()}
@@ -347,13 +349,3 @@ def _curves(
     ]
     if points:
       yield name, points
-
-
-def _read_config(workdir: pathlib.Path) -> Row:
-  """The settings of a run; {} where there is no file that can be read."""
-  try:
-    text = RunDir(workdir).config.read_text(encoding='utf-8')
-    config = json.loads(text)['config']
-  except (OSError, ValueError, KeyError, TypeError):
-    return {}
-  return config if isinstance(config, dict) else {}

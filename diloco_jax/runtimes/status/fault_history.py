@@ -10,8 +10,6 @@ from diloco_jax.telemetry.analysis import faults
 
 Row = dict[str, Any]
 
-LEASE_S = 15.0  # where the configuration does not say
-
 
 class Evidence:
   """Combines a `faults.Finder` with the run's process table."""
@@ -23,14 +21,6 @@ class Evidence:
     self.finder = faults.Finder()
     self.processes: list[Row] = []
     self.faults: list[faults.Fault] = []
-
-  def on_tape(self, line: Row) -> None:
-    """A decision of the syncer, or of its shard `shard`."""
-    self.finder.on_tape(line)
-
-  def on_row(self, island: int, row: Row) -> None:
-    """A metrics row of an island."""
-    self.finder.on_row(island, row)
 
   def poll(self) -> None:
     """Finds the faults again if anything has changed."""

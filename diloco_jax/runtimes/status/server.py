@@ -4,7 +4,6 @@ It answers GET and HEAD and changes nothing. Whatever it is sent, it spends a
 bounded time, memory and number of threads on it, and the run goes on.
 """
 
-from collections.abc import Callable
 import contextlib
 import hmac
 import http
@@ -17,7 +16,7 @@ import socket
 import socketserver
 import threading
 import time
-from typing import Any, NamedTuple
+from typing import Any
 import urllib.parse
 
 from diloco_jax.runtimes.status import page
@@ -39,13 +38,6 @@ HEADERS = {
 }
 
 
-class Answer(NamedTuple):
-  """What a path has to say."""
-
-  kind: str  # MIME type
-  body: bytes
-
-
 def is_loopback(host: str) -> bool:
   """Whether only this machine can reach what listens there."""
   if host == 'localhost':
@@ -54,28 +46,6 @@ def is_loopback(host: str) -> bool:
     return ipaddress.ip_address(host).is_loopback
   except ValueError:
     return False
-
-
-def _page(board: Board, query: dict[str, str]) -> Answer:
-  del board, query  # it asks for them itself
-  return Answer('text/html; charset=utf-8', page.DOCUMENT)
-
-
-def _status(board: Board, query: dict[str, str]) -> Answer:
-  told = json.dumps(board.read(query.get('since', '')), separators=(',', ':'))
-  return Answer('application/json', told.encode())
-
-
-def _metrics(board: Board, query: dict[str, str]) -> Answer:
-  del query
-  return Answer(prometheus.MIME, board.metrics().encode())
-
-
-PATHS: dict[str, Callable[[Board, dict[str, str]], Answer]] = {
-  '/': _page,
-  '/status.json': _status,
-  '/metrics': _metrics,
-}
 
 
 def _head(connection: socket.socket) -> bytes:
@@ -132,15 +102,20 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     """Answers, or says why not."""
     path, _, query_text = self.path.partition('?')
     query = dict(urllib.parse.parse_qsl(query_text, max_num_fields=8))
-    refusal = self._refusal(query)
-    if refusal:
+    board, ok = self.server.board, http.HTTPStatus.OK
+    if refusal := self._refusal(query):
       self.send_error(http.HTTPStatus.FORBIDDEN, refusal)
-    elif path not in PATHS:
-      self.send_error(http.HTTPStatus.NOT_FOUND)
+    elif path == '/':
+      self._answer(ok, 'text/html; charset=utf-8', page.DOCUMENT)
+    elif path == '/status.json':
+      told = board.read(query.get('since', ''))
+      text = json.dumps(told, separators=(',', ':'))
+      self._answer(ok, 'application/json', text.encode())
+    elif path == '/metrics':
+      self._scraped_at = time.monotonic()
+      self._answer(ok, prometheus.MIME, board.metrics().encode())
     else:
-      if PATHS[path] is _metrics:
-        self._scraped_at = time.monotonic()
-      self._answer(http.HTTPStatus.OK, PATHS[path](self.server.board, query))
+      self.send_error(http.HTTPStatus.NOT_FOUND)
 
   do_HEAD = do_GET  # `_answer` leaves the body out  # noqa: N815
 
@@ -174,19 +149,19 @@ class _Handler(http.server.BaseHTTPRequestHandler):
       http.HTTPStatus.METHOD_NOT_ALLOWED, http.HTTPStatus.FORBIDDEN,
     ):  # fmt: skip
       message = status.phrase
-    self._answer(status, Answer(TEXT, f'{message}\n'.encode()))
+    self._answer(status, TEXT, f'{message}\n'.encode())
 
-  def _answer(self, status: http.HTTPStatus, answer: Answer) -> None:
+  def _answer(self, status: http.HTTPStatus, mime: str, body: bytes) -> None:
     self.send_response(status)
     if status is http.HTTPStatus.METHOD_NOT_ALLOWED:
       self.send_header('Allow', 'GET, HEAD')
     for name, value in HEADERS.items():
       self.send_header(name, value)
-    self.send_header('Content-Type', answer.kind)
-    self.send_header('Content-Length', str(len(answer.body)))
+    self.send_header('Content-Type', mime)
+    self.send_header('Content-Length', str(len(body)))
     self.end_headers()
     if self.command != 'HEAD':
-      self.wfile.write(answer.body)
+      self.wfile.write(body)
 
   def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
     """Readers leave no lines in the log of a run."""

@@ -179,7 +179,11 @@ class ThreadRun:
       self._threads.append(self._thread(self._island, index))
       table.start('island', index, 1, os.getpid())
     table.start('syncer', 0, 1, os.getpid())
-    evaluation = self._evaluation() if self._has_evaluator else None
+    evaluation = None
+    if self._has_evaluator:
+      evaluation = evaluator_role.open_evaluation(
+        self._run, self._task, self._workdir, self._endpoint(), beside=True
+      )
     try:
       for thread in self._threads:
         thread.start()
@@ -288,11 +292,6 @@ class ThreadRun:
       compiling=self._compiling,
       may_evaluate=self._evaluate,
       streams=self._streams,
-    )
-
-  def _evaluation(self) -> evaluator_role.Evaluation:
-    return evaluator_role.open_evaluation(
-      self._run, self._task, self._workdir, self._endpoint(), beside=True
     )
 
 

@@ -106,7 +106,7 @@ def _islands(world: World, moment: Moment) -> Iterator[tuple[int, Saved]]:
         machine = machine._replace(step=machine.step + 1, tokens=tokens)
       yield index, Saved(machine, host.contents.arrays())
   for index, _, from_checkpoint in moment.returns:
-    saved = world.checkpoints[index].newest
+    saved = world.checkpoints.get(index)
     if from_checkpoint and saved is not None and saved.arrays is not None:
       yield index, saved
 

@@ -9,6 +9,7 @@ import pathlib
 import jax
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import hoisting
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.options import DataOptions
@@ -56,7 +57,7 @@ from diloco_jax.training import train_step
 from diloco_jax.training.trainer import Trainer
 
 
-class Contents(array_backend.Arrays):
+class Contents:
   """The arrays of a run. Call `prepare` before a world uses it.
 
   Attributes:
@@ -69,8 +70,13 @@ class Contents(array_backend.Arrays):
   """
 
   def __init__(
-    self, planned: assembly.Layout, task: Task, workdir: pathlib.Path
+    self,
+    planned: assembly.Layout,
+    task: Task,
+    workdir: pathlib.Path,
+    writes_models: bool = True,
   ) -> None:
+    self.writes_models = writes_models
     run = self._run = planned.run
     self._planned = planned
     self._task = task
@@ -96,12 +102,11 @@ class Contents(array_backend.Arrays):
     self._devices: dict[int, list[jax.Device]] = {}  # Of the live islands.
     self.shared = self.trainer_of(run)
     start = self.initial = assembly.first_global_params(run, task, workdir)
-    super().__init__(planned.partition, lambda: start)
+    self._start = lambda: start
     _, extra = compiling.state_shapes(self.shared)
-    self._first_state = None
+    self.last_state: PyTree = None
     if run.branch_from or run.init_from:
-      self._first_state = model_state.read_trained(workdir, extra['state'])
-    self.last_state = self._first_state
+      self.last_state = model_state.read_trained(workdir, extra['state'])
     inner = InnerState(extra, None, needs_model_state=True)
     self.state_size = inner.size(can_restart=True)
 
@@ -115,7 +120,7 @@ class Contents(array_backend.Arrays):
         # JAX refuses a program that names two different sets of devices.
         self._has_one_group = True
         logs.remark(
-          'starting',
+          'setup',
           'the islands take turns on the first group of devices, because the'
           f' task does not run on another: {extensions.describe_error(error)}',
         )
@@ -139,13 +144,13 @@ class Contents(array_backend.Arrays):
         logs.WARNING,
         f'the exchange goes through the host, which is slow, because {self.placement.reason}',
       )
-    if conditions.alters_payloads(scenario) or train_step.is_debugging():
+    if conditions.alters_payloads(scenario) or hoisting.is_debugging():
       self.placement = self.placement._replace(has_exchange=False)
     where = compiling.devices_text(self.shared)
     _, groups = virtual_memory.groups(self._run, devices)
     if (used := min(groups, virtual_memory.islands(self._run))) > 1:
       where = f'{used} groups of {where}'
-    logs.remark('starting', f'training in virtual time on {where}')
+    logs.remark('setup', f'training in virtual time on {where}')
 
   def _groups(self, run: RunConfig, first: int) -> list[list[jax.Device]]:
     """Returns the groups of devices in turn, beginning with the one at `first`."""
@@ -163,9 +168,9 @@ class Contents(array_backend.Arrays):
       groups = self._groups(overrides.of_island(self._run, index), index)
       self._devices[index] = min(groups, key=lambda x: max(load[y] for y in x))
 
-  def trainer_of(self, run: RunConfig, index: int = 0) -> Trainer:
-    """Returns the programs for these settings on the group at `index`."""
-    return self._trainer_on(run, self._groups(run, index)[0])
+  def trainer_of(self, run: RunConfig) -> Trainer:
+    """Returns the programs for these settings on the first group of devices."""
+    return self._trainer_on(run, self._groups(run, 0)[0])
 
   def _trainer_of_island(self, index: int) -> Trainer:
     run = overrides.of_island(self._run, index)
@@ -200,7 +205,7 @@ class Contents(array_backend.Arrays):
   def step_of(self, index: int) -> train_step.TrainStep:
     return self._trainer_of_island(index).train_step
 
-  def make_fragments(self, index: int) -> Exchange:
+  def _fragments(self, index: int) -> Exchange:
     run = overrides.of_island(self._run, index)
     trainer = self._trainer_of_island(index)
     shardings = trainer.param_shardings
@@ -212,21 +217,16 @@ class Contents(array_backend.Arrays):
         self._boundaries[key] = layout.make_boundary(planned, shardings)
       boundary = self._boundaries[key]
       return assembly.make_fragments(planned, shardings, boundary=boundary)
+    partition = self._planned.partition
     strategy = exchange.Resident(
-      self.partition,
-      Boundary(self.partition, run.sync.alpha, shardings),
+      partition,
+      Boundary(partition, run.sync.alpha, shardings),
       methods.upload(run),
       methods.download(run),
       error_feedback=run.sync.error_feedback,
       error_decay=run.sync.error_decay,
     )
-    return Exchange(self.partition, strategy)
-
-  def make_store(self) -> Store:
-    store: Store = assembly.make_store(self._planned, self._task, self._workdir)
-    store.watcher = self._watcher = self._watcher or store.watcher
-    store.on_merge = lambda *merge: self.on_merge(*merge)
-    return store
+    return Exchange(partition, strategy)
 
   def _last_known_state(self) -> PyTree:
     """Returns the model state with which a newcomer starts if no peer sends one."""
@@ -244,8 +244,7 @@ class Contents(array_backend.Arrays):
       self._known_at = newest
     return self.last_state
 
-  def trainer(self, index: int, life: int) -> islands.Training:
-    del life
+  def _training(self, index: int) -> islands.Training:
     step = self.step_of(index)
     _, fresh = starting.placeholders(step)
     state = self._last_known_state()
@@ -279,22 +278,23 @@ class Contents(array_backend.Arrays):
     # An evaluation of data parallelism reads the parameters of the finished step.
     is_alone = self._planned.settings.data_parallel
     self._islands[index] = islands.Island(
-      index,
-      self,
-      self.make_fragments(index),
-      self.trainer(index, 0),
+      self._start,
+      self._fragments(index),
+      self._training(index),
       saved,
-      overlaps=not (is_alone or train_step.is_debugging()),
+      overlaps=not (is_alone or hoisting.is_debugging()),
       keeps_checkpoint=lambda: self._restarts.may_read(index, self.now()),
     )
     return self._islands[index]
 
   def syncer(self, saved: Sequence[Piece] | None) -> array_backend.ArraySyncer:
-    store = self.make_store()
-    made = array_backend.ArraySyncer(store, self.start, saved)
+    store: Store = assembly.make_store(self._planned, self._task, self._workdir)
+    store.watcher = self._watcher = self._watcher or store.watcher
+    store.on_merge = lambda *merge: self.on_merge(*merge)
+    made = array_backend.ArraySyncer(store, self._start, saved)
     if self.placement.has_exchange:
       device = self.shared.mesh.devices.flat[0]
-      made = exchange.ResidentSyncer(store, self.start, saved, device)
+      made = exchange.ResidentSyncer(store, self._start, saved, device)
       made.receiver = lambda index: self._islands[index].resident
     made.keeps_snapshot = lambda: self._restarts.may_read_snapshot(self.now())
     return made
@@ -313,6 +313,8 @@ class Contents(array_backend.Arrays):
     """Writes the global model and what a branch needs; returns the former."""
     assert isinstance(syncer.contents, array_backend.ArraySyncer)
     store, run_dir = syncer.contents.store, RunDir(self._workdir)
+    if not self.writes_models:
+      return store.parameters(self.shared.param_shapes)
     notes = progress.notes(progress.of_syncer(self._run, syncer.state))
     pieces = store.copies()
     outer = milestones.outer_by_name(enumerate(x.outer for x in pieces))

@@ -36,11 +36,18 @@ def only_warning() -> Iterator[None]:
 
 
 class Evaluation:
-  """Measures the held-out loss, and keeps the best model."""
+  """Measures the held-out loss, and keeps the best model if `keeps` is set."""
 
   def __init__(
-    self, run: RunConfig, task: Task, contents: Contents, workdir: pathlib.Path
+    self,
+    run: RunConfig,
+    task: Task,
+    contents: Contents,
+    workdir: pathlib.Path,
+    *,
+    keeps: bool,
   ) -> None:
+    self._keeps = keeps and bool(run.checkpoint.every_s)
     self._run = run
     self._task = task
     self._contents = contents
@@ -111,40 +118,32 @@ class Evaluation:
         writer.row(**row)
       self._sites.on_evaluation(row)
       losses[key] = row[sites.LOSS]
-    if keeps and run.checkpoint.every_s:
-      if best_model.suits_sites(self._workdir, losses, self._sites):
-        best_model.keep(self._workdir, params, step, losses)
+    if keeps and best_model.suits_sites(self._workdir, losses, self._sites):
+      best_model.keep(self._workdir, params, step, losses)
 
   def evaluate(
-    self,
-    params: PyTree,
-    export_to: pathlib.Path | None,
-    step: int = 0,
-    keeps: bool = False,
-    now: float = 0.0,
+    self, params: PyTree, step: int, now: float, *, final: bool
   ) -> dict[str, float]:
-    self.evaluate_sites(
-      params, step, now, final=export_to is not None, keeps=keeps
-    )
+    self.evaluate_sites(params, step, now, final=final, keeps=self._keeps)
     if self._sites.losses and self._data.is_unused:
       return {}
     placed = self._shared.put(params)
-    if export_to is None:
-      state = self._shared.state_for(placed)
+    if final and self._contents.writes_models:
+      state = evaluator_role.export_state(self._shared, placed, self._workdir)
     else:
-      state = evaluator_role.export_state(self._shared, placed, export_to)
+      state = self._shared.state_for(placed)
     metrics = self._run.metrics
     measure_on = functools.partial(
       evaluator_role.measure, self._shared, self._task, placed, state=state
     )
     if metrics.eval_every_steps:
       measured, loss = evaluator_role.measure_comparably(
-        measure_on, metrics, final=export_to is not None
+        measure_on, metrics, final=final
       )
     else:
       measured = measure_on(metrics.final_eval_tokens)
       loss = measured['loss']
-    if keeps and self._run.checkpoint.every_s and not self._sites.losses:
+    if self._keeps and not self._sites.losses:
       best_model.offer(self._workdir, params, step, loss)
     return self.callback.on_evaluation(
       measured, step, params, self._shared.frozen, state

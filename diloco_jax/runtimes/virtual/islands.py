@@ -72,8 +72,8 @@ class Training:
     own_steps: int,
     order: Iterator[int],
     *,
-    follows_trace: bool = False,
-    watch: Callable[[Feed, Position], None] = lambda *_: None,
+    follows_trace: bool,
+    watch: Callable[[Feed, Position], None],
   ) -> None:
     self.batch = validation.rows(step.batch_shapes)
     self.standing = island_health.Trend()
@@ -242,8 +242,7 @@ class Island(array_backend.ArrayIsland):
 
   def __init__(
     self,
-    index: int,
-    world: array_backend.Arrays,
+    start: Callable[[], PyTree],
     fragments: Exchange,
     trainer: Training,
     saved: SavedIsland | None,
@@ -254,8 +253,7 @@ class Island(array_backend.ArrayIsland):
     """Takes the arguments of `ArrayIsland`.
 
     Args:
-      index: The island's index.
-      world: It makes the initial parameters.
+      start: Returns the initial parameters.
       fragments: The island's anchors.
       trainer: Its inner training.
       saved: The checkpoint that it starts from.
@@ -265,7 +263,7 @@ class Island(array_backend.ArrayIsland):
     strategy = fragments.strategy
     if saved is not None and not isinstance(strategy, exchange.Resident):
       saved = saved._replace(anchors=[*map(dict, saved.anchors)])
-    super().__init__(f'island/{index}', world, fragments, trainer, saved)
+    super().__init__(start, fragments, trainer, saved)
     self._resident = (
       strategy if isinstance(strategy, exchange.Resident) else None
     )
@@ -299,7 +297,7 @@ class Island(array_backend.ArrayIsland):
     if self._resident is None:
       return super().stage(action, value)
     names = action.fragment, action.version, action.digest, action.mode
-    return self._fragments.stage(*names, action.capture, value)
+    return self._fragments.start_stage(*names, action.capture, value)()
 
   def anchor(self, fragment: int) -> PyTree:
     if self._resident is None:

@@ -1,6 +1,6 @@
 """Writes the event logs, the metrics and the milestones of a virtual run."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 import math
 import pathlib
 
@@ -16,6 +16,7 @@ from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
+from diloco_jax.runs import assembly
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
@@ -23,6 +24,7 @@ from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual import evaluation
 from diloco_jax.runtimes.virtual import islands
+from diloco_jax.runtimes.virtual.contents import Contents
 from diloco_jax.runtimes.virtual.engine.array_backend import ArraySyncer
 from diloco_jax.runtimes.virtual.engine.island_host import IslandHost
 from diloco_jax.runtimes.virtual.engine.observer import Observer
@@ -31,8 +33,6 @@ from diloco_jax.syncer.store import Store
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.event_log import tape_records
-from diloco_jax.telemetry.event_log import tape_recovery
-from diloco_jax.telemetry.event_log.tape_segments import Sealing
 from diloco_jax.telemetry.metrics import IslandMetrics
 from diloco_jax.telemetry.metrics import MetricsWriter
 from diloco_jax.telemetry.metrics import RowWriter
@@ -69,39 +69,37 @@ class Records(Observer):
   """Observes a world and writes the run folder, as the roles would.
 
   Args:
-    milestones: keeps the global model at regular steps.
+    planned: The run.
     workdir: the run folder.
-    evaluate: Returns the held-out metrics, given parameters or None for Θ, the
-      global step, and whether the evaluation is the final one.
+    contents: The arrays of the world.
+    evaluator: Measures the held-out metrics.
     every: global steps between two evaluations; 0: only the final one.
     tensorboard: Whether to write event files too.
-    sealing: How the event logs are compacted.
-    spikes: Is told of every training loss.
     first_step: The global step of the last evaluation, or of a branch's start.
     resumed_step: The global step of the checkpoint from which the run resumes.
-    brief: Whether ten steps share a row, however long they take.
   """
 
   def __init__(
     self,
-    milestones: Milestones,
+    planned: assembly.Layout,
     workdir: pathlib.Path,
-    evaluate: Callable[[PyTree, int, bool], dict[str, float]],
+    contents: Contents,
+    evaluator: evaluation.Evaluation,
+    *,
     every: int,
-    tensorboard: bool = False,
-    sealing: Sealing | None = None,
-    spikes: spike_warnings.Watch | None = None,
-    first_step: int = 0,
-    resumed_step: int = 0,
-    brief: bool = False,
+    tensorboard: bool,
+    first_step: int,
+    resumed_step: int,
   ):
-    self._brief = brief
+    run = self._run = planned.run
+    self._brief = run.metrics.brief  # Ten steps share a row, however long.
     self._resumed_step = resumed_step
-    self._spikes = spikes
-    self._sealing = sealing
-    self._milestones = milestones
+    self._milestones = Milestones(run, workdir, planned.settings)
+    self._milestones.find_model_state = contents.trained_state
+    self._spikes = spike_warnings.Watch(run, workdir)
     self._workdir = workdir
-    self._evaluate = evaluate
+    self._contents = contents
+    self._evaluator = evaluator
     self._evaluate_every = every
     self.evaluated_step = first_step
     self._now = 0.0
@@ -183,18 +181,15 @@ class Records(Observer):
   ) -> None:
     if 0 < self._evaluate_every <= step - self.evaluated_step:
       self._row(world.syncer.state, world)  # It has the traffic so far.
-      self.evaluate(step, jax.tree.map(np.array, params), final=False)
+      self.evaluate(world, step, jax.tree.map(np.array, params), final=False)
 
   def report_merge(
-    self,
-    world: World,
-    callback: callbacks.Callback,
-    action: a.Merge,
-    deltas: Sequence[PyTree],
+    self, world: World, action: a.Merge, deltas: Sequence[PyTree]
   ) -> None:
     state, store = world.syncer.state, _store_of(world)
-    if fields := callback.on_merge(
-      callbacks.deferred_merge(state, store, action, deltas)
+    outer = store.outer_state(action.fragment)
+    if fields := self._contents.callback.on_merge(
+      callbacks.deferred_merge(state, store, action, deltas, outer)
     ):
       self._row(state, world, **fields)
 
@@ -202,17 +197,17 @@ class Records(Observer):
     self, world: World, island: int, incarnation: int, loss: float | None
   ) -> None:
     state = world.syncer.state
-    if self._spikes is not None and loss is not None:
+    if loss is not None:
       if fields := self._spikes.on_loss(state, island, incarnation, loss):
         self._row(state, world, **fields)
 
   def _begin(self, name: str, old: State, new: State) -> None:
     if name not in self._tapes:
       path = RunDir(self._workdir).tape_of(name)
-      sealing = self._sealing
-      if name == tape_records.SYNCER and sealing is not None:
+      sealing = recorder.sealing_of(self._run)
+      if name == tape_records.SYNCER:
         # A resume then reads only the end of the log.
-        sealing = tape_recovery.with_cache(sealing, path, old.settings)
+        sealing = recorder.syncer_sealing_of(self._run, path, old.settings)
       self._tapes[name] = recorder.DirectRecorder(path, sealing)
     self._begun.add(name)
     if isinstance(old, s.SyncerState):
@@ -282,7 +277,7 @@ class Records(Observer):
     )
 
   def evaluate(
-    self, global_step: int, params: PyTree = None, *, final: bool
+    self, world: World, global_step: int, params: PyTree = None, *, final: bool
   ) -> None:
     """Evaluates the parameters, or else Θ. No virtual time passes."""
     if self._brief:  # The held-out curve counts the tokens in the rows so far.
@@ -290,7 +285,11 @@ class Records(Observer):
         self._end_row(name)
     found = {}
     with evaluation.only_warning():
-      found = self._evaluate(params, global_step, final)
+      if params is None:
+        params = _store_of(world).parameters(self._contents.shared.param_shapes)
+      found = self._evaluator.evaluate(
+        params, global_step, world.kernel.now, final=final
+      )
     self.evaluated_step = global_step
     if not found:
       return

@@ -28,13 +28,10 @@ from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runs.saved_models import branch_start
-from diloco_jax.runs.saved_models import spike_warnings
-from diloco_jax.runs.saved_models.milestones import Milestones
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
 from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual import clients
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import rigid_job
@@ -76,8 +73,10 @@ class Virtual(execution_lib.Runtime):
   # `open` and `restore` leave these for `train`.
   _faults: tuple[Fault, ...] = dataclasses.field(init=False)
   _checked: prepare.Checked = dataclasses.field(init=False)
+  # There are no checkpoints if the directory is temporary.
   _checkpoints: Checkpoints | None = dataclasses.field(init=False, default=None)
   _resume: Resume | None = dataclasses.field(init=False, default=None)
+  # A signal has arrived too late to stop the run.
   _is_interrupted: bool = dataclasses.field(init=False, default=False)
 
   def open(
@@ -118,22 +117,67 @@ class Virtual(execution_lib.Runtime):
     planned = self._checked.planned
     _tell_of_trace(run)
     pooled = assembly.with_workers(run, task)
-    contents = Contents(planned, pooled, folder)
+    contents = Contents(planned, pooled, folder, not execution.is_trial)
     step = contents.shared.train_step
     contents.streams.add_loss(-1, step.model.task, step.batch_shapes)
-    faults = self._faults
-    calm = conditions.configured(planned, pooled, faults, contents.state_size)
+    calm = conditions.configured(
+      planned, pooled, self._faults, contents.state_size
+    )
     scenario = self.world_of(calm)
     assert scenario.settings == planned.settings
     contents.prepare(scenario)
-    whole = _Run(
-      planned, pooled, contents, folder, self._checkpoints, self._resume
-    )
     has_syncer = contents.placement.has_syncer
     with contextlib.nullcontext() if has_syncer else placing.on_host():
-      ending = whole.train(scenario, faults, self.evaluate, self.evaluate_every)
-    self._is_interrupted = whole.is_interrupted
-    return ending
+      return self._simulate(scenario, pooled, contents, folder)
+
+  def _simulate(
+    self,
+    scenario: Scenario,
+    task: Task,
+    contents: Contents,
+    folder: pathlib.Path,
+  ) -> Ending:
+    """Trains a run whose directory and programs are ready."""
+    planned, resume = self._checked.planned, self._resume
+    run, is_kept = planned.run, self._checkpoints is not None
+    keeps = is_kept and contents.writes_models
+    evaluation = Evaluation(run, task, contents, folder, keeps=keeps)
+    if self.evaluate and resume is None:
+      evaluation.evaluate_start()
+    restart = resume and resume.restart(planned, contents)
+    every = self.evaluate_every or run.metrics.eval_every_steps
+    first_step = run.branch.step - run.branch.step % (every or 1)
+    records = Records(
+      planned,
+      folder,
+      contents,
+      evaluation,
+      every=every,
+      tensorboard=run.metrics.tensorboard and is_kept,
+      first_step=resume.evaluated_step if resume else first_step,
+      resumed_step=resume.global_step if resume else 0,
+    )
+    supervisor = Supervisor(contents, records, self._checkpoints)
+    contents.now = functools.partial(
+      float, restart.moment.now if restart else 0
+    )
+    world = World(scenario, (records, supervisor), contents, restart=restart)
+    del restart  # The world frees its arrays.
+    contents.now = lambda: world.kernel.now
+    if lost := run.is_rigid and rigid_job.first_loss(self._faults):
+      _abandon(world, lost)
+    if self._checkpoints is not None:
+      self._checkpoints.begin()
+    params = _train(world, contents, records, supervisor)
+    self._is_interrupted = supervisor.is_stopping
+    if self.evaluate:
+      records.evaluate(world, world.syncer.state.global_step, final=True)
+    records.close(world)
+    whole = assembly.with_frozen(run, task, folder, params)
+    own = [host.contents.params for host in world.islands.values()]
+    is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
+    status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
+    return Ending(status, whole, own)
 
   def finish(self) -> None:
     workdir = self._checked.workdir
@@ -148,90 +192,10 @@ class Virtual(execution_lib.Runtime):
       raise KeyboardInterrupt
 
 
-@dataclasses.dataclass
-class _Run:
-  """A run whose directory and programs are ready."""
-
-  planned: assembly.Layout
-  task: Task
-  contents: Contents
-  folder: pathlib.Path
-  checkpoints: Checkpoints | None  # None if the directory is temporary.
-  resume: Resume | None
-  is_interrupted: bool = False  # A signal has arrived too late to stop the run.
-
-  def _records(
-    self, evaluate: Callable[[PyTree, int, bool], dict[str, float]], every: int
-  ) -> Records:
-    run = self.planned.run
-    milestones = Milestones(run, self.folder, self.planned.settings)
-    milestones.find_model_state = self.contents.trained_state
-    first_step = run.branch.step - run.branch.step % (every or 1)
-    return Records(
-      milestones,
-      self.folder,
-      evaluate,
-      every,
-      run.metrics.tensorboard and self.checkpoints is not None,
-      recorder.sealing_of(run),
-      spike_warnings.Watch(run, self.folder),
-      self.resume.evaluated_step if self.resume else first_step,
-      self.resume.global_step if self.resume else 0,
-      run.metrics.brief,
-    )
-
-  def train(
-    self,
-    scenario: Scenario,
-    faults: tuple[Fault, ...],
-    evaluates: bool,
-    evaluate_every: int,
-  ) -> Ending:
-    run, contents = self.planned.run, self.contents
-    evaluation = Evaluation(run, self.task, contents, self.folder)
-    if evaluates and self.resume is None:
-      evaluation.evaluate_start()
-
-    def evaluate(own: PyTree, step: int, final: bool) -> dict[str, float]:
-      store, like = world.syncer.contents.store, contents.shared.param_shapes
-      return evaluation.evaluate(
-        store.parameters(like) if own is None else own,
-        self.folder if final else None,
-        step,
-        keeps=self.checkpoints is not None,
-        now=world.kernel.now,
-      )
-
-    restart = self.resume and self.resume.restart(self.planned, contents)
-    every = evaluate_every or run.metrics.eval_every_steps
-    records = self._records(evaluate, every)
-    supervisor = Supervisor(contents, records, self.checkpoints)
-    contents.now = functools.partial(
-      float, restart.moment.now if restart else 0
-    )
-    world = World(scenario, (records, supervisor), contents, restart=restart)
-    del restart  # The world frees its arrays.
-    contents.now = lambda: world.kernel.now
-    if lost := run.is_rigid and rigid_job.first_loss(faults):
-      _abandon(world, lost)
-    if self.checkpoints is not None:
-      self.checkpoints.begin()
-    params = _train(world, contents, records, supervisor)
-    self.is_interrupted = supervisor.is_stopping
-    if evaluates:
-      records.evaluate(world.syncer.state.global_step, final=True)
-    records.close(world)
-    whole = assembly.with_frozen(run, self.task, self.folder, params)
-    own = [host.contents.params for host in world.islands.values()]
-    is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
-    status = summary_lib.UNFINISHED if is_abandoned else summary_lib.OK
-    return Ending(status, whole, own)
-
-
 def _tell_of_trace(run: RunConfig) -> None:
   if stays := conditions.pool(run):
     logs.remark(
-      'starting',
+      'setup',
       f'the trace lasts {trace.last_change(stays):,.6g} simulated seconds, with up'
       f' to {1 + max(x.island for x in stays)} islands; a step takes'
       f' {conditions.step_s_of(run.launch):g} s',
@@ -267,9 +231,7 @@ def _train(
   """Returns the final model. After an interrupt or an error, it saves what it has."""
   contents.skips.awaits_reset = functools.partial(_awaits_reset, world)
   if contents.callback.wants_merges:
-    contents.on_merge = functools.partial(
-      records.report_merge, world, contents.callback
-    )
+    contents.on_merge = functools.partial(records.report_merge, world)
   contents.vacant = world.pool.vacant
   # A signal takes effect between two events, and so never within a merge.
   with process.catching_signals(

@@ -47,14 +47,6 @@ class Tally:
     missing += [f'refused: {x}' for x in REFUSALS if not self.refusals[x]]
     return missing
 
-  def to_plain(self) -> dict[str, Any]:
-    return {
-      'faults': {f'{k} / {p}': n for (k, p), n in sorted(self.faults.items())},
-      'kinds': dict(sorted(self.kinds.items())),
-      'closes': dict(sorted(self.closes.items())),
-      'refusals': dict(sorted(self.refusals.items())),
-    }
-
 
 class Coverage:
   """The listener that counts; it stands behind the book of rounds.

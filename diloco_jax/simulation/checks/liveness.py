@@ -16,19 +16,15 @@ class EveryFragmentAdvances(Checker):
 
   code = LIVENESS
 
-  def __init__(self, settings: Settings, bound: float):
+  def __init__(self, settings: Settings, bound: float, healed_at: float):
     self.settings = settings
     self.bound_s = bound
-    self.healed_at: float | None = None  # by the kernel's clock
+    self.healed_at = healed_at  # When the faults end, by the kernel's clock.
     self._moved_at = [0.0] * settings.fragments
     self._phase = s.SEEDING
     self._phase_at = 0.0
     self._waits_until = 0.0  # By the syncer's clock.
     self._reverted_at: dict[int, float] = {}  # by life
-
-  def heal(self, now: float) -> None:
-    """From now on nothing goes wrong any more."""
-    self.healed_at = now
 
   def syncer_sees_tape_written(self, at: Moment, event: a.TapeWritten) -> None:
     if event.key.startswith('merge:'):
@@ -61,7 +57,7 @@ class EveryFragmentAdvances(Checker):
   def island_sees_steps_finished(self, at: Moment, event: Any) -> None:
     """The others may keep fragments going while one trains for nothing."""
     del event
-    if self.healed_at is None or not at.new.is_quarantined:
+    if not at.new.is_quarantined:
       return
     since = max(self._reverted_at.get(at.life, 0.0), self.healed_at)
     if self._phase == s.OPEN and at.world.kernel.now - since > self.bound_s:
@@ -69,7 +65,7 @@ class EveryFragmentAdvances(Checker):
 
   def check(self, world: Any, state: s.SyncerState) -> None:
     """Also to be called where a run ends, or has nothing left to do."""
-    if self.healed_at is None or state.phase == s.FINISHED:
+    if state.phase == s.FINISHED:
       return
     now = world.kernel.now
     if state.phase in (s.DRAINING, s.EXPORTING):

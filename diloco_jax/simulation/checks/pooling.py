@@ -18,14 +18,10 @@ Note = Mapping[str, object]
 class UploadsAreUsed(WorkChecker):
   """The answer to the newest pull joins the next round, and no backlog builds."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
+  def syncer_starts(self, at: Moment) -> None:
     # By island and fragment.
     self._asked: dict[tuple[int, int], m.RoundId] = {}
     self._arrived: set[tuple[int, int]] = set()
-
-  def syncer_starts(self, at: Moment) -> None:
-    self._asked, self._arrived = {}, set()
 
   def _forget(self, island: int, fragment: int | None = None) -> None:
     fragments = range(self.settings.fragments)

@@ -26,7 +26,6 @@ class ReasonIsTrue(WorkChecker):
     rnd = self.rounds.rounds.get(note['round'])
     if rnd is None or rnd.closed:
       self.fail(f'{note["round"]} closes and is not open')
-      return
     inside = rnd.having(round_history.IN)
     waiting = rnd.having(round_history.WAITED_FOR)
     told = (note['contributed'], sorted(x for x, _ in note['left_out']))
@@ -248,13 +247,9 @@ class OpeningChargesAll(WorkChecker):
 class AskedWithOwnMerge(WorkChecker):
   """A member is asked only when it reports its own last merge."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
-    self._reports: dict[tuple[int, int], m.Report] = {}
-
   def syncer_starts(self, at: Moment) -> None:
     del at
-    self._reports = {}
+    self._reports: dict[tuple[int, int], m.Report] = {}
 
   def syncer_gets_report(self, at: Moment, report: m.Report) -> None:
     del at
@@ -270,7 +265,6 @@ class AskedWithOwnMerge(WorkChecker):
     who = f'island {pull.island}.{pull.incarnation}, asked for fragment {p},'
     if report is None:
       self.fail(f'{who} has not reported what it holds')
-      return
     held = report.versions[p]
     if held.incarnation < at.new.incarnation:
       self.fail(f'{who} holds {tuple(held)}, of before the restart')
@@ -287,14 +281,10 @@ class AskedWithOwnMerge(WorkChecker):
 class QuarantineHeals(WorkChecker):
   """Nothing is taken of an island that it had made before its quarantine."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
-    self._steps: dict[tuple[int, int], int] = {}
-
   def syncer_starts(self, at: Moment) -> None:
     """It has forgotten who offended; they will be judged again."""
     del at
-    self._steps = {}
+    self._steps: dict[tuple[int, int], int] = {}
 
   def syncer_notes_quarantined(self, at: Moment, note: dict[str, Any]) -> None:
     key = note['island'], note['incarnation']
@@ -317,13 +307,9 @@ class QuarantineHeals(WorkChecker):
 class ClosedConnectionsEndLeases(WorkChecker):
   """No island stays live for longer than `reconnect_s` after it has hung up."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
-    self._closed_at: dict[int, float] = {}
-
   def syncer_starts(self, at: Moment) -> None:
     del at
-    self._closed_at = {}
+    self._closed_at: dict[int, float] = {}
 
   def syncer_notes_stood_still(self, at: Moment, note: dict[str, Any]) -> None:
     del note

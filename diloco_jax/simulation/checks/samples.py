@@ -116,13 +116,10 @@ class ReadingChecker(WorkChecker):
 class SamplesEnterOnce(ReadingChecker):
   """A sample enters a fragment at most once, whoever was trained on it."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
-    self._inside: dict[int, list[Piece]] = {}  # of each fragment, in order
-
   def syncer_starts(self, at: Moment) -> None:
     del at
-    self._inside = {}  # merges may be lost
+    # Of each fragment, in order. A restart may have lost merges.
+    self._inside: dict[int, list[Piece]] = {}
 
   def _pieces(self, life: int, after: int, upto: int) -> Iterator[Piece]:
     local = self.books.lives[life]

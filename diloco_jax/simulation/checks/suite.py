@@ -57,10 +57,3 @@ class Checkers(Watch):
         self.coverage,
       ]
     )
-
-
-def table() -> dict[str, str]:
-  """What each checker holds."""
-  return {
-    x.__name__: (x.__doc__ or '').splitlines()[0] for x in EARLY + CHECKERS
-  }

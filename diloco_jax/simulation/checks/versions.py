@@ -68,7 +68,6 @@ class DurableBeforeBroadcast(WorkChecker):
         f'{tuple(message.version)} of fragment {p} is sent to island '
         f'{message.island} and its tape line is not durable'
       )
-      return
     if message.version != self.theta.newest(p):
       self.fail(f'{tuple(message.version)} of fragment {p} is not the newest')
     if message.digest != self.theta.chain[p][place].digest:
@@ -97,7 +96,6 @@ class AdoptionIsMonotone(WorkChecker):
           f'{at.who} adopts {tuple(order.version)} of fragment {p}, which was '
           f'not prepared against {anchor}'
         )
-        return
       if stage.mode != OVERWRITE and stage.capture is not None:
         self._check_taken_back(at, local.pending(p), stage)
 
@@ -118,10 +116,6 @@ class AdoptionIsMonotone(WorkChecker):
 class NamesTheRightCapture(WorkChecker):
   """Broadcast and adoption name the last capture of the island in a version."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
-    self._named: dict[tuple[str, int, int], m.Broadcast] = {}
-
   def syncer_sends_broadcast(self, at: Moment, message: m.Broadcast) -> None:
     del at
     last = self.theta.last[message.fragment].get(message.island)
@@ -133,9 +127,6 @@ class NamesTheRightCapture(WorkChecker):
         f'{tuple(message.version)} of fragment {message.fragment} names '
         f'{message.named} to island {message.island}; it includes {named}'
       )
-
-  def island_gets_broadcast(self, at: Moment, message: m.Broadcast) -> None:
-    self._named[at.who, at.life, message.fragment] = message
 
   def island_does_stage(self, at: Moment, action: a.Stage) -> None:
     if action.capture is None:
@@ -175,18 +166,13 @@ class NewcomersSeedNothing(WorkChecker):
 class MergedWorkComesBack(WorkChecker):
   """After a restart the newest version that somebody holds is taken back."""
 
-  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
-    super().__init__(settings, books, rounds)
+  def syncer_starts(self, at: Moment) -> None:
     self._answers: dict[int, m.Anchors] = {}
     self._asked: dict[tuple[int, int], float] = {}  # (fragment, island)
     self._spoilt: set[tuple[int, int]] = set()
     self._bests: list[int] = []
     self._said: set[int] = set()  # islands that have answered at all
-    self._began = 0.0
-
-  def syncer_starts(self, at: Moment) -> None:
-    self._said, self._began = set(), at.now
-    self._answers, self._asked, self._spoilt = {}, {}, set()
+    self._began = at.now
 
   def syncer_gets_anchors(self, at: Moment, message: m.Anchors) -> None:
     known = at.old.islands.get(message.island)
@@ -239,7 +225,6 @@ class MergedWorkComesBack(WorkChecker):
       place = self.theta.place[p].get(self.books.known(p, parent))
       if place is None:
         self.fail(f'fragment {p} goes back to {parent}, not of this ancestry')
-        return
       if line['digests'][p] != self.theta.chain[p][place].digest:
         self.fail(f'fragment {p} goes back to another value than {parent}')
       best = self._bests[p]

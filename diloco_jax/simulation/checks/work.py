@@ -39,7 +39,6 @@ class StepsEnterOnce(WorkChecker):
       given = self.books.given.get((island, incarnation, p, number))
       if given is None:
         self.fail(f'{line["key"]} merges capture {number} of {island}, unknown')
-        return
       twice = self.theta.inside(p, given.spans)
       if twice is not None:
         self.fail(
@@ -110,7 +109,6 @@ class MergesAreWhatWasGiven(WorkChecker):
     rnd = self.rounds.rounds.get(merge.round)
     if rnd is None or not rnd.closed:
       self.fail(f'{merge.round} is merged and has not closed')
-      return
     islands = [x.island for x in merge.inputs]
     if islands != sorted(set(islands)):
       self.fail(f'{merge.round} is summed in the order {islands}')
@@ -216,7 +214,6 @@ class MergesAreWhatWasGiven(WorkChecker):
     rnd = self.rounds.rounds[line['round']]
     if rnd.merge is None:
       self.fail(f'{key} tells of a merge that was not made')
-      return
     inputs = {x[0]: x for x in line['inputs']}
     if list(inputs) != [x.island for x in rnd.merge.inputs]:
       self.fail(f'{key} tells of {list(inputs)}, merged was {rnd.merge}')
@@ -240,7 +237,6 @@ class BasesAreFresh(WorkChecker):
     newest = self.theta.newest(p)
     if newest is None:
       self.fail(f'a contribution to fragment {p} before there is a Θ')
-      return
     known = self.books.given.get((c.island, c.incarnation, p, c.capture.number))
     if known is None or told(c) != told_by(known):
       self._refuse(c, 'was altered on its way and is accepted')

@@ -5,15 +5,15 @@ Functions of tape lines and metrics rows. Sums of tokens stay exact integers
 division by the number of parameters.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping
 import statistics
 from typing import Any, NamedTuple, TypeVar
 
 from diloco_jax.telemetry import samples
-from diloco_jax.telemetry.event_log import shards
 
 Row = Mapping[str, Any]
 _Row = TypeVar('_Row', bound=Row)
+IslandTotals = Mapping[samples.Who, Row]  # The newest `island_total` lines.
 
 GAP_STEPS = 10  # median steps without a step anywhere before it is downtime
 
@@ -35,8 +35,8 @@ class Periods:
   island was away or restarted. With `each`, every round is one island's own.
   """
 
-  def __init__(self, each: bool = False) -> None:
-    self.each = each
+  def __init__(self) -> None:
+    self.each = False
     self._before: dict[int, dict[int, int]] = {}  # By fragment and island.
     # The sum and the number of the rises, by island and fragment.
     self._rises: dict[int, dict[int, tuple[int, int]]] = {}
@@ -94,15 +94,6 @@ class TokenParams(NamedTuple):
   overlap_discarded: int  # the part of lost that overwriting dropped
 
 
-def sizes_of(tape: Iterable[Row]) -> list[int]:
-  """Parameters in each fragment; [] where the tape does not say."""
-  sizes: list[int] = []
-  for line in tape:
-    if line['kind'] == 'run_started':
-      sizes = list(line['sizes'])
-  return sizes
-
-
 def per_parameter(token_params: int | None, parameters: int) -> float | None:
   """Tokens: the one division; an integer where it leaves no rest."""
   if token_params is None or not parameters:
@@ -111,24 +102,8 @@ def per_parameter(token_params: int | None, parameters: int) -> float | None:
   return token_params / parameters if rest else whole
 
 
-def island_totals(tape: Iterable[Row]) -> dict[tuple[int, int], Row]:
-  """The newest island_total line of each (island, incarnation)."""
-  # A restarted syncer logs negative steps for an island that never reported.
-  return {
-    (line['island'], line['incarnation']): {
-      **line,
-      'steps': max(0, line['steps']),
-    }
-    for line in tape
-    if line['kind'] == 'island_total'
-  }
-
-
-def token_params(tape: Sequence[Row]) -> TokenParams | None:
-  """The books of a finished run; None before the tape has them."""
-  totals = island_totals(tape)
-  if not shards.is_closed(tape):
-    return None
+def token_params(totals: IslandTotals) -> TokenParams:
+  """The books of a finished run."""
   trained = merged = lost = pending = discarded = 0
   for line in totals.values():
     trained += line['trained_token_params']
@@ -144,35 +119,29 @@ def token_params(tape: Sequence[Row]) -> TokenParams | None:
 
 
 def unreported_token_params(
-  tape: Sequence[Row], islands: Mapping[int, Sequence[Row]]
+  totals: IslandTotals, tokens: Mapping[int, int], parameters: int
 ) -> int:
   """Returns the lost tokens that only metrics rows tell of, times the parameters."""
-  parameters = sum(sizes_of(tape))
-  known = dict.fromkeys(islands, 0)
-  for (island, _), line in island_totals(tape).items():
-    known[island] = known.get(island, 0) + line['trained_token_params']
-  missing = 0
-  for island, rows in islands.items():
-    made = sum(row.get('row_tokens') or 0 for row in rows)
-    missing += max(0, made * parameters - known[island])
-  return missing
+  missing = {island: x * parameters for island, x in tokens.items()}
+  for (island, _), line in totals.items():
+    missing[island] = missing.get(island, 0) - line['trained_token_params']
+  return sum(max(0, x) for x in missing.values())
 
 
 def repeated(
-  tape: Sequence[Row],
+  totals: IslandTotals,
   read: samples.Reading,
   reached: Mapping[tuple[int, int | None], tuple[int, int]],
 ) -> int | None:
   """Returns the tokens of samples that were trained on more than once.
 
   Args:
-    tape: The lines with the totals. The result is None until they are final.
+    totals: The final totals of each incarnation.
     read: The samples of each incarnation.
     reached: The step and the tokens in each incarnation's last metrics row.
   """
-  if not shards.is_closed(tape) or not read.accounts:
+  if not read.accounts:
     return None
-  totals = island_totals(tape)
   steps = {}
   all_samples = all_tokens = 0
   for key, account in read.accounts.items():
@@ -189,42 +158,54 @@ def repeated(
   return round(read.repeats(steps) * all_tokens / max(1, all_samples))
 
 
+# A syncer logs all totals when a run ends. It also logs those of its oldest
+# incarnations right after an `ended` line, in order to forget them.
+_OPEN, _ENDED, _EVICTING, _CLOSED = range(4)
+
+
+def _state_after(state: int, kind: str) -> int:
+  """Returns the state after a line, which is _CLOSED once totals are final."""
+  if kind == 'run_started':
+    return _OPEN
+  if state == _CLOSED or (state == _EVICTING and kind == 'finished'):
+    return _CLOSED
+  if kind == 'island_total':
+    return _CLOSED if state == _OPEN else _EVICTING
+  return _ENDED if kind == 'ended' else _OPEN
+
+
 class Accounts:
   """The token accounting of one syncer shard, by island and incarnation."""
 
-  def __init__(self, tape: Iterable[Row] = ()) -> None:
+  def __init__(self) -> None:
     self.merged: dict[tuple[int, int], int] = {}  # According to the merges.
-    self._totals: dict[tuple[int, int], Row] = {}
+    self.totals: dict[tuple[int, int], Row] = {}
     self._started: Row = {}
     self._syncers: set[int | None] = set()
-    self._state = shards.OPEN
-    for line in tape:
-      self.on_tape(line)
+    self._state = _OPEN
+
+  @property
+  def is_closed(self) -> bool:
+    """Whether the last syncer has logged the final totals."""
+    return self._state == _CLOSED
 
   def on_tape(self, line: Row) -> None:
     kind = line['kind']
-    self._state = shards.accounting_after(self._state, kind)
+    self._state = _state_after(self._state, kind)
     if kind == 'merge':
       size = self._started['sizes'][line['fragment']]
       for x in line['inputs']:
         key = x[0], x[1]
         self.merged[key] = self.merged.get(key, 0) + x[4] * size
     elif kind == 'island_total':
-      self._totals[line['island'], line['incarnation']] = line
+      self.totals[line['island'], line['incarnation']] = line
     elif kind == 'run_started':
       self._started = line
       self._syncers.add(line.get('incarnation'))
 
-  def lines(self) -> list[Row]:
-    """Returns the shortest event log with the same totals."""
-    started = [self._started] if self._started else []
-    if self._state == shards.CLOSED:
-      return [*started, *self._totals.values()]
-    return [*self._totals.values(), *started]
-
   def problems(self) -> Iterator[str]:
     """Yields a sentence for each inconsistency."""
-    for (island, incarnation), line in sorted(self._totals.items()):
+    for (island, incarnation), line in sorted(self.totals.items()):
       who = f'island {island}, incarnation {incarnation}'
       trained, merged, lost, pending = (
         line[f'{name}_token_params']
@@ -244,11 +225,26 @@ class Accounts:
           f'{who}: merged {merged} token_params, its merges on the tape hold'
           f' {on_tape}'
         )
-    if self._state == shards.CLOSED:
+    if self.is_closed:
       for island, incarnation in sorted(
-        self.merged.keys() - self._totals.keys()
+        self.merged.keys() - self.totals.keys()
       ):
         yield f'island {island}, incarnation {incarnation}: merges, but no total'
+
+
+def island_totals(shards: Iterable[Accounts]) -> IslandTotals:
+  """Returns the totals of each incarnation, over the fragments of all shards."""
+  found: dict[samples.Who, dict[str, Any]] = {}
+  for accounts in shards:
+    for who, line in accounts.totals.items():
+      if who not in found:
+        # A restarted syncer logs negative steps for an island that never reported.
+        found[who] = {**line, 'steps': max(0, line['steps'])}
+        continue
+      for name, value in line.items():
+        if name.endswith('_token_params'):
+          found[who][name] += value
+  return found
 
 
 # Traffic.

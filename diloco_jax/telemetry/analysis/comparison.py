@@ -64,7 +64,7 @@ def _all_reduce_bytes(run: overview.Overview, steps: int | None) -> int | None:
 
 def totals(run: overview.Overview) -> reader.Row:
   """Returns the summary of a run, with traffic that methods can be compared by."""
-  status = summary_lib.stored_value(run.workdir, 'status')
+  status = summary_lib.stored(run.workdir).get('status')
   found = summary_lib.summary_of(
     run, status if isinstance(status, str) else None
   )
@@ -277,6 +277,18 @@ def held_out_curve(run: overview.Overview) -> Curve:
     seconds.append(max(times, default=0.0))
   losses = [row.get('eval_loss') for row in evaluated]
   return Curve(seconds, _tokens_at(run, seconds), losses)
+
+
+def merge_curves(run: overview.Overview) -> dict[str, Curve]:
+  """Returns the curve of each metric that a callback has reported of merges."""
+  found = {}
+  for name in run.history.merge_metrics:
+    rows = [x for x in run.syncer if x.get(name) is not None]
+    seconds = [x['t_s'] for x in rows]
+    found[name] = Curve(
+      seconds, _tokens_at(run, seconds), [x[name] for x in rows]
+    )
+  return found
 
 
 def evaluations(run: overview.Overview) -> list[reader.Row]:

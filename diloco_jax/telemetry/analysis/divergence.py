@@ -1,6 +1,6 @@
 """Finds a run whose loss ends far above its best value or its start."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 import statistics
 
 import numpy as np
@@ -18,6 +18,11 @@ RISE_MIN = 0.02  # Keeps losses near zero from counting.
 
 def _is_far_above(loss: float, reference: float, rise: float) -> bool:
   return loss - reference > max(rise * abs(reference), RISE_MIN)
+
+
+def has_risen(losses: Sequence[float]) -> bool:
+  """Returns whether the last of some held-out losses is far above the best."""
+  return _is_far_above(losses[-1], min(losses), HELD_OUT_RISE)
 
 
 def _training_loss(by_island: Iterable[Iterable[float]]) -> float | None:

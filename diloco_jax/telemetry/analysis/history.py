@@ -325,8 +325,10 @@ class History:
     return sum(known) if known else None
 
   def tokens_repeated(self) -> int | None:
+    if not self.totals.is_closed:
+      return None
     return accounting.repeated(
-      self.totals.accounting_lines(), self._reading, self._reached
+      self.totals.by_incarnation(), self._reading, self._reached
     )
 
   def accounting_problems(self) -> list[str]:

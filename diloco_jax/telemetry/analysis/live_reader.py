@@ -36,7 +36,6 @@ from diloco_jax.telemetry.event_log import tape_segments
 
 Row = dict[str, Any]
 
-TAPE = 'tape'  # The source of event log records, for `on_line`.
 DECISIONS_MAX = 1000  # kept until taken; the oldest go first
 RECENT = 240  # rows that rates are taken over
 SAVE_EVERY = 20_000  # The new lines from which a reader updates the cache.
@@ -97,7 +96,6 @@ class RunView:
   def __init__(
     self,
     workdir: str | os.PathLike,
-    on_line: Callable[[str, Row], None] | None = None,
     piece_bytes: int | None = None,
     shards: int = 1,
   ) -> None:
@@ -105,15 +103,10 @@ class RunView:
 
     Args:
       workdir: the run folder.
-      on_line: told of every line but the events of the tape, after the view
-        knows it, and of where it stands: an island's index for its rows, else
-        `TAPE`, `run_dir.SYNCER` or `run_dir.EVALUATOR`. Lines of another shard
-        than the first have `shard`.
       piece_bytes: read by one poll of one file; None: a default.
       shards: of the syncer.
     """
     self.workdir = pathlib.Path(workdir)
-    self._on_line = on_line
     self._piece_bytes = piece_bytes or min(_PIECE_BYTES, jsonl.POLL_BYTES_MAX)
     self._shards = shards
     self._paths = run_dir.RunDir(workdir)
@@ -298,7 +291,6 @@ class RunView:
       else:
         self._on_tape(line)
       self._fold(self.history.on_tape, line)
-      self._pass_on(TAPE, line)
     # The event log comes first, because it says when each island joined.
     if not any(x.is_behind for x in self._tapes):
       self._read_metrics()
@@ -311,17 +303,14 @@ class RunView:
       for row in self._rows(tail):
         self._on_island(island, row)
         self._fold(add, row)
-        self._pass_on(str(island), row)
     for shard, row in self._new_of(self._syncers):
       self._fold(functools.partial(self.history.on_syncer, shard), row)
       if not shard:
         self._on_syncer(row)
-        self._pass_on(run_dir.SYNCER, row)
     for _, row in self._new_of(self._evaluations):
       self._fold(self.history.on_evaluation, row)
       if row.get('eval_loss') is not None:
         self._tell({**row, 'kind': 'eval'})
-        self._pass_on(run_dir.EVALUATOR, row)
 
   def _fold(self, add: Callable[[Row], None], row: Row) -> None:
     try:
@@ -368,10 +357,6 @@ class RunView:
   def _tail(self, path: pathlib.Path) -> jsonl.LineTail:
     return jsonl.LineTail(path, self._piece_bytes)
 
-  def _pass_on(self, source: str, line: Row) -> None:
-    if self._on_line is not None:
-      self._on_line(source, line)
-
   def take_decisions(self) -> list[Row]:
     """Tape lines worth telling since the last call, and evaluations."""
     taken = list(self._decisions)
@@ -393,10 +378,6 @@ class RunView:
   @property
   def refused(self) -> int:
     return sum(self.totals.refusals.values())
-
-  @property
-  def steps_done(self) -> int:
-    return self.totals.steps
 
   @property
   def evaluation(self) -> Row | None:

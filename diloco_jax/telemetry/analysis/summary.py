@@ -23,7 +23,6 @@ from diloco_jax.telemetry.analysis.history import History
 from diloco_jax.telemetry.event_log import shards
 
 OK = 'ok'
-INTERRUPTED = 'interrupted'
 FAILED = 'failed'
 INCOMPLETE = 'incomplete'  # It has ended with most of its data unread.
 UNFINISHED = 'unfinished'  # A data-parallel job has lost a worker for good.
@@ -46,7 +45,6 @@ def summary_of(
   history = run.history
   totals = history.totals
   work = _work(history)
-  finished = ending(run)
   closing = totals.evaluation
   outpaced = run.setting('sync.pace') == 'quorum'
   outpaced &= run.setting('sync.adopt') != 'rebase'
@@ -95,7 +93,7 @@ def summary_of(
       fault._asdict()
       for fault in history.faults.find(run.processes, run.shards)
     ],
-    'params_digest': finished.get('params_digest') or None,
+    'params_digest': _params_digest(run),
     **({'final_merges_lost': lost} if lost else {}),
     **({'stalled_fragments': stalled} if stalled else {}),
     **({'branch_step': totals.first_step} if totals.first_step else {}),
@@ -124,16 +122,11 @@ def _rounds(run: overview.Overview) -> reader.Row:
   }
 
 
-def ending(run: overview.Overview) -> reader.Row:
-  """Returns the `finished` line, or {} if the run has resumed since."""
-  history = run.history
-  if not (history.ending and run.shards > 1):
-    return history.ending
-  digest = shards.read_digest(run.workdir)
-  return history.ending | {
-    'merges': history.totals.merges,
-    'params_digest': digest,
-  }
+def _params_digest(run: overview.Overview) -> str | None:
+  """Returns the digest of the final model, unless the run has resumed since."""
+  if run.history.ending and run.shards > 1:
+    return shards.read_digest(run.workdir) or None
+  return run.history.ending.get('params_digest') or None
 
 
 def has_diverged(run: overview.Overview) -> bool:
@@ -192,7 +185,7 @@ def island_warnings(summary: reader.Row) -> list[str]:
 
 
 def _status(run: overview.Overview) -> str | None:
-  if finished := ending(run):
+  if finished := run.history.ending:
     return totals_lib.status_of(finished)
   syncers = [row for row in run.processes if row['role'] == 'syncer']
   if syncers and syncers[-1]['ended_s'] is not None:
@@ -252,12 +245,12 @@ def write_summary(
   return path
 
 
-def stored_value(workdir: str | os.PathLike, key: str) -> object:
-  """Returns an entry of summary.json, or None if the run has continued since."""
+def stored(workdir: str | os.PathLike[str]) -> jsonl.Row:
+  """Returns the contents of summary.json, or {} if the run has continued since."""
   paths = RunDir(workdir)
   try:
-    if paths.summary.stat().st_mtime < paths.syncer_tape.stat().st_mtime:
-      return None
-    return json.loads(paths.summary.read_text(encoding='utf-8'))[key]
-  except (OSError, ValueError, KeyError, TypeError):
-    return None
+    if paths.summary.stat().st_mtime_ns < paths.syncer_tape.stat().st_mtime_ns:
+      return {}
+    return dict(json.loads(paths.summary.read_text(encoding='utf-8')))
+  except (OSError, ValueError, TypeError):
+    return {}

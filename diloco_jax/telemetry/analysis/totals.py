@@ -1,6 +1,6 @@
 """The totals of a run, for the summary, the status page and the terminal."""
 
-from collections.abc import Sequence
+import collections
 from typing import Any
 
 from diloco_jax.protocol.settings import TRACE_ENDED
@@ -12,7 +12,6 @@ from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import live_islands
 from diloco_jax.telemetry.analysis import sites
-from diloco_jax.telemetry.event_log import shards
 
 Row = dict[str, Any]
 
@@ -43,8 +42,8 @@ class Totals:
     self._sizes: dict[int, list[int]] = {}  # of each shard's fragments
     self.merges = 0
     self.resumes = 0  # Of a run in virtual time.
-    self.refusals: dict[str, int] = {}
-    self.rounds_closed: dict[str, int] = {}
+    self.refusals: collections.Counter[str] = collections.Counter()
+    self.rounds_closed: collections.Counter[str] = collections.Counter()
     # By shard and fragment, the rounds since its last merge in which all updates
     # were rejected, and the last reason.
     self._rejected: dict[tuple[int, int], tuple[int, str]] = {}
@@ -86,12 +85,12 @@ class Totals:
       self._timely += size * sum(x for x in lengths if x <= most)
       self.contributions.on_merge(line, size)
     elif kind == 'round_closed':
-      _count(self.rounds_closed, line['reason'])
+      self.rounds_closed[line['reason']] += 1
       self._count_rejected_round(shard, line)
       self._live.add(line['live'])
       self._participating.add(line['participating'])
     elif kind == 'refused':
-      _count(self.refusals, line['reason'])
+      self.refusals[line['reason']] += 1
     elif kind == 'resumed':
       self.resumes += 1
     elif kind == 'finished' and not shard:
@@ -174,11 +173,6 @@ class Totals:
       return 'incomplete'
     return status_of(self._finished) if self._finished else 'running'
 
-  @property
-  def steps(self) -> int:
-    """The inner steps in the rows of all islands."""
-    return sum(self._steps.values())
-
   def timely_share(self, steps: int | None) -> float | None:
     """Returns the share of the run's inner steps that was merged on time."""
     parameters = sum(sum(sizes) for sizes in self._sizes.values())
@@ -187,12 +181,13 @@ class Totals:
     # Steps are merged a second time if a crash has lost their first merge.
     return min(1.0, self._timely / parameters / steps)
 
-  def accounting_lines(self) -> Sequence[accounting.Row]:
-    """Returns a short event log with the totals of all shards."""
-    lines = [self.accounts[k].lines() for k in sorted(self.accounts)] or [[]]
-    if len(lines) == 1:
-      return lines[0]
-    return shards.combined([[dict(x) for x in own] for own in lines])
+  def by_incarnation(self) -> accounting.IslandTotals:
+    return accounting.island_totals(x for _, x in sorted(self.accounts.items()))
+
+  @property
+  def is_closed(self) -> bool:
+    """Whether the first shard has logged the final totals."""
+    return bool(self.accounts) and self.accounts[min(self.accounts)].is_closed
 
   def work(self) -> dict[str, Any]:
     """Returns the steps and the tokens, including those that were repeated."""
@@ -203,20 +198,18 @@ class Totals:
     if lost:  # A killed program may not have written its last rows.
       trained = max(trained or 0, self._merged / parameters)
     pending = discarded = None
-    whole = self.accounting_lines()
-    books = accounting.token_params(whole)
-    if books is not None:
-      rows = {k: [{'row_tokens': x}] for k, x in self._tokens.items()}
-      missing = accounting.unreported_token_params(whole, rows)
+    whole = self.by_incarnation()
+    if self.is_closed:
+      books = accounting.token_params(whole)
+      missing = accounting.unreported_token_params(
+        whole, self._tokens, parameters
+      )
       trained = accounting.per_parameter(books.trained + missing, parameters)
       lost = accounting.per_parameter(books.lost + missing, parameters)
       pending = accounting.per_parameter(books.pending, parameters)
       discarded = accounting.per_parameter(books.overlap_discarded, parameters)
       merged = books.merged
-    steps = {
-      key: line['steps']
-      for key, line in accounting.island_totals(whole).items()
-    }
+    steps = {key: line['steps'] for key, line in whole.items()}
     merged += self.first_tokens * parameters
     if trained is not None:
       trained += self.first_tokens
@@ -247,7 +240,3 @@ def status_of(finished: Row) -> str:
   if finished['reason'] in (*tape_reader.DONE, TRACE_ENDED):
     return 'ok'
   return 'failed' if faults.is_bad_leave(finished['reason']) else 'interrupted'
-
-
-def _count(counts: dict[str, int], reason: str) -> None:
-  counts[reason] = counts.get(reason, 0) + 1

@@ -24,7 +24,6 @@ from diloco_jax.telemetry.display import svg
 from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.telemetry.logs import number_text
 
-ROUNDS_MAX = 200  # rounds listed one by one
 SKIPPED_MAX = 200  # skipped steps listed one by one
 _FAULTS_MAX = 200  # The newest faults and processes that are shown.
 FAULT_NAMES = {
@@ -49,7 +48,7 @@ def _notices(run: overview.Overview, summary: Mapping[str, Any]) -> str:
     f'token accounting is inconsistent: {problem}'
     for problem in run.history.accounting_problems()
   ]
-  if not summary_lib.ending(run):
+  if not run.history.ending:
     items.append('the run has not finished, or was interrupted')
   items += summary_lib.caveats(summary)
   return page.notices(items)
@@ -128,8 +127,9 @@ def _sites(run: overview.Overview, found: Sequence[reader.Row]) -> str:
       (site['name'], *(number_text(site[k], x) for k, x in forms.items()))
     )
     own = [x for x in run.sites if x['site'] == site['site']]
-    steps, losses = ([x[k] for x in own] for k in ('global_step', sites.LOSS))
-    curves.append(svg.Series(site['name'], steps, losses, markers=True))
+    curves.append(
+      _series(site['name'], own, 'global_step', sites.LOSS, markers=True)
+    )
   chart = _titled('Held-out loss by site', curves, 'global step', 'loss')
   return (
     page.section('Data', page.table(head, rows), page.charts(chart))
@@ -147,36 +147,26 @@ def _changes(run: overview.Overview) -> str:
   return page.section('Changes on resume', page.table(head, rows))
 
 
+def _series(
+  name: str, rows: Sequence[reader.Row], x: str, y: str, **style: bool
+) -> svg.Series:
+  """Returns the line of two fields, through the rows that have `x`."""
+  used = [row for row in rows if row.get(x) is not None]
+  xs, ys = [row[x] for row in used], [row.get(y) for row in used]
+  return svg.Series(name, xs, ys, **style)
+
+
 def _curves(run: overview.Overview, x: str, y: str) -> list[svg.Series]:
   """One line an island, of two fields of its rows."""
-  curves = []
-  for island, rows in run.islands.items():
-    used = [row for row in rows if row.get(x) is not None]
-    curves.append(
-      svg.Series(
-        _label(run, island),
-        [row[x] for row in used],
-        [row.get(y) for row in used],
-      )
-    )
-  return curves
+  return [
+    _series(_label(run, k), rows, x, y) for k, rows in run.islands.items()
+  ]
 
 
 def _held_out(
   run: overview.Overview, x: str, y: str = 'eval_loss'
-) -> list[svg.Series]:
-  rows = [row for row in run.evaluator if row.get(x) is not None]
-  if not rows:
-    return []
-  return [
-    svg.Series(
-      'held-out',
-      [row[x] for row in rows],
-      [row.get(y) for row in rows],
-      strong=True,
-      markers=True,
-    )
-  ]
+) -> svg.Series:
+  return _series('held-out', run.evaluator, x, y, strong=True, markers=True)
 
 
 def _live_islands(run: overview.Overview) -> str:
@@ -200,7 +190,7 @@ def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
     page.charts(
       svg.line_chart(
         'Loss by step',
-        _curves(run, 'step', 'loss') + _held_out(run, 'global_step'),
+        [*_curves(run, 'step', 'loss'), _held_out(run, 'global_step')],
         'inner step (global step for held-out loss)',
         'loss',
         [svg.Mark(*x) for x in events],
@@ -208,7 +198,7 @@ def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
       ),
       svg.line_chart(
         'Loss by time',
-        _curves(run, 't_s', 'loss') + _held_out(run, 't_s'),
+        [*_curves(run, 't_s', 'loss'), _held_out(run, 't_s')],
         'time (s)',
         'loss',
         marks,
@@ -223,13 +213,9 @@ def _loss(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
 def _source_losses(run: overview.Overview) -> str:
   """Returns a chart of the held-out loss of each source of a mixture."""
   prefix = scalars.EVAL + scalars.SOURCE_LOSS
-  rows = [row for row in run.evaluator if row.get('global_step') is not None]
-  steps = [row['global_step'] for row in rows]
   curves = [
-    svg.Series(
-      name, steps, [row.get(prefix + name) for row in rows], markers=True
-    )
-    for name in sorted(_names(rows, prefix))
+    _series(name, run.evaluator, 'global_step', prefix + name, markers=True)
+    for name in sorted(_names(run.evaluator, prefix))
   ]
   return _titled('Held-out loss by source', curves, 'global step', 'loss')
 
@@ -256,8 +242,10 @@ def _task_metrics(run: overview.Overview) -> str:
     *(
       _titled(
         name,
-        _curves(run, 'step', scalars.TRAIN + name)
-        + _held_out(run, 'global_step', scalars.EVAL + name),
+        [
+          *_curves(run, 'step', scalars.TRAIN + name),
+          _held_out(run, 'global_step', scalars.EVAL + name),
+        ],
         'inner step (global step for held-out values)',
         'value',
       )
@@ -273,8 +261,7 @@ def _of_syncers(run: overview.Overview, key: str) -> list[svg.Series]:
   for shard, rows in enumerate(run.shard_rows):
     used = [row for row in rows if row.get(key) is not None]
     name = f'shard {shard}' if run.shards > 1 else 'syncer'
-    steps = [row['global_step'] for row in used]
-    curves.append(svg.Series(name, steps, [row[key] for row in used]))
+    curves.append(_series(name, used, 'global_step', key))
   return curves
 
 
@@ -340,19 +327,9 @@ def _rounds(run: overview.Overview) -> str:
       svg.line_chart(
         'Live, participating and merged islands',
         [
-          svg.Series(
-            'in the merge',
-            [line['t_s'] for line in merges],
-            [line['merged'] for line in merges],
-          ),
-          *(
-            svg.Series(
-              name,
-              [line['t_s'] for line in closed],
-              [line.get(name) for line in closed],
-            )
-            for name in ('participating', 'live')
-          ),
+          _series('in the merge', merges, 't_s', 'merged'),
+          _series('participating', closed, 't_s', 'participating'),
+          _series('live', closed, 't_s', 'live'),
         ],
         'time (s)',
         'islands',
@@ -361,16 +338,8 @@ def _rounds(run: overview.Overview) -> str:
       svg.line_chart(
         'Round duration',
         [
-          svg.Series(
-            'round',
-            [line['t_s'] for line in closed],
-            [line.get('duration_s') for line in closed],
-          ),
-          svg.Series(
-            'grace window',
-            [line['t_s'] for line in closed],
-            [line.get('grace_s') for line in closed],
-          ),
+          _series('round', closed, 't_s', 'duration_s'),
+          _series('grace window', closed, 't_s', 'grace_s'),
         ],
         'time (s)',
         'seconds',
@@ -386,8 +355,8 @@ def _rounds(run: overview.Overview) -> str:
       [(*key, count) for key, count in sorted(rounds.left_out.items())],
     ),
     page.folded(
-      f'The last {min(rounds.closed.count, ROUNDS_MAX)} rounds of {rounds.closed.count}',
-      _round_table(list(rounds.newest)[-ROUNDS_MAX:]),
+      f'The last {len(rounds.newest)} rounds of {rounds.closed.count}',
+      _round_table(rounds.newest),
     ),
   )
 
@@ -430,10 +399,7 @@ def _round_table(closed: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _traffic(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
-  curves = []
-  for name, label in (('bytes_up', 'up'), ('bytes_down', 'down')):
-    totals = [row.get(name) for row in run.syncer]
-    curves.append(svg.Series(label, [row['t_s'] for row in run.syncer], totals))
+  curves = [_series(x, run.syncer, 't_s', f'bytes_{x}') for x in ('up', 'down')]
   return page.section(
     'Traffic',
     page.charts(
@@ -443,7 +409,6 @@ def _traffic(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
         'time (s)',
         'bytes',
         marks,
-        fold='max',
         from_zero=True,
       )
     ),
@@ -484,7 +449,6 @@ def _throughput(run: overview.Overview, marks: Sequence[svg.Mark]) -> str:
         'time (s)',
         'seconds (maximum)',
         marks,
-        fold='max',
         from_zero=True,
       ),
     ),

@@ -24,6 +24,7 @@ CELLS_MAX = 100  # columns of a grid
 _EARLY_SHARE = 0.1  # Of a line, which a zoomed chart need not fit.
 _LATE_POINTS_MIN = 8
 _MARKERS_MAX = 60
+_VALUE_MAX = 1e300  # Larger ones are clipped, so that ranges stay finite.
 
 
 class Series(NamedTuple):
@@ -47,31 +48,28 @@ class Mark(NamedTuple):
   name: str
 
 
-def _fold(series: Series, how: str) -> tuple[np.ndarray, np.ndarray]:
-  """The line with at most POINTS_MAX points, by mean or maximum."""
+def _fold(series: Series) -> tuple[np.ndarray, np.ndarray]:
+  """The line with at most POINTS_MAX points, which are means."""
   xs = np.asarray(series.xs, np.float64)
   ys = np.array([math.nan if y is None else y for y in series.ys], np.float64)
-  ys[~np.isfinite(ys)] = math.nan
+  ys = np.where(np.isfinite(ys), ys.clip(-_VALUE_MAX, _VALUE_MAX), math.nan)
   if xs.size <= POINTS_MAX:
     return xs, ys
   size = -(-xs.size // POINTS_MAX)
   starts = np.arange(0, xs.size, size)
-  if how == 'max':
-    folded = np.fmax.reduceat(ys, starts)
-  else:
-    known = ~np.isnan(ys)
-    sums = np.add.reduceat(np.where(known, ys, 0.0), starts)
-    counts = np.add.reduceat(known.astype(np.float64), starts)
-    folded = np.where(counts > 0, sums / np.maximum(counts, 1), math.nan)
+  known = ~np.isnan(ys)
+  sums = np.add.reduceat(np.where(known, ys, 0.0), starts)
+  counts = np.add.reduceat(known.astype(np.float64), starts)
+  folded = np.where(counts > 0, sums / np.maximum(counts, 1), math.nan)
   return np.maximum.reduceat(xs, starts), folded
 
 
 def ticks(low: float, high: float, count: int = 5) -> list[float]:
   """About `count` round numbers within [low, high]."""
-  if high <= low:
-    return [low]
   rough = (high - low) / count
-  power = 10.0 ** math.floor(math.log10(rough))
+  power = 10.0 ** math.floor(math.log10(rough)) if rough > 0 else 0.0
+  if not power:  # The range is empty, or so small that a step underflows.
+    return [low]
   step = next(
     (k * power for k in (1, 2, 5, 10) if k * power >= rough), 10 * power
   )
@@ -201,7 +199,6 @@ def line_chart(
   x_label: str,
   y_label: str,
   marks: Sequence[Mark] = (),
-  fold: str = 'mean',
   from_zero: bool = False,
   zoom: bool = False,
   bands: Mapping[str, Band] | None = None,
@@ -214,12 +211,11 @@ def line_chart(
     x_label: with unit.
     y_label: with unit.
     marks: vertical lines, drawn where they are within the x axis.
-    fold: 'mean' or 'max' of points that are too many to draw.
     from_zero: the y axis begins at 0.
     zoom: The y axis fits the later values, and higher ones leave the picture.
     bands: Shaded areas, by the names of their series.
   """
-  folded = [(one, *_fold(one, fold)) for one in series]
+  folded = [(one, *_fold(one)) for one in series]
   folded = [x for x in folded if not np.isnan(x[2]).all()]
   if not folded:
     return ''
@@ -227,6 +223,7 @@ def line_chart(
   all_y = np.concatenate([ys for _, _, ys in folded])
   bands = {k: x for k, x in (bands or {}).items() if np.isfinite(x).all()}
   all_y = np.concatenate([all_y, *map(np.ravel, bands.values())])
+  all_y = all_y.clip(-_VALUE_MAX, _VALUE_MAX)
   low_y = float(np.nanmin(all_y))
   if from_zero:
     low_y = min(0.0, low_y)

@@ -13,7 +13,6 @@ from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.event_log import tape_segments
 
 EVENT = 'event'  # a machine's input and output, for replay only
-is_event = tape_segments.is_event
 
 
 class TapeWriter:

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 from unittest import mock
 
+from diloco_jax.protocol import actions
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.island import adoption
@@ -586,7 +587,7 @@ def trust_an_unconfirmed_anchor():
       return real(turn, fragment)
     version, digest, island = max(held)
     made = tape_reader.Made(version, digest)
-    return fetching._Choice(made, record.a.ANCHOR, (island,))
+    return fetching._Choice(made, actions.ANCHOR, (island,))
 
   with _choices(wrong):
     yield

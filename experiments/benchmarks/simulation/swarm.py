@@ -31,6 +31,7 @@ def chunk(mode: str, begin: int, end: int) -> dict[str, Any]:
   """One row: what these seeds did."""
   began = time.monotonic()
   part = command.run_part(mode, begin, end)
+  tally = part.tally
   return {
     'begin': begin,
     'end': end,
@@ -40,7 +41,10 @@ def chunk(mode: str, begin: int, end: int) -> dict[str, Any]:
     'failures': [
       [x.seed, x.code, x.checker, x.sentence] for x in part.failures
     ],
-    **part.tally.to_plain(),
+    'faults': {f'{k} / {p}': n for (k, p), n in sorted(tally.faults.items())},
+    'kinds': dict(sorted(tally.kinds.items())),
+    'closes': dict(sorted(tally.closes.items())),
+    'refusals': dict(sorted(tally.refusals.items())),
     'wall_s': round(time.monotonic() - began, 1),
   }
 

@@ -12,6 +12,7 @@ import jax
 
 from diloco_jax.models import experts
 from diloco_jax.models import placement
+from diloco_jax.models.options import ModelOptions
 
 # The batch, the sequence length, the width and the number of experts.
 SIZES = (8, 64, 64, 4), (1, 2048, 256, 32)
@@ -20,10 +21,8 @@ SIZES = (8, 64, 64, 4), (1, 2048, 256, 32)
 def seconds(size: tuple[int, int, int, int], *, by_products: bool) -> float:
   """Returns the shortest of 30 durations."""
   batch, length, width, count = size
-  layer = experts.Experts(
-    width, width, experts=count, used=2, capacity=1.25, down_scale=1.0,
-    rngs=nnx.Rngs(0),
-  )  # fmt: skip
+  options = ModelOptions(width=width, mlp_size=width, experts=count)
+  layer = experts.Experts(options, nnx.Rngs(0))
   graph, state = nnx.split(layer)
   x = jax.random.normal(jax.random.key(0), (batch, length, width))
 

@@ -153,6 +153,7 @@ def _logit_error(
 
   import diloco_jax
   from diloco_jax.data.text import chat_template
+  from diloco_jax.data.text.inputs.base import Conversation
 
   ours = diloco_jax.load(run)
   turns = [
@@ -160,7 +161,9 @@ def _logit_error(
     for x in rows[:4]
     for role, key in (('user', 'prompt'), ('assistant', 'completion'))
   ]
-  ids = chat_template.load(ours.task.data.tokenizer).encode(turns)[0]
+  template = chat_template.load(ours.task.data.tokenizer)
+  rendered = template.rendered(Conversation(turns, None, 'the study'))
+  ((ids, _),) = template.tokenized([rendered])
   tokens = ids.astype(np.int32)[None]
   with torch.inference_mode():
     theirs = model(torch.tensor(tokens)).logits.numpy()

@@ -53,7 +53,8 @@ def noise(island: int | None):
 
   def noisy_step(self, number):
     result = step(self, number)
-    if self._who == f'island/{island}' and self.trainer.progress.fraction > 0.5:
+    own = self.trainer
+    if own._start.island == island and own.progress.fraction > 0.5:
       self.params = jax.tree.map(
         lambda x: x + NOISE * rng.standard_normal(x.shape, np.float32),
         self.params,

@@ -151,7 +151,9 @@ class TimingTest(absltest.TestCase):
     settings = {'model.depth': 10, 'data.path': '/nowhere'}
     work = workload.make(resolve('resnet18_digits', settings))
     params, state = jax.eval_shape(work.task.init, jax.random.key(0))
-    loss, _ = jax.eval_shape(work.trainer.loss, params, state, work.batch, None)
+    loss, _ = jax.eval_shape(
+      work.trainer.model.loss, params, state, work.batch, None
+    )
     self.assertEqual(loss.shape, ())
     self.assertIsNone(work.attention)
 

@@ -7,7 +7,6 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
-from diloco_jax.island.exchange import codec_memory
 from diloco_jax.protocol import messages as m
 from diloco_jax.syncer.store import Store
 from tests.algorithm import sparsify_test
@@ -43,13 +42,15 @@ class Island:
   def adopt(self, told, mode, capture=None, base=None):
     version = m.Version(1, 1)
     payload = told.for_base(base)
-    assert self.fragments.stage(0, version, told.digest, mode, capture, payload)
+    assert self.fragments.start_stage(
+      0, version, told.digest, mode, capture, payload
+    )()
     self.fragments.forget(capture)
     self.params = self.fragments.adopt(self.params, 0, version)
 
   @property
   def residual(self):
-    return self.fragments.memories[0].residual[NAME]
+    return self.fragments.fragments[0].memory.residual[NAME]
 
 
 def syncer(upload=None, download='f32'):
@@ -120,7 +121,7 @@ def test_a_restarted_island_keeps_what_it_cannot_have_sent():
   island = Island(store)
   run_round(store, [island], 0)
   saved, anchors = island.residual, list(island.fragments.anchors)
-  memory = codec_memory.flattened(island.fragments.memories)
+  memory = island.fragments.saved_memory()
   told = run_round(store, [island], 1)
   sent_since = store.parameters(START)['w'] != anchors[0][NAME]
 
@@ -171,7 +172,7 @@ def test_a_codec_that_changes_the_shape_of_its_state_is_refused():
 
 def test_the_released_attributes_remain():
   island, capture = Island(syncer()), m.CaptureId(1, 0)
-  island.fragments.anchors = [{NAME: noise(0)}]
+  island.fragments.fragments[0].anchor = {NAME: noise(0)}
   island.send(capture)
   _, whole = island.fragments.pending[capture]
   np.testing.assert_array_equal(whole[NAME], noise(0))

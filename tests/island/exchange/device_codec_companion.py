@@ -87,10 +87,12 @@ def exchange(fragments, put, read, mode):
     else:
       step, payload = payload_of(drawn(10 + k, 0.1), fragments.download)
       theta = A.stepped(theta, step)
-    assert not fragments.stage(0, version, 'wrong', mode, capture, payload)
-    assert fragments.stage(
+    assert not fragments.start_stage(
+      0, version, 'wrong', mode, capture, payload
+    )()
+    assert fragments.start_stage(
       0, version, A.tree_digest(theta), mode, capture, payload
-    )
+    )()
     fragments.forget(capture)  # The machine may do so before the adoption.
     found.append(read(fragments.adopt(params, 0, version)))
     assert A.tree_digest(fragments.anchors[0]) == A.tree_digest(theta)
@@ -107,14 +109,16 @@ def check_traffic(fragments, params):
   capture, version = m.CaptureId(2, 1), m.Version(2, 1)
   step, payload = payload_of(drawn(20, 0.1), 'int4')
   digest = A.tree_digest(A.stepped(fragments.anchors[0], step))
-  peers = fragments._strategy._peers
+  peers = fragments.strategy._peers
   with (
     mock.patch.object(peers, 'give', wraps=peers.give) as give,
     mock.patch.object(peers, 'fetch', wraps=peers.fetch) as fetch,
   ):
     params = fragments.capture(params, 0, capture)
     fragments.delta(capture)
-    assert fragments.stage(0, version, digest, 'rebase', capture, payload)
+    assert fragments.start_stage(
+      0, version, digest, 'rebase', capture, payload
+    )()
     fragments.adopt(params, 0, version)
   down = sum(
     x.nbytes for call in give.mock_calls for x in call.args[0].values()
@@ -150,7 +154,7 @@ def check_copies(params):
 
 
 def main():
-  peers = group.Alone()
+  peers = group.ALONE
   if len(sys.argv) > 1:
     peers = multihost.gather(
       multihost.Seat(int(sys.argv[1]), 2, sys.argv[2]), 't'

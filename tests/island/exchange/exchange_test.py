@@ -18,7 +18,8 @@ from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.storage.checkpoints import Checkpoints
-from diloco_jax.syncer.snapshots import Snapshots
+from diloco_jax.syncer import inspection
+from diloco_jax.syncer import snapshots
 from diloco_jax.syncer.store import Store
 from tests.island.exchanges import Fragments
 
@@ -69,9 +70,9 @@ class Pair:
 
   def adopt(self, mode, capture, held=None):
     payload = self.sent.for_base(held)
-    ok = self.fragments.stage(
+    ok = self.fragments.start_stage(
       0, self.version, self.sent.digest, mode, capture, payload
-    )
+    )()
     if ok:
       # The machine drops the capture before it hands out the step plan.
       if capture is not None:
@@ -214,8 +215,9 @@ class UploadTest(parameterized.TestCase):
     pair.fragments.capture(pair.params, 0, capture)
     payload, healthy = pair.fragments.delta(capture)
     self.assertFalse(healthy)
-    finite, _ = pair.store.look(pair.store.decode(0, payload, codec))
-    self.assertFalse(finite)
+    self.assertEqual(
+      inspection.inspect(pair.store, 0, payload).reason, 'nonfinite'
+    )
 
 
 class DownloadTest(parameterized.TestCase):
@@ -264,13 +266,11 @@ class DownloadTest(parameterized.TestCase):
       held = pair.merge({k: 0.01 * values(seed)[k] for k in SHAPES})
     folder = pathlib.Path(self.create_tempdir().full_path)
     checkpoints = Checkpoints(folder, owner={}, keep=1, on_skip=self.fail)
-    snapshots = Snapshots(checkpoints)
-    self.addCleanup(snapshots.close)
     told = pair.store.told_digest(0)
     self.assertTrue(
-      snapshots.save(((pair.version, told),), pair.store.copies())
+      snapshots.save(checkpoints, ((pair.version, told),), pair.store.copies())
     )
-    saved = snapshots.newest()
+    saved = next(checkpoints.usable(snapshots.verified))
     later = Pair(download=codec).store
     theta, outer, there = saved.pieces[0]
     later.put_back(0, theta, outer, there)

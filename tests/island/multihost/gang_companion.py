@@ -112,9 +112,9 @@ class Exchange:
       for name, x in self.partition.specs(fragment).items()
     }
     payload = transport.Payload('f32', A.to_buffers(A.encode(theta, 'f32')))
-    assert self.fragments.stage(
+    assert self.fragments.start_stage(
       fragment, version, A.tree_digest(theta), mode, capture, payload
-    )
+    )()
 
   def after(self, step, params):
     """The boundary after a step."""
@@ -243,7 +243,7 @@ def check_host_device():
 
 def main():
   if not IS_GANG:
-    lead(group.Alone(), sys.argv[1])
+    lead(group.ALONE, sys.argv[1])
     return
   seat = multihost.Seat(int(sys.argv[2]), 2, sys.argv[3])
   peers = multihost.gather(seat, 'token')

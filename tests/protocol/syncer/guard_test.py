@@ -140,7 +140,7 @@ class OutlierTest(absltest.TestCase):
 
   def test_not_finite(self):
     for norm in (math.nan, math.inf, -math.inf):
-      self.assertEqual(outliers.outlier(turn(), 1, norm, 4), 'nonfinite')
+      self.assertEqual(guard.inspect(turn(), GIVEN, norm), 'nonfinite')
 
   def test_too_few_norms_say_nothing(self):
     self.assertEqual(

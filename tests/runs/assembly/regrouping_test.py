@@ -19,11 +19,12 @@ from diloco_jax.data.samples import Lease
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import regrouping
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.tasks import language_model
 from diloco_jax.transport import grpc
+from tests import run_folder
+from tests.data import feeds
 
 
 class Counting:
@@ -89,7 +90,7 @@ def test_lending_reads_what_a_task_of_that_size_reads(workers):
   theirs = feed.Feed(Shuffled(6).batches('train', lease))
   with contextlib.closing(feed.start(batches, workers, 60.0)) as ours:
     if workers:
-      ours.warm_up()
+      feeds.warm_up(ours)
     for turn in ((1, 15), (1, 2), (0, 27), (0, 39)):
       for _ in range(2):
         np.testing.assert_array_equal(next(ours)['x'], next(theirs)['x'])
@@ -166,7 +167,7 @@ def test_join_regroups(unequal, samples_per_step, tmp_path, monkeypatch):
   monkeypatch.setattr(process, 'choose_log', lambda *args: None)
   run, task = configured(preset='data_parallel', unequal=unequal), Counting(5)
   planned = assembly.layout(run, assembly.param_shapes(task, 0))
-  prepare.make_folder(planned.run, tmp_path)
+  run_folder.make(planned.run, tmp_path)
   (tmp_path / 'token').write_text('right')
   endpoint = grpc.serve('127.0.0.1:0', 'right')
   lines = []

@@ -111,7 +111,7 @@ OTHER = f'{__name__}:make_ramp'
     ({}, {'task': WithOptimizer(), 'inner_optimizer': SGD}, 'has the method'),
     ({'sync__upload': 'bf16'}, {'upload': Scaled()}, 'also sync.upload=bf16'),
     ({'preset': 'data_parallel'}, {'merge': total}, 'merges nothing'),
-    ({'task': OTHER}, {'task': make_ramp}, 'also task='),
+    ({'task': OTHER}, {'task': lambda run: make_ramp(run)}, 'also task='),
     (
       {'task': OTHER, 'task_args': {'slope': 1.0}},
       {'task': WithOptimizer()},

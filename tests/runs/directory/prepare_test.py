@@ -79,7 +79,6 @@ class WorkdirTest(parameterized.TestCase):
       on_skip=self.fail,
     )
     others.save({'params': {'x': np.zeros(1)}}, {})
-    others.close()
     before = files(self.folder)
     self.assertIn("a checkpoint of run 'another'", self.refusal())
     self.assertEqual(files(self.folder), before)

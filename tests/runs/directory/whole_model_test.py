@@ -137,7 +137,7 @@ def test_frozen_parameters_are_only_arguments_of_the_step():
   trainer = assembly.make_trainer(run, task, jax.devices()[:1])
   carried = algorithm.leaf_names(trainer.carry[:2])
   assert all('lora' in x or x.endswith('count') for x in carried)
-  step = trainer.trace(jax.ShapeDtypeStruct(X.shape, X.dtype)).jaxpr
+  step = trainer.train_step.trace(jax.ShapeDtypeStruct(X.shape, X.dtype)).jaxpr
   assert (4, 3) in [x.shape for x in step.in_avals]
   assert not step.consts
   plan = estimate.local_plan(run, task, 1)

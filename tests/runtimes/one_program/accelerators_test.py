@@ -117,7 +117,10 @@ def test_an_island_has_the_same_flops_on_the_mesh_of_all_islands():
   program, _ = planning.traced(run)
   alone = estimate.make_island(run, 16)
   expected = flops.count(alone.step.jaxpr.jaxpr)
-  assert flops.count(program.trainer.trace(alone.batch).jaxpr.jaxpr) == expected
+  assert (
+    flops.count(program.trainer.train_step.trace(alone.batch).jaxpr.jaxpr)
+    == expected
+  )
 
 
 @pytest.mark.integration

@@ -16,10 +16,10 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.island.hook import JoinError
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.transport import grpc
+from tests import run_folder
 
 TOKEN = 'right'
 
@@ -37,7 +37,7 @@ class ConnectTest(absltest.TestCase):
     run = config_lib.resolve(config)
     task = assembly.make_task(run)
     planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-    prepare.make_folder(planned.run, folder)
+    run_folder.make(planned.run, folder)
     endpoint = grpc.serve('127.0.0.1:0', TOKEN)
     syncer = Syncer(
       planned,
@@ -72,7 +72,7 @@ class ConnectTest(absltest.TestCase):
     self.assertEqual(island.index, 0)
     self.assertEqual(island.stop_reason, 'finished')
     self.assertGreaterEqual(steps, 12)
-    self.assertEqual(island.lease.lane, 0)
+    self.assertEqual(island.start.samples.lane, 0)
     for thread in threading.enumerate():
       if thread.name == 'island':
         thread.join()

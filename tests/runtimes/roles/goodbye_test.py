@@ -50,7 +50,7 @@ class GoodbyeTest(stepping.SteppedRun):
 
     # The loop of this incarnation is busy, and does not call the island.
     with mock.patch.object(event_thread, 'GOODBYE_S', 0.0):
-      back.island.watch(lambda: 'terminated')
+      back.reason_to_leave = 'terminated'
       self.train_until(lambda: len(self.tape('left')) == 2, stays)
     back.step()
     self.assertTrue(back.island.should_stop)

@@ -12,11 +12,11 @@ from diloco_jax.config.builtin import tiny
 from diloco_jax.host.clock import RealClock
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.runs import assembly
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import compiling
 from diloco_jax.runtimes.roles import island
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import inprocess
+from tests import run_folder
 
 
 class RestartTest(parameterized.TestCase):
@@ -75,7 +75,7 @@ def test_no_thread_of_the_island_outlives_an_error(
   run = config_lib.resolve(config)
   task = assembly.make_task(run)
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
-  prepare.make_folder(planned.run, tmp_path)
+  run_folder.make(planned.run, tmp_path)
   hub, clock = inprocess.Hub(token='token'), RealClock()
   syncer = Syncer(
     planned, task, workdir=tmp_path, endpoint=hub.server(), clock=clock

@@ -89,7 +89,7 @@ class GatherTest(parameterized.TestCase):
 
     with (
       mock.patch.object(multihost, '_tell_all', tell),
-      mock.patch.object(group, 'Leader', lambda links, _: links[0]),
+      mock.patch.object(group, 'Peers', lambda links, _: links[0]),
     ):
       ours = multihost.gather(multihost.Seat(rank, 2, coordinator), 'token')
     ends = [*ours[1:], *told[1].result(TIMEOUT_S)[1:]]

@@ -45,7 +45,7 @@ class RejoinTest(SteppedRun):
     joining.start()
     # A donor answers at a boundary: the other one has to go on.
     self.train_until(lambda: back.island.start is not None, stays)
-    index = stays.trainer.index
+    index = stays.trainer.state.step
     joining.join()
     self.addCleanup(back.island.leave, 'the test is over')
     self.check(index, back, max(last.values()))

@@ -19,11 +19,11 @@ from diloco_jax.host import collector
 from diloco_jax.host import xla
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.exchange.plain import Plain
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.method import layout
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.transport import grpc
+from tests import run_folder
 from tests.island.exchanges import Fragments
 
 ROOT = pathlib.Path(__file__).parents[3]
@@ -65,7 +65,7 @@ def own_loop(tmp_path_factory):
   config.sync.fragments, config.sync.period = 1, 2
   params = {'w': np.zeros(4, np.float32)}
   planned = layout.layout(config_lib.resolve(config), params)
-  prepare.make_folder(planned.run, folder / 'run')
+  run_folder.make(planned.run, folder / 'run')
   endpoint = grpc.serve('127.0.0.1:0', 't')
   syncer = Syncer(
     planned,

@@ -14,11 +14,11 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.roles import client
 from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess
+from tests import run_folder
 
 DEADLINE_S = 120.0
 
@@ -52,6 +52,7 @@ class Process:
     if from_checkpoint:
       self.restored = keeper.restore(params, self.trainer.extra)
     extra = (self.restored or self.trainer).extra
+    self.reason_to_leave = ''
     self.island = client.new_island(
       planned,
       self.endpoint,
@@ -64,6 +65,7 @@ class Process:
         samples_per_step=world.run_config.data.batch,
         inner=InnerState(extra, keeper),
         restored=self.restored,
+        should_leave=lambda: self.reason_to_leave,
       ),
     )
     self.island.warm_up(params)
@@ -77,7 +79,9 @@ class Process:
     if self.island.entry in (m.OWN_CHECKPOINT, m.PEER_STATE):
       self.taken = jax.device_get(self.island.extra)
       self.trainer.extra = self.island.extra
-    self.trainer.index = self.island.start.global_step
+    self.trainer.state = self.trainer.state._replace(
+      step=self.island.start.global_step
+    )
     samples = self.island.start.samples
     lease = Lease(samples.lane, samples.lanes, samples.begin, samples.end)
     self.batches = iter(self.task.batches('train', lease))
@@ -124,7 +128,7 @@ class SteppedRun(absltest.TestCase):
     shapes = assembly.param_shapes(self.task, run.seed)
     self.planned = assembly.layout(run, shapes)
     self.run_config = self.planned.run
-    prepare.make_folder(self.run_config, self.folder)
+    run_folder.make(self.run_config, self.folder)
     self.clock = RealClock(discovery.started_wall_s(self.folder))
     self.hub = inprocess.Hub(token='token')
     self.syncer = Syncer(

@@ -82,10 +82,10 @@ class WatchTest(absltest.TestCase):
       observer.Watch([Wrong()])
 
   def test_every_checker_says_what_it_holds(self):
-    table = suite.table()
-    self.assertGreaterEqual(len(table), 16)
-    for name, sentence in table.items():
-      self.assertTrue(sentence.endswith('.'), name)
+    checkers = suite.EARLY + suite.CHECKERS
+    self.assertGreaterEqual(len(checkers), 16)
+    for cls in checkers:
+      self.assertEndsWith(cls.__doc__.splitlines()[0], '.', cls.__name__)
 
 
 class CheckersTest(parameterized.TestCase):
@@ -128,9 +128,7 @@ class CoverageTest(absltest.TestCase):
 class LivenessTest(absltest.TestCase):
   def watch(self, bound):
     def make(settings):
-      checker = liveness.EveryFragmentAdvances(settings, bound)
-      checker.heal(0.0)
-      return Watch([checker])
+      return Watch([liveness.EveryFragmentAdvances(settings, bound, 0.0)])
 
     return make
 

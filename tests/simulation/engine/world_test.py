@@ -8,10 +8,10 @@ import pytest
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.runtimes.virtual.engine import network
 from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
-from diloco_jax.runtimes.virtual.engine.disk import Checkpoints
 from diloco_jax.runtimes.virtual.engine.disk import TapeFile
 from diloco_jax.runtimes.virtual.engine.kernel import Kernel
 from diloco_jax.runtimes.virtual.engine.scenario import Scenario
@@ -193,15 +193,6 @@ class StorageTest(absltest.TestCase):
     self.assertEqual([x['n'] for x in tape.read()], [[0, 1], [1, 1], [2, 1]])
     self.assertEqual(tape.durable, 3)
 
-  def test_the_newest_checkpoint_counts(self):
-    checkpoints = Checkpoints()
-    self.assertIsNone(checkpoints.newest)
-    for number in range(4):
-      checkpoints.commit(number)
-    self.assertEqual(checkpoints.newest, 3)
-    checkpoints.remove_all()
-    self.assertIsNone(checkpoints.newest)
-
 
 class ProcessTest(absltest.TestCase):
   def scenario(self, *faults):
@@ -235,6 +226,24 @@ class ProcessTest(absltest.TestCase):
     self.assertNotIn(
       lives.pop(), {x[0] for x in seen[crash + 1 :]} - {'island/0'}
     )
+
+  def test_the_newest_checkpoint_counts(self):
+    def restored(*faults):
+      scenario = self.scenario(*faults)
+      limits = Limits(checkpoint_every_s=5.0)
+      settings = dataclasses.replace(scenario.settings, limits=limits)
+      world = World(dataclasses.replace(scenario, settings=settings))
+      world.run(45.0)
+      self.assertEqual(world.islands[0].life, 3)
+      return world.islands[0].restored
+
+    early, late = (
+      restored(plan.Fault(at, plan.CRASH_ISLAND, 0, 3.0, how='checkpoint'))
+      for at in (15.0, 35.0)
+    )
+    self.assertGreater(late.step, early.step)
+    loss = plan.Fault(15.0, plan.MISSING_CHECKPOINT, 0, 25.0)
+    self.assertIsNone(restored(loss))
 
   def test_a_clock_that_runs_fast_fires_its_timers_early(self):
     world = World(self.scenario())

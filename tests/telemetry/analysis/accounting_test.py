@@ -107,7 +107,7 @@ class TokensTest(parameterized.TestCase):
   def test_the_books_of_the_example_add_up(self):
     tape = synthetic.tape()
     self.assertEqual(whole_runs.accounting_problems(tape), ())
-    books = accounting.token_params(tape)
+    books = whole_runs.token_params(tape)
     self.assertEqual(books, (1_900_000, 1_469_900, 410_000, 20_100, 30_000))
     self.assertEqual(books.trained, books.merged + books.lost + books.pending)
 
@@ -118,7 +118,7 @@ class TokensTest(parameterized.TestCase):
     )
     tape.insert(-5, lapsed)
     # It has come back, in whatever way: the syncer knows.
-    self.assertEqual(accounting.token_params(tape).pending, 20_100)
+    self.assertEqual(whole_runs.token_params(tape).pending, 20_100)
     away = [
       {**x, 'alive': False}
       if (x['kind'], x.get('island'), x.get('incarnation'))
@@ -126,13 +126,13 @@ class TokensTest(parameterized.TestCase):
       else x
       for x in tape
     ]
-    books = accounting.token_params(away)
+    books = whole_runs.token_params(away)
     self.assertEqual((books.lost, books.pending), (410_100, 20_000))
 
   def test_a_run_that_goes_on_has_no_books_yet(self):
     tape = synthetic.tape()
     tape.append(tape[0] | {'t_s': 14.0, 'incarnation': 2})
-    self.assertIsNone(accounting.token_params(tape))
+    self.assertIsNone(whole_runs.token_params(tape))
 
   def test_samples_that_were_trained_on_again(self):
     # Island 1 made 5 steps, 4 of them merged; its next lease begins after

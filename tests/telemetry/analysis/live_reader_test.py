@@ -11,6 +11,10 @@ from diloco_jax.telemetry.analysis import live_reader
 from tests.telemetry import synthetic_run as synthetic
 
 
+def steps_done(view):
+  return sum(x.steps for x in view.history.islands.values())
+
+
 class RunViewTest(absltest.TestCase):
   def setUp(self):
     super().setUp()
@@ -37,7 +41,7 @@ class RunViewTest(absltest.TestCase):
     self.assertEqual(view.standing, {0: 'left', 1: 'left'})
     self.assertEqual((view.bytes_up, view.bytes_down), (350, 25))
     self.assertEqual((view.merges, view.refused), (6, 3))
-    self.assertEqual(view.steps_done, 19)
+    self.assertEqual(steps_done(view), 19)
     self.assertEqual(view.global_step, 8)
     self.assertEqual(view.evaluation['eval_loss'], 2.5)
     self.assertEqual(view.finished['reason'], 'steps')
@@ -80,7 +84,7 @@ class RunViewTest(absltest.TestCase):
       file.write(b'{"t_s": 14.0, "st')
     self.assertTrue(view.poll())
     self.assertEqual(view.islands[0]['loss'], 3.25)
-    self.assertEqual(view.steps_done, 20)
+    self.assertEqual(steps_done(view), 20)
     self.assertEqual(view.bad_lines, 0)
     self.assertFalse(view.poll())
     with open(path, 'ab') as file:
@@ -107,7 +111,7 @@ class RunViewTest(absltest.TestCase):
     view = live_reader.RunView(self.workdir)
     view.poll()
     self.assertEqual(view.bad_lines, 6)
-    self.assertEqual(view.steps_done, 19)
+    self.assertEqual(steps_done(view), 19)
 
   def test_a_long_file_is_read_in_pieces(self):
     synthetic.write_run(self.workdir)

@@ -52,7 +52,7 @@ class SummaryTest(parameterized.TestCase):
     synthetic.write_run(
       self.workdir, tape_lines=cut, without=['metrics/evaluator.jsonl']
     )
-    made = whole_runs.summarize(self.workdir, status=summary.INTERRUPTED)
+    made = whole_runs.summarize(self.workdir, status='interrupted')
     expected = {
       **synthetic.SUMMARY,
       'status': 'interrupted',

@@ -62,22 +62,20 @@ class SvgTest(parameterized.TestCase):
     )
     self.assertEqual([len(piece) for piece in paths(chart)[0]], [2, 2])
 
-  @parameterized.parameters(('mean', 2.0), ('max', 5.0))
-  def test_many_points_are_folded(self, how, expected):
+  def test_many_points_are_folded(self):
     ys = [1.0, 5.0, 0.0] * svg.POINTS_MAX
-    xs, folded = svg._fold(svg.Series('a', range(len(ys)), ys), how)
+    xs, folded = svg._fold(svg.Series('a', range(len(ys)), ys))
     self.assertLen(xs, svg.POINTS_MAX)
-    np.testing.assert_allclose(folded, expected)
+    np.testing.assert_allclose(folded, 2.0)
     self.assertEqual(xs[-1], len(ys) - 1)
 
   def test_folding_leaves_unknown_values_out(self):
     ys = [None, 4.0, math.inf, 2.0] * svg.POINTS_MAX
-    _, folded = svg._fold(svg.Series('a', range(len(ys)), ys), 'mean')
+    _, folded = svg._fold(svg.Series('a', range(len(ys)), ys))
     np.testing.assert_allclose(folded, 3.0)
     ys = [None] * (2 * svg.POINTS_MAX)
-    for how in ('mean', 'max'):
-      _, folded = svg._fold(svg.Series('a', range(len(ys)), ys), how)
-      self.assertTrue(np.isnan(folded).all())
+    _, folded = svg._fold(svg.Series('a', range(len(ys)), ys))
+    self.assertTrue(np.isnan(folded).all())
 
   @parameterized.parameters(
     (0, 10, [0, 2, 4, 6, 8, 10]),
@@ -103,6 +101,30 @@ class SvgTest(parameterized.TestCase):
       chart = svg.line_chart('T', [series], 'x', 'y')
       self.assertIn('class="series"', chart)
       self.assertNotIn('nan', chart)
+
+  @parameterized.parameters(5e-324, -5e-324, 2e-323, 1e-310)
+  def test_subnormal_values_are_drawn(self, value):
+    series = svg.Series('a', [0, 1], [0.0, value], markers=True)
+    ((points,),) = paths(svg.line_chart('T', [series], 'x', 'y'))
+    self.assertCountEqual(
+      [y for _, y in points], [svg.TOP, svg.HEIGHT - svg.BOTTOM]
+    )
+
+  @parameterized.product(
+    ys=([-1e308, 1e308], [0.0, 1.79e308], [-1e308] * 300 + [1e308] * 300),
+    zoom=(False, True),
+  )
+  def test_the_largest_values_are_drawn(self, ys, zoom):
+    series = svg.Series('a', range(len(ys)), ys, markers=True)
+    ((points,),) = paths(svg.line_chart('T', [series], 'x', 'y', zoom=zoom))
+    self.assertEqual(points[0][1], svg.HEIGHT - svg.BOTTOM)
+    self.assertEqual(points[-1][1], svg.TOP)
+
+  def test_a_band_may_have_the_largest_values(self):
+    series = svg.Series('a', [0, 1], [0.0, 1.0])
+    bands = {'a': ([-1e308] * 2, [1e308] * 2)}
+    chart = svg.line_chart('T', [series], 'x', 'y', bands=bands)
+    self.assertNotRegex(chart, 'nan|inf')
 
   def test_rounding_noise_is_not_stretched_over_the_axis(self):
     low, high = svg._Frame(0, 1, 1 - 1e-7, 1).y_range

@@ -9,7 +9,6 @@ from diloco_jax.data.text.inputs.base import Documents
 from diloco_jax.data.text.inputs.base import Input
 from diloco_jax.data.text.inputs.base import TokenFile
 from diloco_jax.data.text.inputs.listing import Listing
-from diloco_jax.data.text.inputs.listing import Skipped
 from diloco_jax.data.text.inputs.listing import find
 from diloco_jax.data.text.inputs.reading import read
 from diloco_jax.data.text.inputs.reading import token_file
@@ -21,7 +20,6 @@ __all__ = [
   'Documents',
   'Input',
   'Listing',
-  'Skipped',
   'TokenFile',
   'filesystem',
   'find',

@@ -55,10 +55,10 @@ class Job:
   listing: inputs.Listing
   tokenizer: str  # As in the manifest.
   key: str
+  recipe: str  # Like `key`, without the inputs.
   in_place: bool  # Whether token files may serve as shards.
   progress: Callable[[Progress], None] | None
   template: str = ''  # For chat data, a hash of the template.
-  recipe: str = ''  # Like `key`, without the inputs.
 
   @property
   def files(self) -> tuple[inputs.Input, ...]:
@@ -85,7 +85,7 @@ def _prefixes(job: Job, dtype: str) -> list[str]:
     itertools.accumulate(
       roles,
       lambda before, x: xxhash.xxh3_128_hexdigest(ascii((before, x)).encode()),
-      initial=f'{job.recipe or job.key} {dtype} {bool(listing.test)}',
+      initial=f'{job.recipe} {dtype} {bool(listing.test)}',
     )
   )
 

@@ -201,16 +201,8 @@ def _rendered(
       (problem,) = e.problems
   if skips:
     return None, ['unusable']
-  raise UserError(
-    [
-      Problem(
-        problem.where,
-        problem.got,
-        '',
-        f'{problem.fix}, or set data.skip_unusable=true',
-      )
-    ]
-  )
+  fix = f'{problem.fix}, or set data.skip_unusable=true'
+  raise UserError([problem._replace(fix=fix)])
 
 
 def _encoded(

@@ -10,11 +10,11 @@ import time
 from absl import logging
 
 from diloco_jax.data.options import DataOptions
-from diloco_jax.data.text import tokens
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import locations
+from diloco_jax.host.fs import user_folders
 
 LOCK = '.lock'
 _POLL_S = 0.2
@@ -32,7 +32,7 @@ def preferred(options: DataOptions) -> pathlib.Path:
     raise UserError([problem])
   if options.cache_dir:
     return pathlib.Path(options.cache_dir).expanduser().absolute()
-  return tokens.folder().parent.absolute()
+  return user_folders.cache().absolute()
 
 
 def cache_folder(options: DataOptions) -> pathlib.Path:

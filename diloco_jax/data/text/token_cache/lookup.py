@@ -189,13 +189,7 @@ def _from_inputs(
   made_of += () if kinds.isdisjoint(names.TABLES) else doubt
   recipe = _RECIPE, *made_of[3:]  # Without the inputs.
   job = building.Job(
-    options,
-    listing,
-    tokenizer,
-    _key(made_of),
-    not out,
-    progress,
-    recipe=_key(recipe),
+    options, listing, tokenizer, _key(made_of), _key(recipe), not out, progress
   )
   template = _template_identity(options)
   chat = template, options.sequence, chat_building.RECIPE, *doubt

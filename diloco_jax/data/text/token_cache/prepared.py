@@ -6,8 +6,6 @@ import dataclasses
 import os
 import posixpath
 
-import numpy as np
-
 from diloco_jax.data.text import inputs
 from diloco_jax.data.text.token_cache import manifest
 from diloco_jax.data.text.token_cache import writer
@@ -110,21 +108,3 @@ def read_range(url: str, offset: int, size: int) -> bytes:
   with _accessing(url):
     fs, path = inputs.filesystem(url)
     return bytes(fs.cat_file(path, start=offset, end=offset + size))
-
-
-def read_split(made: Manifest, split: str) -> manifest.Tokens:
-  """Returns all tokens of a split in memory, after verifying each shard."""
-  joined = np.empty(made.tokens(split), made.dtype)
-  start = 0
-  for shard in made.shards(split):
-    location = made.location(shard)
-    if locations.is_url(location):
-      data = read_range(location, shard.offset, made.nbytes(shard))
-      tokens = np.frombuffer(data, made.dtype, len(data) // joined.itemsize)
-    else:
-      tokens = made.map(shard)
-    made.verify(shard, tokens)
-    joined[start : start + shard.tokens] = tokens
-    start += shard.tokens
-  joined.flags.writeable = False
-  return joined

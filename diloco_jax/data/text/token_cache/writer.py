@@ -118,11 +118,7 @@ class Writer:
   """Writes both splits to a folder whose lock the caller holds."""
 
   def __init__(
-    self,
-    folder: pathlib.Path,
-    key: str,
-    dtype: str,
-    prefixes: Sequence[str] = (),
+    self, folder: pathlib.Path, key: str, dtype: str, prefixes: Sequence[str]
   ) -> None:
     """Resumes from the last checkpoint, if its shards are still there."""
     self._folder = folder
@@ -164,7 +160,7 @@ class Writer:
     if count > state.position.inputs_read:
       self._earlier = self._written
     state.position = batch.position
-    state.prefix = self._prefixes[count] if self._prefixes else ''
+    state.prefix = self._prefixes[count]
     self._written = self._copy()
     if time.monotonic() - self._saved_at >= CHECKPOINT_S:
       self.checkpoint()

@@ -2,7 +2,6 @@
 
 from diloco_jax.protocol import settings
 from diloco_jax.protocol.island.policies.base import Policy
-from diloco_jax.protocol.island.policies.each import Each
 from diloco_jax.protocol.island.policies.free import Free
 from diloco_jax.protocol.island.policies.lock_step import LockStep
 from diloco_jax.protocol.island.turn import Turn
@@ -10,7 +9,8 @@ from diloco_jax.protocol.island.turn import Turn
 _POLICIES = {
   settings.FREE: Free(),
   settings.LOCK_STEP: LockStep(),
-  settings.EACH: Each(),
+  # Its slots are numbered for it alone, and merged at once, so it waits for no peer.
+  settings.EACH: LockStep(),
 }
 
 

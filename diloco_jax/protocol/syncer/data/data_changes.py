@@ -48,7 +48,7 @@ def identify(
   for key, origin in alike.items():
     is_own_site = key == before.key or not data.is_own
     if is_own_site and not _is_in_use(turn, ledger, key, index):
-      unspent = _unspent(turn, ledger, key)
+      unspent = samples.unspent_of(turn, ledger, key)
       # Without keys, what an island has only skipped also counts.
       begins = [x.begin for x in unspent]
       until = max(
@@ -70,7 +70,9 @@ def identify(
     previous.append(before.key)
   carried = mixing.carry(keys, _positions(turn, ledger, previous))
   if before.data and not carried:
-    if read := sample_ranges.spent(_unspent(turn, ledger, before.key)):
+    if read := sample_ranges.spent(
+      samples.unspent_of(turn, ledger, before.key)
+    ):
       turn.note(
         'data_changed',
         island=index,
@@ -113,7 +115,7 @@ def _positions(
   for key in keys:
     origin = ledger.origins.get(key)
     if origin and origin.keys and key in ledger.divisions:
-      begins = sample_ranges.frontiers(_unspent(turn, ledger, key))
+      begins = sample_ranges.frontiers(samples.unspent_of(turn, ledger, key))
       shuffle = ledger.divisions[key].shuffle
       for x in origin.positions(shuffle, begins):
         found[x.key] = x
@@ -126,13 +128,3 @@ def _is_in_use(turn: Turn, ledger: Ledger, key: str, index: int) -> bool:
     x.id != index and ledger.accounts[x.id].key == key
     for x in turn.with_status(s.ENTERING, s.READY, s.LIVE, s.QUARANTINED)
   )
-
-
-def _unspent(turn: Turn, ledger: Ledger, key: str) -> list[m.SampleRange]:
-  ranges = list(ledger.pool_of(key))
-  for index, account in ledger.accounts.items():
-    if account.key == key and account.held:
-      ranges += account.after(
-        samples.spent_step(turn, turn.islands[index])
-      ).held
-  return ranges

@@ -241,24 +241,12 @@ def interval_s(turn: Turn, island: s.Island) -> float:
   return stretch * busy_s if stretch > 1 else 0.0
 
 
-def _read(turn: Turn, key: str, islands: Sequence[s.Island]) -> int:
-  """Returns the samples of a data set that merged steps have read."""
-  ledger = turn.state.ledger
-  unspent = list(ledger.pool_of(key))
-  for x in islands:
-    unspent += ledger.accounts[x.id].after(samples.spent_step(turn, x)).held
-  return sample_ranges.spent(unspent)
-
-
 def usage(turn: Turn) -> tuple[Usage, ...]:
   """Returns how much of each data set has been read so far."""
   accounts, found = turn.state.ledger.accounts, []
   for key, islands in data_sets.holders(turn).items():
-    data, read, unread = (
-      accounts[islands[0].id].data,
-      _read(turn, key, islands),
-      0,
-    )
+    data, unread = accounts[islands[0].id].data, 0
+    read = sample_ranges.spent(samples.unspent_of(turn, turn.state.ledger, key))
     assert data is not None
     batch = max(accounts[x.id].batch for x in islands)
     if turn.settings.epochs and _unread(turn, islands, batch):

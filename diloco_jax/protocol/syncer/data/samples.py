@@ -41,6 +41,17 @@ def spent_step(turn: Turn, island: s.Island) -> int:
   return max(steps)
 
 
+def unspent_of(
+  turn: Turn, ledger: sample_ranges.Ledger, key: str
+) -> list[m.SampleRange]:
+  """Returns the samples of a data set that no merged step has read."""
+  ranges = list(ledger.pool_of(key))
+  for index, account in ledger.accounts.items():
+    if account.key == key and account.held:
+      ranges += account.after(spent_step(turn, turn.islands[index])).held
+  return ranges
+
+
 def counted_step(turn: Turn, island: s.Island) -> int:
   """Returns the newest step of an island that is expected to be merged."""
   if island.status == s.LIVE and island.peer:
@@ -164,9 +175,7 @@ def tick(turn: Turn) -> None:
     holds = account.ranges or account.offered
     # Without its batch nobody knows how far it has read.
     if holds and account.batch and _is_gone(turn, island):
-      spent = spent_step(turn, island)
-      line = enter(turn, sample_ranges.RETURNED, island, spent_step=spent)
-      turn.act(a.Note(sample_ranges.RETURNED, line))
+      _take_back(turn, island)
 
 
 def _is_gone(turn: Turn, island: s.Island) -> bool:
@@ -190,15 +199,13 @@ def _is_gone(turn: Turn, island: s.Island) -> bool:
   )
 
 
-def _displace(turn: Turn, island: s.Island) -> None:
-  """Frees an island's data shard. If it trains again, it shares that shard."""
-  line = enter(
-    turn,
-    sample_ranges.RETURNED,
-    island,
-    spent_step=spent_step(turn, island),
-    displaced=True,
-  )
+def _take_back(turn: Turn, island: s.Island, **fields: bool) -> None:
+  """Returns an island's unspent samples to the pool.
+
+  A `displaced` island also loses its data shard. If it trains again, it shares it.
+  """
+  spent = spent_step(turn, island)
+  line = enter(turn, sample_ranges.RETURNED, island, spent_step=spent, **fields)
   turn.act(a.Note(sample_ranges.RETURNED, line))
 
 
@@ -216,7 +223,8 @@ def free_a_shard(turn: Turn, newcomer: int) -> None:
     return
   absent = [x for x in owners if x.status in (s.LEFT, s.LAPSED) or not x.peer]
   if absent:
-    _displace(turn, min(absent, key=lambda x: (x.report.reported_at, x.id)))
+    silent = min(absent, key=lambda x: (x.report.reported_at, x.id))
+    _take_back(turn, silent, displaced=True)
 
 
 def _is_stranded(turn: Turn, island: s.Island) -> bool:
@@ -267,7 +275,7 @@ def attend(turn: Turn, island: s.Island) -> None:
       if account.key or lane != sample_ranges.NO_LANE:
         _offer(turn, island, lane)
       else:
-        _displace(turn, island)
+        _take_back(turn, island, displaced=True)
   elif island.status == s.LIVE:
     if account.key and _supply(turn, island):
       return

@@ -16,7 +16,6 @@ A rise that nothing excuses can still become normal; see `consensus`.
 """
 
 from collections.abc import Sequence
-import math
 import statistics
 
 from diloco_jax.protocol import messages as m
@@ -58,13 +57,11 @@ def record_surge(turn: Turn, c: m.Contribution, norm: float) -> bool:
 
 
 def outlier(turn: Turn, fragment: int, norm: float, c_steps: int) -> str:
-  """Whether a norm is far outside the recent distribution.
+  """Whether a finite norm is far outside the recent distribution.
 
   An island that was away brings the work of many steps at once, so that a
   norm is also held against what its steps would have made one by one.
   """
-  if not math.isfinite(norm):
-    return 'nonfinite'
   seen = turn.fragments[fragment].norms
   if len(seen) < turn.limits.norm_window_min:
     return ''

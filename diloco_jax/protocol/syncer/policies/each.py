@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import columns
 from diloco_jax.protocol.syncer import state as s
-from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.protocol.syncer.policies.base import Opening
 from diloco_jax.protocol.syncer.policies.base import Policy
 from diloco_jax.protocol.syncer.turn import Turn
@@ -51,7 +50,7 @@ class Each(Policy):
   def merged_slot(self, piece: s.Fragment, island: s.Island) -> int:
     if island.is_evaluator:
       return piece.slot
-    own = _own_merge(piece, island)
+    own = piece.own_merge(island)
     return own.slot if own else -1
 
   def wanted(self, turn: Turn, island: s.Island, fragment: int) -> m.Version:
@@ -60,7 +59,7 @@ class Each(Policy):
       return piece.version
     # No contribution may start from the version of an earlier syncer.
     wanted = m.Version(turn.state.incarnation, 0)
-    if own := _own_merge(piece, island):
+    if own := piece.own_merge(island):
       wanted = max(wanted, own.version)
     held = (
       island.report.versions[fragment] if island.report.versions else wanted
@@ -80,10 +79,3 @@ def _has_captured(island: s.Island) -> bool:
 
 def _open_slots(turn: Turn, island: s.Island) -> list[int]:
   return [x.slot for x in turn.rounds.values() if x.owner == island.id]
-
-
-def _own_merge(
-  piece: s.Fragment, island: s.Island
-) -> tape_reader.Inclusion | None:
-  own = piece.included.get(island.id)
-  return own if own and own.incarnation == island.incarnation else None

@@ -42,10 +42,8 @@ class LockStep(Policy):
     previous = turn.fragments[(slot - 1) % len(turn.fragments)]
     missed = 0
     for other in (x for x in turn.live() if x.id != island.id):
-      since = other.admission.first_step
-      own = previous.included.get(other.id)
-      if own and own.incarnation == other.incarnation:
-        since = own.step
+      own = previous.own_merge(other)
+      since = own.step if own else other.admission.first_step
       missed = max(missed, other.report.step - since)
     return min(missed, turn.settings.first_stride - 1)
 

@@ -49,3 +49,7 @@ class Reported(Record):
   closing: bool = False
   shares_budget: bool = False
   at_end: bool = False
+
+  def held(self, fragment: int) -> m.Version:
+    """Returns its version of a fragment, or NO_VERSION before it has one."""
+    return self.versions[fragment] if self.versions else m.NO_VERSION

@@ -11,9 +11,7 @@ class Counts(Record):
   Attributes:
     next_round: The number of the next round or early pull.
     refusals: The rejected messages, by reason.
-    closes: The closed rounds, by reason.
   """
 
   next_round: int = 0
   refusals: Mapping[str, int] = {}
-  closes: Mapping[str, int] = {}

@@ -212,29 +212,26 @@ def on_anchor_value(turn: Turn, value: m.AnchorValue) -> None:
   state = record.get(turn)
   fetch = state.fetching.get(value.fragment)
   answer = state.answers.get(value.island)
-  wanted = (
+  if (
     fetch is not None
     and answer is not None
-    and bool(answer.versions)
+    and answer.versions
     and answer.versions[value.fragment] == value.version == fetch.version
     and value.syncer_incarnation == turn.state.incarnation
-  )
-  if wanted and answer is not None:
-    digest = answer.digests[value.fragment]
+  ):
     turn.act(
       a.TakeAnchor(
         fragment=value.fragment,
         version=value.version,
-        digest=digest,
+        digest=answer.digests[value.fragment],
         handle=value.payload,
       )
     )
-    if fetch is not None:
-      # The syncer now verifies the value, which ends in AnchorTaken and has no timeout.
-      arrived = fetch._replace(since=s.NEVER, asked_at=s.NEVER)
-      record.put(turn, fetching={**state.fetching, value.fragment: arrived})
-      broadcasts.on_payload_arrived(turn, value.island)
-      on_progress(turn, value.island)
+    # The syncer now verifies the value, which ends in AnchorTaken and has no timeout.
+    arrived = fetch._replace(since=s.NEVER, asked_at=s.NEVER)
+    record.put(turn, fetching={**state.fetching, value.fragment: arrived})
+    broadcasts.on_payload_arrived(turn, value.island)
+    on_progress(turn, value.island)
   turn.release(value.payload)
 
 

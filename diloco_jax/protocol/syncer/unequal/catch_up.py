@@ -18,17 +18,11 @@ HEADROOM_MIN = 0.9
 OVERDUE = 3
 
 
-def _held(island: s.Island, fragment: int) -> m.Version:
-  return (
-    island.report.versions[fragment] if island.report.versions else m.NO_VERSION
-  )
-
-
 def base(
   piece: s.Fragment, island: s.Island, fragment: int
 ) -> m.Version | None:
   """Returns the version whose value an island holds or can make, if any."""
-  held = _held(island, fragment)
+  held = island.report.held(fragment)
   if fragment in island.broadcasts.rejected:
     return None
   if held == m.NO_VERSION:
@@ -54,7 +48,7 @@ def steady_size(pieces: Sequence[s.Fragment], sizes: Sequence[int]) -> float:
 
 def is_urgent(piece: s.Fragment, island: s.Island, fragment: int) -> bool:
   """Returns whether an island cannot start without a fragment, or it is overdue."""
-  held = _held(island, fragment)
+  held = island.report.held(fragment)
   if held < piece.first:
     return True
   own = piece.included.get(island.id)

@@ -59,22 +59,11 @@ def _patience_s(turn: Turn) -> float:
   return max(turn.limits.quorum_timeout_floor_s, steps_s) + handling_s
 
 
-def _awaiting(turn: Turn, island: s.Island, status: str) -> list[s.Round]:
-  """Returns the collecting rounds in which an island has this status."""
-  return [
-    rnd
-    for rnd in turn.rounds.values()
-    if rnd.phase == s.COLLECTING
-    and (member := rnd.member(island.id))
-    and member.status == status
-  ]
-
-
 def _on_contribution(turn: Turn, island: s.Island, c: m.Contribution) -> None:
   """Extends its round and the later ones, whose answers queue behind it."""
   until = turn.now + _patience_s(turn)
   uploads.on_progress(turn, island.id, c.round)
-  for rnd in _awaiting(turn, island, s.ASKED):
+  for rnd, _ in turn.awaiting(island.id, s.ASKED):
     if rnd.drain:
       drain.extend(turn, until)
     elif rnd.id == c.round or (rnd.id > c.round and c.round in turn.rounds):
@@ -96,7 +85,7 @@ def _on_broadcast(turn: Turn, island: s.Island, sent: m.Broadcast) -> None:
     reports.time_state_from(turn, island.id, turn.now)
     if island.awaits_relayed_state:  # It queues behind this fragment.
       state_transfer.on_progress(turn, island.id)
-  if any(x.drain for x in _awaiting(turn, island, s.PENDING)):
+  if any(x.drain for x, _ in turn.awaiting(island.id, s.PENDING)):
     drain.extend(turn, until)
   if island.is_evaluator and turn.state.ending.params_digest:
     drain.set_deadline(turn, max(turn.state.drain.ends_at, until))

@@ -31,15 +31,6 @@ def awaited(turn: Turn, island: int) -> list[s.Upload]:
   return [x for x in of(turn, island).values() if x.contribution is None]
 
 
-def _asked(turn: Turn, island: int) -> list[tuple[s.Round, s.Member]]:
-  """Returns the rounds that wait for an island's answer."""
-  return [
-    (rnd, x)
-    for rnd in turn.rounds.values()
-    if (x := rnd.member(island)) and x.status == s.ASKED
-  ]
-
-
 def put(
   turn: Turn, island: int, fragment: int, upload: s.Upload | None
 ) -> None:
@@ -126,7 +117,7 @@ def _has_room(turn: Turn, island: s.Island) -> bool:
   if island.speed.limit != s.UPLINK:
     return True
   ages = [turn.now - x.asked_at for x in awaited(turn, island.id)]
-  ages += [turn.now - x.asked_at for _, x in _asked(turn, island.id)]
+  ages += [turn.now - x.asked_at for _, x in turn.awaiting(island.id, s.ASKED)]
   return len(ages) < IN_FLIGHT_MAX and all(
     x >= speeds.upload_s(island) for x in ages
   )
@@ -143,10 +134,9 @@ def _unmerged_steps(turn: Turn, island: s.Island, fragment: int) -> int:
     return 0
   if not turn.holds_own_work(island, fragment):
     return 0
-  own = turn.fragments[fragment].included.get(island.id)
-  if own is None or own.incarnation != island.incarnation:
-    return island.report.dispatched - island.admission.first_step
-  return island.report.dispatched - own.step
+  own = turn.fragments[fragment].own_merge(island)
+  since = own.step if own else island.admission.first_step
+  return island.report.dispatched - since
 
 
 def _is_worth_asking(turn: Turn, island: s.Island, fragment: int) -> bool:
@@ -182,7 +172,7 @@ def tick(turn: Turn) -> None:
 
 def on_progress(turn: Turn, island: int, moving: m.RoundId) -> None:
   """Postpones the resends of an upload that moves, and of those behind it."""
-  for rnd, _ in _asked(turn, island) if turn.settings.pools else ():
+  for rnd, _ in turn.awaiting(island, s.ASKED) if turn.settings.pools else ():
     if rnd.id >= moving:
       turn.member(rnd, island, moved_at=turn.now)
   for p, upload in of(turn, island).items():

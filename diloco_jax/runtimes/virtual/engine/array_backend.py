@@ -76,96 +76,53 @@ class SavedIsland(NamedTuple):
   memory: Host | None = None
 
 
-class Arrays(abc.ABC):
-  """Makes the arrays of every process of a world.
-
-  Args:
-    partition: The fragments of the model.
-    start: Returns the initial parameters.
-  """
-
-  def __init__(
-    self,
-    partition: A.Partition,
-    start: Callable[[], PyTree],
-  ):
-    self.partition = partition
-    self.start = start
-    self._lives = 0
-
-  @abc.abstractmethod
-  def trainer(self, index: int, life: int) -> InnerTrainer:
-    """Of a new process of an island; `life` counts all processes."""
-
-  @abc.abstractmethod
-  def make_fragments(self, index: int) -> Exchange:
-    """Returns the anchors for a new process of an island."""
-
-  @abc.abstractmethod
-  def make_store(self) -> Store:
-    """Returns the store for a new process of the syncer."""
-
-  def on_encoded(
-    self, key: _Key, payload: transport.Payload, fragments: Exchange
-  ) -> None:
-    """Is called with every contribution that an island encodes."""
-    del key, payload, fragments
-
-  def island(self, index: int, saved: SavedIsland | None) -> 'ArrayIsland':
-    self._lives += 1  # as the world counts them
-    return ArrayIsland(
-      f'island/{index}',
-      self,
-      self.make_fragments(index),
-      self.trainer(index, self._lives),
-      saved,
-    )
-
-  def syncer(self, saved: Any | None) -> 'ArraySyncer':
-    return ArraySyncer(self.make_store(), self.start, saved)
-
-
-class Contents(Arrays):
+class Contents(abc.ABC):
   """Arrays without a configuration, which keep contributions for a checker."""
 
   def __init__(
     self, partition: A.Partition, *, alpha: float, upload: str | A.Codec,
     download: str | A.Codec, tx: Any, rule: str | A.MergeFn,
-    merges: Sequence[Any] | None, islands: int,
-    start: Callable[[], Any], shardings: Any = None,
-    error_feedback: bool = False, offload: bool = False,
-    error_decay: float = 1.0,
+    merges: Sequence[Any] | None, islands: int, start: Callable[[], Any],
+    error_feedback: bool, error_decay: float,
   ):  # fmt: skip
-    super().__init__(partition, start)
+    self.partition = partition
     # What islands have encoded, and the largest value of the anchor behind it.
     self.encoded: dict[_Key, tuple[transport.Payload, float]] = {}
     # With error feedback, also the residual that each leaves if it is merged.
     self.residuals: dict[_Key, Host] = {}
     self.upload = upload
     self.error_feedback, self.error_decay = error_feedback, error_decay
-    self._download = download
-    self._boundary = functools.partial(
-      Boundary, partition, alpha, shardings, offload
-    )
+    self._alpha, self._download, self._start = alpha, download, start
+    self._lives = 0
     self._store = functools.partial(
       Store, partition, tx, rule=rule, islands=islands, upload=upload,
       download=download, merges=merges,
     )  # fmt: skip
 
-  def make_fragments(self, index: int) -> Exchange:
+  @abc.abstractmethod
+  def trainer(self, index: int, life: int) -> InnerTrainer:
+    """Of a new process of an island; `life` counts all processes."""
+
+  def island(self, index: int, saved: SavedIsland | None) -> 'ArrayIsland':
+    self._lives += 1  # as the world counts them
     plain = Plain(
-      self.partition, self._boundary(), self.upload, self._download, group.ALONE,
-      self.error_feedback, self.error_decay,
+      self.partition, Boundary(self.partition, self._alpha, None), self.upload,
+      self._download, group.ALONE, self.error_feedback, self.error_decay,
     )  # fmt: skip
-    return Exchange(self.partition, plain)
+    fragments = Exchange(self.partition, plain)
+    trainer = self.trainer(index, self._lives)
+    made = ArrayIsland(self._start, fragments, trainer, saved)
+    made.on_encoded = functools.partial(self._keep, index, fragments)
+    return made
 
-  def make_store(self) -> Store:
-    return self._store()
+  def syncer(self, saved: Any | None) -> 'ArraySyncer':
+    return ArraySyncer(self._store(), self._start, saved)
 
-  def on_encoded(
-    self, key: _Key, payload: transport.Payload, fragments: Exchange
-  ) -> None:
-    _, capture, fragment = key
+  def _keep(
+    self, index: int, fragments: Exchange, fragment: int, capture: m.CaptureId,
+    payload: transport.Payload,
+  ) -> None:  # fmt: skip
+    key = f'island/{index}', capture, fragment
     anchor = fragments.anchors[fragment]
     assert anchor is not None
     largest = max(float(np.max(np.abs(x))) for x in anchor.values())
@@ -175,19 +132,23 @@ class Contents(Arrays):
 
 
 class ArrayIsland:
-  """One island process: its parameters, anchors and inner training."""
+  """One island process: its parameters, anchors and inner training.
+
+  Attributes:
+    on_encoded: Gets the fragment, the capture and the payload of each contribution.
+  """
 
   def __init__(
-    self, who: str, world: Arrays, fragments: Exchange,
+    self, start: Callable[[], PyTree], fragments: Exchange,
     trainer: InnerTrainer, saved: SavedIsland | None,
   ):  # fmt: skip
-    self._who = who
-    self._world = world
+    self.on_encoded: Callable[..., None] = lambda *_: None
+    self._start = start
     self._fragments = fragments
     self.trainer = trainer
     self.batch = trainer.batch
     self.params: Any = None
-    fragments.initial = InitialParameters(world.partition, world.start)
+    fragments.initial = InitialParameters(fragments.partition, start)
     self._has_peer_state = False
     if saved is not None:
       self.params = trainer.put(saved.params)
@@ -196,7 +157,7 @@ class ArrayIsland:
 
   def begin(self, start: m.Start) -> None:
     if self.params is None:
-      host = self._fragments.assembled(self._world.start())
+      host = self._fragments.assembled(self._start())
       self.params = self.trainer.put(host)
     self._fragments.is_training = True
     if self._has_peer_state:
@@ -229,8 +190,7 @@ class ArrayIsland:
       payload, healthy = self._fragments.delta(capture)
     except KeyError:
       return None
-    key = self._who, capture, fragment
-    self._world.on_encoded(key, payload, self._fragments)
+    self.on_encoded(fragment, capture, payload)
     return payload, healthy
 
   def forget(self, capture: m.CaptureId) -> None:
@@ -239,18 +199,12 @@ class ArrayIsland:
   def stage(self, action: a.Stage, value: Any) -> bool:
     if not isinstance(value, transport.Payload):
       return False  # altered on its way
-    return self._fragments.stage(
-      action.fragment,
-      action.version,
-      action.digest,
-      action.mode,
-      action.capture,
-      value,
-    )
+    names = action.fragment, action.version, action.digest, action.mode
+    return self._fragments.start_stage(*names, action.capture, value)()
 
   def seeds(self) -> Sequence[Any]:
-    params = self.params if self.params is not None else self._world.start()
-    count = len(self._world.partition.sizes)
+    params = self.params if self.params is not None else self._start()
+    count = len(self._fragments.partition.sizes)
     return [self._fragments.seed(params, p) for p in range(count)]
 
   def anchor(self, fragment: int) -> Any:
@@ -381,9 +335,6 @@ class ArraySyncer:
     self.store.measure(p, deltas, weights)
     self.store.on_merge(action, deltas)
     return self._theta(p, action.parent)
-
-  def for_base(self, value: Any, base: m.Version | None) -> Any:
-    return value.for_base(base)
 
   def payload(
     self, value: Broadcast, message: m.Broadcast

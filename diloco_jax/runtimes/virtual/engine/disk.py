@@ -77,22 +77,3 @@ class Snapshot(NamedTuple):
 
   held: tuple[tuple[m.Version, str], ...]  # version and digest
   arrays: Any
-
-
-class Checkpoints:
-  """The committed checkpoints of one island, oldest first."""
-
-  KEEP = 2
-
-  def __init__(self) -> None:
-    self._saved: list[Any] = []
-
-  def commit(self, saved: Any) -> None:
-    self._saved = [*self._saved, saved][-self.KEEP :]
-
-  def remove_all(self) -> None:
-    self._saved = []
-
-  @property
-  def newest(self) -> Any | None:
-    return self._saved[-1] if self._saved else None

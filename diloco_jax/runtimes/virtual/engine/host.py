@@ -54,7 +54,7 @@ class Environment(Protocol):
   network: Network
   tape: disk_lib.TapeFile
   snapshot: disk_lib.Snapshot | None
-  checkpoints: list[disk_lib.Checkpoints]
+  checkpoints: dict[int, Any]  # The newest `island_host.Saved` of each island.
   syncer: 'Host'
   islands: Mapping[int, 'Host']
   finished: bool

@@ -471,7 +471,7 @@ class IslandHost(Host):
     def done() -> None:
       ok = not disk.is_full(self.kernel.now)
       if ok:
-        world.checkpoints[self.index].commit(saved)
+        world.checkpoints[self.index] = saved
       self.feed(a.CheckpointSaved(self.now(), number, ok))
 
     self.after(took, done)
@@ -479,7 +479,7 @@ class IslandHost(Host):
   def _die_saving(self, kind: str) -> None:
     self.world.fault(kind)
     if kind == plan.MISSING_CHECKPOINT:
-      self.world.checkpoints[self.index].remove_all()
+      self.world.checkpoints.pop(self.index, None)
     self.world.crash_island(self)
 
 

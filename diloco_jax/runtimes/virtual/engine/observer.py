@@ -204,9 +204,3 @@ class Watch(Observer):
       told = getattr(listener, 'crashed', None)
       if told is not None:
         told(world, who)
-
-  def on_start(self, world: Any, who: str) -> None:
-    for listener in self.listeners:
-      told = getattr(listener, 'started', None)
-      if told is not None:
-        told(world, who)

@@ -57,7 +57,7 @@ class Pool:
       self.vacant.add(index)
       self._world.fault(plan.CRASH_ISLAND)
       self._world.islands[index].die()
-      self._world.checkpoints[index].remove_all()
+      self._world.checkpoints.pop(index, None)
 
   def _end_run(self) -> None:
     """Stops the syncer, unless the run ends by itself because it is complete."""

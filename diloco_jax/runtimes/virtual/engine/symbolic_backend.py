@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
+from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 
 # Θ(0) of a fragment in timing mode.
 _WARM_UP_MERGES = 60  # The norms of updates stop growing after these.
@@ -94,9 +95,6 @@ class SyncerContents(Protocol):
   def inspect(self, fragment: int, value: Any) -> tuple[str, float]: ...
 
   def merge(self, action: a.Merge, values: Sequence[Any]) -> Theta: ...
-
-  def for_base(self, value: Any, base: m.Version | None) -> Any:
-    """A broadcast as it goes to an island that holds a version."""
 
   def payload(self, value: Any, message: m.Broadcast) -> object:
     """Returns the smallest form of a broadcast for the message's base."""
@@ -186,19 +184,13 @@ class TimingIsland:
 class TimingSyncer:
   """A syncer of which only digests are known."""
 
-  def __init__(
-    self,
-    fragments: int,
-    saved: tuple[str, ...] | None,
-    history: int = 1,
-    norm_growth: float = 1.0,
-    norm_jump_at: int = 0,
-  ):
+  def __init__(self, scenario: Scenario, saved: tuple[str, ...] | None):
+    fragments = scenario.settings.fragments
     self._saved = saved
-    self._norm_growth = norm_growth
-    self._norm_jump_at = norm_jump_at
+    self._norm_growth = scenario.compute.norm_growth
+    self._norm_jump_at = scenario.compute.norm_jump_at
     self._merges = [0] * fragments
-    self._history = history
+    self._history = scenario.history
     self._earlier: dict[tuple[int, m.Version | None], str] = {}  # Digests.
     self._digests = [_START.format(p) for p in range(fragments)]
     self._aside: dict[int, str] = {}
@@ -232,23 +224,17 @@ class TimingSyncer:
     self._digests[action.fragment] = digest
     self._merges[action.fragment] = version.merges
     self._earlier[action.fragment, action.parent] = before
-    step = 'step', before, digest
-    return Theta(digest, digest, ('theta', digest, action.parent, step))
-
-  def for_base(self, value: Any, base: m.Version | None) -> Any:
-    # Whoever holds the version before is sent what has changed, and can do
-    # nothing with it if that is not so.
-    if len(value) > 2 and base == value[2]:
-      return value[3]
-    return value[:2]
+    return self._theta(action.fragment)
 
   def payload(self, value: tuple[str, ...], message: m.Broadcast) -> object:
+    # Whoever holds an earlier version is sent what has changed, and can do
+    # nothing with it if that is not so.
     count = payload_sizes.differences(
       message.base, message.version, self._history
     )
     if count is None:
-      return value[:2]
-    _, digest, *_ = value
+      return value
+    _, digest = value
     before = self._earlier[message.fragment, message.base] if count else digest
     return 'step', before, digest
 

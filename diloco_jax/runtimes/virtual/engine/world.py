@@ -12,7 +12,6 @@ from diloco_jax.chaos import plan
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.runtimes.virtual.engine import symbolic_backend
-from diloco_jax.runtimes.virtual.engine.disk import Checkpoints
 from diloco_jax.runtimes.virtual.engine.disk import Disk
 from diloco_jax.runtimes.virtual.engine.disk import Snapshot
 from diloco_jax.runtimes.virtual.engine.disk import TapeFile
@@ -49,34 +48,19 @@ class Contents(Protocol):
 class Timing:
   """Handles only."""
 
-  def __init__(
-    self,
-    fragments: int,
-    loss_slopes: tuple[float, ...] = (),
-    history: int = 1,
-    norm_growth: float = 1.0,
-    norm_jump_at: int = 0,
-  ):
-    self._norm_growth = norm_growth
-    self._norm_jump_at = norm_jump_at
-    self._history = history
-    self._fragments, self._slopes = fragments, dict(enumerate(loss_slopes))
+  def __init__(self, scenario: Scenario):
+    self._scenario = scenario
+    self._slopes = dict(enumerate(scenario.compute.loss_slopes))
 
   def island(
     self, index: int, saved: Any | None
   ) -> symbolic_backend.IslandContents:
     return symbolic_backend.TimingIsland(
-      self._fragments, saved, self._slopes.get(index)
+      self._scenario.settings.fragments, saved, self._slopes.get(index)
     )
 
   def syncer(self, saved: Any | None) -> symbolic_backend.SyncerContents:
-    return symbolic_backend.TimingSyncer(
-      self._fragments,
-      saved,
-      self._history,
-      self._norm_growth,
-      self._norm_jump_at,
-    )
+    return symbolic_backend.TimingSyncer(self._scenario, saved)
 
 
 class World:
@@ -100,13 +84,7 @@ class World:
     self.kernel.now = self._began_at = restart.moment.now if restart else 0.0
     self._rng = self.kernel.stream('delays')
     self._on_fault = on_fault
-    self._contents = contents or Timing(
-      scenario.settings.fragments,
-      scenario.compute.loss_slopes,
-      scenario.history,
-      scenario.compute.norm_growth,
-      scenario.compute.norm_jump_at,
-    )
+    self._contents = contents or Timing(scenario)
     self.network = Network(
       scenario.network,
       self.kernel,
@@ -120,7 +98,7 @@ class World:
     self.tape = TapeFile()
     self.snapshot: Snapshot | None = restart and restart.snapshot
     self._disks: dict[int, Disk] = {}
-    self.checkpoints = [Checkpoints() for _ in range(self.settings.lanes)]
+    self.checkpoints: dict[int, Saved] = {}  # the newest of each island
     self._lives = 0
     self._syncer_clock = self._clock()
     self.islands: dict[int, IslandHost] = {}  # the newest process of each
@@ -185,12 +163,9 @@ class World:
       # Each state is freed once its island has a copy.
       host = self._launch(index, restart.checkpoints.pop(index, None))
       if host.restored is not None:
-        self.checkpoints[index].commit(
-          Saved(host.restored, host.contents.save())
-        )
+        self.checkpoints[index] = Saved(host.restored, host.contents.save())
       host.after(0.0, host.connect)
-    for index, saved in restart.checkpoints.items():
-      self.checkpoints[index].commit(saved)
+    self.checkpoints.update(restart.checkpoints)
     self.striker.away.update(moment.away)
     for fields in moment.returns:
       self.striker.return_at(*fields)
@@ -242,7 +217,7 @@ class World:
 
   def launch(self, index: int, *, from_checkpoint: bool = False) -> IslandHost:
     """Start a process of an island, which replaces the one before it."""
-    saved = self.checkpoints[index].newest if from_checkpoint else None
+    saved = self.checkpoints.get(index) if from_checkpoint else None
     # Contents leave out the arrays of a checkpoint that no planned fault needs.
     is_whole = saved is not None and saved.arrays is not None
     host = self._launch(index, saved if is_whole else None)

@@ -10,6 +10,7 @@ elastic one, by least squares of the closed form. The rest is simulated.
 
 from collections.abc import Iterator, Sequence
 import dataclasses
+import math
 import pathlib
 import sys
 
@@ -20,7 +21,6 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[4]))
 from diloco_jax.planner.fleet import model
 from diloco_jax.planner.fleet import plots
 from diloco_jax.planner.fleet import settings
-from diloco_jax.planner.fleet import timelines
 from experiments import study
 from experiments.studies.fleet import studies
 
@@ -57,11 +57,33 @@ REASONS = {
 }
 
 
+def expected_goodput(
+  fleet: settings.Fleet, chips: float, is_elastic: bool, keep_s: float
+) -> float:
+  """The goodput of one island, in closed form.
+
+  (1 - v) u / (T + c) with T = chip_mtbi_s / chips, the work kept between two
+  interruptions u = k / (exp(k/T) - 1), k = keep_s, and the pauses for each
+  interruption c: restart_s, or reconfigure_s / (1 - exp(-rejoin_within_s/T)/2)
+  since a pause to take slices back is spared where an interruption comes
+  first. v, the share of slices that are away, is small: so it is for islands
+  of many slices only.
+  """
+  mtbi_s = fleet.chip_mtbi_s / chips
+  kept_s = keep_s / math.expm1(min(700.0, keep_s / mtbi_s))
+  if not is_elastic:
+    return kept_s / (mtbi_s + fleet.restart_s)
+  spared = 1 - math.exp(-fleet.rejoin_within_s / mtbi_s) / 2
+  away = fleet.away_s * fleet.slice_chips / fleet.chip_mtbi_s
+  pause_s = fleet.reconfigure_s / spared
+  return (1 - away) * kept_s / (mtbi_s + pause_s)
+
+
 def errors(fleet: settings.Fleet, method: str) -> float:
   """Sum of squares of a row of one island, by the closed form."""
   row = PUBLISHED[method, 1]
   found = [
-    100 * timelines.expected_goodput(
+    100 * expected_goodput(
       fleet, chips, method == settings.ELASTIC, JOB.step_s
     )
     for chips in CHIPS

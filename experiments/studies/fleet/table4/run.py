@@ -68,6 +68,20 @@ def method(name: str, job: settings.Job) -> settings.Method:
   )
 
 
+def bandwidth_for(
+  share: float, job: settings.Job, method: settings.Method
+) -> float:
+  """Gbit/s at which the utilisation reaches this share, to a thousandth."""
+  low, high = 1e-4, 1e5
+  while high / low > 1.001:
+    middle = (low * high) ** 0.5
+    if utilisation.utilisation(job, method, settings.Link(middle)) >= share:
+      high = middle
+    else:
+      low = middle
+  return high
+
+
 def on_grid(gbit_s: float) -> int:
   """The nearest bandwidth of the grid."""
   return int(np.argmin(np.abs(np.log(GRID / gbit_s))))
@@ -77,7 +91,7 @@ def cells() -> Iterator[studies.Row]:
   for (size, name), published in PUBLISHED.items():
     job = MODELS[size]
     for target, wanted in zip(TARGETS, published, strict=True):
-      gbit_s = utilisation.bandwidth_for(target, job, method(name, job))
+      gbit_s = bandwidth_for(target, job, method(name, job))
       yield {
         'model': size, 'method': name, 'utilisation': target,
         'gbit_s': round(gbit_s, 3),
