@@ -415,11 +415,14 @@ def make_store(
 def makes_start(planned: Layout) -> bool:
   """Returns whether islands try to make the initial parameters themselves.
 
-  A small model arrives sooner than its initialization compiles.
+  A small model arrives sooner than its initialization compiles, unless a
+  simulated link limits the bandwidth.
   """
-  is_remote = planned.run.launch.runtime != 'threads'
+  run = planned.run
+  links = (overrides.of_island(run, k).launch for k in range(run.places))
   is_large = sum(planned.partition.sizes) > _SMALL_MODEL
-  return is_remote and is_large and not planned.run.branch_from
+  is_slow = is_large or any(x.bandwidth_mbps or x.syncer_mbps for x in links)
+  return is_slow and run.launch.runtime != 'threads' and not run.branch_from
 
 
 def start_params(task: Any, seed: int) -> Any:

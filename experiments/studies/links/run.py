@@ -32,9 +32,9 @@ _TRACE = 'trace.csv'
 _KEPT = 'eval_loss', 'wall_s', 'tokens_trained', 'tokens_merged', 'bytes_up'
 # A budget is accepted if its run ends after this.
 _EARLIEST = 0.98 * setting.DEADLINE
-_ATTEMPTS = 20
-_OTHER_RUNS = 12  # They find a budget, confirm a winner and report it.
-_RUN_MINUTES = 1.0  # Of islands on a slow core.
+_FIRST_BUDGETS = {1: 970_000, 4: 920_000, 16: 770_000, 64: 450_000}
+_ATTEMPTS = 8
+_OTHER_RUNS = 10  # They find a budget, confirm a winner and report it.
 
 
 def _method(arm: str) -> str:
@@ -46,10 +46,10 @@ def _folder(arm: str) -> str:
 
 
 def _with_budget(
-  method: str, settings: Settings, folder: pathlib.Path
+  method: str, settings: Settings, budget: int, folder: pathlib.Path
 ) -> Settings:
-  """Adds the token budget with which a run ends just before the deadline."""
-  budget, in_time = setting.FAST_TOKENS, []
+  """Adjusts a token budget until its run ends just before the deadline."""
+  in_time = []
   for _ in range(_ATTEMPTS):
     arm = settings | {'method': method, 'sync.token_budget': budget}
     (row,) = diloco_jax.sweep(
@@ -71,9 +71,8 @@ def _scenario(arm: str, link: int, workdir: pathlib.Path) -> Settings:
   if arm in _BASELINES:
     return setting.idealized(link)
   folder = workdir / f'{_folder(arm)}_budgets'
-  return _with_budget(
-    _method(arm), setting.on_link(link, workdir / _TRACE), folder
-  )
+  settings = setting.on_link(link, workdir / _TRACE)
+  return _with_budget(_method(arm), settings, _FIRST_BUDGETS[link], folder)
 
 
 def _keep(
@@ -144,7 +143,8 @@ def enter(method: str, links: Sequence[int], workdir: pathlib.Path) -> None:
   ]
   runs = len(links) * (TRIALS + _OTHER_RUNS) + len(foreign) * len(SEEDS)
   print(
-    f'This takes about {runs} runs, or up to {runs * _RUN_MINUTES:.0f} minutes.'
+    f'This takes about {runs} runs, or {runs // 2} to {2 * runs} minutes,'
+    ' depending on the processor and the link.'
   )
   if foreign:
     print(
