@@ -58,8 +58,9 @@ class ReferencesTest(absltest.TestCase):
     self.assertEmpty(broken)
 
   def test_source_paths_exist(self):
+    pages = {*PAGES} - {ROOT / 'CHANGELOG.md'}  # It names removed files.
     paths = [
-      (x, y) for x in PAGES for y in SOURCE_PATH.findall(x.read_text('utf-8'))
+      (x, y) for x in pages for y in SOURCE_PATH.findall(x.read_text('utf-8'))
     ]
     self.assertNotEmpty(paths)
     self.assertEmpty(
@@ -135,7 +136,7 @@ class SizeTest(absltest.TestCase):
   def test_the_readme_and_the_manual_are_short(self):
     words = {x: len(x.read_text('utf-8').split()) for x in PAGES}
     self.assertLessEqual(words[ROOT / 'README.md'], 900)
-    self.assertLessEqual(sum(words.values()), 58_500)
+    self.assertLessEqual(sum(words.values()), 58_000)
 
 
 if __name__ == '__main__':

@@ -14,12 +14,10 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
-from diloco_jax.chaos import trace
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import sweep
 from experiments import results
 from experiments import study
-from experiments.studies.traces import tuned
 
 ROOT = pathlib.Path(__file__).parents[1]
 STUDIES = sorted(
@@ -36,7 +34,6 @@ FLEETS = sorted(
 @pytest.mark.parametrize(
   ('config', 'arms'),
   [
-    ('headline/config.py', 'headline/arms.py'),
     ('configs/study.py', 'studies/ablation/arms.py'),
     ('configs/study.py', 'studies/scaling/arms.py'),
   ],
@@ -148,16 +145,3 @@ class FleetTest(parameterized.TestCase):
 
 if __name__ == '__main__':
   absltest.main()
-
-
-def test_the_repeated_trace_has_new_machines_and_the_same_pools(tmp_path):
-  path = tmp_path / 'once.csv'
-  path.write_text('1000,add,a\n61000,add,b\n121000,remove,a\n')
-  (tmp_path / 'repeated.csv').write_text(tuned.repeated(path))
-  stays = trace.load(str(tmp_path / 'repeated.csv'))
-  assert [(x.begin, x.end) for x in stays] == [
-    (180 * k + begin, 180 * k + begin + 120)
-    for k in range(tuned.REPETITIONS)
-    for begin in (0, 60)
-  ]
-  assert {x.island for x in stays} == {0, 1}

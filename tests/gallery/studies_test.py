@@ -9,6 +9,7 @@ from diloco_jax.methods import common
 from experiments import results
 from experiments.methods import __main__ as command
 from experiments.studies.elasticity import report as elasticity
+from experiments.studies.links import report as links
 from experiments.studies.methods import report
 from experiments.studies.methods import run
 from experiments.studies.pace import run as pace
@@ -32,8 +33,8 @@ def table(page):
   [
     (report, 'methods/README.md', 15),
     (elasticity, 'elasticity/README.md', 9),
-    (traces, 'traces/README.md', 12),
-    (traces, 'traces/asynchronous.md', 10),
+    (links, 'links/README.md', 4),
+    (traces, 'traces/README.md', 10),
     (pace, 'pace/README.md', 6),
   ],
 )

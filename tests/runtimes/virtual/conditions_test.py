@@ -66,6 +66,21 @@ def test_a_slow_link_delays_lock_step(link):
   assert slow['params_digest'] == fast['params_digest']
 
 
+@pytest.mark.parametrize(
+  'link',
+  [
+    {'launch.bandwidth_mbps': 1e-4},
+    {'launch.syncer_mbps': 1e-4},
+    {'launch.unequal': '1.launch.bandwidth_mbps=1e-4'},
+  ],
+)
+def test_islands_on_a_limited_link_make_their_initial_parameters(link):
+  synchronous = {'preset': 'diloco', 'sync.overlap': 0}
+  fast, slow = (train(**synchronous, **x).summary for x in ({}, link))
+  assert fast['bytes_down'] - slow['bytes_down'] == 2 * PARAMETERS * 4
+  assert slow['params_digest'] == fast['params_digest']
+
+
 def test_data_parallelism_waits_for_its_all_reduce():
   link = {'launch.latency_ms': 100.0, 'launch.bandwidth_mbps': 1e-3}
   ring_s = 2 * 3 * (0.1 + PARAMETERS * 32 / 4 / 1000)
