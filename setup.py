@@ -68,24 +68,24 @@ setuptools.setup(
   },
   entry_points={'console_scripts': ['diloco-jax = diloco_jax.main:run']},
   cmdclass={'build_py': BuildPy},
-  python_requires='>=3.11',
+  # Colab has 3.13. Grain and Ray have no wheels for 3.15 yet.
+  python_requires='>=3.13',
   install_requires=[
     'absl-py>=2.1',
     'backports.zstd>=1.0; python_version < "3.14"',
     'cryptography>=42',
     'etils[epath]>=1.9',
-    'flax>=0.12.1',  # 0.12.0 fails to import with jax 0.10
+    'flax>=0.12.13',
     'fsspec>=2024.6',
     'grain>=0.2.10',
     'grpcio>=1.66',
-    # Flax uses private parts of JAX but sets no upper bound on it. No Flax up
-    # to 0.12.12 imports with jax 0.12.2; see CONTRIBUTING.md to raise this.
-    # 0.10.2 computes wrong values on a CPU (jax-ml/jax#39103).
-    'jax>=0.10,!=0.10.2,<0.12.2',
+    # Colab has 0.11.1. Flax uses private parts of JAX but sets no upper bound
+    # on it; see CONTRIBUTING.md to raise this one.
+    'jax>=0.11.1,<0.12.3',
     'jinja2>=3.1.6',  # Earlier sandboxes can be escaped.
     'matplotlib>=3.8',
     'ml_collections>=1.0',
-    'numpy>=2.0',
+    'numpy>=2.1',
     'optax>=0.2.7',
     # storage/arrays.py reads Orbax's private metadata file.
     'orbax-checkpoint>=0.11.30,<0.13',
@@ -147,7 +147,7 @@ setuptools.setup(
       'transformers>=5',  # It reads tokenizer folders, and needs no PyTorch.
     ],
     # The slow tests compare exported models with these implementations.
-    'reference': ['lm_eval', 'peft', 'torch==2.13.0', 'transformers>=5'],
+    'reference': ['lm_eval', 'peft', 'torch', 'transformers>=5'],
     'gcs': ['gcsfs'],
     's3': ['s3fs'],
     'tfds': ['tensorflow-datasets'],
@@ -161,9 +161,8 @@ setuptools.setup(
     'Intended Audience :: Science/Research',
     'License :: OSI Approved :: Apache Software License',
     'Programming Language :: Python :: 3',
-    'Programming Language :: Python :: 3.11',
-    'Programming Language :: Python :: 3.12',
     'Programming Language :: Python :: 3.13',
+    'Programming Language :: Python :: 3.14',
     'Topic :: Scientific/Engineering :: Artificial Intelligence',
   ],
 )

@@ -8,7 +8,7 @@ table='
 lint          run
 readme        run
 integration   run       programs
-newest_jax    run       newest_jax
+colab         run       colab
 docs          run       extras
 gpu           run       gpu_compiler
 numerical     run       extras
@@ -71,10 +71,10 @@ part_integration() {
   check pytest -m 'integration and not slow' "${numerical[@]/#/--deselect=}"
 }
 
-part_newest_jax() {
-  local python=$tools/newest_jax/bin/python
+part_colab() {
+  local python=$tools/colab/bin/python
   if [ ! -x "$python" ]; then
-    skip 'this needs Python 3.12 or 3.13'
+    skip 'this needs Python 3.13'
     return
   fi
   "$python" -c 'import jax; print("JAX", jax.__version__)'

@@ -4,23 +4,6 @@
 
 tools=$PWD/.tools
 
-# pyenv builds Python without profile-guided optimization, which makes the tests
-# slower. The system's build of that version takes its place.
-prefer_optimized_python() {
-  local version other
-  version=$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-  other=/usr/bin/python$version
-  # An existing environment must keep its interpreter.
-  [ ! -e .venv ] || [ .venv/bin/python -ef "$other" ] || return 0
-  if ! python3 -m sysconfig | grep -e --enable-optimizations > /dev/null &&
-    "$other" -c 'import ensurepip' 2> /dev/null; then
-    mkdir "${scratch:?source .ci/jobs.sh first}/bin"
-    printf '#!/bin/sh\nexec %s "$@"\n' "$other" > "$scratch/bin/python3"
-    chmod +x "$scratch/bin/python3"
-    PATH=$scratch/bin:$PATH
-  fi
-}
-
 # The tests write many small files and wait for each to reach the disk.
 keep_temporary_files_in_memory() {
   local free options
@@ -54,7 +37,6 @@ set_up_environment() {
   export GLIBC_TUNABLES=${GLIBC_TUNABLES:-glibc.malloc.hugetlb=1}
   keep_temporary_files_in_memory
   export TEST_COMPILED=${in_memory:-$scratch}/compiled # See tests/conftest.py.
-  prefer_optimized_python
   system_path=$PATH
   export VIRTUAL_ENV=$PWD/.venv
   PATH=$PWD/.venv/bin:$PATH:$tools/promtool/usr/bin:$tools/minio/bin
@@ -93,7 +75,7 @@ install() {
 # Beyond the README's commands, uv installs in a fraction of pip's time.
 make_uv() {
   PATH=$system_path python3 -m venv "$1" &&
-    "$1/bin/pip" install --quiet uv==0.13.15
+    "$1/bin/pip" install --quiet uv==0.14.1
 }
 
 uv_install() {
@@ -101,30 +83,27 @@ uv_install() {
     --cache-dir "$scratch/uv" "$@"
 }
 
-make_newest_jax() {
+make_colab() {
   "$2" -m venv --without-pip "$1"
 }
 
-# Installs the package with the newest supported JAX, which needs Python 3.12 or
-# later, if there is such an interpreter on PATH or in pyenv.
-install_newest_jax() {
-  local version other
-  for version in 3.13 3.12; do
-    for other in "python$version" \
-      "${PYENV_ROOT:-$HOME/.pyenv}/versions/$version".*/bin/python; do
-      "$other" -c 'import ensurepip' 2> /dev/null || continue
-      kept newest_jax "$other"
-      # The first pin of each package counts.
-      awk -F == '!seen[$1]++' constraints-newest-jax.txt constraints.txt \
-        > "$scratch/constraints.txt"
-      # Two builds must not write to one source folder at the same time.
-      mkdir "$scratch/source"
-      cp -R diloco_jax setup.py pyproject.toml README.md "$scratch/source"
-      uv_install --python "$tools/newest_jax" --compile-bytecode \
-        --constraint "$scratch/constraints.txt" "$scratch/source" pytest \
-        pytest-timeout pytest-xdist
-      return
-    done
+# Installs the package with Colab's versions, if Python 3.13 is on PATH or in pyenv.
+install_colab() {
+  local other
+  for other in python3.13 \
+    "${PYENV_ROOT:-$HOME/.pyenv}"/versions/3.13.*/bin/python; do
+    "$other" -c 'import venv' 2> /dev/null || continue
+    kept colab "$other"
+    # The first pin of each package counts.
+    awk -F == '!seen[$1]++' constraints-colab.txt constraints.txt \
+      > "$scratch/constraints.txt"
+    # Two builds must not write to one source folder at the same time.
+    mkdir "$scratch/source"
+    cp -R diloco_jax setup.py pyproject.toml README.md "$scratch/source"
+    uv_install --python "$tools/colab" --compile-bytecode \
+      --constraint "$scratch/constraints.txt" "$scratch/source" pytest \
+      pytest-timeout pytest-xdist
+    return
   done
 }
 

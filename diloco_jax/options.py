@@ -9,10 +9,9 @@ are pinned before these start their threads.
 from collections.abc import Collection, Iterator
 import dataclasses
 import math
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 Value = bool | int | float | str | None
-T = TypeVar('T')
 
 # The scope of a setting.
 RUN = 'run'  # Shared by all islands, and fixed for the life of the run.
@@ -105,7 +104,7 @@ class Setting(NamedTuple):
     return self.runtimes == 'all' or name in self.runtimes.split(', ')
 
 
-def setting(
+def setting[T](
   default: T,
   text: str,
   allowed: Range | Collection[str | int] = NON_NEGATIVE,

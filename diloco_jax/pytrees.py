@@ -1,6 +1,6 @@
 """The type of a pytree, for annotations."""
 
-from typing import Any, TypeAlias
+from typing import Any
 
 # Any registered container of arrays is a pytree, so no narrower type exists.
-PyTree: TypeAlias = Any
+type PyTree = Any

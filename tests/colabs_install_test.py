@@ -89,9 +89,8 @@ class Runtime:
     assert code == 0, output
     assert 'No restart is needed' in output
     words = json.loads((self.site / 'arguments.json').read_text('utf-8'))
-    package, *pins = map(Requirement, words[2:])
+    (package,) = map(Requirement, words[2:])
     assert words[:2] == ['install', '--quiet']
-    assert [x.name for x in pins] == ['jax', 'flax']
     assert package.extras <= set(dependencies_test.declared()['extras_require'])
     assert (package.name, package.marker) == ('diloco_jax', None)
     return package

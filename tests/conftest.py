@@ -6,7 +6,6 @@ them too and tests that need no jax do not import it.
 
 import contextlib
 import gc
-import importlib.metadata
 import itertools
 import os
 import pathlib
@@ -42,15 +41,6 @@ os.environ['JAX_NUMPY_RANK_PROMOTION'] = 'raise'
 # these settings more than halve the compilation time on a CPU.
 if _platforms == ['cpu'] and os.environ.get('TEST_XLA_DEFAULTS') != '1':
   os.environ['JAX_DISABLE_MOST_OPTIMIZATIONS'] = '1'
-  # XLA aborts on a flag that it does not know, and other versions may not.
-  if importlib.metadata.version('jaxlib').startswith('0.10.'):
-    _flags = os.environ.get('XLA_FLAGS', '')
-    _quick = (
-      '--xla_cpu_use_fusion_emitters=false '
-      '--xla_cpu_parallel_codegen_split_count=1 '
-    )
-    # Workers inherit them, and repeating them would change the cache's keys.
-    os.environ['XLA_FLAGS'] = _quick + _flags.removeprefix(_quick)
 
 # One compilation cache for all tests of this process and those it starts:
 # compiling is the larger part of the time, and many tests compile the same

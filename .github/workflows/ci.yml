@@ -37,10 +37,10 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          # The last one is the default, and the other gets the newest JAX.
+          # The last one is the default, and the other gets Colab's versions.
           python-version: |
             3.13
-            3.11
+            3.14
       - if: matrix.part == 'minio'
         uses: mamba-org/setup-micromamba@v3
       # The tests of Slurm and of network namespaces need root.

@@ -1,17 +1,14 @@
 """Adapts a function to how JAX traces it and XLA compiles it."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 
 from diloco_jax.pytrees import PyTree
 
-T = TypeVar('T')
 
-
-def when(condition: jax.Array, change: Callable[[T], T], value: T) -> T:
+def when[T](condition: jax.Array, change: Callable[[T], T], value: T) -> T:
   """Returns `change(value)` if the condition holds, and otherwise `value`.
 
   XLA copies the operands of a `lax.cond`, but updates those of a loop in place.
@@ -48,7 +45,7 @@ def when(condition: jax.Array, change: Callable[[T], T], value: T) -> T:
   return result
 
 
-def select(condition: jax.Array, new: T, old: T) -> T:
+def select[T](condition: jax.Array, new: T, old: T) -> T:
   """Like `when` for a change that is always computed. Shared leaves are kept."""
   result: T = jax.tree.map(
     lambda x, y: y if x is y else jnp.where(condition, x, y), new, old
@@ -56,7 +53,7 @@ def select(condition: jax.Array, new: T, old: T) -> T:
   return result
 
 
-def with_automatic_sharding(
+def with_automatic_sharding[T](
   function: Callable[[PyTree], T], operand: PyTree, like: T
 ) -> T:
   """Calls a function as if the axes of its mesh were not explicit.

@@ -50,7 +50,7 @@ def _value(atom: _Atom, consts: dict[core.Var, PyTree]) -> float:
   return float(value) if math.isfinite(value) else 0.0
 
 
-def _called(eqn: core.JaxprEqn) -> Sequence[core.ClosedJaxpr]:
+def _called(eqn: core.JaxprEqn) -> Sequence[core.Jaxpr]:
   """Returns the functions of a condition, a `while_loop` or a plain `jax.jit`."""
   params = eqn.params
   if eqn.primitive.name == 'while' and params.keys() == _OF_A_LOOP:
@@ -86,15 +86,14 @@ def _call(
 
 
 def _constants(
-  traced: core.ClosedJaxpr, holders: set[int]
+  jaxpr: core.Jaxpr, holders: set[int]
 ) -> Iterator[tuple[_Place, Hashable, float]]:
   """Yields each constant's place, role and value, and notes the calls that hold one.
 
   Constants with the same role and value share an argument, as the learning rates of
   all tensors do. Those of scalar operations are mostly equal only by chance.
   """
-  jaxpr = traced.jaxpr
-  consts = dict(zip(jaxpr.constvars, traced.consts, strict=True))
+  consts = dict(zip(jaxpr.constvars, jaxpr.consts, strict=True))
   for eqn in jaxpr.eqns:
     name = eqn.primitive.name
     is_scalar = not any(getattr(x.aval, 'shape', ()) for x in eqn.outvars)
@@ -146,13 +145,12 @@ class _Traced:
 
   def _apply(
     self,
-    traced: core.ClosedJaxpr,
+    jaxpr: core.Jaxpr,
     scalars: Sequence[jax.Array],
     *arguments: jax.Array,
   ) -> list[jax.Array]:
-    jaxpr = traced.jaxpr
     variables = (*jaxpr.constvars, *jaxpr.invars)
-    values = dict(zip(variables, (*traced.consts, *arguments), strict=True))
+    values = dict(zip(variables, (*jaxpr.consts, *arguments), strict=True))
 
     def read(holder: object, atoms: Sequence[_Atom]) -> Iterator[PyTree]:
       for k, x in enumerate(atoms):

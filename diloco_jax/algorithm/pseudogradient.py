@@ -132,7 +132,7 @@ def weighted_mean(
 
 def stacked_sum(stacks: PyTree, factors: jax.Array) -> PyTree:
   """Returns the sum over the leading axis, with a factor for each row."""
-  # A product and a sum would take quadratic time on a CPU with JAX 0.10.2.
+  # A product and a sum can take quadratic time on a CPU.
   return jax.tree.map(
     lambda x: jnp.tensordot(factors, x, 1, precision='highest'), stacks
   )

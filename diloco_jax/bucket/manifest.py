@@ -7,14 +7,13 @@ two processes that write the same number exactly one succeeds.
 
 import json
 import re
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from diloco_jax.bucket.store import Store
 from diloco_jax.bucket.store import StoreError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
-T = TypeVar('T')
 FORMAT = 1
 MANIFESTS, BLOCKS = 'manifests', 'blocks'
 BLOCK_BYTES = 16 << 20
@@ -81,7 +80,7 @@ def check_path(path: str) -> str:
   return path
 
 
-def _typed(value: object, kind: type[T]) -> T:
+def _typed[T](value: object, kind: type[T]) -> T:
   if not isinstance(value, kind) or type(value) is not kind:
     raise ValueError(f'{value!r:.40} is not of type {kind.__name__}')
   return value

@@ -5,13 +5,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 import contextlib
 import copy
 import functools
-from typing import TypeVar, cast
+from typing import cast
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import filesystems
 
-T = TypeVar('T')
 TIMEOUT_S = 300.0  # For one request, including the client library's retries.
 _REQUESTS = 16  # In flight at once.
 
@@ -125,7 +124,7 @@ class Store:
 
     self._run(functools.partial(delete, x) for x in names)
 
-  def _run(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
+  def _run[T](self, requests: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
     """Runs requests, and again with new credentials if they are denied."""
     requests = list(requests)
     with contextlib.suppress(DeniedError):
@@ -137,7 +136,9 @@ class Store:
       raise DeniedError(_in_short(e)) from e
     return self._attempt(requests)
 
-  def _attempt(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
+  def _attempt[T](
+    self, requests: Iterable[Callable[[], Awaitable[T]]]
+  ) -> list[T]:
     """Runs requests on fsspec's event loop, and leaves none of them running."""
     from fsspec import asyn
 

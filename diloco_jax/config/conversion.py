@@ -1,7 +1,6 @@
 """Converts between the forms in which callers may pass a configuration."""
 
 import copy
-from typing import TypeAlias
 
 from ml_collections import ConfigDict
 from ml_collections import FieldReference
@@ -14,7 +13,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
-AnyConfig: TypeAlias = ConfigDict | RunConfig
+type AnyConfig = ConfigDict | RunConfig
 
 
 class _WithoutNumpy(FieldReference):  # type: ignore[misc]  # It has no types.

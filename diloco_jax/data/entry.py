@@ -14,7 +14,6 @@ from jax.sharding import NamedSharding
 import numpy as np
 import xxhash
 
-from diloco_jax import array_shards
 from diloco_jax.data.samples import Lease
 from diloco_jax.data.watched_lease import WatchedLease
 from diloco_jax.errors import Problem
@@ -93,7 +92,7 @@ def add(digest: xxhash.xxh3_64, batch: PyTree) -> None:
       is_key = not isinstance(x.dtype, np.dtype)
       parts = [x := jax.random.key_data(x) if is_key else x]
       if not x.is_fully_addressable:
-        parts = [shard.data for shard in array_shards.addressable(x)]
+        parts = [shard.data for shard in x.addressable_shards]
     for part in parts:
       digest.update(np.ascontiguousarray(part).reshape(-1).view(np.uint8).data)
 

@@ -63,7 +63,8 @@ def _block(rows: int, seed: int, positions: range) -> np.ndarray:
   epochs, x = np.divmod(np.array(positions), rows)
   distinct, which = np.unique(epochs, return_inverse=True)
   tables = np.concatenate([_table((seed + int(k)) % 2**32) for k in distinct])
-  found, left, offsets = np.empty_like(x), np.arange(len(x)), which << 16
+  found: np.ndarray = np.empty_like(x)
+  left, offsets = np.arange(len(x)), which << 16
   while len(left) > _WALKED_IN_PYTHON:
     attempts = np.empty((_ATTEMPTS_AT_ONCE, len(left)), np.uint16)
     for attempt in attempts:

@@ -14,12 +14,10 @@ import pathlib
 import re
 import shutil
 import subprocess
-from typing import TypeVar
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
-_T = TypeVar('_T')
 DEV = pathlib.Path('/dev')
 CUDA_PLUGINS = ('jax_cuda13_plugin', 'jax_cuda12_plugin')
 # JAX fails to start a GPU if both are set.
@@ -192,7 +190,7 @@ def job_environment(index: int, jobs: int) -> dict[str, str]:
   }
 
 
-def part(found: tuple[_T, ...], index: int, count: int) -> tuple[_T, ...]:
+def part[T](found: tuple[T, ...], index: int, count: int) -> tuple[T, ...]:
   """Of `count` equal parts; with too few for that, one that others have too."""
   each = len(found) // count
   if each == 0:

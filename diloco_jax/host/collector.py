@@ -31,7 +31,7 @@ def skipping_existing() -> Iterator[None]:
 
   A full collection after each run of a sweep would take longer than a small run.
   """
-  # The process has made its own choice. Python 3.12 freezes a few hundred itself.
+  # The process has made its own choice. Python freezes a few hundred itself.
   if gc.get_freeze_count() > 10_000:
     yield
     return

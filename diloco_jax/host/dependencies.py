@@ -16,7 +16,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
 # The same versions as in constraints.txt, which an installed package lacks.
-TESTED = {'jax': '0.10.1', 'jaxlib': '0.10.1', 'flax': '0.12.8'}
+TESTED = {'jax': '0.12.2', 'jaxlib': '0.12.2', 'flax': '0.12.13'}
 
 
 def _installed(name: str) -> str:

@@ -3,11 +3,8 @@
 from collections.abc import Callable, Iterator
 import contextlib
 import contextvars
-from typing import ParamSpec, TypeVar
 
 Context = Callable[[], contextlib.AbstractContextManager[object]]
-_P = ParamSpec('_P')
-_R = TypeVar('_R')
 
 _active: contextvars.ContextVar[tuple[Context, ...]] = contextvars.ContextVar(
   'inherited', default=()
@@ -24,11 +21,11 @@ def entered(*contexts: Context) -> Iterator[None]:
     yield
 
 
-def bound(work: Callable[_P, _R]) -> Callable[_P, _R]:
+def bound[**P, R](work: Callable[P, R]) -> Callable[P, R]:
   """Returns `work` for another thread, with the contexts of this one."""
   contexts = _active.get()
 
-  def within(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+  def within(*args: P.args, **kwargs: P.kwargs) -> R:
     with entered(*contexts):
       return work(*args, **kwargs)
 

@@ -13,13 +13,11 @@ import heapq
 import logging
 import operator
 import threading
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from diloco_jax.host import inherited
 from diloco_jax.host.clock import Clock
 from diloco_jax.protocol import actions as a
-
-S = TypeVar('S')
 
 # The loop looks up at least this often, whatever the timers say.
 IDLE_S = 0.5
@@ -71,7 +69,7 @@ class Timers:
     return names
 
 
-class Loop(Generic[S]):
+class Loop[S]:
   """Runs one machine in real time.
 
   Attributes:

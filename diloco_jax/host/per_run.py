@@ -7,9 +7,8 @@ a global variable. Outside a run, and in its further threads, nothing is remembe
 from collections.abc import Callable, Hashable, Iterator
 import contextlib
 import contextvars
-from typing import TypeVar, cast
+from typing import cast
 
-_Result = TypeVar('_Result')
 _known: contextvars.ContextVar[dict[Hashable, object] | None] = (
   contextvars.ContextVar('known', default=None)
 )
@@ -25,10 +24,10 @@ def remembering() -> Iterator[None]:
     _known.reset(token)
 
 
-def once(key: Hashable, make: Callable[[], _Result]) -> _Result:
+def once[Result](key: Hashable, make: Callable[[], Result]) -> Result:
   """Returns what `make` has returned for this key earlier in the run."""
   if (known := _known.get()) is None:
     return make()
   if key not in known:
     known[key] = make()
-  return cast(_Result, known[key])
+  return cast(Result, known[key])

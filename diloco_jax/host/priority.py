@@ -10,9 +10,6 @@ import contextlib
 import os
 import sys
 import threading
-from typing import TypeVar
-
-T = TypeVar('T')
 
 # Added to the niceness: a third of the time of others where a core is wanted by
 # both. More would keep an island from coming back on a machine that is full.
@@ -31,7 +28,7 @@ def give_way() -> None:
       os.setpriority(os.PRIO_PROCESS, thread, before + NICE)
 
 
-def aside(work: Callable[[], T]) -> T:
+def aside[T](work: Callable[[], T]) -> T:
   """Do `work` in a thread that gives way, and wait for it.
 
   So do threads that it starts, as those on which XLA computes an island's steps.

@@ -69,7 +69,7 @@ class _Key:
     return array.dtype, array.shape, xxhash.xxh3_128_digest(array.tobytes())
 
   def of(self, value: object) -> Hashable:
-    if isinstance(value, core.ClosedJaxpr | core.Jaxpr):
+    if isinstance(value, core.Jaxpr):
       return self._jaxpr(value)
     if isinstance(value, np.ndarray | jax.Array):
       return self._constant(value)
@@ -95,11 +95,10 @@ class _Key:
       params = {'call_jaxpr': params['call_jaxpr']}
     return eqn.primitive, eqn.ctx, self.of(params)
 
-  def _jaxpr(self, traced: core.ClosedJaxpr | core.Jaxpr) -> Hashable:
-    if id(traced) in self._numbers:
-      return self._numbers[id(traced)]
-    self._numbers[id(traced)] = len(self._numbers)
-    jaxpr = traced.jaxpr if isinstance(traced, core.ClosedJaxpr) else traced
+  def _jaxpr(self, jaxpr: core.Jaxpr) -> Hashable:
+    if id(jaxpr) in self._numbers:
+      return self._numbers[id(jaxpr)]
+    self._numbers[id(jaxpr)] = len(self._numbers)
     names: dict[core.Var, int] = {}
 
     def define(x: core.Var) -> Hashable:
@@ -112,7 +111,7 @@ class _Key:
       return names[x]
 
     parts: list[Hashable] = [len(jaxpr.constvars)]
-    parts += map(self._constant, getattr(traced, 'consts', ()))
+    parts += map(self._constant, jaxpr.consts)
     for x in (*jaxpr.constvars, *jaxpr.invars):
       parts.append(define(x))
     for eqn in jaxpr.eqns:

@@ -21,7 +21,6 @@ def _clear_frames(error: BaseException | None, seen: set[int]) -> None:
       if frame.f_globals.get('__name__', '').startswith(_CLEARED):
         with contextlib.suppress(RuntimeError):  # It is still running.
           frame.clear()
-          len(frame.f_locals)  # Before Python 3.13, this refreshes a snapshot.
       frame = frame.f_back
   _clear_frames(error.__cause__, seen)
   _clear_frames(error.__context__, seen)

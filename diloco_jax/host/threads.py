@@ -4,16 +4,12 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 import functools
 import sys
-from typing import TypeVar
 
 import jax
 
 from diloco_jax.host import cgroups
 from diloco_jax.host import inherited
 from diloco_jax.host import placing
-
-T = TypeVar('T')
-R = TypeVar('R')
 
 _SWITCH_PER_PEER_S = 0.0005
 _SWITCH_MAX_S = 0.05
@@ -24,7 +20,7 @@ def _pool() -> futures.ThreadPoolExecutor:
   return futures.ThreadPoolExecutor(cgroups.cores(), 'piece')
 
 
-def parallel_map(
+def parallel_map[T, R](
   work: Callable[[T], R], items: Sequence[T], batch: int = 1
 ) -> list[R]:
   """Returns the results in order. `work` must not call this function itself.

@@ -13,7 +13,7 @@ from jax.sharding import Mesh
 from diloco_jax.host import cache_reads
 
 # Every role imports this module before it compiles anything.
-cache_reads.silence_false_errors()
+cache_reads.install()
 
 _THRESHOLD = 'jax_persistent_cache_min_compile_time_secs'
 _DEFAULT_THRESHOLD_S = 1.0

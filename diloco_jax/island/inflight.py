@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import jax
 
-from diloco_jax import array_shards
 from diloco_jax.protocol.messages import SampleRange
 from diloco_jax.telemetry.scalars import Scalars
 
@@ -86,9 +85,7 @@ def first_part(params: Any) -> jax.Array:
   """
   first = jax.tree.leaves(params)[0]
   return (
-    array_shards.addressable(first)[0].data
-    if isinstance(first, jax.Array)
-    else first
+    first.addressable_shards[0].data if isinstance(first, jax.Array) else first
   )
 
 

@@ -11,7 +11,7 @@ import logging
 import math
 import re
 import threading
-from typing import Any, TypeVar
+from typing import Any
 import weakref
 
 import jax
@@ -28,8 +28,6 @@ from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
-
-T = TypeVar('T')
 
 KIND = 'inner'  # of a payload
 # Adam's moments in Optax. They are another island's estimates, so they need no
@@ -191,7 +189,7 @@ class InnerState:
     essential = self.essential(sizes) if needs_peer else {}
     return m.StateSize(sum(sizes.values()), sum(essential.values()))
 
-  def essential(self, values: Mapping[str, T]) -> dict[str, T]:
+  def essential[T](self, values: Mapping[str, T]) -> dict[str, T]:
     """Returns the part of a state that is sent when the moments are skipped."""
     if self._needs_model_state:
       return {name: x for name, x in values.items() if _is_model_state(name)}

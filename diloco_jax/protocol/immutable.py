@@ -7,7 +7,7 @@ dictionary, which is cheap to copy.
 
 import dataclasses
 import typing
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 _new = object.__new__
 _set = object.__setattr__
@@ -53,10 +53,7 @@ class Record:
     return f'{type(self).__name__}({fields})'
 
 
-T = typing.TypeVar('T', bound=Record)
-
-
-def replaced(record: T, fields: dict[str, Any]) -> T:
+def replaced[T: Record](record: T, fields: dict[str, Any]) -> T:
   """`_replace` for fields that are in a dict already."""
   changed = _new(type(record))
   known = record.__dict__
@@ -67,12 +64,10 @@ def replaced(record: T, fields: dict[str, Any]) -> T:
   return changed
 
 
-C = TypeVar('C')
-
 ADDED = 'added'  # Key in the metadata of a field.
 
 
-def added(default: C) -> C:
+def added[C](default: C) -> C:
   """Declares a field that messages and event logs omit while it has its default.
 
   Args:
@@ -83,6 +78,6 @@ def added(default: C) -> C:
 
 
 @typing.dataclass_transform(frozen_default=True)
-def frozen(cls: type[C]) -> type[C]:
+def frozen[C](cls: type[C]) -> type[C]:
   """The same as `dataclasses.dataclass(frozen=True, slots=True)`."""
   return dataclasses.dataclass(frozen=True, slots=True)(cls)

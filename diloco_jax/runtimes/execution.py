@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 import contextlib
 import dataclasses
 import pathlib
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import jax
 
@@ -41,8 +41,6 @@ from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.jsonl import Row
-
-_Outcome_co = TypeVar('_Outcome_co', covariant=True)
 
 
 class Execution(NamedTuple):
@@ -109,26 +107,26 @@ class Runtime(abc.ABC):
     """Is called once the summary has been written."""
 
 
-class Caller(Protocol[_Outcome_co]):
+class Caller[Outcome](Protocol):
   """Turns the ending of a run into what its caller expects."""
 
   is_trial: bool
 
-  def complete(self, execution: Execution, text: str) -> _Outcome_co:
+  def complete(self, execution: Execution, text: str) -> Outcome:
     """Is called instead of `train` if the run has nothing left to do."""
 
-  def train(self, runtime: Runtime, execution: Execution) -> _Outcome_co:
+  def train(self, runtime: Runtime, execution: Execution) -> Outcome:
     """Trains, and writes the summary and the report."""
 
 
-def execute(
+def execute[Outcome](
   runtime: Runtime,
   run: RunConfig,
   task: Task | None,
   workdir: pathlib.Path | None,
-  caller: Caller[_Outcome_co],
+  caller: Caller[Outcome],
   params: PyTree = None,
-) -> _Outcome_co:
+) -> Outcome:
   """Trains a new run or resumes one, and leaves the process as it found it.
 
   Args:

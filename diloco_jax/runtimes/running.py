@@ -4,7 +4,7 @@ from collections.abc import Callable
 import contextlib
 import pathlib
 import pkgutil
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING
 
 from ml_collections import ConfigDict
 import optax
@@ -35,11 +35,9 @@ if TYPE_CHECKING:
   from diloco_jax.methods import Factory
   from diloco_jax.runtimes.threads.runtime import ThreadRun
 
-_Options = TypeVar('_Options')
-_Outcome = TypeVar('_Outcome')
-Optimizer: TypeAlias = (
+type Optimizer[Options] = (
   optax.GradientTransformation
-  | Callable[[_Options], optax.GradientTransformation]
+  | Callable[[Options], optax.GradientTransformation]
 )
 
 # The runtimes whose islands are in this process. Only the chosen one is imported.
@@ -143,8 +141,8 @@ def run(
 @program_cache.sharing()
 @logs.each_warning_once()
 @process.interrupted_by_sigterm()
-def run_for(
-  caller: execution.Caller[_Outcome],
+def run_for[Outcome](
+  caller: execution.Caller[Outcome],
   task: Task | user_objects.TaskFactory,
   config: ConfigDict | RunConfig,
   runtime: str,
@@ -152,7 +150,7 @@ def run_for(
   during: 'Callable[[ThreadRun], None] | None' = None,
   params: PyTree = None,
   objects: dict[str, object] | None = None,
-) -> _Outcome:
+) -> Outcome:
   """Implements `run`. `objects` replace the settings they name."""
   if runtime not in RUNTIMES:
     raise ValueError(

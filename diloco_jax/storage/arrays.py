@@ -16,7 +16,6 @@ import math
 import pathlib
 import re
 import threading
-from typing import TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +24,6 @@ import numpy.typing as npt
 import tensorstore as ts
 
 from diloco_jax import algorithm as A
-from diloco_jax import array_shards
 from diloco_jax.pytrees import PyTree
 
 CHUNK_BYTES = 4 << 20
@@ -33,10 +31,10 @@ WRITERS = 4  # arrays that are written concurrently
 # The size of the arrays that share a file, and are in memory at once.
 BATCH_BYTES = 1 << 30
 
-Host: TypeAlias = npt.NDArray[np.generic]
-Shape: TypeAlias = tuple[int, ...]
-Region: TypeAlias = tuple[slice, ...]
-Digests: TypeAlias = dict[str, str]  # by chunk, named as in Zarr: '2.0'
+type Host = npt.NDArray[np.generic]
+type Shape = tuple[int, ...]
+type Region = tuple[slice, ...]
+type Digests = dict[str, str]  # by chunk, named as in Zarr: '2.0'
 
 # TensorStore takes a backslash for a separator, and Orbax the rest for a URL.
 _MISREAD = re.compile(r'\\|gs:/|s3:/')
@@ -65,7 +63,7 @@ class Lazy:
     return self.fetch()
 
 
-Source: TypeAlias = Host | jax.Array | Lazy
+type Source = Host | jax.Array | Lazy
 
 
 def safe_key(position: int, name: str) -> str:
@@ -127,14 +125,14 @@ def uncached(x: jax.Array) -> jax.Array:
   """Returns an alias of a local array. JAX keeps a host copy with what is read."""
   if not isinstance(x, jax.Array) or not x.is_fully_addressable:
     return x
-  buffers = [shard.data for shard in array_shards.addressable(x)]
+  buffers = [shard.data for shard in x.addressable_shards]
   return jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
 
 
 def _local_shards(x: Source) -> Iterator[tuple[Region, Host]]:
   """Yields the shards that this process writes; replicas are written once."""
   if isinstance(x, jax.Array):
-    for shard in array_shards.addressable(x):
+    for shard in x.addressable_shards:
       if shard.replica_id == 0:
         yield _bounded(shard.index, x.shape), np.asarray(uncached(shard.data))
   else:
@@ -354,7 +352,9 @@ class Folder:
     digests = {}
     for region, shard in _local_shards(x):
       for name, extent in _chunks(region, stored.shape, stored.chunk):
-        values = np.asarray(shard[_within(extent, region)], order='C')
+        values: np.ndarray = np.asarray(
+          shard[_within(extent, region)], order='C'
+        )
         if must_be_finite and not np.isfinite(values).all():
           raise NotFiniteError(f'{key} is not finite')
         digests[name] = _digest(values)

@@ -12,7 +12,7 @@ import json
 import os
 import pathlib
 import shutil
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
@@ -27,7 +27,6 @@ from diloco_jax.storage.arrays import Digests
 from diloco_jax.storage.arrays import StoredArray
 
 Arrays = Mapping[str, Mapping[str, Any]]  # group -> name -> array
-T = TypeVar('T')
 FORMAT = 2
 PACKED_FORMAT = 3  # Like format 2, with all arrays in one OCDBT database.
 _ARRAYS, _MANIFEST = 'arrays', pathlib.Path('manifest', 'metadata')
@@ -261,7 +260,7 @@ class Checkpoints:
       deferred.delete(self.folder / str(old))
     return number
 
-  def usable(self, read: Callable[[Stored], T]) -> Iterator[T]:
+  def usable[T](self, read: Callable[[Stored], T]) -> Iterator[T]:
     """Yields `read` of each checkpoint, newest first.
 
     A checkpoint for which `read` raises ValueError is reported and skipped.

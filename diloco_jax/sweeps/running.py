@@ -19,7 +19,7 @@ import shutil
 import signal
 import threading
 import time
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
 
 Factory = Callable[[RunConfig], Task]
 _first_sigint_handler = functools.cache(lambda: signal.getsignal(signal.SIGINT))
-_Item = TypeVar('_Item')
-_Result = TypeVar('_Result')
 
 
 def _has_result(folder: pathlib.Path) -> bool:
@@ -195,9 +193,9 @@ def _train_apart(
   return not user_code.named(run.config)
 
 
-def _attempt(
-  work: Callable[[_Item], _Result], item: _Item
-) -> tuple[_Result | None, str]:
+def _attempt[Item, Result](
+  work: Callable[[Item], Result], item: Item
+) -> tuple[Result | None, str]:
   try:
     return work(item), ''
   except Exception as error:  # The other items go on.
@@ -216,9 +214,9 @@ def _end_with_parent() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _attempt_apart(
-  work: Callable[[_Item], _Result], item: _Item, cores: Sequence[int]
-) -> tuple[_Result | None, str]:
+def _attempt_apart[Item, Result](
+  work: Callable[[Item], Result], item: Item, cores: Sequence[int]
+) -> tuple[Result | None, str]:
   """Like `_attempt`. SIGTERM lets the run save, and then ends only this process."""
   if cores:
     os.sched_setaffinity(0, cores)
@@ -250,13 +248,13 @@ class JobProcesses:
       self._idle.popitem()[1].shutdown()
 
 
-def attempts(
-  work: Callable[[_Item], _Result],
-  items: Sequence[_Item],
+def attempts[Item, Result](
+  work: Callable[[Item], Result],
+  items: Sequence[Item],
   jobs: int,
   processes: JobProcesses | None = None,
-  needs_new: Callable[[_Item], object] = lambda _: False,
-) -> Iterator[tuple[_Item, _Result | None, str]]:
+  needs_new: Callable[[Item], object] = lambda _: False,
+) -> Iterator[tuple[Item, Result | None, str]]:
   """Yields each item with its result and its error or '', as they finish.
 
   With several jobs, each item has a process, cores and GPUs of its own, so that
@@ -273,7 +271,7 @@ def attempts(
   for k in range(jobs):
     free.put(k)
 
-  def process_of(job: int, item: _Item) -> futures.Executor:
+  def process_of(job: int, item: Item) -> futures.Executor:
     if (job, jobs) in idle:
       process = idle.pop((job, jobs))
       with contextlib.suppress(futures.BrokenExecutor):
@@ -286,7 +284,7 @@ def attempts(
       1, context, _start_job, (environments[job],)
     )
 
-  def apart(item: _Item) -> tuple[_Item, _Result | None, str]:
+  def apart(item: Item) -> tuple[Item, Result | None, str]:
     own = free.get()
     try:
       with contextlib.ExitStack() as stack:

@@ -7,7 +7,7 @@ built-in rule is one weighted sum, which RDA then rescales.
 from collections.abc import Callable, Mapping, Sequence
 import math
 import threading
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -24,7 +24,6 @@ from diloco_jax.host.threads import parallel_map
 from diloco_jax.transport import frames
 
 Doubles = npt.NDArray[np.float64]
-T = TypeVar('T')
 
 _CHUNK = 1 << 16  # Decoded values at a time, which fit the CPU's cache.
 _DECODED_MAX = 8  # Contributions of other codecs that are decoded at once.
@@ -136,7 +135,7 @@ class Merger:
     offsets = np.random.default_rng(0).integers(count, size=memory.piece)
     self._sample = count * np.arange(memory.piece) + offsets
 
-  def _each(self, work: Callable[[int], T]) -> list[T]:
+  def _each[T](self, work: Callable[[int], T]) -> list[T]:
     """Works on each segment, in parallel for a large fragment."""
     numbers = range(len(self._segments))
     if len(self._pieces) > 1:

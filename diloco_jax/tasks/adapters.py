@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 import functools
 import inspect
-from typing import Generic, TypeVar
 
 from flax import linen
 from flax import nnx
@@ -23,7 +22,6 @@ from diloco_jax.tasks.flax_module import FlaxModule
 from diloco_jax.tasks.partitioning import Rules
 from diloco_jax.training import frozen as frozen_lib
 
-M = TypeVar('M', bound=nnx.Module)
 Metrics = dict[str, jax.Array]
 Loss = jax.Array | tuple[jax.Array, Mapping[str, jax.Array]]
 Batches = Callable[[str, Lease | None], Iterable[PyTree]]
@@ -153,7 +151,7 @@ class _Adapter:
       raise UserError([Problem('frozen', 'False for all', expected, '')])
 
 
-class NnxTask(_Adapter, Generic[M]):
+class NnxTask[M: nnx.Module](_Adapter):
   """A task made of a Flax NNX module, a loss function and batches.
 
   Every `nnx.Param` is a parameter. Other variables, such as BatchNorm

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 import re
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from flax import nnx
 from flax import traverse_util
@@ -12,8 +12,6 @@ import jax.numpy as jnp
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
-
-M = TypeVar('M', bound=nnx.Module)
 
 
 def _names(path: tuple[Any, ...]) -> tuple[str, ...]:
@@ -50,7 +48,7 @@ def _rngs(key: jax.Array) -> nnx.Rngs:
   return rngs
 
 
-class FlaxModule(Generic[M]):
+class FlaxModule[M: nnx.Module]:
   """Makes a module, and puts it together again from nested dicts."""
 
   def __init__(self, make: Callable[[nnx.Rngs], M]):

@@ -8,7 +8,6 @@ import jax
 from jax.sharding import Sharding
 import numpy as np
 
-from diloco_jax import array_shards
 from diloco_jax.storage import arrays
 
 Part = tuple[tuple[int, int], ...]  # first and last + 1, of each dimension
@@ -49,7 +48,7 @@ def given_by(process: int, x: jax.Array) -> Iterator[tuple[Part, np.ndarray]]:
     first[part] = min(
       first.get(part, device.process_index), device.process_index
     )
-  for shard in array_shards.addressable(x):
+  for shard in x.addressable_shards:
     part = part_of(shard.index, x.shape)
     if first.pop(part, None) == process:
       yield part, np.asarray(arrays.uncached(shard.data))

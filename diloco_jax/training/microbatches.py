@@ -77,10 +77,12 @@ def accumulate(
   """
   parts = len(counts)
   split = _split(batch, parts)
-  keys: jax.Array
-  _, keys = jax.lax.scan(
-    lambda key, _: tuple(jax.random.split(key)), key, length=parts
-  )
+
+  def next_key(key: jax.Array, _: None) -> tuple[jax.Array, jax.Array]:
+    key, drawn = jax.random.split(key)
+    return key, drawn
+
+  _, keys = jax.lax.scan(next_key, key, None, length=parts)
   if weigh is not None:
     counts = jax.lax.map(lambda x: jnp.float32(weigh(*x)), (split, keys))
   # Equal counts give weights of exactly 1.

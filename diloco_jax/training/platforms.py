@@ -34,19 +34,15 @@ def warn_of_missing_extras() -> None:
 
 
 @functools.cache
-def check_backend(*, needs_cpu: bool = True) -> None:
-  """Refuses a wrong backend and warns of a slow one. It may start JAX's backends."""
+def check_backend() -> None:
+  """Warns of a backend that is slow for the work of the host."""
   named = jax.config.values['jax_platforms']
-  if needs_cpu and named and 'cpu' not in named.split(','):
+  if named and 'cpu' not in named.split(','):
     logs.tell(
       logs.WARNING,
       f'JAX_PLATFORMS={named} has no CPU, so the work of the host runs on one'
       f' accelerator; set JAX_PLATFORMS={named},cpu',
     )
-  if jax.__version__ == '0.10.2' and jax.default_backend() == 'cpu':
-    got = '0.10.2, which can compute wrong values on a CPU (jax-ml/jax#39103)'
-    fix = 'run: pip install jax==0.10.1 jaxlib==0.10.1'
-    raise UserError([Problem('the version of JAX', got, '', fix)])
 
 
 @contextlib.contextmanager

@@ -81,7 +81,7 @@ def _slopes(step: _Step, state: PyTree, leaves: list[int]) -> dict[int, float]:
   return {
     k: float(np.mean(x))
     for k, x in found.items()
-    if np.isfinite(x).all() and np.ptp(x) < _TOLERANCE
+    if np.isfinite(np.stack(x)).all() and np.ptp(x) < _TOLERANCE
   }
 
 
@@ -244,7 +244,7 @@ def _median_batch(
   """Returns the batch that changes the state by the median amount."""
   changes = [_change(state, update(state, x)) for x in batches]
   order = np.argsort(changes)[: max(1, np.isfinite(changes).sum())]
-  return batches[order[(len(order) - 1) // 2]]
+  return batches[int(order[(len(order) - 1) // 2])]
 
 
 def _with_mean(

@@ -85,8 +85,6 @@ def check_offload(devices: Iterable[Any]) -> None:
 def _abstract_device(topology: str) -> AbstractDevice:
   kind = topologies.find(topology).chip.device_kind
   platform = 'tpu' if topologies.tpu(topology) else 'gpu'
-  if 'platform' not in AbstractDevice.__dataclass_fields__:  # JAX 0.10.0
-    return AbstractDevice(kind, num_cores=1)
   return AbstractDevice(kind, num_cores=1, platform=platform)
 
 

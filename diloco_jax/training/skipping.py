@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.numpy as jnp
 
-from diloco_jax import array_shards
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router
 from diloco_jax.pytrees import PyTree
@@ -47,7 +46,7 @@ def are_finite(params: PyTree) -> bool:
     if isinstance(x, jax.Array)
     and validation.is_float(x)
     and not x.is_deleted()
-    for shard in array_shards.addressable(x)
+    for shard in x.addressable_shards
   )
 
 

@@ -172,23 +172,13 @@ def test_a_gpu_starts_with_most_of_its_memory(monkeypatch, given, taken):
 
 
 @pytest.mark.parametrize(
-  ('version', 'named', 'advice'),
-  [
-    ('0.10.1', 'cpu', ''),
-    ('0.10.2', 'cpu', 'pip install jax==0.10.1'),
-    ('0.10.2', 'tpu,cpu', ''),
-    ('0.10.1', 'tpu', 'JAX_PLATFORMS=tpu,cpu'),
-  ],
+  ('named', 'advice'),
+  [('cpu', ''), ('tpu,cpu', ''), ('tpu', 'JAX_PLATFORMS=tpu,cpu')],
 )
-def test_a_harmful_backend_is_named(version, named, advice, capsys):
-  with mock.patch.object(platforms, 'jax', __version__=version) as installed:
+def test_a_harmful_backend_is_named(named, advice, capsys):
+  with mock.patch.object(platforms, 'jax') as installed:
     installed.config.values = {'jax_platforms': named}
-    installed.default_backend.return_value = named[:3]
-    try:
-      platforms.check_backend.__wrapped__()
-      said = capsys.readouterr().err
-    except UserError as error:
-      said = str(error)
-      assert version == '0.10.2'
+    platforms.check_backend.__wrapped__()
+  said = capsys.readouterr().err
   assert advice in said
   assert bool(said) == bool(advice)

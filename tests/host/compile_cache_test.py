@@ -25,7 +25,7 @@ def test_a_users_cache_is_kept_and_ours_is_turned_off_again(tmp_path):
 def test_a_tpu_reads_only_programs_that_include_chip_0(monkeypatch):
   module = private_jax.compilation_cache()
   monkeypatch.setattr(module, 'get_executable_and_time', lambda *_: ('hit', 1))
-  cache_reads.silence_false_errors.__wrapped__()
+  cache_reads.install.__wrapped__()
 
   def read(platform, *ids):
     monkeypatch.setattr(jax, 'default_backend', lambda: platform)
@@ -37,10 +37,10 @@ def test_a_tpu_reads_only_programs_that_include_chip_0(monkeypatch):
   assert read('tpu', 2, 3) is None
 
 
-def test_further_arguments_of_later_versions_reach_jax(monkeypatch):
+def test_further_arguments_reach_jax(monkeypatch):
   module = private_jax.compilation_cache()
   monkeypatch.setattr(module, 'get_executable_and_time', lambda *x: x[4:])
-  cache_reads.silence_false_errors.__wrapped__()
+  cache_reads.install.__wrapped__()
   backend = types.SimpleNamespace(platform='cpu', runtime_type='pjrt')
   found = module.get_executable_and_time('key', None, backend, [], 'callbacks')
   assert found == ('callbacks',)

@@ -37,22 +37,17 @@ def declared():
   return setuptools.setup.call_args.kwargs
 
 
-# What Colab's kernel has imported before the first cell, as of August 2026.
-COLAB = {
-  'psutil': '5.9.5',
-  'ipykernel': '6.17.1',
-  'numpy': '2.1.3',
-  'matplotlib': '3.10.0',
-}
+COLAB = pins('constraints-colab.txt')
 
 
 class PinsTest(absltest.TestCase):
-  def test_nothing_that_colab_has_imported_needs_an_upgrade(self):
+  def test_colabs_versions_need_no_upgrade(self):
     setup = declared()
     texts = setup['install_requires'] + setup['extras_require']['colab']
     allowed = {x.name: x.specifier for x in map(Requirement, texts)}
-    for name, version in COLAB.items():
-      self.assertIn(version, allowed[name], name)
+    # Its kernel has imported the first three before the first cell.
+    for name in 'psutil', 'numpy', 'matplotlib', 'jax', 'orbax-checkpoint':
+      self.assertIn(COLAB[name], allowed[name], name)
 
   def test_the_pins_satisfy_setup_py(self):
     setup = declared()
@@ -62,21 +57,13 @@ class PinsTest(absltest.TestCase):
     for needed in map(Requirement, texts):
       self.assertIn(PINS[canonicalize_name(needed.name)], needed.specifier)
 
-  def test_the_newest_jax_that_setup_py_allows_is_tested(self):
-    newest = pins('constraints-newest-jax.txt')
-    needed = {
-      x.name: x for x in map(Requirement, declared()['install_requires'])
-    }
-    for name in ('jax', 'flax'):
-      self.assertIn(newest[name], needed[name].specifier)
-    major, minor, patch = Version(newest['jax']).release[:3]
-    self.assertNotIn(f'{major}.{minor}.{patch + 1}', needed['jax'].specifier)
-
-  def test_the_jax_with_wrong_values_is_excluded(self):
+  def test_both_ends_of_the_range_of_jax_are_tested(self):
     needed = map(Requirement, declared()['install_requires'])
-    self.assertNotIn(
-      '0.10.2', next(x for x in needed if x.name == 'jax').specifier
-    )
+    allowed = next(x for x in needed if x.name == 'jax').specifier
+    for pinned, step in (COLAB, -1), (PINS, 1):
+      major, minor, patch = Version(pinned['jax']).release[:3]
+      self.assertIn(pinned['jax'], allowed)
+      self.assertNotIn(f'{major}.{minor}.{patch + step}', allowed)
 
   def test_the_fix_installs_the_pinned_versions(self):
     self.assertEqual(
@@ -89,14 +76,6 @@ class PinsTest(absltest.TestCase):
     self.assertNotEmpty(commands)
     for command in commands:
       self.assertIn('--constraint constraints.txt', command)
-
-  def test_the_notebooks_install_the_pinned_pair(self):
-    notebooks = list((ROOT / 'colabs').glob('*.ipynb'))
-    self.assertNotEmpty(notebooks)
-    for path in notebooks:
-      self.assertIn(
-        f"'jax=={PINS['jax']}', 'flax=={PINS['flax']}'", path.read_text('utf-8')
-      )
 
 
 class BrokenImportTest(absltest.TestCase):

@@ -59,7 +59,7 @@ def test_a_payload_that_does_not_fit_in_memory_is_refused():
   [
     {'task': {}},
     {'outer': {'lr': 10**400}},
-    {'task_args': json.loads('{"a":' * 400 + '0' + '}' * 400)},
+    {'task_args': json.loads('{"a":' * 2000 + '0' + '}' * 2000)},
   ],
 )
 def test_a_malformed_configuration_is_refused(change):

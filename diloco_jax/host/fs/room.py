@@ -6,14 +6,11 @@ import errno
 import os
 import pathlib
 import time
-from typing import TypeVar
 
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 PATIENCE_S = 600.0
 LINES, FILES = 'lines', 'files'  # A disk may have room for only the former.
 _FIRST_PAUSE_S, _PAUSE_MAX_S = 0.25, 10.0
-
-_Result = TypeVar('_Result')
 
 
 class DiskFullError(RuntimeError):
@@ -49,9 +46,9 @@ class _Waiting:
       self._given_up |= {LINES, FILES}
       raise
 
-  def retry(
-    self, write: Callable[[], _Result], kind: str, error: Exception
-  ) -> _Result:
+  def retry[Result](
+    self, write: Callable[[], Result], kind: str, error: Exception
+  ) -> Result:
     began = time.monotonic()
     while _is_full(error) and kind not in self._given_up:
       if (waited_s := time.monotonic() - began) < PATIENCE_S:
@@ -91,9 +88,9 @@ def awaited(
     del _waiting[key]
 
 
-def retried(
-  path: str | os.PathLike[str], write: Callable[[], _Result], kind: str = FILES
-) -> _Result:
+def retried[Result](
+  path: str | os.PathLike[str], write: Callable[[], Result], kind: str = FILES
+) -> Result:
   """Calls `write`, which must leave nothing behind if it fails.
 
   Raises:

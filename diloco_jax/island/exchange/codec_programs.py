@@ -8,7 +8,6 @@ place of names, so fragments of equal shapes share a compilation.
 from collections.abc import Iterable, Mapping
 import dataclasses
 import functools
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -19,7 +18,6 @@ from diloco_jax.algorithm import compress
 from diloco_jax.island.exchange.device_ops import Device
 from diloco_jax.island.multihost.group import Host
 
-T = TypeVar('T')
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 
 _encode = jax.jit(compress.encode_with_state, static_argnames='codec')
@@ -50,10 +48,10 @@ class _Renaming:
   def __init__(self, new_names: Mapping[str, str]):
     self._new = new_names
 
-  def tensors(self, values: Mapping[str, T]) -> dict[str, T]:
+  def tensors[T](self, values: Mapping[str, T]) -> dict[str, T]:
     return {self._new[name]: x for name, x in values.items()}
 
-  def state(self, values: Mapping[str, T]) -> dict[str, T]:
+  def state[T](self, values: Mapping[str, T]) -> dict[str, T]:
     renamed = {}
     for key, x in values.items():
       leaf, _, name = key.partition('/')

@@ -13,7 +13,6 @@ from jax.sharding import Sharding
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax import array_shards
 from diloco_jax.algorithm.slices import Slice
 from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import OVERWRITE
@@ -34,13 +33,6 @@ class _Programs:
   """
 
   def __init__(self, alpha: float, shardings: Any, offload: bool):
-    # A CPU program of an earlier JAX cannot take an argument in pinned memory.
-    moves_first = (
-      offload
-      and jax.__version_info__ < (0, 10, 2)
-      and all(map(_is_on_cpus, shardings))
-    )
-
     def here(operand: Any) -> Any:
       # Inside the program, so that the compiler moves it when it is needed.
       return jax.device_put(operand, shardings) if offload else operand
@@ -76,11 +68,6 @@ class _Programs:
       BLEND: self.blend,
       REBASE: self.shift,
     }
-    if moves_first:
-      self.adopters = {
-        mode: lambda local, operand, adopt=adopt: adopt(local, here(operand))
-        for mode, adopt in self.adopters.items()
-      }
 
 
 def _in_order(fragment: Mapping[str, PyTree]) -> tuple[PyTree, ...]:
@@ -166,7 +153,7 @@ def _unread(x: Any) -> Any:
   if x.sharding.memory_kind != sharding.HOST_MEMORY:
     return x
   return jax.make_array_from_single_device_arrays(
-    x.shape, x.sharding, [shard.data for shard in array_shards.addressable(x)]
+    x.shape, x.sharding, [shard.data for shard in x.addressable_shards]
   )
 
 

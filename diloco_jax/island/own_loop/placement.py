@@ -16,7 +16,6 @@ from jax.sharding import make_single_device_sharding
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax import array_shards
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.exchange.device_ops import Boundary
@@ -44,7 +43,7 @@ def _has_device_axis(x: PyTree) -> bool:
 def _has_equal_rows(x: PyTree) -> bool:
   if not _has_device_axis(x):
     return bool((x == x[:1]).all())
-  first, *others = (y.data for y in array_shards.addressable(x))
+  first, *others = (y.data for y in x.addressable_shards)
   return all(np.array_equal(first, y, equal_nan=True) for y in others)
 
 
@@ -96,10 +95,10 @@ def _viewed(x: jax.Array) -> jax.Array | np.ndarray:
 
 def first_replica(x: PyTree) -> PyTree:
   if isinstance(x, jax.Array) and not x.is_fully_addressable:
-    return array_shards.addressable(x)[0].data[0]
+    return x.addressable_shards[0].data[0]
   if not _has_device_axis(x):
     return x[0]
-  row = array_shards.addressable(x)[0].data
+  row = x.addressable_shards[0].data
   return jax.device_put(_viewed(row)[0], row.sharding)
 
 
@@ -126,7 +125,7 @@ def _on_one_device(x: jax.Array) -> jax.Array:
   if not x.is_fully_replicated:
     assert isinstance(x.sharding, NamedSharding)
     x = jax.device_put(x, x.sharding.update(spec=jax.P()))
-  whole: jax.Array = array_shards.addressable(x)[0].data
+  whole: jax.Array = x.addressable_shards[0].data
   return whole
 
 
@@ -150,7 +149,7 @@ def _moved(x: jax.Array, where: Sharding) -> jax.Array:
   if x.sharding == where and x.committed:
     return x
   if x.sharding.is_equivalent_to(where, x.ndim):
-    shards = [y.data for y in array_shards.addressable(x)]
+    shards = [y.data for y in x.addressable_shards]
     return jax.make_array_from_single_device_arrays(x.shape, where, shards)
   return _assembled(x.shape, where, _on_one_device(x).__getitem__)
 

@@ -12,7 +12,7 @@ CONSTRAINTS = 'constraints.txt'
 LOCK = 'requirements.lock'  # The version of every package, for all hosts.
 SECRETS = 'secrets.env'  # The variables of --env, for systemd.
 UV = '$HOME/.local/bin/uv'
-UV_VERSION = '0.13.15'  # It also decides the patch version of Python.
+UV_VERSION = '0.14.1'  # It also decides the patch version of Python.
 PYTHON = '$HOME/env/bin/python'
 UNIT = 'diloco_jax'
 EVALUATOR_UNIT = 'diloco_jax_evaluator'
@@ -63,7 +63,7 @@ class Status(NamedTuple):
 def _environment() -> str:
   return (
     f'curl -LsSf https://astral.sh/uv/{UV_VERSION}/install.sh | sh && '
-    f'{UV} venv --allow-existing --python=3.12 env'
+    f'{UV} venv --allow-existing --python=3.14 env'
   )
 
 

@@ -5,13 +5,12 @@ This module does not import JAX, because configurations are checked without it.
 
 from collections.abc import Mapping
 import math
-from typing import TypeAlias
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
 # The settings of the `model` section, by name.
-Settings: TypeAlias = Mapping[str, bool | int | float]
+type Settings = Mapping[str, bool | int | float]
 GEMMA = 'gemma3_text'
 
 # The class in `transformers` of each supported `model_type`.

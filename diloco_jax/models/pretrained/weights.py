@@ -8,7 +8,7 @@ import contextlib
 import math
 import pathlib
 import re
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 import ml_dtypes
 import numpy as np
@@ -21,8 +21,8 @@ from diloco_jax.host.fs import hub
 if TYPE_CHECKING:
   import safetensors
 
-Array: TypeAlias = npt.NDArray[np.float32]
-Shapes: TypeAlias = Mapping[str, tuple[int, ...]]
+type Array = npt.NDArray[np.float32]
+type Shapes = Mapping[str, tuple[int, ...]]
 
 SINGLE_FILE = 'model.safetensors'
 INDEX_FILE = 'model.safetensors.index.json'

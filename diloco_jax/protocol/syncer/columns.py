@@ -7,17 +7,16 @@ computes them again if it is asked.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import Generic, TypeVar, cast
+from typing import cast
 import weakref
 
 from diloco_jax.protocol.syncer import state as s
 
-_V = TypeVar('_V', bound=Hashable)
 # A deadline in a column is trusted only up to this much rounding error.
 MARGIN_S = 1e-3
 
 
-class Column(Generic[_V]):
+class Column[V: Hashable]:
   """A value for each island, or None for an island that it does not concern.
 
   Attributes:
@@ -29,17 +28,17 @@ class Column(Generic[_V]):
   """
 
   def __init__(
-    self, values: Mapping[int, _V | None], given: tuple[object, ...]
+    self, values: Mapping[int, V | None], given: tuple[object, ...]
   ) -> None:
-    self.values: dict[int, _V | None] = dict.fromkeys(values)
-    self.groups: dict[_V, set[int]] = {}
+    self.values: dict[int, V | None] = dict.fromkeys(values)
+    self.groups: dict[V, set[int]] = {}
     self.total = 0
     self.stale: set[int] = set()
     self.given = given
     for index, value in values.items():
       self.put(index, value)
 
-  def put(self, index: int, value: _V | None) -> None:
+  def put(self, index: int, value: V | None) -> None:
     old = self.values[index]
     if value == old:
       return
@@ -94,11 +93,11 @@ def changed(
   return new
 
 
-def column(
+def column[V: Hashable](
   islands: Mapping[int, s.Island],
-  of: Callable[..., _V | None],
+  of: Callable[..., V | None],
   given: tuple[object, ...],
-) -> Column[_V]:
+) -> Column[V]:
   """Returns the column of `of(island, *given)`, until the next change."""
   known = islands.columns if isinstance(islands, Islands) else {}
   found = known.get(of)
@@ -109,7 +108,7 @@ def column(
     index = found.stale.pop()
     found.put(index, of(islands[index], *given))
   found.given = given  # The same objects compare faster than equal ones.
-  return cast('Column[_V]', found)
+  return cast('Column[V]', found)
 
 
 def is_live(island: s.Island) -> bool:

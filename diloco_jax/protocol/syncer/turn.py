@@ -5,7 +5,7 @@ and `close` freezes it. The state that went in is never changed.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -17,7 +17,6 @@ from diloco_jax.protocol.syncer.unequal import catch_up
 
 # A slow host copies, digests and decodes this many parameters per second.
 HANDLED_PER_S = 2e7
-_V = TypeVar('_V', bound=Hashable)
 
 
 class Turn:
@@ -149,9 +148,9 @@ class Turn:
       if key >= 0 and island.status in statuses:
         yield island
 
-  def column(
-    self, of: Callable[..., _V | None], *given: object
-  ) -> columns.Column[_V]:
+  def column[V: Hashable](
+    self, of: Callable[..., V | None], *given: object
+  ) -> columns.Column[V]:
     """Returns `of(island, *given)` for all islands, without a scan."""
     return columns.column(self.islands, of, given)
 

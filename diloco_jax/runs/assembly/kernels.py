@@ -1,7 +1,7 @@
 """Finds and checks the attention kernel with which an island will train."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import jax
 from jax.experimental import multihost_utils
@@ -36,9 +36,6 @@ class Step(Protocol):
   def compile(self, batch: PyTree) -> jax.stages.Compiled: ...
 
 
-_Step = TypeVar('_Step', bound=Step)
-
-
 def attention(
   run: RunConfig, task: Task, mesh: Mesh | AbstractMesh
 ) -> 'Choice | None':
@@ -54,13 +51,13 @@ def attention(
   return choice
 
 
-def compile_step(
+def compile_step[S: Step](
   run: RunConfig,
   task: Task,
-  make: Callable[[], _Step],
+  make: Callable[[], S],
   batch: PyTree,
-  before_compiling: Callable[[_Step], None] = lambda _: None,
-) -> tuple[_Step, jax.stages.Compiled]:
+  before_compiling: Callable[[S], None] = lambda _: None,
+) -> tuple[S, jax.stages.Compiled]:
   """Compiles an island's step with a kernel that works on its devices.
 
   With `model.attention=auto`, a fused kernel that fails to compile or disagrees

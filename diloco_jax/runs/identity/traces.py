@@ -60,7 +60,7 @@ class _Walk:
     self._known: dict[int, _Value] = {}
 
   def _parameter(self, value: object) -> Iterator[_Value]:
-    if isinstance(value, core.Jaxpr | core.ClosedJaxpr):
+    if isinstance(value, core.Jaxpr):
       if id(value) not in self._known:
         self._known[id(value)] = self.of(value)
       yield self._known[id(value)]
@@ -101,15 +101,12 @@ class _Walk:
     digests = [x.digest for x in (*own, *operands)]
     return _Value(_hashed(name, digests), calls_python)
 
-  def of(self, traced: core.Jaxpr | core.ClosedJaxpr) -> _Value:
-    jaxpr = traced.jaxpr if isinstance(traced, core.ClosedJaxpr) else traced
+  def of(self, jaxpr: core.Jaxpr) -> _Value:
     values = {
       x: _Value(_hashed(k, _form(x)))
       for k, x in enumerate([*jaxpr.invars, *jaxpr.constvars])
     }
-    for x, const in zip(
-      jaxpr.constvars, getattr(traced, 'consts', ()), strict=False
-    ):
+    for x, const in zip(jaxpr.constvars, jaxpr.consts, strict=True):
       values[x] = _Value(_hashed(_constant(const), _form(x)))
 
     def read(x: core.Var | core.Literal) -> _Value:

@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import pathlib
 import tempfile
-from typing import TypeVar
 
 import jax
 import numpy as np
@@ -22,8 +21,6 @@ from diloco_jax.runtimes.roles import multihost
 from diloco_jax.storage import arrays
 from diloco_jax.training import local_shards
 from diloco_jax.training import platforms
-
-T = TypeVar('T')
 
 
 @contextlib.contextmanager
@@ -84,7 +81,7 @@ class Hosts:
     """Returns the same processes, over the second connection of each link."""
     return Hosts([x._replace(orders=x.arrays) for x in self._links])
 
-  def share(self, value: T) -> T:
+  def share[T](self, value: T) -> T:
     """Returns the JSON value that the first process has passed."""
     if not self.is_first:
       received: T = _receive(self._links[0])
@@ -93,7 +90,7 @@ class Hosts:
       _send(link, value)
     return value
 
-  def gather(self, value: T) -> list[T]:
+  def gather[T](self, value: T) -> list[T]:
     """Returns the JSON values of all processes."""
     if self.is_first:
       return self.share([value, *map(_receive, self._links)])

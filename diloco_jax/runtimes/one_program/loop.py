@@ -41,7 +41,6 @@ from diloco_jax.runtimes.roles import evaluator
 from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
-from diloco_jax.training import platforms
 from diloco_jax.training import sharding
 from diloco_jax.training import skipping
 from diloco_jax.training.profiling import Profile
@@ -92,7 +91,6 @@ def _compiled(
       logs.remark('setup', str(choice))
     return program
 
-  platforms.check_backend(needs_cpu=False)
   program, compiled = kernels.compile_step(
     run, task, make, assembly.first_batch(task, run.island_count)
   )

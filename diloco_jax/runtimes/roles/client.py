@@ -16,7 +16,6 @@ import uuid
 import jax
 import numpy as np
 
-from diloco_jax import array_shards
 from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import conversion
 from diloco_jax.config import resume
@@ -623,7 +622,7 @@ def _warn_if_replaced(params: PyTree, island: Island, run: RunConfig) -> None:
 
   def differs(ours: jax.Array, theirs: jax.Array) -> bool:
     x, y = (
-      np.asarray(array_shards.addressable(z)[0].data, np.float32)
+      np.asarray(z.addressable_shards[0].data, np.float32)
       for z in (ours, theirs)
     )
     return not np.linalg.norm(x - y) <= tolerance * np.linalg.norm(x)

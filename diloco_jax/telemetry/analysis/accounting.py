@@ -7,12 +7,11 @@ division by the number of parameters.
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 import statistics
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from diloco_jax.telemetry import samples
 
 Row = Mapping[str, Any]
-_Row = TypeVar('_Row', bound=Row)
 IslandTotals = Mapping[samples.Who, Row]  # The newest `island_total` lines.
 
 GAP_STEPS = 10  # median steps without a step anywhere before it is downtime
@@ -276,7 +275,7 @@ class Counter:
 # Evaluations.
 
 
-def newer_evaluation(last: _Row, row: _Row) -> _Row:
+def newer_evaluation[R: Row](last: R, row: R) -> R:
   """Returns the evaluation that counts; a final one yields to a later step."""
   is_later = row.get('global_step', 0) > last.get('global_step', 0)
   replaces = row.get('final') or is_later or not last.get('final')

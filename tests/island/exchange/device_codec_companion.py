@@ -131,23 +131,13 @@ def check_copies(params):
   """An accelerator's copy is in host memory, and holds each value once."""
   tree = {'params': params, 'key': jax.random.key(0), 'step': 3}
   leaves = jax.tree.leaves(params)
-  # A CPU program of an earlier JAX cannot write to pinned memory. `.ci/run` also
-  # runs this test on the newest JAX.
-  memory = 'pinned_host' if jax.__version_info__ >= (0, 10, 2) else 'device'
   with mock.patch.object(named, '_has_own_memory', return_value=True):
     text = named._copy_program(leaves).lower(leaves).as_text()
     assert text.count('memory_kind = "pinned_host"') == len(leaves), text
     named._copier.cache_clear()
-    spaces = jax.memory.Space
-    if memory == 'device':
-      spaces = mock.Mock(Host=spaces.Device)
-    with (
-      mock.patch.object(named, '_HOST_MEMORY', memory),
-      mock.patch.object(jax.memory, 'Space', spaces),
-    ):
-      copied = named.copy(tree)
+    copied = named.copy(tree)
   for name, x in copied['params'].items():
-    assert x.sharding.memory_kind == memory, name
+    assert x.sharding.memory_kind == 'pinned_host', name
     for shard in x.addressable_shards:
       np.testing.assert_array_equal(shard.data, drawn(1)[name][shard.index])
   assert copied['params']['copied'].addressable_data(0).shape == (8, 32)

@@ -22,7 +22,6 @@ from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.directory import lock
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.telemetry import logs
-from diloco_jax.training import platforms
 from tests.own_tasks import kinds
 from tests.own_tasks import table
 from tests.runtimes.virtual import any_task_test
@@ -249,12 +248,6 @@ def test_each_name_of_a_trace_has_its_own_index_if_there_are_enough(
   assert len({x.island for x in trace.load(str(path), limit=limit)}) == indices
   stored = trace.load(str(path), limit=limit, indexes_names=False)
   assert {x.island for x in stored} == {0, 1}
-
-
-def test_a_jax_that_computes_wrong_values_is_refused(monkeypatch):
-  monkeypatch.setattr(jax, '__version__', '0.10.2')
-  with pytest.raises(UserError, match='pip install jax=='):
-    platforms.check_backend.__wrapped__()
 
 
 def test_a_file_system_without_locks_keeps_a_second_run_out(

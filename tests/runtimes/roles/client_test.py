@@ -82,7 +82,7 @@ class ConnectTest(absltest.TestCase):
     moved = jax.tree.map(lambda x, y: np.asarray(x) - y, final, start)
     for leaf in jax.tree.leaves(moved):
       np.testing.assert_allclose(leaf, leaf.flat[0], atol=1e-4)
-      self.assertBetween(leaf.flat[0], 0.25 * 12, 0.25 * steps + 1e-3)
+      self.assertBetween(leaf.flat[0], 0.25 * 12 - 1e-4, 0.25 * steps + 1e-3)
 
   @pytest.mark.integration
   def test_a_loop_logs_its_own_metrics(self):

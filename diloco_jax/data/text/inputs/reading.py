@@ -119,7 +119,7 @@ def _content(
   path: str,
   skips: bool,
   rules: readers.Reading,
-) -> Generator[Chunk, None, None]:
+) -> Generator[Chunk]:
   """Reads an uncompressed stream; `path` is its local file, if it has one."""
   head = _head(stream)
   if not head:
@@ -148,7 +148,7 @@ def _content(
 
 def _file(
   url: str, field: str, token_dtype: str, skips: bool, rules: readers.Reading
-) -> Generator[tuple[Chunk, int], None, None]:
+) -> Generator[tuple[Chunk, int]]:
   """Yields a file's chunks, each with the stored bytes read so far."""
   with _blaming(lambda: url), contextlib.ExitStack() as stack:
     stream = stored = stack.enter_context(_open(url))
@@ -171,7 +171,7 @@ def _chunks(
   token_dtype: str,
   skips: bool,
   rules: readers.Reading,
-) -> Generator[tuple[Chunk, int], None, None]:
+) -> Generator[tuple[Chunk, int]]:
   if source.url.startswith(listing.LIBRARIES) and not source.parts:
     with _blaming(lambda: source.url):
       for found in records.chunks(
