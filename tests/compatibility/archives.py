@@ -39,9 +39,7 @@ def unpack(release, folder):
   ignore = shutil.ignore_patterns(ARCHIVE, 'programs', '__pycache__')
   shutil.copytree(HERE / release, folder, ignore=ignore, dirs_exist_ok=True)
   with tarfile.open(HERE / release / ARCHIVE) as archive:
-    # Python has had extraction filters since 3.11.4.
-    archive.extraction_filter = getattr(tarfile, 'data_filter', None)
-    archive.extractall(folder)
+    archive.extractall(folder, filter='data')
   # The archives do not keep modification times, and a run writes this last.
   for path in folder.rglob('summary.json'):
     path.touch()
