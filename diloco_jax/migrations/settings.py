@@ -178,6 +178,8 @@ def upgraded(
   if 'migrated.revision' not in flat:
     flat |= _of_retired(flat, retired)
   moved = {k: modules.present_path(x) for k, x in flat.items() if k in known}
+  if flat.get('model.attention') == 'triton':  # JAX no longer has this kernel.
+    moved['model.attention'] = 'auto'
   if any(x != flat[k] for k, x in moved.items()):
     # The run continues as if a resume had changed these settings.
     first_hash = flat['checkpoint.first_hash'] or stored_hash

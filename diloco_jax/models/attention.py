@@ -6,7 +6,6 @@ Shapes in names are those of `models.transformer`.
 from collections.abc import Callable
 import contextvars
 import functools
-import importlib
 import math
 from typing import NamedTuple
 
@@ -23,7 +22,6 @@ from diloco_jax.models import placement
 from diloco_jax.models.options import AUTO
 from diloco_jax.models.options import CUDNN
 from diloco_jax.models.options import SPLASH
-from diloco_jax.models.options import TRITON
 from diloco_jax.models.options import XLA
 from diloco_jax.models.options import ModelOptions
 
@@ -34,9 +32,6 @@ OUTPUT = 'attention_output'
 SPLASH_BLOCKS = (2048, 1024, 512, 256, 128)
 SPLASH_HEAD_WIDTHS = (64, 128, 192, 256)
 _OLD_TPUS = ('TPU v2', 'TPU v3')
-_TRITON_MODULE = 'jax.experimental.pallas.ops.gpu.attention'
-_TRITON_BLOCK = 128
-_TRITON_HEAD_WIDTHS = (16, 32, 64, 128)
 # Outside training, plain attention scores this many queries at a time.
 QUERY_BLOCK = 256
 
@@ -100,18 +95,12 @@ def choose(
     return Choice(XLA, 'there is no fused kernel for CPUs')
   on_tpu = device.startswith('TPU')
   kernel = options.attention if is_required else SPLASH if on_tpu else CUDNN
-  # cuDNN takes the document mask as an L x L matrix, and Triton as L numbers.
-  prefers_triton = masks_documents and not is_required and not on_tpu
-  if prefers_triton and TRITON not in rejected:
-    kernel = kernel if _triton_needs(options, length, dtype, device) else TRITON
   if kernel in rejected and not is_required:
     return Choice(XLA, f'{kernel} {rejected[kernel]}')
   if options.heads % mesh.shape.get('tensor', 1):
     obstacle = 'a number of heads that mesh.tensor divides'
   elif kernel == SPLASH:
     obstacle = _splash_needs(options, length, device)
-  elif kernel == TRITON:
-    obstacle = _triton_needs(options, length, dtype, device)
   else:
     obstacle = _cudnn_needs(options, length, dtype, device, masks_documents)
   if obstacle and is_required:
@@ -137,35 +126,6 @@ def _splash_needs(options: ModelOptions, length: int, device: str) -> str:
   return ''
 
 
-def _gpu_needs(dtype: DTypeLike, device: str) -> str:
-  """Returns a condition of both GPU kernels that is not met, or ''."""
-  if device == 'cpu' or device.startswith('TPU') or _cuda_generation() < 8:
-    return 'an NVIDIA GPU with compute capability 8.0 or later'
-  if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16):
-    return '16-bit activations, as with inner.bf16=True'
-  return ''
-
-
-def _triton_needs(
-  options: ModelOptions, length: int, dtype: DTypeLike, device: str
-) -> str:
-  """Returns a condition of the Triton kernel that is not met, or ''."""
-  if device != 'cpu' and (obstacle := _gpu_needs(dtype, device)):
-    return obstacle
-  if 0 < options.window < length:
-    return 'a model without sliding windows'
-  if length % _TRITON_BLOCK:
-    return f'a sequence length that {_TRITON_BLOCK} divides, not {length}'
-  if options.head_width not in _TRITON_HEAD_WIDTHS:
-    widths = ', '.join(map(str, _TRITON_HEAD_WIDTHS))
-    return f'a head size of one of {widths}, not {options.head_width}'
-  try:
-    importlib.import_module(_TRITON_MODULE)
-  except ImportError:
-    return f'a version of JAX that has {_TRITON_MODULE}'
-  return ''
-
-
 def _cudnn_needs(
   options: ModelOptions,
   length: int,
@@ -174,8 +134,10 @@ def _cudnn_needs(
   masks_documents: bool,
 ) -> str:
   """Returns a condition of the cuDNN kernel that is not met, or ''."""
-  if obstacle := _gpu_needs(dtype, device):
-    return obstacle
+  if device == 'cpu' or device.startswith('TPU') or _cuda_generation() < 8:
+    return 'an NVIDIA GPU with compute capability 8.0 or later'
+  if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16):
+    return '16-bit activations, as with inner.bf16=True'
   q, k = (
     jax.ShapeDtypeStruct((1, length, heads, options.head_width), dtype)
     for heads in (options.heads, options.key_value_heads)
@@ -230,18 +192,15 @@ def attend(
   """
   arrays = q_BxLxHxK, k_BxLxGxK, v_BxLxGxK
   documents = context.documents_BxL
-  if context.kernel in (SPLASH, TRITON):
+  if context.kernel == SPLASH:
     device = jax.sharding.get_abstract_mesh().abstract_device
-    interpret = (device or jax.devices()[0]).device_kind == 'cpu'
-    kernel = functools.partial(_triton, causal=causal, interpret=interpret)
-    if context.kernel == SPLASH:
-      kernel = functools.partial(
-        _splash,
-        causal=causal,
-        interpret=interpret,
-        tile=context.splash_block,
-        window=window,
-      )
+    kernel = functools.partial(
+      _splash,
+      causal=causal,
+      interpret=(device or jax.devices()[0]).device_kind == 'cpu',
+      tile=context.splash_block,
+      window=window,
+    )
     return _on_each_device(kernel, *arrays, documents)
   if context.kernel == CUDNN:
     kernel = functools.partial(_cudnn, causal=causal, window=window)
@@ -409,32 +368,6 @@ def _splash(
     q.swapaxes(1, 2), k.swapaxes(1, 2), v.swapaxes(1, 2), segments
   )
   return output_BxHxLxK.swapaxes(1, 2)
-
-
-def _triton(
-  q: jax.Array,
-  k: jax.Array,
-  v: jax.Array,
-  documents_BxL: jax.Array | None,
-  *,
-  causal: bool,
-  interpret: bool,
-) -> jax.Array:
-  triton = importlib.import_module(_TRITON_MODULE)
-  _, _, heads, size = q.shape
-  # JAX's default tiles exceed the 99 KiB of shared memory of an L4 or an A10.
-  blocks = triton.BlockSizes(_TRITON_BLOCK, 64, 32, 32, 32, 32)
-  output: jax.Array = triton.mha(
-    q,
-    _with_heads(k, heads),
-    _with_heads(v, heads),
-    documents_BxL,
-    sm_scale=size**-0.5,
-    causal=causal,
-    block_sizes=blocks,
-    interpret=interpret,
-  )
-  return output
 
 
 def _cudnn(

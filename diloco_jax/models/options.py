@@ -14,8 +14,8 @@ from diloco_jax.options import setting
 # Layers with weights -> basic blocks of each stage.
 BLOCKS = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 
-KERNELS = ('auto', 'splash', 'cudnn', 'triton', 'xla')
-AUTO, SPLASH, CUDNN, TRITON, XLA = KERNELS
+KERNELS = ('auto', 'splash', 'cudnn', 'xla')
+AUTO, SPLASH, CUDNN, XLA = KERNELS
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,16 +12,8 @@ Policy = Callable[..., bool]
 _policies = jax.checkpoint_policies
 
 
-def _is_gpu_kernel(
-  primitive: core.Primitive, *_: object, **params: object
-) -> bool:
-  """JAX gives the residuals of its GPU kernels no checkpoint name."""
-  if primitive.name == 'custom_vjp_call':  # The Triton kernel calls itself so.
-    called = params.get('call_jaxpr')
-    called = getattr(called, 'jaxpr', called)
-    return (
-      getattr(getattr(called, 'debug_info', None), 'func_name', '') == 'mha'
-    )
+def _is_gpu_kernel(primitive: core.Primitive, *_: object, **__: object) -> bool:
+  """JAX gives the residuals of its GPU kernel no checkpoint name."""
   return primitive.name.startswith('dot_product_attention_fwd')
 
 

@@ -154,7 +154,7 @@ def _primitives(jaxpr: core.Jaxpr) -> Iterator[str]:
 
 def _refusal(where: str, error: Exception, expected: str) -> UserError:
   """Describes an error of the user's optimizer."""
-  if re.search(r"mismatch: expected type: <class 'flax\.nnx\.", str(error)):
+  if re.search(r"a subtree of type\s+<class 'flax\.nnx\.", str(error)):
     problem = Problem(
       where,
       'a mask or labels of type nnx.State',

@@ -116,6 +116,12 @@ def test_a_moved_module_is_found_and_the_checkpoints_keep_their_owner():
   assert stored.checkpoint.first_hash == 'stored'
 
 
+def test_a_run_that_named_the_triton_kernel_continues_with_auto():
+  tree = earlier.tree(resolved(), 9, {'model.attention': 'triton'})
+  stored = serialization.from_stored(tree, 'stored')
+  assert resume.continued(resolved(), stored).model.attention == 'auto'
+
+
 class Anchored:
   """Its optimizer pulls the parameters toward their initial values."""
 

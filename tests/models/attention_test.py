@@ -203,11 +203,6 @@ def test_a_named_kernel_that_cannot_train_is_an_error(
     choose(device, length, attention=kernel)
 
 
-@pytest.mark.parametrize('case', [(256, 2, True, True), (128, 4, False, False)])
-def test_triton_in_interpret_mode(case):
-  check_kernel('triton', *case, jnp.float32)
-
-
 @pytest.mark.parametrize('case', [(600, 2, True, True), (512, 4, False, False)])
 def test_evaluation_attends_in_blocks(case):
   length, groups, causal, packed = case

@@ -91,11 +91,10 @@ def compile_step[S: Step](
       got = f'{choice.kernel}, which {failure}'
       raise UserError([Problem('model.attention', got, '', 'try auto or xla')])
     features.attention.rejected[choice.kernel] = failure
-    fallback = attention(run, task, trainer.mesh) or choice
     logs.tell(
       logs.WARNING,
       f'the attention kernel {choice.kernel} {failure}; falling back on '
-      f'{fallback.kernel}, which may be slower and need more memory',
+      f'{XLA}, which may be slower and need more memory',
     )
 
 

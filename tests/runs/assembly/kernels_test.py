@@ -34,7 +34,6 @@ def as_on_a_gpu(monkeypatch):
   monkeypatch.setattr(attention, 'choose', choose)
   monkeypatch.setattr(attention, 'rejected', {})
   monkeypatch.setattr(attention, '_cudnn_needs', lambda *_: '')
-  monkeypatch.setattr(attention, '_triton_needs', lambda *_: '')
 
 
 def correct(q, k, v, documents, *, causal, **_):
@@ -94,26 +93,15 @@ def test_auto_warns_and_falls_back(monkeypatch, capsys, kernel, cause):
   assert cause in capsys.readouterr().err
 
 
-def test_with_a_document_mask_cudnn_comes_after_triton(monkeypatch):
-  monkeypatch.setattr(attention, '_triton', broken)
-  monkeypatch.setattr(attention, '_cudnn', correct)
-  assert (
-    start(**{'data.mask_documents': True, 'data.end_token': 0}).kernel
-    == 'cudnn'
-  )
-  assert list(attention.rejected) == ['triton']
-
-
 def test_a_named_kernel_that_fails_is_an_error(monkeypatch):
   monkeypatch.setattr(attention, '_cudnn', broken)
   with pytest.raises(UserError, match=r'model\.attention.*no execution plan'):
     start(**{'model.attention': 'cudnn'})
 
 
-@pytest.mark.parametrize('kernel', ['splash', 'triton'])
-def test_the_real_kernels_pass_with_room_to_spare(kernel):
+def test_the_real_kernel_passes_with_room_to_spare():
   model = ModelOptions(width=256, heads=4, kv_heads=2)
   error = kernel_check.error(
-    kernel, model, jnp.bfloat16, length=128, causal=True, masks_documents=True
+    'splash', model, jnp.bfloat16, length=128, causal=True, masks_documents=True
   )
   assert 0 < error < kernel_check.TOLERANCE / 4
