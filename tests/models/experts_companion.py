@@ -65,8 +65,8 @@ def main():
         assert np.linalg.norm(x - y) <= 1e-5 * np.linalg.norm(y), sizes
       assert (' all-to-all(' in text) == ('expert' in sizes), sizes
       # Nothing as large as two devices' rows is gathered, except that the CPU
-      # compiler cannot partition `top_k`.
-      text = re.sub('.*top_k.*', '', text)
+      # compiler cannot partition `top_k`, and gathers the softmax before it.
+      text = re.sub(r'.*jvp\(\)/(top_k|div)".*', '', text)
       for shape in re.findall(r'f32\[([\d,]+)\]\S* all-gather\(', text):
         assert math.prod(map(int, shape.split(','))) < X.size / 4, (
           sizes,
