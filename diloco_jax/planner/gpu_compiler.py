@@ -18,6 +18,7 @@ from diloco_jax.training import topologies
 
 jax_cudnn = private_jax.cudnn_attention()
 _ASSUMED_CUDNN = 91200  # Without the extra, only the kernel's choice needs it.
+_COMPILE = jax.stages.Lowered.compile
 
 
 def is_installed() -> bool:
@@ -83,9 +84,19 @@ def devices(name: str) -> list[jax.Device]:
   return list(described.devices)
 
 
+def _compile_without_driver(
+  lowered: jax.stages.Lowered, compiler_options: dict[str, object] | None = None
+) -> jax.stages.Compiled:
+  """Leaves cuDNN's attention kernels unbuilt, because that needs a driver."""
+  options = dict(compiler_options or {})
+  if '__cudnn$fmha' in lowered.as_text():
+    options['xla_gpu_experimental_disable_binary_libraries'] = True
+  return _COMPILE(lowered, options)
+
+
 @contextlib.contextmanager
 def as_if_on(name: str) -> Iterator[None]:
-  """Answers for a topology's GPU where tracing would ask a local device."""
+  """Answers for a topology's GPU where JAX would ask a local device."""
   gpu = topologies.find(name).chip.gpu if name else None
   if gpu is None:
     yield
@@ -99,7 +110,10 @@ def as_if_on(name: str) -> Iterator[None]:
     answers['check_cudnn_version'] = lambda: _ASSUMED_CUDNN
   token = attention.assumed_generation.set(gpu.capability[0])
   try:
-    with mock.patch.multiple(jax_cudnn, **answers):  # type: ignore[call-overload]
+    with (
+      mock.patch.multiple(jax_cudnn, **answers),  # type: ignore[call-overload]
+      mock.patch.object(jax.stages.Lowered, 'compile', _compile_without_driver),
+    ):
       yield
   finally:
     attention.assumed_generation.reset(token)
