@@ -141,8 +141,6 @@ install_minio() {
 }
 
 install_extras() {
-  # TORCH_INDEX, or pip's configuration, can select the much smaller CPU build.
-  python -m pip install --quiet --constraint constraints.txt --no-deps \
-    ${TORCH_INDEX:+--index-url="$TORCH_INDEX"} torch &&
-    uv_install --constraint constraints.txt --editable '.[hf,ray,reference,docs]'
+  # UV_TORCH_BACKEND=cpu selects the much smaller CPU build of PyTorch.
+  uv_install --constraint constraints.txt --editable '.[hf,ray,reference,docs]'
 }

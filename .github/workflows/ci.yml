@@ -48,5 +48,5 @@ jobs:
         env:
           PART: ${{ matrix.part }}
           # The runner has 14 GB of disk, too little for PyTorch's CUDA build.
-          TORCH_INDEX: https://download.pytorch.org/whl/cpu
+          UV_TORCH_BACKEND: cpu
           PIP_NO_CACHE_DIR: "1"

@@ -13,7 +13,8 @@ RELEASE = releases.PREVIOUS
 
 
 def _row(seed):
-  marks = [] if seed in programs.IN_CI else [pytest.mark.extended]
+  is_in_ci = seed in programs.IN_CI and seed not in programs.LONG
+  marks = [] if is_in_ci else [pytest.mark.extended]
   if not programs.uses_real_time(programs.draw(seed)):
     marks.append(pytest.mark.untimed)
   return pytest.param(seed, marks=marks)
