@@ -1,11 +1,11 @@
 """Calls an island rule in the same way on every runtime."""
 
 from collections.abc import Callable
-import inspect
 
 import jax
 import jax.numpy as jnp
 
+from diloco_jax import signatures
 from diloco_jax.algorithm import island_rules
 from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.island_rules import IslandRule
@@ -21,7 +21,7 @@ _PARAMETERS = {
 
 def _check_signature(name: str, function: Callable[..., PyTree]) -> None:
   try:
-    inspect.signature(function).bind(*_PARAMETERS[name])
+    signatures.of(function).bind(*_PARAMETERS[name])
   except TypeError as e:
     wanted = ', '.join(_PARAMETERS[name])
     raise ValueError(

@@ -12,6 +12,7 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm
+from diloco_jax import signatures
 from diloco_jax.data import entry
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
@@ -206,7 +207,7 @@ class NnxTask[M: nnx.Module](_Adapter):
       raise UserError([Problem('make_model', 'a module', expected, '')])
     self._module = FlaxModule(make_model)
     self._loss = loss
-    rngs = inspect.signature(loss).parameters.get('rngs')
+    rngs = signatures.of(loss).parameters.get('rngs')
     self._takes_rngs = rngs is not None and rngs.default is rngs.empty
 
   def _annotations(self) -> dict[str, tuple[PyTree, int]]:

@@ -6,13 +6,13 @@ import filecmp
 import functools
 import importlib
 import importlib.machinery
-import inspect
 import pathlib
 import re
 import sys
 import types
 from typing import Any
 
+from diloco_jax import signatures
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.extensions import blame
@@ -132,7 +132,7 @@ def load(setting: str, value: str) -> Extension:
     got = f'an object of type {type(found).__name__}'
     raise _error(setting, value, got, expected)
   try:
-    signature = inspect.signature(found)
+    signature = signatures.of(found)
   except (TypeError, ValueError):  # Some built-in callables have none.
     return found
   try:

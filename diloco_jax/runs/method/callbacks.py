@@ -3,7 +3,6 @@
 import collections
 from collections.abc import Callable, Mapping, Sequence
 import functools
-import inspect
 import queue
 import threading
 from typing import NamedTuple
@@ -11,6 +10,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from diloco_jax import signatures
 from diloco_jax.algorithm.outer_state import CountedState
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.user_code import CALLBACK
@@ -159,7 +159,7 @@ def load(run: RunConfig) -> dict[str, Callable[..., PyTree]]:
   got = '' if found else f'a {type(made).__name__} with neither method'
   for name, method in found.items():
     try:
-      inspect.signature(method).bind(*_METHODS[name])
+      signatures.of(method).bind(*_METHODS[name])
     except TypeError as e:
       got = f'another {name}: {e}'
   if got:
