@@ -76,9 +76,7 @@ def flaw(run: overview.Overview, totals: reader.Row) -> str:
     return UNTRAINED
   # The training loss may also rise because its batches become harder.
   losses = [x for x in comparison.held_out_curve(run).losses if x is not None]
-  is_healthy = (
-    losses and losses[0] > losses[-1] and not divergence.has_risen(losses)
-  )
+  is_healthy = divergence.has_improved(run, losses)
   return UNSTABLE if totals['divergence'] and not is_healthy else ''
 
 

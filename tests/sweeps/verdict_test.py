@@ -134,6 +134,21 @@ def test_a_sweep_marks_them_too(tmp_path):
   assert 'rejected (untrained)' in (tmp_path / 'loss_by_time.svg').read_text()
 
 
+def explosive(setup):
+  """It diverges before its first evaluation, and then improves a little."""
+  rate = optax.piecewise_constant_schedule(10.0, {2: 1e-3})
+  return sgd(setup)._replace(inner=optax.sgd(rate))
+
+
+def test_an_early_divergence_is_marked_although_the_loss_then_falls(tmp_path):
+  config = get_config(24)
+  (row,) = diloco_jax.sweep(config, tmp_path, method=explosive, baseline=False)
+  with (tmp_path / 'curves.csv').open() as file:
+    losses = [float(x['eval_loss']) for x in csv.DictReader(file)]
+  assert losses[0] > losses[-1] > 1000
+  assert row['flaw'] == 'unstable'
+
+
 class Curriculum(Bowl):
   """Its training batches become much harder."""
 

@@ -20,14 +20,20 @@ def _is_far_above(loss: float, reference: float, rise: float) -> bool:
   return loss - reference > max(rise * abs(reference), RISE_MIN)
 
 
-def has_risen(losses: Sequence[float]) -> bool:
-  """Returns whether the last of some held-out losses is far above the best."""
-  return _is_far_above(losses[-1], min(losses), HELD_OUT_RISE)
-
-
 def _training_loss(by_island: Iterable[Iterable[float]]) -> float | None:
   losses = [loss for own in by_island for loss in own]
   return statistics.median(losses) if losses else None
+
+
+def has_improved(run: overview.Overview, losses: Sequence[float]) -> bool:
+  """Returns whether a run's held-out losses have fallen and stayed low."""
+  if not losses or losses[-1] >= losses[0]:
+    return False
+  # A run may have diverged before its first evaluation.
+  start = _training_loss(x.first_losses for x in run.history.islands.values())
+  if start is not None and _is_far_above(losses[-1], start, TRAINING_RISE):
+    return False
+  return not _is_far_above(losses[-1], min(losses), HELD_OUT_RISE)
 
 
 def _mean_over_sites(run: overview.Overview) -> list[reader.Row]:
