@@ -24,7 +24,7 @@ from diloco_jax.pytrees import PyTree
 _WATCHED = 5
 # How long a stream waits for another one, until it is known to refill arrays.
 _PATIENCE_S = 5.0
-_SEEKING = ('position', 'lane', 'lanes', 'batch', 'source')
+_SEEKING = ('position', 'lane', 'lanes', 'batch', 'source', 'client_steps')
 # Streams in different threads may fill the same arrays.
 _filling = threading.RLock()
 

@@ -217,3 +217,15 @@ def test_each_contribution_of_fedbuff_stays_one_clients(
   summary = train().summary
   assert summary['faults'] if event == 'crashes' else summary['resumes'] == 2
   assert len(seen) > 40 and [x for x in seen if len(x) != 1] == []
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('method', [averaging, fedbuff])
+def test_an_extended_run_begins_with_new_rounds(method, tmp_path):
+  config, seen = _config(3), Contributions()
+  config.inner.total_steps = 7 * STEPS
+  for config.steps in 2 * STEPS + 1, 7 * STEPS:
+    diloco_jax.run(
+      Tally, config, 'threads', tmp_path, method=method, callback=seen
+    )
+  assert len(seen) > 12 and [x for x in seen if len(x) > 1] == []

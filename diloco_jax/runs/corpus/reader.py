@@ -18,12 +18,14 @@ from diloco_jax.data import feed
 from diloco_jax.data import options
 from diloco_jax.data import source_key
 from diloco_jax.data.samples import Batches
+from diloco_jax.data.samples import Clients
 from diloco_jax.data.samples import Description
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
+from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.tasks import built_in
@@ -188,6 +190,25 @@ class Reader:
     if not seeks or feed.can_turn(first, lease.lanes):
       return first
     return feed.Reopened(first, read, lease.lane)
+
+  def open_at_start(
+    self, start: m.Start, settings: Settings
+  ) -> tuple[Iterator[PyTree], Position]:
+    """Returns the batches of an island that starts, and where they begin.
+
+    A finished run has merged a partial period. Sampled clients then skip the rest of
+    that round, so that each further period is one client's.
+    """
+    position = Position.of(start)
+    batches = self.open(position)
+    steps = getattr(batches, 'client_steps', None)
+    if (steps, settings.fragments) == (settings.period, 1):
+      clients = cast(Clients, batches)
+      ahead = start.steps_missed * clients.batch - clients.position
+      clients.position += ahead % (settings.period * clients.batch)
+      samples = start.samples._replace(begin=clients.position)
+      position = position._replace(samples=samples)
+    return batches, position
 
 
 def _ordered(

@@ -27,6 +27,7 @@ from diloco_jax.island.multihost import group
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import RECONFIGURED
+from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -663,10 +664,9 @@ def _train(context: Context, parts: _Parts, profile: Profile | None) -> None:
 
 
 def _enough_batches(
-  run: RunConfig, step: TrainStep, start: m.Start
+  settings: Settings, step: TrainStep, start: m.Start
 ) -> int | None:
   """Returns after how many more batches they may end, or None if they must not."""
-  settings = assembly.layout(run, step.model.param_shapes).settings
   if not settings.shares_budget:
     return None
   earlier = start.samples.begin // validation.rows(step.batch_shapes)
@@ -685,12 +685,10 @@ def take_steps(
   """Trains from the position that the syncer has assigned, until the island stops."""
   start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
-  batches = feed.start(
-    Reader(task).open(Position.of(start)),
-    run.data.workers,
-    run.data.stall_s,
-  )
-  watch(batches, Position.of(start))
+  settings = assembly.layout(run, step.model.param_shapes).settings
+  opened, position = Reader(task).open_at_start(start, settings)
+  batches = feed.start(opened, run.data.workers, run.data.stall_s)
+  watch(batches, position)
   island.data_times = lambda: DataTimes(
     batches.wait_s, batches.work_s, batches.restarts
   )
@@ -704,7 +702,7 @@ def take_steps(
       rhythm=train_loop.Rhythm(
         floor_s, floor_s * island.index / run.islands, run.launch.speed
       ),
-      enough=_enough_batches(run, step, start),
+      enough=_enough_batches(settings, step, start),
     ):
       after_step(state, batches)
 

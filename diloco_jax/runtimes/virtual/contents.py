@@ -252,14 +252,13 @@ class Contents:
       fresh['state'] = step.model.put_state(state)
     own = overrides.of_island(self._run, index)
     task = assembly.own_task(own, self._task)
-    own_steps = self._planned.settings.own_steps
     data = self._data_of(index)
     made = islands.Training(
       step,
       task,
       fresh,
       self.skips,
-      own_steps,
+      self._planned.settings,
       self._order,
       follows_trace=self._run.follows_trace,
       watch=lambda feed, position: self.streams.watch(

@@ -20,6 +20,7 @@ from diloco_jax.host import xla
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.corpus.positions import Position
@@ -69,7 +70,7 @@ class Training:
     task: Task,
     fresh: Extra,
     skips: skipping.SharedSkips,
-    own_steps: int,
+    settings: Settings,
     order: Iterator[int],
     *,
     follows_trace: bool,
@@ -90,7 +91,7 @@ class Training:
     self._must_wait = self._is_on_cpu and step.model.mesh.size > 1
     self._task, self._watch = task, watch
     self._skips = skips
-    self._own_steps = own_steps
+    self._settings = settings
     self._order = order
     self._follows_trace = follows_trace
     self._is_fresh = True
@@ -131,8 +132,10 @@ class Training:
     self._start, self.progress = start, start.progress
     self._unread = start.samples
     with self._naming_island():
-      self._feed = Feed(Reader(self._task).open(Position.of(start)))
-    self._watch(self._feed, Position.of(start))
+      reader = Reader(self._task)
+      batches, position = reader.open_at_start(start, self._settings)
+    self._feed = Feed(batches)
+    self._watch(self._feed, position)
     self._batches, self._following = validation.endless(self._feed), None
 
   def turn_to(self, samples: m.SampleRange) -> None:
@@ -140,7 +143,7 @@ class Training:
     self._unread, self._following = samples, None
 
   def is_exhausted(self) -> bool:
-    if self._unread.begin < self._own_steps * self.batch:
+    if self._unread.begin < self._settings.own_steps * self.batch:
       return False  # If the batches end this early, `step` raises an error.
     if self._following is None:
       self._following = next(self._feed, None)
