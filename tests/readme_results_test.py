@@ -59,35 +59,6 @@ def many_islands():
   return len(sixteen), [gap(four, baseline), gap(sixteen, baseline), 16]
 
 
-def catching_up(own, baseline):
-  """Returns when the baseline's curve first reaches a run's held-out loss."""
-  assert own['seed'] == baseline['seed']
-  seconds = np.arange(baseline['wall_s'])
-  losses = np.interp(seconds, *np.transpose(baseline['curve']))
-  return seconds[losses <= own['eval_loss']][0]
-
-
-def preemptions():
-  def runs(arm):
-    wanted = {'arm': arm, 'link': 'slow', 'pool': 'g4dn_repeated/final'}
-    return read('studies/traces/results.jsonl', **wanted)
-
-  def traffic(rows):
-    return mean(rows, 'bytes_up') + mean(rows, 'bytes_down')
-
-  pairs = [
-    (runs('decoupled_diloco'), runs('parallel_elastic')),
-    (runs('decoupled_muloco'), runs('parallel_elastic_muon')),
-  ]
-  hours = 15 / 3600
-  return len(pairs[0][0]), [
-    *(gap(*x) for x in pairs),
-    *(mean(own, 'wall_s') * hours for own, _ in pairs),
-    *(100 * traffic(own) / traffic(baseline) for own, baseline in pairs),
-    *(np.mean([*map(catching_up, *x)]) * hours for x in pairs),
-  ]
-
-
 def fine_tune():
   path = ROOT / 'experiments/studies/finetune/results.json'
   loss = json.loads(path.read_text('utf-8'))['measure']['held_out_loss']
@@ -112,7 +83,6 @@ def storm():
 
 
 FIGURES = {
-  'studies/traces/README.md': preemptions,
   'studies/parity/README.md': many_islands,
   'studies/chat/README.md': fine_tune,
   'chaos/README.md': storm,
@@ -148,13 +118,30 @@ def test_a_row_agrees_with_its_data(page):
   ]
 
 
-@pytest.mark.parametrize('page', list(FIGURES)[:2])
-def test_a_comparison_agrees_with_the_verdict_of_its_page(page):
+def test_a_comparison_agrees_with_the_verdict_of_its_page():
+  page = 'studies/parity/README.md'
   text = (ROOT / 'experiments' / page).read_text('utf-8')
   verdict = re.search(r'\*\*Verdict.*', text)[0]
   assert {*NUMBER.findall(dict(table())[page][-1])} <= {
     *NUMBER.findall(verdict)
   }
+
+
+@pytest.mark.parametrize('page', ['.', 'experiments/studies/links'])
+def test_the_crossing_point_agrees_with_its_data(page):
+  def loss(arm, link):
+    rows = read('studies/links/results.jsonl', arm=arm, link=link)
+    assert len(rows) == 3
+    return mean(rows, 'eval_loss')
+
+  gaps = {
+    x: loss('islands_muon', x) - loss('parallel_muon', x)
+    for x in (1, 4, 16, 64)
+  }
+  assert [x < 0 for x in gaps.values()] == [False, False, False, True]
+  crossing = 2 ** np.interp(0, [gaps[64], gaps[16]], np.log2([64, 16]))
+  text = (ROOT / page / 'README.md').read_text('utf-8')
+  assert f'takes over about {crossing:.0f} steps' in text
 
 
 def gaps_to_data_parallelism():

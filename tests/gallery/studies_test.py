@@ -33,7 +33,7 @@ def table(page):
   [
     (report, 'methods/README.md', 15),
     (elasticity, 'elasticity/README.md', 9),
-    (links, 'links/README.md', 4),
+    (links, 'links/README.md', 3),
     (traces, 'traces/README.md', 10),
     (pace, 'pace/README.md', 6),
   ],

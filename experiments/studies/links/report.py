@@ -19,9 +19,9 @@ FIGURE = 'loss_by_link.png'
 # The name, the color and the line of each arm.
 STYLES = {
   'parallel_muon': ('Idealized data parallelism, Muon', 'C0', 'o--'),
-  'islands_muon': ('Decoupled MuLoCo', 'C0', 's-'),
+  'islands_muon': ('Islands, Muon', 'C0', 's-'),
   'parallel_adamw': ('Idealized data parallelism, AdamW', 'C1', 'o--'),
-  'islands_adamw': ('Decoupled DiLoCo, AdamW', 'C1', 's-'),
+  'islands_adamw': ('Islands, AdamW', 'C1', 's-'),
 }
 Points = Mapping[int, Sequence[results.Row]]  # The runs on each link.
 
