@@ -1,7 +1,7 @@
 r"""Clients with a non-IID Dirichlet split of scikit-learn's digits.
 
 Eight clients each have an island. With `:sampled`, FedAvg draws 10 of 100 clients in
-each round. Its plain SGD has no state that an island would pass to its next client.
+each round. Its SGD has no state that an island would pass to its next client.
 
 Command:
   diloco-jax sweep --config=experiments/bring_your_own/federated.py \
