@@ -95,9 +95,10 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
         axes.annotate(
           'not bracketed',
           (link, mean),
-          (4, 4),
+          (4, -12),
           textcoords='offset points',
-          size=7,
+          size=8,
+          color=color,
         )
   hours = setting.DEADLINE * setting.STEP_S / 3600
   axes.set(
