@@ -7,6 +7,7 @@ A TPU is reported to halt on a cached program for chips without chip 0
 from collections.abc import Iterable, Iterator
 import contextlib
 import functools
+from typing import Protocol
 
 import jax
 
@@ -14,6 +15,15 @@ from diloco_jax.host import private_jax
 
 _KEPT_MAX = 256
 _kept: list[dict[str, object]] = []  # Sweeps may overlap, and each adds one.
+
+
+class _Program(Protocol):
+  def local_devices(self) -> Iterable[jax.Device]: ...
+
+
+def _on(key: str, devices: Iterable[jax.Device]) -> str:
+  """Adds the devices to a key, because JAX leaves them out on some platforms."""
+  return f'{key} {[x.id for x in devices]}'
 
 
 @contextlib.contextmanager
@@ -53,15 +63,15 @@ def install() -> None:
     *callbacks: object,
   ) -> object:
     if jax.default_backend() == 'tpu' and all(x.id for x in devices):
-      return _recall(key)
+      return _recall(_on(key, devices))
     return read(key, options, backend, devices, *callbacks)
 
   def write_and_keep(
-    key: str, name: str, program: object, *rest: object
+    key: str, name: str, program: _Program, *rest: object
   ) -> None:
     for kept in _kept:
-      if key in kept:
-        kept[key] = program
+      if (own := _on(key, program.local_devices())) in kept:
+        kept[own] = program
     write(key, name, program, *rest)
 
   cache['get_executable_and_time'] = read_safely

@@ -1,7 +1,12 @@
-"""Reading JAX's compilation cache logs no false error."""
+"""Programs that must not come from the disk cache are kept in memory."""
+
+import os
+import subprocess
+import sys
 
 import jax
 import numpy as np
+import pytest
 
 from diloco_jax.host import cache_reads
 from diloco_jax.host import xla  # noqa: F401  It wraps the reading.
@@ -32,3 +37,27 @@ def test_a_sweep_keeps_the_newest_unreadable_programs(monkeypatch):
     assert cache_reads._recall('a') == ('A', 0)
     assert 'b' not in kept
   assert cache_reads._recall('a') == (None, None)
+
+
+ON_FOUR_CHIPS = """
+import sys
+import jax
+from diloco_jax.host import cache_reads, xla
+jax.config.update('jax_compilation_cache_dir', sys.argv[1])
+jax.config.update('jax_persistent_cache_min_compile_time_secs', 0)
+jax.default_backend = lambda: 'tpu'
+with cache_reads.keeping_unreadable():
+  for device in 2 * jax.devices()[1:]:
+    y = jax.jit(lambda x: 3 * x)(jax.device_put(2, device))
+    assert int(y) == 6 and y.device == device
+  assert sum(x is not None for x in cache_reads._kept[0].values()) == 3
+"""
+
+
+@pytest.mark.integration
+def test_each_chip_gets_its_own_kept_program(tmp_path):
+  subprocess.run(
+    [sys.executable, '-c', ON_FOUR_CHIPS, tmp_path],
+    env=os.environ | {'JAX_NUM_CPU_DEVICES': '4'},
+    check=True,
+  )
