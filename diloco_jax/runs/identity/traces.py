@@ -82,6 +82,9 @@ class _Walk:
       yield from self._parameter({x: getattr(value, x, None) for x in names})
     elif isinstance(value, type) or not callable(value):
       yield _Value(_hashed(_ADDRESS.sub('', repr(value))))
+    elif isinstance(params := getattr(value, 'params', None), Mapping):
+      # JAX traces some operations as objects, which hold their options and jaxprs.
+      yield from self._parameter((type(value), params))
 
   def _result(self, eqn: core.JaxprEqn, operands: Sequence[_Value]) -> _Value:
     name = eqn.primitive.name
