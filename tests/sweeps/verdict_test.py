@@ -161,9 +161,19 @@ class Curriculum(Bowl):
     return ({'x': np.float32([k, lease.lane if k else 0])} for k in steps)
 
 
-def test_a_rising_training_loss_alone_marks_nothing(tmp_path):
+class TowardsHeldOut(Curriculum):
+  """Its batches stay easy for a while, and end as hard as the held-out one."""
+
+  def batches(self, split, lease):
+    steps = itertools.count(-11) if split == 'train' else [12]
+    shard = lease.lane if lease else 0
+    return ({'x': np.float32([max(k, 0), shard / 99])} for k in steps)
+
+
+@pytest.mark.parametrize('task', ['Curriculum', 'TowardsHeldOut'])
+def test_a_rising_training_loss_alone_marks_nothing(tmp_path, task):
   config = get_config(24)
-  config.task = f'{__name__}:Curriculum'
+  config.task = f'{__name__}:{task}'
   (row,) = diloco_jax.sweep(config, tmp_path, method=steady, baseline=False)
   assert (
     'the training loss ended'

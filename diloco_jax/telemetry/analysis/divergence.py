@@ -25,13 +25,27 @@ def _training_loss(by_island: Iterable[Iterable[float]]) -> float | None:
   return statistics.median(losses) if losses else None
 
 
-def has_improved(run: overview.Overview, losses: Sequence[float]) -> bool:
-  """Returns whether a run's held-out losses have fallen and stayed low."""
-  if not losses or losses[-1] >= losses[0]:
+def _has_risen_early(run: overview.Overview) -> bool:
+  """Returns whether the training loss was already high at the first evaluation."""
+  first = (run.evaluator[0].get('global_step') if run.evaluator else 0) or 0
+  islands = run.history.islands.values()
+  start = _training_loss(x.first_losses[:1] for x in islands)
+  early = _training_loss(
+    [
+      x['loss']
+      for x in island.curves.rows('step', 'loss')
+      if None not in x.values() and x['step'] <= first
+    ][-len(island.first_losses) :]
+    for island in islands
+  )
+  if start is None or early is None:
     return False
-  # A run may have diverged before its first evaluation.
-  start = _training_loss(x.first_losses for x in run.history.islands.values())
-  if start is not None and _is_far_above(losses[-1], start, TRAINING_RISE):
+  return _is_far_above(early, start, TRAINING_RISE)
+
+
+def has_improved(run: overview.Overview, losses: Sequence[float]) -> bool:
+  """Returns whether falling held-out losses show that a run has not diverged."""
+  if not losses or losses[-1] >= losses[0] or _has_risen_early(run):
     return False
   return not _is_far_above(losses[-1], min(losses), HELD_OUT_RISE)
 
