@@ -1,5 +1,9 @@
 """`algorithm.diloco` against NumPy, and within JAX, Optax and Flax."""
 
+import os
+import pathlib
+import subprocess
+
 from flax import linen
 from flax import nnx
 from flax.training import train_state
@@ -10,6 +14,7 @@ import optax
 import pytest
 
 from diloco_jax import algorithm as A
+from tests import companions
 
 M, H = 3, 4
 OUTER = optax.sgd(0.7, 0.9, nesterov=True)
@@ -367,3 +372,10 @@ def test_a_mesh_with_explicit_axes_changes_nothing(settings):
   with jax.set_mesh(jax.make_mesh((1, 1), ('island', 'fsdp'))):
     params = jax.device_put(_stacked(START), jax.P('island', 'fsdp'))
     _assert_close(_descend(tx, params, 4).global_params, expected)
+
+
+@pytest.mark.integration
+def test_the_island_axis_may_be_sharded_explicitly():
+  companion = pathlib.Path(__file__).with_name('explicit_mesh_companion.py')
+  variables = os.environ | {'JAX_NUM_CPU_DEVICES': '4'}
+  subprocess.run(companions.command(companion), env=variables, check=True)
