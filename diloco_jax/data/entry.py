@@ -14,6 +14,7 @@ from jax.sharding import NamedSharding
 import numpy as np
 import xxhash
 
+from diloco_jax.data.samples import Clients
 from diloco_jax.data.samples import Lease
 from diloco_jax.data.watched_lease import WatchedLease
 from diloco_jax.errors import Problem
@@ -24,7 +25,7 @@ from diloco_jax.pytrees import PyTree
 _WATCHED = 5
 # How long a stream waits for another one, until it is known to refill arrays.
 _PATIENCE_S = 5.0
-_SEEKING = ('position', 'lane', 'lanes', 'batch', 'source', 'client_steps')
+_SEEKING = ('position', 'lane', 'lanes', 'batch', 'source')
 # Streams in different threads may fill the same arrays.
 _filling = threading.RLock()
 
@@ -177,6 +178,12 @@ def training(task: HasBatches, lease: Lease) -> Iterator[PyTree]:
   if not watched.is_read:
     stream.position = lease.begin
   return stream
+
+
+def sampled_clients(batches: Iterator[PyTree]) -> Clients | None:
+  """Returns the task's own iterator behind a stream, if it samples clients."""
+  own = batches._batches if isinstance(batches, _Stream) else None
+  return own if isinstance(own, Clients) else None
 
 
 def held_out(task: HasBatches, split: str = 'test') -> Iterator[PyTree]:

@@ -351,7 +351,7 @@ class Clients(_Collating):
         where = f'samples.Clients, {name}'
         raise UserError([Problem(where, repr(x), 'a positive integer', '')])
     self.batch, self.lane, self.position = batch, lease.lane, lease.begin
-    self._clients, self.client_steps, self._end = clients, steps, lease.end
+    self._clients, self.steps, self._end = clients, steps, lease.end
     self._collate, self._is_stacked = collate, collate is stacked
     self._visit: tuple[int, PyTree, Sequence[int]] | None = None
 
@@ -369,16 +369,14 @@ class Clients(_Collating):
         where = f'samples.Clients, client {client} of island {self.lane}'
         fix = 'leave it out, or give it a weight of 0 in sizes'
         raise UserError([Problem(where, 'no samples', 'at least one', fix)])
-      rows = self._draws.rows(
-        number, len(source), self.client_steps * self.batch
-      )
+      rows = self._draws.rows(number, len(source), self.steps * self.batch)
       self._visit = number, source, rows
     return self._visit[1:]
 
   def __next__(self) -> dict[str, np.ndarray]:
     if 0 <= self._end < self.position + self.batch:
       raise StopIteration
-    number, step = divmod(self.position // self.batch, self.client_steps)
+    number, step = divmod(self.position // self.batch, self.steps)
     source, rows = self._round(number)
     positions = range(self.position, self.position + self.batch)
     batch = self._gathered(

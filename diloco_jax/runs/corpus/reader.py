@@ -18,7 +18,6 @@ from diloco_jax.data import feed
 from diloco_jax.data import options
 from diloco_jax.data import source_key
 from diloco_jax.data.samples import Batches
-from diloco_jax.data.samples import Clients
 from diloco_jax.data.samples import Description
 from diloco_jax.data.samples import Lease
 from diloco_jax.errors import Problem
@@ -201,9 +200,8 @@ class Reader:
     """
     position = Position.of(start)
     batches = self.open(position)
-    steps = getattr(batches, 'client_steps', None)
-    if (steps, settings.fragments) == (settings.period, 1):
-      clients = cast(Clients, batches)
+    clients = entry.sampled_clients(batches)
+    if clients and (clients.steps, settings.fragments) == (settings.period, 1):
       ahead = start.steps_missed * clients.batch - clients.position
       clients.position += ahead % (settings.period * clients.batch)
       samples = start.samples._replace(begin=clients.position)
