@@ -34,6 +34,7 @@ _KEPT = 'eval_loss', 'wall_s', 'tokens_trained', 'tokens_merged', 'bytes_up'
 _EARLIEST = 0.98 * setting.DEADLINE
 _FIRST_BUDGETS = {1: 970_000, 4: 920_000, 16: 770_000, 64: 450_000}
 _ATTEMPTS = 8
+_JOBS = 2  # They change no result.
 _OTHER_RUNS = 10  # They find a budget, confirm a winner and report it.
 
 
@@ -107,6 +108,7 @@ def measure(
       scenarios=scenarios,
       trials=BASELINE_TRIALS if arm in _BASELINES else TRIALS,
       seeds=SEEDS,
+      jobs=_JOBS,
     )
     if winner['status'] != 'ok':
       raise RuntimeError(f'{arm} has no result: {winner["error"]}')
@@ -126,6 +128,7 @@ def repeat(winner: results.Row, workdir: pathlib.Path) -> None:
     arms={arm: settings | {'method': _method(arm)}},
     seeds=SEEDS,
     baseline=False,
+    jobs=_JOBS,
   ):
     _keep(workdir, arm, link, run, winner)
 
