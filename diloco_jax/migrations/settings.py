@@ -136,7 +136,7 @@ class Migrated:
   @property
   def had_other_rules(self) -> bool:
     """Whether the run began under rules that give other results than today's."""
-    return self.revision < _VERSION_0_10
+    return self != self.of_branch()  # Only an earlier release's run keeps more.
 
   @property
   def unchosen_by_method(self) -> tuple[str, ...]:

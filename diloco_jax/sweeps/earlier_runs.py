@@ -127,7 +127,7 @@ def warnings(runs: Sequence[Run], root: pathlib.Path) -> Iterator[str]:
   ]
   if arms:
     yield (
-      f'A version before 0.10 has trained {"; ".join(dict.fromkeys(arms))}. Its'
+      f'An earlier version has trained {"; ".join(dict.fromkeys(arms))}. Its'
       ' baselines, weights and held-out metrics may differ from those of new runs.'
       ' Pass --retrain (retrain=True) for a fair comparison.'
     )

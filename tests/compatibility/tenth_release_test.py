@@ -124,6 +124,8 @@ def check_trains_nothing(folder, sweep, capfd):
 
 def test_the_sweep_keeps_its_runs(mine, capfd):
   check_trains_nothing('sweep', mine.sweep, capfd)
+  runs = map(serialization.load, pathlib.Path('sweep/runs').iterdir())
+  assert {x.migrated.had_other_rules for x in runs} == {True}
 
 
 def test_the_sweep_on_a_text_file_keeps_its_runs_and_its_reader(mine, capfd):

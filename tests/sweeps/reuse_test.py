@@ -160,6 +160,9 @@ def test_tune_follows_todays_rules_in_a_releases_folder(folder):
     diloco_jax.tune(
       config, folder / 'sweep', arms=arms, trials=1, seeds=[1], **more
     )
-    return 'before 0.10 has trained' in (folder / 'sweep/table.md').read_text()
+    return (
+      'An earlier version has trained'
+      in (folder / 'sweep/table.md').read_text()
+    )
 
   assert not warns()

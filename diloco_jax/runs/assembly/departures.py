@@ -38,6 +38,7 @@ def tell_at_start(
   mine, used = schema.to_flat(asked), schema.to_flat(run)
   told = (
     *resume.BOOKKEEPING,
+    'data.reader',
     'steps',
     'inner.total_steps',
     *(['sync.fragments'] if planned.messages else []),
@@ -45,7 +46,7 @@ def tell_at_start(
   kept = [
     f'{x}={json.dumps(used[x])} instead of {json.dumps(mine[x])}'
     for x in mine
-    if x not in told and mine[x] != used[x]
+    if x not in told and not x.startswith('migrated.') and mine[x] != used[x]
   ]
   if kept:
     lead = 'keeps the defaults it began with' if is_resumed else 'uses'

@@ -106,7 +106,10 @@ def write(
 def warn(workdir: pathlib.Path, summary: Row, *, was_watched: bool) -> None:
   """Prints the main warnings of a summary, and those that no syncer has printed."""
   texts = [summary['divergence'], summary.get('token_warning')]
-  texts += summary.get('site_warnings', ())
+  texts += (
+    summary_lib.nonfinite_loss(summary),
+    *summary.get('site_warnings', ()),
+  )
   if not was_watched:
     texts += summary_lib.stall_warnings(summary)
     texts += summary_lib.island_warnings(summary)

@@ -61,7 +61,7 @@ class Verdict:
         f'a run that cannot be verified, because {self.random[0]} differs each time',
         'the same batches for a lease, and the same program from every trace',
         "seed it or set your task's data_version to keep the run, or train again in"
-        ' another folder or with retrain',
+        ' another folder (for a sweep, with retrain)',
       )
       raise UserError([problem])
 

@@ -98,8 +98,8 @@ class _Meter:
       problem = Problem(
         "task.batches('test', None)",
         'no held-out data',
-        'the same batches from every call',
-        'return a list or a new iterator, because an iterator can be read only once',
+        'a batch to measure',
+        '',
       )
       raise UserError([problem])
     return self._sample.combine(measured)

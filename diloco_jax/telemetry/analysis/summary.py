@@ -142,6 +142,16 @@ def has_diverged(run: overview.Overview) -> bool:
   )
 
 
+def nonfinite_loss(summary: reader.Row) -> str:
+  """Returns a warning if the last held-out loss is not finite, and otherwise ''."""
+  if summary['evaluated_step'] is None or summary['eval_loss'] is not None:
+    return ''
+  return (
+    f'the held-out loss at step {summary["evaluated_step"]} is not finite; the model has'
+    ' diverged or is certain of a wrong answer, or most held-out batches are corrupt'
+  )
+
+
 def caveats(summary: Mapping[str, Any]) -> list[str]:
   """Returns what a reader of the summary's loss has to know, as sentences."""
   texts = [x for x in map(summary.get, ('divergence', 'token_warning')) if x]
@@ -160,11 +170,8 @@ def caveats(summary: Mapping[str, Any]) -> list[str]:
       ' after another had completed the run; raise steps to train further'
     )
   evaluated, reached = summary['evaluated_step'], summary['global_step']
-  if evaluated is not None and summary['eval_loss'] is None:
-    texts.append(
-      f'the held-out loss at step {evaluated} is not finite; the model has'
-      ' diverged or is certain of a wrong answer, or most held-out batches are corrupt'
-    )
+  if text := nonfinite_loss(summary):
+    texts.append(text)
   elif evaluated is not None and evaluated < (reached or 0):
     texts.append(
       f'the held-out loss is from step {evaluated}, but the run has reached'

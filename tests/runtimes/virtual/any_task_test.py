@@ -85,6 +85,18 @@ def test_refilling_one_array_changes_nothing(runtime):
   np.testing.assert_array_equal(found, right)
 
 
+class Certain(Mean):
+  def loss(self, params, state, batch, key, train):
+    loss, more = super().loss(params, state, batch, key, train)
+    return loss if train else loss + np.inf, more
+
+
+def test_run_warns_of_an_infinite_held_out_loss(capsys):
+  result = diloco_jax.run(Certain(), config(), 'virtual')
+  assert result.summary['eval_loss'] is None
+  assert 'is not finite' in capsys.readouterr().err
+
+
 class Exhausted(Mean):
   held_out = iter(())
 
