@@ -101,11 +101,12 @@ def unexplained(
     now = running.stage(results if is_own else today(data_seed), k)
     then = running.stage(old if is_own else released(data_seed), k)
     loss = min(scale * losses.of(now, name), losses.DIVERGED)
-    return loss, factor * losses.of(then, name)
+    return loss, (factor if name == 'loss' else 1) * losses.of(then, name)
 
   found = other_results(old)
   for k, _, then, now in _stages(program, old, results):
-    for name in LOSSES if then['status'] == now['status'] == 'ok' else ():
+    is_ok = then['status'] == now['status'] == 'ok'
+    for name in (x for x in LOSSES if is_ok and x not in excused):
       if text := losses.excess(functools.partial(measure, k, name)):
         return [*found, f'stage {k}, {name}: {text}']
   return found
