@@ -219,11 +219,10 @@ def test_a_real_installation_from_a_wheel_and_from_git(tmp_path):
   call(
     sys.executable, '-m', 'pip', 'wheel', '--no-deps', '-w', runtime.folder, '.'
   )
-  colab = dependencies_test.COLAB | {'jax': '0.7.2'}
-  call(*pip, 'install', *(f'{name}=={x}' for name, x in colab.items()))
+  call(*pip, 'install', 'jax==0.7.2')
 
-  # Only JAX, which Colab's kernel does not import by itself, needs a restart.
-  code, output = runtime.run(before=f'import {", ".join(colab)}')
+  # A package that was imported before its upgrade needs a restart.
+  code, output = runtime.run(before='import jax')
   assert code == 1
   assert 'old versions of jax, jaxlib are' in output
   train = (

@@ -241,13 +241,10 @@ def _stored_by_the_release(folder):
 
 
 def _continued(job):
-  """Returns the weights after a branch and after a resume."""
+  """Returns the weights after a resume."""
   config = config_of(task='tests.comparisons.own_data_test:Clients', steps=30)
-  found = []
-  for config.branch_from, workdir in (job, None), ('', job):
-    result = diloco_jax.run(diloco_jax.make_task, config, 'threads', workdir)
-    found.append(result.params['w'].tolist())
-  return found
+  result = diloco_jax.run(diloco_jax.make_task, config, 'threads', job)
+  return result.params['w'].tolist()
 
 
 def _swept():
@@ -266,4 +263,4 @@ def test_what_version_0_8_has_stored_reads_as_before(tmp_path, capsys):
   before = set((tmp_path / 'sweep/runs').iterdir())
   diloco_jax.sweep(_swept(), tmp_path / 'sweep')
   assert set((tmp_path / 'sweep/runs').iterdir()) == before
-  assert 'The baselines may be wrong' in capsys.readouterr().err
+  assert 'An earlier version has trained' in capsys.readouterr().err

@@ -22,6 +22,8 @@ from tests.conformance import trial
 class Task(regression.Task):
   """It has a tensor for each of 24 fragments."""
 
+  joins_batches = True  # Data parallelism then draws the release's noise.
+
   def init(self, key):
     params, state = super().init(key)
     return params | {

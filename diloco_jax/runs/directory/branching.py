@@ -180,6 +180,7 @@ class Start:
       f'{path} from {json.dumps(old.get(path))} to {json.dumps(x)}'
       for path, x in schema.to_flat(run).items()
       if x != old.get(path) and path not in _UNLISTED
+      if not path.startswith('migrated.')
     ]
     logs.remark(
       'branch', f'changed from the parent: {", ".join(differing) or "nothing"}'
