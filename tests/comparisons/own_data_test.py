@@ -262,5 +262,7 @@ def test_what_version_0_8_has_stored_reads_as_before(tmp_path, capsys):
   np.testing.assert_allclose(_continued(f'{tmp_path}/job'), expected, atol=1e-6)
   before = set((tmp_path / 'sweep/runs').iterdir())
   diloco_jax.sweep(_swept(), tmp_path / 'sweep')
-  assert set((tmp_path / 'sweep/runs').iterdir()) == before
+  # Only the baseline, which had read one island's data, is trained again.
+  after = set((tmp_path / 'sweep/runs').iterdir())
+  assert before < after and len(after - before) == 1
   assert 'An earlier version has trained' in capsys.readouterr().err
