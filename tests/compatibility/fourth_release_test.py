@@ -2,6 +2,7 @@
 
 from concurrent import futures
 import contextlib
+import dataclasses
 import os
 import pathlib
 
@@ -16,6 +17,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.data.text.inputs import base
 from diloco_jax.migrations.settings import Migrated
+from diloco_jax.runs import assembly
 from tests.compatibility import archives
 from tests.compatibility.d643459 import write_runs
 from tests.compatibility.stored_run_test import check_resumed_log
@@ -202,6 +204,10 @@ def test_the_chat_cache_is_found_and_gives_the_same_batch(monkeypatch):
   monkeypatch.setattr(
     base, 'Input', lambda _, *rest: make_input('/tmp/run/chat.jsonl', *rest)
   )
+  # A stored run keeps its reader, whereas a new one tokenizes the chats again.
+  run = write_runs.chat_config()
+  run = dataclasses.replace(run, data=dataclasses.replace(run.data, reader=2))
+  batch = assembly.first_batch(assembly.make_task(run))
   with np.load('chat_batch.npz') as stored:
-    np.testing.assert_equal(write_runs.chat_batch(), dict(stored))
+    np.testing.assert_equal(batch, dict(stored))
   assert files('chat_cache') == cached

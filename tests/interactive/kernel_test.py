@@ -17,6 +17,8 @@ config = regression.config_of(
 first = diloco_jax.run(task, config).summary['eval_loss']
 
 class Slow(regression.Task):
+  data_version = '1'  # A resume would otherwise read its batches to verify them.
+
   def batches(self, split, lease):
     for step, batch in enumerate(super().batches(split, lease)):
       if step == 80 and lease.lane == 0:
