@@ -11,7 +11,7 @@ import scipy.linalg
 M, H, STEPS, SIDE = 3, 4, 32, 16
 DECAY = 0.04
 REFRESH_EVERY = 6
-_random = np.random.default_rng(0)
+_random = np.random.default_rng(37)
 START = np.float32(0.1 * _random.normal(size=(SIDE, SIDE)))
 TARGETS = np.float32(
   _random.normal(size=(M, SIDE, SIDE))

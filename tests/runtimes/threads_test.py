@@ -304,7 +304,8 @@ class InterruptingTask(LineTask):
   pressed = False
 
   def batches(self, split, lease):
-    if not self.pressed:
+    is_island = threading.current_thread() is not threading.main_thread()
+    if is_island and not self.pressed:
       self.pressed = True
       signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
     return super().batches(split, lease)
@@ -314,15 +315,12 @@ INTERRUPTED = """
 import faulthandler
 import signal
 import threading
-from diloco_jax import config as config_lib
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.threads import runtime as threads
+import diloco_jax
 from tests.runtimes import threads_test
 signal.signal(signal.SIGINT, signal.default_int_handler)
 faulthandler.dump_traceback_later(60, exit=True)
-run = config_lib.resolve(threads_test.make_config())
 try:
-  in_process.run_in_threads(threads_test.InterruptingTask(), run, evaluate=False)
+  diloco_jax.run(threads_test.InterruptingTask(), threads_test.make_config(), 'threads')
 except KeyboardInterrupt:
   print('interrupted,', threading.active_count(), 'thread left')
 """
