@@ -82,7 +82,7 @@ POLICIES = ('input', 'attention', 'matmuls')
 def test_remat_policies_save_the_work_that_they_name():
   texts = [tpu_program(make_task('packed', remat_policy=x)) for x in POLICIES]
   # The backward kernels share one call.
-  assert [x.count('call @_splash_attention_') for x in texts] == [3, 2, 2]
+  assert [x.count('call @_splash_attention') for x in texts] == [3, 2, 2]
   assert texts[2].count('dot_general') < texts[1].count('dot_general')
 
 

@@ -55,11 +55,11 @@ def test_the_advised_shards_keep_up_and_get_their_cores():
 
 
 def test_decoding_costs_memory_and_is_named():
+  own_rule = _plan('tests.algorithm.transformation_test:median')
   assert (
-    footprint.peaks(_plan()).syncer
-    < 0.7 * footprint.peaks(_plan('isotropic')).syncer
+    footprint.peaks(_plan()).syncer < 0.7 * footprint.peaks(own_rule).syncer
   )
-  assert 'need not decode' in '\n'.join(report.lines(_plan('isotropic'), None))
+  assert 'need not decode' in '\n'.join(report.lines(own_rule, None))
 
 
 def test_only_many_adamw_islands_are_pointed_to_another_recipe():
