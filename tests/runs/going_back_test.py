@@ -8,6 +8,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.bucket import writing
+from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import milestones
@@ -106,8 +107,10 @@ def test_a_token_budget_can_be_raised(shards, capsys):
     'launch__step_floor_ms': 20.0,
   }
   first = train('run', 'threads', sync__token_budget=400, **settings).summary
-  train('run', 'threads', sync__token_budget=400, **settings | {'steps': 2000})
-  assert 'raise config.sync.token_budget' in capsys.readouterr().out
+  with pytest.raises(UserError, match='or a higher budget'):
+    train(
+      'run', 'threads', sync__token_budget=400, **settings | {'steps': 2000}
+    )
   second = train('run', 'threads', sync__token_budget=1200, **settings).summary
   assert first['tokens_merged'] < 1000 < second['tokens_merged'] < 1800
   assert 'raises the learning rate from 0.02 to 0.2' in capsys.readouterr().out

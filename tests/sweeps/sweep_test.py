@@ -120,12 +120,12 @@ def test_a_result_is_reused_only_for_the_same_work(
   code.write_text(code.read_text().replace('[0]', '[-1]'))
   assert '1 of 1 runs are finished' in says()  # The old code is still loaded.
   importlib.reload(sys.modules['swept_rule'])
-  assert 'sync.merge has changed' in says()
+  assert 'it differs in sync.merge' in says()
   monkeypatch.setattr(line, 'W', 2 * line.W)
-  assert 'the data has changed' in says()
+  assert 'it differs in the held-out data and the data' in says()
   loss = Line.loss
   monkeypatch.setattr(Line, 'loss', lambda *x: (loss(*x)[0] / 2, loss(*x)[1]))
-  assert 'the model has changed' in says()
+  assert 'it differs in the held-out loss and the loss' in says()
 
 
 @pytest.mark.integration
