@@ -377,5 +377,6 @@ def test_a_mesh_with_explicit_axes_changes_nothing(settings):
 @pytest.mark.integration
 def test_the_island_axis_may_be_sharded_explicitly():
   companion = pathlib.Path(__file__).with_name('explicit_mesh_companion.py')
-  variables = os.environ | {'JAX_NUM_CPU_DEVICES': '4'}
+  root = str(companion.parents[2])
+  variables = os.environ | {'JAX_NUM_CPU_DEVICES': '4', 'PYTHONPATH': root}
   subprocess.run(companions.command(companion), env=variables, check=True)
