@@ -39,7 +39,8 @@ def test_the_warning_comes_while_two_checkpoints_fit(
 
 @pytest.mark.extended
 @pytest.mark.parametrize('runtime', ['processes', 'threads', 'one_program'])
-def test_a_run_continues_once_space_is_freed(tmp_path, runtime):
+def test_a_run_continues_once_space_is_freed(tmp_path, runtime, monkeypatch):
+  monkeypatch.setenv('PYTHONPATH', str(pathlib.Path(__file__).parents[2]))
   (tmp_path / 'disk').mkdir()
   mounted = [
     'unshare',

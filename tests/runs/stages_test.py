@@ -143,16 +143,13 @@ def test_an_unknown_vocabulary_is_never_bytes_in_silence(known, capsys):
     ('evaluate', '--workdir=run', '--data=text.jsonl', '--tokens=64'),
   ]
   for words in uses:
-    assert 'as bytes' in command(capsys, *words)
+    assert 'tokenizer is unknown' in command(capsys, *words, code=2)
     assert not command(capsys, *words, '--tokenizer=tokenizer.json')
-  assert 'as bytes' in train(
-    capsys, 'mixed', data__mixture='1 ids, 1 text.jsonl', steps=4
+  assert 'tokenizer' in train(
+    capsys, 'mixed', data__mixture='1 ids, 1 text.jsonl', steps=4, code=2
   )
-  assert 'as bytes' in train(
-    capsys, 'text', data__path='text.jsonl', init_from='run', steps=4
-  )
-  assert 'has no tokenizer' in command(
-    capsys, 'export', '--workdir=text', '--out=later'
+  assert 'tokenizer' in train(
+    capsys, 'text', data__path='text.jsonl', init_from='run', steps=4, code=2
   )
 
   # A resume names it for good, and reads on where it was.
@@ -262,5 +259,7 @@ def test_an_adapter_names_what_its_base_lacks(capsys):
   train(capsys, 'same', **settings)
   assert not command(capsys, 'export', '--workdir=same', '--out=a', '--adapter')
   train(capsys, 'long', model__rope_theta=1e3, data__sequence=32, **settings)
-  said = command(capsys, 'export', '--workdir=long', '--out=b', '--adapter')
+  said = command(
+    capsys, 'export', '--workdir=long', '--out=b', '--adapter', code=2
+  )
   assert 'model.rope_theta=1000.0, a context of 32 tokens' in said
