@@ -312,8 +312,8 @@ def test_every_subcommand_reads_a_lora_run(tmp_path, monkeypatch, capsys):
   assert 'Cosine between islands' in (tmp_path / 'run/report.html').read_text()
   assert main.main(['', 'replay', '--workdir=run']) == 2
   config.data.path = 'b'
-  assert diloco_jax.launch.train(config_lib.resolve(config), 'run') == 0
-  assert 'the data has changed' in ''.join(capsys.readouterr())
+  with pytest.raises(UserError, match='differs in the data'):
+    diloco_jax.launch.train(config_lib.resolve(config), 'run')
 
 
 @integration
