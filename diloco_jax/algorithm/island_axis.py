@@ -138,9 +138,11 @@ def _along(values: jax.Array, x: jax.Array) -> jax.Array:
   """Gives one value for each island the rank of `x`, and its explicit sharding."""
   values = values.reshape(-1, *[1] * (x.ndim - 1))
   sharding = jax.typeof(x).sharding
-  if not sharding.mesh.explicit_axes:
-    return values
-  return jax.reshard(values, sharding.update(spec=jax.P(*sharding.spec[:1])))
+  if sharding.mesh.explicit_axes:
+    values = jax.reshard(
+      values, sharding.update(spec=jax.P(*sharding.spec[:1]))
+    )
+  return values
 
 
 def where(mask: jax.Array, tree: PyTree, other: PyTree = None) -> PyTree:
