@@ -40,7 +40,7 @@ def test_a_stored_run_is_kept_and_a_new_one_has_todays_settings(
   assert (done.folder, missing.folder) == ('stored', planned[1].folder)
   assert config_lib.resolve(missing.config) == today
   said = list(earlier_runs.warnings(runs, tmp_path))
-  assert len(said) == (revision < 9)
+  assert len(said) == 1
   assert not list(earlier_runs.warnings([missing], tmp_path))
 
 
