@@ -74,6 +74,10 @@ def test_a_worse_loss_or_another_warning_fails_unless_it_is_accepted():
   assert 'a new one' in warnings
   assert '1.300 times the reference over 8 seeds' in loss
   row |= {'results': ['warnings'], 'loss_factor': 1.3}
+  # The factor applies only to the loaded model.
+  (loss,) = differences.unexplained(21, results, scale=1.3, accepted=[row])
+  assert loss.startswith('stage 0, trained_loss')
+  row['results'].append('trained_loss')
   assert not differences.unexplained(21, results, scale=1.3, accepted=[row])
 
 
