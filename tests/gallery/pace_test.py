@@ -116,19 +116,12 @@ def test_how_far_a_host_runs_ahead(changes, ahead):
   assert dataclasses.replace(settings, **changes).steps_ahead(2) == ahead
 
 
-# The last release has these faults too: a round stays open after its grace window,
-# and a run stops one step early.
-KNOWN_FAULTS = {148794: 'WaitingEnds', 149042: 'BudgetIsKept'}
-
-
 def check_seeds(first, count):
   scenarios = map(swarm.draw, itertools.count(first))
   free = (x for x in scenarios if x.settings.mode == settings_lib.FREE)
   for drawn in itertools.islice(free, count):
     failure = swarm.run(swarm.resized(drawn, pace=settings_lib.QUORUM)).failure
-    assert (failure and failure.checker) == KNOWN_FAULTS.get(drawn.seed), (
-      failure
-    )
+    assert failure is None, failure
 
 
 @pytest.mark.integration

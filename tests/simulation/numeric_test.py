@@ -28,8 +28,6 @@ SEEDS = 10
 # it must know what they hold, which is not Θ.
 PINNED = (21, 58)
 SLOW_SEEDS = 30
-# The last release has this fault too: after four restarts, it stops two steps early.
-KNOWN_FAULTS = {494796: 'BudgetIsKept'}
 
 
 def traced(seed):
@@ -207,10 +205,7 @@ class QuarantineTest(absltest.TestCase):
 class SlowNumericTest(absltest.TestCase):
   def test_thirty_seeds_pass(self):
     for seed in releases.seeds('numeric', SLOW_SEEDS):
-      failure = numeric.run_seed(seed).failure
-      self.assertEqual(
-        failure and failure.checker, KNOWN_FAULTS.get(seed), failure
-      )
+      self.assertIsNone(numeric.run_seed(seed).failure, seed)
 
 
 if __name__ == '__main__':

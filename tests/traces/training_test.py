@@ -225,7 +225,4 @@ def _scenario(seed, mode, folder):
 def test_the_simulators_invariants_hold(tmp_path, seed, mode):
   scenario = _scenario(seed, mode, tmp_path)
   assert scenario_lib.from_json(scenario_lib.to_json(scenario)) == scenario
-  # The last release has this fault too: an island makes too few steps.
-  known = {(838201, 'lock_step'): 'LostStepsAreRepeated'}.get((seed, mode))
-  failure = swarm.run(scenario).failure
-  assert (failure and failure.checker) == known, failure
+  assert swarm.run(scenario).failure is None

@@ -124,7 +124,7 @@ def grace_s(turn: Turn, rnd: s.Round) -> float:
   cap_s = settings.grace_steps_max * slowest_s
   overlap = settings.overlap
   if settings.adaptive_grace:
-    step, sync_s, cap_s = step_s(turn), sync_s or 0.0, least_s
+    step, sync_s, cap_s = min(step, step_s(turn)), sync_s or 0.0, least_s
     if any(turn.islands[x.island].peer for x in rnd.undecided):
       cap_s += HEADROOM * max(quorum_s, _answer_s(turn))
       cap_s += turn.limits.active_steps * step

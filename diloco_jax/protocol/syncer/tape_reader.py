@@ -244,6 +244,8 @@ class Reader:
     self.ended: dict[tuple[int, int], Ended] = {}
     self.merged: dict[tuple[int, int], int] = {}
     self.totals: dict[tuple[int, int], int] = {}
+    # The newest step of each (island, incarnation) that a logged merge holds.
+    self.merged_until: dict[tuple[int, int], int] = {}
     self.slots = Slots()
     self.own_slots: dict[int, int] = {}
     self.next_slot = 0
@@ -290,8 +292,15 @@ class Reader:
     )
 
   def _inherited(self) -> sample_ranges.Ledger:
-    """Who came before there was a Θ(0) is forgotten, and holds no samples."""
-    ledger = self.ledger
+    """Returns the ledger without what has died with the last syncer.
+
+    An island that came before there was a Θ(0) holds no samples. The steps of a round
+    that was closed but not logged as merged no longer count towards the budget.
+    """
+    ended = ((x.island, x.incarnation) for x in self.ledger.stints)
+    ledger = sample_ranges.rolled_back(
+      self.ledger, {x: self.merged_until.get(x, -1) for x in ended}
+    )
     for island in () if self.history else ledger.accounts:
       ledger = sample_ranges.returned(ledger, island, -1)
     return ledger
@@ -404,6 +413,8 @@ class Reader:
         step,
       )  # fmt: skip
       shares.append(Share(island, incarnation, tokens * size))
+      key = island, incarnation
+      self.merged_until[key] = max(step, self.merged_until.get(key, -1))
     owner, drain = int(line['owner']), bool(line['drain'])
     slot = int(line['slot'])
     references = dict(mine[-1].references)
@@ -446,9 +457,9 @@ class Reader:
   def recovered(self, line: Mapping[str, Any]) -> None:
     """A restart took back these versions; what came after them is lost."""
     before, parents = self.memory(), [m.Version(*x) for x in line['parents']]
-    self.ledger = sample_ranges.rolled_back(
-      self.ledger, steps_kept(before, parents)
-    )
+    kept = steps_kept(before, parents)
+    self.ledger = sample_ranges.rolled_back(self.ledger, kept)
+    self.merged_until |= kept
     memory = taken_back(
       before,
       int(line['incarnation']),

@@ -11,7 +11,14 @@ from diloco_jax.runtimes.virtual.engine.observer import Moment
 from diloco_jax.simulation.checks.round_history import RoundBook
 from diloco_jax.simulation.checks.step_history import Books
 from diloco_jax.simulation.checks.step_history import Local
+from diloco_jax.simulation.checks.step_history import Theta
 from diloco_jax.simulation.checks.work import WorkChecker
+
+
+def _merged_until(life: Local, theta: Theta) -> int:
+  """Returns the newest step of a process that any fragment holds."""
+  spans = (x for own in theta.entered for x in own.get(life.number, ()))
+  return max([life.first, *(upto for _, upto, _ in spans)])
 
 
 class BudgetIsKept(WorkChecker):
@@ -36,9 +43,7 @@ class BudgetIsKept(WorkChecker):
     known = state.islands.get(life.index)
     if known and (known.incarnation, known.status) == (key[1], s.LIVE):
       return life.step - life.first
-    newest = [life.first]
-    for entered in self.theta.entered:
-      newest += [upto for _, upto, _ in entered.get(life.number, ())]
+    newest = [_merged_until(life, self.theta)]
     for rnd in self.rounds.rounds.values():  # Closed rounds will be merged.
       member = rnd.members.get(life.index)
       c = member.contribution if member and rnd.closed else None
@@ -100,14 +105,11 @@ class LostStepsAreRepeated(WorkChecker):
     done = max(
       action.start.global_step, action.start.next_slot * settings.stride
     )
-    merged = max(
-      sum(
-        upto - after
-        for life, spans in x.items()
-        if self.books.lives[life].index == state.island
-        for after, upto, _ in spans
-      )
-      for x in self.theta.entered
+    # An island that never crashes does not repeat rejected steps either.
+    merged = sum(
+      _merged_until(x, self.theta) - x.first
+      for x in self.books.lives
+      if x.index == state.island
     )
     if max(done, merged) + left < settings.steps:
       self.fail(f'{at.who} starts at step {done} with only {left} steps to go')

@@ -36,6 +36,7 @@ from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.guard import validity
 from diloco_jax.protocol.syncer.recovery import fetching
 from diloco_jax.protocol.syncer.recovery import record
+from diloco_jax.protocol.syncer.recovery import restarts
 from diloco_jax.protocol.syncer.unequal import uploads
 
 Planted = Callable[[], contextlib.AbstractContextManager[None]]
@@ -489,6 +490,18 @@ def forget_the_steps_of_earlier_incarnations():
     replace(sample_ranges, 'returned', wrong),
     replace(budget, '_merged_steps', lambda turn: 0),
   ):
+    yield
+
+
+@bug
+def skip_a_step_after_a_restart():
+  real = restarts.merged_steps
+
+  def wrong(*args):
+    steps = real(*args)
+    return steps + (steps > 0)
+
+  with replace(restarts, 'merged_steps', wrong):
     yield
 
 
