@@ -43,6 +43,13 @@ def test_the_page_has_the_rows_of_its_data(study, page, count):
   assert len(set(table(page))) == count
 
 
+def test_the_figure_of_links_draws_only_baselines_with_their_islands():
+  arms = dict.fromkeys(links.STYLES, {})
+  assert links.paired(arms) == arms
+  del arms['islands_adamw']
+  assert list(links.paired(arms)) == ['parallel_muon', 'islands_muon']
+
+
 def test_all_methods_had_as_many_trials_and_default_to_their_best():
   tuning = [
     x['arm']

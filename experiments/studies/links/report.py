@@ -18,10 +18,10 @@ from experiments.studies.links import setting
 FIGURE = 'loss_by_link.png'
 # The name, the color and the line of each arm.
 STYLES = {
-  'parallel_muon': ('Idealized data parallelism, Muon', 'C0', 'o--'),
+  'parallel_muon': ('Idealized data parallelism, Muon', 'C1', 'o--'),
   'islands_muon': ('Islands, Muon', 'C0', 's-'),
-  'parallel_adamw': ('Idealized data parallelism, AdamW', 'C1', 'o--'),
-  'islands_adamw': ('Islands, AdamW', 'C1', 's-'),
+  'parallel_adamw': ('Idealized data parallelism, AdamW', 'C4', 'o--'),
+  'islands_adamw': ('Islands, AdamW', 'C2', 's-'),
 }
 Points = Mapping[int, Sequence[results.Row]]  # The runs on each link.
 
@@ -119,10 +119,22 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
   figure.savefig(path, dpi=120, metadata={'Software': None})
 
 
+def paired(arms: Mapping[str, Points]) -> dict[str, Points]:
+  """Returns the arms without a baseline whose islands were not measured.
+
+  Such a baseline would flatter the islands that have a better inner optimizer.
+  """
+  return {
+    arm: points
+    for arm, points in arms.items()
+    if arm.replace('parallel', 'islands') in arms
+  }
+
+
 def main() -> None:
   arms = by_arm(stored())
   print(*lines(arms), sep='\n')
-  draw(arms, setting.HERE / FIGURE)
+  draw(paired(arms), setting.HERE / FIGURE)
 
 
 if __name__ == '__main__':

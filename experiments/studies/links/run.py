@@ -11,6 +11,7 @@ import argparse
 from collections.abc import Sequence
 import csv
 import functools
+import multiprocessing
 import pathlib
 import shutil
 import sys
@@ -128,7 +129,6 @@ def repeat(winner: results.Row, workdir: pathlib.Path) -> None:
     arms={arm: settings | {'method': _method(arm)}},
     seeds=SEEDS,
     baseline=False,
-    jobs=_JOBS,
   ):
     _keep(workdir, arm, link, run, winner)
 
@@ -144,18 +144,23 @@ def enter(method: str, links: Sequence[int], workdir: pathlib.Path) -> None:
     and x['link'] in links
     and x['seed'] == SEEDS[0]
   ]
-  runs = len(links) * (TRIALS + _OTHER_RUNS) + len(foreign) * len(SEEDS)
+  runs = len(links) * (TRIALS + _OTHER_RUNS)
   print(
-    f'This takes about {runs} runs, or {runs // 2} to {2 * runs} minutes,'
-    ' depending on the processor and the link.'
+    f'This takes about {runs} runs, or {runs // 2} to {2 * runs} minutes on two'
+    ' cores, depending on the processor and the link.',
+    flush=True,
   )
   if foreign:
     print(
-      'That includes the stored winners, because your Python has another corpus.'
+      'The stored winners train again meanwhile, because your Python has another'
+      ' corpus.',
+      flush=True,
     )
-  measure(method, links, workdir, workdir)
-  for winner in foreign:
-    repeat(winner, workdir)
+  # A search trains one trial at a time, which leaves a core for the repeats.
+  with multiprocessing.get_context('spawn').Pool(1) as pool:
+    repeats = pool.starmap_async(repeat, [(x, workdir) for x in foreign])
+    measure(method, links, workdir, workdir)
+    repeats.get()
   rows = [x for x in stored if x['text'] == results.text()]
   found = report.by_arm([*rows, *results.read(workdir)])
   print(*report.lines(found), sep='\n')
