@@ -1,7 +1,7 @@
 """Computes the order of Grain's shuffle for many rows at once.
 
 Grain encrypts an index with a 16-bit cipher until the result is a row, which takes
-65,536 / rows attempts. A table of that cipher makes each attempt one lookup. The result
+65,536 / rows attempts. A table of that cipher makes each attempt two lookups. The result
 is compared with Grain's own, which is used instead if a later version differs.
 """
 
@@ -12,18 +12,17 @@ from grain import python as grain
 import numpy as np
 
 _FEW_ROWS = 4096  # With more rows, Grain needs few attempts.
-_BYTES = np.arange(256, dtype=np.uint8)
 _ATTEMPTS_AT_ONCE = 64
-_WALKED_IN_PYTHON = 48
+_WALKED_IN_PYTHON = 24
 
 
-def _keys(seed: int) -> list[int]:
-  """Returns the four words that C++ generates from `std::seed_seq{seed}`."""
-  words, mask = [0x8B8B8B8B] * 4, 0xFFFFFFFF
+def _keys(seeds: np.ndarray) -> np.ndarray:
+  """Returns the four words that C++ generates from each `std::seed_seq{seed}`."""
+  words, mask = np.full((4, len(seeds)), 0x8B8B8B8B), 0xFFFFFFFF
   for k in range(4):
     x = words[k] ^ words[(k + 1) % 4] ^ words[k - 1]
     first = 1664525 * (x ^ x >> 27) & mask
-    second = first + (1, 1 + seed, 2, 3)[k] & mask
+    second = first + (1 + seeds if k == 1 else max(k, 1)) & mask
     words[(k + 1) % 4] = words[(k + 1) % 4] + first & mask
     words[(k + 2) % 4] = words[(k + 2) % 4] + second & mask
     words[k] = second
@@ -44,50 +43,51 @@ def _mixed(x: np.ndarray) -> np.ndarray:
   return mixed
 
 
-@functools.lru_cache(maxsize=256)  # This is 32 MiB, which all islands share.
-def _table(seed: int) -> np.ndarray:
-  """Returns the encryption of every 16-bit number."""
-  keys = [np.uint8(x & 255) for x in _keys(seed)]
-  # The first round is computed for 256 values, and then broadcast.
-  left = _BYTES[:, None] ^ (_mixed(_BYTES) ^ keys[0])
-  right = _mixed(left) ^ (_BYTES ^ keys[1])
-  left ^= _mixed(right) ^ keys[2]
-  right ^= _mixed(left) ^ keys[3]
-  table: np.ndarray = left.astype(np.uint16) << 8 | right
+@functools.cache
+def _table() -> np.ndarray:
+  """Returns every 16-bit number after two of the four rounds, with keys of zero."""
+  right = np.arange(256, dtype=np.uint8)
+  left = right[:, None] ^ _mixed(right)
+  table: np.ndarray = left.astype(np.intp) << 8 | right ^ _mixed(left)
   return table.ravel()
 
 
-@functools.lru_cache(maxsize=2**12)
+@functools.lru_cache(maxsize=2**11)
 def _block(rows: int, seed: int, positions: range) -> np.ndarray:
   """Encrypts all positions together, until each has become a row."""
   epochs, x = np.divmod(np.array(positions), rows)
-  distinct, which = np.unique(epochs, return_inverse=True)
-  tables = np.concatenate([_table((seed + int(k)) % 2**32) for k in distinct])
+  k0, k1, k2, k3 = _keys((seed + epochs) % 2**32) & 255
+  # The keys enter by XOR. Between attempts, x already contains the first one.
+  keys = np.stack([k0 << 8, k2 << 8 | k1, k0 << 8 | k3])
+  table, x = _table(), x ^ keys[0]
   found: np.ndarray = np.empty_like(x)
-  left, offsets = np.arange(len(x)), which << 16
+  left = np.arange(len(x))
   while len(left) > _WALKED_IN_PYTHON:
-    attempts = np.empty((_ATTEMPTS_AT_ONCE, len(left)), np.uint16)
+    first, middle, last = keys[:, left]
+    attempts = np.empty((_ATTEMPTS_AT_ONCE, len(left)), np.intp)
     for attempt in attempts:
-      x = tables.take(offsets + x, out=attempt, mode='wrap')
-    first = attempts[(attempts < rows).argmax(0), np.arange(len(left))]
-    found[left], goes_on = first, first >= rows
-    left, offsets, x = left[goes_on], offsets[goes_on], x[goes_on]
+      x = np.bitwise_xor(table[table[x] ^ middle], last, attempt)
+    attempts = attempts ^ first
+    row = attempts[(attempts < rows).argmax(0), np.arange(len(left))]
+    found[left], goes_on = row, row >= rows
+    left, x = left[goes_on], x[goes_on]
   # Python is faster than NumPy for the last few.
-  for k, offset, value in zip(left, offsets, x.tolist(), strict=True):
-    table = tables[offset:].data
-    row = table[value]
-    while row >= rows:
-      row = table[row]
-    found[k] = row
+  lookup = table.astype(np.uint16).data
+  for k, value in zip(left, x.tolist(), strict=True):
+    first, middle, last = keys[:, k].tolist()
+    while (value := lookup[lookup[value] ^ middle] ^ last) ^ first >= rows:
+      pass
+    found[k] = value ^ first
   return found
 
 
-def _from_tables(rows: int, seed: int, positions: range) -> list[int]:
+def _from_table(rows: int, seed: int, positions: range) -> list[int]:
   """Cuts the positions out of whole blocks, which also serve the next batches."""
   lanes = positions.step
   first, lane = divmod(positions.start, lanes)
-  # A block spans at most 24 epochs, each of which needs a table.
-  size = min(512, max(1, 24 * rows // lanes))
+  size = min(
+    1024, 24 * rows
+  )  # The fewer the rows, the more attempts each needs.
   numbers = range(first // size, (first + len(positions) - 1) // size + 1)
   span = size * lanes
   blocks = [
@@ -112,4 +112,4 @@ def of(rows: int, seed: int) -> Callable[[range], list[int]]:
   probe = range(rows - 2, rows + 2)
   if _block(rows, derived, probe).tolist() != from_grain(probe):
     return from_grain
-  return functools.partial(_from_tables, rows, derived)
+  return functools.partial(_from_table, rows, derived)

@@ -29,8 +29,8 @@ def test_the_order_is_grains(rows, make):
     ]
 
 
-def test_this_version_of_grain_allows_the_tables():
-  assert shuffled_order.of(180, 0).func is shuffled_order._from_tables
+def test_this_version_of_grain_allows_the_table():
+  assert shuffled_order.of(180, 0).func is shuffled_order._from_table
 
 
 def test_another_cipher_falls_back_on_grain(monkeypatch):
