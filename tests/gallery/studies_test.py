@@ -44,7 +44,7 @@ def test_the_page_has_the_rows_of_its_data(study, page, count):
 
 
 def test_the_figure_of_links_draws_only_baselines_with_their_islands():
-  arms = dict.fromkeys(links.STYLES, {})
+  arms = {x: {} for x in links.STYLES}
   assert links.paired(arms) == arms
   del arms['islands_adamw']
   assert list(links.paired(arms)) == ['parallel_muon', 'islands_muon']
