@@ -141,7 +141,7 @@ def test_the_crossing_point_agrees_with_its_data(page):
   assert [x < 0 for x in gaps.values()] == [False, False, False, True]
   crossing = 2 ** np.interp(0, [gaps[64], gaps[16]], np.log2([64, 16]))
   text = (ROOT / page / 'README.md').read_text('utf-8')
-  assert f'takes over about {crossing:.0f} steps' in text
+  assert f'takes longer than about {crossing:.0f} steps' in text
 
 
 def gaps_to_data_parallelism():

@@ -93,7 +93,7 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
     for (link, runs), mean in zip(points.items(), means, strict=True):
       if not runs[0]['bracketed']:
         axes.annotate(
-          'not bracketed',
+          'more tuning might help',
           (link, mean),
           (4, -12),
           textcoords='offset points',
@@ -102,6 +102,8 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
         )
   hours = setting.DEADLINE * setting.STEP_S / 3600
   axes.set(
+    title=f'Simulated at {setting.model_size()[0] / 1e6:.2f} M parameters;'
+    ' bands span the seeds',
     xscale='log',
     xlabel='steps that one upload of the 4-bit model takes',
     ylabel=f'held-out loss after {hours:g} hours, nats per byte',
@@ -111,7 +113,9 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
   top.set_xticks(
     setting.LINKS, [f'{setting.mbps_at_1b(x):.3g}' for x in setting.LINKS]
   )
-  top.set_xlabel(f'Mbit/s for 1 B parameters and steps of {setting.STEP_S:g} s')
+  top.set_xlabel(
+    f'equivalent Mbit/s for 1 B parameters and steps of {setting.STEP_S:g} s'
+  )
   for x in axes, top:
     x.minorticks_off()
   axes.grid(alpha=0.3)
