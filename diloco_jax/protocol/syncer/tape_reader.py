@@ -244,8 +244,9 @@ class Reader:
     self.ended: dict[tuple[int, int], Ended] = {}
     self.merged: dict[tuple[int, int], int] = {}
     self.totals: dict[tuple[int, int], int] = {}
-    # The newest step of each (island, incarnation) that a logged merge holds.
-    self.merged_until: dict[tuple[int, int], int] = {}
+    # The newest step of each (island, incarnation) that is in a logged merge, or in
+    # a checkpoint from which the next incarnation has continued.
+    self.kept_until: dict[tuple[int, int], int] = {}
     self.slots = Slots()
     self.own_slots: dict[int, int] = {}
     self.next_slot = 0
@@ -299,7 +300,7 @@ class Reader:
     """
     ended = ((x.island, x.incarnation) for x in self.ledger.stints)
     ledger = sample_ranges.rolled_back(
-      self.ledger, {x: self.merged_until.get(x, -1) for x in ended}
+      self.ledger, {x: self.kept_until.get(x, -1) for x in ended}
     )
     for island in () if self.history else ledger.accounts:
       ledger = sample_ranges.returned(ledger, island, -1)
@@ -348,6 +349,8 @@ class Reader:
 
   def admitted(self, line: Mapping[str, Any]) -> None:
     island = int(line['island'])
+    if (old := self.members.get(island)) and not line.get('from_anchors'):
+      self._keep(island, old.incarnation, int(line['first_step']))
     self.samples(line)
     self.members[island] = Membership(
       incarnation=int(line['incarnation']),
@@ -393,6 +396,10 @@ class Reader:
     self.slots.add(slot)
     self.next_slot = max(self.next_slot, slot + 1)
 
+  def _keep(self, island: int, incarnation: int, step: int) -> None:
+    key = island, incarnation
+    self.kept_until[key] = max(step, self.kept_until.get(key, -1))
+
   def merge(self, line: Mapping[str, Any]) -> None:
     fragment = int(line['fragment'])
     mine = self.history[fragment]
@@ -413,8 +420,7 @@ class Reader:
         step,
       )  # fmt: skip
       shares.append(Share(island, incarnation, tokens * size))
-      key = island, incarnation
-      self.merged_until[key] = max(step, self.merged_until.get(key, -1))
+      self._keep(island, incarnation, step)
     owner, drain = int(line['owner']), bool(line['drain'])
     slot = int(line['slot'])
     references = dict(mine[-1].references)
@@ -459,7 +465,7 @@ class Reader:
     before, parents = self.memory(), [m.Version(*x) for x in line['parents']]
     kept = steps_kept(before, parents)
     self.ledger = sample_ranges.rolled_back(self.ledger, kept)
-    self.merged_until |= kept
+    self.kept_until |= kept
     memory = taken_back(
       before,
       int(line['incarnation']),

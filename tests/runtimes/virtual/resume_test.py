@@ -208,6 +208,15 @@ def test_islands_continue_with_their_next_batch_and_lose_no_step(tmp_path):
   assert summary['tokens_lost'] == 0
 
 
+def test_resumed_steps_keep_counting_after_a_further_resume(tmp_path):
+  config = trial.config(steps=96, **{'sync.period': 32, 'sync.fragments': 1})
+  for _ in range(2):
+    interrupt(config, tmp_path / 'resumed', 80)
+  whole = trial.run(config, tmp_path / 'whole').summary
+  resumed = trial.run(config, tmp_path / 'resumed').summary
+  assert resumed['inner_steps_total'] == whole['inner_steps_total']
+
+
 def test_data_parallelism_resumes_exactly_after_an_error_in_the_data(tmp_path):
   config = trial.config(
     preset='data_parallel',
