@@ -12,6 +12,7 @@ import re
 from typing import NamedTuple
 
 import jax
+from jax.experimental import hijax
 from jax.extend import core
 import numpy as np
 import xxhash
@@ -27,6 +28,9 @@ _PLACEMENTS = (
   jax.sharding.Mesh,
   jax.sharding.AbstractMesh,
 )
+# JAX traces some operations as such objects, which hold their options and jaxprs.
+# JAX 0.11 has the second name.
+_OPERATION: type = vars(hijax).get('HiPrim') or vars(hijax)['VJPHiPrimitive']
 _ADDRESS = re.compile(r'0x[0-9a-f]+')
 
 
@@ -82,9 +86,8 @@ class _Walk:
       yield from self._parameter({x: getattr(value, x, None) for x in names})
     elif isinstance(value, type) or not callable(value):
       yield _Value(_hashed(_ADDRESS.sub('', repr(value))))
-    elif isinstance(params := getattr(value, 'params', None), Mapping):
-      # JAX traces some operations as objects, which hold their options and jaxprs.
-      yield from self._parameter((type(value), params))
+    elif isinstance(value, _OPERATION):
+      yield from self._parameter((type(value), getattr(value, 'params', ())))
 
   def _result(self, eqn: core.JaxprEqn, operands: Sequence[_Value]) -> _Value:
     name = eqn.primitive.name
