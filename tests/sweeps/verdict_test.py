@@ -149,6 +149,18 @@ def test_an_early_divergence_is_marked_although_the_loss_then_falls(tmp_path):
   assert row['flaw'] == 'unstable'
 
 
+@pytest.mark.extended
+def test_an_early_divergence_is_marked_in_a_thinned_curve(tmp_path):
+  def method(setup):
+    rate = optax.piecewise_constant_schedule(10.0, {2: 1e-4})
+    return sgd(setup)._replace(inner=optax.sgd(rate))
+
+  config = get_config(1200)
+  config.sync.period = config.metrics.eval_every_steps = 4
+  (row,) = diloco_jax.sweep(config, tmp_path, method=method, baseline=False)
+  assert row['flaw'] == 'unstable'
+
+
 class Curriculum(Bowl):
   """Its training batches become much harder."""
 
@@ -170,11 +182,18 @@ class TowardsHeldOut(Curriculum):
     return ({'x': np.float32([max(k, 0), shard / 99])} for k in steps)
 
 
-@pytest.mark.parametrize('task', ['Curriculum', 'TowardsHeldOut'])
-def test_a_rising_training_loss_alone_marks_nothing(tmp_path, task):
-  config = get_config(24)
-  config.task = f'{__name__}:{task}'
-  (row,) = diloco_jax.sweep(config, tmp_path, method=steady, baseline=False)
+@pytest.mark.parametrize(
+  ('task', 'steps', 'lr'),
+  [
+    ('Curriculum', 24, 0.1),
+    ('Curriculum', 96, 0.01),  # Its loss doubles before the first evaluation.
+    ('TowardsHeldOut', 24, 0.1),
+  ],
+)
+def test_a_rising_training_loss_alone_marks_nothing(tmp_path, task, steps, lr):
+  config = get_config(steps)
+  config.task, config.method_args = f'{__name__}:{task}', {'lr': lr}
+  (row,) = diloco_jax.sweep(config, tmp_path, method=sgd, baseline=False)
   assert (
     'the training loss ended'
     in (tmp_path / row['workdir'] / 'summary.json').read_text()

@@ -6,6 +6,7 @@ import statistics
 import numpy as np
 
 from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry.analysis import history
 from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
@@ -25,29 +26,38 @@ def _training_loss(by_island: Iterable[Iterable[float]]) -> float | None:
   return statistics.median(losses) if losses else None
 
 
-def _has_risen_early(run: overview.Overview) -> bool:
-  """Returns whether the training loss was already high at the first evaluation."""
+def _loss_until(island: history.Island, step: int) -> list[float]:
+  """Returns an island's last training losses up to a step."""
+  steps = island.curves.column('step')
+  losses = island.curves.column('loss', spikes=False)
+  known = ~np.isnan(losses)
+  count = max(1, int((steps[known] <= step).sum()))
+  return list(losses[known][:count][-len(island.first_losses) :])
+
+
+def _has_diverged_early(run: overview.Overview, final: float) -> bool:
+  """Returns whether a run diverged before its first evaluation, for good.
+
+  A curriculum may raise the training loss as early, or lead to a held-out loss that
+  is far above the first training loss. So both must be the case.
+  """
   first = (run.evaluator[0].get('global_step') if run.evaluator else 0) or 0
   islands = run.history.islands.values()
   start = _training_loss(x.first_losses[:1] for x in islands)
-  early = _training_loss(
-    [
-      x['loss']
-      for x in island.curves.rows('step', 'loss')
-      if None not in x.values() and x['step'] <= first
-    ][-len(island.first_losses) :]
-    for island in islands
-  )
+  early = _training_loss(_loss_until(x, first) for x in islands)
   if start is None or early is None:
     return False
-  return _is_far_above(early, start, TRAINING_RISE)
+  return _is_far_above(min(early, final), start, TRAINING_RISE)
 
 
 def has_improved(run: overview.Overview, losses: Sequence[float]) -> bool:
   """Returns whether falling held-out losses show that a run has not diverged."""
-  if not losses or losses[-1] >= losses[0] or _has_risen_early(run):
+  if not losses or losses[-1] >= losses[0]:
     return False
-  return not _is_far_above(losses[-1], min(losses), HELD_OUT_RISE)
+  return not (
+    _has_diverged_early(run, losses[-1])
+    or _is_far_above(losses[-1], min(losses), HELD_OUT_RISE)
+  )
 
 
 def _mean_over_sites(run: overview.Overview) -> list[reader.Row]:
