@@ -202,7 +202,8 @@ def _attempt[Item, Result](
     return None, extensions.describe_error(error)
 
 
-def _start_job(variables: Mapping[str, str]) -> None:
+def start_job(variables: Mapping[str, str]) -> None:
+  """Sets a child process's variables, and makes it end with its parent."""
   os.environ.update(variables)
   threading.Thread(target=_end_with_parent, daemon=True).start()
 
@@ -281,7 +282,7 @@ def attempts[Item, Result](
       process.shutdown()
     context = multiprocessing.get_context('spawn')
     return futures.ProcessPoolExecutor(
-      1, context, _start_job, (environments[job],)
+      1, context, start_job, (environments[job],)
     )
 
   def apart(item: Item) -> tuple[Item, Result | None, str]:

@@ -18,6 +18,7 @@ import sys
 
 import diloco_jax
 from diloco_jax.errors import UserError
+from diloco_jax.sweeps import running
 from experiments import results
 from experiments.studies.links import arms
 from experiments.studies.links import report
@@ -133,6 +134,14 @@ def repeat(winner: results.Row, workdir: pathlib.Path) -> None:
     _keep(workdir, arm, link, run, winner)
 
 
+def _repeat_apart(
+  winners: Sequence[results.Row], workdir: pathlib.Path
+) -> None:
+  running.start_job({})
+  for winner in winners:
+    repeat(winner, workdir)
+
+
 def enter(method: str, links: Sequence[int], workdir: pathlib.Path) -> None:
   """Tunes the user's method, and draws it beside the stored results."""
   stored = report.stored()
@@ -157,10 +166,16 @@ def enter(method: str, links: Sequence[int], workdir: pathlib.Path) -> None:
       flush=True,
     )
   # A search trains one trial at a time, which leaves a core for the repeats.
-  with multiprocessing.get_context('spawn').Pool(1) as pool:
-    repeats = pool.starmap_async(repeat, [(x, workdir) for x in foreign])
-    measure(method, links, workdir, workdir)
-    repeats.get()
+  repeats = multiprocessing.get_context('spawn').Process(
+    target=_repeat_apart, args=(foreign, workdir), daemon=True
+  )
+  repeats.start()
+  measure(method, links, workdir, workdir)
+  repeats.join()
+  if repeats.exitcode:
+    sys.exit(
+      'The stored winners did not finish. Repeat the command to continue.'
+    )
   rows = [x for x in stored if x['text'] == results.text()]
   found = report.by_arm([*rows, *results.read(workdir)])
   print(*report.lines(found), sep='\n')
