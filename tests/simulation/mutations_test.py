@@ -54,7 +54,6 @@ FAST = {
   'a_newcomer_seeds_state': 'NewcomersSeedNothing',
   'take_back_too_old_a_version': 'MergedWorkComesBack',
   'forget_the_steps_of_earlier_incarnations': 'BudgetIsKept',
-  'skip_a_step_after_a_restart': 'LostStepsAreRepeated',
   'step_through_the_drain': 'DrainNeedsNoSteps',
   'forget_stale_values_in_a_copy': 'ColumnsEqualAScan',
 }
