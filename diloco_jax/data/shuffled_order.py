@@ -85,9 +85,8 @@ def _from_table(rows: int, seed: int, positions: range) -> list[int]:
   """Cuts the positions out of whole blocks, which also serve the next batches."""
   lanes = positions.step
   first, lane = divmod(positions.start, lanes)
-  size = min(
-    1024, 24 * rows
-  )  # The fewer the rows, the more attempts each needs.
+  # With few rows, each position needs many attempts, so the blocks are smaller.
+  size = min(1024, 24 * rows)
   numbers = range(first // size, (first + len(positions) - 1) // size + 1)
   span = size * lanes
   blocks = [

@@ -124,7 +124,7 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
 
 
 def paired(arms: Mapping[str, Points]) -> dict[str, Points]:
-  """Returns the arms without a baseline whose islands were not measured.
+  """Leaves out each baseline whose islands were not measured.
 
   Such a baseline would flatter the islands that have a better inner optimizer.
   """
